@@ -367,34 +367,26 @@ impl FileSystem {
         self.settle_once(to).await;
         // What is remembered of the source stays true.
         let answer = self.change_once(to, file_change::Kind::CopyRange(asked)).await?;
-        self.compact_later(to, answer.crowded);
-        Ok(answer.copied)
-    }
-
-    /// After the answer: a successor asks whether the change was made, and that is not known for ever. Whoever goes
-    /// on with the file or closes it waits until it is compact.
-    fn compact_later(&self, ino: Ino, crowded: Vec<u64>) {
-        if crowded.is_empty() {
-            return;
+        if !answer.crowded.is_empty() {
+            // A successor asks whether it was copied, and that is not known for ever. Whoever copies on or closes
+            // the file waits until it is compact.
+            let (this, file) = (self.clone(), self.opened(to));
+            tokio::spawn(async move {
+                let _dirty = match &file {
+                    Some(file) => Some(file.dirty.lock().await),
+                    None => None,
+                };
+                this.compact_all(to, answer.crowded).await;
+            });
         }
-        let (this, file) = (self.clone(), self.opened(ino));
-        tokio::spawn(async move {
-            let _dirty = match &file {
-                Some(file) => Some(file.dirty.lock().await),
-                None => None,
-            };
-            this.compact_all(ino, crowded).await;
-        });
+        Ok(answer.copied)
     }
 
     pub async fn allocate(&self, asked: AllocateFile) -> Result<(), FsError> {
         let (ino, end) = (Ino(asked.ino), asked.at.saturating_add(asked.len));
         self.settle_once(ino).await;
-        let allocate = async |part| {
-            let answer = self.change_once(ino, file_change::Kind::Allocate(part)).await?;
-            self.compact_later(ino, answer.crowded);
-            Ok::<_, FsError>(())
-        };
+        let allocate =
+            async |part| self.change_once(ino, file_change::Kind::Allocate(part)).await.map(|_| ());
         if !asked.clear || asked.len <= CLEARED_AT_ONCE {
             return allocate(asked).await;
         }

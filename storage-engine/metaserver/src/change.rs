@@ -54,10 +54,7 @@ pub fn carry_out(
             Ok(())
         }
         Kind::ForgetBlocks(asked) => content::forget(t, partition, &asked.blocks),
-        Kind::Allocate(asked) => {
-            crowded = allocate(t, now, &asked)?;
-            Ok(())
-        }
+        Kind::Allocate(asked) => allocate(t, now, &asked),
         Kind::Lock(asked) => locks::set(t, now, change.session, &asked),
         Kind::KeepLocks(_) => locks::keep(t, now, partition, change.session),
         Kind::EndSession(_) => {
@@ -229,8 +226,7 @@ fn update_acl(t: &mut Transaction<'_>, ino: Ino, mode: u32) -> Result<(), Stop> 
 /// Bytes that one change may clear: mounts cut what is longer into pieces.
 const CLEARED_AT_ONCE: u64 = 1 << 30;
 
-/// Answers as `content::write`.
-fn allocate(t: &mut Transaction<'_>, now: i64, asked: &AllocateFile) -> Result<Vec<u64>, Stop> {
+fn allocate(t: &mut Transaction<'_>, now: i64, asked: &AllocateFile) -> Result<(), Stop> {
     let AllocateFile { at, len, keep_size, clear, .. } = *asked;
     let ino = Ino(asked.ino);
     let mut inode = t.inode(ino)?;
@@ -244,13 +240,14 @@ fn allocate(t: &mut Transaction<'_>, now: i64, asked: &AllocateFile) -> Result<V
     if clear && len > CLEARED_AT_ONCE {
         return Err(Errno::EINVAL.into());
     }
-    let crowded = if clear { content::clear(t, now, ino, at..end)? } else { Vec::new() };
+    if clear {
+        content::clear(t, now, ino, at..end)?;
+    }
     if !keep_size {
         inode.size = inode.size.max(end);
     }
     (inode.modified_ns, inode.changed_ns) = (now, now);
-    t.put_inode(ino, &inode)?;
-    Ok(crowded)
+    t.put_inode(ino, &inode)
 }
 
 fn set_xattr(t: &mut Transaction<'_>, now: i64, asked: SetXattr) -> Result<(), Stop> {

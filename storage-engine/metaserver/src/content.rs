@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use bytes::Bytes;
 use curve_types::{CHUNK_SIZE, Ino};
 use curve_wire::file::RESERVED_FOR;
 use curve_wire::proto::{CompactFile, CopyRange, Slice, WriteFile};
@@ -90,6 +91,11 @@ pub fn after_gap(records: &dyn Records, partition: u16) -> Result<(Key, Vec<u8>)
     let counter = Key::BlockCounter(of_partition(partition));
     let BlockCounter { next } = Transaction::new(records).get(counter)?.unwrap_or_default();
     Ok((counter, BlockCounter { next: next + BLOCKS_GAP }.encode_to_vec()))
+}
+
+/// That of a partition of which nothing was known when so many gaps were left.
+pub fn first_counter(gaps: u64) -> Option<Bytes> {
+    (gaps > 0).then(|| BlockCounter { next: gaps * BLOCKS_GAP }.encode_to_vec().into())
 }
 
 /// Blocks of a partition that may yet be put into files, from a number on: those that are reserved, however long
@@ -338,24 +344,19 @@ pub fn cut(t: &mut Transaction<'_>, now: i64, ino: Ino, size: u64) -> Result<u64
     Ok(end)
 }
 
-/// Lets a range of a file read as zeroes. Answers as `write`: a hole makes two slices of one.
-pub fn clear(
-    t: &mut Transaction<'_>,
-    now: i64,
-    ino: Ino,
-    range: Range<u64>,
-) -> Result<Vec<u64>, Stop> {
+/// Lets a range of a file read as zeroes.
+pub fn clear(t: &mut Transaction<'_>, now: i64, ino: Ino, range: Range<u64>) -> Result<(), Stop> {
     let parts: Vec<u64> = t
         .range::<Part>(Key::Part(ino, range.start / PART_LEN))
         .map(|found| Ok(found?.0))
         .take_while(|number| !matches!(number, Ok(number) if number * PART_LEN >= range.end))
         .collect::<Result<_, Stop>>()?;
-    for number in &parts {
+    for number in parts {
         let start = number * PART_LEN;
         let within = |at: u64| at.saturating_sub(start).min(PART_LEN) as u32;
-        overlay(t, now, ino, *number, within(range.start)..within(range.end), &[])?;
+        overlay(t, now, ino, number, within(range.start)..within(range.end), &[])?;
     }
-    crowded(t, ino, parts)
+    Ok(())
 }
 
 /// Replaces slices of a part that follow each other by a block that holds the same bytes, if they are still

@@ -146,7 +146,7 @@ fn decode(blob: Bytes, table: &Table) -> io::Result<CopysetState> {
     let invalid = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
     let (written, state) =
         blob.split_first_chunk().ok_or_else(|| invalid("a copyset's state is cut off".into()))?;
-    let (written, applied) = (u64::from_be_bytes(*written), table.applied()?);
+    let (written, applied) = (u64::from_be_bytes(*written), table.furthest()?);
     if applied < written {
         let what = format!("the records end at command {applied}, the state goes on to {written}");
         return Err(invalid(what));
@@ -220,9 +220,7 @@ impl StateMachine for MetadataMachine {
     }
 
     fn recovered(&mut self, index: u64) -> io::Result<()> {
-        let table = self.replica.table();
-        // After a crash, they may be further already.
-        if index <= table.applied()? { Ok(()) } else { table.leave_gaps(index) }
+        self.replica.table().leave_gaps(index)
     }
 
     /// The log may be forgotten up to here, so the records have to be durable. If they may not be, no

@@ -12,9 +12,11 @@
 //! | 2, file system (16), partition (2) | number of the last inode that it made (8) |
 //! | 3, file system (16), session (8), number of a change modulo 1,024 (2) | its epoch (8) and number (8), what it was answered |
 //! | 4, file system (16) | nothing: it is deleted, and what is left of its records goes bit by bit |
+//! | 5 | index of the last command that left gaps (8), how many have (8), the highest index before them (8) |
 //!
 //! Numbers are big-endian.
 
+mod gaps;
 mod parts;
 
 use std::collections::BTreeMap;
@@ -37,8 +39,7 @@ const RECORD: u8 = 1;
 const LAST_INODE: u8 = 2;
 const ANSWER: u8 = 3;
 const DELETED: u8 = 4;
-/// Far more than are made in a partition before the loss of its quorum is noticed.
-const INODES_GAP: u64 = 1 << 32;
+const GAPS: u8 = 5;
 /// Records of a deleted file system that go at a time.
 const REMOVED_AT_ONCE: usize = 1000;
 
@@ -307,22 +308,6 @@ impl Table {
         deleted.collect()
     }
 
-    /// After some of the last commands were lost: what they gave out must not be given out again.
-    pub fn leave_gaps(&self, index: u64) -> io::Result<()> {
-        let mut batch = self.database.batch();
-        batch.insert(&self.records, [APPLIED], index.to_be_bytes());
-        for (volume, number) in self.partitions()? {
-            let partition = self.partition(volume, number);
-            let last = partition.next_inode()?.number() + INODES_GAP;
-            let last_inode = key(LAST_INODE, volume, &[&number.to_be_bytes()]);
-            batch.insert(&self.records, last_inode, last.to_be_bytes());
-            let (counter, next) =
-                content::after_gap(&partition, number).map_err(io::Error::other)?;
-            batch.insert(&self.records, key(RECORD, volume, &[&counter.encode()]), next);
-        }
-        batch.commit().map_err(io_error)
-    }
-
     fn note_applied(&self, index: u64) -> io::Result<()> {
         self.records.insert([APPLIED], index.to_be_bytes()).map_err(io_error)
     }
@@ -382,7 +367,10 @@ impl Partition {
     pub fn next_inode(&self) -> io::Result<Ino> {
         let key = key(LAST_INODE, self.volume, &[&self.number.to_be_bytes()]);
         let last = self.snapshot.get(&self.records, key).map_err(io_error)?;
-        let last = last.map_or(Ok(Ino::ROOT.number()), |raw| number(&raw))?;
+        let last = match last {
+            Some(last) => number(&last)?,
+            None => Ino::ROOT.number() + self.gaps()? * gaps::INODES,
+        };
         Ok(Ino::new(self.number, last + 1))
     }
 
@@ -415,7 +403,13 @@ impl Records for Partition {
         }
         let stored =
             self.snapshot.get(&self.records, self::key(RECORD, self.volume, &[&key.encode()]));
-        Ok(stored.map_err(|error| Stop::Read(io_error(error)))?.map(Bytes::from))
+        let stored = stored.map_err(|error| Stop::Read(io_error(error)))?;
+        match (stored, key) {
+            (None, Key::BlockCounter(_)) => {
+                Ok(content::first_counter(self.gaps().map_err(Stop::Read)?))
+            }
+            (stored, _) => Ok(stored.map(Bytes::from)),
+        }
     }
 
     fn session(&self) -> u64 {
@@ -443,11 +437,10 @@ mod tests {
     use super::parts::PART_LEN_MAX;
     use super::*;
     use crate::key::NameHash;
-    use crate::record::BlockCounter;
 
-    const COPYSET: CopysetId = CopysetId(3);
+    pub const COPYSET: CopysetId = CopysetId(3);
 
-    fn write(table: &Table, index: u64, volume: VolumeId, name: &str) -> io::Result<Ino> {
+    pub fn write(table: &Table, index: u64, volume: VolumeId, name: &str) -> io::Result<Ino> {
         let fresh = table.partition(volume, 2).next_inode()?;
         let written = Written::from([
             (Key::Inode(fresh), Some(vec![7; 50_000])),
@@ -525,25 +518,6 @@ mod tests {
         assert!(!table.knows(volume, SessionId(1)) && table.knows(volume, SessionId(2)));
         table.forget_sessions(5, volume, Some(SessionId(2)), |_, _| true)?;
         assert_eq!((left(), table.applied()?), ([[false; 2]; 2], 5));
-        Ok(())
-    }
-
-    #[test]
-    fn what_lost_commands_may_have_given_out_is_not_given_out_again() -> io::Result<()> {
-        let dir = tempfile::tempdir()?;
-        let table = Tables::open(dir.path(), 1 << 20)?.open_table(COPYSET)?;
-        let volume = VolumeId::random();
-        let made = write(&table, 1, volume, "file")?;
-        let counter = |table: &Table| -> BlockCounter {
-            let stored = table.partition(volume, 2).get(Key::BlockCounter(of_partition(2)));
-            prost::Message::decode(stored.expect("read").expect("there")).expect("a counter")
-        };
-        table.leave_gaps(2)?;
-        let (next, blocks) = (table.partition(volume, 2).next_inode()?, counter(&table).next);
-        assert!(next.number() > made.number() + 1_000_000 && next.partition() == 2);
-        assert!(blocks > 1_000_000 && blocks.is_multiple_of(64), "{blocks}");
-        table.leave_gaps(3)?;
-        assert_eq!((counter(&table).next, table.applied()?), (2 * blocks, 3));
         Ok(())
     }
 

@@ -51,8 +51,8 @@ pub trait StateMachine: Send + 'static {
         payload: Bytes,
     ) -> io::Result<Answer>;
 
-    /// Called in the place of `apply`, by every replica: the group goes on from one that was left alone, and what
-    /// only the others had is lost. The default does nothing.
+    /// Called in the place of `apply`: the group goes on from one replica that was left alone. What only the others
+    /// had is lost, and what the log had behind this index, which may have been applied. The default does nothing.
     fn recovered(&mut self, index: u64) -> io::Result<()> {
         let _ = index;
         Ok(())

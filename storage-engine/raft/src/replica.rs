@@ -181,11 +181,11 @@ impl Replica {
     }
 }
 
-/// Whether a configuration is that of `RaftHost::recover_alone`: all others follow one that has their voters.
+/// Whether a configuration is that of `RaftHost::recover_alone`: of all others, the one before says what comes.
 fn is_recovery(last: &Membership, next: &Membership) -> bool {
-    let known = last.get_joint_config();
-    matches!(&next.get_joint_config()[..], [alone] if alone.len() == 1 && !known.contains(alone))
-        && !known.is_empty()
+    let planned = last.get_joint_config().last();
+    matches!(&next.get_joint_config()[..], [alone] if alone.len() == 1
+        && planned.is_some_and(|planned| planned != alone))
 }
 
 /// What openraft owns.

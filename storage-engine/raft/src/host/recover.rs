@@ -45,6 +45,10 @@ impl Host {
     /// Puts the new configuration into the log, as a leader of a later term would.
     async fn restart_alone(self: &Arc<Self>, core: &GroupCore) -> Result<(), HostError> {
         let group = core.group.clone();
+        if let Some(applied) = core.replica.applied() {
+            // What the machine has may be further than a log that damage has cut: others get that, not the log.
+            durable(|done| group.purge(applied, done)).await?;
+        }
         let last = group.log_state().last.ok_or(HostError::NoGroup(core.id))?;
         let owed = group.owes().unwrap_or(last);
         let voted = group.vote().map_or(0, |vote| vote.term);

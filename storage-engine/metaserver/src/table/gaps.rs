@@ -1,0 +1,114 @@
+//! Numbers that partitions leave out after a recovery: commands that are lost may have given them out.
+
+use std::io;
+
+use fjall::Readable;
+
+use super::{APPLIED, GAPS, LAST_INODE, Partition, RECORD, Table, io_error, key, number};
+use crate::content;
+
+/// Inodes: far more than are made in a partition before somebody notices that its quorum is lost.
+pub(super) const INODES: u64 = 1 << 32;
+
+/// What `Table::leave_gaps` has left. Of partitions that were not known then, the numbers begin behind as many.
+#[derive(Default)]
+struct Gaps {
+    /// Index of the last command that left them.
+    last: u64,
+    count: u64,
+    /// The highest index that the records had before one: a checkpoint of the log may still name it.
+    furthest: u64,
+}
+
+impl Gaps {
+    fn read(stored: Option<fjall::Slice>) -> io::Result<Self> {
+        let Some(stored) = stored else { return Ok(Self::default()) };
+        let field = |at: usize| number(stored.get(at..at + 8).unwrap_or_default());
+        Ok(Self { last: field(0)?, count: field(8)?, furthest: field(16)? })
+    }
+}
+
+impl Table {
+    fn gaps(&self) -> io::Result<Gaps> {
+        Gaps::read(self.records.get([GAPS]).map_err(io_error)?)
+    }
+
+    /// The most that `applied` has ever said.
+    pub fn furthest(&self) -> io::Result<u64> {
+        Ok(self.applied()?.max(self.gaps()?.furthest))
+    }
+
+    /// After the last commands before one were lost: what they gave out must not be given out again. Once for each
+    /// such command.
+    pub fn leave_gaps(&self, index: u64) -> io::Result<()> {
+        let Gaps { last, count, .. } = self.gaps()?;
+        if index <= last {
+            return Ok(());
+        }
+        let mut batch = self.database.batch();
+        // The records may be further, by commands that are lost. Later ones must not be taken for those.
+        batch.insert(&self.records, [APPLIED], index.to_be_bytes());
+        let gaps = [index, count + 1, self.furthest()?].map(u64::to_be_bytes);
+        batch.insert(&self.records, [GAPS], gaps.as_flattened());
+        for (volume, number) in self.partitions()? {
+            let partition = self.partition(volume, number);
+            let last = partition.next_inode()?.number() + INODES;
+            let last_inode = key(LAST_INODE, volume, &[&number.to_be_bytes()]);
+            batch.insert(&self.records, last_inode, last.to_be_bytes());
+            let (counter, next) =
+                content::after_gap(&partition, number).map_err(io::Error::other)?;
+            batch.insert(&self.records, key(RECORD, volume, &[&counter.encode()]), next);
+        }
+        batch.commit().map_err(io_error)
+    }
+}
+
+impl Partition {
+    /// How many there are.
+    pub(super) fn gaps(&self) -> io::Result<u64> {
+        let stored = self.snapshot.get(&self.records, [GAPS]).map_err(io_error)?;
+        Gaps::read(stored).map(|gaps| gaps.count)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use curve_types::VolumeId;
+
+    use super::*;
+    use crate::key::{Key, of_partition};
+    use crate::record::BlockCounter;
+    use crate::table::Tables;
+    use crate::table::tests::{COPYSET, write};
+    use crate::transaction::Records;
+
+    #[test]
+    fn what_lost_commands_may_have_given_out_is_not_given_out_again() -> io::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let table = Tables::open(dir.path(), 1 << 20)?.open_table(COPYSET)?;
+        let volume = VolumeId::random();
+        let made = write(&table, 1, volume, "file")?;
+        let counter = |table: &Table| -> BlockCounter {
+            let stored = table.partition(volume, 2).get(Key::BlockCounter(of_partition(2)));
+            prost::Message::decode(stored.expect("read").expect("there")).expect("a counter")
+        };
+        table.leave_gaps(2)?;
+        let (next, blocks) = (table.partition(volume, 2).next_inode()?, counter(&table).next);
+        assert!(next.number() > made.number() + 1_000_000 && next.partition() == 2);
+        assert!(blocks > 1_000_000 && blocks.is_multiple_of(64), "{blocks}");
+        table.leave_gaps(2)?;
+        assert_eq!(counter(&table).next, blocks, "the command comes again after a crash");
+        // The records have what the log has lost.
+        write(&table, 9, volume, "lost")?;
+        table.leave_gaps(3)?;
+        assert_eq!((counter(&table).next, table.applied()?), (2 * blocks, 3));
+        assert_eq!(table.furthest()?, 9, "or the last checkpoint would not open");
+        // What was in this partition is lost altogether.
+        let unknown = table.partition(VolumeId::random(), 2);
+        assert!(unknown.next_inode()?.number() > 2_000_000);
+        let stored = unknown.get(Key::BlockCounter(of_partition(2))).expect("read");
+        let first: BlockCounter = prost::Message::decode(stored.expect("there")).expect("valid");
+        assert_eq!(first.next, 2 * blocks);
+        Ok(())
+    }
+}
