@@ -7,6 +7,7 @@ mod answer;
 mod request;
 
 use std::collections::HashMap;
+use std::convert::Infallible;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
@@ -25,6 +26,7 @@ use fuse_abi::linux::{
     FUSE_READDIRPLUS_AUTO, FUSE_SETXATTR_EXT, fuse_init_in, fuse_init_out,
 };
 use nix::errno::Errno;
+use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tokio::runtime::Handle;
@@ -152,8 +154,9 @@ impl Session {
     fn serve(self, server: impl Server, runtime: Handle) -> io::Result<Self> {
         let (device, gone) = (self.device.clone(), self.gone.clone().drop_guard());
         std::thread::Builder::new().name("curve-fuse".into()).spawn(move || {
-            if let Err(error) = read_requests(&device, &Arc::new(server), &runtime) {
-                tracing::error!(%error, "the kernel's requests cannot be read");
+            let Err(errno) = read_requests(&device, &Arc::new(server), &runtime);
+            if errno != Errno::ENODEV {
+                tracing::error!(%errno, "the kernel's requests cannot be read");
             }
             drop(gone);
         })?;
@@ -190,17 +193,12 @@ impl Session {
     /// Takes the mount away once nobody uses it, or after some time. Blocks. Does nothing the second time.
     pub fn unmount(&mut self) -> io::Result<()> {
         // What is mounted there once it is gone is somebody else's.
-        let mount_point = self.mount_point.take().filter(|_| !self.is_gone());
-        let Some(mount_point) = mount_point else { return Ok(()) };
-        let deadline = Instant::now() + RELEASE_TIMEOUT;
-        while Instant::now() < deadline {
-            match umount2(&mount_point, MntFlags::empty()) {
-                Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => return Ok(()),
-                Err(Errno::EBUSY) => std::thread::sleep(RELEASE_POLL),
-                Err(errno) => return Err(errno.into()),
-            }
+        let is_gone = self.is_gone();
+        if let Some(mount_point) = self.mount_point.as_deref().filter(|_| !is_gone) {
+            release(mount_point)?;
         }
-        take_away(&mount_point)
+        self.mount_point = None;
+        Ok(())
     }
 }
 
@@ -213,6 +211,19 @@ impl Drop for Session {
             tracing::warn!(mount_point = %mount_point.display(), %error, "cannot unmount");
         }
     }
+}
+
+/// Unmounts once nobody uses the file system, or after some time.
+fn release(mount_point: &Path) -> io::Result<()> {
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
+    while Instant::now() < deadline {
+        match umount2(mount_point, MntFlags::empty()) {
+            Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => return Ok(()),
+            Err(Errno::EBUSY) => std::thread::sleep(RELEASE_POLL),
+            Err(errno) => return Err(errno.into()),
+        }
+    }
+    take_away(mount_point)
 }
 
 /// Unmounts at once; whoever still uses the file system gets errors.
@@ -253,40 +264,48 @@ fn agree(device: &File, wanted: u32, max_background: u16) -> io::Result<()> {
     answer::write(device, header.unique, 0, &[agreed.as_bytes()])
 }
 
-/// Reads requests until the mount is gone.
+/// Reads requests until that fails: with `ENODEV` once the mount is gone.
 fn read_requests<S: Server>(
     device: &Arc<Device>,
     server: &Arc<S>,
     runtime: &Handle,
-) -> io::Result<()> {
+) -> Result<Infallible, Errno> {
     // Written to, so that it has pages: where it had none, a kill while the kernel copies a request
     // would lose the request.
     let mut buffer = vec![1; REQUEST_LEN_MAX];
-    let mut read = || match nix::unistd::read(&*device.file, &mut buffer) {
-        Ok(len) => Ok(Some(Bytes::copy_from_slice(&buffer[..len]))),
-        // Whoever asked was interrupted.
-        Err(Errno::ENOENT | Errno::EINTR | Errno::EAGAIN) => Ok(Some(Bytes::new())),
-        Err(Errno::ENODEV) => Ok(None),
-        Err(errno) => Err(io::Error::from(errno)),
+    // None if there is none to be read without waiting, where that was asked for.
+    let mut next = || loop {
+        match nix::unistd::read(&*device.file, &mut buffer) {
+            Ok(len) => return Ok(Some(Bytes::copy_from_slice(&buffer[..len]))),
+            Err(Errno::EAGAIN) => return Ok(None),
+            // Whoever asked was interrupted.
+            Err(Errno::ENOENT | Errno::EINTR) => {}
+            Err(errno) => return Err(errno),
+        }
     };
     let memory = Arc::new(Semaphore::new(MEMORY_MAX / MEMORY_UNIT));
     let requests = Requests { device, server, runtime, memory, waiting: Arc::default() };
     // What an earlier process was asked comes first, but in no order: a lock that is released and then taken would
     // be free. It is no more than that process had memory for.
     let mut again = Vec::new();
-    while !again.last().is_some_and(|raw: &Bytes| request::is_new(raw)) && has_request(&device.file)
-    {
-        let Some(raw) = read()? else { return Ok(()) };
+    fcntl(&*device.file, FcntlArg::F_SETFL(OFlag::O_RDWR | OFlag::O_NONBLOCK))?;
+    while let Some(raw) = next()? {
+        let is_new = request::is_new(&raw);
         again.push(raw);
+        if is_new {
+            break;
+        }
     }
+    fcntl(&*device.file, FcntlArg::F_SETFL(OFlag::O_RDWR))?;
     again.sort_by_key(|raw| request::number(raw));
     again.into_iter().for_each(|raw| requests.start(raw, true));
-    while let Some(raw) = read()? {
-        // To wake another thread would take longer than most requests.
-        let is_alone = !has_request(&device.file);
-        requests.start(raw, is_alone);
+    loop {
+        if let Some(raw) = next()? {
+            // To wake another thread would take longer than most requests.
+            let is_alone = !has_request(&device.file);
+            requests.start(raw, is_alone);
+        }
     }
-    Ok(())
 }
 
 /// Those under way.
@@ -325,6 +344,11 @@ impl<S: Server> Requests<'_, S> {
                 runtime.block_on(memory.clone().acquire_many_owned(units)).expect("never closed")
             }
         };
+        // Each locks or unlocks: they take their turns when they begin.
+        let is_ordered = matches!(
+            request.operation,
+            Operation::Setlk { .. } | Operation::Flush { .. } | Operation::Release(_)
+        );
         let waits = match &request.operation {
             Operation::Setlk { interrupted, .. } => interrupted.clone(),
             _ => None,
@@ -343,8 +367,8 @@ impl<S: Server> Requests<'_, S> {
             pending.answer(answer);
             drop(held);
         });
-        let is_short = size <= SMALL_REQUEST;
-        let left = if here && is_short { begin(answering, runtime) } else { Some(answering) };
+        let is_begun = is_ordered || here && size <= SMALL_REQUEST;
+        let left = if is_begun { begin(answering, runtime) } else { Some(answering) };
         if let Some(left) = left {
             runtime.spawn(left);
         }

@@ -259,12 +259,12 @@ impl FileSystem {
 
     /// Ends the attachment once all that was written is in the files.
     pub async fn detach(&self) -> Result<(), FsError> {
-        let flushed = self.flush_all().await;
         let known = self.sync_names().await;
         if known.is_err() {
-            // Else it would be told of them for ever.
+            // Else they would be told for ever, and be waited for with each file.
             self.shared.files.fence();
         }
+        let flushed = self.flush_all().await;
         self.end_last_lease().await;
         let _ = timeout(SAID_WITHIN, self.shared.cache.idle()).await;
         let delegated = self.shared.cache.unused_delegations(usize::MAX);

@@ -6,7 +6,7 @@ use std::fs::File;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use curve_client::{Files, MdsClient, Session, VolumeOptions};
-use curve_types::SessionId;
+use curve_types::{SessionId, VolumeId};
 use curve_wire::file::TOGETHER_MAX;
 use curve_wire::proto::{FileAnswer, FileChange};
 use prost::Message;
@@ -30,6 +30,10 @@ impl Sessions {
     /// The same for all that go on with it.
     pub fn id(&self) -> SessionId {
         self.files.id
+    }
+
+    pub fn file_system(&self) -> VolumeId {
+        self.files.volume
     }
 
     /// For whoever goes on next: each process has an incarnation of its own, so that what the one before had

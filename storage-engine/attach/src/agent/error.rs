@@ -43,9 +43,9 @@ pub enum AgentError {
     #[error("{name} is mounted already, but another directory or otherwise")]
     OtherMount { name: String },
     #[error(
-        "the metaservers do not answer, and have yet to learn of names that were changed in {name}"
+        "the metaservers do not answer, and have yet to learn of names that were changed near {path}"
     )]
-    Unsaved { name: String },
+    Unsaved { path: String },
     #[error("mount or unmount")]
     Mount(#[source] io::Error),
     #[error("keep the attachment's record")]
@@ -72,6 +72,15 @@ impl AgentError {
             Self::Device(_) => true,
             _ => false,
         }
+    }
+
+    /// Whether copysets are missing.
+    pub fn lacks_copysets(&self) -> bool {
+        let (Self::Open(error) | Self::Size(error) | Self::Files(FsError::Block(error))) = self
+        else {
+            return false;
+        };
+        matches!(error, BlockError::Unavailable { .. })
     }
 
     fn code(&self) -> Code {

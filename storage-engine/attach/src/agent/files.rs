@@ -28,7 +28,7 @@ use crate::holder::Holder;
 /// For how long an agent that ends tells other nodes that they need not wait for its file systems.
 const REST_WITHIN: Duration = Duration::from_secs(2);
 
-/// For how long whoever unmounts waits until the metaservers know all names: then it may ask again.
+/// For how long whoever unmounts waits until the metaservers know all names: longer than an election.
 const TOLD_WITHIN: Duration = Duration::from_secs(10);
 
 /// What is to be mounted.
@@ -132,6 +132,12 @@ impl Attached {
         self.numbers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Whether the metaservers could still learn of names, but do not now.
+    async fn has_unsaved_names(&self) -> bool {
+        let told = timeout(TOLD_WITHIN, self.file_system.sync_names());
+        !self.file_system.is_ended() && !matches!(told.await, Ok(Ok(())))
+    }
+
     fn kept(&self) -> KeptFiles {
         let next_mount = self.numbers().next;
         KeptFiles { key: self.key.clone(), sessions: self.file_system.sessions(), next_mount }
@@ -219,7 +225,7 @@ impl FileMounts {
                 return at.ok_or(AgentError::OtherMount { name });
             }
             tracing::warn!(name, "mounts anew what was fenced or taken away");
-            self.take_away(&mut mounted).await?;
+            self.take_away(&mut mounted, IO_DEADLINE).await?;
         }
         let attached = self.attach(&wanted, mds, node).await?;
         match self.mount_at_new(name, wanted, &attached).await {
@@ -238,7 +244,7 @@ impl FileMounts {
     /// Done if there is no such mount.
     pub async fn unmount(&self, name: &String) -> Result<(), AgentError> {
         let slot = self.mounted.slot(name);
-        let result = self.take_away(&mut *slot.lock().await).await;
+        let result = self.take_away(&mut *slot.lock().await, IO_DEADLINE).await;
         drop(slot);
         self.mounted.tidy();
         result
@@ -246,13 +252,26 @@ impl FileMounts {
 
     /// Takes away all that is mounted.
     pub async fn stop(&self) {
-        let names = self.mounted.keys();
-        let unmounted = names.iter().map(|name| async move {
-            if let Err(error) = self.unmount(name).await {
-                tracing::error!(name, %error, "left mounted");
+        let unmounted = self.mounted.all().into_iter().map(|slot| async move {
+            if let Err(error) = self.take_away(&mut *slot.lock().await, Duration::ZERO).await {
+                tracing::error!(%error, "left mounted");
             }
         });
         join_all(unmounted).await;
+    }
+
+    /// Ends what was unmounted while metaservers were away. Whoever did that may not ask again.
+    pub async fn end_unsaved(&self) {
+        for name in self.mounted.keys() {
+            let slot = self.mounted.slot(&name);
+            if let Ok(mut mounted) = slot.try_lock()
+                && mounted.as_ref().is_some_and(|mounted| mounted.ends_since.is_some())
+                && let Err(error) = self.take_away(&mut mounted, IO_DEADLINE).await
+            {
+                tracing::warn!(%error, "not ended yet");
+            }
+        }
+        self.mounted.tidy();
     }
 
     /// Leaves all that is mounted to the next agent.
@@ -331,32 +350,39 @@ impl FileMounts {
         }
     }
 
-    /// Nobody can use it from here on. While the metaservers are away and do not know all that was done there, the
-    /// rest of it stays for whoever asks again.
-    async fn take_away(&self, slot: &mut Option<Mounted>) -> Result<(), AgentError> {
+    /// Ends a mount. Its attachment stays, for whoever asks again, while the metaservers are away and
+    /// do not know all names that were changed: but only for so long.
+    async fn take_away(
+        &self,
+        slot: &mut Option<Mounted>,
+        patience: Duration,
+    ) -> Result<(), AgentError> {
         let Some(mut mounted) = slot.take() else { return Ok(()) };
-        let (mut mounted, unmounted) = blocking(move || {
+        let (mounted, unmounted) = blocking(move || {
             let unmounted = mounted.session.unmount();
             (mounted, unmounted)
         })
         .await;
-        let since = *mounted.ends_since.get_or_insert_with(Instant::now);
-        let file_system = &mounted.attached.file_system;
-        let is_told = matches!(timeout(TOLD_WITHIN, file_system.sync_names()).await, Ok(Ok(())));
-        if !is_told && since.elapsed() < IO_DEADLINE {
-            let name = mounted.kept.name.clone();
+        if let Err(error) = unmounted {
             *slot = Some(mounted);
-            return Err(AgentError::Unsaved { name });
+            return Err(AgentError::Mount(error));
         }
-        let Mounted { kept, session, attached, .. } = mounted;
+        let Mounted { kept, session, attached, ends_since } = mounted;
+        if ends_since.is_none() {
+            tracing::info!(name = kept.name, source = kept.wanted.source(), "unmounted");
+            attached.numbers().used.remove(&kept.number);
+            if let Some(holder) = &self.holder {
+                let_go(holder, kept.held_as()).await;
+            }
+        }
+        let ends_since = ends_since.unwrap_or_else(Instant::now);
+        if ends_since.elapsed() < patience && attached.has_unsaved_names().await {
+            let path = kept.wanted.source();
+            *slot = Some(Mounted { kept, session, attached, ends_since: Some(ends_since) });
+            return Err(AgentError::Unsaved { path });
+        }
         drop(session);
-        if let Some(holder) = &self.holder {
-            let_go(holder, kept.held_as()).await;
-        }
-        attached.numbers().used.remove(&kept.number);
         self.release(attached).await;
-        unmounted.map_err(AgentError::Mount)?;
-        tracing::info!(name = kept.name, source = kept.wanted.source(), "unmounted");
         Ok(self.state.remove_files(&kept.at)?)
     }
 

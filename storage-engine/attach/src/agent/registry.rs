@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use curve_client::{MdsClient, VolumeMetrics};
@@ -29,6 +29,8 @@ use crate::holder::Holder;
 
 /// How often a new agent asks whether the old one has gone.
 const LOCK_POLL: Duration = Duration::from_millis(500);
+/// How often mounts are ended that could not be while metaservers were away.
+const UNSAVED_PERIOD: Duration = Duration::from_secs(10);
 /// After the cache's directory could not be used.
 const CACHE_RETRY: Duration = Duration::from_secs(60);
 
@@ -134,6 +136,7 @@ impl Agent {
         if let Some(holder) = &agent.0.holder {
             tokio::spawn(resume::restore(Arc::downgrade(holder)));
         }
+        tokio::spawn(end_unsaved(Arc::downgrade(&agent.0)));
         Ok(agent)
     }
 
@@ -234,6 +237,14 @@ impl Agent {
             }
         });
         join_all(ended).await;
+    }
+}
+
+async fn end_unsaved(shared: Weak<Shared>) {
+    loop {
+        tokio::time::sleep(UNSAVED_PERIOD).await;
+        let Some(shared) = shared.upgrade() else { return };
+        shared.files.end_unsaved().await;
     }
 }
 

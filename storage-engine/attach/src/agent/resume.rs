@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use curve_client::MdsErrorKind;
 use curve_types::VolumeId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
@@ -19,20 +20,26 @@ use tokio_util::sync::CancellationToken;
 use super::attachment::{Attachment, IO_DEADLINE, Kept};
 use super::files::{KeptFiles, KeptMount};
 use super::registry::Shared;
-use super::{AgentError, blocking};
+use super::{AgentError, ClusterName, blocking};
 use crate::holder::{Held, Holder};
 
 /// How often a cluster that does not answer is asked anew for a device that has to go on.
 const RESUME_POLL: Duration = Duration::from_millis(500);
+/// To find out whether there are any.
+const MDS_DEADLINE: Duration = Duration::from_secs(5);
 /// Within this time nothing is done to a device any more while the agent ends.
 pub(super) const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// A holder and its agent seldom die within this time.
 const RESTORE_PERIOD: Duration = Duration::from_secs(10);
 
-/// Whether what has waited to go on since then never will. If its copysets are lost, its users would hang, and
-/// so would whoever takes it away.
-fn is_over(error: &AgentError, since: Instant) -> bool {
-    error.is_final() || since.elapsed() >= IO_DEADLINE
+/// Whether something has waited for so long that it never will go on. `lost_since` is since when its copysets
+/// alone have been missing.
+fn is_in_vain(lost_since: &mut Option<Instant>, are_lost: bool) -> bool {
+    if !are_lost {
+        *lost_since = None;
+        return false;
+    }
+    lost_since.get_or_insert_with(Instant::now).elapsed() >= IO_DEADLINE
 }
 
 /// As the holder has it.
@@ -120,6 +127,27 @@ impl Shared {
         self.resuming.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Whether what waits to go on never will. Its users hang as long as that is open, and so does whoever takes it
+    /// away: they wait for lost copysets no longer than those of an agent that has lived on. Without an MDS nobody
+    /// knows what is lost.
+    async fn is_over(
+        &self,
+        error: &AgentError,
+        (cluster, volume): (&ClusterName, VolumeId),
+        lost_since: &mut Option<Instant>,
+    ) -> bool {
+        let are_lost = error.lacks_copysets() && self.has_mds(cluster, volume).await;
+        error.is_final() || is_in_vain(lost_since, are_lost)
+    }
+
+    /// Whether they answer to a question, with whatever.
+    async fn has_mds(&self, cluster: &ClusterName, volume: VolumeId) -> bool {
+        let Ok(connection) = self.connection(cluster).await else { return false };
+        let Ok(mds) = self.client(&connection) else { return false };
+        let answer = mds.with_deadline(MDS_DEADLINE).get_volume(volume).await;
+        answer.err().is_none_or(|error| error.kind != MdsErrorKind::Unavailable)
+    }
+
     /// Has what waits to go on under this handle end instead.
     pub(super) fn give_up(&self, handle: &str) {
         self.resuming().get(handle).inspect(|resuming| resuming.cancel());
@@ -152,7 +180,9 @@ impl Shared {
         given_up: CancellationToken,
     ) {
         let (Some(holder), volume) = (&self.holder, kept.volume()) else { return };
-        let (mut stopping, since) = (self.stopping.subscribe(), Instant::now());
+        let cluster = kept.wanted.cluster.clone();
+        let wanted = (&cluster, volume);
+        let (mut stopping, mut lost_since) = (self.stopping.subscribe(), None);
         loop {
             match self.try_resume(holder, &mut kept, &device).await {
                 // Left as it is if the agent has begun to end.
@@ -161,7 +191,7 @@ impl Shared {
                     *slot = Some(attachment);
                     return;
                 }
-                Err(error) if is_over(&error, since) => {
+                Err(error) if self.is_over(&error, wanted, &mut lost_since).await => {
                     tracing::error!(%volume, %error, "a device cannot go on");
                     break;
                 }
@@ -222,12 +252,15 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_cluster_that_does_not_come_back_is_not_waited_for_for_ever() {
-        let since = Instant::now();
-        let is_given_up = || is_over(&AgentError::Stopping, since);
-        tokio::time::advance(IO_DEADLINE / 2).await;
-        assert!(!is_given_up());
-        tokio::time::advance(IO_DEADLINE / 2).await;
-        assert!(is_given_up());
+    async fn lost_copysets_are_waited_for_only_for_so_long() {
+        let mut lost_since = None;
+        assert!(!is_in_vain(&mut lost_since, true));
+        tokio::time::advance(IO_DEADLINE - RESUME_POLL).await;
+        assert!(!is_in_vain(&mut lost_since, true));
+        assert!(!is_in_vain(&mut lost_since, false), "the MDS are away, too");
+        tokio::time::advance(IO_DEADLINE * 2).await;
+        assert!(!is_in_vain(&mut lost_since, true), "nobody knows since when");
+        tokio::time::advance(IO_DEADLINE).await;
+        assert!(is_in_vain(&mut lost_since, true));
     }
 }

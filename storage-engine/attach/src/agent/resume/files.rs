@@ -2,17 +2,22 @@
 
 use std::fs::File;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
-use curve_fs::FileSystem;
+use curve_client::BlockError;
+use curve_fs::{FileSystem, FsError};
 use tokio::sync::OwnedMutexGuard;
-use tokio::time::Instant;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::{RESUME_POLL, is_over, keep, let_go};
+use super::{RESUME_POLL, keep, let_go};
 use crate::agent::files::{Attached, KeptFiles, KeptMount, Mounted};
 use crate::agent::registry::Shared;
 use crate::agent::{AgentError, blocking};
 use crate::holder::Holder;
+
+/// Of one attempt to go on: twice what a request to the metaservers may wait.
+const RESUMED_WITHIN: Duration = Duration::from_secs(120);
 
 /// A mount whose users wait.
 struct Waiting {
@@ -69,11 +74,13 @@ impl Shared {
                 tracing::warn!(name = kept.name, %error, "nobody may keep a mount");
             }
         }
-        let (mut stopping, since) = (self.stopping.subscribe(), Instant::now());
+        let (mut stopping, mut lost_since) = (self.stopping.subscribe(), None);
+        let cluster = kept.key.0.clone();
+        let wanted = (&cluster, kept.sessions.file_system());
         let file_system = loop {
             match self.try_resume_files(holder, &mut kept, &spool).await {
                 Ok(file_system) => break file_system,
-                Err(error) if is_over(&error, since) => {
+                Err(error) if self.is_over(&error, wanted, &mut lost_since).await => {
                     tracing::error!(name, %error, "a file system cannot go on");
                     self.end_mounts(mounts).await;
                     return let_go(holder, name).await;
@@ -127,7 +134,11 @@ impl Shared {
         kept_next.await.map_err(AgentError::Holder)?;
         let own = std::mem::replace(kept, next);
         let mds = self.client(&self.connection(&own.key.0).await?)?;
-        let resumed = FileSystem::resume(&mds, &own.sessions, spool.clone()).await?;
+        let resuming = FileSystem::resume(&mds, &own.sessions, spool.clone());
+        let resumed = timeout(RESUMED_WITHIN, resuming).await.map_err(|_| {
+            let last = "it does not take what an earlier agent has done".to_owned();
+            FsError::Block(BlockError::Unavailable { last })
+        })??;
         self.files.use_cache(&resumed);
         Ok(resumed)
     }
