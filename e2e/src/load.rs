@@ -13,6 +13,8 @@ const VOLUME_BYTES: u64 = 256 << 20;
 const BLOCKS: u64 = VOLUME_BYTES / 4096;
 /// Writes under way at a time.
 const WRITERS: u64 = 16;
+/// Blocks of one write in 16; others have 16 at most.
+const LONG: u64 = 96;
 /// Within which writes must go on.
 const STALLED: Duration = Duration::from_secs(60);
 
@@ -104,7 +106,9 @@ impl Writer {
     async fn run(mut self, tolerant: bool) -> Result<()> {
         while !self.stop.load(Ordering::SeqCst) {
             self.random = self.random.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(11);
-            let blocks = 1 + (self.random >> 60);
+            // Long payloads take another way to the disk.
+            let is_long = (self.random >> 52).is_multiple_of(16);
+            let blocks = if is_long { LONG } else { 1 + (self.random >> 60) };
             let first = self.first + (self.random >> 20) % (BLOCKS / WRITERS - blocks);
             let version = self.ledger.sending(first, blocks);
             let data = pattern::fill(first, blocks, version);

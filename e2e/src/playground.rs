@@ -230,6 +230,15 @@ impl Playground {
         Ok(Frozen(pid))
     }
 
+    /// A child whose host is dead, until the value goes away.
+    pub fn kill_host_of(&self, name: &str) -> Result<Dead> {
+        let ports = self.ports()?.into_iter().filter(|port| port.process == name);
+        let ports = ports.map(|port| port.address.port()).collect();
+        let dead = Dead { ports, _frozen: self.freeze_child(name)? };
+        dead.filter("-I")?;
+        Ok(dead)
+    }
+
     fn pid_of(&self, name: &str) -> Result<Pid> {
         let pids = self.pids()?;
         let found = pids.iter().find(|(found, _)| found == name);
@@ -309,6 +318,33 @@ pub struct Frozen(Pid);
 impl Drop for Frozen {
     fn drop(&mut self) {
         let _ = kill(self.0, Signal::SIGCONT);
+    }
+}
+
+/// A process whose host seems to have lost its power: not even its kernel answers to those who call it.
+pub struct Dead {
+    ports: Vec<u16>,
+    _frozen: Frozen,
+}
+
+impl Dead {
+    /// What comes to these ports is dropped, or no more.
+    fn filter(&self, change: &str) -> Result<()> {
+        for port in &self.ports {
+            let rule = ["-w", change, "INPUT", "-i", "lo", "-p", "tcp", "--dport"];
+            let mut command = Command::new("iptables");
+            let status = command.args(rule).arg(port.to_string()).args(["-j", "DROP"]).status();
+            ensure!(status.context("run iptables")?.success(), "iptables {change} failed");
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Dead {
+    fn drop(&mut self) {
+        if let Err(error) = self.filter("-D") {
+            eprintln!("{error:#}");
+        }
     }
 }
 

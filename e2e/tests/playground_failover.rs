@@ -8,8 +8,9 @@ use anyhow::{Context, Result, ensure};
 use curve_client::Volume;
 use curve_client::pattern::Ledger;
 use curve_e2e::load::{Load, open, verify};
-use curve_e2e::playground::{Directory, Playground};
+use curve_e2e::playground::{Directory, Playground, run};
 use curve_e2e::wait;
+use nix::sched::{CloneFlags, unshare};
 use serde_json::Value;
 
 const HEALED: Duration = Duration::from_secs(90);
@@ -25,6 +26,8 @@ enum Fault {
     ChunkserverKilled,
     /// Only its silence tells: the election timeout comes first.
     ChunkserverSilent,
+    /// Nothing tells those who call it that it is not there.
+    HostDead,
     /// It is not on the data path.
     MdsKilled,
 }
@@ -34,7 +37,7 @@ impl Fault {
     fn wait_promised(self) -> Duration {
         match self {
             Fault::ChunkserverKilled => Duration::from_secs(2),
-            Fault::ChunkserverSilent => Duration::from_secs(5),
+            Fault::ChunkserverSilent | Fault::HostDead => Duration::from_secs(5),
             Fault::MdsKilled => Duration::from_millis(500),
         }
     }
@@ -46,6 +49,7 @@ fn leaders(playground: &Playground) -> Result<(String, String)> {
     let all = |kind: &str| status[kind].as_array().with_context(|| format!("no {kind}"));
     let name = |found: Option<&Value>| Some(found?["name"].as_str()?.to_owned());
     let device = all("devices")?.iter().max_by_key(|device| device["leaders"].as_u64());
+    println!("the busiest chunkserver leads {}", device.context("no chunkserver")?["leaders"]);
     let mds = all("mds")?.iter().find(|mds| mds["leader"] == true);
     Ok((name(device).context("no chunkserver")?, name(mds).context("no MDS leads")?))
 }
@@ -80,20 +84,28 @@ async fn longest_wait(
     })?;
     let load = Load::start(volume, ledger.clone(), false);
     load.progress(WRITES).await?;
-    let mut frozen = None;
+    let (mut frozen, mut dead) = (None, None);
     match fault {
         Fault::ChunkserverKilled => playground.kill_child(&chunkserver)?,
         Fault::ChunkserverSilent => frozen = Some(playground.freeze_child(&chunkserver)?),
+        Fault::HostDead => dead = Some(playground.kill_host_of(&chunkserver)?),
         Fault::MdsKilled => playground.kill_child(&mds)?,
     }
     load.progress(WRITES).await?;
     let longest = load.finish_slowest().await?;
-    drop(frozen);
+    drop((frozen, dead));
     Ok(longest)
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn writes_wait_for_seconds_at_most_when_a_process_dies_or_falls_silent() -> Result<()> {
+#[test]
+fn writes_wait_for_seconds_at_most_when_a_process_dies_or_falls_silent() -> Result<()> {
+    // The rules that drop a dead host's packets go with this network, however the test ends.
+    unshare(CloneFlags::CLONE_NEWNET).context("make a network: this test runs as root")?;
+    run("ip", &["link", "set", "lo", "up"])?;
+    tokio::runtime::Runtime::new()?.block_on(measure())
+}
+
+async fn measure() -> Result<()> {
     let asked = std::env::var("CURVE_FAILOVER_ROUNDS").ok().map(|text| text.parse()).transpose()?;
     // The test command must pass on a machine that has other work: 4 s were seen on a busy one.
     let (rounds, slack) = asked.map_or((ROUNDS, 3), |rounds: u32| (rounds, 1));
@@ -102,7 +114,8 @@ async fn writes_wait_for_seconds_at_most_when_a_process_dies_or_falls_silent() -
     playground.curve(&["volume", "create", "data", "--size", "256Mi"])?;
     let volume = open(&playground.config()).await?;
     let ledger: Arc<Ledger> = Arc::default();
-    for fault in [Fault::ChunkserverKilled, Fault::ChunkserverSilent, Fault::MdsKilled] {
+    let chunkservers = [Fault::ChunkserverKilled, Fault::ChunkserverSilent, Fault::HostDead];
+    for fault in chunkservers.into_iter().chain([Fault::MdsKilled]) {
         let mut waits = Vec::new();
         for _ in 0..rounds {
             waits.push(longest_wait(&playground, &volume, &ledger, fault).await?);

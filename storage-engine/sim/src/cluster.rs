@@ -102,6 +102,7 @@ impl Files {
             store: StoreOptions {
                 table_bytes_max: 32 << 10,
                 log_entries_pressed: 256,
+                payload_bytes_copied: 32 << 10,
                 ..StoreOptions::default()
             },
             recovery_rate_max: None,

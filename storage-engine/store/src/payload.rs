@@ -85,6 +85,8 @@ pub(crate) struct Gather {
     runs: Vec<Run>,
     /// Bytes of all.
     len: usize,
+    /// See `StoreOptions::payload_bytes_copied`.
+    copied_max: usize,
 }
 
 /// Neighbouring blocks, both on the device and in memory.
@@ -100,12 +102,10 @@ enum Source {
     Payload(Bytes),
 }
 
-/// Shorter payloads are copied: neighbours make one write.
-const COPY_MAX: usize = 256 << 10;
-
 impl Gather {
-    pub fn new(bytes_max: usize) -> Self {
-        Self { copied: AlignedBuf::with_capacity(bytes_max), runs: Vec::new(), len: 0 }
+    pub fn new(bytes_max: usize, copied_max: usize) -> Self {
+        let copied = AlignedBuf::with_capacity(bytes_max);
+        Self { copied, runs: Vec::new(), len: 0, copied_max }
     }
 
     pub fn clear(&mut self) {
@@ -120,7 +120,8 @@ impl Gather {
 
     pub fn add(&mut self, payload: &Bytes, blocks: &[BlockAddr]) {
         self.len += payload.len();
-        let copied = payload.len() <= COPY_MAX || !payload.as_ptr().addr().is_multiple_of(ALIGN);
+        let copied =
+            payload.len() <= self.copied_max || !payload.as_ptr().addr().is_multiple_of(ALIGN);
         let mut at = 0;
         for run in blocks.chunk_by(|one, next| one.block + 1 == next.block) {
             let bytes = payload.slice(at..at + run.len() * BLOCK_SIZE as usize);
@@ -194,7 +195,7 @@ mod tests {
 
     #[test]
     fn only_what_the_disk_cannot_take_is_copied_and_short_neighbours_are_one_write() {
-        let mut gather = Gather::new(1 << 20);
+        let mut gather = Gather::new(1 << 20, 256 << 10);
         gather.add(&payload(&[1], true), &blocks([7]));
         gather.add(&payload(&[2, 3], true), &blocks([8, 9]));
         let long: Vec<u8> = (10..80).collect();

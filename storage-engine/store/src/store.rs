@@ -41,6 +41,8 @@ const LOG_ENTRIES_PRESSED: u64 = 1 << 17;
 /// propose.
 const LOG_CARRIED_FROM: u64 = 11;
 
+/// From there on, a copy costs more than another write.
+const PAYLOAD_BYTES_COPIED: usize = 256 << 10;
 /// The tables of 60 GiB: with more on the device, those of what is in use should be among them.
 const TABLE_BYTES: u64 = 192 << 20;
 /// A long table's image takes 4 KiB at least, this many blocks listed 900 bytes.
@@ -76,6 +78,8 @@ pub struct StoreOptions {
     /// Sixteenths of the WAL in use from which entries that no purge can drop are written again at its
     /// end.
     pub log_carried_from: u64,
+    /// Payloads up to this length are copied on their way to the device, so that neighbours make one write.
+    pub payload_bytes_copied: usize,
     /// Tables of chunks kept in memory; others are read back from the device. Changes that no image
     /// has yet come on top.
     pub table_bytes_max: u64,
@@ -93,6 +97,7 @@ impl Default for StoreOptions {
             wal_full_wait: Duration::from_secs(10),
             log_entries_pressed: LOG_ENTRIES_PRESSED,
             log_carried_from: LOG_CARRIED_FROM,
+            payload_bytes_copied: PAYLOAD_BYTES_COPIED,
             table_bytes_max: TABLE_BYTES,
             table_blocks_listed: TABLE_BLOCKS_LISTED,
         }

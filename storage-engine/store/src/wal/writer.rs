@@ -129,10 +129,11 @@ const PAYLOADS_SOFT_MAX: usize = 4 << 20;
 
 impl Writer {
     pub fn new(core: Arc<Core>, next: Capture) -> Self {
+        let copied_max = core.options.payload_bytes_copied;
         Self {
             core,
             batch: BatchBuilder::new(),
-            payloads: Gather::new(PAYLOADS_SOFT_MAX + LogEntry::BYTES_MAX),
+            payloads: Gather::new(PAYLOADS_SOFT_MAX + LogEntry::BYTES_MAX, copied_max),
             freed: Vec::new(),
             next,
             cache: VecDeque::new(),

@@ -28,6 +28,14 @@ fn key_of(volume: VolumeId, number: u32) -> ChunkKey {
     chunk(sibling(volume, number / CHUNKS), number % CHUNKS)
 }
 
+/// In memory as the network leaves it, so that the disk can take it from there.
+fn aligned(bytes: &[u8]) -> Bytes {
+    let mut memory = vec![0; bytes.len() + 4096];
+    let at = memory.as_ptr().align_offset(4096);
+    memory[at..at + bytes.len()].copy_from_slice(bytes);
+    Bytes::from(memory).slice(at..at + bytes.len())
+}
+
 fn sibling(volume: VolumeId, n: u32) -> VolumeId {
     let mut bytes = volume.to_bytes();
     bytes[15] ^= (n as u8) << 4;
@@ -73,7 +81,7 @@ impl Command {
             position: LogPosition { term: self.term, node: node(), index },
             kind: 1,
             header: header.into(),
-            payload: Bytes::from(payload).into(),
+            payload: aligned(&payload).into(),
         }
     }
 
@@ -276,6 +284,7 @@ pub fn crash_options() -> StoreOptions {
         log_cache_bytes_max: 100_000,
         log_carried_from: 2,
         overlay_bytes_max: 1 << 20,
+        payload_bytes_copied: 8_000,
         table_bytes_max: 1_000,
         table_blocks_listed: 4,
         ..super::options()
