@@ -6,7 +6,6 @@
 
 mod blocking;
 mod codec;
-mod commits;
 mod core;
 mod election;
 #[cfg(feature = "fuzzing")]
@@ -29,6 +28,7 @@ mod replica;
 mod room;
 mod runtime;
 mod snapshot;
+mod thrift;
 mod types;
 pub mod witness;
 

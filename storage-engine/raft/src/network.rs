@@ -24,13 +24,14 @@ use crate::codec::message::{
     read_reply,
 };
 use crate::codec::{Malformed, Reader};
-use crate::commits::coalesce;
 use crate::heard::Heard;
 use crate::peers::{Lane, Link, Peers};
 use crate::replica::SnapshotData;
 use crate::snapshot::Sender;
+use crate::thrift::{self, Thrift};
 use crate::types::{
-    AppendRequest, AppendResponse, NodeId, TransferRequest, Types, Vote, VoteRequest, VoteResponse,
+    AppendRequest, AppendResponse, LogId, NodeId, TransferRequest, Types, Vote, VoteRequest,
+    VoteResponse,
 };
 
 /// Appends in flight per group and peer: more only makes batches smaller.
@@ -75,7 +76,8 @@ pub(crate) struct NetworkFactory {
 impl NetworkFactory {
     fn network(&self, target: NodeId, lane: Lane) -> Network {
         let target = target.0;
-        Network { shared: self.clone(), target, link: self.peers.link(target, lane) }
+        let link = self.peers.link(target, lane);
+        Network { shared: self.clone(), target, link, thrift: Thrift::default() }
     }
 }
 
@@ -99,12 +101,14 @@ pub(crate) struct Network {
     shared: NetworkFactory,
     target: DeviceId,
     link: Arc<Link>,
+    thrift: Thrift,
 }
 
 /// An append that was sent in this term, just after this time.
 struct SentAppend {
     term: u64,
     at: Instant,
+    awaited: Option<LogId>,
     answer: oneshot::Receiver<Frame>,
 }
 
@@ -117,10 +121,11 @@ impl Network {
     /// Queues an append; the answer comes later.
     async fn send_append(&self, request: AppendRequest) -> Result<SentAppend, Rpc> {
         let (term, at) = (request.vote.leader_id.term, Instant::now());
+        let awaited = thrift::awaited(&request);
         let (head, payload) = encode_append(request);
         let connection = self.connection().await?;
         let sent = connection.send(message::APPEND, self.shared.group.0, head, payload).await;
-        Ok(SentAppend { term, at, answer: sent.map_err(|error| broken(&error))? })
+        Ok(SentAppend { term, at, awaited, answer: sent.map_err(|error| broken(&error))? })
     }
 
     async fn append_answer(&self, sent: SentAppend) -> Result<AppendResponse, Rpc> {
@@ -131,6 +136,9 @@ impl Network {
         let response = decode_append_reply(accepted(frame)?).map_err(malformed)?;
         if !matches!(response, AppendResponse::HigherVote(_)) {
             self.shared.heard.note(sent.term, NodeId(self.target), sent.at);
+        }
+        if let Some(awaited) = sent.awaited {
+            self.thrift.on_answer(awaited, sent.at);
         }
         Ok(response)
     }
@@ -173,8 +181,9 @@ impl RaftNetworkV2<Types> for Network {
     where
         S: Stream<Item = AppendRequest> + OptionalSend + Unpin + 'static,
     {
+        self.thrift = Thrift::default();
         let this: &'s Self = self;
-        let sent = coalesce(input).then(move |request| async move {
+        let sent = this.thrift.clone().gather(input).then(move |request| async move {
             let prev = request.prev_log_id;
             let last = request.entries.last().map(|entry| entry.log_id).or(prev);
             (this.send_append(request).await, prev, last)
