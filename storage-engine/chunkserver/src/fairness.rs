@@ -5,7 +5,7 @@
 //! While there are both, each greedy one may have only so much under way (`beside`), but never less
 //! than the modest ones have; what else it asks for waits here, in order, but not for long. Volumes
 //! that are equally greedy are not held back: each gets what the others get, and depth is what makes
-//! commits cheap.
+//! commits cheap. Less than one request at a time is one with a rest after it.
 
 mod beside;
 
@@ -17,7 +17,7 @@ use std::time::Duration;
 use curve_types::VolumeId;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use self::beside::{Beside, Kind};
 
@@ -35,12 +35,21 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 /// A volume that asked for nothing for so long does not count any more: one that commits five times
 /// in a second does in between.
 const ACTIVE_FOR: Duration = Duration::from_millis(200);
+/// The same of a greedy one: what it writes in sequence comes back to this device after some chunks.
+const GREEDY_FOR: Duration = Duration::from_secs(2);
 /// A request that has waited for so long begins, whatever is under way: clients give up after
 /// seconds and ask again, which only makes more of it.
 const WAIT_MAX: Duration = Duration::from_millis(500);
 /// A request under way for so long counts no more: it may be stuck in a copyset without a quorum,
 /// which is no reason to hold back those to others.
 const COUNT_MAX: Duration = Duration::from_millis(500);
+/// A longer rest would be for a stall, not for what a request has cost. The eight pieces of a long write
+/// rest for less than `COUNT_MAX` together.
+const REST_MAX: Duration = Duration::from_millis(40);
+/// By so much a timer is late at most, which is made up for.
+const TIMER_SLACK: Duration = Duration::from_millis(2);
+/// Of `State::modest_requests`, some ten a second: for fewer nobody rests.
+const RESTS_FROM: u64 = 4;
 
 #[derive(Clone)]
 pub(crate) struct Fairness {
@@ -53,6 +62,10 @@ struct State {
     beside: Beside,
     /// What a greedy volume may have under way; `u64::MAX` if nobody needs that.
     limit: u64,
+    /// Of all modest volumes lately: each look forgets a quarter.
+    modest_requests: u64,
+    /// How many requests the busiest of them had under way on average, between the last two looks.
+    modest_depth: f64,
     looked: Instant,
     /// Of the next request that begins.
     number: u64,
@@ -69,6 +82,10 @@ struct Volume {
     /// The most that both were together since the last look, and between the two before.
     peak: u64,
     last_peak: u64,
+    /// What its requests took together since the last look, while it is modest.
+    busy: Duration,
+    /// By then a greedy one has rested enough for all that it has done.
+    rested: Option<Instant>,
     /// When it last asked for something.
     asked: Option<Instant>,
     waiting: VecDeque<(Request, oneshot::Sender<Turn>)>,
@@ -88,21 +105,24 @@ pub(crate) struct Turn {
     request: Request,
     number: u64,
     began: Instant,
-    succeeded: bool,
 }
 
 impl Turn {
-    /// What it takes is what such a request takes. Refusals are faster.
-    pub fn succeed(&mut self) {
-        self.succeeded = true;
+    /// The request, or a piece of it, is done: a greedy volume may have to rest now. What it took is
+    /// what such a request takes; refusals are faster.
+    pub async fn succeed(&mut self) {
+        let until = self.fairness.lock().on_success(self.request, self.began, Instant::now());
+        if let Some(until) = until {
+            sleep_until(until).await;
+        }
+        self.began = Instant::now();
     }
 }
 
 impl Drop for Turn {
     fn drop(&mut self) {
         let now = Instant::now();
-        let took = self.succeeded.then(|| now.saturating_duration_since(self.began));
-        let next = self.fairness.lock().end(self.request, self.number, took, now);
+        let next = self.fairness.lock().end(self.request, self.number, now);
         for (request, number, waiting) in next {
             // Whoever stopped waiting just now gives it back.
             drop(waiting.send(self.fairness.turn_of(request, number, now)));
@@ -121,7 +141,7 @@ impl Fairness {
     }
 
     fn turn_of(&self, request: Request, number: u64, began: Instant) -> Turn {
-        Turn { fairness: self.clone(), request, number, began, succeeded: false }
+        Turn { fairness: self.clone(), request, number, began }
     }
 
     /// Whether the volume is greedy beside a modest one.
@@ -162,7 +182,15 @@ impl Fairness {
 impl State {
     fn new(now: Instant) -> Self {
         let (volumes, beside) = (HashMap::new(), Beside::new(now));
-        Self { volumes, beside, limit: u64::MAX, looked: now, number: 0 }
+        Self {
+            volumes,
+            beside,
+            limit: u64::MAX,
+            modest_requests: 0,
+            modest_depth: 0.0,
+            looked: now,
+            number: 0,
+        }
     }
 
     /// The number of the request if it begins now.
@@ -196,22 +224,34 @@ impl State {
         number
     }
 
-    /// Those of the volume that may begin now that a request has ended; `took` if it says
-    /// something.
+    /// Until when the volume has to rest, if at all.
+    fn on_success(&mut self, request: Request, began: Instant, now: Instant) -> Option<Instant> {
+        let volume = self.volumes.get_mut(&request.volume)?;
+        let took = now.saturating_duration_since(began);
+        if !volume.greedy {
+            volume.busy += took;
+            self.modest_requests += 1;
+            self.beside.on_end(request.kind, took);
+            return None;
+        }
+        let depth = self.modest_depth.max(self.beside.limit() as f64 / SMALL_COST as f64);
+        if self.limit == u64::MAX || self.modest_requests < RESTS_FROM || depth >= 1.0 {
+            return None;
+        }
+        let from = volume.rested.filter(|rested| *rested + TIMER_SLACK >= began).unwrap_or(began);
+        volume.rested = Some((from + took.div_f64(depth)).min(now + REST_MAX));
+        volume.rested.filter(|rested| *rested > now)
+    }
+
+    /// Those of the volume that may begin now that a request has ended.
     fn end(
         &mut self,
         request: Request,
         number: u64,
-        took: Option<Duration>,
         now: Instant,
     ) -> Vec<(Request, u64, oneshot::Sender<Turn>)> {
         self.look(now);
         let Some(volume) = self.volumes.get_mut(&request.volume) else { return Vec::new() };
-        if let Some(took) = took
-            && !volume.greedy
-        {
-            self.beside.on_end(request.kind, took);
-        }
         volume.forget(number);
         let mut next = Vec::new();
         while let Some(request) = volume.first_waiting()
@@ -228,21 +268,28 @@ impl State {
     /// Now and then, as it looks at every volume: who is greedy, and what those may have.
     fn look(&mut self, now: Instant) {
         let ago = |then: Instant| now.saturating_duration_since(then);
-        if ago(self.looked) < LOOK_INTERVAL {
+        let interval = ago(self.looked);
+        if interval < LOOK_INTERVAL {
             return;
         }
         self.looked = now;
+        (self.modest_requests, self.modest_depth) = (self.modest_requests * 3 / 4, 0.0);
         let is_active = |volume: &Volume| {
+            let active_for = if volume.greedy { GREEDY_FOR } else { ACTIVE_FOR };
             !volume.under_way.is_empty()
                 || !volume.waiting.is_empty()
-                || volume.asked.is_some_and(|at| ago(at) < ACTIVE_FOR)
+                || volume.asked.is_some_and(|at| ago(at) < active_for)
         };
         self.volumes.retain(|_, volume| is_active(volume));
         let greediest = self.volumes.values().map(|volume| volume.peak).max().unwrap_or(0);
         let mut modest = None;
         for volume in self.volumes.values_mut() {
-            volume.greedy = volume.peak > MODEST.max(greediest / MODEST_PART);
+            if volume.peak > 0 {
+                volume.greedy = volume.peak > MODEST.max(greediest / MODEST_PART);
+            }
+            let depth = std::mem::take(&mut volume.busy).div_duration_f64(interval);
             if !volume.greedy {
+                self.modest_depth = self.modest_depth.max(depth);
                 modest = modest.max(Some(volume.peak.max(volume.last_peak)));
             }
             volume.last_peak = std::mem::take(&mut volume.peak);

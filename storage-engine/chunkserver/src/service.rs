@@ -222,15 +222,20 @@ impl Inner {
             _ => None,
         };
         let payload = Payload::at_end(payload, &frame.sums);
-        let answer = match command {
-            Command::Write { range, writer, .. }
+        let answer = match (command, &mut turn) {
+            (Command::Write { range, writer, .. }, Some(turn))
                 if range.has_whole_blocks() && self.fairness.holds_back(range.key.volume) =>
             {
-                propose_in_pieces(&group, (range, writer), payload, asker).await?
+                propose_in_pieces(&group, (range, writer), payload, turn, asker).await?
             }
-            _ => leader::propose(&group, header, payload).await?,
+            (_, turn) => {
+                let answer = leader::propose(&group, header, payload).await?;
+                if let Some(turn) = turn {
+                    turn.succeed().await;
+                }
+                answer
+            }
         };
-        turn.iter_mut().for_each(Turn::succeed);
         Ok((answer, Bytes::new()))
     }
 
@@ -255,7 +260,9 @@ impl Inner {
         for _ in 0..=u64::from(read.range.len).div_ceil(BLOCK_SIZE) + 1 {
             let error = match self.read_once(&group, &replica, read).await? {
                 Ok(bytes) => {
-                    turn.iter_mut().for_each(Turn::succeed);
+                    if let Some(turn) = &mut turn {
+                        turn.succeed().await;
+                    }
                     return Ok(bytes);
                 }
                 Err(error) => error,
@@ -371,6 +378,7 @@ async fn propose_in_pieces(
     group: &GroupHandle,
     (range, writer): (ChunkRange, Writer),
     payload: Payload,
+    turn: &mut Turn,
     asker: &Replier,
 ) -> Result<Bytes, ChunkError> {
     let (began, blocks) = (Instant::now(), payload.len() / BLOCK_SIZE as usize);
@@ -389,6 +397,7 @@ async fn propose_in_pieces(
         if !matches!(decode_reply(&answer), Ok(Ok(_))) {
             break;
         }
+        turn.succeed().await;
         first = end;
     }
     Ok(answer)

@@ -3,7 +3,7 @@
 //! makes its requests slower it is too much, else still more is tried the next time.
 //!
 //! So a disk that takes much at a time without getting slower is made use of, and where each
-//! request delays the others a greedy volume is down to one at a time. Each try is compared with
+//! request delays the others a greedy volume is down to one now and then. Each try is compared with
 //! what was seen just before it: what else makes requests slow does so to both.
 
 use std::time::Duration;
@@ -12,8 +12,9 @@ use tokio::time::Instant;
 
 use super::SMALL_COST;
 
-/// What a greedy volume may have at least.
-pub(super) const LEAST: u64 = SMALL_COST;
+/// What a greedy volume may have at least: one request, for an eighth of the time. Where three replicas share
+/// two cores, more doubles the p99 of others.
+pub(super) const LEAST: u64 = SMALL_COST / 8;
 /// And at most, of which several of the largest requests are a part.
 const MOST: u64 = 16 << 20;
 /// Requests that say something of their median.
@@ -42,8 +43,8 @@ pub(super) struct Beside {
     rest_until: Instant,
     /// What requests of modest volumes took in this phase, by kind.
     seen: [Vec<Duration>; 2],
-    /// Their medians when greedy volumes had the least, as far as they were known.
-    at_least: [Option<Duration>; 2],
+    /// The same when greedy volumes had the least, as far as they were known.
+    at_least: [Option<Latency>; 2],
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -101,7 +102,11 @@ impl Beside {
         match self.phase {
             Phase::Least => {
                 if has_seen || lasted >= LEAST_MAX {
-                    self.at_least = [0, 1].map(|kind| median(&mut self.seen[kind]));
+                    self.at_least = [0, 1].map(|kind| Latency::of(&mut self.seen[kind]));
+                    if !has_seen {
+                        // Nothing could show that less is needed.
+                        self.more = self.more.max(2 * SMALL_COST);
+                    }
                     let rests = now < self.rest_until;
                     self.begin(if rests { Phase::Least } else { Phase::Try }, now);
                 }
@@ -130,19 +135,29 @@ impl Beside {
 
     /// Whether requests take more than `times / parts` of what they took at the least. A little is too
     /// much: a volume is on several devices, of which each tries for itself, so that a try on this one
-    /// changes only a part of what delays its requests.
+    /// changes only a part of what delays its requests. The tail, which tells first, varies more by chance.
     fn is_slower(&mut self, times: u32, parts: u32) -> bool {
-        let of_kind = |(seen, least): (&mut Vec<Duration>, Option<Duration>)| {
-            Some(median(seen)? * parts > least? * times)
+        let of_kind = |(seen, least): (&mut Vec<Duration>, Option<Latency>)| {
+            let (seen, least) = (Latency::of(seen)?, least?);
+            Some(seen.median * parts > least.median * times || seen.p90 * 2 > least.p90 * 3)
         };
         self.seen.iter_mut().zip(self.at_least).filter_map(of_kind).any(|slower| slower)
     }
 }
 
-/// None of too few.
-fn median(seen: &mut [Duration]) -> Option<Duration> {
-    let middle = seen.len() / 2;
-    (seen.len() >= SEEN_MIN).then(|| *seen.select_nth_unstable(middle).1)
+#[derive(Clone, Copy)]
+struct Latency {
+    median: Duration,
+    p90: Duration,
+}
+
+impl Latency {
+    /// None of too few.
+    fn of(seen: &mut [Duration]) -> Option<Self> {
+        seen.sort_unstable();
+        let count = seen.len();
+        (count >= SEEN_MIN).then(|| Self { median: seen[count / 2], p90: seen[count * 9 / 10] })
+    }
 }
 
 #[cfg(test)]
@@ -217,6 +232,16 @@ mod tests {
         let mut rig = Rig::new(0);
         let limits = rig.run(Duration::from_secs(60), |_| 0);
         assert!(limits[450..].contains(&MOST), "{limits:?}");
+    }
+
+    #[test]
+    fn a_try_fails_that_only_makes_the_tail_longer() {
+        let mut rig = Rig::new(40);
+        rig.run(LOOK, |_| 700);
+        assert_eq!(rig.beside.phase, Phase::Try);
+        (0..8).for_each(|_| rig.beside.on_end(Kind::Write, Duration::from_millis(10)));
+        rig.run(LOOK, |_| 700);
+        assert_eq!(rig.beside.phase, Phase::Least);
     }
 
     #[test]

@@ -197,7 +197,45 @@ async fn refusals_say_nothing_of_what_requests_take() {
         assert!(fairness.lock().beside.has_seen_nothing());
     }
     let mut turn = fairness.write(volume(2), SMALL).await;
-    turn.succeed();
+    turn.succeed().await;
     drop(turn);
     assert!(!fairness.lock().beside.has_seen_nothing());
+}
+
+/// For how long a greedy volume rests after a request of 2 ms, when a modest one has just had so many of 1 ms.
+async fn rest_beside(requests: u32) -> Duration {
+    const MS: Duration = Duration::from_millis(1);
+    let fairness = Fairness::new(Counter::default());
+    let mut greedy = Load::of(&fairness, 1, SMALL, 100).await;
+    for _ in 0..requests {
+        let mut turn = fairness.write(volume(2), SMALL).await;
+        tokio::time::advance(MS).await;
+        turn.succeed().await;
+    }
+    tokio::time::advance(LOOK_INTERVAL - MS * requests).await;
+    greedy.end().await;
+    let mut turn = fairness.write(volume(1), SMALL).await;
+    tokio::time::advance(MS * 2).await;
+    let done = Instant::now();
+    turn.succeed().await;
+    done.elapsed()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_greedy_volume_rests_beside_a_busy_modest_one_but_gets_as_much_time() {
+    for (requests, rest_ms) in [(0, 0), (1, 0), (10, 14), (50, 2)] {
+        assert_eq!(rest_beside(requests).await.as_millis(), rest_ms, "beside {requests}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_volume_that_was_at_other_devices_for_a_while_is_still_greedy() {
+    let (fairness, mut greedy, mut modest) = greedy_and_modest().await;
+    greedy.end().await;
+    for look in 2..25 {
+        later().await;
+        modest.end().await;
+        modest.ask(SMALL, 1).await;
+        assert_eq!(fairness.holds_back(volume(1)), LOOK_INTERVAL * look < GREEDY_FOR, "{look}");
+    }
 }
