@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use curve_client::BlockDevice;
 use curve_wire::with_causes;
+use rustix::net::sockopt::set_socket_send_buffer_size;
 use tokio::net::UnixListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -18,6 +19,8 @@ use crate::private_socket::{self, BindError, SocketFile};
 
 /// Clients at a time; nbdcopy opens 4, qemu 1.
 const CONNECTIONS_MAX: usize = 16;
+/// With the usual 208 KiB, server and client wake each other five times for a read of 1 MiB.
+const SEND_BUFFER: usize = 2 << 20;
 /// Pause after accept failed, typically for want of descriptors.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 /// After a stop, how long clients get to take their last replies.
@@ -84,5 +87,6 @@ async fn accept(
 ) -> io::Result<(tokio::net::UnixStream, tokio::sync::OwnedSemaphorePermit)> {
     let slot = slots.clone().acquire_owned().await.expect("never closed");
     let (stream, _) = listener.accept().await?;
+    set_socket_send_buffer_size(&stream, SEND_BUFFER)?;
     Ok((stream, slot))
 }
