@@ -30,7 +30,7 @@ use self::kernel::{
     value,
 };
 use crate::errno;
-use crate::fuse::{Answer, MountOptions, Operation, Request, Server, Session, take_away};
+use crate::fuse::{Answer, Listing, MountOptions, Operation, Request, Server, Session, take_away};
 
 /// Of an S3 server that answers after 100 ms, one reader then gets 80 MiB/s. CephFS reads as far ahead.
 const READ_AHEAD_KIB: u32 = 8 << 10;
@@ -259,7 +259,8 @@ impl Mount {
             }
             Operation::Opendir => Ok(Answer::Opened { handle: fs.open_file(ino)?, flags: 0 }),
             Operation::Readdir { cookie, size, with_attributes } => {
-                let entries = fs.list(ino, cookie, with_attributes).await?;
+                let count = Listing::entries_max(size, with_attributes);
+                let entries = fs.list(ino, cookie, count, with_attributes).await?;
                 Ok(Answer::Listed(listing(&entries, size, with_attributes)))
             }
             Operation::Releasedir(fuse_release_in { fh, .. }) => fs.close_file(fh).await.map(done),

@@ -321,7 +321,7 @@ impl FileSystem {
             // If that is refused, the cluster is asked for each change as before.
             let _ = this.hand_over(&[directory], Kind::Delegate).await;
             if this.shared.cache.lacks_names(directory) {
-                let _ = this.list(directory, 0, false).await;
+                let _ = this.list(directory, 0, u32::MAX, false).await;
             }
         });
     }

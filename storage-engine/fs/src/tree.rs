@@ -166,14 +166,17 @@ impl FileSystem {
         }
     }
 
-    /// Entries after a cookie; 0 begins.
+    /// Entries after a cookie, of which the caller has room for `count`; 0 begins.
     pub async fn list(
         &self,
         ino: Ino,
         cookie: u64,
+        count: u32,
         with_attributes: bool,
     ) -> Result<Vec<DirectoryEntry>, FsError> {
-        let asked = ListDirectory { ino: ino.0, cookie, count_max: u32::MAX, with_attributes };
+        // The first answer is to have all of a small directory, which is known from then on.
+        let count_max = if cookie == 0 { u32::MAX } else { count };
+        let asked = ListDirectory { ino: ino.0, cookie, count_max, with_attributes };
         let facts = self.ask(ino, file_question::Kind::List(asked)).await?;
         // Metaservers keep neither; no other entry has such a cookie.
         let every_directory = [(1, ".", ino.0), (2, "..", facts.ino)]

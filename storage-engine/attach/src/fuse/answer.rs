@@ -179,6 +179,12 @@ impl Listing {
         Self { bytes: Vec::with_capacity(size), size, with_attributes }
     }
 
+    /// How many entries with the shortest of names there is room for.
+    pub fn entries_max(size: u32, with_attributes: bool) -> u32 {
+        const SHORTEST: usize = 32;
+        size / (SHORTEST + if with_attributes { size_of::<fuse_entry_out>() } else { 0 }) as u32
+    }
+
     /// Whether there was room.
     pub fn add(&mut self, listed: &Listed<'_>) -> bool {
         let Listed { inode, cookie, mode, name, attributes } = *listed;
