@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use curve_types::LimitsChange;
+use curve_types::{LimitsChange, StripeUnit};
 
 use crate::error::CsiError;
 use crate::handle::ClusterName;
@@ -12,6 +12,7 @@ use crate::limits;
 pub const CLUSTER: &str = "cluster";
 /// Key of the pool parameter.
 pub const POOL: &str = "pool";
+const STRIPE_UNIT: &str = "stripeUnit";
 /// The pool that a cluster has when nobody made one.
 const POOL_DEFAULT: &str = "default";
 /// Keys that Kubernetes adds by itself to parameters.
@@ -25,29 +26,36 @@ pub struct Parameters {
     pub cluster: ClusterName,
     pub pool: String,
     pub limits: LimitsChange,
+    pub stripe_unit: StripeUnit,
 }
 
 impl Parameters {
     /// Refuses an unknown key, since it is most likely a misspelt known one. `None` only if the
     /// map names no cluster.
     pub fn parse(map: &HashMap<String, String>) -> Result<Option<Self>, CsiError> {
-        let is_known = |key: &str| [CLUSTER, POOL].contains(&key) || limits::is_limit(key);
+        let is_known =
+            |key: &str| [CLUSTER, POOL, STRIPE_UNIT].contains(&key) || limits::is_limit(key);
         if let Some(unknown) = unknown_keys(map, is_known) {
             let reason = format!(
                 "unknown parameter {unknown}; known are {CLUSTER} (NAMESPACE/NAME of the \
-                 CurveCluster), {POOL} (default {POOL_DEFAULT}), {} and {KUBERNETES_PREFIX}*",
+                 CurveCluster), {POOL} (default {POOL_DEFAULT}), {STRIPE_UNIT}, {} and \
+                 {KUBERNETES_PREFIX}*",
                 limits::known()
             );
             return Err(CsiError::invalid("parameters", reason));
         }
         let limits = limits::parse("parameters", map)?;
+        let stripe_unit = map
+            .get(STRIPE_UNIT)
+            .map_or(Ok(StripeUnit::default()), |text| text.parse())
+            .map_err(|error| CsiError::invalid("parameters", format!("{STRIPE_UNIT}: {error}")))?;
         let Some(cluster) = map.get(CLUSTER) else { return Ok(None) };
         let cluster = parse_cluster("parameters", cluster)?;
         let pool = map.get(POOL).map_or(POOL_DEFAULT, String::as_str);
         if pool.is_empty() {
             return Err(CsiError::invalid("parameters", "pool is empty: name one or leave it out"));
         }
-        Ok(Some(Self { cluster, pool: pool.to_owned(), limits }))
+        Ok(Some(Self { cluster, pool: pool.to_owned(), limits, stripe_unit }))
     }
 
     /// As `parse`, where a cluster must be named.

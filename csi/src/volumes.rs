@@ -7,7 +7,7 @@ pub mod mds;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use curve_types::{ClusterId, LimitsChange, VolumeId, VolumeLimits};
+use curve_types::{ClusterId, LimitsChange, StripeUnit, VolumeId, VolumeLimits};
 use thiserror::Error;
 
 use crate::capability::Sharing;
@@ -26,6 +26,7 @@ pub struct VolumeInfo {
     /// On its way out: it can only be deleted again.
     pub deleting: bool,
     pub limits: VolumeLimits,
+    pub stripe_unit: StripeUnit,
     /// The snapshot that it was made from, which may be gone by now.
     pub source: Option<VolumeId>,
 }
@@ -68,6 +69,8 @@ pub struct NewVolume<'a> {
     /// Bytes.
     pub size: u64,
     pub limits: VolumeLimits,
+    /// Ignored if there is a source.
+    pub stripe_unit: StripeUnit,
     /// A snapshot in the same pool, not larger, whose data it begins with.
     pub source: Option<VolumeId>,
 }

@@ -72,8 +72,25 @@ impl Scene {
 #[test]
 fn a_snapshot_keeps_what_was_there_and_a_clone_and_a_rollback_bring_it_back() -> Result<()> {
     let scene = Scene::start("snap")?;
+    scene.playground.curve(&["volume", "create", "data", "--size", "64Mi"])?;
+    snapshot_clone_and_roll_back(scene)
+}
+
+#[test]
+fn snapshots_and_clones_of_a_striped_volume_are_striped_alike() -> Result<()> {
+    let scene = Scene::start("stripe")?;
+    let create = |unit| ["volume", "create", "data", "--size", "64Mi", "--stripe-unit", unit];
+    scene.refused(&create("100Ki"), "a power of two from 64Ki to 4Mi")?;
+    ensure!(scene.json(&create("64Ki"))?["stripe_unit"] == 65536);
+    scene.refused(&create("1Mi"), "stripe unit 64 KiB")?;
+    scene.once("data", &["write -P 1 0 4M", "write -z 100k 3M", "read -P 0 100k 3M"])?;
+    scene.once("data", &["read -P 1 -l 100k 0 4M", "read -P 1 -s 3172k -l 924k 0 4M"])?;
+    snapshot_clone_and_roll_back(scene)
+}
+
+/// Of the volume "data", which has 64 MiB.
+fn snapshot_clone_and_roll_back(scene: Scene) -> Result<()> {
     let curve = |args: &[&str]| scene.playground.curve(args);
-    curve(&["volume", "create", "data", "--size", "64Mi"])?;
     let mut export = scene.export("data", &[])?;
     scene.io("data", &["write -P 0xaa 0 16M", "write -P 0xab 32M 4k"])?;
     // While it is attached.

@@ -94,7 +94,8 @@ async fn create_or_find(
         .call(cluster, "create the volume", |service| async move {
             let (name, pool) = (plan.name.as_str(), plan.parameters.pool.as_str());
             let limits = plan.limits(VolumeLimits::default());
-            service.create(NewVolume { name, pool, size, limits, source }).await
+            let stripe_unit = plan.parameters.stripe_unit;
+            service.create(NewVolume { name, pool, size, limits, stripe_unit, source }).await
         })
         .await;
     let found = match created {
@@ -126,6 +127,8 @@ fn check_existing(plan: &Plan, size: u64, found: &VolumeInfo) -> Result<(), CsiE
         format!("in pool {} instead of {}", found.pool, plan.parameters.pool)
     } else if !plan.range.contains(found.size) {
         format!("with {} instead of {}", ByteSize(found.size), ByteSize(size))
+    } else if found.source.is_none() && found.stripe_unit != plan.parameters.stripe_unit {
+        format!("with stripe unit {} instead of {}", found.stripe_unit, plan.parameters.stripe_unit)
     } else if plan.limits(found.limits) != found.limits {
         format!("with limits {} instead of {}", found.limits, plan.limits(found.limits))
     } else {

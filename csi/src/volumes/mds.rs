@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use curve_client::{CreateVolume, MdsClient, MdsError, MdsErrorKind, VolumeBy};
-use curve_types::{ClusterId, LimitsChange, VolumeId};
+use curve_types::{ClusterId, LimitsChange, StripeUnit, VolumeId};
 use curve_wire::proto;
 
 use super::directories::Attached;
@@ -39,10 +39,10 @@ impl VolumeService for Mds {
     }
 
     async fn create(&self, volume: NewVolume<'_>) -> Result<VolumeInfo, VolumeError> {
-        let NewVolume { name, pool, size, limits, source } = volume;
+        let NewVolume { name, pool, size, limits, stripe_unit, source } = volume;
         let (name, pool) = (name.to_owned(), pool.to_owned());
         let source = source.map(VolumeBy::from);
-        let volume = CreateVolume { name, pool, size, limits, source };
+        let volume = CreateVolume { name, pool, size, limits, stripe_unit, source };
         volume_info(self.client.create_volume(volume).await.map_err(error)?)
     }
 
@@ -180,6 +180,8 @@ fn volume_info(volume: proto::Volume) -> Result<VolumeInfo, VolumeError> {
         return Err(VolumeError::Missing(format!("{} is a snapshot, not a volume", volume.name)));
     }
     let source = Some(&volume.source_id).filter(|bytes| !bytes.is_empty());
+    let stripe_unit = StripeUnit::try_from(volume.stripe_unit)
+        .map_err(|error| VolumeError::Failed(error.to_string()))?;
     Ok(VolumeInfo {
         id: volume_id("volume id", &volume.id)?,
         name: volume.name,
@@ -188,6 +190,7 @@ fn volume_info(volume: proto::Volume) -> Result<VolumeInfo, VolumeError> {
         nodes: volume.published_nodes,
         deleting: volume.deleting,
         limits: volume.limits.unwrap_or_default().into(),
+        stripe_unit,
         source: source.map(|bytes| volume_id("source id", bytes)).transpose()?,
     })
 }

@@ -312,3 +312,21 @@ async fn an_attributes_class_changes_what_it_names_and_nothing_else() {
     let answer = driver.controller.validate_volume_capabilities(validate(&[("x", "1")])).await;
     assert!(answer.expect("asked").into_inner().confirmed.is_none());
 }
+
+#[tokio::test]
+async fn a_volume_is_striped_as_its_storage_class_says() {
+    let mut driver = Driver::start();
+    let request = |unit| {
+        let mut request = create_request("pvc-1", MIB, block(Mode::SingleNodeWriter));
+        request.parameters.extend(map(&[("stripeUnit", unit)]));
+        request
+    };
+    driver.create(request("128Ki")).await;
+    for (unit, code, words) in [
+        ("1Mi", Code::AlreadyExists, "stripe unit 128 KiB instead of 1 MiB"),
+        ("3Mi", Code::InvalidArgument, "64Ki to 4Mi"),
+    ] {
+        let error = driver.controller.create_volume(request(unit)).await.expect_err(unit);
+        assert!(error.code() == code && error.message().contains(words), "{error}");
+    }
+}

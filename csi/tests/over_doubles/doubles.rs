@@ -203,7 +203,7 @@ impl VolumeService for MemoryMds {
 
     async fn create(&self, volume: NewVolume<'_>) -> Result<VolumeInfo, VolumeError> {
         self.begin("create")?;
-        let NewVolume { name, pool, size, limits, source } = volume;
+        let NewVolume { name, pool, size, limits, stripe_unit, source } = volume;
         if pool != "default" {
             return Err(VolumeError::Missing(format!("pool is {pool:?}: expected one of default")));
         }
@@ -223,6 +223,7 @@ impl VolumeService for MemoryMds {
             nodes: Vec::new(),
             deleting: false,
             limits,
+            stripe_unit,
             source,
         };
         if let Some(source) = source {

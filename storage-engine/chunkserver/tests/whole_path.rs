@@ -221,6 +221,7 @@ impl Cluster {
             pool: "default".into(),
             size,
             limits: Default::default(),
+            stripe_unit: Default::default(),
             source: None,
         };
         self.client.create_volume(volume).await?;

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use curve_types::{ClusterId, Epoch, PoolId, SessionId, VolumeId, VolumeLimits};
+use curve_types::{ClusterId, Epoch, PoolId, SessionId, StripeUnit, VolumeId, VolumeLimits};
 use curve_wire::auth::{Credentials, Key, Principal};
 use curve_wire::proto;
 use serde::{Deserialize, Serialize};
@@ -27,6 +27,8 @@ pub struct Session {
     /// were limits.
     #[serde(default)]
     pub limits: VolumeLimits,
+    #[serde(default)]
+    pub stripe_unit: StripeUnit,
     /// 64 hexadecimal digits.
     key: String,
 }
@@ -54,6 +56,8 @@ impl TryFrom<proto::Session> for Session {
         let volume =
             from.volume_id[..].try_into().map_err(|_| SessionError { field: "volume_id" })?;
         let key: [u8; 32] = from.key[..].try_into().map_err(|_| SessionError { field: "key" })?;
+        let stripe_unit =
+            from.stripe_unit.try_into().map_err(|_| SessionError { field: "stripe_unit" })?;
         Ok(Self {
             cluster: ClusterId::from_bytes(cluster),
             id: SessionId(from.id),
@@ -65,6 +69,7 @@ impl TryFrom<proto::Session> for Session {
             lease_ms: from.lease_ms,
             read_only: from.read_only,
             limits: from.limits.unwrap_or_default().into(),
+            stripe_unit,
             key: Key(key).to_hex(),
         })
     }

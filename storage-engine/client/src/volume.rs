@@ -23,8 +23,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use curve_types::{
-    BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE, ChunkIndex, ChunkKey, ShardRange, VolumeId,
-    chunk_shard, split_range,
+    BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE, ChunkIndex, ChunkKey, STRIPE_WIDTH, ShardRange,
+    VolumeId, chunk_shard,
 };
 use curve_wire::chunk::{
     Changes, ChunkRange, Command, KIND_CHANGES, KIND_PROPOSE, KIND_READ, Read, Writer,
@@ -114,12 +114,14 @@ impl Volume {
     /// few.
     pub async fn changes(&self, base: Option<VolumeId>) -> Result<Vec<Range<u64>>, BlockError> {
         let size = self.shared.size.load(Ordering::Relaxed);
-        let chunks = (0..size.div_ceil(CHUNK_SIZE) as u32).map(ChunkIndex);
-        let asked = chunks.map(|index| self.shared.changes(index, base));
-        let mut answers = stream::iter(asked).buffered(PIECES_IN_FLIGHT);
+        let chunks = self.shared.session.stripe_unit.split(0..size);
+        let asked = chunks.map(|span| self.shared.changes(span.index, base));
+        let mut sets = stream::iter(asked).buffered(PIECES_IN_FLIGHT).chunks(STRIPE_WIDTH as usize);
         let mut ranges = Vec::new();
-        while let Some(found) = answers.next().await {
-            found?.into_iter().for_each(|range| join_range(&mut ranges, range));
+        while let Some(answers) = sets.next().await {
+            let mut found = answers.into_iter().collect::<Result<Vec<_>, _>>()?.concat();
+            found.sort_unstable_by_key(|range| range.start);
+            found.into_iter().for_each(|range| join_range(&mut ranges, range));
         }
         Ok(ranges)
     }
@@ -269,14 +271,6 @@ impl Change {
             Self::Discard => Command::Discard { range, writer },
         }
     }
-
-    /// Most bytes per request. Only a write carries data.
-    fn piece_len_max(&self) -> u64 {
-        match self {
-            Self::Write(_) => PIECE_LEN_MAX,
-            Self::Zero | Self::Discard => CHUNK_SIZE,
-        }
-    }
 }
 
 /// Adds a range behind all others.
@@ -342,11 +336,14 @@ impl Shared {
         }
     }
 
-    /// Requests for `range`, none longer than `piece_len_max`.
-    fn pieces(&self, range: &Range<u64>, piece_len_max: u64) -> Vec<Piece> {
-        let volume = self.session.volume;
+    /// Requests for `range`, in order. One that has data lies in one stripe unit, others take all
+    /// that a chunk has of the range.
+    fn pieces(&self, range: &Range<u64>, has_data: bool) -> Vec<Piece> {
+        let Session { volume, stripe_unit, .. } = self.session;
+        let piece_len_max =
+            if has_data { PIECE_LEN_MAX.min(stripe_unit.bytes()) } else { CHUNK_SIZE };
         let mut pieces = Vec::new();
-        for span in split_range(range.start, range.end - range.start) {
+        for span in stripe_unit.split(range.clone()) {
             let key = ChunkKey { volume, index: span.index };
             let end = span.offset + span.len;
             let mut offset = span.offset;
@@ -354,12 +351,13 @@ impl Shared {
                 // Cut at multiples, so that no block is split between two requests.
                 let stop = (u64::from(offset) / piece_len_max + 1) * piece_len_max;
                 let stop = stop.min(u64::from(end)) as u32;
-                let at = u64::from(key.index.0) * CHUNK_SIZE + u64::from(offset) - range.start;
+                let at = stripe_unit.volume_offset(key.index, offset) - range.start;
                 let len = stop - offset;
                 pieces.push(Piece { range: ChunkRange { key, offset, len }, at: at as usize });
                 offset = stop;
             }
         }
+        pieces.sort_unstable_by_key(|piece| piece.at);
         pieces
     }
 
@@ -389,7 +387,7 @@ impl Shared {
         drop(self.admit(Direction::Read, len).await?);
         let _reservation = self.reserve(len).await;
         let deadline = self.deadline();
-        let pieces = self.pieces(&range, PIECE_LEN_MAX);
+        let pieces = self.pieces(&range, true);
         if let [piece] = &pieces[..] {
             return self.read_piece(piece, deadline).await;
         }
@@ -418,10 +416,10 @@ impl Shared {
         }
         let size = self.size.load(Ordering::Relaxed);
         let set = |block: &u64| bitmap[(block / 8) as usize] >> (block % 8) & 1 != 0;
-        let offset = |block: u64| (u64::from(index.0) * CHUNK_SIZE + block * BLOCK_SIZE).min(size);
         let mut ranges: Vec<Range<u64>> = Vec::new();
         for block in (0..BLOCKS_PER_CHUNK).filter(set) {
-            join_range(&mut ranges, offset(block)..offset(block + 1));
+            let at = self.session.stripe_unit.volume_offset(index, (block * BLOCK_SIZE) as u32);
+            join_range(&mut ranges, at..size.min(at + BLOCK_SIZE));
         }
         Ok(ranges)
     }
@@ -457,7 +455,7 @@ impl Shared {
         let locked = &Arc::new(locking.await);
         let _reservation = self.reserve(data.unwrap_or(BLOCK_SIZE)).await;
         let (change, failed) = (&change, &AtomicBool::new(false));
-        let pieces = stream::iter(self.pieces(&range, change.piece_len_max()));
+        let pieces = stream::iter(self.pieces(&range, data.is_some()));
         let due = pieces.take_while(|_| ready(!failed.load(Ordering::Relaxed)));
         let sent = due.map(|piece| async move {
             let outcome = self.change_piece(piece, change, locked).await;

@@ -11,7 +11,7 @@ use anyhow::Result;
 use bytes::Bytes;
 use clap::{ArgGroup, Subcommand};
 use curve_client::{CreateVolume, MdsClient, VolumeBy};
-use curve_types::{ByteSize, Epoch, VolumeLimits};
+use curve_types::{ByteSize, Epoch, StripeUnit, VolumeLimits};
 use curve_wire::proto::{self, IoRates};
 use serde_json::{Value, json};
 
@@ -52,6 +52,9 @@ enum Verb {
         /// A snapshot whose data the volume begins with. It takes no longer for more data.
         #[arg(long, value_name = "VOLUME@SNAPSHOT")]
         from: Option<SnapshotName>,
+        /// Go on to another disk after so many bytes, a power of two from 64Ki to 4Mi (the default).
+        #[arg(long, value_name = "SIZE", conflicts_with = "from")]
+        stripe_unit: Option<StripeUnit>,
         #[command(flatten)]
         limits: LimitArgs,
     },
@@ -147,11 +150,12 @@ pub fn run(args: Args) -> Result<()> {
     lifetime::run_command(async move {
         let mds = cluster.connect()?;
         match verb {
-            Verb::Create { name, size, pool, from, limits } => {
+            Verb::Create { name, size, pool, from, stripe_unit, limits } => {
                 let limits = limits.change().apply_to(VolumeLimits::default());
                 let source = from.map(|snapshot| VolumeBy::from(&*snapshot.to_string()));
                 let (pool, size) = (pool.unwrap_or_default(), size.map_or(0, |size| size.0));
-                let volume = CreateVolume { name, pool, size, limits, source };
+                let stripe_unit = stripe_unit.unwrap_or_default();
+                let volume = CreateVolume { name, pool, size, limits, stripe_unit, source };
                 let volume = mds.create_volume(volume).await?;
                 print_one(format, &volume, None)
             }
@@ -267,6 +271,9 @@ fn print_one(format: Format, volume: &proto::Volume, data: Option<&Data>) -> Res
             let size = ByteSize(volume.size);
             let mut text = format!("{}  {size}  pool {}", volume.name, volume.pool_name);
             text += &format!("\nid           {}", id_text(&volume.id));
+            if volume.stripe_unit != 0 {
+                text += &format!("\nstripe unit  {}", ByteSize(volume.stripe_unit));
+            }
             let attached = attached_to(volume);
             if !attached.is_empty() {
                 text += &format!("\nattached to  {attached}");
@@ -317,6 +324,7 @@ fn volume_json(volume: &proto::Volume, data: Option<&Data>) -> Value {
         "created_unix_ms": volume.created_unix_ms,
         "deleting": volume.deleting,
         "limits": limits::json(limits(volume)),
+        "stripe_unit": volume.stripe_unit,
         "source_id": id_text(&volume.source_id),
     });
     if let Some(Data { snapshots, used }) = data {

@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use curve_types::{
     ChunkIndex, ChunkKey, ClusterId, CopysetId, DeviceId, Epoch, METADATA_CLASS, PoolId,
-    SHARDS_PER_VOLUME, SessionId, ShardRange, VolumeId, VolumeLimits, chunk_shard,
+    SHARDS_PER_VOLUME, SessionId, ShardRange, StripeUnit, VolumeId, VolumeLimits, chunk_shard,
 };
 
 use crate::log;
@@ -140,6 +140,8 @@ pub struct Volume {
     /// By node.
     pub publications: BTreeMap<String, Publication>,
     pub limits: VolumeLimits,
+    /// Never changes; snapshots and clones inherit it with the chunks.
+    pub stripe_unit: StripeUnit,
     /// Set for a snapshot, whose `name` is then `VOLUME@SNAPSHOT`. Never unset.
     pub snapshot: Option<Snapshot>,
     /// The snapshot whose data its copysets must still take over, at `epoch`; nobody may use it

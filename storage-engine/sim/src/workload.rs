@@ -15,7 +15,7 @@ use curve_client::pattern::{examine, fill};
 use curve_client::{
     AttachOptions, BlockDevice, CreateVolume, MdsClient, Session, Volume, VolumeOptions,
 };
-use curve_types::{BLOCK_SIZE, CHUNK_SIZE, VolumeLimits};
+use curve_types::{BLOCK_SIZE, CHUNK_SIZE, StripeUnit, VolumeLimits};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -32,6 +32,11 @@ const CHUNKS_MAX: u64 = 5;
 const BLOCKS: u64 = 6;
 /// The last of them are also discarded.
 const DISCARDED_FROM: u64 = 4;
+/// Blocks of one write or read in so many: long payloads take another way to the disk.
+const LONG: u64 = 9;
+const LONG_ONE_IN: u32 = 25;
+/// Blocks of each chunk that may have been written.
+const BLOCKS_USED: u64 = BLOCKS + LONG;
 /// Operations of one client under way at once.
 const WORKERS: usize = 3;
 const DISCARDS: &str = "discards";
@@ -130,6 +135,7 @@ async fn make(mds: &MdsClient) -> Result<()> {
         pool: POOL.to_owned(),
         size: CHUNKS * CHUNK_SIZE,
         limits: VolumeLimits::default(),
+        stripe_unit: StripeUnit::default(),
         source: None,
     };
     mds.create_volume(volume).await?;
@@ -203,7 +209,10 @@ async fn work(seed: u64, volume: &Volume, epoch: u64, shared: &Shared) {
         };
         let from = if kind == Kind::Discard { DISCARDED_FROM } else { 0 };
         let first = rng.random_range(from..BLOCKS);
-        let count = rng.random_range(1..=(BLOCKS - first).min(3));
+        let count = match kind != Kind::Discard && rng.random_ratio(1, LONG_ONE_IN) {
+            true => LONG,
+            false => rng.random_range(1..=(BLOCKS - first).min(3)),
+        };
         let first = chunk * (CHUNK_SIZE / BLOCK_SIZE) + first;
         let done = async {
             if volume.size() <= chunk * CHUNK_SIZE {

@@ -125,36 +125,6 @@ fn splitmix64(seed: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// The part of a volume's byte range that lies in one chunk.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct ChunkSpan {
-    pub index: ChunkIndex,
-    /// First byte, relative to the chunk.
-    pub offset: u32,
-    /// Bytes, at most `CHUNK_SIZE - offset`.
-    pub len: u32,
-}
-
-/// Cuts `offset..offset + len` (bytes of a volume) at chunk boundaries, in ascending order.
-pub fn split_range(offset: u64, len: u64) -> impl Iterator<Item = ChunkSpan> {
-    let end = offset + len;
-    let mut at = offset;
-    std::iter::from_fn(move || {
-        if at >= end {
-            return None;
-        }
-        let within = at % CHUNK_SIZE;
-        let take = (CHUNK_SIZE - within).min(end - at);
-        let span = ChunkSpan {
-            index: ChunkIndex((at / CHUNK_SIZE) as u32),
-            offset: within as u32,
-            len: take as u32,
-        };
-        at += take;
-        Some(span)
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -212,14 +182,5 @@ mod tests {
             let shard = |volume| chunk_shard(ChunkKey { volume, index });
             assert_eq!(shard(volume), shard(beside));
         }
-    }
-
-    #[test]
-    fn a_range_is_cut_at_chunk_boundaries() {
-        let spans: Vec<ChunkSpan> = split_range(CHUNK_SIZE - 512, CHUNK_SIZE + 1024).collect();
-        let parts: Vec<_> = spans.iter().map(|s| (s.index.0, s.offset, s.len)).collect();
-        let chunk = CHUNK_SIZE as u32;
-        assert_eq!(parts, [(0, chunk - 512, 512), (1, 0, chunk), (2, 0, 512)]);
-        assert_eq!(split_range(7, 0).count(), 0);
     }
 }

@@ -7,17 +7,19 @@ mod layout;
 mod limits;
 mod payload;
 mod size;
+mod stripe;
 
 pub mod planted;
 
 pub use id::{ClusterId, CopysetId, DeviceId, Epoch, Ino, PoolId, SessionId, VolumeId};
 pub use layout::{
-    BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE, ChunkIndex, ChunkKey, ChunkSpan, SHARDS_PER_POOL,
-    SHARDS_PER_VOLUME, ShardId, ShardRange, chunk_shard, split_range,
+    BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE, ChunkIndex, ChunkKey, SHARDS_PER_POOL,
+    SHARDS_PER_VOLUME, ShardId, ShardRange, chunk_shard,
 };
 pub use limits::{LimitError, LimitKind, LimitsChange, VolumeLimits};
 pub use payload::{BlockSums, Payload, crc32c};
 pub use size::{ByteSize, ParseSizeError};
+pub use stripe::{ChunkSpan, STRIPE_WIDTH, StripeUnit, StripeUnitError};
 
 /// Fewest replicas a pool may have: with two, the loss of one leaves no majority.
 pub const REPLICAS_MIN: u32 = 3;

@@ -1,7 +1,7 @@
 //! Volumes, publications and sessions.
 
 use bytes::Bytes;
-use curve_types::{LimitsChange, SessionId, VolumeId, VolumeLimits};
+use curve_types::{LimitsChange, SessionId, StripeUnit, VolumeId, VolumeLimits};
 use curve_wire::proto::mds_volume_client::MdsVolumeClient;
 use curve_wire::proto::{
     AttachRequest, CreateSnapshotsRequest, CreateVolumeRequest, DeleteVolumeRequest, DetachRequest,
@@ -56,6 +56,8 @@ pub struct CreateVolume {
     /// Bytes; 0 for the size of the source.
     pub size: u64,
     pub limits: VolumeLimits,
+    /// Ignored if there is a source: it has that one's.
+    pub stripe_unit: StripeUnit,
     /// A snapshot whose data it begins with.
     pub source: Option<VolumeBy>,
 }
@@ -74,10 +76,18 @@ pub struct AttachOptions {
 impl MdsClient {
     /// Makes a volume; the existing one if it has the same name and properties.
     pub async fn create_volume(&self, volume: CreateVolume) -> Result<Volume, MdsError> {
-        let CreateVolume { name, pool, size, limits, source } = volume;
+        let CreateVolume { name, pool, size, limits, stripe_unit, source } = volume;
         let (limits, source) = (Some(limits.into()), source.map(VolumeRef::from));
         let request_id = request_id();
-        let request = CreateVolumeRequest { name, pool, size, request_id, limits, source };
+        let request = CreateVolumeRequest {
+            name,
+            pool,
+            size,
+            request_id,
+            limits,
+            stripe_unit: stripe_unit.into(),
+            source,
+        };
         self.call_fencing("create volume", request, |channel, request| async move {
             MdsVolumeClient::new(channel).create(request).await
         })
@@ -251,7 +261,15 @@ impl MdsClient {
         let AttachOptions { node, read_only, shared, force } = options.clone();
         let volume = Some(volume.into().into());
         let request_id = request_id();
-        let request = AttachRequest { volume, node, read_only, force, request_id, shared };
+        let request = AttachRequest {
+            volume,
+            node,
+            read_only,
+            force,
+            request_id,
+            shared,
+            knows_stripes: true,
+        };
         let session = self
             .call_fencing("attach volume", request, |channel, request| async move {
                 MdsVolumeClient::new(channel).attach(request).await

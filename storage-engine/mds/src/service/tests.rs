@@ -238,6 +238,24 @@ async fn an_agent_gets_what_was_published_to_its_node_and_nothing_else() {
 }
 
 #[tokio::test]
+async fn a_client_that_knows_no_stripes_gets_no_striped_volume() {
+    let mds = TestMds::start(OUT_AFTER).await;
+    let _servers = formed_pool(&mds).await;
+    let mut admin = volumes(&mds, Role::Admin, "me");
+    let request = |stripe_unit| proto::CreateVolumeRequest {
+        name: "data".to_owned(),
+        size: 64 * MIB,
+        request_id: request_id(),
+        stripe_unit,
+        ..Default::default()
+    };
+    expect_refusal(admin.create(request(5)).await, Code::InvalidArgument, "64Ki to 4Mi");
+    admin.create(request(MIB)).await.expect("create");
+    let old = admin.attach(attach("data", "node1")).await;
+    expect_refusal(old, Code::FailedPrecondition, "upgrade Curve on node1");
+}
+
+#[tokio::test]
 async fn an_attachment_learns_of_changed_limits_with_its_renewal() {
     let mds = TestMds::start(OUT_AFTER).await;
     let _servers = formed_pool(&mds).await;
@@ -250,7 +268,7 @@ async fn an_attachment_learns_of_changed_limits_with_its_renewal() {
         size: 64 * MIB,
         request_id: request_id(),
         limits: Some(limits),
-        source: None,
+        ..Default::default()
     };
     let volume = csi.create(request).await.expect("create").into_inner();
     assert_eq!(volume.limits.expect("told").iops, Some(300));

@@ -53,6 +53,7 @@ impl MdsVolume for Service {
             volume_id: id.to_wire(),
             name: asked.name,
             pool,
+            stripe_unit: asked.stripe_unit,
             size: asked.size,
             limits: asked.limits.map(|limits| LimitsChange::from(limits).into()),
             source_id: source.map(VolumeId::to_wire).unwrap_or_default(),
@@ -180,8 +181,14 @@ impl MdsVolume for Service {
         if caller.role == Role::Agent {
             caller.require_name("node", &asked.node)?;
         }
-        let (volume, is_of_file_system) =
-            self.volume(asked.volume.as_ref(), |id, volume| (id, volume.is_of_file_system()))?;
+        let (volume, is_of_file_system, stripe_unit) = self
+            .volume(asked.volume.as_ref(), |id, volume| {
+                (id, volume.is_of_file_system(), volume.stripe_unit)
+            })?;
+        if stripe_unit.is_striped() && !asked.knows_stripes {
+            let message = format!("the volume is striped: upgrade Curve on {}", asked.node);
+            return Err(Status::failed_precondition(message));
+        }
         let background = [Role::Csi, Role::Operator, Role::Chunkserver].contains(&caller.role);
         if background && !is_of_file_system {
             let message = format!("role {} attaches file systems only", caller.role.as_str());
@@ -429,6 +436,7 @@ fn session_without_key(
         read_only: session.read_only,
         last_seen_ms: age_ms,
         limits: Some(volume.limits.into()),
+        stripe_unit: volume.stripe_unit.into(),
         cluster_id: Bytes::new(),
         rates: None,
     }
@@ -457,6 +465,7 @@ pub(super) fn message(scene: Scene<'_>, id: VolumeId, volume: &Volume) -> proto:
         created_unix_ms: volume.created_unix_ms,
         deleting: volume.deleting,
         limits: Some(volume.limits.into()),
+        stripe_unit: volume.stripe_unit.into(),
         snapshot: volume.snapshot.as_ref().map(|snapshot| proto::SnapshotInfo {
             volume_id: snapshot.volume.to_wire(),
             volume_name: snapshot.volume_name.clone(),

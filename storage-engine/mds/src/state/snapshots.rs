@@ -309,6 +309,6 @@ impl Volume {
     fn snapshot_record(&self, id: VolumeId, name: String) -> Self {
         let empty = Self::empty(format!("{}@{name}", self.name), self.pool, self.size, 0);
         let snapshot = Snapshot { volume: id, volume_name: self.name.clone(), name, ready: false };
-        Self { snapshot: Some(snapshot), ..empty }
+        Self { snapshot: Some(snapshot), stripe_unit: self.stripe_unit, ..empty }
     }
 }

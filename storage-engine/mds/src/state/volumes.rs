@@ -6,7 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use curve_types::{ByteSize, Epoch, PoolId, SessionId, VOLUME_SIZE_MAX, VolumeId, VolumeLimits};
+use curve_types::{
+    ByteSize, Epoch, PoolId, SessionId, StripeUnit, VOLUME_SIZE_MAX, VolumeId, VolumeLimits,
+};
 
 use super::apply::{Applied, done, validate_name, volume_id};
 use super::limits::{load_limits, validate_limits};
@@ -44,17 +46,24 @@ impl State {
             (None, _) => (self.pool_named(&create.pool)?, create.size),
         };
         validate_size(size)?;
+        let model = cloned.map(|(_, volume)| volume).or_else(|| self.volumes.get(&source?));
+        let stripe_unit = model
+            .map_or_else(|| create.stripe_unit.try_into(), |model| Ok(model.stripe_unit))
+            .map_err(|error| Refusal::new(Reason::Invalid, error.to_string()))?;
         if let Some((existing, volume)) = self.volume_by_name(&create.name) {
-            let found = (volume.pool, volume.size, volume.limits, volume.source);
-            if found == (pool, size, limits, source) {
+            let found =
+                (volume.pool, volume.size, volume.stripe_unit, volume.limits, volume.source);
+            if found == (pool, size, stripe_unit, limits, source) {
                 return Ok(answer::Kind::VolumeId(existing.to_wire()));
             }
             let message = format!(
-                "volume {:?} exists with other properties: {} in pool {:?}, limits: {}, made from {}",
+                "volume {:?} exists with other properties: {} in pool {:?}, limits: {}, \
+                 stripe unit {}, made from {}",
                 volume.name,
                 ByteSize(volume.size),
                 self.pools[&volume.pool].name,
                 volume.limits,
+                volume.stripe_unit,
                 volume.source.map_or("nothing".to_owned(), |source| self.name_of(source))
             );
             return Err(Refusal::new(Reason::AlreadyExists, message));
@@ -65,6 +74,7 @@ impl State {
             // Taking the data over is done at an epoch, as an attachment is.
             epoch: source.map_or(Epoch(0), |_| Epoch(0).next_attachment()),
             limits,
+            stripe_unit,
             restoring: source,
             source,
             ..Volume::empty(create.name, pool, size, now_ms)
@@ -264,6 +274,7 @@ impl Volume {
             revoked: 0,
             publications: BTreeMap::new(),
             limits: VolumeLimits::default(),
+            stripe_unit: StripeUnit::default(),
             snapshot: None,
             restoring: None,
             restoring_at: None,

@@ -5,7 +5,7 @@ use anyhow::{Context, Result, ensure};
 use curve_client::MdsClient;
 use curve_types::{BLOCK_SIZE, CHUNK_SIZE};
 
-use super::{BLOCKS, RETRY, Shared, attach, insist, read, snapshots};
+use super::{BLOCKS_USED, RETRY, Shared, attach, insist, read, snapshots};
 use crate::invariants::unequal;
 
 pub async fn run(mds: &MdsClient, shared: &Shared) {
@@ -20,7 +20,7 @@ async fn read_all(mds: &MdsClient, shared: &Shared) -> Result<()> {
     let (volume, epoch) = attach(mds, shared).await?;
     for chunk in 0..shared.chunks() {
         let first = chunk * (CHUNK_SIZE / BLOCK_SIZE);
-        read(&volume, first, BLOCKS, epoch, shared).await.context("last read")?;
+        read(&volume, first, BLOCKS_USED, epoch, shared).await.context("last read")?;
     }
     let status = mds.status().await?;
     let is_whole = status.copysets_degraded == 0 && status.copysets_unavailable == 0;

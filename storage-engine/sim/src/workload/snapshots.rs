@@ -6,11 +6,11 @@ use std::time::Duration;
 use anyhow::Result;
 use curve_client::pattern::fill;
 use curve_client::{AttachOptions, BlockDevice, CreateVolume, MdsClient};
-use curve_types::{BLOCK_SIZE, CHUNK_SIZE, VolumeLimits};
+use curve_types::{BLOCK_SIZE, CHUNK_SIZE, StripeUnit, VolumeLimits};
 use rand::Rng;
 use rand::rngs::StdRng;
 
-use super::{BLOCKS, NODE, Shared, VOLUME, open, versions};
+use super::{BLOCKS, BLOCKS_USED, NODE, Shared, VOLUME, open, versions};
 
 pub const KINDS: [&str; 5] = [
     "snapshots taken",
@@ -59,6 +59,7 @@ async fn copy(name: &str, snapshot: &str, mds: &MdsClient, shared: &Shared) -> R
         pool: String::new(),
         size: 0,
         limits: VolumeLimits::default(),
+        stripe_unit: StripeUnit::default(),
         source: Some(snapshot.into()),
     };
     mds.create_volume(volume).await?;
@@ -87,7 +88,7 @@ async fn read(volume: &str, snapshot: &str, mds: &MdsClient, shared: &Shared) ->
     let volume = open(mds, session).await?;
     for chunk in 0..volume.size() / CHUNK_SIZE {
         let first = chunk * (CHUNK_SIZE / BLOCK_SIZE);
-        let found = versions(&volume, first, BLOCKS, shared).await?;
+        let found = versions(&volume, first, BLOCKS_USED, shared).await?;
         for (block, version) in (first..).zip(found) {
             let Some(version) = version else { continue };
             shared.history.found_in(snapshot, block, version);
