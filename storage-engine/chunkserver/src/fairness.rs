@@ -48,7 +48,7 @@ const COUNT_MAX: Duration = Duration::from_millis(500);
 const REST_MAX: Duration = Duration::from_millis(40);
 /// By so much a timer is late at most, which is made up for.
 const TIMER_SLACK: Duration = Duration::from_millis(2);
-/// Of `State::modest_requests`, some ten a second: for fewer nobody rests.
+/// Of `State::modest_requests`, some twenty a second: for fewer nobody rests.
 const RESTS_FROM: u64 = 4;
 
 #[derive(Clone)]
@@ -282,10 +282,11 @@ impl State {
         };
         self.volumes.retain(|_, volume| is_active(volume));
         let greediest = self.volumes.values().map(|volume| volume.peak).max().unwrap_or(0);
-        let mut modest = None;
+        let (mut modest, mut is_greed_here) = (None, false);
         for volume in self.volumes.values_mut() {
             if volume.peak > 0 {
                 volume.greedy = volume.peak > MODEST.max(greediest / MODEST_PART);
+                is_greed_here |= volume.greedy;
             }
             let depth = std::mem::take(&mut volume.busy).div_duration_f64(interval);
             if !volume.greedy {
@@ -297,7 +298,11 @@ impl State {
         }
         self.limit = match modest {
             Some(modest) if self.volumes.values().any(|volume| volume.greedy) => {
-                self.beside.look(now);
+                if is_greed_here {
+                    self.beside.look(now)
+                } else {
+                    self.beside.skip(interval)
+                }
                 self.beside.limit().max(modest)
             }
             _ => {

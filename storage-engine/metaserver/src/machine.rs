@@ -219,8 +219,8 @@ impl StateMachine for MetadataMachine {
         Ok(Bytes::from([head, data].concat()).into())
     }
 
-    fn recovered(&mut self, index: u64) -> io::Result<()> {
-        self.replica.table().leave_gaps(index)
+    fn recovered(&mut self, position: LogPosition) -> io::Result<()> {
+        self.replica.table().leave_gaps(position.term, position.index)
     }
 
     /// The log may be forgotten up to here, so the records have to be durable. If they may not be, no

@@ -12,7 +12,7 @@
 //! | 2, file system (16), partition (2) | number of the last inode that it made (8) |
 //! | 3, file system (16), session (8), number of a change modulo 1,024 (2) | its epoch (8) and number (8), what it was answered |
 //! | 4, file system (16) | nothing: it is deleted, and what is left of its records goes bit by bit |
-//! | 5 | index of the last command that left gaps (8), how many have (8), the highest index before them (8) |
+//! | 5 | term of the last command that left gaps (8), how many have (8), the highest index before them (8) |
 //!
 //! Numbers are big-endian.
 

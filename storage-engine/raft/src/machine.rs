@@ -52,9 +52,9 @@ pub trait StateMachine: Send + 'static {
     ) -> io::Result<Answer>;
 
     /// Called in the place of `apply`: the group goes on from one replica that was left alone. What only the others
-    /// had is lost, and what the log had behind this index, which may have been applied. The default does nothing.
-    fn recovered(&mut self, index: u64) -> io::Result<()> {
-        let _ = index;
+    /// had is lost, and what the log had from this index on, which may have been applied. The default does nothing.
+    fn recovered(&mut self, position: LogPosition) -> io::Result<()> {
+        let _ = position;
         Ok(())
     }
 

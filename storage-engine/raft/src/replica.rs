@@ -127,7 +127,7 @@ impl Replica {
                     tell(|witness| witness.configured(self.group.id(), at.index, voters()));
                 }
                 if is_recovery(applied.membership.membership(), &membership) {
-                    applied.machine.recovered(at.index)?;
+                    applied.machine.recovered(at)?;
                 }
                 applied.membership = StoredMembership::new(Some(entry.log_id), membership);
                 Bytes::new()

@@ -95,6 +95,11 @@ impl Beside {
         self.begin(Phase::Least, now);
     }
 
+    /// Greedy volumes were at other devices for so long, which does not count for a try.
+    pub fn skip(&mut self, time: Duration) {
+        self.began += time;
+    }
+
     /// Looks at what was seen so far.
     pub fn look(&mut self, now: Instant) {
         let lasted = now.saturating_duration_since(self.began);

@@ -237,5 +237,6 @@ async fn a_volume_that_was_at_other_devices_for_a_while_is_still_greedy() {
         modest.end().await;
         modest.ask(SMALL, 1).await;
         assert_eq!(fairness.holds_back(volume(1)), LOOK_INTERVAL * look < GREEDY_FOR, "{look}");
+        assert_eq!(fairness.lock().beside.limit(), beside::LEAST, "nothing is tried without it");
     }
 }

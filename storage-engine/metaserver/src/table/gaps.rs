@@ -13,7 +13,7 @@ pub(super) const INODES: u64 = 1 << 32;
 /// What `Table::leave_gaps` has left. Of partitions that were not known then, the numbers begin behind as many.
 #[derive(Default)]
 struct Gaps {
-    /// Index of the last command that left them.
+    /// Term of the last command that left them: its index may come again, where damage has cut the log.
     last: u64,
     count: u64,
     /// The highest index that the records had before one: a checkpoint of the log may still name it.
@@ -40,15 +40,15 @@ impl Table {
 
     /// After the last commands before one were lost: what they gave out must not be given out again. Once for each
     /// such command.
-    pub fn leave_gaps(&self, index: u64) -> io::Result<()> {
+    pub fn leave_gaps(&self, term: u64, index: u64) -> io::Result<()> {
         let Gaps { last, count, .. } = self.gaps()?;
-        if index <= last {
+        if term <= last {
             return Ok(());
         }
         let mut batch = self.database.batch();
         // The records may be further, by commands that are lost. Later ones must not be taken for those.
         batch.insert(&self.records, [APPLIED], index.to_be_bytes());
-        let gaps = [index, count + 1, self.furthest()?].map(u64::to_be_bytes);
+        let gaps = [term, count + 1, self.furthest()?].map(u64::to_be_bytes);
         batch.insert(&self.records, [GAPS], gaps.as_flattened());
         for (volume, number) in self.partitions()? {
             let partition = self.partition(volume, number);
@@ -92,16 +92,16 @@ mod tests {
             let stored = table.partition(volume, 2).get(Key::BlockCounter(of_partition(2)));
             prost::Message::decode(stored.expect("read").expect("there")).expect("a counter")
         };
-        table.leave_gaps(2)?;
+        table.leave_gaps(5, 2)?;
         let (next, blocks) = (table.partition(volume, 2).next_inode()?, counter(&table).next);
         assert!(next.number() > made.number() + 1_000_000 && next.partition() == 2);
         assert!(blocks > 1_000_000 && blocks.is_multiple_of(64), "{blocks}");
-        table.leave_gaps(2)?;
+        table.leave_gaps(5, 2)?;
         assert_eq!(counter(&table).next, blocks, "the command comes again after a crash");
         // The records have what the log has lost.
         write(&table, 9, volume, "lost")?;
-        table.leave_gaps(3)?;
-        assert_eq!((counter(&table).next, table.applied()?), (2 * blocks, 3));
+        table.leave_gaps(7, 2)?;
+        assert_eq!((counter(&table).next, table.applied()?), (2 * blocks, 2));
         assert_eq!(table.furthest()?, 9, "or the last checkpoint would not open");
         // What was in this partition is lost altogether.
         let unknown = table.partition(VolumeId::random(), 2);

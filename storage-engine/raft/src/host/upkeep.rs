@@ -140,7 +140,7 @@ async fn purge(core: &Arc<GroupCore>, keep: u64) -> bool {
     true
 }
 
-/// Hands leadership to the member that is furthest ahead of those that can take it.
+/// Hands leadership to a member that can take it.
 pub(super) async fn hand_over(group: GroupHandle) {
     let report = group.core.report();
     if !report.is_leader {

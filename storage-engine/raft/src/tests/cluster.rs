@@ -105,7 +105,7 @@ impl StateMachine for KeyValue {
         Ok(before.unwrap_or_default().into())
     }
 
-    fn recovered(&mut self, _index: u64) -> io::Result<()> {
+    fn recovered(&mut self, _position: LogPosition) -> io::Result<()> {
         self.map.lock().expect("lock").insert(RECOVERED.into(), Bytes::new());
         Ok(())
     }
