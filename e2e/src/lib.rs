@@ -8,6 +8,7 @@ pub mod load;
 pub mod metrics;
 pub mod mount;
 pub mod playground;
+pub mod posix;
 pub mod random;
 pub mod s3_proxy;
 pub mod s3_server;

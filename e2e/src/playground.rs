@@ -379,3 +379,11 @@ fn tail(text: &str) -> &str {
     let start = (start..text.len()).find(|at| text.is_char_boundary(*at)).unwrap_or(text.len());
     &text[start..]
 }
+
+/// The most bytes of memory that a process has had at any time.
+pub fn memory_peak(pid: Pid) -> Result<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
+    let kib: u64 = line.context("a line for it")?.trim().trim_end_matches(" kB").parse()?;
+    Ok(kib << 10)
+}

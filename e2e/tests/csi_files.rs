@@ -37,7 +37,7 @@ spec:
 apiVersion: curve.io/v1alpha1
 kind: CurveFileSystem
 metadata: {{name: shared, namespace: {ns}}}
-spec: {{cluster: files, quota: 256Mi}}
+spec: {{cluster: files, quota: 256Mi, cache: {{memory: 256Mi}}, mountOptions: [nodiratime]}}
 ---
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
@@ -160,6 +160,7 @@ fn shares(ns: &str) -> Result<()> {
     let volumes = kubectl::exec(ns, "whole", "cat /data/volumes/*/a/file")?;
     ensure!(volumes == "here\n", "all of it has {volumes:?}");
     ensure!(kubectl::exec(ns, "whole", "touch /data/new").is_err(), "it is read-only");
+    kubectl::exec(ns, "one", "grep ' /data .*nodiratime' /proc/mounts")?;
 
     let locked = "flock -n /data/a/file -c true";
     kubectl::exec(ns, "one", "flock /data/a/file sleep 10 >/dev/null 2>&1 & sleep 1")?;

@@ -14,6 +14,7 @@ use curve_e2e::history::{Answer, Call, Name, Operation, check};
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::random::Random;
+use curve_types::Ino;
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use nix::libc;
 use nix::sys::signal::{Signal, kill};
@@ -158,6 +159,10 @@ fn one_order_explains_what_two_mounts_see_while_metaservers_die() -> Result<()> 
     for name in DIRECTORIES {
         fs::create_dir(mounts[0].at.join(name))?;
     }
+
+    let partition =
+        |name| fs::metadata(mounts[0].at.join(name)).map(|found| Ino(found.ino()).partition());
+    ensure!(partition(DIRECTORIES[0])? != partition(DIRECTORIES[1])?, "no call would cross any");
 
     let is_over = AtomicBool::new(false);
     let history = thread::scope(|scope| {

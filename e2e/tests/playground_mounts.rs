@@ -14,33 +14,17 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground, run};
-use curve_e2e::wait;
+use curve_e2e::{posix, wait};
 use nix::fcntl::{AT_FDCWD, AtFlags, Flock, FlockArg};
 use nix::libc;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::linkat;
 use serde_json::Value;
-use xtask::crates;
-use xtask::paths::Paths;
 
 const NAME: &str = "models";
 const BLOCK: u64 = 4 << 20;
 /// Files that a mount makes one after the other.
 const MANY: usize = 100;
-const PJDFSTEST_VERSION: &str = "0.2.2";
-/// What other systems have, and Linux has not, is skipped.
-const PJDFSTEST_CONFIG: &str = r#"
-[features]
-posix_fallocate = {}
-utime_now = {}
-utimensat = {}
-rename_ctime = {}
-[settings]
-naptime = 0.001
-allow_remount = false
-[dummy_auth]
-entries = [["nobody", "nogroup"], ["daemon", "daemon"]]
-"#;
 
 #[test]
 fn mounts_share_files_as_the_docs_promise() -> Result<()> {
@@ -110,16 +94,11 @@ fn what_was_synced_survives_the_death_of_every_process() -> Result<()> {
 /// The rules of POSIX for file systems, as the suite of that name has them, all of them.
 #[test]
 fn what_posix_says_holds() -> Result<()> {
-    let program = crates::install(&Paths::from_env()?, "pjdfstest", PJDFSTEST_VERSION)?;
     let directory = Directory::create("posix")?;
     let playground = Playground::start_with_files(&directory)?;
     playground.curve(&["fs", "create", NAME])?;
     let mount = Mount::new(&playground, NAME, directory.path.join("mount"))?;
-    let config = directory.path.join("pjdfstest.toml");
-    fs::write(&config, PJDFSTEST_CONFIG)?;
-    let output = Command::new(program).arg("-c").arg(config).arg("-p").arg(&mount.at).output()?;
-    let text = String::from_utf8_lossy(&output.stdout);
-    ensure!(output.status.success() && text.contains("Summary: 0 failed"), "{text}");
+    posix::check(&mount.at)?;
     playground.curve(&["fs", "check", NAME])?;
     mount.unmount()?;
     playground.stop()

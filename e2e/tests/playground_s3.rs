@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::thread;
@@ -9,7 +11,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use curve_e2e::mount::Mount;
-use curve_e2e::playground::{Directory, Playground, binary};
+use curve_e2e::playground::{Directory, Playground, binary, memory_peak};
+use curve_e2e::posix;
 use curve_e2e::random::Random;
 use curve_e2e::s3_proxy::S3Proxy;
 use curve_e2e::s3_server::{S3Server, env};
@@ -57,17 +60,44 @@ fn what_was_synced_is_read_whatever_the_server_answers() -> Result<()> {
 }
 
 fn unusable_buckets_are_refused(playground: &Playground, endpoint: &str) -> Result<()> {
+    let late = &*with_wrong_clock(MINIO)?;
     let cases = [
-        (KEYS, "missing", "The specified bucket does not exist (NoSuchBucket)"),
-        (["curve", "wrong secret"], "direct", "(SignatureDoesNotMatch)"),
-        (["nobody", "first secret"], "direct", "(InvalidAccessKeyId)"),
+        (late, KEYS, "direct", "(RequestTimeTooSkewed)"),
+        (endpoint, KEYS, "missing", "The specified bucket does not exist (NoSuchBucket)"),
+        (endpoint, ["curve", "wrong secret"], "direct", "(SignatureDoesNotMatch)"),
+        (endpoint, ["nobody", "first secret"], "direct", "(InvalidAccessKeyId)"),
     ];
-    for (keys, bucket, reason) in cases {
+    for (endpoint, keys, bucket, reason) in cases {
         let create = ["fs", "create", "refused", "--bucket", bucket, "--endpoint", endpoint];
         let refused = playground.curve_with(&env(keys), &create).expect_err("refused");
         ensure!(format!("{refused:#}").contains(reason), "{reason}: {refused:#}");
     }
     Ok(())
+}
+
+/// An endpoint from which requests get to a server as if their sender's clock were a century ahead.
+fn with_wrong_clock(server: &'static str) -> Result<String> {
+    const DATE: &[u8] = b"x-amz-date: 20";
+    let forward = move |mut client: TcpStream| -> io::Result<()> {
+        let (mut server, mut buffer) = (TcpStream::connect(server)?, [0; 8192]);
+        let (mut answers, mut back) = (server.try_clone()?, client.try_clone()?);
+        thread::spawn(move || io::copy(&mut answers, &mut back));
+        while let len @ 1.. = client.read(&mut buffer)? {
+            if let Some(at) = buffer[..len].windows(DATE.len()).position(|found| found == DATE) {
+                buffer[at + DATE.len() - 1] = b'1';
+            }
+            server.write_all(&buffer[..len])?;
+        }
+        Ok(())
+    };
+    let listener = TcpListener::bind("127.0.0.1:0")?;
+    let endpoint = format!("http://{}", listener.local_addr()?);
+    thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            thread::spawn(move || forward(client));
+        }
+    });
+    Ok(endpoint)
 }
 
 /// The file system has the name of its bucket, and is deleted in the end.
@@ -86,6 +116,7 @@ fn keeps_files(playground: &Playground, dir: &Path, name: &str, endpoint: &str) 
         ensure!(found == expected, "{name}: {file} is not what was written");
     }
     ensure_small(&reader)?;
+    posix::check(&writer.at)?;
     writer.unmount()?;
     reader.unmount()?;
     playground.curve(&["fs", "delete", name])?;
@@ -134,9 +165,7 @@ fn part<'a>(source: &'a [u8], len: u64, random: &mut Random) -> &'a [u8] {
 
 /// At any time so far.
 fn ensure_small(mount: &Mount) -> Result<()> {
-    let status = fs::read_to_string(format!("/proc/{}/status", mount.pid()))?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-    let kib: u64 = line.context("a line for it")?.trim().trim_end_matches(" kB").parse()?;
-    ensure!(kib << 10 <= MEMORY_MAX, "{} took {kib} KiB of memory", mount.at.display());
+    let peak = memory_peak(mount.pid())?;
+    ensure!(peak <= MEMORY_MAX, "{} took {peak} bytes of memory", mount.at.display());
     Ok(())
 }

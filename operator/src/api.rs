@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use curve_client::{CreatePool, FileStore};
 use curve_types::ByteSize;
 use curve_wire::pki::Identity;
-use curve_wire::proto::{ClusterStatus, FileSystem};
+use curve_wire::proto::{ClusterStatus, FileSystem, MountDefaults};
 use thiserror::Error;
 
 /// A call that takes longer is given up; the next reconciliation tries again.
@@ -55,6 +55,13 @@ pub trait ClusterApi: Send + Sync + 'static {
         name: &str,
         store: FileStore,
     ) -> Result<FileSystem, ApiError>;
+    /// For mounts of a file system that are made from now on.
+    async fn set_mount_defaults(
+        &self,
+        target: &Target,
+        name: &str,
+        defaults: MountDefaults,
+    ) -> Result<(), ApiError>;
     /// Limits the bytes that all its files may have; none: no limit.
     async fn set_quota(
         &self,

@@ -151,6 +151,10 @@ async fn create(
 ) -> Result<Outcome, ApiError> {
     let name = file_system.name_any();
     let found = context.api.create_file_system(target, &name, store).await?;
+    let defaults = plan::mount_defaults(file_system).map_err(ApiError::Refused)?;
+    if found.mount_defaults.clone().unwrap_or_default() != defaults {
+        context.api.set_mount_defaults(target, &name, defaults).await?;
+    }
     let refused_quota = match set_quota(file_system, &found, target, context).await {
         Err(ApiError::Refused(reason)) => Some(reason),
         done => done.map(|()| None)?,

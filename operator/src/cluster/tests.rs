@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use async_trait::async_trait;
 use curve_client::FileStore;
 use curve_types::ByteSize;
-use curve_wire::proto::{ClusterStatus, FileSystem};
+use curve_wire::proto::{ClusterStatus, FileSystem, MountDefaults};
 use serde_json::{Value, json};
 
 use super::*;
@@ -55,6 +55,15 @@ impl ClusterApi for Service {
     }
 
     async fn delete_pool(&self, _: &Target, _: &str) -> Result<(), ApiError> {
+        Ok(())
+    }
+
+    async fn set_mount_defaults(
+        &self,
+        _: &Target,
+        _: &str,
+        _: MountDefaults,
+    ) -> Result<(), ApiError> {
         Ok(())
     }
 

@@ -7,6 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use super::DeletionPolicy;
 
+const MOUNT_OPTION: &str =
+    "^(nosuid|nodev|noexec|noatime|nodiratime|relatime|strictatime|actimeo=([0-9]|[1-5][0-9]|60))$";
+
 /// A file system of a cluster in the same namespace. Its name is this object's name.
 #[derive(CustomResource, KubeSchema, Clone, Debug, Deserialize, Serialize, PartialEq)]
 #[kube(
@@ -50,10 +53,31 @@ pub struct CurveFileSystemSpec {
         .message("quota must be 1Mi or more"))]
     pub quota: Option<String>,
 
+    /// What each node keeps of it. The cache on a node's disk serves all file systems: see `agent.cache` of the chart.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cache: Option<FileCache>,
+
+    /// For all mounts that are made from now on, besides those of their volumes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 16), inner(regex(pattern = MOUNT_OPTION)))]
+    pub mount_options: Vec<String>,
+
     /// What happens to the files when this object is deleted. Retained ones are there again in a
     /// CurveFileSystem of the same name.
     #[serde(default)]
     pub deletion_policy: DeletionPolicy,
+}
+
+/// What each node keeps of a file system.
+#[derive(KubeSchema, Clone, Debug, Deserialize, Serialize, PartialEq)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct FileCache {
+    /// For buffers, read-ahead, names and attributes together; 1Gi without `cache`. It counts on a node from its next
+    /// first mount on.
+    #[schemars(length(max = 20), regex(pattern = r"^[1-9][0-9]*(Ki|Mi|Gi|Ti|k|M|G|T)?$"))]
+    #[x_kube(validation = Rule::new("!quantity(self).isLessThan(quantity('256Mi'))")
+        .message("memory must be 256Mi or more"))]
+    pub memory: String,
 }
 
 /// Where the bytes of files are.

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use curve_client::FileStore;
-use curve_wire::proto::{Bucket, FileSystem};
+use curve_types::ByteSize;
+use curve_wire::proto::{Bucket, FileSystem, MountDefaults};
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::jiff::Timestamp;
 
@@ -47,6 +48,17 @@ pub fn id(found: &FileSystem) -> String {
 /// As the status has it.
 pub fn quota(file_system: &CurveFileSystem) -> String {
     file_system.spec.quota.clone().unwrap_or_else(|| "unlimited".to_owned())
+}
+
+/// What is told to the metadata service for mounts; or what is wrong with that.
+pub fn mount_defaults(file_system: &CurveFileSystem) -> Result<MountDefaults, String> {
+    let spec = &file_system.spec;
+    let memory = spec.cache.as_ref().map(|cache| cache.memory.parse::<ByteSize>()).transpose();
+    let memory = memory.map_err(|error| format!("cache.memory: {error}"))?;
+    Ok(MountDefaults {
+        memory: memory.map_or(0, |size| size.0),
+        options: spec.mount_options.clone(),
+    })
 }
 
 /// The status after one look.

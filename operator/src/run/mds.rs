@@ -88,6 +88,16 @@ impl ClusterApi for MdsConnections {
         }
     }
 
+    async fn set_mount_defaults(
+        &self,
+        target: &Target,
+        name: &str,
+        defaults: proto::MountDefaults,
+    ) -> Result<(), ApiError> {
+        let set = self.client(target)?.set_mount_defaults(name, defaults).await;
+        set.map(drop).map_err(to_api_error)
+    }
+
     async fn set_quota(
         &self,
         target: &Target,

@@ -34,7 +34,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use zerocopy::IntoBytes;
 
-pub use answer::{Answer, Listed, Listing};
+pub use answer::{Answer, Listed, Listing, Valid};
 pub use fuse_abi::linux::{fuse_attr, fuse_file_lock, fuse_kstatfs};
 pub use request::{Operation, Request};
 
@@ -46,13 +46,9 @@ const IO_LEN_MAX: u32 = 1 << 20;
 const REQUEST_LEN_MAX: usize = IO_LEN_MAX as usize + 4096;
 /// Asynchronous requests that the kernel may have open. A loop device queues 128.
 const BACKGROUND_MAX: u16 = 256;
-/// The same for files that are read ahead: what they have under way leaves memory for other requests.
-const BACKGROUND_MAX_IF_SHARED: u16 = (MEMORY_MAX / IO_LEN_MAX as usize * 3 / 4) as u16;
 /// Bytes of requests under way: the same as a volume's client allows itself, so that no more wait
 /// in memory than can be worked on.
 const MEMORY_MAX: usize = 64 << 20;
-/// Unit in which memory is counted; also what a request without data costs.
-const MEMORY_UNIT: usize = 4096;
 /// What makes requests fewer or lets several be under way. Without one of them IO is slower, not wrong.
 const WANTED: u32 = FUSE_ASYNC_READ
     | FUSE_BIG_WRITES
@@ -83,6 +79,11 @@ const RELEASE_POLL: Duration = Duration::from_millis(20);
 pub trait Server: Send + Sync + 'static {
     /// Requests are answered beside each other, in whatever order they end.
     fn answer(&self, request: Request) -> impl Future<Output = Result<Answer, Errno>> + Send + '_;
+
+    /// A permit for each byte of requests under way, and how many these are.
+    fn memory(&self) -> (Arc<Semaphore>, usize) {
+        (Arc::new(Semaphore::new(MEMORY_MAX)), MEMORY_MAX)
+    }
 }
 
 /// What a mount is called, and who may do what with it.
@@ -125,7 +126,8 @@ impl Session {
         mount(Some(*source), mount_point, Some(kind.as_str()), *flags, Some(data.as_str()))?;
         let session = Self::of(device, mount_point);
         let (more, background) = match is_shared {
-            true => (WANTED_IF_SHARED, BACKGROUND_MAX_IF_SHARED),
+            // What is read ahead leaves memory for other requests.
+            true => (WANTED_IF_SHARED, (server.memory().1 / IO_LEN_MAX as usize * 3 / 4) as u16),
             false => (WANTED_UNLESS_SHARED, BACKGROUND_MAX),
         };
         agree(&session.device.file, WANTED | more, background)?;
@@ -283,7 +285,7 @@ fn read_requests<S: Server>(
             Err(errno) => return Err(errno),
         }
     };
-    let memory = Arc::new(Semaphore::new(MEMORY_MAX / MEMORY_UNIT));
+    let (memory, _) = server.memory();
     let requests = Requests { device, server, runtime, memory, waiting: Arc::default() };
     // What an earlier process was asked comes first, but in no order: a lock that is released and then taken would
     // be free. It is no more than that process had memory for.
@@ -337,13 +339,14 @@ impl<S: Server> Requests<'_, S> {
             return pending.answer(Err(Errno::ENOSYS));
         };
         let size = request.memory(len);
-        let units = size.div_ceil(MEMORY_UNIT) as u32;
-        let held = match memory.clone().try_acquire_many_owned(units) {
-            Ok(held) => held,
-            Err(_) => {
-                runtime.block_on(memory.clone().acquire_many_owned(units)).expect("never closed")
-            }
-        };
+        // Small ones are no more than there are callers, and must not wait for reads and writes.
+        let bytes = if size <= SMALL_REQUEST { 0 } else { size as u32 };
+        let mut held = memory.clone().try_acquire_many_owned(bytes).ok();
+        let memory = memory.clone();
+        // A write has its bytes already. A read takes memory only once it begins, and waits by itself.
+        if held.is_none() && len > SMALL_REQUEST {
+            held = runtime.block_on(memory.clone().acquire_many_owned(bytes)).ok();
+        }
         // Each locks or unlocks: they take their turns when they begin.
         let is_ordered = matches!(
             request.operation,
@@ -360,6 +363,9 @@ impl<S: Server> Requests<'_, S> {
         });
         let server = (*server).clone();
         let answering = Box::pin(async move {
+            if held.is_none() {
+                held = memory.acquire_many_owned(bytes).await.ok();
+            }
             let answer = server.answer(request).await;
             if let Some(waiting) = waits {
                 waiting.lock().unwrap_or_else(PoisonError::into_inner).remove(&header.unique);

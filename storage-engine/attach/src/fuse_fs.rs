@@ -1,12 +1,12 @@
 //! A file system, or a directory of one, as a FUSE mount.
 
 mod kernel;
+mod options;
 
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use curve_fs::{FileSystem, FsError};
@@ -15,52 +15,32 @@ use curve_wire::proto::{
     CopyRange, FileAttributes, LinkFile, LockFile, MakeFile, RenameFile, SetAttributes, SetXattr,
 };
 use fuse_abi::linux::{
-    FUSE_RELEASE_FLOCK_UNLOCK, FUSE_ROOT_ID, fuse_copy_file_range_in, fuse_create_in, fuse_lk_in,
-    fuse_lseek_in, fuse_mkdir_in, fuse_mknod_in, fuse_open_in, fuse_read_in, fuse_release_in,
+    FOPEN_KEEP_CACHE, FUSE_RELEASE_FLOCK_UNLOCK, FUSE_ROOT_ID, fuse_copy_file_range_in,
+    fuse_create_in, fuse_lk_in, fuse_lseek_in, fuse_mkdir_in, fuse_mknod_in, fuse_open_in,
+    fuse_read_in, fuse_release_in,
 };
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, umount2};
 use nix::sys::statfs::{FUSE_SUPER_MAGIC, statfs};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use self::kernel::{
     PERMISSIONS, allocation, listing, lock, release, set_attributes, to_attr, to_lock, to_statfs,
     value,
 };
+pub use self::options::Options;
 use crate::errno;
-use crate::fuse::{Answer, Listing, MountOptions, Operation, Request, Server, Session, take_away};
+use crate::fuse::{
+    Answer, Listing, MountOptions, Operation, Request, Server, Session, Valid, take_away,
+};
 
 /// Of an S3 server that answers after 100 ms, one reader then gets 80 MiB/s. CephFS reads as far ahead.
 const READ_AHEAD_KIB: u32 = 8 << 10;
 /// Bytes that one request copies: the kernel is told in 32 bits how many, and asks for the others.
 const COPIED_MAX: u64 = 1 << 31;
-
-/// What `mount -o` may say of a mount, as people write it.
-const FLAGS: [(&str, MsFlags); 8] = [
-    ("ro", MsFlags::MS_RDONLY),
-    ("nosuid", MsFlags::MS_NOSUID),
-    ("nodev", MsFlags::MS_NODEV),
-    ("noexec", MsFlags::MS_NOEXEC),
-    ("noatime", MsFlags::MS_NOATIME),
-    ("nodiratime", MsFlags::MS_NODIRATIME),
-    ("relatime", MsFlags::MS_RELATIME),
-    ("strictatime", MsFlags::MS_STRICTATIME),
-];
-
-/// Fails with what is wrong and what would be right.
-pub fn parse_flags<T: AsRef<str>>(options: &[T]) -> Result<MsFlags, String> {
-    let mut flags = MsFlags::empty();
-    for option in options.iter().map(AsRef::as_ref).filter(|option| *option != "rw") {
-        let known = FLAGS.iter().find(|(name, _)| *name == option);
-        flags |= known.map(|(_, flag)| *flag).ok_or_else(|| {
-            let names = FLAGS.map(|(name, _)| name).join(", ");
-            format!("{option:?} is no mount option of file systems: they are rw, {names}")
-        })?;
-    }
-    Ok(flags)
-}
 
 /// Clears away the mount of a server that was killed. Refuses a directory where another one serves.
 pub fn check_mount_point(mount_point: &Path) -> io::Result<()> {
@@ -110,11 +90,13 @@ pub struct Mount {
     pub root: Ino,
     /// Among the mounts that share the file system's attachment.
     pub number: u16,
+    pub options: Options,
 }
 
 impl Mount {
     /// The mount table calls it `name`.
-    pub fn mount(self, name: &str, mount_point: &Path, flags: MsFlags) -> io::Result<Session> {
+    pub fn mount(self, name: &str, mount_point: &Path) -> io::Result<Session> {
+        let flags = self.options.flags();
         let options = MountOptions { source: name, subtype: "curve", flags, is_shared: true };
         let mount = self.clone();
         let session = Session::mount(self, mount_point, &options, Handle::current())?;
@@ -171,10 +153,10 @@ impl Server for Mount {
     async fn answer(&self, request: Request) -> Result<Answer, Errno> {
         self.carry_out(request).await.map_err(to_errno)
     }
-}
 
-fn entry(attributes: FileAttributes) -> Answer {
-    Answer::Entry(to_attr(&attributes), Duration::ZERO)
+    fn memory(&self) -> (Arc<Semaphore>, usize) {
+        self.fs.request_memory()
+    }
 }
 
 fn done(_: ()) -> Answer {
@@ -187,9 +169,54 @@ impl Mount {
         if node == FUSE_ROOT_ID { self.root } else { Ino(node) }
     }
 
+    async fn note_access(&self, fs: &FileSystem, ino: Ino, is_directory: bool) {
+        let (flags, mut never) = (self.options.flags(), MsFlags::MS_NOATIME | MsFlags::MS_RDONLY);
+        never.set(MsFlags::MS_NODIRATIME, is_directory);
+        if !flags.intersects(never) {
+            fs.note_access(ino, flags.contains(MsFlags::MS_STRICTATIME)).await;
+        }
+    }
+
+    /// Whoever opens or locks a file sees what others have written, also with `actimeo`.
+    fn look_again(&self, fs: &FileSystem, ino: Ino) {
+        if !self.options.cached_for().is_zero() {
+            fs.recall(ino);
+        }
+    }
+
+    async fn open(
+        &self,
+        fs: &FileSystem,
+        ino: Ino,
+        asked: fuse_open_in,
+    ) -> Result<Answer, FsError> {
+        if asked.flags as i32 & libc::O_TRUNC != 0 {
+            let empty = SetAttributes {
+                ino: ino.0,
+                size: Some(0),
+                drop_privileges: true,
+                ..SetAttributes::default()
+            };
+            fs.set_attributes(empty).await?;
+        }
+        let is_kept = fs.may_keep_pages(ino).await?;
+        if !is_kept {
+            self.look_again(fs, ino);
+        } else if asked.flags as i32 & (libc::O_WRONLY | libc::O_NOATIME) == 0 {
+            // The kernel may not have to ask for any byte.
+            self.note_access(fs, ino, false).await;
+        }
+        let flags = if is_kept { FOPEN_KEEP_CACHE } else { 0 };
+        Ok(Answer::Opened { handle: fs.open_file(ino)?, flags })
+    }
+
     async fn carry_out(&self, request: Request) -> Result<Answer, FsError> {
         let Request { id, is_again, inode, uid, gid, operation } = request;
         let (fs, ino) = (&self.fs.asked(self.number, id, is_again), self.ino(inode));
+        let cached_for = self.options.cached_for();
+        let valid = |mode| self.options.valid(mode);
+        let entry = |found: FileAttributes| Answer::Entry(to_attr(&found), valid(found.mode));
+
         let new = |name, mode, umask| {
             let parent = ino.0;
             MakeFile { parent, name, mode, umask, uid, gid, ..MakeFile::default() }
@@ -197,18 +224,22 @@ impl Mount {
         match operation {
             Operation::Lookup { name } => {
                 let found = fs.look_up(ino, name).await?;
-                Ok(Answer::Entry(to_attr(&found), fs.lend(&found)))
+                let attributes = fs.lend(&found).max(cached_for);
+                Ok(Answer::Entry(to_attr(&found), Valid { attributes, ..valid(found.mode) }))
             }
             Operation::Getattr => {
                 let found = fs.attributes(ino).await?;
                 fs.hold(ino);
-                Ok(Answer::Attributes(to_attr(&found), fs.lend(&found)))
+                Ok(Answer::Attributes(to_attr(&found), fs.lend(&found).max(cached_for)))
             }
             Operation::Setattr(asked) => {
                 let changed = fs.set_attributes(set_attributes(ino.0, &asked)).await?;
-                Ok(Answer::Attributes(to_attr(&changed), Duration::ZERO))
+                Ok(Answer::Attributes(to_attr(&changed), cached_for))
             }
-            Operation::Readlink => fs.target(ino).await.map(Answer::Data),
+            Operation::Readlink => {
+                self.note_access(fs, ino, false).await;
+                fs.target(ino).await.map(Answer::Data)
+            }
             Operation::Symlink { name, target } => {
                 let made = MakeFile { target, ..new(name, libc::S_IFLNK | 0o777, 0) };
                 fs.make(made).await.map(entry)
@@ -221,7 +252,13 @@ impl Mount {
                 fs.make(new(name, libc::S_IFDIR | mode & PERMISSIONS, umask)).await.map(entry)
             }
             Operation::Create { asked: fuse_create_in { flags, mode, umask, .. }, name } => {
-                create(fs, new(name, libc::S_IFREG | mode & PERMISSIONS, umask), flags).await
+                create(
+                    fs,
+                    new(name, libc::S_IFREG | mode & PERMISSIONS, umask),
+                    flags,
+                    valid(libc::S_IFREG),
+                )
+                .await
             }
             Operation::Unlink { name } => fs.unlink(ino, name).await.map(done),
             Operation::Rmdir { name } => fs.rmdir(ino, name).await.map(done),
@@ -232,9 +269,34 @@ impl Mount {
                 let asked = LinkFile { ino: existing, new_parent: ino.0, new_name: name };
                 fs.link(asked).await.map(entry)
             }
-            Operation::Open(asked) => open(fs, ino, asked).await,
-            Operation::Read(fuse_read_in { offset, size, .. }) => {
-                fs.read(ino, offset, size).await.map(Answer::Data)
+            Operation::Opendir => Ok(Answer::Opened { handle: fs.open_file(ino)?, flags: 0 }),
+            Operation::Readdir { cookie, size, with_attributes } => {
+                let count = Listing::entries_max(size, with_attributes);
+                let entries = fs.list(ino, cookie, count, with_attributes).await?;
+                self.note_access(fs, ino, true).await;
+                Ok(Answer::Listed(listing(&entries, size, with_attributes, self.options)))
+            }
+            Operation::Releasedir(fuse_release_in { fh, .. }) => fs.close_file(fh).await.map(done),
+            Operation::Statfs => fs.space(ino).await.map(|space| Answer::Space(to_statfs(space))),
+            other => self.carry_out_on_content(fs, ino, other).await,
+        }
+    }
+
+    /// What is about bytes, locks and extended attributes.
+    async fn carry_out_on_content(
+        &self,
+        fs: &FileSystem,
+        ino: Ino,
+        operation: Operation,
+    ) -> Result<Answer, FsError> {
+        match operation {
+            Operation::Open(asked) => self.open(fs, ino, asked).await,
+            Operation::Read(fuse_read_in { offset, size, flags, .. }) => {
+                let data = fs.read(ino, offset, size).await?;
+                if flags as i32 & libc::O_NOATIME == 0 {
+                    self.note_access(fs, ino, false).await;
+                }
+                Ok(Answer::Data(data))
             }
             Operation::Write { offset, flags, is_direct, data } => {
                 write(fs, ino, offset, (flags as i32, is_direct), &data).await
@@ -251,20 +313,14 @@ impl Mount {
                 Ok(Answer::Lock(to_lock(blocker)))
             }
             Operation::Setlk { asked, interrupted } => {
-                take_lock(fs, ino, &asked, interrupted).await.map(done)
+                take_lock(fs, ino, &asked, interrupted).await?;
+                self.look_again(fs, ino);
+                Ok(Answer::Done)
             }
             Operation::Fallocate(asked) => fs.allocate(allocation(ino.0, &asked)?).await.map(done),
             Operation::CopyFileRange(asked) => {
                 copy(fs, ino, self.ino(asked.nodeid_out), &asked).await
             }
-            Operation::Opendir => Ok(Answer::Opened { handle: fs.open_file(ino)?, flags: 0 }),
-            Operation::Readdir { cookie, size, with_attributes } => {
-                let count = Listing::entries_max(size, with_attributes);
-                let entries = fs.list(ino, cookie, count, with_attributes).await?;
-                Ok(Answer::Listed(listing(&entries, size, with_attributes)))
-            }
-            Operation::Releasedir(fuse_release_in { fh, .. }) => fs.close_file(fh).await.map(done),
-            Operation::Statfs => fs.space(ino).await.map(|space| Answer::Space(to_statfs(space))),
             Operation::Setxattr { name, value, flags, drop_set_group_id } => {
                 let must_exist = flags as i32 & libc::XATTR_REPLACE != 0;
                 let must_not_exist = flags as i32 & libc::XATTR_CREATE != 0;
@@ -281,11 +337,17 @@ impl Mount {
                 value(text.into(), size)
             }
             Operation::Removexattr { name } => fs.remove_xattr(ino, name).await.map(done),
+            _ => Err(FsError::Refused(libc::ENOSYS)),
         }
     }
 }
 
-async fn create(fs: &FileSystem, asked: MakeFile, flags: u32) -> Result<Answer, FsError> {
+async fn create(
+    fs: &FileSystem,
+    asked: MakeFile,
+    flags: u32,
+    valid: Valid,
+) -> Result<Answer, FsError> {
     let made = fs.make(asked).await.map_err(|error| match error {
         // Another mount was quicker: the kernel looks the name up again, and whether it may be
         // opened.
@@ -295,7 +357,7 @@ async fn create(fs: &FileSystem, asked: MakeFile, flags: u32) -> Result<Answer, 
         error => error,
     })?;
     let handle = fs.open_file(Ino(made.ino))?;
-    Ok(Answer::Created { attributes: to_attr(&made), handle })
+    Ok(Answer::Created { attributes: to_attr(&made), valid, handle })
 }
 
 async fn rename(
@@ -312,19 +374,6 @@ async fn rename(
     let (parent, new_parent) = (parent.0, new_parent.0);
     let asked = RenameFile { parent, name, new_parent, new_name, exchange, no_replace };
     fs.rename(asked).await
-}
-
-async fn open(fs: &FileSystem, ino: Ino, asked: fuse_open_in) -> Result<Answer, FsError> {
-    if asked.flags as i32 & libc::O_TRUNC != 0 {
-        let empty = SetAttributes {
-            ino: ino.0,
-            size: Some(0),
-            drop_privileges: true,
-            ..SetAttributes::default()
-        };
-        fs.set_attributes(empty).await?;
-    }
-    Ok(Answer::Opened { handle: fs.open_file(ino)?, flags: 0 })
 }
 
 /// `flags` are those that the file was opened with.
@@ -405,18 +454,5 @@ async fn take_lock(
     match interrupted {
         Some(interrupted) => fs.wait_for_lock(asked, &interrupted).await,
         None => fs.lock(asked).await,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_unknown_mount_option_is_refused_with_the_known_ones() {
-        let flags = parse_flags(&["noatime", "rw", "nodev"]).expect("known");
-        assert_eq!(flags, MsFlags::MS_NOATIME | MsFlags::MS_NODEV);
-        let error = parse_flags(&["noatime", "nolock"]).expect_err("unknown");
-        assert!(error.contains("\"nolock\"") && error.contains("nosuid"), "{error}");
     }
 }

@@ -12,6 +12,7 @@ use curve_attach::fuse_fs::{self, Mount};
 use curve_client::{BucketConfig, FileStore, MdsClient};
 use curve_fs::{DiskCache, DiskCacheOptions, FileSystem, FsError, Unneeded};
 use curve_types::{ByteSize, Ino};
+use curve_wire::file::MOUNT_MEMORY_MIN;
 use curve_wire::proto::{self, Bucket, FileQuota, SetQuota};
 use curve_wire::telemetry;
 use nix::libc;
@@ -61,9 +62,12 @@ enum Verb {
     Mount {
         name: String,
         directory: PathBuf,
-        /// As mount(8) has them: ro, nosuid, nodev, noexec, noatime, …
+        /// As mount(8) has them: ro, nosuid, nodev, noexec, noatime, actimeo=SECONDS, …
         #[arg(long, value_name = "OPTION,…", value_delimiter = ',')]
         options: Vec<String>,
+        /// For buffers, read-ahead, names and attributes together. [default: what the file system says, else 1GiB]
+        #[arg(long, value_name = "SIZE")]
+        memory: Option<ByteSize>,
         #[command(flatten)]
         cache: CacheArgs,
     },
@@ -219,8 +223,8 @@ pub fn run(args: Args) -> Result<()> {
             }
             Verb::Gc { name, dry_run } => return gc(&mds, &name, dry_run, output.output).await,
             Verb::Quota(asked) => return quota(&mds, asked, output.output).await,
-            Verb::Mount { name, directory, options, cache } => {
-                return mount(&mds, &name, &directory, &options, cache.options()).await;
+            Verb::Mount { name, directory, options, memory, cache } => {
+                return mount(&mds, &name, &directory, &options, memory, cache.options()).await;
             }
             Verb::Show { name } => vec![mds.get_file_system(&*name).await?],
             Verb::List => all(&mds).await?,
@@ -245,10 +249,15 @@ async fn mount(
     name: &str,
     directory: &Path,
     options: &[String],
+    memory: Option<ByteSize>,
     cache: Option<DiskCacheOptions>,
 ) -> Result<()> {
     telemetry::init_logging();
-    let flags = fuse_fs::parse_flags(options).map_err(Error::msg)?;
+    let options = fuse_fs::Options::parse(options).map_err(Error::msg)?;
+    if let Some(memory) = memory {
+        let min = ByteSize(MOUNT_MEMORY_MIN);
+        ensure!(memory.0 >= min.0, "--memory is {memory}: expected {min} or more");
+    }
     fuse_fs::check_mount_point(directory)?;
     let cache = cache.map(|options| Arc::new(DiskCache::new(options)));
     if let Some(cache) = &cache {
@@ -259,15 +268,19 @@ async fn mount(
     let mut place = DefaultHasher::new();
     std::path::absolute(directory)?.hash(&mut place);
     let node = format!("{}.{:016x}", node_name()?, place.finish());
-    let file_system = FileSystem::attach(mds, name, &node).await?;
+    let mut found = mds.get_file_system(name).await?;
+    let defaults = found.mount_defaults.get_or_insert_default();
+    defaults.memory = memory.map_or(defaults.memory, |memory| memory.0);
+    let options = options.or(&defaults.options).map_err(Error::msg)?;
+    let file_system = FileSystem::attach_found(mds, &found, &node).await?;
     let mounted = async {
         if let Some(cache) = &cache {
             let is_used = file_system.use_disk_cache(cache.clone());
             ensure!(is_used, "{name} has its files in a pool: only those in a bucket are cached");
         }
-        let served = Mount { fs: file_system.clone(), root: Ino::ROOT, number: 0 };
+        let served = Mount { fs: file_system.clone(), root: Ino::ROOT, number: 0, options };
         let mut session = served
-            .mount(name, directory, flags)
+            .mount(name, directory)
             .with_context(|| format!("mount at {}", directory.display()))?;
         println!("{name} is mounted at {}", directory.display());
         let outcome = tokio::select! {

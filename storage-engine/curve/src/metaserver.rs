@@ -52,9 +52,10 @@ pub fn run(args: Args) -> Result<()> {
     })
 }
 
-/// Deletes what file systems do not need any more, as a client of theirs. One whose data cannot be reached
+/// Finishes what dead mounts have begun, and deletes what file systems do not need any more,
+/// as a client of theirs. One whose data cannot be reached
 /// holds up no other.
-async fn collect(mds: MdsClient, node: String, mut overdue: mpsc::Receiver<VolumeId>) {
+async fn collect(mds: MdsClient, node: String, mut overdue: mpsc::Receiver<(VolumeId, u16)>) {
     let (mut collecting, mut ids) = (JoinSet::new(), HashSet::new());
     loop {
         tokio::select! {
@@ -67,7 +68,7 @@ async fn collect(mds: MdsClient, node: String, mut overdue: mpsc::Receiver<Volum
                     let (mds, node) = (mds.clone(), node.clone());
                     collecting.spawn(async move {
                         if let Err(error) = collect_one(&mds, &node, id).await {
-                            tracing::warn!(%error, file_system = %id, "what nobody needs is not deleted");
+                            tracing::warn!(%error, partition = ?id, "what nobody needs is not deleted");
                         }
                         id
                     });
@@ -77,8 +78,12 @@ async fn collect(mds: MdsClient, node: String, mut overdue: mpsc::Receiver<Volum
     }
 }
 
-async fn collect_one(mds: &MdsClient, node: &str, id: VolumeId) -> Result<(), FsError> {
-    let file_system = FileSystem::attach(mds, id, node).await?;
-    let collected = file_system.collect().await;
+async fn collect_one(
+    mds: &MdsClient,
+    node: &str,
+    (id, partition): (VolumeId, u16),
+) -> Result<(), FsError> {
+    let file_system = FileSystem::attach(mds, id, &format!("{node}.{partition}")).await?;
+    let collected = file_system.collect(partition).await;
     collected.and(file_system.detach().await)
 }

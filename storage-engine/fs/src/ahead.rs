@@ -4,7 +4,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,27 +15,28 @@ use curve_wire::proto::{
     Done, FileAnswer, FileAttributes, FileChange, MakeFile, RemoveFile, RenameFile,
     file_change::Kind,
 };
+use futures::future::try_join_all;
 use prost::Message;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
+use crate::across::Waiter;
 use crate::cache::ANY;
+use crate::partitions::Partition;
 use crate::spool::{self, Entry, Spooled};
-use crate::tree::{NAME_LEN_MAX, refused};
-use crate::{FileSystem, FsError, Shared, wait_until};
+use crate::tree::{NAME_LEN_MAX, is_directory, refused};
+use crate::{FileSystem, FsError, wait_until};
 
 /// Changes that the cluster does not know yet. With so many, it is asked for the next.
 const UNKNOWN_MAX: usize = 1024;
 /// After that, whoever waits gets an error, as for everything else that metaservers do not answer.
 const SETTLED_WITHIN: Duration = Duration::from_secs(60);
 const RETRY: Duration = Duration::from_secs(1);
-/// How often a mount looks for directories that it does not need any more.
-const UNUSED_PERIOD: Duration = Duration::from_secs(3);
 /// How soon a directory that another mount has is asked for again, at first and at last.
 const WANTED_AGAIN_MIN: Duration = Duration::from_millis(2);
 const WANTED_AGAIN_MAX: Duration = Duration::from_millis(50);
 
-/// What this mount has done and the cluster does not know.
+/// What this mount has done and a partition does not know.
 pub struct Ahead {
     queue: Mutex<Queue>,
     /// The cluster has learnt of some.
@@ -124,7 +125,7 @@ impl Ahead {
     }
 }
 
-/// Has the cluster do what a mount has done already, as soon as it answers.
+/// Has one partition do what a mount has done already, as soon as it answers.
 pub async fn tell(files: &Files, changes: &[FileChange], lease: u64) -> Vec<FileAnswer> {
     let mut told = Vec::with_capacity(changes.len());
     while let Err(error) = tell_rest(files, changes, lease, &mut told).await {
@@ -148,14 +149,17 @@ async fn tell_rest(
     told: &mut Vec<FileAnswer>,
 ) -> Result<(), FsError> {
     let partition = changes.first().map_or(0, |change| about(change)[0].partition());
+    let mut waiter = Waiter::default();
     while told.len() < changes.len() {
         let left = changes[told.len()..].to_vec();
         let answers = files.change_all(partition, lease, left).await?;
-        let taken = answers.iter().find(|answer| answer.delegated != 0).map(|a| a.delegated);
-        told.extend(answers.into_iter().take_while(|answer| answer.delegated == 0));
-        if let Some(directory) = taken {
-            // This mount was silent for so long that another one has got it.
-            want(files, Ino(directory)).await?;
+        for answer in answers {
+            if answer.is_put_off() {
+                // If it is delegated, this mount was silent for so long that another one has got it.
+                waiter.wait(files, partition, answer.delegated, answer.held_by).await?;
+                break;
+            }
+            told.push(answer);
         }
     }
     Ok(())
@@ -166,29 +170,15 @@ pub async fn want(files: &Files, directory: Ino) -> Result<(), FsError> {
     let mut pause = WANTED_AGAIN_MIN;
     loop {
         let answer = files.change(directory.partition(), Kind::Want(directory.0)).await?;
+        if answer.held_by != 0 {
+            // Whoever wants it meets that intent next.
+            return Ok(());
+        }
         if answer.delegated == 0 {
             return refused(answer.errno, ());
         }
         sleep(pause).await;
         pause = (pause * 2).min(WANTED_AGAIN_MAX);
-    }
-}
-
-/// Gives back directories that are not used, for as long as the file system is mounted.
-pub async fn give_back_unused(shared: Weak<Shared>) {
-    loop {
-        sleep(UNUSED_PERIOD).await;
-        let Some(shared) = shared.upgrade() else { return };
-        let file_system = FileSystem::of(shared);
-        if file_system.is_ended() {
-            return;
-        }
-        loop {
-            let unused = file_system.shared.cache.unused_delegations(TOGETHER_MAX);
-            if unused.is_empty() || file_system.give_back(&unused).await.is_err() {
-                break;
-            }
-        }
     }
 }
 
@@ -198,11 +188,12 @@ impl FileSystem {
         if (1..=NAME_LEN_MAX).contains(&asked.name.len())
             && self.may_go_ahead(parent).await
             && let Some(made) =
-                self.shared.cache.make(&asked, |done, kind| self.note(done, kind))?
+                self.cache(parent).make(&asked, |done, kind| self.note(done, kind))?
         {
             return Ok(made);
         }
-        let made = self.changed(parent, Kind::Make(asked)).await?;
+        let partition = if is_directory(asked.mode) { self.shared.partitions.next() } else { None };
+        let made = self.changed(parent, Kind::Make(MakeFile { partition, ..asked })).await?;
         self.ask_for(parent);
         Ok(made)
     }
@@ -218,7 +209,7 @@ impl FileSystem {
     async fn remove(&self, parent: Ino, name: Bytes, is_rmdir: bool) -> Result<(), FsError> {
         let asked = RemoveFile { parent: parent.0, name };
         if self.may_go_ahead(parent).await
-            && self.shared.cache.remove(&asked, is_rmdir, |done, kind| self.note(done, kind))?
+            && self.cache(parent).remove(&asked, is_rmdir, |done, kind| self.note(done, kind))?
         {
             return Ok(());
         }
@@ -234,7 +225,7 @@ impl FileSystem {
             && !asked.exchange
             && (1..=NAME_LEN_MAX).contains(&asked.new_name.len())
             && self.may_go_ahead(parent).await
-            && self.shared.cache.rename(&asked, |done, kind| self.note(done, kind))?
+            && self.cache(parent).rename(&asked, |done, kind| self.note(done, kind))?
         {
             return Ok(());
         }
@@ -245,18 +236,19 @@ impl FileSystem {
 
     /// Whether the request may be carried out ahead in a directory. One that comes again may have been.
     async fn may_go_ahead(&self, directory: Ino) -> bool {
-        let has_room = || self.shared.ahead.queue().unknown.len() < UNKNOWN_MAX;
+        let has_room = || self.ahead(directory).queue().unknown.len() < UNKNOWN_MAX;
         let may = self.asked != 0 && !self.is_again && has_room();
         if may {
             // Else those who work there at once would ask for ever, as each is in the others' way.
-            self.shared.cache.quiet(directory).await;
+            self.cache(directory).quiet(directory).await;
         }
         may
     }
 
     /// Takes note of what is done ahead, so that it outlives this process, and the cluster is told of it.
     fn note(&self, done: Done, kind: Kind) -> io::Result<()> {
-        let mut queue = self.shared.ahead.queue();
+        let partition = Ino(done.ino).partition();
+        let mut queue = self.partition(partition).ahead.queue();
         let number = queue.last + 1;
         let done = Some(Done { number, ..done });
         let change = FileChange { asked: self.asked, done, ..kind.into() };
@@ -267,16 +259,17 @@ impl FileSystem {
         queue.about.extend(about.map(|ino| (ino, number)));
         queue.unknown.push_back((change, spooled));
         if !std::mem::replace(&mut queue.is_telling, true) {
-            tokio::spawn(self.clone().tell_all());
+            tokio::spawn(self.clone().tell_all(partition));
         }
         Ok(())
     }
 
     /// Until the cluster knows everything.
-    async fn tell_all(self) {
-        while let Some(unknown) = self.shared.ahead.next() {
+    async fn tell_all(self, partition: u16) {
+        let Partition { ahead, cache, .. } = self.partition(partition);
+        while let Some(unknown) = ahead.next() {
             let (changes, spooled): (Vec<_>, Vec<_>) = unknown.into_iter().unzip();
-            let lease = self.shared.cache.lease();
+            let lease = cache.lease();
             let answers = tell(&self.shared.files, &changes, lease).await;
             for (change, answer) in changes.iter().zip(&answers) {
                 let about = about(change);
@@ -286,47 +279,58 @@ impl FileSystem {
                         file.note_failure(libc::EIO);
                     }
                 }
-                self.shared.cache.told(about, lease, answer);
+                cache.told(about, lease, answer);
             }
             for spooled in spooled {
                 if let Err(error) = self.shared.spool.remove(spooled) {
                     tracing::warn!(%error, "memory of what was done ahead is not free");
                 }
             }
-            self.shared.ahead.note_known(changes.len());
+            ahead.note_known(changes.len());
         }
     }
 
     /// Returns once the cluster knows all names that were changed here by now.
     pub async fn sync_names(&self) -> Result<(), FsError> {
-        self.shared.ahead.settled(&[ANY]).await
+        let used = self.shared.partitions.used();
+        try_join_all(used.map(|used| self.partition(used).ahead.settled(&[ANY]))).await.map(drop)
     }
 
     /// Returns once all that was done to a file or in a directory is durable.
     pub async fn sync(&self, ino: Ino) -> Result<(), FsError> {
-        self.shared.ahead.settled(&[ino]).await?;
+        self.ahead(ino).settled(&[ino]).await?;
         self.flush(ino).await
     }
 
     /// Has a directory delegated to this mount if that is the only one to change names there.
     fn ask_for(&self, directory: Ino) {
-        if !self.shared.cache.begin_asking(directory) {
+        if !self.cache(directory).begin_asking(directory) {
             return;
         }
         let this = self.clone();
         tokio::spawn(async move {
-            if this.shared.cache.is_over() {
+            if this.shared.partitions.is_over() {
                 return;
             }
             // If that is refused, the cluster is asked for each change as before.
             let _ = this.hand_over(&[directory], Kind::Delegate).await;
-            if this.shared.cache.lacks_names(directory) {
+            if this.cache(directory).lacks_names(directory) {
                 let _ = this.list(directory, 0, u32::MAX, false).await;
             }
         });
     }
 
-    /// Lets other mounts have directories.
+    /// Gives back a partition's directories that are not used.
+    pub(crate) async fn give_back_unused(&self, partition: u16) -> Result<(), FsError> {
+        loop {
+            match &self.partition(partition).cache.unused_delegations(TOGETHER_MAX)[..] {
+                [] => return Ok(()),
+                unused => self.give_back(unused).await?,
+            }
+        }
+    }
+
+    /// Lets other mounts have directories, all of one partition.
     pub(crate) async fn give_back(&self, directories: &[Ino]) -> Result<(), FsError> {
         for some in directories.chunks(TOGETHER_MAX) {
             self.hand_over(some, Kind::GiveBack).await.inspect_err(|error| {
@@ -338,16 +342,23 @@ impl FileSystem {
 
     /// Has directories delegated to this mount, or not any more.
     async fn hand_over(&self, directories: &[Ino], kind: fn(u64) -> Kind) -> Result<(), FsError> {
-        let change = |directory: &Ino| self.shared.cache.change(*directory, &kind(directory.0));
+        let partition = directories.first().map_or(0, |directory| directory.partition());
+        let Partition { ahead, cache, .. } = self.partition(partition);
+        let change = |directory: &Ino| cache.change(*directory, &kind(directory.0));
         let changing: Vec<_> = directories.iter().map(change).collect();
         // From here on, nothing is done there ahead.
-        self.shared.ahead.settled(directories).await?;
-        let lease = self.shared.cache.lease();
+        ahead.settled(directories).await?;
+        let lease = cache.lease();
         let changes = directories.iter().map(|directory| kind(directory.0).into()).collect();
-        let partition = directories.first().map_or(0, |directory| directory.partition());
         let answers = self.shared.files.change_all(partition, lease, changes).await?;
-        for (changing, answer) in changing.into_iter().zip(answers) {
-            changing.done(lease, &answer);
+        for (changing, answer) in changing.into_iter().zip(&answers) {
+            changing.done(lease, answer);
+        }
+        for (directory, answer) in directories.iter().zip(answers) {
+            // Whoever wants it asks only once.
+            if let (Kind::GiveBack(_), 1..) = (kind(directory.0), answer.held_by) {
+                self.change(*directory, kind(directory.0)).await?;
+            }
         }
         Ok(())
     }

@@ -4,27 +4,29 @@
 
 mod changing;
 mod delegation;
+mod lease;
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use curve_types::Ino;
 use curve_wire::file::{ENTRIES_MAX, LEASE};
 use curve_wire::proto::{
-    Dropped, FileAttributes, FileFacts, FileName, Inos, ListDirectory, ReadFile, RenewLease, Slice,
+    Dropped, FileAttributes, FileFacts, FileName, ListDirectory, ReadFile, RenewLease, Slice,
     file_change, file_question,
 };
 use nix::time::{ClockId, clock_gettime};
 use tokio::sync::Notify;
-use tokio::time::{sleep, timeout};
 
 pub use self::changing::Changing;
+pub use self::lease::keep_lease;
 use crate::blocks::BLOCK_LEN_MAX;
 use crate::loans::Loans;
-use crate::{FileSystem, FsError, Shared, wait_until};
+use crate::memory::Memory;
+use crate::wait_until;
 
 /// For how long a lease is used: clocks may differ by a tenth, and kernels use what they are lent a little longer.
 const USED_FOR: Duration = LEASE.saturating_sub(Duration::from_millis(120));
@@ -33,27 +35,25 @@ const USED_FOR: Duration = LEASE.saturating_sub(Duration::from_millis(120));
 const LENT_BEFORE_END: Duration = Duration::from_millis(200);
 /// A mount that was not used for so long has no lease.
 const IDLE: Duration = Duration::from_secs(5);
-/// How often one that is not used looks whether it has ended.
-const IDLE_POLL: Duration = Duration::from_secs(60);
-const RETRY: Duration = Duration::from_millis(100);
-/// Names and attributes. Beyond, everything is forgotten.
+/// Names and attributes that a metaserver keeps track of. Beyond, everything is forgotten.
 const KNOWN_MAX: usize = 100_000;
 /// Stands for inodes that nobody can name.
 pub const ANY: Ino = Ino(u64::MAX);
 
+/// Of one partition, and only of inodes that lie there.
 pub struct Cache {
     state: Mutex<State>,
     used: Notify,
     /// A change has ended.
     changed: Notify,
-    pub loans: Arc<Loans>,
+    loans: Arc<Loans>,
 }
 
 /// Times are of the clock that goes on while the machine sleeps.
 #[derive(Default)]
 struct State {
-    /// No lease is renewed any more.
-    is_over: bool,
+    partition: u16,
+    memory: Arc<Memory>,
     loans: Arc<Loans>,
     /// Number of the lease.
     lease: u64,
@@ -143,23 +143,25 @@ pub fn now() -> Duration {
 impl State {
     fn begin_anew(&mut self) {
         self.lease += 1;
+        self.memory.drop_known(self.learnt);
         (self.until, self.seen, self.learnt) = (None, 0, 0);
-        self.known.clear();
+        self.known = HashMap::new();
         self.left.extend(self.delegated.drain().map(|(directory, _)| directory));
         self.loans.recall_all();
     }
 
     fn learn(&mut self, count: usize) {
         self.learnt += count;
-        if self.learnt > KNOWN_MAX {
+        if !self.memory.add_known(count, self.learnt) || self.learnt > KNOWN_MAX {
             self.begin_anew();
         }
     }
 
-    /// Where something is noted that was so at an index of the log; None if it is old.
+    /// Where something is noted that was so at an index of the log; None if it is old, or no lease
+    /// here is about it.
     fn fresh(&mut self, ino: u64, index: u64) -> Option<&mut Known> {
         let known = self.known.entry(Ino(ino)).or_default();
-        (known.since <= index).then_some(known)
+        (known.since <= index && Ino(ino).partition() == self.partition).then_some(known)
     }
 
     /// Of an inode that nobody here is changing.
@@ -174,8 +176,9 @@ impl State {
 
 impl Cache {
     /// Of a session's incarnation: each has leases of its own.
-    pub fn new(incarnation: u64) -> Self {
-        let state = State { lease: incarnation << 32 | 1, ..State::default() };
+    pub fn new(partition: u16, incarnation: u64, loans: Arc<Loans>, memory: Arc<Memory>) -> Self {
+        let state =
+            State { partition, memory, loans, lease: incarnation << 32 | 1, ..State::default() };
         let loans = state.loans.clone();
         Self { state: Mutex::new(state), used: Notify::new(), changed: Notify::new(), loans }
     }
@@ -194,7 +197,9 @@ impl Cache {
         let mut state = self.state();
         let lasts = state.until.is_some_and(|until| now() + LENT_BEFORE_END < until);
         // Else they may be old by now, or of a file that is being written.
-        let is_known = |known: &Known| known.attributes == Some(*attributes);
+        let accessed_ns = attributes.accessed_ns;
+        let is_same = |known| FileAttributes { accessed_ns, ..known } == *attributes;
+        let is_known = |known: &Known| known.attributes.is_some_and(is_same);
         match lasts && state.known(ino).is_some_and(is_known) {
             true => self.loans.lend(mount, ino),
             false => Duration::ZERO,
@@ -310,6 +315,7 @@ impl Cache {
                 names.push((asked.parent, &asked.name, After::Unknown));
                 names.push((asked.new_parent, &asked.new_name, After::Unknown));
             }
+            Kind::Hold(asked) => inos.extend(asked.records.iter().map(|record| Ino(record.ino))),
             Kind::GiveBack(_) => {
                 state.delegated.remove(&ino);
                 state.left.remove(&ino);
@@ -343,11 +349,17 @@ impl Cache {
         // The partition refuses those that were given up once it has seen this one.
         let settles = state.under_way.first().is_some_and(|oldest| *oldest > state.unsure);
         drop(state);
-        Changing { cache: self.clone(), inos, names, number, settles, gives_back, answered: false }
-    }
-
-    pub fn is_over(&self) -> bool {
-        self.state().is_over
+        let keeps_slices = matches!(kind, Kind::NoteAccess(_));
+        Changing {
+            cache: self.clone(),
+            inos,
+            names,
+            number,
+            settles,
+            gives_back,
+            keeps_slices,
+            answered: false,
+        }
     }
 
     /// Returns once no change is under way.
@@ -397,71 +409,6 @@ impl Cache {
     }
 }
 
-/// Keeps the lease for as long as the file system is mounted and used.
-pub async fn keep_lease(shared: Weak<Shared>, cache: Arc<Cache>) {
-    loop {
-        let Some(file_system) = shared.upgrade().map(FileSystem::of) else { return };
-        if cache.state().unsure != 0 {
-            // Any change tells the partition to refuse those that were given up.
-            let nothing = file_change::Kind::KeepUnnamed(Inos::default());
-            let _ = file_system.change(Ino::ROOT, nothing).await;
-        }
-        if !cache.is_used() {
-            file_system.end_lease().await;
-            drop(file_system);
-            let _ = timeout(IDLE_POLL, cache.used.notified()).await;
-        } else if file_system.renew_lease().await.is_err() {
-            drop(file_system);
-            sleep(RETRY).await;
-        }
-    }
-}
-
-impl FileSystem {
-    async fn renew_lease(&self) -> Result<(), FsError> {
-        let cache = &self.shared.cache;
-        let (asked_at, asked) = (now(), cache.renewal());
-        if cache.is_over() {
-            return Err(FsError::Refused(libc::ESHUTDOWN));
-        }
-        let renew = file_question::Kind::Renew(asked);
-        // Without waiting for what was done ahead: others wait for what it is told.
-        let facts = self.shared.files.ask(Ino::ROOT.partition(), renew).await?;
-        let wanted = cache.renewed(&asked, asked_at, facts);
-        if !wanted.is_empty() {
-            let this = self.clone();
-            tokio::spawn(async move { this.give_back(&wanted).await });
-        }
-        Ok(())
-    }
-
-    /// Ends the lease for good: others go on without waiting for whoever goes on with this one's sessions.
-    pub async fn end_last_lease(&self) {
-        self.shared.cache.state().is_over = true;
-        self.end_lease().await;
-    }
-
-    /// Forgets everything, and says so: others need not wait for this mount.
-    pub(crate) async fn end_lease(&self) {
-        let cache = &self.shared.cache;
-        let has_lease = {
-            let mut state = cache.state();
-            let has_lease = state.until.is_some();
-            state.begin_anew();
-            has_lease
-        };
-        if has_lease {
-            let is_last = self.shared.ahead.settled(&[ANY]).await.is_ok();
-            let last = RenewLease { is_last, ..cache.renewal() };
-            let asked = file_question::Kind::Renew(last);
-            // It is over by then in any case.
-            let _ = timeout(LEASE, self.ask(Ino::ROOT, asked)).await;
-            // Whoever uses the mount from now on has another lease than this last one.
-            cache.state().begin_anew();
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use curve_wire::proto::FileAnswer;
@@ -473,7 +420,7 @@ mod tests {
 
     /// With a lease of one second.
     fn cache() -> Arc<Cache> {
-        let cache = Arc::new(Cache::new(0));
+        let cache = Arc::new(Cache::new(0, 0, Arc::default(), Arc::default()));
         assert_eq!(cache.lease(), 0, "nobody has agreed to it");
         renew(&cache, &[]);
         cache

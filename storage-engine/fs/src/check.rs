@@ -12,9 +12,8 @@ use curve_wire::proto::{
 };
 use futures::{StreamExt, TryStreamExt, stream};
 
-use crate::collect::PARTITION;
 use crate::tree::is_directory;
-use crate::{FileSystem, FsError};
+use crate::{FileSystem, FsError, across};
 
 /// Directories that are read beside each other.
 const READ_AT_ONCE: usize = 8;
@@ -79,6 +78,16 @@ impl fmt::Display for What {
 }
 
 impl What {
+    /// Whose records are wrong.
+    fn ino(&self) -> Ino {
+        match self {
+            Self::Names { ino, .. } | Self::Links { ino, .. } => *ino,
+            Self::NoInode { directory, .. }
+            | Self::OtherType { directory, .. }
+            | Self::Entries { directory, .. } => *directory,
+        }
+    }
+
     /// What has been done about it.
     fn repaired(&self) -> String {
         match self {
@@ -176,9 +185,15 @@ impl FileSystem {
             return Ok((first, count));
         }
         tokio::time::sleep(PAUSE).await;
-        let first: BTreeSet<What> = first.into_iter().map(|fault| fault.what).collect();
+        // What a mount has left half done is no fault.
+        for partition in 0..self.shared.partitions.count() {
+            across::settle_all(&self.shared.files, partition, PAUSE.as_secs() as u32).await?;
+        }
+        let first: BTreeMap<_, _> =
+            first.into_iter().map(|fault| (fault.what, fault.repair)).collect();
         let mut again = faults(&self.find_all().await?);
-        again.retain(|fault| first.contains(&fault.what));
+        // What has changed in between may have been moved past the search twice.
+        again.retain(|fault| first.get(&fault.what) == Some(&fault.repair));
         Ok((again, count))
     }
 
@@ -186,7 +201,7 @@ impl FileSystem {
     pub async fn repair(&self, faults: &[Fault]) -> Vec<String> {
         let mut said = Vec::new();
         for same in faults.chunk_by(|one, next| one.repair == next.repair) {
-            let repaired = self.change(Ino::new(PARTITION, 0), same[0].repair.clone()).await;
+            let repaired = self.change(same[0].what.ino(), same[0].repair.clone()).await;
             let why_not = match repaired {
                 Ok(_) => None,
                 Err(FsError::Refused(libc::EAGAIN | libc::ESTALE)) => {
@@ -203,13 +218,16 @@ impl FileSystem {
     }
 
     async fn find_all(&self) -> Result<Found, FsError> {
-        let (of_partition, mut found) = (Ino::new(PARTITION, 0), Found::default());
-        let mut from = 0;
-        loop {
-            let some = self.ask(of_partition, file_question::Kind::Inodes(from)).await?.inodes;
-            let Some(last) = some.last() else { break };
-            from = last.ino + 1;
-            found.inodes.extend(some.into_iter().map(|inode| (Ino(inode.ino), inode)));
+        let mut found = Found::default();
+        for partition in 0..self.count_partitions().await? {
+            let of_partition = Ino::new(partition, 0);
+            let mut from = 0;
+            loop {
+                let some = self.ask(of_partition, file_question::Kind::Inodes(from)).await?.inodes;
+                let Some(last) = some.last() else { break };
+                from = last.ino + 1;
+                found.inodes.extend(some.into_iter().map(|inode| (Ino(inode.ino), inode)));
+            }
         }
         let directories = found.inodes.iter().filter(|(_, inode)| is_directory(inode.mode));
         let lists = stream::iter(directories.map(|(ino, _)| self.entries(*ino)));
@@ -221,14 +239,18 @@ impl FileSystem {
 
     /// What no name points to.
     pub(crate) async fn unnamed(&self) -> Result<Vec<UnnamedFile>, FsError> {
-        let (mut found, mut from) = (Vec::new(), 0);
-        loop {
-            let asked = file_question::Kind::Unnamed(from);
-            let some = self.ask(Ino::new(PARTITION, 0), asked).await?.unnamed;
-            let Some(last) = some.last() else { return Ok(found) };
-            from = Ino(last.ino).number() + 1;
-            found.extend(some);
+        let mut found = Vec::new();
+        for partition in 0..self.shared.partitions.count() {
+            let mut from = 0;
+            loop {
+                let asked = file_question::Kind::Unnamed(from);
+                let some = self.ask(Ino::new(partition, 0), asked).await?.unnamed;
+                let Some(last) = some.last() else { break };
+                from = Ino(last.ino).number() + 1;
+                found.extend(some);
+            }
         }
+        Ok(found)
     }
 
     async fn entries(&self, directory: Ino) -> Result<Vec<(Ino, DirectoryEntry)>, FsError> {

@@ -1,14 +1,15 @@
 //! Mounts say what they have open and locked. Metaservers delete what no name points to and nobody has
 //! open, and blocks that no file needs; what two delete at once is deleted.
 
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use curve_types::Ino;
-use curve_wire::proto::{ForgetBlocks, Inos, file_change, file_question};
+use curve_wire::file::{ABANDONED_AFTER_S, BORROWED_MAX};
+use curve_wire::proto::{FileFacts, ForgetBlocks, Inos, file_change, file_question};
 use futures::TryStreamExt;
 
-use crate::{FileSystem, FsError, Shared};
+use crate::{FileSystem, FsError, Shared, across};
 
 /// Several times as often as metaservers must hear of what is open or locked.
 const KEEP_PERIOD: Duration = Duration::from_secs(15);
@@ -17,32 +18,45 @@ const HEARD_WITHIN: Duration = Duration::from_secs(2 * KEEP_PERIOD.as_secs());
 /// What was written waits for 15 seconds at most: until it is so old, and somebody looks.
 const WRITE_AGE: Duration = Duration::from_secs(12);
 const WRITE_PERIOD: Duration = Duration::from_secs(3);
-pub const PARTITION: u16 = Ino::ROOT.partition();
 /// Few enough not to be in the way of who reads and writes.
 const DELETED_AT_ONCE: usize = 8;
 /// In one question.
 const INOS_MAX: usize = 1024;
 
-/// Runs for as long as the file system is mounted.
-pub async fn keep(shared: Weak<Shared>) {
-    loop {
-        // At once, as an earlier process may have been away for long.
-        let Some(shared) = shared.upgrade() else { return };
-        let file_system = FileSystem::of(shared);
-        let kept = async {
-            file_system.keep_locks(PARTITION).await?;
-            file_system.keep_unnamed(PARTITION).await?;
-            file_system.release_left().await
-        };
-        if let Err(error) = kept.await {
-            tracing::warn!(%error, "cannot say what is open and locked");
-        }
-        drop(file_system);
-        tokio::time::sleep(KEEP_PERIOD).await;
-    }
+/// Starts what a mount does again and again in a partition. Each by itself, so that none waits for another.
+pub fn look_after(shared: &Arc<Shared>, partition: u16) {
+    repeat(shared, KEEP_PERIOD, move |fs| async move { fs.keep_locks(partition).await });
+    repeat(shared, KEEP_PERIOD, move |fs| async move {
+        fs.keep_unnamed(partition).await?;
+        fs.release_left(partition).await
+    });
+    repeat(shared, WRITE_PERIOD, move |fs| async move {
+        fs.give_back_unused(partition).await?;
+        fs.tell_accessed(partition).await;
+        Ok(())
+    });
 }
 
-/// Writes what has waited for long. Not a part of `keep`: that must not wait for a data pool that pauses.
+/// For as long as the file system is mounted. The first time at once: an earlier process may have been away for long.
+fn repeat<F>(
+    shared: &Arc<Shared>,
+    period: Duration,
+    work: impl Fn(FileSystem) -> F + Send + 'static,
+) where
+    F: Future<Output = Result<(), FsError>> + Send,
+{
+    let shared = Arc::downgrade(shared);
+    tokio::spawn(async move {
+        while let Some(fs) = shared.upgrade().map(FileSystem::of).filter(|fs| !fs.is_ended()) {
+            if let Err(error) = work(fs).await {
+                tracing::warn!(%error, "cannot say what is open, locked or unused");
+            }
+            tokio::time::sleep(period).await;
+        }
+    });
+}
+
+/// Writes what has waited for long.
 pub async fn write_old(shared: Weak<Shared>) {
     loop {
         tokio::time::sleep(WRITE_PERIOD).await;
@@ -52,10 +66,12 @@ pub async fn write_old(shared: Weak<Shared>) {
 }
 
 impl FileSystem {
-    /// Deletes what nobody needs any more.
-    pub async fn collect(&self) -> Result<(), FsError> {
-        self.delete_unnamed(PARTITION).await?;
-        self.delete_blocks(PARTITION).await
+    /// Finishes what dead mounts have begun in a partition, and deletes what nobody needs there any more.
+    pub async fn collect(&self, partition: u16) -> Result<(), FsError> {
+        let settled = across::settle_all(&self.shared.files, partition, ABANDONED_AFTER_S).await;
+        let deleted = self.delete_unnamed(partition).await;
+        // Also if those have needed a partition that is away.
+        self.delete_blocks(partition).await.and(settled).and(deleted)
     }
 
     /// Says which files that no name points to are open here.
@@ -102,10 +118,15 @@ impl FileSystem {
         let mut from = 0;
         loop {
             let asked = file_question::Kind::Garbage(from);
-            let blocks = self.ask(of_partition, asked).await?.blocks;
+            let FileFacts { mut blocks, borrowed_blocks, .. } =
+                self.ask(of_partition, asked).await?;
+            // To give one back takes two records of its lender.
+            blocks.truncate(BORROWED_MAX / 2);
             let Some(last) = blocks.last() else { return Ok(()) };
             from = last + 1;
-            self.delete(blocks.iter().copied()).await?;
+            let mut own = blocks.clone();
+            own.retain(|block| !borrowed_blocks.contains(block));
+            self.delete(own.into_iter()).await?;
             let forget = file_change::Kind::ForgetBlocks(ForgetBlocks { blocks });
             self.change(of_partition, forget).await?;
         }

@@ -2,7 +2,6 @@
 //! for it to be kept: then its blocks are uploaded, and put into the file once they are durable.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -23,8 +22,6 @@ use crate::{FileSystem, FsError};
 
 /// Numbers that a partition reserves at a time.
 const RESERVED: u64 = 64;
-/// Bytes of all files that wait at most, but for one write of each.
-const WAITING_MAX: usize = 256 << 20;
 /// Longest file whose slices are all asked for at once.
 const REMEMBERED_MAX: u64 = 4 << 30;
 /// What metaservers clear at a time.
@@ -89,10 +86,9 @@ impl FileSystem {
         dirty: &mut Dirty,
         before: usize,
     ) -> Result<(), FsError> {
-        let more = dirty.memory() - before;
-        match self.shared.waiting.fetch_add(more, Ordering::Relaxed) + more {
-            ..=WAITING_MAX => Ok(()),
-            _ => self.commit(ino, file, dirty).await,
+        match self.shared.memory.add_waiting(dirty.memory() - before) {
+            true => Ok(()),
+            false => self.commit(ino, file, dirty).await,
         }
     }
 
@@ -162,10 +158,10 @@ impl FileSystem {
         let mut result = self.put_batch(ino, &batch).await;
         if let Err(FsError::Refused(libc::EINVAL)) = result {
             // The blocks' reservation has ended, by the metaservers' clock: they may be deleted by now.
-            self.shared.reserved.lock().await.remove(&ino.partition());
+            *self.partition(ino.partition()).reserved.lock().await = None;
             result = self.put_batch(ino, &batch).await;
         }
-        self.shared.waiting.fetch_sub(batch.memory, Ordering::Relaxed);
+        self.shared.memory.drop_waiting(batch.memory);
         let errno = result.as_ref().err().map(FsError::errno);
         if let Err(error) = &result {
             tracing::warn!(%error, %ino, "what was written to a file is lost");
@@ -274,14 +270,14 @@ impl FileSystem {
     }
 
     async fn next_block(&self, partition: u16) -> Result<u64, FsError> {
-        let mut reserved = self.shared.reserved.lock().await;
-        if let Some(block) = reserved.get_mut(&partition).and_then(Reserved::next) {
+        let mut reserved = self.partition(partition).reserved.lock().await;
+        if let Some(block) = reserved.as_mut().and_then(Reserved::next) {
             return Ok(block);
         }
         let since = now();
         let reserve = file_change::Kind::ReserveBlocks(ReserveBlocks {});
         let first = self.change(Ino::new(partition, 0), reserve).await?.first_block;
-        reserved.insert(partition, Reserved { numbers: first + 1..first + RESERVED, since });
+        *reserved = Some(Reserved { numbers: first + 1..first + RESERVED, since });
         Ok(first)
     }
 
@@ -312,7 +308,7 @@ impl FileSystem {
 
     /// The same, but perhaps without asking: of files that are not too long, all slices are remembered.
     async fn known_slices(&self, ino: Ino, from: u64, to: u64) -> Result<FileFacts, FsError> {
-        let cache = &self.shared.cache;
+        let cache = self.cache(ino);
         if let Some(known) = cache.slices(ino, from, to) {
             return Ok(known);
         }

@@ -6,8 +6,11 @@
 //! as one. `open` is what a file that is being written has and the cluster has not, `spool` where that lies,
 //! `resume` how another process goes on with it. `cache` is what need not be asked for again, `loans` what of that
 //! the kernel need not ask for. `blocks` is where bytes are kept, `collect` deletes what nobody needs, `unneeded`
-//! says what that is, `check` looks for what is wrong.
+//! says what that is, `check` looks for what is wrong. `partitions` has much of this once for each, `across` makes
+//! changes of several. `accessed` is when files were read, `memory` how much all of it may take.
 
+mod accessed;
+mod across;
 mod ahead;
 mod blocks;
 mod cache;
@@ -16,7 +19,9 @@ mod collect;
 mod content;
 mod loans;
 mod locks;
+mod memory;
 mod open;
+mod partitions;
 mod resume;
 mod spool;
 mod together;
@@ -27,10 +32,9 @@ pub use loans::Forget;
 pub use resume::Sessions;
 pub use unneeded::Unneeded;
 
-use std::collections::{HashMap, hash_map};
+use std::collections::{BTreeSet, hash_map};
 use std::io;
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -41,19 +45,20 @@ use curve_client::{
 };
 use curve_types::{Ino, VolumeId};
 use curve_wire::proto::{self, EndSession, FileAttributes, file_change};
+use futures::future::join_all;
 use thiserror::Error;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 use tokio::time::timeout;
 
-use self::ahead::Ahead;
+use self::accessed::Accessed;
 use self::blocks::Blocks;
-use self::cache::Cache;
-use self::content::Reserved;
+use self::loans::Loans;
 use self::locks::Turns;
+use self::memory::Memory;
 use self::open::{OpenFile, Opened};
+use self::partitions::Partitions;
 use self::resume::{Answered, Taken};
 use self::spool::{Entry, Kind, Spool};
-use self::together::Together;
 
 /// For how long an attachment that ends tries to say so.
 const SAID_WITHIN: Duration = Duration::from_secs(2);
@@ -106,19 +111,16 @@ struct Shared {
     id: VolumeId,
     files: Files,
     blocks: Blocks,
-    cache: Arc<Cache>,
-    /// Numbers for blocks, by partition.
-    reserved: tokio::sync::Mutex<HashMap<u16, Reserved>>,
+    partitions: Partitions,
+    loans: Arc<Loans>,
+    memory: Arc<Memory>,
+    accessed: Accessed,
     spool: Spool,
     open: Mutex<Opened>,
     answered: Answered,
-    /// Memory of what was written and is not uploaded yet.
-    waiting: AtomicUsize,
-    /// Whether it ever asked for a lock.
-    has_locked: AtomicBool,
     turns: Turns,
-    together: Together,
-    ahead: Ahead,
+    /// Partitions in which an earlier process had files open.
+    resumed_in: BTreeSet<u16>,
 }
 
 /// From here on, mounts of one attachment are numbered like the first again.
@@ -157,12 +159,21 @@ impl FileSystem {
         by: impl Into<VolumeBy>,
         node: &str,
     ) -> Result<Self, FsError> {
-        let (found, taken) = (mds.get_file_system(by).await?, Taken::nothing()?);
+        Self::attach_found(mds, &mds.get_file_system(by).await?, node).await
+    }
+
+    /// The same for one that the MDS were asked for. It keeps to the memory that `found` has for mounts.
+    pub async fn attach_found(
+        mds: &MdsClient,
+        found: &proto::FileSystem,
+        node: &str,
+    ) -> Result<Self, FsError> {
+        let taken = Taken::nothing()?;
         let options =
             AttachOptions { node: node.to_owned(), shared: true, ..AttachOptions::default() };
-        let blocks = Blocks::attach(mds, &found, &options).await?;
+        let blocks = Blocks::attach(mds, found, &options).await?;
         match Self::attach_files(mds, volume_id(&found.id)?, &options).await {
-            Ok(files) => Ok(Self::new(mds.clone(), files, blocks, taken)),
+            Ok(files) => Ok(Self::new(mds.clone(), found, files, blocks, taken)),
             Err(error) => {
                 blocks.detach(mds).await;
                 Err(error)
@@ -185,32 +196,38 @@ impl FileSystem {
         }
     }
 
-    fn new(mds: MdsClient, files: Files, blocks: Blocks, taken: Taken) -> Self {
+    fn new(
+        mds: MdsClient,
+        found: &proto::FileSystem,
+        files: Files,
+        blocks: Blocks,
+        taken: Taken,
+    ) -> Self {
         let Taken { spool, open, answered, waiting } = taken;
-        let incarnation = files.session().epoch.incarnation();
-        let cache = Arc::new(Cache::new(incarnation));
-        let shared = Arc::new(Shared {
+        let memory = Memory::new(found.mount_defaults.as_ref().map_or(0, |all| all.memory));
+        memory.add_waiting(waiting);
+        let this = Self::of(Arc::new(Shared {
             mds,
             id: files.session().volume,
+            partitions: Partitions::new(found, files.session().id),
             files,
             blocks,
-            cache: cache.clone(),
-            reserved: tokio::sync::Mutex::default(),
+            loans: Arc::default(),
+            memory: Arc::new(memory),
+            accessed: Accessed::default(),
             spool,
-            // Nobody knows whether an earlier process had locks.
-            has_locked: AtomicBool::new(!open.handles.is_empty()),
             turns: Turns::default(),
-            together: Together::default(),
+            resumed_in: open.files.keys().map(|ino| ino.partition()).collect(),
             open: Mutex::new(open),
             answered,
-            waiting: AtomicUsize::new(waiting),
-            ahead: Ahead::new(incarnation),
-        });
-        tokio::spawn(cache::keep_lease(Arc::downgrade(&shared), cache));
-        tokio::spawn(collect::keep(Arc::downgrade(&shared)));
-        tokio::spawn(collect::write_old(Arc::downgrade(&shared)));
-        tokio::spawn(ahead::give_back_unused(Arc::downgrade(&shared)));
-        Self::of(shared)
+        }));
+        // They have to hear of this mount, also if it asks them nothing.
+        for number in &this.shared.resumed_in {
+            this.partition(*number);
+        }
+        tokio::spawn(partitions::follow(Arc::downgrade(&this.shared)));
+        tokio::spawn(collect::write_old(Arc::downgrade(&this.shared)));
+        this
     }
 
     fn of(shared: Arc<Shared>) -> Self {
@@ -224,17 +241,34 @@ impl FileSystem {
 
     /// Whom to ask to forget attributes, of one of the mounts that share the attachment.
     pub fn add_kernel(&self, mount: u16, forget: Arc<Forget>) {
-        self.shared.cache.loans.add_kernel(mount, forget);
+        self.shared.loans.add_kernel(mount, forget);
     }
 
     /// The kernel names the inode by its number.
     pub fn hold(&self, ino: Ino) {
-        self.shared.cache.loans.hold(mount_of(self.asked), ino);
+        self.shared.loans.hold(mount_of(self.asked), ino);
     }
 
     /// For how long the kernel may use attributes that it is about to be told.
     pub fn lend(&self, attributes: &FileAttributes) -> Duration {
-        self.shared.cache.lend(mount_of(self.asked), attributes)
+        self.cache(Ino(attributes.ino)).lend(mount_of(self.asked), attributes)
+    }
+
+    /// Has the kernel ask again for an inode's attributes, for however long it was given them.
+    pub fn recall(&self, ino: Ino) {
+        self.shared.loans.recall_from(mount_of(self.asked), ino);
+    }
+
+    /// Whether the kernel may keep what it has read of a file that it opens: nothing has changed since it dropped
+    /// that last. If not, it has to drop it now.
+    pub async fn may_keep_pages(&self, ino: Ino) -> Result<bool, FsError> {
+        let changed_ns = self.attributes(ino).await?.changed_ns;
+        Ok(self.failure(ino).is_none() && self.shared.loans.open(self.asked, ino, changed_ns))
+    }
+
+    /// A permit for each byte that requests of all its kernels may have under way, and how many these are.
+    pub fn request_memory(&self) -> (Arc<Semaphore>, usize) {
+        self.shared.memory.requests()
     }
 
     /// To carry out a request of the kernel. `request` is its number in one of the mounts that share the
@@ -265,16 +299,23 @@ impl FileSystem {
             self.shared.files.fence();
         }
         let flushed = self.flush_all().await;
+        let told = self.shared.partitions.used().map(|number| self.tell_accessed(number));
+        let _ = timeout(SAID_WITHIN, join_all(told)).await;
         self.end_last_lease().await;
-        let _ = timeout(SAID_WITHIN, self.shared.cache.idle()).await;
-        let delegated = self.shared.cache.unused_delegations(usize::MAX);
-        let _ = timeout(SAID_WITHIN, self.give_back(&delegated)).await;
-        // Without it, metaservers keep for long what its changes were answered. If they are away, so be it.
-        let last = self.change(Ino::ROOT, file_change::Kind::EndSession(EndSession {}));
-        let _ = timeout(SAID_WITHIN, last).await;
+        join_all(self.shared.partitions.used().map(|number| self.leave(number))).await;
         end(&self.shared.mds, self.shared.files.session()).await;
         self.shared.blocks.detach(&self.shared.mds).await;
         flushed.and(known)
+    }
+
+    /// Tells a partition that the attachment ends. If it is away, so be it.
+    async fn leave(&self, partition: u16) {
+        let cache = &self.partition(partition).cache;
+        let _ = timeout(SAID_WITHIN, cache.idle()).await;
+        let _ = timeout(SAID_WITHIN, self.give_back(&cache.unused_delegations(usize::MAX))).await;
+        // Without it, metaservers keep for long what its changes were answered.
+        let last = file_change::Kind::EndSession(EndSession {});
+        let _ = timeout(SAID_WITHIN, self.change(Ino::new(partition, 0), last)).await;
     }
 
     fn open(&self) -> MutexGuard<'_, Opened> {
@@ -283,6 +324,8 @@ impl FileSystem {
 
     /// Opens a file or a directory, and answers with the handle.
     pub fn open_file(&self, ino: Ino) -> Result<u64, FsError> {
+        // From now on it is told what is open here.
+        self.partition(ino.partition());
         let mut open = self.open();
         let Opened { files, handles } = &mut *open;
         if let hash_map::Entry::Vacant(new) = handles.entry(self.asked) {
@@ -300,12 +343,18 @@ impl FileSystem {
             // Else an earlier process has done so.
             let Some(closed) = open.handles.remove(&handle) else { return Ok(()) };
             let ino = closed.entry.ino;
+            let is_spoilt = open.files.get(&ino).is_some_and(|file| file.failure().is_some());
+            self.shared.loans.close(handle, ino, is_spoilt);
             self.shared.spool.remove(closed)?;
             let is_last = open.files.get(&ino).is_some_and(|file| file.drop_handle());
             if is_last { open.files.remove(&ino) } else { None }
         };
         match closed {
-            Some(file) => Ok(file.dirty.lock().await.close(&self.shared.spool)?),
+            Some(file) => {
+                let mut dirty = file.dirty.lock().await;
+                self.shared.memory.drop_waiting(dirty.memory());
+                Ok(dirty.close(&self.shared.spool)?)
+            }
             None => Ok(()),
         }
     }

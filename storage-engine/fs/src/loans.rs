@@ -8,12 +8,16 @@ use std::time::{Duration, Instant};
 
 use curve_types::Ino;
 
+use crate::mount_of;
+
 /// Kernels round this up to their unit of time, to 20 ms at most.
 const LENT_FOR: Duration = Duration::from_nanos(1);
 /// What was lent or asked for earlier is no longer used, and the kernel may have let go of the inode.
 const FRESH_FOR: Duration = Duration::from_secs(1);
 /// So many inodes are not worth looking for those that are no longer fresh.
 const HELD_MIN: usize = 10_000;
+/// Files whose bytes kernels keep from one opening to the next. Beyond, all are read anew.
+const PAGED_MAX: usize = 100_000;
 
 /// Has the kernel of one mount forget the attributes of an inode. False once the mount is gone.
 pub type Forget = dyn Fn(Ino) -> bool + Send + Sync;
@@ -29,6 +33,10 @@ struct State {
     held: HashMap<(u16, Ino), Held>,
     /// How many there are when those that are no longer fresh are forgotten next.
     swept_at: usize,
+    /// When files had changed last as a kernel dropped their bytes: what it has now is no older.
+    pages: HashMap<(u16, Ino), i64>,
+    /// The same by open handles: kernels drop them after they were answered, and may still be at it.
+    dropping: HashMap<u64, i64>,
 }
 
 struct Held {
@@ -96,6 +104,34 @@ impl Loans {
         self.state().recall(inos);
     }
 
+    /// Also if they were not lent.
+    pub fn recall_from(&self, mount: u16, ino: Ino) {
+        if let Some(forget) = self.state().kernels.get(&mount) {
+            forget(ino);
+        }
+    }
+
+    /// Whether the bytes that a kernel has of a file that it opens are still its own. Else the kernel drops them.
+    pub fn open(&self, handle: u64, ino: Ino, changed_ns: i64) -> bool {
+        let mut state = self.state();
+        let is_kept = state.pages.get(&(mount_of(handle), ino)) == Some(&changed_ns);
+        if !is_kept {
+            state.dropping.insert(handle, changed_ns);
+        }
+        is_kept
+    }
+
+    /// `is_spoilt` if the kernel may have bytes that never got into the file.
+    pub fn close(&self, handle: u64, ino: Ino, is_spoilt: bool) {
+        let State { pages, dropping, .. } = &mut *self.state();
+        if is_spoilt || pages.len() >= PAGED_MAX {
+            pages.clear();
+        }
+        if let Some(changed_ns) = dropping.remove(&handle).filter(|_| !is_spoilt) {
+            pages.insert((mount_of(handle), ino), changed_ns);
+        }
+    }
+
     pub fn recall_all(&self) {
         let mut state = self.state();
         let lent = state.held.iter().filter(|(_, held)| held.is_lent && held.is_fresh());
@@ -110,6 +146,16 @@ mod tests {
 
     const FILE: Ino = Ino(5);
     const OTHER: Ino = Ino(6);
+
+    #[test]
+    fn bytes_are_kept_only_once_older_ones_are_known_to_be_gone() {
+        let loans = Loans::default();
+        assert!(!loans.open(1, FILE, 10) && !loans.open(2, FILE, 10));
+        loans.close(1, FILE, false);
+        assert!(loans.open(3, FILE, 10) && !loans.open(4, FILE, 11));
+        loans.close(2, FILE, true);
+        assert!(!loans.open(5, FILE, 10));
+    }
 
     /// Were all looked through for each, this would take minutes.
     #[test]

@@ -57,7 +57,7 @@ impl FileSystem {
         let ino = Ino(asked.ino);
         if !asked.release {
             self.opened(ino).inspect(|file| file.note_lock());
-            self.shared.has_locked.store(true, Ordering::Relaxed);
+            self.partition(ino.partition()).has_locked.store(true, Ordering::Relaxed);
         }
         let outcome = {
             let turn = self.shared.turns.of((asked.ino, asked.owner, asked.whole));
@@ -98,8 +98,10 @@ impl FileSystem {
 
     /// Releases what could not be released while the metaservers were away: whoever had it has gone. An
     /// agent that ends before forgets them.
-    pub(crate) async fn release_left(&self) -> Result<(), FsError> {
-        for owner in self.shared.turns.owners() {
+    pub(crate) async fn release_left(&self, partition: u16) -> Result<(), FsError> {
+        let mut owners = self.shared.turns.owners();
+        owners.retain(|(ino, ..)| Ino(*ino).partition() == partition);
+        for owner in owners {
             let turn = self.shared.turns.of(owner);
             // Who is at work there does it as well.
             if let Ok(mut owed) = turn.try_lock() {
@@ -142,7 +144,7 @@ impl FileSystem {
     /// Says that this mount is alive, if it may have locks that depend on it. One that a lock was taken
     /// from can change nothing any more, so it ends.
     pub(crate) async fn keep_locks(&self, partition: u16) -> Result<(), FsError> {
-        if !self.shared.has_locked.load(Ordering::Relaxed) {
+        if !self.partition(partition).has_locked.load(Ordering::Relaxed) {
             return Ok(());
         }
         let keep = file_change::Kind::KeepLocks(KeepLocks {});

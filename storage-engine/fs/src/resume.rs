@@ -9,6 +9,7 @@ use curve_client::{Files, MdsClient, Session, VolumeOptions};
 use curve_types::{SessionId, VolumeId};
 use curve_wire::file::TOGETHER_MAX;
 use curve_wire::proto::{FileAnswer, FileChange};
+use futures::future::try_join_all;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
@@ -16,7 +17,7 @@ use crate::blocks::Blocks;
 use crate::open::Opened;
 use crate::spool::{Entry, Kind, Spool, Spooled};
 use crate::tree::malformed;
-use crate::{FileSystem, FsError, ahead};
+use crate::{FileSystem, FsError, across, ahead, partitions};
 
 /// What an attached file system may be changed with. Whoever has it and its spool can go on with it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -134,14 +135,17 @@ async fn tell_left(
     mut ahead: Vec<Spooled>,
     found: &mut Vec<Spooled>,
 ) -> Result<Vec<FileAnswer>, FsError> {
-    ahead.sort_unstable_by_key(|done| done.entry.at);
+    ahead.sort_unstable_by_key(|done| (done.entry.ino.partition(), done.entry.at));
     let change = |done| {
         let change = FileChange::decode(spool.read(done)?).ok();
         change.filter(ahead::may_be_ahead).ok_or_else(malformed)
     };
     let changes: Vec<_> = ahead.iter().map(change).collect::<Result<_, FsError>>()?;
     let mut answers = Vec::new();
-    for some in changes.chunks(TOGETHER_MAX) {
+    let partition = |change: &FileChange| ahead::about(change)[0].partition();
+    let by_partition = changes.chunk_by(|one, next| partition(one) == partition(next));
+    let together: Vec<_> = by_partition.flat_map(|all| all.chunks(TOGETHER_MAX)).collect();
+    for some in together {
         let told = ahead::tell(files, some, 0).await;
         let lost = some.iter().zip(&told).filter(|(_, answer)| answer.errno != 0);
         // Before the next ones: the partition remembers only the last that it has refused.
@@ -173,16 +177,19 @@ impl FileSystem {
         spool: Arc<File>,
     ) -> Result<Self, FsError> {
         let Sessions { files: session, data } = sessions.clone();
-        let found = mds.get_file_system(session.volume).await?;
-        let blocks = Blocks::open(mds, &found, data).await?;
+        let described = mds.get_file_system(session.volume).await?;
+        let blocks = Blocks::open(mds, &described, data).await?;
         let incarnation = session.epoch.incarnation();
-        let files = Files::resume(mds.clone(), session, VolumeOptions::default());
+        let count = partitions::count(&described);
+        let files = Files::resume(mds.clone(), session, count, VolumeOptions::default());
         let (files, mut answers) = files.await?;
         let (spool, mut found) = Spool::resume(spool, incarnation)?;
+        // Else what is asked again would wait for what the earlier process has begun.
+        try_join_all((0..count).map(|partition| across::settle_all(&files, partition, 0))).await?;
         // First: all else may depend on it.
         let ahead = found.extract_if(.., |found| found.entry.kind == Kind::Ahead).collect();
         answers.extend(tell_left(&files, &spool, ahead, &mut found).await?);
         let taken = Taken::over(spool, found, answers)?;
-        Ok(Self::new(mds.clone(), files, blocks, taken))
+        Ok(Self::new(mds.clone(), &described, files, blocks, taken))
     }
 }

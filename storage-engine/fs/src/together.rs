@@ -1,7 +1,7 @@
 //! Small changes of a partition that are asked for while others are under way wait for these, and then go
 //! together, as one command of the partition's log: that takes hardly longer than one of them.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use curve_wire::file::TOGETHER_MAX;
@@ -15,9 +15,9 @@ use crate::{FileSystem, FsError};
 /// A write of more slices goes alone, as others would wait for it.
 const SLICES_MAX: usize = 64;
 
-/// By partition.
+/// Of one partition.
 #[derive(Default)]
-pub struct Together(Mutex<HashMap<u16, Queue>>);
+pub struct Together(Mutex<Queue>);
 
 #[derive(Default)]
 struct Queue {
@@ -38,14 +38,14 @@ pub fn is_small(kind: &Kind) -> bool {
     match kind {
         Kind::Make(_) | Kind::Unlink(_) | Kind::Rmdir(_) | Kind::Rename(_) | Kind::Link(_) => true,
         Kind::SetAttributes(asked) => asked.size.is_none(),
-        Kind::SetXattr(_) | Kind::RemoveXattr(_) => true,
+        Kind::SetXattr(_) | Kind::RemoveXattr(_) | Kind::NoteAccess(_) => true,
         Kind::Write(asked) => asked.slices.len() <= SLICES_MAX,
         _ => false,
     }
 }
 
 impl Together {
-    fn queues(&self) -> MutexGuard<'_, HashMap<u16, Queue>> {
+    fn queue(&self) -> MutexGuard<'_, Queue> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -74,8 +74,7 @@ impl FileSystem {
         let (answer, answered) = oneshot::channel();
         let waiting = Waiting { lease: change.lease, changing, answer };
         let first = {
-            let mut queues = self.shared.together.queues();
-            let queue = queues.entry(partition).or_default();
+            let mut queue = self.partition(partition).together.queue();
             queue.waiting.push_back((change, waiting));
             queue.take()
         };
@@ -131,8 +130,7 @@ impl Drop for UnderWay {
     fn drop(&mut self) {
         let Self { file_system, partition } = self;
         let next = {
-            let mut queues = file_system.shared.together.queues();
-            let queue = queues.entry(*partition).or_default();
+            let mut queue = file_system.partition(*partition).together.queue();
             queue.under_way -= 1;
             queue.take()
         };

@@ -4,12 +4,13 @@ use bytes::Bytes;
 use curve_types::Ino;
 use curve_wire::proto::{
     DirectoryEntry, FileAnswer, FileAttributes, FileChange, FileFacts, FileName, FileQuestion,
-    FileQuota, LinkFile, ListDirectory, RemoveFile, SetAttributes, SetQuota, SetXattr, file_change,
-    file_question,
+    FileQuota, LinkFile, ListDirectory, QuotaShare, RemoveFile, SetAttributes, SetQuota, SetXattr,
+    file_change, file_question,
 };
+use futures::future::try_join_all;
 
-use crate::cache::ANY;
-use crate::{FileSystem, FsError, ahead, together};
+use crate::across::Waiter;
+use crate::{FileSystem, FsError, together};
 
 /// As Linux has it.
 pub const NAME_LEN_MAX: usize = 255;
@@ -45,29 +46,49 @@ impl FileSystem {
         kind: file_change::Kind,
         asked: u64,
     ) -> Result<FileAnswer, FsError> {
-        let mut may_have_room = self.shared.ahead.is_behind();
+        let partitions = &self.shared.partitions;
+        let mut may_have_room =
+            partitions.used().any(|used| self.partition(used).ahead.is_behind());
+        let change = FileChange { asked, partitions: partitions.count().into(), ..kind.into() };
+        let mut waiter = Waiter::default();
         loop {
-            let (changing, lease) = (self.shared.cache.change(ino, &kind), self.lease());
-            // From here on, nothing is done there ahead.
-            self.shared.ahead.settled(changing.inos()).await?;
-            let change = FileChange { asked, lease, ..kind.clone().into() };
-            let answer = if together::is_small(&kind) {
-                self.change_together(ino.partition(), change, changing).await?
-            } else {
-                let answer = self.shared.files.change(ino.partition(), change).await?;
-                changing.done(lease, &answer);
-                answer
+            let (from, answer) = match self.send_change(ino, change.clone()).await? {
+                answer if answer.intent == 0 => (ino.partition(), answer),
+                answer => Box::pin(self.change_across(ino, change.clone(), answer)).await?,
             };
-            match Ino(answer.delegated) {
+            if answer.is_put_off() {
+                let wait = waiter.wait(&self.shared.files, from, answer.delegated, answer.held_by);
+                Box::pin(wait).await?;
+            } else if answer.errno == libc::EDQUOT as u32 && std::mem::take(&mut may_have_room) {
                 // What was removed ahead may have made room.
-                Ino(0) if answer.errno == libc::EDQUOT as u32 && may_have_room => {
-                    self.shared.ahead.settled(&[ANY]).await?;
-                    may_have_room = false;
-                }
-                Ino(0) => return refused(answer.errno, answer),
-                directory => ahead::want(&self.shared.files, directory).await?,
+                self.sync_names().await?;
+            } else {
+                return refused(answer.errno, answer);
             }
         }
+    }
+
+    /// Asks the partition of an inode for a change, once.
+    pub(crate) async fn send_change(
+        &self,
+        ino: Ino,
+        change: FileChange,
+    ) -> Result<FileAnswer, FsError> {
+        let kind = change.kind.as_ref().ok_or_else(malformed)?;
+        // It is told in the background, and must not cost what is remembered of the inode.
+        let is_note = matches!(kind, file_change::Kind::NoteAccess(_));
+        let lease = if is_note { self.cache(ino).lease() } else { self.lease(ino) };
+        let changing = self.cache(ino).change(ino, kind);
+        // From here on, nothing is done there ahead.
+        self.ahead(ino).settled(changing.inos()).await?;
+        let is_small = together::is_small(kind) && change.intent == 0;
+        let change = FileChange { lease, ..change };
+        if is_small {
+            return self.change_together(ino.partition(), change, changing).await;
+        }
+        let answer = self.shared.files.change(ino.partition(), change).await?;
+        changing.done(lease, &answer);
+        Ok(answer)
     }
 
     /// Does what the request asks, unless an earlier process has: then it gives that answer.
@@ -96,8 +117,8 @@ impl FileSystem {
     }
 
     /// Under which the answer to the kernel's request may be remembered. Others come once.
-    fn lease(&self) -> u64 {
-        if self.asked == 0 { 0 } else { self.shared.cache.lease() }
+    fn lease(&self, ino: Ino) -> u64 {
+        if self.asked == 0 { 0 } else { self.cache(ino).lease() }
     }
 
     /// Asks the partition of an inode.
@@ -106,25 +127,25 @@ impl FileSystem {
         ino: Ino,
         kind: file_question::Kind,
     ) -> Result<FileFacts, FsError> {
+        let mut waiter = Waiter::default();
         loop {
             // A name that was changed ahead is known.
             let is_unchanged = match &kind {
-                file_question::Kind::LookUp(asked) => {
-                    self.shared.cache.lacks_name(ino, &asked.name)
-                }
+                file_question::Kind::LookUp(asked) => self.cache(ino).lacks_name(ino, &asked.name),
                 _ => false,
             };
             if !is_unchanged {
-                self.shared.ahead.settled(&[ino]).await?;
+                self.ahead(ino).settled(&[ino]).await?;
             }
-            let lease = self.lease();
+            let lease = self.lease(ino);
             let question = FileQuestion { lease, kind: Some(kind.clone()) };
             let facts = self.shared.files.ask(ino.partition(), question).await?;
-            if facts.delegated == 0 {
-                self.shared.cache.learn(lease, &kind, &facts);
+            if facts.delegated == 0 && facts.held_by == 0 {
+                self.cache(ino).learn(lease, &kind, &facts);
                 return refused(facts.errno, facts);
             }
-            ahead::want(&self.shared.files, Ino(facts.delegated)).await?;
+            let FileFacts { delegated, held_by, .. } = facts;
+            Box::pin(waiter.wait(&self.shared.files, ino.partition(), delegated, held_by)).await?;
         }
     }
 
@@ -136,7 +157,7 @@ impl FileSystem {
             Some(file) => Some(file.dirty.lock().await),
             None => None,
         };
-        let mut attributes = match self.shared.cache.attributes(ino) {
+        let mut attributes = match self.cache(ino).attributes(ino) {
             Some(known) => known,
             None => {
                 let facts = self.ask(ino, file_question::Kind::Attributes(ino.0)).await?;
@@ -146,14 +167,14 @@ impl FileSystem {
         if let Some(dirty) = &mut dirty {
             dirty.seen(&mut attributes);
         }
-        Ok(attributes)
+        Ok(self.shared.accessed.seen(attributes))
     }
 
     pub async fn look_up(&self, parent: Ino, name: Bytes) -> Result<FileAttributes, FsError> {
         if name.len() > NAME_LEN_MAX {
             return Err(FsError::Refused(libc::ENAMETOOLONG));
         }
-        match self.shared.cache.look_up(parent, &name) {
+        match self.cache(parent).look_up(parent, &name) {
             Some(Some(known)) => return self.attributes(known).await,
             Some(None) => return Err(FsError::Refused(libc::ENOENT)),
             None => {}
@@ -161,7 +182,9 @@ impl FileSystem {
         let asked = FileName { ino: parent.0, name };
         let facts = self.ask(parent, file_question::Kind::LookUp(asked)).await?;
         match facts.attributes {
-            Some(attributes) if self.opened(Ino(attributes.ino)).is_none() => Ok(attributes),
+            Some(attributes) if self.opened(Ino(attributes.ino)).is_none() => {
+                Ok(self.shared.accessed.seen(attributes))
+            }
             _ => self.attributes(Ino(facts.ino)).await,
         }
     }
@@ -191,7 +214,8 @@ impl FileSystem {
             });
         // Of what is open here, the kernel asks when it needs them.
         let entries = facts.entries.into_iter().map(|mut entry| {
-            entry.attributes = entry.attributes.filter(|_| self.opened(Ino(entry.ino)).is_none());
+            let known = entry.attributes.filter(|_| self.opened(Ino(entry.ino)).is_none());
+            entry.attributes = known.map(|known| self.shared.accessed.seen(known));
             entry
         });
         Ok(every_directory.chain(entries).collect())
@@ -217,7 +241,7 @@ impl FileSystem {
         kind: file_change::Kind,
     ) -> Result<FileAttributes, FsError> {
         let changed = self.change_once(ino, kind).await?.changed;
-        changed.into_iter().next().ok_or_else(malformed)
+        Ok(self.shared.accessed.seen(*changed.first().ok_or_else(malformed)?))
     }
 
     pub async fn link(&self, asked: LinkFile) -> Result<FileAttributes, FsError> {
@@ -242,7 +266,27 @@ impl FileSystem {
 
     /// Those towards which an inode counts, the innermost first.
     pub(crate) async fn quotas(&self, ino: Ino) -> Result<Vec<FileQuota>, FsError> {
-        Ok(self.ask(ino, file_question::Kind::Quota(ino.0)).await?.quotas)
+        let share = |partition: u16, directory| async move {
+            let asked = file_question::Kind::QuotaShare(directory);
+            Ok::<_, FsError>(self.ask(Ino::new(partition, 0), asked).await?.quota_share)
+        };
+        let mut next = self.ask(ino, file_question::Kind::Quota(ino.0)).await?.ino;
+        let mut quotas = Vec::new();
+        while next != 0
+            && let Some(first) = share(Ino(next).partition(), next).await?
+        {
+            let QuotaShare { outer, bytes_max, inodes_max, mut bytes, mut inodes, partitions } =
+                first;
+            let others = partitions.into_iter().map(|partition| share(partition as u16, next));
+            for other in try_join_all(others).await?.into_iter().flatten() {
+                (bytes, inodes) =
+                    (bytes.wrapping_add(other.bytes), inodes.wrapping_add(other.inodes));
+            }
+            let (bytes, inodes) = (bytes.max(0) as u64, inodes.max(0) as u64);
+            quotas.push(FileQuota { ino: next, bytes_max, inodes_max, bytes, inodes });
+            next = outer;
+        }
+        Ok(quotas)
     }
 
     pub async fn set_quota(&self, asked: SetQuota) -> Result<(), FsError> {
@@ -253,6 +297,9 @@ impl FileSystem {
     pub async fn set_attributes(&self, asked: SetAttributes) -> Result<FileAttributes, FsError> {
         let ino = Ino(asked.ino);
         self.settle_once(ino).await;
+        if asked.accessed_ns.is_some() {
+            self.shared.accessed.forget(ino);
+        }
         loop {
             let changed = self.changed(ino, file_change::Kind::SetAttributes(asked)).await?;
             // Long files are cut off piece by piece.
@@ -277,7 +324,7 @@ impl FileSystem {
     /// As far as that is known. The kernel asks before each write, and for access control lists before anybody
     /// but the owner does something.
     fn has_no_xattrs(&self, ino: Ino) -> bool {
-        self.shared.cache.attributes(ino).is_some_and(|known| !known.has_xattrs)
+        self.cache(ino).attributes(ino).is_some_and(|known| !known.has_xattrs)
     }
 
     pub async fn xattr_names(&self, ino: Ino) -> Result<Vec<Bytes>, FsError> {

@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use curve_types::Ino;
 use curve_wire::file::RESERVED_FOR;
 use curve_wire::proto::file_question::Kind;
+use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 
 use crate::blocks::{BLOCK_LEN_MAX, Blocks};
-use crate::collect::PARTITION;
 use crate::tree::is_directory;
 use crate::{FileSystem, FsError};
 
@@ -32,18 +32,24 @@ pub struct Unneeded {
 impl FileSystem {
     pub async fn find_unneeded(&self) -> Result<Unneeded, FsError> {
         let unnamed = self.unnamed().await?;
+        let (mut blocks, mut blocks_due) = (0, 0);
+        for partition in 0..self.shared.partitions.count() {
+            blocks += self.blocks(partition, Kind::Waiting).await?.len();
+            blocks_due += self.blocks(partition, Kind::Garbage).await?.len();
+        }
         Ok(Unneeded {
             unnamed: unnamed.len(),
             unnamed_due: unnamed.iter().filter(|file| file.is_due).count(),
-            blocks: self.blocks(Kind::Waiting).await?.len(),
-            blocks_due: self.blocks(Kind::Garbage).await?.len(),
+            blocks,
+            blocks_due,
             left_over: self.find_left_over().await?,
         })
     }
 
     /// Deletes what was due when it was found.
     pub async fn delete_unneeded(&self, found: &Unneeded) -> Result<(), FsError> {
-        self.collect().await?;
+        try_join_all((0..self.shared.partitions.count()).map(|partition| self.collect(partition)))
+            .await?;
         self.delete(found.left_over.keys().copied()).await
     }
 
@@ -52,15 +58,21 @@ impl FileSystem {
     /// back. Compaction takes a new number, and names do not matter. So whoever asks in this order meets every
     /// number that is not forgotten, whatever is written, copied, compacted, removed or committed late
     /// meanwhile. Takes some 12 bytes of memory for each.
+    ///
+    /// All those steps are in the partition that has reserved the number, which got it from the root's before.
     async fn find_left_over(&self) -> Result<BTreeMap<u64, u64>, FsError> {
         // Chunkservers take nothing from who was cut off.
         let Blocks::Bucket(bucket) = &self.shared.blocks else { return Ok(BTreeMap::new()) };
-        let mut needed = BTreeSet::from_iter(self.blocks(Kind::Reserved).await?);
         // Those from here on may be reserved by now.
-        let end = needed.last().copied().unwrap_or(0);
-        self.add_blocks_of_files(&mut needed).await?;
-        needed.extend(self.blocks(Kind::Shared).await?);
-        needed.extend(self.blocks(Kind::Waiting).await?);
+        let end = self.blocks(Ino::ROOT.partition(), Kind::Reserved).await?.pop().unwrap_or(0);
+        let mut needed = BTreeSet::new();
+        // Only now: one that is added later has no number below that.
+        for partition in 0..self.count_partitions().await? {
+            needed.extend(self.blocks(partition, Kind::Reserved).await?);
+            self.add_blocks_of_files(partition, &mut needed).await?;
+            needed.extend(self.blocks(partition, Kind::Shared).await?);
+            needed.extend(self.blocks(partition, Kind::Waiting).await?);
+        }
         let is_needed = |block| block >= end || needed.contains(&block);
         // Nothing brings back what is deleted: no upload that counts is so old, even if the above were wrong.
         let age = RESERVED_FOR * 2;
@@ -68,10 +80,14 @@ impl FileSystem {
         bucket.request(|bucket| async move { bucket.left_over(age, is_needed).await }).await
     }
 
-    async fn add_blocks_of_files(&self, blocks: &mut BTreeSet<u64>) -> Result<(), FsError> {
+    async fn add_blocks_of_files(
+        &self,
+        partition: u16,
+        blocks: &mut BTreeSet<u64>,
+    ) -> Result<(), FsError> {
         let mut from = 0;
         loop {
-            let some = self.ask(Ino::new(PARTITION, 0), Kind::Inodes(from)).await?.inodes;
+            let some = self.ask(Ino::new(partition, 0), Kind::Inodes(from)).await?.inodes;
             let Some(last) = some.last() else { return Ok(()) };
             from = last.ino + 1;
             let files = some.iter().filter(|inode| !is_directory(inode.mode));
@@ -98,10 +114,10 @@ impl FileSystem {
     }
 
     /// All that a question about blocks is answered with, which takes the number to begin with.
-    async fn blocks(&self, question: fn(u64) -> Kind) -> Result<Vec<u64>, FsError> {
+    async fn blocks(&self, partition: u16, question: fn(u64) -> Kind) -> Result<Vec<u64>, FsError> {
         let (mut found, mut from) = (Vec::new(), 0);
         loop {
-            let some = self.ask(Ino::new(PARTITION, 0), question(from)).await?.blocks;
+            let some = self.ask(Ino::new(partition, 0), question(from)).await?.blocks;
             let Some(last) = some.last() else { return Ok(found) };
             from = last + 1;
             found.extend(some);

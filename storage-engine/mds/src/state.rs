@@ -154,6 +154,8 @@ pub struct Volume {
     pub source: Option<VolumeId>,
     /// What has the blocks of a file system that has no data volume.
     pub bucket: Option<log::Bucket>,
+    /// Of a file system.
+    pub mount_defaults: Option<log::MountDefaults>,
 }
 
 /// What one volume was at one moment. Its chunks lie where that volume's do.

@@ -1,15 +1,16 @@
 //! One command of a partition's log, carried out on its records.
 
 use curve_types::Ino;
+use curve_wire::file::PARTITIONS_MAX;
 use curve_wire::proto::{
-    AllocateFile, FileAnswer, FileChange, FileName, MakeFile, SetAttributes, SetQuota, SetXattr,
-    file_change::Kind,
+    AllocateFile, FileAnswer, FileChange, FileName, MakeFile, NoteAccess, SetAttributes, SetQuota,
+    SetXattr, file_change::Kind,
 };
 
 use crate::names::{self, check_name, update_directory};
 use crate::record::{Inode, PERMISSIONS, TYPE, Xattr, Xattrs};
 use crate::transaction::{Records, Stop, Transaction, Written};
-use crate::{Errno, acl, content, delegation, locks, quota, repair, unnamed};
+use crate::{Errno, acl, blocks, content, delegation, intents, locks, quota, repair, unnamed};
 
 /// Longest target of a symbolic link, as Linux has it without the NUL.
 const TARGET_LEN_MAX: usize = 4095;
@@ -31,17 +32,18 @@ pub fn carry_out(
     let kind = change.kind.ok_or(Errno::EINVAL)?;
     let is_deletion = matches!(kind, Kind::DeleteUnnamed(_));
     match kind {
-        Kind::Make(asked) => make(t, now, asked, fresh),
+        Kind::Make(asked) => place(t, &asked, fresh).and_then(|ino| make(t, now, asked, ino)),
         Kind::Unlink(asked) => names::unlink(t, now, &asked),
         Kind::Rmdir(asked) => names::rmdir(t, now, &asked),
         Kind::Rename(asked) => names::rename(t, now, asked),
         Kind::Link(asked) => names::link(t, now, asked),
         Kind::SetAttributes(asked) => set_attributes(t, now, &asked),
+        Kind::NoteAccess(asked) => note_access(t, now, &asked),
         Kind::SetXattr(asked) => set_xattr(t, now, asked),
         Kind::RemoveXattr(asked) => remove_xattr(t, now, &asked),
         Kind::MakeRoot(permissions) => make_root(t, now, permissions),
         Kind::ReserveBlocks(_) => {
-            first_block = content::reserve(t, now, partition, change.session)?;
+            first_block = blocks::reserve(t, now, partition, change.session)?;
             Ok(())
         }
         Kind::Write(asked) => {
@@ -53,9 +55,9 @@ pub fn carry_out(
             (copied, crowded) = content::copy(t, now, &asked)?;
             Ok(())
         }
-        Kind::ForgetBlocks(asked) => content::forget(t, partition, &asked.blocks),
+        Kind::ForgetBlocks(asked) => blocks::forget(t, now, &asked.blocks),
         Kind::Allocate(asked) => allocate(t, now, &asked),
-        Kind::Lock(asked) => locks::set(t, now, change.session, &asked),
+        Kind::Lock(asked) => locks::set(t, now, change.partitions, &asked),
         Kind::KeepLocks(_) => locks::keep(t, now, partition, change.session),
         Kind::EndSession(_) => {
             locks::end(t, partition, change.session);
@@ -75,7 +77,11 @@ pub fn carry_out(
         Kind::GiveBack(directory) => delegation::end(t, Ino(directory), change.silent),
         // Metaservers answer that without a command, but for one that has just begun to lead.
         Kind::Want(_) => Ok(()),
-        Kind::All(_) => Err(Errno::EINVAL.into()),
+        Kind::All(_)
+        | Kind::Hold(_)
+        | Kind::Release(_)
+        | Kind::Settle(_)
+        | Kind::ForgetIntent(_) => Err(Errno::EINVAL.into()),
     }?;
     let attributes = |ino: &Ino| Ok(all.inode(*ino)?.attributes(*ino));
     // Nobody has what goes with a removed directory, and it may be much.
@@ -105,8 +111,23 @@ fn make_root(t: &mut Transaction<'_>, now: i64, permissions: u32) -> Result<(), 
     quota::set(t, now, &SetQuota { ino: Ino::ROOT.0, ..SetQuota::default() })
 }
 
+/// The number of what is made, and with it its partition. What belongs together stays together, as changes across
+/// partitions are slow. So a directory goes elsewhere only where unrelated trees begin (as Orlov's allocator has it
+/// for ext4): right below a root or a quota, and below what another mount has made.
+fn place(t: &Transaction<'_>, asked: &MakeFile, fresh: Ino) -> Result<Ino, Stop> {
+    let partition = match asked.partition {
+        Some(partition) if partition >= PARTITIONS_MAX.into() => return Err(Errno::EINVAL.into()),
+        Some(partition) if asked.mode & TYPE == libc::S_IFDIR => partition as u16,
+        _ => return Ok(fresh),
+    };
+    let parent = t.directory(Ino(asked.parent))?;
+    let begins_tree = parent.quota == asked.parent || parent.maker != t.records().session();
+    let elsewhere = intents::ino_in(partition, fresh);
+    Ok(elsewhere.filter(|_| begins_tree && partition != t.here()).unwrap_or(fresh))
+}
+
 pub fn make(t: &mut Transaction<'_>, now: i64, asked: MakeFile, fresh: Ino) -> Result<(), Stop> {
-    let MakeFile { parent, name, mode, uid, gid, device, target, umask } = asked;
+    let MakeFile { parent, name, mode, uid, gid, device, target, umask, partition: _ } = asked;
     let (kind, parent) = (mode & TYPE, Ino(parent));
     let is_directory = kind == libc::S_IFDIR;
     let has_name = !name.is_empty() || kind != libc::S_IFREG;
@@ -146,6 +167,7 @@ pub fn make(t: &mut Transaction<'_>, now: i64, asked: MakeFile, fresh: Ino) -> R
         quota: directory.quota,
         // Whoever makes one by asking may not come back to it.
         delegated: if is_directory && t.ignores_quotas { directory.delegated } else { 0 },
+        maker: if is_directory { t.records().session() } else { 0 },
     };
     if directory.mode & libc::S_ISGID != 0 {
         inode.gid = directory.gid;
@@ -211,6 +233,20 @@ fn set_attributes(t: &mut Transaction<'_>, now: i64, asked: &SetAttributes) -> R
     inode.modified_ns = asked.modified_ns.unwrap_or(inode.modified_ns);
     inode.changed_ns = now;
     t.put_inode(ino, &inode)
+}
+
+fn note_access(t: &mut Transaction<'_>, now: i64, asked: &NoteAccess) -> Result<(), Stop> {
+    let NoteAccess { ino, before_ns, accessed_ns } = *asked;
+    let mut inode = match t.inode(Ino(ino)) {
+        // It is being changed, and not worth to be taken from whoever does that.
+        Err(Stop::Delegated(_)) => return Err(Errno::EAGAIN.into()),
+        found => found?,
+    };
+    if inode.accessed_ns != before_ns {
+        return Err(Errno::EAGAIN.into());
+    }
+    inode.accessed_ns = if content::is_near(now, accessed_ns) { accessed_ns } else { now };
+    t.put_inode(Ino(ino), &inode)
 }
 
 /// Has an inode's access control list, if there is one, say the same as its new mode.

@@ -1,20 +1,13 @@
-//! What files hold: which slices of which blocks, which blocks a session may put into files, and
-//! which no file needs any more.
-//!
-//! A block comes into one part of one file. Copying puts it into others, and only then it is counted how
-//! many parts need it, so that the last one to let go of it leaves garbage.
+//! What files hold: which slices of which blocks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use bytes::Bytes;
 use curve_types::{CHUNK_SIZE, Ino};
-use curve_wire::file::RESERVED_FOR;
 use curve_wire::proto::{CompactFile, CopyRange, Slice, WriteFile};
-use prost::Message;
 
-use crate::key::of_partition;
-use crate::record::{BlockCounter, Garbage, Inode, Part, PartSlice, Reservation, Shared, TYPE};
+use crate::blocks::{commit, discard, share, shared_key};
+use crate::record::{Inode, Part, PartSlice, TYPE};
 use crate::transaction::{Records, Stop, Transaction};
 use crate::{Errno, Key};
 
@@ -27,12 +20,8 @@ const SLICES_MAX: usize = 4096;
 const FREED_AT_ONCE: usize = 1024;
 /// Records from which on a change copies nothing further, for the same reasons. Of long files that is 2 GiB.
 const COPIED_AT_ONCE: usize = 1024;
-/// Blocks reserved at a time: as many as a record has bits for.
-const RESERVED: u64 = u64::BITS as u64;
-/// Left out after a recovery. A volume has 2^32 numbers.
-const BLOCKS_GAP: u64 = 1 << 24;
-/// Reservations that end when a new one is made: more than one, so that they become fewer.
-const ENDED_AT_ONCE: usize = 4;
+/// The same in parts, from another partition: the file is held meanwhile.
+const BORROWED_AT_ONCE: u64 = 16;
 
 /// How far a time that a mount has shown may be from the metaserver's: a clock that is wrong must not set files'
 /// times.
@@ -48,143 +37,6 @@ impl PartSlice {
         let Self { at, len, block, offset } = *self;
         Slice { at: part * PART_LEN + u64::from(at), len, block, offset }
     }
-}
-
-impl Reservation {
-    /// Which may still be put into a file.
-    fn blocks(&self, first: u64) -> impl Iterator<Item = u64> + use<> {
-        let open = self.open;
-        (0..RESERVED).filter(move |n| open & 1 << n != 0).map(move |n| first + n)
-    }
-}
-
-/// Gives a session numbers for blocks that it is about to upload, and returns the first. What is
-/// left of old ones is garbage: their mounts are gone, or use newer ones.
-pub fn reserve(
-    t: &mut Transaction<'_>,
-    now: i64,
-    partition: u16,
-    session: u64,
-) -> Result<u64, Stop> {
-    let oldest = t.range::<Reservation>(Key::Reservation(of_partition(partition), 0));
-    let kept_ns = RESERVED_FOR.as_nanos() as i64;
-    let is_over = |found: &Result<(u64, Reservation), Stop>| match found {
-        Ok((_, reservation)) => reservation.since_ns.saturating_add(kept_ns) <= now,
-        Err(_) => true,
-    };
-    let over: Vec<_> =
-        oldest.take_while(is_over).take(ENDED_AT_ONCE).collect::<Result<_, Stop>>()?;
-    for (first, reservation) in over {
-        discard(t, now, partition, reservation.blocks(first).collect())?;
-        t.put::<Reservation>(Key::Reservation(of_partition(partition), first), None);
-    }
-    let counter = Key::BlockCounter(of_partition(partition));
-    let BlockCounter { next: first } = t.get(counter)?.unwrap_or_default();
-    t.put(counter, Some(&BlockCounter { next: first + RESERVED }));
-    let reservation = Reservation { session, open: u64::MAX, since_ns: now };
-    t.put(Key::Reservation(of_partition(partition), first), Some(&reservation));
-    Ok(first)
-}
-
-/// The counter of a partition's blocks, with a number behind all that lost commands may have reserved.
-pub fn after_gap(records: &dyn Records, partition: u16) -> Result<(Key, Vec<u8>), Stop> {
-    let counter = Key::BlockCounter(of_partition(partition));
-    let BlockCounter { next } = Transaction::new(records).get(counter)?.unwrap_or_default();
-    Ok((counter, BlockCounter { next: next + BLOCKS_GAP }.encode_to_vec()))
-}
-
-/// That of a partition of which nothing was known when so many gaps were left.
-pub fn first_counter(gaps: u64) -> Option<Bytes> {
-    (gaps > 0).then(|| BlockCounter { next: gaps * BLOCKS_GAP }.encode_to_vec().into())
-}
-
-/// Blocks of a partition that may yet be put into files, from a number on: those that are reserved, however long
-/// ago, and the first that is not, which stands for all after it.
-pub fn reserved(
-    records: &dyn Records,
-    partition: u16,
-    from: u64,
-    count_max: usize,
-) -> Result<Vec<u64>, Stop> {
-    let (t, mut found) = (Transaction::new(records), Vec::new());
-    // First: what is reserved from now on comes after it.
-    let counter = Key::BlockCounter(of_partition(partition));
-    let BlockCounter { next } = t.get(counter)?.unwrap_or_default();
-    let first = Key::Reservation(of_partition(partition), from / RESERVED * RESERVED);
-    for reservation in t.range::<Reservation>(first) {
-        if found.len() >= count_max {
-            return Ok(found);
-        }
-        let (first, reservation) = reservation?;
-        found.extend(reservation.blocks(first).filter(|block| *block >= from));
-    }
-    found.extend((next >= from).then_some(next));
-    Ok(found)
-}
-
-/// Takes a block out of its reservation.
-fn commit(t: &mut Transaction<'_>, partition: u16, session: u64, block: u64) -> Result<(), Stop> {
-    let key = Key::Reservation(of_partition(partition), block / RESERVED * RESERVED);
-    let bit = 1 << (block % RESERVED);
-    let reservation: Option<Reservation> = t.get(key)?;
-    let own = reservation.filter(|found| found.session == session && found.open & bit != 0);
-    let mut reservation = own.ok_or(Errno::EINVAL)?;
-    reservation.open &= !bit;
-    t.put(key, (reservation.open != 0).then_some(&reservation));
-    Ok(())
-}
-
-/// Lets go of blocks that one part has needed, or none. They are garbage unless others need them.
-fn discard(
-    t: &mut Transaction<'_>,
-    now: i64,
-    partition: u16,
-    blocks: BTreeSet<u64>,
-) -> Result<(), Stop> {
-    for block in blocks {
-        let key = Key::Shared(of_partition(partition), block);
-        // The record stays while one part needs the block. Whoever reads all files for what they need may read
-        // where the block is too early, and where it was too late.
-        match t.get::<Shared>(key)? {
-            Some(Shared { parts: parts @ 2.. }) => {
-                t.put(key, Some(&Shared { parts: parts - 1 }));
-                continue;
-            }
-            Some(_) => t.put::<Shared>(key, None),
-            None => {}
-        }
-        let garbage = Garbage { since_ns: now };
-        t.put(Key::Garbage(of_partition(partition), block), Some(&garbage));
-    }
-    Ok(())
-}
-
-/// Notes that one more part needs a block that others need.
-fn share(t: &mut Transaction<'_>, partition: u16, block: u64) -> Result<(), Stop> {
-    let key = Key::Shared(of_partition(partition), block);
-    let parts = t.get::<Shared>(key)?.map_or(1, |shared| shared.parts);
-    t.put(key, Some(&Shared { parts: parts + 1 }));
-    Ok(())
-}
-
-/// Blocks of a partition that files need and that were ever copied, from a number on.
-pub fn shared(
-    records: &dyn Records,
-    partition: u16,
-    from: u64,
-    count_max: usize,
-) -> Result<Vec<u64>, Stop> {
-    let t = Transaction::new(records);
-    let found = t.range::<Shared>(Key::Shared(of_partition(partition), from));
-    found.take(count_max).map(|found| Ok(found?.0)).collect()
-}
-
-/// Blocks that were deleted need not be remembered.
-pub fn forget(t: &mut Transaction<'_>, partition: u16, blocks: &[u64]) -> Result<(), Stop> {
-    for block in blocks {
-        t.put::<Garbage>(Key::Garbage(of_partition(partition), *block), None);
-    }
-    Ok(())
 }
 
 /// Puts blocks that the session has uploaded into a file, each once, over what is there. Returns where
@@ -264,6 +116,13 @@ pub fn copy(t: &mut Transaction<'_>, now: i64, asked: &CopyRange) -> Result<(u64
     if new_at.checked_add(len).is_none_or(|end| i64::try_from(end).is_err()) {
         return Err(Errno::EFBIG.into());
     }
+    let is_here = from.partition() == t.here();
+    let len = if is_here { len } else { len.min(BORROWED_AT_ONCE * PART_LEN) };
+    if !is_here {
+        t.need((at / PART_LEN..(at + len).div_ceil(PART_LEN)).map(|part| Key::Part(from, part)))?;
+        let slices = moved(t, from, at..at + len, 0)?.into_iter();
+        t.need(slices.map(|slice| shared_key(from.partition(), slice.block)))?;
+    }
     let mut copied = 0;
     while copied < len && t.len() < COPIED_AT_ONCE {
         let (number, start) = ((new_at + copied) / PART_LEN, (new_at + copied) % PART_LEN);
@@ -275,7 +134,7 @@ pub fn copy(t: &mut Transaction<'_>, now: i64, asked: &CopyRange) -> Result<(u64
             Err(Stop::Refused(Errno::ENOSPC)) => break,
             added => added?,
         };
-        added.into_iter().try_for_each(|block| share(t, to.partition(), block))?;
+        added.into_iter().try_for_each(|block| share(t, from.partition(), block))?;
         copied = next;
     }
     if copied > 0 {
@@ -287,7 +146,7 @@ pub fn copy(t: &mut Transaction<'_>, now: i64, asked: &CopyRange) -> Result<(u64
     Ok((copied, crowded(t, to, parts)?))
 }
 
-/// What a file has in a range that is no longer than a part, as slices of a part that is to have it from `start` on.
+/// What a file has in a short range, as slices of a part that is to have it from `start` on.
 fn moved(
     t: &Transaction<'_>,
     ino: Ino,
@@ -464,22 +323,4 @@ pub fn slices(
         found.extend(slices.iter().map(|slice| slice.of_file(number)));
     }
     Ok(found)
-}
-
-/// Blocks of a partition that no file has needed since a time, from a number on. Whoever read before
-/// where bytes are may still be reading them.
-pub fn garbage(
-    records: &dyn Records,
-    partition: u16,
-    from: u64,
-    since_ns: i64,
-    count_max: usize,
-) -> Result<Vec<u64>, Stop> {
-    let t = Transaction::new(records);
-    let found = t.range::<Garbage>(Key::Garbage(of_partition(partition), from));
-    let is_old = |found: &Result<(u64, Garbage), Stop>| match found {
-        Ok((_, garbage)) => garbage.since_ns <= since_ns,
-        Err(_) => true,
-    };
-    found.filter(is_old).take(count_max).map(|found| Ok(found?.0)).collect()
 }

@@ -12,7 +12,7 @@ use crate::content::is_near;
 use crate::key::of_partition;
 use crate::record::{Inode, Told};
 use crate::transaction::{Records, Stop, Transaction, Written};
-use crate::{Errno, Key, locks, names, quotas_of, unnamed};
+use crate::{Errno, Key, locks, names, quota, unnamed};
 
 /// Delegates a directory to the session that asks.
 pub fn begin(t: &mut Transaction<'_>, directory: Ino) -> Result<(), Stop> {
@@ -21,8 +21,7 @@ pub fn begin(t: &mut Transaction<'_>, directory: Ino) -> Result<(), Stop> {
         return Err(Errno::ENOENT.into());
     }
     // Whoever makes a file at once knows neither what it inherits nor whether there may be one more.
-    let is_limited = quotas_of(t.records(), directory)?.iter().any(|quota| quota.inodes_max != 0);
-    if inode.has_xattrs || is_limited {
+    if inode.has_xattrs || !quota::takes_any_inode(t, inode.quota)? {
         return Err(Errno::EOPNOTSUPP.into());
     }
     inode.delegated = t.records().session();

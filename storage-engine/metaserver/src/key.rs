@@ -1,7 +1,12 @@
 //! What records are called where they are stored.
 
+use bytes::Bytes;
 use curve_types::Ino;
+use curve_wire::proto::FileRecord;
+use prost::Message;
 use sha2::{Digest, Sha256};
+
+use crate::{Errno, record};
 
 /// Names a record. Everything of one inode lies together.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -28,6 +33,11 @@ pub enum Key {
     Locker(Ino, u64),
     /// By its number, a session that had directories delegated to it.
     Told(Ino, u64),
+    /// By its directory, which lies in another partition, a quota.
+    QuotaShare(Ino, u64),
+    /// By its number, a change that needs records of other partitions.
+    Intent(Ino, u64),
+    Holds(Ino),
 }
 
 /// What a partition knows of no single inode, or of many, is called by this one.
@@ -53,6 +63,9 @@ const LOCKER: u8 = 9;
 const QUOTA: u8 = 10;
 const SHARED: u8 = 11;
 const TOLD: u8 = 12;
+const QUOTA_SHARE: u8 = 13;
+const INTENT: u8 = 14;
+const HOLDS: u8 = 15;
 /// Bits of a cookie that tell names of one hash apart.
 const SLOT_BITS: u32 = 3;
 /// Names of one hash that a directory may have.
@@ -101,6 +114,9 @@ impl Key {
             | Self::Shared(ino, _)
             | Self::Unnamed(ino, _)
             | Self::Locker(ino, _)
+            | Self::QuotaShare(ino, _)
+            | Self::Intent(ino, _)
+            | Self::Holds(ino)
             | Self::Told(ino, _) => *ino,
         }
     }
@@ -112,6 +128,7 @@ impl Key {
             | Self::Xattrs(_)
             | Self::Locks(_)
             | Self::Quota(_)
+            | Self::Holds(_)
             | Self::BlockCounter(_) => 0,
             Self::Entries(_, hash) => hash.0,
             Self::Part(_, number)
@@ -120,6 +137,8 @@ impl Key {
             | Self::Shared(_, number)
             | Self::Unnamed(_, number)
             | Self::Locker(_, number)
+            | Self::QuotaShare(_, number)
+            | Self::Intent(_, number)
             | Self::Told(_, number) => *number,
         }
     }
@@ -140,6 +159,9 @@ impl Key {
             Self::Locker(..) => (LOCKER, true),
             Self::Told(..) => (TOLD, true),
             Self::Quota(_) => (QUOTA, false),
+            Self::QuotaShare(..) => (QUOTA_SHARE, true),
+            Self::Intent(..) => (INTENT, true),
+            Self::Holds(_) => (HOLDS, false),
         };
         let mut out = Vec::with_capacity(17);
         out.extend_from_slice(&self.ino().0.to_be_bytes());
@@ -148,6 +170,36 @@ impl Key {
             out.extend_from_slice(&self.number().to_be_bytes());
         }
         out
+    }
+
+    /// As a mount carries it to another partition.
+    pub(crate) fn with(&self, value: Option<Bytes>) -> FileRecord {
+        FileRecord { ino: self.ino().0, key: self.encode().into(), value }
+    }
+
+    /// Inverse of `with`. Refuses kinds that no change needs of another partition, and a value that is not of its
+    /// kind: reading that would stop the replica.
+    pub(crate) fn of(carried: &FileRecord) -> Result<Self, Errno> {
+        fn is<R: Message + Default>(carried: &FileRecord) -> bool {
+            R::decode(carried.value.clone().unwrap_or_default()).is_ok()
+        }
+        let ino = Ino(carried.ino);
+        let number = carried.key.last_chunk().map_or(0, |number| u64::from_be_bytes(*number));
+        let (key, is_valid) = match *carried.key.get(size_of::<Ino>()).ok_or(Errno::EINVAL)? {
+            INODE => (Self::Inode(ino), is::<record::Inode>(carried)),
+            XATTRS => (Self::Xattrs(ino), is::<record::Xattrs>(carried)),
+            ENTRIES => (Self::Entries(ino, NameHash(number)), is::<record::Entries>(carried)),
+            PART => (Self::Part(ino, number), is::<record::Part>(carried)),
+            BLOCK_COUNTER => (Self::BlockCounter(ino), is::<record::BlockCounter>(carried)),
+            GARBAGE => (Self::Garbage(ino, number), is::<record::Garbage>(carried)),
+            SHARED => (Self::Shared(ino, number), is::<record::Shared>(carried)),
+            UNNAMED => (Self::Unnamed(ino, number), is::<record::Unnamed>(carried)),
+            LOCKER => (Self::Locker(ino, number), is::<record::Locker>(carried)),
+            QUOTA => (Self::Quota(ino), is::<record::Quota>(carried)),
+            QUOTA_SHARE => (Self::QuotaShare(ino, number), is::<record::Quota>(carried)),
+            _ => return Err(Errno::EINVAL),
+        };
+        (is_valid && key.encode() == carried.key).then_some(key).ok_or(Errno::EINVAL)
     }
 
     /// The last that there can be of its inode and kind.
@@ -161,6 +213,8 @@ impl Key {
             Self::Unnamed(ino, _) => Self::Unnamed(ino, u64::MAX),
             Self::Locker(ino, _) => Self::Locker(ino, u64::MAX),
             Self::Told(ino, _) => Self::Told(ino, u64::MAX),
+            Self::QuotaShare(ino, _) => Self::QuotaShare(ino, u64::MAX),
+            Self::Intent(ino, _) => Self::Intent(ino, u64::MAX),
             alone => alone,
         }
     }

@@ -5,6 +5,7 @@
 //! noticed.
 
 use curve_types::Ino;
+use curve_wire::file::{BORROWED_MAX, PARTITIONS_MAX};
 use curve_wire::proto::LockFile;
 
 use crate::key::of_partition;
@@ -81,18 +82,35 @@ impl Lock {
     }
 }
 
-/// Takes all locks of a file from sessions that are lost. They are over: none may have noticed.
-fn take_from(t: &mut Transaction<'_>, now: i64, ino: Ino, lost: &[u64], locks: &mut Vec<Lock>) {
-    for session in lost {
-        let over = Locker { seen_ns: now, is_over: true };
-        t.put(locker(ino.partition(), *session), Some(&over));
+/// Takes all locks of a file from sessions that are lost. They are over in all partitions: none may have
+/// noticed, and what a lock protects may lie anywhere.
+fn take_from(
+    t: &mut Transaction<'_>,
+    now: i64,
+    partitions: u32,
+    lost: &[u64],
+    locks: &mut Vec<Lock>,
+) {
+    let over = Locker { seen_ns: now, is_over: true };
+    for partition in (0..PARTITIONS_MAX).take(partitions as usize).chain([t.here()]) {
+        // Of hundreds, the last: a change cannot reach more.
+        let count =
+            if partition == t.here() { lost.len() } else { BORROWED_MAX / partitions as usize };
+        for session in lost.iter().rev().take(count) {
+            t.put(locker(partition, *session), Some(&over));
+        }
     }
     locks.retain(|lock| !lost.contains(&lock.session));
 }
 
 /// Takes a lock or releases it. What the owner has of the range already is replaced.
-pub fn set(t: &mut Transaction<'_>, now: i64, session: u64, asked: &LockFile) -> Result<(), Stop> {
-    let ino = Ino(asked.ino);
+pub fn set(
+    t: &mut Transaction<'_>,
+    now: i64,
+    partitions: u32,
+    asked: &LockFile,
+) -> Result<(), Stop> {
+    let (ino, session) = (Ino(asked.ino), t.records().session());
     t.inode(ino)?;
     if asked.first > asked.last {
         return Err(Errno::EINVAL.into());
@@ -107,7 +125,7 @@ pub fn set(t: &mut Transaction<'_>, now: i64, session: u64, asked: &LockFile) ->
             }
             lost.push(lock.session);
         }
-        take_from(t, now, ino, &lost, &mut locks);
+        take_from(t, now, partitions, &lost, &mut locks);
         keep(t, now, ino.partition(), session)?;
     }
     let mut left = Vec::with_capacity(locks.len() + 2);
@@ -146,7 +164,7 @@ pub fn set(t: &mut Transaction<'_>, now: i64, session: u64, asked: &LockFile) ->
                 lost.push(lock.session);
             }
         }
-        take_from(t, now, ino, &lost, &mut left);
+        take_from(t, now, partitions, &lost, &mut left);
     }
     if left.len() > LOCKS_MAX {
         return Err(Errno::ENOLCK.into());

@@ -3,6 +3,8 @@
 //! Kernels refuse much of this before they ask. What they know may have changed since, by another
 //! mount: so everything is judged here once more, in Linux' order.
 
+use std::collections::BTreeSet;
+
 use curve_types::Ino;
 use curve_wire::proto::{LinkFile, RemoveFile, RenameFile};
 
@@ -99,7 +101,7 @@ fn drop_link(t: &mut Transaction<'_>, now: i64, entry: &Entry) -> Result<(), Sto
     if inode.links > 0 {
         return Ok(());
     }
-    if inode.is_directory() {
+    if inode.quota == ino.0 {
         quota::remove(t, ino)?;
     }
     // What is in a directory need not wait until nobody has that open.
@@ -113,9 +115,19 @@ pub fn empty(t: &mut Transaction<'_>, now: i64, directory: Ino) -> Result<bool, 
     let first = Key::Entries(directory, NameHash::from_number(0));
     let found = t.range::<Entries>(first).take(DROPPED_AT_ONCE).collect::<Result<Vec<_>, _>>()?;
     let is_all = found.len() < DROPPED_AT_ONCE;
+    let entries = found.iter().flat_map(|(_, entries)| &entries.entries);
+    t.need(entries.map(|entry| Key::Inode(entry.ino())))?;
     for (hash, Entries { entries }) in found {
-        entries.iter().try_for_each(|entry| drop_link(t, now, entry))?;
+        let mut had_quota = false;
+        for entry in &entries {
+            had_quota |= t.stored_inode(entry.ino())?.quota == entry.ino;
+            drop_link(t, now, entry)?;
+        }
         t.put::<Entries>(Key::Entries(directory, NameHash::from_number(hash)), None);
+        // Each may have shares in all partitions.
+        if had_quota {
+            return Ok(false);
+        }
     }
     Ok(is_all)
 }
@@ -163,6 +175,7 @@ pub fn rename(t: &mut Transaction<'_>, now: i64, asked: RenameFile) -> Result<()
         return Err(Errno::EINVAL.into());
     }
     let source = existing(t, from, &name)?;
+    t.need([Key::Inode(to), Key::Entries(to, NameHash::of(&new_name)), Key::Inode(source.ino())])?;
     t.directory(to)?;
     let target = t.entry(to, &new_name)?;
     match &target {
@@ -172,11 +185,11 @@ pub fn rename(t: &mut Transaction<'_>, now: i64, asked: RenameFile) -> Result<()
     }
     // What is in one directory lies in none that is there, too.
     let moves = from != to;
-    if moves && source.is_directory() && is_within(t, to, source.ino())? {
+    if moves && source.is_directory() && is_within(t, to, source.ino(), from)? {
         return Err(Errno::EINVAL.into());
     }
     if let Some(target) = target.as_ref().filter(|target| moves && target.is_directory())
-        && is_within(t, from, target.ino())?
+        && is_within(t, from, target.ino(), to)?
     {
         return Err(if exchange { Errno::EINVAL } else { Errno::ENOTEMPTY }.into());
     }
@@ -209,13 +222,27 @@ pub fn rename(t: &mut Transaction<'_>, now: i64, asked: RenameFile) -> Result<()
     put_entry(t, now, &source, to, new_name)
 }
 
-/// Whether a directory is `ancestor` or lies in it.
-fn is_within(t: &Transaction<'_>, directory: Ino, ancestor: Ino) -> Result<bool, Stop> {
+/// Whether a directory is `ancestor` or lies in it. That lies in `parent`.
+fn is_within(
+    t: &Transaction<'_>,
+    directory: Ino,
+    ancestor: Ino,
+    parent: Ino,
+) -> Result<bool, Stop> {
+    // As far as they are at hand. The way up ends there, so that what many use need not be held.
+    let (mut above, mut at) = (BTreeSet::from([Ino::ROOT]), parent);
+    while above.len() < DEPTH_MAX && above.insert(at) {
+        match t.stored_inode(at) {
+            Ok(inode) => at = Ino(inode.parent),
+            Err(error @ Stop::Read(_)) => return Err(error),
+            Err(_) => break,
+        }
+    }
     let mut at = directory;
     for _ in 0..DEPTH_MAX {
         match at {
             _ if at == ancestor => return Ok(true),
-            Ino::ROOT => return Ok(false),
+            _ if above.contains(&at) => return Ok(false),
             _ => at = Ino(t.inode(at)?.parent),
         }
     }

@@ -1,4 +1,4 @@
-//! Removes what is left of deleted file systems, and finds those of which something else is to be deleted.
+//! Removes what is left of deleted file systems, and finds partitions in which something is to be deleted or finished.
 //! Blocks are the chunkservers', so a client of both has to do that.
 
 use std::io;
@@ -6,21 +6,21 @@ use std::time::Duration;
 
 use curve_raft::{RaftHost, in_thread};
 use curve_types::VolumeId;
-use curve_wire::file::now_ns;
+use curve_wire::file::{ABANDONED_AFTER_S, now_ns};
 use curve_wire::proto::UnnamedFile;
 use tokio::sync::mpsc;
 
-use crate::service::{GRACE, Replicas};
+use crate::service::{GRACE_S, Replicas, seconds_ago};
 use crate::table::Table;
 use crate::transaction::Stop;
-use crate::{garbage, unnamed};
+use crate::{garbage, unfinished, unnamed};
 
 const PERIOD: Duration = Duration::from_secs(30);
 /// After a thousand records of a deleted file system: others use the same disk.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Names those again and again that have partitions which this device leads, until nothing is overdue.
-pub async fn watch(host: &RaftHost, replicas: &Replicas, overdue: &mpsc::Sender<VolumeId>) {
+/// Names partitions again and again that this device leads, until nothing is overdue.
+pub async fn watch(host: &RaftHost, replicas: &Replicas, overdue: &mpsc::Sender<(VolumeId, u16)>) {
     while !overdue.is_closed() {
         tokio::time::sleep(PERIOD).await;
         for led in host.reports().into_iter().filter(|report| report.is_leader) {
@@ -30,12 +30,12 @@ pub async fn watch(host: &RaftHost, replicas: &Replicas, overdue: &mpsc::Sender<
             {
                 tracing::warn!(copyset = %led.id, %error, "records cannot be read");
             }
-            let found = in_thread(move || file_systems(&replica.table())).await;
+            let found = in_thread(move || partitions(&replica.table())).await;
             match found {
                 Ok(found) => {
-                    for file_system in found {
+                    for partition in found {
                         // Whoever waits for them is told if it is closed.
-                        let _ = overdue.send(file_system).await;
+                        let _ = overdue.send(partition).await;
                     }
                 }
                 Err(error) => tracing::warn!(copyset = %led.id, %error, "cannot look for garbage"),
@@ -68,16 +68,17 @@ async fn remove_deleted(table: Table) -> io::Result<()> {
     Ok(())
 }
 
-fn file_systems(table: &Table) -> Result<Vec<VolumeId>, Stop> {
+fn partitions(table: &Table) -> Result<Vec<(VolumeId, u16)>, Stop> {
     let (now, mut found) = (now_ns(), Vec::new());
-    let unused_since = now - GRACE.as_nanos() as i64;
+    let unused_since = seconds_ago(GRACE_S);
     for (file_system, number) in table.partitions().map_err(Stop::Read)? {
         let partition = table.partition(file_system, number);
         let due_or_failed =
             |file: &Result<UnnamedFile, Stop>| !file.as_ref().is_ok_and(|f| !f.is_due);
         let is_due = !garbage(&partition, number, 0, unused_since, 1)?.is_empty()
+            || !unfinished(&partition, seconds_ago(ABANDONED_AFTER_S))?.is_empty()
             || unnamed(&partition, number, 0, now).find(due_or_failed).transpose()?.is_some();
-        found.extend(is_due.then_some(file_system));
+        found.extend(is_due.then_some((file_system, number)));
     }
     Ok(found)
 }

@@ -3,13 +3,28 @@
 //!
 //! A file's room is free once its last name is gone, long before its blocks are; what it grows by from
 //! then on counts until it is deleted.
+//!
+//! Each partition counts the changes that it makes in a *share* of its own, which has a part of the room that is left
+//! (O'Neil's escrow method). A change that needs more looks at all shares and divides the room anew, so limits are
+//! exact.
 
 use curve_types::Ino;
-use curve_wire::proto::{FileQuota, SetQuota};
+use curve_wire::proto::{QuotaShare, SetQuota};
 
+use crate::key::of_partition;
 use crate::record::{Inode, Quota, TYPE};
 use crate::transaction::{Records, Stop, Transaction};
 use crate::{Errno, Key, unnamed};
+
+/// Quotas within each other: a change counts towards each.
+const NESTED_MAX: usize = 256;
+
+fn key(partition: u16, directory: Ino) -> Key {
+    match directory.partition() == partition {
+        true => Key::Quota(directory),
+        false => Key::QuotaShare(of_partition(partition), directory.0),
+    }
+}
 
 /// Bytes and inodes that one takes.
 fn taken(t: &Transaction<'_>, ino: Ino, inode: &Inode) -> Result<(i64, i64), Stop> {
@@ -50,67 +65,146 @@ pub fn forget(t: &mut Transaction<'_>, ino: Ino) -> Result<(), Stop> {
     add(t, inode.quota, -bytes, -inodes)
 }
 
+/// All shares of a quota; that of the directory's partition is the first.
+struct Shares(Vec<(Key, Quota)>);
+
+impl Shares {
+    fn of(t: &Transaction<'_>, directory: Ino) -> Result<Option<Self>, Stop> {
+        let Some(first) = t.get::<Quota>(Key::Quota(directory))? else { return Ok(None) };
+        let others = first.partitions.iter().map(|partition| key(*partition as u16, directory));
+        let others: Vec<Key> = others.collect();
+        t.need(others.iter().copied())?;
+        let mut all = vec![(Key::Quota(directory), first)];
+        for key in others {
+            all.push((key, t.get(key)?.unwrap_or_default()));
+        }
+        Ok(Some(Self(all)))
+    }
+
+    /// Bytes and inodes. Counts wrap, so that they are right again once sparse files of absurd sizes are gone.
+    fn used(&self) -> (i64, i64) {
+        self.0.iter().fold((0, 0), |(bytes, inodes): (i64, i64), (_, share)| {
+            (bytes.wrapping_add(share.bytes), inodes.wrapping_add(share.inodes))
+        })
+    }
+
+    /// Divides the room that these limits leave: half of it evenly, the rest to the partition that asks. Returns the
+    /// bytes and inodes, which are below 0 if there are too many.
+    fn divide(self, t: &mut Transaction<'_>, bytes_max: u64, inodes_max: u64) -> (i64, i64) {
+        let left = |max: u64, used: i64| match max {
+            0 => 0,
+            _ => i64::try_from(max).unwrap_or(i64::MAX) - used.max(0),
+        };
+        let (used, count, outer) = (self.used(), self.0.len() as i64, self.0[0].1.outer);
+        let (bytes, inodes) = (left(bytes_max, used.0), left(inodes_max, used.1));
+        for (key, share) in self.0 {
+            let is_here = key.ino().partition() == t.here();
+            let [bytes_room, inodes_room] = [bytes, inodes].map(|room| {
+                let each = room.max(0) / (2 * count);
+                if is_here { room - each * (count - 1) } else { each }
+            });
+            t.put(
+                key,
+                Some(&Quota { outer, bytes_max, inodes_max, bytes_room, inodes_room, ..share }),
+            );
+        }
+        (bytes, inodes)
+    }
+}
+
+/// This partition's share, which begins without any room. None of a quota that is gone.
+fn own_share(t: &mut Transaction<'_>, directory: Ino) -> Result<Option<Quota>, Stop> {
+    if let Some(share) = t.get(key(t.here(), directory))? {
+        return Ok(Some(share));
+    }
+    let Some(mut first) = t.get::<Quota>(Key::Quota(directory))? else { return Ok(None) };
+    // A recovery may have lost an earlier one.
+    first.partitions.retain(|partition| *partition != u32::from(t.here()));
+    first.partitions.push(t.here().into());
+    t.put(Key::Quota(directory), Some(&first));
+    let Quota { outer, bytes_max, inodes_max, .. } = first;
+    Ok(Some(Quota { outer, bytes_max, inodes_max, ..Quota::default() }))
+}
+
 fn add(t: &mut Transaction<'_>, directory: u64, bytes: i64, inodes: i64) -> Result<(), Stop> {
-    let mut next = if (bytes, inodes) == (0, 0) { 0 } else { directory };
-    while next != 0 {
-        let key = Key::Quota(Ino(next));
+    let mut next = Ino(if (bytes, inodes) == (0, 0) { 0 } else { directory });
+    for _ in 0..NESTED_MAX {
         // Of a tree that was removed, all has been counted.
-        let Some(mut quota) = t.get::<Quota>(key)? else { return Ok(()) };
-        quota.bytes = quota.bytes.saturating_add_signed(bytes);
-        quota.inodes = quota.inodes.saturating_add_signed(inodes);
-        let is_over = |more: i64, now: u64, max: u64| more > 0 && max != 0 && now > max;
-        if is_over(bytes, quota.bytes, quota.bytes_max)
-            || is_over(inodes, quota.inodes, quota.inodes_max)
-        {
-            if !t.ignores_quotas {
+        let share = if next.0 == 0 { None } else { own_share(t, next)? };
+        let Some(mut share) = share else { return Ok(()) };
+        share.bytes = share.bytes.wrapping_add(bytes);
+        share.inodes = share.inodes.wrapping_add(inodes);
+        share.bytes_room = share.bytes_room.saturating_sub(bytes);
+        share.inodes_room = share.inodes_room.saturating_sub(inodes);
+        t.put(key(t.here(), next), Some(&share));
+        let Quota { outer, bytes_max, inodes_max, bytes_room, inodes_room, .. } = share;
+        let is_over = |(bytes_room, inodes_room): (i64, i64)| {
+            (bytes > 0 && bytes_max != 0 && (bytes_room < 0 || bytes as u64 > bytes_max))
+                || (inodes > 0 && inodes_max != 0 && inodes_room < 0)
+        };
+        if is_over((bytes_room, inodes_room)) {
+            if t.ignores_quotas {
+                t.exceeds_quota = true;
+            } else if let Some(shares) = Shares::of(t, next)?
+                && is_over(shares.divide(t, bytes_max, inodes_max))
+            {
                 return Err(Errno::EDQUOT.into());
             }
-            t.exceeds_quota = true;
         }
-        t.put(key, Some(&quota));
-        next = quota.outer;
+        next = Ino(outer);
     }
-    Ok(())
+    Err(Errno::ELOOP.into())
+}
+
+/// Whether this partition can count any number of inodes towards a directory's quota without asking another.
+pub fn takes_any_inode(t: &Transaction<'_>, mut directory: u64) -> Result<bool, Stop> {
+    for _ in 0..NESTED_MAX {
+        if directory == 0 {
+            return Ok(true);
+        }
+        match t.get(key(t.here(), Ino(directory)))? {
+            Some(Quota { outer, inodes_max: 0, .. }) => directory = outer,
+            _ => break,
+        }
+    }
+    Ok(false)
 }
 
 pub fn set(t: &mut Transaction<'_>, now: i64, asked: &SetQuota) -> Result<(), Stop> {
     let SetQuota { ino, bytes_max, inodes_max } = *asked;
-    let (ino, key) = (Ino(ino), Key::Quota(Ino(ino)));
+    let ino = Ino(ino);
     let mut inode = t.directory(ino)?;
-    let quota = match t.get::<Quota>(key)? {
+    let shares = match Shares::of(t, ino)? {
         _ if inode.links == 0 => return Err(Errno::ENOENT.into()),
-        Some(quota) => quota,
+        Some(shares) => shares,
         None if inode.size > 0 => return Err(Errno::ENOTEMPTY.into()),
-        None => Quota { outer: inode.quota, ..Quota::default() },
+        None => Shares(vec![(Key::Quota(ino), Quota { outer: inode.quota, ..Quota::default() })]),
     };
-    let is_less = |max: u64, used: u64| max != 0 && max < used;
-    if is_less(bytes_max, quota.bytes) || is_less(inodes_max, quota.inodes) {
+    let (bytes_room, inodes_room) = shares.divide(t, bytes_max, inodes_max);
+    if bytes_room < 0 || inodes_room < 0 {
         return Err(Errno::EDQUOT.into());
     }
-    t.put(key, Some(&Quota { bytes_max, inodes_max, ..quota }));
     (inode.quota, inode.changed_ns) = (ino.0, now);
     t.put_inode(ino, &inode)
 }
 
 /// Forgets the quota of a directory that was removed; what is still in it counts nowhere any more.
 pub fn remove(t: &mut Transaction<'_>, ino: Ino) -> Result<(), Stop> {
-    let key = Key::Quota(ino);
-    let Some(Quota { outer, bytes, inodes, .. }) = t.get(key)? else { return Ok(()) };
-    t.put::<Quota>(key, None);
-    add(t, outer, -(bytes as i64), -(inodes as i64))
+    let Some(shares) = Shares::of(t, ino)? else { return Ok(()) };
+    let (bytes, inodes) = shares.used();
+    shares.0.iter().for_each(|(key, _)| t.put::<Quota>(*key, None));
+    add(t, shares.0[0].1.outer, bytes.wrapping_neg(), inodes.wrapping_neg())
 }
 
-/// The quotas towards which what is in a directory counts, the innermost first; of a file, those that it
-/// counts towards itself.
-pub fn quotas_of(records: &dyn Records, ino: Ino) -> Result<Vec<FileQuota>, Stop> {
-    let t = Transaction::new(records);
-    let mut quotas = Vec::new();
-    let mut next = t.inode(ino)?.quota;
-    while next != 0 {
-        let Some(quota) = t.get::<Quota>(Key::Quota(Ino(next)))? else { break };
-        let Quota { outer, bytes_max, inodes_max, bytes, inodes, .. } = quota;
-        quotas.push(FileQuota { ino: next, bytes_max, inodes_max, bytes, inodes });
-        next = outer;
-    }
-    Ok(quotas)
+/// The directory towards whose quota what is in a directory counts, or a file itself; 0 if there is none.
+pub fn quota_of(records: &dyn Records, ino: Ino) -> Result<u64, Stop> {
+    Ok(Transaction::new(records).inode(ino)?.quota)
+}
+
+/// What a partition knows of a directory's quota.
+pub fn quota_share(records: &dyn Records, directory: Ino) -> Result<Option<QuotaShare>, Stop> {
+    let share = Transaction::new(records).get(key(records.partition(), directory))?;
+    Ok(share.map(|Quota { outer, bytes_max, inodes_max, bytes, inodes, partitions, .. }| {
+        QuotaShare { outer, bytes_max, inodes_max, bytes, inodes, partitions }
+    }))
 }

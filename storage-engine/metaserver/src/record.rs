@@ -28,6 +28,7 @@ impl Inode {
             changed_ns: self.changed_ns,
             device: self.device,
             has_xattrs: self.has_xattrs,
+            has_quota: self.quota == ino.0,
         }
     }
 }

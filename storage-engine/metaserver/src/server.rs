@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 use crate::machine::MetadataMachine;
 use crate::overdue;
 use crate::service::{FileService, Replicas};
-use crate::table::Tables;
+use crate::table::{CacheMetrics, Tables};
 
 /// An open device with its copysets; serves whatever sockets it is given.
 pub struct MetaServer {
@@ -33,11 +33,11 @@ pub struct MetaServer {
     replicas: Replicas,
     tables: Arc<Tables>,
     addresses: Arc<AddressBook>,
-    overdue: mpsc::Sender<VolumeId>,
+    overdue: mpsc::Sender<(VolumeId, u16)>,
 }
 
 impl MetaServer {
-    /// Starts every copyset found on the device. Their records are in `dir`. File systems of which
+    /// Starts every copyset found on the device. Their records are in `dir`. Partitions of which
     /// something is to be deleted go to `overdue`.
     pub async fn start(
         opened: OpenDevice,
@@ -45,7 +45,7 @@ impl MetaServer {
         cache: ByteSize,
         timing: Timing,
         read_policy: ReadPolicy,
-        overdue: mpsc::Sender<VolumeId>,
+        overdue: mpsc::Sender<(VolumeId, u16)>,
     ) -> Result<Self, HostError> {
         let OpenDevice { device, peer_key, store, recovered } = opened;
         let tables = in_thread(move || Tables::open(&dir, cache.0)).await;
@@ -88,6 +88,7 @@ impl DiskServer for MetaServer {
 
     fn register_metrics(&self, registry: &mut Registry) {
         self.host.register_metrics(registry);
+        registry.register_collector(Box::new(CacheMetrics(self.replicas.clone())));
     }
 
     fn observe(&self, _reports: &[GroupReport]) {}
@@ -127,8 +128,8 @@ pub struct MetaServerOptions {
     pub records: PathBuf,
     /// Of records that were read.
     pub cache: ByteSize,
-    /// Gets the file systems of which something is to be deleted, again and again until it is.
-    pub overdue: mpsc::Sender<VolumeId>,
+    /// Gets the partitions of which something is to be deleted, again and again until it is.
+    pub overdue: mpsc::Sender<(VolumeId, u16)>,
 }
 
 /// Runs a metaserver until `shutdown` resolves.

@@ -4,7 +4,6 @@
 use std::collections::HashMap;
 use std::io;
 use std::sync::{Arc, PoisonError, RwLock};
-use std::time::Duration;
 
 use tokio::time::Instant;
 
@@ -26,10 +25,11 @@ use prost::Message;
 use crate::delegation::holder;
 use crate::machine::Replica;
 use crate::table::{Partition, Table};
-use crate::transaction::Stop;
+use crate::transaction::{Records, Stop};
 use crate::{
-    Errno, attributes, blocker, garbage, list, look_up, parent, quotas_of, reserved, shared,
-    slices, stored_attributes, target, unnamed, unnamed_of, xattr, xattr_names,
+    Errno, Usable, attributes, blocker, borrowed, garbage, list, look_up, parent, quota_of,
+    quota_share, reserved, shared, slices, stored_attributes, target, unfinished, unnamed,
+    unnamed_of, xattr, xattr_names,
 };
 
 /// Slices in one answer, but for those of one part, which are never fewer than all.
@@ -37,7 +37,11 @@ const SLICES_MAX: usize = 4096;
 const BLOCKS_MAX: usize = 4096;
 const UNNAMED_MAX: usize = 256;
 /// Blocks are deleted so long after the last file let go of them: longer than a read waits for a bucket.
-pub const GRACE: Duration = Duration::from_secs(300);
+pub const GRACE_S: u32 = 300;
+
+pub fn seconds_ago(seconds: u32) -> i64 {
+    now_ns() - i64::from(seconds) * 1_000_000_000
+}
 
 /// What questions need of each replica.
 #[derive(Clone, Default)]
@@ -54,6 +58,10 @@ impl Replicas {
 
     pub fn clear(&self) {
         self.0.write().unwrap_or_else(PoisonError::into_inner).clear();
+    }
+
+    pub fn all(&self) -> HashMap<CopysetId, Replica> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     pub fn get(&self, id: CopysetId) -> Option<Replica> {
@@ -204,7 +212,7 @@ impl FileService {
             let index = partition.applied().map_err(Stop::Read)?;
             let found = match asked.question.kind {
                 Some(Kind::Answered(_)) => answered(&table, volume, asked.session),
-                _ => facts(&partition, asked.session.0, asked.question),
+                _ => facts(&partition, asked.question),
             };
             let refused =
                 |errno: Errno| FileFacts { errno: errno.0 as u32, index, ..FileFacts::default() };
@@ -213,6 +221,7 @@ impl FileService {
                 Err(Stop::Delegated(ino)) => {
                     Ok(FileFacts { delegated: ino.0, ..refused(Errno::EBUSY) })
                 }
+                Err(Stop::Held(held_by)) => Ok(FileFacts { held_by, ..refused(Errno::EBUSY) }),
                 found => found.map(|facts| FileFacts { index, ..facts }),
             }
         });
@@ -229,7 +238,9 @@ impl FileService {
                 Ok(facts)
             }
             // Answered above.
-            Err(Stop::Refused(_) | Stop::Delegated(_)) => Err(ChunkError::BadRequest),
+            Err(Stop::Refused(_) | Stop::Delegated(_) | Stop::Held(_)) => {
+                Err(ChunkError::BadRequest)
+            }
             // Mounts ask for an inode where it is.
             Err(Stop::Elsewhere(_)) => Err(ChunkError::BadRequest),
             Err(Stop::Read(error)) => Err(damaged(copyset, &error)),
@@ -327,6 +338,7 @@ fn answered(table: &Table, volume: VolumeId, session: SessionId) -> Result<FileF
         // What the change was about: all of them have to fit into one frame.
         answered.extend(all.map(|mut answer| {
             answer.changed.truncate(1);
+            answer.records.clear();
             answer
         }));
     }
@@ -334,10 +346,11 @@ fn answered(table: &Table, volume: VolumeId, session: SessionId) -> Result<FileF
 }
 
 /// What a partition knows.
-fn facts(partition: &Partition, session: u64, question: FileQuestion) -> Result<FileFacts, Stop> {
+fn facts(stored: &Partition, question: FileQuestion) -> Result<FileFacts, Stop> {
+    let (partition, number) = (&Usable::new(stored, Vec::new())?, stored.partition());
     let known = |ino| match attributes(partition, ino) {
         Ok(attributes) => Ok(Some(attributes)),
-        Err(Stop::Elsewhere(_) | Stop::Delegated(_)) => Ok(None),
+        Err(Stop::Elsewhere(_) | Stop::Delegated(_) | Stop::Held(_)) => Ok(None),
         Err(error) => Err(error),
     };
     let mut facts = FileFacts::default();
@@ -363,31 +376,35 @@ fn facts(partition: &Partition, session: u64, question: FileQuestion) -> Result<
             facts.slices = slices(partition, Ino(ino), at, len, SLICES_MAX)?;
         }
         Kind::Garbage(from) => {
-            let since_ns = now_ns() - GRACE.as_nanos() as i64;
-            facts.blocks = garbage(partition, partition.number(), from, since_ns, BLOCKS_MAX)?;
+            let since_ns = seconds_ago(GRACE_S);
+            facts.blocks = garbage(partition, number, from, since_ns, BLOCKS_MAX)?;
+            let borrowed = borrowed(partition, &facts.blocks)?;
+            facts.borrowed_blocks = borrowed.into_iter().map(|(block, _)| block).collect();
         }
         Kind::Waiting(from) => {
-            facts.blocks = garbage(partition, partition.number(), from, i64::MAX, BLOCKS_MAX)?;
+            facts.blocks = garbage(partition, number, from, i64::MAX, BLOCKS_MAX)?;
         }
         Kind::Reserved(from) => {
-            facts.blocks = reserved(partition, partition.number(), from, BLOCKS_MAX)?;
+            facts.blocks = reserved(partition, number, from, BLOCKS_MAX)?;
         }
         Kind::Shared(from) => {
-            facts.blocks = shared(partition, partition.number(), from, BLOCKS_MAX)?;
+            facts.blocks = shared(partition, number, from, BLOCKS_MAX)?;
         }
-        Kind::Lock(asked) => facts.lock = blocker(partition, now_ns(), session, &asked)?,
+        Kind::Lock(asked) => facts.lock = blocker(partition, now_ns(), stored.session(), &asked)?,
         Kind::Answered(_) | Kind::Renew(_) => return Err(Errno::EINVAL.into()),
         Kind::Inodes(from) => {
-            let inos = partition.inodes(Ino(from), ENTRIES_MAX)?;
+            let inos = stored.inodes(Ino(from), ENTRIES_MAX)?;
             facts.inodes = inos
                 .into_iter()
-                .map(|ino| stored_attributes(partition, ino))
+                .map(|ino| stored_attributes(stored, ino))
                 .collect::<Result<_, _>>()?;
         }
-        Kind::Quota(ino) => facts.quotas = quotas_of(partition, Ino(ino))?,
-        Kind::UnnamedOf(asked) => facts.unnamed = unnamed_of(partition, now_ns(), &asked.inos)?,
+        Kind::Quota(ino) => facts.ino = quota_of(partition, Ino(ino))?,
+        Kind::QuotaShare(ino) => facts.quota_share = quota_share(partition, Ino(ino))?,
+        Kind::Unfinished(age_s) => facts.intents = unfinished(stored, seconds_ago(age_s))?,
+        Kind::UnnamedOf(asked) => facts.unnamed = unnamed_of(stored, now_ns(), &asked.inos)?,
         Kind::Unnamed(from) => {
-            let found = unnamed(partition, partition.number(), from, now_ns());
+            let found = unnamed(partition, number, from, now_ns());
             facts.unnamed = found.take(UNNAMED_MAX).collect::<Result<_, _>>()?;
         }
     }

@@ -8,16 +8,16 @@ use curve_types::Ino;
 use curve_wire::file::DELEGATED_INODES;
 use curve_wire::proto::{FileAnswer, FileChange, file_change::Kind};
 
-use crate::change::carry_out;
+use crate::holds::Usable;
 use crate::transaction::{Records, Stop, Written};
-use crate::{Errno, Key, attributes, delegation};
+use crate::{Errno, Key, attributes, delegation, intents};
 
 /// What a command has come to.
 #[derive(Default)]
 pub struct Outcome {
     pub answer: FileAnswer,
     pub written: Written,
-    /// The last inode that it has made.
+    /// The last number that it has given to an inode or an intent.
     pub last_made: Option<Ino>,
 }
 
@@ -33,6 +33,10 @@ impl Records for Changed<'_> {
             Some(record) => Ok(record.clone().map(Bytes::from)),
             None => self.records.get(key),
         }
+    }
+
+    fn partition(&self) -> u16 {
+        self.records.partition()
     }
 
     fn session(&self) -> u64 {
@@ -68,7 +72,7 @@ pub fn carry_out_all(records: &dyn Records, change: FileChange, fresh: Ino) -> i
         }
         let before = Changed { records, written: &done.written };
         let Outcome { answer, written, last_made } = follow_one(&before, change, fresh)?;
-        if is_done && answer.delegated != 0 {
+        if is_done && answer.is_put_off() {
             stopped = Some(answer.clone());
         }
         if let Some(made) = last_made {
@@ -87,13 +91,15 @@ fn follow_one(records: &dyn Records, change: FileChange, fresh: Ino) -> io::Resu
     let Some(done) = change.done else { return carry_out_one(records, change, fresh) };
     let told = found(delegation::told(records, partition, session))?.unwrap_or_default();
     if let Some(errno) = told.errno_of(done.number) {
-        let changed = found(attributes(records, Ino(done.ino)))?.into_iter().collect();
+        let usable = Usable::new(records, Vec::new());
+        let changed = usable.and_then(|usable| attributes(&usable, Ino(done.ino)));
+        let changed = found(changed)?.into_iter().collect();
         let asked = change.asked;
         let answer = FileAnswer { errno, asked, changed, ..FileAnswer::default() };
         return Ok(Outcome { answer, ..Outcome::default() });
     }
     let mut outcome = carry_out_one(records, change, fresh)?;
-    if outcome.answer.delegated == 0 {
+    if !outcome.answer.is_put_off() {
         let told = told.note(done.number, outcome.answer.errno);
         told.write(&mut outcome.written, partition, session);
     }
@@ -110,16 +116,19 @@ fn found<T>(result: Result<T, Stop>) -> io::Result<Option<T>> {
 }
 
 fn carry_out_one(records: &dyn Records, change: FileChange, fresh: Ino) -> io::Result<Outcome> {
+    // A partition is looked after from its first number on, and this may be all that ever happens there.
+    let takes_number = matches!(change.kind, Some(Kind::Hold(_)));
     let asked = change.asked;
     let refused = |errno: Errno| FileAnswer { errno: errno.0 as u32, ..FileAnswer::default() };
-    let carried_out = match change.done {
-        Some(done) => delegation::follow(records, change, &done, fresh),
-        None => carry_out(records, change, fresh),
-    };
-    let answer = match carried_out {
+    let answer = match intents::carry_out(records, change, fresh) {
+        // It goes on: this is not what whoever asks again is to be answered.
+        Ok((answer, written)) if answer.intent != 0 => {
+            let last_made = (answer.intent == fresh.0).then_some(fresh);
+            return Ok(Outcome { answer, written, last_made });
+        }
         Ok((answer, written)) => {
             let last_made = match answer.first_inode {
-                0 => written.contains_key(&Key::Inode(fresh)).then_some(fresh),
+                0 => (takes_number || written.contains_key(&Key::Inode(fresh))).then_some(fresh),
                 first => Some(Ino(first + DELEGATED_INODES - 1)),
             };
             return Ok(Outcome { answer: FileAnswer { asked, ..answer }, written, last_made });
@@ -128,6 +137,7 @@ fn carry_out_one(records: &dyn Records, change: FileChange, fresh: Ino) -> io::R
         Err(Stop::Elsewhere(_)) => FileAnswer { asked, ..refused(Errno::EXDEV) },
         // It is asked again.
         Err(Stop::Delegated(ino)) => FileAnswer { delegated: ino.0, ..refused(Errno::EBUSY) },
+        Err(Stop::Held(held_by)) => FileAnswer { held_by, ..refused(Errno::EBUSY) },
         Err(Stop::Read(error)) => return Err(error),
     };
     Ok(Outcome { answer, ..Outcome::default() })

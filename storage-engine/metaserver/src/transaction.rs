@@ -18,9 +18,11 @@ use crate::record::{Entries, Entry, Inode, Xattrs};
 pub enum Stop {
     #[error("refused: {0:?}")]
     Refused(Errno),
-    /// The change needs a record of another partition.
-    #[error("{0:?} lies in another partition")]
-    Elsewhere(Key),
+    /// The change needs records of other partitions.
+    #[error("{0:?} lie in other partitions")]
+    Elsewhere(Vec<Key>),
+    #[error("a record is held for intent {0}")]
+    Held(u64),
     #[error("directory {0} is delegated to another session")]
     Delegated(Ino),
     #[error("read a record")]
@@ -36,6 +38,9 @@ impl From<Errno> for Stop {
 /// What is stored.
 pub trait Records {
     fn get(&self, key: Key) -> Result<Option<Bytes>, Stop>;
+
+    /// Whose they are.
+    fn partition(&self) -> u16;
 
     /// Who asks for them.
     fn session(&self) -> u64;
@@ -82,6 +87,26 @@ impl<'a> Transaction<'a> {
         self.records
     }
 
+    /// The partition that makes the change.
+    pub fn here(&self) -> u16 {
+        self.records.partition()
+    }
+
+    /// Says what is about to be read. What other partitions have of it is then borrowed at once, not one by one.
+    pub fn need(&self, keys: impl IntoIterator<Item = Key>) -> Result<(), Stop> {
+        let is_missing = |key: &Key| {
+            key.ino().partition() != self.here()
+                && matches!(self.records.get(*key), Err(Stop::Elsewhere(_)))
+        };
+        let missing: Vec<Key> = keys.into_iter().filter(is_missing).collect();
+        if missing.is_empty() { Ok(()) } else { Err(Stop::Elsewhere(missing)) }
+    }
+
+    /// Whether it writes in another partition.
+    pub fn crosses(&self) -> bool {
+        self.written.keys().any(|key| key.ino().partition() != self.here())
+    }
+
     /// Records that it writes.
     pub fn len(&self) -> usize {
         self.written.len()
@@ -105,6 +130,10 @@ impl<'a> Transaction<'a> {
 
     pub fn put<R: Message>(&mut self, key: Key, record: Option<&R>) {
         self.written.insert(key, record.map(Message::encode_to_vec));
+    }
+
+    pub fn put_encoded(&mut self, key: Key, record: Option<Bytes>) {
+        self.written.insert(key, record.map(Vec::from));
     }
 
     /// The stored records of one inode and kind, from a key on, by their numbers.

@@ -17,7 +17,7 @@ const WRITTEN_MAX: usize = 1024;
 /// When what is being deleted was last known to be open: some of it may be gone.
 pub const GOING: i64 = i64::MIN;
 
-fn key(ino: Ino) -> Key {
+pub fn key(ino: Ino) -> Key {
     Key::Unnamed(of_partition(ino.partition()), ino.number())
 }
 
@@ -70,7 +70,8 @@ pub fn delete(t: &mut Transaction<'_>, now: i64, inos: &[u64]) -> Result<(), Sto
     for ino in inos.iter().copied().map(Ino) {
         let due = t.get::<Unnamed>(key(ino))?.filter(|unnamed| is_due(now, unnamed));
         let Some(unnamed) = due else { continue };
-        let is_gone = match t.inode(ino)?.is_directory() {
+        let is_directory = t.inode(ino)?.is_directory();
+        let is_gone = match is_directory {
             true => names::empty(t, now, ino)?,
             false => content::delete(t, now, ino)?,
         };
@@ -84,7 +85,8 @@ pub fn delete(t: &mut Transaction<'_>, now: i64, inos: &[u64]) -> Result<(), Sto
         t.put::<Xattrs>(Key::Xattrs(ino), None);
         t.put::<Locks>(Key::Locks(ino), None);
         forget(t, ino);
-        if t.len() > WRITTEN_MAX {
+        // The next might need yet other records, while those are held.
+        if t.len() > WRITTEN_MAX || (is_directory && t.crosses()) {
             break;
         }
     }

@@ -8,16 +8,25 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use curve_types::{CHUNK_SIZE, ChunkKey, Epoch, SessionId};
+use curve_types::{CHUNK_SIZE, ChunkKey, Epoch, SHARDS_PER_VOLUME, SessionId};
 use prost::{DecodeError, Message};
 use thiserror::Error;
 
 use crate::chunk::{ChunkMessageError, ChunkRange, Read};
-use crate::proto::{FileChange, FileQuestion, file_change, file_question};
+use crate::proto::{FileAnswer, FileChange, FileQuestion, file_change, file_question};
 
 /// How far a session's newest change may be ahead of its oldest that is still under way: so many
 /// answers are kept for it.
 pub const CHANGES_MAX: u64 = 1024;
+
+/// Of one file system. Each is a copyset's only one of it, and a volume's chunks lie in no more copysets.
+pub const PARTITIONS_MAX: u16 = SHARDS_PER_VOLUME as u16;
+
+/// Records of other partitions that one change may need.
+pub const BORROWED_MAX: usize = 2048;
+
+/// Seconds after which metaservers finish an intent that is in nobody's way: its mount has died.
+pub const ABANDONED_AFTER_S: u32 = 30;
 
 /// Changes that may be one command of the log.
 pub const TOGETHER_MAX: usize = 64;
@@ -33,6 +42,9 @@ pub const LEASE: Duration = Duration::from_secs(1);
 
 /// How long a number that was reserved for a block can be counted on.
 pub const RESERVED_FOR: Duration = Duration::from_secs(3600);
+
+/// The least memory, in bytes, that a mount can keep to.
+pub const MOUNT_MEMORY_MIN: u64 = 256 << 20;
 
 /// Frame kind of a question about a partition.
 pub const KIND_ASK: u16 = 0x0205;
@@ -52,6 +64,13 @@ impl From<file_question::Kind> for FileQuestion {
 impl From<file_change::Kind> for FileChange {
     fn from(kind: file_change::Kind) -> Self {
         Self { kind: Some(kind), ..Self::default() }
+    }
+}
+
+impl FileAnswer {
+    /// Whether nothing was done because somebody else is at work there: it has to be asked for again.
+    pub fn is_put_off(&self) -> bool {
+        self.delegated != 0 || self.held_by != 0
     }
 }
 

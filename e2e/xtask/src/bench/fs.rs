@@ -77,7 +77,7 @@ struct Bench {
 impl Bench {
     /// A new mount, which has nothing in memory.
     fn mount(&self, at: &str) -> Result<Mount> {
-        self.playground.mount(NAME, self.dir.join(at))
+        self.playground.mount(NAME, self.dir.join(at), &[])
     }
 
     /// What memory still holds of local files would be written at Curve's next sync.

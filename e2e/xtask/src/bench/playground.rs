@@ -171,8 +171,8 @@ impl Playground {
         Ok(export)
     }
 
-    pub fn mount(&self, file_system: &str, at: PathBuf) -> Result<Mount> {
-        let process = mount::start(&self.curve, &self.config, file_system, &at, &[])?;
+    pub fn mount(&self, file_system: &str, at: PathBuf, options: &[&str]) -> Result<Mount> {
+        let process = mount::start(&self.curve, &self.config, file_system, &at, options)?;
         Ok(Mount { at, _process: Running(process) })
     }
 }

@@ -12,7 +12,6 @@ use curve_client::MdsClient;
 use curve_fs::{DiskCache, FileSystem, MOUNTS_MAX, Sessions};
 use curve_types::Ino;
 use futures::future::join_all;
-use nix::mount::MsFlags;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
@@ -22,7 +21,7 @@ use super::resume::{LEAVE_TIMEOUT, keep, let_go};
 use super::slots::Slots;
 use super::{AgentError, ClusterName, blocking};
 use crate::fuse::Session;
-use crate::fuse_fs::Mount;
+use crate::fuse_fs::{Mount, Options};
 use crate::holder::Holder;
 
 /// For how long an agent that ends tells other nodes that they need not wait for its file systems.
@@ -38,8 +37,8 @@ pub(super) struct WantedFiles {
     pub file_system: String,
     /// In it, from its root on.
     pub directory: String,
-    /// Those of `MsFlags`.
-    pub flags: u64,
+    #[serde(flatten)]
+    pub options: Options,
 }
 
 impl WantedFiles {
@@ -88,6 +87,9 @@ pub(super) struct KeptMount {
     pub files: String,
     wanted: WantedFiles,
     root: Ino,
+    /// With those of the file system.
+    #[serde(default)]
+    options: Options,
     pub number: u16,
 }
 
@@ -172,8 +174,8 @@ impl Mounted {
 
 impl KeptMount {
     fn served(&self, attached: &Attached) -> Mount {
-        let (fs, Self { root, number, .. }) = (attached.file_system.clone(), self);
-        Mount { fs, root: *root, number: *number }
+        let (fs, Self { root, number, options, .. }) = (attached.file_system.clone(), self);
+        Mount { fs, root: *root, number: *number, options: *options }
     }
 
     /// Under which the holder has it.
@@ -318,11 +320,11 @@ impl FileMounts {
         let (path, fs) = (wanted.source(), &attached.file_system);
         let root = fs.directory(&wanted.directory).await;
         let root = root.map_err(|source| AgentError::Directory { source, path })?;
+        let options = wanted.options.or(&fs.mount_options()).map_err(AgentError::MountOption)?;
         let (files, at) = (attached.kept().name(), self.state.make_files()?);
         let number = attached.numbers().take();
-        let kept = KeptMount { name, at, files, wanted, root, number };
-        let flags = MsFlags::from_bits_retain(kept.wanted.flags);
-        let session = kept.served(attached).mount(&kept.wanted.source(), &kept.at, flags);
+        let kept = KeptMount { name, at, files, wanted, root, options, number };
+        let session = kept.served(attached).mount(&kept.wanted.source(), &kept.at);
         let session = match session {
             Ok(session) => session,
             Err(error) => {

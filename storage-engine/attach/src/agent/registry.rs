@@ -176,9 +176,9 @@ impl Agent {
     ) -> Result<PathBuf, AgentError> {
         let proto::MountFilesRequest { volume_handle, cluster, file_system, directory, options } =
             request;
-        let flags = fuse_fs::parse_flags(&options).map_err(AgentError::MountOption)?;
-        let (cluster, flags) = (cluster.parse()?, flags.bits());
-        let wanted = WantedFiles { cluster, file_system, directory, flags };
+        let options = fuse_fs::Options::parse(&options).map_err(AgentError::MountOption)?;
+        let cluster = cluster.parse()?;
+        let wanted = WantedFiles { cluster, file_system, directory, options };
         let shared = self.0.clone();
         run_to_end(async move {
             if *shared.stopping.borrow() {

@@ -15,11 +15,17 @@ use fuse_abi::linux::{
 use nix::errno::Errno;
 use zerocopy::IntoBytes;
 
-/// The kernel remembers no names: another mount may have changed them.
+/// For how long the kernel may use what it is told of a name without asking again.
+#[derive(Clone, Copy, Default)]
+pub struct Valid {
+    pub name: Duration,
+    pub attributes: Duration,
+}
+
 pub enum Answer {
     Done,
-    /// What a name stands for, and for how long its attributes may be used.
-    Entry(fuse_attr, Duration),
+    /// What a name stands for.
+    Entry(fuse_attr, Valid),
     Attributes(fuse_attr, Duration),
     /// Flags are `FOPEN_…`; the kernel names the handle when it releases it.
     Opened {
@@ -28,6 +34,7 @@ pub enum Answer {
     },
     Created {
         attributes: fuse_attr,
+        valid: Valid,
         handle: u64,
     },
     Data(Bytes),
@@ -45,9 +52,19 @@ fn attributes(attr: fuse_attr, valid: Duration) -> fuse_attr_out {
     fuse_attr_out { attr, attr_valid, attr_valid_nsec, ..Default::default() }
 }
 
-fn entry(attr: fuse_attr, valid: Duration) -> fuse_entry_out {
-    let fuse_attr_out { attr, attr_valid, attr_valid_nsec, .. } = attributes(attr, valid);
-    fuse_entry_out { nodeid: attr.ino, attr, attr_valid, attr_valid_nsec, ..Default::default() }
+fn entry(attr: fuse_attr, valid: Valid) -> fuse_entry_out {
+    let fuse_attr_out { attr, attr_valid, attr_valid_nsec, .. } =
+        attributes(attr, valid.attributes);
+    let (entry_valid, entry_valid_nsec) = (valid.name.as_secs(), valid.name.subsec_nanos());
+    fuse_entry_out {
+        nodeid: attr.ino,
+        attr,
+        entry_valid,
+        entry_valid_nsec,
+        attr_valid,
+        attr_valid_nsec,
+        ..Default::default()
+    }
 }
 
 fn opened(fh: u64, open_flags: u32) -> fuse_open_out {
@@ -102,8 +119,8 @@ impl Pending {
                 self.write(&[attributes(attr, valid).as_bytes()]);
             }
             Ok(Answer::Opened { handle, flags }) => self.write(&[opened(handle, flags).as_bytes()]),
-            Ok(Answer::Created { attributes, handle }) => {
-                let entry = entry(attributes, Duration::ZERO);
+            Ok(Answer::Created { attributes, valid, handle }) => {
+                let entry = entry(attributes, valid);
                 self.write(&[entry.as_bytes(), opened(handle, 0).as_bytes()]);
             }
             Ok(Answer::Data(data)) => self.write(&[&data]),
@@ -169,7 +186,7 @@ pub struct Listed<'a> {
     pub mode: u32,
     pub name: &'a [u8],
     /// If they are known; else the kernel asks when it needs them.
-    pub attributes: Option<fuse_attr>,
+    pub attributes: Option<(fuse_attr, Valid)>,
 }
 
 impl Listing {
@@ -188,7 +205,7 @@ impl Listing {
     /// Whether there was room.
     pub fn add(&mut self, listed: &Listed<'_>) -> bool {
         let Listed { inode, cookie, mode, name, attributes } = *listed;
-        let entry = |attributes| entry(attributes, Duration::ZERO);
+        let entry = |(attributes, valid)| entry(attributes, valid);
         let attributes = attributes.map(entry).unwrap_or_default();
         let parts = [
             if self.with_attributes { attributes.as_bytes() } else { &[] },

@@ -10,6 +10,7 @@ use fuse_abi::linux::{
     FATTR_UID, FUSE_LK_FLOCK, fuse_fallocate_in, fuse_lk_in, fuse_setattr_in,
 };
 
+use super::Options;
 use crate::fuse::{Answer, Listed, Listing, fuse_attr, fuse_file_lock, fuse_kstatfs};
 
 pub const PERMISSIONS: u32 = 0o7777;
@@ -118,10 +119,15 @@ pub fn value(value: Bytes, size: u32) -> Result<Answer, FsError> {
     }
 }
 
-pub fn listing(entries: &[DirectoryEntry], size: u32, with_attributes: bool) -> Listing {
+pub fn listing(
+    entries: &[DirectoryEntry],
+    size: u32,
+    with_attributes: bool,
+    options: Options,
+) -> Listing {
     let mut listing = Listing::new(size, with_attributes);
     for DirectoryEntry { cookie, name, ino, mode, attributes } in entries {
-        let attributes = attributes.as_ref().map(to_attr);
+        let attributes = attributes.as_ref().map(|known| (to_attr(known), options.valid(*mode)));
         let entry = Listed { inode: *ino, cookie: *cookie, mode: *mode, name, attributes };
         if !listing.add(&entry) {
             break;

@@ -17,7 +17,7 @@ use tokio::runtime::Handle;
 
 use crate::errno;
 use crate::fuse::{
-    Answer, Listed, Listing, MountOptions, Operation, Request, Server, Session, fuse_attr,
+    Answer, Listed, Listing, MountOptions, Operation, Request, Server, Session, Valid, fuse_attr,
     fuse_kstatfs,
 };
 
@@ -67,7 +67,7 @@ impl Server for VolumeFile {
         let Request { inode, operation, .. } = request;
         match operation {
             Operation::Lookup { name } if inode == FUSE_ROOT_ID && name == self.name.as_bytes() => {
-                Ok(Answer::Entry(self.attributes(FILE), Duration::ZERO))
+                Ok(Answer::Entry(self.attributes(FILE), Valid::default()))
             }
             Operation::Lookup { .. } => Err(Errno::ENOENT),
             Operation::Getattr => Ok(Answer::Attributes(self.attributes(inode), Duration::ZERO)),
@@ -132,7 +132,8 @@ impl VolumeFile {
         let entries = [(FUSE_ROOT_ID, "."), (FUSE_ROOT_ID, ".."), (FILE, self.name.as_str())];
         for (cookie, (inode, name)) in (1..).zip(entries).skip(cookie as usize) {
             let attributes = self.attributes(inode);
-            let (mode, name, attributes) = (attributes.mode, name.as_bytes(), Some(attributes));
+            let (mode, name, attributes) =
+                (attributes.mode, name.as_bytes(), Some((attributes, Valid::default())));
             if !listing.add(&Listed { inode, cookie, mode, name, attributes }) {
                 break;
             }

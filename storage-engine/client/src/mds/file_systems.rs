@@ -5,7 +5,8 @@ use std::fmt;
 use curve_wire::proto::mds_file_system_client::MdsFileSystemClient;
 use curve_wire::proto::{
     Bucket, ChangeKeysRequest, CreateFileSystemRequest, DeleteFileSystemRequest, FileSystem,
-    FileSystemRef, ListFileSystemsRequest, ListFileSystemsResponse,
+    FileSystemRef, ListFileSystemsRequest, ListFileSystemsResponse, MountDefaults,
+    SetMountDefaultsRequest,
 };
 
 use super::leader::ANSWER_BYTES_MAX;
@@ -74,6 +75,20 @@ impl MdsClient {
         };
         self.call("change the keys of a bucket", request, |channel, request| async move {
             MdsFileSystemClient::new(channel).change_keys(request).await
+        })
+        .await
+    }
+
+    /// For mounts that are made from now on.
+    pub async fn set_mount_defaults(
+        &self,
+        name: &str,
+        defaults: MountDefaults,
+    ) -> Result<FileSystem, MdsError> {
+        let (name, request_id) = (name.to_owned(), request_id());
+        let request = SetMountDefaultsRequest { name, request_id, defaults: Some(defaults) };
+        self.call("set the defaults of mounts", request, |channel, request| async move {
+            MdsFileSystemClient::new(channel).set_mount_defaults(request).await
         })
         .await
     }

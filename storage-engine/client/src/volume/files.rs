@@ -4,16 +4,17 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use curve_types::{ChunkIndex, ChunkKey, Ino, chunk_shard};
+use curve_types::{ChunkIndex, ChunkKey, Ino, ShardId, ShardRange, chunk_shard};
 use curve_wire::chunk::{ChunkRange, Command, Writer};
-use curve_wire::file::{Ask, CHANGES_MAX, KIND_ASK};
+use curve_wire::file::{Ask, CHANGES_MAX, KIND_ASK, PARTITIONS_MAX};
 use curve_wire::proto::{
     FileAnswer, FileChange, FileChanges, FileFacts, FileQuestion, file_change, file_question,
 };
+use futures::future::try_join_all;
 use prost::Message;
 use tokio::sync::Notify;
 
-use super::sequence::Ticket;
+use super::sequence::{Sequence, Ticket};
 use super::submit::Outgoing;
 use super::{Volume, VolumeOptions};
 use crate::{BlockError, MdsClient, Session};
@@ -26,6 +27,8 @@ const ROOT_PERMISSIONS: u32 = 0o755;
 pub struct Files {
     /// Whose chunks the partitions are.
     volume: Volume,
+    /// Each partition has a copyset of its own, so one that does not answer holds up no other.
+    sequences: Arc<[Sequence]>,
     /// A change has ended.
     ended: Arc<Notify>,
 }
@@ -42,7 +45,10 @@ impl Files {
             .shared
             .fence_earlier_incarnations(|key, writer| write(key, writer, FileChange::default()))
             .await?;
-        let files = Self { volume, ended: Arc::default() };
+        let sequences: Arc<[Sequence]> = (0..PARTITIONS_MAX).map(|_| Sequence::default()).collect();
+        let after_fences = volume.shared.sequence.begin(ShardId(0), ShardRange::ALL).seq;
+        sequences.iter().for_each(|sequence| sequence.skip_to(after_fences));
+        let files = Self { volume, sequences, ended: Arc::default() };
         let root = files.ask(Ino::ROOT.partition(), file_question::Kind::Attributes(Ino::ROOT.0));
         if root.await?.errno != 0 && !files.volume.shared.session.read_only {
             // Another mount may be quicker: then the answer is that there is one.
@@ -57,18 +63,22 @@ impl Files {
     pub async fn resume(
         mds: MdsClient,
         session: Session,
+        partitions: u16,
         options: VolumeOptions,
     ) -> Result<(Self, Vec<FileAnswer>), BlockError> {
         let files = Self::open(mds, session, options).await?;
-        let asked = file_question::Kind::Answered(true);
-        let facts = files.ask(Ino::ROOT.partition(), asked).await?;
-        if facts.errno != 0 {
-            let why = "its metaserver is too old to go on with a mount".to_owned();
-            return Err(BlockError::Refused { why });
+        let ask = |partition| files.ask(partition, file_question::Kind::Answered(true));
+        let (all, mut answered) = (try_join_all((0..partitions).map(ask)).await?, Vec::new());
+        for (facts, sequence) in all.into_iter().zip(&*files.sequences) {
+            if facts.errno != 0 {
+                let why = "its metaserver is too old to go on with a mount".to_owned();
+                return Err(BlockError::Refused { why });
+            }
+            // Each answer stays until so many later changes have come.
+            sequence.skip_to(facts.last_change);
+            answered.extend(facts.answered);
         }
-        // Each answer stays until so many later changes have come.
-        files.volume.shared.sequence.skip_to(facts.last_change);
-        Ok((files, facts.answered))
+        Ok((files, answered))
     }
 
     pub fn session(&self) -> &Session {
@@ -120,7 +130,7 @@ impl Files {
         let key = self.key(partition);
         // Dropped after the ticket.
         let _ended = Ended(&self.ended);
-        let ticket = self.ticket(key).await;
+        let ticket = self.ticket(key).await?;
         let command = write(key, shared.writer(&ticket), change.into());
         // A partition knows what it has answered, so that no copy takes effect again.
         let outcome = shared.propose(&command, key, shared.deadline()).await;
@@ -151,11 +161,15 @@ impl Files {
     }
 
     /// Waits while the oldest change under way is too far behind.
-    async fn ticket(&self, key: ChunkKey) -> Ticket<'_> {
+    async fn ticket(&self, key: ChunkKey) -> Result<Ticket<'_>, BlockError> {
+        let sequence = self.sequences.get(key.index.0 as usize).ok_or_else(|| {
+            let why = format!("partition is {}: expected one below {PARTITIONS_MAX}", key.index.0);
+            BlockError::Refused { why }
+        })?;
         loop {
             let ended = self.ended.notified();
-            match self.volume.shared.sequence.begin_within(CHANGES_MAX, chunk_shard(key)) {
-                Some(ticket) => return ticket,
+            match sequence.begin_within(CHANGES_MAX, chunk_shard(key)) {
+                Some(ticket) => return Ok(ticket),
                 None => ended.await,
             }
         }

@@ -19,6 +19,7 @@ pub struct Changing {
     pub(super) settles: bool,
     /// It gives back a directory, the first of `inos`.
     pub(super) gives_back: bool,
+    pub(super) keeps_slices: bool,
     pub(super) answered: bool,
 }
 
@@ -42,7 +43,7 @@ impl Changing {
         if answer.errno != 0 {
             return;
         }
-        state.learn(answer.changed.len() + self.names.len());
+        state.learn(answer.changed.len() + answer.records.len() + self.names.len());
         let is_leased = answer.is_leased && lease == state.lease;
         if answer.first_inode != 0 {
             state.begin_delegation(self.inos[0], answer, is_leased);
@@ -55,7 +56,7 @@ impl Changing {
                 known.forget();
             }
             known.since = known.since.max(answer.index);
-            if matches!(known.slices, Slices::All(_)) {
+            if !self.keeps_slices && matches!(known.slices, Slices::All(_)) {
                 known.slices = Slices::Unknown;
             }
         }

@@ -148,6 +148,7 @@ fn made(asked: &MakeFile, directory: &FileAttributes, ino: u64, time: i64) -> Fi
         changed_ns: time,
         device: asked.device,
         has_xattrs: false,
+        has_quota: false,
     }
 }
 
@@ -213,6 +214,8 @@ impl Cache {
         let (mut state, parent) = (self.state(), Ino(asked.parent));
         let directory = state.delegated(parent).filter(|directory| !directory.has_xattrs);
         let directory = directory.filter(|_| state.is_free(parent, &asked.name));
+        // Metaservers spread the directories there over partitions.
+        let directory = directory.filter(|found| !(found.has_quota && is_directory(asked.mode)));
         let Some(directory) = directory else { return Ok(None) };
         let Some(ino) = state.numbers.next() else { return Ok(None) };
         let time = next_time(&directory, &directory);
@@ -241,7 +244,8 @@ impl Cache {
         let directory = state.delegated(parent);
         let removed = state.named(parent, &asked.name);
         let removed = removed.filter(|removed| match is_directory(removed.mode) {
-            true => is_rmdir && removed.size == 0,
+            // Other partitions may have shares of a quota.
+            true => is_rmdir && removed.size == 0 && !removed.has_quota,
             false => !is_rmdir,
         });
         let Some((directory, removed)) = directory.zip(removed) else { return Ok(false) };
@@ -342,7 +346,7 @@ mod tests {
 
     /// With a directory that is delegated, of which no name is known.
     fn cache() -> Arc<Cache> {
-        let cache = Arc::new(Cache::new(0));
+        let cache = Arc::new(Cache::new(0, 0, Arc::default(), Arc::default()));
         renew(&cache, Vec::new());
         delegate(&cache, 10);
         cache

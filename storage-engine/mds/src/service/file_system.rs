@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use curve_bucket::{Bucket, BucketError};
-use curve_types::{CHUNK_SIZE, PoolId, SessionId, VolumeId};
+use curve_types::{CHUNK_SIZE, DeviceId, PoolId, SessionId, VolumeId};
 use curve_wire::pki::Role;
 use curve_wire::proto::mds_file_system_server::MdsFileSystem;
 use curve_wire::proto::{
     self, ChangeKeysRequest, CreateFileSystemRequest, DeleteFileSystemRequest,
     DeleteFileSystemResponse, FileSystemRef, ListFileSystemsRequest, ListFileSystemsResponse,
+    MountDefaults, SetMountDefaultsRequest,
 };
 use tonic::{Request, Response, Status};
 
@@ -18,7 +19,7 @@ use super::volume::{message, page_limit};
 use crate::fill::Fill;
 use crate::log::{self, WireId, answer, command::Kind};
 use crate::node::{not_found, status};
-use crate::state::{DEFAULT_POOL, Volume, validate_name};
+use crate::state::{Copyset, DEFAULT_POOL, Volume, validate_name};
 use crate::view::Scene;
 
 const OWNERS: [Role; 3] = [Role::Csi, Role::Admin, Role::Operator];
@@ -68,8 +69,7 @@ impl MdsFileSystem for Service {
         if !id.is_empty() {
             return self.file_system(super::volume_id(&id)?);
         }
-        let found = self.0.state.read().file_system_by_name(&name).map(|(id, _)| id);
-        self.file_system(found.ok_or_else(|| not_found("file system", format_args!("{name:?}")))?)
+        self.file_system(self.id_of_file_system(&name)?)
     }
 
     async fn list(
@@ -119,6 +119,21 @@ impl MdsFileSystem for Service {
         self.file_system(id)
     }
 
+    async fn set_mount_defaults(
+        &self,
+        request: Request<SetMountDefaultsRequest>,
+    ) -> Result<Response<proto::FileSystem>, Status> {
+        Caller::require(&request, &OWNERS)?;
+        self.0.leading_now().await?;
+        let SetMountDefaultsRequest { name, request_id, defaults } = request.into_inner();
+        let id = self.id_of_file_system(&name)?;
+        let MountDefaults { memory, options } = defaults.unwrap_or_default();
+        let defaults = Some(log::MountDefaults { memory, options });
+        let set = log::SetMountDefaults { volume_id: id.to_wire(), defaults };
+        self.0.mutate(&request_id, Kind::SetMountDefaults(set)).await?;
+        self.file_system(id)
+    }
+
     async fn delete(
         &self,
         request: Request<DeleteFileSystemRequest>,
@@ -141,6 +156,11 @@ impl MdsFileSystem for Service {
 }
 
 impl Service {
+    fn id_of_file_system(&self, name: &str) -> Result<VolumeId, Status> {
+        let found = self.0.state.read().file_system_by_name(name).map(|(id, _)| id);
+        found.ok_or_else(|| not_found("file system", format_args!("{name:?}")))
+    }
+
     /// A file system, and its bucket if it has one.
     fn find_bucket(&self, name: &str) -> Option<(VolumeId, Option<log::Bucket>)> {
         let state = self.0.state.read();
@@ -160,12 +180,26 @@ fn unusable(error: BucketError) -> Status {
     Status::invalid_argument(error.to_string())
 }
 
+/// Those that take new directories: all but those that have lost their quorum. One that only elects a leader is back
+/// long before mounts ask again.
+fn open_partitions(scene: Scene<'_>, id: VolumeId, volume: &Volume) -> Vec<u32> {
+    let has_quorum = |copyset: &Copyset| {
+        let is_there = |voter: &&DeviceId| !scene.view.is_down(**voter, scene.now);
+        copyset.voters.iter().filter(is_there).count() >= copyset.quorum()
+    };
+    let copysets = scene.state.copysets_of_partitions(id, volume.pool);
+    let all = (0..(volume.size / CHUNK_SIZE) as u32).zip(copysets);
+    all.filter(|(_, id)| has_quorum(&scene.state.copysets[id])).map(|(number, _)| number).collect()
+}
+
 fn describe(
     scene: Scene<'_>,
     fills: &BTreeMap<PoolId, Fill>,
     id: VolumeId,
     volume: &Volume,
 ) -> proto::FileSystem {
+    let open_partitions = open_partitions(scene, id, volume);
+    let log::MountDefaults { memory, options } = volume.mount_defaults.clone().unwrap_or_default();
     let proto::Volume { id, size, created_unix_ms, mut sessions, .. } = message(scene, id, volume);
     let is_background = |id: u64| volume.sessions.get(&SessionId(id)).is_some_and(|s| s.background);
     sessions.retain(|session| !is_background(session.id));
@@ -180,6 +214,8 @@ fn describe(
         partitions: (size / CHUNK_SIZE) as u32,
         created_unix_ms,
         mounts: sessions,
+        open_partitions,
+        mount_defaults: Some(MountDefaults { memory, options }),
         data_volume: data_volume.map(VolumeId::to_wire).unwrap_or_default(),
         capacity: fill.map_or(unknown, |fill| fill.capacity),
         used: fill.map_or(0, |fill| fill.used),

@@ -66,6 +66,7 @@ impl State {
             Kind::CreateVolume(create) => self.create_volume(create, now_unix_ms),
             Kind::CreateFileSystem(create) => self.create_file_system(create, now_unix_ms),
             Kind::ChangeKeys(change) => self.change_keys(change),
+            Kind::SetMountDefaults(set) => self.set_mount_defaults(set),
             Kind::ForgetBucket(id) => self.forget_bucket(volume_id(&id)?),
             Kind::ResizeVolume(resize) => self.resize_volume(resize),
             Kind::DeleteVolume(delete) => self.delete_volume(delete),
@@ -226,5 +227,6 @@ fn kind_tag(kind: &Kind) -> u32 {
         Kind::CreateFileSystem(_) => 61,
         Kind::ChangeKeys(_) => 62,
         Kind::ForgetBucket(_) => 63,
+        Kind::SetMountDefaults(_) => 64,
     }
 }

@@ -291,6 +291,7 @@ fn store_volume((id, volume): (&VolumeId, &Volume)) -> log::StoredVolume {
         source: volume.source.map(VolumeId::to_wire).unwrap_or_default(),
         restoring_at: volume.restoring_at.unwrap_or_default().0,
         bucket: volume.bucket.clone(),
+        mount_defaults: volume.mount_defaults.clone(),
     }
 }
 
@@ -339,6 +340,7 @@ fn load_volume(stored: log::StoredVolume) -> Result<(VolumeId, Volume), DecodeEr
         source: load_volume_id("source", &stored.source)?,
         restoring_at: (stored.restoring_at > 0).then_some(Epoch(stored.restoring_at)),
         bucket: stored.bucket,
+        mount_defaults: stored.mount_defaults,
     };
     Ok((VolumeId::from_wire(&stored.id).ok_or(field("volume id"))?, volume))
 }

@@ -58,6 +58,7 @@ impl State {
             self.devices.insert(id, device);
             self.device_map_version += 1;
         }
+        self.add_partitions();
         Ok(answer::Kind::DeviceId(id.to_wire()))
     }
 

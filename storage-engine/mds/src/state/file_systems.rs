@@ -2,7 +2,11 @@
 //! partition of the directory tree; each chunk of the other is a block of files, unless these are in a
 //! bucket. Sessions, fences and deletion are those of volumes.
 
-use curve_types::{CHUNK_SIZE, METADATA_CLASS, PoolId, VolumeId};
+use curve_types::{
+    ByteSize, CHUNK_SIZE, ChunkIndex, ChunkKey, CopysetId, METADATA_CLASS, PoolId, VolumeId,
+    chunk_shard,
+};
+use curve_wire::file::{MOUNT_MEMORY_MIN, PARTITIONS_MAX};
 
 use super::apply::{Applied, done, validate_name, volume_id};
 use super::{Pool, Reason, Refusal, State, Volume};
@@ -17,6 +21,8 @@ pub(super) const METADATA_POOL: &str = "metadata";
 const PREFIX: &str = "fs/";
 /// The same for the volume that its blocks are in.
 const DATA_PREFIX: &str = "data/";
+/// Bytes of all default options of mounts: several times as many as there are.
+const OPTIONS_LEN_MAX: usize = 1024;
 
 impl State {
     /// To be called with the class of every device that registers.
@@ -28,6 +34,39 @@ impl State {
 
     fn metadata_pool(&self) -> Option<PoolId> {
         self.pools.iter().find(|(_, pool)| !pool.holds_volumes()).map(|(id, _)| *id)
+    }
+
+    /// Those of a file system's first partitions, as far as each has one of its own: mounts have a lease, and number
+    /// their changes, by partition, and metaservers keep both by copyset.
+    pub fn copysets_of_partitions(&self, volume: VolumeId, pool: PoolId) -> Vec<CopysetId> {
+        let mut found = Vec::new();
+        for partition in 0..PARTITIONS_MAX {
+            let shard = chunk_shard(ChunkKey { volume, index: ChunkIndex(partition.into()) });
+            match self.copysets_of(pool).find(|(_, copyset)| copyset.shards.contains(shard)) {
+                Some((id, _)) if !found.contains(&id) => found.push(id),
+                _ => break,
+            }
+        }
+        found
+    }
+
+    /// Enough for each metaserver to lead one. More would only make more changes cross them.
+    fn partitions_wanted(&self, file_system: VolumeId, pool: PoolId) -> u64 {
+        let servers = self.devices.values().filter(|device| device.suits(&self.pools[&pool]));
+        let possible = self.copysets_of_partitions(file_system, pool).len().max(1);
+        servers.count().next_power_of_two().min(possible) as u64
+    }
+
+    /// To be called once a device has registered. No partition ever goes.
+    pub(super) fn add_partitions(&mut self) {
+        let all = self.file_systems_after("");
+        let wanted: Vec<_> =
+            all.map(|(id, found)| (id, self.partitions_wanted(id, found.pool))).collect();
+        for (id, count) in wanted {
+            self.volumes
+                .entry(id)
+                .and_modify(|found| found.size = found.size.max(count * CHUNK_SIZE));
+        }
     }
 
     /// Pools that volumes may be in.
@@ -83,8 +122,8 @@ impl State {
             let data = Volume::empty(data_name, data_pool, DATA_SIZE, now_unix_ms);
             self.insert_volume(data_id, data);
         }
-        // It begins with one partition.
-        let volume = Volume::empty(format!("{PREFIX}{name}"), pool, CHUNK_SIZE, now_unix_ms);
+        let size = self.partitions_wanted(id, pool) * CHUNK_SIZE;
+        let volume = Volume::empty(format!("{PREFIX}{name}"), pool, size, now_unix_ms);
         Ok(self.insert_volume(id, Volume { bucket, ..volume }))
     }
 
@@ -97,6 +136,22 @@ impl State {
         };
         (bucket.access_key, bucket.secret_key) = (access_key, secret_key);
         Ok(answer::Kind::VolumeId(id))
+    }
+
+    pub(super) fn set_mount_defaults(&mut self, set: log::SetMountDefaults) -> Applied {
+        let defaults = set.defaults.unwrap_or_default();
+        if (1..MOUNT_MEMORY_MIN).contains(&defaults.memory) {
+            let (memory, min) = (ByteSize(defaults.memory), ByteSize(MOUNT_MEMORY_MIN));
+            let message = format!("memory is {memory}: expected {min} or more");
+            return Err(Refusal::new(Reason::Invalid, message));
+        }
+        let len = defaults.options.join(",").len();
+        if len > OPTIONS_LEN_MAX {
+            let message = format!("options have {len} bytes: expected {OPTIONS_LEN_MAX} at most");
+            return Err(Refusal::new(Reason::Invalid, message));
+        }
+        self.live_volume(volume_id(&set.volume_id)?)?.mount_defaults = Some(defaults);
+        Ok(answer::Kind::VolumeId(set.volume_id))
     }
 
     /// Once nothing of a deleted file system is in it.

@@ -280,6 +280,7 @@ impl Volume {
             restoring_at: None,
             source: None,
             bucket: None,
+            mount_defaults: None,
         }
     }
 

@@ -5,7 +5,7 @@ use std::io;
 use fjall::Readable;
 
 use super::{APPLIED, GAPS, LAST_INODE, Partition, RECORD, Table, io_error, key, number};
-use crate::content;
+use crate::blocks;
 
 /// Inodes: far more than are made in a partition before somebody notices that its quorum is lost.
 pub(super) const INODES: u64 = 1 << 32;
@@ -56,7 +56,7 @@ impl Table {
             let last_inode = key(LAST_INODE, volume, &[&number.to_be_bytes()]);
             batch.insert(&self.records, last_inode, last.to_be_bytes());
             let (counter, next) =
-                content::after_gap(&partition, number).map_err(io::Error::other)?;
+                blocks::after_gap(&partition, number).map_err(io::Error::other)?;
             batch.insert(&self.records, key(RECORD, volume, &[&counter.encode()]), next);
         }
         batch.commit().map_err(io_error)

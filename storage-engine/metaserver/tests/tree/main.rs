@@ -7,6 +7,7 @@ mod delegation;
 mod locks;
 mod memory;
 mod names;
+mod partitions;
 mod quota;
 mod repair;
 mod unnamed;

@@ -4,10 +4,13 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::Bytes;
-use curve_metaserver::{Errno, Key, Outcome, Records, Stop, attributes, carry_out_all, look_up};
+use curve_metaserver::{
+    Errno, Key, Outcome, Records, Stop, attributes, carry_out_all, look_up, quota_of, quota_share,
+};
 use curve_types::Ino;
 use curve_wire::proto::{
-    FileAnswer, FileChange, FileChanges, MakeFile, ReserveBlocks, file_change::Kind,
+    FileAnswer, FileChange, FileChanges, FileQuota, MakeFile, QuotaShare, ReserveBlocks,
+    file_change::Kind,
 };
 
 /// Records in memory.
@@ -28,6 +31,10 @@ impl Records for Memory {
         Ok(self.records.get(&key).cloned())
     }
 
+    fn partition(&self) -> u16 {
+        self.last_made.partition()
+    }
+
     fn session(&self) -> u64 {
         self.session
     }
@@ -43,10 +50,22 @@ impl Records for Memory {
 
 impl Memory {
     pub fn new() -> Self {
-        let (records, last_made) = (BTreeMap::new(), Ino::ROOT);
-        let mut memory = Self { records, now_ns: 1, session: 1, last_made, blocks: 0..0 };
+        let mut memory = Self::empty(0);
         memory.change(Kind::MakeRoot(0o755)).expect("there is none yet");
         memory
+    }
+
+    pub fn empty(partition: u16) -> Self {
+        let (records, last_made) = (BTreeMap::new(), Ino::new(partition, 1));
+        Self { records, now_ns: 1, session: 1, last_made, blocks: 0..0 }
+    }
+
+    /// The innermost towards which an inode counts, where there is one partition.
+    pub fn quota(&self, ino: Ino) -> FileQuota {
+        let ino = refusal(quota_of(self, ino)).expect("it exists");
+        let share = refusal(quota_share(self, Ino(ino))).expect("read").expect("a quota");
+        let QuotaShare { bytes_max, inodes_max, bytes, inodes, .. } = share;
+        FileQuota { ino, bytes_max, inodes_max, bytes: bytes as u64, inodes: inodes as u64 }
     }
 
     pub fn change(&mut self, change: impl Into<FileChange>) -> Result<FileAnswer, Errno> {
@@ -67,13 +86,14 @@ impl Memory {
         answer.answers.into_iter().map(done).collect()
     }
 
-    fn carry_out(&mut self, change: FileChange) -> FileAnswer {
+    pub fn carry_out(&mut self, change: FileChange) -> FileAnswer {
         let (now_ns, session) = (self.now_ns, self.session);
         let (change, fresh) = (FileChange { now_ns, session, ..change }, self.last_made.0 + 1);
         let outcome = carry_out_all(self, change, Ino(fresh)).expect("memory can be read");
         let Outcome { answer, written, last_made } = outcome;
         self.last_made = last_made.unwrap_or(self.last_made);
         for (key, record) in written {
+            assert_eq!(key.ino().partition(), self.partition(), "{key:?}");
             match record {
                 Some(record) => self.records.insert(key, record.into()),
                 None => self.records.remove(&key),
@@ -122,7 +142,7 @@ pub fn making(parent: Ino, name: &str, mode: u32) -> Kind {
     Kind::Make(MakeFile { parent: parent.0, name, mode, target, ..MakeFile::default() })
 }
 
-fn done(answer: FileAnswer) -> Result<FileAnswer, Errno> {
+pub fn done(answer: FileAnswer) -> Result<FileAnswer, Errno> {
     if answer.errno == 0 { Ok(answer) } else { Err(Errno(answer.errno as i32)) }
 }
 

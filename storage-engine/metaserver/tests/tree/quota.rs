@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use curve_metaserver::{Errno, KEPT_FOR_NS, attributes, list, quotas_of, unnamed};
+use curve_metaserver::{Errno, KEPT_FOR_NS, attributes, list, unnamed};
 use curve_types::Ino;
 use curve_wire::proto::{
     FileQuota, Inos, LinkFile, RemoveFile, RenameFile, SetAttributes, SetQuota, file_change::Kind,
@@ -22,7 +22,7 @@ fn resize(memory: &mut Memory, ino: Ino, size: u64) -> Result<(), Errno> {
 }
 
 fn quota(memory: &Memory, ino: Ino) -> FileQuota {
-    refusal(quotas_of(memory, ino)).expect("it exists").remove(0)
+    memory.quota(ino)
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use curve_metaserver::{Errno, KEPT_FOR_NS, Key, NameHash, attributes, quotas_of, unnamed};
+use curve_metaserver::{Errno, KEPT_FOR_NS, Key, NameHash, attributes, unnamed};
 use curve_types::Ino;
 use curve_wire::proto::{
     FileAnswer, FileName, Inos, RemoveFile, RenameFile, RepairInode, SetAttributes, SetQuota,
@@ -64,7 +64,7 @@ impl Tree {
 
     /// Bytes and inodes that count towards the quota.
     fn counted(&self) -> (u64, u64) {
-        let quota = refusal(quotas_of(&self.memory, self.team)).expect("read").remove(0);
+        let quota = self.memory.quota(self.team);
         (quota.bytes, quota.inodes)
     }
 

@@ -4,19 +4,24 @@ use std::path::Path;
 
 use anyhow::Result;
 
-use super::Bench;
 use super::rates::{Round, Row, print};
 use super::worker::{self, Action, CONTENT, Task};
+use super::{Bench, NAME};
 
 const PROCESSES: [usize; 3] = [1, 4, 8];
 /// Of each file: one that is in memory takes a microsecond, and waking the processes up must not count.
 const LOOKS: u32 = 5;
 
 /// Each needs what those before it have left.
-const WORKS: [Work; 11] = [
+const WORKS: [Work; 12] = [
     Work::new("create", Action::Create),
     Work { times: LOOKS, ..Work::new("stat", Action::Stat) },
-    Work { is_cold: true, ..Work::new("stat, uncached", Action::Stat) },
+    Work {
+        times: LOOKS,
+        through: Through::Lazy,
+        ..Work::new("stat, ro and actimeo", Action::Stat)
+    },
+    Work { through: Through::Cold, ..Work::new("stat, uncached", Action::Stat) },
     Work::new("write 4 KiB", Action::Write),
     Work::new("read 4 KiB", Action::Read),
     Work::new("rename", Action::Rename),
@@ -31,13 +36,21 @@ struct Work {
     name: &'static str,
     action: Action,
     times: u32,
-    /// Through a mount that has seen none of it. The local file system has it in memory all the same.
-    is_cold: bool,
+    through: Through,
+}
+
+/// Which mount. Others are gone before the next change, which would have to wait until they have forgotten what they saw.
+enum Through {
+    Same,
+    /// One that has seen none of it. The local file system has it in memory all the same.
+    Cold,
+    /// One with `actimeo`, whose kernel has seen all of it.
+    Lazy,
 }
 
 impl Work {
     const fn new(name: &'static str, action: Action) -> Self {
-        Self { name, action, times: 1, is_cold: false }
+        Self { name, action, times: 1, through: Through::Same }
     }
 }
 
@@ -63,12 +76,18 @@ pub fn measure(bench: &Bench) -> Result<Vec<Row>> {
 
 fn round(bench: &Bench, work: &Work, processes: usize, mount: &Path) -> Result<Round> {
     let task = Task { action: work.action, count: bench.options.files, times: work.times };
-    let curve = if work.is_cold {
-        // Gone before the next change, which would have to wait until it has forgotten what it saw.
-        let other = bench.mount("other")?;
-        worker::measure(task, processes, &other.at)?
-    } else {
-        worker::measure(task, processes, mount)?
+    let curve = match work.through {
+        Through::Same => worker::measure(task, processes, mount)?,
+        Through::Cold => worker::measure(task, processes, &bench.mount("other")?.at)?,
+        Through::Lazy => {
+            let lazy = bench.playground.mount(
+                NAME,
+                bench.dir.join("other"),
+                &["--options", "ro,actimeo=60"],
+            )?;
+            worker::measure(task, processes, &lazy.at)?;
+            worker::measure(task, processes, &lazy.at)?
+        }
     };
     let beside = worker::measure(task, processes, &bench.local)?;
     bench.sync_local()?;

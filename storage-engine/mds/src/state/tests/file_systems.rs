@@ -31,9 +31,12 @@ fn with_file_system() -> State {
     }
     assert_eq!(refusal(&mut state, create("a", 1)).0, Reason::NotReady);
     let voters = ids_to_wire(&[device(11), device(12), device(13)]);
-    let placement = log::Placement { shard_first: 0, shard_end: SHARDS_PER_POOL, voters };
+    let placements = (0..8).map(|n| {
+        let [shard_first, shard_end] = [n, n + 1].map(|n| n * SHARDS_PER_POOL / 8);
+        log::Placement { shard_first, shard_end, voters: voters.clone() }
+    });
     let (pool, _) = state.pool_by_name("metadata").expect("it came with the first");
-    let add = log::AddCopysets { pool: pool.0, placements: vec![placement] };
+    let add = log::AddCopysets { pool: pool.0, placements: placements.collect() };
     apply(&mut state, Kind::AddCopysets(add)).expect("divided");
     let ids = state.copysets.keys().map(|id| id.0).collect();
     apply(&mut state, Kind::ActivateCopysets(log::CopysetIds { ids })).expect("active");
@@ -151,4 +154,31 @@ fn a_deleted_file_system_is_remembered_until_its_bucket_is_empty() {
     assert!(bucket(&state).is_some(), "its objects are still there");
     apply(&mut state, forget).expect("forgotten");
     assert!(bucket(&state).is_none());
+}
+
+#[test]
+fn a_file_system_gets_partitions_with_its_metaservers_as_far_as_there_are_copysets() {
+    let mut state = with_file_system();
+    let partitions = (13..=20).map(|n| {
+        if n > 13 {
+            register_metaserver(&mut state, n);
+        }
+        state.volumes[&volume(1)].size / curve_types::CHUNK_SIZE
+    });
+    assert_eq!(partitions.collect::<Vec<_>>(), [4, 4, 8, 8, 8, 8, 8, 8]);
+}
+
+#[test]
+fn mounts_are_given_no_less_memory_than_they_can_keep_to() {
+    let mut state = with_file_system();
+    let defaults = |memory| Some(log::MountDefaults { memory, options: vec!["noatime".into()] });
+    let set = |defaults| {
+        Kind::SetMountDefaults(log::SetMountDefaults { volume_id: volume(1).to_wire(), defaults })
+    };
+    apply(&mut state, set(defaults(GIB))).expect("enough");
+    assert_eq!(
+        refusal(&mut state, set(defaults(1 << 20))).1,
+        "memory is 1MiB: expected 256MiB or more"
+    );
+    assert_eq!(state.volumes[&volume(1)].mount_defaults, defaults(GIB));
 }

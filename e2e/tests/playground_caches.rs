@@ -1,0 +1,195 @@
+//! What mounts, their kernels and metaservers keep in memory: for how long, and how much.
+
+use std::fs::{self, File};
+use std::io::{Read, Write};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use curve_e2e::metrics::scrape;
+use curve_e2e::mount::Mount;
+use curve_e2e::playground::{Directory, Playground, memory_peak};
+use curve_e2e::wait;
+use curve_wire::pki::Role;
+use nix::unistd::Pid;
+
+const NAME: &str = "models";
+const SOON: Duration = Duration::from_secs(20);
+const MEMORY: u64 = 256 << 20;
+/// Its cache, and as much again for all else.
+const METASERVER_MEMORY: u64 = 512 << 20;
+/// In one directory, unless `CURVE_FILES` says otherwise: more than a mount with that memory remembers.
+const FILES: usize = 40_000;
+/// Together they write more than a mount may hold.
+const WRITERS: u8 = 24;
+const WRITTEN_MIB: usize = 14;
+
+#[test]
+fn mounts_remember_what_the_docs_say_within_their_memory() -> Result<()> {
+    let directory = Directory::create("caches")?;
+    let playground = Playground::start_with_files(&directory)?;
+    playground.curve(&["fs", "create", NAME])?;
+    let mount = |at: &str, options: &[&str]| {
+        Mount::with_options(&playground, NAME, directory.path.join(at), options)
+    };
+    ensure!(mount("small", &["--memory", "1Mi"]).is_err());
+    let cgroup = Cgroup::create(MEMORY + MEMORY / 10)?;
+    let one = mount("one", &["--memory", &MEMORY.to_string()])?;
+    fs::write(cgroup.0.join("cgroup.procs"), one.pid().to_string())?;
+    let other = mount("other", &["--options", "noatime"])?;
+    let lazy = mount("lazy", &["--options", "ro,actimeo=5"])?;
+    let writing = mount("writing", &["--options", "actimeo=5"])?;
+    accessed(&one.at, &other.at)?;
+    kept(&one, &other.at)?;
+    late(&one.at, &lazy.at)?;
+    replaced(&one.at, &writing.at)?;
+    many_files(&one.at)?;
+    long_files(&one.at)?;
+    let peak = memory_peak(one.pid())?;
+    println!("the mount took {} MiB", peak >> 20);
+    ensure!(peak <= MEMORY, "the mount took {peak} bytes");
+    metaservers_are_small(&playground)?;
+    [one, other, lazy, writing].into_iter().try_for_each(Mount::unmount)?;
+    playground.stop()
+}
+
+/// Processes in it are killed if they take more memory.
+struct Cgroup(PathBuf);
+
+impl Cgroup {
+    fn create(bytes: u64) -> Result<Self> {
+        let (root, limit) = match Path::new("/sys/fs/cgroup/memory") {
+            first_version if first_version.is_dir() => (first_version, "memory.limit_in_bytes"),
+            _ => (Path::new("/sys/fs/cgroup"), "memory.max"),
+        };
+        let cgroup = Self(root.join(format!("curve-caches-{}", std::process::id())));
+        fs::create_dir(&cgroup.0).context("make a cgroup")?;
+        fs::write(cgroup.0.join(limit), bytes.to_string()).context("limit its memory")?;
+        Ok(cgroup)
+    }
+}
+
+impl Drop for Cgroup {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir(&self.0);
+    }
+}
+
+/// The first read after a change is noted, and changes nothing else.
+fn accessed(here: &Path, without_atime: &Path) -> Result<()> {
+    let [ours, theirs] = [here, without_atime].map(|at| at.join("read"));
+    let times = |path: &Path| fs::metadata(path).and_then(|m| Ok((m.accessed()?, m.ctime_nsec())));
+    fs::write(&ours, "bytes")?;
+    let before = times(&ours)?;
+    fs::read(&theirs)?;
+    ensure!(times(&theirs)? == before);
+    fs::read(&ours)?;
+    let after = times(&ours)?;
+    ensure!(after.0 > before.0 && after.1 == before.1, "{before:?}, then {after:?}");
+    wait::until("the other mount to see it", SOON, || match times(&theirs) {
+        Ok(found) if found == after => Ok(()),
+        found => Err(format!("{found:?}")),
+    })?;
+    fs::read(&ours)?;
+    ensure!(times(&ours)? == after, "nothing has changed since");
+    Ok(())
+}
+
+/// The kernel keeps a file's bytes until that changes, also if it has the same length and time afterwards.
+fn kept(mount: &Mount, there: &Path) -> Result<()> {
+    const LEN: usize = 8 << 20;
+    let given = || -> Result<usize> {
+        let counts = fs::read_to_string(format!("/proc/{}/io", mount.pid()))?;
+        Ok(counts
+            .lines()
+            .find_map(|line| line.strip_prefix("wchar: "))
+            .context("wchar")?
+            .parse()?)
+    };
+    let (ours, theirs) = (mount.at.join("kept"), File::create(there.join("kept"))?);
+    let modified = theirs.metadata()?.modified()?;
+    for bytes in [vec![1; LEN], vec![2; LEN]] {
+        theirs.write_all_at(&bytes, 0)?;
+        theirs.set_modified(modified)?;
+        ensure!(fs::read(&ours)? == bytes, "it has the old bytes");
+        let before = given()?;
+        ensure!(fs::read(&ours)? == bytes && given()? - before < LEN / 2, "it was read anew");
+    }
+    Ok(())
+}
+
+/// With `actimeo`, names and attributes are seen late, and bytes as ever.
+fn late(here: &Path, lazy: &Path) -> Result<()> {
+    let [ours, theirs] = [here, lazy].map(|at| at.join("late"));
+    fs::write(&ours, "short")?;
+    ensure!(fs::read(&theirs)? == b"short" && fs::metadata(&theirs)?.len() == 5);
+    fs::write(&ours, "a bit longer")?;
+    ensure!(fs::metadata(&theirs)?.len() == 5, "the kernel has asked");
+    ensure!(fs::read(&theirs)? == b"a bit longer");
+    fs::remove_file(&ours)?;
+    wait::until("the name to go", SOON, || {
+        if theirs.exists() { Err("it is there".into()) } else { Ok(()) }
+    })
+}
+
+/// Who writes with `actimeo` gets the file that has the name now.
+fn replaced(here: &Path, lazy: &Path) -> Result<()> {
+    fs::write(lazy.join("log"), "old")?;
+    fs::rename(here.join("log"), here.join("log.1"))?;
+    fs::write(lazy.join("log"), "new")?;
+    ensure!(fs::read(here.join("log.1"))? == b"old" && fs::read(here.join("log"))? == b"new");
+    Ok(())
+}
+
+fn many_files(at: &Path) -> Result<()> {
+    let count = std::env::var("CURVE_FILES").map_or(Ok(FILES), |text| text.parse());
+    let (count, began) = (count.context("CURVE_FILES is no number")?, Instant::now());
+    fs::create_dir(at.join("many"))?;
+    (0..count).try_for_each(|n| File::create_new(at.join(format!("many/{n}"))).map(drop))?;
+    let made = began.elapsed();
+    ensure!(fs::read_dir(at.join("many"))?.count() == count);
+    println!("{count} files: made in {made:?}, listed in {:?}", began.elapsed() - made);
+    Ok(())
+}
+
+fn long_files(at: &Path) -> Result<()> {
+    let path = |number: u8| at.join(format!("long {number}"));
+    let files =
+        (0..WRITERS).map(|number| File::create(path(number))).collect::<Result<Vec<_>, _>>()?;
+    let write = |number: u8| {
+        let mut file = &files[usize::from(number)];
+        Ok((0..WRITTEN_MIB).try_for_each(|_| file.write_all(&vec![number; 1 << 20]))?)
+    };
+    let read = |number: u8| {
+        let (mut file, mut found) = (File::open(path(number))?, vec![0; 1 << 20]);
+        for _ in 0..WRITTEN_MIB {
+            file.read_exact(&mut found)?;
+            ensure!(found == vec![number; 1 << 20]);
+        }
+        Ok(())
+    };
+    for work in [&write as &(dyn Fn(u8) -> Result<()> + Sync), &read] {
+        thread::scope(|scope| {
+            let all: Vec<_> =
+                (0..WRITERS).map(|number| scope.spawn(move || work(number))).collect();
+            all.into_iter().try_for_each(|one| one.join().expect("no panic"))
+        })?;
+    }
+    Ok(())
+}
+
+fn metaservers_are_small(playground: &Playground) -> Result<()> {
+    let (tls, ports) = (playground.dir().join("tls/admin"), playground.ports()?);
+    for (name, pid) in playground.pids()?.into_iter().filter(|(name, _)| name.starts_with("meta")) {
+        let port = ports.iter().find(|port| port.process == name && port.kind == "metrics");
+        let found = scrape(port.context("its port")?.address, Role::Chunkserver, &tls)?;
+        let [hits, misses] = ["hits", "misses"]
+            .map(|what| found.sum(&format!("curve_metaserver_cache_{what}_total"), ""));
+        let peak = memory_peak(Pid::from_raw(pid))?;
+        println!("{name} took {} MiB; its cache had {hits:?} hits, {misses:?} misses", peak >> 20);
+        ensure!(peak <= METASERVER_MEMORY && hits > misses && misses.is_some(), "see above");
+    }
+    Ok(())
+}

@@ -1,0 +1,106 @@
+//! What `mount -o` may say of a mount.
+
+use std::time::Duration;
+
+use nix::mount::MsFlags;
+use serde::{Deserialize, Serialize};
+
+use crate::fuse::Valid;
+
+/// As people write them.
+const FLAGS: [(&str, MsFlags); 8] = [
+    ("ro", MsFlags::MS_RDONLY),
+    ("nosuid", MsFlags::MS_NOSUID),
+    ("nodev", MsFlags::MS_NODEV),
+    ("noexec", MsFlags::MS_NOEXEC),
+    ("noatime", MsFlags::MS_NOATIME),
+    ("nodiratime", MsFlags::MS_NODIRATIME),
+    ("relatime", MsFlags::MS_RELATIME),
+    ("strictatime", MsFlags::MS_STRICTATIME),
+];
+
+/// Only one of these can hold.
+const ATIME: MsFlags =
+    MsFlags::MS_NOATIME.union(MsFlags::MS_RELATIME).union(MsFlags::MS_STRICTATIME);
+/// Well within the time for which a removed file is kept: a kernel that still has its name can open it.
+const ACTIMEO_MAX: u64 = 60;
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Options {
+    /// Those of `MsFlags`.
+    flags: u64,
+    /// Seconds for which the kernel uses names and attributes whatever other mounts do, as NFS has it.
+    actimeo: Option<u64>,
+}
+
+impl Options {
+    /// Fails with what is wrong and what would be right.
+    pub fn parse<T: AsRef<str>>(words: &[T]) -> Result<Self, String> {
+        let mut options = Self::default();
+        for word in words.iter().map(AsRef::as_ref).filter(|word| *word != "rw") {
+            let seconds = word.strip_prefix("actimeo=").and_then(|seconds| seconds.parse().ok());
+            match (FLAGS.iter().find(|(name, _)| *name == word), seconds) {
+                (Some((_, flag)), _) => options.flags |= flag.bits(),
+                (_, Some(..=ACTIMEO_MAX)) => options.actimeo = seconds,
+                _ => {
+                    let names = FLAGS.map(|(name, _)| name).join(", ");
+                    return Err(format!(
+                        "{word:?} is no mount option of file systems: they are rw, {names}, \
+                         actimeo=SECONDS (0 to {ACTIMEO_MAX})"
+                    ));
+                }
+            }
+        }
+        Ok(options)
+    }
+
+    /// With those that a file system has for all its mounts, where these say nothing else.
+    pub fn or<T: AsRef<str>>(self, defaults: &[T]) -> Result<Self, String> {
+        let defaults = Self::parse(defaults)?;
+        let replaced = if self.flags().intersects(ATIME) { ATIME.bits() } else { 0 };
+        let flags = self.flags | defaults.flags & !replaced;
+        Ok(Self { flags, actimeo: self.actimeo.or(defaults.actimeo) })
+    }
+
+    pub(super) fn flags(self) -> MsFlags {
+        MsFlags::from_bits_retain(self.flags)
+    }
+
+    /// Of what has this type. Where files can be written their names are always asked for: whoever opened one by a
+    /// name that it has no more would overwrite the wrong file.
+    pub(super) fn valid(self, mode: u32) -> Valid {
+        let may_be_old =
+            mode & libc::S_IFMT == libc::S_IFDIR || self.flags().contains(MsFlags::MS_RDONLY);
+        let attributes = self.cached_for();
+        Valid { name: if may_be_old { attributes } else { Duration::ZERO }, attributes }
+    }
+
+    pub(super) fn cached_for(self) -> Duration {
+        Duration::from_secs(self.actimeo.unwrap_or(0))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unknown_mount_option_is_refused_with_the_known_ones() {
+        let options = Options::parse(&["noatime", "rw", "nodev"]).expect("known");
+        assert_eq!(options.flags(), MsFlags::MS_NOATIME | MsFlags::MS_NODEV);
+        for wrong in ["nolock", "actimeo=61", "actimeo=soon"] {
+            let error = Options::parse(&["noatime", wrong]).expect_err("unknown");
+            assert!(error.contains(wrong) && error.contains("nosuid"), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_mount_has_the_options_of_its_file_system_unless_it_says_otherwise() {
+        let with = |words: &[&str]| Options::parse(words)?.or(&["noatime", "nodev", "actimeo=5"]);
+        assert_eq!(with(&["ro"]), Options::parse(&["ro", "noatime", "nodev", "actimeo=5"]));
+        assert_eq!(
+            with(&["relatime", "actimeo=0"]),
+            Options::parse(&["relatime", "nodev", "actimeo=0"])
+        );
+    }
+}

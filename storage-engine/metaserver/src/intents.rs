@@ -1,0 +1,142 @@
+//! Changes that need records of several partitions: two-phase locking, and two-phase commit with presumed abort
+//! (Mohan, Lindsay, Obermarck 1986). Each step is a command of one partition's log; a mount carries the messages.
+//!
+//! 1. The change goes to one partition, which notes an *intent* and answers with what it needs of others.
+//! 2. These hold that (`holds`). The change goes to the first again, with the records; it may need more.
+//! 3. That makes the change as if all records were its own, and notes in the intent what the others have to write.
+//! 4. They write it and let go. The intent is forgotten.
+//!
+//! Anybody may settle an intent: before step 3 it is given up for good, after it they do step 4. All that a change
+//! reads stays as it is until step 3, so changes are serializable: two renames cannot make a cycle.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use curve_types::Ino;
+use curve_wire::file::PARTITIONS_MAX;
+use curve_wire::proto::{FileAnswer, FileChange, FileRecord, IntentRecords, file_change::Kind};
+use prost::Message;
+
+use crate::holds::{self, Usable};
+use crate::key::of_partition;
+use crate::record::Intent;
+use crate::transaction::{Records, Stop, Transaction, Written, malformed};
+use crate::{Errno, Key, change, delegation, unnamed};
+
+/// In one answer.
+const UNFINISHED_MAX: usize = 1024;
+
+fn key(intent: u64) -> Key {
+    Key::Intent(of_partition(Ino(intent).partition()), Ino(intent).number())
+}
+
+/// The number of an inode that one partition makes in another. It follows from a number of its own, so that the other
+/// need not be asked; that counts its own in the lower half. None once those have become too long.
+pub fn ino_in(partition: u16, fresh: Ino) -> Option<Ino> {
+    const HALF: u64 = Ino::NUMBER_MAX / 2 + 1;
+    const EACH: u64 = HALF / PARTITIONS_MAX as u64;
+    let number = HALF + u64::from(fresh.partition()) * EACH + fresh.number();
+    (fresh.number() < EACH).then(|| Ino::new(partition, number))
+}
+
+/// Works out what one change writes in this partition. `fresh` is the number of an inode or an intent that it makes.
+pub fn carry_out(
+    records: &dyn Records,
+    change: FileChange,
+    fresh: Ino,
+) -> Result<(FileAnswer, Written), Stop> {
+    let (mut t, mut answer) = (Transaction::new(records), FileAnswer::default());
+    match change.kind {
+        Some(Kind::Hold(asked)) => answer.records = holds::hold(&mut t, change.now_ns, asked)?,
+        Some(Kind::Release(asked)) => holds::release(&mut t, asked)?,
+        Some(Kind::Settle(intent)) => answer.records = settle(&mut t, intent)?,
+        Some(Kind::ForgetIntent(intent)) => {
+            t.need([key(intent)])?;
+            t.put::<Intent>(key(intent), None);
+        }
+        _ if change.intent == 0 => return begin(records, change, fresh),
+        _ => return decide(records, change),
+    }
+    Ok((answer, t.into_written()))
+}
+
+/// With what it writes in all partitions.
+fn attempt(
+    records: &dyn Records,
+    mut change: FileChange,
+    fresh: Ino,
+) -> Result<(FileAnswer, Written), Stop> {
+    let usable = Usable::new(records, std::mem::take(&mut change.borrowed))?;
+    let (answer, written) = match change.done {
+        Some(done) => delegation::follow(&usable, change, &done, fresh),
+        None => change::carry_out(&usable, change, fresh),
+    }?;
+    usable.check_written(&written)?;
+    Ok((answer, written))
+}
+
+/// Nearly all changes need no other partition, and end here.
+fn begin(
+    records: &dyn Records,
+    change: FileChange,
+    fresh: Ino,
+) -> Result<(FileAnswer, Written), Stop> {
+    let (since_ns, is_done) = (change.now_ns, change.done.is_some());
+    match attempt(records, FileChange { borrowed: Vec::new(), ..change }, fresh) {
+        Err(Stop::Elsewhere(keys)) if !is_done => {
+            let intent = Intent { since_ns, decided: None }.encode_to_vec();
+            Ok((needs(fresh.0, keys), [(key(fresh.0), Some(intent))].into()))
+        }
+        outcome => outcome,
+    }
+}
+
+fn decide(records: &dyn Records, change: FileChange) -> Result<(FileAnswer, Written), Stop> {
+    let intent = change.intent;
+    let Some(Intent { since_ns, decided: None }) = Transaction::new(records).get(key(intent))?
+    else {
+        return Err(Stop::Held(intent));
+    };
+    let (answer, written) = match attempt(records, change, Ino(intent)) {
+        Err(Stop::Elsewhere(keys)) => return Ok((needs(intent, keys), Written::new())),
+        outcome => outcome?,
+    };
+    let (mut written, elsewhere): (Written, Written) =
+        written.into_iter().partition(|(key, _)| key.ino().partition() == records.partition());
+    let records = elsewhere.into_iter().map(|(key, value)| key.with(value.map(Bytes::from)));
+    let elsewhere = IntentRecords { intent, records: records.collect() };
+    let decided = Some(elsewhere.encode_to_vec().into());
+    written.insert(key(intent), Some(Intent { since_ns, decided }.encode_to_vec()));
+    Ok((FileAnswer { records: elsewhere.records, ..answer }, written))
+}
+
+fn needs(intent: u64, keys: Vec<Key>) -> FileAnswer {
+    // Whoever needs an inode often takes its last name.
+    let with_it = keys.iter().filter(|key| matches!(key, Key::Inode(_)));
+    let mut all: BTreeSet<Key> = with_it.map(|key| unnamed::key(key.ino())).collect();
+    all.extend(keys);
+    let needs = all.iter().map(|key| key.with(None)).collect();
+    FileAnswer { errno: Errno::EXDEV.0 as u32, intent, needs, ..FileAnswer::default() }
+}
+
+/// What other partitions have to write. Nothing if it was not decided by now: then it never is.
+fn settle(t: &mut Transaction<'_>, intent: u64) -> Result<Vec<FileRecord>, Stop> {
+    let key = key(intent);
+    let Some(decided) = t.get::<Intent>(key)?.and_then(|intent| intent.decided) else {
+        t.put::<Intent>(key, None);
+        return Ok(Vec::new());
+    };
+    Ok(IntentRecords::decode(decided).map_err(|error| malformed(key, &error))?.records)
+}
+
+/// Some intents that a partition has decided about, or held records for, since a time or longer.
+pub fn unfinished(records: &dyn Records, since_ns: i64) -> Result<Vec<u64>, Stop> {
+    let t = Transaction::new(records);
+    let holds = holds::all(&t)?.into_iter().filter(|hold| hold.since_ns <= since_ns);
+    let mut found: Vec<u64> = holds.map(|hold| hold.intent).collect();
+    for own in t.range::<Intent>(key(of_partition(t.here()).0)).take(UNFINISHED_MAX) {
+        let (number, intent) = own?;
+        found.extend((intent.since_ns <= since_ns).then_some(Ino::new(t.here(), number).0));
+    }
+    Ok(found)
+}

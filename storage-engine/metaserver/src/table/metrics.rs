@@ -1,0 +1,40 @@
+//! How well the cache in front of the records does, read when somebody asks.
+
+use std::fmt;
+
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::ConstCounter;
+
+use crate::service::Replicas;
+
+/// By copyset, since its records were opened.
+pub struct CacheMetrics(pub Replicas);
+
+impl fmt::Debug for CacheMetrics {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("CacheMetrics")
+    }
+}
+
+impl Collector for CacheMetrics {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        for (name, help, is_hit) in [
+            ("curve_metaserver_cache_hits", "Blocks of records that were found in memory.", true),
+            ("curve_metaserver_cache_misses", "Blocks of records that were read from disk.", false),
+        ] {
+            let mut family = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+            for (copyset, replica) in self.0.all() {
+                let records = replica.table().records;
+                let count = match is_hit {
+                    true => records.metrics().block_load_cached_count(),
+                    false => records.metrics().block_load_io_count(),
+                };
+                let labels = [("copyset", copyset.0)];
+                ConstCounter::new(count as u64).encode(family.encode_family(&labels)?)?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,163 @@
+//! Records on a real disk.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::parts::PART_LEN_MAX;
+use super::*;
+use crate::key::NameHash;
+
+pub const COPYSET: CopysetId = CopysetId(3);
+
+pub fn write(table: &Table, index: u64, volume: VolumeId, name: &str) -> io::Result<Ino> {
+    let fresh = table.partition(volume, 2).next_inode()?;
+    let written = Written::from([
+        (Key::Inode(fresh), Some(vec![7; 50_000])),
+        (Key::Entries(Ino::new(2, 1), NameHash::of(name.as_bytes())), Some(name.into())),
+    ]);
+    let writer = Writer { session: SessionId(1), epoch: Epoch(1), seq: index, floor: index };
+    let answer = Bytes::copy_from_slice(name.as_bytes());
+    table.write(
+        index,
+        volume,
+        &writer,
+        Effect { inode: Some(fresh), written, answer, ends_session: false },
+    )?;
+    assert_eq!(table.answer(volume, &writer)?.as_deref(), Some(name.as_bytes()));
+    Ok(fresh)
+}
+
+fn contents(table: &Table) -> Vec<(Bytes, Bytes)> {
+    let found = table.records.iter().map(|found| found.into_inner().expect("read"));
+    found.map(|(key, record)| (key.into(), record.into())).collect()
+}
+
+#[test]
+fn what_is_read_is_of_the_index_that_is_read_with_it() -> io::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let table = Tables::open(dir.path(), 1 << 20)?.open_table(COPYSET)?;
+    let volume = VolumeId::random();
+    let writer = Writer { session: SessionId(1), epoch: Epoch(1), seq: 1, floor: 1 };
+    let is_over = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let reading = scope.spawn(|| {
+            while !is_over.load(Ordering::Relaxed) {
+                let partition = table.partition(volume, 0);
+                let index = partition.applied()?;
+                let found = partition.get(Key::Inode(Ino::ROOT)).expect("read");
+                assert_eq!(found.map_or(0, |raw| number(&raw).expect("an index")), index);
+            }
+            io::Result::Ok(())
+        });
+        // Many records, so that each batch takes long to write.
+        let garbage = |block| (Key::Garbage(Ino::new(0, 0), block), Some(Vec::new()));
+        for index in 1..=200u64 {
+            let root = (Key::Inode(Ino::ROOT), Some(index.to_be_bytes().to_vec()));
+            let written = (0..2000).map(garbage).chain([root]).collect();
+            let (inode, answer) = (None, Bytes::new());
+            let effect = Effect { inode, written, answer, ends_session: false };
+            table.write(index, volume, &writer, effect)?;
+        }
+        is_over.store(true, Ordering::Relaxed);
+        reading.join().expect("no panic")
+    })
+}
+
+#[test]
+fn of_a_session_nothing_stays_once_its_last_epoch_is_over() -> io::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let table = Tables::open(dir.path(), 1 << 20)?.open_table(COPYSET)?;
+    let (volume, all) = (VolumeId::random(), of_partition(2));
+    for (index, session, epoch) in [(1, 1, 1), (2, 2, 1), (3, 2, 2)] {
+        let writer =
+            Writer { session: SessionId(session), epoch: Epoch(epoch), seq: index, floor: 1 };
+        let known = [Key::Told(all, session), Key::Locker(all, session)];
+        let written = known.into_iter().map(|key| (key, Some(vec![7]))).collect();
+        let (inode, answer) = (Some(Ino::new(2, index)), Bytes::new());
+        let effect = Effect { inode, written, answer, ends_session: false };
+        table.write(index, volume, &writer, effect)?;
+    }
+    let left = || {
+        let partition = table.partition(volume, 2);
+        let known = [1, 2].map(|id| [Key::Told(all, id), Key::Locker(all, id)]);
+        known.map(|known| known.map(|key| partition.get(key).expect("read").is_some()))
+    };
+    table.forget_sessions(4, volume, None, |_, epoch| epoch == Epoch(1))?;
+    assert_eq!(left(), [[false; 2], [true; 2]]);
+    assert!(!table.knows(volume, SessionId(1)) && table.knows(volume, SessionId(2)));
+    table.forget_sessions(5, volume, Some(SessionId(2)), |_, _| true)?;
+    assert_eq!((left(), table.applied()?), ([[false; 2]; 2], 5));
+    Ok(())
+}
+
+#[test]
+fn records_of_a_deleted_file_system_go_bit_by_bit() -> io::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let table = Tables::open(dir.path(), 1 << 20)?.open_table(COPYSET)?;
+    let (volume, other) = (VolumeId::random(), VolumeId::random());
+    write(&table, 1, other, "stays")?;
+    let before = contents(&table);
+    let writer = Writer { session: SessionId(1), epoch: Epoch(1), seq: 2, floor: 2 };
+    let garbage = |block| (Key::Garbage(Ino::new(0, 0), block), Some(Vec::new()));
+    let written = (0..2 * REMOVED_AT_ONCE as u64).map(garbage).collect();
+    let (inode, answer) = (Some(Ino::new(0, 9)), Bytes::new());
+    let effect = Effect { inode, written, answer, ends_session: false };
+    table.write(2, volume, &writer, effect)?;
+    table.delete(1, volume)?;
+    assert_eq!(table.partitions()?, [(other, 2)]);
+
+    let (mut next, mut steps) = (table.remains()?.pop(), 0);
+    while let Some(remains) = next {
+        assert_eq!(table.remains()?.len(), 1, "whoever comes next has to go on");
+        next = remains.remove_some()?;
+        steps += 1;
+    }
+    assert_eq!((steps, contents(&table)), (4, before));
+    assert!(table.remains()?.is_empty());
+    Ok(())
+}
+
+#[test]
+fn a_copy_takes_the_place_of_records_once_it_is_whole() -> io::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (from, to) = (dir.path().join("from"), dir.path().join("to"));
+    let (from, tables) = (Tables::open(&from, 1 << 20)?, Tables::open(&to, 1 << 20)?);
+    let (volume, other) = (VolumeId::random(), VolumeId::random());
+    let old = tables.open_table(COPYSET)?;
+    write(&old, 1, volume, "old")?;
+    let table = from.open_table(COPYSET)?;
+    let made: Vec<Ino> = (1..=100)
+        .map(|index| write(&table, index, volume, &format!("file {index}")))
+        .collect::<io::Result<_>>()?;
+    assert!(made.is_sorted() && made[0] != Ino::new(2, 1));
+    write(&table, 101, other, "of another file system")?;
+    let partition = table.partition(volume, 2);
+    let inodes = |from, count_max| partition.inodes(from, count_max).expect("read");
+    assert_eq!((inodes(Ino(0), 1000), inodes(made[7], 2)), (made.clone(), made[7..9].to_vec()));
+    let partitions = BTreeSet::from_iter(table.partitions()?);
+    assert_eq!(partitions, [(volume, 2), (other, 2)].into());
+    table.delete(102, other)?;
+    assert_eq!(table.partitions()?, [(volume, 2)]);
+    let mut parts = table.parts();
+    write(&table, 103, volume, "later")?;
+    let copy = tables.begin_table(COPYSET)?;
+    let mut count = 0;
+    while let Some(part) = parts.next_part()? {
+        assert!(part.len() <= PART_LEN_MAX);
+        assert_eq!(copy.applied()?, 0, "more comes");
+        copy.put_part(&part)?;
+        count += 1;
+    }
+    assert!(count > 3 && copy.applied()? == 102);
+    assert!(copy.put_part(b"nonsense").is_err());
+    // One that was cut off.
+    tables.begin_table(COPYSET)?.put_part(&table.parts().next_part()?.expect("some"))?;
+    let copied = contents(&copy);
+    drop((old, copy, tables));
+    let tables = Tables::open(&to, 1 << 20)?;
+    assert_eq!(contents(&tables.open_table(COPYSET)?), copied);
+    assert_eq!(tables.of(COPYSET)?.len(), 1, "the others are gone");
+    tables.delete_all(COPYSET)?;
+    assert_eq!(tables.open_table(COPYSET)?.applied()?, 0);
+    Ok(())
+}
