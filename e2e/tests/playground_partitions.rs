@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::thread;
@@ -15,8 +15,9 @@ use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::random::Random;
 use curve_e2e::wait;
 use curve_types::Ino;
+use curve_wire::file::FRAGMENTED;
 use curve_wire::proto::{
-    FileChange, IntentRecords, ReadFile, RenameFile, file_change::Kind, file_question,
+    FileChange, IntentRecords, ReadFile, RenameFile, Slice, file_change::Kind, file_question,
 };
 use nix::fcntl::{OFlag, open, renameat};
 use nix::sys::signal::{Signal, kill};
@@ -31,6 +32,12 @@ const SETTLED: Duration = Duration::from_secs(150);
 
 fn ino(path: &Path) -> Result<Ino> {
     Ok(Ino(fs::metadata(path)?.ino()))
+}
+
+async fn slices(files: &Files, path: &Path) -> Result<Vec<Slice>> {
+    let ino = ino(path)?;
+    let read = file_question::Kind::Read(ReadFile { ino: ino.0, at: 0, len: u64::MAX });
+    Ok(files.ask(ino.partition(), read).await?.slices)
 }
 
 /// Makes a directory in each partition.
@@ -58,6 +65,11 @@ fn several_partitions_are_one_file_system() -> Result<()> {
     })?;
     // Nobody looks there for a while.
     let left = runtime.block_on(die_renaming(&files, &spread(&one.at, "left")?, 3))?;
+    let (log, lines) = (left[1].with_file_name("log"), 2 * FRAGMENTED);
+    let mut logging = File::create(&log)?;
+    (0..lines).try_for_each(|_| logging.write_all(b"line\n").and_then(|()| logging.sync_all()))?;
+    drop(logging);
+    ensure!(runtime.block_on(slices(&files, &log))?.len() == lines);
     for steps in 1..=4 {
         let directories = spread(&one.at, &format!("{steps}-"))?;
         let [old, new] = runtime.block_on(die_renaming(&files, &directories, steps))?;
@@ -77,6 +89,13 @@ fn several_partitions_are_one_file_system() -> Result<()> {
         })?;
     }
     ensure!(!left[0].exists() && fs::read(&left[1])? == b"bytes");
+    wait::until("metaservers to compact a file", SETTLED, || {
+        match runtime.block_on(slices(&files, &log)) {
+            Ok(slices) if slices.len() == 1 => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    })?;
+    ensure!(fs::read_to_string(&log)? == "line\n".repeat(lines));
     playground.curve(&["fs", "check", NAME])?;
     [one, other].into_iter().try_for_each(Mount::unmount)?;
     playground.stop()
@@ -112,14 +131,10 @@ async fn copies_share_blocks(files: &Files, directories: &[PathBuf]) -> Result<(
     let bytes: Vec<u8> = (0..9_000_001u32).map(|n| (n / 7) as u8).collect();
     let paths: Vec<_> = directories.iter().map(|at| at.join("file")).collect();
     fs::write(&paths[0], &bytes)?;
-    let slices = async |path: &Path| {
-        let ino = ino(path)?;
-        let read = file_question::Kind::Read(ReadFile { ino: ino.0, at: 0, len: u64::MAX });
-        anyhow::Ok(files.ask(ino.partition(), read).await?.slices)
-    };
     for pair in paths.windows(2) {
         fs::copy(&pair[0], &pair[1])?;
-        ensure!(fs::read(&pair[1])? == bytes && slices(&pair[0]).await? == slices(&pair[1]).await?);
+        ensure!(fs::read(&pair[1])? == bytes);
+        ensure!(slices(files, &pair[0]).await? == slices(files, &pair[1]).await?);
     }
     Ok(())
 }

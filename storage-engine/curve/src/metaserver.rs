@@ -52,9 +52,8 @@ pub fn run(args: Args) -> Result<()> {
     })
 }
 
-/// Finishes what dead mounts have begun, and deletes what file systems do not need any more,
-/// as a client of theirs. One whose data cannot be reached
-/// holds up no other.
+/// Finishes what dead mounts have begun, deletes what file systems do not need any more and compacts their files,
+/// as a client of theirs. One whose data cannot be reached holds up no other.
 async fn collect(mds: MdsClient, node: String, mut overdue: mpsc::Receiver<(VolumeId, u16)>) {
     let (mut collecting, mut ids) = (JoinSet::new(), HashSet::new());
     loop {
@@ -68,7 +67,7 @@ async fn collect(mds: MdsClient, node: String, mut overdue: mpsc::Receiver<(Volu
                     let (mds, node) = (mds.clone(), node.clone());
                     collecting.spawn(async move {
                         if let Err(error) = collect_one(&mds, &node, id).await {
-                            tracing::warn!(%error, partition = ?id, "what nobody needs is not deleted");
+                            tracing::warn!(%error, partition = ?id, "garbage or fragments are left");
                         }
                         id
                     });
@@ -85,5 +84,6 @@ async fn collect_one(
 ) -> Result<(), FsError> {
     let file_system = FileSystem::attach(mds, id, &format!("{node}.{partition}")).await?;
     let collected = file_system.collect(partition).await;
-    collected.and(file_system.detach().await)
+    let compacted = file_system.compact_fragmented(partition).await;
+    collected.and(compacted).and(file_system.detach().await)
 }

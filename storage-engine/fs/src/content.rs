@@ -8,8 +8,8 @@ use bytes::{Bytes, BytesMut};
 use curve_types::Ino;
 use curve_wire::file::RESERVED_FOR;
 use curve_wire::proto::{
-    AllocateFile, CompactFile, CopyRange, FileFacts, ReadFile, ReserveBlocks, Slice, WriteFile,
-    file_change, file_question,
+    AllocateFile, CopyRange, FileFacts, ReadFile, ReserveBlocks, Slice, WriteFile, file_change,
+    file_question,
 };
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -220,30 +220,13 @@ impl FileSystem {
         try_join_all(uploads).await
     }
 
-    async fn compact_all(&self, ino: Ino, crowded: Vec<u64>) {
-        for at in crowded {
-            match self.compact(ino, at).await {
-                // Somebody has changed it meanwhile, and is told the same.
-                Ok(()) | Err(FsError::Refused(libc::EAGAIN)) => {}
-                Err(error) => tracing::warn!(%error, %ino, "a file is left in many pieces"),
-            }
-        }
-    }
-
-    /// Writes 4 MiB of a file as one block that lies in many.
-    async fn compact(&self, ino: Ino, at: u64) -> Result<(), FsError> {
-        let before = self.slices(ino, at, at + 1).await?.slices;
-        // Somebody else may have done so.
-        let [first, .., last] = &before[..] else { return Ok(()) };
-        let (at, end) = (first.at, last.at + u64::from(last.len));
-        let data = self.fetch(&before, at, end).await?;
-        let after = Some(self.upload(ino.partition(), at, data).await?);
-        let compact = CompactFile { ino: ino.0, before, after };
-        self.change(ino, file_change::Kind::Compact(compact)).await.map(|_| ())
-    }
-
     /// The bytes of a range; those in no slice are zeroes.
-    async fn fetch(&self, slices: &[Slice], from: u64, to: u64) -> Result<Bytes, FsError> {
+    pub(crate) async fn fetch(
+        &self,
+        slices: &[Slice],
+        from: u64,
+        to: u64,
+    ) -> Result<Bytes, FsError> {
         let wanted = slices.iter().filter_map(|slice| clip(*slice, from, to));
         let wanted: Vec<Slice> = wanted.collect();
         if let [Slice { at, len, block, offset }] = wanted[..]
@@ -262,7 +245,12 @@ impl FileSystem {
         Ok(data.freeze())
     }
 
-    async fn upload(&self, partition: u16, at: u64, data: Bytes) -> Result<Slice, FsError> {
+    pub(crate) async fn upload(
+        &self,
+        partition: u16,
+        at: u64,
+        data: Bytes,
+    ) -> Result<Slice, FsError> {
         let block = self.next_block(partition).await?;
         let len = data.len() as u32;
         self.shared.blocks.put(block, data).await?;

@@ -5,9 +5,9 @@
 //! mounts from doing so at once. `ahead` does some of that before the cluster knows, `together` sends small changes
 //! as one. `open` is what a file that is being written has and the cluster has not, `spool` where that lies,
 //! `resume` how another process goes on with it. `cache` is what need not be asked for again, `loans` what of that
-//! the kernel need not ask for. `blocks` is where bytes are kept, `collect` deletes what nobody needs, `unneeded`
-//! says what that is, `check` looks for what is wrong. `partitions` has much of this once for each, `across` makes
-//! changes of several. `accessed` is when files were read, `memory` how much all of it may take.
+//! the kernel need not ask for. `blocks` is where bytes are kept, `compact` makes one of many, `collect` deletes what
+//! nobody needs, `unneeded` says what that is, `check` looks for what is wrong. `partitions` has much of this once for
+//! each, `across` makes changes of several. `accessed` is when files were read, `memory` how much all of it may take.
 
 mod accessed;
 mod across;
@@ -16,6 +16,7 @@ mod blocks;
 mod cache;
 mod check;
 mod collect;
+mod compact;
 mod content;
 mod loans;
 mod locks;

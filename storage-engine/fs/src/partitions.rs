@@ -74,6 +74,12 @@ impl Partitions {
         Some(open[placement.turn.checked_rem(open.len())?])
     }
 
+    /// For what can wait: blocks that are written again are there twice for some minutes.
+    pub fn has_room_to_spare(&self) -> bool {
+        let found = &self.placement().found;
+        found.used <= found.capacity / 4 * 3
+    }
+
     /// By this mount, so far.
     pub fn used(&self) -> impl Iterator<Item = u16> {
         (0..PARTITIONS_MAX).filter(|number| self.used[usize::from(*number)].get().is_some())

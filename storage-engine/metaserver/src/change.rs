@@ -10,7 +10,9 @@ use curve_wire::proto::{
 use crate::names::{self, check_name, update_directory};
 use crate::record::{Inode, PERMISSIONS, TYPE, Xattr, Xattrs};
 use crate::transaction::{Records, Stop, Transaction, Written};
-use crate::{Errno, acl, blocks, content, delegation, intents, locks, quota, repair, unnamed};
+use crate::{
+    Errno, acl, blocks, content, delegation, fragmented, intents, locks, quota, repair, unnamed,
+};
 
 /// Longest target of a symbolic link, as Linux has it without the NUL.
 const TARGET_LEN_MAX: usize = 4095;
@@ -51,6 +53,7 @@ pub fn carry_out(
             Ok(())
         }
         Kind::Compact(asked) => content::compact(t, now, change.session, &asked),
+        Kind::ForgetFragmented(file) => fragmented::forget(t, &file),
         Kind::CopyRange(asked) => {
             (copied, crowded) = content::copy(t, now, &asked)?;
             Ok(())

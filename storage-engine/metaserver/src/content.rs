@@ -4,16 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use curve_types::{CHUNK_SIZE, Ino};
+use curve_wire::file::FRAGMENTED;
 use curve_wire::proto::{CompactFile, CopyRange, Slice, WriteFile};
 
 use crate::blocks::{commit, discard, share, shared_key};
 use crate::record::{Inode, Part, PartSlice, TYPE};
 use crate::transaction::{Records, Stop, Transaction};
-use crate::{Errno, Key};
+use crate::{Errno, Key, fragmented};
 
 /// Bytes of a file whose slices are one record. A block is no longer.
 const PART_LEN: u64 = CHUNK_SIZE;
-/// Slices of a part from which on it is compacted, and which it can have: they are one record.
+/// Slices of a part from which on whoever writes it has to compact it, and which it can have: they are one record.
 const CROWDED: usize = 256;
 const SLICES_MAX: usize = 4096;
 /// Blocks that one change lets go of: it has to fit into memory, and all others wait for it.
@@ -84,18 +85,22 @@ pub fn write(
     inode.modified_ns = if is_as_shown { shown_ns } else { now };
     inode.changed_ns = if is_as_shown { shown_ns.max(inode.changed_ns + 1) } else { now };
     t.put_inode(ino, &inode)?;
-    crowded(t, ino, parts.into_values().collect::<BTreeSet<_>>())
+    crowded(t, now, ino, parts.into_values().collect::<BTreeSet<_>>())
 }
 
-/// Where those of some parts begin that have many slices.
+/// Where those of some parts begin that have too many slices to wait until they are compacted in the background.
 fn crowded(
-    t: &Transaction<'_>,
+    t: &mut Transaction<'_>,
+    now: i64,
     ino: Ino,
     numbers: impl IntoIterator<Item = u64>,
 ) -> Result<Vec<u64>, Stop> {
     let mut found = Vec::new();
     for number in numbers {
         let part: Part = t.get(Key::Part(ino, number))?.unwrap_or_default();
+        if part.slices.len() > FRAGMENTED {
+            fragmented::note(t, now, ino);
+        }
         found.extend((part.slices.len() > CROWDED).then_some(number * PART_LEN));
     }
     Ok(found)
@@ -143,7 +148,7 @@ pub fn copy(t: &mut Transaction<'_>, now: i64, asked: &CopyRange) -> Result<(u64
         t.put_inode(to, &target)?;
     }
     let parts = new_at / PART_LEN..(new_at + copied).div_ceil(PART_LEN);
-    Ok((copied, crowded(t, to, parts)?))
+    Ok((copied, crowded(t, now, to, parts)?))
 }
 
 /// What a file has in a short range, as slices of a part that is to have it from `start` on.

@@ -38,6 +38,8 @@ pub enum Key {
     /// By its number, a change that needs records of other partitions.
     Intent(Ino, u64),
     Holds(Ino),
+    /// By its number, a file that is to be compacted.
+    Fragmented(Ino, u64),
 }
 
 /// What a partition knows of no single inode, or of many, is called by this one.
@@ -66,6 +68,7 @@ const TOLD: u8 = 12;
 const QUOTA_SHARE: u8 = 13;
 const INTENT: u8 = 14;
 const HOLDS: u8 = 15;
+const FRAGMENTED: u8 = 16;
 /// Bits of a cookie that tell names of one hash apart.
 const SLOT_BITS: u32 = 3;
 /// Names of one hash that a directory may have.
@@ -117,6 +120,7 @@ impl Key {
             | Self::QuotaShare(ino, _)
             | Self::Intent(ino, _)
             | Self::Holds(ino)
+            | Self::Fragmented(ino, _)
             | Self::Told(ino, _) => *ino,
         }
     }
@@ -139,6 +143,7 @@ impl Key {
             | Self::Locker(_, number)
             | Self::QuotaShare(_, number)
             | Self::Intent(_, number)
+            | Self::Fragmented(_, number)
             | Self::Told(_, number) => *number,
         }
     }
@@ -162,6 +167,7 @@ impl Key {
             Self::QuotaShare(..) => (QUOTA_SHARE, true),
             Self::Intent(..) => (INTENT, true),
             Self::Holds(_) => (HOLDS, false),
+            Self::Fragmented(..) => (FRAGMENTED, true),
         };
         let mut out = Vec::with_capacity(17);
         out.extend_from_slice(&self.ino().0.to_be_bytes());
@@ -215,6 +221,7 @@ impl Key {
             Self::Told(ino, _) => Self::Told(ino, u64::MAX),
             Self::QuotaShare(ino, _) => Self::QuotaShare(ino, u64::MAX),
             Self::Intent(ino, _) => Self::Intent(ino, u64::MAX),
+            Self::Fragmented(ino, _) => Self::Fragmented(ino, u64::MAX),
             alone => alone,
         }
     }

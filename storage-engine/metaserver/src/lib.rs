@@ -4,10 +4,10 @@
 //! `service` what mounts may ask, `overdue` finds what is to be deleted, `server` puts it together.
 //!
 //! `key` and `record` are what a partition stores, `transaction` the records as one change sees
-//! them, `change`, `names`, `acl`, `content`, `blocks`, `locks`, `quota`, `unnamed` and `repair` what may be done to
-//! them, `delegation` what mounts may do before they tell of it, `together` how several changes are one command,
-//! `read` what may be asked: pure functions, which do not know whether a record lies here or in another partition.
-//! `intents` and `holds` bring them those that lie in others.
+//! them, `change`, `names`, `acl`, `content`, `blocks`, `fragmented`, `locks`, `quota`, `unnamed` and `repair` what may
+//! be done to them, `delegation` what mounts may do before they tell of it, `together` how several changes are one
+//! command, `read` what may be asked: pure functions, which do not know whether a record lies here or in another
+//! partition. `intents` and `holds` bring them those that lie in others.
 
 mod acl;
 mod blocks;
@@ -15,6 +15,7 @@ mod change;
 mod content;
 mod delegation;
 mod errno;
+mod fragmented;
 mod holds;
 mod intents;
 mod key;
@@ -37,6 +38,7 @@ mod unnamed;
 pub use blocks::{borrowed, garbage, reserved, shared};
 pub use content::slices;
 pub use errno::Errno;
+pub use fragmented::{QUIET_FOR_NS, fragmented};
 pub use holds::Usable;
 pub use intents::unfinished;
 pub use key::{Key, NameHash};

@@ -1,5 +1,5 @@
-//! Removes what is left of deleted file systems, and finds partitions in which something is to be deleted or finished.
-//! Blocks are the chunkservers', so a client of both has to do that.
+//! Removes what is left of deleted file systems, and finds partitions in which something is to be deleted, compacted
+//! or finished. Blocks are the chunkservers', so a client of both has to do that.
 
 use std::io;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use crate::service::{GRACE_S, Replicas, seconds_ago};
 use crate::table::Table;
 use crate::transaction::Stop;
-use crate::{garbage, unfinished, unnamed};
+use crate::{fragmented, garbage, unfinished, unnamed};
 
 const PERIOD: Duration = Duration::from_secs(30);
 /// After a thousand records of a deleted file system: others use the same disk.
@@ -77,6 +77,7 @@ fn partitions(table: &Table) -> Result<Vec<(VolumeId, u16)>, Stop> {
             |file: &Result<UnnamedFile, Stop>| !file.as_ref().is_ok_and(|f| !f.is_due);
         let is_due = !garbage(&partition, number, 0, unused_since, 1)?.is_empty()
             || !unfinished(&partition, seconds_ago(ABANDONED_AFTER_S))?.is_empty()
+            || !fragmented(&partition, now, 1)?.is_empty()
             || unnamed(&partition, number, 0, now).find(due_or_failed).transpose()?.is_some();
         found.extend(is_due.then_some((file_system, number)));
     }

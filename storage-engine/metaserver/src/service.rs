@@ -27,15 +27,15 @@ use crate::machine::Replica;
 use crate::table::{Partition, Table};
 use crate::transaction::{Records, Stop};
 use crate::{
-    Errno, Usable, attributes, blocker, borrowed, garbage, list, look_up, parent, quota_of,
-    quota_share, reserved, shared, slices, stored_attributes, target, unfinished, unnamed,
-    unnamed_of, xattr, xattr_names,
+    Errno, Usable, attributes, blocker, borrowed, fragmented, garbage, list, look_up, parent,
+    quota_of, quota_share, reserved, shared, slices, stored_attributes, target, unfinished,
+    unnamed, unnamed_of, xattr, xattr_names,
 };
 
 /// Slices in one answer, but for those of one part, which are never fewer than all.
 const SLICES_MAX: usize = 4096;
 const BLOCKS_MAX: usize = 4096;
-const UNNAMED_MAX: usize = 256;
+const FILES_MAX: usize = 256;
 /// Blocks are deleted so long after the last file let go of them: longer than a read waits for a bucket.
 pub const GRACE_S: u32 = 300;
 
@@ -402,10 +402,11 @@ fn facts(stored: &Partition, question: FileQuestion) -> Result<FileFacts, Stop> 
         Kind::Quota(ino) => facts.ino = quota_of(partition, Ino(ino))?,
         Kind::QuotaShare(ino) => facts.quota_share = quota_share(partition, Ino(ino))?,
         Kind::Unfinished(age_s) => facts.intents = unfinished(stored, seconds_ago(age_s))?,
+        Kind::Fragmented(_) => facts.fragmented = fragmented(partition, now_ns(), FILES_MAX)?,
         Kind::UnnamedOf(asked) => facts.unnamed = unnamed_of(stored, now_ns(), &asked.inos)?,
         Kind::Unnamed(from) => {
             let found = unnamed(partition, number, from, now_ns());
-            facts.unnamed = found.take(UNNAMED_MAX).collect::<Result<_, _>>()?;
+            facts.unnamed = found.take(FILES_MAX).collect::<Result<_, _>>()?;
         }
     }
     Ok(facts)

@@ -43,6 +43,10 @@ pub const LEASE: Duration = Duration::from_secs(1);
 /// How long a number that was reserved for a block can be counted on.
 pub const RESERVED_FOR: Duration = Duration::from_secs(3600);
 
+/// Slices in 4 MiB of a file beyond which these are compacted in the background. Each is a request to whoever reads
+/// them, and may keep a whole block from being deleted.
+pub const FRAGMENTED: usize = 16;
+
 /// The least memory, in bytes, that a mount can keep to.
 pub const MOUNT_MEMORY_MIN: u64 = 256 << 20;
 

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use curve_metaserver::{Errno, garbage, reserved, slices};
+use curve_metaserver::{Errno, QUIET_FOR_NS, fragmented, garbage, reserved, slices};
 use curve_types::{CHUNK_SIZE, Ino};
+use curve_wire::file::{FRAGMENTED, RESERVED_FOR};
 use curve_wire::proto::{
-    CompactFile, ForgetBlocks, SetAttributes, Slice, WriteFile, file_change::Kind,
+    CompactFile, ForgetBlocks, ReserveBlocks, SetAttributes, Slice, WriteFile, file_change::Kind,
 };
 use proptest::prelude::*;
 
@@ -152,6 +153,44 @@ fn an_append_does_not_keep_a_file_in_many_pieces() {
     file.write(10, 10, 7);
     file.compact_beside_an_append();
     file.check();
+}
+
+#[test]
+fn a_file_in_many_pieces_is_due_from_when_it_rests_until_it_is_compacted() {
+    let mut file = File::new();
+    let due = |file: &File, later: i64| {
+        refusal(fragmented(&file.memory, file.memory.now_ns + later, 9)).expect("list")
+    };
+    (0..FRAGMENTED).for_each(|_| file.write(file.size, 10, 7));
+    assert_eq!(due(&file, QUIET_FOR_NS), []);
+    file.write(file.size, 10, 7);
+    assert_eq!(due(&file, QUIET_FOR_NS - 1), []);
+    let [before] = due(&file, QUIET_FOR_NS)[..] else { panic!("one") };
+    assert_eq!(before.ino, file.ino.0);
+    file.write(file.size, 10, 7);
+    file.memory.change(Kind::ForgetFragmented(before)).expect("forget");
+    let [again] = due(&file, QUIET_FOR_NS)[..] else { panic!("it was written meanwhile") };
+    file.compact(0);
+    file.memory.change(Kind::ForgetFragmented(again)).expect("forget");
+    assert_eq!(due(&file, QUIET_FOR_NS), []);
+    file.check();
+}
+
+#[test]
+fn an_uploaded_block_is_garbage_only_once_it_cannot_come_into_a_file() {
+    let mut file = File::new();
+    let reserved_for = RESERVED_FOR.as_nanos() as i64;
+    let blocks = [file.upload(1), file.upload(1)];
+    for (block, later, is_over) in [(blocks[0], reserved_for - 100, false), (blocks[1], 100, true)]
+    {
+        file.memory.now_ns += later;
+        file.memory.change(Kind::ReserveBlocks(ReserveBlocks {})).expect("reserve");
+        let unused = refusal(garbage(&file.memory, 0, 0, i64::MAX, usize::MAX)).expect("list");
+        let slices = vec![Slice { at: 0, len: 5, block, offset: 0 }];
+        let asked = WriteFile { ino: file.ino.0, slices, ..WriteFile::default() };
+        let is_refused = file.memory.change(Kind::Write(asked)).is_err();
+        assert_eq!((unused.contains(&block), is_refused), (is_over, is_over));
+    }
 }
 
 #[test]

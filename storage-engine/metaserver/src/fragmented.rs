@@ -1,0 +1,49 @@
+//! Files that lie in many pieces. They are noted with the change that makes them so, and stay noted until they are
+//! compacted: whoever does that may die at any time.
+
+use curve_types::Ino;
+use curve_wire::proto::FragmentedFile;
+
+use crate::Key;
+use crate::key::of_partition;
+use crate::record::Fragmented;
+use crate::transaction::{Records, Stop, Transaction};
+
+/// A file is left alone for so long after it was written: what is being written would be copied for nothing.
+pub const QUIET_FOR_NS: i64 = 30_000_000_000;
+
+fn key(ino: Ino) -> Key {
+    Key::Fragmented(of_partition(ino.partition()), ino.number())
+}
+
+pub fn note(t: &mut Transaction<'_>, now: i64, ino: Ino) {
+    t.put(key(ino), Some(&Fragmented { since_ns: now }));
+}
+
+/// Unless it was noted again meanwhile.
+pub fn forget(t: &mut Transaction<'_>, file: &FragmentedFile) -> Result<(), Stop> {
+    let key = key(Ino(file.ino));
+    if t.get(key)? == Some(Fragmented { since_ns: file.since_ns }) {
+        t.put::<Fragmented>(key, None);
+    }
+    Ok(())
+}
+
+/// Files of a partition that are due to be compacted. Some may be gone.
+pub fn fragmented(
+    records: &dyn Records,
+    now: i64,
+    count_max: usize,
+) -> Result<Vec<FragmentedFile>, Stop> {
+    let (partition, mut due) = (records.partition(), Vec::new());
+    for found in Transaction::new(records).range(key(of_partition(partition))) {
+        let (number, Fragmented { since_ns }) = found?;
+        if since_ns.saturating_add(QUIET_FOR_NS) <= now {
+            due.push(FragmentedFile { ino: Ino::new(partition, number).0, since_ns });
+        }
+        if due.len() >= count_max {
+            break;
+        }
+    }
+    Ok(due)
+}
