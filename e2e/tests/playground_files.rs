@@ -29,7 +29,7 @@ async fn damage(files: &Files, name: &'static str) -> Result<()> {
     let removed = files.change(ROOT.partition(), file_change::Kind::Unlink(removed)).await?;
     for (inode, entries) in removed.changed.iter().zip([0, 7]) {
         let (ino, changed_ns) = (inode.ino, inode.changed_ns);
-        let found = RepairInode { ino, changed_ns, names: 1, entries, directories: 0 };
+        let found = RepairInode { ino, changed_ns, names: 1, entries, directories: 0, parent: 0 };
         let answer = files.change(ROOT.partition(), file_change::Kind::RepairInode(found)).await?;
         ensure!(answer.errno == 0, "{answer:?}");
     }

@@ -25,8 +25,17 @@ const PAUSE: Duration = Duration::from_secs(1);
 struct Found {
     inodes: BTreeMap<Ino, FileAttributes>,
     entries: Vec<(Ino, DirectoryEntry)>,
+    /// Where each directory says that it is.
+    parents: BTreeMap<Ino, Ino>,
     /// Inodes that are known to have no name.
     unnamed: BTreeSet<Ino>,
+}
+
+struct Listed {
+    directory: Ino,
+    /// None if it is gone.
+    parent: Option<Ino>,
+    entries: Vec<DirectoryEntry>,
 }
 
 /// What was found of an inode by looking at all names.
@@ -36,6 +45,8 @@ struct Counts {
     entries: u64,
     /// Of the entries.
     directories: u32,
+    /// A directory that has a name of it: the one that it says it is in, if that has one.
+    parent: Option<Ino>,
 }
 
 /// In a sentence, as users read it.
@@ -43,6 +54,9 @@ struct Counts {
 enum What {
     NoInode { directory: Ino, name: Bytes, ino: Ino },
     OtherType { directory: Ino, name: Bytes, ino: Ino },
+    // With the time, since one that is being moved is found so again and again.
+    OtherName { directory: Ino, name: Bytes, ino: Ino, changed_ns: i64 },
+    Parent { ino: Ino, parent: Ino },
     Names { ino: Ino, names: u32, is_noted: bool },
     Links { ino: Ino, links: u32, expected: u32 },
     Entries { directory: Ino, entries: u64, counted: u64 },
@@ -63,6 +77,13 @@ impl fmt::Display for What {
                     "{name:?} in directory {directory} is of another type than its inode {ino}"
                 )
             }
+            Self::OtherName { directory, name, ino, .. } => {
+                let name = text(name);
+                write!(f, "{name:?} in directory {directory} is a second name of directory {ino}")
+            }
+            Self::Parent { ino, parent } => {
+                write!(f, "directory {ino} is in directory {parent}, but says otherwise")
+            }
             Self::Names { ino, names, is_noted } => {
                 let noted = if *is_noted { "noted" } else { "not noted" };
                 write!(f, "inode {ino} has {names} names, and is {noted} as one without")
@@ -81,9 +102,10 @@ impl What {
     /// Whose records are wrong.
     fn ino(&self) -> Ino {
         match self {
-            Self::Names { ino, .. } | Self::Links { ino, .. } => *ino,
+            Self::Names { ino, .. } | Self::Links { ino, .. } | Self::Parent { ino, .. } => *ino,
             Self::NoInode { directory, .. }
             | Self::OtherType { directory, .. }
+            | Self::OtherName { directory, .. }
             | Self::Entries { directory, .. } => *directory,
         }
     }
@@ -91,7 +113,7 @@ impl What {
     /// What has been done about it.
     fn repaired(&self) -> String {
         match self {
-            Self::NoInode { .. } => "removed the name".to_owned(),
+            Self::NoInode { .. } | Self::OtherName { .. } => "removed the name".to_owned(),
             Self::Names { ino, names: 0, .. } => format!("named it /lost+found/inode-{ino}"),
             _ => "corrected".to_owned(),
         }
@@ -117,7 +139,11 @@ impl Found {
         for (directory, entry) in &self.entries {
             let ino = Ino(entry.ino);
             let mode = self.inodes.get(&ino).map_or(entry.mode, |inode| inode.mode);
-            counts.entry(ino).or_default().names += 1;
+            let named = counts.entry(ino).or_default();
+            named.names += 1;
+            if named.parent.is_none() || self.parents.get(&ino) == Some(directory) {
+                named.parent = Some(*directory);
+            }
             let within = counts.entry(*directory).or_default();
             within.entries += 1;
             within.directories += u32::from(is_directory(mode));
@@ -132,7 +158,7 @@ fn faults(found: &Found) -> Vec<Fault> {
     let (counts, mut faults) = (found.counts(), Vec::new());
     for (ino, inode) in &found.inodes {
         let counts = counts.get(ino).copied().unwrap_or_default();
-        inode_faults(inode, counts, found.unnamed.contains(ino), &mut faults);
+        inode_faults(found, inode, counts, &mut faults);
     }
     // What gets a name in a directory changes that, which may have a fault itself.
     faults.sort_by_key(
@@ -146,6 +172,9 @@ fn faults(found: &Found) -> Vec<Fault> {
             Some(inode) if inode.mode & libc::S_IFMT != entry.mode & libc::S_IFMT => {
                 What::OtherType { directory, name, ino }
             }
+            Some(inode) if is_directory(inode.mode) && counts[&ino].parent != Some(directory) => {
+                What::OtherName { directory, name, ino, changed_ns: inode.changed_ns }
+            }
             Some(_) => continue,
         };
         faults.push(Fault { what, repair: file_change::Kind::RepairEntry(asked) });
@@ -153,17 +182,21 @@ fn faults(found: &Found) -> Vec<Fault> {
     faults
 }
 
-fn inode_faults(inode: &FileAttributes, counts: Counts, is_noted: bool, faults: &mut Vec<Fault>) {
+fn inode_faults(found: &Found, inode: &FileAttributes, counts: Counts, faults: &mut Vec<Fault>) {
     let FileAttributes { ino, links, size, changed_ns, .. } = *inode;
-    let Counts { names, entries, directories } = counts;
+    let Counts { names, entries, directories, parent } = counts;
+    let is_noted = found.unnamed.contains(&Ino(ino));
+    let is_wrong = |parent: &Ino| found.parents.get(&Ino(ino)).is_some_and(|said| said != parent);
+    let parent = parent.filter(is_wrong).map_or(0, |parent| parent.0);
     let is_removed = names == 0 && is_noted;
-    let asked = RepairInode { ino, changed_ns, names, entries, directories };
+    let asked = RepairInode { ino, changed_ns, names, entries, directories, parent };
     let (ino, is_directory) = (Ino(ino), is_directory(inode.mode));
     let mut push = |is_wrong: bool, what| {
         let repair = file_change::Kind::RepairInode(asked);
         faults.extend(is_wrong.then_some(Fault { what, repair }));
     };
     push((names == 0) != is_noted, What::Names { ino, names, is_noted });
+    push(parent != 0, What::Parent { ino, parent: Ino(parent) });
     let expected = match is_directory {
         _ if is_removed => 0,
         true => 2 + directories,
@@ -232,7 +265,10 @@ impl FileSystem {
         let directories = found.inodes.iter().filter(|(_, inode)| is_directory(inode.mode));
         let lists = stream::iter(directories.map(|(ino, _)| self.entries(*ino)));
         let lists: Vec<_> = lists.buffer_unordered(READ_AT_ONCE).try_collect().await?;
-        found.entries = lists.into_iter().flatten().collect();
+        for Listed { directory, parent, entries } in lists {
+            found.parents.extend(parent.map(|parent| (directory, parent)));
+            found.entries.extend(entries.into_iter().map(|entry| (directory, entry)));
+        }
         found.unnamed = self.unnamed().await?.into_iter().map(|file| Ino(file.ino)).collect();
         Ok(found)
     }
@@ -253,18 +289,20 @@ impl FileSystem {
         Ok(found)
     }
 
-    async fn entries(&self, directory: Ino) -> Result<Vec<(Ino, DirectoryEntry)>, FsError> {
-        let (ino, mut found, mut cookie) = (directory.0, Vec::new(), 0);
+    async fn entries(&self, directory: Ino) -> Result<Listed, FsError> {
+        let mut found = Listed { directory, parent: None, entries: Vec::new() };
+        let (ino, mut cookie) = (directory.0, 0);
         loop {
             let asked = ListDirectory { ino, cookie, count_max: u32::MAX, with_attributes: false };
-            let some = match self.ask(directory, file_question::Kind::List(asked)).await {
+            let facts = match self.ask(directory, file_question::Kind::List(asked)).await {
                 // It was removed meanwhile.
                 Err(FsError::Refused(libc::ESTALE)) => return Ok(found),
-                facts => facts?.entries,
+                facts => facts?,
             };
-            let Some(last) = some.last() else { return Ok(found) };
+            found.parent = Some(Ino(facts.ino));
+            let Some(last) = facts.entries.last() else { return Ok(found) };
             cookie = last.cookie;
-            found.extend(some.into_iter().map(|entry| (directory, entry)));
+            found.entries.extend(facts.entries);
         }
     }
 }
@@ -297,6 +335,7 @@ mod tests {
                 entry(1, 3, file, "one"),
                 entry(2, 3, file, "other"),
             ],
+            parents: [(Ino(1), Ino(1)), (Ino(2), Ino(1))].into(),
             unnamed: [Ino(4)].into(),
         }
     }
@@ -323,6 +362,10 @@ mod tests {
         assert!(text.contains("inode 4 has 0 names, and is not noted"), "{text}");
         let text = after(|found| found.entries[1].1.mode = libc::S_IFIFO);
         assert!(text.contains("\"one\" in directory 1 is of another type"), "{text}");
+        let text = after(|found| found.parents = [(Ino(2), Ino(7))].into());
+        assert_eq!(text, "directory 2 is in directory 1, but says otherwise\n");
+        let text = after(|found| found.entries.insert(0, (Ino(7), found.entries[0].1.clone())));
+        assert_eq!(text, "\"directory\" in directory 7 is a second name of directory 2\n");
     }
 
     #[test]
@@ -336,7 +379,7 @@ mod tests {
         };
         let inode = |ino, names, entries, directories| {
             let changed_ns = ino as i64;
-            let asked = RepairInode { ino, changed_ns, names, entries, directories };
+            let asked = RepairInode { ino, changed_ns, names, entries, directories, parent: 0 };
             file_change::Kind::RepairInode(asked)
         };
         let gone = repairs(|found| found.inodes.retain(|ino, _| *ino != Ino(3)));

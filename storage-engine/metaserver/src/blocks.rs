@@ -157,13 +157,11 @@ pub fn discard(
         // The record stays while one part needs the block. Whoever reads all files for what they need may read
         // where the block is too early, and where it was too late.
         match t.get::<Shared>(key)? {
-            Some(Shared { parts: parts @ 2.., lender }) => {
-                t.put(key, Some(&Shared { parts: parts - 1, lender }));
+            Some(shared) if shared.parts > 1 => {
+                t.put(key, Some(&Shared { parts: shared.parts - 1, ..shared }));
                 continue;
             }
-            Some(Shared { lender, .. }) => {
-                t.put(key, lender.and(Some(&Shared { parts: 0, lender })))
-            }
+            Some(shared) => t.put(key, shared.lender.and(Some(&Shared { parts: 0, ..shared }))),
             None => {}
         }
         let garbage = Garbage { since_ns: now };
@@ -174,17 +172,24 @@ pub fn discard(
 
 /// Notes that one more part needs a block, which a part in partition `from` does.
 pub fn share(t: &mut Transaction<'_>, from: u16, block: u64) -> Result<(), Stop> {
-    let mut key = shared_key(t.here(), block);
+    let (key, alone) = (shared_key(t.here(), block), Shared { parts: 1, ..Shared::default() });
     match t.get::<Shared>(key)? {
         // It was about to be given back.
         Some(Shared { parts: 0, .. }) => t.put::<Garbage>(garbage_key(t.here(), block), None),
         None if from != t.here() => {
-            t.put(key, Some(&Shared { parts: 1, lender: Some(from.into()) }));
-            key = shared_key(from, block);
+            let mut lent = t.get(shared_key(from, block))?.unwrap_or(alone.clone());
+            // Else a recovery has lost that it was borrowed before.
+            if !lent.borrowers.contains(&t.here().into()) {
+                lent.borrowers.push(t.here().into());
+                lent.parts = lent.parts.saturating_add(1);
+            }
+            t.put(shared_key(from, block), Some(&lent));
+            t.put(key, Some(&Shared { lender: Some(from.into()), ..alone }));
+            return Ok(());
         }
         _ => {}
     }
-    let shared = t.get(key)?.unwrap_or(Shared { parts: 1, lender: None });
+    let shared = t.get(key)?.unwrap_or(alone);
     t.put(key, Some(&Shared { parts: shared.parts.saturating_add(1), ..shared }));
     Ok(())
 }
@@ -193,7 +198,7 @@ pub fn share(t: &mut Transaction<'_>, from: u16, block: u64) -> Result<(), Stop>
 pub fn borrowed(records: &dyn Records, blocks: &[u64]) -> Result<Vec<(u64, u16)>, Stop> {
     let (t, mut found) = (Transaction::new(records), Vec::new());
     for block in BTreeSet::from_iter(blocks) {
-        if let Some(Shared { parts: 0, lender: Some(lender) }) =
+        if let Some(Shared { parts: 0, lender: Some(lender), .. }) =
             t.get(shared_key(t.here(), *block))?
         {
             found.push((*block, lender as u16));
@@ -220,8 +225,11 @@ pub fn forget(t: &mut Transaction<'_>, now: i64, blocks: &[u64]) -> Result<(), S
     t.need(borrowed.iter().map(|(block, lender)| shared_key(*lender, *block)))?;
     for (block, lender) in borrowed {
         t.put::<Shared>(shared_key(t.here(), block), None);
-        // Else a recovery has lost the loan: a file there may need the block.
-        if t.get::<Shared>(shared_key(lender, block))?.is_some() {
+        let mut lent: Shared = t.get(shared_key(lender, block))?.unwrap_or_default();
+        // Else a recovery has lost the loan, or that it was given back: a file there may need the block.
+        if let Some(at) = lent.borrowers.iter().position(|other| *other == u32::from(t.here())) {
+            lent.borrowers.remove(at);
+            t.put(shared_key(lender, block), Some(&lent));
             discard(t, now, lender, [block].into())?;
         }
     }

@@ -9,7 +9,7 @@ use curve_types::Ino;
 use curve_wire::proto::{LinkFile, RemoveFile, RenameFile};
 
 use crate::key::NameHash;
-use crate::record::{Entries, Entry};
+use crate::record::{Entries, Entry, Inode};
 use crate::transaction::{Stop, Transaction};
 use crate::{Errno, Key, quota, unnamed};
 
@@ -120,7 +120,11 @@ pub fn empty(t: &mut Transaction<'_>, now: i64, directory: Ino) -> Result<bool, 
     for (hash, Entries { entries }) in found {
         let mut had_quota = false;
         for entry in &entries {
-            had_quota |= t.stored_inode(entry.ino())?.quota == entry.ino;
+            // A recovery of another partition may have lost it, or that it was moved out of here.
+            let inode = t.get::<Inode>(Key::Inode(entry.ino()))?;
+            let is_here = |inode: &Inode| !inode.is_directory() || inode.parent == directory.0;
+            let Some(inode) = inode.filter(is_here) else { continue };
+            had_quota |= inode.quota == entry.ino;
             drop_link(t, now, entry)?;
         }
         t.put::<Entries>(Key::Entries(directory, NameHash::from_number(hash)), None);

@@ -70,7 +70,13 @@ struct Shares(Vec<(Key, Quota)>);
 
 impl Shares {
     fn of(t: &Transaction<'_>, directory: Ino) -> Result<Option<Self>, Stop> {
-        let Some(first) = t.get::<Quota>(Key::Quota(directory))? else { return Ok(None) };
+        let Some(mut first) = t.get::<Quota>(Key::Quota(directory))? else { return Ok(None) };
+        let is_known =
+            directory.partition() == t.here() || first.partitions.contains(&t.here().into());
+        // A recovery of the directory's partition may have lost that this one counts.
+        if !is_known && t.get::<Quota>(key(t.here(), directory))?.is_some() {
+            first.partitions.push(t.here().into());
+        }
         let others = first.partitions.iter().map(|partition| key(*partition as u16, directory));
         let others: Vec<Key> = others.collect();
         t.need(others.iter().copied())?;

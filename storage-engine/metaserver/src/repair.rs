@@ -24,7 +24,7 @@ pub fn inode(
     fresh: Ino,
 ) -> Result<(), Stop> {
     t.ignores_quotas = true;
-    let RepairInode { ino, changed_ns, names, entries, directories } = *asked;
+    let RepairInode { ino, changed_ns, names, entries, directories, parent } = *asked;
     let ino = Ino(ino);
     let mut inode = t.inode(ino)?;
     // Every change of its names or entries sets this, too.
@@ -39,6 +39,7 @@ pub fn inode(
     };
     if inode.is_directory() {
         inode.size = entries;
+        inode.parent = if parent == 0 { inode.parent } else { parent };
     }
     inode.changed_ns = now;
     t.put_inode(ino, &inode)?;
@@ -76,13 +77,14 @@ fn keep_lost(
     put_entry(t, now, &entry, directory, name)
 }
 
-/// Removes a name whose inode is not there, or has it say of which type that is.
+/// Removes a name whose inode is not there or is a directory that lies elsewhere, or has it say of which type that is.
 pub fn entry(t: &mut Transaction<'_>, now: i64, asked: FileName) -> Result<(), Stop> {
     t.ignores_quotas = true;
     let FileName { ino, name } = asked;
     let directory = Ino(ino);
     let entry = t.entry(directory, &name)?.ok_or(Errno::EAGAIN)?;
     let found: Option<Inode> = t.get(Key::Inode(entry.ino()))?;
+    let found = found.filter(|inode| !inode.is_directory() || inode.parent == ino);
     let kind = found.map(|inode| inode.mode & TYPE);
     if kind == Some(entry.mode) {
         return Err(Errno::EAGAIN.into());

@@ -1,6 +1,7 @@
 //! Several partitions do what one does, however their messages are interleaved, and wherever a mount dies.
 
 mod cluster;
+mod recovery;
 
 use curve_metaserver::{
     Errno, Key, LOST_AFTER_NS, Stop, Usable, attributes, borrowed, garbage, look_up, reserved,

@@ -42,7 +42,7 @@ impl Tree {
     /// As somebody asks who looks at everything now.
     fn found(&self, ino: Ino, names: u32, entries: u64, directories: u32) -> RepairInode {
         let changed_ns = attributes(&self.memory, ino).expect("it is there").changed_ns;
-        RepairInode { ino: ino.0, changed_ns, names, entries, directories }
+        RepairInode { ino: ino.0, changed_ns, names, entries, directories, parent: 0 }
     }
 
     fn repair(&mut self, ino: Ino, names: u32, entries: u64, directories: u32) {
