@@ -125,7 +125,7 @@ pub async fn settle_all(files: &Files, partition: u16, age_s: u32) -> Result<(),
 
 impl FileSystem {
     /// Goes on with a change of an inode's partition, which has answered that it needs records of others. Returns the
-    /// last answer, and which partition gave it. After an error, the intent is left to whoever finds it.
+    /// last answer, and which partition gave it. After an error, the intent may be left to whoever finds it.
     pub(crate) async fn change_across(
         &self,
         ino: Ino,
@@ -141,11 +141,19 @@ impl FileSystem {
             needs.retain(|need| change.borrowed.iter().all(|has| has.key != need.key));
             if needs.is_empty() || change.borrowed.len() + needs.len() > BORROWED_MAX {
                 // The answer says EXDEV, at which programs copy.
+                tracing::warn!(%ino, "a change needs too many records of other partitions");
                 break;
             }
             for (partition, records) in by_partition(needs) {
                 let hold = Kind::Hold(IntentRecords { intent, records });
-                let held = holding.send_change(Ino::new(partition, 0), hold.into()).await?;
+                let held = match holding.send_change(Ino::new(partition, 0), hold.into()).await {
+                    Ok(held) => held,
+                    Err(error) => {
+                        // Nothing is decided, and the others need not wait for that partition.
+                        finish(&self.shared.files, intent, holders, Vec::new()).await;
+                        return Err(error);
+                    }
+                };
                 if held.errno != 0 {
                     (from, answer) = (partition, held);
                     break 'borrowing;

@@ -8,6 +8,7 @@
 //! the kernel need not ask for. `blocks` is where bytes are kept, `compact` makes one of many, `collect` deletes what
 //! nobody needs, `unneeded` says what that is, `check` looks for what is wrong. `partitions` has much of this once for
 //! each, `across` makes changes of several. `accessed` is when files were read, `memory` how much all of it may take.
+//! `quota` is how much room there is in the file system.
 
 mod accessed;
 mod across;
@@ -23,6 +24,7 @@ mod locks;
 mod memory;
 mod open;
 mod partitions;
+mod quota;
 mod resume;
 mod spool;
 mod together;
@@ -30,6 +32,7 @@ mod tree;
 mod unneeded;
 
 pub use loans::Forget;
+pub use quota::Space;
 pub use resume::Sessions;
 pub use unneeded::Unneeded;
 
@@ -126,23 +129,6 @@ struct Shared {
 
 /// From here on, mounts of one attachment are numbered like the first again.
 pub const MOUNTS_MAX: u16 = 1 << 15;
-
-/// What there is room for, and what of it is left. Inodes are counted only where there is a limit.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Space {
-    pub bytes: u64,
-    pub free_bytes: u64,
-    pub inodes: u64,
-    pub free_inodes: u64,
-}
-
-/// What there may be, and what is left of it, by limits (0: none) and what there is, the innermost first.
-/// What others have taken of the `free` that all share is not there for this one. None without a limit.
-fn room(free: u64, limits: impl Iterator<Item = (u64, u64)>) -> Option<(u64, u64)> {
-    let limits: Vec<_> = limits.filter(|(max, _)| *max > 0).collect();
-    let left = limits.iter().map(|(max, used)| max.saturating_sub(*used)).fold(free, u64::min);
-    limits.first().map(|(_, used)| (used.saturating_add(left), left))
-}
 
 impl FileSystem {
     /// For an attachment that ends soon; several of the same `who` do not fence each other.
@@ -373,19 +359,6 @@ impl FileSystem {
             self.close_file(handle).await?;
         }
         Ok(())
-    }
-
-    /// Where an inode is: within its quotas, and within what all share.
-    pub async fn space(&self, ino: Ino) -> Result<Space, FsError> {
-        let quotas = self.quotas(ino).await?;
-        let proto::FileSystem { capacity, used, .. } =
-            self.shared.mds.get_file_system(self.shared.id).await?;
-        let free = capacity.saturating_sub(used);
-        let bytes = room(free, quotas.iter().map(|quota| (quota.bytes_max, quota.bytes)));
-        let inodes = room(u64::MAX, quotas.iter().map(|quota| (quota.inodes_max, quota.inodes)));
-        let (bytes, free_bytes) = bytes.unwrap_or((capacity, free));
-        let (inodes, free_inodes) = inodes.unwrap_or_default();
-        Ok(Space { bytes, free_bytes, inodes, free_inodes })
     }
 
     fn all_opened(&self) -> Vec<(Ino, Arc<OpenFile>)> {

@@ -4,10 +4,8 @@ use bytes::Bytes;
 use curve_types::Ino;
 use curve_wire::proto::{
     DirectoryEntry, FileAnswer, FileAttributes, FileChange, FileFacts, FileName, FileQuestion,
-    FileQuota, LinkFile, ListDirectory, QuotaShare, RemoveFile, SetAttributes, SetQuota, SetXattr,
-    file_change, file_question,
+    LinkFile, ListDirectory, RemoveFile, SetAttributes, SetXattr, file_change, file_question,
 };
-use futures::future::try_join_all;
 
 use crate::across::Waiter;
 use crate::{FileSystem, FsError, together};
@@ -256,41 +254,6 @@ impl FileSystem {
     pub async fn remove_tree(&self, parent: Ino, name: Bytes) -> Result<(), FsError> {
         let asked = RemoveFile { parent: parent.0, name };
         self.change(parent, file_change::Kind::RemoveTree(asked)).await.map(|_| ())
-    }
-
-    /// What there may be and is in a directory that has a quota.
-    pub async fn quota(&self, directory: Ino) -> Result<Option<FileQuota>, FsError> {
-        let innermost = self.quotas(directory).await?.into_iter().next();
-        Ok(innermost.filter(|quota| quota.ino == directory.0))
-    }
-
-    /// Those towards which an inode counts, the innermost first.
-    pub(crate) async fn quotas(&self, ino: Ino) -> Result<Vec<FileQuota>, FsError> {
-        let share = |partition: u16, directory| async move {
-            let asked = file_question::Kind::QuotaShare(directory);
-            Ok::<_, FsError>(self.ask(Ino::new(partition, 0), asked).await?.quota_share)
-        };
-        let mut next = self.ask(ino, file_question::Kind::Quota(ino.0)).await?.ino;
-        let mut quotas = Vec::new();
-        while next != 0
-            && let Some(first) = share(Ino(next).partition(), next).await?
-        {
-            let QuotaShare { outer, bytes_max, inodes_max, mut bytes, mut inodes, partitions } =
-                first;
-            let others = partitions.into_iter().map(|partition| share(partition as u16, next));
-            for other in try_join_all(others).await?.into_iter().flatten() {
-                (bytes, inodes) =
-                    (bytes.wrapping_add(other.bytes), inodes.wrapping_add(other.inodes));
-            }
-            let (bytes, inodes) = (bytes.max(0) as u64, inodes.max(0) as u64);
-            quotas.push(FileQuota { ino: next, bytes_max, inodes_max, bytes, inodes });
-            next = outer;
-        }
-        Ok(quotas)
-    }
-
-    pub async fn set_quota(&self, asked: SetQuota) -> Result<(), FsError> {
-        self.change(Ino(asked.ino), file_change::Kind::SetQuota(asked)).await.map(|_| ())
     }
 
     /// What was written before comes before it: a size cuts that too, and a time stays.

@@ -90,17 +90,24 @@ fn take_from(
     partitions: u32,
     lost: &[u64],
     locks: &mut Vec<Lock>,
-) {
+) -> Result<(), Stop> {
+    locks.retain(|lock| !lost.contains(&lock.session));
+    // Others have ended, or are over already.
+    let mut alive = Vec::new();
+    for session in lost {
+        let seen = t.get::<Locker>(locker(t.here(), *session))?;
+        alive.extend(seen.is_some_and(|seen| !seen.is_over).then_some(*session));
+    }
     let over = Locker { seen_ns: now, is_over: true };
     for partition in (0..PARTITIONS_MAX).take(partitions as usize).chain([t.here()]) {
         // Of hundreds, the last: a change cannot reach more.
         let count =
-            if partition == t.here() { lost.len() } else { BORROWED_MAX / partitions as usize };
-        for session in lost.iter().rev().take(count) {
+            if partition == t.here() { alive.len() } else { BORROWED_MAX / partitions as usize };
+        for session in alive.iter().rev().take(count) {
             t.put(locker(partition, *session), Some(&over));
         }
     }
-    locks.retain(|lock| !lost.contains(&lock.session));
+    Ok(())
 }
 
 /// Takes a lock or releases it. What the owner has of the range already is replaced.
@@ -125,7 +132,7 @@ pub fn set(
             }
             lost.push(lock.session);
         }
-        take_from(t, now, partitions, &lost, &mut locks);
+        take_from(t, now, partitions, &lost, &mut locks)?;
         keep(t, now, ino.partition(), session)?;
     }
     let mut left = Vec::with_capacity(locks.len() + 2);
@@ -164,7 +171,7 @@ pub fn set(
                 lost.push(lock.session);
             }
         }
-        take_from(t, now, partitions, &lost, &mut left);
+        take_from(t, now, partitions, &lost, &mut left)?;
     }
     if left.len() > LOCKS_MAX {
         return Err(Errno::ENOLCK.into());

@@ -9,8 +9,8 @@ use curve_metaserver::{
 };
 use curve_types::Ino;
 use curve_wire::proto::{
-    CopyRange, FileRecord, ForgetBlocks, IntentRecords, LinkFile, LockFile, RemoveFile, RenameFile,
-    ReserveBlocks, SetAttributes, SetQuota, Slice, WriteFile, file_change::Kind,
+    CopyRange, EndSession, FileRecord, ForgetBlocks, IntentRecords, LinkFile, LockFile, RemoveFile,
+    RenameFile, ReserveBlocks, SetAttributes, SetQuota, Slice, WriteFile, file_change::Kind,
 };
 use proptest::prelude::*;
 
@@ -303,6 +303,16 @@ fn who_has_lost_a_lock_changes_nothing_in_any_partition() {
     for file in files {
         assert_eq!(cluster.change_as(1, file, resizing(file, 1)), Err(Errno::ESTALE));
     }
+}
+
+#[test]
+fn the_lock_of_a_session_that_has_ended_is_taken_in_one_partition() {
+    let (mut cluster, _, files) = spread();
+    let lock = Kind::Lock(LockFile { ino: files[1].0, exclusive: true, ..LockFile::default() });
+    cluster.change(files[1], lock.clone());
+    cluster.change(files[1], Kind::EndSession(EndSession {}));
+    cluster.change_as(2, files[1], lock).expect("its owner is gone");
+    assert_eq!(cluster.count(|key| matches!(key, Key::Locker(..))), 1);
 }
 
 #[test]
