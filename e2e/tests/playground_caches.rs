@@ -47,6 +47,7 @@ fn mounts_remember_what_the_docs_say_within_their_memory() -> Result<()> {
     replaced(&one.at, &writing.at)?;
     many_files(&one.at)?;
     long_files(&one.at)?;
+    room_is_made(&one.at, &other.at)?;
     let peak = memory_peak(one.pid())?;
     println!("the mount took {} MiB", peak >> 20);
     ensure!(peak <= MEMORY, "the mount took {peak} bytes");
@@ -177,6 +178,20 @@ fn long_files(at: &Path) -> Result<()> {
             all.into_iter().try_for_each(|one| one.join().expect("no panic"))
         })?;
     }
+    Ok(())
+}
+
+/// Files that are open and idle do not keep all memory for writes to themselves.
+fn room_is_made(here: &Path, there: &Path) -> Result<()> {
+    const LEN: u64 = MEMORY / 16;
+    let names = ["idle", "also idle", "busy"];
+    let files = names.map(|name| File::create(here.join(name)));
+    let mut files = files.into_iter().collect::<Result<Vec<_>, _>>()?;
+    files[..2].iter_mut().try_for_each(|file| file.write_all(&vec![1; LEN as usize]))?;
+    thread::sleep(Duration::from_millis(1100));
+    (0..10).try_for_each(|_| files[2].write_all(b"x"))?;
+    let uploaded = names.map(|name| fs::metadata(there.join(name)).map_or(0, |found| found.len()));
+    ensure!(uploaded == [LEN, LEN, 1], "{uploaded:?}");
     Ok(())
 }
 

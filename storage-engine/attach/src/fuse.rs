@@ -19,6 +19,7 @@ use std::task::{Context, Waker};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use curve_fs::RequestMemory;
 use fuse_abi::linux::{
     FUSE_ASYNC_DIO, FUSE_ASYNC_READ, FUSE_ATOMIC_O_TRUNC, FUSE_AUTO_INVAL_DATA, FUSE_BIG_WRITES,
     FUSE_DO_READDIRPLUS, FUSE_DONT_MASK, FUSE_FLOCK_LOCKS, FUSE_KERNEL_MINOR_VERSION,
@@ -30,7 +31,6 @@ use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use zerocopy::IntoBytes;
 
@@ -46,7 +46,7 @@ const IO_LEN_MAX: u32 = 1 << 20;
 const REQUEST_LEN_MAX: usize = IO_LEN_MAX as usize + 4096;
 /// Asynchronous requests that the kernel may have open. A loop device queues 128.
 const BACKGROUND_MAX: u16 = 256;
-/// Bytes of requests under way: the same as a volume's client allows itself, so that no more wait
+/// Bytes of reads under way, and of writes: the same as a volume's client allows itself, so that no more wait
 /// in memory than can be worked on.
 const MEMORY_MAX: usize = 64 << 20;
 /// What makes requests fewer or lets several be under way. Without one of them IO is slower, not wrong.
@@ -80,9 +80,9 @@ pub trait Server: Send + Sync + 'static {
     /// Requests are answered beside each other, in whatever order they end.
     fn answer(&self, request: Request) -> impl Future<Output = Result<Answer, Errno>> + Send + '_;
 
-    /// A permit for each byte of requests under way, and how many these are.
-    fn memory(&self) -> (Arc<Semaphore>, usize) {
-        (Arc::new(Semaphore::new(MEMORY_MAX)), MEMORY_MAX)
+    /// For its requests. Unless it shares that with other mounts, it has its own.
+    fn memory(&self) -> RequestMemory {
+        RequestMemory::new(MEMORY_MAX)
     }
 }
 
@@ -127,7 +127,9 @@ impl Session {
         let session = Self::of(device, mount_point);
         let (more, background) = match is_shared {
             // What is read ahead leaves memory for other requests.
-            true => (WANTED_IF_SHARED, (server.memory().1 / IO_LEN_MAX as usize * 3 / 4) as u16),
+            true => {
+                (WANTED_IF_SHARED, (server.memory().bytes / IO_LEN_MAX as usize * 3 / 4) as u16)
+            }
             false => (WANTED_UNLESS_SHARED, BACKGROUND_MAX),
         };
         agree(&session.device.file, WANTED | more, background)?;
@@ -285,7 +287,7 @@ fn read_requests<S: Server>(
             Err(errno) => return Err(errno),
         }
     };
-    let (memory, _) = server.memory();
+    let memory = server.memory();
     let requests = Requests { device, server, runtime, memory, waiting: Arc::default() };
     // What an earlier process was asked comes first, but in no order: a lock that is released and then taken would
     // be free. It is no more than that process had memory for.
@@ -315,7 +317,7 @@ struct Requests<'a, S> {
     device: &'a Arc<Device>,
     server: &'a Arc<S>,
     runtime: &'a Handle,
-    memory: Arc<Semaphore>,
+    memory: RequestMemory,
     /// For a lock, each until it is interrupted.
     waiting: Arc<Mutex<HashMap<u64, CancellationToken>>>,
 }
@@ -341,10 +343,11 @@ impl<S: Server> Requests<'_, S> {
         let size = request.memory(len);
         // Small ones are no more than there are callers, and must not wait for reads and writes.
         let bytes = if size <= SMALL_REQUEST { 0 } else { size as u32 };
-        let mut held = memory.clone().try_acquire_many_owned(bytes).ok();
-        let memory = memory.clone();
         // A write has its bytes already. A read takes memory only once it begins, and waits by itself.
-        if held.is_none() && len > SMALL_REQUEST {
+        let has_bytes = len > SMALL_REQUEST;
+        let memory = if has_bytes { &memory.writes } else { &memory.reads }.clone();
+        let mut held = memory.clone().try_acquire_many_owned(bytes).ok();
+        if held.is_none() && has_bytes {
             held = runtime.block_on(memory.clone().acquire_many_owned(bytes)).ok();
         }
         // Each locks or unlocks: they take their turns when they begin.

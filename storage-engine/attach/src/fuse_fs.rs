@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use curve_fs::{FileSystem, FsError};
+use curve_fs::{FileSystem, FsError, RequestMemory};
 use curve_types::Ino;
 use curve_wire::proto::{
     CopyRange, FileAttributes, LinkFile, LockFile, MakeFile, RenameFile, SetAttributes, SetXattr,
@@ -24,7 +24,6 @@ use nix::mount::{MntFlags, MsFlags, umount2};
 use nix::sys::statfs::{FUSE_SUPER_MAGIC, statfs};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use self::kernel::{
@@ -154,7 +153,7 @@ impl Server for Mount {
         self.carry_out(request).await.map_err(to_errno)
     }
 
-    fn memory(&self) -> (Arc<Semaphore>, usize) {
+    fn memory(&self) -> RequestMemory {
         self.fs.request_memory()
     }
 }
@@ -292,11 +291,11 @@ impl Mount {
         match operation {
             Operation::Open(asked) => self.open(fs, ino, asked).await,
             Operation::Read(fuse_read_in { offset, size, flags, .. }) => {
-                let data = fs.read(ino, offset, size).await?;
+                // First: what is read ahead may end after the reader has set the time.
                 if flags as i32 & libc::O_NOATIME == 0 {
                     self.note_access(fs, ino, false).await;
                 }
-                Ok(Answer::Data(data))
+                fs.read(ino, offset, size).await.map(Answer::Data)
             }
             Operation::Write { offset, flags, is_direct, data } => {
                 write(fs, ino, offset, (flags as i32, is_direct), &data).await

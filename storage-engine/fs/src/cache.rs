@@ -177,6 +177,7 @@ impl State {
 impl Cache {
     /// Of a session's incarnation: each has leases of its own.
     pub fn new(partition: u16, incarnation: u64, loans: Arc<Loans>, memory: Arc<Memory>) -> Self {
+        memory.add_partition();
         let state =
             State { partition, memory, loans, lease: incarnation << 32 | 1, ..State::default() };
         let loans = state.loans.clone();

@@ -28,6 +28,8 @@ const REMEMBERED_MAX: u64 = 4 << 30;
 const CLEARED_AT_ONCE: u64 = 1 << 30;
 /// Files whose bytes are written together because they have waited for long.
 const SETTLED_AT_ONCE: usize = 32;
+/// What has waited for so long is written once memory is short. Who writes on has a full batch sooner.
+const IN_THE_WAY_AFTER: Duration = Duration::from_secs(1);
 /// Pieces of 4 MiB that are read at once, of thousands: of a bucket, at least 64 KiB are read for each.
 const FETCHED_AT_ONCE: usize = 64;
 /// Before a part of a file counts as full, it is compacted so often.
@@ -86,10 +88,12 @@ impl FileSystem {
         dirty: &mut Dirty,
         before: usize,
     ) -> Result<(), FsError> {
-        match self.shared.memory.add_waiting(dirty.memory() - before) {
-            true => Ok(()),
-            false => self.commit(ino, file, dirty).await,
+        if self.shared.memory.add_waiting(dirty.memory() - before) {
+            return Ok(());
         }
+        // Else files that nobody writes any more would have each write of the others uploaded by itself.
+        let others = Box::pin(self.settle_old(IN_THE_WAY_AFTER));
+        tokio::join!(self.commit(ino, file, dirty), others).0
     }
 
     /// Returns once everything that was written is in the file, and durable. If something that was

@@ -32,6 +32,7 @@ mod tree;
 mod unneeded;
 
 pub use loans::Forget;
+pub use memory::RequestMemory;
 pub use quota::Space;
 pub use resume::Sessions;
 pub use unneeded::Unneeded;
@@ -51,7 +52,7 @@ use curve_types::{Ino, VolumeId};
 use curve_wire::proto::{self, EndSession, FileAttributes, file_change};
 use futures::future::join_all;
 use thiserror::Error;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use self::accessed::Accessed;
@@ -253,9 +254,9 @@ impl FileSystem {
         Ok(self.failure(ino).is_none() && self.shared.loans.open(self.asked, ino, changed_ns))
     }
 
-    /// A permit for each byte that requests of all its kernels may have under way, and how many these are.
-    pub fn request_memory(&self) -> (Arc<Semaphore>, usize) {
-        self.shared.memory.requests()
+    /// For requests of all its kernels.
+    pub fn request_memory(&self) -> RequestMemory {
+        self.shared.memory.requests.clone()
     }
 
     /// To carry out a request of the kernel. `request` is its number in one of the mounts that share the

@@ -87,9 +87,8 @@ pub(super) struct KeptMount {
     pub files: String,
     wanted: WantedFiles,
     root: Ino,
-    /// With those of the file system.
-    #[serde(default)]
-    options: Options,
+    /// With those of the file system. None of an earlier agent, which knew only those that were wanted.
+    options: Option<Options>,
     pub number: u16,
 }
 
@@ -175,7 +174,7 @@ impl Mounted {
 impl KeptMount {
     fn served(&self, attached: &Attached) -> Mount {
         let (fs, Self { root, number, options, .. }) = (attached.file_system.clone(), self);
-        Mount { fs, root: *root, number: *number, options: *options }
+        Mount { fs, root: *root, number: *number, options: options.unwrap_or(self.wanted.options) }
     }
 
     /// Under which the holder has it.
@@ -323,7 +322,7 @@ impl FileMounts {
         let options = wanted.options.or(&fs.mount_options()).map_err(AgentError::MountOption)?;
         let (files, at) = (attached.kept().name(), self.state.make_files()?);
         let number = attached.numbers().take();
-        let kept = KeptMount { name, at, files, wanted, root, options, number };
+        let kept = KeptMount { name, at, files, wanted, root, options: Some(options), number };
         let session = kept.served(attached).mount(&kept.wanted.source(), &kept.at);
         let session = match session {
             Ok(session) => session,
