@@ -146,7 +146,8 @@ fn only_what_is_left_over_is_deleted(
     }
     let found = gc(&["--dry-run"])?;
     ensure!(found["left_over"]["due"] == 1 && found["unnamed"]["found"] == 1, "{found}");
-    ensure!(left.exists());
+    let listed = playground.curve(&["fs", "gc", NAME, "--dry-run"])?;
+    ensure!(listed.contains(&format!("upload {block}: due\n")) && left.exists(), "{listed}");
     let found = gc(&[])?;
     ensure!(found["left_over"]["deleted"] == 1, "{found}");
     ensure!(!left.exists() && before.iter().all(|object| object.exists()));

@@ -1,5 +1,6 @@
 //! `curve fs`.
 
+mod gc;
 mod warmup;
 
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -10,7 +11,7 @@ use anyhow::{Context, Error, Result, anyhow, ensure};
 use clap::Subcommand;
 use curve_attach::fuse_fs::{self, Mount};
 use curve_client::{BucketConfig, FileStore, MdsClient};
-use curve_fs::{DiskCache, DiskCacheOptions, FileSystem, FsError, Unneeded};
+use curve_fs::{DiskCache, DiskCacheOptions, FileSystem, FsError};
 use curve_types::{ByteSize, Ino};
 use curve_wire::file::MOUNT_MEMORY_MIN;
 use curve_wire::proto::{self, Bucket, FileQuota, SetQuota};
@@ -97,7 +98,7 @@ enum Verb {
         #[arg(long)]
         repair: bool,
     },
-    /// Delete what no file needs any more, or count it.
+    /// Delete what no file needs any more, or list it.
     ///
     /// Metaservers delete most of it by themselves, but not what uploads have left in a bucket that were cut off.
     /// To find that, all files are looked at.
@@ -221,7 +222,9 @@ pub fn run(args: Args) -> Result<()> {
             Verb::Check { name, repair } => {
                 return check(&mds, &name, repair, output.output).await;
             }
-            Verb::Gc { name, dry_run } => return gc(&mds, &name, dry_run, output.output).await,
+            Verb::Gc { name, dry_run } => {
+                return gc::run(&mds, &name, dry_run, output.output).await;
+            }
             Verb::Quota(asked) => return quota(&mds, asked, output.output).await,
             Verb::Mount { name, directory, options, memory, cache } => {
                 return mount(&mds, &name, &directory, &options, memory, cache.options()).await;
@@ -329,41 +332,6 @@ async fn check(mds: &MdsClient, name: &str, repair: bool, format: Format) -> Res
     )?;
     ensure!(is_sound, "{} faults in {name}", faults.len());
     Ok(())
-}
-
-/// Says what no file needs, and deletes what is due of it unless `is_dry`.
-async fn gc(mds: &MdsClient, name: &str, is_dry: bool, format: Format) -> Result<()> {
-    let file_system = FileSystem::attach_briefly(mds, name, &node_name()?).await?;
-    let work = async {
-        let found = file_system.find_unneeded().await?;
-        if !is_dry {
-            file_system.delete_unneeded(&found).await?;
-        }
-        Ok(found)
-    };
-    let found: Result<Unneeded, FsError> = work.await;
-    file_system.detach().await?;
-    let Unneeded { unnamed, unnamed_due, blocks, blocks_due, left_over } = found?;
-    let (objects, bytes) = (left_over.len(), left_over.values().sum());
-    let done = if is_dry { "due" } else { "deleted" };
-    let json = || {
-        json!({
-            "unnamed": {"found": unnamed, done: unnamed_due},
-            "blocks": {"found": blocks, done: blocks_due},
-            "left_over": {"found": objects, done: objects, "bytes": bytes},
-        })
-    };
-    output::print(format, json, || {
-        let row = |what: &str, found: usize, done: usize, size: String| {
-            vec![what.to_owned(), found.to_string(), done.to_string(), size]
-        };
-        let rows = [
-            row("files and directories without a name", unnamed, unnamed_due, String::new()),
-            row("blocks that no file has", blocks, blocks_due, String::new()),
-            row("left-over uploads", objects, objects, ByteSize(bytes).to_string()),
-        ];
-        table(&["NOT NEEDED", "FOUND", &done.to_uppercase(), "SIZE"], &rows)
-    })
 }
 
 /// Shows what there may be and is in a directory, once that is set if it is to be.

@@ -16,34 +16,29 @@ use crate::{FileSystem, FsError};
 /// Files that are read beside each other.
 const READ_AT_ONCE: usize = 8;
 
-/// How much there is that no file needs, and how much of that is due to be deleted.
+/// What no file needs.
 #[derive(Debug)]
 pub struct Unneeded {
-    /// Files and directories without a name.
-    pub unnamed: usize,
-    pub unnamed_due: usize,
-    /// That files have let go of, or never got.
-    pub blocks: usize,
-    pub blocks_due: usize,
+    /// Files and directories without a name, by their inodes, with whether each is due to be deleted.
+    pub unnamed: BTreeMap<u64, bool>,
+    /// The same of blocks that files have let go of, or never got.
+    pub blocks: BTreeMap<u64, bool>,
     /// Blocks that no record names, with the lengths of their objects. All are due.
     pub left_over: BTreeMap<u64, u64>,
 }
 
 impl FileSystem {
     pub async fn find_unneeded(&self) -> Result<Unneeded, FsError> {
-        let unnamed = self.unnamed().await?;
-        let (mut blocks, mut blocks_due) = (0, 0);
+        let unnamed = self.unnamed().await?.into_iter().map(|file| (file.ino, file.is_due));
+        let mut blocks = BTreeMap::new();
         for partition in 0..self.shared.partitions.count() {
-            blocks += self.blocks(partition, Kind::Waiting).await?.len();
-            blocks_due += self.blocks(partition, Kind::Garbage).await?.len();
+            for (question, is_due) in [(Kind::Waiting as fn(_) -> _, false), (Kind::Garbage, true)]
+            {
+                let found = self.blocks(partition, question).await?;
+                blocks.extend(found.into_iter().map(|block| (block, is_due)));
+            }
         }
-        Ok(Unneeded {
-            unnamed: unnamed.len(),
-            unnamed_due: unnamed.iter().filter(|file| file.is_due).count(),
-            blocks,
-            blocks_due,
-            left_over: self.find_left_over().await?,
-        })
+        Ok(Unneeded { unnamed: unnamed.collect(), blocks, left_over: self.find_left_over().await? })
     }
 
     /// Deletes what was due when it was found.

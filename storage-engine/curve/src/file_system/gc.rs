@@ -1,0 +1,82 @@
+//! `curve fs gc`.
+
+use std::collections::BTreeMap;
+
+use anyhow::Result;
+use curve_client::MdsClient;
+use curve_fs::{FileSystem, FsError, Unneeded};
+use curve_types::ByteSize;
+use serde_json::{Value, json};
+
+use crate::output::{self, Format, table};
+use crate::volume::node_name;
+
+/// One sort of what no file needs.
+struct Sort {
+    /// In JSON, in the list, and in the sums.
+    names: [&'static str; 3],
+    /// Numbers, with whether each is due.
+    found: BTreeMap<u64, bool>,
+    bytes: Option<u64>,
+}
+
+impl Sort {
+    fn all(Unneeded { unnamed, blocks, left_over }: Unneeded) -> [Self; 3] {
+        let bytes = Some(left_over.values().sum());
+        let left_over = left_over.into_keys().map(|block| (block, true)).collect();
+        [
+            (["unnamed", "inode", "files and directories without a name"], unnamed, None),
+            (["blocks", "block", "blocks that no file has"], blocks, None),
+            (["left_over", "upload", "left-over uploads"], left_over, bytes),
+        ]
+        .map(|(names, found, bytes)| Self { names, found, bytes })
+    }
+
+    fn due(&self) -> usize {
+        self.found.values().filter(|is_due| **is_due).count()
+    }
+}
+
+/// Says what no file needs. Lists it if `is_dry`, else deletes what is due of it.
+pub async fn run(mds: &MdsClient, name: &str, is_dry: bool, format: Format) -> Result<()> {
+    let file_system = FileSystem::attach_briefly(mds, name, &node_name()?).await?;
+    let work = async {
+        let found = file_system.find_unneeded().await?;
+        if !is_dry {
+            file_system.delete_unneeded(&found).await?;
+        }
+        Ok(found)
+    };
+    let found: Result<Unneeded, FsError> = work.await;
+    file_system.detach().await?;
+    let sorts = Sort::all(found?);
+    output::print(format, || to_json(&sorts, is_dry), || to_text(&sorts, is_dry))
+}
+
+fn to_json(sorts: &[Sort], is_dry: bool) -> Value {
+    let one = |sort: &Sort| {
+        let mut all = json!({"found": sort.found.len(), "bytes": sort.bytes});
+        all[if is_dry { "due" } else { "deleted" }] = sort.due().into();
+        if is_dry {
+            let listed = |(number, is_due)| json!({"number": number, "due": is_due});
+            all["list"] = sort.found.iter().map(listed).collect();
+        }
+        (sort.names[0], all)
+    };
+    sorts.iter().map(one).collect()
+}
+
+fn to_text(sorts: &[Sort], is_dry: bool) -> String {
+    let mut text = String::new();
+    for Sort { names: [_, name, _], found, .. } in sorts.iter().filter(|_| is_dry) {
+        for (number, is_due) in found {
+            text += &format!("{name} {number}: {}\n", if *is_due { "due" } else { "not due yet" });
+        }
+    }
+    let row = |sort: &Sort| {
+        let size = sort.bytes.map(|bytes| ByteSize(bytes).to_string()).unwrap_or_default();
+        vec![sort.names[2].to_owned(), sort.found.len().to_string(), sort.due().to_string(), size]
+    };
+    let rows: Vec<_> = sorts.iter().map(row).collect();
+    text + &table(&["NOT NEEDED", "FOUND", if is_dry { "DUE" } else { "DELETED" }, "SIZE"], &rows)
+}
