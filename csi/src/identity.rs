@@ -58,13 +58,11 @@ impl Identity for IdentityService {
         let online = plugin_capability::VolumeExpansion { r#type: Expansion::Online.into() };
         let both = [
             plugin_capability::Type::Service(service(Service::ControllerService)),
+            plugin_capability::Type::Service(service(Service::VolumeAccessibilityConstraints)),
             plugin_capability::Type::VolumeExpansion(online),
         ];
-        let of_block = [
-            plugin_capability::Type::Service(service(Service::GroupControllerService)),
-            plugin_capability::Type::Service(service(Service::VolumeAccessibilityConstraints)),
-        ];
-        let of_block = of_block.into_iter().filter(|_| self.driver == BLOCK_DRIVER);
+        let groups = plugin_capability::Type::Service(service(Service::GroupControllerService));
+        let of_block = (self.driver == BLOCK_DRIVER).then_some(groups);
         let all = both.into_iter().chain(of_block);
         let capabilities = all.map(|kind| PluginCapability { r#type: Some(kind) }).collect();
         let response = GetPluginCapabilitiesResponse { capabilities };

@@ -96,14 +96,6 @@ pub struct PoolSpace {
     pub provisioned: u64,
 }
 
-/// A file system that directories can be made in.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct FileSystemInfo {
-    pub id: VolumeId,
-    /// Bytes that are free, for whomever.
-    pub free: u64,
-}
-
 /// A directory that is a volume: all of them are in one of their file system.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Directory {
@@ -187,7 +179,9 @@ pub trait VolumeService: Send + Sync {
     /// Takes `publish` back for one node, or for all, and fences what they have open.
     async fn unpublish(&self, id: VolumeId, node: Option<&str>) -> Result<(), VolumeError>;
     async fn pools(&self) -> Result<Vec<PoolSpace>, VolumeError>;
-    async fn file_system(&self, name: &str) -> Result<FileSystemInfo, VolumeError>;
+    async fn file_system(&self, name: &str) -> Result<VolumeId, VolumeError>;
+    /// Bytes that can still be written to a file system: within its quota, and within its pool.
+    async fn free_bytes(&self, file_system: VolumeId) -> Result<u64, VolumeError>;
     /// Makes a directory that takes `size` bytes; answers how many it takes if there is one.
     async fn create_directory(&self, at: &Directory, size: u64) -> Result<u64, VolumeError>;
     /// Bytes that it takes.

@@ -97,6 +97,21 @@ fn every_component_is_there() {
     assert_eq!(operator["replicas"], 2);
 }
 
+/// The scheduler waits for ever for capacity that a driver announces and nobody publishes.
+#[test]
+fn both_drivers_announce_capacity_and_publish_it() {
+    let objects = render(&[]).expect("renders");
+    let all = containers(&objects);
+    for (driver, provisioner) in [
+        ("block.csi.curve.io", "curve-csi-controller/provisioner"),
+        ("file.csi.curve.io", "curve-csi-controller/file-provisioner"),
+    ] {
+        assert_eq!(find(&objects, "CSIDriver", driver)["spec"]["storageCapacity"], true);
+        let (_, sidecar) = all.iter().find(|(name, _)| name == provisioner).expect(provisioner);
+        assert!(sidecar["args"].to_string().contains("\"--enable-capacity\""), "{sidecar}");
+    }
+}
+
 #[test]
 fn only_what_touches_the_node_is_privileged() {
     let objects = render_with_snapshots(&[]);

@@ -71,10 +71,10 @@ spec:
       {{- $sidecars := .Values.sidecars }}
       {{- /* Volumes are reached from every node: a topology would only bind them for nothing. */}}
       {{- $capacity := list "--enable-capacity" "--capacity-ownerref-level=2" "--capacity-poll-interval=1m" }}
-      {{- $provision := list "--extra-create-metadata" "--immediate-topology=false" }}
+      {{- $provision := concat (list "--extra-create-metadata" "--immediate-topology=false") $capacity }}
       {{- /* A volume grows while it is in use. */}}
       {{- $resize := list "--handle-volume-inuse-error=false" }}
-      {{- include "curve.sidecar" (dict "root" . "name" "provisioner" "socket" "csi.sock" "image" $sidecars.provisioner "args" (concat $provision $capacity)) | nindent 6 }}
+      {{- include "curve.sidecar" (dict "root" . "name" "provisioner" "socket" "csi.sock" "image" $sidecars.provisioner "args" $provision) | nindent 6 }}
       {{- include "curve.sidecar" (dict "root" . "name" "attacher" "socket" "csi.sock" "image" $sidecars.attacher) | nindent 6 }}
       {{- include "curve.sidecar" (dict "root" . "name" "resizer" "socket" "csi.sock" "image" $sidecars.resizer "args" $resize) | nindent 6 }}
       {{- if include "curve.snapshots" . }}

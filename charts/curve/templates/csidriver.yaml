@@ -23,4 +23,5 @@ spec:
   attachRequired: false
   podInfoOnMount: false
   fsGroupPolicy: File
+  storageCapacity: true
   volumeLifecycleModes: [Persistent]

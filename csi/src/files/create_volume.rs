@@ -31,7 +31,7 @@ pub async fn create_volume(
     let found = context.clusters.call(&cluster, "look up the file system", |service| async move {
         service.file_system(file_system).await
     });
-    let directory = Directory { file_system: found.await.map_err(CsiError::or_not_yet)?.id, name };
+    let directory = Directory { file_system: found.await.map_err(CsiError::or_not_yet)?, name };
     let at = &directory;
     let made = context.clusters.call(&cluster, "make the directory", |service| async move {
         service.create_directory(at, size).await

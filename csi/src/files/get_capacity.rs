@@ -1,7 +1,8 @@
-//! GetCapacity: bytes that are free in a file system. Directories take them only when written to, so
-//! that all together may be promised more.
+//! GetCapacity: bytes that are free in a file system, within its quota. Directories take them only when
+//! written to, so that each may be promised more.
 
 use csi_proto::csi::v1::{GetCapacityRequest, GetCapacityResponse};
+use curve_types::VOLUME_SIZE_MAX;
 
 use super::controller::Context;
 use super::{Place, Use};
@@ -21,9 +22,13 @@ pub async fn get_capacity(
     let place = Place::parse("parameters", &request.parameters, &[])?;
     let cluster = context.clusters.by_name(&place.cluster).await?;
     let name = place.file_system.as_str();
-    let found = context.clusters.call(&cluster, "look up the file system", |service| async move {
-        service.file_system(name).await
+    let free = context.clusters.call(&cluster, "measure the file system", |service| async move {
+        service.free_bytes(service.file_system(name).await?).await
     });
-    let free = found.await?.free as i64;
-    Ok(GetCapacityResponse { available_capacity: free, ..GetCapacityResponse::default() })
+    Ok(GetCapacityResponse {
+        available_capacity: free.await? as i64,
+        // Without it the scheduler holds back pods whose claims ask for more than is free.
+        maximum_volume_size: Some(VOLUME_SIZE_MAX as i64),
+        ..GetCapacityResponse::default()
+    })
 }

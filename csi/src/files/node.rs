@@ -12,6 +12,7 @@ use super::publish_volume;
 use super::staging::Staged;
 use crate::error::CsiError;
 use crate::handle::require_volume_id;
+use crate::node::get_info::get_info;
 use crate::node::unpublish_volume::unpublish_volume;
 use crate::node::{Context, blocking, capabilities, get_stats, mounts, parse_path};
 use crate::rpc::{Rpcs, change};
@@ -114,13 +115,13 @@ impl Node for NodeService {
         self.rpcs.read("NodeGetCapabilities", "", async { Ok(response) }).await
     }
 
-    /// No topology: every node reaches every file system.
+    /// Directories are bound to no topology, but capacity is published only for those that nodes have.
     async fn node_get_info(
         &self,
         _request: Request<csi::NodeGetInfoRequest>,
     ) -> Result<Response<csi::NodeGetInfoResponse>, Status> {
-        let node_id = self.context.node_id.clone();
-        let response = csi::NodeGetInfoResponse { node_id, ..csi::NodeGetInfoResponse::default() };
+        let info = get_info(&self.context);
+        let response = csi::NodeGetInfoResponse { max_volumes_per_node: 0, ..info };
         self.rpcs.read("NodeGetInfo", "", async { Ok(response) }).await
     }
 }

@@ -30,6 +30,11 @@ impl Attached {
         result.and_then(|value| ended.map(|()| value)).map_err(to_volume_error)
     }
 
+    /// What `df` shows as available in the root directory. Counters are read, no tree is walked.
+    pub async fn free_bytes(&self) -> Result<u64, FsError> {
+        Ok(self.0.space(Ino::ROOT).await?.free_bytes)
+    }
+
     pub async fn create(&self, name: &str, size: u64) -> Result<u64, FsError> {
         let parent = self.make(Ino::ROOT, DIRECTORIES, PARENT_PERMISSIONS).await?;
         let Ino(ino) = self.make(parent, name, PERMISSIONS).await?;

@@ -2,19 +2,24 @@
 //! the two vocabularies.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use curve_client::{CreateVolume, MdsClient, MdsError, MdsErrorKind, VolumeBy};
 use curve_types::{ClusterId, LimitsChange, StripeUnit, VolumeId};
 use curve_wire::proto;
+use tokio::time::timeout;
 
 use super::directories::Attached;
 use super::{
-    Connector, Directory, FileSystemInfo, NewVolume, PoolSpace, SnapshotInfo, SnapshotPage,
-    VolumeError, VolumeInfo, VolumePage, VolumeService,
+    Connector, Directory, NewVolume, PoolSpace, SnapshotInfo, SnapshotPage, VolumeError,
+    VolumeInfo, VolumePage, VolumeService,
 };
 use crate::capability::Sharing;
 use crate::clusters::Connection;
+
+/// Well before the provisioner gives up: a call that it drops would not end its attachment.
+const MEASURED_WITHIN: Duration = Duration::from_secs(10);
 
 /// Connects to the MDS processes of a connection.
 pub struct MdsConnector;
@@ -126,10 +131,16 @@ impl VolumeService for Mds {
         Ok(pools.into_iter().map(space).collect())
     }
 
-    async fn file_system(&self, name: &str) -> Result<FileSystemInfo, VolumeError> {
+    async fn file_system(&self, name: &str) -> Result<VolumeId, VolumeError> {
         let found = self.client.get_file_system(name).await.map_err(error)?;
-        let free = found.capacity.saturating_sub(found.used);
-        Ok(FileSystemInfo { id: volume_id("id of a file system", &found.id)?, free })
+        volume_id("id of a file system", &found.id)
+    }
+
+    async fn free_bytes(&self, file_system: VolumeId) -> Result<u64, VolumeError> {
+        let attached = Attached::new(&self.client, file_system).await?;
+        let free = timeout(MEASURED_WITHIN, attached.free_bytes()).await.ok().transpose();
+        let silent = || VolumeError::Unavailable("the metaservers do not answer".to_owned());
+        attached.end(free).await?.ok_or_else(silent)
     }
 
     async fn create_directory(&self, at: &Directory, size: u64) -> Result<u64, VolumeError> {

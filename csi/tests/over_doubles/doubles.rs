@@ -33,8 +33,8 @@ use curve_csi::rpc::Rpcs;
 use curve_csi::rpc::metrics::RpcMetrics;
 use curve_csi::server::{self, Reach};
 use curve_csi::volumes::{
-    Connector, Directory, FileSystemInfo, NewVolume, PoolSpace, SnapshotInfo, SnapshotPage,
-    VolumeError, VolumeInfo, VolumePage, VolumeService,
+    Connector, Directory, NewVolume, PoolSpace, SnapshotInfo, SnapshotPage, VolumeError,
+    VolumeInfo, VolumePage, VolumeService,
 };
 use curve_csi::{BLOCK_DRIVER, FILE_DRIVER};
 use curve_types::{ClusterId, LimitsChange, VolumeId, VolumeLimits};
@@ -49,7 +49,7 @@ const DEAD_CLUSTER: &str = "curve/dead";
 pub const NODE: &str = "node-1";
 /// Sizes in tests.
 pub const MIB: u64 = 1 << 20;
-const GIB: u64 = 1 << 30;
+pub const GIB: u64 = 1 << 30;
 /// The one file system that exists.
 pub const FILE_SYSTEM: &str = "shared";
 /// Volumes that the node takes.
@@ -349,11 +349,15 @@ impl VolumeService for MemoryMds {
         Ok(vec![PoolSpace { name: "default".to_owned(), capacity: POOL_CAPACITY, provisioned }])
     }
 
-    async fn file_system(&self, name: &str) -> Result<FileSystemInfo, VolumeError> {
+    async fn file_system(&self, name: &str) -> Result<VolumeId, VolumeError> {
         match name {
-            FILE_SYSTEM => Ok(FileSystemInfo { id: VolumeId::from_bytes([7; 16]), free: GIB }),
+            FILE_SYSTEM => Ok(VolumeId::from_bytes([7; 16])),
             _ => Err(VolumeError::Missing(format!("file system {name:?} does not exist"))),
         }
+    }
+
+    async fn free_bytes(&self, _file_system: VolumeId) -> Result<u64, VolumeError> {
+        Ok(GIB)
     }
 
     async fn create_directory(&self, at: &Directory, size: u64) -> Result<u64, VolumeError> {

@@ -5,13 +5,13 @@ use std::path::Path;
 
 use csi_proto::csi::v1::volume_capability::access_mode::Mode;
 use csi_proto::csi::v1::{
-    CapacityRange, ControllerExpandVolumeRequest, CreateVolumeRequest, NodePublishVolumeRequest,
-    NodeStageVolumeRequest, NodeUnpublishVolumeRequest, NodeUnstageVolumeRequest, Volume,
-    VolumeCapability,
+    CapacityRange, ControllerExpandVolumeRequest, CreateVolumeRequest, GetCapacityRequest,
+    NodeGetInfoRequest, NodePublishVolumeRequest, NodeStageVolumeRequest,
+    NodeUnpublishVolumeRequest, NodeUnstageVolumeRequest, Volume, VolumeCapability,
 };
 use tonic::{Code, Status};
 
-use crate::doubles::{Driver, FILE_SYSTEM, MIB, block, create_request, mount, require_root};
+use crate::doubles::{Driver, FILE_SYSTEM, GIB, MIB, block, create_request, mount, require_root};
 
 fn request(size: u64, mode: Mode) -> CreateVolumeRequest {
     let mut request = create_request("pvc-1", size, mount("", mode));
@@ -131,6 +131,21 @@ async fn what_a_directory_cannot_be_is_refused_by_name() {
         let error = driver.file_controller.create_volume(request).await.expect_err(words);
         assert!(error.message().contains(words), "{}", error.message());
     }
+}
+
+#[tokio::test]
+async fn capacity_is_what_is_free_and_holds_back_no_larger_claim() {
+    let mut driver = Driver::start();
+    let node = driver.file_node.node_get_info(NodeGetInfoRequest {}).await.expect("asked");
+    let accessible_topology = node.into_inner().accessible_topology;
+    assert!(accessible_topology.is_some(), "the provisioner asks only where nodes have one");
+    let larger = request(8 * GIB, Mode::MultiNodeMultiWriter);
+    let parameters = larger.parameters.clone();
+    driver.file_controller.create_volume(larger).await.expect("made");
+    let asked = GetCapacityRequest { parameters, accessible_topology, ..Default::default() };
+    let found = driver.file_controller.get_capacity(asked).await.expect("asked").into_inner();
+    assert_eq!(found.available_capacity as u64, GIB);
+    assert!(found.maximum_volume_size >= Some(8 << 30), "{found:?}");
 }
 
 #[tokio::test]
