@@ -1,9 +1,10 @@
 //! Stands before an S3 server, and harms a part of what passes, as networks, proxies and busy servers do.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::net::SocketAddr;
+use std::io::{self, Read, Write};
+use std::net::{self, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::thread;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
@@ -178,4 +179,30 @@ fn parts(parts: Vec<io::Result<Bytes>>) -> UnsyncBoxBody<Bytes, io::Error> {
         part.map(Frame::data)
     });
     StreamBody::new(frames).boxed_unsync()
+}
+
+/// An endpoint from which requests get to a server as if their sender's clock were a century ahead.
+/// Whoever reaches the server reaches it: it has another port of the same address.
+pub fn with_wrong_clock(server: &'static str) -> Result<String> {
+    const DATE: &[u8] = b"x-amz-date: 20";
+    let forward = move |mut client: net::TcpStream| -> io::Result<()> {
+        let (mut server, mut buffer) = (net::TcpStream::connect(server)?, [0; 8192]);
+        let (mut answers, mut back) = (server.try_clone()?, client.try_clone()?);
+        thread::spawn(move || io::copy(&mut answers, &mut back));
+        while let len @ 1.. = client.read(&mut buffer)? {
+            if let Some(at) = buffer[..len].windows(DATE.len()).position(|found| found == DATE) {
+                buffer[at + DATE.len() - 1] = b'1';
+            }
+            server.write_all(&buffer[..len])?;
+        }
+        Ok(())
+    };
+    let listener = net::TcpListener::bind((server.parse::<SocketAddr>()?.ip(), 0))?;
+    let endpoint = format!("http://{}", listener.local_addr()?);
+    thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            thread::spawn(move || forward(client));
+        }
+    });
+    Ok(endpoint)
 }

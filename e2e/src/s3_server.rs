@@ -32,17 +32,27 @@ pub struct S3Server {
 
 impl S3Server {
     /// Serves what is in `dir` to whoever has the access key and the secret key.
-    pub fn start(dir: &Path, address: &str, [access, secret]: [&str; 2]) -> Result<Self> {
+    pub fn start(dir: &Path, address: &str, keys: [&str; 2]) -> Result<Self> {
+        Self::start_with(dir, address, keys, &[])
+    }
+
+    /// The same, but nobody has the permission to write.
+    pub fn start_read_only(dir: &Path, address: &str, keys: [&str; 2]) -> Result<Self> {
+        Self::start_with(dir, address, keys, &["--readonly"])
+    }
+
+    fn start_with(dir: &Path, address: &str, keys: [&str; 2], options: &[&str]) -> Result<Self> {
+        let [access, secret] = keys;
         let mut step = Step::new("the S3 server".into());
         let tools = Tools::ensure(&Paths::from_env()?, &mut step, &["versitygw"]);
         step.finish(tools.is_ok());
         let mut server = Command::new(tools?.dir("versitygw").join("versitygw"));
         server.args(["--access", access, "--secret", secret, "--port", address]);
-        server.args(["--quiet", "posix"]);
+        server.args(options).args(["--quiet", "posix"]);
         Self::run(server, dir, address)
     }
 
-    /// The same by MinIO, which makes several files of an object.
+    /// As `start`, by MinIO, which makes several files of an object.
     pub fn start_minio(dir: &Path, address: &str, [access, secret]: [&str; 2]) -> Result<Self> {
         let programs = conda::install(&Paths::from_env()?, "minio-server", MINIO_VERSION)?;
         let mut server = Command::new(programs.join("minio"));

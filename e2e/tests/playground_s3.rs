@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
-use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::thread;
@@ -14,11 +12,12 @@ use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground, binary, memory_peak};
 use curve_e2e::posix;
 use curve_e2e::random::Random;
-use curve_e2e::s3_proxy::S3Proxy;
+use curve_e2e::s3_proxy::{S3Proxy, with_wrong_clock};
 use curve_e2e::s3_server::{S3Server, env};
 
 const MINIO: &str = "127.0.0.1:19020";
 const VERSITYGW: &str = "127.0.0.1:19021";
+const READ_ONLY: &str = "127.0.0.1:19022";
 const KEYS: [&str; 2] = ["curve", "first secret"];
 const SEED: u64 = 1;
 /// What files begin with: nothing, less than a page, units of checksums and blocks, and a bit more.
@@ -37,7 +36,7 @@ fn what_was_synced_is_read_whatever_the_server_answers() -> Result<()> {
     let versitygw = S3Server::start(&directory.path.join("versitygw"), VERSITYGW, KEYS)?;
     let playground = Playground::start_with_files(&directory)?;
     minio.make_bucket("direct")?;
-    unusable_buckets_are_refused(&playground, &minio.endpoint())?;
+    unusable_buckets_are_refused(&playground, &directory.path, &minio.endpoint())?;
 
     let try_one = |server: &S3Server, name: &str, endpoint: &str| {
         keeps_files(&playground, &directory.path.join(name), name, endpoint)?;
@@ -59,10 +58,14 @@ fn what_was_synced_is_read_whatever_the_server_answers() -> Result<()> {
     playground.stop()
 }
 
-fn unusable_buckets_are_refused(playground: &Playground, endpoint: &str) -> Result<()> {
+fn unusable_buckets_are_refused(playground: &Playground, dir: &Path, endpoint: &str) -> Result<()> {
+    let read_only = S3Server::start_read_only(&dir.join("read-only"), READ_ONLY, KEYS)?;
+    read_only.make_bucket("direct")?;
+    let denying = &*read_only.endpoint();
     let late = &*with_wrong_clock(MINIO)?;
     let cases = [
         (late, KEYS, "direct", "(RequestTimeTooSkewed)"),
+        (denying, KEYS, "direct", "(AccessDenied)"),
         (endpoint, KEYS, "missing", "The specified bucket does not exist (NoSuchBucket)"),
         (endpoint, ["curve", "wrong secret"], "direct", "(SignatureDoesNotMatch)"),
         (endpoint, ["nobody", "first secret"], "direct", "(InvalidAccessKeyId)"),
@@ -73,31 +76,6 @@ fn unusable_buckets_are_refused(playground: &Playground, endpoint: &str) -> Resu
         ensure!(format!("{refused:#}").contains(reason), "{reason}: {refused:#}");
     }
     Ok(())
-}
-
-/// An endpoint from which requests get to a server as if their sender's clock were a century ahead.
-fn with_wrong_clock(server: &'static str) -> Result<String> {
-    const DATE: &[u8] = b"x-amz-date: 20";
-    let forward = move |mut client: TcpStream| -> io::Result<()> {
-        let (mut server, mut buffer) = (TcpStream::connect(server)?, [0; 8192]);
-        let (mut answers, mut back) = (server.try_clone()?, client.try_clone()?);
-        thread::spawn(move || io::copy(&mut answers, &mut back));
-        while let len @ 1.. = client.read(&mut buffer)? {
-            if let Some(at) = buffer[..len].windows(DATE.len()).position(|found| found == DATE) {
-                buffer[at + DATE.len() - 1] = b'1';
-            }
-            server.write_all(&buffer[..len])?;
-        }
-        Ok(())
-    };
-    let listener = TcpListener::bind("127.0.0.1:0")?;
-    let endpoint = format!("http://{}", listener.local_addr()?);
-    thread::spawn(move || {
-        for client in listener.incoming().flatten() {
-            thread::spawn(move || forward(client));
-        }
-    });
-    Ok(endpoint)
 }
 
 /// The file system has the name of its bucket, and is deleted in the end.
