@@ -78,6 +78,21 @@ pub fn wait_field(
     })
 }
 
+/// Waits until what kubectl prints holds all of `words`.
+pub fn wait_words(args: &[&str], words: &[&str], timeout: Duration) -> Result<()> {
+    wait::until(&format!("{words:?} from kubectl {}", args.join(" ")), timeout, || {
+        let found = run(args).map_err(|error| error.to_string())?;
+        if words.iter().all(|word| found.contains(word)) { Ok(()) } else { Err(found) }
+    })
+}
+
+/// Waits until the events of the objects of that name hold all of `words`.
+pub fn wait_event(namespace: &str, name: &str, words: &[&str], timeout: Duration) -> Result<()> {
+    let (field, path) = (format!("involvedObject.name={name}"), "jsonpath={.items[*].message}");
+    let args = ["-n", namespace, "get", "events", "--field-selector", &field, "-o", path];
+    wait_words(&args, words, timeout)
+}
+
 /// What the tests look at in a pod.
 #[derive(Debug)]
 pub struct Pod {

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
+use serde_json::Value;
 
 use crate::{engine, kubectl, wait};
 
@@ -34,14 +35,25 @@ spec:
 
 /// A pod that sleeps with the claim at /data (Filesystem) or /dev/data (Block), on `node` if given.
 pub fn pod(namespace: &str, name: &str, claim: &str, mode: &str, node: Option<&str>) -> Result<()> {
+    let place = node.map_or_else(String::new, |node| {
+        format!("  nodeSelector: {{kubernetes.io/hostname: {node}}}\n")
+    });
+    pod_with(namespace, name, claim, mode, &place)
+}
+
+/// One with the claim at /data that runs as `user`, and has `group` as its `fsGroup`.
+pub fn pod_of_user(namespace: &str, name: &str, claim: &str, user: u32, group: u32) -> Result<()> {
+    let context = format!("  securityContext: {{runAsUser: {user}, fsGroup: {group}}}\n");
+    pod_with(namespace, name, claim, "Filesystem", &context)
+}
+
+/// `more` are lines of its spec.
+fn pod_with(namespace: &str, name: &str, claim: &str, mode: &str, more: &str) -> Result<()> {
     let volume = if mode == "Block" {
         "volumeDevices: [{name: data, devicePath: /dev/data}]"
     } else {
         "volumeMounts: [{name: data, mountPath: /data}]"
     };
-    let place = node.map_or_else(String::new, |node| {
-        format!("  nodeSelector: {{kubernetes.io/hostname: {node}}}\n")
-    });
     kubectl::apply(&format!(
         "apiVersion: v1
 kind: Pod
@@ -49,7 +61,7 @@ metadata: {{name: {name}, namespace: {namespace}}}
 spec:
   terminationGracePeriodSeconds: 1
   restartPolicy: Never
-{place}  containers:
+{more}  containers:
   - name: work
     image: {IMAGE}
     imagePullPolicy: Never
@@ -89,6 +101,21 @@ pub fn start(namespace: &str, name: &str, mode: &str, size: &str) -> Result<()> 
 pub fn delete_pod(namespace: &str, name: &str) -> Result<()> {
     kubectl::run(&["-n", namespace, "delete", "pod", name, "--timeout=120s"])?;
     Ok(())
+}
+
+/// Bytes that a pod's volume has in all, used and available, as kubelet last heard from the driver.
+pub fn volume_stats(namespace: &str, pod: &str) -> Result<[u64; 3]> {
+    let path = format!("/api/v1/nodes/{}/proxy/stats/summary", engine::node_of(namespace, pod)?);
+    let summary: Value = serde_json::from_str(&kubectl::run(&["get", "--raw", &path])?)?;
+    let pods = summary["pods"].as_array().into_iter().flatten();
+    let stats = pods
+        .filter(|found| found["podRef"]["namespace"] == namespace && found["podRef"]["name"] == pod)
+        .filter_map(|found| found["volume"].as_array())
+        .flatten()
+        .find(|volume| volume["name"] == "data")
+        .context("kubelet has not measured the volume")?;
+    let bytes = |key: &str| stats[key].as_u64().with_context(|| format!("no {key} in {stats}"));
+    Ok([bytes("capacityBytes")?, bytes("usedBytes")?, bytes("availableBytes")?])
 }
 
 /// Sum of the first `mib` MiB of a file or device of the pod, read from the volume and not from the

@@ -1,11 +1,13 @@
 //! Pods that share directories of a file system, on the local cluster: a CurveCluster of its own with
 //! metaservers, from its making to its destruction.
 
+use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use curve_e2e::kubectl::Namespace;
 use curve_e2e::playground::Directory;
+use curve_e2e::s3_proxy::with_wrong_clock;
 use curve_e2e::s3_server::S3Server;
 use curve_e2e::{engine, kubectl, wait, workload};
 
@@ -16,7 +18,11 @@ const BACK: Duration = Duration::from_secs(60);
 
 /// Where this machine is in the cluster's network.
 const S3_ADDRESS: &str = "10.77.0.254:19000";
+const READ_ONLY_ADDRESS: &str = "10.77.0.254:19001";
 const KEYS: [&str; 2] = ["curve", "secret"];
+
+/// Pods with volumes that are written by hand, each with a claim of its own name.
+const BY_HAND: [&str; 3] = ["whole", "part", "odd"];
 
 /// The smallest cluster with a file system, and a class of directories in it.
 fn cluster(ns: &str) -> String {
@@ -57,57 +63,70 @@ spec:
     )
 }
 
-/// All of the file system, written by hand and only to be read.
-fn whole(ns: &str) -> String {
+/// A directory of the file system as a volume that is written by hand, and its claim.
+fn by_hand(ns: &str, name: &str, directory: Option<&str>, mode: &str, option: &str) -> String {
+    let directory = directory.map_or_else(String::new, |path| format!(", directory: {path}"));
     format!(
         "apiVersion: v1
 kind: PersistentVolume
-metadata: {{name: {ns}-whole}}
+metadata: {{name: {ns}-{name}}}
 spec:
-  accessModes: [ReadOnlyMany]
+  accessModes: [{mode}]
   capacity: {{storage: 1Gi}}
-  claimRef: {{namespace: {ns}, name: whole}}
+  claimRef: {{namespace: {ns}, name: {name}}}
   persistentVolumeReclaimPolicy: Retain
   storageClassName: ''
-  mountOptions: [noatime]
+  mountOptions: [{option}]
   csi:
     driver: file.csi.curve.io
-    volumeHandle: {ns}-whole
-    volumeAttributes: {{cluster: {ns}/files, fileSystem: shared}}
+    volumeHandle: {ns}-{name}
+    volumeAttributes: {{cluster: {ns}/files, fileSystem: shared{directory}}}
 ---
 apiVersion: v1
 kind: PersistentVolumeClaim
-metadata: {{name: whole, namespace: {ns}}}
+metadata: {{name: {name}, namespace: {ns}}}
 spec:
-  accessModes: [ReadOnlyMany]
+  accessModes: [{mode}]
   storageClassName: ''
-  volumeName: {ns}-whole
+  volumeName: {ns}-{name}
   resources: {{requests: {{storage: 1Gi}}}}
 "
     )
 }
 
-/// Another file system, whose blocks are in a bucket, and a directory in it.
-fn archive(ns: &str, endpoint: &str) -> String {
-    let [access_key, secret_key] = KEYS;
+fn secret(ns: &str, name: &str, [access_key, secret_key]: [&str; 2]) -> String {
     format!(
         "apiVersion: v1
 kind: Secret
-metadata: {{name: archive, namespace: {ns}}}
+metadata: {{name: {name}, namespace: {ns}}}
 stringData: {{AWS_ACCESS_KEY_ID: {access_key}, AWS_SECRET_ACCESS_KEY: {secret_key}}}
----
-apiVersion: curve.io/v1alpha1
+"
+    )
+}
+
+/// Another file system, whose blocks are in a bucket.
+fn in_bucket(ns: &str, name: &str, endpoint: &str, bucket: &str, secret: &str) -> String {
+    format!(
+        "apiVersion: curve.io/v1alpha1
 kind: CurveFileSystem
-metadata: {{name: archive, namespace: {ns}}}
+metadata: {{name: {name}, namespace: {ns}}}
 spec:
   cluster: files
+  quota: 64Mi
   deletionPolicy: Destroy
-  data: {{s3: {{bucket: files, endpoint: '{endpoint}', credentialsSecret: archive}}}}
----
-apiVersion: storage.k8s.io/v1
+  data: {{s3: {{bucket: {bucket}, endpoint: '{endpoint}', credentialsSecret: {secret}}}}}
+"
+    )
+}
+
+/// A directory that may take more than its file system, of a class whose capacity the scheduler looks at.
+fn archive(ns: &str) -> String {
+    format!(
+        "apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata: {{name: {ns}-archive}}
 provisioner: file.csi.curve.io
+volumeBindingMode: WaitForFirstConsumer
 parameters: {{cluster: {ns}/files, fileSystem: archive}}
 ---
 apiVersion: v1
@@ -121,37 +140,87 @@ spec:
     )
 }
 
+/// Waits until the message of a file system's condition holds `words`.
+fn wait_message(ns: &str, name: &str, condition: &str, words: &str) -> Result<()> {
+    let path = format!(r#"jsonpath={{.status.conditions[?(@.type=="{condition}")].message}}"#);
+    kubectl::wait_words(&["-n", ns, "get", "curvefilesystem", name, "-o", &path], &[words], SOON)
+}
+
+/// Waits until they are gone.
+fn delete(ns: &str, kind: &str, names: &[&str]) -> Result<()> {
+    let args = ["-n", ns, "delete", "--ignore-not-found", "--timeout=240s", kind];
+    kubectl::run(&[&args[..], names].concat()).map(drop)
+}
+
 #[test]
 fn pods_on_two_nodes_share_a_directory() -> Result<()> {
     let namespace = Namespace::create("csi-files")?;
     let ns = &namespace.0;
     kubectl::apply(&cluster(ns))?;
+    kubectl::apply(&secret(ns, "keys", KEYS))?;
+    let directory = Directory::create("archive")?;
+    let server = S3Server::start(&directory.path, S3_ADDRESS, KEYS)?;
+    server.make_bucket("files")?;
     let phase = "{.status.phase}";
     kubectl::wait_field(ns, "curvefilesystem/shared", phase, "Ready", READY)?;
-    kubectl::apply(&whole(ns))?;
-    for (pod, claim, node) in
-        [("one", "shared", "node1"), ("two", "shared", "node2"), ("whole", "whole", "node2")]
-    {
+    kubectl::apply(&by_hand(ns, "whole", None, "ReadOnlyMany", "noatime"))?;
+    kubectl::apply(&by_hand(ns, "odd", None, "ReadWriteMany", "nolock"))?;
+    for (pod, claim, node) in [
+        ("one", "shared", "node1"),
+        ("two", "shared", "node2"),
+        ("whole", "whole", "node2"),
+        ("odd", "odd", "node1"),
+    ] {
         workload::pod(ns, pod, claim, "Filesystem", Some(node))?;
     }
+    unusable_buckets_are_refused(ns, &directory.path, &server.endpoint())?;
     for pod in ["one", "two", "whole"] {
         workload::wait_running(ns, pod)?;
     }
+    let known = ["nolock", "is no mount option", "they are rw, ro, nosuid"];
+    kubectl::wait_event(ns, "odd", &known, SOON)?;
     shares(ns)?;
     is_limited(ns)?;
-    outlives_its_metaservers(ns)?;
-    outlives_its_agents(ns)?;
-    may_be_in_a_bucket(ns)?;
+    gives_a_part_to_a_group(ns)?;
+    keeps_a_lock(ns, || {
+        outlives_its_metaservers(ns)?;
+        outlives_its_agents(ns)
+    })?;
+    may_be_in_a_bucket(ns, &server.endpoint())?;
+    ensure!(server.objects("files")?.len() == 1);
+    is_destroyed_once_unused(ns)?;
+    server.wait_empty("files", SOON)?;
+    is_measured(ns)?;
 
-    for pod in ["one", "two", "whole"] {
-        workload::delete_pod(ns, pod)?;
+    delete(ns, "pod", &[&BY_HAND[..], &["one", "two"]].concat())?;
+    delete(ns, "pvc", &[&BY_HAND[..], &["shared"]].concat())?;
+    for name in BY_HAND {
+        kubectl::run(&["delete", "pv", &format!("{ns}-{name}")])?;
     }
-    kubectl::run(&["-n", ns, "delete", "pvc", "shared", "whole", "--timeout=120s"])?;
-    kubectl::run(&["delete", "pv", &format!("{ns}-whole")])?;
     kubectl::run(&["delete", "storageclass", ns])?;
-    kubectl::run(&["-n", ns, "delete", "curvefilesystem", "shared", "--timeout=60s"])?;
-    kubectl::run(&["-n", ns, "delete", "curvecluster", "files", "--timeout=240s"])?;
-    Ok(())
+    keeps_its_name(ns, &server.endpoint())?;
+    delete(ns, "curvecluster", &["files"])
+}
+
+fn unusable_buckets_are_refused(ns: &str, dir: &Path, endpoint: &str) -> Result<()> {
+    let read_only = S3Server::start_read_only(&dir.join("read-only"), READ_ONLY_ADDRESS, KEYS)?;
+    read_only.make_bucket("files")?;
+    let (denying, late) = (&*read_only.endpoint(), &*with_wrong_clock(S3_ADDRESS)?);
+    kubectl::apply(&secret(ns, "wrong", ["curve", "guessed"]))?;
+    let cases = [
+        ("no-bucket", endpoint, "missing", "keys", "(NoSuchBucket)"),
+        ("wrong-keys", endpoint, "files", "wrong", "(SignatureDoesNotMatch)"),
+        ("no-permission", denying, "files", "keys", "(AccessDenied)"),
+        ("wrong-clock", late, "files", "keys", "(RequestTimeTooSkewed)"),
+        ("no-secret", endpoint, "files", "missing", "there is no Secret missing here"),
+    ];
+    for (name, endpoint, bucket, secret, _) in cases {
+        kubectl::apply(&in_bucket(ns, name, endpoint, bucket, secret))?;
+    }
+    for (name, .., reason) in cases {
+        wait_message(ns, name, "Ready", reason)?;
+    }
+    delete(ns, "curvefilesystem", &cases.map(|(name, ..)| name))
 }
 
 fn shares(ns: &str) -> Result<()> {
@@ -161,13 +230,6 @@ fn shares(ns: &str) -> Result<()> {
     ensure!(volumes == "here\n", "all of it has {volumes:?}");
     ensure!(kubectl::exec(ns, "whole", "touch /data/new").is_err(), "it is read-only");
     kubectl::exec(ns, "one", "grep ' /data .*nodiratime' /proc/mounts")?;
-
-    let locked = "flock -n /data/a/file -c true";
-    kubectl::exec(ns, "one", "flock /data/a/file sleep 10 >/dev/null 2>&1 & sleep 1")?;
-    ensure!(kubectl::exec(ns, "two", locked).is_err(), "the lock is taken");
-    wait::until("the lock to be free", SOON, || {
-        kubectl::exec(ns, "two", locked).map_err(|error| error.to_string())
-    })?;
     Ok(())
 }
 
@@ -188,14 +250,46 @@ fn is_limited(ns: &str) -> Result<()> {
         }
     })?;
     kubectl::exec(ns, "two", fill)?;
-    for (quota, is_set) in [("8Mi", "False"), ("512Mi", "True")] {
+    for (quota, told) in [("8Mi", "quota is 8 MiB: the files have more"), ("512Mi", "512Mi")] {
         let patch = format!(r#"{{"spec":{{"quota":"{quota}"}}}}"#);
         kubectl::run(&["-n", ns, "patch", "curvefilesystem/shared", "--type=merge", "-p", &patch])?;
-        let condition = r#"{.status.conditions[?(@.type=="QuotaSet")].status}"#;
-        kubectl::wait_field(ns, "curvefilesystem/shared", condition, is_set, SOON)?;
+        wait_message(ns, "shared", "QuotaSet", told)?;
     }
     ensure!(kubectl::exec(ns, "whole", size)?.trim() == "512");
     Ok(())
+}
+
+/// A directory that is root's alone is all that a pod sees, and its `fsGroup` lets it write there.
+fn gives_a_part_to_a_group(ns: &str) -> Result<()> {
+    kubectl::exec(ns, "one", "mkdir -m 700 /data/part && touch /data/part/old")?;
+    let path = kubectl::exec(ns, "whole", "cd /data && echo /volumes/$(ls volumes)/part")?;
+    kubectl::apply(&by_hand(ns, "part", Some(path.trim()), "ReadWriteMany", "noatime"))?;
+    workload::pod_of_user(ns, "part", "part", 1000, 2000)?;
+    workload::wait_running(ns, "part")?;
+    let seen = kubectl::exec(ns, "part", "echo more >>/data/old && touch /data/new && ls /data")?;
+    ensure!(seen == "new\nold\n", "the part has {seen:?}");
+    let owners = kubectl::exec(ns, "two", "stat -c %u:%g /data/part/old /data/part/new")?;
+    ensure!(owners == "0:2000\n1000:2000\n", "{owners}");
+    Ok(())
+}
+
+/// What one pod has locked, the other gets when that lets go of it, whatever happens `meanwhile`.
+fn keeps_a_lock(ns: &str, meanwhile: impl FnOnce() -> Result<()>) -> Result<()> {
+    let succeeds = |pod: &str, script: &str| {
+        let run = || kubectl::exec(ns, pod, script).map_err(|error| error.to_string());
+        wait::until(script, SOON, run)
+    };
+    let hold = "touch /tmp/held; while test -e /tmp/held; do sleep 1; done";
+    kubectl::exec(ns, "one", &format!("flock /data/a/lock -c '{hold}' >/dev/null 2>&1 &"))?;
+    succeeds("one", "test -e /tmp/held")?;
+    // Other failures have other codes.
+    let take = "flock --nonblock --conflict-exit-code 42 /data/a/lock true";
+    let is_taken = || kubectl::exec(ns, "two", &format!("{take}; test $? = 42"));
+    is_taken().context("the lock is taken")?;
+    meanwhile()?;
+    is_taken().context("the lock is still taken")?;
+    kubectl::exec(ns, "one", "rm /tmp/held")?;
+    succeeds("two", take).map(drop)
 }
 
 fn outlives_its_metaservers(ns: &str) -> Result<()> {
@@ -221,19 +315,41 @@ fn outlives_its_agents(ns: &str) -> Result<()> {
     })
 }
 
-fn may_be_in_a_bucket(ns: &str) -> Result<()> {
-    let directory = Directory::create("archive")?;
-    let server = S3Server::start(&directory.path, S3_ADDRESS, KEYS)?;
-    server.make_bucket("files")?;
-    kubectl::apply(&archive(ns, &server.endpoint()))?;
+fn may_be_in_a_bucket(ns: &str, endpoint: &str) -> Result<()> {
+    kubectl::apply(&in_bucket(ns, "archive", endpoint, "files", "keys"))?;
     kubectl::wait_field(ns, "curvefilesystem/archive", "{.status.phase}", "Ready", SOON)?;
+    kubectl::apply(&archive(ns))?;
+    let path = format!(r#"jsonpath={{.items[?(@.storageClassName=="{ns}-archive")].capacity}}"#);
+    kubectl::wait_words(&["get", "csistoragecapacities", "-A", "-o", &path], &["64Mi"], SOON)?;
     workload::pod(ns, "archivist", "archive", "Filesystem", None)?;
     workload::wait_running(ns, "archivist")?;
-    kubectl::exec(ns, "archivist", "echo kept >/data/file && sync /data/file")?;
-    ensure!(server.objects("files")?.len() == 1);
+    kubectl::exec(ns, "archivist", "echo kept >/data/file && sync /data/file").map(drop)
+}
+
+fn is_destroyed_once_unused(ns: &str) -> Result<()> {
+    kubectl::run(&["-n", ns, "delete", "curvefilesystem", "archive", "--wait=false"])?;
+    let volume = kubectl::field(ns, "pvc/archive", "{.spec.volumeName}")?;
+    wait_message(ns, "archive", "Ready", &format!("still lie in this file system ({volume})"))?;
+    ensure!(kubectl::exec(ns, "archivist", "cat /data/file")? == "kept\n");
     workload::delete_pod(ns, "archivist")?;
-    kubectl::run(&["-n", ns, "delete", "pvc", "archive", "--timeout=120s"])?;
+    delete(ns, "pvc", &["archive"])?;
     kubectl::run(&["delete", "storageclass", &format!("{ns}-archive")])?;
-    kubectl::run(&["-n", ns, "delete", "curvefilesystem", "archive", "--timeout=120s"])?;
-    server.wait_empty("files", SOON)
+    delete(ns, "curvefilesystem", &["archive"])
+}
+
+/// Kubelet asks every minute or two, so this comes long after `is_limited` has filled the directory.
+fn is_measured(ns: &str) -> Result<()> {
+    wait::until("kubelet to know the volume's use", READY, || {
+        let bytes = workload::volume_stats(ns, "one").map_err(|error| error.to_string())?;
+        let nearest_mib = bytes.map(|bytes| (bytes + (1 << 19)) >> 20);
+        if nearest_mib == [64, 48, 16] { Ok(()) } else { Err(format!("{bytes:?}")) }
+    })
+}
+
+/// Its files are retained, and no file system of that name can be elsewhere.
+fn keeps_its_name(ns: &str, endpoint: &str) -> Result<()> {
+    delete(ns, "curvefilesystem", &["shared"])?;
+    kubectl::apply(&in_bucket(ns, "shared", endpoint, "files", "keys"))?;
+    wait_message(ns, "shared", "Ready", "but the files of shared are in pool default")?;
+    delete(ns, "curvefilesystem", &["shared"])
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use curve_e2e::{engine, kubectl, kubectl::Namespace, wait};
+use curve_e2e::{engine, kubectl, kubectl::Namespace};
 
 const READY: Duration = Duration::from_secs(120);
 const REFUSED: Duration = Duration::from_secs(90);
@@ -40,14 +40,7 @@ spec:
 
     /// Waits for an event of the claim that holds all of `words`.
     fn wait_event(&self, words: &[&str]) -> Result<()> {
-        let ns = &self.namespace.0;
-        wait::until(&format!("an event with {words:?}"), REFUSED, || {
-            let path = "jsonpath={.items[*].message}";
-            let field = "involvedObject.name=data";
-            let args = ["-n", ns, "get", "events", "--field-selector", field, "-o", path];
-            let events = kubectl::run(&args).map_err(|error| error.to_string())?;
-            if words.iter().all(|word| events.contains(word)) { Ok(()) } else { Err(events) }
-        })
+        kubectl::wait_event(&self.namespace.0, "data", words, REFUSED)
     }
 }
 
