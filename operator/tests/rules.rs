@@ -199,15 +199,16 @@ fn the_range_of_an_overcommit_is_in_the_schema() {
     assert_eq!(found, (&default, &minimum, &maximum));
 }
 
+fn file_system(data: Value) -> Value {
+    json!({
+        "apiVersion": "curve.io/v1alpha1", "kind": "CurveFileSystem",
+        "metadata": {"name": "shared", "namespace": "curve"},
+        "spec": {"cluster": "demo", "data": data, "deletionPolicy": "Retain"},
+    })
+}
+
 #[test]
 fn the_files_of_a_file_system_are_in_one_place_that_stays() {
-    let file_system = |data: Value| {
-        json!({
-            "apiVersion": "curve.io/v1alpha1", "kind": "CurveFileSystem",
-            "metadata": {"name": "shared", "namespace": "curve"},
-            "spec": {"cluster": "demo", "data": data, "deletionPolicy": "Retain"},
-        })
-    };
     let bucket = json!({"bucket": "files", "credentialsSecret": "keys"});
     let good = [json!({}), json!({"pool": "fast"}), json!({"s3": bucket})].map(file_system);
     for (n, new) in good.iter().enumerate() {
@@ -217,4 +218,26 @@ fn the_files_of_a_file_system_are_in_one_place_that_stays() {
     }
     let both = file_system(json!({"pool": "fast", "s3": bucket}));
     assert!(refusals("CurveFileSystem", &both, None)[0].contains("choose one of them"));
+}
+
+#[test]
+fn a_cache_has_a_least_size_and_may_change_with_the_mount_options() {
+    let with = |memory: &str, option: &str| {
+        let mut object = file_system(json!({}));
+        object["spec"]["cache"] = json!({"memory": memory});
+        object["spec"]["mountOptions"] = json!([option]);
+        object
+    };
+    let (old, new) = (with("2Gi", "noatime"), with("256Mi", "actimeo=5"));
+    assert_eq!(refusals("CurveFileSystem", &new, Some(&old)), [] as [&str; 0]);
+    let small = with("255Mi", "noatime");
+    assert_eq!(refusals("CurveFileSystem", &small, None), ["memory must be 256Mi or more"]);
+}
+
+#[test]
+fn the_mount_options_of_a_file_system_are_in_the_schema() {
+    let schema = schema("CurveFileSystem");
+    let options = &schema["properties"]["spec"]["properties"]["mountOptions"];
+    let pattern = options["items"]["pattern"].as_str().expect("a pattern");
+    assert!(pattern.contains("|noatime|") && pattern.contains("|actimeo="), "{pattern}");
 }
