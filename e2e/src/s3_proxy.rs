@@ -22,8 +22,6 @@ use tokio::runtime::Runtime;
 
 use crate::random::Random;
 
-/// One of so many requests meets a fault.
-const SHARE: u64 = 4;
 const DELAY: Duration = Duration::from_secs(1);
 /// For what was answered so far to leave this process.
 const SENT: Duration = Duration::from_millis(1);
@@ -56,14 +54,14 @@ pub struct S3Proxy {
 }
 
 impl S3Proxy {
-    /// `server` is an address.
-    pub fn start(server: &str, seed: u64) -> Result<Self> {
+    /// `server` is an address. One of `share` requests meets a fault.
+    pub fn start(server: &str, share: u64, seed: u64) -> Result<Self> {
         let runtime = Runtime::new()?;
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0"))?;
         let address = listener.local_addr()?;
         let none = [&ANY[..], &UPLOAD, &DOWNLOAD].concat().into_iter().map(|fault| (fault, 0));
         let chance = Mutex::new((Random(seed), none.collect()));
-        let way = Arc::new(Way { server: server.to_owned(), chance });
+        let way = Arc::new(Way { server: server.to_owned(), share, chance });
         runtime.spawn(serve(listener, way.clone()));
         Ok(Self { address, way, _runtime: runtime })
     }
@@ -92,6 +90,7 @@ async fn serve(listener: TcpListener, way: Arc<Way>) {
 /// What is between a client and the server.
 struct Way {
     server: String,
+    share: u64,
     /// With how often each fault was.
     chance: Mutex<(Random, BTreeMap<Fault, u64>)>,
 }
@@ -152,7 +151,7 @@ impl Way {
         };
         let mut chance = self.chance.lock().unwrap_or_else(PoisonError::into_inner);
         let (random, counts) = &mut *chance;
-        if random.below(SHARE) > 0 {
+        if random.below(self.share) > 0 {
             return None;
         }
         let fault = *ANY.iter().chain(more).min_by_key(|fault| counts[*fault])?;

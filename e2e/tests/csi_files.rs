@@ -337,7 +337,7 @@ fn is_destroyed_once_unused(ns: &str) -> Result<()> {
     delete(ns, "curvefilesystem", &["archive"])
 }
 
-/// Kubelet asks every minute or two, so this comes long after `is_limited` has filled the directory.
+/// Kubelet asks only now and then, so this comes long after `is_limited` has filled the directory.
 fn is_measured(ns: &str) -> Result<()> {
     wait::until("kubelet to know the volume's use", READY, || {
         let bytes = workload::volume_stats(ns, "one").map_err(|error| error.to_string())?;

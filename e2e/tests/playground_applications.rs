@@ -11,9 +11,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground, run};
+use curve_e2e::s3_proxy::S3Proxy;
 use curve_e2e::s3_server::{S3Server, env};
 use curve_e2e::wait;
+use curve_types::{ChunkIndex, ChunkKey, Ino, chunk_shard};
 use nix::unistd::{User, chown};
+use serde_json::Value;
 use xtask::crates;
 use xtask::paths::Paths;
 
@@ -38,11 +41,18 @@ sendfile = 1
 truncate = 1
 write = 1
 ";
-const FSX_SECONDS: u64 = 20;
-const S3_ADDRESS: &str = "127.0.0.1:19010";
-const S3_KEYS: [&str; 2] = ["curve", "secret"];
-/// Between two kills. Each process has two others of its kind, and is back long before the next.
-const KILL_PERIOD: Duration = Duration::from_secs(10);
+const FSX_SECONDS: u64 = 60;
+/// Those of stress-ng's class `filesystem` that use the directory which they are given.
+const STRESSORS: &str = "access chdir chmod chown copy-file dentry dir dirdeep dirmany fallocate fcntl \
+    filename flock fpunch hdd iomix link locka lockf lockofd mknod open rename symlink sync-file touch utime xattr";
+/// Whose source in C comes with a crate that Curve needs.
+const C_PROJECT: (&str, &str) = ("tikv-jemalloc-sys", "jemalloc");
+const S3_ADDRESSES: [&str; 2] = ["127.0.0.1:19010", "127.0.0.1:19011"];
+const S3_KEYS: [&str; 2] = ["curve", "first secret"];
+/// One of so many requests to a bucket. Applications make tens of thousands, and each fault costs up to a second.
+const HARMED: u64 = 50;
+/// Between the kills of a metaserver and a chunkserver, and the next. Both are back long before.
+const KILL_PERIOD: Duration = Duration::from_secs(20);
 const DATABASE_UP: Duration = Duration::from_secs(60);
 /// Before the server is killed, with time for some processes to die.
 const TRANSACTIONS: usize = 300;
@@ -53,50 +63,121 @@ const INSERTS: usize = 25;
 #[test]
 fn applications_find_what_they_wrote_while_processes_die() -> Result<()> {
     let directory = Directory::create("applications")?;
-    let server = S3Server::start(&directory.path, S3_ADDRESS, S3_KEYS)?;
-    server.make_bucket("files")?;
+    let server = S3Server::start(&directory.path, S3_ADDRESSES[0], S3_KEYS)?;
     let playground = Playground::start_with_files(&directory)?;
     playground.curve(&["fs", "create", "pool"])?;
-    let endpoint = server.endpoint();
-    let create = ["fs", "create", "bucket", "--bucket", "files", "--endpoint", &endpoint];
-    playground.curve_with(&env(S3_KEYS), &create)?;
-    let mount = |name, at| Mount::new(&playground, name, directory.path.join(at));
-    let (one, other, bucket) = (mount("pool", "1")?, mount("pool", "2")?, mount("bucket", "3")?);
+    let proxy = create_in_bucket(&playground, &server, "bucket")?;
+    let bucket = Mount::new(&playground, "bucket", directory.path.join("bucket"))?;
+    run_all(&playground, &directory.path, "pool", &[&bucket.at])?;
+    proxy.ensure_harmful()?;
+    playground.curve(&["fs", "check", "bucket"])?;
+    bucket.unmount()?;
+    playground.stop()
+}
 
-    let is_over = AtomicBool::new(false);
+#[test]
+#[ignore = "takes a quarter of an hour"]
+fn so_they_do_in_buckets_of_two_servers_that_answer_wrongly() -> Result<()> {
+    let directory = Directory::create("applications")?;
+    let playground = Playground::start_with_files(&directory)?;
+    let servers = [
+        ("versitygw", S3Server::start as fn(&_, &_, [&_; 2]) -> _),
+        ("minio", S3Server::start_minio),
+    ];
+    for ((name, start), address) in servers.into_iter().zip(S3_ADDRESSES) {
+        let at = directory.path.join(name);
+        let server = start(&at, address, S3_KEYS)?;
+        let proxy = create_in_bucket(&playground, &server, name)?;
+        run_all(&playground, &at, name, &[])?;
+        proxy.ensure_harmful()?;
+    }
+    playground.stop()
+}
+
+/// A file system that has the name of its bucket, and reaches that through the proxy.
+fn create_in_bucket(playground: &Playground, server: &S3Server, name: &str) -> Result<S3Proxy> {
+    server.make_bucket(name)?;
+    let proxy = S3Proxy::start(&server.address, HARMED, 1)?;
+    let create = ["fs", "create", name, "--bucket", name, "--endpoint", &proxy.endpoint()];
+    playground.curve_with(&env(S3_KEYS), &create)?;
+    Ok(proxy)
+}
+
+/// On two new mounts of a file system; fsx runs on `more` mounts as well.
+fn run_all(playground: &Playground, directory: &Path, name: &str, more: &[&Path]) -> Result<()> {
+    let mount = |at| Mount::new(playground, name, directory.join(at));
+    let (one, other, is_over) = (mount("1")?, mount("2")?, AtomicBool::new(false));
+    let timed = |what: &str, work: &dyn Fn() -> Result<()>| {
+        let began = Instant::now();
+        work().with_context(|| format!("{what} in {name}"))?;
+        println!("{what} in {name}: {:.0?}", began.elapsed());
+        anyhow::Ok(())
+    };
     thread::scope(|scope| {
-        let killing = scope.spawn(|| kill_one_after_the_other(&playground, &is_over));
+        let killing = scope.spawn(|| kill_again_and_again(playground, name, &is_over));
         let ran = || {
-            exercise(&directory.path, &[&one.at, &other.at, &bucket.at])?;
-            share_a_database(&one.at, &other.at)?;
-            clone_and_build(&one.at)?;
-            recover_a_database(&directory.path, &one.at, &other.at)
+            timed("fsx", &|| exercise(directory, &[&[&*one.at, &other.at], more].concat()))?;
+            timed("stress-ng", &|| stress(&one.at))?;
+            timed("SQLite", &|| share_a_database(&one.at, &other.at))?;
+            timed("git and make", &|| clone_and_build(directory, &one.at))?;
+            timed("PostgreSQL", &|| recover_a_database(directory, &one.at, &other.at))
         };
         let ran = ran();
         is_over.store(true, Ordering::Relaxed);
         killing.join().expect("no panic").and(ran)
     })?;
-    for name in ["pool", "bucket"] {
-        playground.curve(&["fs", "check", name])?;
-    }
-    [one, other, bucket].into_iter().try_for_each(Mount::unmount)?;
-    playground.stop()
+    playground.curve(&["fs", "check", name])?;
+    [one, other].into_iter().try_for_each(Mount::unmount)
 }
 
-fn kill_one_after_the_other(playground: &Playground, is_over: &AtomicBool) -> Result<()> {
-    let victims = (0..3).flat_map(|n| [format!("metaserver-{n}"), format!("chunkserver-{n}")]);
-    let victims: Vec<String> = victims.collect();
-    for victim in victims.iter().cycle() {
+/// The metaserver that leads a file system's root, and each chunkserver in turn.
+fn kill_again_and_again(playground: &Playground, name: &str, is_over: &AtomicBool) -> Result<()> {
+    for number in (0..3).cycle() {
         let next = Instant::now() + KILL_PERIOD;
+        let leader = wait::until("a leader", KILL_PERIOD, || {
+            leader_of_root(playground, name).map_err(|error| error.to_string())
+        })?;
+        playground.kill_child(&leader)?;
+        playground.kill_child(&format!("chunkserver-{number}"))?;
         while Instant::now() < next {
             if is_over.load(Ordering::Relaxed) {
                 return Ok(());
             }
             thread::sleep(Duration::from_millis(100));
         }
-        playground.kill_child(victim)?;
     }
     Ok(())
+}
+
+/// As long as no copyset was split, they are listed in the order of their shards.
+fn leader_of_root(playground: &Playground, name: &str) -> Result<String> {
+    let ask = |args: &[&str]| -> Result<Vec<Value>> {
+        Ok(serde_json::from_str(&playground.curve(&[args, &["-o", "json"]].concat())?)?)
+    };
+    let volume = ask(&["fs", "show", name])?[0]["id"].as_str().context("an id")?.parse()?;
+    let shard = chunk_shard(ChunkKey { volume, index: ChunkIndex(Ino::ROOT.partition().into()) });
+    let (copysets, mut end) = (ask(&["copyset", "list"])?, 0);
+    let found = copysets.iter().filter(|copyset| copyset["pool"] == "metadata").find(|copyset| {
+        end += copyset["shards"].as_u64().unwrap_or(0);
+        u64::from(shard.0) < end
+    });
+    let replicas =
+        found.and_then(|copyset| copyset["replicas"].as_array()).context("its copyset")?;
+    let leader = replicas.iter().find(|replica| replica["leader"] == true);
+    Ok(leader.and_then(|leader| leader["name"].as_str()).context("nobody leads it")?.to_owned())
+}
+
+/// Each stressor checks what it is answered.
+fn stress(mount: &Path) -> Result<()> {
+    let at = mount.join("stress");
+    fs::create_dir(&at)?;
+    let stressors: Vec<_> =
+        STRESSORS.split_whitespace().map(|name| format!("--{name}=1")).collect();
+    let path = format!("--temp-path={}", at.display());
+    let mut args = vec![&*path, "--verify", "--timeout=15"];
+    args.extend(stressors.iter().map(String::as_str));
+    run("stress-ng", &args)?;
+    Ok(fs::remove_dir_all(at)?)
 }
 
 /// fsx compares all that it reads with what it wrote before, by all the ways that there are. One on each mount.
@@ -150,18 +231,29 @@ fn share_a_database(here: &Path, there: &Path) -> Result<()> {
     Ok(())
 }
 
-/// This project, and one of its crates: git and linkers map files into memory, cargo locks them.
-fn clone_and_build(mount: &Path) -> Result<()> {
-    let (clone, source) = (mount.join("clone"), Paths::from_env()?.repo);
-    let text = clone.to_string_lossy();
-    run("git", &["clone", "--quiet", "--no-local", &source.to_string_lossy(), &text])?;
-    run("git", &["-C", &text, "fsck", "--full"])?;
-    let mut build = Command::new("cargo");
-    build.args(["build", "--quiet", "--locked", "--package", "curve-types"]).current_dir(&clone);
-    let built = build.env("CARGO_TARGET_DIR", clone.join("target")).output()?;
-    ensure!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
-    let status = run("git", &["-C", &text, "status", "--short"])?;
-    ensure!(status.is_empty(), "{status}");
+/// git and linkers map files into memory, `configure` makes and removes thousands, `make` goes by their times.
+fn clone_and_build(directory: &Path, mount: &Path) -> Result<()> {
+    let manifest = Paths::from_env()?.repo.join("Cargo.toml").display().to_string();
+    let host = run("rustc", &["--print", "host-tuple"])?;
+    let args = ["metadata", "--format-version=1", "--locked", "--filter-platform", host.trim()];
+    let all = run("cargo", &[&args[..], &["--manifest-path", &manifest]].concat())?;
+    let all: Value = serde_json::from_str(&all)?;
+    let mut packages = all["packages"].as_array().into_iter().flatten();
+    let found = packages.find(|package| package["name"] == C_PROJECT.0);
+    let found = found.and_then(|package| package["manifest_path"].as_str()).context(C_PROJECT.0)?;
+    let source = Path::new(found).with_file_name(C_PROJECT.1);
+    let script = r#"
+        cp -r "$1" "$2"; cp "$1/../configure/configure" "$2"; cd "$2"
+        git init -q; git add -f .; git -c user.name=test -c user.email=test@localhost commit -qm all
+        git clone -q --no-local "$2" "$3"; cd "$3"; git fsck --full
+        sh configure --with-version=5.3.0-0-g0 --disable-cxx CFLAGS=-O0 >/dev/null
+        make -sj2 build_lib_shared CFLAGS='-O0 -std=gnu11 -fvisibility=hidden'
+        make -q build_lib_shared; git diff --exit-code
+        MALLOC_CONF=stats_print:true LD_PRELOAD="$3/lib/libjemalloc.so" ls 2>&1"#;
+    let paths = [source, directory.join("origin"), mount.join("clone")];
+    let [source, origin, clone] = paths.map(|path| path.display().to_string());
+    let said = run("sh", &["-ec", script, "sh", &source, &origin, &clone])?;
+    ensure!(said.contains("End jemalloc statistics"), "what was built does not run: {said}");
     Ok(())
 }
 

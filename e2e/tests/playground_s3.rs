@@ -20,6 +20,8 @@ const VERSITYGW: &str = "127.0.0.1:19021";
 const READ_ONLY: &str = "127.0.0.1:19022";
 const KEYS: [&str; 2] = ["curve", "first secret"];
 const SEED: u64 = 1;
+/// One of so many requests.
+const HARMED: u64 = 4;
 /// What files begin with: nothing, less than a page, units of checksums and blocks, and a bit more.
 const LENGTHS: [u64; 7] = [0, 1, 65_536, 65_537, 4 << 20, (4 << 20) + 1, 9_500_000];
 const CHANGES: usize = 60;
@@ -44,7 +46,7 @@ fn what_was_synced_is_read_whatever_the_server_answers() -> Result<()> {
     };
     let try_proxy = |server: &S3Server, name: &str| {
         server.make_bucket(name)?;
-        let proxy = S3Proxy::start(&server.address, SEED)?;
+        let proxy = S3Proxy::start(&server.address, HARMED, SEED)?;
         try_one(server, name, &proxy.endpoint())?;
         proxy.ensure_harmful()
     };

@@ -35,7 +35,7 @@ const PACKAGES: &[&str] = &[
     "qemu-utils",
 ];
 /// What the tests run besides: applications that demand much of a file system.
-const APPLICATIONS: &[&str] = &["git", "postgresql", "sqlite3", "stress-ng"];
+const APPLICATIONS: &[&str] = &["git", "make", "postgresql", "sqlite3", "stress-ng"];
 
 fn missing(wanted: &[&'static str]) -> Vec<&'static str> {
     wanted

@@ -241,6 +241,8 @@ evictionHard: {{memory.available: 100Mi, nodefs.available: 1%, imagefs.available
 # Short, with the controller manager's grace period, so that a lost node is noticed in seconds.
 nodeStatusUpdateFrequency: 4s
 nodeLeaseDurationSeconds: 16
+# Tests look at what volumes hold.
+volumeStatsAggPeriod: 15s
 logging: {{verbosity: 1}}
 "
     )
