@@ -202,7 +202,8 @@ impl Playground {
     pub fn ports(&self) -> Result<Vec<Port>> {
         let text = std::fs::read(self.dir.join("playground.json")).context("read the plan")?;
         let plan: Value = serde_json::from_slice(&text).context("parse the plan")?;
-        let children = ["mds", "chunkservers"].into_iter().flat_map(|kind| plan[kind].as_array());
+        let kinds = ["mds", "chunkservers", "metaservers"];
+        let children = kinds.into_iter().flat_map(|kind| plan[kind].as_array());
         let mut found = Vec::new();
         for process in children.flatten().chain([&plan]) {
             let name = process["name"].as_str().unwrap_or(ITSELF);
@@ -225,9 +226,7 @@ impl Playground {
 
     /// A child that says nothing more, with its connections open, until the value goes away.
     pub fn freeze_child(&self, name: &str) -> Result<Frozen> {
-        let pid = self.pid_of(name)?;
-        kill(pid, Signal::SIGSTOP).with_context(|| format!("freeze {name}"))?;
-        Ok(Frozen(pid))
+        Frozen::new(self.pid_of(name)?).with_context(|| format!("freeze {name}"))
     }
 
     /// A child whose host is dead, until the value goes away.
@@ -314,6 +313,13 @@ impl Playground {
 
 /// A process that is stopped, and goes on when this goes away.
 pub struct Frozen(Pid);
+
+impl Frozen {
+    pub fn new(pid: Pid) -> Result<Self> {
+        kill(pid, Signal::SIGSTOP)?;
+        Ok(Self(pid))
+    }
+}
 
 impl Drop for Frozen {
     fn drop(&mut self) {
