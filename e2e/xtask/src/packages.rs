@@ -32,6 +32,7 @@ const PACKAGES: &[&str] = &[
     "fio",
     "fuse3",
     "libnbd-bin",
+    "python3",
     "qemu-utils",
 ];
 /// What the tests run besides: applications that demand much of a file system.

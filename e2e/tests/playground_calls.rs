@@ -1,0 +1,496 @@
+//! The rarer system calls through two mounts of one file system, and what mounts do when they are left alone,
+//! stand still or have no room.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::fs::{self, File, Permissions};
+use std::io::{self, Write};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use curve_e2e::mount::Mount;
+use curve_e2e::playground::{Directory, Frozen, Playground, run};
+use curve_e2e::wait;
+use curve_types::Ino;
+use curve_wire::file::{ENTRIES_MAX, LEASE, TOGETHER_MAX};
+use nix::fcntl::{AT_FDCWD, FallocateFlags, FcntlArg, RenameFlags, fallocate, fcntl, renameat2};
+use nix::libc;
+use nix::mount::{MntFlags, umount2};
+use nix::sys::statvfs::statvfs;
+use nix::unistd::{Whence, close, lseek};
+use rustix::fs::{XattrFlags, getxattr, listxattr, removexattr, setxattr};
+use serde_json::Value;
+
+const NAME: &str = "models";
+const BLOCK: i64 = 4 << 20;
+const GIB: i64 = 1 << 30;
+const SOON: Duration = Duration::from_secs(30);
+/// A mount gives up its leases after five seconds without use.
+const REST: Duration = Duration::from_secs(6);
+const IDLE: Duration = Duration::from_secs(10);
+/// Beyond those two, which are longer than the 15 seconds promised: for the upload itself, on a busy machine.
+const UPLOAD: Duration = Duration::from_secs(3);
+/// Names that a mount makes so that their directory is delegated to it.
+const ALONE: usize = 20;
+
+/// Writes `mapped` at a place of a file, by memory alone.
+const WRITE_MAPPED: &str = "
+import mmap, sys
+with open(sys.argv[1], 'r+b') as file, mmap.mmap(file.fileno(), 0) as memory:
+    at = int(sys.argv[2])
+    memory[at:at + 6] = b'mapped'
+";
+/// Succeeds if a signal ends its `F_SETLKW`.
+const WAIT_FOR_LOCK: &str = "
+import fcntl, signal, sys
+file = open(sys.argv[1], 'r+b')
+signal.signal(signal.SIGALRM, lambda *_: sys.exit(0))
+signal.alarm(1)
+fcntl.lockf(file, fcntl.LOCK_EX)
+sys.exit('it got the lock')
+";
+
+#[test]
+fn calls_do_in_two_mounts_what_linux_and_the_docs_say() -> Result<()> {
+    let directory = Directory::create("calls")?;
+    let playground = Playground::start_with_files(&directory)?;
+    playground.curve(&["fs", "create", NAME])?;
+    let one = Mount::new(&playground, NAME, directory.path.join("one"))?;
+    let other = Mount::new(&playground, NAME, directory.path.join("other"))?;
+    let both = |name: &str| [&one, &other].map(|mount| mount.at.join(name));
+    shown(&playground)?;
+    allocated(both("allocated"))?;
+    punched(both("punched"))?;
+    exchanged(&one.at, &other.at)?;
+    extended(both("extended"))?;
+    sought(&one.at.join("sought"))?;
+    longest_file(both("longest"))?;
+    longest_name(&one.at, &other.at)?;
+    listed(both("listed"))?;
+    mapped(both("mapped"))?;
+    ranges_locked(both("ranges"))?;
+    interrupted(both("interrupted"))?;
+    limited(&playground, &one.at, &other.at)?;
+    not_uploaded(&playground, &one.at)?;
+    left_alone(&one.at, &other)?;
+    unanswered(&one.at, &other)?;
+    name_lost(&playground, &one, &other.at)?;
+    playground.curve(&["fs", "check", NAME])?;
+    [one, other].into_iter().try_for_each(Mount::unmount)?;
+    playground.stop()
+}
+
+#[test]
+fn what_a_fenced_mount_had_to_write_never_gets_into_the_file() -> Result<()> {
+    let directory = Directory::create("fenced")?;
+    let args = ["--device-size", "2Gi", "--mds", "1", "--metaservers", "3", "--s3", "embedded"];
+    let playground = Playground::start(&directory, &args)?;
+    playground.curve(&["fs", "create", NAME])?;
+    let mount = |at: &str| Mount::new(&playground, NAME, directory.path.join(at));
+    let mut old = mount("place")?;
+    let path = old.at.join("file");
+    // From now on it has numbers for blocks, and no bucket refuses it.
+    fs::write(&path, "first")?;
+    // By another process: whatever this one starts would close the file, and so write it.
+    let mut writer = Command::new("dd");
+    writer.args(["bs=4096", "conv=notrunc,fsync"]).arg(format!("of={}", path.display()));
+    let mut writer = writer.stdin(Stdio::piped()).spawn()?;
+    let mut input = writer.stdin.take().context("its stdin")?;
+    input.write_all(b"too late")?;
+    wait_for_len(&path, 8, SOON)?;
+    umount2(&old.at, MntFlags::MNT_DETACH)?;
+    let frozen = Frozen::new(old.pid())?;
+    let next = mount("place")?;
+    ensure!(fs::read(&path)? == b"first", "nothing was left to write");
+    fs::write(&path, "in time")?;
+    next.unmount()?;
+    drop((frozen, input));
+    ensure!(!writer.wait()?.success(), "its fsync has succeeded");
+    wait::until("the mount to end", SOON, || {
+        old.process.try_wait().ok().flatten().ok_or_else(|| "it goes on".to_owned())
+    })?;
+    let reader = mount("reader")?;
+    ensure!(fs::read(reader.at.join("file"))? == b"in time");
+    reader.unmount()?;
+    playground.stop()
+}
+
+#[track_caller]
+fn fails<T: Debug, E: Into<io::Error>>(outcome: Result<T, E>, errno: i32) -> Result<()> {
+    let (outcome, at) = (outcome.map_err(Into::<io::Error>::into), std::panic::Location::caller());
+    let found = outcome.as_ref().err().and_then(io::Error::raw_os_error);
+    ensure!(found == Some(errno), "{at}: {outcome:?}, not {}", io::Error::from_raw_os_error(errno));
+    Ok(())
+}
+
+fn open(path: &Path) -> io::Result<File> {
+    File::options().read(true).write(true).create(true).truncate(false).open(path)
+}
+
+fn make_files(directory: &Path, kind: &str, count: usize) -> io::Result<()> {
+    (0..count).try_for_each(|n| File::create_new(directory.join(format!("{kind} {n}"))).map(drop))
+}
+
+fn wait_for_len(path: &Path, len: u64, timeout: Duration) -> Result<()> {
+    wait::until("what was written", timeout, || match fs::metadata(path) {
+        Ok(found) if found.len() == len => Ok(()),
+        found => Err(format!("{found:?}")),
+    })
+}
+
+fn shown(playground: &Playground) -> Result<()> {
+    let text = playground.curve(&["fs", "show", NAME])?;
+    ensure!(text.contains(NAME) && text.contains("pool default"), "{text}");
+    let all: Value = serde_json::from_str(&playground.curve(&["fs", "show", NAME, "-o", "json"])?)?;
+    let found = &all[0];
+    ensure!(found["name"] == NAME && found["pool"] == "default" && found["partitions"] == 4);
+    ensure!(found["mounted_on"].as_array().is_some_and(|mounts| mounts.len() == 2), "{found}");
+    let missing = playground.curve(&["fs", "show", "missing"]);
+    ensure!(missing.is_err(), "{missing:?}");
+    Ok(())
+}
+
+/// Each is done to 1000 bytes that are not uploaded yet.
+fn allocated([ours, theirs]: [PathBuf; 2]) -> Result<()> {
+    let (zero, keep) = (FallocateFlags::FALLOC_FL_ZERO_RANGE, FallocateFlags::FALLOC_FL_KEEP_SIZE);
+    let cases = [
+        (FallocateFlags::empty(), 900, [1000, 100, 0]),
+        (keep, 900, [1000, 0, 0]),
+        (zero, 100, [100, 200, 700]),
+        (zero, 900, [900, 200, 0]),
+        (zero | keep, 900, [900, 100, 0]),
+    ];
+    for (mode, at, [before, zeroes, after]) in cases {
+        let mut file = File::create(&ours)?;
+        file.write_all(&[1; 1000])?;
+        fallocate(&file, mode, at, 200)?;
+        drop(file);
+        let expected: Vec<u8> = [vec![1; before], vec![0; zeroes], vec![1; after]].concat();
+        ensure!(fs::read(&theirs)? == expected, "{mode:?} at {at}");
+    }
+    let file = open(&ours)?;
+    file.set_len(3 * 4096)?;
+    [FallocateFlags::FALLOC_FL_COLLAPSE_RANGE, FallocateFlags::FALLOC_FL_INSERT_RANGE]
+        .into_iter()
+        .try_for_each(|mode| fails(fallocate(&file, mode, 4096, 4096), libc::EOPNOTSUPP))
+}
+
+/// Metaservers clear 1 GiB at a time.
+fn punched([ours, theirs]: [PathBuf; 2]) -> Result<()> {
+    let hole = 1..2 * GIB + 10;
+    let places = [0, hole.start, GIB, GIB + 1, hole.end - 1, hole.end];
+    let file = File::create(&ours)?;
+    places.into_iter().try_for_each(|at| file.write_all_at(&[1], at as u64))?;
+    let mode = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
+    fallocate(&file, mode, hole.start, hole.end - hole.start)?;
+    drop(file);
+    let file = File::open(&theirs)?;
+    for at in places {
+        let mut byte = [7];
+        file.read_exact_at(&mut byte, at as u64)?;
+        ensure!(byte == [u8::from(!hole.contains(&at))], "{byte:?} at {at}");
+    }
+    ensure!(lseek(&file, hole.start, Whence::SeekData)? == hole.end);
+    Ok(())
+}
+
+fn exchanged(here: &Path, there: &Path) -> Result<()> {
+    let inos = |names: [&str; 2]| -> Result<[Ino; 2]> {
+        let [one, other] = names.map(|name| fs::metadata(there.join(name)));
+        Ok([Ino(one?.ino()), Ino(other?.ino())])
+    };
+    ["a", "b", "b/directory"].into_iter().try_for_each(|name| fs::create_dir(here.join(name)))?;
+    let [a, b] = inos(["a", "b"])?;
+    ensure!(a.partition() != b.partition(), "{a} and {b} lie in one partition");
+    ["a/1", "a/2", "b/3"].into_iter().try_for_each(|name| fs::write(here.join(name), name))?;
+    for names in [["a/1", "a/2"], ["a/1", "b/3"], ["a/2", "b/directory"]] {
+        let ([one, other], [from, to]) = (inos(names)?, names.map(|name| here.join(name)));
+        renameat2(AT_FDCWD, &from, AT_FDCWD, &to, RenameFlags::RENAME_EXCHANGE)?;
+        ensure!(inos(names)? == [other, one], "{names:?}");
+    }
+    ensure!(fs::read(there.join("b/directory"))? == b"a/1" && there.join("a/2").is_dir());
+    let links = |name: &str| fs::metadata(there.join(name)).map(|found| found.nlink());
+    ensure!((links("a")?, links("b")?) == (3, 2), "the directory counts where it was");
+    Ok(())
+}
+
+fn extended([ours, theirs]: [PathBuf; 2]) -> Result<()> {
+    const KEY: &str = "user.colour";
+    let get = |room: usize| {
+        let mut value = vec![0u8; room];
+        getxattr(&theirs, KEY, &mut value[..]).map(|len| value[..len].to_vec())
+    };
+    let list = |room: usize| {
+        let mut names = vec![0u8; room];
+        listxattr(&theirs, &mut names[..]).map(|len| names[..len].to_vec())
+    };
+    File::create(&ours)?;
+    fails(get(100), libc::ENODATA)?;
+    fails(setxattr(&ours, KEY, b"red", XattrFlags::REPLACE), libc::ENODATA)?;
+    setxattr(&ours, KEY, b"red", XattrFlags::CREATE)?;
+    fails(setxattr(&theirs, KEY, b"blue", XattrFlags::CREATE), libc::EEXIST)?;
+    ensure!(get(3)? == b"red");
+    setxattr(&ours, KEY, b"green", XattrFlags::REPLACE)?;
+    setxattr(&ours, "user.empty", b"", XattrFlags::empty())?;
+    ensure!(get(100)? == b"green" && list(100)? == b"user.colour\0user.empty\0");
+    fails(get(4), libc::ERANGE)?;
+    fails(list(4), libc::ERANGE)?;
+    removexattr(&ours, KEY)?;
+    ensure!(list(100)? == b"user.empty\0");
+    fails(get(100), libc::ENODATA)?;
+    fails(removexattr(&theirs, KEY), libc::ENODATA)
+}
+
+/// Data is found also if it is not uploaded yet, and nothing at the end.
+fn sought(path: &Path) -> Result<()> {
+    let (file, data) = (File::create(path)?, 2 * BLOCK + 100);
+    file.write_all_at(&[1; 100], data as u64)?;
+    ensure!(lseek(&file, 0, Whence::SeekData)? == data);
+    file.write_all_at(&[1; 100], data as u64 + 100)?;
+    let end = data + 200;
+    ensure!(lseek(&file, data, Whence::SeekHole)? == end);
+    fails(lseek(&file, end, Whence::SeekData), libc::ENXIO)?;
+    fails(lseek(&file, end, Whence::SeekHole), libc::ENXIO)?;
+    file.set_len(5 * BLOCK as u64)?;
+    ensure!(lseek(&file, end, Whence::SeekHole)? == end);
+    fails(lseek(&file, end, Whence::SeekData), libc::ENXIO)
+}
+
+fn longest_file([ours, theirs]: [PathBuf; 2]) -> Result<()> {
+    const LEN: u64 = i64::MAX as u64;
+    let file = File::create(&ours)?;
+    file.write_all_at(b"last", LEN - 4)?;
+    close(file)?;
+    let (file, mut found) = (File::open(&theirs)?, [7; 6]);
+    file.read_exact_at(&mut found, LEN - 6)?;
+    ensure!(&found == b"\0\0last" && file.metadata()?.len() == LEN, "{found:?}");
+    Ok(fs::remove_file(&ours)?)
+}
+
+fn longest_name(here: &Path, there: &Path) -> Result<()> {
+    let [longest, too_long] = [255, 256].map(|len| "n".repeat(len));
+    fs::write(here.join(&longest), "named")?;
+    ensure!(fs::read(there.join(&longest))? == b"named");
+    ensure!(fs::read_dir(there)?.flatten().any(|entry| entry.file_name() == longest.as_str()));
+    fails(File::create(here.join(&too_long)), libc::ENAMETOOLONG)?;
+    fails(fs::rename(here.join(&longest), here.join(&too_long)), libc::ENAMETOOLONG)
+}
+
+/// Entries that are there all the time are listed once, whichever others come and go meanwhile.
+fn listed([ours, theirs]: [PathBuf; 2]) -> Result<()> {
+    const LASTING: usize = 2 * ENTRIES_MAX;
+    const PASSING: usize = 100;
+    fs::create_dir(&ours)?;
+    make_files(&ours, "old", PASSING)?;
+    make_files(&ours, "lasting", LASTING)?;
+    let (mut times, mut passing) = (BTreeMap::<String, u32>::new(), 0..PASSING);
+    for (place, entry) in fs::read_dir(&theirs)?.enumerate() {
+        *times.entry(entry?.file_name().to_string_lossy().into_owned()).or_default() += 1;
+        if place.is_multiple_of(LASTING / PASSING)
+            && let Some(number) = passing.next()
+        {
+            fs::remove_file(ours.join(format!("old {number}")))?;
+            // Now fewer, now more, so that no place in the listing stays the same.
+            make_files(&ours, &format!("new {number}"), number % 3)?;
+        }
+    }
+    let lasting = times.keys().filter(|name| name.starts_with("lasting")).count();
+    times.retain(|_, times| *times > 1);
+    ensure!(lasting == LASTING && times.is_empty(), "{lasting} listed; more than once: {times:?}");
+    Ok(())
+}
+
+fn mapped([ours, theirs]: [PathBuf; 2]) -> Result<()> {
+    let (mut expected, at) = (vec![1u8; BLOCK as usize + 100], BLOCK as usize - 3);
+    fs::write(&ours, &expected)?;
+    // Its kernel has the old bytes from now on.
+    ensure!(fs::read(&theirs)? == expected);
+    run("python3", &["-c", WRITE_MAPPED, &ours.to_string_lossy(), &at.to_string()])?;
+    expected[at..][..6].copy_from_slice(b"mapped");
+    ensure!(fs::read(&theirs)? == expected);
+    Ok(())
+}
+
+fn range(kind: i32, l_start: i64, l_len: i64) -> libc::flock {
+    libc::flock { l_type: kind as i16, l_whence: libc::SEEK_SET as i16, l_start, l_len, l_pid: 0 }
+}
+
+fn lock(file: &File, kind: i32, start: i64, len: i64) -> nix::Result<i32> {
+    fcntl(file, FcntlArg::F_SETLK(&range(kind, start, len)))
+}
+
+/// One process is another owner in each mount.
+fn ranges_locked([ours, theirs]: [PathBuf; 2]) -> Result<()> {
+    let (ours, theirs) = (open(&ours)?, open(&theirs)?);
+    let in_the_way = |start: i64, len: i64| -> Result<_> {
+        let mut found = range(libc::F_WRLCK, start, len);
+        fcntl(&theirs, FcntlArg::F_GETLK(&mut found))?;
+        let kind = i32::from(found.l_type);
+        Ok((kind != libc::F_UNLCK).then_some((kind, found.l_start, found.l_len)))
+    };
+    lock(&ours, libc::F_WRLCK, 100, 100)?;
+    lock(&ours, libc::F_RDLCK, 300, 100)?;
+    ensure!(in_the_way(0, 101)? == Some((libc::F_WRLCK, 100, 100)));
+    ensure!(in_the_way(399, 0)? == Some((libc::F_RDLCK, 300, 100)));
+    ensure!(in_the_way(200, 100)?.is_none());
+    fails(lock(&theirs, libc::F_RDLCK, 199, 1), libc::EAGAIN)?;
+    fails(lock(&theirs, libc::F_WRLCK, 300, 1), libc::EAGAIN)?;
+    lock(&theirs, libc::F_RDLCK, 200, 200)?;
+    lock(&ours, libc::F_UNLCK, 140, 20)?;
+    lock(&theirs, libc::F_WRLCK, 140, 20)?;
+    ensure!(in_the_way(140, 60)? == Some((libc::F_WRLCK, 160, 40)));
+    drop(ours);
+    ensure!(in_the_way(0, 0)?.is_none(), "closing releases all");
+    Ok(())
+}
+
+fn interrupted([ours, theirs]: [PathBuf; 2]) -> Result<()> {
+    let file = open(&ours)?;
+    lock(&file, libc::F_WRLCK, 100, 1)?;
+    let waiting =
+        thread::spawn(move || run("python3", &["-c", WAIT_FOR_LOCK, &theirs.to_string_lossy()]));
+    wait::until("a signal to end the waiting", SOON, || {
+        if waiting.is_finished() { Ok(()) } else { Err("it waits".into()) }
+    })?;
+    waiting.join().expect("no panic").map(drop)
+}
+
+/// `df` shows a quota, and one that cannot be is refused.
+fn limited(playground: &Playground, here: &Path, there: &Path) -> Result<()> {
+    let quota = |more: &[&str]| playground.curve(&[&["fs", "quota", NAME], more].concat());
+    fs::create_dir(here.join("team"))?;
+    quota(&["/team", "--size", "1Mi", "--files", "10"])?;
+    fs::create_dir(here.join("team/full"))?;
+    fs::write(here.join("team/full/file"), [1; 8192])?;
+    let cases = [
+        (["/team", "--size", "4Ki"], "in 2 files: a quota cannot be less"),
+        (["/team", "--files", "1"], "in 2 files: a quota cannot be less"),
+        (["/team/full", "--size", "1Mi"], "/team/full is not empty and has no quota"),
+    ];
+    for (asked, reason) in cases {
+        let refused = quota(&asked).expect_err("refused");
+        ensure!(format!("{refused:#}").contains(reason), "{reason}: {refused:#}");
+    }
+    let found = statvfs(&there.join("team/full"))?;
+    let bytes = [found.blocks(), found.blocks_available()].map(|n| n * found.fragment_size());
+    ensure!(bytes == [1 << 20, (1 << 20) - 8192], "{found:?}");
+    ensure!((found.files(), found.files_free(), found.name_max()) == (10, 8, 255), "{found:?}");
+    Ok(())
+}
+
+/// All who have a file open in a mount are told that something of it could not be uploaded.
+fn not_uploaded(playground: &Playground, here: &Path) -> Result<()> {
+    fs::create_dir(here.join("small"))?;
+    playground.curve(&["fs", "quota", NAME, "/small", "--size", "4Ki"])?;
+    let path = here.join("small/file");
+    let (mut writer, idle, reader) = (open(&path)?, open(&path)?, File::open(&path)?);
+    writer.write_all(&[1; 8192])?;
+    for file in [idle, writer, reader] {
+        fails(file.sync_all(), libc::EDQUOT)?;
+        fails(close(file), libc::EDQUOT)?;
+    }
+    Ok(())
+}
+
+/// A mount that nobody uses takes no processor time, and another uploads meanwhile what was written to a file that
+/// stays open. No process may be started meanwhile: it would close the file.
+fn left_alone(here: &Path, idle: &Mount) -> Result<()> {
+    let (mut file, theirs) = (File::create(here.join("open"))?, idle.at.join("open"));
+    file.write_all(b"unsynced")?;
+    ensure!(fs::metadata(&theirs)?.len() == 0, "nothing is left to upload");
+    thread::sleep(REST);
+    let before = nanoseconds_by_thread(idle)?;
+    thread::sleep(IDLE);
+    let after = nanoseconds_by_thread(idle)?;
+    let taken = after.iter().map(|(id, ns)| ns - before.get(id).unwrap_or(&0));
+    let taken = Duration::from_nanos(taken.sum());
+    println!("an idle mount took {taken:?} of a processor in {IDLE:?}");
+    ensure!(after.values().any(|ns| *ns > 0), "the kernel does not count");
+    ensure!(taken < IDLE / 200, "an idle mount took {taken:?} in {IDLE:?}");
+    wait_for_len(&theirs, 8, UPLOAD)?;
+    ensure!(fs::read(&theirs)? == b"unsynced");
+    Ok(())
+}
+
+/// For how long each has run.
+fn nanoseconds_by_thread(mount: &Mount) -> Result<BTreeMap<PathBuf, u64>> {
+    let mut found = BTreeMap::new();
+    for thread in fs::read_dir(format!("/proc/{}/task", mount.pid()))? {
+        let path = thread?.path().join("schedstat");
+        // It may have ended.
+        if let Ok(counts) = fs::read_to_string(&path) {
+            found.insert(path, counts.split(' ').next().unwrap_or_default().parse()?);
+        }
+    }
+    Ok(found)
+}
+
+/// A change waits for a mount that remembers and does not answer, but only until its lease is over.
+fn unanswered(here: &Path, silent: &Mount) -> Result<()> {
+    let [ours, theirs] = [here, silent.at.as_path()].map(|at| at.join("unanswered"));
+    let mode_there = || fs::metadata(&theirs).map(|found| found.mode() & 0o777);
+    File::create(&ours)?;
+    // On a busy machine, little may be left of a lease.
+    for mode in 0o600..0o605 {
+        // The first look may only begin one.
+        mode_there()?;
+        thread::sleep(LEASE / 5);
+        mode_there()?;
+        let (frozen, began) = (Frozen::new(silent.pid())?, Instant::now());
+        fs::set_permissions(&ours, Permissions::from_mode(mode))?;
+        let took = began.elapsed();
+        drop(frozen);
+        ensure!(mode_there()? == mode, "it answers from memory");
+        // One more if the metaservers get another leader.
+        ensure!(took < 5 * LEASE, "the change took {took:?}");
+        if took > LEASE / 2 {
+            return Ok(());
+        }
+    }
+    bail!("no change has waited")
+}
+
+/// What a mount had still to tell of a directory that was taken from it is done, unless the name was used meanwhile.
+fn name_lost(playground: &Playground, one: &Mount, there: &Path) -> Result<()> {
+    // On a busy machine, its lease may end before it has made them all.
+    for name in ["first", "second", "third", "fourth", "fifth"] {
+        let Some((lost, frozen)) = freeze_ahead(playground, one, name)? else { continue };
+        let [ours, theirs] = [one.at.as_path(), there].map(|at| at.join(name));
+        let used = File::create_new(theirs.join("last")).and_then(|mut it| it.write_all(b"theirs"));
+        drop(frozen);
+        used?;
+        fails(lost.sync_all(), libc::EIO)?;
+        ensure!(fs::read(ours.join("last"))? == b"theirs");
+        ensure!(fs::read_dir(theirs)?.count() == ALONE + TOGETHER_MAX + 1);
+        return Ok(());
+    }
+    bail!("nothing was made ahead")
+}
+
+/// Stops a mount that has made `last` in a new directory, and has sent that to nobody: it sends no more until the
+/// first names are answered. None if it has waited for the metaservers instead.
+fn freeze_ahead(
+    playground: &Playground,
+    mount: &Mount,
+    name: &str,
+) -> Result<Option<(File, Frozen)>> {
+    let directory = mount.at.join(name);
+    fs::create_dir(&directory)?;
+    make_files(&directory, "known", ALONE)?;
+    thread::sleep(LEASE);
+    let freeze = |n| playground.freeze_child(&format!("metaserver-{n}"));
+    let metaservers = (0..3).map(freeze).collect::<Result<Vec<_>>>()?;
+    let making = thread::spawn(move || {
+        make_files(&directory, "ahead", TOGETHER_MAX)?;
+        File::create_new(directory.join("last"))
+    });
+    thread::sleep(LEASE);
+    let frozen = making.is_finished().then(|| Frozen::new(mount.pid())).transpose()?;
+    drop(metaservers);
+    let last = making.join().expect("no panic")?;
+    Ok(frozen.map(|frozen| (last, frozen)))
+}
