@@ -14,7 +14,7 @@ use curve_e2e::playground::{Directory, Playground, binary};
 use curve_e2e::s3_server::{S3Server, env};
 use curve_types::Ino;
 use curve_wire::file::RESERVED_FOR;
-use curve_wire::proto::{ForgetBlocks, file_change};
+use curve_wire::proto::{ForgetBlocks, ReserveBlocks, file_change};
 use nix::mount::{MsFlags, mount, umount};
 use nix::sys::stat::{major, minor};
 use serde_json::Value;
@@ -113,7 +113,8 @@ fn copy_without_objects(server: &S3Server, mount: &Path) -> Result<Vec<u8>> {
     Ok([&[0; 777][..], &bytes[12_345..]].concat())
 }
 
-/// An upload that ends after its number was given up leaves an object that no record names.
+/// An upload that ends after its number was given up leaves an object that no record names. One whose number
+/// is still reserved may yet get into a file, however old it is.
 fn only_what_is_left_over_is_deleted(
     playground: &Playground,
     server: &S3Server,
@@ -126,15 +127,20 @@ fn only_what_is_left_over_is_deleted(
     fs::write(&path, "")?;
     fs::remove_file(&path)?;
     let block = left.file_name().and_then(|name| name.to_str()).context("its name")?.parse()?;
-    let forget = async {
+    let runtime = tokio::runtime::Runtime::new()?;
+    let (mds, files, reserved) = runtime.block_on(async {
         let config = ClientConfig::load(&playground.config())?;
         let mds = MdsClient::connect(&config.mds, &config.identity()?)?;
         let files = attach(&mds, NAME, "forgetful").await?;
         let forget = file_change::Kind::ForgetBlocks(ForgetBlocks { blocks: vec![block] });
         files.change(Ino::ROOT.partition(), forget).await?;
-        anyhow::Ok(mds.detach(files.session().id, files.session().volume).await?)
-    };
-    tokio::runtime::Runtime::new()?.block_on(forget)?;
+        let reserve = file_change::Kind::ReserveBlocks(ReserveBlocks {});
+        let answer = files.change(Ino::ROOT.partition(), reserve).await?;
+        ensure!(answer.errno == 0, "{answer:?}");
+        anyhow::Ok((mds, files, left.with_file_name(answer.first_block.to_string())))
+    })?;
+    // As if that session had uploaded it.
+    fs::hard_link(&left, &reserved)?;
     let gc = |more: &[&str]| -> Result<Value> {
         let found = playground.curve(&[&["fs", "gc", NAME, "-o", "json"], more].concat())?;
         Ok(serde_json::from_str(&found)?)
@@ -151,7 +157,9 @@ fn only_what_is_left_over_is_deleted(
     let found = gc(&[])?;
     ensure!(found["left_over"]["deleted"] == 1, "{found}");
     ensure!(!left.exists() && before.iter().all(|object| object.exists()));
-    Ok(())
+    ensure!(reserved.exists(), "it was deleted under its writer");
+    runtime.block_on(mds.detach(files.session().id, files.session().volume))?;
+    Ok(fs::remove_file(reserved)?)
 }
 
 /// Ends the server.
