@@ -1,15 +1,21 @@
 //! pjdfstest: the rules of POSIX for file systems.
 
-use std::fs;
+use std::env;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use xtask::crates;
 use xtask::paths::Paths;
 
 const PJDFSTEST_VERSION: &str = "0.2.2";
-/// What other systems have, and Linux has not, is skipped.
+/// Of its 398 cases for Linux, `link_count_max` is skipped: the C library knows no `LINK_MAX` of FUSE.
+const PASSED_MIN: usize = 397;
+/// Found before the system's. That would have FUSE's helper start a server for a remount, and a whole file system
+/// cannot become read-only while the kernel has yet to let go of a removed file; one mount of it can.
+const MOUNT: &str = "#!/bin/sh\nexec /bin/mount --internal-only --bind \"$@\"\n";
 const PJDFSTEST_CONFIG: &str = r#"
 [features]
 posix_fallocate = {}
@@ -18,18 +24,30 @@ utimensat = {}
 rename_ctime = {}
 [settings]
 naptime = 0.001
-allow_remount = false
+allow_remount = true
 [dummy_auth]
 entries = [["nobody", "nogroup"], ["daemon", "daemon"]]
 "#;
 
-/// Runs all of it in a mount.
+/// Runs all of it in a mount, in which nobody else writes: it is read-only at times.
 pub fn check(mount: &Path) -> Result<()> {
     let program = crates::install(&Paths::from_env()?, "pjdfstest", PJDFSTEST_VERSION)?;
-    let config = mount.with_extension("toml");
+    // In another file system, which some cases need.
+    let beside = mount.with_extension("pjdfstest");
+    fs::create_dir_all(&beside)?;
+    let [config, wrapper] = ["config.toml", "mount"].map(|name| beside.join(name));
     fs::write(&config, PJDFSTEST_CONFIG)?;
-    let output = Command::new(program).arg("-c").arg(config).arg("-p").arg(mount).output()?;
+    fs::write(&wrapper, MOUNT)?;
+    fs::set_permissions(&wrapper, Permissions::from_mode(0o755))?;
+    let path = format!("{}:{}", beside.display(), env::var("PATH").context("read PATH")?);
+    let mut command = Command::new(program);
+    command.arg("-c").arg(config).arg("-p").arg(mount).arg("-s").arg(beside);
+    let output = command.env("PATH", path).output()?;
     let text = String::from_utf8_lossy(&output.stdout);
     ensure!(output.status.success() && text.contains("Summary: 0 failed"), "{text}");
+    let summary = text.lines().last().unwrap_or_default();
+    let passed: Option<usize> =
+        summary.split(", ").find_map(|part| part.strip_suffix(" passed")?.parse().ok());
+    ensure!(passed >= Some(PASSED_MIN), "fewer than {PASSED_MIN} cases passed: {text}");
     Ok(())
 }
