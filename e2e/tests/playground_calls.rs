@@ -73,6 +73,7 @@ fn calls_do_in_two_mounts_what_linux_and_the_docs_say() -> Result<()> {
     listed(both("listed"))?;
     mapped(both("mapped"))?;
     ranges_locked(both("ranges"))?;
+    description_locked(both("description"))?;
     interrupted(both("interrupted"))?;
     limited(&playground, &one.at, &other.at)?;
     not_uploaded(&playground, &one.at)?;
@@ -346,6 +347,17 @@ fn ranges_locked([ours, theirs]: [PathBuf; 2]) -> Result<()> {
     drop(ours);
     ensure!(in_the_way(0, 0)?.is_none(), "closing releases all");
     Ok(())
+}
+
+/// The lock of an open file description lasts until its last descriptor is closed.
+fn description_locked([ours, theirs]: [PathBuf; 2]) -> Result<()> {
+    let take = |file: &File| fcntl(file, FcntlArg::F_OFD_SETLK(&range(libc::F_WRLCK, 0, 0)));
+    let (ours, theirs) = (open(&ours)?, open(&theirs)?);
+    take(&ours)?;
+    drop(ours.try_clone()?);
+    fails(take(&theirs), libc::EAGAIN)?;
+    drop(ours);
+    wait::until("the lock to be free", SOON, || take(&theirs).map(drop).map_err(|e| e.to_string()))
 }
 
 fn interrupted([ours, theirs]: [PathBuf; 2]) -> Result<()> {

@@ -353,7 +353,7 @@ impl<S: Server> Requests<'_, S> {
         // Each locks or unlocks: they take their turns when they begin.
         let is_ordered = matches!(
             request.operation,
-            Operation::Setlk { .. } | Operation::Flush { .. } | Operation::Release(_)
+            Operation::Setlk { .. } | Operation::Flush(_) | Operation::Release(_)
         );
         let waits = match &request.operation {
             Operation::Setlk { interrupted, .. } => interrupted.clone(),

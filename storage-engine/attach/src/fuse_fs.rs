@@ -12,12 +12,12 @@ use bytes::Bytes;
 use curve_fs::{FileSystem, FsError, RequestMemory};
 use curve_types::Ino;
 use curve_wire::proto::{
-    CopyRange, FileAttributes, LinkFile, LockFile, MakeFile, RenameFile, SetAttributes, SetXattr,
+    CopyRange, FileAttributes, LinkFile, MakeFile, RenameFile, SetAttributes, SetXattr,
 };
 use fuse_abi::linux::{
     FOPEN_KEEP_CACHE, FUSE_RELEASE_FLOCK_UNLOCK, FUSE_ROOT_ID, fuse_copy_file_range_in,
-    fuse_create_in, fuse_lk_in, fuse_lseek_in, fuse_mkdir_in, fuse_mknod_in, fuse_open_in,
-    fuse_read_in, fuse_release_in,
+    fuse_create_in, fuse_flush_in, fuse_lk_in, fuse_lseek_in, fuse_mkdir_in, fuse_mknod_in,
+    fuse_open_in, fuse_read_in, fuse_release_in,
 };
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, umount2};
@@ -27,8 +27,7 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 use self::kernel::{
-    PERMISSIONS, allocation, listing, lock, release, set_attributes, to_attr, to_lock, to_statfs,
-    value,
+    PERMISSIONS, allocation, listing, lock, set_attributes, to_attr, to_lock, to_statfs, value,
 };
 pub use self::options::Options;
 use crate::errno;
@@ -300,7 +299,7 @@ impl Mount {
             Operation::Write { offset, flags, is_direct, data } => {
                 write(fs, ino, offset, (flags as i32, is_direct), &data).await
             }
-            Operation::Flush { lock_owner } => flush(fs, ino, lock_owner).await.map(done),
+            Operation::Flush(asked) => flush(fs, ino, asked).await.map(done),
             Operation::Fsync(_) | Operation::Fsyncdir => fs.sync(ino).await.map(done),
             Operation::Release(asked) => release_handle(fs, ino, asked).await.map(done),
             Operation::Lseek(fuse_lseek_in { offset, whence, .. }) => {
@@ -423,24 +422,24 @@ async fn copy(
 }
 
 /// Whoever opens the file after a close sees what was written.
-async fn flush(fs: &FileSystem, ino: Ino, lock_owner: u64) -> Result<(), FsError> {
-    let unlocked = match fs.is_locked(ino) {
-        true => fs.lock(release(ino.0, lock_owner, false)).await,
-        false => Ok(()),
-    };
+async fn flush(fs: &FileSystem, ino: Ino, asked: fuse_flush_in) -> Result<(), FsError> {
+    let unlocked = fs.release_ranges(ino, asked.fh, asked.lock_owner).await;
     fs.flush(ino).await.and(unlocked)
 }
 
 async fn release_handle(fs: &FileSystem, ino: Ino, asked: fuse_release_in) -> Result<(), FsError> {
-    // First: the kernel may give the owner's number to another.
-    let unlocked = match asked.release_flags & FUSE_RELEASE_FLOCK_UNLOCK {
-        0 => Ok(()),
-        _ => fs.lock(release(ino.0, asked.lock_owner, true)).await,
+    let whole = async {
+        match asked.release_flags & FUSE_RELEASE_FLOCK_UNLOCK {
+            0 => Ok(()),
+            _ => fs.release_whole(ino, asked.lock_owner).await,
+        }
     };
+    // First, and both at once: the kernel may give the owner's number to another.
+    let (whole, ranges) = tokio::join!(whole, fs.release_ranges_of(asked.fh));
     // By now nobody could be told of an error.
     let flushed = fs.flush(ino).await;
     fs.close_file(asked.fh).await?;
-    flushed.and(unlocked)
+    flushed.and(whole).and(ranges)
 }
 
 async fn take_lock(
@@ -449,7 +448,8 @@ async fn take_lock(
     asked: &fuse_lk_in,
     interrupted: Option<CancellationToken>,
 ) -> Result<(), FsError> {
-    let asked: LockFile = lock(ino.0, asked);
+    let (handle, asked) = (asked.fh, lock(ino.0, asked));
+    fs.note_locker(handle, &asked)?;
     match interrupted {
         Some(interrupted) => fs.wait_for_lock(asked, &interrupted).await,
         None => fs.lock(asked).await,

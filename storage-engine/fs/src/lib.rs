@@ -315,7 +315,7 @@ impl FileSystem {
         // From now on it is told what is open here.
         self.partition(ino.partition());
         let mut open = self.open();
-        let Opened { files, handles } = &mut *open;
+        let Opened { files, handles, .. } = &mut *open;
         if let hash_map::Entry::Vacant(new) = handles.entry(self.asked) {
             let entry = Entry::note(Kind::Handle, ino, self.asked);
             new.insert(self.shared.spool.put(entry, &[])?);
@@ -357,6 +357,7 @@ impl FileSystem {
         };
         for (handle, ino) in left {
             self.settle(ino).await;
+            self.release_ranges_of(handle).await?;
             self.close_file(handle).await?;
         }
         Ok(())

@@ -1,6 +1,6 @@
 //! Locks that all mounts honour. Whoever has one sees what was written under the last.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, btree_map};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -8,8 +8,10 @@ use std::time::Duration;
 use curve_client::BlockError;
 use curve_types::Ino;
 use curve_wire::proto::{KeepLocks, LockFile, file_change, file_question};
+use futures::future::try_join_all;
 use tokio_util::sync::CancellationToken;
 
+use crate::spool::{Entry, Kind};
 use crate::{FileSystem, FsError};
 
 /// How soon a lock that somebody else has is asked for again, at first and at last.
@@ -46,7 +48,54 @@ impl Turns {
     }
 }
 
+/// Of all that an owner has of one kind.
+fn releasing(ino: Ino, owner: u64, whole: bool) -> LockFile {
+    let last = i64::MAX as u64;
+    LockFile { ino: ino.0, owner, whole, last, release: true, ..LockFile::default() }
+}
+
 impl FileSystem {
+    /// To be called before a lock is asked for through a handle. The kernel says when a process closes that, but not
+    /// when an open file description ends that has locks of its own (`F_OFD_SETLK`), and both look the same: so owners
+    /// that are left when the handle goes are of that kind.
+    pub fn note_locker(&self, handle: u64, asked: &LockFile) -> Result<(), FsError> {
+        if !asked.whole
+            && !asked.release
+            && let btree_map::Entry::Vacant(new) = self.open().lockers.entry((handle, asked.owner))
+        {
+            let note = Entry::note(Kind::Locker, Ino(asked.ino), handle);
+            new.insert(self.shared.spool.put(Entry { at: asked.owner, ..note }, &[])?);
+        }
+        Ok(())
+    }
+
+    /// An owner closes a handle, and with that loses all its ranges of the file.
+    pub async fn release_ranges(&self, ino: Ino, handle: u64, owner: u64) -> Result<(), FsError> {
+        if !self.opened(ino).is_some_and(|file| file.is_locked()) {
+            return Ok(());
+        }
+        let released = self.lock(releasing(ino, owner, false)).await;
+        let note = self.open().lockers.remove(&(handle, owner));
+        note.map(|note| self.shared.spool.remove(note)).transpose()?;
+        released
+    }
+
+    /// Those of the open file description, which has ended.
+    pub async fn release_ranges_of(&self, handle: u64) -> Result<(), FsError> {
+        let left: Vec<Entry> = {
+            let open = self.open();
+            let notes = open.lockers.range((handle, 0)..=(handle, u64::MAX));
+            notes.map(|(_, note)| note.entry).collect()
+        };
+        let released = left.iter().map(|note| self.release_ranges(note.ino, handle, note.at));
+        try_join_all(released).await.map(drop)
+    }
+
+    /// The lock of a whole file.
+    pub async fn release_whole(&self, ino: Ino, owner: u64) -> Result<(), FsError> {
+        self.lock(releasing(ino, owner, true)).await
+    }
+
     /// What is in the way of a lock, if anything is.
     pub async fn find_lock(&self, asked: LockFile) -> Result<Option<LockFile>, FsError> {
         Ok(self.ask(Ino(asked.ino), file_question::Kind::Lock(asked)).await?.lock)
@@ -134,11 +183,6 @@ impl FileSystem {
                 () = tokio::time::sleep(pause) => pause = (pause * 2).min(RETRY_MAX),
             }
         }
-    }
-
-    /// Whether a lock of a file was ever asked for while it has been open here.
-    pub fn is_locked(&self, ino: Ino) -> bool {
-        self.opened(ino).is_some_and(|file| file.is_locked())
     }
 
     /// Says that this mount is alive, if it may have locks that depend on it. One that a lock was taken

@@ -62,6 +62,8 @@ pub struct Batch {
 pub struct Opened {
     pub files: HashMap<Ino, Arc<OpenFile>>,
     pub handles: HashMap<u64, Spooled>,
+    /// By handle and owner: who has locked ranges through it.
+    pub lockers: BTreeMap<(u64, u64), Spooled>,
 }
 
 impl OpenFile {

@@ -102,6 +102,8 @@ impl Taken {
                 file.add_handle();
                 file.note_lock();
                 taken.open.handles.insert(found.entry.id, found);
+            } else if found.entry.kind == Kind::Locker {
+                taken.open.lockers.insert((found.entry.id, found.entry.at), found);
             } else {
                 waiting.push(found);
             }

@@ -45,6 +45,8 @@ pub enum Kind {
     /// Request `id` has done something that the cluster does not know yet, after what has a lower `at`. The bytes
     /// are a `FileChange`.
     Ahead = 6,
+    /// Owner `at` has locked ranges of the file that is open as `id`, and has not closed it.
+    Locker = 7,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -76,8 +78,15 @@ impl Entry {
     fn decode(raw: &[u8]) -> io::Result<Option<Self>> {
         let field =
             |n: usize| u64::from_le_bytes(raw[n * 8..][..8].try_into().expect("eight bytes"));
-        let kinds =
-            [Kind::Handle, Kind::Written, Kind::Appended, Kind::Done, Kind::Lost, Kind::Ahead];
+        let kinds = [
+            Kind::Handle,
+            Kind::Written,
+            Kind::Appended,
+            Kind::Done,
+            Kind::Lost,
+            Kind::Ahead,
+            Kind::Locker,
+        ];
         let kind = match (field(0), kinds.into_iter().find(|kind| *kind as u64 == field(0))) {
             (0, _) => return Ok(None),
             (_, Some(kind)) if field(5) <= RUN_LEN_MAX => kind,

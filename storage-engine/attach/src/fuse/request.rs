@@ -75,9 +75,7 @@ pub enum Operation {
         data: Bytes,
     },
     /// Sent at every close, whose owner's locks of ranges end with it.
-    Flush {
-        lock_owner: u64,
-    },
+    Flush(fuse_flush_in),
     Fsync(fuse_fsync_in),
     Release(fuse_release_in),
     /// Where data or a hole begins next.
@@ -235,10 +233,7 @@ impl Operation {
                 let is_direct = write_flags & FUSE_WRITE_LOCKOWNER != 0;
                 Self::Write { offset, flags, is_direct, data: body.bytes(size)? }
             }
-            fuse_opcode::FUSE_FLUSH => {
-                let fuse_flush_in { lock_owner, .. } = body.take()?;
-                Self::Flush { lock_owner }
-            }
+            fuse_opcode::FUSE_FLUSH => Self::Flush(body.take()?),
             fuse_opcode::FUSE_FSYNC => Self::Fsync(body.take()?),
             fuse_opcode::FUSE_RELEASE => Self::Release(body.take()?),
             fuse_opcode::FUSE_LSEEK => Self::Lseek(body.take()?),

@@ -98,10 +98,6 @@ pub fn lock(ino: u64, asked: &fuse_lk_in) -> LockFile {
     }
 }
 
-pub fn release(ino: u64, owner: u64, whole: bool) -> LockFile {
-    LockFile { ino, owner, whole, last: i64::MAX as u64, release: true, ..LockFile::default() }
-}
-
 pub fn to_lock(found: Option<LockFile>) -> fuse_file_lock {
     let Some(LockFile { first, last, exclusive, pid, .. }) = found else {
         return fuse_file_lock { type_: libc::F_UNLCK as u32, ..fuse_file_lock::default() };
