@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::thread;
@@ -103,20 +103,23 @@ fn what_a_fenced_mount_had_to_write_never_gets_into_the_file() -> Result<()> {
     let mut input = writer.stdin.take().context("its stdin")?;
     input.write_all(b"too late")?;
     wait_for_len(&path, 8, SOON)?;
+    // So that the kernel does not end the mount by itself.
+    let held = File::options().read(true).custom_flags(libc::O_PATH).open(&old.at)?;
     umount2(&old.at, MntFlags::MNT_DETACH)?;
     let frozen = Frozen::new(old.pid())?;
     let next = mount("place")?;
     ensure!(fs::read(&path)? == b"first", "nothing was left to write");
     fs::write(&path, "in time")?;
-    next.unmount()?;
     drop((frozen, input));
     ensure!(!writer.wait()?.success(), "its fsync has succeeded");
     wait::until("the mount to end", SOON, || {
         old.process.try_wait().ok().flatten().ok_or_else(|| "it goes on".to_owned())
     })?;
+    drop(held);
     let reader = mount("reader")?;
     ensure!(fs::read(reader.at.join("file"))? == b"in time");
-    reader.unmount()?;
+    ensure!(path.exists(), "the old mount has taken the next one away");
+    [reader, next].into_iter().try_for_each(Mount::unmount)?;
     playground.stop()
 }
 

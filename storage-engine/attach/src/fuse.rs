@@ -30,6 +30,7 @@ use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use zerocopy::IntoBytes;
@@ -102,6 +103,8 @@ pub struct MountOptions<'a> {
 pub struct Session {
     /// None once it was taken away here.
     mount_point: Option<PathBuf>,
+    /// As `device_number` says it, of a mount that was made here.
+    number: Option<(u32, u32)>,
     device: Arc<Device>,
     /// Cancelled once the mount is gone, whoever has taken it away.
     gone: CancellationToken,
@@ -124,7 +127,8 @@ impl Session {
         }
         let kind = format!("fuse.{subtype}");
         mount(Some(*source), mount_point, Some(kind.as_str()), *flags, Some(data.as_str()))?;
-        let session = Self::of(device, mount_point);
+        let mut session = Self::of(device, mount_point);
+        session.number = device_number(mount_point).ok();
         let (more, background) = match is_shared {
             // What is read ahead leaves memory for other requests.
             true => {
@@ -152,7 +156,7 @@ impl Session {
 
     fn of(device: File, mount_point: &Path) -> Self {
         let (mount_point, gone) = (Some(mount_point.to_owned()), CancellationToken::default());
-        Self { mount_point, device: Arc::new(Device::new(device)), gone }
+        Self { mount_point, number: None, device: Arc::new(Device::new(device)), gone }
     }
 
     fn serve(self, server: impl Server, runtime: Handle) -> io::Result<Self> {
@@ -196,25 +200,33 @@ impl Session {
 
     /// Takes the mount away once nobody uses it, or after some time. Blocks. Does nothing the second time.
     pub fn unmount(&mut self) -> io::Result<()> {
-        // What is mounted there once it is gone is somebody else's.
-        let is_gone = self.is_gone();
-        if let Some(mount_point) = self.mount_point.as_deref().filter(|_| !is_gone) {
-            release(mount_point)?;
-        }
+        self.own_mount_point().map(release).transpose()?;
         self.mount_point = None;
         Ok(())
+    }
+
+    /// None if what is mounted there by now is somebody else's. One that was unmounted lazily is not gone yet.
+    fn own_mount_point(&self) -> Option<&Path> {
+        let at = self.mount_point.as_deref().filter(|_| !self.is_gone())?;
+        let is_other = |own| device_number(at).is_ok_and(|found| found != own);
+        (!self.number.is_some_and(is_other)).then_some(at)
     }
 }
 
 impl Drop for Session {
     fn drop(&mut self) {
-        let is_gone = self.gone.is_cancelled();
-        if let Some(mount_point) = self.mount_point.take().filter(|_| !is_gone)
-            && let Err(error) = take_away(&mount_point)
+        if let Some(mount_point) = self.own_mount_point()
+            && let Err(error) = take_away(mount_point)
         {
             tracing::warn!(mount_point = %mount_point.display(), %error, "cannot unmount");
         }
     }
+}
+
+/// Major and minor number of the file system at a place. That is not asked: it may need this thread for its answer.
+pub fn device_number(at: &Path) -> io::Result<(u32, u32)> {
+    let found = statx(CWD, at, AtFlags::STATX_DONT_SYNC, StatxFlags::empty())?;
+    Ok((found.stx_dev_major, found.stx_dev_minor))
 }
 
 /// Unmounts once nobody uses the file system, or after some time.

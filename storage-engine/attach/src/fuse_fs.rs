@@ -22,7 +22,6 @@ use fuse_abi::linux::{
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, umount2};
 use nix::sys::statfs::{FUSE_SUPER_MAGIC, statfs};
-use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
@@ -32,7 +31,8 @@ use self::kernel::{
 pub use self::options::Options;
 use crate::errno;
 use crate::fuse::{
-    Answer, Listing, MountOptions, Operation, Request, Server, Session, Valid, take_away,
+    Answer, Listing, MountOptions, Operation, Request, Server, Session, Valid, device_number,
+    take_away,
 };
 
 /// Of an S3 server that answers after 100 ms, one reader then gets 80 MiB/s. CephFS reads as far ahead.
@@ -123,10 +123,8 @@ impl Mount {
 
 /// Has the kernel ask for more at once than for a disk, of who reads a file from one end to the other.
 fn read_ahead(mount_point: &Path) -> io::Result<()> {
-    // Without asking the file system, which may need this thread for its answer.
-    let found = statx(CWD, mount_point, AtFlags::STATX_DONT_SYNC, StatxFlags::empty())?;
-    let device = format!("{}:{}", found.stx_dev_major, found.stx_dev_minor);
-    fs::write(format!("/sys/class/bdi/{device}/read_ahead_kb"), READ_AHEAD_KIB.to_string())
+    let (major, minor) = device_number(mount_point)?;
+    fs::write(format!("/sys/class/bdi/{major}:{minor}/read_ahead_kb"), READ_AHEAD_KIB.to_string())
 }
 
 fn to_errno(error: FsError) -> Errno {

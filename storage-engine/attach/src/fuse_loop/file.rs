@@ -91,7 +91,7 @@ impl Server for VolumeFile {
             }
             Operation::Fallocate(asked) => self.allocate(asked).await,
             // Durability is fsync's matter.
-            Operation::Flush { .. } | Operation::Release(_) | Operation::Releasedir(_) => {
+            Operation::Flush(_) | Operation::Release(_) | Operation::Releasedir(_) => {
                 Ok(Answer::Done)
             }
             Operation::Statfs => {
