@@ -40,6 +40,23 @@ spec:
           spec:
             description: A file system of a cluster in the same namespace. Its name is this object's name.
             properties:
+              cache:
+                description: 'What each node keeps of it. The cache on a node''s disk serves all file systems: see `agent.cache` of the chart.'
+                nullable: true
+                properties:
+                  memory:
+                    description: |-
+                      For buffers, read-ahead, names and attributes together; 1Gi without `cache`. It counts on a node from its next
+                      first mount on.
+                    maxLength: 20
+                    pattern: ^[1-9][0-9]*(Ki|Mi|Gi|Ti|k|M|G|T)?$
+                    type: string
+                    x-kubernetes-validations:
+                    - message: memory must be 256Mi or more
+                      rule: '!quantity(self).isLessThan(quantity(''256Mi''))'
+                required:
+                - memory
+                type: object
               cluster:
                 description: The CurveCluster, in the same namespace. It needs `spec.metaserver`.
                 maxLength: 30
@@ -103,6 +120,13 @@ spec:
                 - Retain
                 - Destroy
                 type: string
+              mountOptions:
+                description: For all mounts that are made from now on, besides those of their volumes.
+                items:
+                  pattern: ^(nosuid|nodev|noexec|noatime|nodiratime|relatime|strictatime|actimeo=([0-9]|[1-5][0-9]|60))$
+                  type: string
+                maxItems: 16
+                type: array
               quota:
                 description: Bytes that the files may have in all; no limit if absent.
                 maxLength: 20
