@@ -58,7 +58,8 @@ fn files_outlast_metaservers_that_are_drained_killed_and_added() -> Result<()> {
     reader.unmount()?;
     playground.stop()?;
 
-    let playground = Playground::start(&directory, &["--metaservers", "5"])?;
+    // The one that is drained does not count.
+    let playground = Playground::start(&directory, &["--metaservers", "6"])?;
     let mount = Mount::new(&playground, NAME, directory.path.join("again"))?;
     spread(&mount.at, "new", 2 * PARTITIONS)?;
     each_file(&mount.at, verify)?;

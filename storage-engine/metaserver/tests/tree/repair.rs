@@ -129,7 +129,7 @@ fn names_of_nothing_go_and_others_get_the_type_of_their_inode() {
 }
 
 #[test]
-fn a_removed_directory_can_go_once_names_of_nothing_are_gone() {
+fn a_removed_directory_goes_with_its_names_of_nothing() {
     let mut tree = Tree::new();
     let (team, below) = (tree.team, tree.below);
     let fifo = tree.memory.look_up(below, "deep").expect("it is there");
@@ -137,8 +137,6 @@ fn a_removed_directory_can_go_once_names_of_nothing_are_gone() {
     let removed = RemoveFile { parent: team.0, name: "below".into() };
     tree.memory.change(Kind::RemoveTree(removed)).expect("remove");
     let delete = Kind::DeleteUnnamed(Inos { inos: vec![below.0] });
-    assert_eq!(tree.memory.change(delete.clone()), Err(Errno::ESTALE));
-    tree.repair_entry(below, "deep").expect("it is wrong");
     tree.memory.change(delete).expect("delete");
     assert_eq!(refusal(attributes(&tree.memory, below)), Err(Errno::ESTALE));
 }
