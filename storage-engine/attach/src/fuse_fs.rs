@@ -210,6 +210,7 @@ impl Mount {
         let Request { id, is_again, inode, uid, gid, operation } = request;
         let (fs, ino) = (&self.fs.asked(self.number, id, is_again), self.ino(inode));
         let cached_for = self.options.cached_for();
+        let lend = |found: &_| if cached_for.is_zero() { fs.lend(found) } else { cached_for };
         let valid = |mode| self.options.valid(mode);
         let entry = |found: FileAttributes| Answer::Entry(to_attr(&found), valid(found.mode));
 
@@ -220,13 +221,13 @@ impl Mount {
         match operation {
             Operation::Lookup { name } => {
                 let found = fs.look_up(ino, name).await?;
-                let attributes = fs.lend(&found).max(cached_for);
+                let attributes = lend(&found);
                 Ok(Answer::Entry(to_attr(&found), Valid { attributes, ..valid(found.mode) }))
             }
             Operation::Getattr => {
                 let found = fs.attributes(ino).await?;
                 fs.hold(ino);
-                Ok(Answer::Attributes(to_attr(&found), fs.lend(&found).max(cached_for)))
+                Ok(Answer::Attributes(to_attr(&found), lend(&found)))
             }
             Operation::Setattr(asked) => {
                 let changed = fs.set_attributes(set_attributes(ino.0, &asked)).await?;
