@@ -246,8 +246,8 @@ fn clone_and_build(directory: &Path, mount: &Path) -> Result<()> {
         cp -r "$1" "$2"; cp "$1/../configure/configure" "$2"; cd "$2"
         git init -q; git add -f .; git -c user.name=test -c user.email=test@localhost commit -qm all
         git clone -q --no-local "$2" "$3"; cd "$3"; git fsck --full
-        sh configure --with-version=5.3.0-0-g0 --disable-cxx CFLAGS=-O0 >/dev/null
-        make -sj2 build_lib_shared CFLAGS='-O0 -std=gnu11 -fvisibility=hidden'
+        sh configure --with-version=5.3.0-0-g0 --disable-cxx CFLAGS='-O0 -g0' >/dev/null
+        make -sj2 build_lib_shared
         make -q build_lib_shared; git diff --exit-code
         MALLOC_CONF=stats_print:true LD_PRELOAD="$3/lib/libjemalloc.so" ls 2>&1"#;
     let paths = [source, directory.join("origin"), mount.join("clone")];
