@@ -58,7 +58,7 @@ fn file_systems_are_measured_beside_the_local_one() -> Result<()> {
     command::output(bench.arg(&report).arg("--dir").arg(&directory.path))?;
 
     let rows = rows(&report)?;
-    ensure!(rows.len() == 20, "{} rows", rows.len());
+    ensure!(rows.len() == 22, "{} rows", rows.len());
     for row in rows {
         for rounds in row["rounds"].as_object().context("rounds")?.values() {
             for figure in [&rounds[0]["curve"], &rounds[0]["beside"]] {

@@ -31,6 +31,8 @@ pub enum Part {
     Metadata,
     /// A large file that is written and read
     Io,
+    /// A large file in a bucket that is read from the cache on disk
+    Cache,
     /// `ls -lR`
     Listing,
 }
@@ -99,7 +101,7 @@ pub fn run(options: Options) -> Result<()> {
     let local = dir.join("local");
     fs::create_dir(&local).with_context(|| format!("create {}", local.display()))?;
     let playground = Playground::start(&options.curve, &dir, options.device_size(), METASERVERS)?;
-    playground.curve(&["fs", "create", NAME])?;
+    playground.curve(&["fs", "create", NAME, "--pool", "default"])?;
     playground.wait_until_quiet()?;
 
     println!("by N: so many processes on a mount; beside: the same on the local file system");
@@ -112,6 +114,9 @@ pub fn run(options: Options) -> Result<()> {
     }
     if wanted(Part::Io) {
         rows.extend(io::measure(&bench)?);
+    }
+    if wanted(Part::Cache) {
+        rows.extend(io::measure_cache(&bench)?);
     }
     if wanted(Part::Listing) {
         rows.extend(listing::measure(&bench)?);

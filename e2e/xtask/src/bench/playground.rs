@@ -76,6 +76,7 @@ impl Playground {
             .args(["playground", "start", "--mds", "1"])
             .args(["--chunkservers", &REPLICAS.to_string()])
             .args(["--metaservers", &metaservers.to_string()])
+            .args(if metaservers > 0 { &["--s3", "embedded"][..] } else { &[] })
             .args(["--out-after-secs", &OUT_AFTER_SECONDS.to_string()])
             .args(["--device-size", &device_size.to_string(), "--dir"])
             .arg(&dir)

@@ -1,8 +1,10 @@
 //! One large file, written and read from end to end, and read at random.
 
+use std::fs::{self, File};
 use std::path::Path;
 
 use anyhow::Result;
+use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 
 use super::rates::{Round, Row, print};
 use super::{Bench, NAME};
@@ -18,6 +20,11 @@ const READS: [(bool, Work); 4] = [
     (false, Work::new("1M read, cold", "read", "1M", 1)),
     (true, Work::new("1M read, cached", "read", "1M", 1)),
     (true, Work::new("4k random read, cached", "randread", "4k", 1)),
+];
+/// Whether memory has the files of the cache.
+const CACHED_READS: [(bool, Work); 2] = [
+    (false, Work::new("1M read, disk cache", "read", "1M", 1)),
+    (true, Work::new("the same from memory", "read", "1M", 1)),
 ];
 
 pub fn measure(bench: &Bench) -> Result<Vec<Row>> {
@@ -53,4 +60,41 @@ pub fn measure(bench: &Bench) -> Result<Vec<Row>> {
     let rows: Vec<Row> = [write, beside_volume].into_iter().chain(reads).collect();
     print(&rows);
     Ok(rows)
+}
+
+pub fn measure_cache(bench: &Bench) -> Result<Vec<Row>> {
+    const IN_BUCKET: &str = "bucket";
+    let (size, cache) = (bench.options.file_size, bench.dir.join("cache"));
+    let run = |work: &Work, path: &Path, is_cached| -> Result<f64> {
+        Ok(fio::run(work, &Target::File { path, is_cached }, size, NO_LIMIT)?.mib_per_s)
+    };
+    let (at, local) = (bench.dir.join("mount"), bench.local.join("cached"));
+    let options =
+        ["--cache-dir", &cache.to_string_lossy(), "--cache-size", &(2 * size).to_string()];
+    let mount = || bench.playground.mount(IN_BUCKET, at.clone(), &options);
+    bench.playground.curve(&["fs", "create", IN_BUCKET])?;
+    run(&WRITE, &mount()?.at.join("file"), false)?;
+    run(&WRITE, &local, false)?;
+    // Again for what the disk could not take in time.
+    for _ in 0..2 {
+        bench.playground.curve(&["fs", "warmup", &mount()?.at.to_string_lossy()])?;
+    }
+    bench.sync_local()?;
+    let mut rows = CACHED_READS.map(|(_, work)| Row::new(work.name, UNIT));
+    for _ in bench.rounds("cache") {
+        for file in fs::read_dir(&cache)? {
+            posix_fadvise(
+                File::open(file?.path())?,
+                0,
+                0,
+                PosixFadviseAdvice::POSIX_FADV_DONTNEED,
+            )?;
+        }
+        for ((in_memory, work), row) in CACHED_READS.iter().zip(&mut rows) {
+            let curve = run(work, &mount()?.at.join("file"), false)?;
+            row.add(1, Round { curve, beside: run(work, &local, *in_memory)? });
+        }
+    }
+    print(&rows);
+    Ok(rows.into())
 }
