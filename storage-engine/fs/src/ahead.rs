@@ -29,6 +29,9 @@ use crate::{FileSystem, FsError, wait_until};
 
 /// Changes that the cluster does not know yet. With so many, it is asked for the next.
 const UNKNOWN_MAX: usize = 1024;
+/// For so long a change that nobody waits for waits for others: a command costs the metaservers as much as twenty
+/// changes in it.
+const LINGER: Duration = Duration::from_millis(20);
 /// After that, whoever waits gets an error, as for everything else that metaservers do not answer.
 const SETTLED_WITHIN: Duration = Duration::from_secs(60);
 const RETRY: Duration = Duration::from_secs(1);
@@ -41,6 +44,8 @@ pub struct Ahead {
     queue: Mutex<Queue>,
     /// The cluster has learnt of some.
     learnt: Notify,
+    /// Some should not linger.
+    hurried: Notify,
 }
 
 #[derive(Default)]
@@ -49,6 +54,8 @@ struct Queue {
     /// Number of the last change, and of the last that the cluster knows.
     last: u64,
     known: u64,
+    /// Number of the last one that somebody waits for.
+    awaited: u64,
     /// Number of the last unknown change of an inode, or in a directory.
     about: HashMap<Ino, u64>,
     is_telling: bool,
@@ -80,7 +87,7 @@ impl Ahead {
     pub fn new(incarnation: u64) -> Self {
         let last = incarnation << 32;
         let queue = Queue { last, known: last, ..Queue::default() };
-        Self { queue: Mutex::new(queue), learnt: Notify::new() }
+        Self { queue: Mutex::new(queue), learnt: Notify::new(), hurried: Notify::new() }
     }
 
     fn queue(&self) -> MutexGuard<'_, Queue> {
@@ -93,13 +100,22 @@ impl Ahead {
         queue.known < queue.last
     }
 
-    /// Returns once the cluster knows all that was done by now to some inodes, and in some directories.
+    /// Has the cluster told at once of all that was done by now to some inodes, and in some directories. Answers with
+    /// the number of the last of that.
+    pub fn hurry(&self, inos: &[Ino]) -> u64 {
+        let mut queue = self.queue();
+        let last = inos.iter().filter_map(|ino| queue.about.get(ino)).max();
+        let last = if inos.contains(&ANY) { queue.last } else { last.copied().unwrap_or(0) };
+        if last > queue.awaited {
+            queue.awaited = last;
+            self.hurried.notify_waiters();
+        }
+        last
+    }
+
+    /// Returns once it knows that.
     pub async fn settled(&self, inos: &[Ino]) -> Result<(), FsError> {
-        let last = {
-            let queue = self.queue();
-            let last = inos.iter().filter_map(|ino| queue.about.get(ino)).max();
-            if inos.contains(&ANY) { queue.last } else { last.copied().unwrap_or(0) }
-        };
+        let last = self.hurry(inos);
         let waiting = wait_until(&self.learnt, || self.queue().known >= last);
         timeout(SETTLED_WITHIN, waiting).await.map_err(|_| {
             let last = "it has yet to learn of names that were changed here".to_owned();
@@ -108,7 +124,12 @@ impl Ahead {
     }
 
     /// What the cluster is told next. None if it knows everything.
-    fn next(&self) -> Option<Vec<(FileChange, Spooled)>> {
+    async fn next(&self) -> Option<Vec<(FileChange, Spooled)>> {
+        let may_go = || {
+            let queue = self.queue();
+            queue.awaited > queue.known || !(1..TOGETHER_MAX).contains(&queue.unknown.len())
+        };
+        let _ = timeout(LINGER, wait_until(&self.hurried, may_go)).await;
         let mut queue = self.queue();
         let count = queue.unknown.len().min(TOGETHER_MAX);
         queue.is_telling = count > 0;
@@ -248,7 +269,8 @@ impl FileSystem {
     /// Takes note of what is done ahead, so that it outlives this process, and the cluster is told of it.
     fn note(&self, done: Done, kind: Kind) -> io::Result<()> {
         let partition = Ino(done.ino).partition();
-        let mut queue = self.partition(partition).ahead.queue();
+        let ahead = &self.partition(partition).ahead;
+        let mut queue = ahead.queue();
         let number = queue.last + 1;
         let done = Some(Done { number, ..done });
         let change = FileChange { asked: self.asked, done, ..kind.into() };
@@ -258,6 +280,9 @@ impl FileSystem {
         queue.last = number;
         queue.about.extend(about.map(|ino| (ino, number)));
         queue.unknown.push_back((change, spooled));
+        if queue.unknown.len() == TOGETHER_MAX {
+            ahead.hurried.notify_waiters();
+        }
         if !std::mem::replace(&mut queue.is_telling, true) {
             tokio::spawn(self.clone().tell_all(partition));
         }
@@ -267,7 +292,7 @@ impl FileSystem {
     /// Until the cluster knows everything.
     async fn tell_all(self, partition: u16) {
         let Partition { ahead, cache, .. } = self.partition(partition);
-        while let Some(unknown) = ahead.next() {
+        while let Some(unknown) = ahead.next().await {
             let (changes, spooled): (Vec<_>, Vec<_>) = unknown.into_iter().unzip();
             let lease = cache.lease();
             let answers = tell(&self.shared.files, &changes, lease).await;

@@ -157,6 +157,8 @@ impl FileSystem {
         if batch.is_empty() {
             return Ok(());
         }
+        // The file has to be known by the time that its blocks are uploaded.
+        self.ahead(ino).hurry(&[ino]);
         // Whoever asks for this may have others waiting, and much has to be read and summed up.
         tokio::task::yield_now().await;
         let mut result = self.put_batch(ino, &batch).await;
