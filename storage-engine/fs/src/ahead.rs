@@ -34,6 +34,8 @@ const UNKNOWN_MAX: usize = 1024;
 const LINGER: Duration = Duration::from_millis(20);
 /// After that, whoever waits gets an error, as for everything else that metaservers do not answer.
 const SETTLED_WITHIN: Duration = Duration::from_secs(60);
+/// Several times as long as it takes.
+const DELEGATED_WITHIN: Duration = Duration::from_millis(100);
 const RETRY: Duration = Duration::from_secs(1);
 /// How soon a directory that another mount has is asked for again, at first and at last.
 const WANTED_AGAIN_MIN: Duration = Duration::from_millis(2);
@@ -215,7 +217,7 @@ impl FileSystem {
         }
         let partition = if is_directory(asked.mode) { self.shared.partitions.next() } else { None };
         let made = self.changed(parent, Kind::Make(MakeFile { partition, ..asked })).await?;
-        self.ask_for(parent);
+        self.ask_for(parent).await;
         Ok(made)
     }
 
@@ -236,7 +238,7 @@ impl FileSystem {
         }
         let kind = if is_rmdir { Kind::Rmdir(asked) } else { Kind::Unlink(asked) };
         self.change_once(parent, kind).await?;
-        self.ask_for(parent);
+        self.ask_for(parent).await;
         Ok(())
     }
 
@@ -251,7 +253,7 @@ impl FileSystem {
             return Ok(());
         }
         self.change_once(parent, Kind::Rename(asked)).await?;
-        self.ask_for(parent);
+        self.ask_for(parent).await;
         Ok(())
     }
 
@@ -294,7 +296,8 @@ impl FileSystem {
         let Partition { ahead, cache, .. } = self.partition(partition);
         while let Some(unknown) = ahead.next().await {
             let (changes, spooled): (Vec<_>, Vec<_>) = unknown.into_iter().unzip();
-            let lease = cache.lease();
+            let is_crowded = changes.iter().any(|change| cache.is_crowded(about(change)[0]));
+            let lease = Some(cache.lease()).filter(|_| !is_crowded).unwrap_or(0);
             let answers = tell(&self.shared.files, &changes, lease).await;
             for (change, answer) in changes.iter().zip(&answers) {
                 let about = about(change);
@@ -305,6 +308,9 @@ impl FileSystem {
                     }
                 }
                 cache.told(about, lease, answer);
+                if let (Some(Kind::Make(made)), true) = (&change.kind, is_crowded) {
+                    cache.evict(made, about[1], answer.index);
+                }
             }
             for spooled in spooled {
                 if let Err(error) = self.shared.spool.remove(spooled) {
@@ -328,12 +334,15 @@ impl FileSystem {
     }
 
     /// Has a directory delegated to this mount if that is the only one to change names there.
-    fn ask_for(&self, directory: Ino) {
+    ///
+    /// The kernel begins no other change there meanwhile, which would make the answer old. It is not kept waiting for
+    /// long: its own change is done, and an earlier answer is not kept for ever.
+    async fn ask_for(&self, directory: Ino) {
         if !self.cache(directory).begin_asking(directory) {
             return;
         }
         let this = self.clone();
-        tokio::spawn(async move {
+        let asking = tokio::spawn(async move {
             if this.shared.partitions.is_over() {
                 return;
             }
@@ -343,6 +352,7 @@ impl FileSystem {
                 let _ = this.list(directory, 0, u32::MAX, false).await;
             }
         });
+        let _ = timeout(DELEGATED_WITHIN, asking).await;
     }
 
     /// Gives back a partition's directories that are not used.

@@ -6,7 +6,8 @@ mod changing;
 mod delegation;
 mod lease;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::hash::BuildHasher;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -90,7 +91,9 @@ struct Known {
     attributes: Option<FileAttributes>,
     /// Of a directory; None for what is not there.
     names: HashMap<Bytes, Option<Ino>>,
-    /// It has no other names.
+    /// Hashes of names that were made here and are not remembered.
+    evicted: HashSet<u32>,
+    /// It has no other names than all these.
     is_whole: bool,
     slices: Slices,
     /// Changes of which the cluster does not know yet.
@@ -112,7 +115,12 @@ impl Known {
 
     /// What is called so in the directory, if that is known.
     fn named(&self, name: &[u8]) -> Option<Option<Ino>> {
-        self.names.get(name).copied().or(self.is_whole.then_some(None))
+        let is_absent = || self.is_whole && !self.evicted.contains(&self.hash(name));
+        self.names.get(name).copied().or_else(|| is_absent().then_some(None))
+    }
+
+    fn hash(&self, name: &[u8]) -> u32 {
+        self.evicted.hasher().hash_one(name) as u32
     }
 }
 

@@ -81,9 +81,18 @@ impl Memory {
     ///
     /// A quarter is divided evenly, so that one partition cannot take all; the rest is for whichever comes first.
     pub fn add_known(&self, count: usize, own: usize) -> bool {
-        let quarter = 2 * self.sixteenth / KNOWN_LEN / 4;
+        let quarter = self.known_max() / 4;
         let all = self.known.fetch_add(count, Ordering::Relaxed) + count;
         all <= 3 * quarter || own * self.partitions.load(Ordering::Relaxed) <= quarter
+    }
+
+    fn known_max(&self) -> usize {
+        2 * self.sixteenth / KNOWN_LEN
+    }
+
+    /// Whether so much is known that room should be left.
+    pub fn knows_much(&self) -> bool {
+        self.known.load(Ordering::Relaxed) > self.known_max() / 4
     }
 
     pub fn drop_known(&self, count: usize) {

@@ -12,7 +12,7 @@ use curve_wire::proto::{
 };
 use tokio::time::timeout;
 
-use super::{Cache, Known, Slices, State, now};
+use super::{Cache, KNOWN_MAX, Known, Slices, State, now};
 use crate::tree::is_directory;
 use crate::wait_until;
 
@@ -28,6 +28,10 @@ const SHARED_FOR: Duration = Duration::from_secs(2);
 const QUIET_WITHIN: Duration = Duration::from_millis(100);
 /// One that was not used for so long is given back, so that others need not ask for it.
 const UNUSED_FOR: Duration = Duration::from_secs(2);
+/// What counts as learnt by one change ahead: a name, and an inode.
+const LEARNT_AHEAD: usize = 2;
+/// Hashes of names that take the memory of one that is remembered.
+const EVICTED_AS_ONE: usize = 64;
 
 impl Known {
     pub(super) fn count_change(&mut self) {
@@ -71,7 +75,7 @@ impl State {
             return None;
         }
         // First, as it may forget everything.
-        self.learn(2);
+        self.learn(LEARNT_AHEAD);
         let attributes = self.known(directory)?.attributes.filter(|found| found.links > 0)?;
         *self.delegated.get_mut(&directory)? = now();
         Some(attributes)
@@ -282,6 +286,37 @@ impl Cache {
         Ok(true)
     }
 
+    /// Whether what is made in a directory should not be remembered. Once memory is full everything is forgotten, and
+    /// each new name would have to be asked for: the directory is too large to be listed.
+    pub fn is_crowded(&self, directory: Ino) -> bool {
+        let state = self.state();
+        let whole = state.known.get(&directory).filter(|known| known.is_whole);
+        let size = whole.and_then(|known| known.attributes).map_or(0, |attributes| attributes.size);
+        size > LISTED_MAX && (state.learnt > KNOWN_MAX / 2 || state.memory.knows_much())
+    }
+
+    /// Keeps only the hash of its name of a file that the cluster has made at an index, unless more was done to it.
+    pub fn evict(&self, made: &MakeFile, ino: Ino, index: u64) {
+        let mut state = self.state();
+        let is_used = |known: &Known| known.ahead > 0 || known.since > index;
+        if state.known.get(&ino).is_none_or(is_used) || is_directory(made.mode) {
+            return;
+        }
+        let is_named = |known: &&mut Known| known.names.get(&made.name) == Some(&Some(ino));
+        let Some(directory) = state.known.get_mut(&Ino(made.parent)).filter(is_named) else {
+            return;
+        };
+        directory.names.remove(&made.name);
+        directory.evicted.insert(directory.hash(&made.name));
+        // An answer from before may say that there is no such name.
+        directory.since = directory.since.max(index);
+        let freed = LEARNT_AHEAD - usize::from(directory.evicted.len() % EVICTED_AS_ONE == 0);
+        let freed = freed.min(state.learnt);
+        state.known.remove(&ino);
+        state.learnt -= freed;
+        state.memory.drop_known(freed);
+    }
+
     /// The cluster has learnt of something that was done ahead, or it is lost.
     pub fn told(&self, [parent, ino]: [Ino; 2], lease: u64, answer: &FileAnswer) {
         let mut state = self.state();
@@ -404,6 +439,25 @@ mod tests {
         assert!(unlink(&cache, "b") && !unlink(&cache, "b"));
         assert_eq!(cache.attributes(FIRST).map(|file| file.links), Some(0));
         assert_eq!(cache.attributes(DIRECTORY).map(|directory| directory.size), Some(0));
+    }
+
+    #[test]
+    fn a_name_that_is_evicted_is_asked_for_and_others_are_still_free() {
+        let cache = cache();
+        cache.state().known.get_mut(&DIRECTORY).expect("it is known").is_whole = true;
+        for name in ["a", "renamed"] {
+            let ino = make(&cache, name).expect("a free name");
+            assert!(name == "a" || rename(&cache, name, "b"));
+            cache.told([DIRECTORY, ino], 0, &FileAnswer { index: 12, ..FileAnswer::default() });
+            let made = MakeFile { parent: DIRECTORY.0, name: name.into(), ..MakeFile::default() };
+            cache.evict(&made, ino, 12);
+        }
+        // Asked before it was made.
+        learn_missing(&cache, "a");
+        let named = |name: &str| cache.look_up(DIRECTORY, name.as_bytes());
+        let expected = [None, Some(None), Some(Some(Ino(FIRST.0 + 1))), Some(None)];
+        assert_eq!(["a", "renamed", "b", "c"].map(named), expected);
+        assert!(make(&cache, "a").is_none() && make(&cache, "c").is_some());
     }
 
     #[test]
