@@ -207,7 +207,8 @@ impl FileService {
             return Ok(FileFacts { is_leased, dropped, ..FileFacts::default() });
         }
         let about = about(&asked.question);
-        let facts = in_thread(move || {
+        let is_short = matches!(asked.question.kind, Some(Kind::LookUp(_) | Kind::Attributes(_)));
+        let find = move || {
             let partition = table.partition(volume, number).asked_by(asked.session);
             let index = partition.applied().map_err(Stop::Read)?;
             let found = match asked.question.kind {
@@ -224,8 +225,9 @@ impl FileService {
                 Err(Stop::Held(held_by)) => Ok(FileFacts { held_by, ..refused(Errno::EBUSY) }),
                 found => found.map(|facts| FileFacts { index, ..facts }),
             }
-        });
-        match facts.await {
+        };
+        // A few records, as any change reads here: to wake another thread takes longer.
+        match if is_short { find() } else { in_thread(find).await } {
             Ok(mut facts) => {
                 if lease != 0 {
                     let listed = facts.entries.iter().filter_map(|entry| entry.attributes.as_ref());
