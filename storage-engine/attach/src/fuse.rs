@@ -72,6 +72,8 @@ const NOTIFY_RESEND: i32 = 7;
 const MINOR_VERSION_MIN: u32 = 23;
 /// With the bytes that are to be read. To copy more takes a while.
 const SMALL_REQUEST: usize = 8 << 10;
+/// About what it takes to wake whoever was answered, and for that to ask again.
+const AWAKE_FOR: Duration = Duration::from_micros(50);
 /// How long users of a mount that is taken away get to go away.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 const RELEASE_POLL: Duration = Duration::from_millis(20);
@@ -314,13 +316,26 @@ fn read_requests<S: Server>(
     }
     fcntl(&*device.file, FcntlArg::F_SETFL(OFlag::O_RDWR))?;
     again.sort_by_key(|raw| request::number(raw));
-    again.into_iter().for_each(|raw| requests.start(raw, true));
+    for raw in again {
+        requests.start(raw, true);
+    }
     loop {
         if let Some(raw) = next()? {
             // To wake another thread would take longer than most requests.
             let is_alone = !has_request(&device.file);
-            requests.start(raw, is_alone);
+            if requests.start(raw, is_alone) {
+                expect_request(&device.file);
+            }
         }
+    }
+}
+
+/// Stays awake for a moment. Whoever was answered at once mostly asks again at once, as one system call is several
+/// requests, and to wake a processor that sleeps takes ten times as long as an answer.
+fn expect_request(device: &File) {
+    let until = Instant::now() + AWAKE_FOR;
+    while !has_request(device) && Instant::now() < until {
+        std::thread::yield_now();
     }
 }
 
@@ -336,21 +351,22 @@ struct Requests<'a, S> {
 
 impl<S: Server> Requests<'_, S> {
     /// Holds the kernel back while those under way have all the memory there is for them. What need not wait for
-    /// anybody is answered `here`, if it is short.
-    fn start(&self, raw: Bytes, here: bool) {
+    /// anybody is answered `here`, if it is short. Returns whether it was.
+    fn start(&self, raw: Bytes, here: bool) -> bool {
         let Self { device, server, runtime, memory, waiting } = self;
-        let Some((header, body)) = request::split(&raw) else { return };
+        let Some((header, body)) = request::split(&raw) else { return false };
         if let Some(unique) = request::interrupted(&header, body) {
             let waiting = waiting.lock().unwrap_or_else(PoisonError::into_inner);
             waiting.get(&unique).inspect(|interrupted| interrupted.cancel());
-            return;
+            return false;
         }
         if !request::is_answered(header.opcode) {
-            return;
+            return false;
         }
         let (len, pending) = (raw.len(), Pending::new((*device).clone(), header.unique));
         let Some(request) = Request::parse(raw) else {
-            return pending.answer(Err(Errno::ENOSYS));
+            pending.answer(Err(Errno::ENOSYS));
+            return true;
         };
         let size = request.memory(len);
         // Small ones are no more than there are callers, and must not wait for reads and writes.
@@ -390,9 +406,7 @@ impl<S: Server> Requests<'_, S> {
         });
         let is_begun = is_ordered || here && size <= SMALL_REQUEST;
         let left = if is_begun { begin(answering, runtime) } else { Some(answering) };
-        if let Some(left) = left {
-            runtime.spawn(left);
-        }
+        left.map(|left| runtime.spawn(left)).is_none()
     }
 }
 
