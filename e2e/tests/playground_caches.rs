@@ -189,10 +189,12 @@ fn room_is_made(here: &Path, there: &Path) -> Result<()> {
     let mut files = files.into_iter().collect::<Result<Vec<_>, _>>()?;
     files[..2].iter_mut().try_for_each(|file| file.write_all(&vec![1; LEN as usize]))?;
     thread::sleep(Duration::from_millis(1100));
-    (0..10).try_for_each(|_| files[2].write_all(b"x"))?;
-    let uploaded = names.map(|name| fs::metadata(there.join(name)).map_or(0, |found| found.len()));
-    ensure!(uploaded == [LEN, LEN, 1], "{uploaded:?}");
-    Ok(())
+    files[2].write_all(b"x")?;
+    // Well before they are old.
+    wait::until("idle files to be uploaded", Duration::from_secs(8), || {
+        let lens = names.map(|name| fs::metadata(there.join(name)).map_or(0, |found| found.len()));
+        if lens == [LEN, LEN, 1] { Ok(()) } else { Err(format!("{lens:?}")) }
+    })
 }
 
 fn metaservers_are_small(playground: &Playground) -> Result<()> {

@@ -434,7 +434,7 @@ async fn release_handle(fs: &FileSystem, ino: Ino, asked: fuse_release_in) -> Re
         }
     };
     // First, and both at once: the kernel may give the owner's number to another.
-    let (whole, ranges) = tokio::join!(whole, fs.release_ranges_of(asked.fh));
+    let (whole, ranges) = tokio::join!(whole, fs.release_description(asked.fh));
     // By now nobody could be told of an error.
     let flushed = fs.flush(ino).await;
     fs.close_file(asked.fh).await?;

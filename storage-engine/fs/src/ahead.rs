@@ -34,7 +34,7 @@ const UNKNOWN_MAX: usize = 1024;
 const LINGER: Duration = Duration::from_millis(20);
 /// After that, whoever waits gets an error, as for everything else that metaservers do not answer.
 const SETTLED_WITHIN: Duration = Duration::from_secs(60);
-/// Several times as long as it takes.
+/// Several times as long as it takes to get a directory, and its names.
 const DELEGATED_WITHIN: Duration = Duration::from_millis(100);
 const RETRY: Duration = Duration::from_secs(1);
 /// How soon a directory that another mount has is asked for again, at first and at last.
@@ -296,8 +296,8 @@ impl FileSystem {
         let Partition { ahead, cache, .. } = self.partition(partition);
         while let Some(unknown) = ahead.next().await {
             let (changes, spooled): (Vec<_>, Vec<_>) = unknown.into_iter().unzip();
-            let is_crowded = changes.iter().any(|change| cache.is_crowded(about(change)[0]));
-            let lease = Some(cache.lease()).filter(|_| !is_crowded).unwrap_or(0);
+            let evicts = changes.iter().any(|change| cache.outgrows_memory(about(change)[0]));
+            let lease = Some(cache.lease()).filter(|_| !evicts).unwrap_or(0);
             let answers = tell(&self.shared.files, &changes, lease).await;
             for (change, answer) in changes.iter().zip(&answers) {
                 let about = about(change);
@@ -308,8 +308,10 @@ impl FileSystem {
                     }
                 }
                 cache.told(about, lease, answer);
-                if let (Some(Kind::Make(made)), true) = (&change.kind, is_crowded) {
-                    cache.evict(made, about[1], answer.index);
+                if let (Some(Kind::Make(made)), true) = (&change.kind, evicts) {
+                    let number = change.done.map(|done| done.number);
+                    let is_last = || ahead.queue().about.get(&about[1]).copied() == number;
+                    cache.evict(made, about[1], answer.index, is_last);
                 }
             }
             for spooled in spooled {

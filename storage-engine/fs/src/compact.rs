@@ -31,12 +31,13 @@ fn is_worth_compacting(slices: &[Slice]) -> bool {
 }
 
 impl FileSystem {
-    /// Compacts files of a partition for a while; what is left stays due.
+    /// Compacts files of a partition for a while; what is left stays due. What fails is left as it is until it is
+    /// written again.
     pub async fn compact_fragmented(&self, partition: u16) -> Result<(), FsError> {
         if !self.shared.partitions.has_room_to_spare() {
             return Ok(());
         }
-        let (until, mut outcome) = (Instant::now() + ROUND, Ok(()));
+        let until = Instant::now() + ROUND;
         let asked = file_question::Kind::Fragmented(true);
         for file in self.ask(Ino::new(partition, 0), asked).await?.fragmented {
             match self.compact_file(Ino(file.ino), until).await {
@@ -45,11 +46,10 @@ impl FileSystem {
                     let forget = file_change::Kind::ForgetFragmented(file);
                     self.change(Ino::new(partition, 0), forget).await?;
                 }
-                // One that is damaged holds up no other.
-                Err(error) => outcome = Err(error),
+                Err(error) => return Err(error),
             }
         }
-        outcome
+        Ok(())
     }
 
     /// Breaks off when the time is over.
@@ -62,7 +62,7 @@ impl FileSystem {
             let parts = slices.chunk_by(|a, b| a.at / BLOCK_LEN_MAX == b.at / BLOCK_LEN_MAX);
             let worth = parts.filter(|part| is_worth_compacting(part));
             for part_at in worth.map(|part| part[0].at).collect::<Vec<_>>() {
-                self.compact(ino, part_at).await?;
+                self.compact_all(ino, vec![part_at]).await;
                 sleep(PAUSE).await;
                 if Instant::now() >= until {
                     return Ok(ControlFlow::Break(()));

@@ -98,8 +98,9 @@ impl FileSystem {
             return Ok(());
         }
         // Else files that nobody writes any more would have each write of the others uploaded by itself.
-        let others = Box::pin(self.settle_old(IN_THE_WAY_AFTER));
-        tokio::join!(self.commit(ino, file, dirty), others).0
+        let this = Self::of(self.shared.clone());
+        tokio::spawn(async move { this.settle_old(IN_THE_WAY_AFTER).await });
+        self.commit(ino, file, dirty).await
     }
 
     /// Returns once everything that was written is in the file, and durable. If something that was

@@ -357,7 +357,8 @@ impl FileSystem {
         };
         for (handle, ino) in left {
             self.settle(ino).await;
-            self.release_ranges_of(handle).await?;
+            // What cannot be released now is released later.
+            let _ = self.release_description(handle).await;
             self.close_file(handle).await?;
         }
         Ok(())

@@ -8,7 +8,7 @@ use std::time::Duration;
 use curve_client::BlockError;
 use curve_types::Ino;
 use curve_wire::proto::{KeepLocks, LockFile, file_change, file_question};
-use futures::future::try_join_all;
+use futures::future::join_all;
 use tokio_util::sync::CancellationToken;
 
 use crate::spool::{Entry, Kind};
@@ -75,20 +75,31 @@ impl FileSystem {
             return Ok(());
         }
         let released = self.lock(releasing(ino, owner, false)).await;
-        let note = self.open().lockers.remove(&(handle, owner));
-        note.map(|note| self.shared.spool.remove(note)).transpose()?;
-        released
+        self.forget_locker(handle, owner).and(released)
     }
 
-    /// Those of the open file description, which has ended.
-    pub async fn release_ranges_of(&self, handle: u64) -> Result<(), FsError> {
+    fn forget_locker(&self, handle: u64, owner: u64) -> Result<(), FsError> {
+        let note = self.open().lockers.remove(&(handle, owner));
+        Ok(note.map_or(Ok(()), |note| self.shared.spool.remove(note))?)
+    }
+
+    /// The ranges of an open file description that has ended.
+    pub async fn release_description(&self, handle: u64) -> Result<(), FsError> {
         let left: Vec<Entry> = {
             let open = self.open();
             let notes = open.lockers.range((handle, 0)..=(handle, u64::MAX));
             notes.map(|(_, note)| note.entry).collect()
         };
-        let released = left.iter().map(|note| self.release_ranges(note.ino, handle, note.at));
-        try_join_all(released).await.map(drop)
+        let released = left.into_iter().map(|Entry { ino, at: owner, .. }| async move {
+            // The kernel may say so late, when another description has got the number, and locks by it.
+            let is_next = |note: &Entry| (note.ino, note.at) == (ino, owner) && note.id != handle;
+            let is_in_use = self.open().lockers.values().any(|note| is_next(&note.entry));
+            match is_in_use {
+                true => self.forget_locker(handle, owner),
+                false => self.release_ranges(ino, handle, owner).await,
+            }
+        });
+        join_all(released).await.into_iter().collect()
     }
 
     /// The lock of a whole file.

@@ -85,23 +85,25 @@ pub fn write(
     inode.modified_ns = if is_as_shown { shown_ns } else { now };
     inode.changed_ns = if is_as_shown { shown_ns.max(inode.changed_ns + 1) } else { now };
     t.put_inode(ino, &inode)?;
-    crowded(t, now, ino, parts.into_values().collect::<BTreeSet<_>>())
+    let parts: BTreeSet<u64> = parts.into_values().collect();
+    // Not so for copies: each would get blocks of its own.
+    if !with_more_slices(t, ino, parts.iter().copied(), FRAGMENTED)?.is_empty() {
+        fragmented::note(t, now, ino);
+    }
+    with_more_slices(t, ino, parts, CROWDED)
 }
 
-/// Where those of some parts begin that have too many slices to wait until they are compacted in the background.
-fn crowded(
-    t: &mut Transaction<'_>,
-    now: i64,
+/// Where those of some parts begin that have more than so many slices.
+fn with_more_slices(
+    t: &Transaction<'_>,
     ino: Ino,
     numbers: impl IntoIterator<Item = u64>,
+    count: usize,
 ) -> Result<Vec<u64>, Stop> {
     let mut found = Vec::new();
     for number in numbers {
         let part: Part = t.get(Key::Part(ino, number))?.unwrap_or_default();
-        if part.slices.len() > FRAGMENTED {
-            fragmented::note(t, now, ino);
-        }
-        found.extend((part.slices.len() > CROWDED).then_some(number * PART_LEN));
+        found.extend((part.slices.len() > count).then_some(number * PART_LEN));
     }
     Ok(found)
 }
@@ -148,7 +150,7 @@ pub fn copy(t: &mut Transaction<'_>, now: i64, asked: &CopyRange) -> Result<(u64
         t.put_inode(to, &target)?;
     }
     let parts = new_at / PART_LEN..(new_at + copied).div_ceil(PART_LEN);
-    Ok((copied, crowded(t, now, to, parts)?))
+    Ok((copied, with_more_slices(t, to, parts, CROWDED)?))
 }
 
 /// What a file has in a short range, as slices of a part that is to have it from `start` on.

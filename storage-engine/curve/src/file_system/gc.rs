@@ -13,8 +13,11 @@ use crate::volume::node_name;
 
 /// One sort of what no file needs.
 struct Sort {
-    /// In JSON, in the list, and in the sums.
-    names: [&'static str; 3],
+    /// In JSON.
+    key: &'static str,
+    /// Of one in the list, and of all in the sums.
+    singular: &'static str,
+    plural: &'static str,
     /// Numbers, with whether each is due.
     found: BTreeMap<u64, bool>,
     bytes: Option<u64>,
@@ -29,7 +32,13 @@ impl Sort {
             (["blocks", "block", "blocks that no file has"], blocks, None),
             (["left_over", "upload", "left-over uploads"], left_over, bytes),
         ]
-        .map(|(names, found, bytes)| Self { names, found, bytes })
+        .map(|([key, singular, plural], found, bytes)| Self {
+            key,
+            singular,
+            plural,
+            found,
+            bytes,
+        })
     }
 
     fn due(&self) -> usize {
@@ -61,21 +70,22 @@ fn to_json(sorts: &[Sort], is_dry: bool) -> Value {
             let listed = |(number, is_due)| json!({"number": number, "due": is_due});
             all["list"] = sort.found.iter().map(listed).collect();
         }
-        (sort.names[0], all)
+        (sort.key, all)
     };
     sorts.iter().map(one).collect()
 }
 
 fn to_text(sorts: &[Sort], is_dry: bool) -> String {
     let mut text = String::new();
-    for Sort { names: [_, name, _], found, .. } in sorts.iter().filter(|_| is_dry) {
+    for Sort { singular, found, .. } in sorts.iter().filter(|_| is_dry) {
         for (number, is_due) in found {
-            text += &format!("{name} {number}: {}\n", if *is_due { "due" } else { "not due yet" });
+            text +=
+                &format!("{singular} {number}: {}\n", if *is_due { "due" } else { "not due yet" });
         }
     }
     let row = |sort: &Sort| {
         let size = sort.bytes.map(|bytes| ByteSize(bytes).to_string()).unwrap_or_default();
-        vec![sort.names[2].to_owned(), sort.found.len().to_string(), sort.due().to_string(), size]
+        vec![sort.plural.to_owned(), sort.found.len().to_string(), sort.due().to_string(), size]
     };
     let rows: Vec<_> = sorts.iter().map(row).collect();
     text + &table(&["NOT NEEDED", "FOUND", if is_dry { "DUE" } else { "DELETED" }, "SIZE"], &rows)

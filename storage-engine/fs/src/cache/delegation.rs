@@ -288,7 +288,7 @@ impl Cache {
 
     /// Whether what is made in a directory should not be remembered. Once memory is full everything is forgotten, and
     /// each new name would have to be asked for: the directory is too large to be listed.
-    pub fn is_crowded(&self, directory: Ino) -> bool {
+    pub fn outgrows_memory(&self, directory: Ino) -> bool {
         let state = self.state();
         let whole = state.known.get(&directory).filter(|known| known.is_whole);
         let size = whole.and_then(|known| known.attributes).map_or(0, |attributes| attributes.size);
@@ -296,10 +296,11 @@ impl Cache {
     }
 
     /// Keeps only the hash of its name of a file that the cluster has made at an index, unless more was done to it.
-    pub fn evict(&self, made: &MakeFile, ino: Ino, index: u64) {
+    /// `is_last` says that nothing was done ahead since, and is asked while nothing can be.
+    pub fn evict(&self, made: &MakeFile, ino: Ino, index: u64, is_last: impl FnOnce() -> bool) {
         let mut state = self.state();
-        let is_used = |known: &Known| known.ahead > 0 || known.since > index;
-        if state.known.get(&ino).is_none_or(is_used) || is_directory(made.mode) {
+        let is_changed = state.known.get(&ino).is_none_or(|known| known.since > index);
+        if is_changed || is_directory(made.mode) || !is_last() {
             return;
         }
         let is_named = |known: &&mut Known| known.names.get(&made.name) == Some(&Some(ino));
@@ -445,18 +446,18 @@ mod tests {
     fn a_name_that_is_evicted_is_asked_for_and_others_are_still_free() {
         let cache = cache();
         cache.state().known.get_mut(&DIRECTORY).expect("it is known").is_whole = true;
-        for name in ["a", "renamed"] {
+        for (name, is_last) in [("a", true), ("b", false)] {
             let ino = make(&cache, name).expect("a free name");
-            assert!(name == "a" || rename(&cache, name, "b"));
+            assert!(is_last || (rename(&cache, name, "away") && rename(&cache, "away", name)));
             cache.told([DIRECTORY, ino], 0, &FileAnswer { index: 12, ..FileAnswer::default() });
             let made = MakeFile { parent: DIRECTORY.0, name: name.into(), ..MakeFile::default() };
-            cache.evict(&made, ino, 12);
+            cache.evict(&made, ino, 12, || is_last);
         }
         // Asked before it was made.
         learn_missing(&cache, "a");
         let named = |name: &str| cache.look_up(DIRECTORY, name.as_bytes());
         let expected = [None, Some(None), Some(Some(Ino(FIRST.0 + 1))), Some(None)];
-        assert_eq!(["a", "renamed", "b", "c"].map(named), expected);
+        assert_eq!(["a", "away", "b", "c"].map(named), expected);
         assert!(make(&cache, "a").is_none() && make(&cache, "c").is_some());
     }
 
