@@ -80,6 +80,9 @@ const RELEASE_POLL: Duration = Duration::from_millis(20);
 
 /// A file system behind a mount.
 pub trait Server: Send + Sync + 'static {
+    /// Whether it mostly does. The thread that reads the requests answers them then, also while others wait.
+    const ANSWERS_FROM_MEMORY: bool = false;
+
     /// Requests are answered beside each other, in whatever order they end.
     fn answer(&self, request: Request) -> impl Future<Output = Result<Answer, Errno>> + Send + '_;
 
@@ -322,8 +325,8 @@ fn read_requests<S: Server>(
     loop {
         if let Some(raw) = next()? {
             // To wake another thread would take longer than most requests.
-            let is_alone = !has_request(&device.file);
-            if requests.start(raw, is_alone) {
+            let here = S::ANSWERS_FROM_MEMORY || !has_request(&device.file);
+            if requests.start(raw, here) && S::ANSWERS_FROM_MEMORY {
                 expect_request(&device.file);
             }
         }

@@ -146,6 +146,8 @@ fn to_errno(error: FsError) -> Errno {
 }
 
 impl Server for Mount {
+    const ANSWERS_FROM_MEMORY: bool = true;
+
     async fn answer(&self, request: Request) -> Result<Answer, Errno> {
         self.carry_out(request).await.map_err(to_errno)
     }
