@@ -42,6 +42,10 @@ truncate = 1
 write = 1
 ";
 const FSX_SECONDS: u64 = 60;
+/// The pool needs room for all that was overwritten within so many seconds, and some for the other applications.
+const GARBAGE_SECONDS: u64 = 400;
+const FSX_MIB_PER_SECOND: u64 = 25;
+const ROOM_MIB: u64 = 3 << 10;
 /// Those of stress-ng's class `filesystem` that use the directory which they are given.
 const STRESSORS: &str = "access chdir chmod chown copy-file dentry dir dirdeep dirmany fallocate fcntl \
     filename flock fpunch hdd iomix link locka lockf lockofd mknod open rename symlink sync-file touch utime xattr";
@@ -64,7 +68,9 @@ const INSERTS: usize = 25;
 fn applications_find_what_they_wrote_while_processes_die() -> Result<()> {
     let directory = Directory::create("applications")?;
     let server = S3Server::start(&directory.path, S3_ADDRESSES[0], S3_KEYS)?;
-    let playground = Playground::start_with_files(&directory)?;
+    let room = format!("{}Mi", ROOM_MIB + FSX_MIB_PER_SECOND * fsx_seconds()?.min(GARBAGE_SECONDS));
+    let args = ["--device-size", &room, "--mds", "1", "--metaservers", "3"];
+    let playground = Playground::start(&directory, &args)?;
     playground.curve(&["fs", "create", "pool"])?;
     let proxy = create_in_bucket(&playground, &server, "bucket")?;
     let bucket = Mount::new(&playground, "bucket", directory.path.join("bucket"))?;
@@ -180,10 +186,14 @@ fn stress(mount: &Path) -> Result<()> {
     Ok(fs::remove_dir_all(at)?)
 }
 
+fn fsx_seconds() -> Result<u64> {
+    let seconds = std::env::var("CURVE_FSX_SECONDS").map_or(Ok(FSX_SECONDS), |text| text.parse());
+    seconds.context("CURVE_FSX_SECONDS is no number")
+}
+
 /// fsx compares all that it reads with what it wrote before, by all the ways that there are. One on each mount.
 fn exercise(directory: &Path, mounts: &[&Path]) -> Result<()> {
-    let seconds = std::env::var("CURVE_FSX_SECONDS").map_or(Ok(FSX_SECONDS), |text| text.parse());
-    let seconds = seconds.context("CURVE_FSX_SECONDS is no number")?;
+    let seconds = fsx_seconds()?;
     let program = crates::install(&Paths::from_env()?, "fsx", FSX_VERSION)?;
     let config = directory.join("fsx.toml");
     fs::write(&config, FSX_CONFIG)?;
