@@ -178,7 +178,7 @@ fn mounts_are_given_no_less_memory_than_they_can_keep_to() {
     apply(&mut state, set(defaults(GIB))).expect("enough");
     assert_eq!(
         refusal(&mut state, set(defaults(1 << 20))).1,
-        "memory is 1MiB: expected 256MiB or more"
+        "memory is 1 MiB: expected 256 MiB or more"
     );
     assert_eq!(state.volumes[&volume(1)].mount_defaults, defaults(GIB));
 }
