@@ -259,7 +259,7 @@ fn clone_and_build(directory: &Path, mount: &Path) -> Result<()> {
         sh configure --with-version=5.3.0-0-g0 --disable-cxx CFLAGS='-O0 -g0' >/dev/null
         make -sj2 build_lib_shared
         make -q build_lib_shared; git diff --exit-code
-        MALLOC_CONF=stats_print:true LD_PRELOAD="$3/lib/libjemalloc.so" ls 2>&1"#;
+        MALLOC_CONF=stats_print:true LD_PRELOAD="$3/lib/libjemalloc.so" /bin/true 2>&1"#;
     let paths = [source, directory.join("origin"), mount.join("clone")];
     let [source, origin, clone] = paths.map(|path| path.display().to_string());
     let said = run("sh", &["-ec", script, "sh", &source, &origin, &clone])?;

@@ -15,6 +15,7 @@ use curve_e2e::s3_server::{S3Server, env};
 use curve_types::Ino;
 use curve_wire::file::RESERVED_FOR;
 use curve_wire::proto::{ForgetBlocks, ReserveBlocks, file_change};
+use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use nix::mount::{MsFlags, mount, umount};
 use nix::sys::stat::{major, minor};
 use serde_json::Value;
@@ -74,6 +75,13 @@ fn files_in_a_bucket_are_as_safe_as_in_a_pool() -> Result<()> {
         file.read_exact_at(&mut byte, 3)?;
         file.write_all_at(&[byte[0] ^ 1], 3)?;
     }
+    // The kernel has kept the right bytes.
+    posix_fadvise(
+        File::open(other.at.join("long"))?,
+        0,
+        0,
+        PosixFadviseAdvice::POSIX_FADV_DONTNEED,
+    )?;
     let damaged = fs::read(other.at.join("long"));
     ensure!(damaged.is_err(), "flipped bits are not data");
 

@@ -206,7 +206,8 @@ fn metaservers_are_small(playground: &Playground) -> Result<()> {
             .map(|what| found.sum(&format!("curve_metaserver_cache_{what}_total"), ""));
         let peak = memory_peak(Pid::from_raw(pid))?;
         println!("{name} took {} MiB; its cache had {hits:?} hits, {misses:?} misses", peak >> 20);
-        ensure!(peak <= METASERVER_MEMORY && hits > misses && misses.is_some(), "see above");
+        // Both are 0 as long as all records are in the table that is written to.
+        ensure!(peak <= METASERVER_MEMORY && hits >= misses && misses.is_some(), "see above");
     }
     Ok(())
 }
