@@ -22,11 +22,10 @@ posix_fallocate = {}
 utime_now = {}
 utimensat = {}
 rename_ctime = {}
-[settings]
-naptime = 0.001
-allow_remount = true
 [dummy_auth]
 entries = [["nobody", "nogroup"], ["daemon", "daemon"]]
+[settings]
+naptime = 0.001
 "#;
 
 /// Runs all of it in a mount, in which nobody else writes: it is read-only at times.
@@ -36,18 +35,22 @@ pub fn check(mount: &Path) -> Result<()> {
     let beside = mount.with_extension("pjdfstest");
     fs::create_dir_all(&beside)?;
     let [config, wrapper] = ["config.toml", "mount"].map(|name| beside.join(name));
-    fs::write(&config, PJDFSTEST_CONFIG)?;
     fs::write(&wrapper, MOUNT)?;
     fs::set_permissions(&wrapper, Permissions::from_mode(0o755))?;
     let path = format!("{}:{}", beside.display(), env::var("PATH").context("read PATH")?);
-    let mut command = Command::new(program);
-    command.arg("-c").arg(config).arg("-p").arg(mount).arg("-s").arg(beside);
-    let output = command.env("PATH", path).output()?;
-    let text = String::from_utf8_lossy(&output.stdout);
-    ensure!(output.status.success() && text.contains("Summary: 0 failed"), "{text}");
-    let summary = text.lines().last().unwrap_or_default();
-    let passed: Option<usize> =
-        summary.split(", ").find_map(|part| part.strip_suffix(" passed")?.parse().ok());
-    ensure!(passed >= Some(PASSED_MIN), "fewer than {PASSED_MIN} cases passed: {text}");
+    let mut passed = 0;
+    // Those that remount by themselves: other cases leave files open for writing.
+    for (allow_remount, only) in [(false, None), (true, Some("erofs"))] {
+        fs::write(&config, format!("{PJDFSTEST_CONFIG}allow_remount = {allow_remount}\n"))?;
+        let mut command = Command::new(&program);
+        command.arg("-c").arg(&config).arg("-p").arg(mount).arg("-s").arg(&beside).args(only);
+        let output = command.env("PATH", &path).output()?;
+        let text = String::from_utf8_lossy(&output.stdout);
+        ensure!(output.status.success() && text.contains("Summary: 0 failed"), "{text}");
+        let mut counts = text.lines().last().unwrap_or_default().split(", ");
+        let count = counts.find_map(|part| part.strip_suffix(" passed")?.parse::<usize>().ok());
+        passed += count.context("pjdfstest has no summary")?;
+    }
+    ensure!(passed >= PASSED_MIN, "{passed} cases passed, not {PASSED_MIN}");
     Ok(())
 }
