@@ -82,13 +82,13 @@ fn applications_find_what_they_wrote_while_processes_die() -> Result<()> {
 }
 
 #[test]
-#[ignore = "takes a quarter of an hour"]
+#[ignore = "takes half an hour"]
 fn so_they_do_in_buckets_of_two_servers_that_answer_wrongly() -> Result<()> {
     let directory = Directory::create("applications")?;
     let playground = Playground::start_with_files(&directory)?;
     let servers = [
-        ("versitygw", S3Server::start as fn(&_, &_, [&_; 2]) -> _),
-        ("minio", S3Server::start_minio),
+        ("in-minio", S3Server::start_minio as fn(&_, &_, [&_; 2]) -> _),
+        ("in-versitygw", S3Server::start),
     ];
     for ((name, start), address) in servers.into_iter().zip(S3_ADDRESSES) {
         let at = directory.path.join(name);
