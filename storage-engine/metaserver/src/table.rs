@@ -23,12 +23,15 @@ mod parts;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use curve_types::{CopysetId, Epoch, Ino, SessionId, VolumeId};
 use curve_wire::chunk::Writer;
 use curve_wire::file::CHANGES_MAX;
-use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode, Readable, Snapshot};
+use fjall::{
+    Database, Keyspace, KeyspaceCreateOptions, OwnedWriteBatch, PersistMode, Readable, Snapshot,
+};
 
 pub use self::metrics::CacheMetrics;
 pub use self::parts::Parts;
@@ -57,6 +60,8 @@ pub struct Tables {
 pub struct Table {
     database: Database,
     records: Keyspace,
+    /// While a command's batch is being written: the records as they were before it.
+    before: Arc<Mutex<Option<Snapshot>>>,
 }
 
 /// A partition as it was at one moment.
@@ -128,8 +133,8 @@ impl Tables {
     fn table(&self, copyset: CopysetId, number: u64) -> io::Result<Table> {
         let name = format!("{}-{number}", copyset.0);
         let options = || KeyspaceCreateOptions::default().max_memtable_size(UNSORTED_MAX);
-        let records = self.database.keyspace(&name, options);
-        Ok(Table { database: self.database.clone(), records: records.map_err(io_error)? })
+        let records = self.database.keyspace(&name, options).map_err(io_error)?;
+        Ok(Table { database: self.database.clone(), records, before: Arc::default() })
     }
 
     /// The records of a copyset: those that are furthest, if a snapshot has left several, or none yet.
@@ -169,6 +174,25 @@ impl Tables {
 }
 
 impl Table {
+    fn before(&self) -> MutexGuard<'_, Option<Snapshot>> {
+        self.before.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Has all of a command, or nothing. The database's own does not (fjall 3.1): a flush or compaction that ends
+    /// while a batch is being written makes visible what there is of that.
+    fn snapshot(&self) -> Snapshot {
+        let before = self.before();
+        before.clone().unwrap_or_else(|| self.database.snapshot())
+    }
+
+    /// For commands, which come one at a time. No reader waits for it.
+    fn commit(&self, batch: OwnedWriteBatch) -> io::Result<()> {
+        *self.before() = Some(self.database.snapshot());
+        let committed = batch.commit().map_err(io_error);
+        *self.before() = None;
+        committed
+    }
+
     /// Index of the last command that wrote anything here; 0 if none has.
     pub fn applied(&self) -> io::Result<u64> {
         let stored = self.records.get([APPLIED]).map_err(io_error)?;
@@ -177,7 +201,7 @@ impl Table {
 
     pub fn partition(&self, volume: VolumeId, number: u16) -> Partition {
         Partition {
-            snapshot: self.database.snapshot(),
+            snapshot: self.snapshot(),
             records: self.records.clone(),
             volume,
             number,
@@ -254,7 +278,7 @@ impl Table {
             let answer = [known.as_flattened(), &effect.answer].concat();
             batch.insert(&self.records, answer_key(volume, writer), answer);
         }
-        batch.commit().map_err(io_error)
+        self.commit(batch)
     }
 
     /// Forgets one session, or all of a file system, as far as their epochs are over: what they were
@@ -288,7 +312,9 @@ impl Table {
                 self.records.remove(key).map_err(io_error)?;
             }
         }
-        self.note_applied(index)
+        let mut batch = self.database.batch();
+        batch.insert(&self.records, [APPLIED], index.to_be_bytes());
+        self.commit(batch)
     }
 
     /// Forgets a file system. Its records may be many, and go by `remove_some`.
@@ -299,7 +325,7 @@ impl Table {
         for partition in self.records.prefix(key(LAST_INODE, volume, &[])) {
             batch.remove(&self.records, partition.key().map_err(io_error)?);
         }
-        batch.commit().map_err(io_error)
+        self.commit(batch)
     }
 
     /// What is left of deleted file systems.
@@ -311,10 +337,6 @@ impl Table {
             Ok(Remains { table: self.clone(), volume, next: self::key(RECORD, volume, &[]) })
         });
         deleted.collect()
-    }
-
-    fn note_applied(&self, index: u64) -> io::Result<()> {
-        self.records.insert([APPLIED], index.to_be_bytes()).map_err(io_error)
     }
 }
 
@@ -328,7 +350,7 @@ pub struct Remains {
 impl Remains {
     /// Removes some, and answers with the others; None after the last.
     pub fn remove_some(self) -> io::Result<Option<Self>> {
-        let Self { table: Table { database, records }, volume, next } = &self;
+        let Self { table: Table { database, records, .. }, volume, next } = &self;
         let (kind, mut batch) = (next[0], database.batch());
         let prefix = key(kind, *volume, &[]);
         for (count, found) in records.range(&next[..]..).enumerate() {

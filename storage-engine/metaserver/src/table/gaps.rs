@@ -59,7 +59,7 @@ impl Table {
                 blocks::after_gap(&partition, number).map_err(io::Error::other)?;
             batch.insert(&self.records, key(RECORD, volume, &[&counter.encode()]), next);
         }
-        batch.commit().map_err(io_error)
+        self.commit(batch)
     }
 }
 

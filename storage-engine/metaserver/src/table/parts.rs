@@ -22,7 +22,7 @@ pub struct Parts {
 impl Table {
     pub fn parts(&self) -> Parts {
         let next = Some(vec![APPLIED + 1]);
-        Parts { snapshot: self.database.snapshot(), records: self.records.clone(), next }
+        Parts { snapshot: self.snapshot(), records: self.records.clone(), next }
     }
 
     /// Takes in a part of another replica's records. With the last one they are whole, and durable.

@@ -57,6 +57,8 @@ fn what_is_read_is_of_the_index_that_is_read_with_it() -> io::Result<()> {
             let (inode, answer) = (None, Bytes::new());
             let effect = Effect { inode, written, answer, ends_session: false };
             table.write(index, volume, &writer, effect)?;
+            // The flush ends while a later batch is being written.
+            table.records.rotate_memtable().map_err(io_error)?;
         }
         is_over.store(true, Ordering::Relaxed);
         reading.join().expect("no panic")
