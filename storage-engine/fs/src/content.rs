@@ -60,13 +60,7 @@ impl FileSystem {
             before = 0;
             dirty.add(&self.shared.spool, ino, at, data)?;
         }
-        self.note_waiting(ino, &file, &mut dirty, before).await?;
-        // While the next ones are being written.
-        let upload = |at, block| {
-            let this = self.clone();
-            tokio::spawn(async move { this.upload(ino.partition(), at, block).await })
-        };
-        Ok(dirty.upload_completed(&self.shared.spool, (at, at + data.len() as u64), upload)?)
+        self.note_waiting(ino, &file, &mut dirty, before).await
     }
 
     /// Writes to where the file ends, also if another mount does so at the same time.
@@ -160,7 +154,7 @@ impl FileSystem {
         file: &OpenFile,
         dirty: &mut Dirty,
     ) -> Result<(), FsError> {
-        let mut batch = dirty.take();
+        let batch = dirty.take();
         if batch.is_empty() {
             return Ok(());
         }
@@ -168,11 +162,11 @@ impl FileSystem {
         self.ahead(ino).hurry(&[ino]);
         // Whoever asks for this may have others waiting, and much has to be read and summed up.
         tokio::task::yield_now().await;
-        let mut result = self.put_batch(ino, &mut batch).await;
+        let mut result = self.put_batch(ino, &batch).await;
         if let Err(FsError::Refused(libc::EINVAL)) = result {
             // The blocks' reservation has ended, by the metaservers' clock: they may be deleted by now.
             *self.partition(ino.partition()).reserved.lock().await = None;
-            result = self.put_batch(ino, &mut batch).await;
+            result = self.put_batch(ino, &batch).await;
         }
         self.shared.memory.drop_waiting(batch.memory);
         let errno = result.as_ref().err().map(FsError::errno);
@@ -187,16 +181,16 @@ impl FileSystem {
     }
 
     /// Answers with where the file lies in too many pieces.
-    async fn put_batch(&self, ino: Ino, batch: &mut Batch) -> Result<Vec<u64>, FsError> {
+    async fn put_batch(&self, ino: Ino, batch: &Batch) -> Result<Vec<u64>, FsError> {
         let spool = &self.shared.spool;
-        let ((shown_ns, before_ns), number) = (batch.shown().unwrap_or_default(), batch.number);
+        let (shown_ns, before_ns) = batch.shown().unwrap_or_default();
         let put = async |slices: Vec<Slice>, if_size| {
             let parts = slices.iter().map(|slice| slice.at / BLOCK_LEN_MAX * BLOCK_LEN_MAX);
             let parts: BTreeSet<u64> = parts.collect();
             let write = WriteFile { ino: ino.0, slices, if_size, shown_ns, before_ns };
             for _ in 0..COMPACTED_MAX {
                 let write = file_change::Kind::Write(write.clone());
-                match self.change_as(ino, write, number).await {
+                match self.change_as(ino, write, batch.number).await {
                     // It lies in too many pieces. What has no room in a pool is not uploaded.
                     Err(FsError::Refused(libc::ENOSPC)) => {
                         self.compact_all(ino, parts.iter().copied().collect()).await;
@@ -207,13 +201,8 @@ impl FileSystem {
             Err(FsError::Refused(libc::ENOSPC))
         };
         let written = batch.written(spool)?;
-        let begun = std::mem::take(&mut batch.uploads).into_values();
-        if written.len() + begun.len() > 0 {
-            let mut slices = self.upload_all(ino, written).await?;
-            for upload in begun {
-                slices.push(upload.await.map_err(|_| malformed())??);
-            }
-            return put(slices, None).await;
+        if !written.is_empty() {
+            return put(self.upload_all(ino, written).await?, None).await;
         }
         let (appended, mut uploaded) = (batch.appended(spool)?, Vec::new());
         loop {

@@ -9,13 +9,12 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use curve_types::Ino;
 use curve_wire::file::now_ns;
-use curve_wire::proto::{FileAttributes, Slice};
+use curve_wire::proto::FileAttributes;
 use tokio::sync::Mutex;
-use tokio::task::JoinHandle;
 
 use crate::blocks::BLOCK_LEN_MAX;
+use crate::mount_of;
 use crate::spool::{Entry, Kind, RUN_LEN_MAX, Spool, Spooled};
-use crate::{FsError, mount_of};
 
 /// Memory that waits of a file at most.
 const DIRTY_MAX: usize = RUN_LEN_MAX as usize;
@@ -50,8 +49,6 @@ pub struct Batch {
     pub number: u64,
     runs: BTreeMap<u64, Spooled>,
     appended: Vec<Spooled>,
-    /// Whole blocks of the runs that are being uploaded already, by where they begin. Runs only grow.
-    pub uploads: BTreeMap<u64, Upload>,
     pub memory: usize,
     /// Times of the first and the last write.
     since_ns: i64,
@@ -59,8 +56,6 @@ pub struct Batch {
     /// When the file was changed before, if anybody was shown that these bytes have changed it since.
     before_ns: Option<i64>,
 }
-
-pub type Upload = JoinHandle<Result<Slice, FsError>>;
 
 /// All that is open.
 #[derive(Default)]
@@ -115,18 +110,11 @@ impl Batch {
         self.appended.last().map_or(0, Spooled::end)
     }
 
-    /// What was written where, and is not being uploaded; cut where blocks have to end.
+    /// What was written where.
     pub fn written(&self, spool: &Spool) -> io::Result<Vec<(u64, Bytes)>> {
         let mut all = Vec::new();
-        for run in self.runs.values() {
-            let mut at = run.entry.at;
-            while at < run.end() {
-                let end = (at + 1).next_multiple_of(BLOCK_LEN_MAX).min(run.end());
-                if !self.uploads.contains_key(&at) {
-                    all.push((at, spool.read_range(run, at..end)?));
-                }
-                at = end;
-            }
+        for (at, run) in &self.runs {
+            all.extend(pieces(*at, spool.read(run)?));
         }
         Ok(all)
     }
@@ -165,23 +153,7 @@ impl Dirty {
         Ok(true)
     }
 
-    /// Begins the upload of a whole block, if the bytes that were just added from `at` to `end` have completed one.
-    pub fn upload_completed(
-        &mut self,
-        spool: &Spool,
-        (at, end): (u64, u64),
-        upload: impl FnOnce(u64, Bytes) -> Upload,
-    ) -> io::Result<()> {
-        let to = end / BLOCK_LEN_MAX * BLOCK_LEN_MAX;
-        let Some(from) = to.checked_sub(BLOCK_LEN_MAX).filter(|_| at < to) else { return Ok(()) };
-        let run = self.batch.runs.range(..=from).next_back().filter(|(_, run)| run.end() >= to);
-        if let Some((_, run)) = run {
-            self.batch.uploads.insert(from, upload(from, spool.read_range(run, from..to)?));
-        }
-        Ok(())
-    }
-
-    /// As `add` for bytes that go to the file's end, wherever that is by then. `asked` has brought them.
+    /// The same for bytes that go to the file's end, wherever that is by then. `asked` has brought them.
     pub fn append(&mut self, spool: &Spool, ino: Ino, data: &[u8], asked: u64) -> io::Result<bool> {
         let batch = self.begin(spool);
         if batch.memory + data.len() > DIRTY_MAX || !batch.runs.is_empty() {
@@ -398,25 +370,6 @@ mod tests {
         }
         let (_, mut resumed) = next(&spool, &[])?;
         assert!(resumed.was_appended(1) && resumed.was_appended(request_of(1, 2)));
-        Ok(())
-    }
-
-    #[tokio::test]
-    async fn each_byte_is_uploaded_once_early_or_with_its_batch() -> io::Result<()> {
-        const STEP: u64 = (1 << 20) - 1;
-        let (spool, mut dirty, mut all) = (Spool::new()?, Dirty::default(), Vec::new());
-        let bytes = Bytes::from_iter((0..13 * STEP).map(|at| (at / 4099) as u8));
-        for (data, at) in bytes.chunks(STEP as usize).zip((7..).step_by(STEP as usize)) {
-            assert!(dirty.add(&spool, INO, at, data)?);
-            dirty.upload_completed(&spool, (at, at + STEP), |at, data| {
-                all.push((at, data));
-                tokio::spawn(std::future::pending())
-            })?;
-        }
-        assert_eq!(all.len(), 2, "the first block is not whole");
-        all.extend(dirty.take().written(&spool)?);
-        all.sort();
-        assert!(all == pieces(7, bytes));
         Ok(())
     }
 

@@ -11,7 +11,6 @@
 
 use std::fs::File;
 use std::io;
-use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -224,13 +223,8 @@ impl Spool {
     }
 
     pub fn read(&self, spooled: &Spooled) -> io::Result<Bytes> {
-        self.read_range(spooled, spooled.entry.at..spooled.end())
-    }
-
-    /// Some of its bytes, by where they belong in their file.
-    pub fn read_range(&self, spooled: &Spooled, range: Range<u64>) -> io::Result<Bytes> {
-        let mut data = BytesMut::zeroed((range.end - range.start) as usize);
-        self.file.read_exact_at(&mut data, spooled.data() + (range.start - spooled.entry.at))?;
+        let mut data = BytesMut::zeroed(spooled.entry.len as usize);
+        self.file.read_exact_at(&mut data, spooled.data())?;
         Ok(data.freeze())
     }
 
