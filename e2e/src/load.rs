@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use curve_client::pattern::{self, Ledger};
 use curve_client::{AttachOptions, BlockDevice, ClientConfig, MdsClient, Volume};
+use tokio::task::JoinHandle;
 
 const VOLUME_BYTES: u64 = 256 << 20;
 const BLOCKS: u64 = VOLUME_BYTES / 4096;
@@ -34,7 +35,7 @@ pub struct Load {
     acknowledged: Arc<AtomicU64>,
     /// Microseconds of the slowest write since somebody asked.
     slowest: Arc<AtomicU64>,
-    writers: Vec<tokio::task::JoinHandle<Result<()>>>,
+    writers: Vec<JoinHandle<Result<()>>>,
 }
 
 impl Load {
@@ -59,10 +60,13 @@ impl Load {
         Self { ledger, stop, acknowledged, slowest, writers }
     }
 
-    /// Waits for so many more acknowledged writes.
-    pub async fn progress(&self, more: u64) -> Result<()> {
+    /// Waits for so many more acknowledged writes; the error of a writer is the answer.
+    pub async fn progress(&mut self, more: u64) -> Result<()> {
         let (goal, started) = (self.acknowledged.load(Ordering::SeqCst) + more, Instant::now());
         while self.acknowledged.load(Ordering::SeqCst) < goal {
+            if let Some(ended) = self.writers.iter().position(JoinHandle::is_finished) {
+                self.writers.swap_remove(ended).await.context("a writer")??;
+            }
             ensure!(started.elapsed() < STALLED, "writes do not go on");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }

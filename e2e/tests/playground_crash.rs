@@ -18,7 +18,7 @@ async fn killing_each_process_in_turn_is_not_seen_by_a_writer() -> Result<()> {
     let playground = Playground::start_small(&directory)?;
     playground.curve(&["volume", "create", "data", "--size", "256Mi"])?;
     let volume = open(&playground.config()).await?;
-    let load = Load::start(&volume, Arc::default(), false);
+    let mut load = Load::start(&volume, Arc::default(), false);
     load.progress(200).await?;
     for (name, _) in playground.pids()? {
         playground.kill_child(&name)?;
@@ -51,7 +51,7 @@ async fn survives_the_death_of_all(name: &str, args: &[&str]) -> Result<()> {
     for round in 0..2 {
         let volume = open(&playground.config()).await?;
         verify(&volume, &ledger).await.with_context(|| format!("before round {round}"))?;
-        let load = Load::start(&volume, ledger.clone(), true);
+        let mut load = Load::start(&volume, ledger.clone(), true);
         load.progress(500).await?;
         playground.kill_all()?;
         // What is in flight now has an open outcome; closing ends it.
@@ -117,7 +117,7 @@ async fn a_playground_restarts_with_its_data_identities_and_one_more_disk() -> R
     playground.curve(&["volume", "create", "data", "--size", "256Mi"])?;
     let before = identities(&playground);
     let volume = open(&playground.config()).await?;
-    let load = Load::start(&volume, Arc::default(), false);
+    let mut load = Load::start(&volume, Arc::default(), false);
     load.progress(300).await?;
     let ledger = load.finish().await?;
     let second =

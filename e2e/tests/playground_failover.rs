@@ -82,7 +82,7 @@ async fn longest_wait(
         wait_steady(playground)?;
         leaders(playground)
     })?;
-    let load = Load::start(volume, ledger.clone(), false);
+    let mut load = Load::start(volume, ledger.clone(), false);
     load.progress(WRITES).await?;
     let (mut frozen, mut dead) = (None, None);
     match fault {

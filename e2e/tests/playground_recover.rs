@@ -17,7 +17,7 @@ async fn copysets_without_a_majority_go_on_with_the_last_disk_on_command() -> Re
     let playground = Playground::start(&directory, &["--device-size", "1Gi"])?;
     playground.curve(&["volume", "create", "data", "--size", "256Mi"])?;
     let volume = open(&playground.config()).await?;
-    let load = Load::start(&volume, Arc::<Ledger>::default(), false);
+    let mut load = Load::start(&volume, Arc::<Ledger>::default(), false);
     load.progress(200).await?;
     let ledger = load.finish().await?;
     volume.close();
@@ -46,7 +46,7 @@ async fn copysets_without_a_majority_go_on_with_the_last_disk_on_command() -> Re
     })?;
     let volume = open(&playground.config()).await?;
     verify(&volume, &ledger).await?;
-    let load = Load::start(&volume, ledger, false);
+    let mut load = Load::start(&volume, ledger, false);
     load.progress(200).await?;
     // The new replicas are as good as the old one.
     playground.kill_child("chunkserver-0")?;

@@ -23,7 +23,7 @@ async fn a_cluster_whose_mds_have_lost_everything_comes_back_from_its_chunkserve
     let config = playground.config();
     playground.curve(&["volume", "create", "data", "--size", "256Mi"])?;
     let volume = open(&config).await?;
-    let load = Load::start(&volume, Arc::<Ledger>::default(), false);
+    let mut load = Load::start(&volume, Arc::<Ledger>::default(), false);
     load.progress(200).await?;
     let ledger = load.finish().await?;
     playground.curve(&["volume", "snapshot", "create", "data@then"])?;
@@ -31,7 +31,7 @@ async fn a_cluster_whose_mds_have_lost_everything_comes_back_from_its_chunkserve
     let cluster = playground.status()?["cluster_id"].clone();
     tokio::time::sleep(COPIED_WITHIN).await;
 
-    let load = Load::start(&volume, ledger, false);
+    let mut load = Load::start(&volume, ledger, false);
     lose_all_mds(&playground)?;
     tokio::task::block_in_place(|| {
         // Two go on without being started anew, one has to be admitted.
@@ -56,7 +56,7 @@ async fn a_cluster_whose_mds_have_lost_everything_comes_back_from_its_chunkserve
     let new = open(&config).await?;
     ensure!(volume.write(0, then.clone()).await.is_err(), "an old attachment still writes");
     verify(&new, &ledger).await?;
-    let load = Load::start(&new, ledger, false);
+    let mut load = Load::start(&new, ledger, false);
     load.progress(200).await?;
     load.finish().await?;
     new.close();

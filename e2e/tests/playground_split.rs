@@ -25,7 +25,7 @@ async fn copysets_are_split_for_new_chunkservers_under_load_and_through_kills() 
     playground.curve(&["volume", "create", "data", "--size", "256Mi"])?;
     let ledger: Arc<Ledger> = Arc::default();
     let volume = open(&playground.config()).await?;
-    let load = Load::start(&volume, ledger.clone(), false);
+    let mut load = Load::start(&volume, ledger.clone(), false);
     load.progress(500).await?;
     load.finish().await?;
     volume.close();
@@ -33,7 +33,7 @@ async fn copysets_are_split_for_new_chunkservers_under_load_and_through_kills() 
 
     playground = Playground::start(&directory, &["--chunkservers", "6", "--device-size", "1Gi"])?;
     let volume = open(&playground.config()).await?;
-    let load = Load::start(&volume, ledger.clone(), false);
+    let mut load = Load::start(&volume, ledger.clone(), false);
     let copysets = |playground: &Playground| -> Result<u64> {
         let status = playground.status()?;
         let of = |field: &str| status[field].as_u64().with_context(|| format!("no {field}"));

@@ -29,8 +29,8 @@ use crate::{FileSystem, FsError, wait_until};
 
 /// Changes that the cluster does not know yet. With so many, it is asked for the next.
 const UNKNOWN_MAX: usize = 1024;
-/// For so long a change that nobody waits for waits for others: a command costs the metaservers as much as twenty
-/// changes in it.
+/// For so long a change that nobody waits for waits for others: each command is replicated and synced, however
+/// few changes it has.
 const LINGER: Duration = Duration::from_millis(20);
 /// After that, whoever waits gets an error, as for everything else that metaservers do not answer.
 const SETTLED_WITHIN: Duration = Duration::from_secs(60);

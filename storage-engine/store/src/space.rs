@@ -437,6 +437,7 @@ impl Space {
         if !self.claim(blocks) {
             return Ok(false);
         }
+        self.note_fresh(blocks.iter().map(|addr| addr.block));
         let written = Written::at(entry);
         if let Some(payload) = payload {
             let landing = blocks.iter().enumerate().map(|(i, addr)| {
@@ -611,6 +612,35 @@ mod tests {
         assert_eq!(space.release(second), 0);
         assert_eq!(free(), u64::from(BLOCKS) - 1);
         assert!(space.is_drained());
+    }
+
+    #[test]
+    fn a_view_holds_back_only_what_it_shows() {
+        let space = space();
+        let key = ChunkKey { volume: VolumeId::from_bytes([1; 16]), index: ChunkIndex(0) };
+        let adopt = || {
+            let taken = space.data.alloc.lock().expect("no panic").take_run(1, Holder::Log);
+            let addr = BlockAddr { block: taken.expect("room").0, crc: 0 };
+            assert!(space.adopt(1, key, 0, &[addr], None).expect("adopt"));
+            space.data.alloc.lock().expect("no panic").release(addr.block, Holder::Log);
+            (addr.block, space.release(space.data.pin_tick()))
+        };
+        let mut shown = Vec::new();
+        let [first, second] = [0, 1].map(|views| {
+            shown.push(adopt().0);
+            let pin = space.pin();
+            pin.view();
+            for _ in 0..3 * BLOCKS {
+                let (block, held) = adopt();
+                assert!(held == views + 1 && !shown.contains(&block));
+            }
+            pin
+        });
+        drop(second);
+        assert_eq!(adopt().1, 1);
+        drop(first);
+        assert_eq!(adopt().1, 0);
+        assert!(space.is_drained() && space.data.free_blocks() == u64::from(BLOCKS) - 1);
     }
 
     #[test]

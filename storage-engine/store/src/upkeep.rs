@@ -222,13 +222,15 @@ impl UpkeepThread {
             };
             let fresh = part.iter().filter(|dirty| !dirty.has_home()).filter(is_fresh);
             let fresh: Vec<Bytes> = fresh.map(|dirty| dirty.block.bytes.clone()).collect();
-            let mut shared = Vec::new();
+            let (mut written, mut shared) = (Vec::new(), Vec::new());
             self.core.data.write(&fresh, |n, addr| {
+                written.push(addr.block);
                 if let Some((count, place)) = homeless.get_mut(&fresh[n].as_ptr()) {
                     *place = Some(addr);
                     shared.extend(std::iter::repeat_n(addr.block, *count - 1));
                 }
             })?;
+            space.note_fresh(written.into_iter());
             // Before any table has it: it must not become free while others are still to get it.
             self.core.data.share_flushed(shared.into_iter());
             let arrived = part.into_iter().filter_map(|dirty| {

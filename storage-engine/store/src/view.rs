@@ -21,7 +21,7 @@ impl Group {
         let _whole_entries = self.inner.lock_apply();
         let (applied, state) = self.inner.state()?;
         let pin = self.inner.space.pin();
-        let chunks = pin.space.snapshot();
+        let chunks = pin.view();
         // A removed group's tables may have been empty already.
         self.check_exists()?;
         let _released = Released(self.owner.clone());

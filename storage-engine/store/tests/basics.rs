@@ -188,7 +188,7 @@ fn a_view_stays_what_it_was_while_everything_is_overwritten() {
         assert!(view.read(key, 0..258).expect("read")[8192..].iter().all(|b| *b == 1));
     }
     assert_eq!(view.chunks(), [key]);
-    assert_eq!(store.usage().data_blocks_pinned, 256 * 18);
+    assert_eq!(store.usage().data_blocks_pinned, 256, "what came later is not the view's");
     drop(view);
     common::checkpoint(&store).expect("checkpoint");
     assert_eq!((store.usage().data_blocks_pinned, store.usage().data_blocks_pending_free), (0, 0));

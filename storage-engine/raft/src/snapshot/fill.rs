@@ -13,7 +13,7 @@ use curve_wire::with_causes;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::{SILENCE_MAX, Target};
+use super::Target;
 use crate::SnapshotSource;
 use crate::blocking::in_thread;
 use crate::codec::message::{self, FillHead, Refusal, read_reply};
@@ -90,6 +90,8 @@ pub(crate) struct Filling {
 /// What is overwritten keeps its place on the device as long as a state is held. What has changed since the
 /// snapshot comes from its sender.
 const HELD_MAX: Duration = Duration::from_secs(60);
+/// Nobody says that a transfer is over. If it is not, the next outline is filled in from a newer state.
+const IDLE_MAX: Duration = Duration::from_secs(5);
 
 impl GroupCore {
     /// A member that receives a snapshot asks for blocks of this replica.
@@ -158,7 +160,7 @@ impl GroupCore {
     /// Lets go of the state from which outlines were filled in, if none came for long.
     pub(crate) fn end_filling(&self) {
         if let Ok(mut filling) = self.filling.try_lock() {
-            filling.take_if(|filling| filling.asked.elapsed() > SILENCE_MAX);
+            filling.take_if(|filling| filling.asked.elapsed() > IDLE_MAX);
         }
     }
 }

@@ -6,7 +6,7 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 
 use curve_types::planted::{self, Bug};
 
-use super::Space;
+use super::{ChunkMap, Space};
 use crate::StoreError;
 use crate::alloc::Holder;
 use crate::chunk::Chunk;
@@ -15,12 +15,28 @@ use crate::table::Table;
 
 #[derive(Default)]
 pub(super) struct Reclaim {
-    /// Ticks of the readers and views at work, with their number.
-    pub pins: BTreeMap<u64, usize>,
+    /// Ticks of the readers and views at work; of a view with the blocks that it does not refer to.
+    pub pins: BTreeMap<u64, Option<Fresh>>,
     /// Superseded device blocks with the tick of their supersession, in order.
     pending: VecDeque<(u64, u32)>,
+    /// The same, earlier ones, which only views still need.
+    viewed: Vec<(u64, u32)>,
     /// Tables of chunks that are gone. Their blocks still count as used.
     dropped: Vec<Arc<Table>>,
+}
+
+/// Blocks that the tables got after a view was taken, as a sparse bitmap: they mostly lie together.
+#[derive(Default)]
+pub(super) struct Fresh(BTreeMap<u32, u64>);
+
+impl Fresh {
+    fn insert(&mut self, block: u32) {
+        *self.0.entry(block / 64).or_default() |= 1 << (block % 64);
+    }
+
+    fn contains(&self, block: u32) -> bool {
+        self.0.get(&(block / 64)).is_some_and(|word| word >> (block % 64) & 1 != 0)
+    }
 }
 
 /// Tables whose blocks are given back at once: reading them takes some milliseconds.
@@ -32,14 +48,22 @@ pub(crate) struct Pin {
     tick: u64,
 }
 
+impl Pin {
+    /// The tables as they are now, for long. The pin holds no block back that they get later: however much
+    /// is overwritten meanwhile, it costs no more room than they take.
+    pub fn view(&self) -> ChunkMap {
+        let chunks = self.space.snapshot();
+        self.space.reclaim().pins.insert(self.tick, Some(Fresh::default()));
+        chunks
+    }
+}
+
 impl Drop for Pin {
     fn drop(&mut self) {
-        let mut reclaim = self.space.reclaim();
-        if let Some(count) = reclaim.pins.get_mut(&self.tick) {
-            *count -= 1;
-            if *count == 0 {
-                reclaim.pins.remove(&self.tick);
-            }
+        let Reclaim { pins, pending, viewed, .. } = &mut *self.space.reclaim();
+        if let Some(Some(_)) = pins.remove(&self.tick) {
+            // The next release finds out which of them other views need.
+            std::mem::take(viewed).into_iter().rev().for_each(|block| pending.push_front(block));
         }
     }
 }
@@ -52,8 +76,15 @@ impl Space {
     pub fn pin(self: &Arc<Self>) -> Pin {
         let mut reclaim = self.reclaim();
         let tick = self.data.pin_tick();
-        *reclaim.pins.entry(tick).or_default() += 1;
+        reclaim.pins.insert(tick, None);
         Pin { space: self.clone(), tick }
+    }
+
+    /// Blocks that no table had, before the first one gets them.
+    pub fn note_fresh(&self, blocks: impl Iterator<Item = u32> + Clone) {
+        for fresh in self.reclaim().pins.values_mut().flatten() {
+            blocks.clone().for_each(|block| fresh.insert(block));
+        }
     }
 
     /// Blocks to which one table less refers: those of no other table are free some time. How many
@@ -86,17 +117,24 @@ impl Space {
     /// (a tick) on refers to. Returns how many only pins hold back.
     pub fn release(&self, checkpoint: u64) -> u64 {
         let inherited = self.inherited_pin();
-        let mut reclaim = self.reclaim();
-        let pins = reclaim.pins.keys().next().copied().into_iter().chain(inherited);
-        let oldest = pins.min().unwrap_or(u64::MAX).min(checkpoint);
-        let count = reclaim.pending.partition_point(|(tick, _)| *tick < oldest);
-        {
-            let mut alloc = self.data.alloc.lock().unwrap_or_else(PoisonError::into_inner);
-            let released = reclaim.pending.drain(..count);
-            released.for_each(|(_, block)| alloc.release(block, Holder::Table));
+        let Reclaim { pins, pending, viewed, .. } = &mut *self.reclaim();
+        let reader = pins.iter().find(|(_, fresh)| fresh.is_none()).map(|(tick, _)| *tick);
+        let oldest = reader.into_iter().chain(inherited).fold(checkpoint, u64::min);
+        let count = pending.partition_point(|(tick, _)| *tick < oldest);
+        let mut released = 0;
+        let mut alloc = self.data.alloc.lock().unwrap_or_else(PoisonError::into_inner);
+        for (tick, block) in pending.drain(..count) {
+            let mut views = pins.range(..=tick).flat_map(|(_, fresh)| fresh);
+            if views.all(|fresh| fresh.contains(block)) {
+                alloc.release(block, Holder::Table);
+                released += 1;
+            } else {
+                viewed.push((tick, block));
+            }
         }
-        self.data.pending.fetch_sub(count as u64, Ordering::Relaxed);
-        reclaim.pending.partition_point(|(tick, _)| *tick < checkpoint) as u64
+        drop(alloc);
+        self.data.pending.fetch_sub(released, Ordering::Relaxed);
+        (viewed.len() + pending.partition_point(|(tick, _)| *tick < checkpoint)) as u64
     }
 
     /// Gives the blocks of chunks back that no table shows any more: of many chunks by and by, see
@@ -150,6 +188,6 @@ impl Space {
             return false;
         }
         let reclaim = self.reclaim();
-        reclaim.pending.is_empty() && reclaim.dropped.is_empty()
+        reclaim.pending.is_empty() && reclaim.viewed.is_empty() && reclaim.dropped.is_empty()
     }
 }
