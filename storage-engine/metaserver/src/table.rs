@@ -292,13 +292,13 @@ impl Table {
     ) -> io::Result<()> {
         let session = session.map(|session| session.0.to_be_bytes());
         let prefix = key(ANSWER, volume, &[session.as_ref().map_or(&[], |session| &session[..])]);
-        let mut sessions = BTreeMap::new();
+        let (mut sessions, mut batch) = (BTreeMap::new(), self.database.batch());
         for found in self.records.prefix(prefix) {
             let (key, answer) = found.into_inner().map_err(io_error)?;
             let (session, epoch) = (number(&key[17..25])?, number(&answer[..8])?);
             let is_over = is_over(SessionId(session), Epoch(epoch));
             if is_over {
-                self.records.remove(key).map_err(io_error)?;
+                batch.remove(&self.records, key);
             }
             *sessions.entry(session).or_insert(true) &= is_over;
         }
@@ -308,11 +308,9 @@ impl Table {
             let all = of_partition(partition.1);
             for name in sessions.iter().flat_map(|id| [Key::Told(all, *id), Key::Locker(all, *id)])
             {
-                let key = key(RECORD, volume, &[&name.encode()]);
-                self.records.remove(key).map_err(io_error)?;
+                batch.remove(&self.records, key(RECORD, volume, &[&name.encode()]));
             }
         }
-        let mut batch = self.database.batch();
         batch.insert(&self.records, [APPLIED], index.to_be_bytes());
         self.commit(batch)
     }

@@ -92,6 +92,27 @@ fn of_a_session_nothing_stays_once_its_last_epoch_is_over() -> io::Result<()> {
     Ok(())
 }
 
+/// The log could not do the rest after a crash: who had locks is found by what was answered.
+#[test]
+fn sessions_are_forgotten_all_at_once() -> io::Result<()> {
+    const SESSIONS: u64 = 3;
+    let dir = tempfile::tempdir()?;
+    let table = Tables::open(dir.path(), 1 << 20)?.open_table(COPYSET)?;
+    let (volume, locker) = (VolumeId::random(), |id| Key::Locker(of_partition(2), id));
+    for id in 1..=SESSIONS {
+        let writer = Writer { session: SessionId(id), epoch: Epoch(1), seq: 1, floor: 1 };
+        let written = Written::from([(locker(id), Some(vec![7]))]);
+        let (inode, answer) = (Some(Ino::new(2, id)), Bytes::new());
+        table.write(id, volume, &writer, Effect { inode, written, answer, ends_session: false })?;
+    }
+    // Asked for each session: nothing is gone before the last one is known to be over.
+    let is_whole = |_, _| table.knows(volume, SessionId(1));
+    table.forget_sessions(SESSIONS + 1, volume, None, is_whole)?;
+    let partition = table.partition(volume, 2);
+    assert!((1..=SESSIONS).all(|id| partition.get(locker(id)).expect("read").is_none()));
+    Ok(())
+}
+
 #[test]
 fn records_of_a_deleted_file_system_go_bit_by_bit() -> io::Result<()> {
     let dir = tempfile::tempdir()?;
