@@ -13,12 +13,13 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use curve_types::{VolumeId, crc32c};
 use curve_wire::proto;
-use futures::{StreamExt, TryStreamExt};
+use futures::TryStreamExt;
 use object_store::aws::AmazonS3Builder;
 use object_store::limit::LimitStore;
 use object_store::path::Path;
 use object_store::{
-    BackoffConfig, ClientOptions, Error, ObjectStore, ObjectStoreExt, PutPayload, RetryConfig,
+    BackoffConfig, ClientOptions, Error, ObjectMeta, ObjectStore, ObjectStoreExt, PutPayload,
+    RetryConfig,
 };
 use thiserror::Error;
 
@@ -196,12 +197,12 @@ impl Bucket {
 
     /// Deletes all that the file system has there.
     pub async fn delete_all(&self) -> Result<(), BucketError> {
-        let found = self.store.list(Some(&self.root)).map_ok(|object| object.location);
-        let mut deleted = self.store.delete_stream(found.boxed());
-        while let Some(deleted) = deleted.next().await {
-            self.unless_absent(deleted.map(drop))?;
-        }
-        Ok(())
+        let found = self.store.list(Some(&self.root)).map_err(|error| self.failed(error));
+        // Not `delete_stream`, which keeps their order: one slow answer holds up all others.
+        let delete = |object: ObjectMeta| async move {
+            self.unless_absent(self.store.delete(&object.location).await)
+        };
+        found.try_for_each_concurrent(REQUESTS_MAX, delete).await
     }
 
     /// Blocks that have been there for at least `age` and are not needed, with the lengths of their objects.
