@@ -2,13 +2,14 @@
 //! Pods run under this machine's kernel, so a test can kill what runs in them.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
+use xtask::deploy::RELEASE_NAMESPACE;
 
 use crate::{kubectl, wait};
 
@@ -42,6 +43,14 @@ pub fn wait_healthy(timeout: Duration) -> Result<Value> {
     })
 }
 
+/// The same once all pods are ready and none is ending. Those that were evicted from a node that was cut off
+/// serve again when it is back, until its kubelet learns that they are gone.
+pub fn wait_settled(timeout: Duration) -> Result<Value> {
+    kubectl::wait_ready(RELEASE_NAMESPACE, "", timeout)?;
+    kubectl::wait_ready(NAMESPACE, "", timeout)?;
+    wait_healthy(timeout)
+}
+
 /// Name of the chunkserver that leads most copysets.
 pub fn busiest_leader() -> Result<String> {
     let status = status()?;
@@ -56,22 +65,41 @@ pub fn busiest_leader() -> Result<String> {
 /// Kills with SIGKILL every process of `program`, by its file name, whose arguments hold all of
 /// `words`; returns how many.
 pub fn kill_processes(program: &str, words: &[&str]) -> Result<usize> {
-    kill_where(program, |_, args| words.iter().all(|word| args.contains(&word.as_bytes())))
+    let has_words = |args: &[&[u8]]| words.iter().all(|word| args.contains(&word.as_bytes()));
+    Ok(kill_all(processes(program, |_, args| has_words(args))?))
 }
 
 /// Kills with SIGKILL the processes of `program` in the pod of that name; returns how many.
 pub fn kill_in_pod(program: &str, pod: &str) -> Result<usize> {
-    let name = format!("HOSTNAME={pod}");
-    kill_where(program, |process, _| {
-        let environment = fs::read(process.join("environ")).unwrap_or_default();
-        environment.split(|byte| *byte == 0).any(|variable| variable == name.as_bytes())
-    })
+    Ok(kill_all(processes(program, |process, _| is_in_pod(process, pod))?))
 }
 
-/// Kills the processes of `program` that `chosen` picks by their directory in /proc and their
-/// arguments.
-fn kill_where(program: &str, chosen: impl Fn(&Path, &[&[u8]]) -> bool) -> Result<usize> {
-    let mut killed = 0;
+/// The way from this machine to `/data` of a pod that sleeps, through that pod's mounts.
+pub fn volume_of(namespace: &str, pod: &str) -> Result<PathBuf> {
+    let uid = kubectl::field(namespace, &format!("pod/{pod}"), "{.metadata.uid}")?;
+    let sleeps = |process: &Path, args: &[&[u8]]| {
+        // Other namespaces may have pods of that name. Its /etc/hosts lies in kubelet's directory for it.
+        let mounts = || fs::read_to_string(process.join("mountinfo")).unwrap_or_default();
+        args.contains(&&b"infinity"[..]) && is_in_pod(process, pod) && mounts().contains(&uid)
+    };
+    let found = processes("sleep", sleeps)?;
+    let [pid] = found[..] else { bail!("{pod} sleeps in the processes {found:?}") };
+    Ok(format!("/proc/{pid}/root/data").into())
+}
+
+fn is_in_pod(process: &Path, pod: &str) -> bool {
+    let name = format!("HOSTNAME={pod}");
+    let environment = fs::read(process.join("environ")).unwrap_or_default();
+    environment.split(|byte| *byte == 0).any(|variable| variable == name.as_bytes())
+}
+
+fn kill_all(processes: Vec<Pid>) -> usize {
+    processes.into_iter().filter(|pid| kill(*pid, Signal::SIGKILL).is_ok()).count()
+}
+
+/// The processes of `program` that `chosen` picks by their directory in /proc and their arguments.
+fn processes(program: &str, chosen: impl Fn(&Path, &[&[u8]]) -> bool) -> Result<Vec<Pid>> {
+    let mut found = Vec::new();
     for entry in fs::read_dir("/proc").context("list /proc")? {
         let name = entry?.file_name();
         let Some(pid) = name.to_str().and_then(|name| name.parse().ok()) else { continue };
@@ -81,12 +109,11 @@ fn kill_where(program: &str, chosen: impl Fn(&Path, &[&[u8]]) -> bool) -> Result
         let path = args.first().copied().unwrap_or_default();
         if path.rsplit(|byte| *byte == b'/').next() == Some(program.as_bytes())
             && chosen(&process, &args)
-            && kill(Pid::from_raw(pid), Signal::SIGKILL).is_ok()
         {
-            killed += 1;
+            found.push(Pid::from_raw(pid));
         }
     }
-    Ok(killed)
+    Ok(found)
 }
 
 /// Kills the chunkserver of that name, wherever it runs.

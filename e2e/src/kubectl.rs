@@ -126,6 +126,16 @@ pub fn pods(namespace: &str, selection: &[&str]) -> Result<Vec<Pod>> {
     pods.map(pod).collect()
 }
 
+/// Waits until all pods whose names begin with `prefix` are ready and not being deleted, but for those that are over.
+pub fn wait_ready(namespace: &str, prefix: &str, timeout: Duration) -> Result<()> {
+    let running = "--field-selector=status.phase!=Failed,status.phase!=Succeeded";
+    wait::until("pods to be ready", timeout, || {
+        let pods = pods(namespace, &[running]).map_err(|error| format!("{error:#}"))?;
+        let is_awaited = |pod: &Pod| pod.name.starts_with(prefix) && (pod.ending || !pod.ready);
+        pods.into_iter().find(is_awaited).map_or(Ok(()), |pod| Err(format!("{pod:?}")))
+    })
+}
+
 fn pod(object: &Value) -> Result<Pod> {
     let (metadata, spec, status) = (&object["metadata"], &object["spec"], &object["status"]);
     let list = |of: &Value, field: &str| of[field].as_array().cloned().unwrap_or_default();

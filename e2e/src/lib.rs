@@ -12,5 +12,6 @@ pub mod posix;
 pub mod random;
 pub mod s3_proxy;
 pub mod s3_server;
+pub mod sharing;
 pub mod wait;
 pub mod workload;

@@ -22,7 +22,7 @@ impl Drop for Stopped<'_> {
 
 #[test]
 fn a_lost_nodes_copysets_are_rebuilt_on_a_fourth_chunkserver() -> Result<()> {
-    engine::wait_healthy(REBUILT)?;
+    engine::wait_settled(REBUILT)?;
     let cluster = Cluster::open()?;
     let object = "curvecluster/demo";
     let status = engine::status()?;

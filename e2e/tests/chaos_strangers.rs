@@ -9,7 +9,7 @@ use curve_e2e::kubectl::{self, Namespace, Pod};
 use curve_e2e::{engine, workload};
 use xtask::deploy::RELEASE_NAMESPACE;
 
-const RECOVERED: Duration = Duration::from_secs(120);
+const RECOVERED: Duration = Duration::from_secs(240);
 /// What is known to listen. The ports come from the pods: this proves that the test looked there.
 const KNOWN: [(&str, u16); 9] = [
     ("mds", 7100),
@@ -49,7 +49,7 @@ fn probe(ip: &IpAddr, ports: &BTreeSet<u16>) -> String {
 
 #[test]
 fn strangers_are_refused_on_every_port_of_every_pod() -> Result<()> {
-    engine::wait_healthy(RECOVERED)?;
+    engine::wait_settled(RECOVERED)?;
     let namespace = Namespace::create("chaos-strangers")?;
     let ns = &namespace.0;
     workload::start(ns, "stranger", "Filesystem", "64Mi")?;

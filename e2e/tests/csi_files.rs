@@ -9,7 +9,7 @@ use curve_e2e::kubectl::Namespace;
 use curve_e2e::playground::Directory;
 use curve_e2e::s3_proxy::with_wrong_clock;
 use curve_e2e::s3_server::S3Server;
-use curve_e2e::{engine, kubectl, wait, workload};
+use curve_e2e::{engine, kubectl, sharing, wait, workload};
 
 const READY: Duration = Duration::from_secs(300);
 const SOON: Duration = Duration::from_secs(120);
@@ -23,6 +23,9 @@ const KEYS: [&str; 2] = ["curve", "secret"];
 
 /// Pods with volumes that are written by hand, each with a claim of its own name.
 const BY_HAND: [&str; 3] = ["whole", "part", "odd"];
+
+/// Further pods with the directory in a bucket, and their nodes.
+const READERS: [(&str, &str); 2] = [("historian", "node1"), ("librarian", "node2")];
 
 /// The smallest cluster with a file system, and a class of directories in it.
 fn cluster(ns: &str) -> String {
@@ -188,9 +191,15 @@ fn pods_on_two_nodes_share_a_directory() -> Result<()> {
     })?;
     may_be_in_a_bucket(ns, &server.endpoint())?;
     ensure!(server.objects("files")?.len() == 1);
+    for (pod, node) in READERS {
+        workload::pod(ns, pod, "archive", "Filesystem", Some(node))?;
+    }
+    keeps_its_promises(ns, READERS.map(|(pod, _)| pod), 0)?;
     is_destroyed_once_unused(ns)?;
     server.wait_empty("files", SOON)?;
     is_measured(ns)?;
+    kubectl::exec(ns, "one", "rm /data/large")?;
+    keeps_its_promises(ns, ["one", "two"], 1)?;
 
     delete(ns, "pod", &[&BY_HAND[..], &["one", "two"]].concat())?;
     delete(ns, "pvc", &[&BY_HAND[..], &["shared"]].concat())?;
@@ -326,12 +335,28 @@ fn may_be_in_a_bucket(ns: &str, endpoint: &str) -> Result<()> {
     kubectl::exec(ns, "archivist", "echo kept >/data/file && sync /data/file").map(drop)
 }
 
+/// Two pods on two nodes, while one metaserver dies: Kubernetes takes long to start another after it.
+fn keeps_its_promises(ns: &str, pods: [&str; 2], victim: u32) -> Result<()> {
+    kubectl::wait_ready(ns, "files-metaserver", SOON)?;
+    let [here, there] = pods.map(|pod| {
+        workload::wait_running(ns, pod)?;
+        engine::volume_of(ns, pod)
+    });
+    sharing::check(&here?, &there?, |number| {
+        if number == victim {
+            let killed = engine::kill_in_pod("curve", &format!("files-metaserver-{number}"))?;
+            ensure!(killed > 0, "metaserver {number} was not running");
+        }
+        Ok(())
+    })
+}
+
 fn is_destroyed_once_unused(ns: &str) -> Result<()> {
     kubectl::run(&["-n", ns, "delete", "curvefilesystem", "archive", "--wait=false"])?;
     let volume = kubectl::field(ns, "pvc/archive", "{.spec.volumeName}")?;
     wait_message(ns, "archive", "Ready", &format!("still lie in this file system ({volume})"))?;
     ensure!(kubectl::exec(ns, "archivist", "cat /data/file")? == "kept\n");
-    workload::delete_pod(ns, "archivist")?;
+    delete(ns, "pod", &["archivist", READERS[0].0, READERS[1].0])?;
     delete(ns, "pvc", &["archive"])?;
     kubectl::run(&["delete", "storageclass", &format!("{ns}-archive")])?;
     delete(ns, "curvefilesystem", &["archive"])

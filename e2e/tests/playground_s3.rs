@@ -10,10 +10,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground, binary, memory_peak};
-use curve_e2e::posix;
 use curve_e2e::random::Random;
 use curve_e2e::s3_proxy::{S3Proxy, with_wrong_clock};
 use curve_e2e::s3_server::{S3Server, env};
+use curve_e2e::{posix, sharing};
 
 const MINIO: &str = "127.0.0.1:19020";
 const VERSITYGW: &str = "127.0.0.1:19021";
@@ -96,6 +96,7 @@ fn keeps_files(playground: &Playground, dir: &Path, name: &str, endpoint: &str) 
         ensure!(found == expected, "{name}: {file} is not what was written");
     }
     ensure_small(&reader)?;
+    sharing::check(&writer.at, &reader.at, |_| Ok(()))?;
     posix::check(&writer.at)?;
     writer.unmount()?;
     reader.unmount()?;
