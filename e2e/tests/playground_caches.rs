@@ -8,15 +8,16 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use curve_e2e::metrics::scrape;
+use curve_e2e::metrics::{Exposition, scrape};
 use curve_e2e::mount::Mount;
-use curve_e2e::playground::{Directory, Playground, memory_peak};
+use curve_e2e::playground::{Directory, Playground, memory_peak, run};
 use curve_e2e::wait;
 use curve_wire::pki::Role;
 use nix::unistd::Pid;
 
 const NAME: &str = "models";
 const SOON: Duration = Duration::from_secs(20);
+const LISTED_WITHIN: Duration = Duration::from_secs(90);
 const MEMORY: u64 = 256 << 20;
 /// Its cache, and as much again for all else.
 const METASERVER_MEMORY: u64 = 512 << 20;
@@ -41,6 +42,7 @@ fn mounts_remember_what_the_docs_say_within_their_memory() -> Result<()> {
     let other = mount("other", &["--options", "noatime"])?;
     let lazy = mount("lazy", &["--options", "ro,actimeo=5"])?;
     let writing = mount("writing", &["--options", "actimeo=5"])?;
+    listed(&playground, &one.at, &other.at)?;
     accessed(&one.at, &other.at)?;
     kept(&one, &other.at)?;
     late(&one.at, &lazy.at)?;
@@ -76,6 +78,44 @@ impl Drop for Cgroup {
     fn drop(&mut self) {
         let _ = fs::remove_dir(&self.0);
     }
+}
+
+/// A second `ls -l` asks the metaservers nothing, and the one after a change shows that.
+fn listed(playground: &Playground, here: &Path, there: &Path) -> Result<()> {
+    const LISTED: usize = 2500;
+    let [ours, theirs] = [here, there].map(|at| at.join("listed"));
+    fs::create_dir(&theirs)?;
+    (0..LISTED).try_for_each(|n| File::create_new(theirs.join(n.to_string())).map(drop))?;
+    let list = || run("ls", &["-l", &ours.to_string_lossy()]);
+    let questions = || -> Result<f64> {
+        let all = metaservers(playground)?.into_iter();
+        let all = all.map(|(_, _, metrics)| metrics.sum("curve_metaserver_questions_total", ""));
+        all.sum::<Option<f64>>().context("a count of questions")
+    };
+    // A lease may run out on a busy machine, and what runs in the background asks now and then.
+    let first = list()?;
+    wait::until("a listing from memory", LISTED_WITHIN, || {
+        let asked = || -> Result<f64> {
+            let before = questions()?;
+            ensure!(list()? == first && first.lines().count() == 1 + LISTED, "it is another");
+            Ok(questions()? - before)
+        };
+        match asked() {
+            Ok(0.0) => Ok(()),
+            found => Err(format!("questions: {found:?}")),
+        }
+    })?;
+    // By the other mount, and then by this one, to which the directory is soon delegated.
+    for (round, at) in [&theirs, &ours, &ours, &ours, &ours, &ours, &theirs].into_iter().enumerate()
+    {
+        let (old, new) = (round.to_string(), format!("renamed {round}"));
+        fs::rename(at.join(&old), at.join(&new))?;
+        let names = fs::read_dir(&ours)?.map(|entry| Ok(entry?.file_name()));
+        let names = names.collect::<Result<Vec<_>>>()?;
+        let has = |name: &str| names.iter().any(|found| found == name);
+        ensure!(names.len() == LISTED && has(&new) && !has(&old), "{new} is not listed");
+    }
+    Ok(())
 }
 
 /// The first read after a change is noted, and changes nothing else.
@@ -197,14 +237,23 @@ fn room_is_made(here: &Path, there: &Path) -> Result<()> {
     })
 }
 
-fn metaservers_are_small(playground: &Playground) -> Result<()> {
+/// With their names and metrics.
+fn metaservers(playground: &Playground) -> Result<Vec<(String, Pid, Exposition)>> {
     let (tls, ports) = (playground.dir().join("tls/admin"), playground.ports()?);
-    for (name, pid) in playground.pids()?.into_iter().filter(|(name, _)| name.starts_with("meta")) {
+    let all = playground.pids()?.into_iter().filter(|(name, _)| name.starts_with("meta"));
+    all.map(|(name, pid)| {
         let port = ports.iter().find(|port| port.process == name && port.kind == "metrics");
-        let found = scrape(port.context("its port")?.address, Role::Chunkserver, &tls)?;
+        let metrics = scrape(port.context("its port")?.address, Role::Chunkserver, &tls)?;
+        Ok((name, Pid::from_raw(pid), metrics))
+    })
+    .collect()
+}
+
+fn metaservers_are_small(playground: &Playground) -> Result<()> {
+    for (name, pid, found) in metaservers(playground)? {
         let [hits, misses] = ["hits", "misses"]
             .map(|what| found.sum(&format!("curve_metaserver_cache_{what}_total"), ""));
-        let peak = memory_peak(Pid::from_raw(pid))?;
+        let peak = memory_peak(pid)?;
         println!("{name} took {} MiB; its cache had {hits:?} hits, {misses:?} misses", peak >> 20);
         // Both are 0 as long as all records are in the table that is written to.
         ensure!(peak <= METASERVER_MEMORY && hits >= misses && misses.is_some(), "see above");

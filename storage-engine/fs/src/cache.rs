@@ -5,6 +5,7 @@
 mod changing;
 mod delegation;
 mod lease;
+mod listing;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::hash::BuildHasher;
@@ -16,14 +17,15 @@ use bytes::Bytes;
 use curve_types::Ino;
 use curve_wire::file::{ENTRIES_MAX, LEASE};
 use curve_wire::proto::{
-    Dropped, FileAttributes, FileFacts, FileName, ListDirectory, ReadFile, RenewLease, Slice,
-    file_change, file_question,
+    Dropped, FileAttributes, FileFacts, FileName, ReadFile, RenewLease, Slice, file_change,
+    file_question,
 };
 use nix::time::{ClockId, clock_gettime};
 use tokio::sync::Notify;
 
 pub use self::changing::Changing;
 pub use self::lease::keep_lease;
+use self::listing::Listing;
 use crate::blocks::BLOCK_LEN_MAX;
 use crate::loans::Loans;
 use crate::memory::Memory;
@@ -95,6 +97,7 @@ struct Known {
     evicted: HashSet<u32>,
     /// It has no other names than all these.
     is_whole: bool,
+    listing: Option<Box<Listing>>,
     slices: Slices,
     /// Changes of which the cluster does not know yet.
     ahead: u32,
@@ -281,12 +284,13 @@ impl Cache {
                 // What is known is newer, if anything.
                 known.map(|known| *known.names.entry(name.clone()).or_insert(found));
             }
-            Kind::List(ListDirectory { ino, cookie, .. }) if facts.errno == 0 => {
-                let Some(known) = state.fresh(*ino, facts.index) else { return };
+            Kind::List(page) if facts.errno == 0 => {
+                let Some(known) = state.fresh(page.ino, facts.index) else { return };
                 for entry in &facts.entries {
                     known.names.entry(entry.name.clone()).or_insert(Some(Ino(entry.ino)));
                 }
-                known.is_whole |= *cookie == 0 && facts.entries.len() < ENTRIES_MAX;
+                known.is_whole |= page.cookie == 0 && facts.entries.len() < ENTRIES_MAX;
+                known.learn_page(page, facts);
             }
             Kind::Read(ReadFile { ino, at: 0, len: u64::MAX }) if facts.errno == 0 => {
                 let size = facts.attributes.map_or(0, |attributes| attributes.size);
@@ -428,7 +432,7 @@ mod tests {
     const DIRECTORY: Ino = Ino(6);
 
     /// With a lease of one second.
-    fn cache() -> Arc<Cache> {
+    pub fn cache() -> Arc<Cache> {
         let cache = Arc::new(Cache::new(0, 0, Arc::default(), Arc::default()));
         assert_eq!(cache.lease(), 0, "nobody has agreed to it");
         renew(&cache, &[]);

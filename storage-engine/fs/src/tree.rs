@@ -195,10 +195,16 @@ impl FileSystem {
         count: u32,
         with_attributes: bool,
     ) -> Result<Vec<DirectoryEntry>, FsError> {
-        // The first answer is to have all of a small directory, which is known from then on.
-        let count_max = if cookie == 0 { u32::MAX } else { count };
-        let asked = ListDirectory { ino: ino.0, cookie, count_max, with_attributes };
-        let facts = self.ask(ino, file_question::Kind::List(asked)).await?;
+        let asked = ListDirectory { ino: ino.0, cookie, count_max: count, with_attributes };
+        let facts = match self.cache(ino).list(&asked) {
+            Some(known) => known,
+            None => {
+                let count_max =
+                    if self.cache(ino).keeps_page(ino, cookie) { u32::MAX } else { count };
+                let asked = ListDirectory { count_max, ..asked };
+                self.ask(ino, file_question::Kind::List(asked)).await?
+            }
+        };
         // Metaservers keep neither; no other entry has such a cookie.
         let every_directory = [(1, ".", ino.0), (2, "..", facts.ino)]
             .into_iter()

@@ -17,6 +17,7 @@ use curve_wire::auth::Key;
 use curve_wire::net::Listener;
 use curve_wire::rpc;
 use curve_wire::telemetry::Registry;
+use prometheus_client::metrics::counter::Counter;
 use tokio::sync::mpsc;
 
 use crate::machine::MetadataMachine;
@@ -34,6 +35,7 @@ pub struct MetaServer {
     tables: Arc<Tables>,
     addresses: Arc<AddressBook>,
     overdue: mpsc::Sender<(VolumeId, u16)>,
+    questions: Counter,
 }
 
 impl MetaServer {
@@ -61,7 +63,8 @@ impl MetaServer {
             read_policy,
         };
         let host = RaftHost::start(options, factory(replicas.clone(), tables.clone())).await?;
-        Ok(Self { device, peer_key, store, host, replicas, tables, addresses, overdue })
+        let questions = Counter::default();
+        Ok(Self { device, peer_key, store, host, replicas, tables, addresses, overdue, questions })
     }
 }
 
@@ -89,12 +92,18 @@ impl DiskServer for MetaServer {
     fn register_metrics(&self, registry: &mut Registry) {
         self.host.register_metrics(registry);
         registry.register_collector(Box::new(CacheMetrics(self.replicas.clone())));
+        let help = "Questions that mounts could not answer from memory";
+        registry.register("curve_metaserver_questions", help, self.questions.clone());
     }
 
     fn observe(&self, _reports: &[GroupReport]) {}
 
     async fn serve(&self, listener: Listener) {
-        let service = FileService { host: self.host.clone(), replicas: self.replicas.clone() };
+        let service = FileService {
+            host: self.host.clone(),
+            replicas: self.replicas.clone(),
+            questions: self.questions.clone(),
+        };
         tokio::join!(
             rpc::serve(listener, self.device, self.peer_key.clone(), Arc::new(service)),
             overdue::watch(&self.host, &self.replicas, &self.overdue),

@@ -20,6 +20,7 @@ use curve_wire::proto::{
     file_change::Kind as Change, file_question::Kind,
 };
 use curve_wire::rpc::{Replier, Request, Service};
+use prometheus_client::metrics::counter::Counter;
 use prost::Message;
 
 use crate::delegation::holder;
@@ -74,6 +75,8 @@ impl Replicas {
 pub struct FileService {
     pub host: RaftHost,
     pub replicas: Replicas,
+    /// But for renewals of leases.
+    pub questions: Counter,
 }
 
 impl Service for FileService {
@@ -206,6 +209,7 @@ impl FileService {
             let (is_leased, dropped) = (dropped.is_some(), dropped.unwrap_or_default());
             return Ok(FileFacts { is_leased, dropped, ..FileFacts::default() });
         }
+        self.questions.inc();
         let about = about(&asked.question);
         let is_short = matches!(asked.question.kind, Some(Kind::LookUp(_) | Kind::Attributes(_)));
         let find = move || {
@@ -365,6 +369,8 @@ fn facts(stored: &Partition, question: FileQuestion) -> Result<FileFacts, Stop> 
         Kind::List(ListDirectory { ino, cookie, count_max, with_attributes }) => {
             let count_max = count_max.clamp(1, ENTRIES_MAX as u32) as usize;
             facts.ino = parent(partition, Ino(ino))?.0;
+            // By their time a mount knows which pages belong together.
+            facts.attributes = Some(attributes(partition, Ino(ino))?);
             facts.entries = list(partition, Ino(ino), cookie, count_max)?;
             for entry in facts.entries.iter_mut().filter(|_| with_attributes) {
                 entry.attributes = known(Ino(entry.ino))?;

@@ -1,0 +1,151 @@
+//! Entries of a directory in the order in which they are listed, so that the next `ls` need not ask for them.
+//!
+//! Each change of an entry changes the directory's `changed_ns`, which comes with each page. So a listing holds for as
+//! long as the directory is known to have that time, and nobody has to drop it.
+
+use bytes::Bytes;
+use curve_types::Ino;
+use curve_wire::file::ENTRIES_MAX;
+use curve_wire::proto::{DirectoryEntry, FileFacts, ListDirectory};
+
+use super::{Cache, Known};
+
+/// The first entries of a directory, or all.
+pub struct Listing {
+    changed_ns: i64,
+    parent: u64,
+    entries: Vec<Entry>,
+    is_complete: bool,
+}
+
+struct Entry {
+    cookie: u64,
+    name: Bytes,
+    ino: u64,
+    mode: u32,
+}
+
+impl Listing {
+    /// Whether the page after a cookie is the next that it lacks.
+    fn ends_at(&self, cookie: u64) -> bool {
+        !self.is_complete && self.entries.last().is_some_and(|last| last.cookie == cookie)
+    }
+}
+
+impl Known {
+    fn listing(&self) -> Option<&Listing> {
+        // What is in a removed directory goes without a change of its time.
+        let changed_ns = self.attributes.filter(|known| known.links > 0)?.changed_ns;
+        self.listing.as_deref().filter(|listing| listing.changed_ns == changed_ns)
+    }
+
+    /// Keeps a page if it is the first, or the next one of the same directory.
+    pub(super) fn learn_page(&mut self, asked: &ListDirectory, facts: &FileFacts) {
+        let Some(changed_ns) = facts.attributes.map(|found| found.changed_ns) else { return };
+        if asked.cookie == 0 {
+            let (parent, entries) = (facts.ino, Vec::new());
+            self.listing =
+                Some(Box::new(Listing { changed_ns, parent, entries, is_complete: false }));
+        }
+        let goes_on = |listing: &&mut Box<Listing>| {
+            asked.cookie == 0 || (listing.changed_ns == changed_ns && listing.ends_at(asked.cookie))
+        };
+        let Some(listing) = self.listing.as_mut().filter(goes_on) else { return };
+        listing.entries.extend(facts.entries.iter().map(|entry| {
+            let DirectoryEntry { cookie, ref name, ino, mode, .. } = *entry;
+            Entry { cookie, name: name.clone(), ino, mode }
+        }));
+        listing.is_complete = facts.entries.len() < ENTRIES_MAX.min(asked.count_max as usize);
+    }
+}
+
+impl Cache {
+    /// What a metaserver would answer, if that is known.
+    pub fn list(&self, asked: &ListDirectory) -> Option<FileFacts> {
+        let mut state = self.state();
+        let listing = state.known(Ino(asked.ino))?.listing()?;
+        let first = listing.entries.partition_point(|entry| entry.cookie <= asked.cookie);
+        if first == listing.entries.len() && !listing.is_complete {
+            return None;
+        }
+        let page = listing.entries[first..].iter().take(asked.count_max as usize);
+        let page = page.map(|&Entry { cookie, ref name, ino, mode }| DirectoryEntry {
+            cookie,
+            name: name.clone(),
+            ino,
+            mode,
+            attributes: None,
+        });
+        let (mut entries, parent, partition) =
+            (Vec::from_iter(page), listing.parent, state.partition);
+        // One question for the page is better than one for each whose attributes are missing.
+        let here = entries.iter_mut().filter(|entry| Ino(entry.ino).partition() == partition);
+        for entry in here.filter(|_| asked.with_attributes) {
+            entry.attributes = Some(state.known(Ino(entry.ino))?.attributes?);
+        }
+        Some(FileFacts { ino: parent, entries, ..FileFacts::default() })
+    }
+
+    /// Whether the entries after a cookie would be remembered.
+    pub fn keeps_page(&self, directory: Ino, cookie: u64) -> bool {
+        let mut state = self.state();
+        let listing = state.known(directory).and_then(Known::listing);
+        cookie == 0 || listing.is_some_and(|listing| listing.ends_at(cookie))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use curve_wire::proto::{FileAttributes, file_question};
+
+    use super::super::tests::cache;
+    use super::*;
+
+    const DIRECTORY: u64 = 6;
+
+    fn page(cookie: u64) -> ListDirectory {
+        ListDirectory { ino: DIRECTORY, cookie, count_max: 2, with_attributes: false }
+    }
+
+    /// The directory has these entries after a cookie, and has changed last at that time.
+    fn learn(cache: &Cache, cookie: u64, cookies: &[u64], changed_ns: i64) {
+        let entry = |&cookie| DirectoryEntry { cookie, ino: cookie, ..DirectoryEntry::default() };
+        let facts = FileFacts {
+            attributes: Some(FileAttributes {
+                ino: DIRECTORY,
+                links: 2,
+                changed_ns,
+                ..Default::default()
+            }),
+            entries: cookies.iter().map(entry).collect(),
+            is_leased: true,
+            ..FileFacts::default()
+        };
+        cache.learn(cache.lease(), &file_question::Kind::List(page(cookie)), &facts);
+    }
+
+    fn listed(cache: &Cache, cookie: u64) -> Option<Vec<u64>> {
+        Some(cache.list(&page(cookie))?.entries.iter().map(|entry| entry.cookie).collect())
+    }
+
+    #[test]
+    fn pages_make_a_listing_if_none_is_missing() {
+        let cache = cache();
+        learn(&cache, 0, &[10, 20], 1);
+        learn(&cache, 40, &[50], 1);
+        assert_eq!([10, 20, 40].map(|at| listed(&cache, at)), [Some(vec![20]), None, None]);
+        learn(&cache, 20, &[30, 40], 1);
+        learn(&cache, 40, &[50], 1);
+        let expected = [vec![10, 20], vec![40, 50], vec![]].map(Some);
+        assert_eq!([2, 30, 50].map(|at| listed(&cache, at)), expected);
+        assert!(cache.list(&ListDirectory { with_attributes: true, ..page(0) }).is_none());
+    }
+
+    #[test]
+    fn pages_of_a_directory_that_has_changed_between_them_do_not() {
+        let cache = cache();
+        learn(&cache, 0, &[10, 20], 1);
+        learn(&cache, 20, &[30], 2);
+        assert_eq!([0, 20].map(|at| listed(&cache, at)), [None, None]);
+    }
+}
