@@ -8,12 +8,19 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use curve_client::{ClientConfig, MdsClient};
 use curve_e2e::metrics::{Exposition, scrape};
-use curve_e2e::mount::Mount;
+use curve_e2e::mount::{Mount, attach};
 use curve_e2e::playground::{Directory, Playground, memory_peak, run};
 use curve_e2e::wait;
+use curve_types::Ino;
+use curve_wire::file::TOGETHER_MAX;
 use curve_wire::pki::Role;
+use curve_wire::proto::{MakeFile, file_change::Kind};
+use futures::{StreamExt, TryStreamExt, stream};
+use nix::libc::S_IFREG;
 use nix::unistd::Pid;
+use tokio::runtime::Runtime;
 
 const NAME: &str = "models";
 const SOON: Duration = Duration::from_secs(20);
@@ -55,6 +62,57 @@ fn mounts_remember_what_the_docs_say_within_their_memory() -> Result<()> {
     ensure!(peak <= MEMORY, "the mount took {peak} bytes");
     metaservers_are_small(&playground)?;
     [one, other, lazy, writing].into_iter().try_for_each(Mount::unmount)?;
+    playground.stop()
+}
+
+/// They are made as mounts make them, but without a kernel, which takes one at a time in a directory.
+#[test]
+#[ignore = "takes a quarter of an hour"]
+fn a_directory_has_ten_million_entries() -> Result<()> {
+    const ENTRIES: usize = 10_000_000;
+    const COMMANDS_AT_ONCE: usize = 16;
+    let directory = Directory::create("entries")?;
+    let playground = Playground::start_with_files(&directory)?;
+    playground.curve(&["fs", "create", NAME])?;
+    let began = Instant::now();
+    Runtime::new()?.block_on(async {
+        let config = ClientConfig::load(&playground.config())?;
+        let mds = MdsClient::connect(&config.mds, &config.identity()?)?;
+        let files = &attach(&mds, NAME, "maker").await?;
+        let make = |number: usize| {
+            let (parent, name) = (Ino::ROOT.0, number.to_string().into());
+            Kind::Make(MakeFile { parent, name, mode: S_IFREG | 0o644, ..MakeFile::default() })
+                .into()
+        };
+        let firsts = stream::iter((0..ENTRIES).step_by(TOGETHER_MAX)).map(Ok);
+        let made = firsts.try_for_each_concurrent(COMMANDS_AT_ONCE, |first| async move {
+            let changes = (first..ENTRIES).take(TOGETHER_MAX).map(make).collect();
+            let answers = files.change_all(Ino::ROOT.partition(), 0, changes).await?;
+            ensure!(answers.iter().all(|answer| answer.errno == 0), "{answers:?}");
+            Ok(())
+        });
+        made.await
+    })?;
+    println!("made in {:.0?}", began.elapsed());
+
+    let options = ["--memory", &MEMORY.to_string()];
+    let mount = Mount::with_options(&playground, NAME, directory.path.join("mount"), &options)?;
+    let (at, began) = (|number: usize| mount.at.join(number.to_string()), Instant::now());
+    ensure!(File::create_new(at(ENTRIES / 2)).is_err(), "it is there");
+    fs::write(at(ENTRIES), "last")?;
+    fs::rename(at(ENTRIES), at(7))?;
+    ensure!(fs::read(at(7))? == b"last" && !at(ENTRIES).exists());
+    println!("used in {:.0?}", began.elapsed());
+    let mut times = vec![0u8; ENTRIES];
+    for entry in fs::read_dir(&mount.at)? {
+        times[entry?.file_name().to_string_lossy().parse::<usize>()?] += 1;
+    }
+    ensure!(times.iter().all(|times| *times == 1), "not each is listed once");
+    let peak = memory_peak(mount.pid())?;
+    println!("listed in {:.0?}; the mount took {} MiB", began.elapsed(), peak >> 20);
+    ensure!(peak <= MEMORY, "see above");
+    metaservers_are_small(&playground)?;
+    mount.unmount()?;
     playground.stop()
 }
 

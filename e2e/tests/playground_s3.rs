@@ -22,6 +22,8 @@ const KEYS: [&str; 2] = ["curve", "first secret"];
 const SEED: u64 = 1;
 /// One of so many requests.
 const HARMED: u64 = 4;
+/// The same where thousands of objects are read: none may be damaged three times in a row.
+const RARELY_HARMED: u64 = 100;
 /// What files begin with: nothing, less than a page, units of checksums and blocks, and a bit more.
 const LENGTHS: [u64; 7] = [0, 1, 65_536, 65_537, 4 << 20, (4 << 20) + 1, 9_500_000];
 const CHANGES: usize = 60;
@@ -48,7 +50,8 @@ fn what_was_synced_is_read_whatever_the_server_answers() -> Result<()> {
         server.make_bucket(name)?;
         let proxy = S3Proxy::start(&server.address, HARMED, SEED)?;
         try_one(server, name, &proxy.endpoint())?;
-        proxy.ensure_harmful()
+        proxy.ensure_harmful()?;
+        is_shared(&playground, &directory.path, server, &format!("{name}-shared"))
     };
     try_one(&minio, "direct", &minio.endpoint())?;
     // They mostly wait.
@@ -96,12 +99,26 @@ fn keeps_files(playground: &Playground, dir: &Path, name: &str, endpoint: &str) 
         ensure!(found == expected, "{name}: {file} is not what was written");
     }
     ensure_small(&reader)?;
-    sharing::check(&writer.at, &reader.at, |_| Ok(()))?;
     posix::check(&writer.at)?;
     writer.unmount()?;
     reader.unmount()?;
     playground.curve(&["fs", "delete", name])?;
     Ok(())
+}
+
+/// By two mounts, through the proxy. The file system has the name of its bucket, and is deleted in the end.
+fn is_shared(playground: &Playground, dir: &Path, server: &S3Server, name: &str) -> Result<()> {
+    server.make_bucket(name)?;
+    let proxy = S3Proxy::start(&server.address, RARELY_HARMED, SEED)?;
+    let create = ["fs", "create", name, "--bucket", name, "--endpoint", &proxy.endpoint()];
+    playground.curve_with(&env(KEYS), &create)?;
+    let mount = |at| Mount::new(playground, name, dir.join(name).join(at));
+    let (one, other) = (mount("one")?, mount("other")?);
+    sharing::check(&one.at, &other.at, |_| Ok(()))?;
+    [one, other].into_iter().try_for_each(Mount::unmount)?;
+    playground.curve(&["fs", "delete", name])?;
+    server.wait_empty(name, DELETED)?;
+    proxy.ensure_harmful()
 }
 
 /// Answers with what the files have to be. Each change is synced.
