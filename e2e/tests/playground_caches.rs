@@ -1,8 +1,8 @@
 //! What mounts, their kernels and metaservers keep in memory: for how long, and how much.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::io::{Read, Write};
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -150,19 +150,19 @@ fn listed(playground: &Playground, here: &Path, there: &Path) -> Result<()> {
         let all = all.map(|(_, _, metrics)| metrics.sum("curve_metaserver_questions_total", ""));
         all.sum::<Option<f64>>().context("a count of questions")
     };
+    let (began, before, first) = (Instant::now(), questions()?, list()?);
+    ensure!(questions()? > before && first.lines().count() == 1 + LISTED);
     // A lease may run out on a busy machine, and what runs in the background asks now and then.
-    let first = list()?;
-    wait::until("a listing from memory", LISTED_WITHIN, || {
-        let asked = || -> Result<f64> {
-            let before = questions()?;
-            ensure!(list()? == first && first.lines().count() == 1 + LISTED, "it is another");
-            Ok(questions()? - before)
-        };
-        match asked() {
-            Ok(0.0) => Ok(()),
-            found => Err(format!("questions: {found:?}")),
+    loop {
+        let before = questions()?;
+        ensure!(list()? == first, "the listing is another");
+        if questions()? == before {
+            break;
         }
-    })?;
+        ensure!(began.elapsed() < LISTED_WITHIN, "each listing asks the metaservers");
+    }
+    fs::set_permissions(theirs.join("7"), Permissions::from_mode(0o707))?;
+    ensure!(list()?.matches("-rwx---rwx").count() == 1, "it shows the old mode");
     // By the other mount, and then by this one, to which the directory is soon delegated.
     for (round, at) in [&theirs, &ours, &ours, &ours, &ours, &ours, &theirs].into_iter().enumerate()
     {

@@ -350,7 +350,7 @@ impl Cache {
 mod tests {
     use std::sync::Arc;
 
-    use curve_wire::proto::{Dropped, FileFacts, FileName, file_question};
+    use curve_wire::proto::{Dropped, FileFacts, FileName, ListDirectory, file_question};
 
     use super::*;
 
@@ -536,5 +536,20 @@ mod tests {
         let taken = Dropped { number: 2, index: 15, is_wanted: false, ..wanted };
         assert_eq!(renew(&cache, vec![taken]), []);
         assert!(!is_delegated(&cache));
+    }
+
+    #[test]
+    fn a_listing_ends_with_what_is_done_ahead() {
+        let cache = cache();
+        let page = ListDirectory { ino: DIRECTORY.0, count_max: 2, ..ListDirectory::default() };
+        let (attributes, index) = (Some(attributes()), 10);
+        let facts = FileFacts { attributes, index, is_leased: true, ..FileFacts::default() };
+        let learn = || cache.learn(cache.lease(), &file_question::Kind::List(page), &facts);
+        learn();
+        assert!(cache.list(&page).is_some() && make(&cache, "new").is_some());
+        assert!(cache.list(&page).is_none());
+        // It was asked for before.
+        learn();
+        assert!(cache.list(&page).is_none());
     }
 }

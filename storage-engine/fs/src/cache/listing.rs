@@ -42,13 +42,16 @@ impl Known {
     /// Keeps a page if it is the first, or the next one of the same directory.
     pub(super) fn learn_page(&mut self, asked: &ListDirectory, facts: &FileFacts) {
         let Some(changed_ns) = facts.attributes.map(|found| found.changed_ns) else { return };
-        if asked.cookie == 0 {
+        let is_same = |listing: &Listing| listing.changed_ns == changed_ns;
+        // It may be asked for again only for the attributes.
+        let begins = asked.cookie == 0 && !self.listing.as_deref().is_some_and(is_same);
+        if begins {
             let (parent, entries) = (facts.ino, Vec::new());
             self.listing =
                 Some(Box::new(Listing { changed_ns, parent, entries, is_complete: false }));
         }
         let goes_on = |listing: &&mut Box<Listing>| {
-            asked.cookie == 0 || (listing.changed_ns == changed_ns && listing.ends_at(asked.cookie))
+            begins || (is_same(listing) && listing.ends_at(asked.cookie))
         };
         let Some(listing) = self.listing.as_mut().filter(goes_on) else { return };
         listing.entries.extend(facts.entries.iter().map(|entry| {
@@ -136,6 +139,7 @@ mod tests {
         assert_eq!([10, 20, 40].map(|at| listed(&cache, at)), [Some(vec![20]), None, None]);
         learn(&cache, 20, &[30, 40], 1);
         learn(&cache, 40, &[50], 1);
+        learn(&cache, 0, &[10, 20], 1);
         let expected = [vec![10, 20], vec![40, 50], vec![]].map(Some);
         assert_eq!([2, 30, 50].map(|at| listed(&cache, at)), expected);
         assert!(cache.list(&ListDirectory { with_attributes: true, ..page(0) }).is_none());
@@ -147,5 +151,8 @@ mod tests {
         learn(&cache, 0, &[10, 20], 1);
         learn(&cache, 20, &[30], 2);
         assert_eq!([0, 20].map(|at| listed(&cache, at)), [None, None]);
+        // An answer that is late.
+        learn(&cache, 99, &[], 1);
+        assert_eq!([0, 20].map(|at| listed(&cache, at)), [Some(vec![10, 20]), None]);
     }
 }
