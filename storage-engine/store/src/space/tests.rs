@@ -1,0 +1,98 @@
+//! Which blocks a space gives back, and when.
+
+use curve_types::{ChunkIndex, VolumeId};
+
+use super::*;
+use crate::SimDisk;
+use crate::alloc::Allocator;
+use crate::data::Overlay;
+use crate::health::Device;
+
+const BLOCKS: u32 = 8;
+
+fn space() -> Arc<Space> {
+    let device = Arc::new(Device::new(Arc::new(SimDisk::new(1 << 20))));
+    let overlay = Overlay::new(1 << 20);
+    let data = DataArea::new(device, 0, Allocator::new(BLOCKS), overlay, u64::from(BLOCKS));
+    Space::new(Arc::new(data), ChunkMap::new())
+}
+
+/// One block written and put on the device, as the flusher does it.
+fn write_flushed(space: &Arc<Space>, key: ChunkKey, byte: u8) {
+    space.write(1, key, 0, Bytes::from(vec![byte; BLOCK as usize])).expect("write");
+    let dirty = space.dirty_blocks();
+    let bytes: Vec<Bytes> = dirty.iter().map(|dirty| dirty.block.bytes.clone()).collect();
+    let mut places = Vec::new();
+    space.data.write(&bytes, |_, addr| places.push(addr)).expect("room");
+    let placed: Vec<_> = dirty.into_iter().zip(places).collect();
+    space.flushed(&placed);
+}
+
+/// A block superseded while a checkpoint is being written is in that checkpoint's tables: were
+/// it reused before the next one holds, a recovery would read another block's bytes.
+#[test]
+fn a_block_is_reused_only_after_no_checkpoint_and_no_pin_refers_to_it() {
+    let space = space();
+    let key = ChunkKey { volume: VolumeId::from_bytes([1; 16]), index: ChunkIndex(0) };
+    let free = || space.data.free_blocks();
+    write_flushed(&space, key, 1);
+    let first = space.data.pin_tick();
+    write_flushed(&space, key, 2);
+    assert_eq!(space.release(first), 0);
+    assert_eq!(free(), u64::from(BLOCKS) - 2, "the first checkpoint shows the old block");
+
+    let reader = space.pin();
+    write_flushed(&space, key, 3);
+    let second = space.data.pin_tick();
+    assert_eq!(space.release(second), 1, "the reader alone holds one back");
+    assert_eq!(free(), u64::from(BLOCKS) - 2, "one is released, one is the reader's");
+    drop(reader);
+    assert_eq!(space.release(second), 0);
+    assert_eq!(free(), u64::from(BLOCKS) - 1);
+    assert!(space.is_drained());
+}
+
+#[test]
+fn a_view_holds_back_only_what_it_shows() {
+    let space = space();
+    let key = ChunkKey { volume: VolumeId::from_bytes([1; 16]), index: ChunkIndex(0) };
+    let adopt = || {
+        let taken = space.data.alloc.lock().expect("no panic").take_run(1, Holder::Log);
+        let addr = BlockAddr { block: taken.expect("room").0, crc: 0 };
+        assert!(space.adopt(1, key, 0, &[addr], None).expect("adopt"));
+        space.data.alloc.lock().expect("no panic").release(addr.block, Holder::Log);
+        (addr.block, space.release(space.data.pin_tick()))
+    };
+    let mut shown = Vec::new();
+    let [first, second] = [0, 1].map(|views| {
+        shown.push(adopt().0);
+        let pin = space.pin();
+        pin.view();
+        for _ in 0..3 * BLOCKS {
+            let (block, held) = adopt();
+            assert!(held == views + 1 && !shown.contains(&block));
+        }
+        pin
+    });
+    drop(second);
+    assert_eq!(adopt().1, 1);
+    drop(first);
+    assert_eq!(adopt().1, 0);
+    assert!(space.is_drained() && space.data.free_blocks() == u64::from(BLOCKS) - 1);
+}
+
+#[test]
+fn a_retired_space_answers_no_read_and_what_was_pinned_before_still_does() {
+    let space = space();
+    let key = ChunkKey { volume: VolumeId::from_bytes([1; 16]), index: ChunkIndex(0) };
+    write_flushed(&space, key, 7);
+    let (pin, chunks) = (space.pin(), space.snapshot());
+    space.retire();
+    assert_eq!(space.read(key, 0, BLOCK).expect("no disk error"), None);
+    space.write(1, key, 10, Bytes::from_static(b"part of a block")).expect("ignored");
+    space.release(space.data.pin_tick());
+    let found = chunks.get(&key).map(|chunk| places(chunk, 0, BLOCK).expect("in memory"));
+    let bytes = read_places(&pin.space.data, found, key, 0, BLOCK).expect("read");
+    assert!(bytes.iter().all(|byte| *byte == 7));
+    assert!(!space.is_drained(), "the pin holds the block back");
+}
