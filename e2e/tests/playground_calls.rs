@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use curve_e2e::mount::Mount;
-use curve_e2e::playground::{Directory, Frozen, Playground, run};
+use curve_e2e::playground::{Directory, Frozen, Playground, Running, run};
 use curve_e2e::wait;
 use curve_types::Ino;
 use curve_wire::file::{ENTRIES_MAX, LEASE, TOGETHER_MAX};
@@ -63,6 +63,7 @@ fn calls_do_in_two_mounts_what_linux_and_the_docs_say() -> Result<()> {
     let other = Mount::new(&playground, NAME, directory.path.join("other"))?;
     let both = |name: &str| [&one, &other].map(|mount| mount.at.join(name));
     shown(&playground)?;
+    running(&one.at.join("running"))?;
     allocated(both("allocated"))?;
     punched(both("punched"))?;
     exchanged(&one.at, &other.at)?;
@@ -128,6 +129,19 @@ fn fails<T: Debug, E: Into<io::Error>>(outcome: Result<T, E>, errno: i32) -> Res
     let (outcome, at) = (outcome.map_err(Into::<io::Error>::into), std::panic::Location::caller());
     let found = outcome.as_ref().err().and_then(io::Error::raw_os_error);
     ensure!(found == Some(errno), "{at}: {outcome:?}, not {}", io::Error::from_raw_os_error(errno));
+    Ok(())
+}
+
+/// A program that runs is not truncated, which the kernel refuses only after it has opened the file.
+fn running(path: &Path) -> Result<()> {
+    // By another process: what this one starts meanwhile would have it open for writing.
+    run("cp", &["/bin/sleep", &path.to_string_lossy()])?;
+    let len = fs::metadata(path)?.len();
+    let program = Running::start(Command::new(path).arg("60"))?;
+    fails(File::options().read(true).custom_flags(libc::O_TRUNC).open(path), libc::ETXTBSY)?;
+    ensure!(fs::metadata(path)?.len() == len, "it was truncated all the same");
+    drop(program);
+    ensure!(File::create(path)?.metadata()?.len() == 0, "now it may be");
     Ok(())
 }
 

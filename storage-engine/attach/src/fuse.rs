@@ -54,12 +54,12 @@ const MEMORY_MAX: usize = 64 << 20;
 const WANTED: u32 = FUSE_ASYNC_READ
     | FUSE_BIG_WRITES
     | FUSE_MAX_PAGES
-    | FUSE_ATOMIC_O_TRUNC
     | FUSE_PARALLEL_DIROPS
     | FUSE_DO_READDIRPLUS
     | FUSE_READDIRPLUS_AUTO;
-/// Pieces of one direct write beside each other: what is appended would get into disorder.
-const WANTED_UNLESS_SHARED: u32 = FUSE_ASYNC_DIO;
+/// Pieces of one direct write beside each other: what is appended would get into disorder. And `O_TRUNC` as part of
+/// the opening: the kernel sees only afterwards whether the file may be truncated, which a running program may not.
+const WANTED_UNLESS_SHARED: u32 = FUSE_ASYNC_DIO | FUSE_ATOMIC_O_TRUNC;
 /// What files need that others change as well.
 const WANTED_IF_SHARED: u32 =
     FUSE_POSIX_LOCKS | FUSE_FLOCK_LOCKS | FUSE_AUTO_INVAL_DATA | WANTED_FOR_ACLS;

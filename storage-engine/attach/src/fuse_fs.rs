@@ -188,6 +188,7 @@ impl Mount {
         ino: Ino,
         asked: fuse_open_in,
     ) -> Result<Answer, FsError> {
+        // Only in a mount that an earlier agent has made, with `FUSE_ATOMIC_O_TRUNC`.
         if asked.flags as i32 & libc::O_TRUNC != 0 {
             let empty = SetAttributes {
                 ino: ino.0,
