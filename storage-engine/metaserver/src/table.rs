@@ -20,7 +20,7 @@ mod gaps;
 mod metrics;
 mod parts;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -49,19 +49,26 @@ const GAPS: u8 = 5;
 const REMOVED_AT_ONCE: usize = 1000;
 /// Bytes that a copyset has written and keeps in memory, beside the cache. A device has eight or more.
 const UNSORTED_MAX: u64 = 16 << 20;
+/// Threads that flush and compact, however few processors there are. In fjall 3.1 a single one can wait for itself
+/// for good, and the first of several spins while all others are busy.
+const WORKERS: usize = 4;
 
 /// The tables of all copysets on a device.
 pub struct Tables {
     database: Database,
+    /// By the names of tables: one that is opened again has the same.
+    before: Mutex<HashMap<String, Before>>,
 }
+
+/// While a command's batch is being written: the records as they were before it.
+type Before = Arc<Mutex<Option<Snapshot>>>;
 
 /// The records of one copyset. Cheap to clone.
 #[derive(Clone)]
 pub struct Table {
     database: Database,
     records: Keyspace,
-    /// While a command's batch is being written: the records as they were before it.
-    before: Arc<Mutex<Option<Snapshot>>>,
+    before: Before,
 }
 
 /// A partition as it was at one moment.
@@ -100,7 +107,9 @@ fn number(raw: &[u8]) -> io::Result<u64> {
 }
 
 fn key(kind: u8, volume: VolumeId, rest: &[&[u8]]) -> Vec<u8> {
-    let mut key = vec![kind];
+    // No more room than it needs: the database keeps this very vector in memory.
+    let mut key = Vec::with_capacity(17 + rest.iter().map(|part| part.len()).sum::<usize>());
+    key.push(kind);
     key.extend_from_slice(&volume.to_bytes());
     rest.iter().for_each(|part| key.extend_from_slice(part));
     key
@@ -119,7 +128,12 @@ impl Tables {
     /// `cache_bytes` bounds what is kept in memory of what was read.
     pub fn open(dir: &Path, cache_bytes: u64) -> io::Result<Self> {
         let database = Database::builder(dir).cache_size(cache_bytes).manual_journal_persist(true);
-        Ok(Self { database: database.open().map_err(io_error)? })
+        let database = database.worker_threads(WORKERS);
+        Ok(Self { database: database.open().map_err(io_error)?, before: Mutex::default() })
+    }
+
+    fn before(&self) -> MutexGuard<'_, HashMap<String, Before>> {
+        self.before.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// All tables of a copyset, by number.
@@ -134,7 +148,8 @@ impl Tables {
         let name = format!("{}-{number}", copyset.0);
         let options = || KeyspaceCreateOptions::default().max_memtable_size(UNSORTED_MAX);
         let records = self.database.keyspace(&name, options).map_err(io_error)?;
-        Ok(Table { database: self.database.clone(), records, before: Arc::default() })
+        let before = self.before().entry(name).or_default().clone();
+        Ok(Table { database: self.database.clone(), records, before })
     }
 
     /// The records of a copyset: those that are furthest, if a snapshot has left several, or none yet.
@@ -159,6 +174,7 @@ impl Tables {
     }
 
     pub fn delete(&self, table: Table) -> io::Result<()> {
+        self.before().remove(&**table.records.name());
         self.database.delete_keyspace(table.records).map_err(io_error)
     }
 

@@ -1,7 +1,12 @@
 //! Records on a real disk.
 
 use std::collections::BTreeSet;
+use std::mem::ManuallyDrop;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use nix::sched::{CpuSet, sched_getaffinity, sched_getcpu, sched_setaffinity};
+use nix::unistd::Pid;
 
 use super::parts::PART_LEN_MAX;
 use super::*;
@@ -30,6 +35,40 @@ pub fn write(table: &Table, index: u64, volume: VolumeId, name: &str) -> io::Res
 fn contents(table: &Table) -> Vec<(Bytes, Bytes)> {
     let found = table.records.iter().map(|found| found.into_inner().expect("read"));
     found.map(|(key, record)| (key.into(), record.into())).collect()
+}
+
+/// As in a pod that is limited to the time of one processor: its threads run on all.
+#[test]
+fn records_leave_memory_also_where_there_is_one_processor() -> io::Result<()> {
+    let thread = Pid::from_raw(0);
+    let (mut one, allowed) = (CpuSet::new(), sched_getaffinity(thread)?);
+    one.set(sched_getcpu()?)?;
+    sched_setaffinity(thread, &one)?;
+    let dir = tempfile::tempdir()?;
+    // A database that hangs cannot be closed.
+    let table = ManuallyDrop::new(Tables::open(dir.path(), 1 << 20)?.open_table(COPYSET)?);
+    sched_setaffinity(thread, &allowed)?;
+    let (volume, began) = (VolumeId::random(), Instant::now());
+    let write = |index: u64, bytes: u64| {
+        let writer = Writer { session: SessionId(1), epoch: Epoch(1), seq: index, floor: index };
+        let record = |number| (Key::Inode(Ino::new(0, number)), Some(vec![7; 1000]));
+        let written = (0..bytes / 1000).map(record).collect();
+        let effect = Effect { inode: None, written, answer: Bytes::new(), ends_session: false };
+        table.write(index, volume, &writer, effect)
+    };
+    // Memory is full again while the first flush is under way, and each further command asks for the next.
+    write(1, 4 * UNSORTED_MAX)?;
+    while table.records.sealed_memtable_count() + table.records.table_count() == 0 {
+        std::thread::yield_now();
+    }
+    write(2, UNSORTED_MAX)?;
+    let mut indexes = 3..;
+    while table.database.write_buffer_size() > UNSORTED_MAX {
+        assert!(began.elapsed() < Duration::from_secs(30), "they are never flushed");
+        indexes.by_ref().take(100).try_for_each(|index| write(index, 0))?;
+    }
+    drop(ManuallyDrop::into_inner(table));
+    Ok(())
 }
 
 #[test]
