@@ -4,6 +4,7 @@
 mod connections;
 mod fate;
 mod files;
+mod leaders;
 mod lease;
 mod metrics;
 mod qos;

@@ -1,10 +1,9 @@
 //! Brings one request to the leader of its copyset, however long that takes.
 //!
 //! A request is repeated unchanged, with the same sequence number, until there is an answer that
-//! settles it, the volume ends, or its deadline passes. Leaders are found by belief: the last one
-//! that answered, else a hint, else any voter.
+//! settles it, the volume ends, or its deadline passes.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -17,6 +16,7 @@ use tokio::time::Instant;
 
 use super::connections::Connections;
 use super::fate::Fate;
+use super::leaders::Leaders;
 use crate::BlockError;
 use crate::backoff::Backoff;
 use crate::mds::{Route, TopologyWatch};
@@ -44,7 +44,7 @@ pub(super) struct Submitter {
     pool: PoolId,
     topology: Arc<TopologyWatch>,
     connections: Connections,
-    leaders: Mutex<HashMap<CopysetId, DeviceId>>,
+    leaders: Mutex<Leaders>,
     retries: Counter,
 }
 
@@ -161,32 +161,13 @@ impl Submitter {
     fn target(&self, key: ChunkKey) -> Option<(Arc<Route>, DeviceId)> {
         let map = self.topology.current();
         let route = map.route(self.pool, chunk_shard(key))?;
-        let believed = self.leaders().get(&route.copyset).copied();
+        let believed = self.leaders().believed(route.copyset);
         let device = believed.or(route.leader).or(route.voters.first().copied())?;
         Some((route.clone(), device))
     }
 
-    fn leaders(&self) -> std::sync::MutexGuard<'_, HashMap<CopysetId, DeviceId>> {
+    fn leaders(&self) -> std::sync::MutexGuard<'_, Leaders> {
         self.leaders.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn believe(&self, route: &Route, device: DeviceId) {
-        self.leaders().insert(route.copyset, device);
-    }
-
-    /// `failed` does not lead: ask the voter after it next, unless another request already learned
-    /// better.
-    fn doubt(&self, route: &Route, failed: DeviceId) {
-        let mut leaders = self.leaders();
-        if leaders.get(&route.copyset).is_some_and(|believed| *believed != failed) {
-            return;
-        }
-        let at = route.voters.iter().position(|voter| *voter == failed);
-        let next = at.map_or(0, |at| at + 1) % route.voters.len().max(1);
-        match route.voters.get(next) {
-            Some(next) => leaders.insert(route.copyset, *next),
-            None => leaders.remove(&route.copyset),
-        };
     }
 
     async fn attempt(
@@ -202,17 +183,17 @@ impl Submitter {
         let reply = match asked.unwrap_or_else(lost) {
             Ok(reply) => reply,
             Err(verdict) => {
-                self.doubt(route, device);
+                self.leaders().doubt(route.copyset, &route.voters, device);
                 return verdict;
             }
         };
         match reply {
             Ok(data) => {
-                self.believe(route, device);
+                self.leaders().believe(route.copyset, device);
                 Verdict::Settled(Ok(data))
             }
             Err(ChunkError::NotLeader { leader: Some(leader) }) if leader != device => {
-                self.believe(route, leader);
+                self.leaders().believe(route.copyset, leader);
                 Verdict::Follow(leader)
             }
             Err(
@@ -220,7 +201,7 @@ impl Submitter {
                 | ChunkError::NoSuchCopyset
                 | ChunkError::Unavailable),
             ) => {
-                self.doubt(route, device);
+                self.leaders().doubt(route.copyset, &route.voters, device);
                 Verdict::Again(format!("device {device}: {error}"))
             }
             // Its leader is the right one, and says so for as long as a snapshot takes.
