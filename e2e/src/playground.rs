@@ -9,6 +9,7 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use curve_client::{ClientConfig, MdsClient};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
@@ -75,10 +76,11 @@ impl Drop for Running {
 }
 
 /// A directory on a real disk, for a playground or what else a test needs; removed with everything
-/// in it.
+/// in it, once its logs are copied to those of `cargo xtask test`.
 /// `CURVE_E2E_KEEP=1` keeps it for inspection.
 pub struct Directory {
     pub path: PathBuf,
+    name: String,
     /// One playground at a time: they would only take each other's processors.
     _turn: MutexGuard<'static, ()>,
 }
@@ -90,12 +92,31 @@ impl Directory {
         // Short, since sockets lie in it, and not /tmp, which may be memory.
         let path = PathBuf::from(format!("/var/tmp/curve-{name}-{}", std::process::id()));
         std::fs::create_dir_all(&path).with_context(|| format!("create {}", path.display()))?;
-        Ok(Self { path, _turn: turn })
+        Ok(Self { path, name: name.to_owned(), _turn: turn })
+    }
+
+    /// Until the test runs again: what fails rarely must be understood from one failure.
+    fn keep_logs(&self) -> Result<()> {
+        let kept = Paths::from_env()?.log_dir().join(&self.name);
+        let _ = std::fs::remove_dir_all(&kept);
+        for dir in [self.path.clone(), self.path.join("playground/log")] {
+            for file in std::fs::read_dir(dir).into_iter().flatten() {
+                let file = file?;
+                if file.path().extension().is_some_and(|kind| kind == "log") {
+                    std::fs::create_dir_all(&kept)?;
+                    std::fs::copy(file.path(), kept.join(file.file_name()))?;
+                }
+            }
+        }
+        Ok(())
     }
 }
 
 impl Drop for Directory {
     fn drop(&mut self) {
+        if let Err(error) = self.keep_logs() {
+            eprintln!("the logs in {} are not kept: {error:#}", self.path.display());
+        }
         if std::env::var_os("CURVE_E2E_KEEP").is_none() {
             let _ = std::fs::remove_dir_all(&self.path);
         }
@@ -161,6 +182,12 @@ impl Playground {
         self.dir.join("client.toml")
     }
 
+    /// To be called in a runtime.
+    pub fn mds(&self) -> Result<MdsClient> {
+        let config = ClientConfig::load(&self.config())?;
+        Ok(MdsClient::connect(&config.mds, &config.identity()?)?)
+    }
+
     pub fn dir(&self) -> &Path {
         &self.dir
     }
@@ -219,9 +246,18 @@ impl Playground {
 
     /// kill -9 of one child, which is dead when this returns; the playground starts it again.
     pub fn kill_child(&self, name: &str) -> Result<()> {
-        let pid = self.pid_of(name)?;
-        kill(pid, Signal::SIGKILL).with_context(|| format!("kill {name}"))?;
-        wait_gone(&[(name.to_owned(), pid.as_raw())])
+        self.kill_children(&[name])
+    }
+
+    /// The same at one moment: none of them meets the successor of another.
+    pub fn kill_children(&self, names: &[&str]) -> Result<()> {
+        let frozen = names.iter().map(|name| self.freeze_child(name));
+        let mut pids = Vec::new();
+        for (name, Frozen(pid)) in names.iter().zip(&frozen.collect::<Result<Vec<_>>>()?) {
+            kill(*pid, Signal::SIGKILL).with_context(|| format!("kill {name}"))?;
+            pids.push(((*name).to_owned(), pid.as_raw()));
+        }
+        wait_gone(&pids)
     }
 
     /// A child that says nothing more, with its connections open, until the value goes away.

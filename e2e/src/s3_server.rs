@@ -12,15 +12,23 @@ use xtask::paths::Paths;
 use xtask::progress::Step;
 use xtask::tools::Tools;
 
-use crate::playground::Running;
+use crate::playground::{Playground, Running};
 use crate::wait;
 
+/// For a server whose keys are not what is tested.
+pub const KEYS: [&str; 2] = ["curve", "first secret"];
 const LISTENING: Duration = Duration::from_secs(30);
 const MINIO_VERSION: &str = "2025.01.20.14.49.07";
 
 /// An access key and its secret key, as the command line takes them.
 pub fn env([access, secret]: [&str; 2]) -> [(&str, &str); 2] {
     [("AWS_ACCESS_KEY_ID", access), ("AWS_SECRET_ACCESS_KEY", secret)]
+}
+
+/// Makes a file system that has the name of its bucket.
+pub fn create_file_system(playground: &Playground, name: &str, endpoint: &str) -> Result<()> {
+    let create = ["fs", "create", name, "--bucket", name, "--endpoint", endpoint];
+    playground.curve_with(&env(KEYS), &create).map(drop)
 }
 
 pub struct S3Server {

@@ -12,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground, run};
 use curve_e2e::s3_proxy::S3Proxy;
-use curve_e2e::s3_server::{S3Server, env};
+use curve_e2e::s3_server::{KEYS, S3Server, create_file_system};
 use curve_e2e::wait;
 use curve_types::{ChunkIndex, ChunkKey, Ino, chunk_shard};
 use nix::unistd::{User, chown};
@@ -52,7 +52,6 @@ const STRESSORS: &str = "access chdir chmod chown copy-file dentry dir dirdeep d
 /// Whose source in C comes with a crate that Curve needs.
 const C_PROJECT: (&str, &str) = ("tikv-jemalloc-sys", "jemalloc");
 const S3_ADDRESSES: [&str; 2] = ["127.0.0.1:19010", "127.0.0.1:19011"];
-const S3_KEYS: [&str; 2] = ["curve", "first secret"];
 /// One of so many requests to a bucket. Applications make tens of thousands, and each fault costs up to a second.
 const HARMED: u64 = 50;
 /// Between the kills of a metaserver and a chunkserver, and the next. Both are back long before.
@@ -67,7 +66,7 @@ const INSERTS: usize = 25;
 #[test]
 fn applications_find_what_they_wrote_while_processes_die() -> Result<()> {
     let directory = Directory::create("applications")?;
-    let server = S3Server::start(&directory.path, S3_ADDRESSES[0], S3_KEYS)?;
+    let server = S3Server::start(&directory.path, S3_ADDRESSES[0], KEYS)?;
     let room = format!("{}Mi", ROOM_MIB + FSX_MIB_PER_SECOND * fsx_seconds()?.min(GARBAGE_SECONDS));
     let args = ["--device-size", &room, "--mds", "1", "--metaservers", "3"];
     let playground = Playground::start(&directory, &args)?;
@@ -92,7 +91,7 @@ fn so_they_do_in_buckets_of_two_servers_that_answer_wrongly() -> Result<()> {
     ];
     for ((name, start), address) in servers.into_iter().zip(S3_ADDRESSES) {
         let at = directory.path.join(name);
-        let server = start(&at, address, S3_KEYS)?;
+        let server = start(&at, address, KEYS)?;
         let proxy = create_in_bucket(&playground, &server, name)?;
         run_all(&playground, &at, name, &[])?;
         proxy.ensure_harmful()?;
@@ -104,8 +103,7 @@ fn so_they_do_in_buckets_of_two_servers_that_answer_wrongly() -> Result<()> {
 fn create_in_bucket(playground: &Playground, server: &S3Server, name: &str) -> Result<S3Proxy> {
     server.make_bucket(name)?;
     let proxy = S3Proxy::start(&server.address, HARMED, 1)?;
-    let create = ["fs", "create", name, "--bucket", name, "--endpoint", &proxy.endpoint()];
-    playground.curve_with(&env(S3_KEYS), &create)?;
+    create_file_system(playground, name, &proxy.endpoint())?;
     Ok(proxy)
 }
 

@@ -8,7 +8,6 @@ use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
-use curve_client::{ClientConfig, MdsClient};
 use curve_e2e::mount::{Mount, attach};
 use curve_e2e::playground::{Directory, Playground, binary};
 use curve_e2e::s3_server::{S3Server, env};
@@ -137,8 +136,7 @@ fn only_what_is_left_over_is_deleted(
     let block = left.file_name().and_then(|name| name.to_str()).context("its name")?.parse()?;
     let runtime = tokio::runtime::Runtime::new()?;
     let (mds, files, reserved) = runtime.block_on(async {
-        let config = ClientConfig::load(&playground.config())?;
-        let mds = MdsClient::connect(&config.mds, &config.identity()?)?;
+        let mds = playground.mds()?;
         let files = attach(&mds, NAME, "forgetful").await?;
         let forget = file_change::Kind::ForgetBlocks(ForgetBlocks { blocks: vec![block] });
         files.change(Ino::ROOT.partition(), forget).await?;

@@ -8,7 +8,6 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use curve_client::{ClientConfig, MdsClient};
 use curve_e2e::metrics::{Exposition, scrape};
 use curve_e2e::mount::{Mount, attach};
 use curve_e2e::playground::{Directory, Playground, memory_peak, run};
@@ -76,8 +75,7 @@ fn a_directory_has_ten_million_entries() -> Result<()> {
     playground.curve(&["fs", "create", NAME])?;
     let began = Instant::now();
     Runtime::new()?.block_on(async {
-        let config = ClientConfig::load(&playground.config())?;
-        let mds = MdsClient::connect(&config.mds, &config.identity()?)?;
+        let mds = playground.mds()?;
         let files = &attach(&mds, NAME, "maker").await?;
         let make = |number: usize| {
             let (parent, name) = (Ino::ROOT.0, number.to_string().into());

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
-use curve_client::{ClientConfig, Files, MdsClient};
+use curve_client::Files;
 use curve_e2e::mount::attach;
 use curve_e2e::playground::{Directory, Playground};
 use curve_types::Ino;
@@ -57,8 +57,7 @@ async fn two_mounts_see_the_same_files_while_metaservers_are_killed() -> Result<
     ensure!(format!("{exists:#}").contains("file system \"models\" exists"), "{exists:#}");
     ensure!(playground.curve(&["volume", "delete", "fs/models"]).is_ok(), "done if absent");
 
-    let config = ClientConfig::load(&playground.config())?;
-    let mds = MdsClient::connect(&config.mds, &config.identity()?)?;
+    let mds = playground.mds()?;
     let mounts = [attach(&mds, "models", "a").await?, attach(&mds, "models", "b").await?];
     let mut made = BTreeSet::new();
     for round in 0..ROUNDS {

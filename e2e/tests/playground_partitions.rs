@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use curve_client::{ClientConfig, Files, MdsClient};
+use curve_client::Files;
 use curve_e2e::mount::{Mount, attach};
 use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::random::Random;
@@ -59,10 +59,7 @@ fn several_partitions_are_one_file_system() -> Result<()> {
     playground.curve(&["fs", "create", NAME])?;
     let mount = |at: &str| Mount::new(&playground, NAME, directory.path.join(at));
     let (one, other, runtime) = (mount("one")?, mount("other")?, Runtime::new()?);
-    let files = runtime.block_on(async {
-        let config = ClientConfig::load(&playground.config())?;
-        attach(&MdsClient::connect(&config.mds, &config.identity()?)?, NAME, "dies").await
-    })?;
+    let files = runtime.block_on(async { attach(&playground.mds()?, NAME, "dies").await })?;
     // Nobody looks there for a while.
     let left = runtime.block_on(die_renaming(&files, &spread(&one.at, "left")?, 3))?;
     let (log, lines) = (left[1].with_file_name("log"), 2 * FRAGMENTED);

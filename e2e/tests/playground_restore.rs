@@ -75,7 +75,7 @@ fn lose_all_mds(playground: &Playground) -> Result<()> {
         let device = playground.dir().join(name).join("mds.device");
         std::fs::remove_file(&device).with_context(|| format!("remove {}", device.display()))?;
     }
-    all.iter().try_for_each(|name| playground.kill_child(name))
+    playground.kill_children(&all)
 }
 
 async fn attach(config: &Path, name: &str) -> Result<Volume> {

@@ -12,13 +12,12 @@ use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground, binary, memory_peak};
 use curve_e2e::random::Random;
 use curve_e2e::s3_proxy::{S3Proxy, with_wrong_clock};
-use curve_e2e::s3_server::{S3Server, env};
+use curve_e2e::s3_server::{KEYS, S3Server, create_file_system, env};
 use curve_e2e::{posix, sharing};
 
 const MINIO: &str = "127.0.0.1:19020";
 const VERSITYGW: &str = "127.0.0.1:19021";
 const READ_ONLY: &str = "127.0.0.1:19022";
-const KEYS: [&str; 2] = ["curve", "first secret"];
 const SEED: u64 = 1;
 /// One of so many requests.
 const HARMED: u64 = 4;
@@ -85,8 +84,7 @@ fn unusable_buckets_are_refused(playground: &Playground, dir: &Path, endpoint: &
 
 /// The file system has the name of its bucket, and is deleted in the end.
 fn keeps_files(playground: &Playground, dir: &Path, name: &str, endpoint: &str) -> Result<()> {
-    let create = ["fs", "create", name, "--bucket", name, "--endpoint", endpoint];
-    playground.curve_with(&env(KEYS), &create)?;
+    create_file_system(playground, name, endpoint)?;
     let writer = Mount::new(playground, name, dir.join("writer"))?;
     let files = write_files(&writer.at)?;
     ensure_small(&writer)?;
@@ -110,8 +108,7 @@ fn keeps_files(playground: &Playground, dir: &Path, name: &str, endpoint: &str) 
 fn is_shared(playground: &Playground, dir: &Path, server: &S3Server, name: &str) -> Result<()> {
     server.make_bucket(name)?;
     let proxy = S3Proxy::start(&server.address, RARELY_HARMED, SEED)?;
-    let create = ["fs", "create", name, "--bucket", name, "--endpoint", &proxy.endpoint()];
-    playground.curve_with(&env(KEYS), &create)?;
+    create_file_system(playground, name, &proxy.endpoint())?;
     let mount = |at| Mount::new(playground, name, dir.join(name).join(at));
     let (one, other) = (mount("one")?, mount("other")?);
     sharing::check(&one.at, &other.at, |_| Ok(()))?;
