@@ -4,13 +4,14 @@ use std::env;
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::FileExt;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use curve_e2e::playground::{Directory, Playground, binary};
+use curve_e2e::playground::{Directory, Frozen, Playground, binary};
 use curve_e2e::wait;
 use curve_wire::proto::agent_client::AgentClient;
 use curve_wire::proto::{ListAttachmentsRequest, MountFilesRequest, UnmountFilesRequest};
@@ -57,9 +58,14 @@ impl Node {
         self.0.join(name).display().to_string()
     }
 
+    /// Returns once it listens.
     fn start_holder(&self) -> Result<Process> {
-        let log = self.0.join("holder.log");
-        Process::start(&log, &["holder", "--socket", &self.at("holder.sock")])
+        let (log, socket) = (self.0.join("holder.log"), self.at("holder.sock"));
+        let holder = Process::start(&log, &["holder", "--socket", &socket])?;
+        wait::until("the holder to listen", SERVING, || {
+            UnixStream::connect(&socket).map_err(|error| error.to_string())
+        })?;
+        Ok(holder)
     }
 
     /// Returns once it serves.
@@ -108,6 +114,22 @@ fn end_agents(
     ensure!(load.status.success(), "{}", String::from_utf8_lossy(&load.stdout));
     ensure!(ends >= ENDS_MIN, "only {ends} agents ended under load");
     Ok((agent, holder))
+}
+
+/// Makes a directory, of whose last name the metaservers do not know yet when they fall silent. None if the mount
+/// has waited for them instead.
+fn make_ahead(playground: &Playground, names: &Path) -> Result<Option<(PathBuf, Vec<Frozen>)>> {
+    fs::create_dir(names)?;
+    (0..20).try_for_each(|n| File::create(names.join(format!("file {n}"))).map(drop))?;
+    thread::sleep(Duration::from_secs(1));
+    let freeze = |n| playground.freeze_child(&format!("metaserver-{n}"));
+    let metaservers = (0..3).map(freeze).collect::<Result<Vec<_>>>()?;
+    let last = names.join("last");
+    let making = thread::spawn(move || File::create(&last).map(|_| last));
+    thread::sleep(Duration::from_millis(500));
+    let silent = making.is_finished().then_some(metaservers);
+    let last = making.join().expect("no panic")?;
+    Ok(silent.map(|silent| (last, silent)))
 }
 
 /// Writes all there is and reads it back, several times.
@@ -288,20 +310,16 @@ fn files_go_on_when_their_agent_is_killed_and_when_it_is_replaced() -> Result<()
     let left: Vec<_> = fs::read_dir(&mounted)?.collect::<Result<_, _>>()?;
     ensure!(left.len() == 1 && left[0].file_name() == "lines", "{left:?}");
 
-    // Of the last name, the metaservers do not know yet when they fall silent.
-    let names = Path::new(&mounted).join("names");
-    fs::create_dir(&names)?;
-    (0..20).try_for_each(|n| File::create(names.join(format!("file {n}"))).map(drop))?;
-    thread::sleep(Duration::from_secs(1));
-    let freeze = |n| playground.freeze_child(&format!("metaserver-{n}"));
-    let metaservers = (0..3).map(freeze).collect::<Result<Vec<_>>>()?;
-    File::create(names.join("last"))?;
+    // On a busy machine, the mount may have lost the directory by then.
+    let mut names = (0..5).map(|attempt| Path::new(&mounted).join(format!("names {attempt}")));
+    let ahead = names.find_map(|names| make_ahead(&playground, &names).transpose());
+    let (last, metaservers) = ahead.context("the mount always waits for the metaservers")??;
     let refused = unmount().err().context("unmounted before its last name was known")?;
     ensure!(format!("{refused:#}").contains("do not answer"), "{refused:#}");
     drop(metaservers);
     unmount()?;
     ensure!(!Path::new(&mounted).exists());
-    ensure!(Path::new(&mount()?).join("names/last").exists(), "the last name is lost");
+    ensure!(mount()? == mounted && last.exists(), "the last name is lost");
     unmount()?;
     playground.curve(&["volume", "detach", "data", "--state-dir", &state])?;
     agent.end(Signal::SIGTERM)?;

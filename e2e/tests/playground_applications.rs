@@ -83,7 +83,7 @@ fn applications_find_what_they_wrote_while_processes_die() -> Result<()> {
 #[test]
 #[ignore = "takes half an hour"]
 fn so_they_do_in_buckets_of_two_servers_that_answer_wrongly() -> Result<()> {
-    let directory = Directory::create("applications")?;
+    let directory = Directory::create("buckets")?;
     let playground = Playground::start_with_files(&directory)?;
     let servers = [
         ("in-minio", S3Server::start_minio as fn(&_, &_, [&_; 2]) -> _),

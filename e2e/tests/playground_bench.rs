@@ -50,7 +50,7 @@ fn the_benchmark_measures_volume_and_disk_and_removes_only_what_it_made() -> Res
 /// By its command, which starts itself again for each process that it has at work.
 #[test]
 fn file_systems_are_measured_beside_the_local_one() -> Result<()> {
-    let directory = Directory::create("bench")?;
+    let directory = Directory::create("bench-fs")?;
     let report = directory.path.join("report.json");
     let mut bench = deploy::cargo(&Paths::from_env()?);
     bench.args(["xtask", "bench", "fs", "--debug", "--rounds", "1", "--seconds", "1"]);

@@ -62,10 +62,7 @@ async fn no_acknowledged_write_is_lost_and_no_io_fails_whatever_is_killed() -> R
         println!("seed {seed} round {round}: {victims:?}");
         match &victims {
             Victims::One(name) => playground.kill_child(name)?,
-            Victims::Pair(one, other) => {
-                playground.kill_child(one)?;
-                playground.kill_child(other)?;
-            }
+            Victims::Pair(one, other) => playground.kill_children(&[one, other])?,
             Victims::All => {
                 playground.kill_all()?;
                 playground = Playground::start(&directory, &[])?;

@@ -100,8 +100,7 @@ fn taken(one: &Mount, other: &Mount) -> Result<()> {
         numbers.into_iter().try_for_each(|n| File::create_new(here.join(n.to_string())).map(|_| ()))
     };
     make(0..MANY)?;
-    // The cluster learns of all this meanwhile.
-    thread::sleep(Duration::from_millis(500));
+    File::open(&here)?.sync_all()?;
     kill(one.pid(), Signal::SIGSTOP)?;
     let began = Instant::now();
     let found = fs::read_dir(&there).map(Iterator::count);

@@ -24,14 +24,16 @@ async fn copysets_without_a_majority_go_on_with_the_last_disk_on_command() -> Re
     tokio::task::block_in_place(|| -> Result<()> {
         // A majority acknowledged; the third, which is to be left, may be a little behind.
         playground.wait_healthy(HEALTHY_WITHIN)?;
-        std::thread::sleep(Duration::from_secs(1));
+        // Ends once all replicas have come to the same entry.
+        playground.curve(&["scrub", "start", "--volume", "data", "--wait"])?;
         let refused = playground.curve(&["copyset", "recover", "1", "--accept-data-loss"]);
         ensure!(refused.is_err(), "a copyset that is whole is recovered");
-        for name in ["chunkserver-1", "chunkserver-2"] {
+        let lost = ["chunkserver-1", "chunkserver-2"];
+        for name in lost {
             let device = playground.dir().join(name).join("device");
             std::fs::remove_file(device).context("remove a device")?;
-            playground.kill_child(name)?;
         }
+        playground.kill_children(&lost)?;
         wait::until("all copysets to be unavailable", HEALTHY_WITHIN, || {
             let status = playground.status().map_err(|error| format!("{error:#}"))?;
             let lost = status["copysets_unavailable"] == 8;

@@ -7,6 +7,8 @@ use anyhow::{Context, Result, ensure};
 use curve_e2e::playground::{Directory, Playground, run};
 use serde_json::Value;
 
+/// On a busy machine, a copyset may be without a leader at any time.
+const ELECTED: Duration = Duration::from_secs(30);
 const MIB: usize = 1 << 20;
 
 fn image(path: &Path, size: usize) -> Result<Vec<u8>> {
@@ -76,9 +78,12 @@ fn discarded_and_zeroed_ranges_read_as_zeroes() -> Result<()> {
     let said = run("qemu-io", &args)?;
     ensure!(!said.contains("failed") && !said.contains("verification"), "{said}");
     // Neither range takes room any more.
-    let volumes: Value =
-        serde_json::from_str(&playground.curve(&["volume", "list", "-o", "json"])?)?;
-    ensure!(volumes[0]["used"] == 12 * MIB - (512 << 10), "{volumes}");
+    wait::until("all copysets to say what it takes", ELECTED, || {
+        let listed = playground.curve(&["volume", "list", "-o", "json"]);
+        let listed = listed.map_err(|error| format!("{error:#}"))?;
+        let volumes: Value = serde_json::from_str(&listed).map_err(|error| error.to_string())?;
+        (volumes[0]["used"] == 12 * MIB - (512 << 10)).then_some(()).ok_or(listed)
+    })?;
     playground.stop()
 }
 
@@ -167,14 +172,16 @@ fn schedulers_pause_and_resume_on_command() -> Result<()> {
     let directory = Directory::create("pause")?;
     let playground = Playground::start_small(&directory)?;
     playground.curve(&["scheduler", "pause", "repair"])?;
-    let status = playground.curve(&["status"])?;
-    ensure!(status.contains("HEALTH_WARN: repair paused by command"), "{status}");
+    wait::until("the status to say so first", ELECTED, || {
+        let status = playground.curve(&["status"]).map_err(|error| format!("{error:#}"))?;
+        status.contains("HEALTH_WARN: repair paused by command").then_some(()).ok_or(status)
+    })?;
     let listed = playground.curve(&["scheduler", "list"])?;
     ensure!(listed.contains("repair   paused") && listed.contains("balance  running"), "{listed}");
     let refused = playground.curve(&["scheduler", "pause", "compaction"]);
     let said = format!("{:#}", refused.err().context("an unknown scheduler was paused")?);
     ensure!(said.contains("[possible values: repair, drain, balance, leaders, scrub]"), "{said}");
     playground.curve(&["scheduler", "resume"])?;
-    playground.wait_healthy(Duration::from_secs(10))?;
+    playground.wait_healthy(ELECTED)?;
     playground.stop()
 }

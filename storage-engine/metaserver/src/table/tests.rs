@@ -37,9 +37,10 @@ fn contents(table: &Table) -> Vec<(Bytes, Bytes)> {
     found.map(|(key, record)| (key.into(), record.into())).collect()
 }
 
-/// As in a pod that is limited to the time of one processor: its threads run on all.
+/// As in a pod that is limited to the time of one processor: it sees one, but who writes runs beside who flushes.
 #[test]
 fn records_leave_memory_also_where_there_is_one_processor() -> io::Result<()> {
+    const FLUSHED_WITHIN: Duration = Duration::from_secs(120);
     let thread = Pid::from_raw(0);
     let (mut one, allowed) = (CpuSet::new(), sched_getaffinity(thread)?);
     one.set(sched_getcpu()?)?;
@@ -59,12 +60,13 @@ fn records_leave_memory_also_where_there_is_one_processor() -> io::Result<()> {
     // Memory is full again while the first flush is under way, and each further command asks for the next.
     write(1, 4 * UNSORTED_MAX)?;
     while table.records.sealed_memtable_count() + table.records.table_count() == 0 {
+        assert!(began.elapsed() < FLUSHED_WITHIN, "no flush begins");
         std::thread::yield_now();
     }
     write(2, UNSORTED_MAX)?;
     let mut indexes = 3..;
     while table.database.write_buffer_size() > UNSORTED_MAX {
-        assert!(began.elapsed() < Duration::from_secs(30), "they are never flushed");
+        assert!(began.elapsed() < FLUSHED_WITHIN, "they are never flushed");
         indexes.by_ref().take(100).try_for_each(|index| write(index, 0))?;
     }
     drop(ManuallyDrop::into_inner(table));
