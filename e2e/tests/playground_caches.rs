@@ -25,7 +25,7 @@ const NAME: &str = "models";
 const SOON: Duration = Duration::from_secs(20);
 const LISTED_WITHIN: Duration = Duration::from_secs(90);
 const MEMORY: u64 = 256 << 20;
-/// Its cache, and as much again for all else.
+/// What docs/file-systems.md says to give it.
 const METASERVER_MEMORY: u64 = 512 << 20;
 /// In one directory, unless `CURVE_FILES` says otherwise: more than a mount with that memory remembers.
 const FILES: usize = 40_000;

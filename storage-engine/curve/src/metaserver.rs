@@ -29,8 +29,8 @@ pub struct Args {
     /// Directory for files, directories and their attributes; the device has the log of changes.
     #[arg(long, value_name = "DIR")]
     records: PathBuf,
-    /// Memory for records that were read.
-    #[arg(long, value_name = "SIZE", default_value = "256MiB")]
+    /// Memory for records that were read. While many files are made, all else takes up to 300 MiB more.
+    #[arg(long, value_name = "SIZE", default_value = "128MiB")]
     cache: ByteSize,
 }
 

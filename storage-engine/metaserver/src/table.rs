@@ -29,6 +29,7 @@ use bytes::Bytes;
 use curve_types::{CopysetId, Epoch, Ino, SessionId, VolumeId};
 use curve_wire::chunk::Writer;
 use curve_wire::file::CHANGES_MAX;
+use fjall::config::PartitioningPolicy;
 use fjall::{
     Database, Keyspace, KeyspaceCreateOptions, OwnedWriteBatch, PersistMode, Readable, Snapshot,
 };
@@ -98,6 +99,16 @@ fn io_error(error: fjall::Error) -> io::Error {
     }
 }
 
+fn options() -> KeyspaceCreateOptions {
+    // The whole filter or index of a compacted file has megabytes. The cache keeps nothing that is larger than one
+    // of its shards, of which it has four for each processor: each lookup would read it anew.
+    let once_compacted = || PartitioningPolicy::new([false, true]);
+    KeyspaceCreateOptions::default()
+        .max_memtable_size(UNSORTED_MAX)
+        .filter_block_partitioning_policy(once_compacted())
+        .index_block_partitioning_policy(once_compacted())
+}
+
 fn number(raw: &[u8]) -> io::Result<u64> {
     let raw = raw.try_into().map_err(|_| {
         let what = format!("a number in the records has {} bytes", raw.len());
@@ -146,7 +157,6 @@ impl Tables {
 
     fn table(&self, copyset: CopysetId, number: u64) -> io::Result<Table> {
         let name = format!("{}-{number}", copyset.0);
-        let options = || KeyspaceCreateOptions::default().max_memtable_size(UNSORTED_MAX);
         let records = self.database.keyspace(&name, options).map_err(io_error)?;
         let before = self.before().entry(name).or_default().clone();
         Ok(Table { database: self.database.clone(), records, before })

@@ -13,6 +13,7 @@ use super::*;
 use crate::key::NameHash;
 
 pub const COPYSET: CopysetId = CopysetId(3);
+const FLUSHED_WITHIN: Duration = Duration::from_secs(120);
 
 pub fn write(table: &Table, index: u64, volume: VolumeId, name: &str) -> io::Result<Ino> {
     let fresh = table.partition(volume, 2).next_inode()?;
@@ -32,6 +33,13 @@ pub fn write(table: &Table, index: u64, volume: VolumeId, name: &str) -> io::Res
     Ok(fresh)
 }
 
+/// A command that writes nothing else.
+fn put(table: &Table, index: u64, volume: VolumeId, written: Written) -> io::Result<()> {
+    let writer = Writer { session: SessionId(1), epoch: Epoch(1), seq: index, floor: index };
+    let effect = Effect { inode: None, written, answer: Bytes::new(), ends_session: false };
+    table.write(index, volume, &writer, effect)
+}
+
 fn contents(table: &Table) -> Vec<(Bytes, Bytes)> {
     let found = table.records.iter().map(|found| found.into_inner().expect("read"));
     found.map(|(key, record)| (key.into(), record.into())).collect()
@@ -40,7 +48,6 @@ fn contents(table: &Table) -> Vec<(Bytes, Bytes)> {
 /// As in a pod that is limited to the time of one processor: it sees one, but who writes runs beside who flushes.
 #[test]
 fn records_leave_memory_also_where_there_is_one_processor() -> io::Result<()> {
-    const FLUSHED_WITHIN: Duration = Duration::from_secs(120);
     let thread = Pid::from_raw(0);
     let (mut one, allowed) = (CpuSet::new(), sched_getaffinity(thread)?);
     one.set(sched_getcpu()?)?;
@@ -51,11 +58,8 @@ fn records_leave_memory_also_where_there_is_one_processor() -> io::Result<()> {
     sched_setaffinity(thread, &allowed)?;
     let (volume, began) = (VolumeId::random(), Instant::now());
     let write = |index: u64, bytes: u64| {
-        let writer = Writer { session: SessionId(1), epoch: Epoch(1), seq: index, floor: index };
         let record = |number| (Key::Inode(Ino::new(0, number)), Some(vec![7; 1000]));
-        let written = (0..bytes / 1000).map(record).collect();
-        let effect = Effect { inode: None, written, answer: Bytes::new(), ends_session: false };
-        table.write(index, volume, &writer, effect)
+        put(&table, index, volume, (0..bytes / 1000).map(record).collect())
     };
     // Memory is full again while the first flush is under way, and each further command asks for the next.
     write(1, 4 * UNSORTED_MAX)?;
@@ -73,12 +77,40 @@ fn records_leave_memory_also_where_there_is_one_processor() -> io::Result<()> {
     Ok(())
 }
 
+/// The cache has four shards for each processor, and keeps nothing that is larger than one: here as on a large
+/// machine.
+#[test]
+fn a_lookup_reads_little_where_the_cache_has_small_shards() -> io::Result<()> {
+    const FLUSHES: u64 = 8;
+    const RECORDS: u64 = 200_000;
+    const LOOKUPS: u64 = 1000;
+    let dir = tempfile::tempdir()?;
+    let table = Tables::open(dir.path(), 256 << 10)?.open_table(COPYSET)?;
+    let (volume, began) = (VolumeId::random(), Instant::now());
+    let inode = |number| Key::Inode(Ino::new(0, number));
+    for index in 1..=FLUSHES {
+        let numbers = (index..=RECORDS).step_by(FLUSHES as usize);
+        put(&table, index, volume, numbers.map(|n| (inode(n), Some(vec![7]))).collect())?;
+        table.records.rotate_memtable_and_wait().map_err(io_error)?;
+    }
+    while table.records.l0_table_count() >= 4 {
+        assert!(began.elapsed() < FLUSHED_WITHIN, "they are never compacted");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    let (partition, before) = (table.partition(volume, 0), table.records.metrics().block_io());
+    for number in (1..=RECORDS).step_by(199).take(LOOKUPS as usize) {
+        assert!(partition.get(inode(number)).expect("read").is_some());
+    }
+    let read = (table.records.metrics().block_io() - before) / LOOKUPS;
+    assert!(read < 20 << 10, "{read} bytes for each");
+    Ok(())
+}
+
 #[test]
 fn what_is_read_is_of_the_index_that_is_read_with_it() -> io::Result<()> {
     let dir = tempfile::tempdir()?;
     let table = Tables::open(dir.path(), 1 << 20)?.open_table(COPYSET)?;
     let volume = VolumeId::random();
-    let writer = Writer { session: SessionId(1), epoch: Epoch(1), seq: 1, floor: 1 };
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let reading = scope.spawn(|| {
@@ -94,10 +126,7 @@ fn what_is_read_is_of_the_index_that_is_read_with_it() -> io::Result<()> {
         let garbage = |block| (Key::Garbage(Ino::new(0, 0), block), Some(Vec::new()));
         for index in 1..=200u64 {
             let root = (Key::Inode(Ino::ROOT), Some(index.to_be_bytes().to_vec()));
-            let written = (0..2000).map(garbage).chain([root]).collect();
-            let (inode, answer) = (None, Bytes::new());
-            let effect = Effect { inode, written, answer, ends_session: false };
-            table.write(index, volume, &writer, effect)?;
+            put(&table, index, volume, (0..2000).map(garbage).chain([root]).collect())?;
             // The flush ends while a later batch is being written.
             table.records.rotate_memtable().map_err(io_error)?;
         }
