@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use curve_e2e::playground::{Directory, Playground, run};
+use curve_e2e::wait;
 use serde_json::Value;
 
 /// On a busy machine, a copyset may be without a leader at any time.
@@ -159,7 +160,7 @@ fn a_newer_export_fences_the_older_one() -> Result<()> {
     let said = run("qemu-io", &["-f", "raw", "-c", "read -P 2 0 64k", &uri(1)])?;
     ensure!(!said.contains("verification failed"), "a fenced write changed the volume: {said}");
     let pid = old.pid();
-    curve_e2e::wait::until("the fenced export to end", Duration::from_secs(20), || {
+    wait::until("the fenced export to end", Duration::from_secs(20), || {
         let gone = std::fs::read_to_string(format!("/proc/{pid}/stat"))
             .map_or(true, |stat| stat.contains(") Z "));
         if gone { Ok(()) } else { Err("it still runs".to_owned()) }
