@@ -97,7 +97,7 @@ impl Directory {
 
     /// Until the test runs again: what fails rarely must be understood from one failure.
     fn keep_logs(&self) -> Result<()> {
-        let kept = Paths::from_env()?.log_dir().join(&self.name);
+        let kept = Paths::from_env()?.test_log_dir().join(&self.name);
         let _ = std::fs::remove_dir_all(&kept);
         for dir in [self.path.clone(), self.path.join("playground/log")] {
             for file in std::fs::read_dir(dir).into_iter().flatten() {

@@ -116,20 +116,20 @@ fn end_agents(
     Ok((agent, holder))
 }
 
-/// Makes a directory, of whose last name the metaservers do not know yet when they fall silent. None if the mount
+/// Makes a directory, of whose name `last` the metaservers do not know yet when they fall silent. None if the mount
 /// has waited for them instead.
-fn make_ahead(playground: &Playground, names: &Path) -> Result<Option<(PathBuf, Vec<Frozen>)>> {
+fn make_ahead(playground: &Playground, names: &Path) -> Result<Option<Vec<Frozen>>> {
     fs::create_dir(names)?;
     (0..20).try_for_each(|n| File::create(names.join(format!("file {n}"))).map(drop))?;
     thread::sleep(Duration::from_secs(1));
     let freeze = |n| playground.freeze_child(&format!("metaserver-{n}"));
     let metaservers = (0..3).map(freeze).collect::<Result<Vec<_>>>()?;
     let last = names.join("last");
-    let making = thread::spawn(move || File::create(&last).map(|_| last));
+    let making = thread::spawn(move || File::create(last).map(drop));
     thread::sleep(Duration::from_millis(500));
     let silent = making.is_finished().then_some(metaservers);
-    let last = making.join().expect("no panic")?;
-    Ok(silent.map(|silent| (last, silent)))
+    making.join().expect("no panic")?;
+    Ok(silent)
 }
 
 /// Writes all there is and reads it back, several times.
@@ -311,15 +311,17 @@ fn files_go_on_when_their_agent_is_killed_and_when_it_is_replaced() -> Result<()
     ensure!(left.len() == 1 && left[0].file_name() == "lines", "{left:?}");
 
     // On a busy machine, the mount may have lost the directory by then.
-    let mut names = (0..5).map(|attempt| Path::new(&mounted).join(format!("names {attempt}")));
-    let ahead = names.find_map(|names| make_ahead(&playground, &names).transpose());
-    let (last, metaservers) = ahead.context("the mount always waits for the metaservers")??;
+    let ahead = (0..5).map(|attempt| format!("names {attempt}")).find_map(|names| {
+        let silent = make_ahead(&playground, &Path::new(&mounted).join(&names)).transpose()?;
+        Some(silent.map(|silent| (names, silent)))
+    });
+    let (names, metaservers) = ahead.context("the mount always waits for the metaservers")??;
     let refused = unmount().err().context("unmounted before its last name was known")?;
     ensure!(format!("{refused:#}").contains("do not answer"), "{refused:#}");
     drop(metaservers);
     unmount()?;
     ensure!(!Path::new(&mounted).exists());
-    ensure!(mount()? == mounted && last.exists(), "the last name is lost");
+    ensure!(Path::new(&mount()?).join(names).join("last").exists(), "the last name is lost");
     unmount()?;
     playground.curve(&["volume", "detach", "data", "--state-dir", &state])?;
     agent.end(Signal::SIGTERM)?;

@@ -50,7 +50,7 @@ pub fn finish(paths: &Paths, name: &str, running: Result<Running>) -> Outcome {
 }
 
 pub fn log_path(paths: &Paths, name: &str) -> PathBuf {
-    paths.cache.join("log").join(format!("{}.log", name.replace(' ', "-")))
+    paths.test_log_dir().join(format!("{}.log", name.replace(' ', "-")))
 }
 
 pub fn check(paths: &Paths) -> Result<Vec<Outcome>> {

@@ -63,7 +63,7 @@ fn run(paths: &Paths, name: &str, program: PathBuf, each: Duration) -> Result<Co
         .arg(format!("-timeout={INPUT_SECONDS_MAX}"))
         .arg(format!("-rss_limit_mb={MEMORY_MIB_MAX}"))
         // Where the input that failed is written.
-        .arg(format!("-artifact_prefix={}/{name}-", paths.cache.join("log").display()))
+        .arg(format!("-artifact_prefix={}/{name}-", paths.test_log_dir().display()))
         .arg("-print_final_stats=1")
         // Long inputs from the start: the seeds are.
         .arg("-len_control=0")

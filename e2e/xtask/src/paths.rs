@@ -45,6 +45,12 @@ impl Paths {
         Ok(Paths { repo, cache, state })
     }
 
+    /// Of tests and checks. They stay until the next run.
+    pub fn test_log_dir(&self) -> PathBuf {
+        self.cache.join("log")
+    }
+
+    /// Of the local cluster, and gone with it.
     pub fn log_dir(&self) -> PathBuf {
         self.state.join("log")
     }

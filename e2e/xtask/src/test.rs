@@ -263,7 +263,7 @@ impl Run {
             text.push_str(&command::output(cluster.kubectl().args(&args)).unwrap_or_default());
             text.push('\n');
         }
-        let file = self.paths.cache.join("log").join(format!("{target}.cluster.txt"));
+        let file = self.paths.test_log_dir().join(format!("{target}.cluster.txt"));
         let _ = fs::write(file, text);
     }
 
@@ -320,7 +320,7 @@ impl Run {
         if failed > 0 {
             println!(
                 "\nlogs: {} and {}",
-                self.paths.cache.join("log").display(),
+                self.paths.test_log_dir().display(),
                 self.paths.log_dir().display()
             );
         }
