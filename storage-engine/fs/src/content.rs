@@ -2,6 +2,7 @@
 //! for it to be kept: then its blocks are uploaded, and put into the file once they are durable.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -17,6 +18,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use crate::blocks::BLOCK_LEN_MAX;
 use crate::cache::now;
 use crate::open::{Batch, Dirty, OpenFile, pieces};
+use crate::spool::Spooled;
 use crate::tree::malformed;
 use crate::{FileSystem, FsError};
 
@@ -39,7 +41,7 @@ const USED_WITHIN: Duration = Duration::from_secs(RESERVED_FOR.as_secs() / 2);
 
 /// Numbers for blocks that are about to be uploaded.
 pub struct Reserved {
-    numbers: std::ops::Range<u64>,
+    numbers: Range<u64>,
     since: Duration,
 }
 
@@ -200,9 +202,9 @@ impl FileSystem {
             }
             Err(FsError::Refused(libc::ENOSPC))
         };
-        let written = batch.written(spool)?;
+        let written = batch.written();
         if !written.is_empty() {
-            return put(self.upload_all(ino, written).await?, None).await;
+            return put(self.upload_written(ino, written).await?, None).await;
         }
         let (appended, mut uploaded) = (batch.appended(spool)?, Vec::new());
         loop {
@@ -220,6 +222,26 @@ impl FileSystem {
     async fn committed(&self, ino: Ino) -> Result<u64, FsError> {
         let facts = self.ask(ino, file_question::Kind::Attributes(ino.0)).await?;
         Ok(facts.attributes.ok_or_else(malformed)?.size)
+    }
+
+    /// Each block is on its way while the next is read from the spool.
+    async fn upload_written(
+        &self,
+        ino: Ino,
+        written: Vec<(&Spooled, Range<u64>)>,
+    ) -> Result<Vec<Slice>, FsError> {
+        let (reading, mut uploads) = (tokio::sync::Mutex::new(()), Vec::new());
+        for (run, piece) in written {
+            uploads.push(async {
+                let turn = reading.lock().await;
+                // The connections may have no other thread than this.
+                tokio::task::yield_now().await;
+                let (at, data) = (piece.start, self.shared.spool.read_range(run, piece)?);
+                drop(turn);
+                self.upload(ino.partition(), at, data).await
+            });
+        }
+        try_join_all(uploads).await
     }
 
     async fn upload_all(&self, ino: Ino, pieces: Vec<(u64, Bytes)>) -> Result<Vec<Slice>, FsError> {
@@ -403,8 +425,9 @@ fn fit(slices: &mut Vec<Slice>, size: u64, appended: &Bytes) -> Vec<(u64, Bytes)
     let before = slices.first().map_or(size, |first| first.at);
     let (mut missing, mut end) = (Vec::new(), size);
     let mut upload = |from: u64, to: u64| {
-        let bytes = appended.slice((from - size) as usize..(to - size) as usize);
-        missing.extend(pieces(from, bytes));
+        missing.extend(pieces(from..to).map(|Range { start, end }| {
+            (start, appended.slice((start - size) as usize..(end - size) as usize))
+        }));
     };
     for slice in slices {
         slice.at = slice.at - before + size;

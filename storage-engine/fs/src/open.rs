@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -110,13 +111,10 @@ impl Batch {
         self.appended.last().map_or(0, Spooled::end)
     }
 
-    /// What was written where.
-    pub fn written(&self, spool: &Spool) -> io::Result<Vec<(u64, Bytes)>> {
-        let mut all = Vec::new();
-        for (at, run) in &self.runs {
-            all.extend(pieces(*at, spool.read(run)?));
-        }
-        Ok(all)
+    /// What was written: for each block its run, and where it belongs.
+    pub fn written(&self) -> Vec<(&Spooled, Range<u64>)> {
+        let runs = self.runs.iter();
+        runs.flat_map(|(at, run)| pieces(*at..run.end()).map(move |piece| (run, piece))).collect()
     }
 
     /// What goes to the file's end.
@@ -282,16 +280,12 @@ impl Dirty {
 }
 
 /// Cut where blocks have to end.
-pub fn pieces(mut at: u64, mut data: Bytes) -> Vec<(u64, Bytes)> {
-    let mut pieces = Vec::new();
-    while !data.is_empty() {
-        let room = (BLOCK_LEN_MAX - at % BLOCK_LEN_MAX) as usize;
-        let piece = data.split_to(room.min(data.len()));
-        let len = piece.len() as u64;
-        pieces.push((at, piece));
-        at += len;
-    }
-    pieces
+pub fn pieces(mut rest: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+    std::iter::from_fn(move || {
+        let piece = rest.start..(rest.start + 1).next_multiple_of(BLOCK_LEN_MAX).min(rest.end);
+        rest.start = piece.end;
+        (!piece.is_empty()).then_some(piece)
+    })
 }
 
 #[cfg(test)]
@@ -300,6 +294,11 @@ mod tests {
     use crate::request_of;
 
     const INO: Ino = Ino(2);
+
+    fn written(batch: &Batch, spool: &Spool) -> io::Result<Vec<(u64, Bytes)>> {
+        let pieces = batch.written().into_iter();
+        pieces.map(|(run, piece)| Ok((piece.start, spool.read_range(run, piece)?))).collect()
+    }
 
     #[test]
     fn bytes_wait_only_where_their_order_does_not_matter() -> io::Result<()> {
@@ -312,11 +311,11 @@ mod tests {
         }
         assert!(!dirty.append(&spool, INO, b"z", 1)?);
         let batch = dirty.take();
-        assert_eq!(batch.written(&spool)?, [(10, "abcde".into()), (100, "x".into())]);
+        assert_eq!(written(&batch, &spool)?, [(10, "abcde".into()), (100, "x".into())]);
         assert!(dirty.append(&spool, INO, b"a", 1)? && dirty.append(&spool, INO, b"b", 2)?);
         assert!(!dirty.add(&spool, INO, 1000, b"z")?);
         let batch = dirty.take();
-        assert_eq!((batch.appended(&spool)?, batch.written(&spool)?), ("ab".into(), vec![]));
+        assert_eq!((batch.appended(&spool)?, written(&batch, &spool)?), ("ab".into(), vec![]));
         Ok(())
     }
 
@@ -386,11 +385,16 @@ mod tests {
     }
 
     #[test]
-    fn pieces_end_where_blocks_do() {
-        let data = Bytes::from(vec![7; BLOCK_LEN_MAX as usize + 2]);
-        let cut: Vec<_> =
-            pieces(BLOCK_LEN_MAX - 1, data).into_iter().map(|(at, d)| (at, d.len())).collect();
-        let whole = BLOCK_LEN_MAX as usize;
-        assert_eq!(cut, [(BLOCK_LEN_MAX - 1, 1), (BLOCK_LEN_MAX, whole), (2 * BLOCK_LEN_MAX, 1)]);
+    fn pieces_end_where_blocks_do() -> io::Result<()> {
+        let (spool, mut dirty) = (Spool::new()?, Dirty::default());
+        let whole = Bytes::from(vec![7; BLOCK_LEN_MAX as usize]);
+        assert!(dirty.add(&spool, INO, BLOCK_LEN_MAX - 1, &[b"a", &whole[..], b"z"].concat())?);
+        let expected = [
+            (BLOCK_LEN_MAX - 1, "a".into()),
+            (BLOCK_LEN_MAX, whole),
+            (2 * BLOCK_LEN_MAX, "z".into()),
+        ];
+        assert!(written(&dirty.take(), &spool)? == expected);
+        Ok(())
     }
 }

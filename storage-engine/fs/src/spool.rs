@@ -11,6 +11,7 @@
 
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -223,8 +224,13 @@ impl Spool {
     }
 
     pub fn read(&self, spooled: &Spooled) -> io::Result<Bytes> {
-        let mut data = BytesMut::zeroed(spooled.entry.len as usize);
-        self.file.read_exact_at(&mut data, spooled.data())?;
+        self.read_range(spooled, spooled.entry.at..spooled.end())
+    }
+
+    /// Those of its bytes that belong in a range of their file.
+    pub fn read_range(&self, spooled: &Spooled, range: Range<u64>) -> io::Result<Bytes> {
+        let mut data = BytesMut::zeroed((range.end - range.start) as usize);
+        self.file.read_exact_at(&mut data, spooled.data() + (range.start - spooled.entry.at))?;
         Ok(data.freeze())
     }
 
