@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use curve_e2e::metrics::{Exposition, scrape};
 use curve_e2e::mount::{Mount, attach};
 use curve_e2e::playground::{Directory, Playground, memory_peak, run};
@@ -47,9 +47,11 @@ fn mounts_remember_what_the_docs_say_within_their_memory() -> Result<()> {
     fs::write(cgroup.0.join("cgroup.procs"), one.pid().to_string())?;
     let other = mount("other", &["--options", "noatime"])?;
     let lazy = mount("lazy", &["--options", "ro,actimeo=5"])?;
+    let strict = mount("strict", &["--options", "strictatime"])?;
     let writing = mount("writing", &["--options", "actimeo=5"])?;
     listed(&playground, &one.at, &other.at)?;
-    accessed(&one.at, &other.at)?;
+    looked_up(&playground, &one.at, &other.at)?;
+    accessed(&one.at, &other.at, &strict.at)?;
     kept(&one, &other.at)?;
     late(&one.at, &lazy.at)?;
     replaced(&one.at, &writing.at)?;
@@ -60,7 +62,7 @@ fn mounts_remember_what_the_docs_say_within_their_memory() -> Result<()> {
     println!("the mount took {} MiB", peak >> 20);
     ensure!(peak <= MEMORY, "the mount took {peak} bytes");
     metaservers_are_small(&playground)?;
-    [one, other, lazy, writing].into_iter().try_for_each(Mount::unmount)?;
+    [one, other, lazy, strict, writing].into_iter().try_for_each(Mount::unmount)?;
     playground.stop()
 }
 
@@ -143,11 +145,7 @@ fn listed(playground: &Playground, here: &Path, there: &Path) -> Result<()> {
     fs::create_dir(&theirs)?;
     (0..LISTED).try_for_each(|n| File::create_new(theirs.join(n.to_string())).map(drop))?;
     let list = || run("ls", &["-l", &ours.to_string_lossy()]);
-    let questions = || -> Result<f64> {
-        let all = metaservers(playground)?.into_iter();
-        let all = all.map(|(_, _, metrics)| metrics.sum("curve_metaserver_questions_total", ""));
-        all.sum::<Option<f64>>().context("a count of questions")
-    };
+    let questions = || questions(playground);
     let (began, before, first) = (Instant::now(), questions()?, list()?);
     ensure!(questions()? > before && first.lines().count() == 1 + LISTED);
     // A lease may run out on a busy machine, and what runs in the background asks now and then.
@@ -174,8 +172,31 @@ fn listed(playground: &Playground, here: &Path, there: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Who looks up many names of a directory does not ask for each, and is told of changes to those it got unasked.
+fn looked_up(playground: &Playground, here: &Path, there: &Path) -> Result<()> {
+    const NAMES: usize = 1500;
+    // Another directory each time: a lease may run out on a busy machine.
+    for attempt in 0..5 {
+        let [ours, theirs] = [here, there].map(|at| at.join(format!("looked up {attempt}")));
+        fs::create_dir(&ours)?;
+        (0..NAMES + 2).try_for_each(|n| File::create_new(ours.join(n.to_string())).map(drop))?;
+        let len = |n: usize| fs::metadata(theirs.join(n.to_string())).map(|found| found.len());
+        let before = questions(playground)?;
+        (0..NAMES).try_for_each(|n| len(n).map(drop))?;
+        let asked = questions(playground)? - before;
+        fs::write(ours.join(NAMES.to_string()), "changed")?;
+        ensure!(len(NAMES)? == 7, "it shows the old size");
+        fs::remove_file(ours.join((NAMES + 1).to_string()))?;
+        ensure!(len(NAMES + 1).is_err(), "it shows what was removed");
+        if asked < NAMES as f64 / 2.0 {
+            return Ok(());
+        }
+    }
+    bail!("most names are asked for one by one")
+}
+
 /// The first read after a change is noted, and changes nothing else.
-fn accessed(here: &Path, without_atime: &Path) -> Result<()> {
+fn accessed(here: &Path, without_atime: &Path, strict: &Path) -> Result<()> {
     let [ours, theirs] = [here, without_atime].map(|at| at.join("read"));
     let times = |path: &Path| fs::metadata(path).and_then(|m| Ok((m.accessed()?, m.ctime_nsec())));
     fs::write(&ours, "bytes")?;
@@ -191,6 +212,8 @@ fn accessed(here: &Path, without_atime: &Path) -> Result<()> {
     })?;
     fs::read(&ours)?;
     ensure!(times(&ours)? == after, "nothing has changed since");
+    fs::read(strict.join("read"))?;
+    ensure!(times(&strict.join("read"))?.0 > after.0, "with strictatime, each read counts");
     Ok(())
 }
 
@@ -303,6 +326,13 @@ fn metaservers(playground: &Playground) -> Result<Vec<(String, Pid, Exposition)>
         Ok((name, Pid::from_raw(pid), metrics))
     })
     .collect()
+}
+
+/// How many all of them were asked so far.
+fn questions(playground: &Playground) -> Result<f64> {
+    let all = metaservers(playground)?.into_iter();
+    let all = all.map(|(_, _, metrics)| metrics.sum("curve_metaserver_questions_total", ""));
+    all.sum::<Option<f64>>().context("a count of questions")
 }
 
 fn metaservers_are_small(playground: &Playground) -> Result<()> {

@@ -98,6 +98,8 @@ struct Known {
     /// It has no other names than all these.
     is_whole: bool,
     listing: Option<Box<Listing>>,
+    /// Questions for single entries since the last page has come.
+    misses: u32,
     slices: Slices,
     /// Changes of which the cluster does not know yet.
     ahead: u32,
@@ -166,6 +168,11 @@ impl State {
         if !self.memory.add_known(count, self.learnt) || self.learnt > KNOWN_MAX {
             self.begin_anew();
         }
+    }
+
+    /// Whether room should be left.
+    fn knows_much(&self) -> bool {
+        self.learnt > KNOWN_MAX / 2 || self.memory.knows_much()
     }
 
     /// Where something is noted that was so at an index of the log; None if it is old, or no lease

@@ -127,6 +127,8 @@ impl FileSystem {
     ) -> Result<FileFacts, FsError> {
         let mut waiter = Waiter::default();
         loop {
+            // First: what is done ahead from now on is known to be newer than the answer only under this lease.
+            let lease = self.lease(ino);
             // A name that was changed ahead is known.
             let is_unchanged = match &kind {
                 file_question::Kind::LookUp(asked) => self.cache(ino).lacks_name(ino, &asked.name),
@@ -135,7 +137,6 @@ impl FileSystem {
             if !is_unchanged {
                 self.ahead(ino).settled(&[ino]).await?;
             }
-            let lease = self.lease(ino);
             let question = FileQuestion { lease, kind: Some(kind.clone()) };
             let facts = self.shared.files.ask(ino.partition(), question).await?;
             if facts.delegated == 0 && facts.held_by == 0 {
@@ -173,17 +174,32 @@ impl FileSystem {
             return Err(FsError::Refused(libc::ENAMETOOLONG));
         }
         match self.cache(parent).look_up(parent, &name) {
-            Some(Some(known)) => return self.attributes(known).await,
+            Some(Some(known)) => {
+                if self.cache(known).attributes(known).is_none() {
+                    self.stat_ahead(parent, known);
+                }
+                return self.attributes(known).await;
+            }
             Some(None) => return Err(FsError::Refused(libc::ENOENT)),
             None => {}
         }
         let asked = FileName { ino: parent.0, name };
         let facts = self.ask(parent, file_question::Kind::LookUp(asked)).await?;
+        self.stat_ahead(parent, Ino(facts.ino));
         match facts.attributes {
             Some(attributes) if self.opened(Ino(attributes.ino)).is_none() => {
                 Ok(self.shared.accessed.seen(attributes))
             }
             _ => self.attributes(Ino(facts.ino)).await,
+        }
+    }
+
+    /// After a question for one entry of a directory: asks for many, once there have been enough of those.
+    fn stat_ahead(&self, directory: Ino, entry: Ino) {
+        if let Some(page) = self.cache(directory).count_miss(directory, entry) {
+            let this = self.clone();
+            // Nobody waits for it. If it fails, they are asked for one by one.
+            tokio::spawn(async move { this.ask(directory, file_question::Kind::List(page)).await });
         }
     }
 

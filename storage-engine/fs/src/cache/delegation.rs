@@ -12,7 +12,7 @@ use curve_wire::proto::{
 };
 use tokio::time::timeout;
 
-use super::{Cache, KNOWN_MAX, Known, Slices, State, now};
+use super::{Cache, Known, Slices, State, now};
 use crate::tree::is_directory;
 use crate::wait_until;
 
@@ -292,7 +292,7 @@ impl Cache {
         let state = self.state();
         let whole = state.known.get(&directory).filter(|known| known.is_whole);
         let size = whole.and_then(|known| known.attributes).map_or(0, |attributes| attributes.size);
-        size > LISTED_MAX && (state.learnt > KNOWN_MAX / 2 || state.memory.knows_much())
+        size > LISTED_MAX && state.knows_much()
     }
 
     /// Keeps only the hash of its name of a file that the cluster has made at an index, unless more was done to it.

@@ -2,13 +2,19 @@
 //!
 //! Each change of an entry changes the directory's `changed_ns`, which comes with each page. So a listing holds for as
 //! long as the directory is known to have that time, and nobody has to drop it.
+//!
+//! Who has to ask for many single entries of a directory, as a training job does with its index, gets whole pages with
+//! attributes. Lustre calls that statahead.
 
 use bytes::Bytes;
 use curve_types::Ino;
 use curve_wire::file::ENTRIES_MAX;
 use curve_wire::proto::{DirectoryEntry, FileFacts, ListDirectory};
 
-use super::{Cache, Known};
+use super::{Cache, Known, State};
+
+/// A page costs about as much as so many questions for one entry each: one that nobody needs doubles the work at worst.
+const MISSES_PER_PAGE: u32 = 32;
 
 /// The first entries of a directory, or all.
 pub struct Listing {
@@ -42,6 +48,7 @@ impl Known {
     /// Keeps a page if it is the first, or the next one of the same directory.
     pub(super) fn learn_page(&mut self, asked: &ListDirectory, facts: &FileFacts) {
         let Some(changed_ns) = facts.attributes.map(|found| found.changed_ns) else { return };
+        self.misses = 0;
         let is_same = |listing: &Listing| listing.changed_ns == changed_ns;
         // It may be asked for again only for the attributes.
         let begins = asked.cookie == 0 && !self.listing.as_deref().is_some_and(is_same);
@@ -91,9 +98,41 @@ impl Cache {
 
     /// Whether the entries after a cookie would be remembered.
     pub fn keeps_page(&self, directory: Ino, cookie: u64) -> bool {
+        let is_next = |listing: &Listing| listing.ends_at(cookie);
+        cookie == 0 || self.state().known(directory).and_then(Known::listing).is_some_and(is_next)
+    }
+
+    /// Notes that an entry had to be asked for. Answers with a page of its directory if that is worth asking for.
+    pub fn count_miss(&self, directory: Ino, ino: Ino) -> Option<ListDirectory> {
         let mut state = self.state();
-        let listing = state.known(directory).and_then(Known::listing);
-        cookie == 0 || listing.is_some_and(|listing| listing.ends_at(cookie))
+        state.known(directory)?;
+        let misses = &mut state.known.get_mut(&directory)?.misses;
+        *misses = misses.wrapping_add(1);
+        // The count begins anew with each page that comes. While none does, it is tried ever more rarely.
+        let is_due = *misses >= MISSES_PER_PAGE && misses.is_power_of_two();
+        let cookie = is_due.then(|| state.useful_page(directory, ino))??;
+        Some(ListDirectory { ino: directory.0, cookie, count_max: u32::MAX, with_attributes: true })
+    }
+}
+
+impl State {
+    /// After which cookie there are entries that are likely to be wanted after this one, and are not known.
+    fn useful_page(&self, directory: Ino, ino: Ino) -> Option<u64> {
+        let known = self.known.get(&directory)?;
+        // What may never be used must not have everything else forgotten.
+        let has_room = !self.knows_much();
+        // A directory that has changed since its first page would have that asked for again and again.
+        let Some(Listing { entries, is_complete, .. }) = known.listing() else {
+            return (has_room && known.listing.is_none()).then_some(0);
+        };
+        let Some(at) = entries.iter().position(|entry| entry.ino == ino.0) else {
+            return entries.last().filter(|_| has_room && !is_complete).map(|last| last.cookie);
+        };
+        // It was listed without attributes, and somebody goes through that, in whatever order: pages must not overlap.
+        let (next, first) = (Ino(entries.get(at + 1)?.ino), (at + 1) / ENTRIES_MAX * ENTRIES_MAX);
+        let is_known = self.known.get(&next).is_some_and(|known| known.attributes.is_some());
+        let cookie = entries[..first].last().map_or(0, |before| before.cookie);
+        (!is_known && next.partition() == self.partition).then_some(cookie)
     }
 }
 
@@ -101,6 +140,7 @@ impl Cache {
 mod tests {
     use curve_wire::proto::{FileAttributes, file_question};
 
+    use super::super::KNOWN_MAX;
     use super::super::tests::cache;
     use super::*;
 
@@ -154,5 +194,44 @@ mod tests {
         // An answer that is late.
         learn(&cache, 99, &[], 1);
         assert_eq!([0, 20].map(|at| listed(&cache, at)), [Some(vec![10, 20]), None]);
+    }
+
+    /// The cookies of the pages that are asked for after as many misses as so many are worth, if none comes.
+    fn pages_for_misses(cache: &Cache, ino: u64, pages: u32) -> Vec<u64> {
+        let miss = |_| cache.count_miss(Ino(DIRECTORY), Ino(ino));
+        (0..pages * MISSES_PER_PAGE).filter_map(miss).map(|page| page.cookie).collect()
+    }
+
+    #[test]
+    fn many_unknown_names_are_worth_the_next_page_until_the_directory_changes() {
+        let cache = cache();
+        learn(&cache, 99, &[], 1);
+        assert_eq!(pages_for_misses(&cache, 30, 8), [0; 4]);
+        learn(&cache, 0, &[10, 20], 1);
+        assert_eq!(pages_for_misses(&cache, 30, 1), [20]);
+        learn(&cache, 99, &[], 2);
+        assert_eq!(pages_for_misses(&cache, 30, 8), [0; 0]);
+    }
+
+    #[test]
+    fn unknown_names_are_worth_no_page_once_memory_is_short() {
+        let cache = cache();
+        learn(&cache, 0, &[10, 20], 1);
+        cache.state().learn(KNOWN_MAX / 2);
+        assert_eq!(pages_for_misses(&cache, 30, 8), [0; 0]);
+    }
+
+    #[test]
+    fn many_unknown_attributes_are_worth_the_page_of_the_next_entry_unless_that_is_known() {
+        const PAGE: u64 = ENTRIES_MAX as u64;
+        let pages = [101, 102, 100 + PAGE, 105 + PAGE, 110 + PAGE].map(|ino| {
+            let cache = cache();
+            learn(&cache, 0, &Vec::from_iter(101..=110 + PAGE), 1);
+            let attributes = Some(FileAttributes { ino: 102, ..FileAttributes::default() });
+            let facts = FileFacts { attributes, is_leased: true, ..FileFacts::default() };
+            cache.learn(cache.lease(), &file_question::Kind::Attributes(102), &facts);
+            pages_for_misses(&cache, ino, 1).pop()
+        });
+        assert_eq!(pages, [None, Some(0), Some(100 + PAGE), Some(100 + PAGE), None]);
     }
 }
