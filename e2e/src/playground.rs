@@ -99,7 +99,7 @@ impl Directory {
     fn keep_logs(&self) -> Result<()> {
         let kept = Paths::from_env()?.test_log_dir().join(&self.name);
         let _ = std::fs::remove_dir_all(&kept);
-        for dir in [self.path.clone(), self.path.join("playground/log")] {
+        for dir in ["", "playground/log", "node"].map(|dir| self.path.join(dir)) {
             for file in std::fs::read_dir(dir).into_iter().flatten() {
                 let file = file?;
                 if file.path().extension().is_some_and(|kind| kind == "log") {
@@ -263,6 +263,11 @@ impl Playground {
     /// A child that says nothing more, with its connections open, until the value goes away.
     pub fn freeze_child(&self, name: &str) -> Result<Frozen> {
         Frozen::new(self.pid_of(name)?).with_context(|| format!("freeze {name}"))
+    }
+
+    /// The same for all three of `start_with_files`.
+    pub fn freeze_metaservers(&self) -> Result<Vec<Frozen>> {
+        (0..3).map(|number| self.freeze_child(&format!("metaserver-{number}"))).collect()
     }
 
     /// A child whose host is dead, until the value goes away.

@@ -64,6 +64,7 @@ fn calls_do_in_two_mounts_what_linux_and_the_docs_say() -> Result<()> {
     let both = |name: &str| [&one, &other].map(|mount| mount.at.join(name));
     shown(&playground)?;
     running(&one.at.join("running"))?;
+    privileged(both("privileged"))?;
     allocated(both("allocated"))?;
     punched(both("punched"))?;
     exchanged(&one.at, &other.at)?;
@@ -122,6 +123,23 @@ fn what_a_fenced_mount_had_to_write_never_gets_into_the_file() -> Result<()> {
     ensure!(path.exists(), "the old mount has taken the next one away");
     [reader, next].into_iter().try_for_each(Mount::unmount)?;
     playground.stop()
+}
+
+/// Set-user-ID and set-group-ID go when a user changes what a file holds, or root whose it is, as on ext4.
+fn privileged([here, there]: [PathBuf; 2]) -> Result<()> {
+    let direct = "dd if=/dev/zero of=$0 bs=4096 count=1 conv=notrunc oflag=direct";
+    let changes = ["echo more >>$0", direct, "truncate -s 1 $0", ": >$0", "fallocate -l 9999 $0"];
+    let of_content =
+        changes.into_iter().flat_map(|change| [(4001, change, 0o777), (0, change, 0o6777)]);
+    for (user, change, expected) in of_content.chain([(0, "chown 5 $0", 0o777)]) {
+        fs::write(&there, "program")?;
+        fs::set_permissions(&there, Permissions::from_mode(0o6777))?;
+        let (ids, path) = (format!("--reuid={user}"), here.to_string_lossy());
+        run("setpriv", &[&ids, "sh", "-c", change, &path])?;
+        let mode = fs::metadata(&there)?.mode() & 0o7777;
+        ensure!(mode == expected, "{mode:o} after `{change}` by user {user}");
+    }
+    Ok(())
 }
 
 #[track_caller]
@@ -511,8 +529,7 @@ fn freeze_ahead(
     fs::create_dir(&directory)?;
     make_files(&directory, "known", ALONE)?;
     thread::sleep(LEASE);
-    let freeze = |n| playground.freeze_child(&format!("metaserver-{n}"));
-    let metaservers = (0..3).map(freeze).collect::<Result<Vec<_>>>()?;
+    let metaservers = playground.freeze_metaservers()?;
     let making = thread::spawn(move || {
         make_files(&directory, "ahead", TOGETHER_MAX)?;
         File::create_new(directory.join("last"))

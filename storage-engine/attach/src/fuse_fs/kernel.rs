@@ -67,8 +67,8 @@ pub fn set_attributes(ino: u64, asked: &fuse_setattr_in) -> SetAttributes {
         size,
         accessed_ns: time(FATTR_ATIME, FATTR_ATIME_NOW, asked.atime, asked.atimensec),
         modified_ns: time(FATTR_MTIME, FATTR_MTIME_NOW, asked.mtime, asked.mtimensec),
-        drop_privileges: permissions.is_none()
-            && (uid.is_some() || gid.is_some() || size.is_some()),
+        // Only the kernel knows whether whoever truncates may keep them: if not, it sends the new mode.
+        drop_privileges: permissions.is_none() && (uid.is_some() || gid.is_some()),
     }
 }
 
