@@ -1,14 +1,15 @@
 //! Writes of self-describing blocks to a volume, and the question what is really there.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use curve_client::pattern::{self, Ledger};
-use curve_client::{AttachOptions, BlockDevice, ClientConfig, MdsClient, Volume};
+use curve_client::{AttachOptions, BlockDevice, Volume};
 use tokio::task::JoinHandle;
+
+use crate::playground::Playground;
 
 const VOLUME_BYTES: u64 = 256 << 20;
 const BLOCKS: u64 = VOLUME_BYTES / 4096;
@@ -20,11 +21,14 @@ const LONG: u64 = 96;
 const STALLED: Duration = Duration::from_secs(60);
 
 /// Attaches the volume `data`, of `VOLUME_BYTES`.
-pub async fn open(config: &Path) -> Result<Volume> {
-    let config = ClientConfig::load(config)?;
-    let mds = MdsClient::connect(&config.mds, &config.identity()?)?;
+pub async fn open(playground: &Playground) -> Result<Volume> {
+    attach(playground, "data").await
+}
+
+pub async fn attach(playground: &Playground, name: &str) -> Result<Volume> {
+    let mds = playground.mds()?;
     let options = AttachOptions { node: "test".to_owned(), ..AttachOptions::default() };
-    let session = mds.attach("data", &options).await?;
+    let session = mds.attach(name, &options).await?;
     Ok(Volume::open(mds, session).await?)
 }
 

@@ -17,7 +17,7 @@ async fn killing_each_process_in_turn_is_not_seen_by_a_writer() -> Result<()> {
     let directory = Directory::create("kill")?;
     let playground = Playground::start_small(&directory)?;
     playground.curve(&["volume", "create", "data", "--size", "256Mi"])?;
-    let volume = open(&playground.config()).await?;
+    let volume = open(&playground).await?;
     let mut load = Load::start(&volume, Arc::default(), false);
     load.progress(200).await?;
     for (name, _) in playground.pids()? {
@@ -49,7 +49,7 @@ async fn survives_the_death_of_all(name: &str, args: &[&str]) -> Result<()> {
     playground.curve(&["volume", "create", "data", "--size", "256Mi"])?;
     let ledger: Arc<Ledger> = Arc::default();
     for round in 0..2 {
-        let volume = open(&playground.config()).await?;
+        let volume = open(&playground).await?;
         verify(&volume, &ledger).await.with_context(|| format!("before round {round}"))?;
         let mut load = Load::start(&volume, ledger.clone(), true);
         load.progress(500).await?;
@@ -59,7 +59,7 @@ async fn survives_the_death_of_all(name: &str, args: &[&str]) -> Result<()> {
         load.finish().await?;
         playground = Playground::start(&directory, &[])?;
     }
-    let volume = open(&playground.config()).await?;
+    let volume = open(&playground).await?;
     verify(&volume, &ledger).await?;
     ensure!(ledger.blocks().len() > 500, "the load wrote too little to prove anything");
     playground.stop()
@@ -116,7 +116,7 @@ async fn a_playground_restarts_with_its_data_identities_and_one_more_disk() -> R
     let playground = Playground::start_small(&directory)?;
     playground.curve(&["volume", "create", "data", "--size", "256Mi"])?;
     let before = identities(&playground);
-    let volume = open(&playground.config()).await?;
+    let volume = open(&playground).await?;
     let mut load = Load::start(&volume, Arc::default(), false);
     load.progress(300).await?;
     let ledger = load.finish().await?;
@@ -131,7 +131,7 @@ async fn a_playground_restarts_with_its_data_identities_and_one_more_disk() -> R
     let mut after = identities(&playground);
     ensure!(after.remove("chunkserver-3").is_some(), "there is no fourth chunkserver");
     ensure!(before == after, "identities changed from {before:?} to {after:?}");
-    let volume = open(&playground.config()).await?;
+    let volume = open(&playground).await?;
     verify(&volume, &ledger).await?;
     volume.close();
     playground.stop()

@@ -18,7 +18,7 @@ async fn a_disk_is_drained_under_load_and_then_replaced() -> Result<()> {
     let mut playground = Playground::start(&directory, &args)?;
     playground.curve(&["volume", "create", "data", "--size", "256Mi"])?;
     let ledger: Arc<Ledger> = Arc::default();
-    let volume = open(&playground.config()).await?;
+    let volume = open(&playground).await?;
     let mut load = Load::start(&volume, ledger.clone(), false);
     load.progress(200).await?;
     let disk = |playground: &Playground, name: &str| -> Result<Value> {
@@ -50,7 +50,7 @@ async fn a_disk_is_drained_under_load_and_then_replaced() -> Result<()> {
     playground = Playground::start(&directory, &[])?;
     playground.wait_healthy(HEALTHY_WITHIN)?;
     ensure!(disk(&playground, "chunkserver-1")?["up"] == true);
-    let volume = open(&playground.config()).await?;
+    let volume = open(&playground).await?;
     verify(&volume, &ledger).await?;
     volume.close();
     playground.stop()

@@ -112,7 +112,7 @@ async fn measure() -> Result<()> {
     let directory = Directory::create("failover")?;
     let playground = Playground::start_small(&directory)?;
     playground.curve(&["volume", "create", "data", "--size", "256Mi"])?;
-    let volume = open(&playground.config()).await?;
+    let volume = open(&playground).await?;
     let ledger: Arc<Ledger> = Arc::default();
     let chunkservers = [Fault::ChunkserverKilled, Fault::ChunkserverSilent, Fault::HostDead];
     for fault in chunkservers.into_iter().chain([Fault::MdsKilled]) {

@@ -53,7 +53,7 @@ async fn no_acknowledged_write_is_lost_and_no_io_fails_whatever_is_killed() -> R
     let socket = directory.path.join("nbd.sock");
     let export = playground.export("checked", &socket)?;
     let fio = fio(&socket)?;
-    let volume = open(&playground.config()).await?;
+    let volume = open(&playground).await?;
     let mut load = Load::start(&volume, Arc::default(), false);
     let mut random = Random(seed);
     for round in 0..rounds {

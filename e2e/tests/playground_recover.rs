@@ -16,7 +16,7 @@ async fn copysets_without_a_majority_go_on_with_the_last_disk_on_command() -> Re
     let directory = Directory::create("recover")?;
     let playground = Playground::start(&directory, &["--device-size", "1Gi"])?;
     playground.curve(&["volume", "create", "data", "--size", "256Mi"])?;
-    let volume = open(&playground.config()).await?;
+    let volume = open(&playground).await?;
     let mut load = Load::start(&volume, Arc::<Ledger>::default(), false);
     load.progress(200).await?;
     let ledger = load.finish().await?;
@@ -46,7 +46,7 @@ async fn copysets_without_a_majority_go_on_with_the_last_disk_on_command() -> Re
         playground.wait_healthy(HEALTHY_WITHIN)?;
         Ok(())
     })?;
-    let volume = open(&playground.config()).await?;
+    let volume = open(&playground).await?;
     verify(&volume, &ledger).await?;
     let mut load = Load::start(&volume, ledger, false);
     load.progress(200).await?;

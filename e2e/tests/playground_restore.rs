@@ -1,13 +1,12 @@
 //! Every MDS has lost its directory: the cluster comes back with what chunkservers kept of it.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use curve_client::BlockDevice;
 use curve_client::pattern::Ledger;
-use curve_client::{AttachOptions, BlockDevice, ClientConfig, MdsClient, Volume};
-use curve_e2e::load::{Load, open, verify};
+use curve_e2e::load::{Load, attach, open, verify};
 use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::wait;
 
@@ -20,9 +19,8 @@ const SAMPLE: u32 = 1 << 20;
 async fn a_cluster_whose_mds_have_lost_everything_comes_back_from_its_chunkservers() -> Result<()> {
     let directory = Directory::create("restore")?;
     let playground = Playground::start(&directory, &["--device-size", "1Gi"])?;
-    let config = playground.config();
     playground.curve(&["volume", "create", "data", "--size", "256Mi"])?;
-    let volume = open(&config).await?;
+    let volume = open(&playground).await?;
     let mut load = Load::start(&volume, Arc::<Ledger>::default(), false);
     load.progress(200).await?;
     let ledger = load.finish().await?;
@@ -53,7 +51,7 @@ async fn a_cluster_whose_mds_have_lost_everything_comes_back_from_its_chunkserve
     tokio::task::block_in_place(|| playground.wait_healthy(WITHIN))?;
     ensure!(playground.status()?["cluster_id"] == cluster, "it is another cluster");
 
-    let new = open(&config).await?;
+    let new = open(&playground).await?;
     ensure!(volume.write(0, then.clone()).await.is_err(), "an old attachment still writes");
     verify(&new, &ledger).await?;
     let mut load = Load::start(&new, ledger, false);
@@ -61,7 +59,7 @@ async fn a_cluster_whose_mds_have_lost_everything_comes_back_from_its_chunkserve
     load.finish().await?;
     new.close();
     playground.curve(&["volume", "create", "copy", "--from", "data@then"])?;
-    let copy = attach(&config, "copy").await?;
+    let copy = attach(&playground, "copy").await?;
     ensure!(copy.read(0, SAMPLE).await? == then, "the snapshot has other data");
     copy.close();
     playground.curve(&["volume", "create", "new", "--size", "64Mi"])?;
@@ -76,12 +74,4 @@ fn lose_all_mds(playground: &Playground) -> Result<()> {
         std::fs::remove_file(&device).with_context(|| format!("remove {}", device.display()))?;
     }
     playground.kill_children(&all)
-}
-
-async fn attach(config: &Path, name: &str) -> Result<Volume> {
-    let config = ClientConfig::load(config)?;
-    let mds = MdsClient::connect(&config.mds, &config.identity()?)?;
-    let options = AttachOptions { node: "test".to_owned(), ..AttachOptions::default() };
-    let session = mds.attach(name, &options).await?;
-    Ok(Volume::open(mds, session).await?)
 }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use curve_client::{AttachOptions, BlockDevice, ClientConfig, MdsClient, Volume, VolumeBy};
+use curve_client::{AttachOptions, BlockDevice, MdsClient, Volume, VolumeBy};
 use curve_e2e::playground::{Directory, Playground, Running, run};
 use serde_json::Value;
 use tokio::sync::watch;
@@ -231,8 +231,7 @@ async fn snapshots_of_several_volumes_are_of_one_moment() -> Result<()> {
     for volume in ["a", "b"] {
         scene.playground.curve(&["volume", "create", volume, "--size", "16Mi"])?;
     }
-    let config = ClientConfig::load(&scene.playground.config())?;
-    let mds = MdsClient::connect(&config.mds, &config.identity()?)?;
+    let mds = scene.playground.mds()?;
     let volumes = [open(&mds, "a", false).await?, open(&mds, "b", false).await?];
     let (sender, mut acknowledged) = watch::channel(0);
     let counting = tokio::spawn(count(volumes.clone(), sender));

@@ -24,7 +24,7 @@ async fn copysets_are_split_for_new_chunkservers_under_load_and_through_kills() 
     let mut playground = Playground::start(&directory, &["--device-size", "1Gi"])?;
     playground.curve(&["volume", "create", "data", "--size", "256Mi"])?;
     let ledger: Arc<Ledger> = Arc::default();
-    let volume = open(&playground.config()).await?;
+    let volume = open(&playground).await?;
     let mut load = Load::start(&volume, ledger.clone(), false);
     load.progress(500).await?;
     load.finish().await?;
@@ -32,7 +32,7 @@ async fn copysets_are_split_for_new_chunkservers_under_load_and_through_kills() 
     playground.stop()?;
 
     playground = Playground::start(&directory, &["--chunkservers", "6", "--device-size", "1Gi"])?;
-    let volume = open(&playground.config()).await?;
+    let volume = open(&playground).await?;
     let mut load = Load::start(&volume, ledger.clone(), false);
     let copysets = |playground: &Playground| -> Result<u64> {
         let status = playground.status()?;
@@ -70,7 +70,7 @@ async fn copysets_are_split_for_new_chunkservers_under_load_and_through_kills() 
     // What is on the disks is the same.
     playground.kill_all()?;
     playground = Playground::start(&directory, &[])?;
-    let volume = open(&playground.config()).await?;
+    let volume = open(&playground).await?;
     verify(&volume, &ledger).await?;
     playground.stop()
 }
