@@ -20,6 +20,7 @@ const BACK: Duration = Duration::from_secs(60);
 const S3_ADDRESS: &str = "10.77.0.254:19000";
 const READ_ONLY_ADDRESS: &str = "10.77.0.254:19001";
 const KEYS: [&str; 2] = ["curve", "secret"];
+const NEW_KEYS: [&str; 2] = ["curve", "renewed"];
 
 /// Pods with volumes that are written by hand, each with a claim of its own name.
 const BY_HAND: [&str; 3] = ["whole", "part", "odd"];
@@ -191,6 +192,9 @@ fn pods_on_two_nodes_share_a_directory() -> Result<()> {
     })?;
     may_be_in_a_bucket(ns, &server.endpoint())?;
     ensure!(server.objects("files")?.len() == 1);
+    drop(server);
+    let server = S3Server::start(&directory.path, S3_ADDRESS, NEW_KEYS)?;
+    takes_new_keys(ns)?;
     for (pod, node) in READERS {
         workload::pod(ns, pod, "archive", "Filesystem", Some(node))?;
     }
@@ -333,6 +337,15 @@ fn may_be_in_a_bucket(ns: &str, endpoint: &str) -> Result<()> {
     workload::pod(ns, "archivist", "archive", "Filesystem", None)?;
     workload::wait_running(ns, "archivist")?;
     kubectl::exec(ns, "archivist", "echo kept >/data/file && sync /data/file").map(drop)
+}
+
+/// From the Secret, while it is mounted.
+fn takes_new_keys(ns: &str) -> Result<()> {
+    kubectl::apply(&secret(ns, "keys", NEW_KEYS))?;
+    wait::until("a write with the new keys", SOON, || {
+        let write = "echo more >/data/more && sync /data/more";
+        kubectl::exec(ns, "archivist", write).map(drop).map_err(|error| error.to_string())
+    })
 }
 
 /// Two pods on two nodes, while one metaserver dies: Kubernetes takes long to start another after it.

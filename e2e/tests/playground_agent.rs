@@ -11,12 +11,13 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use curve_e2e::playground::{Directory, Frozen, Playground, binary};
+use curve_e2e::playground::{Directory, Frozen, Playground, binary, run};
 use curve_e2e::wait;
 use curve_wire::proto::agent_client::AgentClient;
 use curve_wire::proto::{ListAttachmentsRequest, MountFilesRequest, UnmountFilesRequest};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use tokio::runtime::Runtime;
 
 const SERVING: Duration = Duration::from_secs(30);
 /// Of the load between two ends of an agent.
@@ -74,7 +75,9 @@ impl Node {
             (self.at("agent.sock"), self.at("holder.sock"), self.at("connections"));
         let args = ["agent", "--node", "test", "--socket", &socket, "--state-dir", &self.at("")];
         let more = ["--holder-socket", &holder, "--connection-dir", &connections];
-        let agent = Process::start(&self.0.join("agent.log"), &[&args[..], &more].concat())?;
+        let cache = ["--cache-dir", &self.at("cache"), "--cache-size", "64Mi"];
+        let args = [&args[..], &more, &cache].concat();
+        let agent = Process::start(&self.0.join("agent.log"), &args)?;
         wait::until("the agent to serve", SERVING, || {
             let health = Command::new(binary().map_err(|error| error.to_string())?)
                 .args(["health", "agent", "--socket", &socket])
@@ -85,6 +88,33 @@ impl Node {
             }
         })?;
         Ok(agent)
+    }
+
+    /// The file system `shared`, of the cluster of which a volume is attached. Answers with where it is.
+    fn mount(&self) -> Result<String> {
+        Runtime::new()?.block_on(async {
+            let mut agent = AgentClient::connect(self.endpoint()).await?;
+            let known = agent.list_attachments(ListAttachmentsRequest {}).await?.into_inner();
+            let request = MountFilesRequest {
+                volume_handle: "test".into(),
+                cluster: known.attachments[0].cluster.clone(),
+                file_system: "shared".into(),
+                ..MountFilesRequest::default()
+            };
+            Ok(agent.mount_files(request).await?.into_inner().path)
+        })
+    }
+
+    fn unmount(&self) -> Result<()> {
+        Runtime::new()?.block_on(async {
+            let request = UnmountFilesRequest { volume_handle: "test".into() };
+            AgentClient::connect(self.endpoint()).await?.unmount_files(request).await?;
+            Ok(())
+        })
+    }
+
+    fn endpoint(&self) -> String {
+        format!("unix://{}", self.at("agent.sock"))
     }
 }
 
@@ -122,8 +152,7 @@ fn make_ahead(playground: &Playground, names: &Path) -> Result<Option<Vec<Frozen
     fs::create_dir(names)?;
     (0..20).try_for_each(|n| File::create(names.join(format!("file {n}"))).map(drop))?;
     thread::sleep(Duration::from_secs(1));
-    let freeze = |n| playground.freeze_child(&format!("metaserver-{n}"));
-    let metaservers = (0..3).map(freeze).collect::<Result<Vec<_>>>()?;
+    let metaservers = playground.freeze_metaservers()?;
     let last = names.join("last");
     let making = thread::spawn(move || File::create(last).map(drop));
     thread::sleep(Duration::from_millis(500));
@@ -275,29 +304,7 @@ fn files_go_on_when_their_agent_is_killed_and_when_it_is_replaced() -> Result<()
     let state = node.at("");
     playground.curve(&["volume", "attach", "data", "--state-dir", &state])?;
 
-    let runtime = tokio::runtime::Runtime::new()?;
-    let socket = format!("unix://{}", node.at("agent.sock"));
-    let mount = || {
-        runtime.block_on(async {
-            let mut agent = AgentClient::connect(socket.clone()).await?;
-            let known = agent.list_attachments(ListAttachmentsRequest {}).await?.into_inner();
-            let request = MountFilesRequest {
-                volume_handle: "test".into(),
-                cluster: known.attachments[0].cluster.clone(),
-                file_system: "shared".into(),
-                ..MountFilesRequest::default()
-            };
-            anyhow::Ok(agent.mount_files(request).await?.into_inner().path)
-        })
-    };
-    let unmount = || {
-        runtime.block_on(async {
-            let request = UnmountFilesRequest { volume_handle: "test".into() };
-            AgentClient::connect(socket.clone()).await?.unmount_files(request).await?;
-            anyhow::Ok(())
-        })
-    };
-    let mounted = mount()?;
+    let mounted = node.mount()?;
     let load = Command::new(env::current_exe()?)
         .args(["--ignored", "--exact", "use_files"])
         .env("CURVE_TEST_MOUNT", &mounted)
@@ -316,13 +323,51 @@ fn files_go_on_when_their_agent_is_killed_and_when_it_is_replaced() -> Result<()
         Some(silent.map(|silent| (names, silent)))
     });
     let (names, metaservers) = ahead.context("the mount always waits for the metaservers")??;
-    let refused = unmount().err().context("unmounted before its last name was known")?;
+    let refused = node.unmount().err().context("unmounted before its last name was known")?;
     ensure!(format!("{refused:#}").contains("do not answer"), "{refused:#}");
     drop(metaservers);
-    unmount()?;
+    node.unmount()?;
     ensure!(!Path::new(&mounted).exists());
-    ensure!(Path::new(&mount()?).join(names).join("last").exists(), "the last name is lost");
-    unmount()?;
+    ensure!(Path::new(&node.mount()?).join(names).join("last").exists(), "the last name is lost");
+    node.unmount()?;
+    playground.curve(&["volume", "detach", "data", "--state-dir", &state])?;
+    agent.end(Signal::SIGTERM)?;
+    holder.end(Signal::SIGTERM)?;
+    playground.stop()
+}
+
+#[test]
+fn each_agent_keeps_what_is_read_from_a_bucket_on_its_disk() -> Result<()> {
+    const LEN: u64 = 3 << 20;
+    let directory = Directory::create("agent-cache")?;
+    let args = ["--device-size", "1Gi", "--mds", "1", "--metaservers", "3", "--s3", "embedded"];
+    let playground = Playground::start(&directory, &args)?;
+    playground.curve(&["fs", "create", "shared"])?;
+    playground.curve(&["volume", "create", "data", "--size", "16Mi"])?;
+    let node = Node(directory.path.join("node"));
+    fs::create_dir_all(&node.0)?;
+    let (mut holder, mut agent) = (node.start_holder()?, node.start_agent()?);
+    let state = node.at("");
+    playground.curve(&["volume", "attach", "data", "--state-dir", &state])?;
+    let mounted = node.mount()?;
+    for files in 1..=2 {
+        let path = format!("{mounted}/{files}");
+        fs::write(&path, vec![7; LEN as usize])?;
+        // Again and again: the agent opens its cache in the background.
+        wait::until("the cache to have the file", SERVING, || {
+            let cached = || -> Result<u64> {
+                run("dd", &[&format!("if={path}"), "of=/dev/null", "bs=1M", "iflag=direct"])?;
+                fs::read_dir(node.at("cache"))?.map(|file| Ok(file?.metadata()?.len())).sum()
+            };
+            match cached() {
+                Ok(bytes) if bytes >= files * LEN => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
+        })?;
+        agent.end(Signal::SIGKILL)?;
+        agent = node.start_agent()?;
+    }
+    node.unmount()?;
     playground.curve(&["volume", "detach", "data", "--state-dir", &state])?;
     agent.end(Signal::SIGTERM)?;
     holder.end(Signal::SIGTERM)?;

@@ -1,30 +1,34 @@
 //! A file system whose blocks are objects of an S3 server that is not always there, and not always right.
 
 use std::fs::{self, File};
-use std::io::{self, Seek, SeekFrom};
+use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, SystemTime};
+use std::thread;
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use curve_e2e::mount::{Mount, attach};
 use curve_e2e::playground::{Directory, Playground, binary};
-use curve_e2e::s3_server::{S3Server, env};
+use curve_e2e::s3_server::{KEYS, S3Server, create_file_system, env};
+use curve_e2e::wait;
 use curve_types::Ino;
 use curve_wire::file::RESERVED_FOR;
 use curve_wire::proto::{ForgetBlocks, ReserveBlocks, file_change};
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+use nix::libc::EIO;
 use nix::mount::{MsFlags, mount, umount};
 use nix::sys::stat::{major, minor};
 use serde_json::Value;
 
 const NAME: &str = "archive";
 const ADDRESS: &str = "127.0.0.1:19000";
-const KEYS: [&str; 2] = ["curve", "first secret"];
 const NEW_KEYS: [&str; 2] = ["curve", "second secret"];
 /// Of a deleted file system's objects.
 const DELETED: Duration = Duration::from_secs(30);
+/// A removed file stays for two minutes and its blocks for five more; metaservers look every half minute.
+const COLLECTED: Duration = Duration::from_secs(11 * 60);
 
 #[test]
 fn files_in_a_bucket_are_as_safe_as_in_a_pool() -> Result<()> {
@@ -61,7 +65,7 @@ fn files_in_a_bucket_are_as_safe_as_in_a_pool() -> Result<()> {
     // starts would close the file, and wait, too.
     let waits = one.at.join("waits");
     let mut copy = Command::new("cp").arg(binary()?).arg(&waits).spawn()?;
-    std::thread::sleep(Duration::from_secs(2));
+    thread::sleep(Duration::from_secs(2));
     ensure!(copy.try_wait()?.is_none(), "nothing has it");
     let server = S3Server::start(&directory.path, ADDRESS, NEW_KEYS)?;
     playground.curve_with(&env(NEW_KEYS), &["fs", "set-keys", NAME])?;
@@ -100,6 +104,104 @@ fn files_in_a_bucket_are_as_safe_as_in_a_pool() -> Result<()> {
     other.unmount()?;
     playground.curve(&["fs", "delete", NAME])?;
     server.wait_empty("files", DELETED)?;
+    playground.stop()
+}
+
+#[test]
+#[ignore = "takes ten minutes"]
+fn the_room_of_what_nobody_needs_comes_back_and_nothing_else_goes() -> Result<()> {
+    let directory = Directory::create("garbage")?;
+    let server = S3Server::start(&directory.path, ADDRESS, KEYS)?;
+    server.make_bucket("files")?;
+    let playground = Playground::start_with_files(&directory)?;
+    create_file_system(&playground, "files", &server.endpoint())?;
+    playground.curve(&["fs", "create", "pool"])?;
+    let in_bucket = || -> Result<u64> {
+        server.objects("files")?.iter().map(|object| Ok(fs::metadata(object)?.len())).sum()
+    };
+    let in_pool = || -> Result<u64> {
+        let pools: Value =
+            serde_json::from_str(&playground.curve(&["pool", "list", "-o", "json"])?)?;
+        pools[0]["used"].as_u64().context("what the pool has")
+    };
+    thread::scope(|scope| {
+        let pool = scope.spawn(|| collects(&playground, &directory.path, "pool", in_pool));
+        let bucket = collects(&playground, &directory.path, "files", in_bucket);
+        bucket.and(pool.join().expect("no panic"))
+    })?;
+    playground.stop()
+}
+
+/// Of five files' bytes, three stay. `used` is what the file system's blocks take.
+fn collects(
+    playground: &Playground,
+    directory: &Path,
+    name: &str,
+    used: impl Fn() -> Result<u64>,
+) -> Result<()> {
+    const LEN: u64 = 16 << 20;
+    let bytes = |byte: u8| vec![byte; LEN as usize];
+    let wait_for =
+        |files: u64| {
+            wait::until(&format!("{name} to take the room of {files} files"), COLLECTED, || {
+                match used() {
+                    Ok(used) if (used + LEN / 2) / LEN == files => Ok(()),
+                    other => Err(format!("{other:?}")),
+                }
+            })
+        };
+    let mount = |at| Mount::new(playground, name, directory.join(name).join(at));
+    let (one, other) = (mount("one")?, mount("other")?);
+    let written = ["open", "original", "overwritten", "overwritten", "removed"];
+    (1..).zip(written).try_for_each(|(byte, file)| fs::write(one.at.join(file), bytes(byte)))?;
+    fs::copy(one.at.join("original"), one.at.join("copy"))?;
+    wait_for(5)?;
+    // It is the first to lose its name, in another mount, and nothing of it has been read here.
+    let mut open = File::open(other.at.join("open"))?;
+    ["open", "original", "removed"]
+        .into_iter()
+        .try_for_each(|file| fs::remove_file(one.at.join(file)))?;
+    wait_for(3)?;
+    // What else was due by mistake is gone by then.
+    thread::sleep(Duration::from_secs(60));
+    let mut found = Vec::new();
+    open.read_to_end(&mut found)?;
+    ensure!(found == bytes(1) && fs::read(other.at.join("copy"))? == bytes(2));
+    ensure!(fs::read(other.at.join("overwritten"))? == bytes(4));
+    drop(open);
+    playground.curve(&["fs", "check", name])?;
+    [one, other].into_iter().try_for_each(Mount::unmount)
+}
+
+#[test]
+#[ignore = "takes five minutes"]
+fn a_write_fails_in_the_end_if_the_server_refuses_the_keys_or_stays_away() -> Result<()> {
+    let directory = Directory::create("away")?;
+    let server = S3Server::start(&directory.path, ADDRESS, KEYS)?;
+    server.make_bucket("files")?;
+    let playground = Playground::start_with_files(&directory)?;
+    create_file_system(&playground, "files", &server.endpoint())?;
+    let mount = Mount::new(&playground, "files", directory.path.join("mount"))?;
+    let write = |name: &str| {
+        let mut file = File::create(mount.at.join(name))?;
+        file.write_all(name.as_bytes()).and_then(|()| file.sync_all())
+    };
+    let fails_after = |name: &str, minutes: u64| {
+        let began = Instant::now();
+        let error = write(name).err().context("it was written")?;
+        let took = began.elapsed();
+        ensure!(error.raw_os_error() == Some(EIO), "{name}: {error}");
+        ensure!(took.as_secs() / 60 == minutes, "{name}: it failed after {took:?}");
+        Ok(())
+    };
+    drop(server);
+    let server = S3Server::start(&directory.path, ADDRESS, NEW_KEYS)?;
+    fails_after("refused", 1)?;
+    drop(server);
+    fails_after("away", 3)?;
+    let _server = S3Server::start(&directory.path, ADDRESS, KEYS)?;
+    write("back")?;
+    mount.unmount()?;
     playground.stop()
 }
 

@@ -2,23 +2,28 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use curve_e2e::mount::Mount;
+use curve_e2e::mount::{Mount, attach};
 use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::sharing::{self, lock};
 use curve_e2e::{posix, wait};
+use curve_types::Ino;
+use curve_wire::proto::file_question::Kind;
 use nix::fcntl::FlockArg;
 use nix::libc;
 use nix::sys::signal::{Signal, kill};
 use serde_json::Value;
+use tokio::runtime::Runtime;
 
 const NAME: &str = "models";
 /// Files that a mount makes one after the other.
 const MANY: usize = 100;
+/// It takes milliseconds, unless the metaservers are electing a leader.
+const COMMITTED_WITHIN: Duration = Duration::from_secs(10);
 
 #[test]
 fn mounts_share_files_as_the_docs_promise() -> Result<()> {
@@ -30,7 +35,7 @@ fn mounts_share_files_as_the_docs_promise() -> Result<()> {
     let kill_metaserver = |number| playground.kill_child(&format!("metaserver-{number}"));
     sharing::check(&one.at, &other.at, kill_metaserver)?;
     refused(&playground, &one.at, &other.at)?;
-    taken(&one, &other)?;
+    taken(&playground, &one, &other)?;
     locked(&mut one, &other)?;
     playground.curve(&["fs", "check", NAME])?;
     other.unmount()?;
@@ -92,14 +97,24 @@ fn what_posix_says_holds() -> Result<()> {
 
 /// A directory in which a mount has made files by itself is not lost to others if that mount stands still, nor is
 /// what either makes there.
-fn taken(one: &Mount, other: &Mount) -> Result<()> {
+fn taken(playground: &Playground, one: &Mount, other: &Mount) -> Result<()> {
     let [here, there] = [one, other].map(|mount| mount.at.join("mine"));
     fs::create_dir(&here)?;
+    let (runtime, ino) = (Runtime::new()?, Ino(here.metadata()?.ino()));
+    let observer =
+        runtime.block_on(async { attach(&playground.mds()?, NAME, "observer").await })?;
     let make = |numbers: std::ops::Range<usize>| {
         numbers.into_iter().try_for_each(|n| File::create_new(here.join(n.to_string())).map(|_| ()))
     };
     make(0..MANY)?;
-    File::open(&here)?.sync_all()?;
+    // As the metaservers have it: this question has the mount tell them nothing.
+    wait::until("names to be committed unasked", COMMITTED_WITHIN, || {
+        let facts = runtime.block_on(observer.ask(ino.partition(), Kind::Inodes(ino.0)));
+        match facts.map(|facts| facts.inodes.first().map(|found| found.size)) {
+            Ok(Some(entries)) if entries == MANY as u64 => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    })?;
     kill(one.pid(), Signal::SIGSTOP)?;
     let began = Instant::now();
     let found = fs::read_dir(&there).map(Iterator::count);
