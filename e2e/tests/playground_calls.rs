@@ -139,6 +139,11 @@ fn privileged([here, there]: [PathBuf; 2]) -> Result<()> {
         let mode = fs::metadata(&there)?.mode() & 0o7777;
         ensure!(mode == expected, "{mode:o} after `{change}` by user {user}");
     }
+    // The kernel that has it open does not know of the new mode.
+    let script = r#"chmod 777 $1; exec 3>>$0; chmod 6777 $1
+        setpriv --reuid=4001 /usr/bin/python3 -c 'import os; os.ftruncate(3, 0)'"#;
+    run("sh", &["-ec", script, &here.to_string_lossy(), &there.to_string_lossy()])?;
+    ensure!(fs::metadata(&there)?.mode() & 0o7777 == 0o777, "it is truncated, and has them still");
     Ok(())
 }
 

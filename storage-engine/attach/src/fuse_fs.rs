@@ -233,7 +233,7 @@ impl Mount {
                 Ok(Answer::Attributes(to_attr(&found), lend(&found)))
             }
             Operation::Setattr(asked) => {
-                let changed = fs.set_attributes(set_attributes(ino.0, &asked)).await?;
+                let changed = fs.set_attributes(set_attributes(ino.0, uid, &asked)).await?;
                 Ok(Answer::Attributes(to_attr(&changed), cached_for))
             }
             Operation::Readlink => {

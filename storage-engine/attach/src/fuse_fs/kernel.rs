@@ -49,7 +49,8 @@ pub fn to_attr(from: &FileAttributes) -> fuse_attr {
     }
 }
 
-pub fn set_attributes(ino: u64, asked: &fuse_setattr_in) -> SetAttributes {
+/// `caller` is the user who asks.
+pub fn set_attributes(ino: u64, caller: u32, asked: &fuse_setattr_in) -> SetAttributes {
     let is_set = |flag: u32| asked.valid & flag != 0;
     let time = |given, now_instead, seconds, rest| match () {
         () if is_set(now_instead) => Some(now_ns()),
@@ -67,8 +68,9 @@ pub fn set_attributes(ino: u64, asked: &fuse_setattr_in) -> SetAttributes {
         size,
         accessed_ns: time(FATTR_ATIME, FATTR_ATIME_NOW, asked.atime, asked.atimensec),
         modified_ns: time(FATTR_MTIME, FATTR_MTIME_NOW, asked.mtime, asked.mtimensec),
-        // Only the kernel knows whether whoever truncates may keep them: if not, it sends the new mode.
-        drop_privileges: permissions.is_none() && (uid.is_some() || gid.is_some()),
+        // The kernel sends a mode without them only if it knows of them: another mount may just have set them.
+        drop_privileges: permissions.is_none()
+            && (uid.is_some() || gid.is_some() || (size.is_some() && caller != 0)),
     }
 }
 
