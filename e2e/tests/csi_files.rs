@@ -343,7 +343,7 @@ fn may_be_in_a_bucket(ns: &str, endpoint: &str) -> Result<()> {
 fn takes_new_keys(ns: &str) -> Result<()> {
     kubectl::apply(&secret(ns, "keys", NEW_KEYS))?;
     wait::until("a write with the new keys", SOON, || {
-        let write = "echo more >/data/more && sync /data/more";
+        let write = "echo more | dd of=/data/more conv=fsync";
         kubectl::exec(ns, "archivist", write).map(drop).map_err(|error| error.to_string())
     })
 }

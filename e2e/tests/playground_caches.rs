@@ -188,7 +188,7 @@ fn looked_up(playground: &Playground, here: &Path, there: &Path) -> Result<()> {
         ensure!(len(NAMES)? == 7, "it shows the old size");
         fs::remove_file(ours.join((NAMES + 1).to_string()))?;
         ensure!(len(NAMES + 1).is_err(), "it shows what was removed");
-        if asked < NAMES as f64 / 2.0 {
+        if asked < NAMES as f64 / 4.0 {
             return Ok(());
         }
     }
