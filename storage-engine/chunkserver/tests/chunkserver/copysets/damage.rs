@@ -1,0 +1,112 @@
+//! What a device has lost comes from the others, to clients and to new replicas.
+
+use std::time::Duration;
+
+use anyhow::{Result, bail, ensure};
+use bytes::Bytes;
+use curve_client::{BlockDevice, BlockError, Volume};
+use curve_types::{BLOCK_SIZE, ChunkIndex, ChunkKey, VolumeId};
+use curve_wire::auth::Principal;
+use curve_wire::chunk::{ChunkError, PeerBlock, PeerRead};
+use tokio::net::TcpListener;
+
+use crate::copysets::rig::{Rig, peer_read};
+use crate::copysets::{BLOCK, DEVICE, SIZE, copyset_of, stored};
+
+/// Blocks of one chunk, on the devices of all nodes and in no log any more.
+async fn stored_long_ago(rig: &Rig, volume: &Volume) -> Result<Vec<Vec<u8>>> {
+    let blocks = stored(rig, volume, 64).await?;
+    // Several times what the log holds, into other blocks of the chunk.
+    for fill in 0..48 {
+        volume.write(1 << 20, Bytes::from(vec![fill; 1 << 20])).await?;
+    }
+    Ok(blocks)
+}
+
+/// Takes a replica from a node and waits until it has a new one, which begins with this block.
+async fn refill(rig: &Rig, node: usize, key: ChunkKey, first: &[u8]) -> Result<()> {
+    rig.refill(node, copyset_of(key)).await?;
+    for _ in 0..1500 {
+        if rig.stored(node, key, BLOCK).is_ok_and(|found| found == first) {
+            return Ok(());
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    bail!("the new replica is not filled")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_replica_gets_from_others_what_the_leader_cannot_read() -> Result<()> {
+    let rig = Rig::start(DEVICE).await?;
+    let volume = rig.open(&rig.session(VolumeId::random(), SIZE)?).await?;
+    let blocks = stored_long_ago(&rig, &volume).await?;
+    let key = ChunkKey { volume: volume.session().volume, index: ChunkIndex(0) };
+    let leader = rig.leader(copyset_of(key)).await?;
+    for block in [0, 5, 6, 63] {
+        ensure!(rig.damage(leader, &blocks[block]) > 0, "no block {block}");
+    }
+    let (fresh, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    refill(&rig, fresh, key, &blocks[0]).await?;
+    ensure!(rig.stored(fresh, key, blocks.len() * BLOCK)? == blocks.concat());
+
+    // The new replica does not reach the other one: the leader does, and is repaired on the way.
+    let silent = TcpListener::bind("127.0.0.1:0").await?;
+    rig.mislead(fresh, other, &silent)?;
+    refill(&rig, fresh, key, &blocks[0]).await?;
+    for node in [fresh, leader] {
+        ensure!(rig.stored(node, key, blocks.len() * BLOCK)? == blocks.concat(), "node {node}");
+    }
+    let metrics = rig.metrics(leader)?;
+    let repaired = "block_repairs_total{found_by=\"snapshot\",outcome=\"repaired\"} 4\n";
+    ensure!(metrics.contains(repaired), "{metrics}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_block_that_nobody_has_is_lost_to_a_new_replica_too_and_no_other_is() -> Result<()> {
+    let rig = Rig::start(DEVICE).await?;
+    let volume = rig.open(&rig.session(VolumeId::random(), SIZE)?).await?;
+    let mut blocks = stored_long_ago(&rig, &volume).await?;
+    let key = ChunkKey { volume: volume.session().volume, index: ChunkIndex(0) };
+    let copyset = copyset_of(key);
+    let leader = rig.leader(copyset).await?;
+    let (fresh, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    for node in [leader, other] {
+        ensure!(rig.damage(node, &blocks[5]) > 0, "node {node} has no such block");
+    }
+    refill(&rig, fresh, key, &blocks[0]).await?;
+    let connection = rig.connect(fresh, Principal::Peer { device: rig.device(other) }).await?;
+    for (block, bytes) in (0..).zip(&blocks) {
+        let reply = peer_read(&connection, copyset, PeerRead { key, block }).await?;
+        match block {
+            5 => ensure!(reply == Err(ChunkError::Damaged), "{reply:?}"),
+            _ => ensure!(PeerBlock::decode(&reply?)?.data == *bytes, "block {block}"),
+        }
+    }
+    ensure!(volume.read(5 * BLOCK_SIZE, BLOCK as u32).await == Err(BlockError::Damaged));
+
+    // It is in the checkpoint as well.
+    rig.checkpoint(fresh).await?;
+    ensure!(rig.stored(fresh, key, 6 * BLOCK).is_err());
+    blocks[5].fill(9);
+    volume.write(5 * BLOCK_SIZE, Bytes::from(blocks[5].clone())).await?;
+    ensure!(volume.read(0, (64 * BLOCK) as u32).await? == blocks.concat());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sector_that_a_disk_cannot_read_costs_neither_the_data_nor_the_disk() -> Result<()> {
+    let rig = Rig::start(DEVICE).await?;
+    let volume = rig.open(&rig.session(VolumeId::random(), SIZE)?).await?;
+    let blocks = stored(&rig, &volume, 8).await?;
+    let key = ChunkKey { volume: volume.session().volume, index: ChunkIndex(0) };
+    let leader = rig.leader(copyset_of(key)).await?;
+    ensure!(rig.lose_sector(leader, &blocks[3]) > 0, "no such block");
+    ensure!(volume.read(0, (8 * BLOCK) as u32).await? == blocks.concat());
+    let repaired = "block_repairs_total{found_by=\"read\",outcome=\"repaired\"} 1\n";
+    ensure!(rig.metrics(leader)?.contains(repaired));
+    rig.checkpoint(leader).await?;
+    ensure!(rig.stored(leader, key, 8 * BLOCK)? == blocks.concat(), "it has another place");
+    ensure!(!rig.has_failed(leader)?);
+    Ok(())
+}

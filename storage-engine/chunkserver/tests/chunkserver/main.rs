@@ -1,0 +1,5 @@
+//! Integration tests of chunkservers.
+
+mod copysets;
+mod start;
+mod whole_path;

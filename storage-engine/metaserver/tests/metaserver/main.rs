@@ -1,0 +1,4 @@
+//! Integration tests of metaservers.
+
+mod replicas;
+mod tree;

@@ -1,0 +1,240 @@
+//! Files hold what was written last, and every block is in a file or garbage.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use curve_metaserver::{Errno, QUIET_FOR_NS, fragmented, garbage, reserved, slices};
+use curve_types::{CHUNK_SIZE, Ino};
+use curve_wire::file::{FRAGMENTED, RESERVED_FOR};
+use curve_wire::proto::{
+    CompactFile, ForgetBlocks, ReserveBlocks, SetAttributes, Slice, WriteFile, file_change::Kind,
+};
+use proptest::prelude::*;
+
+use crate::tree::memory::{Memory, refusal};
+
+/// A file, what it should hold, and what was uploaded.
+pub struct File {
+    pub memory: Memory,
+    pub ino: Ino,
+    size: u64,
+    /// Bytes that are not zero.
+    bytes: BTreeMap<u64, u8>,
+    /// Each has one value throughout.
+    blocks: BTreeMap<u64, u8>,
+}
+
+impl File {
+    pub fn new() -> Self {
+        let mut memory = Memory::new();
+        let ino = memory.make(Ino::ROOT, "file", libc::S_IFREG | 0o644).expect("make");
+        let (bytes, blocks) = <(BTreeMap<_, _>, BTreeMap<_, _>)>::default();
+        Self { memory, ino, size: 0, bytes, blocks }
+    }
+
+    fn upload(&mut self, value: u8) -> u64 {
+        let block = self.memory.next_block();
+        assert!(self.blocks.insert(block, value).is_none(), "{block} was reserved twice");
+        block
+    }
+
+    pub fn write(&mut self, at: u64, len: u64, value: u8) {
+        let (mut from, mut found) = (at, Vec::new());
+        while from < at + len {
+            let to = ((from / CHUNK_SIZE + 1) * CHUNK_SIZE).min(at + len);
+            let block = self.upload(value);
+            found.push(Slice { at: from, len: (to - from) as u32, block, offset: 7 });
+            from = to;
+        }
+        let asked = WriteFile { ino: self.ino.0, slices: found, ..WriteFile::default() };
+        let answer = self.memory.change(Kind::Write(asked)).expect("write");
+        self.bytes.extend((at..at + len).map(|place| (place, value)));
+        self.size = self.size.max(at + len);
+        assert_eq!(answer.changed[0].size, self.size);
+    }
+
+    /// As a mount does for parts that have become many slices.
+    fn compact(&mut self, part: u64) {
+        let (from, to) = (part * CHUNK_SIZE, CHUNK_SIZE);
+        let found = refusal(slices(&self.memory, self.ino, from, to, 1)).expect("read");
+        let before: Vec<Slice> = found.into_iter().filter(|slice| slice.at / to == part).collect();
+        let (Some(first), Some(last)) = (before.first(), before.last()) else { return };
+        let (at, end) = (first.at, last.at + u64::from(last.len));
+        // A block has one value here: only a part that has no other can be one.
+        let value = self.bytes[&at];
+        if (at..end).any(|place| self.bytes.get(&place) != Some(&value)) {
+            return;
+        }
+        let block = self.upload(value);
+        let after = Some(Slice { at, len: (end - at) as u32, block, offset: 0 });
+        let asked = CompactFile { ino: self.ino.0, before, after };
+        self.memory.change(Kind::Compact(asked.clone())).expect("compact");
+        assert_eq!(self.memory.change(Kind::Compact(asked)).map(|_| ()), Err(Errno::EAGAIN));
+    }
+
+    /// Has a part of two slices made one, while a third is appended.
+    fn compact_beside_an_append(&mut self) {
+        let found = refusal(slices(&self.memory, self.ino, 0, CHUNK_SIZE, 9)).expect("read");
+        let [first, second] = found[..] else { panic!("{found:?}") };
+        self.write(self.size, 10, 7);
+        let block = self.upload(7);
+        let after = Some(Slice { len: first.len + second.len, block, offset: 0, ..first });
+        let asked = CompactFile { ino: self.ino.0, before: vec![first, second], after };
+        self.memory.change(Kind::Compact(asked)).expect("compact");
+    }
+
+    fn resize(&mut self, size: u64) {
+        let asked = SetAttributes { ino: self.ino.0, size: Some(size), ..Default::default() };
+        self.memory.change(Kind::SetAttributes(asked)).expect("truncate");
+        self.bytes.retain(|place, _| *place < size);
+        self.size = size;
+    }
+
+    fn check(&self) {
+        let all = refusal(slices(&self.memory, self.ino, 0, u64::MAX, usize::MAX)).expect("read");
+        let mut bytes = BTreeMap::new();
+        for Slice { at, len, block, .. } in &all {
+            for place in *at..at + u64::from(*len) {
+                assert!(bytes.insert(place, self.blocks[block]).is_none(), "{place} twice");
+            }
+        }
+        assert_eq!(bytes, self.bytes);
+        let used: BTreeSet<u64> = all.iter().map(|slice| slice.block).collect();
+        let unused = refusal(garbage(&self.memory, 0, 0, i64::MAX, usize::MAX)).expect("list");
+        let unused: BTreeSet<u64> = unused.into_iter().collect();
+        assert!(used.is_disjoint(&unused));
+        // Each number is one of these, and only goes from the first to the last.
+        let reserved = refusal(reserved(&self.memory, 0, 0, usize::MAX)).expect("list");
+        let next = *reserved.last().expect("the first that nobody has reserved");
+        let all: Vec<u64> = reserved.into_iter().chain(used).chain(unused).collect();
+        assert_eq!(all.len() as u64, next + 1);
+        assert_eq!(BTreeSet::from_iter(all), (0..=next).collect());
+    }
+}
+
+#[derive(Clone, Debug)]
+enum Step {
+    Write(u64, u64, u8),
+    Resize(u64),
+    Compact(u64),
+}
+
+/// Around the edges of parts.
+fn place() -> impl Strategy<Value = u64> {
+    (0u64..3, 0u64..40).prop_map(|(part, near)| (part * CHUNK_SIZE + near).saturating_sub(20))
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    prop_oneof![
+        4 => (place(), 1u64..25, 1u8..).prop_map(|(at, len, value)| Step::Write(at, len, value)),
+        1 => place().prop_map(Step::Resize),
+        1 => (0u64..3).prop_map(Step::Compact),
+    ]
+}
+
+proptest! {
+    #[test]
+    fn the_last_write_counts_and_no_block_is_lost(steps in prop::collection::vec(step(), 1..80)) {
+        let mut file = File::new();
+        for step in steps {
+            match step {
+                Step::Write(at, len, value) => file.write(at, len, value),
+                Step::Resize(size) => file.resize(size),
+                Step::Compact(part) => file.compact(part),
+            }
+            file.check();
+        }
+    }
+}
+
+#[test]
+fn an_append_does_not_keep_a_file_in_many_pieces() {
+    let mut file = File::new();
+    file.write(0, 10, 7);
+    file.write(10, 10, 7);
+    file.compact_beside_an_append();
+    file.check();
+}
+
+#[test]
+fn a_file_in_many_pieces_is_due_from_when_it_rests_until_it_is_compacted() {
+    let mut file = File::new();
+    let due = |file: &File, later: i64| {
+        refusal(fragmented(&file.memory, file.memory.now_ns + later, 9)).expect("list")
+    };
+    (0..FRAGMENTED).for_each(|_| file.write(file.size, 10, 7));
+    assert_eq!(due(&file, QUIET_FOR_NS), []);
+    file.write(file.size, 10, 7);
+    assert_eq!(due(&file, QUIET_FOR_NS - 1), []);
+    let [before] = due(&file, QUIET_FOR_NS)[..] else { panic!("one") };
+    assert_eq!(before.ino, file.ino.0);
+    file.write(file.size, 10, 7);
+    file.memory.change(Kind::ForgetFragmented(before)).expect("forget");
+    let [again] = due(&file, QUIET_FOR_NS)[..] else { panic!("it was written meanwhile") };
+    file.compact(0);
+    file.memory.change(Kind::ForgetFragmented(again)).expect("forget");
+    assert_eq!(due(&file, QUIET_FOR_NS), []);
+    file.check();
+}
+
+#[test]
+fn an_uploaded_block_is_garbage_only_once_it_cannot_come_into_a_file() {
+    let mut file = File::new();
+    let reserved_for = RESERVED_FOR.as_nanos() as i64;
+    let blocks = [file.upload(1), file.upload(1)];
+    for (block, later, is_over) in [(blocks[0], reserved_for - 100, false), (blocks[1], 100, true)]
+    {
+        file.memory.now_ns += later;
+        file.memory.change(Kind::ReserveBlocks(ReserveBlocks {})).expect("reserve");
+        let unused = refusal(garbage(&file.memory, 0, 0, i64::MAX, usize::MAX)).expect("list");
+        let slices = vec![Slice { at: 0, len: 5, block, offset: 0 }];
+        let asked = WriteFile { ino: file.ino.0, slices, ..WriteFile::default() };
+        let is_refused = file.memory.change(Kind::Write(asked)).is_err();
+        assert_eq!((unused.contains(&block), is_refused), (is_over, is_over));
+    }
+}
+
+#[test]
+fn a_file_keeps_the_time_that_was_shown_unless_others_have_changed_it() {
+    let mut file = File::new();
+    let mut write = |before_ns, shown_ns| {
+        let block = file.upload(1);
+        let slices = vec![Slice { at: 0, len: 5, block, offset: 0 }];
+        let ino = file.ino.0;
+        let asked = WriteFile { ino, slices, if_size: None, shown_ns, before_ns };
+        let changed = file.memory.change(Kind::Write(asked)).expect("write").changed[0];
+        assert!(changed.changed_ns >= changed.modified_ns);
+        changed.modified_ns
+    };
+    let first = write(0, 0);
+    assert_eq!(write(first, first + 7), first + 7);
+    let later = write(first, first + 8);
+    assert!(![first, first + 7, first + 8].contains(&later), "{later} is another time");
+    let (late, hour) = (later + 9, 3_600_000_000_000);
+    assert!(write(later, later + hour) < late + hour / 2, "its clock is wrong");
+}
+
+#[test]
+fn only_blocks_that_the_session_reserved_come_into_files_and_only_once() {
+    let mut file = File::new();
+    let write = |file: &mut File, slices: &[(u64, u64)]| {
+        let slice = |(at, block): &(u64, u64)| Slice { at: *at, len: 5, block: *block, offset: 0 };
+        let asked = WriteFile {
+            ino: file.ino.0,
+            slices: slices.iter().map(slice).collect(),
+            ..WriteFile::default()
+        };
+        file.memory.change(Kind::Write(asked)).map(|answer| answer.changed[0].size)
+    };
+    assert_eq!(write(&mut file, &[(0, 3)]), Err(Errno::EINVAL), "not reserved");
+    let block = file.upload(1);
+    assert_eq!(write(&mut file, &[(CHUNK_SIZE - 1, block)]), Err(Errno::EINVAL), "across parts");
+    assert_eq!(write(&mut file, &[(0, block), (CHUNK_SIZE, block)]), Err(Errno::EINVAL), "in two");
+    assert_eq!(write(&mut file, &[(i64::MAX as u64, block)]), Err(Errno::EFBIG));
+    assert_eq!(write(&mut file, &[(0, block), (10, block)]), Ok(15));
+    assert_eq!(write(&mut file, &[(20, block)]), Err(Errno::EINVAL), "again");
+    file.resize(0);
+    let listed = |file: &File| refusal(garbage(&file.memory, 0, 0, i64::MAX, 10)).expect("list");
+    assert_eq!(listed(&file), [block]);
+    file.memory.change(Kind::ForgetBlocks(ForgetBlocks { blocks: vec![block] })).expect("deleted");
+    assert!(listed(&file).is_empty());
+}

@@ -1,0 +1,284 @@
+//! Directories that are delegated to a session.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use curve_types::Ino;
+use curve_wire::file::DELEGATED_INODES;
+use curve_wire::proto::{
+    Done, FileAnswer, FileChange, FileName, Inos, RemoveFile, RenameFile, SetQuota, SetXattr,
+    file_change::Kind,
+};
+
+use curve_metaserver::{Errno, KEPT_FOR_NS, Stop, attributes, list, stored_attributes};
+
+use proptest::prelude::*;
+
+use crate::tree::memory::{Memory, making};
+
+const FILE: u32 = libc::S_IFREG | 0o644;
+const DIRECTORY: u32 = libc::S_IFDIR | 0o755;
+const OTHER: u64 = 2;
+
+/// With a directory that is delegated, and the first number for what is made there.
+fn delegated() -> (Memory, Ino, u64) {
+    let mut memory = Memory::new();
+    let directory = memory.make(Ino::ROOT, "directory", DIRECTORY).expect("a new name");
+    let answer = memory.change(Kind::Delegate(directory.0)).expect("nobody has it");
+    (memory, directory, answer.first_inode)
+}
+
+/// What a session has done ahead, by the number that it has given it.
+fn done(number: u64, ino: u64, kind: Kind) -> FileChange {
+    let done = Some(Done { number, at_ns: 1_000_000 + number as i64, ino });
+    FileChange { done, ..kind.into() }
+}
+
+impl Memory {
+    fn tell(&mut self, number: u64, ino: u64, kind: Kind) -> Result<FileAnswer, Errno> {
+        self.change_all(vec![done(number, ino, kind)]).remove(0)
+    }
+
+    fn as_other<T>(&mut self, act: impl FnOnce(&mut Self) -> T) -> T {
+        let before = std::mem::replace(&mut self.session, OTHER);
+        let done = act(self);
+        self.session = before;
+        done
+    }
+}
+
+fn removed(directory: Ino, name: &'static str) -> Kind {
+    Kind::Unlink(RemoveFile { parent: directory.0, name: name.into() })
+}
+
+fn renamed(directory: Ino, name: &'static str, new_name: &'static str) -> Kind {
+    let (parent, new_parent) = (directory.0, directory.0);
+    let (name, new_name) = (name.into(), new_name.into());
+    Kind::Rename(RenameFile { parent, name, new_parent, new_name, ..RenameFile::default() })
+}
+
+fn rmdir(directory: Ino, name: &'static str) -> Kind {
+    Kind::Rmdir(RemoveFile { parent: directory.0, name: name.into() })
+}
+
+#[test]
+fn a_session_tells_what_it_has_made_and_removed() {
+    let (mut memory, directory, first) = delegated();
+    let below = Ino(first + 1);
+    let changes = [
+        (first, making(directory, "file", FILE)),
+        (below.0, making(directory, "below", DIRECTORY)),
+        (first + 2, making(below, "gone", DIRECTORY)),
+        (first + 2, rmdir(below, "gone")),
+    ];
+    for (number, (ino, kind)) in (1..).zip(changes) {
+        let told = memory.tell(number, ino, kind).expect("its directory").changed;
+        assert!(told.len() == 1 && told[0].ino == ino, "{told:?}");
+    }
+    let mut found = BTreeMap::new();
+    memory.walk(Ino::ROOT, "", &mut found);
+    assert_eq!(
+        found.keys().collect::<Vec<_>>(),
+        ["/directory", "/directory/below", "/directory/file"]
+    );
+    let file = attributes(&memory, Ino(first)).expect("it is there");
+    assert_eq!((file.links, file.modified_ns), (1, 1_000_001));
+    // What is made as usual gets none of these numbers.
+    let usual = memory.make(directory, "usual", FILE).expect("a new name");
+    assert_eq!(usual.0, first + DELEGATED_INODES);
+
+    let refused = [
+        (usual.0 + 1, making(directory, "of a number that nobody has got", FILE)),
+        (Ino::new(7, 1).0, making(directory, "of another partition", FILE)),
+        (first, making(directory, "of a number that is used", FILE)),
+        (first, Kind::GiveBack(directory.0)),
+    ];
+    for (number, (ino, kind)) in (10..).zip(refused) {
+        let answer = memory.tell(number, ino, kind.clone()).map(|_| ());
+        assert_eq!(answer, Err(Errno::EINVAL), "{kind:?}");
+    }
+}
+
+/// What a mount does in a directory that only it knows, as changes that it tells of later.
+fn changes_ahead(steps: &[(u8, u8, u8)], directory: Ino, first: u64) -> Vec<FileChange> {
+    const NAMES: [&str; 3] = ["a", "b", "c"];
+    let (mut names, mut next, mut changes) = (BTreeMap::new(), first, Vec::new());
+    for (what, one, other) in steps {
+        let [one, other] = [one, other].map(|name| NAMES[usize::from(*name)]);
+        let (ino, kind) = match (what, names.get(one).copied()) {
+            (0, None) => {
+                next += 1;
+                names.insert(one, next);
+                (next, making(directory, one, FILE))
+            }
+            (1, Some(ino)) => {
+                names.remove(one);
+                (ino, removed(directory, one))
+            }
+            (2, Some(ino)) if !names.contains_key(other) => {
+                names.remove(one);
+                names.insert(other, ino);
+                (ino, renamed(directory, one, other))
+            }
+            _ => continue,
+        };
+        changes.push(done(changes.len() as u64 + 1, ino, kind));
+    }
+    changes
+}
+
+proptest! {
+    /// A mount tells again what was not answered, and whoever goes on with it what was not forgotten.
+    #[test]
+    fn what_a_session_tells_again_is_done_once(
+        steps in prop::collection::vec((0..3u8, 0..3u8, 0..3u8), 1..40),
+        tellings in prop::collection::vec((0..40usize, 1..10usize), 0..20),
+    ) {
+        let (mut once, directory, first) = delegated();
+        let mut often = once.clone();
+        let changes = changes_ahead(&steps, directory, first);
+        for answer in once.change_all(changes.clone()) {
+            answer.expect("nobody else is there");
+        }
+        let mut known = 0;
+        for (from, count) in tellings.into_iter().chain([(0, changes.len())]) {
+            // Never more than the next ones.
+            let from = from.min(known);
+            let to = (from + count).min(changes.len());
+            if from < to {
+                for answer in often.change_all(changes[from..to].to_vec()) {
+                    answer.expect("nobody else is there");
+                }
+            }
+            known = known.max(to);
+        }
+        let names = |memory: &Memory| list(memory, directory, 0, 9).expect("its directory");
+        prop_assert_eq!(names(&once), names(&often));
+        let links = |memory: &Memory| changes.iter().map(|change| {
+            let ino = Ino(change.done.expect("it has one").ino);
+            attributes(memory, ino).expect("it is there").links
+        }).collect::<Vec<_>>();
+        prop_assert_eq!(links(&once), links(&often));
+    }
+}
+
+#[test]
+fn what_a_session_has_done_waits_in_order_for_a_directory() {
+    let (mut memory, directory, first) = delegated();
+    let own = memory.make(Ino::ROOT, "own", DIRECTORY).expect("a new name");
+    let changes = || {
+        let makes = [(own, "a"), (directory, "b"), (own, "c")].into_iter().zip(0..);
+        makes.map(|((at, name), n)| done(n + 1, first + n, making(at, name, FILE))).collect()
+    };
+    memory.change(Kind::GiveBack(directory.0)).expect("it has it");
+    memory.as_other(|memory| memory.change(Kind::Delegate(directory.0)).expect("nobody has it"));
+    let answers: Vec<_> = memory.change_all(changes()).into_iter().map(|a| a.map(|_| ())).collect();
+    assert_eq!(answers, [Ok(()), Err(Errno::EBUSY), Err(Errno::EBUSY)]);
+    memory.as_other(|memory| memory.change(Kind::GiveBack(directory.0)).expect("it has it"));
+    memory.change_all(changes()).into_iter().for_each(|answer| drop(answer.expect("it is free")));
+    let count = |directory| list(&memory, directory, 0, 9).expect("nobody has it").len();
+    assert_eq!((count(own), count(directory)), (2, 1));
+}
+
+#[test]
+fn others_know_and_change_nothing_of_it_before_it_is_given_back() {
+    let (mut memory, directory, first) = delegated();
+    memory.tell(1, first, making(directory, "below", DIRECTORY)).expect("its directory");
+    memory.as_other(|memory| {
+        let is_refused =
+            |ino| matches!(attributes(memory, ino), Err(Stop::Delegated(of)) if of == ino);
+        assert!(is_refused(directory) && is_refused(Ino(first)));
+        assert!(matches!(list(memory, directory, 0, 9), Err(Stop::Delegated(_))));
+        assert_eq!(list(memory, Ino::ROOT, 0, 9).expect("nobody has the root").len(), 1);
+        assert_eq!(stored_attributes(memory, directory).expect("what is known").size, 1);
+        assert_eq!(memory.make(directory, "other", FILE), Err(Errno::EBUSY));
+        assert_eq!(memory.change(Kind::Delegate(directory.0)).map(|_| ()), Err(Errno::EBUSY));
+        // It has not got it.
+        memory.change(Kind::GiveBack(directory.0)).expect("nothing to do");
+        assert!(attributes(memory, directory).is_err());
+    });
+    memory.change(Kind::GiveBack(directory.0)).expect("it has it");
+    memory.as_other(|memory| {
+        assert_eq!(memory.look_up(directory, "below"), Ok(Ino(first)));
+        memory.make(directory, "other", FILE).expect("nobody has it");
+        assert!(attributes(memory, Ino(first)).is_err(), "this was not given back");
+    });
+    // One that was silent for long says what it has done before: nothing is in its way.
+    memory.tell(2, first + 1, making(directory, "late", FILE)).expect("there is no such name");
+    for refused in [Errno::EEXIST, Errno::ESTALE] {
+        let taken = memory.tell(3, first + 2, making(directory, "other", FILE));
+        assert_eq!(taken.map(|_| ()), Err(refused), "it stays so if it is told again");
+    }
+    // The name of what it has removed or renamed is another file's by now.
+    memory.as_other(|memory| {
+        memory.make(directory, "new", FILE).expect("a new name");
+        memory.change(renamed(directory, "new", "late")).expect("its file");
+    });
+    for (number, kind) in [(4, removed(directory, "late")), (5, renamed(directory, "late", "mine"))]
+    {
+        assert_eq!(memory.tell(number, first + 1, kind).map(|_| ()), Err(Errno::ESTALE));
+    }
+    memory.look_up(directory, "late").expect("it was synced");
+}
+
+#[test]
+fn it_is_taken_only_from_the_session_that_is_silent() {
+    let (mut memory, directory, _) = delegated();
+    let give_back = |silent| FileChange { silent, ..Kind::GiveBack(directory.0).into() };
+    memory.as_other(|memory| {
+        memory.change(give_back(3)).expect("nothing to do");
+        assert!(attributes(memory, directory).is_err());
+        memory.change(give_back(1)).expect("taken");
+        memory.change(Kind::Delegate(directory.0)).expect("nobody has it");
+    });
+    assert!(matches!(attributes(&memory, directory), Err(Stop::Delegated(_))));
+}
+
+#[test]
+fn whoever_exceeds_a_limit_that_is_set_later_is_told() {
+    let (mut memory, directory, first) = delegated();
+    let limit = SetQuota { ino: Ino::ROOT.0, inodes_max: 2, ..SetQuota::default() };
+    memory.change(Kind::SetQuota(limit)).expect("there is less");
+    for (number, exceeds) in [(1, false), (2, true)] {
+        let name = if exceeds { "b" } else { "a" };
+        let told = memory.tell(number, first + number, making(directory, name, FILE));
+        assert_eq!(told.expect("it is there").exceeds_quota, exceeds);
+    }
+    assert_eq!(memory.make(directory, "c", FILE), Err(Errno::EDQUOT));
+}
+
+#[test]
+fn none_is_delegated_where_files_inherit_much_or_may_be_too_many() {
+    let mut memory = Memory::new();
+    let [limited, listed] =
+        ["limited", "listed"].map(|name| memory.make(Ino::ROOT, name, DIRECTORY).expect("made"));
+    let limit = SetQuota { ino: limited.0, inodes_max: 10, ..SetQuota::default() };
+    memory.change(Kind::SetQuota(limit)).expect("it is empty");
+    let (name, value) = (Bytes::from_static(b"user.name"), Bytes::from_static(b"value"));
+    let xattr = SetXattr { ino: listed.0, name: name.clone(), value, ..SetXattr::default() };
+    memory.change(Kind::SetXattr(xattr)).expect("set");
+    let file = memory.make(Ino::ROOT, "file", FILE).expect("made");
+    let ask = |memory: &mut Memory, ino: Ino| memory.change(Kind::Delegate(ino.0)).map(|_| ());
+    assert_eq!(ask(&mut memory, limited), Err(Errno::EOPNOTSUPP));
+    assert_eq!(ask(&mut memory, listed), Err(Errno::EOPNOTSUPP));
+    assert_eq!(ask(&mut memory, file), Err(Errno::ENOTDIR));
+    memory.change(Kind::RemoveXattr(FileName { ino: listed.0, name })).expect("removed");
+    assert_eq!(ask(&mut memory, listed), Ok(()));
+}
+
+#[test]
+fn what_is_in_a_removed_directory_goes_without_asking_who_has_it() {
+    let (mut memory, directory, first) = delegated();
+    memory.tell(1, first, making(directory, "below", DIRECTORY)).expect("its directory");
+    memory.change(Kind::GiveBack(directory.0)).expect("it has it");
+    memory.as_other(|memory| {
+        let tree = RemoveFile { parent: Ino::ROOT.0, name: "directory".into() };
+        memory.change(Kind::RemoveTree(tree)).expect("nobody has it");
+        for ino in [directory.0, first] {
+            memory.now_ns += KEPT_FOR_NS;
+            let due = Inos { inos: vec![ino] };
+            memory.change(Kind::DeleteUnnamed(due)).expect("nobody has them open");
+            assert!(matches!(attributes(memory, Ino(ino)), Err(Stop::Refused(Errno::ESTALE))));
+        }
+    });
+}

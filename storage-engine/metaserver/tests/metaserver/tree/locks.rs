@@ -1,0 +1,151 @@
+//! Locks exclude each other as in Linux, and go on when whoever had them is gone.
+
+use std::collections::BTreeMap;
+
+use curve_metaserver::{Errno, FORGOTTEN_AFTER_NS, LOST_AFTER_NS, blocker};
+use curve_types::Ino;
+use curve_wire::proto::{KeepLocks, LockFile, file_change::Kind};
+use proptest::prelude::*;
+
+use crate::tree::memory::{Memory, refusal};
+
+const LEN: u64 = 12;
+
+/// What each owner, by session and number, has of each byte: whether exclusively.
+type Model = BTreeMap<(u64, u64), [Option<bool>; LEN as usize]>;
+
+#[derive(Clone, Debug)]
+struct Step {
+    session: u64,
+    owner: u64,
+    range: std::ops::RangeInclusive<u64>,
+    exclusive: bool,
+    release: bool,
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    let range = (0..LEN, 0..LEN).prop_map(|(a, b)| a.min(b)..=a.max(b));
+    (1u64..3, 1u64..3, range, any::<bool>(), prop::bool::weighted(0.3)).prop_map(
+        |(session, owner, range, exclusive, release)| Step {
+            session,
+            owner,
+            range,
+            exclusive,
+            release,
+        },
+    )
+}
+
+fn conflicts(model: &Model, step: &Step) -> bool {
+    let others = model.iter().filter(|(owner, _)| **owner != (step.session, step.owner));
+    let mut held = others.flat_map(|(_, bytes)| step.range.clone().map(|at| bytes[at as usize]));
+    held.any(|held| held.is_some_and(|exclusive| exclusive || step.exclusive))
+}
+
+fn asked(ino: Ino, step: &Step) -> LockFile {
+    let Step { owner, exclusive, release, .. } = *step;
+    let (first, last) = (*step.range.start(), *step.range.end());
+    LockFile { ino: ino.0, owner, first, last, exclusive, release, ..LockFile::default() }
+}
+
+proptest! {
+    #[test]
+    fn ranges_exclude_each_other_byte_by_byte(steps in prop::collection::vec(step(), 1..60)) {
+        let mut memory = Memory::new();
+        let ino = memory.make(Ino::ROOT, "file", libc::S_IFREG | 0o644).expect("make");
+        let mut model = Model::new();
+        for step in &steps {
+            memory.session = step.session;
+            let in_the_way = conflicts(&model, step);
+            let found = blocker(&memory, memory.now_ns, step.session, &asked(ino, step));
+            prop_assert_eq!(refusal(found).expect("look").is_some(), in_the_way);
+            let done = memory.change(Kind::Lock(asked(ino, step))).map(|_| ());
+            if in_the_way && !step.release {
+                prop_assert_eq!(done, Err(Errno::EAGAIN));
+                continue;
+            }
+            prop_assert_eq!(done, Ok(()));
+            let held = model.entry((step.session, step.owner)).or_default();
+            for at in step.range.clone() {
+                held[at as usize] = (!step.release).then_some(step.exclusive);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_session_that_is_silent_loses_its_locks_and_changes_nothing_more() {
+    let mut memory = Memory::new();
+    let ino = memory.make(Ino::ROOT, "file", libc::S_IFREG | 0o644).expect("make");
+    let whole = LockFile {
+        ino: ino.0,
+        last: i64::MAX as u64,
+        whole: true,
+        exclusive: true,
+        ..LockFile::default()
+    };
+    let lock = |memory: &mut Memory, session| {
+        memory.session = session;
+        memory.change(Kind::Lock(whole)).map(|_| ())
+    };
+    assert_eq!(lock(&mut memory, 1), Ok(()));
+    // The other kind is another matter.
+    memory.session = 2;
+    let range = LockFile { whole: false, ..whole };
+    memory.change(Kind::Lock(range)).expect("nobody has a range");
+
+    memory.now_ns += LOST_AFTER_NS - 10;
+    assert_eq!(lock(&mut memory, 2), Err(Errno::EAGAIN));
+    memory.session = 1;
+    memory.change(Kind::KeepLocks(KeepLocks {})).expect("alive");
+    memory.now_ns += LOST_AFTER_NS - 10;
+    assert_eq!(lock(&mut memory, 2), Err(Errno::EAGAIN), "it was heard of");
+
+    memory.now_ns += 10;
+    assert_eq!(lock(&mut memory, 2), Ok(()));
+    memory.session = 1;
+    let late = memory.make(Ino::ROOT, "late", libc::S_IFREG | 0o644);
+    assert_eq!(late, Err(Errno::ESTALE));
+    assert_eq!(lock(&mut memory, 1), Err(Errno::ESTALE));
+    assert_eq!(lock(&mut memory, 3), Err(Errno::EAGAIN));
+}
+
+/// Each is in nobody's way, so that nobody takes them one by one.
+#[test]
+fn shared_locks_of_mounts_that_died_do_not_lock_others_out() {
+    let mut memory = Memory::new();
+    let ino = memory.make(Ino::ROOT, "file", libc::S_IFREG | 0o644).expect("make");
+    let shared = |owner| {
+        Kind::Lock(LockFile {
+            ino: ino.0,
+            owner,
+            last: u64::MAX,
+            whole: true,
+            ..Default::default()
+        })
+    };
+    memory.session = 1;
+    (0..1024).for_each(|owner| drop(memory.change(shared(owner)).expect("lock")));
+    memory.session = 2;
+    assert_eq!(memory.change(shared(0)).map(drop), Err(Errno::ENOLCK));
+    memory.now_ns += LOST_AFTER_NS;
+    assert_eq!(memory.change(shared(0)).map(drop), Err(Errno::ENOLCK), "it may only be cut off");
+    memory.now_ns += FORGOTTEN_AFTER_NS;
+    memory.change(shared(0)).expect("they are gone");
+    memory.session = 1;
+    assert_eq!(memory.change(shared(0)).map(drop), Err(Errno::ESTALE), "it may not have noticed");
+}
+
+/// The metaservers may have been away for longer than a session may be silent.
+#[test]
+fn no_mount_takes_a_lock_from_itself() {
+    let mut memory = Memory::new();
+    let ino = memory.make(Ino::ROOT, "file", libc::S_IFREG | 0o644).expect("make");
+    let exclusive = |owner| {
+        let all = LockFile { ino: ino.0, owner, last: u64::MAX, ..Default::default() };
+        Kind::Lock(LockFile { whole: true, exclusive: true, ..all })
+    };
+    memory.change(exclusive(1)).expect("lock");
+    memory.now_ns += LOST_AFTER_NS;
+    assert_eq!(memory.change(exclusive(2)).map(drop), Err(Errno::EAGAIN));
+}

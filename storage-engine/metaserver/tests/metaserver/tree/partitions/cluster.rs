@@ -1,0 +1,178 @@
+//! Several partitions in memory, and mounts that carry messages between them one at a time.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use curve_metaserver::{Errno, KEPT_FOR_NS, Key, quota_share, unfinished, unnamed};
+use curve_types::Ino;
+use curve_wire::proto::{
+    FileAnswer, FileChange, FileRecord, Inos, IntentRecords, MakeFile, file_change::Kind,
+};
+
+use crate::tree::memory::{Memory, done, making};
+
+pub const PARTITIONS: u16 = 3;
+
+#[derive(Clone)]
+pub struct Cluster(pub Vec<Memory>);
+
+/// A change under way.
+pub struct Errand {
+    session: u64,
+    coordinator: u16,
+    change: FileChange,
+    holders: BTreeSet<u16>,
+    /// What is sent next, and where; None for the change itself.
+    next: VecDeque<(u16, Option<Kind>)>,
+}
+
+fn of(partition: u16, intent: u64, records: &[FileRecord]) -> IntentRecords {
+    let own = records.iter().filter(|record| Ino(record.ino).partition() == partition);
+    IntentRecords { intent, records: own.cloned().collect() }
+}
+
+impl Errand {
+    pub fn new(session: u64, at: Ino, kind: Kind) -> Self {
+        let change = FileChange { partitions: PARTITIONS.into(), ..kind.into() };
+        let (coordinator, holders) = (at.partition(), BTreeSet::new());
+        Self { session, coordinator, change, holders, next: [(coordinator, None)].into() }
+    }
+
+    /// Of somebody who has found an intent in a partition.
+    pub fn settling(intent: u64, found_in: u16) -> Self {
+        let mut errand = Self::new(9, Ino(intent), Kind::Settle(intent));
+        (errand.change.intent, errand.holders) = (intent, [found_in].into());
+        errand
+    }
+
+    pub fn is_over(&self) -> bool {
+        self.next.is_empty()
+    }
+
+    /// Sends one message. Returns the answer if the change was made or refused by it.
+    pub fn step(&mut self, cluster: &mut Cluster) -> Option<FileAnswer> {
+        let (partition, kind) = self.next.pop_front()?;
+        let memory = &mut cluster.0[usize::from(partition)];
+        memory.session = self.session;
+        let mut answer = memory.carry_out(kind.clone().map_or(self.change.clone(), Into::into));
+        match kind {
+            _ if answer.is_put_off() => self.end(&[]),
+            Some(kind) => {
+                assert_eq!(answer.errno, 0, "{kind:?}");
+                self.holders.insert(partition);
+                self.change.borrowed.extend(answer.records);
+            }
+            None if answer.intent == 0 => {
+                self.end(&answer.records);
+                return Some(answer);
+            }
+            None => {
+                self.change.intent = answer.intent;
+                answer
+                    .needs
+                    .retain(|need| self.change.borrowed.iter().all(|has| has.key != need.key));
+                assert!(!answer.needs.is_empty());
+                let needs =
+                    (0..PARTITIONS).map(|other| (other, of(other, answer.intent, &answer.needs)));
+                let needs = needs.filter(|(_, needs)| !needs.records.is_empty());
+                self.next = needs.map(|(other, needs)| (other, Some(Kind::Hold(needs)))).collect();
+                self.next.push_back((self.coordinator, None));
+            }
+        }
+        None
+    }
+
+    fn end(&mut self, decided: &[FileRecord]) {
+        let intent = self.change.intent;
+        self.holders.extend(decided.iter().map(|record| Ino(record.ino).partition()));
+        let release = |holder: &u16| (*holder, Some(Kind::Release(of(*holder, intent, decided))));
+        self.next = self.holders.iter().map(release).collect();
+        self.next
+            .extend((intent != 0).then_some((self.coordinator, Some(Kind::ForgetIntent(intent)))));
+    }
+
+    pub fn finish(&mut self, cluster: &mut Cluster) -> Option<FileAnswer> {
+        let mut answer = None;
+        while !self.is_over() {
+            answer = self.step(cluster).or(answer);
+        }
+        answer
+    }
+}
+
+/// Of a directory that may go to a partition.
+pub fn placing(parent: Ino, name: &str, partition: u16) -> Kind {
+    let Kind::Make(asked) = making(parent, name, libc::S_IFDIR) else { unreachable!("it makes") };
+    Kind::Make(MakeFile { partition: Some(partition.into()), ..asked })
+}
+
+impl Cluster {
+    pub fn new() -> Self {
+        Self([Memory::new()].into_iter().chain((1..PARTITIONS).map(Memory::empty)).collect())
+    }
+
+    pub fn at(&self, ino: Ino) -> &Memory {
+        &self.0[usize::from(ino.partition())]
+    }
+
+    pub fn change_as(&mut self, session: u64, at: Ino, kind: Kind) -> Result<FileAnswer, Errno> {
+        done(Errand::new(session, at, kind).finish(self).expect("nobody is in its way"))
+    }
+
+    pub fn change(&mut self, at: Ino, kind: Kind) -> FileAnswer {
+        self.change_as(1, at, kind).expect("it is right")
+    }
+
+    pub fn make(&mut self, at: Ino, kind: Kind) -> Ino {
+        Ino(self.change(at, kind).changed[0].ino)
+    }
+
+    /// With the partitions that they are found in.
+    pub fn unfinished(&self) -> Vec<(u64, u16)> {
+        let found = self.0.iter().map(|memory| unfinished(memory, i64::MAX).expect("read"));
+        found
+            .zip(0..)
+            .flat_map(|(all, at)| all.into_iter().map(move |intent| (intent, at)))
+            .collect()
+    }
+
+    pub fn settle_all(&mut self) {
+        for (intent, found_in) in self.unfinished() {
+            Errand::settling(intent, found_in).finish(self);
+        }
+        assert_eq!(self.count(|key| matches!(key, Key::Intent(..) | Key::Holds(_))), 0);
+    }
+
+    pub fn pass(&mut self, time_ns: i64) {
+        self.0.iter_mut().for_each(|memory| memory.now_ns += time_ns);
+    }
+
+    pub fn delete_unnamed(&mut self) {
+        while self.count(|key| matches!(key, Key::Unnamed(..))) > 0 {
+            self.pass(KEPT_FOR_NS);
+            for at in (0..PARTITIONS).map(|partition| Ino::new(partition, 0)) {
+                let found = unnamed(self.at(at), at.partition(), 0, 0);
+                let inos = found.map(|file| file.expect("read").ino).collect();
+                self.change(at, Kind::DeleteUnnamed(Inos { inos }));
+            }
+        }
+    }
+
+    pub fn count(&self, is_wanted: fn(&&Key) -> bool) -> usize {
+        self.0.iter().flat_map(|memory| memory.records.keys()).filter(is_wanted).count()
+    }
+
+    /// Bytes and inodes that count towards a directory's quota.
+    pub fn used(&self, directory: Ino) -> (i64, i64) {
+        let shares =
+            self.0.iter().filter_map(|memory| quota_share(memory, directory).expect("read"));
+        shares.fold((0, 0), |sum, share| (sum.0 + share.bytes, sum.1 + share.inodes))
+    }
+
+    /// All paths, once every count was found to be right.
+    pub fn paths(&self) -> Vec<(String, (u32, u64))> {
+        let (mut all, mut found) = (Memory::empty(0), Default::default());
+        all.records = self.0.iter().flat_map(|memory| memory.records.clone()).collect();
+        all.walk(Ino::ROOT, "", &mut found);
+        found.into_iter().collect()
+    }
+}

@@ -1,0 +1,197 @@
+//! Quotas count what is below a directory, whatever is done there.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use curve_metaserver::{Errno, KEPT_FOR_NS, attributes, list, unnamed};
+use curve_types::Ino;
+use curve_wire::proto::{
+    FileQuota, Inos, LinkFile, RemoveFile, RenameFile, SetAttributes, SetQuota, file_change::Kind,
+};
+use proptest::prelude::*;
+
+use crate::tree::memory::{Memory, refusal};
+
+fn set(memory: &mut Memory, ino: Ino, bytes_max: u64, inodes_max: u64) -> Result<(), Errno> {
+    memory.change(Kind::SetQuota(SetQuota { ino: ino.0, bytes_max, inodes_max })).map(drop)
+}
+
+fn resize(memory: &mut Memory, ino: Ino, size: u64) -> Result<(), Errno> {
+    let asked = SetAttributes { ino: ino.0, size: Some(size), ..SetAttributes::default() };
+    memory.change(Kind::SetAttributes(asked)).map(drop)
+}
+
+fn quota(memory: &Memory, ino: Ino) -> FileQuota {
+    memory.quota(ino)
+}
+
+#[test]
+fn a_tree_grows_as_far_as_its_quota_and_no_further() {
+    let mut memory = Memory::new();
+    let outer = memory.make(Ino::ROOT, "outer", libc::S_IFDIR).expect("make");
+    set(&mut memory, outer, 1000, 4).expect("it is empty");
+    let inner = memory.make(outer, "inner", libc::S_IFDIR).expect("make");
+    set(&mut memory, inner, 0, 0).expect("it is empty");
+    let file = memory.make(inner, "file", libc::S_IFREG).expect("make");
+    resize(&mut memory, file, 1000).expect("it fits");
+    assert_eq!(resize(&mut memory, file, 1001), Err(Errno::EDQUOT));
+    let rest = FileQuota { ino: inner.0, bytes: 1000, inodes: 1, ..FileQuota::default() };
+    assert_eq!(quota(&memory, file), rest);
+    for name in ["a", "b"] {
+        memory.make(outer, name, libc::S_IFIFO).expect("make");
+    }
+    assert_eq!(memory.make(inner, "c", libc::S_IFREG), Err(Errno::EDQUOT));
+
+    assert_eq!(set(&mut memory, outer, 999, 0), Err(Errno::EDQUOT), "there is more");
+    let plain = memory.make(Ino::ROOT, "plain", libc::S_IFDIR).expect("make");
+    memory.make(plain, "file", libc::S_IFREG).expect("make");
+    assert_eq!(set(&mut memory, plain, 0, 0), Err(Errno::ENOTEMPTY), "nobody has counted");
+    assert_eq!((quota(&memory, plain).ino, quota(&memory, plain).bytes), (Ino::ROOT.0, 1000));
+    let asked = LinkFile { ino: file.0, new_parent: outer.0, new_name: "link".into() };
+    assert_eq!(memory.change(Kind::Link(asked)), Err(Errno::EXDEV));
+
+    let tree = |parent: Ino, name: &'static str| {
+        Kind::RemoveTree(RemoveFile { parent: parent.0, name: name.into() })
+    };
+    memory.change(tree(outer, "inner")).expect("remove");
+    assert_eq!((quota(&memory, outer).bytes, quota(&memory, outer).inodes), (0, 2));
+    assert_eq!(memory.change(tree(outer, "a")), Err(Errno::ENOTDIR));
+}
+
+#[test]
+fn what_a_file_grows_by_without_a_name_counts_until_it_is_deleted() {
+    let mut memory = Memory::new();
+    let directory = memory.make(Ino::ROOT, "directory", libc::S_IFDIR).expect("make");
+    set(&mut memory, directory, 1000, 0).expect("it is empty");
+    let file = memory.make(directory, "file", libc::S_IFREG).expect("make");
+    resize(&mut memory, file, 600).expect("it fits");
+    let removed = RemoveFile { parent: directory.0, name: "file".into() };
+    memory.change(Kind::Unlink(removed)).expect("remove");
+    assert_eq!((quota(&memory, directory).bytes, quota(&memory, directory).inodes), (0, 0));
+
+    resize(&mut memory, file, 1600).expect("it fits");
+    assert_eq!(resize(&mut memory, file, 1601), Err(Errno::EDQUOT));
+    resize(&mut memory, file, 100).expect("less");
+    assert_eq!(quota(&memory, directory).bytes, 0);
+    resize(&mut memory, file, 900).expect("it fits");
+    assert_eq!(quota(&memory, directory).bytes, 300);
+    memory.now_ns += KEPT_FOR_NS;
+    assert!(collect(&mut memory) && !collect(&mut memory));
+    assert_eq!(quota(&memory, directory).bytes, 0);
+}
+
+#[derive(Clone, Debug)]
+enum Step {
+    Make(usize, u8, bool),
+    Quota(usize),
+    Resize(usize, u8, u64),
+    Link(usize, u8, usize, u8),
+    Rename(usize, u8, usize, u8, bool),
+    Unlink(usize, u8),
+    RemoveTree(usize, u8),
+    Collect,
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    let (dir, name) = (0..6usize, 0..4u8);
+    let place = (dir.clone(), name);
+    prop_oneof![
+        4 => (place.clone(), any::<bool>()).prop_map(|((d, n), is)| Step::Make(d, n, is)),
+        1 => dir.prop_map(Step::Quota),
+        3 => (place.clone(), 0..1000u64).prop_map(|((d, n), size)| Step::Resize(d, n, size)),
+        1 => (place.clone(), place.clone()).prop_map(|((d, n), (e, m))| Step::Link(d, n, e, m)),
+        3 => (place.clone(), place.clone(), any::<bool>())
+            .prop_map(|((d, n), (e, m), swap)| Step::Rename(d, n, e, m, swap)),
+        1 => place.clone().prop_map(|(d, n)| Step::Unlink(d, n)),
+        1 => place.prop_map(|(d, n)| Step::RemoveTree(d, n)),
+        1 => Just(Step::Collect),
+    ]
+}
+
+/// What is refused changes nothing, so nobody looks.
+fn take(memory: &mut Memory, directories: &mut Vec<Ino>, step: Step) {
+    let at = |directory: usize| directories[directory % directories.len()];
+    let name = |name: u8| Bytes::from(vec![b'a' + name]);
+    let text = |name: u8| char::from(b'a' + name).to_string();
+    let removed = |parent: usize, n: u8| RemoveFile { parent: at(parent).0, name: name(n) };
+    match step {
+        Step::Make(parent, n, is_directory) => {
+            let mode = if is_directory { libc::S_IFDIR } else { libc::S_IFREG };
+            let made = memory.make(at(parent), &text(n), mode);
+            directories.extend(made.ok().filter(|_| is_directory));
+        }
+        Step::Quota(directory) => drop(set(memory, at(directory), 0, 0)),
+        Step::Resize(parent, n, size) => {
+            if let Ok(ino) = memory.look_up(at(parent), &text(n)) {
+                let _ = resize(memory, ino, size);
+            }
+        }
+        Step::Link(parent, n, new_parent, new_name) => {
+            if let Ok(Ino(ino)) = memory.look_up(at(parent), &text(n)) {
+                let (new_parent, new_name) = (at(new_parent).0, name(new_name));
+                let _ = memory.change(Kind::Link(LinkFile { ino, new_parent, new_name }));
+            }
+        }
+        Step::Rename(parent, n, new_parent, new_name, exchange) => {
+            let _ = memory.change(Kind::Rename(RenameFile {
+                parent: at(parent).0,
+                name: name(n),
+                new_parent: at(new_parent).0,
+                new_name: name(new_name),
+                exchange,
+                no_replace: false,
+            }));
+        }
+        Step::Unlink(parent, n) => drop(memory.change(Kind::Unlink(removed(parent, n)))),
+        Step::RemoveTree(parent, n) => drop(memory.change(Kind::RemoveTree(removed(parent, n)))),
+        Step::Collect => drop(collect(memory)),
+    }
+}
+
+/// Deletes some of what nobody needs; returns whether there was any.
+fn collect(memory: &mut Memory) -> bool {
+    let found = refusal(unnamed(memory, 0, 0, memory.now_ns).collect::<Result<Vec<_>, _>>());
+    let found = found.expect("list");
+    let inos: Vec<u64> = found.iter().filter(|file| file.is_due).map(|file| file.ino).collect();
+    let is_due = !inos.is_empty();
+    memory.change(Kind::DeleteUnnamed(Inos { inos })).expect("delete");
+    is_due
+}
+
+/// Sizes of what is below a directory, by inode.
+fn below(memory: &Memory, directory: Ino, found: &mut BTreeMap<u64, u64>) {
+    for entry in refusal(list(memory, directory, 0, 100)).expect("list") {
+        let attributes = refusal(attributes(memory, Ino(entry.ino))).expect("it is there");
+        let is_directory = entry.mode == libc::S_IFDIR;
+        found.insert(entry.ino, if is_directory { 0 } else { attributes.size });
+        if is_directory {
+            below(memory, Ino(entry.ino), found);
+        }
+    }
+}
+
+proptest! {
+    #[test]
+    fn a_quota_counts_what_is_there(steps in prop::collection::vec(step(), 1..80)) {
+        let mut memory = Memory::new();
+        let mut directories = vec![Ino::ROOT];
+        for step in steps {
+            take(&mut memory, &mut directories, step);
+        }
+        // What is in a removed directory counts until it is gone.
+        while collect(&mut memory) {}
+        for directory in directories {
+            let links = refusal(attributes(&memory, directory)).map_or(0, |found| found.links);
+            // Others count where they lie.
+            let own = memory.records.contains_key(&curve_metaserver::Key::Quota(directory));
+            if links == 0 || !own {
+                continue;
+            }
+            let mut found = BTreeMap::new();
+            below(&memory, directory, &mut found);
+            let counted = quota(&memory, directory);
+            let there = (found.values().sum::<u64>(), found.len() as u64);
+            prop_assert_eq!((counted.bytes, counted.inodes), there);
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! What was removed stays for those who have it open, and then goes with all that it held.
+
+use curve_metaserver::{Errno, KEPT_FOR_NS, attributes, garbage, unnamed};
+use curve_types::{CHUNK_SIZE, Ino};
+use curve_wire::proto::{Inos, LinkFile, RemoveFile, UnnamedFile, file_change::Kind};
+
+use crate::tree::content::File;
+use crate::tree::memory::{Memory, refusal};
+
+fn listed(memory: &Memory) -> Vec<UnnamedFile> {
+    refusal(unnamed(memory, 0, 0, memory.now_ns).collect()).expect("list")
+}
+
+#[test]
+fn a_removed_file_stays_while_it_is_open_and_then_goes_with_its_blocks() {
+    let mut file = File::new();
+    // More blocks than one change may free.
+    let parts = 1500;
+    (0..parts).for_each(|part| file.write(part * CHUNK_SIZE, 1, 1));
+    let File { mut memory, ino, .. } = file;
+    let removed = RemoveFile { parent: Ino::ROOT.0, name: "file".into() };
+    memory.change(Kind::Unlink(removed)).expect("remove");
+    let inos = || Inos { inos: vec![ino.0] };
+    let delete = |memory: &mut Memory| memory.change(Kind::DeleteUnnamed(inos())).expect("delete");
+    let found = |memory: &Memory| refusal(attributes(memory, ino)).map(|found| found.links);
+
+    memory.now_ns += KEPT_FOR_NS - 10;
+    assert_eq!(listed(&memory), [UnnamedFile { ino: ino.0, is_due: false }]);
+    memory.change(Kind::KeepUnnamed(inos())).expect("keep");
+    memory.now_ns += KEPT_FOR_NS - 10;
+    delete(&mut memory);
+    assert_eq!(found(&memory), Ok(0), "it was open lately");
+
+    memory.now_ns += 10;
+    assert_eq!(listed(&memory), [UnnamedFile { ino: ino.0, is_due: true }]);
+    delete(&mut memory);
+    assert_eq!(found(&memory), Ok(0), "some of it is left");
+    memory.change(Kind::KeepUnnamed(inos())).expect("too late");
+    delete(&mut memory);
+    assert_eq!(found(&memory), Err(Errno::ESTALE));
+    assert_eq!(listed(&memory), []);
+    memory.change(Kind::KeepUnnamed(inos())).expect("too late");
+    assert_eq!(listed(&memory), []);
+    let unused = refusal(garbage(&memory, 0, 0, i64::MAX, usize::MAX)).expect("list");
+    assert_eq!(unused.len() as u64, parts);
+}
+
+#[test]
+fn a_file_that_begins_without_a_name_can_get_one_unless_it_has_had_one() {
+    let mut memory = Memory::new();
+    let ino = memory.make(Ino::ROOT, "", libc::S_IFREG | 0o600).expect("make");
+    let links = |memory: &Memory| refusal(attributes(memory, ino)).map(|found| found.links);
+    assert_eq!((links(&memory), listed(&memory).len()), (Ok(0), 1));
+    assert_eq!(refusal(attributes(&memory, Ino::ROOT)).expect("the root").size, 0);
+    assert_eq!(memory.make(Ino::ROOT, "", libc::S_IFDIR), Err(Errno::ENOENT));
+
+    memory.change(Kind::KeepUnnamed(Inos { inos: vec![ino.0] })).expect("keep");
+    let link = || LinkFile { ino: ino.0, new_parent: Ino::ROOT.0, new_name: "file".into() };
+    memory.change(Kind::Link(link())).expect("link");
+    assert_eq!(memory.look_up(Ino::ROOT, "file"), Ok(ino));
+    assert_eq!((links(&memory), listed(&memory)), (Ok(1), vec![]));
+
+    let removed = RemoveFile { parent: Ino::ROOT.0, name: "file".into() };
+    memory.change(Kind::Unlink(removed)).expect("remove");
+    assert_eq!(memory.change(Kind::Link(link())).map(drop), Err(Errno::ENOENT));
+}

@@ -1,0 +1,21 @@
+//! Integration tests of the store, through its public interface.
+
+mod basics;
+mod block_device;
+mod chunks_model;
+mod copies;
+mod crash;
+mod damage;
+mod device;
+mod limits;
+mod log_device;
+mod payload;
+mod planted;
+mod reads;
+mod repair;
+mod rig;
+mod seeds;
+mod split;
+mod tables;
+mod touch;
+mod trim;
