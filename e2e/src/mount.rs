@@ -1,7 +1,8 @@
 //! A file system of a playground, mounted by a process of its own.
 
 use std::path::PathBuf;
-use std::process::Child;
+use std::process::{Child, ExitStatus};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use curve_client::{AttachOptions, Files, MdsClient, VolumeBy, VolumeOptions};
@@ -12,6 +13,10 @@ use nix::unistd::Pid;
 use xtask::mount;
 
 use crate::playground::{Playground, binary};
+use crate::wait;
+
+/// Longer than a mount waits for servers that do not answer.
+const EXITS_WITHIN: Duration = Duration::from_secs(90);
 
 /// `curve fs mount`.
 pub struct Mount {
@@ -38,10 +43,17 @@ impl Mount {
         Pid::from_raw(self.process.id() as i32)
     }
 
-    pub fn unmount(mut self) -> Result<()> {
+    pub fn unmount(self) -> Result<()> {
         kill(self.pid(), Signal::SIGTERM)?;
-        ensure!(self.process.wait()?.success(), "the mount failed");
+        ensure!(self.wait()?.success(), "the mount failed");
         Ok(())
+    }
+
+    /// Waits until the process exits.
+    pub fn wait(mut self) -> Result<ExitStatus> {
+        wait::until("the mount to exit", EXITS_WITHIN, || {
+            self.process.try_wait().ok().flatten().ok_or_else(|| "it still runs".to_owned())
+        })
     }
 }
 
@@ -53,6 +65,17 @@ impl Drop for Mount {
             let _ = umount2(&self.at, MntFlags::MNT_DETACH);
         }
     }
+}
+
+/// Fences the one session of a file system, by attaching under its name.
+pub fn fence_only_mount(playground: &Playground, name: &str) -> Result<()> {
+    tokio::runtime::Runtime::new()?.block_on(async {
+        let mds = playground.mds()?;
+        let mounts = mds.get_file_system(name).await?.mounts;
+        ensure!(mounts.len() == 1, "{name} has the sessions {mounts:?}");
+        let files = attach(&mds, name, &mounts[0].node).await?;
+        Ok(mds.detach(files.session().id, files.session().volume).await?)
+    })
 }
 
 /// What a mount asks the metaservers with, without a mount.

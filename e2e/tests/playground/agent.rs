@@ -4,20 +4,18 @@ use std::env;
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::FileExt;
-use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use curve_e2e::playground::{Directory, Frozen, Playground, binary, run};
+use curve_e2e::mount::Mount;
+use curve_e2e::node::{Node, Process};
+use curve_e2e::playground::{Directory, Playground, run};
+use curve_e2e::uncommitted::Uncommitted;
 use curve_e2e::wait;
-use curve_wire::proto::agent_client::AgentClient;
-use curve_wire::proto::{ListAttachmentsRequest, MountFilesRequest, UnmountFilesRequest};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
-use tokio::runtime::Runtime;
+use nix::sys::signal::Signal;
 
 const SERVING: Duration = Duration::from_secs(30);
 /// Of the load between two ends of an agent.
@@ -25,98 +23,6 @@ const UNDER_LOAD: Duration = Duration::from_secs(1);
 const LOAD: Duration = Duration::from_secs(15);
 /// Fewer say nothing.
 const ENDS_MIN: usize = 4;
-
-/// A process of `curve`, killed when the value goes away.
-struct Process(Child);
-
-impl Process {
-    fn start(log: &Path, args: &[&str]) -> Result<Self> {
-        let log = fs::OpenOptions::new().create(true).append(true).open(log)?;
-        let mut command = Command::new(binary()?);
-        command.args(args).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
-        Ok(Self(command.spawn().with_context(|| format!("start curve {}", args.join(" ")))?))
-    }
-
-    fn end(&mut self, signal: Signal) -> Result<()> {
-        kill(Pid::from_raw(self.0.id() as i32), signal)?;
-        self.0.wait().context("wait for its end")?;
-        Ok(())
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-/// Where the agent and its holder live, as `curve volume attach` expects them.
-struct Node(PathBuf);
-
-impl Node {
-    fn at(&self, name: &str) -> String {
-        self.0.join(name).display().to_string()
-    }
-
-    /// Returns once it listens.
-    fn start_holder(&self) -> Result<Process> {
-        let (log, socket) = (self.0.join("holder.log"), self.at("holder.sock"));
-        let holder = Process::start(&log, &["holder", "--socket", &socket])?;
-        wait::until("the holder to listen", SERVING, || {
-            UnixStream::connect(&socket).map_err(|error| error.to_string())
-        })?;
-        Ok(holder)
-    }
-
-    /// Returns once it serves.
-    fn start_agent(&self) -> Result<Process> {
-        let (socket, holder, connections) =
-            (self.at("agent.sock"), self.at("holder.sock"), self.at("connections"));
-        let args = ["agent", "--node", "test", "--socket", &socket, "--state-dir", &self.at("")];
-        let more = ["--holder-socket", &holder, "--connection-dir", &connections];
-        let cache = ["--cache-dir", &self.at("cache"), "--cache-size", "64Mi"];
-        let args = [&args[..], &more, &cache].concat();
-        let agent = Process::start(&self.0.join("agent.log"), &args)?;
-        wait::until("the agent to serve", SERVING, || {
-            let health = Command::new(binary().map_err(|error| error.to_string())?)
-                .args(["health", "agent", "--socket", &socket])
-                .output();
-            match health {
-                Ok(health) if health.status.success() => Ok(()),
-                other => Err(format!("{other:?}")),
-            }
-        })?;
-        Ok(agent)
-    }
-
-    /// The file system `shared`, of the cluster of which a volume is attached. Answers with where it is.
-    fn mount(&self) -> Result<String> {
-        Runtime::new()?.block_on(async {
-            let mut agent = AgentClient::connect(self.endpoint()).await?;
-            let known = agent.list_attachments(ListAttachmentsRequest {}).await?.into_inner();
-            let request = MountFilesRequest {
-                volume_handle: "test".into(),
-                cluster: known.attachments[0].cluster.clone(),
-                file_system: "shared".into(),
-                ..MountFilesRequest::default()
-            };
-            Ok(agent.mount_files(request).await?.into_inner().path)
-        })
-    }
-
-    fn unmount(&self) -> Result<()> {
-        Runtime::new()?.block_on(async {
-            let request = UnmountFilesRequest { volume_handle: "test".into() };
-            AgentClient::connect(self.endpoint()).await?.unmount_files(request).await?;
-            Ok(())
-        })
-    }
-
-    fn endpoint(&self) -> String {
-        format!("unix://{}", self.at("agent.sock"))
-    }
-}
 
 /// Ends agents again and again until the load has ended, and that has to succeed.
 fn end_agents(
@@ -146,21 +52,6 @@ fn end_agents(
     Ok((agent, holder))
 }
 
-/// Makes a directory, of whose name `last` the metaservers do not know yet when they fall silent. None if the mount
-/// has waited for them instead.
-fn make_ahead(playground: &Playground, names: &Path) -> Result<Option<Vec<Frozen>>> {
-    fs::create_dir(names)?;
-    (0..20).try_for_each(|n| File::create(names.join(format!("file {n}"))).map(drop))?;
-    thread::sleep(Duration::from_secs(1));
-    let metaservers = playground.freeze_metaservers()?;
-    let last = names.join("last");
-    let making = thread::spawn(move || File::create(last).map(drop));
-    thread::sleep(Duration::from_millis(500));
-    let silent = making.is_finished().then_some(metaservers);
-    making.join().expect("no panic")?;
-    Ok(silent)
-}
-
 /// Writes all there is and reads it back, several times.
 fn start_load(device: &str) -> Result<Child> {
     let args = [
@@ -186,8 +77,7 @@ fn a_volume_goes_on_when_its_agent_is_killed_and_when_it_is_replaced() -> Result
     let directory = Directory::create("agent")?;
     let playground = Playground::start_small(&directory)?;
     playground.curve(&["volume", "create", "data", "--size", "16Mi"])?;
-    let node = Node(directory.path.join("node"));
-    fs::create_dir_all(&node.0)?;
+    let node = Node::create(&directory)?;
     let (holder, agent) = (node.start_holder()?, node.start_agent()?);
     let state = node.at("");
     let device = playground.curve(&["volume", "attach", "data", "--state-dir", &state])?;
@@ -297,14 +187,13 @@ fn files_go_on_when_their_agent_is_killed_and_when_it_is_replaced() -> Result<()
     let playground = Playground::start_with_files(&directory)?;
     playground.curve(&["fs", "create", "shared"])?;
     playground.curve(&["volume", "create", "data", "--size", "16Mi"])?;
-    let node = Node(directory.path.join("node"));
-    fs::create_dir_all(&node.0)?;
+    let node = Node::create(&directory)?;
     let (holder, agent) = (node.start_holder()?, node.start_agent()?);
     // This tells the agent where the cluster is.
     let state = node.at("");
     playground.curve(&["volume", "attach", "data", "--state-dir", &state])?;
 
-    let mounted = node.mount()?;
+    let mounted = node.mount("test")?;
     let load = Command::new(env::current_exe()?)
         .args(["--ignored", "--exact", "agent::use_files"])
         .env("CURVE_TEST_MOUNT", &mounted)
@@ -317,41 +206,67 @@ fn files_go_on_when_their_agent_is_killed_and_when_it_is_replaced() -> Result<()
     let left: Vec<_> = fs::read_dir(&mounted)?.collect::<Result<_, _>>()?;
     ensure!(left.len() == 1 && left[0].file_name() == "lines", "{left:?}");
 
-    // On a busy machine, the mount may have lost the directory by then.
-    let ahead = (0..5).map(|attempt| format!("names {attempt}")).find_map(|names| {
-        let silent = make_ahead(&playground, &Path::new(&mounted).join(&names)).transpose()?;
-        Some(silent.map(|silent| (names, silent)))
-    });
-    let (names, metaservers) = ahead.context("the mount always waits for the metaservers")??;
-    let refused = node.unmount().err().context("unmounted before its last name was known")?;
+    let Uncommitted { name: names, last, metaservers } =
+        Uncommitted::create(&playground, &mounted)?;
+    drop(last);
+    let refused = node.unmount("test").err().context("unmounted before its last name was known")?;
     ensure!(format!("{refused:#}").contains("do not answer"), "{refused:#}");
     drop(metaservers);
-    node.unmount()?;
-    ensure!(!Path::new(&mounted).exists());
-    ensure!(Path::new(&node.mount()?).join(names).join("last").exists(), "the last name is lost");
-    node.unmount()?;
+    node.unmount("test")?;
+    ensure!(!mounted.exists());
+    ensure!(node.mount("test")?.join(names).join("last").exists(), "the last name is lost");
+    unmount_waits_for_mapped_writes(&playground, &node)?;
+    node.unmount("test")?;
     playground.curve(&["volume", "detach", "data", "--state-dir", &state])?;
     agent.end(Signal::SIGTERM)?;
     holder.end(Signal::SIGTERM)?;
     playground.stop()
 }
 
+/// Pages that are written through a mapping after `close` reach the mount without a flush. Another
+/// mount keeps the attachment alive, so its final write-back does not cover them.
+fn unmount_waits_for_mapped_writes(playground: &Playground, node: &Node) -> Result<()> {
+    const WRITE_AFTER_CLOSE: &str = "
+import ctypes, mmap, os, sys
+libc = ctypes.CDLL(None)
+libc.mmap.restype = ctypes.c_void_p
+file = os.open(sys.argv[1], os.O_RDWR)
+at = libc.mmap(None, ctypes.c_size_t(6), 3, mmap.MAP_SHARED, file, ctypes.c_long(0))
+os.close(file)
+ctypes.memmove(at, b'mapped', 6)
+";
+    let path = node.mount("second")?.join("mapped");
+    fs::write(&path, "before")?;
+    // The pool stalls the upload, and the metaservers still answer.
+    let freeze = |number| playground.freeze_child(&format!("chunkserver-{number}"));
+    let mut writer = Command::new("python3");
+    // Into the page cache, while the pool still answers.
+    ensure!(fs::read(&path)? == b"before");
+    let chunkservers = (0..3).map(freeze).collect::<Result<Vec<_>>>()?;
+    ensure!(writer.args(["-c", WRITE_AFTER_CLOSE]).arg(&path).status()?.success());
+    let refused = node.unmount("second").err().context("unmounted with uncommitted writes")?;
+    ensure!(format!("{refused:#}").contains("not committed yet"), "{refused:#}");
+    drop(chunkservers);
+    wait::until("the unmount", SERVING, || node.unmount("second").map_err(|e| e.to_string()))?;
+    let other = Mount::new(playground, "shared", PathBuf::from(node.at("other")))?;
+    ensure!(fs::read(other.at.join("mapped"))? == b"mapped");
+    other.unmount()
+}
+
 #[test]
 fn each_agent_keeps_what_is_read_from_a_bucket_on_its_disk() -> Result<()> {
     const LEN: u64 = 3 << 20;
     let directory = Directory::create("agent-cache")?;
-    let args = ["--device-size", "1Gi", "--mds", "1", "--metaservers", "3", "--s3", "embedded"];
-    let playground = Playground::start(&directory, &args)?;
+    let playground = Playground::start_with_bucket(&directory)?;
     playground.curve(&["fs", "create", "shared"])?;
     playground.curve(&["volume", "create", "data", "--size", "16Mi"])?;
-    let node = Node(directory.path.join("node"));
-    fs::create_dir_all(&node.0)?;
+    let node = Node::create(&directory)?;
     let (mut holder, mut agent) = (node.start_holder()?, node.start_agent()?);
     let state = node.at("");
     playground.curve(&["volume", "attach", "data", "--state-dir", &state])?;
-    let mounted = node.mount()?;
+    let mounted = node.mount("test")?;
     for files in 1..=2 {
-        let path = format!("{mounted}/{files}");
+        let path = format!("{}/{files}", mounted.display());
         fs::write(&path, vec![7; LEN as usize])?;
         // Again and again: the agent opens its cache in the background.
         wait::until("the cache to have the file", SERVING, || {
@@ -367,7 +282,7 @@ fn each_agent_keeps_what_is_read_from_a_bucket_on_its_disk() -> Result<()> {
         agent.end(Signal::SIGKILL)?;
         agent = node.start_agent()?;
     }
-    node.unmount()?;
+    node.unmount("test")?;
     playground.curve(&["volume", "detach", "data", "--state-dir", &state])?;
     agent.end(Signal::SIGTERM)?;
     holder.end(Signal::SIGTERM)?;

@@ -12,11 +12,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use curve_e2e::mount::Mount;
+use curve_e2e::mount::{Mount, fence_only_mount};
 use curve_e2e::playground::{Directory, Frozen, Playground, Running, run};
+use curve_e2e::uncommitted::{Uncommitted, make_files};
 use curve_e2e::wait;
 use curve_types::Ino;
-use curve_wire::file::{ENTRIES_MAX, LEASE, TOGETHER_MAX};
+use curve_wire::file::{ENTRIES_MAX, LEASE};
 use nix::fcntl::{AT_FDCWD, FallocateFlags, FcntlArg, RenameFlags, fallocate, fcntl, renameat2};
 use nix::libc;
 use nix::mount::{MntFlags, umount2};
@@ -34,8 +35,6 @@ const REST: Duration = Duration::from_secs(6);
 const IDLE: Duration = Duration::from_secs(10);
 /// Beyond those two, which are longer than the 15 seconds promised: for the upload itself, on a busy machine.
 const UPLOAD: Duration = Duration::from_secs(3);
-/// Names that a mount makes so that their directory is delegated to it.
-const ALONE: usize = 20;
 
 /// Writes `mapped` at a place of a file, by memory alone.
 const WRITE_MAPPED: &str = "
@@ -83,18 +82,21 @@ fn calls_do_in_two_mounts_what_linux_and_the_docs_say() -> Result<()> {
     unanswered(&one.at, &other)?;
     name_lost(&playground, &one, &other.at)?;
     playground.curve(&["fs", "check", NAME])?;
-    [one, other].into_iter().try_for_each(Mount::unmount)?;
+    other.unmount()?;
+    let lost = playground.curve(&["fs", "umount", &one.at.to_string_lossy()]);
+    let lost = lost.expect_err("a name was lost").to_string();
+    ensure!(lost.contains("could not commit all changes"), "{lost}");
+    ensure!(one.wait()?.code() == Some(1), "a mount that lost a name must exit 1");
     playground.stop()
 }
 
 #[test]
 fn what_a_fenced_mount_had_to_write_never_gets_into_the_file() -> Result<()> {
     let directory = Directory::create("fenced")?;
-    let args = ["--device-size", "2Gi", "--mds", "1", "--metaservers", "3", "--s3", "embedded"];
-    let playground = Playground::start(&directory, &args)?;
+    let playground = Playground::start_with_bucket(&directory)?;
     playground.curve(&["fs", "create", NAME])?;
     let mount = |at: &str| Mount::new(&playground, NAME, directory.path.join(at));
-    let mut old = mount("place")?;
+    let old = mount("place")?;
     let path = old.at.join("file");
     // From now on it has numbers for blocks, and no bucket refuses it.
     fs::write(&path, "first")?;
@@ -109,14 +111,13 @@ fn what_a_fenced_mount_had_to_write_never_gets_into_the_file() -> Result<()> {
     let held = File::options().read(true).custom_flags(libc::O_PATH).open(&old.at)?;
     umount2(&old.at, MntFlags::MNT_DETACH)?;
     let frozen = Frozen::new(old.pid())?;
+    fence_only_mount(&playground, NAME)?;
     let next = mount("place")?;
     ensure!(fs::read(&path)? == b"first", "nothing was left to write");
     fs::write(&path, "in time")?;
     drop((frozen, input));
     ensure!(!writer.wait()?.success(), "its fsync has succeeded");
-    wait::until("the mount to end", SOON, || {
-        old.process.try_wait().ok().flatten().ok_or_else(|| "it goes on".to_owned())
-    })?;
+    ensure!(old.wait()?.code() == Some(1), "a fenced mount must exit 1");
     drop(held);
     let reader = mount("reader")?;
     ensure!(fs::read(reader.at.join("file"))? == b"in time");
@@ -170,10 +171,6 @@ fn running(path: &Path) -> Result<()> {
 
 fn open(path: &Path) -> io::Result<File> {
     File::options().read(true).write(true).create(true).truncate(false).open(path)
-}
-
-fn make_files(directory: &Path, kind: &str, count: usize) -> io::Result<()> {
-    (0..count).try_for_each(|n| File::create_new(directory.join(format!("{kind} {n}"))).map(drop))
 }
 
 fn wait_for_len(path: &Path, len: u64, timeout: Duration) -> Result<()> {
@@ -508,40 +505,15 @@ fn unanswered(here: &Path, silent: &Mount) -> Result<()> {
 
 /// What a mount had still to tell of a directory that was taken from it is done, unless the name was used meanwhile.
 fn name_lost(playground: &Playground, one: &Mount, there: &Path) -> Result<()> {
-    // On a busy machine, its lease may end before it has made them all.
-    for name in ["first", "second", "third", "fourth", "fifth"] {
-        let Some((lost, frozen)) = freeze_ahead(playground, one, name)? else { continue };
-        let [ours, theirs] = [one.at.as_path(), there].map(|at| at.join(name));
-        let used = File::create_new(theirs.join("last")).and_then(|mut it| it.write_all(b"theirs"));
-        drop(frozen);
-        used?;
-        fails(lost.sync_all(), libc::EIO)?;
-        ensure!(fs::read(ours.join("last"))? == b"theirs");
-        ensure!(fs::read_dir(theirs)?.count() == ALONE + TOGETHER_MAX + 1);
-        return Ok(());
-    }
-    bail!("nothing was made ahead")
-}
-
-/// Stops a mount that has made `last` in a new directory, and has sent that to nobody: it sends no more until the
-/// first names are answered. None if it has waited for the metaservers instead.
-fn freeze_ahead(
-    playground: &Playground,
-    mount: &Mount,
-    name: &str,
-) -> Result<Option<(File, Frozen)>> {
-    let directory = mount.at.join(name);
-    fs::create_dir(&directory)?;
-    make_files(&directory, "known", ALONE)?;
-    thread::sleep(LEASE);
-    let metaservers = playground.freeze_metaservers()?;
-    let making = thread::spawn(move || {
-        make_files(&directory, "ahead", TOGETHER_MAX)?;
-        File::create_new(directory.join("last"))
-    });
-    thread::sleep(LEASE);
-    let frozen = making.is_finished().then(|| Frozen::new(mount.pid())).transpose()?;
+    let Uncommitted { name, last, metaservers } = Uncommitted::create(playground, &one.at)?;
+    let frozen = Frozen::new(one.pid())?;
     drop(metaservers);
-    let last = making.join().expect("no panic")?;
-    Ok(frozen.map(|frozen| (last, frozen)))
+    let [ours, theirs] = [one.at.as_path(), there].map(|at| at.join(&name));
+    let used = File::create_new(theirs.join("last")).and_then(|mut it| it.write_all(b"theirs"));
+    drop(frozen);
+    used?;
+    fails(last.sync_all(), libc::EIO)?;
+    ensure!(fs::read(ours.join("last"))? == b"theirs");
+    ensure!(fs::read_dir(theirs)?.count() == Uncommitted::FILES);
+    Ok(())
 }

@@ -13,8 +13,7 @@ const NAME: &str = "models";
 #[test]
 fn files_outlast_the_death_of_the_playgrounds_s3_server() -> Result<()> {
     let directory = Directory::create("embedded")?;
-    let args = ["--device-size", "2Gi", "--mds", "1", "--metaservers", "3", "--s3", "embedded"];
-    let playground = Playground::start(&directory, &args)?;
+    let playground = Playground::start_with_bucket(&directory)?;
     let s3 = playground.ready["s3"].clone();
     ensure!(s3["bucket"] == "playground", "{}", playground.ready);
     let mode = fs::metadata(playground.config())?.permissions().mode();

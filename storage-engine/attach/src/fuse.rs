@@ -198,6 +198,14 @@ impl Session {
         self.gone.is_cancelled()
     }
 
+    /// Whether the kernel can still send requests. Unlike `is_gone`, this changes before
+    /// umount(2) returns.
+    pub fn is_connected(&self) -> bool {
+        // With no events requested, only the POLLERR of a closed connection is reported.
+        let mut device = [PollFd::new(self.device.file.as_fd(), PollFlags::empty())];
+        poll(&mut device, PollTimeout::ZERO) == Ok(0)
+    }
+
     /// Resolves once the mount is gone.
     pub async fn ended(&self) {
         self.gone.cancelled().await;

@@ -142,6 +142,7 @@ fn to_errno(error: FsError) -> Errno {
             tracing::warn!(%error, "the MDS do not answer");
             Errno::EIO
         }
+        FsError::Lost { .. } => Errno::EIO,
     }
 }
 
@@ -438,10 +439,10 @@ async fn release_handle(fs: &FileSystem, ino: Ino, asked: fuse_release_in) -> Re
     };
     // First, and both at once: the kernel may give the owner's number to another.
     let (whole, ranges) = tokio::join!(whole, fs.release_description(asked.fh));
-    // By now nobody could be told of an error.
-    let flushed = fs.flush(ino).await;
+    // The kernel ignores the result, so a failure counts as unreported.
+    fs.settle(ino).await;
     fs.close_file(asked.fh).await?;
-    flushed.and(whole).and(ranges)
+    whole.and(ranges)
 }
 
 async fn take_lock(

@@ -94,8 +94,8 @@ async fn serve(args: Args) -> Result<()> {
     };
     let served = serve_node(&args, &agent, registry, stop).await;
     // Also after a failure: what is attached is left as the next agent can take it.
-    agent.stop().await;
-    served
+    let stopped = agent.stop().await;
+    served.and(stopped.map_err(Into::into))
 }
 
 /// Until the process is asked to end.

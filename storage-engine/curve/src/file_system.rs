@@ -1,21 +1,18 @@
 //! `curve fs`.
 
 mod gc;
+mod handover;
+mod mount;
 mod warmup;
 
-use std::hash::{DefaultHasher, Hash, Hasher};
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::PathBuf;
 
-use anyhow::{Context, Error, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use clap::Subcommand;
-use curve_attach::fuse_fs::{self, Mount};
 use curve_client::{BucketConfig, FileStore, MdsClient};
-use curve_fs::{DiskCache, DiskCacheOptions, FileSystem, FsError};
+use curve_fs::{DiskCacheOptions, FileSystem, FsError};
 use curve_types::{ByteSize, Ino};
-use curve_wire::file::MOUNT_MEMORY_MIN;
 use curve_wire::proto::{self, Bucket, FileQuota, SetQuota};
-use curve_wire::telemetry;
 use nix::libc;
 use serde_json::{Value, json};
 
@@ -58,6 +55,9 @@ enum Verb {
   curve fs show models")]
     Show { name: String },
     /// Mount a file system, until SIGTERM.
+    ///
+    /// Waits until an earlier mount of the same directory has committed its changes. Exits 1 if
+    /// this mount has lost a change that it had acknowledged.
     #[command(after_help = "Example:
   curve fs mount models /mnt/models --options noatime")]
     Mount {
@@ -72,7 +72,7 @@ enum Verb {
         #[command(flatten)]
         cache: CacheArgs,
     },
-    /// Unmount what is mounted at a directory, unless it is in use.
+    /// Unmount a directory unless it is in use, and wait until its changes are committed.
     #[command(after_help = "Example:
   curve fs umount /mnt/models")]
     Umount { directory: PathBuf },
@@ -202,7 +202,7 @@ pub fn run(args: Args) -> Result<()> {
         Verb::Warmup { directories } => return warmup::run(directories),
         Verb::Umount { directory } => {
             let at = || format!("unmount {}", directory.display());
-            return fuse_fs::unmount(directory).with_context(at);
+            return mount::unmount(directory).with_context(at);
         }
         _ => {}
     }
@@ -227,7 +227,8 @@ pub fn run(args: Args) -> Result<()> {
             }
             Verb::Quota(asked) => return quota(&mds, asked, output.output).await,
             Verb::Mount { name, directory, options, memory, cache } => {
-                return mount(&mds, &name, &directory, &options, memory, cache.options()).await;
+                return mount::run(&mds, &name, &directory, &options, memory, cache.options())
+                    .await;
             }
             Verb::Show { name } => vec![mds.get_file_system(&*name).await?],
             Verb::List => all(&mds).await?,
@@ -244,62 +245,6 @@ pub fn bucket_keys() -> Result<[String; 2]> {
     let key =
         |name| std::env::var(name).with_context(|| format!("read {name} from the environment"));
     Ok([key("AWS_ACCESS_KEY_ID")?, key("AWS_SECRET_ACCESS_KEY")?])
-}
-
-/// Serves until SIGTERM or SIGINT, until somebody unmounts it, or until the mount is fenced.
-async fn mount(
-    mds: &MdsClient,
-    name: &str,
-    directory: &Path,
-    options: &[String],
-    memory: Option<ByteSize>,
-    cache: Option<DiskCacheOptions>,
-) -> Result<()> {
-    telemetry::init_logging();
-    let options = fuse_fs::Options::parse(options).map_err(Error::msg)?;
-    if let Some(memory) = memory {
-        let min = ByteSize(MOUNT_MEMORY_MIN);
-        ensure!(memory.0 >= min.0, "--memory is {memory}: expected {min} or more");
-    }
-    fuse_fs::check_mount_point(directory)?;
-    let cache = cache.map(|options| Arc::new(DiskCache::new(options)));
-    if let Some(cache) = &cache {
-        cache.open().context("use the directory of --cache-dir")?;
-    }
-    let stop = lifetime::stop_signal()?;
-    // Each mount of a machine is one of its own; one that was killed is fenced by the next at its place.
-    let mut place = DefaultHasher::new();
-    std::path::absolute(directory)?.hash(&mut place);
-    let node = format!("{}.{:016x}", node_name()?, place.finish());
-    let mut found = mds.get_file_system(name).await?;
-    let defaults = found.mount_defaults.get_or_insert_default();
-    defaults.memory = memory.map_or(defaults.memory, |memory| memory.0);
-    let options = options.or(&defaults.options).map_err(Error::msg)?;
-    let file_system = FileSystem::attach_found(mds, &found, &node).await?;
-    let mounted = async {
-        if let Some(cache) = &cache {
-            let is_used = file_system.use_disk_cache(cache.clone());
-            ensure!(is_used, "{name} has its files in a pool: only those in a bucket are cached");
-        }
-        let served = Mount { fs: file_system.clone(), root: Ino::ROOT, number: 0, options };
-        let mut session = served
-            .mount(name, directory)
-            .with_context(|| format!("mount at {}", directory.display()))?;
-        println!("{name} is mounted at {}", directory.display());
-        let outcome = tokio::select! {
-            () = stop => Ok(()),
-            () = session.ended() => Ok(()),
-            error = file_system.ended() => Err(error.into()),
-        };
-        tokio::task::spawn_blocking(move || session.unmount()).await??;
-        outcome
-    };
-    let mounted = mounted.await;
-    if let Some(cache) = &cache {
-        cache.settle().await;
-    }
-    // Files that somebody still has open are written, too.
-    mounted.and(file_system.detach().await.map_err(Into::into))
 }
 
 /// Fails if anything is wrong, and stays so.

@@ -154,7 +154,7 @@ pub async fn tell(files: &Files, changes: &[FileChange], lease: u64) -> Vec<File
     while let Err(error) = tell_rest(files, changes, lease, &mut told).await {
         let is_away = matches!(error, FsError::Block(BlockError::Unavailable { .. }));
         if !is_away || files.is_ended() {
-            tracing::warn!(%error, "the cluster takes nothing from this mount");
+            tracing::warn!(%error, "metadata write-back failed");
             let lost = FileAnswer { errno: libc::EIO as u32, ..FileAnswer::default() };
             told.resize(changes.len(), lost);
             break;
@@ -273,6 +273,7 @@ impl FileSystem {
         let partition = Ino(done.ino).partition();
         let ahead = &self.partition(partition).ahead;
         let mut queue = ahead.queue();
+        self.check_may_buffer()?;
         let number = queue.last + 1;
         let done = Some(Done { number, ..done });
         let change = FileChange { asked: self.asked, done, ..kind.into() };
@@ -302,7 +303,8 @@ impl FileSystem {
             for (change, answer) in changes.iter().zip(&answers) {
                 let about = about(change);
                 if answer.errno != 0 {
-                    tracing::warn!(?change, errno = answer.errno, "a change of a name is lost");
+                    tracing::warn!(?change, errno = answer.errno, "a name change is lost");
+                    self.shared.losses.add_name();
                     for file in about.iter().filter_map(|ino| self.opened(*ino)) {
                         file.note_failure(libc::EIO);
                     }
@@ -324,7 +326,7 @@ impl FileSystem {
     }
 
     /// Returns once the cluster knows all names that were changed here by now.
-    pub async fn sync_names(&self) -> Result<(), FsError> {
+    pub(crate) async fn sync_names(&self) -> Result<(), FsError> {
         let used = self.shared.partitions.used();
         try_join_all(used.map(|used| self.partition(used).ahead.settled(&[ANY]))).await.map(drop)
     }

@@ -56,6 +56,7 @@ impl FileSystem {
     pub async fn write(&self, ino: Ino, at: u64, data: &[u8]) -> Result<(), FsError> {
         let file = self.opened(ino).ok_or(FsError::Refused(libc::EBADF))?;
         let mut dirty = file.dirty.lock().await;
+        self.check_may_buffer()?;
         let mut before = dirty.memory();
         if !dirty.add(&self.shared.spool, ino, at, data)? {
             self.commit(ino, &file, &mut dirty).await?;
@@ -72,6 +73,7 @@ impl FileSystem {
         if self.is_again && dirty.was_appended(self.asked) {
             return file.failure().map_or(Ok(()), |errno| Err(FsError::Refused(errno)));
         }
+        self.check_may_buffer()?;
         let mut before = dirty.memory();
         if !dirty.append(&self.shared.spool, ino, data, self.asked)? {
             self.commit(ino, &file, &mut dirty).await?;
@@ -104,7 +106,7 @@ impl FileSystem {
     pub async fn flush(&self, ino: Ino) -> Result<(), FsError> {
         let Some(file) = self.opened(ino) else { return Ok(()) };
         self.settle(ino).await;
-        file.failure().map_or(Ok(()), |errno| Err(FsError::Refused(errno)))
+        file.report_failure().map_or(Ok(()), |errno| Err(FsError::Refused(errno)))
     }
 
     /// The same for what waits now alone: whether something was lost before does not matter.
@@ -119,11 +121,10 @@ impl FileSystem {
         self.opened(ino).and_then(|file| file.failure())
     }
 
-    /// Puts into a file what waits, for somebody who has not written it.
-    pub(crate) async fn settle(&self, ino: Ino) {
+    /// Commits a file's buffered writes. The next `flush` reports a failure.
+    pub async fn settle(&self, ino: Ino) {
         if let Some(file) = self.opened(ino) {
             let mut dirty = file.dirty.lock().await;
-            // Whoever wrote it is told.
             let _ = self.commit(ino, &file, &mut dirty).await;
         }
     }
@@ -141,7 +142,7 @@ impl FileSystem {
     }
 
     /// Flushes all that is open.
-    pub async fn flush_all(&self) -> Result<(), FsError> {
+    pub(crate) async fn flush_all(&self) -> Result<(), FsError> {
         let mut outcome = Ok(());
         for (ino, _) in self.all_opened() {
             outcome = outcome.and(self.flush(ino).await);
@@ -173,7 +174,7 @@ impl FileSystem {
         self.shared.memory.drop_waiting(batch.memory);
         let errno = result.as_ref().err().map(FsError::errno);
         if let Err(error) = &result {
-            tracing::warn!(%error, %ino, "what was written to a file is lost");
+            tracing::warn!(%error, %ino, "data write-back failed: buffered writes are lost");
             file.note_failure(error.errno());
         }
         dirty.finish(&self.shared.spool, ino, batch, errno)?;

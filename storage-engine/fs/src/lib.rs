@@ -21,6 +21,7 @@ mod compact;
 mod content;
 mod loans;
 mod locks;
+mod losses;
 mod memory;
 mod open;
 mod partitions;
@@ -40,6 +41,7 @@ pub use unneeded::Unneeded;
 use std::collections::{BTreeSet, hash_map};
 use std::io;
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -59,6 +61,7 @@ use self::accessed::Accessed;
 use self::blocks::Blocks;
 use self::loans::Loans;
 use self::locks::Turns;
+use self::losses::Losses;
 use self::memory::Memory;
 use self::open::{OpenFile, Opened};
 use self::partitions::Partitions;
@@ -80,6 +83,11 @@ pub enum FsError {
     Bucket(#[from] BucketError),
     #[error(transparent)]
     Mds(#[from] MdsError),
+    #[error(
+        "acknowledged changes were lost: {names} creates, renames or removals, and writes to \
+         {files} files"
+    )]
+    Lost { names: u64, files: u64 },
 }
 
 impl FsError {
@@ -88,7 +96,7 @@ impl FsError {
         match self {
             Self::Refused(errno) => *errno,
             Self::Block(BlockError::NoSpace) => libc::ENOSPC,
-            Self::Block(_) | Self::Bucket(_) | Self::Mds(_) => libc::EIO,
+            Self::Block(_) | Self::Bucket(_) | Self::Mds(_) | Self::Lost { .. } => libc::EIO,
         }
     }
 }
@@ -96,7 +104,7 @@ impl FsError {
 /// What the mount's own files lie in has failed.
 impl From<io::Error> for FsError {
     fn from(error: io::Error) -> Self {
-        tracing::warn!(%error, "memory for what was written");
+        tracing::warn!(%error, "spool write failed");
         Self::Refused(error.raw_os_error().unwrap_or(libc::EIO))
     }
 }
@@ -126,6 +134,9 @@ struct Shared {
     turns: Turns,
     /// Partitions in which an earlier process had files open.
     resumed_in: BTreeSet<u16>,
+    /// Set by `detach` before its final flush.
+    is_detaching: AtomicBool,
+    losses: Losses,
 }
 
 /// From here on, mounts of one attachment are numbered like the first again.
@@ -208,6 +219,8 @@ impl FileSystem {
             resumed_in: open.files.keys().map(|ino| ino.partition()).collect(),
             open: Mutex::new(open),
             answered,
+            is_detaching: AtomicBool::new(false),
+            losses: Losses::default(),
         }));
         // They have to hear of this mount, also if it asks them nothing.
         for number in &this.shared.resumed_in {
@@ -279,8 +292,34 @@ impl FileSystem {
         self.shared.files.is_ended() || self.shared.blocks.is_ended()
     }
 
-    /// Ends the attachment once all that was written is in the files.
+    /// Refuses a change that would be acknowledged before it is committed, once `detach` has begun:
+    /// processes can still use a lazily unmounted file system. Callers hold the lock of the buffer
+    /// that they add to, so `detach` either flushes the change or the change is refused.
+    fn check_may_buffer(&self) -> io::Result<()> {
+        match self.shared.is_detaching.load(Ordering::SeqCst) {
+            true => Err(io::Error::from_raw_os_error(libc::ENOTCONN)),
+            false => Ok(()),
+        }
+    }
+
+    /// Commits all name changes, and the buffered writes to files that one mount has open.
+    pub async fn sync_mount(&self, mount: u16) -> Result<(), FsError> {
+        self.sync_names().await?;
+        let inos: BTreeSet<Ino> = {
+            let open = self.open();
+            let own = open.handles.iter().filter(|(handle, _)| mount_of(**handle) == mount);
+            own.map(|(_, held)| held.entry.ino).collect()
+        };
+        for ino in inos {
+            self.settle(ino).await;
+        }
+        Ok(())
+    }
+
+    /// Commits all buffered changes and ends the attachment. Fails if an acknowledged change was
+    /// lost, now or earlier.
     pub async fn detach(&self) -> Result<(), FsError> {
+        self.shared.is_detaching.store(true, Ordering::SeqCst);
         let known = self.sync_names().await;
         if known.is_err() {
             // Else they would be told for ever, and be waited for with each file.
@@ -293,7 +332,7 @@ impl FileSystem {
         join_all(self.shared.partitions.used().map(|number| self.leave(number))).await;
         end(&self.shared.mds, self.shared.files.session()).await;
         self.shared.blocks.detach(&self.shared.mds).await;
-        flushed.and(known)
+        self.shared.losses.check().and(flushed).and(known)
     }
 
     /// Tells a partition that the attachment ends. If it is away, so be it.
@@ -335,7 +374,12 @@ impl FileSystem {
             self.shared.loans.close(handle, ino, is_spoilt);
             self.shared.spool.remove(closed)?;
             let is_last = open.files.get(&ino).is_some_and(|file| file.drop_handle());
-            if is_last { open.files.remove(&ino) } else { None }
+            let closed = if is_last { open.files.remove(&ino) } else { None };
+            // Under the lock, so that `detach` sees either the open file or the loss.
+            if closed.as_ref().is_some_and(|file| file.has_unreported_failure()) {
+                self.shared.losses.add_file();
+            }
+            closed
         };
         match closed {
             Some(file) => {

@@ -31,6 +31,8 @@ pub struct OpenFile {
     pub dirty: Mutex<Dirty>,
     /// Why something that was written is lost, for all who ask for it to be kept; 0 if nothing is.
     failed: AtomicI32,
+    /// No `fsync` or `close` has returned the latest failure yet.
+    is_unreported: AtomicBool,
 }
 
 /// What waits of a file.
@@ -88,6 +90,16 @@ impl OpenFile {
     /// Notes that something that was written is lost.
     pub fn note_failure(&self, errno: i32) {
         self.failed.store(errno, Ordering::Relaxed);
+        self.is_unreported.store(true, Ordering::Relaxed);
+    }
+
+    /// The failure, for a caller that returns it to the application.
+    pub fn report_failure(&self) -> Option<i32> {
+        self.failure().inspect(|_| self.is_unreported.store(false, Ordering::Relaxed))
+    }
+
+    pub fn has_unreported_failure(&self) -> bool {
+        self.is_unreported.load(Ordering::Relaxed)
     }
 
     pub fn failure(&self) -> Option<i32> {

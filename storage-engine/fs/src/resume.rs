@@ -172,6 +172,11 @@ impl FileSystem {
         self.shared.spool.descriptor()
     }
 
+    /// Fails if this build cannot read every entry of a spool. Changes nothing.
+    pub fn check_spool(spool: &File) -> std::io::Result<()> {
+        Spool::resume(Arc::new(spool.try_clone()?), 0).map(drop)
+    }
+
     /// Goes on with what a process had that has died.
     pub async fn resume(
         mds: &MdsClient,

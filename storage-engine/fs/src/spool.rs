@@ -91,7 +91,10 @@ impl Entry {
         let kind = match (field(0), kinds.into_iter().find(|kind| *kind as u64 == field(0))) {
             (0, _) => return Ok(None),
             (_, Some(kind)) if field(5) <= RUN_LEN_MAX => kind,
-            _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "an entry of a spool")),
+            (kind, _) => {
+                let what = format!("unknown spool entry of kind {kind} and length {}", field(5));
+                return Err(io::Error::new(io::ErrorKind::InvalidData, what));
+            }
         };
         let (ino, id, batch, at, len) = (Ino(field(1)), field(2), field(3), field(4), field(5));
         Ok(Some(Self { kind, ino, id, batch, at, len }))

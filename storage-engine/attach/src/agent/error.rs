@@ -42,9 +42,7 @@ pub enum AgentError {
     MountOption(String),
     #[error("{name} is mounted already, but another directory or otherwise")]
     OtherMount { name: String },
-    #[error(
-        "the metaservers do not answer, and have yet to learn of names that were changed near {path}"
-    )]
+    #[error("the servers do not answer, and changes to {path} are not committed yet")]
     Unsaved { path: String },
     #[error("mount or unmount")]
     Mount(#[source] io::Error),
@@ -54,6 +52,8 @@ pub enum AgentError {
     Holder(#[source] io::Error),
     #[error("the agent is stopping")]
     Stopping,
+    #[error("acknowledged changes to {0} file systems were lost: the log names them")]
+    Lost(usize),
 }
 
 impl AgentError {
@@ -100,14 +100,14 @@ impl AgentError {
             Self::Open(error) | Self::Size(error) => block_code(error),
             Self::Files(error) | Self::Directory { source: error, .. } => match error {
                 FsError::Refused(libc::ENOENT | libc::ENOTDIR) => Code::NotFound,
-                FsError::Refused(_) => Code::Internal,
+                FsError::Refused(_) | FsError::Lost { .. } => Code::Internal,
                 FsError::Bucket(_) => Code::Unavailable,
                 FsError::Block(error) => block_code(error),
                 FsError::Mds(error) => mds_code(error),
             },
             Self::Device(FuseLoopError::Busy { .. }) => Code::FailedPrecondition,
             Self::Device(FuseLoopError::Gone { .. }) => Code::NotFound,
-            Self::Device(_) | Self::State(_) | Self::Mount(_) => Code::Internal,
+            Self::Device(_) | Self::State(_) | Self::Mount(_) | Self::Lost(_) => Code::Internal,
             Self::Unsaved { .. } | Self::Holder(_) | Self::Stopping => Code::Unavailable,
         }
     }

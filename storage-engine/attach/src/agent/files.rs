@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
@@ -27,7 +28,7 @@ use crate::holder::Holder;
 /// For how long an agent that ends tells other nodes that they need not wait for its file systems.
 const REST_WITHIN: Duration = Duration::from_secs(2);
 
-/// For how long whoever unmounts waits until the metaservers know all names: longer than an election.
+/// How long an unmount waits for buffered changes to be committed: longer than an election.
 const TOLD_WITHIN: Duration = Duration::from_secs(10);
 
 /// What is to be mounted.
@@ -133,10 +134,15 @@ impl Attached {
         self.numbers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the metaservers could still learn of names, but do not now.
-    async fn has_unsaved_names(&self) -> bool {
-        let told = timeout(TOLD_WITHIN, self.file_system.sync_names());
-        !self.file_system.is_ended() && !matches!(told.await, Ok(Ok(())))
+    /// Whether a mount has buffered changes that cannot be committed now, but may be later.
+    async fn has_unsaved_changes(&self, mount: u16) -> bool {
+        if self.file_system.is_ended() {
+            return false;
+        }
+        // In a task, because cancelling a commit would drop its data.
+        let file_system = self.file_system.clone();
+        let sync = tokio::spawn(async move { file_system.sync_mount(mount).await });
+        !matches!(timeout(TOLD_WITHIN, sync).await, Ok(Ok(Ok(()))))
     }
 
     fn kept(&self) -> KeptFiles {
@@ -191,6 +197,8 @@ pub(super) struct FileMounts {
     pub mounted: Slots<String, Mounted>,
     /// Each ends with its last mount.
     pub attached: Slots<FilesKey, Weak<Attached>>,
+    /// Attachments that ended with acknowledged changes lost.
+    lossy: AtomicUsize,
 }
 
 impl FileMounts {
@@ -199,7 +207,16 @@ impl FileMounts {
         holder: Option<Arc<Holder>>,
         cache: Option<Arc<DiskCache>>,
     ) -> Self {
-        Self { state, holder, cache, mounted: Slots::default(), attached: Slots::default() }
+        let (mounted, attached) = (Slots::default(), Slots::default());
+        Self { state, holder, cache, mounted, attached, lossy: AtomicUsize::new(0) }
+    }
+
+    /// Fails if an attachment of this process has lost acknowledged changes.
+    pub fn check_losses(&self) -> Result<(), AgentError> {
+        match self.lossy.load(Ordering::Relaxed) {
+            0 => Ok(()),
+            count => Err(AgentError::Lost(count)),
+        }
     }
 
     /// Has what is read from its bucket kept, if it has one.
@@ -351,8 +368,8 @@ impl FileMounts {
         }
     }
 
-    /// Ends a mount. Its attachment stays, for whoever asks again, while the metaservers are away and
-    /// do not know all names that were changed: but only for so long.
+    /// Ends a mount. While its buffered changes cannot be committed, the call fails and the
+    /// attachment stays, for at most `patience`.
     async fn take_away(
         &self,
         slot: &mut Option<Mounted>,
@@ -377,7 +394,7 @@ impl FileMounts {
             }
         }
         let ends_since = ends_since.unwrap_or_else(Instant::now);
-        if ends_since.elapsed() < patience && attached.has_unsaved_names().await {
+        if ends_since.elapsed() < patience && attached.has_unsaved_changes(kept.number).await {
             let path = kept.wanted.source();
             *slot = Some(Mounted { kept, session, attached, ends_since: Some(ends_since) });
             return Err(AgentError::Unsaved { path });
@@ -394,7 +411,9 @@ impl FileMounts {
         if let Some(attached) = Arc::into_inner(attached) {
             let name = attached.kept().name();
             if let Err(error) = attached.file_system.detach().await {
-                tracing::warn!(name, %error, "something was not written");
+                let (cluster, file_system) = &attached.key;
+                tracing::error!(%cluster, file_system, %error, "final write-back failed");
+                self.lossy.fetch_add(1, Ordering::Relaxed);
             }
             if let Some(holder) = &self.holder {
                 let_go(holder, name).await;

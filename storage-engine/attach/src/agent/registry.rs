@@ -102,7 +102,7 @@ impl Agent {
         };
         let holder = options.holder.map(|socket| Arc::new(Holder::new(socket)));
         let held = match &holder {
-            Some(holder) => resume::all_held(holder).await,
+            Some(holder) => resume::all_held(holder).await?,
             None => AllKept::default(),
         };
         let (to_clean, volumes, mounts) = (state.clone(), held.volumes(), held.mount_points());
@@ -216,7 +216,8 @@ impl Agent {
 
     /// Refuses new attachments. Volumes are left to the next agent if the holder keeps them for it. Else
     /// those that nobody uses are taken away, and the others fail their IO when the process ends.
-    pub async fn stop(&self) {
+    /// Fails if this agent has lost acknowledged changes to a file system.
+    pub async fn stop(&self) -> Result<(), AgentError> {
         let shared = &self.0;
         shared.stopping.send_replace(true);
         let is_kept = shared.is_kept().await;
@@ -237,6 +238,7 @@ impl Agent {
             }
         });
         join_all(ended).await;
+        shared.files.check_losses()
     }
 }
 

@@ -1,0 +1,127 @@
+//! An agent and its holder, as processes beside a playground.
+
+use std::fs;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use curve_wire::proto::agent_client::AgentClient;
+use curve_wire::proto::{ListAttachmentsRequest, MountFilesRequest, UnmountFilesRequest};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use tokio::runtime::Runtime;
+
+use crate::playground::{Directory, binary};
+use crate::wait;
+
+const SERVING: Duration = Duration::from_secs(30);
+
+/// A process of `curve`, killed when the value goes away.
+pub struct Process(Child);
+
+impl Process {
+    fn start(log: &Path, args: &[&str]) -> Result<Self> {
+        let log = fs::OpenOptions::new().create(true).append(true).open(log)?;
+        let mut command = Command::new(binary()?);
+        command.args(args).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+        Ok(Self(command.spawn().with_context(|| format!("start curve {}", args.join(" ")))?))
+    }
+
+    pub fn end(&mut self, signal: Signal) -> Result<ExitStatus> {
+        kill(Pid::from_raw(self.0.id() as i32), signal)?;
+        self.0.wait().context("wait for its end")
+    }
+
+    /// Waits until it exits by itself.
+    pub fn wait(&mut self) -> Result<ExitStatus> {
+        wait::until("the process to exit", SERVING, || {
+            self.0.try_wait().ok().flatten().ok_or_else(|| "it still runs".to_owned())
+        })
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// The state directory of the agent and its holder, as `curve volume attach` expects it.
+pub struct Node(PathBuf);
+
+impl Node {
+    pub fn create(directory: &Directory) -> Result<Self> {
+        let path = directory.path.join("node");
+        fs::create_dir_all(&path)?;
+        Ok(Self(path))
+    }
+
+    pub fn at(&self, name: &str) -> String {
+        self.0.join(name).display().to_string()
+    }
+
+    /// Returns once it listens.
+    pub fn start_holder(&self) -> Result<Process> {
+        let (log, socket) = (self.0.join("holder.log"), self.at("holder.sock"));
+        let holder = Process::start(&log, &["holder", "--socket", &socket])?;
+        wait::until("the holder to listen", SERVING, || {
+            UnixStream::connect(&socket).map_err(|error| error.to_string())
+        })?;
+        Ok(holder)
+    }
+
+    /// Returns at once.
+    pub fn spawn_agent(&self) -> Result<Process> {
+        let (socket, holder, connections) =
+            (self.at("agent.sock"), self.at("holder.sock"), self.at("connections"));
+        let args = ["agent", "--node", "test", "--socket", &socket, "--state-dir", &self.at("")];
+        let more = ["--holder-socket", &holder, "--connection-dir", &connections];
+        let cache = ["--cache-dir", &self.at("cache"), "--cache-size", "64Mi"];
+        Process::start(&self.0.join("agent.log"), &[&args[..], &more, &cache].concat())
+    }
+
+    /// Returns once it serves.
+    pub fn start_agent(&self) -> Result<Process> {
+        let agent = self.spawn_agent()?;
+        wait::until("the agent to serve", SERVING, || {
+            let health = Command::new(binary().map_err(|error| error.to_string())?)
+                .args(["health", "agent", "--socket", &self.at("agent.sock")])
+                .output();
+            match health {
+                Ok(health) if health.status.success() => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
+        })?;
+        Ok(agent)
+    }
+
+    /// Mounts the file system `shared` of the cluster of which a volume is attached. Returns where.
+    pub fn mount(&self, handle: &str) -> Result<PathBuf> {
+        Runtime::new()?.block_on(async {
+            let mut agent = AgentClient::connect(self.endpoint()).await?;
+            let known = agent.list_attachments(ListAttachmentsRequest {}).await?.into_inner();
+            let request = MountFilesRequest {
+                volume_handle: handle.into(),
+                cluster: known.attachments[0].cluster.clone(),
+                file_system: "shared".into(),
+                ..MountFilesRequest::default()
+            };
+            Ok(agent.mount_files(request).await?.into_inner().path.into())
+        })
+    }
+
+    pub fn unmount(&self, handle: &str) -> Result<()> {
+        Runtime::new()?.block_on(async {
+            let request = UnmountFilesRequest { volume_handle: handle.into() };
+            AgentClient::connect(self.endpoint()).await?.unmount_files(request).await?;
+            Ok(())
+        })
+    }
+
+    fn endpoint(&self) -> String {
+        format!("unix://{}", self.at("agent.sock"))
+    }
+}

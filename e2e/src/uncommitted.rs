@@ -1,0 +1,63 @@
+//! Brings a mount into the state in which it has acknowledged a create that it has not sent yet.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+use std::thread;
+
+use anyhow::{Result, bail};
+use curve_wire::file::{LEASE, TOGETHER_MAX};
+
+use crate::playground::{Frozen, Playground};
+
+/// Creates after which the metaserver has delegated their directory to the mount.
+const UNTIL_DELEGATED: usize = 20;
+/// On a busy machine the lease can run out before the last create.
+const ATTEMPTS: usize = 8;
+
+/// A directory whose file `last` exists only in the mount's spool. The mount sends one batch at a
+/// time, and the batch before `last` waits for the stopped metaservers.
+pub struct Uncommitted {
+    /// Of the directory, in the mount's root.
+    pub name: String,
+    pub last: File,
+    /// Dropping them resumes the metaservers.
+    pub metaservers: Vec<Frozen>,
+}
+
+impl Uncommitted {
+    /// In the directory, `last` included.
+    pub const FILES: usize = UNTIL_DELEGATED + TOGETHER_MAX + 1;
+
+    pub fn create(playground: &Playground, mount: &Path) -> Result<Self> {
+        for attempt in 0.. {
+            let name = format!("uncommitted {attempt}");
+            let directory = mount.join(&name);
+            if directory.exists() {
+                continue;
+            }
+            fs::create_dir(&directory)?;
+            make_files(&directory, "known", UNTIL_DELEGATED)?;
+            thread::sleep(LEASE);
+            let metaservers = playground.freeze_metaservers()?;
+            let making = thread::spawn(move || {
+                make_files(&directory, "sent", TOGETHER_MAX)?;
+                File::create_new(directory.join("last"))
+            });
+            thread::sleep(LEASE);
+            let metaservers = making.is_finished().then_some(metaservers);
+            let last = making.join().expect("no panic")?;
+            match metaservers {
+                Some(metaservers) => return Ok(Self { name, last, metaservers }),
+                None if attempt > ATTEMPTS => break,
+                None => {}
+            }
+        }
+        bail!("the mount waited for the metaservers in every attempt")
+    }
+}
+
+/// Creates the empty files `KIND 0`, `KIND 1` and so on.
+pub fn make_files(directory: &Path, kind: &str, count: usize) -> io::Result<()> {
+    (0..count).try_for_each(|n| File::create_new(directory.join(format!("{kind} {n}"))).map(drop))
+}

@@ -1,0 +1,186 @@
+//! Hands a mount point from one `curve fs mount` process to the next.
+//!
+//! umount(2) returns without asking a FUSE server, which may still have acknowledged changes to
+//! commit. Each process therefore listens on an abstract Unix socket named after its mount point.
+//! The kernel frees that name when the process dies, and the session is named after the socket, so
+//! a successor fences only dead predecessors. A connection receives one state byte at once, and
+//! `FAILED` later if the final write-back fails; it closes when the process has finished.
+
+use std::collections::VecDeque;
+use std::fs;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::io::{self, Read, Write};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::time::Duration;
+
+use nix::sys::socket::{getsockopt, sockopt};
+use nix::unistd::geteuid;
+
+/// The kernel still sends requests, as it does after a lazy unmount while files are open.
+const SERVING: u8 = b'S';
+/// Unmounted; the process is committing its changes.
+const DRAINING: u8 = b'D';
+const FAILED: u8 = b'F';
+
+/// Processes of one mount point that a successor waits for. All but one were unmounted lazily.
+const SLOTS: u32 = 16;
+/// A process that is silent for this long is stopped, not busy. The successor then mounts beside
+/// it, and the predecessor commits its changes when it resumes.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
+/// Open connections: successors and `curve fs umount` commands that wait at the same time.
+const WATCHERS_MAX: usize = 64;
+
+pub struct MountPoint {
+    path: PathBuf,
+    /// Abstract sockets are per network namespace, so session names must be too.
+    network_namespace: u64,
+}
+
+/// A live process that has served the mount point.
+pub struct Process {
+    pub pid: i32,
+    address: SocketAddr,
+    stream: UnixStream,
+}
+
+/// This process's socket.
+pub struct Claim {
+    /// No other live process on this host has the same.
+    pub id: u64,
+    listener: tokio::net::UnixListener,
+    /// The same socket, to accept the last connections without waiting for the reactor.
+    backlog: UnixListener,
+    watchers: VecDeque<UnixStream>,
+}
+
+impl MountPoint {
+    pub fn new(directory: &Path) -> io::Result<Self> {
+        let network_namespace = fs::metadata("/proc/self/ns/net")?.ino();
+        Ok(Self { path: directory.canonicalize()?, network_namespace })
+    }
+
+    fn id(&self, slot: u32) -> u64 {
+        let hasher = BuildHasherDefault::<DefaultHasher>::default();
+        hasher.hash_one((&self.path, self.network_namespace, slot))
+    }
+
+    pub fn processes(&self) -> Vec<Process> {
+        (0..SLOTS).filter_map(|slot| Process::connect(address(self.id(slot)).ok()?)).collect()
+    }
+
+    /// Blocks until every unmounted predecessor has finished.
+    pub fn wait_for_predecessors(&self) {
+        self.processes().into_iter().for_each(Process::wait_if_draining);
+    }
+
+    /// Takes the first free slot. Needs a Tokio runtime.
+    pub fn claim(&self) -> io::Result<Claim> {
+        let mut slot = 0;
+        loop {
+            let id = self.id(slot);
+            match UnixListener::bind_addr(&address(id)?) {
+                Err(error) if error.kind() == io::ErrorKind::AddrInUse => slot += 1,
+                bound => {
+                    let backlog = bound?;
+                    backlog.set_nonblocking(true)?;
+                    let listener = tokio::net::UnixListener::from_std(backlog.try_clone()?)?;
+                    return Ok(Claim { id, listener, backlog, watchers: VecDeque::new() });
+                }
+            }
+        }
+    }
+}
+
+fn address(id: u64) -> io::Result<SocketAddr> {
+    SocketAddr::from_abstract_name(format!("curve-mount-{id:016x}"))
+}
+
+/// The peer's process id, if it runs as our user: abstract sockets have no permissions.
+fn trusted_peer(stream: &UnixStream) -> Option<i32> {
+    let peer = getsockopt(stream, sockopt::PeerCredentials).ok()?;
+    (peer.uid() == geteuid().as_raw()).then(|| peer.pid())
+}
+
+impl Process {
+    fn connect(address: SocketAddr) -> Option<Self> {
+        let stream = UnixStream::connect_addr(&address).ok()?;
+        Some(Self { pid: trusted_peer(&stream)?, address, stream })
+    }
+
+    fn wait_if_draining(mut self) {
+        let (pid, mut state) = (self.pid, [0]);
+        let _ = self.stream.set_read_timeout(Some(ANSWER_TIMEOUT));
+        match self.stream.read_exact(&mut state) {
+            Ok(()) if state == [DRAINING] => {
+                eprintln!("waiting for process {pid} to commit the changes of its mount");
+                let _ = self.stream.set_read_timeout(None);
+                let _ = io::copy(&mut self.stream, &mut io::sink());
+            }
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                eprintln!(
+                    "warning: process {pid} of an earlier mount does not answer; its last changes \
+                     will be committed when it resumes"
+                );
+            }
+            // It still serves open files, or has exited.
+            _ => {}
+        }
+    }
+
+    /// After an unmount: waits for the process, and tells whether its write-back failed.
+    pub fn has_failed(mut self) -> bool {
+        // The state byte on this connection may predate the unmount.
+        if let Some(again) = Self::connect(self.address) {
+            again.wait_if_draining();
+        }
+        let mut received = Vec::new();
+        let _ = self.stream.set_nonblocking(true);
+        let _ = self.stream.read_to_end(&mut received);
+        received.contains(&FAILED)
+    }
+}
+
+impl Claim {
+    /// Answers connections until `work` is done.
+    pub async fn answer_during<T>(
+        &mut self,
+        work: impl Future<Output = T>,
+        is_serving: impl Fn() -> bool,
+    ) -> T {
+        let mut work = pin!(work);
+        loop {
+            let accepted = tokio::select! {
+                done = &mut work => return done,
+                accepted = self.listener.accept() => accepted,
+            };
+            match accepted.and_then(|(stream, _)| stream.into_std()) {
+                Ok(stream) => self.answer(stream, if is_serving() { SERVING } else { DRAINING }),
+                // Out of descriptors, most likely.
+                Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
+            }
+        }
+    }
+
+    fn answer(&mut self, mut stream: UnixStream, state: u8) {
+        if trusted_peer(&stream).is_some() && stream.write_all(&[state]).is_ok() {
+            self.watchers.truncate(WATCHERS_MAX - 1);
+            self.watchers.push_front(stream);
+        }
+    }
+
+    /// Reports the result of the final write-back, and frees the slot.
+    pub fn finish(mut self, is_committed: bool) {
+        while let Ok((stream, _)) = self.backlog.accept() {
+            self.answer(stream, DRAINING);
+        }
+        if !is_committed {
+            for watcher in &mut self.watchers {
+                let _ = watcher.write_all(&[FAILED]);
+            }
+        }
+    }
+}

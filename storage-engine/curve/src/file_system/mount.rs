@@ -1,0 +1,103 @@
+//! `curve fs mount` and `curve fs umount`.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Context, Error, Result, ensure};
+use curve_attach::fuse_fs::{self, Mount};
+use curve_client::MdsClient;
+use curve_fs::{DiskCache, DiskCacheOptions, FileSystem};
+use curve_types::{ByteSize, Ino};
+use curve_wire::file::MOUNT_MEMORY_MIN;
+use curve_wire::telemetry;
+
+use super::handover::{Claim, MountPoint};
+use crate::lifetime;
+use crate::volume::node_name;
+
+/// Serves until SIGTERM or SIGINT, until the directory is unmounted, or until the mount is fenced.
+pub async fn run(
+    mds: &MdsClient,
+    name: &str,
+    directory: &Path,
+    options: &[String],
+    memory: Option<ByteSize>,
+    cache: Option<DiskCacheOptions>,
+) -> Result<()> {
+    telemetry::init_logging();
+    let options = fuse_fs::Options::parse(options).map_err(Error::msg)?;
+    if let Some(memory) = memory {
+        let min = ByteSize(MOUNT_MEMORY_MIN);
+        ensure!(memory.0 >= min.0, "--memory is {memory}: expected {min} or more");
+    }
+    let mut claim = claim(directory)?;
+    let cache = cache.map(|options| Arc::new(DiskCache::new(options)));
+    if let Some(cache) = &cache {
+        cache.open().context("use the directory of --cache-dir")?;
+    }
+    let stop = lifetime::stop_signal()?;
+    let mut found = mds.get_file_system(name).await?;
+    let defaults = found.mount_defaults.get_or_insert_default();
+    defaults.memory = memory.map_or(defaults.memory, |memory| memory.0);
+    let options = options.or(&defaults.options).map_err(Error::msg)?;
+    // Attaching fences an earlier session of the same name, whose process must be dead.
+    let node = format!("{}.{:016x}", node_name()?, claim.id);
+    let file_system = FileSystem::attach_found(mds, &found, &node).await?;
+    let served = async {
+        if let Some(cache) = &cache {
+            let is_used = file_system.use_disk_cache(cache.clone());
+            ensure!(is_used, "{name} has its files in a pool: only those in a bucket are cached");
+        }
+        let mount = Mount { fs: file_system.clone(), root: Ino::ROOT, number: 0, options };
+        let mut session = mount
+            .mount(name, directory)
+            .with_context(|| format!("mount at {}", directory.display()))?;
+        println!("{name} is mounted at {}", directory.display());
+        let serve = async {
+            tokio::select! {
+                () = stop => Ok(()),
+                () = session.ended() => Ok(()),
+                error = file_system.ended() => Err(error.into()),
+            }
+        };
+        let outcome = claim.answer_during(serve, || session.is_connected()).await;
+        let unmount = tokio::task::spawn_blocking(move || session.unmount());
+        claim.answer_during(unmount, || false).await??;
+        outcome
+    };
+    let served = served.await;
+    let drain = async {
+        let detached = file_system.detach().await;
+        if let Some(cache) = &cache {
+            cache.settle().await;
+        }
+        detached
+    };
+    let detached = claim.answer_during(drain, || false).await;
+    claim.finish(detached.is_ok());
+    served.and(detached.map_err(Into::into))
+}
+
+fn claim(directory: &Path) -> Result<Claim> {
+    fuse_fs::check_mount_point(directory)?;
+    let mount_point = MountPoint::new(directory)?;
+    mount_point.wait_for_predecessors();
+    // Another mount may have waited for the same predecessor.
+    fuse_fs::check_mount_point(directory)?;
+    mount_point.claim().context("listen for later mounts of this directory")
+}
+
+/// Unmounts, and waits until the mount's process has committed its changes.
+pub fn unmount(directory: &Path) -> Result<()> {
+    // Connected first: the process may exit before umount(2) returns.
+    let processes = MountPoint::new(directory)?.processes();
+    fuse_fs::unmount(directory)?;
+    for process in processes {
+        let pid = process.pid;
+        ensure!(
+            !process.has_failed(),
+            "it is unmounted, but process {pid} could not commit all changes: see its log"
+        );
+    }
+    Ok(())
+}
