@@ -16,6 +16,7 @@ use curve_raft::{
 use curve_store::{Apply, ChunkView, Install, LogPosition};
 use curve_types::{ChunkKey, CopysetId, Epoch, SessionId, VolumeId};
 use curve_wire::chunk::{ChunkError, ChunkReply, Command, Writer, encode_reply};
+use curve_wire::feature_level::unknown_command;
 use curve_wire::file::CHANGES_MAX;
 use curve_wire::proto::{FileAnswer, FileChange, file_change::Kind};
 use prost::Message;
@@ -168,12 +169,9 @@ fn change(
         return Ok(Err(ChunkError::BadRequest));
     }
     let len = data.len();
-    let Ok(change) = FileChange::decode(data) else { return Ok(Err(ChunkError::BadRequest)) };
+    let change = FileChange::decode(data).map_err(|error| unknown_command(index, error))?;
     if change.encoded_len() != len {
-        // To leave it out would make this replica another than those that know it.
-        return Err(io::Error::other(
-            "a newer version has made this change: upgrade this metaserver",
-        ));
+        return Err(unknown_command(index, "it has unknown fields"));
     }
     if change.kind.is_none() {
         // It only makes its session's incarnation known. What the last one was answered has to stay.
@@ -210,11 +208,9 @@ impl StateMachine for MetadataMachine {
         if self.is_unsynced.load(Ordering::Relaxed) {
             return Err(io::Error::other("the records could not be synced"));
         }
-        let reply = match Command::decode_parts(&header, payload) {
-            Ok(command) => self.carry_out(position.index, command)?,
-            // The service lets nothing malformed through, but an answer is owed to the log.
-            Err(_) => Err(ChunkError::BadRequest),
-        };
+        let command = Command::decode_parts(&header, payload)
+            .map_err(|error| unknown_command(position.index, error))?;
+        let reply = self.carry_out(position.index, command)?;
         let (head, data) = encode_reply(&reply);
         Ok(Bytes::from([head, data].concat()).into())
     }

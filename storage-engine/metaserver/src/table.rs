@@ -13,12 +13,14 @@
 //! | 3, file system (16), session (8), number of a change modulo 1,024 (2) | its epoch (8) and number (8), what it was answered |
 //! | 4, file system (16) | nothing: it is deleted, and what is left of its records goes bit by bit |
 //! | 5 | term of the last command that left gaps (8), how many have (8), the highest index before them (8) |
+//! | 6 | format of the table (8); absent: 0, the only one that this build reads |
 //!
 //! Numbers are big-endian.
 
 mod gaps;
 mod metrics;
 mod parts;
+mod sequence;
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -46,6 +48,7 @@ const LAST_INODE: u8 = 2;
 const ANSWER: u8 = 3;
 const DELETED: u8 = 4;
 const GAPS: u8 = 5;
+const FORMAT: u8 = 6;
 /// Records of a deleted file system that go at a time.
 const REMOVED_AT_ONCE: usize = 1000;
 /// Bytes that a copyset has written and keeps in memory, beside the cache. A device has eight or more.
@@ -117,6 +120,21 @@ fn number(raw: &[u8]) -> io::Result<u64> {
     Ok(u64::from_be_bytes(raw))
 }
 
+fn check_format(records: &Keyspace) -> io::Result<()> {
+    let stored = records.get([FORMAT]).map_err(io_error)?;
+    match stored.map_or(Ok(0), |raw| number(&raw))? {
+        0 => Ok(()),
+        found => {
+            let name: &str = records.name();
+            let message = format!(
+                "table {name} has record format {found}, but this build reads format 0: run the \
+                 newer version of Curve that wrote it"
+            );
+            Err(io::Error::new(io::ErrorKind::Unsupported, message))
+        }
+    }
+}
+
 fn key(kind: u8, volume: VolumeId, rest: &[&[u8]]) -> Vec<u8> {
     // No more room than it needs: the database keeps this very vector in memory.
     let mut key = Vec::with_capacity(17 + rest.iter().map(|part| part.len()).sum::<usize>());
@@ -139,8 +157,12 @@ impl Tables {
     /// `cache_bytes` bounds what is kept in memory of what was read.
     pub fn open(dir: &Path, cache_bytes: u64) -> io::Result<Self> {
         let database = Database::builder(dir).cache_size(cache_bytes).manual_journal_persist(true);
-        let database = database.worker_threads(WORKERS);
-        Ok(Self { database: database.open().map_err(io_error)?, before: Mutex::default() })
+        let database = database.worker_threads(WORKERS).open().map_err(io_error)?;
+        sequence::recover(&database, dir)?;
+        for name in database.list_keyspace_names() {
+            check_format(&database.keyspace(&name, options).map_err(io_error)?)?;
+        }
+        Ok(Self { database, before: Mutex::default() })
     }
 
     fn before(&self) -> MutexGuard<'_, HashMap<String, Before>> {
@@ -158,6 +180,8 @@ impl Tables {
     fn table(&self, copyset: CopysetId, number: u64) -> io::Result<Table> {
         let name = format!("{}-{number}", copyset.0);
         let records = self.database.keyspace(&name, options).map_err(io_error)?;
+        // A snapshot from a newer peer may have filled it since `open`.
+        check_format(&records)?;
         let before = self.before().entry(name).or_default().clone();
         Ok(Table { database: self.database.clone(), records, before })
     }

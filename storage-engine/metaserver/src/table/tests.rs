@@ -254,3 +254,46 @@ fn a_copy_takes_the_place_of_records_once_it_is_whole() -> io::Result<()> {
     assert_eq!(tables.open_table(COPYSET)?.applied()?, 0);
     Ok(())
 }
+
+/// As when a metaserver is drained, restarted, put back into service and restarted again.
+#[test]
+fn tables_that_replace_deleted_ones_survive_restarts() -> io::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (volume, copysets) = (VolumeId::random(), || (1..=8).map(CopysetId));
+    let open = || Tables::open(dir.path(), 1 << 20);
+    {
+        let tables = open()?;
+        let all = copysets().map(|id| tables.open_table(id)).collect::<io::Result<Vec<_>>>()?;
+        (1..=1000).try_for_each(|index| put(&all[0], index, volume, Written::new()))?;
+        drop(all);
+        copysets().try_for_each(|id| tables.delete_all(id))?;
+    }
+    {
+        let tables = open()?;
+        copysets().try_for_each(|id| put(&tables.open_table(id)?, 1, volume, Written::new()))?;
+        tables.sync()?;
+    }
+    let tables = open()?;
+    let applied = copysets().map(|id| tables.open_table(id)?.applied());
+    assert_eq!(applied.collect::<io::Result<Vec<_>>>()?, [1; 8]);
+    Ok(())
+}
+
+#[test]
+fn a_table_of_a_newer_format_is_refused_and_kept() -> io::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let refusal = |result: io::Result<()>| result.expect_err("refused").to_string();
+    {
+        let tables = Tables::open(dir.path(), 1 << 20)?;
+        let table = tables.open_table(COPYSET)?;
+        write(&table, 1, VolumeId::random(), "file")?;
+        table.records.insert([FORMAT], 1u64.to_be_bytes()).map_err(io_error)?;
+        assert!(refusal(tables.delete_all(COPYSET)).contains("table 3-0 has record format 1"));
+        tables.sync()?;
+    }
+    for _ in 0..2 {
+        let opened = Tables::open(dir.path(), 1 << 20).map(drop);
+        assert!(refusal(opened).contains("table 3-0 has record format 1"));
+    }
+    Ok(())
+}
