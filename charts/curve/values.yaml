@@ -14,6 +14,9 @@ logLevel: info
 
 operator:
   replicas: 2
+  # Between a storage pod becoming ready and the next restart of a rolling update: 6 to 3600.
+  # 15 if null.
+  rolloutSettleSeconds: null
   resources:
     requests: {cpu: 20m, memory: 64Mi}
   nodeSelector: {}

@@ -155,7 +155,8 @@ async fn converge(
     let sets = read_back(client, &key, validated).await?;
     let now = Timestamp::now();
     let homeless = homeless_pods(validated, observed);
-    let mut rollout = rollout::plan_rollout(&sets, &observed.pods, &engine, &homeless, now);
+    let settle = context.settings.rollout_settle;
+    let mut rollout = rollout::plan_rollout(&sets, &observed.pods, &engine, &homeless, settle, now);
     if let RolloutStep::Restart { pod } = &rollout {
         rollout = restart(client, cluster, &key, pod, context).await?;
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::ObjectReference;
+use k8s_openapi::jiff::SignedDuration;
 use kube::Client;
 use kube::runtime::events::{Event, EventType, Recorder, Reporter};
 
@@ -19,6 +20,8 @@ pub struct Settings {
     /// Image of clusters that name none; the operator's own.
     pub image: String,
     pub family: AddressFamily,
+    /// Time between a pod becoming ready and the next restart of a rollout.
+    pub rollout_settle: SignedDuration,
 }
 
 /// Shared by all reconciliations.

@@ -10,7 +10,7 @@ mod storage;
 
 pub use cluster::{
     CopysetCounts, CurveCluster, CurveClusterSpec, CurveClusterStatus, DeletionPolicy, Image, Mds,
-    Metaserver, NodeSet, NodeSetStatus, Placement, Recovery, Scrub,
+    Metaserver, NodeSet, NodeSetStatus, Placement, Recovery, Scrub, VersionCount,
 };
 pub use file_system::{
     CurveFileSystem, CurveFileSystemSpec, CurveFileSystemStatus, FileData, S3Data,

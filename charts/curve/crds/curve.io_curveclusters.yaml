@@ -55,6 +55,15 @@ spec:
                 maxLength: 30
                 nullable: true
                 type: string
+              featureLevel:
+                description: |-
+                  The highest feature level that the cluster may use. Set it to the current level before an
+                  upgrade to keep a rollback possible. If absent, the level rises as soon as every server and
+                  client supports the next one. A level is never lowered. A change restarts the MDS pods.
+                format: int32
+                minimum: 0.0
+                nullable: true
+                type: integer
               image:
                 description: Image of all processes; the operator's own image where absent.
                 nullable: true
@@ -714,6 +723,14 @@ spec:
                   type: string
                 description: Chunkservers that are down, with the time they were first seen so.
                 type: object
+              featureLevel:
+                description: The cluster's feature level.
+                format: int32
+                nullable: true
+                type: integer
+              featureLevelBlockedBy:
+                description: Why the feature level is below the highest that the MDS leader supports.
+                type: string
               health:
                 description: OK, Warn, Error or Unknown, as the metadata service judges.
                 type: string
@@ -758,6 +775,27 @@ spec:
               version:
                 description: Version of the metadata service that leads.
                 type: string
+              versions:
+                description: The versions that servers and clients run.
+                items:
+                  description: The processes of one role that run one version.
+                  properties:
+                    count:
+                      description: Number of processes.
+                      format: int32
+                      type: integer
+                    role:
+                      description: mds, chunkserver, metaserver or client.
+                      type: string
+                    version:
+                      description: '`unknown` for processes that are down.'
+                      type: string
+                  required:
+                  - count
+                  - role
+                  - version
+                  type: object
+                type: array
             type: object
         required:
         - spec

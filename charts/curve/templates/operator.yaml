@@ -38,6 +38,9 @@ spec:
         args:
         - --namespace
         - $(POD_NAMESPACE)
+        {{- with .Values.operator.rolloutSettleSeconds }}
+        - --rollout-settle-seconds={{ . }}
+        {{- end }}
         env:
         {{- include "curve.env" . | nindent 8 }}
         - name: CURVE_IMAGE

@@ -9,6 +9,7 @@ use clap::{Parser, Subcommand};
 use curve_operator::cluster::build::AddressFamily;
 use curve_operator::context::Settings;
 use curve_operator::run;
+use k8s_openapi::jiff::SignedDuration;
 
 /// Port of the process contract.
 const METRICS_PORT: u16 = 7409;
@@ -32,6 +33,11 @@ struct Args {
     /// Image of clusters that name none: the one this operator runs from.
     #[arg(long, env = "CURVE_IMAGE", default_value = "localhost/curve:dev")]
     image: String,
+
+    /// Seconds between a pod becoming ready and the next restart of a rolling update. At least 6:
+    /// the MDS needs 5 to notice a chunkserver that is down.
+    #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(i64).range(6..=3600))]
+    rollout_settle_seconds: i64,
 }
 
 #[derive(Subcommand)]
@@ -59,7 +65,9 @@ async fn main() -> Result<()> {
         AddressFamily::V6 => Ipv6Addr::UNSPECIFIED.into(),
     };
     let listen_metrics = args.listen_metrics.unwrap_or(SocketAddr::new(any, METRICS_PORT));
-    let settings = Settings { namespace: args.namespace, image: args.image, family };
+    let rollout_settle = SignedDuration::from_secs(args.rollout_settle_seconds);
+    let settings =
+        Settings { namespace: args.namespace, image: args.image, family, rollout_settle };
     run::run(client, settings, listen_metrics).await
 }
 

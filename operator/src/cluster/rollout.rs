@@ -15,9 +15,6 @@ use kube::ResourceExt;
 
 use super::health::{self, Engine};
 
-/// Time between a pod's becoming ready and the next restart. Longer than the metadata service
-/// takes to notice a silent chunkserver, so that its "whole" is not a view from before.
-const SETTLE: SignedDuration = SignedDuration::from_secs(15);
 /// A chunkserver that was silent for so long before its pod was made was dead before the spec
 /// changed, say of its disk: more than the old pod takes to stop and the new one to be made.
 const DEAD_BEFORE: SignedDuration = SignedDuration::from_secs(180);
@@ -48,12 +45,13 @@ pub enum RolloutStep {
 }
 
 /// The next step for the pods of `sets`, which come in the order of update. `homeless` are the pods
-/// whose node is away, which no spec is to blame for.
+/// whose node is away, which no spec is to blame for. Every pod must have been ready for `settle`.
 pub fn plan_rollout(
     sets: &[StatefulSet],
     pods: &[Pod],
     engine: &Engine,
     homeless: &BTreeSet<String>,
+    settle: SignedDuration,
     now: Timestamp,
 ) -> RolloutStep {
     let views: Vec<PodView> = sets.iter().flat_map(|set| views(set, pods)).collect();
@@ -92,7 +90,7 @@ pub fn plan_rollout(
         return wait(reason);
     }
     let mut needed = views.iter().filter(|pod| !done_without(pod));
-    if let Some(reason) = needed.find_map(|pod| pod.unsettled(now)) {
+    if let Some(reason) = needed.find_map(|pod| pod.unsettled(settle, now)) {
         return wait(reason);
     }
     // The leader of the metadata service last: each restart of a leader costs an election.
@@ -126,11 +124,11 @@ struct PodView {
 }
 
 impl PodView {
-    fn unsettled(&self, now: Timestamp) -> Option<String> {
+    fn unsettled(&self, settle: SignedDuration, now: Timestamp) -> Option<String> {
         match self.ready_since {
             _ if self.terminating => Some(format!("{} is stopping", self.name)),
             None => Some(format!("{} is not ready", self.name)),
-            Some(since) if now.duration_since(since) < SETTLE => {
+            Some(since) if now.duration_since(since) < settle => {
                 Some(format!("{} has just become ready", self.name))
             }
             Some(_) => None,

@@ -17,7 +17,7 @@ use super::health::{self, Engine};
 use super::rollout::{self, RolloutStep};
 use super::validate::{Invalid, ValidatedCluster};
 use crate::condition::{ConditionState, set_condition, whole_seconds};
-use crate::crd::{CopysetCounts, CurveClusterStatus, NodeSetStatus};
+use crate::crd::{CopysetCounts, CurveClusterStatus, NodeSetStatus, VersionCount};
 
 pub use events::{Notice, plan_events};
 
@@ -135,6 +135,16 @@ fn take_figures(status: &mut CurveClusterStatus, engine: &ClusterStatus, look: &
     }
     .into();
     status.version = engine.version.clone();
+    // An MDS that reports none is at level 0.
+    let features = engine.features.clone().unwrap_or_default();
+    let count = |((role, version), count): ((&str, &str), u32)| VersionCount {
+        role: role.to_owned(),
+        version: version.to_owned(),
+        count,
+    };
+    status.versions = features.version_counts().into_iter().map(count).collect();
+    status.feature_level = Some(features.level);
+    status.feature_level_blocked_by = features.blocked_by;
     if let Ok(id) = uuid::Uuid::from_slice(&engine.cluster_id) {
         status.cluster_id = id.to_string();
     }

@@ -104,6 +104,7 @@ impl Scene {
             namespace: "curve-system".into(),
             image: OWN_IMAGE.into(),
             family: AddressFamily::V4,
+            rollout_settle: k8s_openapi::jiff::SignedDuration::from_secs(15),
         };
         let (metrics, _) = Metrics::register();
         let context = Context::new(server.client(), settings, service.clone(), metrics);

@@ -55,6 +55,8 @@ pub struct ValidatedCluster {
     /// Per second.
     pub recovery_rate: Option<ByteSize>,
     pub scrub: Option<ScrubWindows>,
+    /// The MDS do not raise the cluster above it.
+    pub feature_level: Option<u32>,
 }
 
 /// When scrubs run. The cron expression is for the metadata service to judge.
@@ -223,6 +225,7 @@ pub fn validate(cluster: &CurveCluster, own_image: &str) -> Result<ValidatedClus
             None => None,
         },
         scrub: spec.scrub.as_ref().map(validate_scrub).transpose()?,
+        feature_level: spec.feature_level,
     })
 }
 

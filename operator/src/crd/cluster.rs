@@ -82,6 +82,13 @@ pub struct CurveClusterSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scrub: Option<Scrub>,
 
+    /// The highest feature level that the cluster may use. Set it to the current level before an
+    /// upgrade to keep a rollback possible. If absent, the level rises as soon as every server and
+    /// client supports the next one. A level is never lowered. A change restarts the MDS pods.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<i32>", range(min = 0))]
+    pub feature_level: Option<u32>,
+
     /// What happens to the data when this object is deleted.
     #[serde(default)]
     pub deletion_policy: DeletionPolicy,
@@ -343,6 +350,16 @@ pub struct CurveClusterStatus {
     /// Version of the metadata service that leads.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub version: String,
+    /// The cluster's feature level.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<i32>")]
+    pub feature_level: Option<u32>,
+    /// Why the feature level is below the highest that the MDS leader supports.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub feature_level_blocked_by: String,
+    /// The versions that servers and clients run.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub versions: Vec<VersionCount>,
     /// UUID of the cluster; part of every volume handle.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub cluster_id: String,
@@ -365,6 +382,18 @@ pub struct CurveClusterStatus {
     /// Per node set, what runs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub node_sets: Vec<NodeSetStatus>,
+}
+
+/// The processes of one role that run one version.
+#[derive(JsonSchema, Clone, Debug, Default, Deserialize, Serialize, PartialEq, Eq)]
+pub struct VersionCount {
+    /// mds, chunkserver, metaserver or client.
+    pub role: String,
+    /// `unknown` for processes that are down.
+    pub version: String,
+    /// Number of processes.
+    #[schemars(with = "i32")]
+    pub count: u32,
 }
 
 /// Copysets by state.

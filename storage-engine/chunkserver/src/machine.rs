@@ -14,7 +14,8 @@ use curve_raft::{Answer, Division, SnapshotSink, SnapshotSource, StateMachine, p
 use curve_store::{Apply, ChunkView, CopyKind, LogPosition, StoreError};
 use curve_types::planted::{self, Bug};
 use curve_types::{ChunkKey, CopysetId, ShardRange, chunk_shard};
-use curve_wire::chunk::{ChunkError, ChunkRange, ChunkReply, Command, encode_reply};
+use curve_wire::chunk::{ChunkRange, ChunkReply, Command, encode_reply};
+use curve_wire::feature_level::unknown_command;
 
 use self::snapshot::{Receiver, Sender};
 use crate::digest::{DigestSlot, Taken};
@@ -185,11 +186,9 @@ impl StateMachine for BlockMachine {
         header: Bytes,
         payload: Bytes,
     ) -> io::Result<Answer> {
-        match Command::decode_parts(&header, payload) {
-            Ok(command) => self.carry_out(apply, position, command).map_err(io::Error::other),
-            // The service lets nothing malformed through, but an answer is owed to the log.
-            Err(_) => Ok(answer(&Err(ChunkError::BadRequest))),
-        }
+        let command = Command::decode_parts(&header, payload)
+            .map_err(|error| unknown_command(position.index, error))?;
+        self.carry_out(apply, position, command).map_err(io::Error::other)
     }
 
     /// Commands other than writes have none that is as long as a block.

@@ -55,6 +55,13 @@ impl MdsAdmin for Script {
         Err(Status::unimplemented("not part of the script"))
     }
 
+    async fn hold_feature_level(
+        &self,
+        _: Request<HoldFeatureLevelRequest>,
+    ) -> Result<Response<HoldFeatureLevelResponse>, Status> {
+        Err(Status::unimplemented("not part of the script"))
+    }
+
     async fn start_scrub(
         &self,
         _: Request<StartScrubRequest>,

@@ -7,6 +7,7 @@ mod cluster;
 mod copyset;
 mod disk;
 mod disk_server;
+mod feature_level;
 mod file_system;
 mod health;
 mod holder;
@@ -88,6 +89,8 @@ enum Command {
     Scheduler(scheduler::Args),
     /// Read all blocks, repair what is damaged, and compare the replicas.
     Scrub(scrub::Args),
+    /// Show the versions in use, and hold or release the cluster's feature level.
+    FeatureLevel(feature_level::Args),
     /// Say how the cluster is.
     Status(status::Args),
     /// Print the completion script of a shell.
@@ -120,6 +123,7 @@ fn main() -> ExitCode {
         Command::Disk(args) => disk::run(args),
         Command::Scheduler(args) => scheduler::run(args),
         Command::Scrub(args) => scrub::run(args),
+        Command::FeatureLevel(args) => feature_level::run(args),
         Command::Status(args) => status::run(args),
         Command::Completion { shell } => {
             clap_complete::generate(shell, &mut Cli::command(), "curve", &mut std::io::stdout());

@@ -45,6 +45,9 @@ pub struct Args {
     /// Have a quorum confirm at every read that this replica leads, as `curve chunkserver` does.
     #[arg(long)]
     no_lease: bool,
+    /// Do not raise the cluster's feature level above this, so that a rollback stays possible.
+    #[arg(long, value_name = "LEVEL", env = "CURVE_FEATURE_LEVEL")]
+    feature_level: Option<u32>,
 }
 
 /// A size that prints as it is read.
@@ -68,6 +71,7 @@ impl std::str::FromStr for Plain {
 pub fn run(args: Args) -> Result<()> {
     let options = MdsOptions {
         name: args.name,
+        feature_level: args.feature_level,
         data_dir: args.data_dir,
         device_size: args.device_size.0,
         peers: args.peers,

@@ -103,6 +103,9 @@ struct StartArgs {
     /// Have a quorum confirm every read instead of trusting that clocks run alike.
     #[arg(long)]
     no_lease: bool,
+    /// Do not raise the feature level above this, so that an older version can still start here.
+    #[arg(long, value_name = "LEVEL")]
+    feature_level: Option<u32>,
 }
 
 pub fn run(args: Args) -> Result<()> {
@@ -146,7 +149,10 @@ async fn start(args: StartArgs) -> Result<()> {
     let pids = Rc::new(Pids::new(&dir));
     let (ending, end) = watch::channel(false);
     let mut children = JoinSet::new();
-    for command in plan.commands(&dir, args.out_after_secs, args.no_lease) {
+    for mut command in plan.commands(&dir, args.out_after_secs, args.no_lease) {
+        if let Some(level) = args.feature_level.filter(|_| command.args[0] == "mds") {
+            command.args.extend(["--feature-level".to_owned(), level.to_string()]);
+        }
         let counts = metrics.of(&command.name);
         let child = Child::new(command, pids.clone(), counts, end.clone());
         children.spawn_local(child.run());

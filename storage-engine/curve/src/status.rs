@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::ClusterArgs;
 use crate::disk::{duty_name, state};
+use crate::feature_level;
 use crate::lifetime;
 use crate::output::{self, OutputArgs, count_text, id_text, rates_json};
 use crate::pool::{domain_name, pool_json};
@@ -74,6 +75,7 @@ fn status_text(status: &proto::ClusterStatus) -> String {
         lines.push(pool_line(pool));
     }
     lines.push(clients_line(status));
+    lines.extend(status.features.as_ref().map(feature_level::summary));
     lines.join("\n") + "\n"
 }
 
@@ -135,6 +137,7 @@ fn status_json(status: &proto::ClusterStatus) -> Value {
         "mounts": status.mounts,
         "rates": rates_json(&status.rates.unwrap_or_default()),
         "paused_schedulers": status.paused_schedulers,
+        "features": status.features.as_ref().map(feature_level::to_json),
     })
 }
 

@@ -16,7 +16,7 @@ use curve_store::{
 };
 use curve_types::{ClusterId, CopysetId, DeviceId};
 use curve_wire::auth::Key;
-use curve_wire::proto::{RegisterRequest, RegisterResponse};
+use curve_wire::proto::{Build, RegisterRequest, RegisterResponse};
 use thiserror::Error;
 
 use crate::DiskServerOptions;
@@ -118,7 +118,11 @@ async fn find(options: &DiskServerOptions) -> Result<(Disks, Option<Superblock>)
                 None => check_blank_log(&*log, data.len()),
                 Some(found) => check_log(&*log, found),
             };
-            checked.map_err(|source| DeviceError::Log { path, source })?;
+            checked.map_err(|source| match source {
+                // Without the advice to overwrite it.
+                StoreError::NewerFormat { .. } => DeviceError::Store { path, source },
+                _ => DeviceError::Log { path, source },
+            })?;
             Ok(log)
         });
         Ok((Disks { data, log: log.transpose()? }, found))
@@ -230,6 +234,7 @@ pub(crate) fn request(options: &DiskServerOptions, size: u64) -> RegisterRequest
         // One per start of the process: a retry is given the same grant.
         request_id: Bytes::copy_from_slice(uuid::Uuid::new_v4().as_bytes()),
         copy: None,
+        build: Some(Build::own()),
     }
 }
 

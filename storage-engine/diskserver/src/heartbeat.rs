@@ -10,7 +10,7 @@ use curve_client::{MdsClient, MdsErrorKind};
 use curve_raft::GroupReport;
 use curve_types::{BLOCK_SIZE, DeviceId};
 use curve_wire::proto::{
-    DeviceMap, HeartbeatRequest, LogEnd, RegisterRequest, ReplicaReport, ScrubReport,
+    Build, DeviceMap, HeartbeatRequest, LogEnd, RegisterRequest, ReplicaReport, ScrubReport,
 };
 use tokio::time::{Instant, MissedTickBehavior};
 
@@ -125,6 +125,7 @@ fn request(
         known_topology: server.addresses().version(),
         commit_us: commit.map_or(0, |commit| commit.as_micros().max(1) as u64),
         copy_version,
+        build: Some(Build::own()),
     }
 }
 

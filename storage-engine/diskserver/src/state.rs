@@ -68,7 +68,9 @@ struct Seen {
 pub enum StateError {
     #[error("copyset state ends within {0}")]
     Short(&'static str),
-    #[error("copyset state has version {0}, expected {VERSION}")]
+    #[error(
+        "copyset state has version {0}, but this build reads up to {VERSION}: run a newer Curve"
+    )]
     Version(u8),
     #[error("copyset state: {0} are not in order or too many")]
     Order(&'static str),

@@ -8,6 +8,7 @@ use curve_types::{ByteSize, CopysetId, DeviceId, PoolId, SessionId};
 use curve_wire::proto;
 
 use crate::copies::{size_message, strangers_message};
+use crate::feature_level;
 use crate::fill::Fill;
 use crate::log::WireId;
 use crate::plan::has_spare;
@@ -24,6 +25,10 @@ pub struct Member {
     pub device: DeviceId,
     pub up: bool,
     pub leader: bool,
+    /// None while it is down.
+    pub build: Option<proto::Build>,
+    /// Its hold on the feature level.
+    pub hold: Option<u32>,
 }
 
 pub fn cluster_status(scene: Scene<'_>, members: &[Member]) -> proto::ClusterStatus {
@@ -76,6 +81,7 @@ pub fn cluster_status(scene: Scene<'_>, members: &[Member]) -> proto::ClusterSta
         paused_schedulers: paused(state),
         scrub_schedule,
         scrub_window_secs,
+        features: Some(feature_level::status(scene, members)),
     }
 }
 

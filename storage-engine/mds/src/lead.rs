@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::chunkservers::{self, CommitError};
+use crate::feature_level;
 use crate::log::{self, WireId, command::Kind, ids_to_wire};
 use crate::membership;
 use crate::metrics::Metrics;
@@ -96,7 +97,11 @@ async fn serve_as_leader(node: &Arc<Node>, term: u64, metrics: &Metrics) {
 }
 
 async fn step(node: &Arc<Node>, errands: &Errands) {
-    let due = node.look(plan);
+    let mut due = node.look(plan);
+    let members = node.members();
+    let raise = node.look(|scene| feature_level::plan_raise(scene, &members));
+    // First, while the reports that it rests on are fresh.
+    due.commands.splice(0..0, raise.map(Kind::RaiseFeatureLevel));
     {
         let state = node.state.read();
         node.view().retain_known(&state);
@@ -152,6 +157,7 @@ fn announce(command: &Kind) {
         Kind::AbandonSnapshots(log::VolumeIds { ids }) => {
             tracing::warn!(snapshots = ids.len(), "giving up snapshots that were left unfinished");
         }
+        Kind::RaiseFeatureLevel(level) => tracing::info!(to = level, "raising the feature level"),
         Kind::BeginScrub(copyset) => tracing::info!(copyset, "scrubbing a copyset"),
         Kind::EndScrub(end) => announce_scrub(end),
         _ => {}

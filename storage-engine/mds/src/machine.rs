@@ -12,11 +12,12 @@ use curve_raft::{
     StateMachine,
 };
 use curve_types::{CopysetId, DeviceId};
+use curve_wire::feature_level::{SUPPORTED, unknown_command};
 use prost::Message;
 use tokio::sync::watch;
 
-use crate::log::{self, Answer, Command, answer};
-use crate::state::{Reason, State};
+use crate::log::{Command, command::Kind};
+use crate::state::{DecodeError, State};
 
 /// The state that the group has applied, readable by every service of this process.
 #[derive(Clone, Default)]
@@ -27,24 +28,39 @@ impl SharedState {
         self.0.read().expect("apply does not panic")
     }
 
-    /// Applies an encoded command. Bytes that are no command are refused like any other command
-    /// that cannot be carried out: every replica must go on the same way.
-    pub fn apply(&self, command: Bytes) -> Bytes {
-        let answer = match Command::decode(command) {
-            Ok(command) => self.0.write().expect("apply does not panic").apply(command),
-            Err(error) => {
-                let code = Reason::Invalid as u32;
-                let message = format!("the command cannot be decoded: {error}");
-                Answer { kind: Some(answer::Kind::Refused(log::Refusal { code, message })) }
-            }
-        };
-        answer.encode_to_vec().into()
+    /// Applies the encoded command of log entry `index`. Fails, and changes nothing, if this build
+    /// cannot apply all of it.
+    pub fn apply(&self, index: u64, raw: Bytes) -> io::Result<Bytes> {
+        let command = decode_command(raw).map_err(|cause| unknown_command(index, cause))?;
+        Ok(self.0.write().expect("apply does not panic").apply(command).encode_to_vec().into())
     }
 
     fn replace(&self, stored: &[u8]) -> io::Result<()> {
         let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
         *self.0.write().expect("apply does not panic") = State::decode(stored).map_err(invalid)?;
         Ok(())
+    }
+}
+
+fn decode_command(raw: Bytes) -> Result<Command, String> {
+    let len = raw.len();
+    let command = Command::decode(raw).map_err(|error| error.to_string())?;
+    // prost drops unknown fields, and an unknown kind is one.
+    if command.encoded_len() != len {
+        return Err("it has unknown fields".to_owned());
+    }
+    match &command.kind {
+        Some(Kind::RaiseFeatureLevel(level)) if *level > SUPPORTED => {
+            Err(format!("it raises the feature level to {level}"))
+        }
+        // A newer leader can restore a copy that this replica would refuse.
+        Some(Kind::RestoreCluster(copy)) => match State::decode(copy) {
+            Err(newer @ (DecodeError::Format(_) | DecodeError::FeatureLevel(_))) => {
+                Err(newer.to_string())
+            }
+            _ => Ok(command),
+        },
+        _ => Ok(command),
     }
 }
 
@@ -63,11 +79,11 @@ impl StateMachine for Machine {
     fn apply(
         &mut self,
         _chunks: &Apply<'_>,
-        _position: LogPosition,
+        position: LogPosition,
         header: Bytes,
         _payload: Bytes,
     ) -> io::Result<curve_raft::Answer> {
-        Ok(self.0.apply(header).into())
+        Ok(self.0.apply(position.index, header)?.into())
     }
 
     fn state(&self) -> Bytes {
@@ -128,5 +144,48 @@ impl Replication for RaftGroup {
         learners: BTreeSet<DeviceId>,
     ) -> Result<u64, ChangeError> {
         self.group.change_membership(expected_config_index, voters, learners).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::log::StoredState;
+
+    fn raise(level: u32) -> Vec<u8> {
+        Command { kind: Some(Kind::RaiseFeatureLevel(level)), ..Command::default() }.encode_to_vec()
+    }
+
+    #[test]
+    fn a_command_of_a_newer_version_stops_the_replica() {
+        // Field 2,000, with the value 1.
+        let unknown_kind = vec![0x80, 0x7d, 1];
+        let unknown_field = [raise(1), unknown_kind.clone()].concat();
+        let state = SharedState::default();
+        for raw in [unknown_kind, unknown_field, raise(SUPPORTED + 1), vec![0xff]] {
+            let error = state.apply(7, raw.into()).expect_err("it must not be skipped").to_string();
+            assert!(error.contains("log entry 7") && error.contains("upgrade"), "{error}");
+        }
+        assert_eq!(*state.read(), State::default());
+    }
+
+    #[test]
+    fn the_state_keeps_its_released_format_until_the_level_is_raised() {
+        let state = SharedState::default();
+        let stored = || StoredState::decode(state.read().encode()).expect("decode");
+        assert_eq!((stored().format, stored().feature_level), (1, 0));
+        for level in [1, 0] {
+            state.apply(1, raise(level).into()).expect("apply");
+            assert_eq!((stored().format, stored().feature_level), (2, 1));
+        }
+        let reopened = State::decode(&stored().encode_to_vec()).expect("decode");
+        assert_eq!(reopened, *state.read());
+        for (newer, cause) in [
+            (StoredState { format: 3, ..stored() }, "format 3"),
+            (StoredState { feature_level: 9, ..stored() }, "feature level 9"),
+        ] {
+            let error = state.replace(&newer.encode_to_vec()).expect_err("refused").to_string();
+            assert!(error.contains(cause), "{error}");
+        }
     }
 }

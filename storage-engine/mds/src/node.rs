@@ -16,7 +16,9 @@ use tokio::sync::{Mutex as AsyncMutex, Notify, OwnedMutexGuard, watch};
 use tonic::{Code, Status};
 
 use crate::chunkservers::Chunkservers;
-use crate::log::{Answer, Command, answer, command::Kind};
+use crate::health::Member;
+use crate::hold::Hold;
+use crate::log::{Answer, Command, WireId, answer, command::Kind};
 use crate::machine::{Replication, SharedState};
 use crate::peers::Peers;
 use crate::state::{Reason, Refusal, State};
@@ -26,6 +28,7 @@ pub struct Node {
     pub device: DeviceId,
     pub cluster_name: String,
     pub out_after: Duration,
+    pub hold: Hold,
     /// Of chunkservers among themselves; session keys derive from it.
     pub chunkserver_key: Key,
     pub state: SharedState,
@@ -49,6 +52,7 @@ pub struct Parts {
     pub device: DeviceId,
     pub cluster_name: String,
     pub out_after: Duration,
+    pub hold: Hold,
     pub cluster_key: Key,
     pub state: SharedState,
     pub peers: Arc<Peers>,
@@ -57,12 +61,14 @@ pub struct Parts {
 
 impl Node {
     pub fn new(parts: Parts) -> Arc<Self> {
-        let Parts { device, cluster_name, out_after, cluster_key, state, peers, group } = parts;
+        let Parts { device, cluster_name, out_after, hold, cluster_key, state, peers, group } =
+            parts;
         let chunkserver_key = cluster_key.chunkserver_peer_key();
         Arc::new(Self {
             device,
             cluster_name,
             out_after,
+            hold,
             chunkservers: Chunkservers::new(device, chunkserver_key.clone()),
             chunkserver_key,
             state,
@@ -102,6 +108,22 @@ impl Node {
         let (state, view) = (self.state.read(), self.view());
         let (now, out_after, now_unix_ms) = (self.now(), self.out_after, unix_ms());
         look(Scene { state: &state, view: &view, now, now_unix_ms, out_after })
+    }
+
+    /// The MDS group, as its leader sees it.
+    pub fn members(&self) -> Vec<Member> {
+        let members = self.state.read().members.clone();
+        let member = |(name, device): (String, DeviceId)| {
+            let leader = device == self.device;
+            let said = self.peers.heard(&name).filter(|said| said.device_id == device.to_wire());
+            let (build, hold) = match said {
+                _ if leader => (Some(proto::Build::own()), self.hold.level()),
+                Some(said) => (Some(proto::Build::reported(said.build)), said.feature_level_hold),
+                None => (None, None),
+            };
+            Member { name, device, up: build.is_some(), leader, build, hold }
+        };
+        members.into_iter().map(member).collect()
     }
 
     /// From now on this process answers as the leader of `term`, with an empty view.

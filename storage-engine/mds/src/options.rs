@@ -30,6 +30,8 @@ pub struct MdsOptions {
     pub cluster_name: String,
     pub out_after: Duration,
     pub read_policy: ReadPolicy,
+    /// The cluster is not raised above it.
+    pub feature_level: Option<u32>,
 }
 
 /// `NAME,GRPC_HOST:PORT,RAFT_HOST:PORT`
@@ -120,6 +122,7 @@ mod tests {
     #[test]
     fn members_must_be_an_odd_set_with_this_one_in_it() {
         let options = |name: &str, peers: &[&str]| MdsOptions {
+            feature_level: None,
             name: name.to_owned(),
             data_dir: PathBuf::new(),
             device_size: DEVICE_SIZE_DEFAULT,

@@ -8,7 +8,7 @@ use curve_raft::Resolve;
 use curve_types::DeviceId;
 use curve_wire::pki::{Identity, Role};
 use curve_wire::proto::mds_peer_client::MdsPeerClient;
-use curve_wire::proto::{DescribeRequest, JoinRequest, JoinResponse, PeerDescription};
+use curve_wire::proto::{Build, DescribeRequest, JoinRequest, JoinResponse, PeerDescription};
 use curve_wire::{net, tls};
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
@@ -152,7 +152,11 @@ impl Peers {
     pub async fn join(&self, name: &str, id: DeviceId) -> Result<JoinResponse, Status> {
         let unknown = || Status::not_found(format!("{name} is none of the peers"));
         let mut client = self.members.get(name).ok_or_else(unknown)?.client.clone();
-        let request = JoinRequest { name: self.own.clone(), device_id: id.to_wire() };
+        let request = JoinRequest {
+            name: self.own.clone(),
+            device_id: id.to_wire(),
+            build: Some(Build::own()),
+        };
         let mut request = tonic::Request::new(request);
         request.set_timeout(JOIN_TIMEOUT);
         Ok(client.join(request).await?.into_inner())

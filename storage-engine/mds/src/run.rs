@@ -28,6 +28,7 @@ use thiserror::Error;
 use tokio::sync::Mutex;
 use tonic::service::Routes;
 
+use crate::hold::Hold;
 use crate::lead::lead;
 use crate::machine::{Machine, RaftGroup, SharedState};
 use crate::membership::{form_or_join, keep_polling};
@@ -61,6 +62,8 @@ pub enum RunError {
     Peers(#[from] PeerAddressError),
     #[error("create the data directory {path}")]
     CreateDir { path: PathBuf, source: std::io::Error },
+    #[error("read the feature level hold in {path}")]
+    Hold { path: PathBuf, source: std::io::Error },
     #[error("open the device file {path}")]
     OpenDevice { path: PathBuf, source: std::io::Error },
     #[error("the device file {path} {what}")]
@@ -120,6 +123,8 @@ pub async fn serve(
     let identity = Identity::load(&options.tls_dir)?;
     let cluster_key = read_cluster_key(&options.tls_dir)?;
     let peers = Arc::new(Peers::new(&options.name, &options.peers, &identity)?);
+    let hold = Hold::load(&options.data_dir, options.feature_level)
+        .map_err(|source| RunError::Hold { path: options.data_dir.clone(), source })?;
     let state = SharedState::default();
     let (host, device) = start_host(&options, &peers, &cluster_key, &state).await?;
     tracing::info!(name = options.name, %device, "started");
@@ -141,6 +146,7 @@ pub async fn serve(
         device,
         cluster_name: options.cluster_name.clone(),
         out_after: options.out_after,
+        hold,
         cluster_key: cluster_key.clone(),
         state,
         peers,

@@ -27,6 +27,7 @@ use crate::log;
 
 pub use answered::Answered;
 pub use apply::{DEFAULT_POOL, validate_name};
+pub use codec::DecodeError;
 pub use schedule::Schedule;
 pub use schedulers::Scheduler;
 pub use scrubs::{Comparison, EndedScrub, Findings, RunningScrub, Scrub, Scrubs};
@@ -243,6 +244,8 @@ pub struct State {
     pub scrubs: Scrubs,
     /// Commands that took effect: of two copies, the one with more is the newer.
     pub version: u64,
+    /// Every server supports it. Never lowered.
+    pub feature_level: u32,
     /// For each time that the state was restored from a copy, the first copyset that this did not
     /// know.
     restorations: Vec<u32>,
@@ -267,6 +270,7 @@ impl Default for State {
             paused: BTreeSet::new(),
             scrubs: Scrubs::default(),
             version: 0,
+            feature_level: 0,
             restorations: Vec::new(),
             next_pool: 1,
             // 0 is the MDS's own group.

@@ -65,7 +65,7 @@ impl Replication for Solo {
             return Err(ProposeError::NotLeader { leader: None });
         }
         let _order = self.order.lock().expect("no panic while held");
-        Ok(self.state.apply(command))
+        Ok(self.state.apply(0, command).expect("a known command"))
     }
 
     async fn read_barrier(&self) -> Result<(), ReadError> {
@@ -149,6 +149,7 @@ impl TestMds {
         };
         let cluster_key = Key::random();
         let node = Node::new(Parts {
+            hold: crate::hold::Hold::default(),
             device,
             cluster_name: "demo".to_owned(),
             out_after,

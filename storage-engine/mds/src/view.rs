@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use curve_types::{CopysetId, DeviceId, SessionId, VolumeId};
-use curve_wire::proto::{IoRates, MdsCopy, ScrubReport};
+use curve_wire::proto::{Build, IoRates, MdsCopy, ScrubReport};
 
 use crate::copies::Strangers;
 use crate::pace::Pace;
@@ -99,6 +99,9 @@ pub struct View {
     pub since: Moment,
     pub devices: BTreeMap<DeviceId, Seen>,
     pub sessions: BTreeMap<SessionId, Renewal>,
+    /// What each server and client last reported to run.
+    pub device_builds: BTreeMap<DeviceId, Build>,
+    pub session_builds: BTreeMap<SessionId, Build>,
     /// When a device was last registered that had not been there.
     pub devices_changed: Moment,
     /// Snapshots that this leader is taking; others that are not ready were left behind.
@@ -183,6 +186,8 @@ impl View {
         let open: BTreeSet<SessionId> =
             state.volumes.values().flat_map(|volume| volume.sessions.keys().copied()).collect();
         self.sessions.retain(|id, _| open.contains(id));
+        self.device_builds.retain(|id, _| state.devices.contains_key(id));
+        self.session_builds.retain(|id, _| open.contains(id));
         self.split.retain(|id, _| state.copysets.contains_key(id));
     }
 }

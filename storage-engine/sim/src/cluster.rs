@@ -74,6 +74,7 @@ impl Files {
     fn mds(&self, name: &str) -> Result<MdsOptions> {
         let peer = |name: &str| format!("{name},{name}:{GRPC},{name}:{RAFT}").parse();
         Ok(MdsOptions {
+            feature_level: None,
             name: name.to_owned(),
             data_dir: self.dir.join(name),
             device_size: ByteSize(64 << 20),

@@ -240,6 +240,11 @@ impl From<Malformed> for ReadError {
     }
 }
 
+/// For content that the format does not define, in a frame whose checksum is valid.
+fn unknown(what: String) -> ReadError {
+    ReadError::Store(StoreError::newer_format(format!("the checkpoint has unknown {what}")))
+}
+
 /// Reads frames one by one; each is verified before its first byte is used.
 pub(crate) struct Reader<'a> {
     disk: &'a dyn Disk,
@@ -318,7 +323,7 @@ impl<'a> Reader<'a> {
     /// Checks that nothing follows and that the frames are those the root was written for.
     pub fn finish(&self) -> Result<(), ReadError> {
         if self.at != self.end || self.next != self.root.frames {
-            return Err(Malformed("there is data after its end").into());
+            return Err(unknown("data after its last group".to_owned()));
         }
         match crc32c(&self.crcs) == self.root.frames_crc {
             true => Ok(()),
@@ -330,7 +335,7 @@ impl<'a> Reader<'a> {
         let id = CopysetId(self.u32()?);
         let there = self.u8()?;
         if there & !(HAS_VOTE | HAS_LOST) != 0 {
-            return Err(Malformed("a group has fields that are not known").into());
+            return Err(unknown(format!("group flags {there:#04x}")));
         }
         let vote = self.vote()?;
         let lost = (there & HAS_LOST != 0).then(|| self.position()).transpose()?;
@@ -398,7 +403,7 @@ impl<'a> Reader<'a> {
                 let (count, nth) = (self.u16()?, self.u16()?);
                 (Some((self.image(Kind::Short)?, nth)), Some(count))
             }
-            _ => return Err(Malformed("a chunk's form is unknown").into()),
+            _ => return Err(unknown(format!("table form {form}"))),
         };
         let listed = self.u16()?;
         let count = count.unwrap_or(listed);

@@ -24,7 +24,11 @@ pub enum StoreError {
     /// cut: the replica must be repaired from its peers.
     #[error("device is damaged: {what}")]
     Corrupt { what: String },
-    /// The device cannot be opened as it is: blank, foreign, truncated, or of another format.
+    /// The checksums are valid, but the content is unknown to this build. It is not damage, so the
+    /// device must be left as it is.
+    #[error("{what}: a newer version of Curve wrote it; run that version (nothing was changed)")]
+    NewerFormat { what: String },
+    /// The device cannot be opened as it is: blank, foreign or truncated.
     #[error("device cannot be used: {what}")]
     Unusable { what: String },
     /// A block's bytes do not match its checksum. Only this block is affected; the store goes on.
@@ -77,6 +81,10 @@ impl StoreError {
 
     pub(crate) fn corrupt(what: impl Into<String>) -> Self {
         Self::Corrupt { what: what.into() }
+    }
+
+    pub(crate) fn newer_format(what: impl Into<String>) -> Self {
+        Self::NewerFormat { what: what.into() }
     }
 
     pub(crate) fn invalid(what: impl Into<String>) -> Self {

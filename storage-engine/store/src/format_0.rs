@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// Runs of bytes that are not all zero: offset, how often, and what. The log's device begins after
-/// the line `log`. If the format is changed on purpose, the failed test prints what belongs here.
+/// the line `log`. It is released: never change it.
 const BYTES: &str = include_str!("format_0.txt");
 /// A multiple of what an image has for a block.
 const RUN_LEN: usize = 48;

@@ -26,6 +26,10 @@ const BLOCKS: u64 = 64;
 /// Opens a device whose log is the input: of each record kind and group in one byte, the length of
 /// its body in the next, then the body.
 pub fn open_log(data: &[u8]) {
+    open_twice(&with_log_of(data));
+}
+
+pub(crate) fn with_log_of(data: &[u8]) -> Arc<SimDisk> {
     let (disk, superblock) = formatted();
     let device = Arc::new(Device::new(disk.clone()));
     let ring = Ring::of(device, &superblock.layout);
@@ -52,7 +56,7 @@ pub fn open_log(data: &[u8]) {
         batch.record(what & 15, 0, group, |record| record.put(body));
     }
     seal(&mut batch, &mut header, &superblock, &ring);
-    open_twice(&disk);
+    disk
 }
 
 /// Writes the batch, if it has records, and starts the next.
@@ -83,7 +87,11 @@ pub fn open_checkpoint(data: &[u8]) -> Option<u64> {
 }
 
 /// None if it is too long.
-fn write_checkpoint(disk: &Arc<SimDisk>, superblock: &Superblock, data: &[u8]) -> Option<Root> {
+pub(crate) fn write_checkpoint(
+    disk: &Arc<SimDisk>,
+    superblock: &Superblock,
+    data: &[u8],
+) -> Option<Root> {
     let mut writer = checkpoint::Writer::new(&**disk, superblock, 1);
     writer.put_bytes(data);
     let (frames, frames_crc) = writer.finish().ok()?;
@@ -135,7 +143,7 @@ fn suffix_for(bytes: &[u8], crc: u32) -> u32 {
 }
 
 /// A copy of a device that is formatted once.
-fn formatted() -> (Arc<SimDisk>, Superblock) {
+pub(crate) fn formatted() -> (Arc<SimDisk>, Superblock) {
     static BLANK: LazyLock<(SimDisk, Superblock)> = LazyLock::new(|| {
         let disk = SimDisk::new(SIZE);
         let options = FormatOptions {

@@ -26,6 +26,8 @@ mod images;
 mod install;
 mod log;
 mod log_device;
+#[cfg(test)]
+mod newer_format;
 mod payload;
 mod recover;
 mod repair;

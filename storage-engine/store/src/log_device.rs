@@ -164,7 +164,7 @@ enum LogDevice {
 }
 
 fn inspect_log(log: &dyn Disk) -> Result<LogDevice, StoreError> {
-    let mut damage = None;
+    let mut copies = Vec::new();
     for offset in COPIES {
         let mut copy = AlignedBuf::take(ALIGN);
         if offset + ALIGN as u64 > log.len() {
@@ -172,10 +172,12 @@ fn inspect_log(log: &dyn Disk) -> Result<LogDevice, StoreError> {
         }
         log.read_at(&mut copy, offset)
             .map_err(|source| StoreError::io("read the log's owner", offset, source))?;
-        if !copy.starts_with(MAGIC) {
-            continue;
-        }
-        match decode(&copy) {
+        crate::superblock::refuse_newer(&copy, MAGIC)?;
+        copies.push(copy);
+    }
+    let mut damage = None;
+    for copy in copies.iter().filter(|copy| copy.starts_with(MAGIC)) {
+        match decode(copy) {
             Ok(owner) if log.len() < HEAD_LEN + owner.wal_len => {
                 let (is, was) = (ByteSize(log.len()), ByteSize(HEAD_LEN + owner.wal_len));
                 let what = format!("it is cut short to {is}, its log needs {was}");

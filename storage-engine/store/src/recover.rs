@@ -213,8 +213,10 @@ impl Replay {
 
     fn on_record(&mut self, loc: Loc, record: &RawRecord<'_>) -> Result<(), StoreError> {
         let id = record.group;
+        // Its checksum is valid, so this is what was written.
         let found = record.decode().map_err(|why| {
-            StoreError::corrupt(format!("log record at position {}: {}", loc.start(), why.0))
+            let (kind, at) = (record.kind, loc.start());
+            StoreError::newer_format(format!("WAL record of kind {kind} at {at}: {}", why.0))
         })?;
         match found {
             Found::Entry(entry) => {

@@ -12,7 +12,7 @@ use crate::{Disk, StoreError, checkpoint, log_device, root};
 
 /// First bytes of both superblock copies.
 const MAGIC: &[u8; 8] = b"CURVEDEV";
-/// Format 0 promises no compatibility.
+/// Of superblocks and log owners, and of the device that they describe.
 const FORMAT: u32 = 0;
 /// Bytes before the WAL: superblocks in blocks 0 and 1, roots in 2 and 3, the rest reserved.
 pub(crate) const HEAD_LEN: u64 = 64 << 10;
@@ -174,6 +174,7 @@ pub fn inspect(disk: &dyn Disk) -> Result<DeviceState, StoreError> {
         disk.read_at(buf, offset)
             .map_err(|source| StoreError::io("read superblock", offset, source))?;
     }
+    copies.iter().try_for_each(|copy| refuse_newer(copy, MAGIC))?;
     let decoded = [decode(&copies[0]), decode(&copies[1])];
     if let Some(found) = decoded.iter().find_map(|d| d.as_ref().ok()) {
         if disk.len() < found.size {
@@ -398,6 +399,17 @@ pub(crate) fn begin_named(magic: &[u8]) -> AlignedBuf {
     buf.put_u32(FORMAT);
     buf.put_u32(BLOCK_SIZE as u32);
     buf
+}
+
+/// Fails if the block is intact and of a later format. One such copy is enough: the other one may
+/// be waiting for its migration, and must not be used to "repair" this one.
+pub(crate) fn refuse_newer(block: &[u8], magic: &[u8]) -> Result<(), StoreError> {
+    match unseal(block, magic).and_then(|mut fields| fields.u32()) {
+        Ok(found) if found > FORMAT => Err(StoreError::newer_format(format!(
+            "the device format is {found}, but this build reads format {FORMAT}"
+        ))),
+        _ => Ok(()),
+    }
 }
 
 /// What follows in one that was sealed.

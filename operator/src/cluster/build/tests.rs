@@ -103,6 +103,17 @@ fn the_long_form_becomes_these_objects() {
 }
 
 #[test]
+fn a_held_feature_level_reaches_only_the_mds() {
+    let cluster = validated_with(json!({"featureLevel": 0}));
+    let actual = built(&cluster, &[bound(&["node1"]), bound(&["node1"])], AddressFamily::V4);
+    let is_held = |set: &str| {
+        let env = actual[set]["spec"]["template"]["spec"]["containers"][0]["env"].as_array();
+        env.expect("variables").contains(&json!({"name": "CURVE_FEATURE_LEVEL", "value": "0"}))
+    };
+    assert!(is_held("StatefulSet demo-mds") && !is_held("StatefulSet demo-default"));
+}
+
+#[test]
 fn a_log_gets_a_volume_a_claim_and_a_place_in_the_pod() {
     let cluster = validated_with(json!({"nodeSets": [{
         "name": "hdd", "count": 1, "device": {"hostPath": "/hdd", "size": "1Ti"},

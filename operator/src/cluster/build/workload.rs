@@ -193,6 +193,10 @@ fn container(cluster: &ValidatedCluster, set: &ValidatedSet, family: AddressFami
     let (args, ports) = match &set.role {
         SetRole::Mds => {
             env.push(json!({"name": "CURVE_CONFIG", "value": format!("{CLIENT_DIR}/client.toml")}));
+            // Not a flag: `spec.image` may name a version that would reject it.
+            if let Some(level) = cluster.feature_level {
+                env.push(json!({"name": "CURVE_FEATURE_LEVEL", "value": level.to_string()}));
+            }
             mounts.push(json!({"name": "client", "mountPath": CLIENT_DIR, "readOnly": true}));
             let ports =
                 [("grpc", MDS_GRPC_PORT), ("raft", MDS_RAFT_PORT), ("metrics", MDS_METRICS_PORT)];

@@ -15,9 +15,11 @@ fn pods(revision: &str) -> Vec<Pod> {
     [set("demo-mds"), set("demo-default")].concat()
 }
 
+const SETTLE: SignedDuration = SignedDuration::from_secs(15);
+
 /// The step while no node is away.
 fn plan(sets: &[StatefulSet], pods: &[Pod], engine: &Engine, now: Timestamp) -> RolloutStep {
-    plan_rollout(sets, pods, engine, &BTreeSet::new(), now)
+    plan_rollout(sets, pods, engine, &BTreeSet::new(), SETTLE, now)
 }
 
 /// The replicas of this chunkserver were all made anew elsewhere.
@@ -153,7 +155,8 @@ fn a_pod_whose_node_is_away_holds_nothing_up_once_it_was_replaced() {
     pods[..4].iter_mut().for_each(set_updated);
     set_unready(&mut pods[3]);
     let homeless = BTreeSet::from(["demo-default-0".to_owned()]);
-    let plan = |pods: &[Pod]| plan_rollout(&sets(), pods, &replaced(0), &homeless, at(LATER));
+    let plan =
+        |pods: &[Pod]| plan_rollout(&sets(), pods, &replaced(0), &homeless, SETTLE, at(LATER));
     assert_eq!(plan(&pods), restart("demo-default-1"));
     // The same when the node went before the update: its pod stops only when the node is back.
     pods[3] = pod("demo-default", 0, "old");

@@ -79,6 +79,31 @@ fn a_whole_cluster_is_ready_with_the_columns_of_the_table() {
 }
 
 #[test]
+fn versions_are_counted_by_role_beside_the_feature_level() {
+    use curve_wire::proto::{Build, FeatureStatus, MemberBuild};
+    let mut scene = Scene::whole();
+    assert_eq!(scene.look().0.feature_level, Some(0), "an MDS that reports no level");
+    let member = |version: &str| {
+        let build = Some(Build { version: version.into(), feature_level: 1 });
+        MemberBuild { role: "mds".into(), name: String::new(), build }
+    };
+    scene.engine.as_mut().expect("a status").features = Some(FeatureStatus {
+        level: 1,
+        supported: 2,
+        hold: Some(1),
+        blocked_by: "held at level 1".into(),
+        members: ["0.2.0", "0.3.0", "0.2.0"].map(member).into(),
+    });
+    let status = scene.look().0;
+    assert_eq!(
+        (status.feature_level, &*status.feature_level_blocked_by),
+        (Some(1), "held at level 1")
+    );
+    let counts: Vec<_> = status.versions.iter().map(|v| (&*v.role, &*v.version, v.count)).collect();
+    assert_eq!(counts, [("mds", "0.2.0", 2), ("mds", "0.3.0", 1)]);
+}
+
+#[test]
 fn loss_and_repair_are_told_with_numbers_and_once() {
     let mut scene = Scene::whole();
     scene.look();

@@ -25,6 +25,11 @@ pub enum StateError {
     Io { step: &'static str, path: PathBuf, source: io::Error },
     #[error("{path} belongs to another running agent")]
     Locked { path: PathBuf },
+    #[error(
+        "cannot resume {name:?} from the holder: {cause}. Nothing was changed, and IO stays paused: \
+         run the agent version that attached it, or restart the holder to end this node's volumes"
+    )]
+    Unreadable { name: String, cause: String },
     #[error("clean up after a dead agent")]
     CleanUp(#[source] FuseLoopError),
 }

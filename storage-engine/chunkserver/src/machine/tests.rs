@@ -13,7 +13,7 @@ use curve_types::{
     BLOCK_SIZE, ChunkIndex, ChunkKey, ClusterId, CopysetId, DeviceId, Epoch, SHARDS_PER_POOL,
     SessionId, VolumeId,
 };
-use curve_wire::chunk::{Writer, decode_reply};
+use curve_wire::chunk::{ChunkError, Writer, decode_reply};
 use proptest::prelude::*;
 
 use super::*;
@@ -415,13 +415,16 @@ fn a_deleted_volume_does_not_come_back() {
 }
 
 #[test]
-fn malformed_commands_in_the_log_are_answered() {
+fn an_unknown_command_in_the_log_stops_the_replica() {
     let mut rig = Rig::new();
     let apply = rig.group.begin_apply(STEP).expect("apply");
-    let answer =
-        rig.machine.apply(&apply, LogPosition::default(), Bytes::from_static(b"x"), Bytes::new());
-    let reply = decode_reply(&answer.expect("no disk error").reply).expect("an answer");
-    assert_eq!(reply, Err(ChunkError::BadRequest));
+    let position = LogPosition { index: 7, ..LogPosition::default() };
+    for (header, cause) in [(vec![200; 64], "operation is 200"), (b"x".to_vec(), "has 1 bytes")] {
+        let applied = rig.machine.apply(&apply, position, header.into(), Bytes::new());
+        let error = applied.err().expect("it must not be skipped").to_string();
+        assert!(error.contains("log entry 7") && error.contains("upgrade"), "{error}");
+        assert!(error.contains(cause), "{error}");
+    }
 }
 
 #[test]

@@ -89,6 +89,7 @@ impl Cluster {
         let (grpc_at, raft_at) = (grpc.local_addr()?, raft.local_addr()?);
         let endpoint = grpc_at.to_string();
         let options = MdsOptions {
+            feature_level: None,
             name: "mds-0".into(),
             data_dir: dir.path().join("mds"),
             device_size: ByteSize(64 << 20),

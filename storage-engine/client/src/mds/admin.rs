@@ -3,9 +3,10 @@
 use curve_wire::proto::mds_admin_client::MdsAdminClient;
 use curve_wire::proto::{
     ClusterStatus, CopysetStatus, CreatePoolRequest, DeletePoolRequest, Duty, FailureDomain,
-    GetScrubsRequest, GetStatusRequest, ListCopysetsRequest, ListPoolsRequest,
-    PauseSchedulersRequest, Pool, PoolStatus, RecoverCopysetsRequest, RestoreClusterRequest,
-    Scrubs, SetDutyRequest, SetScrubScheduleRequest, StartScrubRequest, VolumeRef,
+    GetScrubsRequest, GetStatusRequest, HoldFeatureLevelRequest, ListCopysetsRequest,
+    ListPoolsRequest, PauseSchedulersRequest, Pool, PoolStatus, RecoverCopysetsRequest,
+    RestoreClusterRequest, Scrubs, SetDutyRequest, SetScrubScheduleRequest, StartScrubRequest,
+    VolumeRef,
 };
 
 use super::leader::ANSWER_BYTES_MAX;
@@ -149,6 +150,14 @@ impl MdsClient {
         })
         .await?;
         Ok(())
+    }
+
+    /// Sets or removes the feature level hold on every MDS. Returns the result of each.
+    pub async fn hold_feature_level(&self, level: Option<u32>) -> Vec<Result<(), MdsError>> {
+        self.call_each("set the feature level hold", |channel| async move {
+            MdsAdminClient::new(channel).hold_feature_level(HoldFeatureLevelRequest { level }).await
+        })
+        .await
     }
 
     pub async fn delete_pool(&self, name: &str) -> Result<(), MdsError> {

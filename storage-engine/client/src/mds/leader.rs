@@ -166,6 +166,31 @@ impl MdsClient {
         }
     }
 
+    /// Calls every member once, leader or not. Errors name the member.
+    pub(super) async fn call_each<A, Fut>(
+        &self,
+        step: &'static str,
+        send: impl Fn(Channel) -> Fut,
+    ) -> Vec<Result<(), MdsError>>
+    where
+        Fut: Future<Output = Result<Response<A>, Status>>,
+    {
+        let mut results = Vec::new();
+        for Member { address, channel } in &self.inner.members {
+            let answer = tokio::time::timeout(ATTEMPT_MAX, send(channel.clone())).await;
+            let answer = answer.unwrap_or_else(|_| Err(Status::unavailable("no answer")));
+            results.push(answer.map(drop).map_err(|status| {
+                let cause = match status.code() {
+                    Code::Unimplemented => "its version does not support this".to_owned(),
+                    _ => describe(&status),
+                };
+                let message = format!("{address}: {cause}");
+                MdsError { message, ..MdsError::of_status(step, &status) }
+            }));
+        }
+        results
+    }
+
     /// Channels of all members, the believed leader first, for calls that any may answer.
     pub(super) fn channels(&self) -> Vec<Channel> {
         let count = self.inner.members.len();

@@ -4,11 +4,11 @@ use bytes::Bytes;
 use curve_types::{LimitsChange, SessionId, StripeUnit, VolumeId, VolumeLimits};
 use curve_wire::proto::mds_volume_client::MdsVolumeClient;
 use curve_wire::proto::{
-    AttachRequest, CreateSnapshotsRequest, CreateVolumeRequest, DeleteVolumeRequest, DetachRequest,
-    GetUsageRequest, IoRates, ListSnapshotsRequest, ListVolumesRequest, ListVolumesResponse,
-    NewSnapshot, PublishRequest, RenewSessionRequest, RenewSessionResponse, ResizeVolumeRequest,
-    RollbackRequest, SetLimitsRequest, UnpublishRequest, Volume, VolumeRef, VolumeUsage,
-    volume_ref,
+    AttachRequest, Build, CreateSnapshotsRequest, CreateVolumeRequest, DeleteVolumeRequest,
+    DetachRequest, GetUsageRequest, IoRates, ListSnapshotsRequest, ListVolumesRequest,
+    ListVolumesResponse, NewSnapshot, PublishRequest, RenewSessionRequest, RenewSessionResponse,
+    ResizeVolumeRequest, RollbackRequest, SetLimitsRequest, UnpublishRequest, Volume, VolumeRef,
+    VolumeUsage, volume_ref,
 };
 
 use super::leader::ANSWER_BYTES_MAX;
@@ -269,6 +269,7 @@ impl MdsClient {
             request_id,
             shared,
             knows_stripes: true,
+            build: Some(Build::own()),
         };
         let session = self
             .call_fencing("attach volume", request, |channel, request| async move {
@@ -289,6 +290,7 @@ impl MdsClient {
             volume_id: id_bytes(session.volume),
             cluster_id: Bytes::copy_from_slice(&session.cluster.to_bytes()),
             rates,
+            build: Some(Build::own()),
         };
         self.call("renew session", request, |channel, request| async move {
             MdsVolumeClient::new(channel).renew_session(request).await

@@ -76,6 +76,7 @@ impl Cluster {
             peer.grpc.clone_from(&detour.address);
         }
         MdsOptions {
+            feature_level: None,
             data_dir: self.data_dir(n),
             device_size: ByteSize(64 << 20),
             peers,

@@ -6,11 +6,11 @@ use curve_wire::pki::Role;
 use curve_wire::proto::mds_admin_server::MdsAdmin;
 use curve_wire::proto::{
     ClusterStatus, CreatePoolRequest, DeletePoolRequest, DeletePoolResponse, GetScrubsRequest,
-    GetStatusRequest, ListCopysetsRequest, ListCopysetsResponse, ListPoolsRequest,
-    ListPoolsResponse, PauseSchedulersRequest, PauseSchedulersResponse, Pool,
-    RecoverCopysetsRequest, RecoverCopysetsResponse, RestoreClusterRequest, RestoreClusterResponse,
-    Scrubs, SetDutyRequest, SetDutyResponse, SetScrubScheduleRequest, SetScrubScheduleResponse,
-    StartScrubRequest, StartScrubResponse,
+    GetStatusRequest, HoldFeatureLevelRequest, HoldFeatureLevelResponse, ListCopysetsRequest,
+    ListCopysetsResponse, ListPoolsRequest, ListPoolsResponse, PauseSchedulersRequest,
+    PauseSchedulersResponse, Pool, RecoverCopysetsRequest, RecoverCopysetsResponse,
+    RestoreClusterRequest, RestoreClusterResponse, Scrubs, SetDutyRequest, SetDutyResponse,
+    SetScrubScheduleRequest, SetScrubScheduleResponse, StartScrubRequest, StartScrubResponse,
 };
 use tonic::{Request, Response, Status};
 
@@ -18,7 +18,7 @@ use super::Service;
 use super::caller::Caller;
 use crate::copies::plan_restoration;
 use crate::copysets::copyset_statuses;
-use crate::health::{Member, cluster_status, pool_message, pool_statuses};
+use crate::health::{cluster_status, pool_message, pool_statuses};
 use crate::log::{self, WireId, answer, command::Kind};
 use crate::plan::plan_recovery;
 use crate::scrubs::scrubs;
@@ -35,7 +35,7 @@ impl MdsAdmin for Service {
     ) -> Result<Response<ClusterStatus>, Status> {
         Caller::require(&request, &READERS)?;
         self.0.leading_now().await?;
-        let members = self.members();
+        let members = self.0.members();
         Ok(Response::new(self.0.look(|scene| cluster_status(scene, &members))))
     }
 
@@ -193,6 +193,26 @@ impl MdsAdmin for Service {
         Ok(Response::new(RestoreClusterResponse {}))
     }
 
+    async fn hold_feature_level(
+        &self,
+        request: Request<HoldFeatureLevelRequest>,
+    ) -> Result<Response<HoldFeatureLevelResponse>, Status> {
+        Caller::require(&request, &CHANGERS)?;
+        let (level, node) = (request.into_inner().level, self.0.clone());
+        let stored = curve_raft::in_thread(move || node.hold.store(level)).await;
+        stored.map_err(|error| Status::internal(format!("store the hold: {error}")))?;
+        tracing::info!(?level, "feature level hold changed");
+        match self.0.hold.configured {
+            Some(configured) if level.is_none_or(|level| level > configured) => {
+                Err(Status::failed_precondition(format!(
+                    "this MDS is configured to hold level {configured}: change spec.featureLevel, \
+                     or its --feature-level"
+                )))
+            }
+            _ => Ok(Response::new(HoldFeatureLevelResponse {})),
+        }
+    }
+
     async fn set_duty(
         &self,
         request: Request<SetDutyRequest>,
@@ -203,25 +223,5 @@ impl MdsAdmin for Service {
         let set = log::SetDuty { chunkservers, duty };
         self.0.mutate(&request_id, Kind::SetDuty(set)).await?;
         Ok(Response::new(SetDutyResponse {}))
-    }
-}
-
-impl Service {
-    fn members(&self) -> Vec<Member> {
-        let members = self.0.state.read().members.clone();
-        let own = self.0.device;
-        let up = |name: &str, device: DeviceId| {
-            device == own
-                || self.0.peers.heard(name).is_some_and(|said| said.device_id == device.to_wire())
-        };
-        members
-            .into_iter()
-            .map(|(name, device)| Member {
-                up: up(&name, device),
-                leader: device == own,
-                name,
-                device,
-            })
-            .collect()
     }
 }

@@ -8,7 +8,7 @@ use curve_wire::pki::Role;
 use curve_wire::proto;
 use curve_wire::proto::mds_device_server::MdsDevice;
 use curve_wire::proto::{
-    GiveUpRequest, GiveUpResponse, HeartbeatRequest, HeartbeatResponse, RegisterRequest,
+    Build, GiveUpRequest, GiveUpResponse, HeartbeatRequest, HeartbeatResponse, RegisterRequest,
     RegisterResponse, ReplicaReport,
 };
 use tonic::{Code, Request, Response, Status};
@@ -16,6 +16,7 @@ use tonic::{Code, Request, Response, Status};
 use super::caller::Caller;
 use super::{Service, bad_id};
 use crate::copies::{copy_for, fits};
+use crate::feature_level;
 use crate::log::{self, WireId, answer, command::Kind, ids_from_wire};
 use crate::node::{check_cluster, cluster_id, not_found};
 use crate::plan::{heartbeat_response, may_give_up};
@@ -36,12 +37,17 @@ impl MdsDevice for Service {
         let copy = asked.copy.take();
         caller.require_name("name", &asked.name)?;
         validate_address(&asked.address)?;
+        let build = Build::reported(asked.build);
+        self.0.leading()?;
+        feature_level::admit(&self.0.state.read(), &asked.name, &build)?;
         let blank = asked.device_id.is_empty();
         let id = match DeviceId::from_wire(&asked.device_id) {
             Some(id) => id,
             None if blank => DeviceId::random(),
             None => return Err(bad_id("device_id", &asked.device_id)),
         };
+        // At once: the last heartbeat of this device may have come from a newer build.
+        self.0.view().device_builds.insert(id, build);
         let known = self.0.state.read().devices.contains_key(&id);
         let facts = log::DeviceFacts {
             device_id: id.to_wire(),
@@ -112,6 +118,7 @@ impl MdsDevice for Service {
         if facts != known {
             self.0.command(Kind::ObserveDevice(facts_to_wire(id, facts))).await?;
         }
+        self.0.view().device_builds.insert(id, Build::reported(beat.build));
         self.hear(id, heard);
         let term = self.0.state.read().term_of_cluster(term);
         let (mut response, copy) = self.0.look(|scene| {

@@ -6,12 +6,13 @@ use curve_raft::RaftHost;
 use curve_types::{CopysetId, DeviceId};
 use curve_wire::pki::Role;
 use curve_wire::proto::mds_peer_server::MdsPeer;
-use curve_wire::proto::{DescribeRequest, JoinRequest, JoinResponse, PeerDescription};
+use curve_wire::proto::{Build, DescribeRequest, JoinRequest, JoinResponse, PeerDescription};
 use tokio::sync::Mutex;
 use tonic::{Request, Response, Status};
 
 use super::bad_id;
 use super::caller::Caller;
+use crate::feature_level;
 use crate::log::{WireId, ids_to_wire};
 use crate::machine::SharedState;
 use crate::membership;
@@ -46,16 +47,19 @@ impl MdsPeer for PeerService {
             leader: self.node.get().is_some_and(|node| node.leading().is_ok()),
             member: !voters.is_empty(),
             voters: ids_to_wire(&voters),
+            build: Some(Build::own()),
+            feature_level_hold: self.node.get().and_then(|node| node.hold.level()),
         }))
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
         let caller = Caller::require(&request, &[Role::Mds])?;
-        let JoinRequest { name, device_id } = request.into_inner();
+        let JoinRequest { name, device_id, build } = request.into_inner();
         caller.require_name("name", &name)?;
         let id = DeviceId::from_wire(&device_id).ok_or_else(|| bad_id("device_id", &device_id))?;
         let node = self.node.get().ok_or_else(|| Status::unavailable("not the leader"))?;
         node.leading()?;
+        feature_level::admit(&node.state.read(), &name, &Build::reported(build))?;
         let _one_at_a_time = self.joining.lock().await;
         let cluster = membership::take_in(node, &name, id).await?;
         Ok(Response::new(JoinResponse { cluster_id: cluster.to_wire() }))

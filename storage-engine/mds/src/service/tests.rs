@@ -54,6 +54,7 @@ fn attach(name: &str, node: &str) -> proto::AttachRequest {
 
 fn renewal(session: &proto::Session) -> proto::RenewSessionRequest {
     proto::RenewSessionRequest {
+        build: None,
         session: session.id,
         volume_id: session.volume_id.clone(),
         cluster_id: session.cluster_id.clone(),

@@ -212,6 +212,7 @@ impl MdsVolume for Service {
         let session = SessionId(opened.id);
         let now = self.0.now();
         self.0.view().on_renewal(session, now, None);
+        self.0.view().session_builds.insert(session, proto::Build::reported(asked.build));
         finish_fence(&self.0, volume).await?;
         self.session_message(volume, session)
     }
@@ -237,6 +238,7 @@ impl MdsVolume for Service {
         };
         let now = self.0.now();
         self.0.view().on_renewal(session, now, asked.rates);
+        self.0.view().session_builds.insert(session, proto::Build::reported(asked.build));
         let lease_ms = SESSION_LEASE.as_millis() as u64;
         Ok(Response::new(RenewSessionResponse { size, lease_ms, limits }))
     }

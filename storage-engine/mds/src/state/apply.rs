@@ -13,12 +13,12 @@ pub(super) type Applied = Result<answer::Kind, Refusal>;
 pub const DEFAULT_POOL: &str = "default";
 
 impl State {
-    /// Carries out one command of the log. Total: a command that cannot be understood or that the
-    /// state does not allow is refused, the same way on every replica.
+    /// Applies one command of the log. One that the state does not allow is refused, the same way on
+    /// every replica.
     pub fn apply(&mut self, command: Command) -> Answer {
         let Command { request_id, now_unix_ms, kind } = command;
         let Some(kind) = kind else {
-            return refused(Refusal::new(Reason::Invalid, "the command is of an unknown kind"));
+            return refused(Refusal::new(Reason::Invalid, "the command is empty"));
         };
         let tag = kind_tag(&kind);
         if let Some((known, answer)) = self.answered.get(&request_id) {
@@ -90,6 +90,10 @@ impl State {
             Kind::EndScrub(end) => self.end_scrub(end, now_unix_ms),
             Kind::BeginSplit(id) => self.begin_split(id),
             Kind::FinishSplit(finish) => self.finish_split(finish),
+            Kind::RaiseFeatureLevel(level) => {
+                self.feature_level = self.feature_level.max(level);
+                done()
+            }
         }
     }
 
@@ -228,5 +232,6 @@ fn kind_tag(kind: &Kind) -> u32 {
         Kind::ChangeKeys(_) => 62,
         Kind::ForgetBucket(_) => 63,
         Kind::SetMountDefaults(_) => 64,
+        Kind::RaiseFeatureLevel(_) => 65,
     }
 }

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use curve_types::{ClusterId, CopysetId, DeviceId, Epoch, PoolId, SessionId, ShardRange, VolumeId};
+use curve_wire::feature_level::{STORED_LEVEL, SUPPORTED};
 use prost::Message;
 use thiserror::Error;
 
@@ -14,16 +15,22 @@ use super::{
 };
 use crate::log::{self, StoredState, WireId, ids_from_wire, ids_to_wire};
 
-/// Format 0 promises no compatibility; it is stored plus one, so that it is never absent.
-const FORMAT: u32 = 1;
+/// Written at feature level 0, so that version 0.1.0 can read it.
+const FORMAT_WITHOUT_LEVEL: u32 = 1;
+const FORMAT: u32 = 2;
 
 /// Why stored bytes are not a state.
 #[derive(Debug, Error)]
 pub enum DecodeError {
     #[error("decode the stored state")]
     Message(#[from] prost::DecodeError),
-    #[error("the stored state has format {0}, this program reads {FORMAT}")]
+    #[error("the MDS state has format {0}, but this build reads up to {FORMAT}: run a newer Curve")]
     Format(u32),
+    #[error(
+        "the cluster is at feature level {0}, but this build supports up to {SUPPORTED}: run a \
+         newer Curve"
+    )]
+    FeatureLevel(u32),
     #[error("the stored state has a malformed {0}")]
     Field(&'static str),
 }
@@ -31,7 +38,8 @@ pub enum DecodeError {
 impl State {
     pub fn encode(&self) -> Bytes {
         let stored = StoredState {
-            format: FORMAT,
+            format: if self.feature_level < STORED_LEVEL { FORMAT_WITHOUT_LEVEL } else { FORMAT },
+            feature_level: self.feature_level,
             cluster_id: self.cluster.as_ref().map(|c| c.id.to_wire()).unwrap_or_default(),
             cluster_name: self.cluster.as_ref().map(|c| c.name.clone()).unwrap_or_default(),
             members: self.members.iter().map(store_member).collect(),
@@ -60,10 +68,14 @@ impl State {
             return Ok(Self::default());
         }
         let stored = StoredState::decode(raw)?;
-        if stored.format != FORMAT {
+        if !(FORMAT_WITHOUT_LEVEL..=FORMAT).contains(&stored.format) {
             return Err(DecodeError::Format(stored.format));
         }
+        if stored.feature_level > SUPPORTED {
+            return Err(DecodeError::FeatureLevel(stored.feature_level));
+        }
         let mut state = Self {
+            feature_level: stored.feature_level,
             device_map_version: stored.device_map_version,
             next_pool: stored.next_pool,
             next_copyset: stored.next_copyset,

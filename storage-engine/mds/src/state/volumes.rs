@@ -260,7 +260,7 @@ impl State {
 
 impl Volume {
     /// Nobody has attached it, and nothing is in it.
-    pub(super) fn empty(name: String, pool: PoolId, size: u64, created_unix_ms: u64) -> Self {
+    pub(crate) fn empty(name: String, pool: PoolId, size: u64, created_unix_ms: u64) -> Self {
         Self {
             name,
             pool,

@@ -117,7 +117,7 @@ pub(crate) fn decode_blob(blob: Bytes) -> Result<(StoredMembership, Option<Bytes
     match reader.u8("blob version")? {
         BLOB_VERSION => {}
         found => {
-            let (what, expected) = ("blob version", "0");
+            let (what, expected) = ("Raft state format", "0; a newer version of Curve wrote it");
             return Err(Malformed::Value { what, found: found.into(), expected });
         }
     }

@@ -266,7 +266,7 @@ impl FoundEntry {
 
 /// One verified record.
 pub(crate) struct RawRecord<'a> {
-    kind: u8,
+    pub kind: u8,
     entry_kind: u8,
     pub group: CopysetId,
     body: &'a [u8],
@@ -309,7 +309,7 @@ impl<'a> RawRecord<'a> {
             KIND_PURGE => Record::Purge(body.position()?),
             KIND_LOST => Record::Lost { upto: body.position()?, purged: body.position_option()? },
             KIND_ENTRY | KIND_PLACED_ENTRY => return self.decode_entry(body).map(Found::Entry),
-            _ => return Err(Malformed("a record of an unknown kind")),
+            _ => return Err(Malformed("the kind is unknown")),
         };
         match body.is_empty() {
             true => Ok(Found::Record(found)),

@@ -1,0 +1,85 @@
+//! The administrator's hold on the feature level, as one MDS process has it.
+//!
+//! It is not in the Raft log: at level 0 the log may contain only what version 0.1.0 can apply.
+//! Each MDS reports its own hold, and the leader raises nothing unless every MDS has reported.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// In the data directory: the level in decimal. Absent if no command has set a hold.
+const FILE: &str = "feature-level-hold";
+
+#[derive(Default)]
+pub struct Hold {
+    dir: PathBuf,
+    /// From `--feature-level`.
+    pub configured: Option<u32>,
+    /// From `curve feature-level hold`. Locked while the file changes.
+    stored: Mutex<Option<u32>>,
+}
+
+impl Hold {
+    pub fn load(dir: &Path, configured: Option<u32>) -> io::Result<Self> {
+        let stored = match fs::read_to_string(dir.join(FILE)) {
+            Ok(text) => Some(text.trim().parse().map_err(|_| {
+                let what = format!("{FILE} holds {text:?}: expected a feature level such as 0");
+                io::Error::new(io::ErrorKind::InvalidData, what)
+            })?),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            Err(error) => return Err(error),
+        };
+        Ok(Self { dir: dir.to_owned(), configured, stored: Mutex::new(stored) })
+    }
+
+    fn stored(&self) -> MutexGuard<'_, Option<u32>> {
+        self.stored.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The cluster must not be raised above it.
+    pub fn level(&self) -> Option<u32> {
+        self.configured.into_iter().chain(*self.stored()).min()
+    }
+
+    /// Blocks until the change is durable.
+    pub fn store(&self, level: Option<u32>) -> io::Result<()> {
+        let (mut stored, path) = (self.stored(), self.dir.join(FILE));
+        match level {
+            Some(level) => {
+                let temporary = path.with_extension("new");
+                let mut file = File::create(&temporary)?;
+                writeln!(file, "{level}")?;
+                file.sync_all()?;
+                fs::rename(temporary, path)?;
+            }
+            None if stored.is_some() && path.exists() => fs::remove_file(path)?,
+            None => {}
+        }
+        File::open(&self.dir)?.sync_all()?;
+        *stored = level;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_hold_survives_a_restart_and_the_lower_one_counts() -> io::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let load = |configured| Hold::load(dir.path(), configured);
+        assert_eq!(load(None)?.level(), None);
+        load(None)?.store(Some(1))?;
+        assert_eq!(
+            [load(None)?, load(Some(0))?, load(Some(2))?].map(|h| h.level()),
+            [1, 0, 1].map(Some)
+        );
+        load(None)?.store(None)?;
+        assert_eq!((load(None)?.level(), load(Some(0))?.level()), (None, Some(0)));
+        fs::write(dir.path().join(FILE), "none")?;
+        assert!(load(None).is_err(), "an unreadable hold must not count as released");
+        Ok(())
+    }
+}

@@ -1,0 +1,59 @@
+//! Feature levels, and the build that a process reports. `docs/upgrades.md` lists the levels.
+//!
+//! A new log command, record or stored format needs a new level, and may be used only once the
+//! cluster has reached it: until then, the previous release must be able to read everything.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::io;
+
+use crate::proto::{Build, FeatureStatus};
+
+/// The MDS logs and stores the cluster's level.
+pub const STORED_LEVEL: u32 = 1;
+/// The highest level that this build supports.
+pub const SUPPORTED: u32 = STORED_LEVEL;
+
+/// The only release that reports no build.
+const UNREPORTED_VERSION: &str = "0.1.0";
+/// The MDS keeps what its clients report, so the length is bounded.
+const VERSION_CHARS_MAX: usize = 64;
+
+impl Build {
+    /// Of this process.
+    pub fn own() -> Self {
+        Self { version: env!("CARGO_PKG_VERSION").to_owned(), feature_level: SUPPORTED }
+    }
+
+    /// Of the process that sent `build`.
+    pub fn reported(build: Option<Self>) -> Self {
+        match build {
+            None => Self { version: UNREPORTED_VERSION.to_owned(), feature_level: 0 },
+            Some(Self { version, feature_level }) => {
+                Self { version: version.chars().take(VERSION_CHARS_MAX).collect(), feature_level }
+            }
+        }
+    }
+}
+
+impl FeatureStatus {
+    /// Number of members by role and version; the version of a silent member is `unknown`.
+    pub fn version_counts(&self) -> BTreeMap<(&str, &str), u32> {
+        let mut counts = BTreeMap::new();
+        for member in &self.members {
+            let version = member.build.as_ref().map_or("unknown", |build| &build.version);
+            *counts.entry((member.role.as_str(), version)).or_default() += 1;
+        }
+        counts
+    }
+}
+
+/// Stops a replica that cannot decode a committed command. Leaders log only what they can decode, so
+/// a newer version proposed it, and skipping it would make this replica diverge.
+pub fn unknown_command(index: u64, cause: impl Display) -> io::Error {
+    let message = format!(
+        "log entry {index} is a command that version {} does not know ({cause}): upgrade this server",
+        env!("CARGO_PKG_VERSION")
+    );
+    io::Error::new(io::ErrorKind::Unsupported, message)
+}
