@@ -62,11 +62,18 @@ pub fn busiest_leader() -> Result<String> {
         .context("a chunkserver in curve status")
 }
 
-/// Kills with SIGKILL every process of `program`, by its file name, whose arguments hold all of
-/// `words`; returns how many.
-pub fn kill_processes(program: &str, words: &[&str]) -> Result<usize> {
-    let has_words = |args: &[&[u8]]| words.iter().all(|word| args.contains(&word.as_bytes()));
-    Ok(kill_all(processes(program, |_, args| has_words(args))?))
+/// Kills with SIGKILL every process of `program` in the pods of `namespace` whose arguments contain
+/// all of `words`; returns how many.
+pub fn kill_processes(namespace: &str, program: &str, words: &[&str]) -> Result<usize> {
+    let uids = ["-n", namespace, "get", "pods", "-o", "jsonpath={.items[*].metadata.uid}"];
+    let uids = kubectl::run(&uids)?;
+    let chosen = |process: &Path, args: &[&[u8]]| {
+        // Kubelet names a pod's cgroup after its UID.
+        let cgroups = fs::read_to_string(process.join("cgroup")).unwrap_or_default();
+        words.iter().all(|word| args.contains(&word.as_bytes()))
+            && uids.split_whitespace().any(|uid| cgroups.contains(uid))
+    };
+    Ok(kill_all(processes(program, chosen)?))
 }
 
 /// Kills with SIGKILL the processes of `program` in the pod of that name; returns how many.
@@ -118,7 +125,7 @@ fn processes(program: &str, chosen: impl Fn(&Path, &[&[u8]]) -> bool) -> Result<
 
 /// Kills the chunkserver of that name, wherever it runs.
 pub fn kill_chunkserver(name: &str) -> Result<()> {
-    let killed = kill_processes("curve", &["chunkserver", name])?;
+    let killed = kill_processes(NAMESPACE, "curve", &["chunkserver", name])?;
     ensure!(killed == 1, "killed {killed} processes of chunkserver {name}, expected 1");
     Ok(())
 }

@@ -1,17 +1,20 @@
 //! What the end-to-end tests share: driving kubectl, workloads, the engine's processes, and
-//! waiting with a reason. Tests are in `tests/`, one target per subject.
+//! waiting with a reason. Tests are in `tests/`, one module per subject.
 
 pub mod engine;
+pub mod facts;
 pub mod history;
 pub mod kubectl;
 pub mod load;
 pub mod metrics;
 pub mod mount;
+pub mod node;
 pub mod playground;
 pub mod posix;
 pub mod random;
 pub mod s3_proxy;
 pub mod s3_server;
 pub mod sharing;
+pub mod uncommitted;
 pub mod wait;
 pub mod workload;

@@ -7,6 +7,7 @@ use std::path::Path;
 use anyhow::{Context, Result, bail, ensure};
 use curve_wire::pki::{CA_FILE, CERT_FILE, KEY_FILE, Role};
 
+use crate::facts::Facts;
 use crate::playground::run;
 
 const CONTENT_TYPE: &str = "application/openmetrics-text";
@@ -35,6 +36,8 @@ pub fn scrape(address: SocketAddr, role: Role, tls_dir: &Path) -> Result<Exposit
 pub struct Exposition {
     /// Value by series, written as it was served: `name{labels}`.
     series: BTreeMap<String, f64>,
+    /// `NAME TYPE` of every metric, also of those without samples.
+    types: Vec<String>,
 }
 
 /// A metric whose samples follow.
@@ -60,7 +63,18 @@ impl Exposition {
             taken.with_context(|| format!("line {line:?}"))?;
         }
         ensure_typed(family.as_ref())?;
-        Ok(Self { series })
+        let types = body.lines().filter_map(|line| line.strip_prefix("# TYPE "));
+        Ok(Self { series, types: types.map(str::to_owned).collect() })
+    }
+
+    /// Adds the name and type of each metric, and the names of its labels.
+    pub fn add_names(&self, facts: &mut Facts, process: &str) {
+        self.types.iter().for_each(|declared| facts.add(format!("{process} {declared}")));
+        for (name, labels) in self.series.keys().filter_map(|series| series.split_once('{')) {
+            for (label, _) in labels.split("\",").filter_map(|label| label.split_once("=\"")) {
+                facts.add(format!("{process} {name} label {label}"));
+            }
+        }
     }
 
     /// Sum of the series of `name` with that text in their labels; `None` if there is none.

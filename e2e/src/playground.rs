@@ -34,6 +34,9 @@ pub fn binary() -> Result<&'static Path> {
 
 /// The directory of this checkout's binaries, built if they are not up to date.
 pub fn binaries() -> Result<PathBuf> {
+    if let Some(built) = std::env::var_os(xtask::test::PROGRAMS_ENV) {
+        return Ok(built.into());
+    }
     let mut cargo = deploy::build_command(&Paths::from_env()?, false);
     let built = cargo.arg("--quiet").status().context("run cargo")?;
     ensure!(built.success(), "cargo build failed");
@@ -175,6 +178,12 @@ impl Playground {
     /// The smallest that has file systems.
     pub fn start_with_files(directory: &Directory) -> Result<Self> {
         let args = ["--device-size", "2Gi", "--mds", "1", "--metaservers", "3"];
+        Self::start(directory, &args)
+    }
+
+    /// The same with an S3 server of its own, in which new file systems keep their data.
+    pub fn start_with_bucket(directory: &Directory) -> Result<Self> {
+        let args = ["--device-size", "1Gi", "--mds", "1", "--metaservers", "3", "--s3", "embedded"];
         Self::start(directory, &args)
     }
 

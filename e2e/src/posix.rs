@@ -10,7 +10,6 @@ use anyhow::{Context, Result, ensure};
 use xtask::crates;
 use xtask::paths::Paths;
 
-const PJDFSTEST_VERSION: &str = "0.2.2";
 /// Of its 398 cases for Linux, `link_count_max` is skipped: the C library knows no `LINK_MAX` of FUSE.
 const PASSED_MIN: usize = 397;
 /// Found before the system's. That would have FUSE's helper start a server for a remount, and a whole file system
@@ -30,7 +29,7 @@ naptime = 0.001
 
 /// Runs all of it in a mount, in which nobody else writes: it is read-only at times.
 pub fn check(mount: &Path) -> Result<()> {
-    let program = crates::install(&Paths::from_env()?, "pjdfstest", PJDFSTEST_VERSION)?;
+    let program = crates::PJDFSTEST.install(&Paths::from_env()?)?;
     // In another file system, which some cases need.
     let beside = mount.with_extension("pjdfstest");
     fs::create_dir_all(&beside)?;

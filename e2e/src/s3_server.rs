@@ -18,7 +18,6 @@ use crate::wait;
 /// For a server whose keys are not what is tested.
 pub const KEYS: [&str; 2] = ["curve", "first secret"];
 const LISTENING: Duration = Duration::from_secs(30);
-const MINIO_VERSION: &str = "2025.01.20.14.49.07";
 
 /// An access key and its secret key, as the command line takes them.
 pub fn env([access, secret]: [&str; 2]) -> [(&str, &str); 2] {
@@ -62,7 +61,7 @@ impl S3Server {
 
     /// As `start`, by MinIO, which makes several files of an object.
     pub fn start_minio(dir: &Path, address: &str, [access, secret]: [&str; 2]) -> Result<Self> {
-        let programs = conda::install(&Paths::from_env()?, "minio-server", MINIO_VERSION)?;
+        let programs = conda::MINIO.install(&Paths::from_env()?)?;
         let mut server = Command::new(programs.join("minio"));
         server
             .envs([("MINIO_ROOT_USER", access), ("MINIO_ROOT_PASSWORD", secret)])

@@ -1,5 +1,5 @@
 //! csi-sanity against the driver over doubles: the whole protocol in seconds. The same suite over
-//! the real engine is `e2e/tests/csi_sanity.rs`.
+//! the real engine is `e2e/tests/playground/csi_sanity.rs`.
 
 use std::path::PathBuf;
 

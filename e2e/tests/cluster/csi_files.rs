@@ -10,6 +10,7 @@ use curve_e2e::playground::Directory;
 use curve_e2e::s3_proxy::with_wrong_clock;
 use curve_e2e::s3_server::S3Server;
 use curve_e2e::{engine, kubectl, sharing, wait, workload};
+use xtask::deploy::RELEASE_NAMESPACE;
 
 const READY: Duration = Duration::from_secs(300);
 const SOON: Duration = Duration::from_secs(120);
@@ -306,7 +307,7 @@ fn keeps_a_lock(ns: &str, meanwhile: impl FnOnce() -> Result<()>) -> Result<()> 
 }
 
 fn outlives_its_metaservers(ns: &str) -> Result<()> {
-    let killed = engine::kill_processes("curve", &["metaserver", "--records"])?;
+    let killed = engine::kill_processes(ns, "curve", &["metaserver", "--records"])?;
     ensure!(killed == 3, "{killed} metaservers were running");
     let script = format!("timeout {} sh -c 'echo still here >/data/a/file'", BACK.as_secs());
     kubectl::exec(ns, "one", &script)?;
@@ -318,7 +319,7 @@ fn outlives_its_metaservers(ns: &str) -> Result<()> {
 fn outlives_its_agents(ns: &str) -> Result<()> {
     let write = "(echo before; sleep 5; echo after) >/data/a/log 2>&1 & sleep 1";
     kubectl::exec(ns, "one", write)?;
-    let killed = engine::kill_processes("curve", &["agent"])?;
+    let killed = engine::kill_processes(RELEASE_NAMESPACE, "curve", &["agent"])?;
     ensure!(killed >= 2, "{killed} agents were running");
     wait::until("both lines", SOON, || {
         match kubectl::exec(ns, "two", "cat /data/a/log").map_err(|error| error.to_string())? {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use curve_e2e::{engine, kubectl, kubectl::Namespace, wait, workload};
+use xtask::deploy::RELEASE_NAMESPACE;
 
 const READY: Duration = Duration::from_secs(120);
 /// external-resizer, kubelet's resize and their back-offs.
@@ -162,7 +163,7 @@ fn a_restart_of_the_node_plugin_does_not_disturb_io() -> Result<()> {
     workload::start(ns, "busy", "Filesystem", "512Mi")?;
     workload::start_fio(ns, "busy", "--filename=/data/file", 25)?;
     std::thread::sleep(Duration::from_secs(5));
-    let killed = engine::kill_processes("curve-csi", &["node"])?;
+    let killed = engine::kill_processes(RELEASE_NAMESPACE, "curve-csi", &["node"])?;
     ensure!(killed > 0, "no node plugin was running");
     workload::finish_fio(ns, "busy", READY)?;
     // The plugin is back: volumes can be mounted, and the busy one unmounted.

@@ -7,8 +7,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use curve_e2e::facts::{Facts, released_dir};
 use curve_e2e::kubectl::{self, Pod};
-use curve_e2e::metrics::scrape;
+use curve_e2e::metrics::{Exposition, scrape};
 use curve_e2e::playground::Directory;
 use curve_e2e::{engine, wait};
 use curve_wire::pki::{Authority, Identity, Role};
@@ -54,6 +55,19 @@ fn issue(namespace: &str, secret: &str) -> Result<Identity> {
     authority.issue(Role::Metrics, "scraper").with_context(|| format!("issue from {secret}"))
 }
 
+/// Playground tests check the metrics of the other processes.
+fn keeps_released_metrics(pod: &Pod, scraped: &Exposition) -> Result<()> {
+    let process = match &*pod.component {
+        "csi-controller" | "csi-node" => "csi",
+        "operator" if scraped.sum("curve_operator_leading", "") == Some(1.0) => "operator",
+        _ => return Ok(()),
+    };
+    let mut found = Facts::default();
+    scraped.add_names(&mut found, process);
+    let released = Facts::read(&released_dir()?.join("metrics-on-kubernetes.txt"))?;
+    found.ensure_includes(&released.only(process))
+}
+
 fn check(pod: &Pod, tls: &Path, stranger: &Path) -> Result<()> {
     let port = pod.ports.get("metrics");
     let port = port.with_context(|| format!("{} has no port for metrics", pod.name))?;
@@ -67,6 +81,7 @@ fn check(pod: &Pod, tls: &Path, stranger: &Path) -> Result<()> {
             Err(error) => Err(format!("{error:#}")),
         }
     })?;
+    keeps_released_metrics(pod, &scrape(address, role, tls)?)?;
     let refused = scrape(address, role, stranger);
     ensure!(refused.is_err(), "{} answered a certificate of another authority", pod.name);
     Ok(())

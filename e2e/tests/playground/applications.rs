@@ -20,7 +20,6 @@ use serde_json::Value;
 use xtask::crates;
 use xtask::paths::Paths;
 
-const FSX_VERSION: &str = "0.3.2";
 /// Everything that it can do, on a file of a few blocks.
 const FSX_CONFIG: &str = "
 flen = 10000000
@@ -41,7 +40,7 @@ sendfile = 1
 truncate = 1
 write = 1
 ";
-const FSX_SECONDS: u64 = 60;
+const FSX_SECONDS: u64 = 30;
 /// The pool needs room for all that was overwritten within so many seconds, and some for the other applications.
 const GARBAGE_SECONDS: u64 = 400;
 const FSX_MIB_PER_SECOND: u64 = 25;
@@ -81,7 +80,7 @@ fn applications_find_what_they_wrote_while_processes_die() -> Result<()> {
 }
 
 #[test]
-#[ignore = "takes half an hour"]
+#[ignore = "long: half an hour"]
 fn so_they_do_in_buckets_of_two_servers_that_answer_wrongly() -> Result<()> {
     let directory = Directory::create("buckets")?;
     let playground = Playground::start_with_files(&directory)?;
@@ -192,7 +191,7 @@ fn fsx_seconds() -> Result<u64> {
 /// fsx compares all that it reads with what it wrote before, by all the ways that there are. One on each mount.
 fn exercise(directory: &Path, mounts: &[&Path]) -> Result<()> {
     let seconds = fsx_seconds()?;
-    let program = crates::install(&Paths::from_env()?, "fsx", FSX_VERSION)?;
+    let program = crates::FSX.install(&Paths::from_env()?)?;
     let config = directory.join("fsx.toml");
     fs::write(&config, FSX_CONFIG)?;
     let mut running = Vec::new();

@@ -1,13 +1,13 @@
 //! The benchmark's own promises, on the smallest volume and time that still measure something.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use curve_e2e::playground::{Directory, binary};
+use curve_e2e::playground::{Directory, binaries, binary};
 use serde_json::Value;
 use xtask::bench::block::{self, Options, Part};
-use xtask::paths::Paths;
-use xtask::{command, deploy};
+use xtask::command;
 
 fn options(dir: PathBuf, json: Option<PathBuf>) -> Result<Options> {
     let curve = binary()?.to_owned();
@@ -52,8 +52,8 @@ fn the_benchmark_measures_volume_and_disk_and_removes_only_what_it_made() -> Res
 fn file_systems_are_measured_beside_the_local_one() -> Result<()> {
     let directory = Directory::create("bench-fs")?;
     let report = directory.path.join("report.json");
-    let mut bench = deploy::cargo(&Paths::from_env()?);
-    bench.args(["xtask", "bench", "fs", "--debug", "--rounds", "1", "--seconds", "1"]);
+    let mut bench = Command::new(binaries()?.join("xtask"));
+    bench.args(["bench", "fs", "--rounds", "1", "--seconds", "1", "--curve"]).arg(binary()?);
     bench.args(["--files", "10", "--file-mib", "16", "--files-listed", "80", "--json"]);
     command::output(bench.arg(&report).arg("--dir").arg(&directory.path))?;
 

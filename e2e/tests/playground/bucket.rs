@@ -108,7 +108,7 @@ fn files_in_a_bucket_are_as_safe_as_in_a_pool() -> Result<()> {
 }
 
 #[test]
-#[ignore = "takes ten minutes"]
+#[ignore = "long: ten minutes"]
 fn the_room_of_what_nobody_needs_comes_back_and_nothing_else_goes() -> Result<()> {
     let directory = Directory::create("garbage")?;
     let server = S3Server::start(&directory.path, ADDRESS, KEYS)?;
@@ -174,7 +174,7 @@ fn collects(
 }
 
 #[test]
-#[ignore = "takes five minutes"]
+#[ignore = "long: five minutes"]
 fn a_write_fails_in_the_end_if_the_server_refuses_the_keys_or_stays_away() -> Result<()> {
     let directory = Directory::create("away")?;
     let server = S3Server::start(&directory.path, ADDRESS, KEYS)?;

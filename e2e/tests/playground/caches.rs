@@ -68,7 +68,7 @@ fn mounts_remember_what_the_docs_say_within_their_memory() -> Result<()> {
 
 /// They are made as mounts make them, but without a kernel, which takes one at a time in a directory.
 #[test]
-#[ignore = "takes half an hour or more"]
+#[ignore = "long: half an hour or more"]
 fn a_directory_has_ten_million_entries() -> Result<()> {
     const ENTRIES: usize = 10_000_000;
     const COMMANDS_AT_ONCE: usize = 16;

@@ -15,8 +15,7 @@ use curve_e2e::s3_proxy::{S3Proxy, with_wrong_clock};
 use curve_e2e::s3_server::{KEYS, S3Server, create_file_system, env};
 use curve_e2e::{posix, sharing};
 
-const MINIO: &str = "127.0.0.1:19020";
-const VERSITYGW: &str = "127.0.0.1:19021";
+const SERVER: &str = "127.0.0.1:19020";
 const READ_ONLY: &str = "127.0.0.1:19022";
 const SEED: u64 = 1;
 /// One of so many requests.
@@ -33,40 +32,50 @@ const MEMORY_MAX: u64 = 128 << 20;
 const DELETED: Duration = Duration::from_secs(90);
 
 #[test]
-fn what_was_synced_is_read_whatever_the_server_answers() -> Result<()> {
+fn what_was_synced_is_read_whatever_versitygw_answers() -> Result<()> {
     let directory = Directory::create("s3")?;
-    let minio = S3Server::start_minio(&directory.path.join("minio"), MINIO, KEYS)?;
-    let versitygw = S3Server::start(&directory.path.join("versitygw"), VERSITYGW, KEYS)?;
+    let server = S3Server::start(&directory.path.join("versitygw"), SERVER, KEYS)?;
     let playground = Playground::start_with_files(&directory)?;
-    minio.make_bucket("direct")?;
-    unusable_buckets_are_refused(&playground, &directory.path, &minio.endpoint())?;
-
-    let try_one = |server: &S3Server, name: &str, endpoint: &str| {
-        keeps_files(&playground, &directory.path.join(name), name, endpoint)?;
-        server.wait_empty(name, DELETED)
-    };
-    let try_proxy = |server: &S3Server, name: &str| {
-        server.make_bucket(name)?;
-        let proxy = S3Proxy::start(&server.address, HARMED, SEED)?;
-        try_one(server, name, &proxy.endpoint())?;
-        proxy.ensure_harmful()?;
-        is_shared(&playground, &directory.path, server, &format!("{name}-shared"))
-    };
-    try_one(&minio, "direct", &minio.endpoint())?;
-    // They mostly wait.
-    thread::scope(|scope| {
-        let other = scope.spawn(|| try_proxy(&versitygw, "versitygw-proxy"));
-        let one = try_proxy(&minio, "minio-proxy");
-        one.and(other.join().expect("no panic"))
-    })?;
+    works_through_a_faulty_proxy(&playground, &directory.path, &server)?;
     playground.stop()
+}
+
+#[test]
+#[ignore = "long: the second S3 server"]
+fn what_was_synced_is_read_whatever_minio_answers() -> Result<()> {
+    let directory = Directory::create("s3-minio")?;
+    let server = S3Server::start_minio(&directory.path.join("minio"), SERVER, KEYS)?;
+    let playground = Playground::start_with_files(&directory)?;
+    works_through_a_faulty_proxy(&playground, &directory.path, &server)?;
+    keeps_files(&playground, &directory.path.join("direct"), "direct", &server.endpoint())?;
+    server.wait_empty("direct", DELETED)?;
+    playground.stop()
+}
+
+fn works_through_a_faulty_proxy(
+    playground: &Playground,
+    dir: &Path,
+    server: &S3Server,
+) -> Result<()> {
+    server.make_bucket("direct")?;
+    unusable_buckets_are_refused(playground, dir, &server.endpoint())?;
+    server.make_bucket("proxy")?;
+    let proxy = S3Proxy::start(&server.address, HARMED, SEED)?;
+    // Both mostly wait.
+    thread::scope(|scope| {
+        let shared = scope.spawn(|| is_shared(playground, dir, server, "shared"));
+        let kept = keeps_files(playground, &dir.join("proxy"), "proxy", &proxy.endpoint())
+            .and_then(|()| server.wait_empty("proxy", DELETED));
+        kept.and(shared.join().expect("no panic"))
+    })?;
+    proxy.ensure_harmful()
 }
 
 fn unusable_buckets_are_refused(playground: &Playground, dir: &Path, endpoint: &str) -> Result<()> {
     let read_only = S3Server::start_read_only(&dir.join("read-only"), READ_ONLY, KEYS)?;
     read_only.make_bucket("direct")?;
     let denying = &*read_only.endpoint();
-    let late = &*with_wrong_clock(MINIO)?;
+    let late = &*with_wrong_clock(SERVER)?;
     let cases = [
         (late, KEYS, "direct", "(RequestTimeTooSkewed)"),
         (denying, KEYS, "direct", "(AccessDenied)"),

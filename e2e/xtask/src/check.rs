@@ -1,24 +1,22 @@
 //! `check` looks and changes nothing; `fix` is what `check` would have asked for.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
-use crate::command::{self, Running, last_line};
+use crate::command::{self, Priority, last_line};
 use crate::crates;
 use crate::deploy::{cargo, test_command};
 use crate::paths::Paths;
 use crate::progress::Step;
 
-/// A pinned tool is as much part of the result as the code.
-const CARGO_DENY_VERSION: &str = "0.20.2";
-
 /// How one part of a run ended.
 #[derive(Debug)]
 pub struct Outcome {
     pub name: String,
+    pub started: Instant,
     pub elapsed: Duration,
     /// Why it failed; None if it passed.
     pub failure: Option<String>,
@@ -26,27 +24,19 @@ pub struct Outcome {
 
 /// Runs `command` as the part `name`; its output goes to a log of that name.
 pub fn part(paths: &Paths, name: &str, command: &mut Command) -> Outcome {
-    let running = Running::start(command, &log_path(paths, name));
-    finish(paths, name, running)
+    let started = Instant::now();
+    let result = with_progress(name, command, &log_path(paths, name));
+    let failure = result.err().map(|error| format!("{error:#}"));
+    Outcome { name: name.to_string(), started, elapsed: started.elapsed(), failure }
 }
 
-/// Waits for a part that was started.
-pub fn finish(paths: &Paths, name: &str, running: Result<Running>) -> Outcome {
-    let mut step = Step::new(name.to_string());
-    let started = running.as_ref().map_or_else(|_| Instant::now(), |running| running.since);
-    let log = log_path(paths, name);
-    let result = running.and_then(|running| {
-        running.wait(|| {
-            step.say(last_line(&log));
-        })
-    });
+/// Runs `command` and shows the last line of its log meanwhile.
+pub fn with_progress(title: &str, command: &mut Command, log: &Path) -> Result<()> {
+    let mut step = Step::new(title.to_string());
+    let result = command::logged(command, log, || step.say(last_line(log)));
     step.say("");
     step.finish(result.is_ok());
-    Outcome {
-        name: name.to_string(),
-        elapsed: started.elapsed(),
-        failure: result.err().map(|error| format!("{error:#}")),
-    }
+    result
 }
 
 pub fn log_path(paths: &Paths, name: &str) -> PathBuf {
@@ -54,20 +44,28 @@ pub fn log_path(paths: &Paths, name: &str) -> PathBuf {
 }
 
 pub fn check(paths: &Paths) -> Result<Vec<Outcome>> {
+    let mut outcomes = lints(paths, Priority::Normal)?;
+    let mut crds = test_command(paths);
+    outcomes.push(part(paths, "crds drift", crds.args(["--test", "operator", "crds::"])));
+    Ok(outcomes)
+}
+
+/// The checks that are not also tests.
+pub fn lints(paths: &Paths, priority: Priority) -> Result<Vec<Outcome>> {
+    let run = |name: &str, args: &[&str]| {
+        let mut cargo = cargo(paths);
+        cargo.args(args);
+        part(paths, name, &mut priority.apply(cargo))
+    };
     let mut outcomes = vec![
-        part(paths, "fmt", cargo(paths).args(["fmt", "--all", "--check"])),
-        part(
-            paths,
-            "clippy",
-            cargo(paths).args(["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"]),
-        ),
-        part(paths, "crds drift", test_command(paths).args(["--test", "crds"])),
+        run("fmt", &["fmt", "--all", "--check"]),
+        run("clippy", &["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"]),
+        // cargo-deny reads the manifests of all platforms' dependencies; a build fetches only its own.
+        run("cargo fetch", &["fetch", "--locked"]),
     ];
-    // It reads the manifests of all platforms' dependencies; a build here fetches only its own.
-    outcomes.push(part(paths, "cargo fetch", cargo(paths).args(["fetch", "--locked"])));
     let deny = match command::find_program("cargo-deny") {
         Some(program) => program,
-        None => crates::install(paths, "cargo-deny", CARGO_DENY_VERSION)?,
+        None => crates::CARGO_DENY.install(paths)?,
     };
     outcomes.push(part(
         paths,

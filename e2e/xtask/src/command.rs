@@ -34,32 +34,35 @@ pub fn output(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&result.stdout).into_owned())
 }
 
-/// A command that gets only what the processors would do nothing with otherwise. Linux shares them
-/// between sessions first, then within each, so this one gets a session of its own.
-pub fn giving_way(program: &Path) -> Command {
-    let script = "echo 19 > /proc/self/autogroup; exec \"$0\" \"$@\"";
-    let mut command = Command::new("setsid");
-    command.args(["nice", "-n", "19", "sh", "-c", script]).arg(program);
-    command
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Priority {
+    Normal,
+    /// Gets only the processor time that nothing else wants.
+    Idle,
 }
 
-/// The same command with a loopback network of its own and no other, so that what it starts there meets
-/// nobody.
-pub fn with_own_loopback(command: &Command) -> Command {
-    let mut own = Command::new("unshare");
-    own.args(["--net", "sh", "-c", "ip link set lo up && exec \"$0\" \"$@\""])
-        .arg(command.get_program())
-        .args(command.get_args());
-    for (name, value) in command.get_envs() {
-        match value {
-            Some(value) => own.env(name, value),
-            None => own.env_remove(name),
-        };
+impl Priority {
+    /// The same command at this priority.
+    pub fn apply(self, command: Command) -> Command {
+        if self == Priority::Normal {
+            return command;
+        }
+        // Linux shares processors between sessions first (autogroups), so `nice` alone is not enough.
+        let script = "echo 19 2>/dev/null >/proc/self/autogroup; exec \"$0\" \"$@\"";
+        let mut idle = Command::new("setsid");
+        idle.args(["nice", "-n", "19", "sh", "-c", script]);
+        idle.arg(command.get_program()).args(command.get_args());
+        for (name, value) in command.get_envs() {
+            match value {
+                Some(value) => idle.env(name, value),
+                None => idle.env_remove(name),
+            };
+        }
+        if let Some(dir) = command.get_current_dir() {
+            idle.current_dir(dir);
+        }
+        idle
     }
-    if let Some(dir) = command.get_current_dir() {
-        own.current_dir(dir);
-    }
-    own
 }
 
 /// Whether it exits 0; says nothing.
@@ -72,16 +75,15 @@ fn run(command: &mut Command) -> Result<Output> {
     command.stdin(Stdio::null()).output().with_context(|| format!("start {name}"))
 }
 
-/// A program whose output goes to a log. Killed if nobody waits for it.
-pub struct Running {
+/// A program whose output goes to a log. It is killed when dropped.
+struct Running {
     name: String,
     child: Child,
     log: PathBuf,
-    pub since: Instant,
 }
 
 impl Running {
-    pub fn start(command: &mut Command, log: &Path) -> Result<Self> {
+    fn start(command: &mut Command, log: &Path) -> Result<Self> {
         let name = describe(command);
         if let Some(parent) = log.parent() {
             fs::create_dir_all(parent).with_context(|| format!("make {}", parent.display()))?;
@@ -94,12 +96,12 @@ impl Running {
             .stderr(err)
             .spawn()
             .with_context(|| format!("start {name}"))?;
-        Ok(Self { name, child, log: log.to_owned(), since: Instant::now() })
+        Ok(Self { name, child, log: log.to_owned() })
     }
 
     /// `watch` is called a few times a second.
-    pub fn wait(mut self, mut watch: impl FnMut()) -> Result<()> {
-        let Self { name, child, log, .. } = &mut self;
+    fn wait(mut self, mut watch: impl FnMut()) -> Result<()> {
+        let Self { name, child, log } = &mut self;
         loop {
             if let Some(status) = child.try_wait().with_context(|| format!("wait for {name}"))? {
                 if status.success() {

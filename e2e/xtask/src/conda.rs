@@ -1,4 +1,5 @@
-//! Programs from conda-forge, of pinned versions, installed once into the cache.
+//! Programs from conda-forge, of pinned versions, installed once into the cache. Only long tests
+//! use them.
 
 use std::fs;
 use std::path::PathBuf;
@@ -10,27 +11,38 @@ use crate::command::{self, last_line};
 use crate::paths::Paths;
 use crate::progress::Step;
 
-/// The directory of that package's programs.
-pub fn install(paths: &Paths, package: &str, version: &str) -> Result<PathBuf> {
-    let root = paths.cache.join(format!("{package}-{version}"));
-    if !root.is_dir() {
-        let mut step = Step::new(format!("installing {package}, once"));
-        let log = paths.cache.join(format!("log/{package}-install.log"));
-        // Renamed when it is whole. An earlier installation may have been killed.
-        let part = paths.cache.join(format!("{package}-{version}.part"));
-        let _ = fs::remove_dir_all(&part);
-        let mut install = Command::new("micromamba");
-        install
-            .args(["create", "--yes", "--override-channels", "--channel", "conda-forge"])
-            .arg("--prefix")
-            .arg(&part)
-            .arg(format!("{package}={version}"));
-        let result = command::logged(&mut install, &log, || {
-            step.say(last_line(&log));
-        });
-        step.finish(result.is_ok());
-        result.with_context(|| format!("install {package}: is micromamba installed?"))?;
-        fs::rename(&part, &root).with_context(|| format!("move to {}", root.display()))?;
+pub const MINIO: Package = Package { name: "minio-server", version: "2025.01.20.14.49.07" };
+
+#[derive(Debug, Clone, Copy)]
+pub struct Package {
+    name: &'static str,
+    version: &'static str,
+}
+
+impl Package {
+    /// Returns the directory of the package's programs.
+    pub fn install(self, paths: &Paths) -> Result<PathBuf> {
+        let Package { name: package, version } = self;
+        let root = paths.cache.join(format!("{package}-{version}"));
+        if !root.is_dir() {
+            let mut step = Step::new(format!("installing {package}, once"));
+            let log = paths.cache.join(format!("log/{package}-install.log"));
+            // Renamed when it is whole. An earlier installation may have been killed.
+            let part = paths.cache.join(format!("{package}-{version}.part"));
+            let _ = fs::remove_dir_all(&part);
+            let mut install = Command::new("micromamba");
+            install
+                .args(["create", "--yes", "--override-channels", "--channel", "conda-forge"])
+                .arg("--prefix")
+                .arg(&part)
+                .arg(format!("{package}={version}"));
+            let result = command::logged(&mut install, &log, || {
+                step.say(last_line(&log));
+            });
+            step.finish(result.is_ok());
+            result.with_context(|| format!("install {package}: is micromamba installed?"))?;
+            fs::rename(&part, &root).with_context(|| format!("move to {}", root.display()))?;
+        }
+        Ok(root.join("bin"))
     }
-    Ok(root.join("bin"))
 }

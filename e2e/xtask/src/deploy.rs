@@ -1,5 +1,6 @@
 //! Puts Curve on a cluster: build, image, chart, and the two examples the README shows.
 
+use std::ffi::OsStr;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -61,7 +62,7 @@ impl Api {
     }
 }
 
-/// Builds the product's binaries, and for development the simulator. Another selection of packages
+/// Builds the product's binaries, and for development the simulator and xtask. Another selection of packages
 /// has other features of the dependencies that they share, and would compile those again: for
 /// development it is what [`test_command`] has, for a release what the product needs.
 pub fn build_command(paths: &Paths, release: bool) -> Command {
@@ -74,14 +75,14 @@ pub fn build_command(paths: &Paths, release: bool) -> Command {
         }
     }
     if !release {
-        cargo.args(["--bin", SIMULATOR, "--workspace"]);
+        cargo.args(["--bin", SIMULATOR, "--bin", "xtask", "--workspace"]);
     }
     cargo
 }
 
 /// Builds the product's binaries; says which directory they are in.
 pub fn build(paths: &Paths, release: bool, step: &mut Step) -> Result<PathBuf> {
-    run_build(paths, build_command(paths, release), release, step)
+    run_build(paths, build_command(paths, release), if release { "release" } else { "dev" }, step)
 }
 
 /// `cargo test` of the whole workspace, so that dependencies keep to one set of features.
@@ -91,28 +92,32 @@ pub fn test_command(paths: &Paths) -> Command {
     cargo
 }
 
-/// Builds one package alone, optimized: what measures the engine needs no operator and no CSI driver.
+/// Builds one package with the `measure` profile, which is nearly as fast as a release and rebuilds
+/// much sooner. Measuring the engine needs no operator and no CSI driver.
 pub fn build_optimized(paths: &Paths, package: &str, step: &mut Step) -> Result<PathBuf> {
     let mut cargo = cargo(paths);
     cargo.args(["build", "--package", package, "--bins"]);
-    run_build(paths, cargo, true, step)
+    run_build(paths, cargo, "measure", step)
 }
 
-fn run_build(paths: &Paths, mut cargo: Command, release: bool, step: &mut Step) -> Result<PathBuf> {
-    if release {
-        cargo.arg("--release");
-    }
+fn run_build(paths: &Paths, mut cargo: Command, profile: &str, step: &mut Step) -> Result<PathBuf> {
+    cargo.args(["--profile", profile]);
     let log = paths.cache.join("log/cargo-build.log");
     command::logged(&mut cargo, &log, || {
         step.say(last_line(&log));
     })?;
     step.say("cargo build is up to date");
-    Ok(target_dir(paths)?.join(if release { "release" } else { "debug" }))
+    Ok(target_dir(paths)?.join(if profile == "dev" { "debug" } else { profile }))
 }
 
 /// The cargo that started us, in the checkout.
 pub fn cargo(paths: &Paths) -> Command {
-    let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    in_checkout(paths, &std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
+}
+
+/// A program that is or starts cargo, in the checkout.
+pub fn in_checkout(paths: &Paths, program: &OsStr) -> Command {
+    let mut cargo = Command::new(program);
     cargo.current_dir(&paths.repo);
     // What that cargo told us of our own package: build scripts (ring's, for one) depend on these,
     // so that a build from here and one from a shell would each undo the other.
@@ -317,12 +322,17 @@ fn unready_pods(api: &Api, namespace: &str) -> String {
     text
 }
 
-/// What the local cluster changes in the chart: the sidecars are those we built and loaded.
+/// What the local cluster changes in the chart: it uses our sidecars, and rolls pods sooner.
 pub fn local_overrides() -> Vec<String> {
+    [local_sidecars(), vec!["--set".into(), "operator.rolloutSettleSeconds=6".into()]].concat()
+}
+
+/// Selects the sidecar images that we built and loaded.
+pub fn local_sidecars() -> Vec<String> {
     vec!["--set-string".into(), format!("sidecars.registry={LOCAL_REGISTRY}")]
 }
 
-/// The same if that cluster's nodes were given the sidecars by hand, as the local cluster's are.
+/// [`local_sidecars`] if that cluster's nodes were given the sidecars by hand, as the local cluster's are.
 pub fn overrides_of(api: &Api) -> Result<Vec<String>> {
     let nodes = api.get(&["nodes"])?;
     let nodes = nodes["items"].as_array().map(Vec::as_slice).unwrap_or_default();
@@ -330,5 +340,5 @@ pub fn overrides_of(api: &Api) -> Result<Vec<String>> {
     let mut names = images.flat_map(|image| image["names"].as_array()).flatten();
     let sidecar = format!("{LOCAL_REGISTRY}/csi-provisioner:");
     let there = names.any(|name| name.as_str().is_some_and(|name| name.starts_with(&sidecar)));
-    Ok(if there { local_overrides() } else { Vec::new() })
+    Ok(if there { local_sidecars() } else { Vec::new() })
 }

@@ -16,6 +16,7 @@ pub mod mount;
 pub mod packages;
 pub mod paths;
 pub mod progress;
+pub mod release;
 pub mod test;
 pub mod tools;
 pub mod up;

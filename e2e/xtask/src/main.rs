@@ -16,7 +16,7 @@ use xtask::fuzz;
 use xtask::packages;
 use xtask::paths::Paths;
 use xtask::progress::{Progress, Step, human};
-use xtask::test::{self, Selection};
+use xtask::test::{self, Part, Selection};
 use xtask::tools::Tools;
 use xtask::up::{self, UpOptions};
 
@@ -73,6 +73,9 @@ enum Commands {
         /// Leave out what needs the local cluster
         #[arg(long)]
         no_cluster: bool,
+        /// Add what takes hours: more seeds and rounds, soaks, MinIO, fuzzing, the upgrade test
+        #[arg(long, global = true)]
+        long: bool,
         #[command(subcommand)]
         part: Option<TestPart>,
     },
@@ -180,16 +183,21 @@ struct BenchArgs {
 #[derive(Subcommand)]
 enum TestPart {
     /// Unit and integration tests
-    Unit,
+    Unit(TestName),
     /// The engine as processes on this machine, without Kubernetes
-    Playground,
+    Playground(TestName),
     /// The conformance tests of the CSI project
     CsiSanity,
     /// End-to-end tests on the local cluster
-    E2e {
-        /// Part of a file's name in e2e/tests, or of a test's name
-        name: Option<String>,
-    },
+    E2e(TestName),
+    /// Upgrade from the released version and roll back, under load; replaces the local cluster
+    Upgrade,
+}
+
+#[derive(clap::Args)]
+struct TestName {
+    /// Run only the tests whose module or name contains this
+    name: Option<String>,
 }
 
 #[derive(Subcommand)]
@@ -243,15 +251,16 @@ fn run(command: Commands) -> Result<ExitCode> {
         }
         Commands::Check => return Ok(report(&check::check(&Paths::from_env()?)?)),
         Commands::Fix => return Ok(report(&check::fix(&Paths::from_env()?)?)),
-        Commands::Test { no_cluster, part } => {
-            let selection = match part {
-                None => Selection::All { cluster: !no_cluster },
-                Some(TestPart::Unit) => Selection::Unit,
-                Some(TestPart::Playground) => Selection::Playground,
-                Some(TestPart::CsiSanity) => Selection::CsiSanity,
-                Some(TestPart::E2e { name }) => Selection::EndToEnd { name },
+        Commands::Test { no_cluster, long, part } => {
+            let (part, name) = match part {
+                None => (Part::All { cluster: !no_cluster }, None),
+                Some(TestPart::Unit(TestName { name })) => (Part::Unit, name),
+                Some(TestPart::Playground(TestName { name })) => (Part::Playground, name),
+                Some(TestPart::CsiSanity) => (Part::CsiSanity, None),
+                Some(TestPart::E2e(TestName { name })) => (Part::EndToEnd, name),
+                Some(TestPart::Upgrade) => (Part::Upgrade, None),
             };
-            let passed = test::test(&selection)?;
+            let passed = test::test(&Selection { part, name, long })?;
             return Ok(if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE });
         }
         Commands::Fuzz { target, seconds } => {

@@ -37,6 +37,8 @@ const PACKAGES: &[&str] = &[
 ];
 /// What the tests run besides: applications that demand much of a file system.
 const APPLICATIONS: &[&str] = &["git", "make", "postgresql", "sqlite3", "stress-ng"];
+/// Unpacks the fixtures of releases.
+const FIXTURES: &[&str] = &["xz-utils"];
 
 fn missing(wanted: &[&'static str]) -> Vec<&'static str> {
     wanted
@@ -57,7 +59,7 @@ fn missing(wanted: &[&'static str]) -> Vec<&'static str> {
 /// As a step of its own, for tests and benchmarks.
 pub fn install() -> Result<()> {
     let mut step = Step::new("Debian packages".into());
-    let installed = ensure_all(&[PACKAGES, APPLICATIONS].concat(), &mut step);
+    let installed = ensure_all(&[PACKAGES, APPLICATIONS, FIXTURES].concat(), &mut step);
     step.finish(installed.is_ok());
     installed
 }

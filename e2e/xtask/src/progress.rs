@@ -111,7 +111,7 @@ impl Step {
         } else if self.shown.is_none() && self.note.is_empty() {
             println!("{}", self.title);
         } else if !self.note.is_empty() {
-            println!("      {} ({elapsed})", self.note);
+            println!("      {}: {} ({elapsed})", self.title, self.note);
         }
         let _ = stdout().flush();
         self.shown = Some(Instant::now());
@@ -123,10 +123,8 @@ impl Step {
         let note = if self.note.is_empty() { String::new() } else { format!(": {}", self.note) };
         if self.terminal {
             print!("\r\x1b[K");
-            println!("{} {word} in {elapsed}{note}", self.title);
-        } else {
-            println!("      {word} in {elapsed}{note}");
         }
+        println!("{} {word} in {elapsed}{note}", self.title);
     }
 }
 

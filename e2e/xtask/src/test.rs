@@ -1,471 +1,250 @@
-//! `cargo xtask test`: every suite in order of cost, one closing line with the totals.
+//! `cargo xtask test`: which stages run, and which of them run at the same time.
+//!
+//! Compiling and unit tests need processors, while tests on playgrounds and on the cluster mostly
+//! wait. The default run therefore builds the programs first and then works in three lanes: the
+//! cluster, the playgrounds, and everything else at idle priority.
 
-use std::collections::{BTreeSet, VecDeque};
-use std::fs;
-use std::path::{Path, PathBuf};
+mod nextest;
+mod on_cluster;
+mod report;
+mod suites;
+
+use std::path::PathBuf;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::thread::{self, ScopedJoinHandle};
+use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 
+use self::nextest::Binaries;
+use self::report::Report;
+use self::suites::Suite;
 use crate::check::{self, Outcome};
-use crate::cluster::Cluster;
-use crate::cluster::record::{ClusterLock, LOCK_HELD_ENV};
-use crate::command::{self, Running};
-use crate::deploy::{self, test_command};
-use crate::packages;
+use crate::cluster::record::ClusterLock;
+use crate::command::Priority;
 use crate::paths::Paths;
-use crate::progress::{Progress, Step, human};
+use crate::progress::{Progress, Step};
 use crate::tools::Tools;
-use crate::up;
+use crate::{crates, deploy, fuzz, packages, release};
 
-const E2E_NODES: u8 = 3;
-/// As many as find what a change breaks; `cargo xtask sim` runs more.
-const SIM_SEEDS: u64 = 200;
-/// The part that the simulator is.
-const SIMULATION: &str = "simulation";
-/// Needs no cluster, so it has a command of its own.
-const CSI_SANITY: &str = "csi_sanity";
-const ONE_AT_A_TIME: [&str; 2] = ["--", "--test-threads=1"];
-/// Tests that anything beside them would disturb.
-const MEASUREMENTS: [&str; 2] = ["playground_bench", "playground_failover"];
-const PLAYGROUNDS_AT_ONCE: usize = 2;
-/// Each builds or installs a tool, once, for which it may need more than loopback.
-const WITH_TOOLS: [&str; 4] =
-    ["playground_applications", "playground_bucket", "playground_mounts", "playground_s3"];
-/// What an end-to-end test's file name starts with.
-const E2E_PREFIXES: &[&str] = &["operator_", "csi_", "chaos_"];
+/// Names the directory of up-to-date programs, so that a test need not ask cargo.
+pub const PROGRAMS_ENV: &str = "CURVE_PROGRAMS";
+/// Enough seeds to inject every kind of fault.
+const SIM_SEEDS: u64 = 30;
+const SIM_SEEDS_LONG: u64 = 1000;
+const FUZZ_EACH: Duration = Duration::from_secs(600);
+/// The Go modules that tests without a cluster need.
+const LOCAL_MODULES: &[&str] = &["csi-sanity", "csi-spec", "sidecars", "versitygw"];
 
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-struct Totals {
-    passed: u64,
-    failed: u64,
-    skipped: u64,
-}
-
-/// Collects parts until the closing report.
-struct Run {
-    paths: Paths,
-    since: Instant,
-    outcomes: Vec<Outcome>,
-    totals: Totals,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Selection {
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Part {
     All { cluster: bool },
     Unit,
     Playground,
     CsiSanity,
-    EndToEnd { name: Option<String> },
+    EndToEnd,
+    Upgrade,
+}
+
+#[derive(Debug, Clone)]
+pub struct Selection {
+    pub part: Part,
+    /// Run only the tests whose `module::name` contains this.
+    pub name: Option<String>,
+    /// Add the ignored tests, and repeat more.
+    pub long: bool,
+}
+
+/// What the stages of one run share.
+struct Run<'a> {
+    paths: &'a Paths,
+    selection: &'a Selection,
+    report: &'a Report,
+    tools: Tools,
+    nextest: PathBuf,
+    /// The directory that the programs are built into.
+    programs: PathBuf,
 }
 
 /// True if everything passed.
 pub fn test(selection: &Selection) -> Result<bool> {
-    let (paths, since) = (Paths::from_env()?, Instant::now());
-    let mut run = Run { paths, since, outcomes: Vec::new(), totals: Totals::default() };
-    packages::install()?;
-    match selection {
-        Selection::All { cluster } => {
-            run.check()?;
-            run.unit()?;
-            run.playground()?;
-            run.csi_sanity()?;
-            let simulation = run.start_simulation();
-            if *cluster {
-                run.end_to_end(None)?;
-            }
-            run.add(check::finish(&run.paths, SIMULATION, simulation));
-        }
-        Selection::Unit => run.unit()?,
-        Selection::Playground => run.playground()?,
-        Selection::CsiSanity => run.csi_sanity()?,
-        Selection::EndToEnd { name } => run.end_to_end(name.as_deref())?,
+    let (paths, report) = (Paths::from_env()?, Report::new());
+    let ran = Run::prepare(&paths, selection, &report).and_then(|run| run.selected());
+    if let Err(error) = ran {
+        report.abort(&error);
     }
-    Ok(run.report())
+    Ok(report.print(&paths))
 }
 
-/// The long form of a test that the suite runs few rounds of.
+impl<'a> Run<'a> {
+    /// Installs everything up front: playground tests have no network.
+    fn prepare(paths: &'a Paths, selection: &'a Selection, report: &'a Report) -> Result<Self> {
+        let part = selection.part;
+        let (tools, nextest) = report.stage("tools", || {
+            packages::install()?;
+            let has_cluster =
+                matches!(part, Part::All { cluster: true } | Part::EndToEnd | Part::Upgrade);
+            let modules = if has_cluster { &[] } else { LOCAL_MODULES };
+            let tools = step("Go programs", |step| Tools::ensure(paths, step, modules))?;
+            if matches!(part, Part::All { .. } | Part::Playground) {
+                crates::FSX.install(paths)?;
+                crates::PJDFSTEST.install(paths)?;
+                if selection.long {
+                    crate::conda::MINIO.install(paths)?;
+                }
+            }
+            Ok((tools, crates::NEXTEST.install(paths)?))
+        })?;
+        let programs = deploy::target_dir(paths)?.join("debug");
+        Ok(Run { paths, selection, report, tools, nextest, programs })
+    }
+
+    fn selected(&self) -> Result<()> {
+        match self.selection.part {
+            Part::All { cluster } if self.selection.long => self.all_in_sequence(cluster),
+            Part::All { cluster } => self.all_in_lanes(cluster),
+            Part::Unit => self.unit(&self.build_unit_tests(Priority::Normal)?),
+            Part::Playground => self.suite(&suites::PLAYGROUND, &self.build_programs()?).map(drop),
+            Part::CsiSanity => self.suite(&suites::CSI_SANITY, &self.build_programs()?).map(drop),
+            Part::EndToEnd => {
+                let _lock = ClusterLock::take()?;
+                self.end_to_end(&self.start_cluster()?, &self.build_programs()?)
+            }
+            Part::Upgrade => {
+                let _lock = ClusterLock::take()?;
+                self.build_release()?;
+                self.upgrade(&self.build_programs()?)
+            }
+        }
+    }
+
+    fn all_in_lanes(&self, with_cluster: bool) -> Result<()> {
+        let _lock = with_cluster.then(ClusterLock::take).transpose()?;
+        let (cluster, e2e) = thread::scope(|scope| {
+            let starting = with_cluster.then(|| scope.spawn(|| self.start_cluster()));
+            let e2e = self.build_programs();
+            (starting.map(join), e2e)
+        });
+        let e2e = &e2e?;
+        thread::scope(|scope| {
+            let on_cluster = cluster.map(|cluster| scope.spawn(|| self.end_to_end(&cluster?, e2e)));
+            let playgrounds = scope.spawn(|| self.suite(&suites::PLAYGROUND, e2e));
+            let unit_tests = self.build_unit_tests(Priority::Idle);
+            let idle = scope.spawn(|| {
+                self.check(Priority::Idle)?;
+                self.simulate(SIM_SEEDS, Priority::Idle);
+                Ok(())
+            });
+            let playgrounds = join(playgrounds);
+            let unit = unit_tests.and_then(|binaries| self.unit(&binaries));
+            playgrounds.and(unit).and(join(idle)).and(on_cluster.map_or(Ok(()), join))
+        })
+    }
+
+    /// Long tests hold latencies to what the docs promise, which needs a quiet machine.
+    fn all_in_sequence(&self, with_cluster: bool) -> Result<()> {
+        let _lock = with_cluster.then(ClusterLock::take).transpose()?;
+        self.check(Priority::Normal)?;
+        if with_cluster {
+            self.build_release()?;
+        }
+        let e2e = self.build_programs()?;
+        self.unit(&self.build_unit_tests(Priority::Normal)?)?;
+        self.suite(&suites::PLAYGROUND, &e2e)?;
+        if with_cluster {
+            self.end_to_end(&self.start_cluster()?, &e2e)?;
+            self.upgrade(&e2e)?;
+        }
+        self.simulate(SIM_SEEDS_LONG, Priority::Normal);
+        fuzz::fuzz(self.paths, None, FUZZ_EACH)?.into_iter().for_each(|o| self.report.add(o));
+        Ok(())
+    }
+
+    fn check(&self, priority: Priority) -> Result<()> {
+        check::lints(self.paths, priority)?.into_iter().for_each(|o| self.report.add(o));
+        Ok(())
+    }
+
+    /// The programs and the test binaries of `e2e`, in one cargo run.
+    fn build_programs(&self) -> Result<Binaries> {
+        self.report.stage("build programs", || {
+            let mut cargo = deploy::build_command(self.paths, false);
+            cargo.args(suites::E2E_TARGETS);
+            let log = check::log_path(self.paths, "build programs");
+            check::with_progress("build programs", &mut cargo, &log)?;
+            self.list_binaries("e2e", suites::E2E_TARGETS, Priority::Normal)
+        })
+    }
+
+    fn build_unit_tests(&self, priority: Priority) -> Result<Binaries> {
+        self.report.stage("build unit tests", || self.list_binaries("unit", &[], priority))
+    }
+
+    /// Must precede `build_programs`: both write their programs to the same directory.
+    fn build_release(&self) -> Result<()> {
+        let name = "build the released version";
+        self.report.stage(name, || step(name, |step| release::build(self.paths, step))).map(drop)
+    }
+
+    fn unit(&self, binaries: &Binaries) -> Result<()> {
+        self.suite(&suites::UNIT, binaries)?;
+        if self.selection.long && self.selection.name.is_none() {
+            self.suite(&suites::RANDOM_CLUSTERS, binaries)?;
+        }
+        Ok(())
+    }
+
+    fn simulate(&self, seeds: u64, priority: Priority) {
+        let mut run = Command::new(self.programs.join(deploy::SIMULATOR));
+        run.args(["--seeds", &seeds.to_string()]);
+        self.report.add(check::part(self.paths, "simulation", &mut priority.apply(run)));
+    }
+
+    /// Runs a suite that needs no cluster; true if it passed.
+    fn suite(&self, suite: &Suite, binaries: &Binaries) -> Result<bool> {
+        self.run_suite(suite, self.suite_command(suite, binaries))
+    }
+}
+
+fn join<T>(lane: ScopedJoinHandle<'_, Result<T>>) -> Result<T> {
+    lane.join().map_err(|_| anyhow!("a lane of the test run panicked"))?
+}
+
+fn step<T>(title: &str, work: impl FnOnce(&mut Step) -> Result<T>) -> Result<T> {
+    let mut step = Step::new(title.into());
+    let result = work(&mut step);
+    step.finish(result.is_ok());
+    result
+}
+
+/// Runs one module of the playground tests with its output on the terminal.
+fn watch(paths: &Paths, module: &str, env: &[(&str, String)]) -> Result<()> {
+    packages::install()?;
+    let mut cargo = deploy::test_command(paths);
+    cargo.args(["--test", "playground", "--", "--nocapture", &format!("{module}::")]);
+    let status = cargo.envs(env.iter().cloned()).status().context("run cargo")?;
+    ensure!(status.success(), "the test failed: see above");
+    Ok(())
+}
+
+/// Kills processes of a playground under load for `rounds` rounds.
 pub fn kills(paths: &Paths, rounds: u64, seed: u64) -> Result<()> {
-    packages::install()?;
-    let mut cargo = cargo_test_of(paths, "playground_kills");
-    cargo.args(["--", "--nocapture"]);
-    cargo.env("CURVE_KILL_ROUNDS", rounds.to_string()).env("CURVE_KILL_SEED", seed.to_string());
-    let status = cargo.status().context("run cargo")?;
-    ensure!(status.success(), "the last round above is the one that failed");
-    Ok(())
+    let env = [("CURVE_KILL_ROUNDS", rounds.to_string()), ("CURVE_KILL_SEED", seed.to_string())];
+    watch(paths, "kills", &env)
 }
 
-/// How long writes wait when processes die, in as many rounds, on a machine that does nothing else.
+/// Measures how long writes wait when processes die. Needs a quiet machine.
 pub fn failover(paths: &Paths, rounds: u32) -> Result<()> {
-    packages::install()?;
-    let mut cargo = cargo_test_of(paths, "playground_failover");
-    cargo.args(["--", "--nocapture"]).env("CURVE_FAILOVER_ROUNDS", rounds.to_string());
-    let status = cargo.status().context("run cargo")?;
-    ensure!(status.success(), "a write waited for too long, or the test failed: see above");
-    Ok(())
+    watch(paths, "failover", &[("CURVE_FAILOVER_ROUNDS", rounds.to_string())])
 }
 
 /// Runs the simulator on `seeds` seeds.
-pub fn simulate(paths: &Paths, first: u64, seeds: u64, release: bool) -> Result<Outcome> {
-    let binaries = build(|step| match release {
+pub fn simulate(paths: &Paths, first: u64, seeds: u64, optimized: bool) -> Result<Outcome> {
+    let programs = Progress::new(1).stage("the simulator", |step| match optimized {
         true => deploy::build_optimized(paths, deploy::SIMULATOR, step),
         false => deploy::build(paths, false, step),
     })?;
-    let mut run = Command::new(binaries.join(deploy::SIMULATOR));
+    let mut run = Command::new(programs.join(deploy::SIMULATOR));
     run.args(["--first", &first.to_string(), "--seeds", &seeds.to_string()]);
-    Ok(check::part(paths, SIMULATION, &mut run))
-}
-
-impl Run {
-    fn check(&mut self) -> Result<()> {
-        check::check(&self.paths)?.into_iter().for_each(|outcome| self.add(outcome));
-        Ok(())
-    }
-
-    fn unit(&mut self) -> Result<()> {
-        let tools = self.csi_tools()?;
-        let mut cargo = test_command(&self.paths);
-        cargo.args(["--exclude", "curve-e2e"]);
-        // The driver over doubles runs the whole suite; charts are tested with the pinned helm.
-        cargo.env("CURVE_CSI_SANITY", tools.csi_sanity());
-        cargo.env("CURVE_HELM", tools.helm());
-        self.cargo_test("unit and integration", &mut cargo);
-        Ok(())
-    }
-
-    fn csi_tools(&self) -> Result<Tools> {
-        let mut step = Step::new("tools of csi-sanity".into());
-        let tools = Tools::ensure(&self.paths, &mut step, &["csi-sanity", "csi-spec", "sidecars"]);
-        step.finish(tools.is_ok());
-        tools
-    }
-
-    /// Takes all the processors there are for minutes, while tests on the cluster mostly wait: it runs
-    /// beside them, and gives way.
-    fn start_simulation(&self) -> Result<Running> {
-        let simulator = build_binaries(&self.paths)?.join(deploy::SIMULATOR);
-        let mut run = command::giving_way(&simulator);
-        run.args(["--seeds", &SIM_SEEDS.to_string()]);
-        Running::start(&mut run, &check::log_path(&self.paths, SIMULATION))
-    }
-
-    /// The engine as processes on loopback, without Kubernetes. What does not measure mostly waits, for
-    /// disks and for elections: several of those run beside each other.
-    fn playground(&mut self) -> Result<()> {
-        build_binaries(&self.paths)?;
-        for target in MEASUREMENTS {
-            self.cargo_test(target, &mut serial_test_of(&self.paths, target));
-        }
-        let mut targets = test_files(&self.paths.repo.join("e2e/tests"), &["playground_"])?;
-        targets.retain(|target| !MEASUREMENTS.contains(&target.as_str()));
-        let mut under_way = VecDeque::<(String, Result<Running>)>::new();
-        for target in targets {
-            if under_way.len() == PLAYGROUNDS_AT_ONCE
-                && let Some((target, running)) = under_way.pop_front()
-            {
-                self.finish_tests(&target, running);
-            }
-            let mut test = serial_test_of(&self.paths, &target);
-            if !WITH_TOOLS.contains(&target.as_str()) {
-                test = command::with_own_loopback(&test);
-            }
-            let running = Running::start(&mut test, &check::log_path(&self.paths, &target));
-            under_way.push_back((target, running));
-        }
-        for (target, running) in under_way {
-            self.finish_tests(&target, running);
-        }
-        Ok(())
-    }
-
-    fn csi_sanity(&mut self) -> Result<()> {
-        build_binaries(&self.paths)?;
-        let tools = self.csi_tools()?;
-        let mut cargo = cargo_test_of(&self.paths, CSI_SANITY);
-        cargo.args(["--", "--nocapture"]).env("CURVE_CSI_SANITY", tools.csi_sanity());
-        self.cargo_test("csi-sanity", &mut cargo);
-        Ok(())
-    }
-
-    fn end_to_end(&mut self, name: Option<&str>) -> Result<()> {
-        let files = test_files(&self.paths.repo.join("e2e/tests"), E2E_PREFIXES)?;
-        let (targets, filter) = select(&files, name);
-        ensure!(!targets.is_empty(), "there are no end-to-end tests in e2e/tests");
-        let _lock = ClusterLock::take()?;
-        // What an earlier version left there is for tests of upgrades.
-        self.remove_cluster_in_ci()?;
-        let mut progress = Progress::new(8);
-        let ready = up::start_cluster(&self.paths, E2E_NODES, &mut progress).and_then(|cluster| {
-            up::deploy_all(&cluster, false, &mut progress)?;
-            Ok(cluster)
-        });
-        let outcome = Outcome {
-            name: "cluster with Curve".into(),
-            elapsed: progress.elapsed(),
-            failure: ready.as_ref().err().map(|error| format!("{error:#}")),
-        };
-        self.add(outcome);
-        if let Ok(cluster) = ready {
-            let before = self.totals;
-            self.run_on(&cluster, &targets, filter)?;
-            if let Some(name) = name
-                && self.totals == before
-            {
-                let failure = Some(format!("no end-to-end test and no file of them has {name:?}"));
-                let outcome = Outcome { name: name.into(), elapsed: Duration::ZERO, failure };
-                self.add(outcome);
-            }
-        }
-        self.remove_cluster_in_ci()
-    }
-
-    /// A machine that only tests should be left as it was found.
-    fn remove_cluster_in_ci(&self) -> Result<()> {
-        if std::env::var_os("CI").is_some() {
-            let mut step = Step::new("removing the cluster".into());
-            let removed = Cluster::new(self.paths.clone(), Tools::cached(&self.paths)?)
-                .and_then(|cluster| cluster.remove(true));
-            step.finish(removed.is_ok());
-            removed?;
-        }
-        Ok(())
-    }
-
-    fn run_on(
-        &mut self,
-        cluster: &Cluster,
-        targets: &[String],
-        filter: Option<&str>,
-    ) -> Result<()> {
-        let path = path_with(&cluster.tools.path_entries())?;
-        for target in targets {
-            let mut cargo = cargo_test_of(&self.paths, target);
-            cargo.args(filter).args(ONE_AT_A_TIME);
-            cargo
-                .env("PATH", &path)
-                .env("KUBECONFIG", cluster.paths.admin_kubeconfig())
-                .env(LOCK_HELD_ENV, "1");
-            if !self.cargo_test(target, &mut cargo) {
-                self.keep_cluster_state(cluster, target);
-            }
-        }
-        Ok(())
-    }
-
-    /// What the cluster looked like right after a failure, beside the logs.
-    fn keep_cluster_state(&self, cluster: &Cluster, target: &str) {
-        let mut text = String::new();
-        for args in [
-            vec!["get", "nodes,pods,pvc,pv,curveclusters,curvepools", "-A", "-o", "wide"],
-            vec!["get", "events", "-A", "--sort-by=.lastTimestamp"],
-        ] {
-            text.push_str(&command::output(cluster.kubectl().args(&args)).unwrap_or_default());
-            text.push('\n');
-        }
-        let file = self.paths.test_log_dir().join(format!("{target}.cluster.txt"));
-        let _ = fs::write(file, text);
-    }
-
-    /// Whether all passed.
-    fn cargo_test(&mut self, name: &str, command: &mut Command) -> bool {
-        let running = Running::start(command, &check::log_path(&self.paths, name));
-        self.finish_tests(name, running)
-    }
-
-    fn finish_tests(&mut self, name: &str, running: Result<Running>) -> bool {
-        let mut outcome = check::finish(&self.paths, name, running);
-        let log = check::log_path(&self.paths, name);
-        let text = fs::read_to_string(&log).unwrap_or_default();
-        let totals = count(&text);
-        if outcome.failure.is_some() {
-            let failed = failed_tests(&text);
-            if !failed.is_empty() {
-                outcome.failure = Some(failure_text(&text, &failed, &log));
-            }
-        }
-        self.totals.passed += totals.passed;
-        self.totals.skipped += totals.skipped;
-        // A suite that did not even build has failed, though it counted nothing.
-        let broken = outcome.failure.is_some() && totals.failed == 0;
-        self.totals.failed += totals.failed + u64::from(broken);
-        let passed = outcome.failure.is_none();
-        self.outcomes.push(outcome);
-        passed
-    }
-
-    /// A part that counts as one test.
-    fn add(&mut self, outcome: Outcome) {
-        match outcome.failure {
-            None => self.totals.passed += 1,
-            Some(_) => self.totals.failed += 1,
-        }
-        self.outcomes.push(outcome);
-    }
-
-    fn report(&self) -> bool {
-        println!("\n{:<28} {:>12}", "part", "time");
-        for outcome in &self.outcomes {
-            let word = if outcome.failure.is_some() { "  FAILED" } else { "" };
-            println!("{:<28} {:>12}{word}", outcome.name, human(outcome.elapsed));
-        }
-        // Less than their sum: some ran beside each other.
-        println!("{:<28} {:>12}", "all", human(self.since.elapsed()));
-        for outcome in &self.outcomes {
-            if let Some(failure) = &outcome.failure {
-                println!("\n---- {} ----\n{failure}", outcome.name);
-            }
-        }
-        let Totals { passed, failed, skipped } = self.totals;
-        if failed > 0 {
-            println!(
-                "\nlogs: {} and {}",
-                self.paths.test_log_dir().display(),
-                self.paths.log_dir().display()
-            );
-        }
-        println!("\n{passed} passed, {failed} failed, {skipped} skipped");
-        failed == 0
-    }
-}
-
-fn path_with(entries: &[PathBuf]) -> Result<std::ffi::OsString> {
-    let former = std::env::var_os("PATH").unwrap_or_default();
-    let all = entries.iter().cloned().chain(std::env::split_paths(&former));
-    std::env::join_paths(all).context("join PATH")
-}
-
-/// What tests start must be what the source says. Returns the directory that they are in.
-fn build_binaries(paths: &Paths) -> Result<PathBuf> {
-    build(|step| deploy::build(paths, false, step))
-}
-
-fn build(build: impl FnOnce(&mut Step) -> Result<PathBuf>) -> Result<PathBuf> {
-    let mut step = Step::new("binaries".into());
-    let built = build(&mut step);
-    step.finish(built.is_ok());
-    built
-}
-
-fn cargo_test_of(paths: &Paths, target: &str) -> Command {
-    let mut cargo = test_command(paths);
-    cargo.args(["--test", target]);
-    cargo
-}
-
-fn serial_test_of(paths: &Paths, target: &str) -> Command {
-    let mut cargo = cargo_test_of(paths, target);
-    cargo.args(ONE_AT_A_TIME);
-    cargo
-}
-
-/// The tests in `dir` whose file name starts with one of `prefixes`.
-fn test_files(dir: &Path, prefixes: &[&str]) -> Result<BTreeSet<String>> {
-    let entries = fs::read_dir(dir).with_context(|| format!("list {}", dir.display()))?;
-    Ok(entries
-        .flatten()
-        .filter_map(|entry| {
-            let name = entry.file_name().to_string_lossy().strip_suffix(".rs")?.to_string();
-            let wanted = prefixes.iter().any(|prefix| name.starts_with(prefix));
-            (wanted && name != CSI_SANITY).then_some(name)
-        })
-        .collect())
-}
-
-/// Files whose name holds `name`; if none does, every file, with `name` as the tests' filter.
-/// Tests that break nodes come last, so that they disturb nobody.
-fn select<'a>(files: &BTreeSet<String>, name: Option<&'a str>) -> (Vec<String>, Option<&'a str>) {
-    let mut all: Vec<String> = files.iter().cloned().collect();
-    all.sort_by_key(|file| (file.starts_with("chaos_"), file.contains("node"), file.clone()));
-    let Some(name) = name else { return (all, None) };
-    let matching: Vec<String> = all.iter().filter(|file| file.contains(name)).cloned().collect();
-    if matching.is_empty() { (all, Some(name)) } else { (matching, None) }
-}
-
-/// Adds up libtest's closing lines: `test result: ok. 3 passed; 0 failed; 1 ignored; …`.
-fn count(text: &str) -> Totals {
-    let mut totals = Totals::default();
-    for line in text.lines().filter_map(|line| line.strip_prefix("test result: ")) {
-        let (_, numbers) = line.split_once(". ").unwrap_or_default();
-        for part in numbers.split(';') {
-            let mut words = part.split_whitespace();
-            let (Some(number), Some(what)) = (words.next(), words.next()) else { continue };
-            let Ok(number) = number.parse::<u64>() else { continue };
-            match what {
-                "passed" => totals.passed += number,
-                "failed" => totals.failed += number,
-                "ignored" => totals.skipped += number,
-                _ => {}
-            }
-        }
-    }
-    totals
-}
-
-fn failed_tests(text: &str) -> Vec<&str> {
-    text.lines()
-        .filter_map(|line| line.strip_prefix("test ")?.strip_suffix(" ... FAILED"))
-        .collect()
-}
-
-/// Each failed test with the end of what it printed.
-fn failure_text(text: &str, failed: &[&str], log: &Path) -> String {
-    let mut report = format!("full log in {}\n", log.display());
-    for test in failed {
-        report.push_str(&format!("{test}:\n"));
-        let header = format!("---- {test} stdout ----\n");
-        if let Some((_, said)) = text.split_once(&header) {
-            let said = said.split("\n---- ").next().unwrap_or(said);
-            let said = said.split("\n\nfailures:").next().unwrap_or(said);
-            // It would push out what failed.
-            let said = said.split("\nStack backtrace:\n").next().unwrap_or(said);
-            report.push_str(&command::tail(said));
-        }
-    }
-    report
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const LOG: &str = "
-running 2 tests
-test a ... ok
-test b ... FAILED
-
-failures:
-
----- b stdout ----
-Error: left != right
-
-Stack backtrace:
-   0: main
-
-failures:
-    b
-
-test result: FAILED. 1 passed; 1 failed; 0 ignored; 0 measured; 0 filtered out
-test result: ok. 5 passed; 0 failed; 2 ignored; 0 measured; 0 filtered out
-";
-
-    #[test]
-    fn totals_add_up_every_closing_line() {
-        assert_eq!(count(LOG), Totals { passed: 6, failed: 1, skipped: 2 });
-    }
-
-    #[test]
-    fn a_failure_is_shown_with_what_it_printed() {
-        let text = failure_text(LOG, &failed_tests(LOG), Path::new("/log"));
-        assert!(text.contains("left != right") && text.contains("/log"), "{text}");
-        assert!(!text.contains("test result") && !text.contains("main"), "{text}");
-    }
-
-    #[test]
-    fn node_loss_runs_last_and_a_name_selects_a_file_or_a_test() {
-        let files = ["chaos_node", "chaos_io", "csi_pod"].map(String::from).into();
-        assert_eq!(select(&files, None).0, ["csi_pod", "chaos_io", "chaos_node"]);
-        assert_eq!(select(&files, Some("io")), (vec!["chaos_io".to_string()], None));
-        assert_eq!(select(&files, Some("a_fenced_writer")).1, Some("a_fenced_writer"));
-    }
+    Ok(check::part(paths, "simulation", &mut run))
 }

@@ -218,7 +218,9 @@ impl Tools {
 }
 
 fn build_flags(module: &Module) -> Vec<String> {
-    let mut flags = vec!["-trimpath".into(), "-buildvcs=false".into()];
+    // The linker discards debug information (`-w`), so the compiler need not generate it.
+    let mut flags: Vec<String> =
+        ["-trimpath", "-buildvcs=false", "-gcflags=all=-dwarf=false"].map(String::from).into();
     if !module.tags.is_empty() {
         flags.extend(["-tags".into(), module.tags.into()]);
     }
@@ -295,6 +297,8 @@ fn compile(
             .current_dir(paths.repo.join("e2e/tools").join(module.name))
             .env("CGO_ENABLED", if module.cgo { "1" } else { "0" })
             .env("GOFLAGS", "-mod=readonly")
+            // Trades the compiler's memory for its CPU time.
+            .env("GOGC", "400")
             .stdin(Stdio::null());
         command
     };

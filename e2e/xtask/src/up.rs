@@ -11,7 +11,7 @@ use crate::deploy::{self, Api};
 use crate::image::catalog;
 use crate::packages;
 use crate::paths::Paths;
-use crate::progress::{Progress, human};
+use crate::progress::{Progress, Step, human};
 use crate::tools::{CLUSTER_MODULES, Tools};
 
 #[derive(Debug)]
@@ -42,7 +42,7 @@ fn up_here(options: &UpOptions) -> Result<()> {
 }
 
 /// Three stages: packages, tools, nodes.
-pub fn start_cluster(paths: &Paths, nodes: u8, progress: &mut Progress) -> Result<Cluster> {
+fn start_cluster(paths: &Paths, nodes: u8, progress: &mut Progress) -> Result<Cluster> {
     progress.stage("Debian packages", packages::ensure)?;
     // All of them now: what is deployed later needs the rest, and they build in one go.
     let tools = progress.stage("tools", |step| Tools::ensure(paths, step, &[]))?;
@@ -53,13 +53,18 @@ pub fn start_cluster(paths: &Paths, nodes: u8, progress: &mut Progress) -> Resul
 
 /// Five stages, and what the example's pod said at the end of the last one.
 pub fn deploy_all(cluster: &Cluster, release: bool, progress: &mut Progress) -> Result<()> {
+    let build = |step: &mut Step| deploy::build(&cluster.paths, release, step);
+    let binaries = progress.stage("Curve from source", build)?;
+    install_all(cluster, &binaries, progress)
+}
+
+/// The four stages after the build. `binaries` is the directory of the built programs.
+pub fn install_all(cluster: &Cluster, binaries: &Path, progress: &mut Progress) -> Result<()> {
     let paths = &cluster.paths;
-    let tools = Tools::ensure(paths, &mut crate::progress::Step::quiet(), &[])?;
+    let tools = Tools::ensure(paths, &mut Step::quiet(), &[])?;
     let api = Api::of(cluster, &tools);
-    let binaries =
-        progress.stage("Curve from source", |step| deploy::build(paths, release, step))?;
     let image =
-        progress.stage("image", |step| deploy::load_images(cluster, &tools, &binaries, step))?;
+        progress.stage("image", |step| deploy::load_images(cluster, &tools, binaries, step))?;
     let overrides = deploy::local_overrides();
     progress.stage("chart", |step| {
         snapshots::install(cluster, step)?;

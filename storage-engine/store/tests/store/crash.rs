@@ -39,7 +39,6 @@ fn acknowledged_work_survives_a_crash_after_each_write_and_sync_of_a_recording()
     replay(1, 150);
 }
 
-/// `CURVE_STORE_SEEDS=2000 cargo test -p curve-store --test crash -- --ignored`
 #[test]
 #[ignore = "long: set CURVE_STORE_SEEDS to the number of seeds"]
 fn acknowledged_work_survives_many_crashes() {

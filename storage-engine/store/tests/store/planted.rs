@@ -1,5 +1,7 @@
 //! What the crash tests would find: a few seeds of them fail once a bug is planted.
 
+use std::process::Command;
+
 use crate::rig::crashes::{Log, run};
 use curve_types::planted::{Bug, plant};
 
@@ -7,9 +9,20 @@ use curve_types::planted::{Bug, plant};
 /// power lost before the next, is seen by 1 to 2 seeds of a hundred.
 const SEEDS: u64 = 1000;
 
-/// One test for all: a planted bug is the whole process's.
+/// Set in the child process that runs this test alone.
+const ALONE: &str = "CURVE_TEST_ALONE";
+
 #[test]
 fn planted_bugs_are_found() {
+    // A planted bug affects the whole process, which `cargo test` shares with other tests.
+    if std::env::var_os(ALONE).is_none() {
+        let name = "planted::planted_bugs_are_found";
+        let mut child = Command::new(std::env::current_exe().unwrap());
+        let output = child.args(["--exact", name]).env(ALONE, "1").output().unwrap();
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success() && stdout.contains(" 1 passed"), "{stdout}");
+        return;
+    }
     // What is not the store's, and what costs no data.
     let others = [Bug::IgnoreEpoch, Bug::EmptySnapshot, Bug::ForgetDeletions, Bug::LeakBlocks];
     let bugs = Bug::ALL.iter().filter(|(_, bug)| !others.contains(bug));

@@ -1,0 +1,87 @@
+//! The stages of a test run that need the local cluster. The caller holds the cluster's lock.
+
+use std::fs;
+
+use anyhow::{Context, Result};
+
+use super::nextest::Binaries;
+use super::suites::{self, Suite};
+use super::{Run, step};
+use crate::cluster::Cluster;
+use crate::cluster::record::LOCK_HELD_ENV;
+use crate::progress::Progress;
+use crate::{command, up};
+
+const NODES: u8 = 3;
+
+impl Run<'_> {
+    /// Starts Kubernetes. Outside CI, a cluster that is running already is reused.
+    pub(super) fn start_cluster(&self) -> Result<Cluster> {
+        self.report.stage("start Kubernetes", || {
+            if is_ci() {
+                self.remove_cluster()?;
+            }
+            let cluster = Cluster::new(self.paths.clone(), self.tools.clone())?;
+            step("start Kubernetes", |step| cluster.ensure(NODES, step))?;
+            Ok(cluster)
+        })
+    }
+
+    pub(super) fn end_to_end(&self, cluster: &Cluster, binaries: &Binaries) -> Result<()> {
+        let install = || up::install_all(cluster, &self.programs, &mut Progress::new(4));
+        let installed = self.report.stage("install Curve", install);
+        let tested = installed.and_then(|()| self.suite_on(cluster, &suites::CLUSTER, binaries));
+        // CI leaves the machine as it found it.
+        if is_ci() {
+            self.report.stage("remove Kubernetes", || self.remove_cluster())?;
+        }
+        tested.map(drop)
+    }
+
+    /// The test installs the released version, so it needs a cluster without Curve. That cluster
+    /// is kept for inspection if the test fails.
+    pub(super) fn upgrade(&self, binaries: &Binaries) -> Result<()> {
+        self.remove_cluster()?;
+        let cluster = self.start_cluster()?;
+        if self.suite_on(&cluster, &suites::UPGRADE, binaries)? || is_ci() {
+            self.remove_cluster()?;
+        }
+        Ok(())
+    }
+
+    fn remove_cluster(&self) -> Result<()> {
+        let cluster = Cluster::new(self.paths.clone(), self.tools.clone())?;
+        step("remove Kubernetes", |_| cluster.remove(true))
+    }
+
+    /// True if the suite passed.
+    fn suite_on(&self, cluster: &Cluster, suite: &Suite, binaries: &Binaries) -> Result<bool> {
+        let former = std::env::var_os("PATH").unwrap_or_default();
+        let path = cluster.tools.path_entries().into_iter().chain(std::env::split_paths(&former));
+        let mut run = self.suite_command(suite, binaries);
+        run.env("PATH", std::env::join_paths(path).context("join PATH")?)
+            .env("KUBECONFIG", self.paths.admin_kubeconfig())
+            .env(LOCK_HELD_ENV, "1");
+        let passed = self.run_suite(suite, run)?;
+        if !passed {
+            self.save_objects(cluster, suite);
+        }
+        Ok(passed)
+    }
+
+    /// Writes the cluster's objects and events beside the suite's log.
+    fn save_objects(&self, cluster: &Cluster, suite: &Suite) {
+        let queries: [&[&str]; 2] = [
+            &["get", "nodes,pods,pvc,pv,curveclusters,curvepools", "-A", "-o", "wide"],
+            &["get", "events", "-A", "--sort-by=.lastTimestamp"],
+        ];
+        let answers =
+            queries.map(|args| command::output(cluster.kubectl().args(args)).unwrap_or_default());
+        let file = self.paths.test_log_dir().join(format!("{}.objects.txt", suite.name));
+        let _ = fs::write(file, answers.join("\n"));
+    }
+}
+
+fn is_ci() -> bool {
+    std::env::var_os("CI").is_some()
+}

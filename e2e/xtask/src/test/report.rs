@@ -1,0 +1,96 @@
+//! Collects the outcomes of a test run's stages, and prints the closing table and totals.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+
+use crate::check::Outcome;
+use crate::paths::Paths;
+use crate::progress::human;
+
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub struct Totals {
+    pub passed: u64,
+    pub failed: u64,
+    pub skipped: u64,
+}
+
+#[derive(Debug)]
+pub struct Report {
+    since: Instant,
+    rows: Mutex<Vec<Row>>,
+}
+
+#[derive(Debug)]
+struct Row {
+    outcome: Outcome,
+    totals: Totals,
+}
+
+impl Report {
+    pub fn new() -> Report {
+        Report { since: Instant::now(), rows: Mutex::default() }
+    }
+
+    fn rows(&self) -> MutexGuard<'_, Vec<Row>> {
+        self.rows.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Runs a stage that later stages depend on. It counts only if it fails.
+    pub fn stage<T>(&self, name: &str, work: impl FnOnce() -> Result<T>) -> Result<T> {
+        let started = Instant::now();
+        let result = work();
+        let failure = result.as_ref().err().map(|error| format!("{error:#}"));
+        let totals = Totals { failed: failure.is_some().into(), ..Totals::default() };
+        let outcome = Outcome { name: name.into(), started, elapsed: started.elapsed(), failure };
+        self.add_counted(outcome, totals);
+        result
+    }
+
+    /// Adds a stage that counts as one test.
+    pub fn add(&self, outcome: Outcome) {
+        let failed = u64::from(outcome.failure.is_some());
+        self.add_counted(outcome, Totals { passed: 1 - failed, failed, skipped: 0 });
+    }
+
+    pub fn add_counted(&self, outcome: Outcome, totals: Totals) {
+        self.rows().push(Row { outcome, totals });
+    }
+
+    /// Records the error that ended the run early, unless a stage has reported it.
+    pub fn abort(&self, error: &anyhow::Error) {
+        let failure = Some(format!("{error:#}"));
+        if self.rows().iter().all(|row| row.outcome.failure != failure) {
+            let (started, elapsed) = (Instant::now(), Duration::ZERO);
+            self.add(Outcome { name: "test run".into(), started, elapsed, failure });
+        }
+    }
+
+    /// True if nothing failed.
+    pub fn print(&self, paths: &Paths) -> bool {
+        let mut rows = self.rows();
+        rows.sort_by_key(|row| row.outcome.started);
+        println!("\n{:<28} {:>12} {:>12}", "stage", "start", "time");
+        for Row { outcome, .. } in rows.iter() {
+            let start = human(outcome.started.duration_since(self.since));
+            let word = if outcome.failure.is_some() { "  FAILED" } else { "" };
+            println!("{:<28} {start:>12} {:>12}{word}", outcome.name, human(outcome.elapsed));
+        }
+        println!("{:<28} {:>12} {:>12}", "all", "", human(self.since.elapsed()));
+        for Row { outcome, .. } in rows.iter() {
+            if let Some(failure) = &outcome.failure {
+                println!("\n---- {} ----\n{failure}", outcome.name);
+            }
+        }
+        let sum =
+            |count: fn(&Totals) -> u64| rows.iter().map(|row| count(&row.totals)).sum::<u64>();
+        let (passed, failed, skipped) = (sum(|t| t.passed), sum(|t| t.failed), sum(|t| t.skipped));
+        if failed > 0 {
+            let (tests, cluster) = (paths.test_log_dir(), paths.log_dir());
+            println!("\nlogs: {} and {}", tests.display(), cluster.display());
+        }
+        println!("\n{passed} passed, {failed} failed, {skipped} skipped");
+        failed == 0
+    }
+}

@@ -1,0 +1,65 @@
+//! The sets of tests that run as one stage. `.config/nextest.toml` orders the tests within each.
+
+/// Selects the test binaries of `e2e` on a cargo command line.
+pub const E2E_TARGETS: &[&str] =
+    &["--test", "playground", "--test", "cluster", "--test", "upgrade"];
+
+#[derive(Debug)]
+pub struct Suite {
+    pub name: &'static str,
+    /// A nextest filter expression.
+    pub filter: &'static str,
+    /// Tests that run at once; one per processor if `None`.
+    pub threads: Option<usize>,
+    /// Set with `--long`, unless the caller's environment has a value already.
+    pub long_env: &'static [(&'static str, &'static str)],
+}
+
+pub const UNIT: Suite = Suite {
+    name: "unit and integration",
+    filter: "not (package(curve-e2e) and kind(test))",
+    threads: None,
+    long_env: &[("CURVE_STORE_SEEDS", "2000")],
+};
+
+/// The property tests of the MDS schedulers again, with many more cases.
+pub const RANDOM_CLUSTERS: Suite = Suite {
+    name: "random clusters",
+    filter: "package(curve-mds) and test(plan::)",
+    threads: None,
+    long_env: &[("PROPTEST_CASES", "5000")],
+};
+
+pub const PLAYGROUND: Suite = Suite {
+    name: "playground",
+    filter: "binary_id(curve-e2e::playground)",
+    threads: Some(3),
+    long_env: &[
+        ("CURVE_FAILOVER_ROUNDS", "20"),
+        ("CURVE_FILES", "2000000"),
+        ("CURVE_FSX_SECONDS", "600"),
+        ("CURVE_KILL_ROUNDS", "200"),
+    ],
+};
+
+/// Part of [`PLAYGROUND`].
+pub const CSI_SANITY: Suite = Suite {
+    name: "csi-sanity",
+    filter: "binary_id(curve-e2e::playground) and test(csi_sanity::)",
+    threads: None,
+    long_env: &[],
+};
+
+pub const CLUSTER: Suite = Suite {
+    name: "cluster",
+    filter: "binary_id(curve-e2e::cluster)",
+    threads: Some(3),
+    long_env: &[],
+};
+
+pub const UPGRADE: Suite = Suite {
+    name: "upgrade",
+    filter: "binary_id(curve-e2e::upgrade)",
+    threads: Some(1),
+    long_env: &[],
+};
