@@ -107,6 +107,12 @@ impl Use {
 mod tests {
     use super::*;
 
+    /// Every key of release 0.1.0 for file volumes.
+    #[test]
+    fn released_parameters_keep_their_names() {
+        assert_eq!([CLUSTER, FILE_SYSTEM, DIRECTORY], ["cluster", "fileSystem", "directory"]);
+    }
+
     #[test]
     fn a_place_is_named_whole_and_by_known_keys() {
         let parse = |pairs: &[(&str, &str)]| {

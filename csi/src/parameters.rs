@@ -116,6 +116,36 @@ mod tests {
         assert_eq!(Parameters::require(&given).expect("known").pool, "fast");
     }
 
+    /// Every key of release 0.1.0 for block volumes. Add keys in another test.
+    #[test]
+    fn released_parameters_keep_their_meaning() {
+        let given = map(&[
+            ("cluster", "curve/demo"),
+            ("pool", "fast"),
+            ("stripeUnit", "128Ki"),
+            ("iops", "1"),
+            ("readIops", "2"),
+            ("writeIops", "3"),
+            ("bytesPerSecond", "4Mi"),
+            ("readBytesPerSecond", "5Mi"),
+            ("writeBytesPerSecond", "6Mi"),
+            ("burstSeconds", "7"),
+        ]);
+        let read = Parameters::require(&given).expect("released keys");
+        assert_eq!((&*read.cluster.to_string(), &*read.pool), ("curve/demo", "fast"));
+        assert_eq!(read.stripe_unit, "131072".parse().expect("a stripe unit"));
+        let limits = LimitsChange {
+            iops: Some(1),
+            read_iops: Some(2),
+            write_iops: Some(3),
+            bytes_per_second: Some(4 << 20),
+            read_bytes_per_second: Some(5 << 20),
+            write_bytes_per_second: Some(6 << 20),
+            burst_seconds: Some(7),
+        };
+        assert_eq!(read.limits, limits);
+    }
+
     #[test]
     fn an_unknown_parameter_is_refused_with_the_list_of_known_ones() {
         let given = map(&[("cluster", "curve/demo"), ("replcas", "3")]);

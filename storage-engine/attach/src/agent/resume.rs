@@ -11,6 +11,7 @@ use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use curve_client::MdsErrorKind;
+use curve_fs::FileSystem;
 use curve_types::VolumeId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
@@ -20,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use super::attachment::{Attachment, IO_DEADLINE, Kept};
 use super::files::{KeptFiles, KeptMount};
 use super::registry::Shared;
-use super::{AgentError, ClusterName, blocking};
+use super::{AgentError, ClusterName, StateError, blocking};
 use crate::holder::{Held, Holder};
 
 /// How often a cluster that does not answer is asked anew for a device that has to go on.
@@ -42,6 +43,14 @@ fn is_in_vain(lost_since: &mut Option<Instant>, are_lost: bool) -> bool {
     lost_since.get_or_insert_with(Instant::now).elapsed() >= IO_DEADLINE
 }
 
+/// The version of a held state, and of the spool that goes with it.
+#[derive(Deserialize)]
+struct Versioned {
+    /// Absent in format 0, the only one that this build reads.
+    #[serde(default)]
+    format: u64,
+}
+
 /// As the holder has it.
 #[derive(Deserialize)]
 #[serde(untagged)]
@@ -60,6 +69,23 @@ pub(super) struct AllKept {
 }
 
 impl AllKept {
+    /// The error says why this build cannot resume from the state.
+    fn add(&mut self, state: &[u8], device: File) -> Result<(), String> {
+        let Versioned { format } = serde_json::from_slice(state).map_err(|e| e.to_string())?;
+        if format != 0 {
+            return Err(format!("its format is {format}, but this build reads format 0"));
+        }
+        match serde_json::from_slice(state).map_err(|_| "its fields are unknown")? {
+            AnyKept::Volume(kept) => self.volumes.push((kept, device)),
+            AnyKept::Mount(kept) => self.mounts.push((kept, device)),
+            AnyKept::Files(kept) => {
+                FileSystem::check_spool(&device).map_err(|error| error.to_string())?;
+                self.files.push((kept, device));
+            }
+        }
+        Ok(())
+    }
+
     pub fn volumes(&self) -> BTreeSet<VolumeId> {
         self.volumes.iter().map(|(kept, _)| kept.volume()).collect()
     }
@@ -88,7 +114,8 @@ pub(super) async fn let_go(holder: &Arc<Holder>, name: String) {
 }
 
 /// Waits for a holder that is slow to answer, since the devices would be lost without it.
-pub(super) async fn all_held(holder: &Arc<Holder>) -> AllKept {
+/// Fails, with nothing changed, if any state is unreadable: IO stays paused for an agent that can read it.
+pub(super) async fn all_held(holder: &Arc<Holder>) -> Result<AllKept, StateError> {
     let held = loop {
         let holder = holder.clone();
         match blocking(move || holder.all()).await {
@@ -99,19 +126,9 @@ pub(super) async fn all_held(holder: &Arc<Holder>) -> AllKept {
     };
     let mut found = AllKept::default();
     for Held { name, state, device } in held {
-        match serde_json::from_slice(&state) {
-            Ok(AnyKept::Volume(kept)) => found.volumes.push((kept, device)),
-            Ok(AnyKept::Files(kept)) => found.files.push((kept, device)),
-            Ok(AnyKept::Mount(kept)) => found.mounts.push((kept, device)),
-            Err(error) => {
-                tracing::error!(name, %error, "what the holder keeps of a device is unknown: it ends");
-                // Its users would wait for ever while anybody has it.
-                drop(device);
-                let_go(holder, name).await;
-            }
-        }
+        found.add(&state, device).map_err(|cause| StateError::Unreadable { name, cause })?;
     }
-    found
+    Ok(found)
 }
 
 /// Sees to it that a holder that was replaced has what it should have.
@@ -249,7 +266,38 @@ impl Shared {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
+    use crate::agent::record::Record;
+
+    /// Whether `read` has every value of `released`; it may have more keys.
+    fn includes(read: &Value, released: &Value) -> bool {
+        match released.as_object() {
+            Some(fields) => fields.iter().all(|(key, field)| includes(&read[key], field)),
+            None => read == released,
+        }
+    }
+
+    #[test]
+    fn released_states_are_read_with_all_their_fields() {
+        let fixtures = concat!(env!("CARGO_MANIFEST_DIR"), "/../../e2e/fixtures/c2460e7/holder");
+        let load = |name: &str| std::fs::read(format!("{fixtures}/{name}.json")).expect(name);
+        let mut kept = AllKept::default();
+        for name in ["volume", "files", "mount"] {
+            kept.add(&load(name), tempfile::tempfile().expect("a file")).expect(name);
+        }
+        let record: Record = serde_json::from_slice(&load("record")).expect("a record");
+        for (name, read) in [
+            ("volume", json!(kept.volumes[0].0)),
+            ("files", json!(kept.files[0].0)),
+            ("mount", json!(kept.mounts[0].0)),
+            ("record", json!(record)),
+        ] {
+            let released = serde_json::from_slice(&load(name)).expect(name);
+            assert!(includes(&read, &released), "{name}: {released} was read as {read}");
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn lost_copysets_are_waited_for_only_for_so_long() {

@@ -1,0 +1,123 @@
+//! Lists everything that users can read from a cluster: settings, volumes, snapshots and files.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use curve_e2e::facts::Facts;
+use curve_e2e::mount::Mount;
+use curve_e2e::playground::{Directory, Playground, run};
+use rustix::fs::{lgetxattr, llistxattr};
+use serde_json::Value;
+
+use super::fixture::{FILE_SYSTEMS, words};
+
+/// Commands that list stored objects, and the keys of each that are stored rather than measured.
+const SETTINGS: [(&str, &str); 5] = [
+    ("pool list", "id name replicas failure_domain device_class overcommit_percent"),
+    ("disk list", "name device_id host zone device_class capacity"),
+    (
+        "volume list",
+        "name id pool size created_unix_ms stripe_unit source_id snapshots limits/iops \
+         limits/read_iops limits/write_bytes_per_second limits/burst_seconds",
+    ),
+    ("volume snapshot list", "name id pool size created_unix_ms volume_id ready"),
+    ("fs list", "name id pool partitions created bucket/name bucket/prefix bucket/endpoint"),
+];
+
+pub fn describe(playground: &Playground, directory: &Directory) -> Result<Facts> {
+    let mut facts = Facts::default();
+    let ask = |line: &str| -> Result<Value> {
+        Ok(serde_json::from_str(&playground.curve(&words(&format!("{line} -o json")))?)?)
+    };
+    facts.add(format!("cluster {}", ask("status")?["cluster_id"]));
+    facts.add(format!(
+        "scrub {}",
+        select(&ask("scrub status")?, "schedule/cron schedule/window_secs")
+    ));
+    for (command, keys) in SETTINGS {
+        for object in ask(command)?.as_array().context(command)? {
+            facts.add(format!("{command}: {}", select(object, keys)));
+            if command.starts_with("volume") {
+                let name = object["name"].as_str().context("a name")?;
+                facts.add(format!("volume {name} {}", volume_sum(playground, directory, name)?));
+            }
+        }
+    }
+    for name in FILE_SYSTEMS {
+        let mount = Mount::with_options(
+            playground,
+            name,
+            directory.path.join("mount"),
+            &["--options", "ro"],
+        )?;
+        add_tree(&mut facts, &format!("file {name}:"), &mount.at)?;
+        mount.unmount()?;
+        for path in ["/first", "/second"] {
+            let quota = select(
+                &ask(&format!("fs quota {name} {path}"))?,
+                "bytes bytes_max files files_max",
+            );
+            facts.add(format!("quota {name}:{path} {quota}"));
+        }
+    }
+    Ok(facts)
+}
+
+fn select(object: &Value, keys: &str) -> String {
+    let field =
+        |key| format!("{key}={}", object.pointer(&format!("/{key}")).unwrap_or(&Value::Null));
+    keys.split_whitespace().map(field).collect::<Vec<_>>().join(" ")
+}
+
+fn volume_sum(playground: &Playground, directory: &Directory, name: &str) -> Result<String> {
+    let (socket, copy) = (directory.path.join("read.sock"), directory.path.join("volume.raw"));
+    let mut export = playground.export_with(name, &socket, &["--read-only", "--force"])?;
+    let _ = fs::remove_file(&copy);
+    run(
+        "nbdcopy",
+        &[&format!("nbd+unix:///?socket={}", socket.display()), &copy.to_string_lossy()],
+    )?;
+    export.stop()?;
+    sha256(&copy)
+}
+
+fn add_tree(facts: &mut Facts, label: &str, path: &Path) -> Result<()> {
+    let meta = fs::symlink_metadata(path)?;
+    let mut fact = format!(
+        "{label} mode={:o} owner={}:{} links={}",
+        meta.mode(),
+        meta.uid(),
+        meta.gid(),
+        meta.nlink()
+    );
+    // Spooled changes get their time when they are committed.
+    if label.contains(":/first") || label.contains(":/second") {
+        fact += &format!(" inode={} mtime={}.{:09}", meta.ino(), meta.mtime(), meta.mtime_nsec());
+    }
+    if meta.is_symlink() {
+        fact += &format!(" target={}", fs::read_link(path)?.display());
+    } else if meta.is_file() && meta.len() > 0 {
+        fact += &format!(" size={} {}", meta.len(), sha256(path)?);
+    }
+    facts.add(fact);
+    let (mut names, mut value) = ([0; 1024], [0; 1024]);
+    let len = llistxattr(path, &mut names)?;
+    for name in std::str::from_utf8(&names[..len])?.split_terminator('\0') {
+        let len = lgetxattr(path, name, &mut value)?;
+        facts.add(format!("{label} xattr {name}={}", value[..len].escape_ascii()));
+    }
+    if meta.is_dir() {
+        for entry in fs::read_dir(path)? {
+            let entry = entry?;
+            add_tree(facts, &format!("{label}/{}", entry.file_name().display()), &entry.path())?;
+        }
+    }
+    Ok(())
+}
+
+fn sha256(path: &Path) -> Result<String> {
+    let line = run("sha256sum", &[&path.to_string_lossy()])?;
+    Ok(format!("sha256={}", line.split(' ').next().unwrap_or_default()))
+}

@@ -1,0 +1,69 @@
+//! Commands, arguments and flags, from the programs' `-h`.
+
+use std::path::Path;
+
+use anyhow::Result;
+use curve_e2e::facts::Facts;
+use curve_e2e::playground::{binaries, run};
+use xtask::image::catalog::CURVE_PROGRAMS;
+
+pub fn commands() -> Result<Facts> {
+    let (mut facts, directory) = (Facts::default(), binaries()?);
+    for program in CURVE_PROGRAMS {
+        add_command(&mut facts, &directory, &[program])?;
+    }
+    Ok(facts)
+}
+
+fn add_command(facts: &mut Facts, directory: &Path, words: &[&str]) -> Result<()> {
+    let program = directory.join(words[0]).display().to_string();
+    let (help, command) = (run(&program, &[&words[1..], &["-h"]].concat())?, words.join(" "));
+    let (mut heading, mut item) = ("", String::new());
+    for line in help.lines().take_while(|line| *line != "Example:") {
+        if let Some(usage) = line.strip_prefix("Usage: ") {
+            // One fact for all that is required, so that a new requirement fails too.
+            let required = usage.split(' ').filter(|word| !word.starts_with('['));
+            facts.add(format!("usage: {}", required.collect::<Vec<_>>().join(" ")));
+        } else if !line.starts_with(' ') {
+            heading = line;
+        } else if heading == "Commands:" {
+            let name = line.split_whitespace().next().unwrap_or("help");
+            if name != "help" {
+                add_command(facts, directory, &[words, &[name]].concat())?;
+                add_notes(facts, &format!("{command} {name}"), line);
+            }
+        } else {
+            // Long items have their description on the next line, indented further.
+            if !line.starts_with("          ") {
+                let names = line.trim_start().split("  ").next().unwrap_or_default();
+                let names: Vec<&str> = names.split(", ").collect();
+                for name in &names {
+                    // The name of a flag's value is not part of the interface; that it takes one is.
+                    let name = name
+                        .split_once(" <")
+                        .map_or(name.to_string(), |(flag, _)| format!("{flag} VALUE"));
+                    item = format!("{command} {name}");
+                    facts.add(item.clone());
+                }
+            }
+            add_notes(facts, &item, line);
+        }
+    }
+    Ok(())
+}
+
+/// Adds clap's `[default: …]`, `[env: …]`, `[possible values: …]` and `[alias: …]`.
+fn add_notes(facts: &mut Facts, item: &str, line: &str) {
+    let notes =
+        line.split(" [").skip(1).filter_map(|note| note.strip_suffix(']')?.split_once(": "));
+    for (kind, value) in notes {
+        let values: Vec<&str> = match kind {
+            "env" => value.split('=').take(1).collect(),
+            // With spaces it is a description in words.
+            "default" if value.contains(' ') => Vec::new(),
+            _ => value.split(", ").collect(),
+        };
+        let kind = if kind == "aliases" { "alias" } else { kind };
+        values.into_iter().for_each(|value| facts.add(format!("{item} {kind}: {value}")));
+    }
+}

@@ -1,0 +1,138 @@
+//! CRD fields, chart values and protobuf fields, from a source tree.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use curve_e2e::facts::Facts;
+use prost_types::{DescriptorProto, EnumDescriptorProto};
+use serde_json::Value;
+
+/// Include directories, and the files in them. CSI's own protocol is not ours to keep.
+const PROTOS: [(&str, &[&str]); 3] = [
+    ("storage-engine/wire/proto", &["curve/mds.proto", "curve/agent.proto", "curve/fs.proto"]),
+    ("storage-engine/mds/proto", &["log.proto"]),
+    ("storage-engine/metaserver/proto", &["record.proto"]),
+];
+/// Keywords of a JSON schema that decide which values are accepted, or what an absent one means.
+const CONSTRAINTS: [&str; 7] =
+    ["type", "default", "required", "minimum", "maximum", "pattern", "maxLength"];
+
+fn yaml(path: &Path) -> Result<Value> {
+    let text = fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
+    serde_yaml::from_str(&text).with_context(|| format!("parse {}", path.display()))
+}
+
+fn items(value: &Value) -> impl Iterator<Item = &Value> {
+    value.as_array().into_iter().flatten()
+}
+
+pub fn crds(source: &Path) -> Result<Facts> {
+    let mut facts = Facts::default();
+    for file in fs::read_dir(source.join("crds"))? {
+        let crd = yaml(&file?.path())?;
+        let (spec, name) = (&crd["spec"], crd["metadata"]["name"].as_str().context("a name")?);
+        facts.add(format!("{name} kind: {} {}", spec["names"]["kind"], spec["scope"]));
+        items(&spec["names"]["shortNames"])
+            .for_each(|short| facts.add(format!("{name} short name: {short}")));
+        for version in items(&spec["versions"]).filter(|version| version["served"] == true) {
+            let path = format!("{}/{}", spec["names"]["kind"], version["name"]).replace('"', "");
+            add_schema(&mut facts, &path, &version["schema"]["openAPIV3Schema"]);
+        }
+    }
+    Ok(facts)
+}
+
+fn add_schema(facts: &mut Facts, path: &str, schema: &Value) {
+    let is_input = !path.contains(".status");
+    for keyword in CONSTRAINTS {
+        match &schema[keyword] {
+            // So that a first required field fails.
+            Value::Null
+                if keyword == "required" && is_input && schema["properties"].is_object() =>
+            {
+                facts.add(format!("{path} required: []"));
+            }
+            // An object's default is that of its fields, to which more may be added.
+            Value::Null | Value::Object(_) => {}
+            value if is_input || keyword == "type" => {
+                facts.add(format!("{path} {keyword}: {value}"))
+            }
+            _ => {}
+        }
+    }
+    items(&schema["enum"]).for_each(|value| facts.add(format!("{path} value: {value}")));
+    for (name, field) in schema["properties"].as_object().into_iter().flatten() {
+        facts.add(format!("{path}.{name} exists"));
+        add_schema(facts, &format!("{path}.{name}"), field);
+    }
+    for (keyword, suffix) in [("items", "[]"), ("additionalProperties", ".*")] {
+        if schema[keyword].is_object() {
+            add_schema(facts, &format!("{path}{suffix}"), &schema[keyword]);
+        }
+    }
+}
+
+pub fn chart_values(source: &Path) -> Result<Facts> {
+    let (mut facts, chart) = (Facts::default(), source.join("charts/curve"));
+    add_defaults(&mut facts, "values", &yaml(&chart.join("values.yaml"))?);
+    let schema = yaml(&chart.join("values.schema.json"))?;
+    add_schema(&mut facts, "values", &schema);
+    for (name, definition) in schema["definitions"].as_object().into_iter().flatten() {
+        add_schema(&mut facts, &format!("definitions.{name}"), definition);
+    }
+    Ok(facts)
+}
+
+fn add_defaults(facts: &mut Facts, path: &str, value: &Value) {
+    match value {
+        Value::Object(fields) => {
+            fields
+                .iter()
+                .for_each(|(key, field)| add_defaults(facts, &format!("{path}.{key}"), field));
+        }
+        // The versions of sidecars and resource requests may change.
+        _ if path.contains(".resources")
+            || value.as_str().is_some_and(|text| text.contains(":v")) => {}
+        value => facts.add(format!("{path} default: {value}")),
+    }
+}
+
+pub fn protobuf(source: &Path) -> Result<Facts> {
+    let mut facts = Facts::default();
+    let includes = PROTOS.map(|(directory, _)| source.join(directory));
+    let files = PROTOS.iter().flat_map(|(_, files)| files.iter());
+    for file in protox::compile(files, includes)?.file {
+        let package = file.package();
+        file.message_type.iter().for_each(|message| add_message(&mut facts, package, message));
+        file.enum_type.iter().for_each(|values| add_enum(&mut facts, package, values));
+        for service in &file.service {
+            for method in &service.method {
+                let (input, output) = (method.input_type(), method.output_type());
+                let streams = [method.client_streaming(), method.server_streaming()];
+                let [from, to] = streams.map(|is_stream| if is_stream { "stream " } else { "" });
+                let name = format!("{package}.{}/{}", service.name(), method.name());
+                facts.add(format!("rpc {name}({from}{input}) returns ({to}{output})"));
+            }
+        }
+    }
+    Ok(facts)
+}
+
+fn add_message(facts: &mut Facts, scope: &str, message: &DescriptorProto) {
+    let name = format!("{scope}.{}", message.name());
+    for field in &message.field {
+        let kind = field.type_name.clone().unwrap_or_else(|| format!("{:?}", field.r#type()));
+        let in_oneof = if field.oneof_index.is_some() { " in oneof" } else { "" };
+        let (number, label) = (field.number(), field.label());
+        facts.add(format!("{name} {number} = {}: {label:?} {kind}{in_oneof}", field.name()));
+    }
+    message.nested_type.iter().for_each(|nested| add_message(facts, &name, nested));
+    message.enum_type.iter().for_each(|values| add_enum(facts, &name, values));
+}
+
+fn add_enum(facts: &mut Facts, scope: &str, values: &EnumDescriptorProto) {
+    for value in &values.value {
+        facts.add(format!("{scope}.{} {} = {}", values.name(), value.number(), value.name()));
+    }
+}

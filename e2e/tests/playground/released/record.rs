@@ -1,0 +1,33 @@
+//! Writes the fixtures of a release, with that release's programs.
+
+use std::env;
+use std::fs;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+use curve_e2e::playground::Directory;
+use xtask::test::PROGRAMS_ENV;
+
+use super::{contents, fixture, interface};
+
+#[test]
+#[ignore = "not a test: run once for each release, as docs/upgrades.md says"]
+fn fixtures() -> Result<()> {
+    let path =
+        |name: &str| env::var_os(name).map(PathBuf::from).with_context(|| format!("set {name}"));
+    path(PROGRAMS_ENV)?;
+    let (source, out) = (path("CURVE_RELEASE_SOURCE")?, path("CURVE_FIXTURES")?);
+    ensure!(!out.exists(), "{} exists: released fixtures are never regenerated", out.display());
+    fs::create_dir_all(&out)?;
+
+    let observed = interface::observed(&Directory::create("interface")?)?;
+    for (name, facts) in interface::declared(&source)?.into_iter().chain(observed) {
+        facts.write(&out.join(name))?;
+    }
+    fixture::write(&Directory::create("fixture")?, &out)?;
+    // Later builds must read what the release itself reads after the same crash.
+    let directory = Directory::create("reopened")?;
+    let playground = fixture::open(&out, &directory, &[])?;
+    contents::describe(&playground, &directory)?.write(&out.join("contents.txt"))?;
+    playground.stop()
+}

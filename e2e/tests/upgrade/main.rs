@@ -1,0 +1,53 @@
+//! Installs the released version on an empty local cluster, then follows docs/upgrades.md: upgrade,
+//! roll back, upgrade again, raise the feature level. Pods verify their IO throughout.
+
+mod installation;
+mod volumes;
+
+use anyhow::{Result, ensure};
+use curve_e2e::{engine, kubectl};
+
+use self::installation::{Installation, Manual};
+use self::volumes::Volumes;
+
+#[test]
+fn pods_keep_their_data_through_upgrade_rollback_and_a_raised_level() -> Result<()> {
+    let installation = Installation::of_the_release()?;
+    let (released, head) = (&installation.released, &installation.head);
+    let manual = Manual::read(head)?;
+    let mut volumes = Volumes::start()?;
+    let mut pauses = Vec::new();
+    let steps = [
+        ("upgrade", &manual.upgrade, head),
+        ("rollback", &manual.roll_back, released),
+        ("second upgrade", &manual.upgrade, head),
+    ];
+    for (step, commands, image) in steps {
+        let during = volumes.verify_during(|| {
+            manual.run(commands)?;
+            installation::wait_for_servers(image)?;
+            manual.run(&manual.replace_agents)?;
+            installation::wait_for_agents(image)
+        });
+        pauses.push((step, during?));
+        if image == head {
+            installation::wait_for_level(0, "held at level 0")?;
+        } else {
+            let status = engine::status()?;
+            ensure!(status["version"] == "0.1.0" && status["features"].is_null(), "{status}");
+        }
+    }
+    let during = volumes.verify_during(|| {
+        manual.run(&manual.raise)?;
+        installation::wait_for_servers(head)
+    });
+    pauses.push(("raise", during?));
+    installation::wait_for_level(1, "")?;
+    let restarts = "jsonpath={.items[*].status.containerStatuses[*].restartCount}";
+    let restarts = kubectl::run(&["-n", engine::NAMESPACE, "get", "pods", "-o", restarts])?;
+    ensure!(restarts.split(' ').all(|count| count == "0"), "servers crashed: {restarts}");
+    for (step, [block, file]) in pauses {
+        println!("longest pause during {step}: block {block:.1?}, file {file:.1?}");
+    }
+    Ok(())
+}
