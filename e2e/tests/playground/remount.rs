@@ -29,6 +29,7 @@ fn a_successor_loses_nothing_that_a_live_predecessor_acknowledged() -> Result<()
     the_umount_command_waits_for_the_commit(&playground, third)?;
     playground.curve(&["fs", "check", NAME])?;
     a_mount_that_loses_names_exits_1(&playground, mount()?)?;
+    the_umount_command_fails_if_the_mount_is_killed(&playground, mount()?)?;
     playground.stop()
 }
 
@@ -112,5 +113,28 @@ fn a_mount_that_loses_names_exits_1(playground: &Playground, mount: Mount) -> Re
     fence_only_mount(playground, NAME)?;
     drop(frozen);
     ensure!(mount.wait()?.code() == Some(1), "it lost a name and did not exit 1");
+    Ok(())
+}
+
+fn the_umount_command_fails_if_the_mount_is_killed(
+    playground: &Playground,
+    mount: Mount,
+) -> Result<()> {
+    let Uncommitted { last, metaservers, .. } = Uncommitted::create(playground, &mount.at)?;
+    drop(last);
+    let at = mount.at.to_string_lossy().into_owned();
+    let answer = thread::scope(|scope| {
+        let umount = scope.spawn(|| playground.curve(&["fs", "umount", &at]));
+        let unmounted =
+            wait::until("the unmount", SOON, || match fs::read_to_string("/proc/mounts") {
+                Ok(mounts) if !mounts.contains(&at) => Ok(()),
+                _ => Err("it is still mounted".to_owned()),
+            });
+        drop(mount);
+        unmounted.map(|()| umount.join().expect("no panic"))
+    })?;
+    drop(metaservers);
+    let error = answer.err().context("it succeeded although the last name is lost")?;
+    ensure!(error.to_string().contains("did not commit all changes"), "{error}");
     Ok(())
 }

@@ -149,10 +149,12 @@ async fn tell_left(
     let together: Vec<_> = by_partition.flat_map(|all| all.chunks(TOGETHER_MAX)).collect();
     for some in together {
         let told = ahead::tell(files, some, 0).await;
-        let lost = some.iter().zip(&told).filter(|(_, answer)| answer.errno != 0);
         // Before the next ones: the partition remembers only the last that it has refused.
-        for ino in lost.flat_map(|(change, _)| ahead::about(change)) {
-            found.push(spool.put(Entry::note(Kind::Lost, ino, libc::EIO as u64), &[])?);
+        for (change, answer) in some.iter().zip(&told).filter(|(_, answer)| answer.errno != 0) {
+            tracing::warn!(?change, errno = answer.errno, "a name change is lost");
+            for ino in ahead::about(change) {
+                found.push(spool.put(Entry::note(Kind::Lost, ino, libc::EIO as u64), &[])?);
+            }
         }
         answers.extend(told);
     }
@@ -172,9 +174,19 @@ impl FileSystem {
         self.shared.spool.descriptor()
     }
 
-    /// Fails if this build cannot read every entry of a spool. Changes nothing.
-    pub fn check_spool(spool: &File) -> std::io::Result<()> {
-        Spool::resume(Arc::new(spool.try_clone()?), 0).map(drop)
+    /// Counts a spool's uncommitted writes and name changes. Fails if this build cannot read every
+    /// entry. Changes nothing.
+    pub fn uncommitted_in(spool: &File) -> std::io::Result<usize> {
+        let (_, found) = Spool::resume(Arc::new(spool.try_clone()?), 0)?;
+        let kinds = found.iter().map(|found| found.entry.kind);
+        Ok(kinds
+            .filter(|kind| matches!(kind, Kind::Written | Kind::Appended | Kind::Ahead))
+            .count())
+    }
+
+    /// Fails if this process has lost an acknowledged change.
+    pub fn check_losses(&self) -> Result<(), FsError> {
+        self.shared.losses.check()
     }
 
     /// Goes on with what a process had that has died.
@@ -195,8 +207,12 @@ impl FileSystem {
         try_join_all((0..count).map(|partition| across::settle_all(&files, partition, 0))).await?;
         // First: all else may depend on it.
         let ahead = found.extract_if(.., |found| found.entry.kind == Kind::Ahead).collect();
-        answers.extend(tell_left(&files, &spool, ahead, &mut found).await?);
+        let told = tell_left(&files, &spool, ahead, &mut found).await?;
+        let lost = told.iter().filter(|answer| answer.errno != 0).count();
+        answers.extend(told);
         let taken = Taken::over(spool, found, answers)?;
-        Ok(Self::new(mds.clone(), &described, files, blocks, taken))
+        let resumed = Self::new(mds.clone(), &described, files, blocks, taken);
+        (0..lost).for_each(|_| resumed.shared.losses.add_name());
+        Ok(resumed)
     }
 }

@@ -15,7 +15,7 @@ use curve_raft::{
 };
 use curve_store::{Apply, ChunkView, Install, LogPosition};
 use curve_types::{ChunkKey, CopysetId, Epoch, SessionId, VolumeId};
-use curve_wire::chunk::{ChunkError, ChunkReply, Command, Writer, encode_reply};
+use curve_wire::chunk::{ChunkError, ChunkMessageError, ChunkReply, Command, Writer, encode_reply};
 use curve_wire::feature_level::unknown_command;
 use curve_wire::file::CHANGES_MAX;
 use curve_wire::proto::{FileAnswer, FileChange, file_change::Kind};
@@ -208,9 +208,12 @@ impl StateMachine for MetadataMachine {
         if self.is_unsynced.load(Ordering::Relaxed) {
             return Err(io::Error::other("the records could not be synced"));
         }
-        let command = Command::decode_parts(&header, payload)
-            .map_err(|error| unknown_command(position.index, error))?;
-        let reply = self.carry_out(position.index, command)?;
+        let reply = match Command::decode_parts(&header, payload) {
+            Ok(command) => self.carry_out(position.index, command)?,
+            // The leader lengthens a change after validating it, so a client can get this logged.
+            Err(ChunkMessageError::Range { .. }) => Err(ChunkError::BadRequest),
+            Err(error) => return Err(unknown_command(position.index, error)),
+        };
         let (head, data) = encode_reply(&reply);
         Ok(Bytes::from([head, data].concat()).into())
     }

@@ -9,7 +9,7 @@ use curve_types::{BLOCKS_PER_CHUNK, ByteSize, ChunkIndex, ChunkKey, CopysetId, V
 
 use crate::aligned::AlignedBuf;
 use crate::chunk::Chunk;
-use crate::codec::{Get, Malformed, Put, crc32c};
+use crate::codec::{Get, Malformed, Put, UNKNOWN_PRESENCE, UNKNOWN_VOTE_FLAGS, crc32c};
 use crate::images::{Image, Kind, TableArea};
 use crate::log::{LogPosition, Vote};
 use crate::root::Root;
@@ -325,6 +325,24 @@ impl<'a> Reader<'a> {
         if self.at != self.end || self.next != self.root.frames {
             return Err(unknown("data after its last group".to_owned()));
         }
+        self.check_frames_crc()
+    }
+
+    /// Decides whether a read error is damage or a newer format. Unknown content counts as newer only
+    /// if all frames are those of the root: a stale frame of an aborted checkpoint is valid on its own.
+    pub fn classify(&mut self, error: ReadError) -> ReadError {
+        let newer = match error {
+            ReadError::Malformed(why) if why == UNKNOWN_VOTE_FLAGS || why == UNKNOWN_PRESENCE => {
+                unknown(why.0.to_owned())
+            }
+            ReadError::Store(StoreError::NewerFormat { .. }) => error,
+            damage => return damage,
+        };
+        let rest = (self.next..self.root.frames).try_for_each(|_| self.load_frame());
+        rest.and_then(|()| self.check_frames_crc()).err().unwrap_or(newer)
+    }
+
+    fn check_frames_crc(&self) -> Result<(), ReadError> {
         match crc32c(&self.crcs) == self.root.frames_crc {
             true => Ok(()),
             false => Err(Malformed("its frames are not those its root refers to").into()),

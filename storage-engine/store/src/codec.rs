@@ -10,6 +10,10 @@ use crate::log::{LogPosition, Vote};
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Malformed(pub &'static str);
 
+/// Values that a newer format may define.
+pub(crate) const UNKNOWN_VOTE_FLAGS: Malformed = Malformed("vote flags above 3");
+pub(crate) const UNKNOWN_PRESENCE: Malformed = Malformed("log position flags above 1");
+
 /// CRC-32C (Castagnoli), the checksum of everything on the device.
 pub(crate) fn crc32c(bytes: &[u8]) -> u32 {
     curve_types::crc32c(&[bytes])
@@ -122,14 +126,14 @@ pub(crate) trait Get {
         match present {
             0 => Ok(None),
             1 => Ok(Some(position)),
-            _ => Err(Malformed("presence of a log position is neither 0 nor 1").into()),
+            _ => Err(UNKNOWN_PRESENCE.into()),
         }
     }
 
     fn vote(&mut self) -> Result<Vote, Self::Error> {
         let flags = self.u8()?;
         if flags > 3 {
-            return Err(Malformed("vote flags above 3").into());
+            return Err(UNKNOWN_VOTE_FLAGS.into());
         }
         let term = self.u64()?;
         let node = DeviceId::from_bytes(self.array()?);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use curve_types::{BLOCK_SIZE, ClusterId, CopysetId, DeviceId};
 
 use crate::aligned::AlignedBuf;
+use crate::checkpoint;
 use crate::codec::{Put, seal};
 use crate::disk::{ALIGN, Disk, SimDisk};
 use crate::fuzzing::{formatted, with_log_of, write_checkpoint};
@@ -83,13 +84,32 @@ fn an_unknown_checkpoint_form_is_not_damage() {
         bytes.put_u8(table_form);
         bytes
     };
+    let with_byte = |at: usize, value: u8| {
+        let mut bytes = checkpoint(0, 1);
+        bytes[at] = value;
+        bytes
+    };
     for (bytes, words) in [
         (checkpoint(4, 1), "group flags 0x04"),
         (checkpoint(0, 9), "table form 9"),
+        (with_byte(9, 4), "vote flags"),
+        (with_byte(9 + 25, 2), "log position flags"),
         (vec![0, 0, 0, 0, 1], "data after its last group"),
     ] {
         let (disk, superblock) = formatted();
         write_checkpoint(&disk, &superblock, &bytes).expect("it fits");
         assert_not_opened(&disk, words);
     }
+}
+
+#[test]
+fn a_stale_checkpoint_frame_is_damage_whatever_it_holds() {
+    let (disk, superblock) = formatted();
+    write_checkpoint(&disk, &superblock, &[0; 4]).expect("it fits");
+    // The same sequence number with other content, and no root that refers to it.
+    let mut stale = checkpoint::Writer::new(&*disk, &superblock, 1);
+    stale.put_bytes(&[0, 0, 0, 0, 1]);
+    stale.finish().expect("it fits");
+    let error = Store::open(disk, StoreOptions::default()).err().expect("it must not open");
+    assert!(matches!(error, StoreError::Corrupt { .. }), "{error}");
 }

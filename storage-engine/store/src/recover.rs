@@ -151,6 +151,11 @@ impl Replay {
         images: &Arc<TableArea>,
     ) -> Result<(), ReadError> {
         let mut reader = checkpoint::Reader::new(disk, superblock, root, images)?;
+        self.read_groups(&mut reader).map_err(|error| reader.classify(error))?;
+        self.claim_blocks(reader.tables)
+    }
+
+    fn read_groups(&mut self, reader: &mut checkpoint::Reader<'_>) -> Result<(), ReadError> {
         for _ in 0..reader.u32()? {
             let (id, meta) = reader.group()?;
             let chunks = reader.chunks()?;
@@ -168,8 +173,7 @@ impl Replay {
                 return Err(Malformed("a group appears twice").into());
             }
         }
-        reader.finish()?;
-        self.claim_blocks(reader.tables)
+        reader.finish()
     }
 
     /// Takes the blocks of all tables, each as often as there are chunks that have it.

@@ -211,6 +211,10 @@ impl FileMounts {
         Self { state, holder, cache, mounted, attached, lossy: AtomicUsize::new(0) }
     }
 
+    pub fn count_loss(&self) {
+        self.lossy.fetch_add(1, Ordering::Relaxed);
+    }
+
     /// Fails if an attachment of this process has lost acknowledged changes.
     pub fn check_losses(&self) -> Result<(), AgentError> {
         match self.lossy.load(Ordering::Relaxed) {
@@ -300,11 +304,20 @@ impl FileMounts {
                 && let Some(Mounted { session, attached, .. }) = mounted.take()
             {
                 session.leave();
-                left.push(attached);
+                if !left.iter().any(|known| Arc::ptr_eq(known, &attached)) {
+                    left.push(attached);
+                }
             }
         }
         let resting = left.iter().map(|attached| attached.file_system.end_last_lease());
         let _ = tokio::time::timeout(REST_WITHIN, join_all(resting)).await;
+        for attached in left {
+            if let Err(error) = attached.file_system.check_losses() {
+                let (cluster, file_system) = &attached.key;
+                tracing::error!(%cluster, file_system, %error, "write-back had failed");
+                self.count_loss();
+            }
+        }
     }
 
     async fn attach(
@@ -413,7 +426,7 @@ impl FileMounts {
             if let Err(error) = attached.file_system.detach().await {
                 let (cluster, file_system) = &attached.key;
                 tracing::error!(%cluster, file_system, %error, "final write-back failed");
-                self.lossy.fetch_add(1, Ordering::Relaxed);
+                self.count_loss();
             }
             if let Some(holder) = &self.holder {
                 let_go(holder, name).await;

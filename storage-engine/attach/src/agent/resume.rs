@@ -79,7 +79,7 @@ impl AllKept {
             AnyKept::Volume(kept) => self.volumes.push((kept, device)),
             AnyKept::Mount(kept) => self.mounts.push((kept, device)),
             AnyKept::Files(kept) => {
-                FileSystem::check_spool(&device).map_err(|error| error.to_string())?;
+                FileSystem::uncommitted_in(&device).map_err(|error| error.to_string())?;
                 self.files.push((kept, device));
             }
         }

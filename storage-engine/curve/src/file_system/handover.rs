@@ -4,7 +4,7 @@
 //! commit. Each process therefore listens on an abstract Unix socket named after its mount point.
 //! The kernel frees that name when the process dies, and the session is named after the socket, so
 //! a successor fences only dead predecessors. A connection receives one state byte at once, and
-//! `FAILED` later if the final write-back fails; it closes when the process has finished.
+//! `COMMITTED` later if the final write-back succeeds; it closes when the process has finished.
 
 use std::collections::VecDeque;
 use std::fs;
@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::Duration;
 
+use anyhow::{Result, bail, ensure};
 use nix::sys::socket::{getsockopt, sockopt};
 use nix::unistd::geteuid;
 
@@ -24,7 +25,7 @@ use nix::unistd::geteuid;
 const SERVING: u8 = b'S';
 /// Unmounted; the process is committing its changes.
 const DRAINING: u8 = b'D';
-const FAILED: u8 = b'F';
+const COMMITTED: u8 = b'C';
 
 /// Processes of one mount point that a successor waits for. All but one were unmounted lazily.
 const SLOTS: u32 = 16;
@@ -45,6 +46,13 @@ pub struct Process {
     pub pid: i32,
     address: SocketAddr,
     stream: UnixStream,
+}
+
+#[derive(PartialEq, Eq)]
+enum State {
+    Serving,
+    Silent,
+    Finished,
 }
 
 /// This process's socket.
@@ -74,7 +82,15 @@ impl MountPoint {
 
     /// Blocks until every unmounted predecessor has finished.
     pub fn wait_for_predecessors(&self) {
-        self.processes().into_iter().for_each(Process::wait_if_draining);
+        for process in self.processes() {
+            let pid = process.pid;
+            if process.wait_if_draining() == State::Silent {
+                eprintln!(
+                    "warning: process {pid} of an earlier mount does not answer; its last changes \
+                     will be committed when it resumes"
+                );
+            }
+        }
     }
 
     /// Takes the first free slot. Needs a Tokio runtime.
@@ -111,36 +127,42 @@ impl Process {
         Some(Self { pid: trusted_peer(&stream)?, address, stream })
     }
 
-    fn wait_if_draining(mut self) {
+    fn wait_if_draining(mut self) -> State {
         let (pid, mut state) = (self.pid, [0]);
         let _ = self.stream.set_read_timeout(Some(ANSWER_TIMEOUT));
         match self.stream.read_exact(&mut state) {
-            Ok(()) if state == [DRAINING] => {
+            Ok(()) if state == [SERVING] => State::Serving,
+            Ok(()) => {
                 eprintln!("waiting for process {pid} to commit the changes of its mount");
                 let _ = self.stream.set_read_timeout(None);
                 let _ = io::copy(&mut self.stream, &mut io::sink());
+                State::Finished
             }
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                eprintln!(
-                    "warning: process {pid} of an earlier mount does not answer; its last changes \
-                     will be committed when it resumes"
-                );
-            }
-            // It still serves open files, or has exited.
-            _ => {}
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => State::Silent,
+            Err(_) => State::Finished,
         }
     }
 
-    /// After an unmount: waits for the process, and tells whether its write-back failed.
-    pub fn has_failed(mut self) -> bool {
+    /// After an unmount: waits for the process, and fails unless it confirms its final write-back or
+    /// still serves open files.
+    pub fn wait_committed(mut self) -> Result<()> {
+        let pid = self.pid;
         // The state byte on this connection may predate the unmount.
-        if let Some(again) = Self::connect(self.address) {
-            again.wait_if_draining();
+        match Self::connect(self.address).map_or(State::Finished, Self::wait_if_draining) {
+            State::Serving => return Ok(()),
+            State::Silent => {
+                bail!("process {pid} does not answer, and may have uncommitted changes")
+            }
+            State::Finished => {}
         }
         let mut received = Vec::new();
         let _ = self.stream.set_nonblocking(true);
         let _ = self.stream.read_to_end(&mut received);
-        received.contains(&FAILED)
+        ensure!(
+            received.contains(&COMMITTED),
+            "process {pid} did not commit all changes: see its log"
+        );
+        Ok(())
     }
 }
 
@@ -177,9 +199,9 @@ impl Claim {
         while let Ok((stream, _)) = self.backlog.accept() {
             self.answer(stream, DRAINING);
         }
-        if !is_committed {
+        if is_committed {
             for watcher in &mut self.watchers {
-                let _ = watcher.write_all(&[FAILED]);
+                let _ = watcher.write_all(&[COMMITTED]);
             }
         }
     }

@@ -11,7 +11,7 @@ use curve_types::{ByteSize, Ino};
 use curve_wire::file::MOUNT_MEMORY_MIN;
 use curve_wire::telemetry;
 
-use super::handover::{Claim, MountPoint};
+use super::handover::{Claim, MountPoint, Process};
 use crate::lifetime;
 use crate::volume::node_name;
 
@@ -92,12 +92,5 @@ pub fn unmount(directory: &Path) -> Result<()> {
     // Connected first: the process may exit before umount(2) returns.
     let processes = MountPoint::new(directory)?.processes();
     fuse_fs::unmount(directory)?;
-    for process in processes {
-        let pid = process.pid;
-        ensure!(
-            !process.has_failed(),
-            "it is unmounted, but process {pid} could not commit all changes: see its log"
-        );
-    }
-    Ok(())
+    processes.into_iter().try_for_each(Process::wait_committed).context("it is unmounted")
 }

@@ -107,6 +107,9 @@ impl MdsDevice for Service {
         let known = known.ok_or_else(|| not_found("device", id))?;
         caller.require_name("name of the device", &known.name)?;
         validate_address(&beat.address)?;
+        // A server that was cut off while the level rose comes back without registering.
+        let build = Build::reported(beat.build);
+        feature_level::admit(&self.0.state.read(), &known.name, &build)?;
         let zone = if beat.zone.is_empty() { beat.host.clone() } else { beat.zone };
         let facts = Device {
             host: beat.host,
@@ -118,7 +121,7 @@ impl MdsDevice for Service {
         if facts != known {
             self.0.command(Kind::ObserveDevice(facts_to_wire(id, facts))).await?;
         }
-        self.0.view().device_builds.insert(id, Build::reported(beat.build));
+        self.0.view().device_builds.insert(id, build);
         self.hear(id, heard);
         let term = self.0.state.read().term_of_cluster(term);
         let (mut response, copy) = self.0.look(|scene| {

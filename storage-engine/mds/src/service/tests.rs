@@ -554,6 +554,22 @@ async fn pools_are_made_listed_and_deleted() {
 }
 
 #[tokio::test]
+async fn a_server_below_the_feature_level_is_refused_also_by_heartbeat() {
+    let mds = TestMds::start(OUT_AFTER).await;
+    let server = FakeChunkserver::start(&mds, "cs-0").await;
+    let mut client = MdsDeviceClient::new(mds.channel(Role::Chunkserver, "cs-0"));
+    let beat = || proto::HeartbeatRequest {
+        device_id: server.device.to_wire(),
+        address: "127.0.0.1:7200".into(),
+        host: "host-of-cs-0".into(),
+        ..Default::default()
+    };
+    client.heartbeat(beat()).await.expect("level 0 is enough");
+    mds.node.command(crate::log::command::Kind::RaiseFeatureLevel(1)).await.expect("raised");
+    expect_refusal(client.heartbeat(beat()).await, Code::FailedPrecondition, "upgrade cs-0");
+}
+
+#[tokio::test]
 async fn replicas_that_nobody_wants_are_dropped() {
     let mds = TestMds::start(OUT_AFTER).await;
     let mut servers = formed_pool(&mds).await;

@@ -241,6 +241,20 @@ fn make(name: &str) -> file_change::Kind {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_change_that_outgrows_its_range_is_refused_and_stops_no_replica() -> Result<()> {
+    let mut rig = Rig::start().await?;
+    let data = Bytes::from(FileChange::from(make("name")).encode_to_vec());
+    let len = data.len() as u32;
+    let range = ChunkRange { key: rig.partition, offset: CHUNK_SIZE as u32 - len, len };
+    let writer = Writer { session: SESSION, epoch: EPOCH, seq: 1, floor: 1 };
+    let (header, data) = Command::Write { range, writer, data }.encode();
+    let reply = rig.call(KIND_PROPOSE, [header, data].concat().into()).await?;
+    ensure!(reply == Err(ChunkError::BadRequest), "{reply:?}");
+    ensure!(rig.change(file_change::Kind::MakeRoot(0o755)).await?.errno == 0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_was_answered_is_done_once_whichever_server_dies() -> Result<()> {
     curve_wire::telemetry::init_logging();
     let mut rig = Rig::start().await?;

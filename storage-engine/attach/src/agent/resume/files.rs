@@ -81,7 +81,11 @@ impl Shared {
             match self.try_resume_files(holder, &mut kept, &spool).await {
                 Ok(file_system) => break file_system,
                 Err(error) if self.is_over(&error, wanted, &mut lost_since).await => {
-                    tracing::error!(name, %error, "a file system cannot go on");
+                    let lost = FileSystem::uncommitted_in(&spool).ok();
+                    tracing::error!(name, %error, lost, "cannot resume a file system");
+                    if lost != Some(0) {
+                        self.files.count_loss();
+                    }
                     self.end_mounts(mounts).await;
                     return let_go(holder, name).await;
                 }
