@@ -79,7 +79,8 @@ fn unusable_buckets_are_refused(playground: &Playground, dir: &Path, endpoint: &
     let cases = [
         (late, KEYS, "direct", "(RequestTimeTooSkewed)"),
         (denying, KEYS, "direct", "(AccessDenied)"),
-        (endpoint, KEYS, "missing", "The specified bucket does not exist (NoSuchBucket)"),
+        (endpoint, KEYS, "missing", "The specified bucket does not exist"),
+        (endpoint, KEYS, "missing", "(NoSuchBucket)"),
         (endpoint, ["curve", "wrong secret"], "direct", "(SignatureDoesNotMatch)"),
         (endpoint, ["nobody", "first secret"], "direct", "(InvalidAccessKeyId)"),
     ];

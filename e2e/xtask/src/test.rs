@@ -1,8 +1,9 @@
 //! `cargo xtask test`: which stages run, and which of them run at the same time.
 //!
-//! Compiling and unit tests need processors, while tests on playgrounds and on the cluster mostly
-//! wait. The default run therefore builds the programs first and then works in three lanes: the
-//! cluster, the playgrounds, and everything else at idle priority.
+//! The default run builds the programs first, then runs the cluster, playground and unit suites
+//! one after the other, while the unit tests compile and the lints and the simulator run at idle
+//! priority. Cluster and playgrounds do not overlap: together they saturate two processors, so that
+//! timing assertions fail, and their preallocated devices fill 70 GB.
 
 mod nextest;
 mod on_cluster;
@@ -125,19 +126,20 @@ impl<'a> Run<'a> {
             let e2e = self.build_programs();
             (starting.map(join), e2e)
         });
-        let e2e = &e2e?;
+        let e2e = e2e?;
         thread::scope(|scope| {
-            let on_cluster = cluster.map(|cluster| scope.spawn(|| self.end_to_end(&cluster?, e2e)));
-            let playgrounds = scope.spawn(|| self.suite(&suites::PLAYGROUND, e2e));
+            let suites = scope.spawn(|| {
+                let on_cluster = cluster.map_or(Ok(()), |cluster| self.end_to_end(&cluster?, &e2e));
+                on_cluster.and(self.suite(&suites::PLAYGROUND, &e2e))
+            });
             let unit_tests = self.build_unit_tests(Priority::Idle);
             let idle = scope.spawn(|| {
-                self.check(Priority::Idle)?;
                 self.simulate(SIM_SEEDS, Priority::Idle);
-                Ok(())
+                self.check(Priority::Idle)
             });
-            let playgrounds = join(playgrounds);
+            let suites = join(suites);
             let unit = unit_tests.and_then(|binaries| self.unit(&binaries));
-            playgrounds.and(unit).and(join(idle)).and(on_cluster.map_or(Ok(()), join))
+            suites.and(unit).and(join(idle))
         })
     }
 

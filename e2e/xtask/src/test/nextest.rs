@@ -58,7 +58,7 @@ impl Run<'_> {
             let unset = suite.long_env.iter().filter(|(name, _)| std::env::var_os(name).is_none());
             run.envs(unset.copied());
         }
-        run.arg("--").args(&self.selection.name);
+        run.args(&self.selection.name);
         run.env(PROGRAMS_ENV, &self.programs)
             .env("CURVE_CSI_SANITY", self.tools.csi_sanity())
             .env("CURVE_HELM", self.tools.helm());

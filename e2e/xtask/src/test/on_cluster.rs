@@ -13,6 +13,8 @@ use crate::progress::Progress;
 use crate::{command, up};
 
 const NODES: u8 = 3;
+/// On a broken cluster, every further test would wait minutes for its timeout.
+const FAILURES_MAX: &str = "4";
 
 impl Run<'_> {
     /// Starts Kubernetes. Outside CI, a cluster that is running already is reused.
@@ -59,6 +61,7 @@ impl Run<'_> {
         let former = std::env::var_os("PATH").unwrap_or_default();
         let path = cluster.tools.path_entries().into_iter().chain(std::env::split_paths(&former));
         let mut run = self.suite_command(suite, binaries);
+        run.args(["--max-fail", FAILURES_MAX]);
         run.env("PATH", std::env::join_paths(path).context("join PATH")?)
             .env("KUBECONFIG", self.paths.admin_kubeconfig())
             .env(LOCK_HELD_ENV, "1");
