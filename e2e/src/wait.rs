@@ -4,6 +4,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
+const PAUSE_MIN: Duration = Duration::from_millis(250);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
 /// Polls `check` until it gives a value. `check` returns `Err(what it saw)` while there is none;
 /// the last such sight ends up in the error.
 pub fn until<T>(
@@ -13,6 +16,7 @@ pub fn until<T>(
 ) -> Result<T> {
     let started = Instant::now();
     loop {
+        let checking = Instant::now();
         let seen = match check() {
             Ok(value) => return Ok(value),
             Err(seen) => seen,
@@ -20,6 +24,7 @@ pub fn until<T>(
         if started.elapsed() > timeout {
             bail!("waited {timeout:?} for {what}; last seen: {seen}");
         }
-        std::thread::sleep(Duration::from_millis(250));
+        // Checks that start kubectl are expensive: they must not starve what they wait for.
+        std::thread::sleep((checking.elapsed() * 3).clamp(PAUSE_MIN, PAUSE_MAX));
     }
 }

@@ -5,7 +5,7 @@ use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -27,6 +27,9 @@ const NAMES: [Name; 4] = ["a/one", "a/other", "b/one", "b/other"];
 const WORKERS: usize = 6;
 /// Each is the death of a metaserver and a mount that stands still. After three, the leader was among the dead.
 const FAULTS: usize = 4;
+/// On a slow machine, further faults are injected until this many calls were made.
+const CALLS_MIN: usize = 2000;
+const FAULTS_MAX: usize = 16;
 const PAUSE: Duration = Duration::from_secs(2);
 /// Longer than the lease under which a mount answers from memory: others have changed names since.
 const STILL: Duration = Duration::from_secs(2);
@@ -164,15 +167,15 @@ fn one_order_explains_what_two_mounts_see_while_metaservers_die() -> Result<()> 
         |name| fs::metadata(mounts[0].at.join(name)).map(|found| Ino(found.ino()).partition());
     ensure!(partition(DIRECTORIES[0])? != partition(DIRECTORIES[1])?, "no call would cross any");
 
-    let is_over = AtomicBool::new(false);
+    let (is_over, calls) = (AtomicBool::new(false), AtomicUsize::new(0));
     let history = thread::scope(|scope| {
         let start = |number: usize| {
             let (mount, random) = (number % mounts.len(), Random(seed ^ number as u64));
-            let (at, is_over) = (&mounts[mount].at, &is_over);
-            scope.spawn(move || work(mount, at, random, is_over))
+            let (at, is_over, calls) = (&mounts[mount].at, &is_over, &calls);
+            scope.spawn(move || work(mount, at, random, is_over, calls))
         };
         let workers: Vec<_> = (0..WORKERS).map(start).collect();
-        let disturbed = disturb(&playground, &mounts);
+        let disturbed = disturb(&playground, &mounts, &calls);
         is_over.store(true, Ordering::Relaxed);
         let done = workers.into_iter().flat_map(|worker| worker.join().expect("no panic"));
         let history: Vec<Operation> = done.collect();
@@ -189,8 +192,9 @@ fn one_order_explains_what_two_mounts_see_while_metaservers_die() -> Result<()> 
     playground.stop()
 }
 
-fn disturb(playground: &Playground, mounts: &[Mount]) -> Result<()> {
-    for number in 0..FAULTS {
+fn disturb(playground: &Playground, mounts: &[Mount], calls: &AtomicUsize) -> Result<()> {
+    let is_needed = |number: &usize| *number < FAULTS || calls.load(Ordering::Relaxed) < CALLS_MIN;
+    for number in (0..FAULTS_MAX).take_while(is_needed) {
         playground.kill_child(&format!("metaserver-{}", number % 3))?;
         thread::sleep(PAUSE);
         let mount = mounts[number % mounts.len()].pid();
@@ -204,12 +208,19 @@ fn disturb(playground: &Playground, mounts: &[Mount]) -> Result<()> {
 
 /// Makes calls until told to stop, or until one fails in a way that leaves open what it did: each of those has the
 /// checker look at more states from then on.
-fn work(mount: usize, at: &Path, mut random: Random, is_over: &AtomicBool) -> Vec<Operation> {
+fn work(
+    mount: usize,
+    at: &Path,
+    mut random: Random,
+    is_over: &AtomicBool,
+    calls: &AtomicUsize,
+) -> Vec<Operation> {
     let mut history = Vec::new();
     while !is_over.load(Ordering::Relaxed) {
         let (call, began) = (choose(&mut random), Instant::now());
         let answer = carry_out(call, at);
         history.push(Operation { mount, call, answer, began, ended: Instant::now() });
+        calls.fetch_add(1, Ordering::Relaxed);
         if answer == Answer::Unknown {
             break;
         }

@@ -53,7 +53,7 @@ pub const CSI_SANITY: Suite = Suite {
 pub const CLUSTER: Suite = Suite {
     name: "cluster",
     filter: "binary_id(curve-e2e::cluster)",
-    threads: Some(3),
+    threads: Some(2),
     long_env: &[],
 };
 
