@@ -85,7 +85,7 @@ fn calls_do_in_two_mounts_what_linux_and_the_docs_say() -> Result<()> {
     other.unmount()?;
     let lost = playground.curve(&["fs", "umount", &one.at.to_string_lossy()]);
     let lost = lost.expect_err("a name was lost").to_string();
-    ensure!(lost.contains("could not commit all changes"), "{lost}");
+    ensure!(lost.contains("did not commit all changes"), "{lost}");
     ensure!(one.wait()?.code() == Some(1), "a mount that lost a name must exit 1");
     playground.stop()
 }

@@ -36,6 +36,13 @@ fn what_was_synced_is_read_whatever_versitygw_answers() -> Result<()> {
     let directory = Directory::create("s3")?;
     let server = S3Server::start(&directory.path.join("versitygw"), SERVER, KEYS)?;
     let playground = Playground::start_with_files(&directory)?;
+    server.make_bucket("direct")?;
+    unusable_buckets_are_refused(
+        &playground,
+        &directory.path,
+        &server.endpoint(),
+        "(XAdminUserNotFound)",
+    )?;
     works_through_a_faulty_proxy(&playground, &directory.path, &server)?;
     playground.stop()
 }
@@ -46,6 +53,13 @@ fn what_was_synced_is_read_whatever_minio_answers() -> Result<()> {
     let directory = Directory::create("s3-minio")?;
     let server = S3Server::start_minio(&directory.path.join("minio"), SERVER, KEYS)?;
     let playground = Playground::start_with_files(&directory)?;
+    server.make_bucket("direct")?;
+    unusable_buckets_are_refused(
+        &playground,
+        &directory.path,
+        &server.endpoint(),
+        "(InvalidAccessKeyId)",
+    )?;
     works_through_a_faulty_proxy(&playground, &directory.path, &server)?;
     keeps_files(&playground, &directory.path.join("direct"), "direct", &server.endpoint())?;
     server.wait_empty("direct", DELETED)?;
@@ -57,8 +71,6 @@ fn works_through_a_faulty_proxy(
     dir: &Path,
     server: &S3Server,
 ) -> Result<()> {
-    server.make_bucket("direct")?;
-    unusable_buckets_are_refused(playground, dir, &server.endpoint())?;
     server.make_bucket("proxy")?;
     let proxy = S3Proxy::start(&server.address, HARMED, SEED)?;
     // Both mostly wait.
@@ -71,7 +83,13 @@ fn works_through_a_faulty_proxy(
     proxy.ensure_harmful()
 }
 
-fn unusable_buckets_are_refused(playground: &Playground, dir: &Path, endpoint: &str) -> Result<()> {
+/// `unknown_key` is the server's error code for an access key that it does not know.
+fn unusable_buckets_are_refused(
+    playground: &Playground,
+    dir: &Path,
+    endpoint: &str,
+    unknown_key: &str,
+) -> Result<()> {
     let read_only = S3Server::start_read_only(&dir.join("read-only"), READ_ONLY, KEYS)?;
     read_only.make_bucket("direct")?;
     let denying = &*read_only.endpoint();
@@ -82,7 +100,7 @@ fn unusable_buckets_are_refused(playground: &Playground, dir: &Path, endpoint: &
         (endpoint, KEYS, "missing", "The specified bucket does not exist"),
         (endpoint, KEYS, "missing", "(NoSuchBucket)"),
         (endpoint, ["curve", "wrong secret"], "direct", "(SignatureDoesNotMatch)"),
-        (endpoint, ["nobody", "first secret"], "direct", "(InvalidAccessKeyId)"),
+        (endpoint, ["nobody", "first secret"], "direct", unknown_key),
     ];
     for (endpoint, keys, bucket, reason) in cases {
         let create = ["fs", "create", "refused", "--bucket", bucket, "--endpoint", endpoint];
