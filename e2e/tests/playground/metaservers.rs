@@ -26,8 +26,9 @@ const FILES: usize = 600;
 const XATTR: &str = "user.filler";
 /// Those of two partitions fill half of a metaserver's log, so that it is purged: new replicas need snapshots.
 const XATTR_LEN: usize = 32 << 10;
-/// Of 16 copysets on three metaservers.
-const LED_MIN: u64 = 4;
+/// Each of three metaservers leads at least one in so many copysets. The pool has 16, or 8 if the
+/// MDS divided it before it had heard from the fourth metaserver.
+const LED_SHARE: u64 = 4;
 /// One that was killed leads again after 20 seconds.
 const SETTLED: Duration = Duration::from_secs(120);
 
@@ -125,7 +126,10 @@ fn snapshots_installed(playground: &Playground) -> Result<u64> {
 fn wait_for_even_leaders(playground: &Playground, drained: &str) -> Result<()> {
     let is_even = |disk: &Value| match disk["name"] == drained {
         true => disk["replicas"] == 0,
-        false => disk["up"] == true && disk["leaders"].as_u64() >= Some(LED_MIN),
+        false => {
+            let [led, all] = ["leaders", "replicas"].map(|key| disk[key].as_u64().unwrap_or(0));
+            disk["up"] == true && all >= 8 && led * LED_SHARE >= all
+        }
     };
     let metaservers = || -> Result<Vec<Value>> {
         let mut disks: Vec<Value> =
