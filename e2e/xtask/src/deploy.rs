@@ -62,9 +62,9 @@ impl Api {
     }
 }
 
-/// Builds the product's binaries, and for development the simulator and xtask. Another selection of packages
-/// has other features of the dependencies that they share, and would compile those again: for
-/// development it is what [`test_command`] has, for a release what the product needs.
+/// Builds the product's binaries. Selecting other packages changes the features of shared
+/// dependencies and compiles them again, so a development build selects the whole workspace, as
+/// [`test_command`] does.
 pub fn build_command(paths: &Paths, release: bool) -> Command {
     let mut cargo = cargo(paths);
     cargo.arg("build");
@@ -75,7 +75,7 @@ pub fn build_command(paths: &Paths, release: bool) -> Command {
         }
     }
     if !release {
-        cargo.args(["--bin", SIMULATOR, "--bin", "xtask", "--workspace"]);
+        cargo.args(["--bin", "xtask", "--workspace"]);
     }
     cargo
 }
@@ -83,6 +83,13 @@ pub fn build_command(paths: &Paths, release: bool) -> Command {
 /// Builds the product's binaries; says which directory they are in.
 pub fn build(paths: &Paths, release: bool, step: &mut Step) -> Result<PathBuf> {
     run_build(paths, build_command(paths, release), if release { "release" } else { "dev" }, step)
+}
+
+/// Builds the simulator for development; says which directory it is in.
+pub fn build_simulator(paths: &Paths, step: &mut Step) -> Result<PathBuf> {
+    let mut cargo = cargo(paths);
+    cargo.args(["build", "--workspace", "--bin", SIMULATOR]);
+    run_build(paths, cargo, "dev", step)
 }
 
 /// `cargo test` of the whole workspace, so that dependencies keep to one set of features.
