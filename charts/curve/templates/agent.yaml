@@ -60,9 +60,15 @@ spec:
         {{- include "curve.env" . | nindent 8 }}
         ports:
         - {name: metrics, containerPort: 7309}
+        startupProbe:
+          exec: {command: [/usr/bin/curve, health, agent, --socket, /run/curve/agent.sock]}
+          periodSeconds: 2
+          timeoutSeconds: 5
+          # A restart would only delay resuming the node's volumes.
+          failureThreshold: 2147483647
         readinessProbe:
           exec: {command: [/usr/bin/curve, health, agent, --socket, /run/curve/agent.sock]}
-          periodSeconds: 10
+          periodSeconds: 30
           timeoutSeconds: 5
         # Makes block devices and FUSE mounts of the node.
         securityContext:

@@ -52,13 +52,18 @@ spec:
         {{- include "curve.env" . | nindent 8 }}
         ports:
         - {name: metrics, containerPort: 7509}
+        startupProbe:
+          exec: {command: [/usr/bin/curve-csi, health, --endpoint, "unix:/csi/csi.sock"]}
+          periodSeconds: 2
+          timeoutSeconds: 5
+          # Five minutes.
+          failureThreshold: 150
         readinessProbe:
           exec: {command: [/usr/bin/curve-csi, health, --endpoint, "unix:/csi/csi.sock"]}
-          periodSeconds: 10
+          periodSeconds: 30
           timeoutSeconds: 5
         livenessProbe:
           exec: {command: [/usr/bin/curve-csi, health, --live, --endpoint, "unix:/csi/csi.sock"]}
-          initialDelaySeconds: 10
           periodSeconds: 30
           timeoutSeconds: 10
         securityContext:

@@ -60,13 +60,18 @@ spec:
         {{- include "curve.env" . | nindent 8 }}
         ports:
         - {name: metrics, containerPort: 7509}
+        startupProbe:
+          exec: {command: [/usr/bin/curve-csi, health, --endpoint, "unix:{{ $socket }}"]}
+          periodSeconds: 2
+          timeoutSeconds: 5
+          # Five minutes.
+          failureThreshold: 150
         readinessProbe:
           exec: {command: [/usr/bin/curve-csi, health, --endpoint, "unix:{{ $socket }}"]}
-          periodSeconds: 10
+          periodSeconds: 30
           timeoutSeconds: 5
         livenessProbe:
           exec: {command: [/usr/bin/curve-csi, health, --live, --endpoint, "unix:{{ $socket }}"]}
-          initialDelaySeconds: 10
           periodSeconds: 30
           timeoutSeconds: 10
         # Mounts file systems for pods, which only a privileged container can do.

@@ -32,8 +32,12 @@ const TLS_DIR: &str = "/etc/curve/tls";
 const CLIENT_DIR: &str = "/etc/curve/client";
 const DATA_DIR: &str = "/data";
 const LOG_DIR: &str = "/log";
-/// A probe starts a process, so not too often.
-const PROBE_SECONDS: u32 = 5;
+/// An exec probe costs about 0.1 s of processor time, so only a starting server is probed often.
+const STARTUP_PROBE_SECONDS: u32 = 2;
+const READINESS_PROBE_SECONDS: u32 = 20;
+const PROBE_TIMEOUT_SECONDS: u32 = 5;
+/// Kubelet never restarts a server for starting slowly: it may be waiting for a quorum.
+const STARTUP_FAILURES_MAX: i32 = i32::MAX;
 
 /// One ServiceAccount per component, without a token: no process of a cluster calls Kubernetes.
 pub fn build_service_accounts(cluster: &ValidatedCluster) -> Vec<ServiceAccount> {
@@ -223,10 +227,16 @@ fn container(cluster: &ValidatedCluster, set: &ValidatedSet, family: AddressFami
         "env": env,
         "ports": ports,
         "resources": set.resources.as_ref().map_or(requests, |resources| json!(resources)),
+        "startupProbe": {
+            "exec": {"command": health_command(&set.role)},
+            "periodSeconds": STARTUP_PROBE_SECONDS,
+            "timeoutSeconds": PROBE_TIMEOUT_SECONDS,
+            "failureThreshold": STARTUP_FAILURES_MAX,
+        },
         "readinessProbe": {
             "exec": {"command": health_command(&set.role)},
-            "periodSeconds": PROBE_SECONDS,
-            "timeoutSeconds": PROBE_SECONDS,
+            "periodSeconds": READINESS_PROBE_SECONDS,
+            "timeoutSeconds": PROBE_TIMEOUT_SECONDS,
             "failureThreshold": 2,
         },
         "securityContext": {
