@@ -237,10 +237,16 @@ volumePluginDir: /var/lib/kubelet/volumeplugins
 serializeImagePulls: false
 # Images are loaded by hand and cannot be pulled again.
 imageGCHighThresholdPercent: 100
-evictionHard: {{memory.available: 100Mi, nodefs.available: 1%, imagefs.available: 1%}}
+# Without eviction thresholds, kubelet does not collect every container's statistics every 10 s.
+evictionHard: {{}}
+localStorageCapacityIsolation: false
 # Short, with the controller manager's grace period, so that a lost node is noticed in seconds.
 nodeStatusUpdateFrequency: 4s
 nodeLeaseDurationSeconds: 16
+# The default, which the setting above would shorten. Each report makes the operator reconcile.
+nodeStatusReportFrequency: 5m
+# Kubelet notices a grown volume or a changed Secret when it syncs the pod.
+syncFrequency: 15s
 # Tests look at what volumes hold.
 volumeStatsAggPeriod: 15s
 logging: {{verbosity: 1}}
