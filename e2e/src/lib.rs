@@ -5,6 +5,7 @@ pub mod engine;
 pub mod facts;
 pub mod history;
 pub mod kubectl;
+pub mod length;
 pub mod load;
 pub mod metrics;
 pub mod mount;

@@ -51,9 +51,7 @@ impl Mount {
 
     /// Waits until the process exits.
     pub fn wait(mut self) -> Result<ExitStatus> {
-        wait::until("the mount to exit", EXITS_WITHIN, || {
-            self.process.try_wait().ok().flatten().ok_or_else(|| "it still runs".to_owned())
-        })
+        wait::exit(&mut self.process, EXITS_WITHIN)
     }
 }
 

@@ -18,8 +18,8 @@ use crate::wait;
 
 const SERVING: Duration = Duration::from_secs(30);
 
-/// A process of `curve`, killed when the value goes away.
-pub struct Process(Child);
+/// A process that is killed on drop.
+pub struct Process(pub Child);
 
 impl Process {
     fn start(log: &Path, args: &[&str]) -> Result<Self> {
@@ -36,9 +36,7 @@ impl Process {
 
     /// Waits until it exits by itself.
     pub fn wait(&mut self) -> Result<ExitStatus> {
-        wait::until("the process to exit", SERVING, || {
-            self.0.try_wait().ok().flatten().ok_or_else(|| "it still runs".to_owned())
-        })
+        wait::exit(&mut self.0, SERVING)
     }
 }
 

@@ -60,10 +60,7 @@ impl Running {
     /// SIGTERM, and an exit status of 0.
     pub fn stop(&mut self) -> Result<()> {
         kill(Pid::from_raw(self.pid()), Signal::SIGTERM).context("send SIGTERM")?;
-        let status = wait::until("a process to end", STOPPED, || match self.0.try_wait() {
-            Ok(Some(status)) => Ok(status),
-            other => Err(format!("{other:?}")),
-        })?;
+        let status = wait::exit(&mut self.0, STOPPED)?;
         ensure!(status.success(), "it ended with {status} after SIGTERM");
         Ok(())
     }

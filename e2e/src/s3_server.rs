@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::Result;
 use xtask::conda;
 use xtask::paths::Paths;
-use xtask::progress::Step;
+use xtask::progress::step;
 use xtask::tools::Tools;
 
 use crate::playground::{Playground, Running};
@@ -50,9 +50,8 @@ impl S3Server {
 
     fn start_with(dir: &Path, address: &str, keys: [&str; 2], options: &[&str]) -> Result<Self> {
         let [access, secret] = keys;
-        let mut step = Step::new("the S3 server".into());
-        let tools = Tools::ensure(&Paths::from_env()?, &mut step, &["versitygw"]);
-        step.finish(tools.is_ok());
+        let paths = Paths::from_env()?;
+        let tools = step("the S3 server", |step| Tools::ensure(&paths, step, &["versitygw"]));
         let mut server = Command::new(tools?.dir("versitygw").join("versitygw"));
         server.args(["--access", access, "--secret", secret, "--port", address]);
         server.args(options).args(["--quiet", "posix"]);

@@ -1,5 +1,6 @@
 //! Waiting for a condition, with what was last seen in the error.
 
+use std::process::{Child, ExitStatus};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
@@ -27,4 +28,12 @@ pub fn until<T>(
         // Checks that start kubectl are expensive: they must not starve what they wait for.
         std::thread::sleep((checking.elapsed() * 3).clamp(PAUSE_MIN, PAUSE_MAX));
     }
+}
+
+/// Waits until `process` has exited.
+pub fn exit(process: &mut Child, timeout: Duration) -> Result<ExitStatus> {
+    until("a process to exit", timeout, || match process.try_wait() {
+        Ok(Some(status)) => Ok(status),
+        other => Err(format!("{other:?}")),
+    })
 }

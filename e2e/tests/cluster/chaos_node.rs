@@ -27,6 +27,9 @@ fn a_lost_nodes_copysets_are_rebuilt_on_a_fourth_chunkserver() -> Result<()> {
     let object = "curvecluster/demo";
     let status = engine::status()?;
     let devices = status["devices"].as_array().context("devices")?.len();
+    // Longer than it takes to replace an operator that dies with the node: it has to see the loss.
+    let short = r#"{"spec":{"recovery":{"outAfter":"45s"}}}"#;
+    kubectl::run(&["-n", engine::NAMESPACE, "patch", object, "--type=merge", "-p", short])?;
     let namespace = Namespace::create("chaos-node")?;
     let ns = &namespace.0;
     workload::claim(ns, "data", "Filesystem", "256Mi")?;
@@ -40,10 +43,7 @@ fn a_lost_nodes_copysets_are_rebuilt_on_a_fourth_chunkserver() -> Result<()> {
         kubectl::run(&["-n", engine::NAMESPACE, "patch", object, "--type=json", "-p", patch])?;
         engine::wait_device("demo-default-3", true, REBUILT)?;
     }
-    // Longer than it takes to replace an operator that dies with the node: it has to see the loss.
-    let short = r#"{"spec":{"recovery":{"outAfter":"45s"}}}"#;
-    kubectl::run(&["-n", engine::NAMESPACE, "patch", object, "--type=merge", "-p", short])?;
-    // The change rolls the MDS pods: with one of them restarting, the node would take the quorum.
+    // A change of `outAfter` rolls the MDS pods: with one of them restarting, the node would take the quorum.
     let generation = kubectl::field(engine::NAMESPACE, object, "{.metadata.generation}")?;
     let observed = "{.status.observedGeneration}";
     kubectl::wait_field(engine::NAMESPACE, object, observed, &generation, REBUILT)?;

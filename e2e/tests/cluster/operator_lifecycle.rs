@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use curve_e2e::kubectl::{self, Namespace};
 use curve_e2e::{engine, wait, workload};
 use xtask::cluster::{Cluster, node};
@@ -17,6 +17,9 @@ const HOST_PATH: &str = "/var/lib/curve-e2e-small";
 const LOG_PATH: &str = "/var/lib/curve-e2e-small-log";
 /// Another name for the operator's own image.
 const OTHER_IMAGE: &str = "localhost/curve:e2e-other";
+/// Readiness, image and CPU request of each pod.
+const ROLL_FIELDS: &str = "{.items[*].status.conditions[?(@.type==\"Ready\")].status}|\
+    {.items[*].spec.containers[0].image}|{.items[*].spec.containers[0].resources.requests.cpu}";
 
 /// What a rolling update changes.
 struct Version {
@@ -168,11 +171,10 @@ fn roll(ns: &str) -> Result<()> {
     let mut killed = false;
     let deadline = std::time::Instant::now() + ROLLED;
     loop {
-        let ready = pods(ns, "{.items[*].status.conditions[?(@.type==\"Ready\")].status}")?;
+        let seen = pods(ns, ROLL_FIELDS)?;
+        let [ready, images, cpu] = seen.split('|').collect::<Vec<_>>()[..] else { bail!("{seen}") };
         let away = 4 - ready.split(' ').filter(|status| *status == "True").count();
         ensure!(away <= 1, "{away} chunkservers are away together: {ready}");
-        let images = pods(ns, "{.items[*].spec.containers[0].image}")?;
-        let cpu = pods(ns, "{.items[*].spec.containers[0].resources.requests.cpu}")?;
         let done = images.split(' ').filter(|image| *image == OTHER_IMAGE).count();
         if done == 4 && cpu == "25m 25m 25m 25m" && away == 0 {
             break;
@@ -185,7 +187,7 @@ fn roll(ns: &str) -> Result<()> {
             std::time::Instant::now() < deadline,
             "after {ROLLED:?} pods run {images} with {cpu}"
         );
-        std::thread::sleep(Duration::from_millis(500));
+        std::thread::sleep(Duration::from_secs(1));
     }
     wait_ready(ns, READY)?;
     let events = kubectl::run(&["-n", ns, "get", "events", "-o", "jsonpath={.items[*].reason}"])?;

@@ -3,13 +3,15 @@
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use curve_e2e::length::short_or_long;
 use curve_e2e::mount::Mount;
+use curve_e2e::node::Process;
 use curve_e2e::playground::{Directory, Playground, run};
 use curve_e2e::s3_proxy::S3Proxy;
 use curve_e2e::s3_server::{KEYS, S3Server, create_file_system};
@@ -48,8 +50,29 @@ const ROOM_MIB: u64 = 3 << 10;
 /// Those of stress-ng's class `filesystem` that use the directory which they are given.
 const STRESSORS: &str = "access chdir chmod chown copy-file dentry dir dirdeep dirmany fallocate fcntl \
     filename flock fpunch hdd iomix link locka lockf lockofd mknod open rename symlink sync-file touch utime xattr";
-/// Whose source in C comes with a crate that Curve needs.
+/// A crate that Curve depends on, and the directory of jemalloc's source in it.
 const C_PROJECT: (&str, &str) = ("tikv-jemalloc-sys", "jemalloc");
+/// Commits jemalloc's source (`$1`) in `$2`, clones it into the mount (`$3`), builds and runs it.
+const BUILD_JEMALLOC: &str = r#"
+    cp -r "$1" "$2"; cp "$1/../configure/configure" "$2"; cd "$2"
+    git init -q; git add -f .; git -c user.name=test -c user.email=test@localhost commit -qm all
+    git clone -q --no-local "$2" "$3"; cd "$3"; git fsck --full
+    sh configure --with-version=5.3.0-0-g0 --disable-cxx CFLAGS='-O0 -g0' >/dev/null
+    make -sj2 build_lib_shared
+    make -q build_lib_shared; git diff --exit-code
+    MALLOC_CONF=stats_print:true LD_PRELOAD="$3/lib/libjemalloc.so" /bin/true 2>&1"#;
+/// The same steps with a library of ten functions.
+const BUILD_SMALL: &str = r#"
+    mkdir "$2"; cd "$2"
+    for n in 0 1 2 3 4 5 6 7 8 9; do echo "int f$n(void) { return $n; }" >f$n.c; done
+    echo 'int puts(const char *), f9(void); int main(void) { f9() == 9 && puts("it runs"); }' >main.c
+    printf 'main: main.o libf.so\nlibf.so: $(patsubst %%.c,%%.o,$(wildcard f?.c))\n' >Makefile
+    printf '\t$(CC) -shared -o $@ $^\n' >>Makefile
+    git init -q; git add -f .; git -c user.name=test -c user.email=test@localhost commit -qm all
+    git clone -q --no-local "$2" "$3"; cd "$3"; git fsck --full
+    make -sj2 CFLAGS=-fPIC
+    make -q; git diff --exit-code
+    LD_LIBRARY_PATH=. ./main"#;
 const S3_ADDRESSES: [&str; 2] = ["127.0.0.1:19010", "127.0.0.1:19011"];
 /// One of so many requests to a bucket. Applications make tens of thousands, and each fault costs up to a second.
 const HARMED: u64 = 50;
@@ -177,7 +200,7 @@ fn stress(mount: &Path) -> Result<()> {
     let stressors: Vec<_> =
         STRESSORS.split_whitespace().map(|name| format!("--{name}=1")).collect();
     let path = format!("--temp-path={}", at.display());
-    let mut args = vec![&*path, "--verify", "--timeout=15"];
+    let mut args = vec![&*path, "--verify", short_or_long("--timeout=5", "--timeout=15")];
     args.extend(stressors.iter().map(String::as_str));
     run("stress-ng", &args)?;
     Ok(fs::remove_dir_all(at)?)
@@ -249,18 +272,12 @@ fn clone_and_build(directory: &Path, mount: &Path) -> Result<()> {
     let found = packages.find(|package| package["name"] == C_PROJECT.0);
     let found = found.and_then(|package| package["manifest_path"].as_str()).context(C_PROJECT.0)?;
     let source = Path::new(found).with_file_name(C_PROJECT.1);
-    let script = r#"
-        cp -r "$1" "$2"; cp "$1/../configure/configure" "$2"; cd "$2"
-        git init -q; git add -f .; git -c user.name=test -c user.email=test@localhost commit -qm all
-        git clone -q --no-local "$2" "$3"; cd "$3"; git fsck --full
-        sh configure --with-version=5.3.0-0-g0 --disable-cxx CFLAGS='-O0 -g0' >/dev/null
-        make -sj2 build_lib_shared
-        make -q build_lib_shared; git diff --exit-code
-        MALLOC_CONF=stats_print:true LD_PRELOAD="$3/lib/libjemalloc.so" /bin/true 2>&1"#;
+    let (script, output) =
+        short_or_long((BUILD_SMALL, "it runs"), (BUILD_JEMALLOC, "End jemalloc statistics"));
     let paths = [source, directory.join("origin"), mount.join("clone")];
     let [source, origin, clone] = paths.map(|path| path.display().to_string());
     let said = run("sh", &["-ec", script, "sh", &source, &origin, &clone])?;
-    ensure!(said.contains("End jemalloc statistics"), "what was built does not run: {said}");
+    ensure!(said.contains(output), "what was built does not run: {said}");
     Ok(())
 }
 
@@ -299,16 +316,6 @@ fn recover_a_database(directory: &Path, here: &Path, there: &Path) -> Result<()>
     );
     drop(server);
     Ok(())
-}
-
-/// Ends with the value.
-struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 /// Its programs refuse to be root.

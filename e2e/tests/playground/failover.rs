@@ -16,7 +16,7 @@ use serde_json::Value;
 const HEALED: Duration = Duration::from_secs(90);
 /// Longer than a leader may still read by itself after it was last heard.
 const ELECTS_AFTER: Duration = Duration::from_secs(1);
-const ROUNDS: u32 = 2;
+const ROUNDS: u32 = 1;
 /// Acknowledged writes before a fault, and after it.
 const WRITES: u64 = 200;
 

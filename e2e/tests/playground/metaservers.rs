@@ -95,7 +95,7 @@ fn each_file(at: &Path, work: fn(&Path, &str) -> Result<()>) -> Result<()> {
 }
 
 fn filler(name: &str) -> Vec<u8> {
-    name.bytes().cycle().take(XATTR_LEN).collect()
+    name.as_bytes().repeat(XATTR_LEN.div_ceil(name.len()))[..XATTR_LEN].to_vec()
 }
 
 fn write(path: &Path, name: &str) -> Result<()> {

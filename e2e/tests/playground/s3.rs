@@ -148,7 +148,8 @@ fn is_shared(playground: &Playground, dir: &Path, server: &S3Server, name: &str)
 
 /// Answers with what the files have to be. Each change is synced.
 fn write_files(dir: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
-    let (mut random, source) = (Random(SEED), fs::read(binary()?)?);
+    let (mut random, mut source) = (Random(SEED), fs::read(binary()?)?.repeat(2));
+    source.truncate(MEMORY_MAX as usize);
     let mut files = BTreeMap::new();
     let long = File::create(dir.join("long"))?;
     long.write_all_at(&source, 0)?;

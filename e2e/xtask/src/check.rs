@@ -1,16 +1,15 @@
 //! `check` looks and changes nothing; `fix` is what `check` would have asked for.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
-use crate::command::{self, Priority, last_line};
+use crate::command::{self, Priority};
 use crate::crates;
 use crate::deploy::{cargo, test_command};
 use crate::paths::Paths;
-use crate::progress::Step;
 
 /// How one part of a run ended.
 #[derive(Debug)]
@@ -25,18 +24,9 @@ pub struct Outcome {
 /// Runs `command` as the part `name`; its output goes to a log of that name.
 pub fn part(paths: &Paths, name: &str, command: &mut Command) -> Outcome {
     let started = Instant::now();
-    let result = with_progress(name, command, &log_path(paths, name));
+    let result = command::with_progress(name, command, &log_path(paths, name));
     let failure = result.err().map(|error| format!("{error:#}"));
     Outcome { name: name.to_string(), started, elapsed: started.elapsed(), failure }
-}
-
-/// Runs `command` and shows the last line of its log meanwhile.
-pub fn with_progress(title: &str, command: &mut Command, log: &Path) -> Result<()> {
-    let mut step = Step::new(title.to_string());
-    let result = command::logged(command, log, || step.say(last_line(log)));
-    step.say("");
-    step.finish(result.is_ok());
-    result
 }
 
 pub fn log_path(paths: &Paths, name: &str) -> PathBuf {

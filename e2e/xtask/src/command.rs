@@ -2,10 +2,12 @@
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+
+use crate::progress;
 
 /// Enough to hold the cause; the whole text lies in the log that the error names.
 const TAIL_LINES: usize = 25;
@@ -75,57 +77,36 @@ fn run(command: &mut Command) -> Result<Output> {
     command.stdin(Stdio::null()).output().with_context(|| format!("start {name}"))
 }
 
-/// A program whose output goes to a log. It is killed when dropped.
-struct Running {
-    name: String,
-    child: Child,
-    log: PathBuf,
-}
-
-impl Running {
-    fn start(command: &mut Command, log: &Path) -> Result<Self> {
-        let name = describe(command);
-        if let Some(parent) = log.parent() {
-            fs::create_dir_all(parent).with_context(|| format!("make {}", parent.display()))?;
-        }
-        let out = File::create(log).with_context(|| format!("create log {}", log.display()))?;
-        let err = out.try_clone().context("share the log between stdout and stderr")?;
-        let child = command
-            .stdin(Stdio::null())
-            .stdout(out)
-            .stderr(err)
-            .spawn()
-            .with_context(|| format!("start {name}"))?;
-        Ok(Self { name, child, log: log.to_owned() })
-    }
-
-    /// `watch` is called a few times a second.
-    fn wait(mut self, mut watch: impl FnMut()) -> Result<()> {
-        let Self { name, child, log } = &mut self;
-        loop {
-            if let Some(status) = child.try_wait().with_context(|| format!("wait for {name}"))? {
-                if status.success() {
-                    return Ok(());
-                }
-                let text = fs::read_to_string(&log).unwrap_or_default();
-                bail!("{name} failed ({status}), full log in {}:\n{}", log.display(), tail(&text));
-            }
-            watch();
-            std::thread::sleep(Duration::from_millis(100));
-        }
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        // Fails if it has ended.
-        let _ = self.child.kill();
-    }
-}
-
 /// Runs with everything it prints going to `log`; `watch` is called a few times a second.
-pub fn logged(command: &mut Command, log: &Path, watch: impl FnMut()) -> Result<()> {
-    Running::start(command, log)?.wait(watch)
+pub fn logged(command: &mut Command, log: &Path, mut watch: impl FnMut()) -> Result<()> {
+    let name = describe(command);
+    if let Some(parent) = log.parent() {
+        fs::create_dir_all(parent).with_context(|| format!("make {}", parent.display()))?;
+    }
+    let out = File::create(log).with_context(|| format!("create log {}", log.display()))?;
+    let err = out.try_clone().context("share the log between stdout and stderr")?;
+    command.stdin(Stdio::null()).stdout(out).stderr(err);
+    let mut child = command.spawn().with_context(|| format!("start {name}"))?;
+    loop {
+        if let Some(status) = child.try_wait().with_context(|| format!("wait for {name}"))? {
+            if status.success() {
+                return Ok(());
+            }
+            let text = fs::read_to_string(log).unwrap_or_default();
+            bail!("{name} failed ({status}), full log in {}:\n{}", log.display(), tail(&text));
+        }
+        watch();
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+/// Runs `command` as a step of its own, which shows the last line of `log`.
+pub fn with_progress(title: &str, command: &mut Command, log: &Path) -> Result<()> {
+    progress::step(title, |step| {
+        let result = logged(command, log, || step.say(last_line(log)));
+        step.say("");
+        result
+    })
 }
 
 pub fn tail(text: &str) -> String {

@@ -7,9 +7,8 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use crate::command::{self, last_line};
+use crate::command;
 use crate::paths::Paths;
-use crate::progress::Step;
 
 pub const MINIO: Package = Package { name: "minio-server", version: "2025.01.20.14.49.07" };
 
@@ -25,7 +24,7 @@ impl Package {
         let Package { name: package, version } = self;
         let root = paths.cache.join(format!("{package}-{version}"));
         if !root.is_dir() {
-            let mut step = Step::new(format!("installing {package}, once"));
+            let title = format!("installing {package}, once");
             let log = paths.cache.join(format!("log/{package}-install.log"));
             // Renamed when it is whole. An earlier installation may have been killed.
             let part = paths.cache.join(format!("{package}-{version}.part"));
@@ -36,11 +35,8 @@ impl Package {
                 .arg("--prefix")
                 .arg(&part)
                 .arg(format!("{package}={version}"));
-            let result = command::logged(&mut install, &log, || {
-                step.say(last_line(&log));
-            });
-            step.finish(result.is_ok());
-            result.with_context(|| format!("install {package}: is micromamba installed?"))?;
+            command::with_progress(&title, &mut install, &log)
+                .with_context(|| format!("install {package}: is micromamba installed?"))?;
             fs::rename(&part, &root).with_context(|| format!("move to {}", root.display()))?;
         }
         Ok(root.join("bin"))

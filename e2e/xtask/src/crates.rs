@@ -4,10 +4,9 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 
-use crate::command::{self, last_line};
+use crate::command;
 use crate::deploy::cargo;
 use crate::paths::Paths;
-use crate::progress::Step;
 
 pub const CARGO_DENY: Crate = Crate { name: "cargo-deny", version: "0.20.2" };
 pub const FSX: Crate = Crate { name: "fsx", version: "0.3.2" };
@@ -28,7 +27,7 @@ impl Crate {
         let root = paths.cache.join(format!("{name}-{version}"));
         let program = root.join("bin").join(name);
         if !program.is_file() {
-            let mut step = Step::new(format!("building {name}, once"));
+            let title = format!("building {name}, once");
             let log = paths.cache.join(format!("log/{name}-install.log"));
             // Its dependencies must not be rebuilt into the checkout's target directory.
             let target = paths.cache.join(format!("{name}-target"));
@@ -39,11 +38,8 @@ impl Crate {
                 .arg(format!("{name}@{version}"))
                 .env("CARGO_PROFILE_DEV_DEBUG", "false")
                 .env("CARGO_TARGET_DIR", &target);
-            let result = command::logged(&mut install, &log, || {
-                step.say(last_line(&log));
-            });
-            step.finish(result.is_ok());
-            result.with_context(|| format!("install {name}"))?;
+            command::with_progress(&title, &mut install, &log)
+                .with_context(|| format!("install {name}"))?;
             let _ = std::fs::remove_dir_all(target);
         }
         Ok(program)

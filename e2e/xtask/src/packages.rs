@@ -5,7 +5,7 @@ use std::process::Command;
 use anyhow::{Result, bail};
 
 use crate::command;
-use crate::progress::Step;
+use crate::progress::{Step, step};
 
 /// What the local cluster's nodes, the image builds and the tests run. One line per reason.
 const PACKAGES: &[&str] = &[
@@ -58,10 +58,7 @@ fn missing(wanted: &[&'static str]) -> Vec<&'static str> {
 
 /// As a step of its own, for tests and benchmarks.
 pub fn install() -> Result<()> {
-    let mut step = Step::new("Debian packages".into());
-    let installed = ensure_all(&[PACKAGES, APPLICATIONS, FIXTURES].concat(), &mut step);
-    step.finish(installed.is_ok());
-    installed
+    step("Debian packages", |step| ensure_all(&[PACKAGES, APPLICATIONS, FIXTURES].concat(), step))
 }
 
 pub fn ensure(step: &mut Step) -> Result<()> {

@@ -5,6 +5,8 @@
 use std::io::{IsTerminal, Write, stdout};
 use std::time::{Duration, Instant};
 
+use anyhow::Result;
+
 /// A log that gets a line this often shows life without drowning what matters.
 const LOG_INTERVAL: Duration = Duration::from_secs(20);
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
@@ -23,21 +25,22 @@ impl Progress {
     }
 
     /// Runs one stage; what it returns beside its value is shown when it ends.
-    pub fn stage<T>(
-        &mut self,
-        name: &str,
-        work: impl FnOnce(&mut Step) -> anyhow::Result<T>,
-    ) -> anyhow::Result<T> {
+    pub fn stage<T>(&mut self, name: &str, work: impl FnOnce(&mut Step) -> Result<T>) -> Result<T> {
         self.done += 1;
-        let mut step = Step::new(format!("[{}/{}] {name}", self.done, self.total));
-        let result = work(&mut step);
-        step.finish(result.is_ok());
-        result
+        step(&format!("[{}/{}] {name}", self.done, self.total), work)
     }
 
     pub fn elapsed(&self) -> Duration {
         self.started.elapsed()
     }
+}
+
+/// Shows `title` and the elapsed time while `work` runs, and then how it ended.
+pub fn step<T>(title: &str, work: impl FnOnce(&mut Step) -> Result<T>) -> Result<T> {
+    let mut step = Step::new(title.into());
+    let result = work(&mut step);
+    step.finish(result.is_ok());
+    result
 }
 
 /// One line of progress that is redrawn while something long runs.
@@ -52,7 +55,7 @@ pub struct Step {
 }
 
 impl Step {
-    pub fn new(title: String) -> Step {
+    fn new(title: String) -> Step {
         let mut step = Step {
             title,
             started: Instant::now(),
@@ -117,7 +120,7 @@ impl Step {
         self.shown = Some(Instant::now());
     }
 
-    pub fn finish(&mut self, ok: bool) {
+    fn finish(&mut self, ok: bool) {
         let elapsed = human(self.started.elapsed());
         let word = if ok { "done" } else { "failed" };
         let note = if self.note.is_empty() { String::new() } else { format!(": {}", self.note) };

@@ -22,14 +22,16 @@ use self::report::Report;
 use self::suites::Suite;
 use crate::check::{self, Outcome};
 use crate::cluster::record::ClusterLock;
-use crate::command::Priority;
+use crate::command::{self, Priority};
 use crate::paths::Paths;
-use crate::progress::{Progress, Step};
+use crate::progress::{Progress, step};
 use crate::tools::Tools;
 use crate::{crates, deploy, fuzz, packages, release};
 
 /// Names the directory of up-to-date programs, so that a test need not ask cargo.
 pub const PROGRAMS_ENV: &str = "CURVE_PROGRAMS";
+/// Set with `--long`: tests then run their long form.
+pub const LONG_ENV: &str = "CURVE_LONG";
 /// Enough seeds to inject every kind of fault.
 const SIM_SEEDS: u64 = 30;
 const SIM_SEEDS_LONG: u64 = 1000;
@@ -103,7 +105,7 @@ impl<'a> Run<'a> {
     fn selected(&self) -> Result<()> {
         match self.selection.part {
             Part::All { cluster } if self.selection.long => self.all_in_sequence(cluster),
-            Part::All { cluster } => self.all_in_lanes(cluster),
+            Part::All { cluster } => self.all_with_idle_work(cluster),
             Part::Unit => self.unit(&self.build_unit_tests(Priority::Normal)?),
             Part::Playground => self.suite(&suites::PLAYGROUND, &self.build_programs()?).map(drop),
             Part::CsiSanity => self.suite(&suites::CSI_SANITY, &self.build_programs()?).map(drop),
@@ -119,7 +121,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    fn all_in_lanes(&self, with_cluster: bool) -> Result<()> {
+    fn all_with_idle_work(&self, with_cluster: bool) -> Result<()> {
         let _lock = with_cluster.then(ClusterLock::take).transpose()?;
         let (cluster, e2e) = thread::scope(|scope| {
             let starting = with_cluster.then(|| scope.spawn(|| self.start_cluster()));
@@ -173,11 +175,12 @@ impl<'a> Run<'a> {
             let mut cargo = deploy::build_command(self.paths, false);
             cargo.args(suites::E2E_TARGETS);
             let log = check::log_path(self.paths, "build programs");
-            check::with_progress("build programs", &mut cargo, &log)?;
+            command::with_progress("build programs", &mut cargo, &log)?;
             self.list_binaries("e2e", suites::E2E_TARGETS, Priority::Normal)
         })
     }
 
+    /// This builds the simulator too, because it has a test.
     fn build_unit_tests(&self, priority: Priority) -> Result<Binaries> {
         self.report.stage("build unit tests", || self.list_binaries("unit", &[], priority))
     }
@@ -212,13 +215,6 @@ fn join<T>(lane: ScopedJoinHandle<'_, Result<T>>) -> Result<T> {
     lane.join().map_err(|_| anyhow!("a lane of the test run panicked"))?
 }
 
-fn step<T>(title: &str, work: impl FnOnce(&mut Step) -> Result<T>) -> Result<T> {
-    let mut step = Step::new(title.into());
-    let result = work(&mut step);
-    step.finish(result.is_ok());
-    result
-}
-
 /// Runs one module of the playground tests with its output on the terminal.
 fn watch(paths: &Paths, module: &str, env: &[(&str, String)]) -> Result<()> {
     packages::install()?;
@@ -244,7 +240,7 @@ pub fn failover(paths: &Paths, rounds: u32) -> Result<()> {
 pub fn simulate(paths: &Paths, first: u64, seeds: u64, optimized: bool) -> Result<Outcome> {
     let programs = Progress::new(1).stage("the simulator", |step| match optimized {
         true => deploy::build_optimized(paths, deploy::SIMULATOR, step),
-        false => deploy::build(paths, false, step),
+        false => deploy::build_simulator(paths, step),
     })?;
     let mut run = Command::new(programs.join(deploy::SIMULATOR));
     run.args(["--first", &first.to_string(), "--seeds", &seeds.to_string()]);

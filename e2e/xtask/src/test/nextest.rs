@@ -8,8 +8,8 @@ use anyhow::{Context, Result};
 
 use super::report::Totals;
 use super::suites::Suite;
-use super::{PROGRAMS_ENV, Run};
-use crate::command::Priority;
+use super::{LONG_ENV, PROGRAMS_ENV, Run};
+use crate::command::{self, Priority};
 use crate::{check, deploy};
 
 /// Of the output of one failed test.
@@ -37,12 +37,12 @@ impl Run<'_> {
         let log = check::log_path(self.paths, &title);
         let mut build = deploy::test_command(self.paths);
         build.arg("--no-run").args(targets);
-        check::with_progress(&title, &mut priority.apply(build), &log)?;
+        command::with_progress(&title, &mut priority.apply(build), &log)?;
         let mut list = self.nextest("list");
         list.arg("--workspace").args(targets);
         list.args(["--list-type", "binaries-only", "--message-format", "json"]);
         let file = log.with_extension("json");
-        fs::write(&file, crate::command::output(&mut list)?)
+        fs::write(&file, command::output(&mut list)?)
             .with_context(|| format!("write {}", file.display()))?;
         Ok(Binaries(file))
     }
@@ -54,7 +54,7 @@ impl Run<'_> {
             run.args(["--test-threads", &threads.to_string()]);
         }
         if self.selection.long {
-            run.args(["--profile", "long", "--run-ignored", "all"]);
+            run.args(["--profile", "long", "--run-ignored", "all"]).env(LONG_ENV, "1");
             let unset = suite.long_env.iter().filter(|(name, _)| std::env::var_os(name).is_none());
             run.envs(unset.copied());
         }

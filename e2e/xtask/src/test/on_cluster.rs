@@ -4,12 +4,12 @@ use std::fs;
 
 use anyhow::{Context, Result};
 
+use super::Run;
 use super::nextest::Binaries;
 use super::suites::{self, Suite};
-use super::{Run, step};
 use crate::cluster::Cluster;
 use crate::cluster::record::LOCK_HELD_ENV;
-use crate::progress::Progress;
+use crate::progress::{Progress, step};
 use crate::{command, up};
 
 const NODES: u8 = 3;
