@@ -15,7 +15,7 @@ use curve_e2e::s3_server::{KEYS, S3Server, create_file_system, env};
 use curve_e2e::wait;
 use curve_types::Ino;
 use curve_wire::file::RESERVED_FOR;
-use curve_wire::proto::{ForgetBlocks, ReserveBlocks, file_change};
+use curve_wire::proto::{ForgetBlocks, ReserveBlocks, mutation};
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use nix::libc::EIO;
 use nix::mount::{MsFlags, mount, umount};
@@ -240,9 +240,9 @@ fn only_what_is_left_over_is_deleted(
     let (mds, files, reserved) = runtime.block_on(async {
         let mds = playground.mds()?;
         let files = attach(&mds, NAME, "forgetful").await?;
-        let forget = file_change::Kind::ForgetBlocks(ForgetBlocks { blocks: vec![block] });
+        let forget = mutation::Kind::ForgetBlocks(ForgetBlocks { blocks: vec![block] });
         files.change(Ino::ROOT.partition(), forget).await?;
-        let reserve = file_change::Kind::ReserveBlocks(ReserveBlocks {});
+        let reserve = mutation::Kind::ReserveBlocks(ReserveBlocks {});
         let answer = files.change(Ino::ROOT.partition(), reserve).await?;
         ensure!(answer.errno == 0, "{answer:?}");
         anyhow::Ok((mds, files, left.with_file_name(answer.first_block.to_string())))

@@ -15,7 +15,7 @@ use curve_e2e::wait;
 use curve_types::Ino;
 use curve_wire::file::TOGETHER_MAX;
 use curve_wire::pki::Role;
-use curve_wire::proto::{MakeFile, file_change::Kind};
+use curve_wire::proto::{MakeFile, mutation::Kind};
 use futures::{StreamExt, TryStreamExt, stream};
 use nix::libc::S_IFREG;
 use nix::unistd::Pid;

@@ -12,7 +12,7 @@ use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::sharing::{self, lock};
 use curve_e2e::{posix, wait};
 use curve_types::Ino;
-use curve_wire::proto::file_question::Kind;
+use curve_wire::proto::query::Kind;
 use nix::fcntl::FlockArg;
 use nix::libc;
 use nix::sys::signal::{Signal, kill};

@@ -17,7 +17,7 @@ use curve_e2e::wait;
 use curve_types::Ino;
 use curve_wire::file::FRAGMENTED;
 use curve_wire::proto::{
-    FileChange, IntentRecords, ReadFile, RenameFile, Slice, file_change::Kind, file_question,
+    IntentRecords, Mutation, ReadFile, RenameFile, Slice, mutation::Kind, query,
 };
 use nix::fcntl::{OFlag, open, renameat};
 use nix::sys::signal::{Signal, kill};
@@ -36,7 +36,7 @@ fn ino(path: &Path) -> Result<Ino> {
 
 async fn slices(files: &Files, path: &Path) -> Result<Vec<Slice>> {
     let ino = ino(path)?;
-    let read = file_question::Kind::Read(ReadFile { ino: ino.0, at: 0, len: u64::MAX });
+    let read = query::Kind::Read(ReadFile { ino: ino.0, at: 0, len: u64::MAX });
     Ok(files.ask(ino.partition(), read).await?.slices)
 }
 
@@ -79,7 +79,7 @@ fn several_partitions_are_one_file_system() -> Result<()> {
     moves_make_no_cycle(&playground, [&one, &other])?;
     for partition in 0..PARTITIONS {
         wait::until("metaservers to finish what a mount has left", SETTLED, || {
-            match runtime.block_on(files.ask(partition, file_question::Kind::Unfinished(0))) {
+            match runtime.block_on(files.ask(partition, query::Kind::Unfinished(0))) {
                 Ok(facts) if facts.intents.is_empty() => Ok(()),
                 other => Err(format!("{other:?}")),
             }
@@ -108,13 +108,13 @@ async fn die_renaming(files: &Files, directories: &[PathBuf], steps: u32) -> Res
     let (name, new_name) = ("file".into(), "file".into());
     let asked =
         RenameFile { parent: from.0, name, new_parent: to.0, new_name, ..RenameFile::default() };
-    let change = FileChange::from(Kind::Rename(asked));
+    let change = Mutation::from(Kind::Rename(asked));
     let begun = files.change(from.partition(), change.clone()).await?;
     let (intent, mut records) = (begun.intent, begun.needs);
     for step in 2..=steps {
         let (at, change) = match step {
             2 => (to, Kind::Hold(IntentRecords { intent, records }).into()),
-            3 => (from, FileChange { intent, borrowed: records, ..change.clone() }),
+            3 => (from, Mutation { intent, borrowed: records, ..change.clone() }),
             _ => (to, Kind::Release(IntentRecords { intent, records }).into()),
         };
         let answer = files.change(at.partition(), change).await?;

@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use curve_types::Ino;
 use curve_wire::file::{TOGETHER_MAX, now_ns};
-use curve_wire::proto::{FileAttributes, NoteAccess, file_change};
+use curve_wire::proto::{FileAttributes, NoteAccess, mutation};
 use futures::{StreamExt, stream};
 
 use crate::FileSystem;
@@ -73,7 +73,7 @@ impl FileSystem {
         let tell = |ino| async move {
             let Some(note) = self.shared.accessed.untold().get(&ino).copied() else { return };
             // It may be gone, or somebody has set the time.
-            let _ = self.change(Ino(ino), file_change::Kind::NoteAccess(note)).await;
+            let _ = self.change(Ino(ino), mutation::Kind::NoteAccess(note)).await;
             self.shared.accessed.told(note);
         };
         stream::iter(untold).for_each_concurrent(TOGETHER_MAX, tell).await;

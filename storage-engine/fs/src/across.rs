@@ -8,7 +8,7 @@ use curve_client::Files;
 use curve_types::Ino;
 use curve_wire::file::{BORROWED_MAX, now_ns};
 use curve_wire::proto::{
-    FileAnswer, FileChange, FileRecord, IntentRecords, file_change::Kind, file_question,
+    FileRecord, IntentRecords, Mutation, MutationReply, mutation::Kind, query,
 };
 use futures::TryFutureExt;
 use futures::future::join_all;
@@ -70,7 +70,7 @@ fn by_partition(records: Vec<FileRecord>) -> BTreeMap<u16, Vec<FileRecord>> {
     all
 }
 
-async fn step(files: &Files, partition: u16, kind: Kind) -> Result<FileAnswer, FsError> {
+async fn step(files: &Files, partition: u16, kind: Kind) -> Result<MutationReply, FsError> {
     let answer = files.change(partition, kind).await?;
     refused(answer.errno, answer)
 }
@@ -116,7 +116,7 @@ async fn settle(files: &Files, intent: u64) -> Result<Vec<FileRecord>, FsError> 
 
 /// Settles the intents that a partition has known for so many seconds. Mounts that are alive begin theirs anew.
 pub async fn settle_all(files: &Files, partition: u16, age_s: u32) -> Result<(), FsError> {
-    for intent in files.ask(partition, file_question::Kind::Unfinished(age_s)).await?.intents {
+    for intent in files.ask(partition, query::Kind::Unfinished(age_s)).await?.intents {
         release(files, intent, [partition].into(), settle(files, intent).await?).await?;
         step(files, Ino(intent).partition(), Kind::ForgetIntent(intent)).await?;
     }
@@ -129,11 +129,11 @@ impl FileSystem {
     pub(crate) async fn change_across(
         &self,
         ino: Ino,
-        change: FileChange,
-        mut answer: FileAnswer,
-    ) -> Result<(u16, FileAnswer), FsError> {
+        change: Mutation,
+        mut answer: MutationReply,
+    ) -> Result<(u16, MutationReply), FsError> {
         let (intent, mut holders, mut from) = (answer.intent, BTreeSet::new(), ino.partition());
-        let mut change = FileChange { intent, ..change };
+        let mut change = Mutation { intent, ..change };
         // Without a lease, so that what this mount knows of held inodes is forgotten.
         let holding = Self::of(self.shared.clone());
         'borrowing: while answer.intent != 0 {

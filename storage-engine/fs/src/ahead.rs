@@ -12,8 +12,7 @@ use curve_client::{BlockError, Files};
 use curve_types::Ino;
 use curve_wire::file::TOGETHER_MAX;
 use curve_wire::proto::{
-    Done, FileAnswer, FileAttributes, FileChange, MakeFile, RemoveFile, RenameFile,
-    file_change::Kind,
+    Done, FileAttributes, MakeFile, Mutation, MutationReply, RemoveFile, RenameFile, mutation::Kind,
 };
 use futures::future::try_join_all;
 use prost::Message;
@@ -52,7 +51,7 @@ pub struct Ahead {
 
 #[derive(Default)]
 struct Queue {
-    unknown: VecDeque<(FileChange, Spooled)>,
+    unknown: VecDeque<(Mutation, Spooled)>,
     /// Number of the last change, and of the last that the cluster knows.
     last: u64,
     known: u64,
@@ -64,12 +63,12 @@ struct Queue {
 }
 
 /// Whether an earlier process can have made the change ahead.
-pub fn may_be_ahead(change: &FileChange) -> bool {
+pub fn may_be_ahead(change: &Mutation) -> bool {
     parent(change).is_some() && change.done.is_some()
 }
 
 /// The directory in which a change was made that can be made ahead.
-fn parent(change: &FileChange) -> Option<u64> {
+fn parent(change: &Mutation) -> Option<u64> {
     match &change.kind {
         Some(Kind::Make(done)) => Some(done.parent),
         Some(Kind::Rename(done)) => Some(done.parent),
@@ -79,7 +78,7 @@ fn parent(change: &FileChange) -> Option<u64> {
 }
 
 /// The directory and the inode that a change is about which was made ahead.
-pub fn about(change: &FileChange) -> [Ino; 2] {
+pub fn about(change: &Mutation) -> [Ino; 2] {
     let parent = parent(change).expect("nothing else is done ahead");
     [parent, change.done.unwrap_or_default().ino].map(Ino)
 }
@@ -126,7 +125,7 @@ impl Ahead {
     }
 
     /// What the cluster is told next. None if it knows everything.
-    async fn next(&self) -> Option<Vec<(FileChange, Spooled)>> {
+    async fn next(&self) -> Option<Vec<(Mutation, Spooled)>> {
         let may_go = || {
             let queue = self.queue();
             queue.awaited > queue.known || !(1..TOGETHER_MAX).contains(&queue.unknown.len())
@@ -149,13 +148,13 @@ impl Ahead {
 }
 
 /// Has one partition do what a mount has done already, as soon as it answers.
-pub async fn tell(files: &Files, changes: &[FileChange], lease: u64) -> Vec<FileAnswer> {
+pub async fn tell(files: &Files, changes: &[Mutation], lease: u64) -> Vec<MutationReply> {
     let mut told = Vec::with_capacity(changes.len());
     while let Err(error) = tell_rest(files, changes, lease, &mut told).await {
         let is_away = matches!(error, FsError::Block(BlockError::Unavailable { .. }));
         if !is_away || files.is_ended() {
             tracing::warn!(%error, "metadata write-back failed");
-            let lost = FileAnswer { errno: libc::EIO as u32, ..FileAnswer::default() };
+            let lost = MutationReply { errno: libc::EIO as u32, ..MutationReply::default() };
             told.resize(changes.len(), lost);
             break;
         }
@@ -167,9 +166,9 @@ pub async fn tell(files: &Files, changes: &[FileChange], lease: u64) -> Vec<File
 /// Those that are not in `told` yet.
 async fn tell_rest(
     files: &Files,
-    changes: &[FileChange],
+    changes: &[Mutation],
     lease: u64,
-    told: &mut Vec<FileAnswer>,
+    told: &mut Vec<MutationReply>,
 ) -> Result<(), FsError> {
     let partition = changes.first().map_or(0, |change| about(change)[0].partition());
     let mut waiter = Waiter::default();
@@ -276,7 +275,7 @@ impl FileSystem {
         self.check_may_buffer()?;
         let number = queue.last + 1;
         let done = Some(Done { number, ..done });
-        let change = FileChange { asked: self.asked, done, ..kind.into() };
+        let change = Mutation { asked: self.asked, done, ..kind.into() };
         let about = about(&change);
         let entry = Entry { at: number, ..Entry::note(spool::Kind::Ahead, about[1], self.asked) };
         let spooled = self.shared.spool.put(entry, &change.encode_to_vec())?;

@@ -17,8 +17,7 @@ use bytes::Bytes;
 use curve_types::Ino;
 use curve_wire::file::{ENTRIES_MAX, LEASE};
 use curve_wire::proto::{
-    Dropped, FileAttributes, FileFacts, FileName, ReadFile, RenewLease, Slice, file_change,
-    file_question,
+    Dropped, FileAttributes, FileName, QueryReply, ReadFile, RenewLease, Slice, mutation, query,
 };
 use nix::time::{ClockId, clock_gettime};
 use tokio::sync::Notify;
@@ -231,13 +230,13 @@ impl Cache {
     }
 
     /// Where the bytes of a range are, if that is known.
-    pub fn slices(&self, ino: Ino, from: u64, to: u64) -> Option<FileFacts> {
+    pub fn slices(&self, ino: Ino, from: u64, to: u64) -> Option<QueryReply> {
         let mut state = self.state();
         let known = state.known(ino)?;
         let Slices::All(all) = &known.slices else { return None };
         let first = all.partition_point(|slice| slice.at + u64::from(slice.len) <= from);
         let slices = all[first..].iter().take_while(|slice| slice.at < to).copied().collect();
-        Some(FileFacts { attributes: Some(known.attributes?), slices, ..FileFacts::default() })
+        Some(QueryReply { attributes: Some(known.attributes?), slices, ..QueryReply::default() })
     }
 
     /// Whether all slices of a file of at most so many bytes may be worth to be asked for.
@@ -262,8 +261,8 @@ impl Cache {
     }
 
     /// Remembers the answer to a question.
-    pub fn learn(&self, lease: u64, asked: &file_question::Kind, facts: &FileFacts) {
-        use file_question::Kind;
+    pub fn learn(&self, lease: u64, asked: &query::Kind, facts: &QueryReply) {
+        use query::Kind;
         let mut state = self.state();
         if !facts.is_leased || lease != state.lease {
             return;
@@ -316,8 +315,8 @@ impl Cache {
     }
 
     /// To be held while a change is under way.
-    pub fn change(self: &Arc<Self>, ino: Ino, kind: &file_change::Kind) -> Changing {
-        use file_change::Kind;
+    pub fn change(self: &Arc<Self>, ino: Ino, kind: &mutation::Kind) -> Changing {
+        use mutation::Kind;
         let mut state = self.state();
         let (mut inos, mut names, mut gives_back) = (vec![ino], Vec::new(), false);
         match kind {
@@ -398,7 +397,7 @@ impl Cache {
     }
 
     /// Answers with directories that other mounts want.
-    fn renewed(&self, asked: &RenewLease, asked_at: Duration, facts: FileFacts) -> Vec<Ino> {
+    fn renewed(&self, asked: &RenewLease, asked_at: Duration, facts: QueryReply) -> Vec<Ino> {
         let (mut state, mut wanted) = (self.state(), Vec::new());
         if asked.number != state.lease {
             return wanted;
@@ -431,7 +430,7 @@ impl Cache {
 
 #[cfg(test)]
 mod tests {
-    use curve_wire::proto::FileAnswer;
+    use curve_wire::proto::MutationReply;
 
     use super::*;
 
@@ -448,7 +447,7 @@ mod tests {
 
     fn renew(cache: &Cache, dropped: &[Dropped]) {
         let facts =
-            FileFacts { is_leased: true, dropped: dropped.to_vec(), ..FileFacts::default() };
+            QueryReply { is_leased: true, dropped: dropped.to_vec(), ..QueryReply::default() };
         cache.renewed(&cache.renewal(), now(), facts);
     }
 
@@ -460,9 +459,9 @@ mod tests {
     fn learn(cache: &Cache, index: u64, size: u64) {
         let attributes = Some(attributes(size));
         let facts =
-            FileFacts { ino: FILE.0, attributes, index, is_leased: true, ..FileFacts::default() };
+            QueryReply { ino: FILE.0, attributes, index, is_leased: true, ..QueryReply::default() };
         let asked = FileName { ino: DIRECTORY.0, name: "name".into() };
-        cache.learn(cache.lease(), &file_question::Kind::LookUp(asked), &facts);
+        cache.learn(cache.lease(), &query::Kind::LookUp(asked), &facts);
     }
 
     fn size(cache: &Cache) -> Option<u64> {
@@ -481,7 +480,7 @@ mod tests {
         learn(&cache, 12, 2);
         assert_eq!(size(&cache), Some(2));
         // Its metaserver has forgotten the lease.
-        cache.renewed(&cache.renewal(), now(), FileFacts::default());
+        cache.renewed(&cache.renewal(), now(), QueryReply::default());
         assert_eq!((size(&cache), cache.lease()), (None, 0));
         assert!(cache.renewal().is_new);
     }
@@ -495,9 +494,9 @@ mod tests {
         assert!(!lends(1), "nobody knows");
         learn(&cache, 10, 1);
         assert!(lends(1) && !lends(2));
-        let changing = cache.change(FILE, &file_change::Kind::Write(Default::default()));
+        let changing = cache.change(FILE, &mutation::Kind::Write(Default::default()));
         assert!(!lends(1));
-        changing.done(cache.lease(), &FileAnswer { errno: 1, ..FileAnswer::default() });
+        changing.done(cache.lease(), &MutationReply { errno: 1, ..MutationReply::default() });
         assert!(lends(1));
         renew(&cache, &[Dropped { number: 1, ino: FILE.0, index: 12, is_wanted: false }]);
         assert!(!lends(1));
@@ -510,13 +509,13 @@ mod tests {
         let name = Bytes::from_static(b"name");
         let unlink = |name| {
             let asked = curve_wire::proto::RemoveFile { parent: DIRECTORY.0, name };
-            cache.change(DIRECTORY, &file_change::Kind::Unlink(asked))
+            cache.change(DIRECTORY, &mutation::Kind::Unlink(asked))
         };
         let changing = unlink(name.clone());
         assert_eq!((size(&cache), cache.look_up(DIRECTORY, &name)), (None, None));
         let answer = |index| {
             let changed = vec![attributes(3)];
-            FileAnswer { changed, index, is_leased: true, ..FileAnswer::default() }
+            MutationReply { changed, index, is_leased: true, ..MutationReply::default() }
         };
         changing.done(cache.lease(), &answer(11));
         assert_eq!((size(&cache), cache.look_up(DIRECTORY, &name)), (Some(3), Some(None)));
@@ -529,22 +528,22 @@ mod tests {
         // It may be the file that has the other name.
         let changing = unlink("other".into());
         assert_eq!(size(&cache), None);
-        changing.done(cache.lease(), &FileAnswer { errno: 2, ..FileAnswer::default() });
+        changing.done(cache.lease(), &MutationReply { errno: 2, ..MutationReply::default() });
         assert_eq!(size(&cache), Some(3));
     }
 
     #[test]
     fn a_change_that_was_given_up_may_come_until_a_later_one_has() {
         let cache = cache();
-        let write = || cache.change(FILE, &file_change::Kind::Write(Default::default()));
+        let write = || cache.change(FILE, &mutation::Kind::Write(Default::default()));
         let (beside, given_up) = (write(), write());
         drop(given_up);
         renew(&cache, &[]);
         let later = write();
-        beside.done(0, &FileAnswer::default());
-        later.done(0, &FileAnswer::default());
+        beside.done(0, &MutationReply::default());
+        later.done(0, &MutationReply::default());
         assert_eq!(cache.lease(), 0, "it was begun beside an older one");
-        write().done(0, &FileAnswer::default());
+        write().done(0, &MutationReply::default());
         assert_ne!(cache.lease(), 0);
     }
 }

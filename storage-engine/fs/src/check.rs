@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use curve_types::Ino;
 use curve_wire::proto::{
-    DirectoryEntry, FileAttributes, FileName, ListDirectory, RepairInode, UnnamedFile, file_change,
-    file_question,
+    DirectoryEntry, FileAttributes, FileName, ListDirectory, RepairInode, UnnamedFile, mutation,
+    query,
 };
 use futures::{StreamExt, TryStreamExt, stream};
 
@@ -123,7 +123,7 @@ impl What {
 /// Something that is wrong, and what mends it.
 pub struct Fault {
     what: What,
-    repair: file_change::Kind,
+    repair: mutation::Kind,
 }
 
 impl fmt::Display for Fault {
@@ -162,7 +162,7 @@ fn faults(found: &Found) -> Vec<Fault> {
     }
     // What gets a name in a directory changes that, which may have a fault itself.
     faults.sort_by_key(
-        |fault| matches!(&fault.repair, file_change::Kind::RepairInode(asked) if asked.names == 0),
+        |fault| matches!(&fault.repair, mutation::Kind::RepairInode(asked) if asked.names == 0),
     );
     for (directory, entry) in &found.entries {
         let (directory, name, ino) = (*directory, entry.name.clone(), Ino(entry.ino));
@@ -177,7 +177,7 @@ fn faults(found: &Found) -> Vec<Fault> {
             }
             Some(_) => continue,
         };
-        faults.push(Fault { what, repair: file_change::Kind::RepairEntry(asked) });
+        faults.push(Fault { what, repair: mutation::Kind::RepairEntry(asked) });
     }
     faults
 }
@@ -192,7 +192,7 @@ fn inode_faults(found: &Found, inode: &FileAttributes, counts: Counts, faults: &
     let asked = RepairInode { ino, changed_ns, names, entries, directories, parent };
     let (ino, is_directory) = (Ino(ino), is_directory(inode.mode));
     let mut push = |is_wrong: bool, what| {
-        let repair = file_change::Kind::RepairInode(asked);
+        let repair = mutation::Kind::RepairInode(asked);
         faults.extend(is_wrong.then_some(Fault { what, repair }));
     };
     push((names == 0) != is_noted, What::Names { ino, names, is_noted });
@@ -256,7 +256,7 @@ impl FileSystem {
             let of_partition = Ino::new(partition, 0);
             let mut from = 0;
             loop {
-                let some = self.ask(of_partition, file_question::Kind::Inodes(from)).await?.inodes;
+                let some = self.ask(of_partition, query::Kind::Inodes(from)).await?.inodes;
                 let Some(last) = some.last() else { break };
                 from = last.ino + 1;
                 found.inodes.extend(some.into_iter().map(|inode| (Ino(inode.ino), inode)));
@@ -279,7 +279,7 @@ impl FileSystem {
         for partition in 0..self.shared.partitions.count() {
             let mut from = 0;
             loop {
-                let asked = file_question::Kind::Unnamed(from);
+                let asked = query::Kind::Unnamed(from);
                 let some = self.ask(Ino::new(partition, 0), asked).await?.unnamed;
                 let Some(last) = some.last() else { break };
                 from = Ino(last.ino).number() + 1;
@@ -294,7 +294,7 @@ impl FileSystem {
         let (ino, mut cookie) = (directory.0, 0);
         loop {
             let asked = ListDirectory { ino, cookie, count_max: u32::MAX, with_attributes: false };
-            let facts = match self.ask(directory, file_question::Kind::List(asked)).await {
+            let facts = match self.ask(directory, query::Kind::List(asked)).await {
                 // It was removed meanwhile.
                 Err(FsError::Refused(libc::ESTALE)) => return Ok(found),
                 facts => facts?,
@@ -375,12 +375,12 @@ mod tests {
             faults.map(|fault| fault.repair).collect::<Vec<_>>()
         };
         let entry = |ino, name: &'static str| {
-            file_change::Kind::RepairEntry(FileName { ino, name: name.into() })
+            mutation::Kind::RepairEntry(FileName { ino, name: name.into() })
         };
         let inode = |ino, names, entries, directories| {
             let changed_ns = ino as i64;
             let asked = RepairInode { ino, changed_ns, names, entries, directories, parent: 0 };
-            file_change::Kind::RepairInode(asked)
+            mutation::Kind::RepairInode(asked)
         };
         let gone = repairs(|found| found.inodes.retain(|ino, _| *ino != Ino(3)));
         assert_eq!(gone, [entry(1, "one"), entry(2, "other")]);

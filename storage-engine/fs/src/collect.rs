@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use curve_types::Ino;
 use curve_wire::file::{ABANDONED_AFTER_S, BORROWED_MAX};
-use curve_wire::proto::{FileFacts, ForgetBlocks, Inos, file_change, file_question};
+use curve_wire::proto::{ForgetBlocks, Inos, QueryReply, mutation, query};
 use futures::TryStreamExt;
 
 use crate::{FileSystem, FsError, Shared, across};
@@ -80,11 +80,11 @@ impl FileSystem {
         let open = self.all_opened().into_iter().filter(of_partition);
         let open: Vec<u64> = open.map(|(ino, _)| ino.0).collect();
         for some in open.chunks(INOS_MAX) {
-            let asked = file_question::Kind::UnnamedOf(Inos { inos: some.to_vec() });
+            let asked = query::Kind::UnnamedOf(Inos { inos: some.to_vec() });
             let unnamed = self.ask(Ino::new(partition, 0), asked).await?.unnamed;
             let inos: Vec<u64> = unnamed.into_iter().map(|file| file.ino).collect();
             if !inos.is_empty() {
-                let keep = file_change::Kind::KeepUnnamed(Inos { inos });
+                let keep = mutation::Kind::KeepUnnamed(Inos { inos });
                 self.change(Ino::new(partition, 0), keep).await?;
             }
         }
@@ -95,7 +95,7 @@ impl FileSystem {
         let of_partition = Ino::new(partition, 0);
         let (mut from, mut is_certain) = (0, false);
         loop {
-            let asked = file_question::Kind::Unnamed(from);
+            let asked = query::Kind::Unnamed(from);
             let found = self.ask(of_partition, asked).await?.unnamed;
             let Some(last) = found.last().map(|last| Ino(last.ino)) else { return Ok(()) };
             let due: Vec<u64> =
@@ -107,7 +107,7 @@ impl FileSystem {
                 // No mount could say what it has open while there were no metaservers.
                 tokio::time::sleep(HEARD_WITHIN).await;
             } else {
-                self.change(of_partition, file_change::Kind::DeleteUnnamed(Inos { inos: due }))
+                self.change(of_partition, mutation::Kind::DeleteUnnamed(Inos { inos: due }))
                     .await?;
             }
         }
@@ -117,8 +117,8 @@ impl FileSystem {
         let of_partition = Ino::new(partition, 0);
         let mut from = 0;
         loop {
-            let asked = file_question::Kind::Garbage(from);
-            let FileFacts { mut blocks, borrowed_blocks, .. } =
+            let asked = query::Kind::Garbage(from);
+            let QueryReply { mut blocks, borrowed_blocks, .. } =
                 self.ask(of_partition, asked).await?;
             // To give one back takes two records of its lender.
             blocks.truncate(BORROWED_MAX / 2);
@@ -127,7 +127,7 @@ impl FileSystem {
             let mut own = blocks.clone();
             own.retain(|block| !borrowed_blocks.contains(block));
             self.delete(own.into_iter()).await?;
-            let forget = file_change::Kind::ForgetBlocks(ForgetBlocks { blocks });
+            let forget = mutation::Kind::ForgetBlocks(ForgetBlocks { blocks });
             self.change(of_partition, forget).await?;
         }
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use curve_types::Ino;
 use curve_wire::file::FRAGMENTED;
-use curve_wire::proto::{CompactFile, Slice, file_change, file_question};
+use curve_wire::proto::{CompactFile, Slice, mutation, query};
 use tokio::time::{Instant, sleep};
 
 use crate::blocks::BLOCK_LEN_MAX;
@@ -38,12 +38,12 @@ impl FileSystem {
             return Ok(());
         }
         let until = Instant::now() + ROUND;
-        let asked = file_question::Kind::Fragmented(true);
+        let asked = query::Kind::Fragmented(true);
         for file in self.ask(Ino::new(partition, 0), asked).await?.fragmented {
             match self.compact_file(Ino(file.ino), until).await {
                 Ok(ControlFlow::Break(())) => break,
                 Ok(ControlFlow::Continue(())) | Err(FsError::Refused(libc::ESTALE)) => {
-                    let forget = file_change::Kind::ForgetFragmented(file);
+                    let forget = mutation::Kind::ForgetFragmented(file);
                     self.change(Ino::new(partition, 0), forget).await?;
                 }
                 Err(error) => return Err(error),
@@ -89,7 +89,7 @@ impl FileSystem {
         let data = self.fetch(&before, at, end).await?;
         let after = Some(self.upload(ino.partition(), at, data).await?);
         let compact = CompactFile { ino: ino.0, before, after };
-        match self.change(ino, file_change::Kind::Compact(compact)).await {
+        match self.change(ino, mutation::Kind::Compact(compact)).await {
             // Somebody has changed it meanwhile, and has found it the same.
             Ok(_) | Err(FsError::Refused(libc::EAGAIN)) => Ok(()),
             Err(error) => Err(error),

@@ -9,8 +9,7 @@ use bytes::{Bytes, BytesMut};
 use curve_types::Ino;
 use curve_wire::file::RESERVED_FOR;
 use curve_wire::proto::{
-    AllocateFile, CopyRange, FileFacts, ReadFile, ReserveBlocks, Slice, WriteFile, file_change,
-    file_question,
+    AllocateFile, CopyRange, QueryReply, ReadFile, ReserveBlocks, Slice, WriteFile, mutation, query,
 };
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -192,7 +191,7 @@ impl FileSystem {
             let parts: BTreeSet<u64> = parts.collect();
             let write = WriteFile { ino: ino.0, slices, if_size, shown_ns, before_ns };
             for _ in 0..COMPACTED_MAX {
-                let write = file_change::Kind::Write(write.clone());
+                let write = mutation::Kind::Write(write.clone());
                 match self.change_as(ino, write, batch.number).await {
                     // It lies in too many pieces. What has no room in a pool is not uploaded.
                     Err(FsError::Refused(libc::ENOSPC)) => {
@@ -221,7 +220,7 @@ impl FileSystem {
     }
 
     async fn committed(&self, ino: Ino) -> Result<u64, FsError> {
-        let facts = self.ask(ino, file_question::Kind::Attributes(ino.0)).await?;
+        let facts = self.ask(ino, query::Kind::Attributes(ino.0)).await?;
         Ok(facts.attributes.ok_or_else(malformed)?.size)
     }
 
@@ -293,7 +292,7 @@ impl FileSystem {
             return Ok(block);
         }
         let since = now();
-        let reserve = file_change::Kind::ReserveBlocks(ReserveBlocks {});
+        let reserve = mutation::Kind::ReserveBlocks(ReserveBlocks {});
         let first = self.change(Ino::new(partition, 0), reserve).await?.first_block;
         *reserved = Some(Reserved { numbers: first + 1..first + RESERVED, since });
         Ok(first)
@@ -319,13 +318,13 @@ impl FileSystem {
         Ok(if let [whole] = &data[..] { whole.clone() } else { data.concat().into() })
     }
 
-    pub(crate) async fn slices(&self, ino: Ino, from: u64, to: u64) -> Result<FileFacts, FsError> {
+    pub(crate) async fn slices(&self, ino: Ino, from: u64, to: u64) -> Result<QueryReply, FsError> {
         let read = ReadFile { ino: ino.0, at: from, len: to - from };
-        self.ask(ino, file_question::Kind::Read(read)).await
+        self.ask(ino, query::Kind::Read(read)).await
     }
 
     /// The same, but perhaps without asking: of files that are not too long, all slices are remembered.
-    async fn known_slices(&self, ino: Ino, from: u64, to: u64) -> Result<FileFacts, FsError> {
+    async fn known_slices(&self, ino: Ino, from: u64, to: u64) -> Result<QueryReply, FsError> {
         let cache = self.cache(ino);
         if let Some(known) = cache.slices(ino, from, to) {
             return Ok(known);
@@ -380,7 +379,7 @@ impl FileSystem {
         self.settle_once(from).await;
         self.settle_once(to).await;
         // What is remembered of the source stays true.
-        let answer = self.change_once(to, file_change::Kind::CopyRange(asked)).await?;
+        let answer = self.change_once(to, mutation::Kind::CopyRange(asked)).await?;
         if !answer.crowded.is_empty() {
             // A successor asks whether it was copied, and that is not known for ever. Whoever copies on or closes
             // the file waits until it is compact.
@@ -400,7 +399,7 @@ impl FileSystem {
         let (ino, end) = (Ino(asked.ino), asked.at.saturating_add(asked.len));
         self.settle_once(ino).await;
         let allocate =
-            async |part| self.change_once(ino, file_change::Kind::Allocate(part)).await.map(|_| ());
+            async |part| self.change_once(ino, mutation::Kind::Allocate(part)).await.map(|_| ());
         if !asked.clear || asked.len <= CLEARED_AT_ONCE {
             return allocate(asked).await;
         }

@@ -51,7 +51,7 @@ use curve_client::{
     AttachOptions, BlockError, Files, MdsClient, MdsError, Session, VolumeBy, VolumeOptions,
 };
 use curve_types::{Ino, VolumeId};
-use curve_wire::proto::{self, EndSession, FileAttributes, file_change};
+use curve_wire::proto::{self, EndSession, FileAttributes, mutation};
 use futures::future::join_all;
 use thiserror::Error;
 use tokio::sync::Notify;
@@ -341,7 +341,7 @@ impl FileSystem {
         let _ = timeout(SAID_WITHIN, cache.idle()).await;
         let _ = timeout(SAID_WITHIN, self.give_back(&cache.unused_delegations(usize::MAX))).await;
         // Without it, metaservers keep for long what its changes were answered.
-        let last = file_change::Kind::EndSession(EndSession {});
+        let last = mutation::Kind::EndSession(EndSession {});
         let _ = timeout(SAID_WITHIN, self.change(Ino::new(partition, 0), last)).await;
     }
 

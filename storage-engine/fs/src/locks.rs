@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use curve_client::BlockError;
 use curve_types::Ino;
-use curve_wire::proto::{KeepLocks, LockFile, file_change, file_question};
+use curve_wire::proto::{KeepLocks, LockFile, mutation, query};
 use futures::future::join_all;
 use tokio_util::sync::CancellationToken;
 
@@ -109,7 +109,7 @@ impl FileSystem {
 
     /// What is in the way of a lock, if anything is.
     pub async fn find_lock(&self, asked: LockFile) -> Result<Option<LockFile>, FsError> {
-        Ok(self.ask(Ino(asked.ino), file_question::Kind::Lock(asked)).await?.lock)
+        Ok(self.ask(Ino(asked.ino), query::Kind::Lock(asked)).await?.lock)
     }
 
     /// Takes or releases a lock. Refused with `EAGAIN` if somebody else has it.
@@ -127,7 +127,7 @@ impl FileSystem {
             match asked.release {
                 true => self.release(asked, &mut owed).await,
                 false => match self.release_owed(&mut owed).await {
-                    Ok(()) => self.change(ino, file_change::Kind::Lock(asked)).await.map(|_| ()),
+                    Ok(()) => self.change(ino, mutation::Kind::Lock(asked)).await.map(|_| ()),
                     error => error,
                 },
             }
@@ -137,7 +137,7 @@ impl FileSystem {
     }
 
     async fn release(&self, asked: LockFile, owed: &mut Vec<LockFile>) -> Result<(), FsError> {
-        match self.change(Ino(asked.ino), file_change::Kind::Lock(asked)).await {
+        match self.change(Ino(asked.ino), mutation::Kind::Lock(asked)).await {
             // It was taken from this mount.
             Err(FsError::Refused(libc::ESTALE) | FsError::Block(BlockError::Fenced)) => Ok(()),
             Err(error @ FsError::Block(BlockError::Unavailable { .. })) => {
@@ -202,7 +202,7 @@ impl FileSystem {
         if !self.partition(partition).has_locked.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let keep = file_change::Kind::KeepLocks(KeepLocks {});
+        let keep = mutation::Kind::KeepLocks(KeepLocks {});
         let kept = self.change(Ino::new(partition, 0), keep).await;
         if matches!(kept, Err(FsError::Refused(libc::ESTALE))) {
             self.shared.files.fence();

@@ -1,7 +1,7 @@
 //! Quotas, and the room that they leave. Each partition counts a share of one: what there is, is the sum.
 
 use curve_types::Ino;
-use curve_wire::proto::{self, FileQuota, QuotaShare, SetQuota, file_change, file_question};
+use curve_wire::proto::{self, FileQuota, QuotaShare, SetQuota, mutation, query};
 use futures::future::try_join_all;
 
 use crate::{FileSystem, FsError};
@@ -25,7 +25,7 @@ fn room(free: u64, limits: impl Iterator<Item = (u64, u64)>) -> Option<(u64, u64
 
 impl FileSystem {
     pub async fn set_quota(&self, asked: SetQuota) -> Result<(), FsError> {
-        self.change(Ino(asked.ino), file_change::Kind::SetQuota(asked)).await.map(|_| ())
+        self.change(Ino(asked.ino), mutation::Kind::SetQuota(asked)).await.map(|_| ())
     }
 
     /// What there may be and is in a directory that has a quota.
@@ -51,7 +51,7 @@ impl FileSystem {
 
     /// The quotas that limit an inode, the innermost first. Others are not worth asking all partitions.
     async fn limits(&self, ino: Ino) -> Result<Vec<FileQuota>, FsError> {
-        let mut next = Ino(self.ask(ino, file_question::Kind::Quota(ino.0)).await?.ino);
+        let mut next = Ino(self.ask(ino, query::Kind::Quota(ino.0)).await?.ino);
         let mut quotas = Vec::new();
         while next.0 != 0
             && let Some(first) = self.share(next.partition(), next).await?
@@ -65,7 +65,7 @@ impl FileSystem {
     }
 
     async fn share(&self, partition: u16, directory: Ino) -> Result<Option<QuotaShare>, FsError> {
-        let asked = file_question::Kind::QuotaShare(directory.0);
+        let asked = query::Kind::QuotaShare(directory.0);
         Ok(self.ask(Ino::new(partition, 0), asked).await?.quota_share)
     }
 

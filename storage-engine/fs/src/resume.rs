@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use curve_client::{Files, MdsClient, Session, VolumeOptions};
 use curve_types::{SessionId, VolumeId};
 use curve_wire::file::TOGETHER_MAX;
-use curve_wire::proto::{FileAnswer, FileChange};
+use curve_wire::proto::{Mutation, MutationReply};
 use futures::future::try_join_all;
 use prost::Message;
 use serde::{Deserialize, Serialize};
@@ -47,25 +47,25 @@ impl Sessions {
 
 /// What an earlier process was told last, by what it had asked.
 #[derive(Default)]
-pub struct Answered(Mutex<HashMap<u64, VecDeque<FileAnswer>>>);
+pub struct Answered(Mutex<HashMap<u64, VecDeque<MutationReply>>>);
 
 impl Answered {
-    fn new(answers: Vec<FileAnswer>) -> Self {
+    fn new(answers: Vec<MutationReply>) -> Self {
         let mut all: HashMap<_, VecDeque<_>> = HashMap::new();
         // Room may have been made since: it is asked for once more.
-        let had_no_room = |answer: &FileAnswer| answer.errno == libc::EDQUOT as u32;
+        let had_no_room = |answer: &MutationReply| answer.errno == libc::EDQUOT as u32;
         for answer in answers.into_iter().filter(|answer| !had_no_room(answer)) {
             all.entry(answer.asked).or_default().push_back(answer);
         }
         Self(Mutex::new(all))
     }
 
-    fn all(&self) -> MutexGuard<'_, HashMap<u64, VecDeque<FileAnswer>>> {
+    fn all(&self) -> MutexGuard<'_, HashMap<u64, VecDeque<MutationReply>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Each once, as a request may take several changes.
-    pub fn take(&self, asked: u64) -> Option<FileAnswer> {
+    pub fn take(&self, asked: u64) -> Option<MutationReply> {
         self.all().get_mut(&asked)?.pop_front()
     }
 
@@ -94,7 +94,11 @@ impl Taken {
         Ok(Self::new(Spool::new()?))
     }
 
-    fn over(spool: Spool, found: Vec<Spooled>, answers: Vec<FileAnswer>) -> Result<Self, FsError> {
+    fn over(
+        spool: Spool,
+        found: Vec<Spooled>,
+        answers: Vec<MutationReply>,
+    ) -> Result<Self, FsError> {
         let (mut taken, mut waiting) = (Self::new(spool), Vec::new());
         for found in found {
             if found.entry.kind == Kind::Handle {
@@ -136,15 +140,15 @@ async fn tell_left(
     spool: &Spool,
     mut ahead: Vec<Spooled>,
     found: &mut Vec<Spooled>,
-) -> Result<Vec<FileAnswer>, FsError> {
+) -> Result<Vec<MutationReply>, FsError> {
     ahead.sort_unstable_by_key(|done| (done.entry.ino.partition(), done.entry.at));
     let change = |done| {
-        let change = FileChange::decode(spool.read(done)?).ok();
+        let change = Mutation::decode(spool.read(done)?).ok();
         change.filter(ahead::may_be_ahead).ok_or_else(malformed)
     };
     let changes: Vec<_> = ahead.iter().map(change).collect::<Result<_, FsError>>()?;
     let mut answers = Vec::new();
-    let partition = |change: &FileChange| ahead::about(change)[0].partition();
+    let partition = |change: &Mutation| ahead::about(change)[0].partition();
     let by_partition = changes.chunk_by(|one, next| partition(one) == partition(next));
     let together: Vec<_> = by_partition.flat_map(|all| all.chunks(TOGETHER_MAX)).collect();
     for some in together {

@@ -44,7 +44,7 @@ pub enum Kind {
     /// Something that was written is lost: `id` is the error number.
     Lost = 5,
     /// Request `id` has done something that the cluster does not know yet, after what has a lower `at`. The bytes
-    /// are a `FileChange`.
+    /// are a `Mutation`.
     Ahead = 6,
     /// Owner `at` has locked ranges of the file that is open as `id`, and has not closed it.
     Locker = 7,

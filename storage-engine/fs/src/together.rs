@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use curve_wire::file::TOGETHER_MAX;
-use curve_wire::proto::{FileAnswer, FileChange, file_change::Kind};
+use curve_wire::proto::{Mutation, MutationReply, mutation::Kind};
 use tokio::sync::oneshot;
 
 use crate::cache::Changing;
@@ -21,7 +21,7 @@ pub struct Together(Mutex<Queue>);
 
 #[derive(Default)]
 struct Queue {
-    waiting: VecDeque<(FileChange, Waiting)>,
+    waiting: VecDeque<(Mutation, Waiting)>,
     /// Commands. With two at a time there was no gain: they were half as large.
     under_way: usize,
 }
@@ -30,7 +30,7 @@ struct Waiting {
     /// Under which the answer may be remembered.
     lease: u64,
     changing: Changing,
-    answer: oneshot::Sender<Result<FileAnswer, FsError>>,
+    answer: oneshot::Sender<Result<MutationReply, FsError>>,
 }
 
 /// Whether the partition is done with it soon, and looks at few records.
@@ -52,7 +52,7 @@ impl Together {
 
 impl Queue {
     /// Those that go now.
-    fn take(&mut self) -> Option<Vec<(FileChange, Waiting)>> {
+    fn take(&mut self) -> Option<Vec<(Mutation, Waiting)>> {
         let may_go = self.under_way == 0 || self.waiting.len() >= TOGETHER_MAX;
         let count = self.waiting.len().min(TOGETHER_MAX);
         if !may_go || count == 0 {
@@ -68,9 +68,9 @@ impl FileSystem {
     pub(crate) async fn change_together(
         &self,
         partition: u16,
-        change: FileChange,
+        change: Mutation,
         changing: Changing,
-    ) -> Result<FileAnswer, FsError> {
+    ) -> Result<MutationReply, FsError> {
         let (answer, answered) = oneshot::channel();
         let waiting = Waiting { lease: change.lease, changing, answer };
         let first = {
@@ -84,7 +84,7 @@ impl FileSystem {
         answered.await.unwrap_or_else(|_| Err(malformed()))
     }
 
-    fn send(self, partition: u16, changes: Vec<(FileChange, Waiting)>) {
+    fn send(self, partition: u16, changes: Vec<(Mutation, Waiting)>) {
         // Whoever asked for one of them may give up.
         tokio::spawn(async move {
             let under_way = UnderWay { file_system: self, partition };
@@ -92,11 +92,11 @@ impl FileSystem {
         });
     }
 
-    async fn send_all(&self, partition: u16, changes: Vec<(FileChange, Waiting)>) {
+    async fn send_all(&self, partition: u16, changes: Vec<(Mutation, Waiting)>) {
         let (changes, waiting): (Vec<_>, Vec<_>) = changes.into_iter().unzip();
         let lease = waiting.iter().map(|waiting| waiting.lease).max().unwrap_or_default();
         let files = &self.shared.files;
-        let answers = match <[FileChange; 1]>::try_from(changes) {
+        let answers = match <[Mutation; 1]>::try_from(changes) {
             Ok([alone]) => files.change(partition, alone).await.map(|answer| vec![answer]),
             Err(changes) => files.change_all(partition, lease, changes).await,
         };

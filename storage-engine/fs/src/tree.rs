@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use curve_types::Ino;
 use curve_wire::proto::{
-    DirectoryEntry, FileAnswer, FileAttributes, FileChange, FileFacts, FileName, FileQuestion,
-    LinkFile, ListDirectory, RemoveFile, SetAttributes, SetXattr, file_change, file_question,
+    DirectoryEntry, FileAttributes, FileName, LinkFile, ListDirectory, Mutation, MutationReply,
+    Query, QueryReply, RemoveFile, SetAttributes, SetXattr, mutation, query,
 };
 
 use crate::across::Waiter;
@@ -33,21 +33,21 @@ impl FileSystem {
     pub(crate) async fn change(
         &self,
         ino: Ino,
-        kind: file_change::Kind,
-    ) -> Result<FileAnswer, FsError> {
+        kind: mutation::Kind,
+    ) -> Result<MutationReply, FsError> {
         self.change_as(ino, kind, 0).await
     }
 
     pub(crate) async fn change_as(
         &self,
         ino: Ino,
-        kind: file_change::Kind,
+        kind: mutation::Kind,
         asked: u64,
-    ) -> Result<FileAnswer, FsError> {
+    ) -> Result<MutationReply, FsError> {
         let partitions = &self.shared.partitions;
         let mut may_have_room =
             partitions.used().any(|used| self.partition(used).ahead.is_behind());
-        let change = FileChange { asked, partitions: partitions.count().into(), ..kind.into() };
+        let change = Mutation { asked, partitions: partitions.count().into(), ..kind.into() };
         let mut waiter = Waiter::default();
         loop {
             let (from, answer) = match self.send_change(ino, change.clone()).await? {
@@ -70,17 +70,17 @@ impl FileSystem {
     pub(crate) async fn send_change(
         &self,
         ino: Ino,
-        change: FileChange,
-    ) -> Result<FileAnswer, FsError> {
+        change: Mutation,
+    ) -> Result<MutationReply, FsError> {
         let kind = change.kind.as_ref().ok_or_else(malformed)?;
         // It is told in the background, and must not cost what is remembered of the inode.
-        let is_note = matches!(kind, file_change::Kind::NoteAccess(_));
+        let is_note = matches!(kind, mutation::Kind::NoteAccess(_));
         let lease = if is_note { self.cache(ino).lease() } else { self.lease(ino) };
         let changing = self.cache(ino).change(ino, kind);
         // From here on, nothing is done there ahead.
         self.ahead(ino).settled(changing.inos()).await?;
         let is_small = together::is_small(kind) && change.intent == 0;
-        let change = FileChange { lease, ..change };
+        let change = Mutation { lease, ..change };
         if is_small {
             return self.change_together(ino.partition(), change, changing).await;
         }
@@ -93,8 +93,8 @@ impl FileSystem {
     pub(crate) async fn change_once(
         &self,
         ino: Ino,
-        kind: file_change::Kind,
-    ) -> Result<FileAnswer, FsError> {
+        kind: mutation::Kind,
+    ) -> Result<MutationReply, FsError> {
         let before = if self.is_again { self.shared.answered.take(self.asked) } else { None };
         match before {
             Some(answer) => refused(answer.errno, answer),
@@ -120,30 +120,26 @@ impl FileSystem {
     }
 
     /// Asks the partition of an inode.
-    pub(crate) async fn ask(
-        &self,
-        ino: Ino,
-        kind: file_question::Kind,
-    ) -> Result<FileFacts, FsError> {
+    pub(crate) async fn ask(&self, ino: Ino, kind: query::Kind) -> Result<QueryReply, FsError> {
         let mut waiter = Waiter::default();
         loop {
             // First: what is done ahead from now on is known to be newer than the answer only under this lease.
             let lease = self.lease(ino);
             // A name that was changed ahead is known.
             let is_unchanged = match &kind {
-                file_question::Kind::LookUp(asked) => self.cache(ino).lacks_name(ino, &asked.name),
+                query::Kind::LookUp(asked) => self.cache(ino).lacks_name(ino, &asked.name),
                 _ => false,
             };
             if !is_unchanged {
                 self.ahead(ino).settled(&[ino]).await?;
             }
-            let question = FileQuestion { lease, kind: Some(kind.clone()) };
+            let question = Query { lease, kind: Some(kind.clone()) };
             let facts = self.shared.files.ask(ino.partition(), question).await?;
             if facts.delegated == 0 && facts.held_by == 0 {
                 self.cache(ino).learn(lease, &kind, &facts);
                 return refused(facts.errno, facts);
             }
-            let FileFacts { delegated, held_by, .. } = facts;
+            let QueryReply { delegated, held_by, .. } = facts;
             Box::pin(waiter.wait(&self.shared.files, ino.partition(), delegated, held_by)).await?;
         }
     }
@@ -159,7 +155,7 @@ impl FileSystem {
         let mut attributes = match self.cache(ino).attributes(ino) {
             Some(known) => known,
             None => {
-                let facts = self.ask(ino, file_question::Kind::Attributes(ino.0)).await?;
+                let facts = self.ask(ino, query::Kind::Attributes(ino.0)).await?;
                 facts.attributes.ok_or_else(malformed)?
             }
         };
@@ -184,7 +180,7 @@ impl FileSystem {
             None => {}
         }
         let asked = FileName { ino: parent.0, name };
-        let facts = self.ask(parent, file_question::Kind::LookUp(asked)).await?;
+        let facts = self.ask(parent, query::Kind::LookUp(asked)).await?;
         self.stat_ahead(parent, Ino(facts.ino));
         match facts.attributes {
             Some(attributes) if self.opened(Ino(attributes.ino)).is_none() => {
@@ -199,7 +195,7 @@ impl FileSystem {
         if let Some(page) = self.cache(directory).count_miss(directory, entry) {
             let this = self.clone();
             // Nobody waits for it. If it fails, they are asked for one by one.
-            tokio::spawn(async move { this.ask(directory, file_question::Kind::List(page)).await });
+            tokio::spawn(async move { this.ask(directory, query::Kind::List(page)).await });
         }
     }
 
@@ -218,7 +214,7 @@ impl FileSystem {
                 let count_max =
                     if self.cache(ino).keeps_page(ino, cookie) { u32::MAX } else { count };
                 let asked = ListDirectory { count_max, ..asked };
-                self.ask(ino, file_question::Kind::List(asked)).await?
+                self.ask(ino, query::Kind::List(asked)).await?
             }
         };
         // Metaservers keep neither; no other entry has such a cookie.
@@ -258,7 +254,7 @@ impl FileSystem {
     pub(crate) async fn changed(
         &self,
         ino: Ino,
-        kind: file_change::Kind,
+        kind: mutation::Kind,
     ) -> Result<FileAttributes, FsError> {
         let changed = self.change_once(ino, kind).await?.changed;
         Ok(self.shared.accessed.seen(*changed.first().ok_or_else(malformed)?))
@@ -269,13 +265,13 @@ impl FileSystem {
             // One that gets its first name appears with all that was written, or not at all.
             self.flush(Ino(asked.ino)).await?;
         }
-        self.changed(Ino(asked.new_parent), file_change::Kind::Link(asked)).await
+        self.changed(Ino(asked.new_parent), mutation::Kind::Link(asked)).await
     }
 
     /// Removes a directory with all that is in it.
     pub async fn remove_tree(&self, parent: Ino, name: Bytes) -> Result<(), FsError> {
         let asked = RemoveFile { parent: parent.0, name };
-        self.change(parent, file_change::Kind::RemoveTree(asked)).await.map(|_| ())
+        self.change(parent, mutation::Kind::RemoveTree(asked)).await.map(|_| ())
     }
 
     /// What was written before comes before it: a size cuts that too, and a time stays.
@@ -286,7 +282,7 @@ impl FileSystem {
             self.shared.accessed.forget(ino);
         }
         loop {
-            let changed = self.changed(ino, file_change::Kind::SetAttributes(asked)).await?;
+            let changed = self.changed(ino, mutation::Kind::SetAttributes(asked)).await?;
             // Long files are cut off piece by piece.
             if asked.size.is_none_or(|size| changed.size <= size) {
                 return Ok(changed);
@@ -295,7 +291,7 @@ impl FileSystem {
     }
 
     pub async fn target(&self, ino: Ino) -> Result<Bytes, FsError> {
-        Ok(self.ask(ino, file_question::Kind::Target(ino.0)).await?.value)
+        Ok(self.ask(ino, query::Kind::Target(ino.0)).await?.value)
     }
 
     pub async fn xattr(&self, ino: Ino, name: Bytes) -> Result<Bytes, FsError> {
@@ -303,7 +299,7 @@ impl FileSystem {
             return Err(FsError::Refused(libc::ENODATA));
         }
         let asked = FileName { ino: ino.0, name };
-        Ok(self.ask(ino, file_question::Kind::Xattr(asked)).await?.value)
+        Ok(self.ask(ino, query::Kind::Xattr(asked)).await?.value)
     }
 
     /// As far as that is known. The kernel asks before each write, and for access control lists before anybody
@@ -316,15 +312,15 @@ impl FileSystem {
         if self.has_no_xattrs(ino) {
             return Ok(Vec::new());
         }
-        Ok(self.ask(ino, file_question::Kind::XattrNames(ino.0)).await?.names)
+        Ok(self.ask(ino, query::Kind::XattrNames(ino.0)).await?.names)
     }
 
     pub async fn set_xattr(&self, asked: SetXattr) -> Result<(), FsError> {
-        self.change_once(Ino(asked.ino), file_change::Kind::SetXattr(asked)).await.map(|_| ())
+        self.change_once(Ino(asked.ino), mutation::Kind::SetXattr(asked)).await.map(|_| ())
     }
 
     pub async fn remove_xattr(&self, ino: Ino, name: Bytes) -> Result<(), FsError> {
         let asked = FileName { ino: ino.0, name };
-        self.change_once(ino, file_change::Kind::RemoveXattr(asked)).await.map(|_| ())
+        self.change_once(ino, mutation::Kind::RemoveXattr(asked)).await.map(|_| ())
     }
 }

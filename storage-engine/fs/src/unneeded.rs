@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use curve_types::Ino;
 use curve_wire::file::RESERVED_FOR;
-use curve_wire::proto::file_question::Kind;
+use curve_wire::proto::query::Kind;
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 

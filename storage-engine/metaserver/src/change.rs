@@ -3,8 +3,8 @@
 use curve_types::Ino;
 use curve_wire::file::PARTITIONS_MAX;
 use curve_wire::proto::{
-    AllocateFile, FileAnswer, FileChange, FileName, MakeFile, NoteAccess, SetAttributes, SetQuota,
-    SetXattr, file_change::Kind,
+    AllocateFile, FileName, MakeFile, Mutation, MutationReply, NoteAccess, SetAttributes, SetQuota,
+    SetXattr, mutation::Kind,
 };
 
 use crate::names::{self, check_name, update_directory};
@@ -23,9 +23,9 @@ const XATTRS_BYTES_MAX: usize = 64 << 10;
 /// makes. Every replica must come to the same: no clock, no randomness.
 pub fn carry_out(
     records: &dyn Records,
-    change: FileChange,
+    change: Mutation,
     fresh: Ino,
-) -> Result<(FileAnswer, Written), Stop> {
+) -> Result<(MutationReply, Written), Stop> {
     let mut all = Transaction::new(records);
     let (t, now) = (&mut all, change.now_ns);
     let (partition, mut first_block, mut crowded) = (fresh.partition(), 0, Vec::new());
@@ -90,8 +90,8 @@ pub fn carry_out(
     // Nobody has what goes with a removed directory, and it may be much.
     let changed = if is_deletion { &[] } else { all.changed() };
     let changed = changed.iter().map(attributes).collect::<Result<_, Stop>>()?;
-    let numbers = FileAnswer { first_block, first_inode, copied, ..FileAnswer::default() };
-    let answer = FileAnswer { changed, crowded, ..numbers };
+    let numbers = MutationReply { first_block, first_inode, copied, ..MutationReply::default() };
+    let answer = MutationReply { changed, crowded, ..numbers };
     Ok((answer, all.into_written()))
 }
 

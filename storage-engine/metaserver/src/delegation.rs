@@ -4,7 +4,7 @@
 
 use curve_types::{Ino, SessionId};
 use curve_wire::file::TOGETHER_MAX;
-use curve_wire::proto::{Done, FileAnswer, FileChange, file_change::Kind};
+use curve_wire::proto::{Done, Mutation, MutationReply, mutation::Kind};
 use prost::Message;
 
 use crate::change::make;
@@ -82,10 +82,10 @@ pub fn forget(t: &mut Transaction<'_>, partition: u16, session: u64) {
 /// Makes a change that the session has made already. `fresh` is the first number that nobody has got.
 pub fn follow(
     records: &dyn Records,
-    change: FileChange,
+    change: Mutation,
     done: &Done,
     fresh: Ino,
-) -> Result<(FileAnswer, Written), Stop> {
+) -> Result<(MutationReply, Written), Stop> {
     let (mut all, ino, now) = (Transaction::new(records), Ino(done.ino), change.now_ns);
     let t = &mut all;
     locks::check_session(t, fresh.partition(), change.session)?;
@@ -117,7 +117,7 @@ pub fn follow(
     unnamed::keep(t, change.now_ns, &[done.ino])?;
     // Of the directory, the session knows more.
     let (changed, exceeds_quota) = (vec![t.inode(ino)?.attributes(ino)], t.exceeds_quota);
-    let answer = FileAnswer { changed, exceeds_quota, ..FileAnswer::default() };
+    let answer = MutationReply { changed, exceeds_quota, ..MutationReply::default() };
     Ok((answer, all.into_written()))
 }
 

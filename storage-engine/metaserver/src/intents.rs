@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use curve_types::Ino;
 use curve_wire::file::PARTITIONS_MAX;
-use curve_wire::proto::{FileAnswer, FileChange, FileRecord, IntentRecords, file_change::Kind};
+use curve_wire::proto::{FileRecord, IntentRecords, Mutation, MutationReply, mutation::Kind};
 use prost::Message;
 
 use crate::holds::{self, Usable};
@@ -42,10 +42,10 @@ pub fn ino_in(partition: u16, fresh: Ino) -> Option<Ino> {
 /// Works out what one change writes in this partition. `fresh` is the number of an inode or an intent that it makes.
 pub fn carry_out(
     records: &dyn Records,
-    change: FileChange,
+    change: Mutation,
     fresh: Ino,
-) -> Result<(FileAnswer, Written), Stop> {
-    let (mut t, mut answer) = (Transaction::new(records), FileAnswer::default());
+) -> Result<(MutationReply, Written), Stop> {
+    let (mut t, mut answer) = (Transaction::new(records), MutationReply::default());
     match change.kind {
         Some(Kind::Hold(asked)) => answer.records = holds::hold(&mut t, change.now_ns, asked)?,
         Some(Kind::Release(asked)) => holds::release(&mut t, asked)?,
@@ -63,9 +63,9 @@ pub fn carry_out(
 /// With what it writes in all partitions.
 fn attempt(
     records: &dyn Records,
-    mut change: FileChange,
+    mut change: Mutation,
     fresh: Ino,
-) -> Result<(FileAnswer, Written), Stop> {
+) -> Result<(MutationReply, Written), Stop> {
     let usable = Usable::new(records, std::mem::take(&mut change.borrowed))?;
     let (answer, written) = match change.done {
         Some(done) => delegation::follow(&usable, change, &done, fresh),
@@ -78,11 +78,11 @@ fn attempt(
 /// Nearly all changes need no other partition, and end here.
 fn begin(
     records: &dyn Records,
-    change: FileChange,
+    change: Mutation,
     fresh: Ino,
-) -> Result<(FileAnswer, Written), Stop> {
+) -> Result<(MutationReply, Written), Stop> {
     let (since_ns, is_done) = (change.now_ns, change.done.is_some());
-    match attempt(records, FileChange { borrowed: Vec::new(), ..change }, fresh) {
+    match attempt(records, Mutation { borrowed: Vec::new(), ..change }, fresh) {
         Err(Stop::Elsewhere(keys)) if !is_done => {
             let intent = Intent { since_ns, decided: None }.encode_to_vec();
             Ok((needs(fresh.0, keys), [(key(fresh.0), Some(intent))].into()))
@@ -91,7 +91,7 @@ fn begin(
     }
 }
 
-fn decide(records: &dyn Records, change: FileChange) -> Result<(FileAnswer, Written), Stop> {
+fn decide(records: &dyn Records, change: Mutation) -> Result<(MutationReply, Written), Stop> {
     let intent = change.intent;
     let Some(Intent { since_ns, decided: None }) = Transaction::new(records).get(key(intent))?
     else {
@@ -107,16 +107,16 @@ fn decide(records: &dyn Records, change: FileChange) -> Result<(FileAnswer, Writ
     let elsewhere = IntentRecords { intent, records: records.collect() };
     let decided = Some(elsewhere.encode_to_vec().into());
     written.insert(key(intent), Some(Intent { since_ns, decided }.encode_to_vec()));
-    Ok((FileAnswer { records: elsewhere.records, ..answer }, written))
+    Ok((MutationReply { records: elsewhere.records, ..answer }, written))
 }
 
-fn needs(intent: u64, keys: Vec<Key>) -> FileAnswer {
+fn needs(intent: u64, keys: Vec<Key>) -> MutationReply {
     // Whoever needs an inode often takes its last name.
     let with_it = keys.iter().filter(|key| matches!(key, Key::Inode(_)));
     let mut all: BTreeSet<Key> = with_it.map(|key| unnamed::key(key.ino())).collect();
     all.extend(keys);
     let needs = all.iter().map(|key| key.with(None)).collect();
-    FileAnswer { errno: Errno::EXDEV.0 as u32, intent, needs, ..FileAnswer::default() }
+    MutationReply { errno: Errno::EXDEV.0 as u32, intent, needs, ..MutationReply::default() }
 }
 
 /// What other partitions have to write. Nothing if it was not decided by now: then it never is.

@@ -1,8 +1,8 @@
 //! The state machine of a copyset that holds partitions: who may still change them, and their
 //! records. Deterministic: every replica gives the same answer.
 //!
-//! A change comes as a write of the partition, a chunk of the file system, with a `FileChange` for
-//! its data, and is answered by a `FileAnswer`.
+//! A change comes as a write of the partition, a chunk of the file system, with a `Mutation` for
+//! its data, and is answered by a `MutationReply`.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,7 +18,7 @@ use curve_types::{ChunkKey, CopysetId, Epoch, SessionId, VolumeId};
 use curve_wire::chunk::{ChunkError, ChunkMessageError, ChunkReply, Command, Writer, encode_reply};
 use curve_wire::feature_level::unknown_command;
 use curve_wire::file::CHANGES_MAX;
-use curve_wire::proto::{FileAnswer, FileChange, file_change::Kind};
+use curve_wire::proto::{Mutation, MutationReply, mutation::Kind};
 use prost::Message;
 
 use crate::leases::Leases;
@@ -169,7 +169,7 @@ fn change(
         return Ok(Err(ChunkError::BadRequest));
     }
     let len = data.len();
-    let change = FileChange::decode(data).map_err(|error| unknown_command(index, error))?;
+    let change = Mutation::decode(data).map_err(|error| unknown_command(index, error))?;
     if change.encoded_len() != len {
         return Err(unknown_command(index, "it has unknown fields"));
     }
@@ -186,7 +186,7 @@ fn change(
     let ends_session =
         matches!(change.kind, Some(Kind::EndSession(_))) && writer.floor == writer.seq;
     let Outcome { answer, written, last_made } = carry_out_all(&records, change, fresh)?;
-    let answer = Bytes::from(FileAnswer { index, ..answer }.encode_to_vec());
+    let answer = Bytes::from(MutationReply { index, ..answer }.encode_to_vec());
     let told = |key: &Key| {
         matches!(key, Key::Inode(_) | Key::Xattrs(_) | Key::Entries(..) | Key::Part(..))
     };

@@ -16,8 +16,8 @@ use curve_wire::chunk::{ChunkError, Command, KIND_PROPOSE, decode_reply, encode_
 use curve_wire::file::{Ask, ENTRIES_MAX, KIND_ASK, TOGETHER_MAX, now_ns};
 use curve_wire::frame::Frame;
 use curve_wire::proto::{
-    FileAnswer, FileChange, FileFacts, FileName, FileQuestion, ListDirectory, ReadFile,
-    file_change::Kind as Change, file_question::Kind,
+    FileName, ListDirectory, Mutation, MutationReply, Query, QueryReply, ReadFile,
+    mutation::Kind as Change, query::Kind,
 };
 use curve_wire::rpc::{Replier, Request, Service};
 use prometheus_client::metrics::counter::Counter;
@@ -142,7 +142,7 @@ impl FileService {
                 state.check_read(range.key.volume, writer.session, writer.epoch)?;
             }
             // Clocks of mounts differ by more than those of the servers.
-            let change = FileChange::decode(data.clone()).map_err(|error| malformed(&error))?;
+            let change = Mutation::decode(data.clone()).map_err(|error| malformed(&error))?;
             if change.encoded_len() != data.len() {
                 tracing::warn!(?principal, %copyset, "refused a change of a newer version");
                 return Err(ChunkError::BadRequest);
@@ -151,7 +151,7 @@ impl FileService {
                 return Err(ChunkError::BadRequest);
             }
             asked = Some((range.key.volume, writer.session, change.lease));
-            let mut change = FileChange { silent: 0, ..change };
+            let mut change = Mutation { silent: 0, ..change };
             if let Some(Change::Want(directory)) = change.kind
                 && group.watch().borrow().is_leader
             {
@@ -162,12 +162,12 @@ impl FileService {
                     Holder::Asked => return Ok(wish(directory)),
                     Holder::Silent(session) => {
                         let kind = Some(Change::GiveBack(directory));
-                        change = FileChange { silent: session.0, kind, ..change };
+                        change = Mutation { silent: session.0, kind, ..change };
                     }
                 }
             }
             let (now_ns, session) = (now_ns(), writer.session.0);
-            let change = FileChange { now_ns, session, lease: 0, ..change };
+            let change = Mutation { now_ns, session, lease: 0, ..change };
             *data = change.encode_to_vec().into();
             range.len = data.len() as u32;
         }
@@ -187,7 +187,7 @@ impl FileService {
         principal: &Principal,
         copyset: CopysetId,
         body: &Bytes,
-    ) -> Result<FileFacts, ChunkError> {
+    ) -> Result<QueryReply, ChunkError> {
         let asked = Ask::decode(body).map_err(|error| {
             tracing::warn!(?principal, %copyset, %error, "refused a malformed question");
             ChunkError::BadRequest
@@ -207,7 +207,7 @@ impl FileService {
         if let Some(Kind::Renew(renew)) = asked.question.kind {
             let dropped = replica.leases.renew(volume, asked.session, renew, asked_at).await;
             let (is_leased, dropped) = (dropped.is_some(), dropped.unwrap_or_default());
-            return Ok(FileFacts { is_leased, dropped, ..FileFacts::default() });
+            return Ok(QueryReply { is_leased, dropped, ..QueryReply::default() });
         }
         self.questions.inc();
         let about = about(&asked.question);
@@ -220,14 +220,14 @@ impl FileService {
                 _ => facts(&partition, asked.question),
             };
             let refused =
-                |errno: Errno| FileFacts { errno: errno.0 as u32, index, ..FileFacts::default() };
+                |errno: Errno| QueryReply { errno: errno.0 as u32, index, ..QueryReply::default() };
             match found {
                 Err(Stop::Refused(errno)) => Ok(refused(errno)),
                 Err(Stop::Delegated(ino)) => {
-                    Ok(FileFacts { delegated: ino.0, ..refused(Errno::EBUSY) })
+                    Ok(QueryReply { delegated: ino.0, ..refused(Errno::EBUSY) })
                 }
-                Err(Stop::Held(held_by)) => Ok(FileFacts { held_by, ..refused(Errno::EBUSY) }),
-                found => found.map(|facts| FileFacts { index, ..facts }),
+                Err(Stop::Held(held_by)) => Ok(QueryReply { held_by, ..refused(Errno::EBUSY) }),
+                found => found.map(|facts| QueryReply { index, ..facts }),
             }
         };
         // A few records, as any change reads here: to wake another thread takes longer.
@@ -295,23 +295,23 @@ fn reply(message: &impl Message) -> Bytes {
 /// What a session is told that wants a directory: 0, or the directory, if it has to ask again.
 fn wish(delegated: u64) -> Bytes {
     let errno = if delegated == 0 { 0 } else { Errno::EBUSY.0 as u32 };
-    let answer = FileAnswer { errno, delegated, ..FileAnswer::default() };
+    let answer = MutationReply { errno, delegated, ..MutationReply::default() };
     reply(&answer)
 }
 
 /// Says in a reply to a change whether the mount may remember what it has changed.
 fn leased(replica: &Replica, session: SessionId, lease: u64, raw: Bytes) -> Bytes {
     let Ok(Ok(data)) = decode_reply(&raw) else { return raw };
-    let Ok(answer) = FileAnswer::decode(data) else { return raw };
+    let Ok(answer) = MutationReply::decode(data) else { return raw };
     let index = answer.index;
-    let remember = |answer: FileAnswer| {
+    let remember = |answer: MutationReply| {
         let inos = answer.changed.iter().map(|changed| Ino(changed.ino)).collect();
         let is_leased = replica.leases.remember(session, lease, index, &inos);
-        FileAnswer { is_leased, ..answer }
+        MutationReply { is_leased, ..answer }
     };
-    let FileAnswer { answers, .. } = answer;
+    let MutationReply { answers, .. } = answer;
     let answers = answers.into_iter().map(remember).collect();
-    let answer = remember(FileAnswer { answers, ..answer });
+    let answer = remember(MutationReply { answers, ..answer });
     reply(&answer)
 }
 
@@ -321,7 +321,7 @@ fn damaged(copyset: CopysetId, error: &io::Error) -> ChunkError {
 }
 
 /// What a question is about, if its answer may be remembered.
-fn about(question: &FileQuestion) -> Option<Ino> {
+fn about(question: &Query) -> Option<Ino> {
     match &question.kind {
         Some(Kind::LookUp(FileName { ino, .. }) | Kind::Attributes(ino)) => Some(Ino(*ino)),
         Some(Kind::Read(ReadFile { ino, .. }) | Kind::List(ListDirectory { ino, .. })) => {
@@ -332,12 +332,12 @@ fn about(question: &FileQuestion) -> Option<Ino> {
 }
 
 /// What a session was told last: whoever goes on with a mount has to answer the same.
-fn answered(table: &Table, volume: VolumeId, session: SessionId) -> Result<FileFacts, Stop> {
+fn answered(table: &Table, volume: VolumeId, session: SessionId) -> Result<QueryReply, Stop> {
     let answers = table.answers(volume, session).map_err(Stop::Read)?;
     let last_change = answers.last_key_value().map_or(0, |(number, _)| *number);
     let mut answered = Vec::new();
     for answer in answers.into_values() {
-        let answer = FileAnswer::decode(answer);
+        let answer = MutationReply::decode(answer);
         let mut answer = answer.map_err(|error| Stop::Read(io::Error::other(error)))?;
         let several = std::mem::take(&mut answer.answers);
         let all = [answer].into_iter().chain(several).filter(|answer| answer.asked != 0);
@@ -348,18 +348,18 @@ fn answered(table: &Table, volume: VolumeId, session: SessionId) -> Result<FileF
             answer
         }));
     }
-    Ok(FileFacts { answered, last_change, ..FileFacts::default() })
+    Ok(QueryReply { answered, last_change, ..QueryReply::default() })
 }
 
 /// What a partition knows.
-fn facts(stored: &Partition, question: FileQuestion) -> Result<FileFacts, Stop> {
+fn facts(stored: &Partition, question: Query) -> Result<QueryReply, Stop> {
     let (partition, number) = (&Usable::new(stored, Vec::new())?, stored.partition());
     let known = |ino| match attributes(partition, ino) {
         Ok(attributes) => Ok(Some(attributes)),
         Err(Stop::Elsewhere(_) | Stop::Delegated(_) | Stop::Held(_)) => Ok(None),
         Err(error) => Err(error),
     };
-    let mut facts = FileFacts::default();
+    let mut facts = QueryReply::default();
     match question.kind.ok_or(Errno::EINVAL)? {
         Kind::LookUp(FileName { ino, name }) => {
             let found = look_up(partition, Ino(ino), &name)?;

@@ -6,7 +6,7 @@ use std::{io, iter};
 use bytes::Bytes;
 use curve_types::Ino;
 use curve_wire::file::DELEGATED_INODES;
-use curve_wire::proto::{FileAnswer, FileChange, file_change::Kind};
+use curve_wire::proto::{Mutation, MutationReply, mutation::Kind};
 
 use crate::holds::Usable;
 use crate::transaction::{Records, Stop, Written};
@@ -15,7 +15,7 @@ use crate::{Errno, Key, attributes, delegation, intents};
 /// What a command has come to.
 #[derive(Default)]
 pub struct Outcome {
-    pub answer: FileAnswer,
+    pub answer: MutationReply,
     pub written: Written,
     /// The last number that it has given to an inode or an intent.
     pub last_made: Option<Ino>,
@@ -54,17 +54,17 @@ impl Records for Changed<'_> {
 
 /// Works out what a command of one or several changes writes, without writing it. `fresh` is the number of
 /// the first inode that it makes. Fails only if the records cannot be read.
-pub fn carry_out_all(records: &dyn Records, change: FileChange, fresh: Ino) -> io::Result<Outcome> {
-    let FileChange { now_ns, session, kind, .. } = change;
+pub fn carry_out_all(records: &dyn Records, change: Mutation, fresh: Ino) -> io::Result<Outcome> {
+    let Mutation { now_ns, session, kind, .. } = change;
     let Some(Kind::All(all)) = kind else {
-        return carry_out_one(records, FileChange { kind, done: None, ..change }, fresh);
+        return carry_out_one(records, Mutation { kind, done: None, ..change }, fresh);
     };
     let (mut done, mut fresh) = (Outcome::default(), fresh);
     // What the session has made already goes on from here, once it gets a directory.
-    let mut stopped: Option<FileAnswer> = None;
+    let mut stopped: Option<MutationReply> = None;
     // By other times, kernels notice that a file has changed: so each has its own.
     for (change, now_ns) in all.changes.into_iter().zip(now_ns..) {
-        let change = FileChange { now_ns, session, silent: 0, ..change };
+        let change = Mutation { now_ns, session, silent: 0, ..change };
         let is_done = change.done.is_some();
         if let Some(answer) = stopped.as_ref().filter(|_| is_done) {
             done.answer.answers.push(answer.clone());
@@ -86,7 +86,7 @@ pub fn carry_out_all(records: &dyn Records, change: FileChange, fresh: Ino) -> i
 }
 
 /// What the session has made already is made once, however often it says so.
-fn follow_one(records: &dyn Records, change: FileChange, fresh: Ino) -> io::Result<Outcome> {
+fn follow_one(records: &dyn Records, change: Mutation, fresh: Ino) -> io::Result<Outcome> {
     let (session, partition) = (change.session, fresh.partition());
     let Some(done) = change.done else { return carry_out_one(records, change, fresh) };
     let told = found(delegation::told(records, partition, session))?.unwrap_or_default();
@@ -95,7 +95,7 @@ fn follow_one(records: &dyn Records, change: FileChange, fresh: Ino) -> io::Resu
         let changed = usable.and_then(|usable| attributes(&usable, Ino(done.ino)));
         let changed = found(changed)?.into_iter().collect();
         let asked = change.asked;
-        let answer = FileAnswer { errno, asked, changed, ..FileAnswer::default() };
+        let answer = MutationReply { errno, asked, changed, ..MutationReply::default() };
         return Ok(Outcome { answer, ..Outcome::default() });
     }
     let mut outcome = carry_out_one(records, change, fresh)?;
@@ -115,11 +115,12 @@ fn found<T>(result: Result<T, Stop>) -> io::Result<Option<T>> {
     }
 }
 
-fn carry_out_one(records: &dyn Records, change: FileChange, fresh: Ino) -> io::Result<Outcome> {
+fn carry_out_one(records: &dyn Records, change: Mutation, fresh: Ino) -> io::Result<Outcome> {
     // A partition is looked after from its first number on, and this may be all that ever happens there.
     let takes_number = matches!(change.kind, Some(Kind::Hold(_)));
     let asked = change.asked;
-    let refused = |errno: Errno| FileAnswer { errno: errno.0 as u32, ..FileAnswer::default() };
+    let refused =
+        |errno: Errno| MutationReply { errno: errno.0 as u32, ..MutationReply::default() };
     let answer = match intents::carry_out(records, change, fresh) {
         // It goes on: this is not what whoever asks again is to be answered.
         Ok((answer, written)) if answer.intent != 0 => {
@@ -131,13 +132,13 @@ fn carry_out_one(records: &dyn Records, change: FileChange, fresh: Ino) -> io::R
                 0 => (takes_number || written.contains_key(&Key::Inode(fresh))).then_some(fresh),
                 first => Some(Ino(first + DELEGATED_INODES - 1)),
             };
-            return Ok(Outcome { answer: FileAnswer { asked, ..answer }, written, last_made });
+            return Ok(Outcome { answer: MutationReply { asked, ..answer }, written, last_made });
         }
-        Err(Stop::Refused(errno)) => FileAnswer { asked, ..refused(errno) },
-        Err(Stop::Elsewhere(_)) => FileAnswer { asked, ..refused(Errno::EXDEV) },
+        Err(Stop::Refused(errno)) => MutationReply { asked, ..refused(errno) },
+        Err(Stop::Elsewhere(_)) => MutationReply { asked, ..refused(Errno::EXDEV) },
         // It is asked again.
-        Err(Stop::Delegated(ino)) => FileAnswer { delegated: ino.0, ..refused(Errno::EBUSY) },
-        Err(Stop::Held(held_by)) => FileAnswer { held_by, ..refused(Errno::EBUSY) },
+        Err(Stop::Delegated(ino)) => MutationReply { delegated: ino.0, ..refused(Errno::EBUSY) },
+        Err(Stop::Held(held_by)) => MutationReply { held_by, ..refused(Errno::EBUSY) },
         Err(Stop::Read(error)) => return Err(error),
     };
     Ok(Outcome { answer, ..Outcome::default() })

@@ -1,9 +1,9 @@
 //! Data-plane messages about file systems.
 //!
 //! A file system is a volume of a metadata pool, and each of its partitions a chunk of that. What a
-//! mount changes is a `chunk::Command::Write` of the partition with a `FileChange` for its data,
-//! answered by a `FileAnswer`. What it asks is a `chunk::Read` of the partition, followed by a
-//! `FileQuestion`, and answered by `FileFacts`.
+//! mount changes is a `chunk::Command::Write` of the partition with a `Mutation` for its data,
+//! answered by a `MutationReply`. What it asks is a `chunk::Read` of the partition, followed by a
+//! `Query`, and answered by `QueryReply`.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -13,7 +13,7 @@ use prost::{DecodeError, Message};
 use thiserror::Error;
 
 use crate::chunk::{ChunkMessageError, ChunkRange, Read};
-use crate::proto::{FileAnswer, FileChange, FileQuestion, file_change, file_question};
+use crate::proto::{Mutation, MutationReply, Query, mutation, query};
 
 /// How far a session's newest change may be ahead of its oldest that is still under way: so many
 /// answers are kept for it.
@@ -59,19 +59,19 @@ pub fn now_ns() -> i64 {
     i64::try_from(since.as_nanos()).unwrap_or(i64::MAX)
 }
 
-impl From<file_question::Kind> for FileQuestion {
-    fn from(kind: file_question::Kind) -> Self {
+impl From<query::Kind> for Query {
+    fn from(kind: query::Kind) -> Self {
         Self { kind: Some(kind), ..Self::default() }
     }
 }
 
-impl From<file_change::Kind> for FileChange {
-    fn from(kind: file_change::Kind) -> Self {
+impl From<mutation::Kind> for Mutation {
+    fn from(kind: mutation::Kind) -> Self {
         Self { kind: Some(kind), ..Self::default() }
     }
 }
 
-impl FileAnswer {
+impl MutationReply {
     /// Whether nothing was done because somebody else is at work there: it has to be asked for again.
     pub fn is_put_off(&self) -> bool {
         self.delegated != 0 || self.held_by != 0
@@ -93,7 +93,7 @@ pub struct Ask {
     pub partition: ChunkKey,
     pub session: SessionId,
     pub epoch: Epoch,
-    pub question: FileQuestion,
+    pub question: Query,
 }
 
 impl Ask {
@@ -109,7 +109,7 @@ impl Ask {
 
     pub fn decode(raw: &Bytes) -> Result<Self, FileMessageError> {
         let Read { range, session, epoch } = Read::decode(raw)?;
-        let question = FileQuestion::decode(raw.slice(Read::LEN..))?;
+        let question = Query::decode(raw.slice(Read::LEN..))?;
         Ok(Self { partition: range.key, session, epoch, question })
     }
 }

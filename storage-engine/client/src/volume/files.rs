@@ -7,9 +7,7 @@ use bytes::Bytes;
 use curve_types::{ChunkIndex, ChunkKey, Ino, ShardId, ShardRange, chunk_shard};
 use curve_wire::chunk::{ChunkRange, Command, Writer};
 use curve_wire::file::{Ask, CHANGES_MAX, KIND_ASK, PARTITIONS_MAX};
-use curve_wire::proto::{
-    FileAnswer, FileChange, FileChanges, FileFacts, FileQuestion, file_change, file_question,
-};
+use curve_wire::proto::{Mutation, MutationReply, Mutations, Query, QueryReply, mutation, query};
 use futures::future::try_join_all;
 use prost::Message;
 use tokio::sync::Notify;
@@ -43,16 +41,16 @@ impl Files {
         let volume = Volume::connect(mds, session, options).await?;
         volume
             .shared
-            .fence_earlier_incarnations(|key, writer| write(key, writer, FileChange::default()))
+            .fence_earlier_incarnations(|key, writer| write(key, writer, Mutation::default()))
             .await?;
         let sequences: Arc<[Sequence]> = (0..PARTITIONS_MAX).map(|_| Sequence::default()).collect();
         let after_fences = volume.shared.sequence.begin(ShardId(0), ShardRange::ALL).seq;
         sequences.iter().for_each(|sequence| sequence.skip_to(after_fences));
         let files = Self { volume, sequences, ended: Arc::default() };
-        let root = files.ask(Ino::ROOT.partition(), file_question::Kind::Attributes(Ino::ROOT.0));
+        let root = files.ask(Ino::ROOT.partition(), query::Kind::Attributes(Ino::ROOT.0));
         if root.await?.errno != 0 && !files.volume.shared.session.read_only {
             // Another mount may be quicker: then the answer is that there is one.
-            let make = file_change::Kind::MakeRoot(ROOT_PERMISSIONS);
+            let make = mutation::Kind::MakeRoot(ROOT_PERMISSIONS);
             files.change(Ino::ROOT.partition(), make).await?;
         }
         Ok(files)
@@ -65,9 +63,9 @@ impl Files {
         session: Session,
         partitions: u16,
         options: VolumeOptions,
-    ) -> Result<(Self, Vec<FileAnswer>), BlockError> {
+    ) -> Result<(Self, Vec<MutationReply>), BlockError> {
         let files = Self::open(mds, session, options).await?;
-        let ask = |partition| files.ask(partition, file_question::Kind::Answered(true));
+        let ask = |partition| files.ask(partition, query::Kind::Answered(true));
         let (all, mut answered) = (try_join_all((0..partitions).map(ask)).await?, Vec::new());
         for (facts, sequence) in all.into_iter().zip(&*files.sequences) {
             if facts.errno != 0 {
@@ -104,8 +102,8 @@ impl Files {
     pub async fn ask(
         &self,
         partition: u16,
-        question: impl Into<FileQuestion>,
-    ) -> Result<FileFacts, BlockError> {
+        question: impl Into<Query>,
+    ) -> Result<QueryReply, BlockError> {
         let shared = &self.volume.shared;
         shared.fate.check()?;
         let (session, epoch) = (shared.session.id, shared.session.epoch);
@@ -113,15 +111,15 @@ impl Files {
         let head = Ask { partition: key, session, epoch, question }.encode();
         let request = Outgoing { kind: KIND_ASK, key, head, payload: Bytes::new() };
         let outcome = shared.submitter.submit(&request, shared.deadline(), &shared.fate).await;
-        FileFacts::decode(outcome.answer?).map_err(malformed)
+        QueryReply::decode(outcome.answer?).map_err(malformed)
     }
 
     /// Changes a partition, once, however often that must be asked for.
     pub async fn change(
         &self,
         partition: u16,
-        change: impl Into<FileChange>,
-    ) -> Result<FileAnswer, BlockError> {
+        change: impl Into<Mutation>,
+    ) -> Result<MutationReply, BlockError> {
         let shared = &self.volume.shared;
         shared.fate.check()?;
         if shared.session.read_only {
@@ -134,7 +132,7 @@ impl Files {
         let command = write(key, shared.writer(&ticket), change.into());
         // A partition knows what it has answered, so that no copy takes effect again.
         let outcome = shared.propose(&command, key, shared.deadline()).await;
-        FileAnswer::decode(outcome.answer?).map_err(malformed)
+        MutationReply::decode(outcome.answer?).map_err(malformed)
     }
 
     /// Makes several changes as one command, and answers with what became of each. `lease` is that under which the
@@ -143,17 +141,17 @@ impl Files {
         &self,
         partition: u16,
         lease: u64,
-        changes: Vec<FileChange>,
-    ) -> Result<Vec<FileAnswer>, BlockError> {
+        changes: Vec<Mutation>,
+    ) -> Result<Vec<MutationReply>, BlockError> {
         let count = changes.len();
-        let all = file_change::Kind::All(FileChanges { changes });
-        let answer = self.change(partition, FileChange { lease, ..all.into() }).await?;
-        let FileAnswer { index, answers, .. } = answer;
+        let all = mutation::Kind::All(Mutations { changes });
+        let answer = self.change(partition, Mutation { lease, ..all.into() }).await?;
+        let MutationReply { index, answers, .. } = answer;
         if answers.len() != count {
             let why = format!("it has answered {} of {count} changes", answers.len());
             return Err(BlockError::Refused { why });
         }
-        Ok(answers.into_iter().map(|answer| FileAnswer { index, ..answer }).collect())
+        Ok(answers.into_iter().map(|answer| MutationReply { index, ..answer }).collect())
     }
 
     fn key(&self, partition: u16) -> ChunkKey {
@@ -186,9 +184,9 @@ impl Drop for Ended<'_> {
 }
 
 /// A change as a partition's log has it; without a kind it does nothing.
-fn write(key: ChunkKey, writer: Writer, change: FileChange) -> Command {
+fn write(key: ChunkKey, writer: Writer, change: Mutation) -> Command {
     // Whoever leads the partition sets the time; it is not 0, as a write has to have data.
-    let data = Bytes::from(FileChange { now_ns: 1, ..change }.encode_to_vec());
+    let data = Bytes::from(Mutation { now_ns: 1, ..change }.encode_to_vec());
     let range = ChunkRange { key, offset: 0, len: data.len() as u32 };
     Command::Write { range, writer, data }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use curve_types::Ino;
-use curve_wire::proto::FileAnswer;
+use curve_wire::proto::MutationReply;
 
 use super::{ANY, After, Cache, Known, Slices};
 use crate::tree::is_directory;
@@ -30,7 +30,7 @@ impl Changing {
     }
 
     /// `lease` is that under which the answer may be remembered.
-    pub fn done(mut self, lease: u64, answer: &FileAnswer) {
+    pub fn done(mut self, lease: u64, answer: &MutationReply) {
         self.answered = true;
         let mut state = self.cache.state();
         if self.gives_back {

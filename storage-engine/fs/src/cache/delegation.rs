@@ -8,7 +8,7 @@ use bytes::Bytes;
 use curve_types::Ino;
 use curve_wire::file::{DELEGATED_INODES, ENTRIES_MAX, now_ns};
 use curve_wire::proto::{
-    Done, FileAnswer, FileAttributes, MakeFile, RemoveFile, RenameFile, file_change::Kind,
+    Done, FileAttributes, MakeFile, MutationReply, RemoveFile, RenameFile, mutation::Kind,
 };
 use tokio::time::timeout;
 
@@ -53,7 +53,7 @@ impl State {
     pub(super) fn begin_delegation(
         &mut self,
         directory: Ino,
-        answer: &FileAnswer,
+        answer: &MutationReply,
         is_leased: bool,
     ) {
         let known = self.known.entry(directory).or_default();
@@ -319,7 +319,7 @@ impl Cache {
     }
 
     /// The cluster has learnt of something that was done ahead, or it is lost.
-    pub fn told(&self, [parent, ino]: [Ino; 2], lease: u64, answer: &FileAnswer) {
+    pub fn told(&self, [parent, ino]: [Ino; 2], lease: u64, answer: &MutationReply) {
         let mut state = self.state();
         if answer.errno != 0 || answer.exceeds_quota {
             return state.begin_anew();
@@ -350,7 +350,7 @@ impl Cache {
 mod tests {
     use std::sync::Arc;
 
-    use curve_wire::proto::{Dropped, FileFacts, FileName, ListDirectory, file_question};
+    use curve_wire::proto::{Dropped, FileName, ListDirectory, QueryReply, query};
 
     use super::*;
 
@@ -358,7 +358,7 @@ mod tests {
     const FIRST: Ino = Ino(100);
 
     fn renew(cache: &Cache, dropped: Vec<Dropped>) -> Vec<Ino> {
-        let facts = FileFacts { is_leased: true, dropped, ..FileFacts::default() };
+        let facts = QueryReply { is_leased: true, dropped, ..QueryReply::default() };
         cache.renewed(&cache.renewal(), now(), facts)
     }
 
@@ -372,7 +372,8 @@ mod tests {
         let changing = cache.change(DIRECTORY, &Kind::Delegate(DIRECTORY.0));
         let changed = vec![attributes()];
         let (first_inode, is_leased) = (FIRST.0, true);
-        let answer = FileAnswer { changed, first_inode, index, is_leased, ..FileAnswer::default() };
+        let answer =
+            MutationReply { changed, first_inode, index, is_leased, ..MutationReply::default() };
         changing.done(cache.lease(), &answer);
     }
 
@@ -414,8 +415,8 @@ mod tests {
         let asked = FileName { ino: DIRECTORY.0, name: name.into() };
         let attributes = Some(attributes());
         let (errno, index, is_leased) = (libc::ENOENT as u32, 11, true);
-        let facts = FileFacts { errno, attributes, index, is_leased, ..FileFacts::default() };
-        cache.learn(cache.lease(), &file_question::Kind::LookUp(asked), &facts);
+        let facts = QueryReply { errno, attributes, index, is_leased, ..QueryReply::default() };
+        cache.learn(cache.lease(), &query::Kind::LookUp(asked), &facts);
     }
 
     #[test]
@@ -433,10 +434,10 @@ mod tests {
 
         let writing = cache.change(FIRST, &Kind::Write(Default::default()));
         assert!(!unlink(&cache, "b"), "somebody changes the file");
-        writing.done(cache.lease(), &FileAnswer { errno: 1, ..FileAnswer::default() });
+        writing.done(cache.lease(), &MutationReply { errno: 1, ..MutationReply::default() });
         let changing = cache.change(DIRECTORY, &Kind::RemoveXattr(FileName::default()));
         assert!(make(&cache, "a").is_none(), "somebody changes the directory");
-        changing.done(cache.lease(), &FileAnswer { errno: 1, ..FileAnswer::default() });
+        changing.done(cache.lease(), &MutationReply { errno: 1, ..MutationReply::default() });
         assert!(unlink(&cache, "b") && !unlink(&cache, "b"));
         assert_eq!(cache.attributes(FIRST).map(|file| file.links), Some(0));
         assert_eq!(cache.attributes(DIRECTORY).map(|directory| directory.size), Some(0));
@@ -449,7 +450,11 @@ mod tests {
         for (name, is_last) in [("a", true), ("b", false)] {
             let ino = make(&cache, name).expect("a free name");
             assert!(is_last || (rename(&cache, name, "away") && rename(&cache, "away", name)));
-            cache.told([DIRECTORY, ino], 0, &FileAnswer { index: 12, ..FileAnswer::default() });
+            cache.told(
+                [DIRECTORY, ino],
+                0,
+                &MutationReply { index: 12, ..MutationReply::default() },
+            );
             let made = MakeFile { parent: DIRECTORY.0, name: name.into(), ..MakeFile::default() };
             cache.evict(&made, ino, 12, || is_last);
         }
@@ -475,7 +480,7 @@ mod tests {
         assert_eq!(cache.attributes(DIRECTORY).map(|directory| directory.links), Some(3));
         // The cluster knows of the directory, but not of what is in it.
         let empty =
-            FileAnswer { changed: vec![made], index: 12, is_leased: true, ..Default::default() };
+            MutationReply { changed: vec![made], index: 12, is_leased: true, ..Default::default() };
         cache.told([DIRECTORY, Ino(made.ino)], cache.lease(), &empty);
         assert!(!remove(&cache, "a", true));
         let below = RemoveFile { parent: made.ino, name: "b".into() };
@@ -495,7 +500,8 @@ mod tests {
         let size = || cache.attributes(FIRST).map(|file| file.size);
         let tell = |size, index| {
             let changed = vec![FileAttributes { ino: FIRST.0, size, ..FileAttributes::default() }];
-            let answer = FileAnswer { changed, index, is_leased: true, ..FileAnswer::default() };
+            let answer =
+                MutationReply { changed, index, is_leased: true, ..MutationReply::default() };
             cache.told([DIRECTORY, FIRST], cache.lease(), &answer);
         };
         tell(5, 12);
@@ -505,13 +511,13 @@ mod tests {
         cache.told(
             [DIRECTORY, FIRST],
             cache.lease(),
-            &FileAnswer { index: 14, ..FileAnswer::default() },
+            &MutationReply { index: 14, ..MutationReply::default() },
         );
         assert_eq!(size(), None, "somebody else may change it");
         cache.told(
             [DIRECTORY, FIRST],
             cache.lease(),
-            &FileAnswer { errno: 1, ..FileAnswer::default() },
+            &MutationReply { errno: 1, ..MutationReply::default() },
         );
         assert!(!is_delegated(&cache), "it is lost");
     }
@@ -528,7 +534,7 @@ mod tests {
         assert!(!is_delegated(&cache), "it was wanted after that");
         delegate(&cache, 13);
         assert!(!is_delegated(&cache), "it is on its way back");
-        giving_back.done(0, &FileAnswer::default());
+        giving_back.done(0, &MutationReply::default());
         assert!(!cache.begin_asking(DIRECTORY));
         delegate(&cache, 14);
         assert!(is_delegated(&cache));
@@ -543,8 +549,8 @@ mod tests {
         let cache = cache();
         let page = ListDirectory { ino: DIRECTORY.0, count_max: 2, ..ListDirectory::default() };
         let (attributes, index) = (Some(attributes()), 10);
-        let facts = FileFacts { attributes, index, is_leased: true, ..FileFacts::default() };
-        let learn = || cache.learn(cache.lease(), &file_question::Kind::List(page), &facts);
+        let facts = QueryReply { attributes, index, is_leased: true, ..QueryReply::default() };
+        let learn = || cache.learn(cache.lease(), &query::Kind::List(page), &facts);
         learn();
         assert!(cache.list(&page).is_some() && make(&cache, "new").is_some());
         assert!(cache.list(&page).is_none());

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use curve_types::Ino;
 use curve_wire::file::LEASE;
-use curve_wire::proto::{Inos, RenewLease, file_change, file_question};
+use curve_wire::proto::{Inos, RenewLease, mutation, query};
 use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 
@@ -23,7 +23,7 @@ pub async fn keep_lease(shared: Weak<Shared>, cache: Arc<Cache>) {
         let Some(file_system) = shared.upgrade().map(FileSystem::of) else { return };
         if cache.state().unsure != 0 {
             // Any change tells the partition to refuse those that were given up.
-            let nothing = file_change::Kind::KeepUnnamed(Inos::default());
+            let nothing = mutation::Kind::KeepUnnamed(Inos::default());
             let _ = file_system.change(Ino::new(partition, 0), nothing).await;
         }
         if !cache.is_used() {
@@ -44,7 +44,7 @@ impl FileSystem {
         if self.shared.partitions.is_over() {
             return Err(FsError::Refused(libc::ESHUTDOWN));
         }
-        let renew = file_question::Kind::Renew(asked);
+        let renew = query::Kind::Renew(asked);
         // Without waiting for what was done ahead: others wait for what it is told.
         let facts = self.shared.files.ask(partition, renew).await?;
         let wanted = cache.renewed(&asked, asked_at, facts);
@@ -73,7 +73,7 @@ impl FileSystem {
         if has_lease {
             let is_last = self.partition(partition).ahead.settled(&[ANY]).await.is_ok();
             let last = RenewLease { is_last, ..cache.renewal() };
-            let asked = file_question::Kind::Renew(last);
+            let asked = query::Kind::Renew(last);
             // It is over by then in any case.
             let _ = timeout(LEASE, self.ask(Ino::new(partition, 0), asked)).await;
             // Whoever uses the mount from now on has another lease than this last one.

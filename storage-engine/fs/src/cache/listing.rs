@@ -9,7 +9,7 @@
 use bytes::Bytes;
 use curve_types::Ino;
 use curve_wire::file::ENTRIES_MAX;
-use curve_wire::proto::{DirectoryEntry, FileFacts, ListDirectory};
+use curve_wire::proto::{DirectoryEntry, ListDirectory, QueryReply};
 
 use super::{Cache, Known, State};
 
@@ -46,7 +46,7 @@ impl Known {
     }
 
     /// Keeps a page if it is the first, or the next one of the same directory.
-    pub(super) fn learn_page(&mut self, asked: &ListDirectory, facts: &FileFacts) {
+    pub(super) fn learn_page(&mut self, asked: &ListDirectory, facts: &QueryReply) {
         let Some(changed_ns) = facts.attributes.map(|found| found.changed_ns) else { return };
         self.misses = 0;
         let is_same = |listing: &Listing| listing.changed_ns == changed_ns;
@@ -71,7 +71,7 @@ impl Known {
 
 impl Cache {
     /// What a metaserver would answer, if that is known.
-    pub fn list(&self, asked: &ListDirectory) -> Option<FileFacts> {
+    pub fn list(&self, asked: &ListDirectory) -> Option<QueryReply> {
         let mut state = self.state();
         let listing = state.known(Ino(asked.ino))?.listing()?;
         let first = listing.entries.partition_point(|entry| entry.cookie <= asked.cookie);
@@ -93,7 +93,7 @@ impl Cache {
         for entry in here.filter(|_| asked.with_attributes) {
             entry.attributes = Some(state.known(Ino(entry.ino))?.attributes?);
         }
-        Some(FileFacts { ino: parent, entries, ..FileFacts::default() })
+        Some(QueryReply { ino: parent, entries, ..QueryReply::default() })
     }
 
     /// Whether the entries after a cookie would be remembered.
@@ -138,7 +138,7 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use curve_wire::proto::{FileAttributes, file_question};
+    use curve_wire::proto::{FileAttributes, query};
 
     use super::super::KNOWN_MAX;
     use super::super::tests::cache;
@@ -153,7 +153,7 @@ mod tests {
     /// The directory has these entries after a cookie, and has changed last at that time.
     fn learn(cache: &Cache, cookie: u64, cookies: &[u64], changed_ns: i64) {
         let entry = |&cookie| DirectoryEntry { cookie, ino: cookie, ..DirectoryEntry::default() };
-        let facts = FileFacts {
+        let facts = QueryReply {
             attributes: Some(FileAttributes {
                 ino: DIRECTORY,
                 links: 2,
@@ -162,9 +162,9 @@ mod tests {
             }),
             entries: cookies.iter().map(entry).collect(),
             is_leased: true,
-            ..FileFacts::default()
+            ..QueryReply::default()
         };
-        cache.learn(cache.lease(), &file_question::Kind::List(page(cookie)), &facts);
+        cache.learn(cache.lease(), &query::Kind::List(page(cookie)), &facts);
     }
 
     fn listed(cache: &Cache, cookie: u64) -> Option<Vec<u64>> {
@@ -228,8 +228,8 @@ mod tests {
             let cache = cache();
             learn(&cache, 0, &Vec::from_iter(101..=110 + PAGE), 1);
             let attributes = Some(FileAttributes { ino: 102, ..FileAttributes::default() });
-            let facts = FileFacts { attributes, is_leased: true, ..FileFacts::default() };
-            cache.learn(cache.lease(), &file_question::Kind::Attributes(102), &facts);
+            let facts = QueryReply { attributes, is_leased: true, ..QueryReply::default() };
+            cache.learn(cache.lease(), &query::Kind::Attributes(102), &facts);
             pages_for_misses(&cache, ino, 1).pop()
         });
         assert_eq!(pages, [None, Some(0), Some(100 + PAGE), Some(100 + PAGE), None]);

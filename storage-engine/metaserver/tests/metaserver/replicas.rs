@@ -21,8 +21,8 @@ use curve_wire::chunk::{
 };
 use curve_wire::file::{Ask, KIND_ASK};
 use curve_wire::proto::{
-    EndSession, FileAnswer, FileChange, FileChanges, FileFacts, FileName, FileQuestion,
-    ListDirectory, MakeFile, RemoveFile, file_change, file_question,
+    EndSession, FileName, ListDirectory, MakeFile, Mutation, MutationReply, Mutations, Query,
+    QueryReply, RemoveFile, mutation, query,
 };
 use curve_wire::rpc::Connection;
 use prost::Message;
@@ -182,14 +182,14 @@ impl Rig {
     async fn change_as(
         &self,
         seq: u64,
-        kind: impl Into<Option<file_change::Kind>>,
-    ) -> Result<FileAnswer> {
+        kind: impl Into<Option<mutation::Kind>>,
+    ) -> Result<MutationReply> {
         let kind = kind.into();
-        let is_last = matches!(kind, Some(file_change::Kind::EndSession(_)));
-        let change = FileChange { asked: seq, kind, ..FileChange::default() };
+        let is_last = matches!(kind, Some(mutation::Kind::EndSession(_)));
+        let change = Mutation { asked: seq, kind, ..Mutation::default() };
         let floor = if is_last { seq } else { seq.saturating_sub(10).max(1) };
         let answer = self.propose(seq, floor, change.encode_to_vec().into()).await??;
-        Ok(FileAnswer::decode(answer)?)
+        Ok(MutationReply::decode(answer)?)
     }
 
     async fn propose(&self, seq: u64, floor: u64, data: Bytes) -> Result<ChunkReply> {
@@ -200,15 +200,15 @@ impl Rig {
         self.call(KIND_PROPOSE, [header, data].concat().into()).await
     }
 
-    async fn change(&mut self, kind: file_change::Kind) -> Result<FileAnswer> {
+    async fn change(&mut self, kind: mutation::Kind) -> Result<MutationReply> {
         self.seq += 1;
         self.change_as(self.seq, kind).await
     }
 
-    async fn ask(&self, kind: file_question::Kind) -> Result<FileFacts> {
-        let question = FileQuestion { lease: 0, kind: Some(kind) };
+    async fn ask(&self, kind: query::Kind) -> Result<QueryReply> {
+        let question = Query { lease: 0, kind: Some(kind) };
         let ask = Ask { partition: self.partition, session: SESSION, epoch: self.epoch, question };
-        Ok(FileFacts::decode(self.call(KIND_ASK, ask.encode()).await??)?)
+        Ok(QueryReply::decode(self.call(KIND_ASK, ask.encode()).await??)?)
     }
 
     /// Names in the root, each with its inode.
@@ -217,7 +217,7 @@ impl Rig {
         loop {
             let ino = Ino::ROOT.0;
             let asked = ListDirectory { ino, cookie, count_max: 7, with_attributes: true };
-            let facts = self.ask(file_question::Kind::List(asked)).await?;
+            let facts = self.ask(query::Kind::List(asked)).await?;
             let Some(last) = facts.entries.last() else { return Ok(found) };
             cookie = last.cookie;
             for entry in facts.entries {
@@ -235,22 +235,22 @@ impl Node {
     }
 }
 
-fn make(name: &str) -> file_change::Kind {
+fn make(name: &str) -> mutation::Kind {
     let (parent, name) = (Ino::ROOT.0, Bytes::copy_from_slice(name.as_bytes()));
-    file_change::Kind::Make(MakeFile { parent, name, mode: 0o100_644, ..MakeFile::default() })
+    mutation::Kind::Make(MakeFile { parent, name, mode: 0o100_644, ..MakeFile::default() })
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_change_that_outgrows_its_range_is_refused_and_stops_no_replica() -> Result<()> {
     let mut rig = Rig::start().await?;
-    let data = Bytes::from(FileChange::from(make("name")).encode_to_vec());
+    let data = Bytes::from(Mutation::from(make("name")).encode_to_vec());
     let len = data.len() as u32;
     let range = ChunkRange { key: rig.partition, offset: CHUNK_SIZE as u32 - len, len };
     let writer = Writer { session: SESSION, epoch: EPOCH, seq: 1, floor: 1 };
     let (header, data) = Command::Write { range, writer, data }.encode();
     let reply = rig.call(KIND_PROPOSE, [header, data].concat().into()).await?;
     ensure!(reply == Err(ChunkError::BadRequest), "{reply:?}");
-    ensure!(rig.change(file_change::Kind::MakeRoot(0o755)).await?.errno == 0);
+    ensure!(rig.change(mutation::Kind::MakeRoot(0o755)).await?.errno == 0);
     Ok(())
 }
 
@@ -258,8 +258,8 @@ async fn a_change_that_outgrows_its_range_is_refused_and_stops_no_replica() -> R
 async fn what_was_answered_is_done_once_whichever_server_dies() -> Result<()> {
     curve_wire::telemetry::init_logging();
     let mut rig = Rig::start().await?;
-    ensure!(rig.change(file_change::Kind::MakeRoot(0o755)).await?.errno == 0);
-    ensure!(rig.change(file_change::Kind::MakeRoot(0o700)).await?.errno == libc::EEXIST as u32);
+    ensure!(rig.change(mutation::Kind::MakeRoot(0o755)).await?.errno == 0);
+    ensure!(rig.change(mutation::Kind::MakeRoot(0o700)).await?.errno == libc::EEXIST as u32);
     let mut expected = BTreeMap::new();
     for round in 0..6 {
         let off = match round % 2 {
@@ -281,7 +281,7 @@ async fn what_was_answered_is_done_once_whichever_server_dies() -> Result<()> {
         let gone = format!("{round}-0");
         let (parent, name) = (Ino::ROOT.0, Bytes::from(gone));
         expected.remove(&name);
-        let removed = rig.change(file_change::Kind::Unlink(RemoveFile { parent, name })).await?;
+        let removed = rig.change(mutation::Kind::Unlink(RemoveFile { parent, name })).await?;
         ensure!(removed.errno == 0);
         ensure!(rig.list().await? == expected);
     }
@@ -298,34 +298,34 @@ async fn what_was_answered_is_done_once_whichever_server_dies() -> Result<()> {
     }
     // Several as one are done once, too.
     let asked = rig.seq + 1;
-    let changes = ["some", "more", "some"].map(|name| FileChange { asked, ..make(name).into() });
-    let several = file_change::Kind::All(FileChanges { changes: changes.into() });
+    let changes = ["some", "more", "some"].map(|name| Mutation { asked, ..make(name).into() });
+    let several = mutation::Kind::All(Mutations { changes: changes.into() });
     let answer = rig.change(several.clone()).await?;
     ensure!(answer.answers.iter().map(|a| a.errno).eq([0, 0, libc::EEXIST as u32]), "{answer:?}");
     ensure!(rig.change_as(asked, several).await? == answer);
     // What a later version may ask for: to leave that out would be wrong.
-    let unknown = [&FileChange::from(make("unknown")).encode_to_vec()[..], &[0x98, 0x06, 1]];
+    let unknown = [&Mutation::from(make("unknown")).encode_to_vec()[..], &[0x98, 0x06, 1]];
     let refused = rig.propose(asked + 1, asked + 1, unknown.concat().into()).await?;
     ensure!(refused == Err(ChunkError::BadRequest), "{refused:?}");
     // Whoever goes on with the mount learns what it was told last.
     let last = rig.change(make("last")).await?;
     rig.epoch = rig.epoch.next_incarnation();
     rig.change_as(1, None).await?;
-    let facts = rig.ask(file_question::Kind::Answered(true)).await?;
+    let facts = rig.ask(query::Kind::Answered(true)).await?;
     // What it was about, but not what else has changed.
-    let last = FileAnswer { changed: last.changed[..1].to_vec(), ..last };
+    let last = MutationReply { changed: last.changed[..1].to_vec(), ..last };
     ensure!(facts.last_change == rig.seq && facts.answered.last() == Some(&last), "{facts:?}");
     ensure!(facts.answered.is_sorted_by_key(|answer| answer.asked));
     ensure!(facts.answered.len() as u64 == rig.seq - 1 + answer.answers.len() as u64);
 
     let missing = FileName { ino: Ino::ROOT.0, name: Bytes::from_static(b"0-0") };
-    let missing = rig.ask(file_question::Kind::LookUp(missing)).await?;
+    let missing = rig.ask(query::Kind::LookUp(missing)).await?;
     ensure!(missing.errno == libc::ENOENT as u32);
 
     // Nobody goes on with it any more, and no late copy is carried out.
     let late = rig.seq;
-    ensure!(rig.change(file_change::Kind::EndSession(EndSession {})).await?.errno == 0);
-    let facts = rig.ask(file_question::Kind::Answered(true)).await?;
+    ensure!(rig.change(mutation::Kind::EndSession(EndSession {})).await?.errno == 0);
+    let facts = rig.ask(query::Kind::Answered(true)).await?;
     ensure!(facts.answered.is_empty(), "{facts:?}");
     ensure!(rig.change_as(late, make("late")).await.is_err());
     Ok(())

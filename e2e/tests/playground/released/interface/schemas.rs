@@ -119,10 +119,27 @@ pub fn protobuf(source: &Path) -> Result<Facts> {
     Ok(facts)
 }
 
+/// Current and released names of messages. Message names do not appear on the wire.
+const RENAMED_MESSAGES: &[(&str, &str)] = &[
+    ("Mutation", "FileChange"),
+    ("MutationReply", "FileAnswer"),
+    ("Mutations", "FileChanges"),
+    ("Query", "FileQuestion"),
+    ("QueryReply", "FileFacts"),
+];
+
+/// The dotted name that a message had in the release.
+fn released_name(name: &str) -> String {
+    let released =
+        |part| RENAMED_MESSAGES.iter().find(|(now, _)| *now == part).map(|names| names.1);
+    name.split('.').map(|part| released(part).unwrap_or(part)).collect::<Vec<_>>().join(".")
+}
+
 fn add_message(facts: &mut Facts, scope: &str, message: &DescriptorProto) {
-    let name = format!("{scope}.{}", message.name());
+    let name = released_name(&format!("{scope}.{}", message.name()));
     for field in &message.field {
-        let kind = field.type_name.clone().unwrap_or_else(|| format!("{:?}", field.r#type()));
+        let kind = field.type_name.as_deref().map(released_name);
+        let kind = kind.unwrap_or_else(|| format!("{:?}", field.r#type()));
         let in_oneof = if field.oneof_index.is_some() { " in oneof" } else { "" };
         let (number, label) = (field.number(), field.label());
         facts.add(format!("{name} {number} = {}: {label:?} {kind}{in_oneof}", field.name()));

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use curve_metaserver::{Errno, attributes, xattr, xattr_names};
 use curve_types::Ino;
-use curve_wire::proto::{FileName, MakeFile, SetAttributes, SetXattr, file_change::Kind};
+use curve_wire::proto::{FileName, MakeFile, SetAttributes, SetXattr, mutation::Kind};
 
 use crate::tree::memory::{Memory, refusal};
 

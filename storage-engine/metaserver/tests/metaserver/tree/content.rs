@@ -6,7 +6,7 @@ use curve_metaserver::{Errno, QUIET_FOR_NS, fragmented, garbage, reserved, slice
 use curve_types::{CHUNK_SIZE, Ino};
 use curve_wire::file::{FRAGMENTED, RESERVED_FOR};
 use curve_wire::proto::{
-    CompactFile, ForgetBlocks, ReserveBlocks, SetAttributes, Slice, WriteFile, file_change::Kind,
+    CompactFile, ForgetBlocks, ReserveBlocks, SetAttributes, Slice, WriteFile, mutation::Kind,
 };
 use proptest::prelude::*;
 

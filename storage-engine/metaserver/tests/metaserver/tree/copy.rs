@@ -6,8 +6,8 @@ use std::ops::Range;
 use curve_metaserver::{Errno, KEPT_FOR_NS, Key, attributes, garbage, reserved, shared, slices};
 use curve_types::{CHUNK_SIZE, Ino};
 use curve_wire::proto::{
-    AllocateFile, CompactFile, CopyRange, FileAnswer, Inos, RemoveFile, SetAttributes, SetQuota,
-    Slice, WriteFile, file_change::Kind,
+    AllocateFile, CompactFile, CopyRange, Inos, MutationReply, RemoveFile, SetAttributes, SetQuota,
+    Slice, WriteFile, mutation::Kind,
 };
 use proptest::prelude::*;
 use prost::Message;
@@ -87,7 +87,7 @@ impl Files {
         (from, at): (usize, u64),
         (to, new_at): (usize, u64),
         len: u64,
-    ) -> Result<FileAnswer, Errno> {
+    ) -> Result<MutationReply, Errno> {
         let [ino, new_ino] = [from, to].map(|file| self.files[file].ino.0);
         let asked = CopyRange { ino, at, new_ino, new_at, len };
         let answer = self.memory.change(Kind::CopyRange(asked))?;

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use curve_types::Ino;
 use curve_wire::file::DELEGATED_INODES;
 use curve_wire::proto::{
-    Done, FileAnswer, FileChange, FileName, Inos, RemoveFile, RenameFile, SetQuota, SetXattr,
-    file_change::Kind,
+    Done, FileName, Inos, Mutation, MutationReply, RemoveFile, RenameFile, SetQuota, SetXattr,
+    mutation::Kind,
 };
 
 use curve_metaserver::{Errno, KEPT_FOR_NS, Stop, attributes, list, stored_attributes};
@@ -29,13 +29,13 @@ fn delegated() -> (Memory, Ino, u64) {
 }
 
 /// What a session has done ahead, by the number that it has given it.
-fn done(number: u64, ino: u64, kind: Kind) -> FileChange {
+fn done(number: u64, ino: u64, kind: Kind) -> Mutation {
     let done = Some(Done { number, at_ns: 1_000_000 + number as i64, ino });
-    FileChange { done, ..kind.into() }
+    Mutation { done, ..kind.into() }
 }
 
 impl Memory {
-    fn tell(&mut self, number: u64, ino: u64, kind: Kind) -> Result<FileAnswer, Errno> {
+    fn tell(&mut self, number: u64, ino: u64, kind: Kind) -> Result<MutationReply, Errno> {
         self.change_all(vec![done(number, ino, kind)]).remove(0)
     }
 
@@ -100,7 +100,7 @@ fn a_session_tells_what_it_has_made_and_removed() {
 }
 
 /// What a mount does in a directory that only it knows, as changes that it tells of later.
-fn changes_ahead(steps: &[(u8, u8, u8)], directory: Ino, first: u64) -> Vec<FileChange> {
+fn changes_ahead(steps: &[(u8, u8, u8)], directory: Ino, first: u64) -> Vec<Mutation> {
     const NAMES: [&str; 3] = ["a", "b", "c"];
     let (mut names, mut next, mut changes) = (BTreeMap::new(), first, Vec::new());
     for (what, one, other) in steps {
@@ -224,7 +224,7 @@ fn others_know_and_change_nothing_of_it_before_it_is_given_back() {
 #[test]
 fn it_is_taken_only_from_the_session_that_is_silent() {
     let (mut memory, directory, _) = delegated();
-    let give_back = |silent| FileChange { silent, ..Kind::GiveBack(directory.0).into() };
+    let give_back = |silent| Mutation { silent, ..Kind::GiveBack(directory.0).into() };
     memory.as_other(|memory| {
         memory.change(give_back(3)).expect("nothing to do");
         assert!(attributes(memory, directory).is_err());

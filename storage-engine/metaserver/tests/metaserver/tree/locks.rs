@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use curve_metaserver::{Errno, FORGOTTEN_AFTER_NS, LOST_AFTER_NS, blocker};
 use curve_types::Ino;
-use curve_wire::proto::{KeepLocks, LockFile, file_change::Kind};
+use curve_wire::proto::{KeepLocks, LockFile, mutation::Kind};
 use proptest::prelude::*;
 
 use crate::tree::memory::{Memory, refusal};

@@ -9,8 +9,8 @@ use curve_metaserver::{
 };
 use curve_types::Ino;
 use curve_wire::proto::{
-    FileAnswer, FileChange, FileChanges, FileQuota, MakeFile, QuotaShare, ReserveBlocks,
-    file_change::Kind,
+    FileQuota, MakeFile, Mutation, MutationReply, Mutations, QuotaShare, ReserveBlocks,
+    mutation::Kind,
 };
 
 /// Records in memory.
@@ -68,7 +68,7 @@ impl Memory {
         FileQuota { ino, bytes_max, inodes_max, bytes: bytes as u64, inodes: inodes as u64 }
     }
 
-    pub fn change(&mut self, change: impl Into<FileChange>) -> Result<FileAnswer, Errno> {
+    pub fn change(&mut self, change: impl Into<Mutation>) -> Result<MutationReply, Errno> {
         self.now_ns += 1;
         done(self.carry_out(change.into()))
     }
@@ -76,19 +76,19 @@ impl Memory {
     /// Several changes as one command.
     pub fn change_all(
         &mut self,
-        changes: Vec<impl Into<FileChange>>,
-    ) -> Vec<Result<FileAnswer, Errno>> {
+        changes: Vec<impl Into<Mutation>>,
+    ) -> Vec<Result<MutationReply, Errno>> {
         self.now_ns += 1;
         let count = changes.len() as i64;
         let changes = changes.into_iter().map(Into::into).collect();
-        let answer = self.carry_out(Kind::All(FileChanges { changes }).into());
+        let answer = self.carry_out(Kind::All(Mutations { changes }).into());
         self.now_ns += count - 1;
         answer.answers.into_iter().map(done).collect()
     }
 
-    pub fn carry_out(&mut self, change: FileChange) -> FileAnswer {
+    pub fn carry_out(&mut self, change: Mutation) -> MutationReply {
         let (now_ns, session) = (self.now_ns, self.session);
-        let (change, fresh) = (FileChange { now_ns, session, ..change }, self.last_made.0 + 1);
+        let (change, fresh) = (Mutation { now_ns, session, ..change }, self.last_made.0 + 1);
         let outcome = carry_out_all(self, change, Ino(fresh)).expect("memory can be read");
         let Outcome { answer, written, last_made } = outcome;
         self.last_made = last_made.unwrap_or(self.last_made);
@@ -142,7 +142,7 @@ pub fn making(parent: Ino, name: &str, mode: u32) -> Kind {
     Kind::Make(MakeFile { parent: parent.0, name, mode, target, ..MakeFile::default() })
 }
 
-pub fn done(answer: FileAnswer) -> Result<FileAnswer, Errno> {
+pub fn done(answer: MutationReply) -> Result<MutationReply, Errno> {
     if answer.errno == 0 { Ok(answer) } else { Err(Errno(answer.errno as i32)) }
 }
 

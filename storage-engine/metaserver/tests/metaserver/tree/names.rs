@@ -10,7 +10,7 @@ use bytes::Bytes;
 use curve_types::Ino;
 use curve_wire::file::TOGETHER_MAX;
 use curve_wire::proto::{
-    LinkFile, RemoveFile, RenameFile, SetAttributes, SetXattr, file_change::Kind,
+    LinkFile, RemoveFile, RenameFile, SetAttributes, SetXattr, mutation::Kind,
 };
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use proptest::prelude::*;

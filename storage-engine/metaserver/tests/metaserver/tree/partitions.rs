@@ -10,7 +10,7 @@ use curve_metaserver::{
 use curve_types::Ino;
 use curve_wire::proto::{
     CopyRange, EndSession, FileRecord, ForgetBlocks, IntentRecords, LinkFile, LockFile, RemoveFile,
-    RenameFile, ReserveBlocks, SetAttributes, SetQuota, Slice, WriteFile, file_change::Kind,
+    RenameFile, ReserveBlocks, SetAttributes, SetQuota, Slice, WriteFile, mutation::Kind,
 };
 use proptest::prelude::*;
 

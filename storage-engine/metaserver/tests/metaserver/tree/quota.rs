@@ -6,7 +6,7 @@ use bytes::Bytes;
 use curve_metaserver::{Errno, KEPT_FOR_NS, attributes, list, unnamed};
 use curve_types::Ino;
 use curve_wire::proto::{
-    FileQuota, Inos, LinkFile, RemoveFile, RenameFile, SetAttributes, SetQuota, file_change::Kind,
+    FileQuota, Inos, LinkFile, RemoveFile, RenameFile, SetAttributes, SetQuota, mutation::Kind,
 };
 use proptest::prelude::*;
 

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use curve_metaserver::{Errno, KEPT_FOR_NS, Key, NameHash, attributes, unnamed};
 use curve_types::Ino;
 use curve_wire::proto::{
-    FileAnswer, FileName, Inos, RemoveFile, RenameFile, RepairInode, SetAttributes, SetQuota,
-    file_change::Kind,
+    FileName, Inos, MutationReply, RemoveFile, RenameFile, RepairInode, SetAttributes, SetQuota,
+    mutation::Kind,
 };
 
 use crate::tree::memory::{Memory, refusal};
@@ -50,7 +50,7 @@ impl Tree {
         self.memory.change(Kind::RepairInode(asked)).expect("it is as it was found");
     }
 
-    fn repair_entry(&mut self, directory: Ino, name: &'static str) -> Result<FileAnswer, Errno> {
+    fn repair_entry(&mut self, directory: Ino, name: &'static str) -> Result<MutationReply, Errno> {
         let asked = FileName { ino: directory.0, name: name.into() };
         self.memory.change(Kind::RepairEntry(asked))
     }

@@ -2,7 +2,7 @@
 
 use curve_metaserver::{Errno, KEPT_FOR_NS, attributes, garbage, unnamed};
 use curve_types::{CHUNK_SIZE, Ino};
-use curve_wire::proto::{Inos, LinkFile, RemoveFile, UnnamedFile, file_change::Kind};
+use curve_wire::proto::{Inos, LinkFile, RemoveFile, UnnamedFile, mutation::Kind};
 
 use crate::tree::content::File;
 use crate::tree::memory::{Memory, refusal};

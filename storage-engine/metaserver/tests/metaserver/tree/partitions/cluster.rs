@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, VecDeque};
 use curve_metaserver::{Errno, KEPT_FOR_NS, Key, quota_share, unfinished, unnamed};
 use curve_types::Ino;
 use curve_wire::proto::{
-    FileAnswer, FileChange, FileRecord, Inos, IntentRecords, MakeFile, file_change::Kind,
+    FileRecord, Inos, IntentRecords, MakeFile, Mutation, MutationReply, mutation::Kind,
 };
 
 use crate::tree::memory::{Memory, done, making};
@@ -19,7 +19,7 @@ pub struct Cluster(pub Vec<Memory>);
 pub struct Errand {
     session: u64,
     coordinator: u16,
-    change: FileChange,
+    change: Mutation,
     holders: BTreeSet<u16>,
     /// What is sent next, and where; None for the change itself.
     next: VecDeque<(u16, Option<Kind>)>,
@@ -32,7 +32,7 @@ fn of(partition: u16, intent: u64, records: &[FileRecord]) -> IntentRecords {
 
 impl Errand {
     pub fn new(session: u64, at: Ino, kind: Kind) -> Self {
-        let change = FileChange { partitions: PARTITIONS.into(), ..kind.into() };
+        let change = Mutation { partitions: PARTITIONS.into(), ..kind.into() };
         let (coordinator, holders) = (at.partition(), BTreeSet::new());
         Self { session, coordinator, change, holders, next: [(coordinator, None)].into() }
     }
@@ -49,7 +49,7 @@ impl Errand {
     }
 
     /// Sends one message. Returns the answer if the change was made or refused by it.
-    pub fn step(&mut self, cluster: &mut Cluster) -> Option<FileAnswer> {
+    pub fn step(&mut self, cluster: &mut Cluster) -> Option<MutationReply> {
         let (partition, kind) = self.next.pop_front()?;
         let memory = &mut cluster.0[usize::from(partition)];
         memory.session = self.session;
@@ -90,7 +90,7 @@ impl Errand {
             .extend((intent != 0).then_some((self.coordinator, Some(Kind::ForgetIntent(intent)))));
     }
 
-    pub fn finish(&mut self, cluster: &mut Cluster) -> Option<FileAnswer> {
+    pub fn finish(&mut self, cluster: &mut Cluster) -> Option<MutationReply> {
         let mut answer = None;
         while !self.is_over() {
             answer = self.step(cluster).or(answer);
@@ -114,11 +114,11 @@ impl Cluster {
         &self.0[usize::from(ino.partition())]
     }
 
-    pub fn change_as(&mut self, session: u64, at: Ino, kind: Kind) -> Result<FileAnswer, Errno> {
+    pub fn change_as(&mut self, session: u64, at: Ino, kind: Kind) -> Result<MutationReply, Errno> {
         done(Errand::new(session, at, kind).finish(self).expect("nobody is in its way"))
     }
 
-    pub fn change(&mut self, at: Ino, kind: Kind) -> FileAnswer {
+    pub fn change(&mut self, at: Ino, kind: Kind) -> MutationReply {
         self.change_as(1, at, kind).expect("it is right")
     }
 

@@ -2,7 +2,7 @@
 
 use curve_metaserver::{Errno, attributes, garbage};
 use curve_wire::proto::{
-    CopyRange, FileName, ForgetBlocks, ReserveBlocks, SetQuota, Slice, WriteFile, file_change::Kind,
+    CopyRange, FileName, ForgetBlocks, ReserveBlocks, SetQuota, Slice, WriteFile, mutation::Kind,
 };
 
 use super::cluster::placing;
