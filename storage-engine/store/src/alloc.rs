@@ -102,7 +102,7 @@ impl Allocator {
 
     /// Notes one more table that holds a block which a table holds already.
     pub fn share(&mut self, block: u32) {
-        assert!(self.holds(block, Holder::Table), "block {block} is shared and no table's");
+        assert!(self.holds(block, Holder::Table), "block {block} is shared but no table owns it");
         let page = self.shares[block as usize / SHARES_PAGE]
             .get_or_insert_with(|| Box::new([0; SHARES_PAGE]));
         let count = &mut page[block as usize % SHARES_PAGE];

@@ -270,7 +270,7 @@ impl<'a> Reader<'a> {
         area: &Arc<TableArea>,
     ) -> Result<Self, ReadError> {
         if u64::from(root.frames) > sb.layout.slot_len / FRAME_LEN as u64 || root.frames == 0 {
-            return Err(Malformed("the root's number of frames does not fit a slot").into());
+            return Err(Malformed("the root's frame count is out of range").into());
         }
         let frame = AlignedBuf::with_capacity(FRAME_LEN);
         Ok(Self {
@@ -290,7 +290,7 @@ impl<'a> Reader<'a> {
 
     fn load_frame(&mut self) -> Result<(), ReadError> {
         if self.next == self.root.frames {
-            return Err(Malformed("its content goes past its last frame").into());
+            return Err(Malformed("content extends past the last frame").into());
         }
         let offset = slot_offset(self.sb, self.root.checkpoint_seq)
             + u64::from(self.next) * FRAME_LEN as u64;
@@ -345,7 +345,7 @@ impl<'a> Reader<'a> {
     fn check_frames_crc(&self) -> Result<(), ReadError> {
         match crc32c(&self.crcs) == self.root.frames_crc {
             true => Ok(()),
-            false => Err(Malformed("its frames are not those its root refers to").into()),
+            false => Err(Malformed("frame checksums do not match the root").into()),
         }
     }
 
@@ -398,7 +398,7 @@ impl<'a> Reader<'a> {
             }
         }
         if !own_bases(chunks.keys().copied(), |key| chunks.get(&key)?.base()).is_empty() {
-            return Err(Malformed("chunks are each other's base").into());
+            return Err(Malformed("the bases of chunks form a cycle").into());
         }
         Ok(chunks)
     }
@@ -408,7 +408,8 @@ impl<'a> Reader<'a> {
             FORM_SAME => {
                 let number = self.u32()? as usize;
                 let known = self.tables.get_mut(number);
-                let (table, chunks) = known.ok_or(Malformed("a chunk's table is not there"))?;
+                let (table, chunks) =
+                    known.ok_or(Malformed("a chunk refers to an unknown table"))?;
                 *chunks += 1;
                 return Ok(table.clone());
             }
@@ -451,7 +452,7 @@ impl<'a> Reader<'a> {
         if let Some(image) = self.images.get(&places[0]) {
             return match (image.places(), image.kind(), image.crc()) == (&*places, kind, crc) {
                 true => Ok(image.clone()),
-                false => Err(Malformed("two images share a place").into()),
+                false => Err(Malformed("two table images overlap").into()),
             };
         }
         let image = self.area.found(&places, kind, crc)?;

@@ -30,7 +30,7 @@ pub(crate) fn seal(mut block: AlignedBuf) -> AlignedBuf {
 /// What follows the magic in a block that `seal` ended.
 pub(crate) fn unseal<'a>(block: &'a [u8], magic: &[u8]) -> Result<&'a [u8], Malformed> {
     let (sealed, mut crc) = block.split_at(ALIGN - 4);
-    let fields = sealed.strip_prefix(magic).ok_or(Malformed("no magic"))?;
+    let fields = sealed.strip_prefix(magic).ok_or(Malformed("bad magic number"))?;
     match crc.u32()? == crc32c(sealed) {
         true => Ok(fields),
         false => Err(Malformed("checksum does not match")),
@@ -115,7 +115,7 @@ pub(crate) trait Get {
         let node = DeviceId::from_bytes(self.array()?);
         let index = self.u64()?;
         if index == u64::MAX {
-            return Err(Malformed("a log position that nothing can follow").into());
+            return Err(Malformed("log index is out of range").into());
         }
         Ok(LogPosition { term, node, index })
     }
@@ -145,7 +145,8 @@ impl Get for &[u8] {
     type Error = Malformed;
 
     fn fill(&mut self, buf: &mut [u8]) -> Result<(), Malformed> {
-        let (head, rest) = self.split_at_checked(buf.len()).ok_or(Malformed("cut short"))?;
+        let (head, rest) =
+            self.split_at_checked(buf.len()).ok_or(Malformed("unexpected end of data"))?;
         buf.copy_from_slice(head);
         *self = rest;
         Ok(())

@@ -50,7 +50,7 @@ impl Group {
         let purged = log.state().last_purged;
         let Some(upto) = log.cut_damage(damaged) else {
             core.wal.written(0, 2 * cost);
-            return Err(StoreError::invalid(format!("the log does not hold entry {damaged}")));
+            return Err(StoreError::invalid(format!("entry {damaged} is not in the log")));
         };
         let job = |record| Job::Record { group: self.id(), record };
         // In this order: a crash in between finds the damage once more.

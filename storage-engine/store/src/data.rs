@@ -12,7 +12,7 @@ use crate::StoreError;
 use crate::aligned::AlignedBuf;
 use crate::alloc::{Allocator, Holder};
 use crate::codec::crc32c;
-use crate::health::{Device, with_source};
+use crate::health::Device;
 use crate::table::BlockAddr;
 use crate::wal::writer::Commits;
 
@@ -212,7 +212,7 @@ impl DataArea {
                 if !is_block_lost {
                     return Err(self.device.fail(error));
                 }
-                tracing::error!(error = with_source(&error), "a block of data is lost");
+                tracing::error!(device_block = block, %error, "data block is unreadable");
                 return Ok(Some(at));
             }
         }
@@ -241,8 +241,8 @@ impl DataArea {
             };
             let Some((start, len)) = run else {
                 let what = format!(
-                    "no free block for applied data: {} in use, {} superseded but held by the \
-                     last checkpoint or a view",
+                    "no free block for applied data: {} in use, {} superseded but still referenced by \
+                     the last checkpoint or a view",
                     self.live.load(Ordering::Relaxed),
                     self.pending.load(Ordering::Relaxed)
                 );

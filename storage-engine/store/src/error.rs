@@ -10,19 +10,14 @@ use curve_types::{ByteSize, ChunkKey, CopysetId};
 pub enum StoreError {
     /// The disk refused an operation. The store is failed from here on: what a failed sync left
     /// on the disk is unknowable, so nothing is retried.
-    #[error("{step} at byte {offset} of the device")]
-    Io {
-        step: &'static str,
-        offset: u64,
-        #[source]
-        source: Arc<io::Error>,
-    },
+    #[error("failed to {step} at byte {offset} of the device: {cause}")]
+    Io { step: &'static str, offset: u64, cause: Arc<io::Error> },
     /// An earlier error failed the store; every later call answers this.
     #[error("the store has failed: {reason}")]
     Failed { reason: Arc<str> },
     /// Bytes that were acknowledged, or that a durable root refers to, are damaged. Nothing is
     /// cut: the replica must be repaired from its peers.
-    #[error("device is damaged: {what}")]
+    #[error("device is corrupt: {what}")]
     Corrupt { what: String },
     /// The checksums are valid, but the content is unknown to this build. It is not damage, so the
     /// device must be left as it is.
@@ -39,8 +34,8 @@ pub enum StoreError {
     /// The block was damaged when part of it was written, or where it came from. Only this block is
     /// affected; only the other replicas know its bytes.
     #[error(
-        "block {block} of chunk {key} is lost here: it was damaged when part of it was written, or \
-         when it was sent here"
+        "block {block} of chunk {key} is lost on this replica: it was corrupt before a partial \
+         write, or on the replica that sent it"
     )]
     LostBlock { key: ChunkKey, block: u32 },
     /// The WAL has no room, and neither a checkpoint nor the pressure callback made any in time.
@@ -53,11 +48,11 @@ pub enum StoreError {
     #[error("no space on the device: {what}")]
     NoSpace { what: String },
     /// The caller broke a rule of this interface; nothing was changed.
-    #[error("refused: {what}")]
+    #[error("invalid store request: {what}")]
     Invalid { what: String },
     /// What says how far a group is applied has ended, while its tables may be further than it last
     /// said: no checkpoint can show them. What was not checkpointed comes from the log.
-    #[error("the host of copyset {0} has ended")]
+    #[error("the state machine of copyset {0} has stopped")]
     HostGone(CopysetId),
     /// The group does not exist here, or was removed.
     #[error("no copyset {0} on this device")]
@@ -76,7 +71,7 @@ impl StoreError {
     }
 
     pub(crate) fn io(step: &'static str, offset: u64, source: io::Error) -> Self {
-        Self::Io { step, offset, source: Arc::new(source) }
+        Self::Io { step, offset, cause: Arc::new(source) }
     }
 
     pub(crate) fn corrupt(what: impl Into<String>) -> Self {

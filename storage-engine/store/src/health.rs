@@ -58,14 +58,14 @@ impl Device {
     pub fn check(&self) -> Result<(), StoreError> {
         match self.failure.get() {
             None => Ok(()),
-            Some(error) => Err(StoreError::Failed { reason: with_source(error).into() }),
+            Some(error) => Err(StoreError::Failed { reason: error.to_string().into() }),
         }
     }
 
     /// Fails the store unless it already has, and gives the error back.
     pub fn fail(&self, error: StoreError) -> StoreError {
         if self.failure.set(error.clone()).is_ok() {
-            tracing::error!(error = with_source(&error), "store failed");
+            tracing::error!(%error, "store failed; all further operations on the device are rejected");
             if let Some(wake) = self.wakers.get() {
                 wake();
             }
@@ -104,12 +104,5 @@ impl Device {
     pub fn sync(&self, step: &'static str) -> Result<(), StoreError> {
         self.check()?;
         self.disk.sync().map_err(|source| self.fail(StoreError::io(step, 0, source)))
-    }
-}
-
-pub(crate) fn with_source(error: &StoreError) -> String {
-    match error {
-        StoreError::Io { source, .. } => format!("{error}: {source}"),
-        other => other.to_string(),
     }
 }

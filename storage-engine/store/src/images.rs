@@ -63,7 +63,7 @@ impl TableArea {
     ) -> Result<Arc<Image>, Malformed> {
         let mut alloc = self.alloc();
         if !places.iter().all(|place| alloc.claim(*place, Holder::Table)) {
-            return Err(Malformed("a table's place is out of range or another one's"));
+            return Err(Malformed("a table image is out of range or overlaps another"));
         }
         Ok(Arc::new(Image::new(self, places, kind, crc, None)))
     }
@@ -178,7 +178,7 @@ impl Image {
         let mut rest = &mut bytes[..];
         for run in self.places().chunk_by(|a, b| a + 1 == *b) {
             let (target, after) = rest.split_at_mut(run.len() * BLOCK);
-            self.area.device.read("read a table", target, self.area.offset_of(run[0]))?;
+            self.area.device.read("read a table image", target, self.area.offset_of(run[0]))?;
             rest = after;
         }
         self.area.cache.missed();
@@ -188,7 +188,7 @@ impl Image {
     }
 
     fn table(&self, content: &Content, nth: u16) -> Result<ImageTable, StoreError> {
-        let missing = || self.damaged(&format!("it has no table {nth}"));
+        let missing = || self.damaged(&format!("table {nth} is missing from the image"));
         content.table(nth).ok_or_else(missing)
     }
 
@@ -205,7 +205,7 @@ impl Image {
         let bytes = &bytes[..self.kind.encoded_len()];
         let decoded = match crc32c(bytes) == self.crc {
             true => self.kind.decode(bytes),
-            false => Err(Malformed("its checksum is wrong")),
+            false => Err(Malformed("checksum mismatch")),
         };
         decoded.map_err(|why| self.damaged(why.0))
     }
@@ -263,7 +263,7 @@ impl<'a> ImageWriter<'a> {
         });
         // One by one: a batch would keep the log waiting for the ring that both share.
         for (offset, bytes) in runs {
-            self.area.device.write("write tables", bytes, offset)?;
+            self.area.device.write("write table images", bytes, offset)?;
         }
         self.written += self.places.len() as u64;
         self.bytes.clear();
@@ -359,7 +359,7 @@ impl Sweep {
         self.bytes.set_len(len as usize * BLOCK);
         self.first = first;
         let area = &image.area;
-        area.device.read("read tables", &mut self.bytes, area.offset_of(first))
+        area.device.read("read table images", &mut self.bytes, area.offset_of(first))
     }
 }
 

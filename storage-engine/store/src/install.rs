@@ -71,10 +71,10 @@ impl ChunkHead {
     fn check(&self) -> Result<(), &'static str> {
         let kept = |block| self.keep.keeps(block);
         match (&self.shared, self.copy) {
-            (Some(_), None) => Err("shares blocks and is no copy"),
-            (Some(shared), _) if shared.is_empty() => Err("shares no blocks, and a list of them"),
+            (Some(_), None) => Err("shares blocks but is not a copy"),
+            (Some(shared), _) if shared.is_empty() => Err("has an empty list of shared blocks"),
             (Some(shared), Some(_)) if shared.iter().any(kept) => {
-                Err("shares blocks that it keeps")
+                Err("lists a block as both shared and kept")
             }
             _ => Ok(()),
         }
@@ -226,13 +226,15 @@ impl Install {
         let changed = head.changed;
         if !self.group.inner.space.can_keep(key, changed, &head.keep)? {
             return Err(StoreError::invalid(format!(
-                "the sender of a snapshot takes chunk {key} to be here, as entry {changed} left it"
+                "incremental snapshot needs chunk {key} as of entry {changed}, which is missing"
             )));
         }
         let mut heads = self.heads.lock().unwrap_or_else(PoisonError::into_inner);
         match heads.insert(key, head) {
             None => Ok(()),
-            Some(_) => Err(StoreError::invalid(format!("chunk {key} comes twice"))),
+            Some(_) => {
+                Err(StoreError::invalid(format!("chunk {key} appears twice in the snapshot")))
+            }
         }
     }
 
@@ -253,7 +255,7 @@ impl Install {
         {
             let len = data.len();
             return Err(StoreError::invalid(format!(
-                "installed bytes at {offset}, {len} long, are not {blocks} whole blocks"
+                "snapshot data at offset {offset} ({len} bytes) is not {blocks} aligned blocks"
             )));
         }
         check_range(offset, data.len() as u64)?;
@@ -264,7 +266,7 @@ impl Install {
         let one_at_a_time = core.installing.lock().unwrap_or_else(PoisonError::into_inner);
         let room = core.usage().admissible_blocks();
         if blocks > room {
-            let what = format!("a snapshot needs {blocks} more blocks, room is for {room}");
+            let what = format!("a snapshot needs {blocks} more blocks, {room} are available");
             return Err(StoreError::NoSpace { what });
         }
         self.space.put(key, (u64::from(offset) / BLOCK_SIZE) as u16, data, written)?;
@@ -279,7 +281,7 @@ impl Install {
     /// that has them repairs it, or all of it is written.
     pub fn lose(&self, key: ChunkKey, block: u32, written: Written) -> Result<(), StoreError> {
         if u64::from(block) >= BLOCKS_PER_CHUNK {
-            return Err(StoreError::invalid(format!("block {block} of a chunk of 1024")));
+            return Err(StoreError::invalid(format!("block {block} is out of range 0..1024")));
         }
         self.space.lose(key, block as u16, written)
     }
@@ -316,7 +318,7 @@ impl Install {
 fn cut_cycles(heads: &mut BTreeMap<ChunkKey, ChunkHead>) {
     let keys: Vec<ChunkKey> = heads.keys().copied().collect();
     for key in own_bases(keys, |key| Some(heads.get(&key)?.copy?.base)) {
-        tracing::error!(chunk = %key, "a snapshot's chunk is its own base");
+        tracing::error!(chunk = %key, "snapshot chunk has a cyclic base; ignoring the base");
         if let Some(head) = heads.get_mut(&key) {
             // What it shares is lost then, and the peers have it.
             head.copy = None;

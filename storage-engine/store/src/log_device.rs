@@ -98,17 +98,19 @@ pub fn erase_with_log(disk: &dyn Disk, log: &dyn Disk) -> Result<(), StoreError>
 /// Whether this is the log of the formatted device.
 pub fn check_log(log: &dyn Disk, device: &Superblock) -> Result<(), StoreError> {
     if !device.has_log_elsewhere() {
-        return unusable("the device has its log on itself".to_owned());
+        return unusable("the data device was formatted with an internal WAL".to_owned());
     }
     match inspect_log(log)? {
         LogDevice::Of(owner) if Owner { in_use: true, ..owner } == owner_of(device) => Ok(()),
         LogDevice::Of(owner) => unusable(format!(
-            "it is the log of device {} of cluster {} ({})",
+            "it is the WAL of device {} of cluster {} ({})",
             owner.device,
             owner.cluster,
             ByteSize(owner.wal_len)
         )),
-        LogDevice::Blank => unusable("it is blank, and the device's log was not".to_owned()),
+        LogDevice::Blank => {
+            unusable("it is blank, but the data device expects its WAL there".to_owned())
+        }
         LogDevice::Unusable { what } => unusable(what),
     }
 }
@@ -117,9 +119,7 @@ pub fn check_log(log: &dyn Disk, device: &Superblock) -> Result<(), StoreError> 
 pub fn check_blank_log(log: &dyn Disk, device_size: u64) -> Result<(), StoreError> {
     let (is, least) = (ByteSize(log.len()), log_device_size_min(ByteSize(device_size)));
     if is < least {
-        return unusable(format!(
-            "the log's device is only {is} long, at least {least} are needed"
-        ));
+        return unusable(format!("the WAL device is only {is} long, at least {least} are needed"));
     }
     check_unused(log)
 }
@@ -128,7 +128,7 @@ pub fn check_blank_log(log: &dyn Disk, device_size: u64) -> Result<(), StoreErro
 fn check_unused(log: &dyn Disk) -> Result<(), StoreError> {
     match inspect_log(log)? {
         LogDevice::Blank | LogDevice::Of(Owner { in_use: false, .. }) => Ok(()),
-        LogDevice::Of(owner) => unusable(format!("it holds the log of device {}", owner.device)),
+        LogDevice::Of(owner) => unusable(format!("it contains the WAL of device {}", owner.device)),
         LogDevice::Unusable { what } => unusable(what),
     }
 }
@@ -147,8 +147,8 @@ fn owner_of(superblock: &Superblock) -> Owner {
 fn write_owner(log: &dyn Disk, owner: &Owner) -> Result<(), StoreError> {
     for offset in COPIES {
         let io = |step| move |source| StoreError::io(step, offset, source);
-        log.write_at(&encode(owner), offset).map_err(io("write the log's owner"))?;
-        log.sync().map_err(io("sync the log's owner"))?;
+        log.write_at(&encode(owner), offset).map_err(io("write the WAL device label"))?;
+        log.sync().map_err(io("sync the WAL device label"))?;
     }
     Ok(())
 }
@@ -171,7 +171,7 @@ fn inspect_log(log: &dyn Disk) -> Result<LogDevice, StoreError> {
             break;
         }
         log.read_at(&mut copy, offset)
-            .map_err(|source| StoreError::io("read the log's owner", offset, source))?;
+            .map_err(|source| StoreError::io("read the WAL device label", offset, source))?;
         crate::superblock::refuse_newer(&copy, MAGIC)?;
         copies.push(copy);
     }
@@ -180,7 +180,7 @@ fn inspect_log(log: &dyn Disk) -> Result<LogDevice, StoreError> {
         match decode(copy) {
             Ok(owner) if log.len() < HEAD_LEN + owner.wal_len => {
                 let (is, was) = (ByteSize(log.len()), ByteSize(HEAD_LEN + owner.wal_len));
-                let what = format!("it is cut short to {is}, its log needs {was}");
+                let what = format!("it is truncated to {is}, but its WAL needs {was}");
                 return Ok(LogDevice::Unusable { what });
             }
             Ok(owner) => return Ok(LogDevice::Of(owner)),
@@ -188,14 +188,16 @@ fn inspect_log(log: &dyn Disk) -> Result<LogDevice, StoreError> {
         }
     }
     if let Some(why) = damage {
-        return Ok(LogDevice::Unusable { what: format!("its owner is unreadable: {why}") });
+        return Ok(LogDevice::Unusable { what: format!("its label is unreadable: {why}") });
     }
     Ok(match inspect(log)? {
         DeviceState::Blank => LogDevice::Blank,
-        DeviceState::Foreign { what } => LogDevice::Unusable { what: format!("it holds {what}") },
+        DeviceState::Foreign { what } => {
+            LogDevice::Unusable { what: format!("it contains {what}") }
+        }
         DeviceState::Damaged { what } => LogDevice::Unusable { what },
         DeviceState::Formatted(found) => {
-            let what = format!("it is device {} ({})", found.device, found.name);
+            let what = format!("it is data device {} ({})", found.device, found.name);
             LogDevice::Unusable { what }
         }
     })
@@ -216,12 +218,12 @@ fn decode(block: &[u8]) -> Result<Owner, Malformed> {
     let device = DeviceId::from_bytes(fields.array()?);
     let wal_len = fields.u64()?;
     if !(WAL_LEN_LEAST..=SIZE_MAX).contains(&wal_len) || !wal_len.is_multiple_of(BLOCK_SIZE) {
-        return Err(Malformed("the log's length is out of range"));
+        return Err(Malformed("the WAL length is out of range"));
     }
     let in_use = match fields.u32()? {
         0 => false,
         1 => true,
-        _ => return Err(Malformed("its state is neither 0 nor 1")),
+        _ => return Err(Malformed("the in-use flag is neither 0 nor 1")),
     };
     Ok(Owner { cluster, device, wal_len, in_use })
 }
@@ -372,7 +374,9 @@ impl Disk for Joined {
             let data = thread.spawn_scoped(scope, || self.data.sync());
             let log = self.log.sync();
             let data = match data {
-                Ok(data) => data.join().map_err(|_| io::Error::other("the sync panicked"))?,
+                Ok(data) => {
+                    data.join().map_err(|_| io::Error::other("the sync thread panicked"))?
+                }
                 Err(_) => self.data.sync(),
             };
             log.and(data)

@@ -191,7 +191,7 @@ impl Replay {
                 }
             };
             if blocks.len() != table.len() {
-                return Err(Malformed("a chunk has another number of blocks than it says").into());
+                return Err(Malformed("a chunk's block count does not match its table").into());
             }
             for block in blocks {
                 if block.addr.is_lost() {
@@ -320,7 +320,7 @@ impl Replay {
         for (id, found) in &mut self.groups {
             let purged = self.wal.groups.get(id).and_then(|known| known.last_purged);
             found.log.finish_recovery(purged).map_err(|why| {
-                StoreError::corrupt(format!("the log of copyset {id} has a hole: {why}"))
+                StoreError::corrupt(format!("the log of copyset {id} has a gap: {why}"))
             })?;
             // Whoever dropped them while they were written has let them go.
             drop(found.log.take_freed());
@@ -330,7 +330,7 @@ impl Replay {
                 let block = addr.block;
                 return Err(StoreError::corrupt(format!(
                     "the log of copyset {id} refers to block {block}, which is out of range or \
-                     another entry's"
+                     used by another entry"
                 )));
             }
         }

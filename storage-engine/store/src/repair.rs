@@ -42,7 +42,9 @@ impl Group {
     ) -> Result<Repair, StoreError> {
         let len = bytes.len();
         if len as u64 != BLOCK_SIZE || u64::from(block) >= BLOCKS_PER_CHUNK {
-            return Err(StoreError::invalid(format!("{len} bytes for block {block} of a chunk")));
+            return Err(StoreError::invalid(format!(
+                "cannot repair block {block} with {len} bytes"
+            )));
         }
         let at = block as u16;
         let was = view.place(key, at)?;

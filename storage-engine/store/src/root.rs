@@ -57,7 +57,7 @@ pub(crate) fn load(disk: &dyn Disk, sb: &Superblock) -> Result<Root, StoreError>
             .map_err(|source| StoreError::io("read root", offset, source))?;
         found[place] = decode(sb, &block).and_then(|root| match root.seq % 2 == place as u64 {
             true => Ok(root),
-            false => Err(Malformed("it is in the other root's place")),
+            false => Err(Malformed("it is at the wrong offset for its sequence number")),
         });
     }
     let newest = found.iter().filter_map(|f| f.as_ref().ok()).max_by_key(|root| root.seq);
@@ -102,7 +102,7 @@ fn decode(sb: &Superblock, block: &[u8]) -> Result<Root, Malformed> {
         root.tail_lsn.is_multiple_of(BLOCK_SIZE) && root.head_lsn.is_multiple_of(BLOCK_SIZE);
     let ordered = root.tail_lsn <= root.checkpoint_lsn && root.checkpoint_lsn <= root.head_lsn;
     if !aligned || !ordered || root.head_lsn - root.tail_lsn > sb.layout.wal_len {
-        return Err(Malformed("its WAL positions contradict each other"));
+        return Err(Malformed("its WAL positions are inconsistent"));
     }
     Ok(root)
 }

@@ -234,7 +234,7 @@ impl Space {
         drop(tables);
         if let Err(error) = self.forget(chunks.into_values()) {
             // Which has failed the store: nothing of it will be used again.
-            tracing::error!(%error, "blocks are not given back");
+            tracing::error!(%error, "failed to release the blocks of dropped chunks");
         }
         true
     }
@@ -272,7 +272,7 @@ impl Space {
                     // What is retired takes no change.
                     Ok(None) => return Ok(()),
                     Err(error) if error.unreadable_block().is_some() => {
-                        tracing::error!(%error, "part of a damaged block is written");
+                        tracing::error!(chunk = %key, %error, "partial write to a corrupt block; marking the block lost");
                         lost.push((index as u16, written));
                         continue;
                     }
@@ -549,9 +549,7 @@ pub(crate) fn check_range(offset: u32, len: u64) -> Result<u32, StoreError> {
     let end = u64::from(offset) + len;
     match end <= CHUNK_SIZE {
         true => Ok(end as u32),
-        false => {
-            Err(StoreError::invalid(format!("bytes {offset}..{end} reach past a chunk's end")))
-        }
+        false => Err(StoreError::invalid(format!("bytes {offset}..{end} exceed the chunk size"))),
     }
 }
 

@@ -206,7 +206,7 @@ impl Drop for Owner {
         let by_callback = [&upkeep, &io].iter().any(|thread| thread.thread().id() == me);
         let join = |thread: JoinHandle<()>| {
             if !by_callback && thread.join().is_err() {
-                tracing::error!("a thread of the store has panicked");
+                tracing::error!("a store thread panicked");
             }
         };
         // The upkeep thread may wait for the IO thread, so it ends first.
@@ -224,8 +224,9 @@ impl Store {
         options: StoreOptions,
     ) -> Result<(Self, Vec<RecoveredGroup>), StoreError> {
         let superblock = superblock::load(&*disk)?;
+        let _span = tracing::info_span!("open_store", device = %superblock.device).entered();
         if superblock.has_log_elsewhere() && !disk.has_log() {
-            let what = "its log lies on another device, which was not given".to_owned();
+            let what = "its WAL is on a separate device, which was not specified".to_owned();
             return Err(StoreError::Unusable { what });
         }
         let device = Arc::new(Device::new(disk));
@@ -241,7 +242,7 @@ impl Store {
             tracing::warn!(
                 position = end.lsn,
                 batch = end.seq,
-                "the log ended in a write that was never acknowledged; it is cut there"
+                "discarding a torn, unacknowledged write at the end of the WAL"
             );
         }
         let next = found.next.clone();
@@ -477,9 +478,10 @@ fn start_threads(core: Arc<Core>, root: Root, next: Capture) -> Result<Arc<Owner
         return Ok(Arc::new(Owner { core, threads: None }));
     }
     let spawn = |name: &str, body: Box<dyn FnOnce() + Send>| {
+        let span = tracing::info_span!(parent: None, "store", device = %core.superblock.device);
         std::thread::Builder::new()
             .name(name.to_owned())
-            .spawn(body)
+            .spawn(move || span.in_scope(body))
             .map_err(|source| StoreError::io("start a thread", 0, source))
     };
     let (writer, upkeep) = (writer(), upkeep());

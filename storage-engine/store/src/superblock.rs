@@ -141,7 +141,7 @@ impl Layout {
             && size <= SIZE_MAX;
         match aligned && ordered && sane {
             true => Ok(()),
-            false => Err(Malformed("areas overlap, are misaligned or lie outside the device")),
+            false => Err(Malformed("areas overlap, are misaligned or exceed the device")),
         }
     }
 }
@@ -179,7 +179,7 @@ pub fn inspect(disk: &dyn Disk) -> Result<DeviceState, StoreError> {
     if let Some(found) = decoded.iter().find_map(|d| d.as_ref().ok()) {
         if disk.len() < found.size {
             let (is, was) = (ByteSize(disk.len()), ByteSize(found.size));
-            let what = format!("it was formatted with {was} but is cut short to {is}");
+            let what = format!("it was formatted with {was} but is truncated to {is}");
             return Ok(DeviceState::Damaged { what });
         }
         return Ok(DeviceState::Formatted(found.clone()));
@@ -205,7 +205,7 @@ pub fn inspect(disk: &dyn Disk) -> Result<DeviceState, StoreError> {
 /// Names what commonly lies on a disk. Some of these leave the first blocks zero.
 fn known_signature(disk: &dyn Disk) -> Result<Option<&'static str>, StoreError> {
     const SIGNATURES: [(u64, &[u8], &str); 14] = [
-        (0, log_device::MAGIC, "the log of a Curve device"),
+        (0, log_device::MAGIC, "the WAL of a Curve device"),
         (0, b"XFSB", "an xfs file system"),
         (0, b"LUKS", "a LUKS volume"),
         (0, b"QFI\xfb", "a qcow2 image"),
@@ -230,7 +230,7 @@ fn known_signature(disk: &dyn Disk) -> Result<Option<&'static str>, StoreError> 
         }
         if held != Some(start) {
             disk.read_at(&mut block, start)
-                .map_err(|source| StoreError::io("look for what is there", start, source))?;
+                .map_err(|source| StoreError::io("probe for known signatures", start, source))?;
             held = Some(start);
         }
         if block[(at - start) as usize..].starts_with(magic) {
@@ -303,10 +303,10 @@ pub fn check_format(disk: &dyn Disk, size: u64, name: &str) -> Result<(), StoreE
     }
     if disk.len() < size {
         let (is, want) = (ByteSize(disk.len()), ByteSize(size));
-        return unusable(format!("it is {is} long, {want} are to be formatted"));
+        return unusable(format!("it is {is} long, but the requested size is {want}"));
     }
     if name.len() > NAME_MAX {
-        return unusable(format!("name is {} bytes long, at most 255 fit", name.len()));
+        return unusable(format!("name is {} bytes long, the limit is 255", name.len()));
     }
     Ok(())
 }
@@ -330,7 +330,7 @@ fn plan(disk: &dyn Disk, options: &FormatOptions) -> Result<Superblock, StoreErr
             size,
             layout: Layout::plan(size),
         }),
-        DeviceState::Foreign { what } => unusable(format!("it holds {what}")),
+        DeviceState::Foreign { what } => unusable(format!("it contains {what}")),
         DeviceState::Damaged { what } => unusable(what),
         DeviceState::Formatted(s) => {
             unusable(format!("it is already device {} ({})", s.device, s.name))
@@ -369,7 +369,7 @@ pub(crate) fn load(disk: &dyn Disk) -> Result<Superblock, StoreError> {
             return Err(StoreError::Unusable { what: "it is blank, not formatted".into() });
         }
         DeviceState::Foreign { what } => {
-            return Err(StoreError::Unusable { what: format!("it holds {what}") });
+            return Err(StoreError::Unusable { what: format!("it contains {what}") });
         }
         DeviceState::Damaged { what } => return Err(StoreError::Unusable { what }),
     };
@@ -382,11 +382,11 @@ pub(crate) fn make_whole(disk: &dyn Disk, block: &[u8]) -> Result<(), StoreError
     for offset in COPIES {
         let mut copy = AlignedBuf::take(ALIGN);
         let io = |step| move |source| StoreError::io(step, offset, source);
-        disk.read_at(&mut copy, offset).map_err(io("read a copy of the first block"))?;
+        disk.read_at(&mut copy, offset).map_err(io("read a device header"))?;
         if *copy != *block {
-            tracing::warn!(offset, "a copy of the first block is damaged or older, rewriting it");
-            disk.write_at(block, offset).map_err(io("rewrite a copy of the first block"))?;
-            disk.sync().map_err(io("sync a copy of the first block"))?;
+            tracing::warn!(offset, "rewriting a corrupt or stale copy of the device header");
+            disk.write_at(block, offset).map_err(io("rewrite a device header"))?;
+            disk.sync().map_err(io("sync a device header"))?;
         }
     }
     Ok(())

@@ -124,7 +124,7 @@ impl Toucher {
         let begin = data.device_offset(0);
         let offset = begin + from * BLOCK_SIZE;
         let found = self.core.device.disk().next_unwritten(offset).unwrap_or_else(|error| {
-            tracing::info!(%error, "blocks are not written ahead of time");
+            tracing::info!(%error, "cannot query unwritten extents; prezeroing is disabled");
             None
         })?;
         let block = |offset: u64| (offset - begin) / BLOCK_SIZE;
@@ -147,7 +147,7 @@ impl Toucher {
         }
         let written = claimed.chunk_by(|a, b| a + 1 == *b).try_for_each(|run| {
             let bytes = &self.zeroes[..run.len() * BLOCK_SIZE as usize];
-            self.core.device.write("write ahead of time", bytes, data.device_offset(run[0]))
+            self.core.device.write("prezero blocks", bytes, data.device_offset(run[0]))
         });
         let mut alloc = self.allocator();
         claimed.iter().for_each(|block| alloc.release(*block, Holder::Table));

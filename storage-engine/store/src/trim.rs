@@ -69,7 +69,7 @@ impl Trimmer {
         alloc.give_back_pieces(taken);
         if let Err(error) = discarded {
             // Nothing is lost by it.
-            tracing::info!(%error, "the device is not told what is free");
+            tracing::info!(%error, "discard failed; trimming is disabled");
             self.wanted = false;
         }
     }

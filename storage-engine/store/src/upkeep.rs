@@ -255,7 +255,7 @@ impl UpkeepThread {
                 .device
                 .check()
                 .err()
-                .unwrap_or_else(|| StoreError::Failed { reason: "the IO thread has ended".into() })
+                .unwrap_or_else(|| StoreError::Failed { reason: "the IO thread has exited".into() })
         })
     }
 

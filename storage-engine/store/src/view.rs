@@ -152,7 +152,7 @@ impl ChunkView {
     pub fn read(&self, key: ChunkKey, blocks: Range<u32>) -> Result<Bytes, StoreError> {
         let end = u64::from(blocks.end) * BLOCK_SIZE;
         if blocks.start > blocks.end || end > CHUNK_SIZE {
-            return Err(StoreError::invalid(format!("blocks {blocks:?} of a chunk of 1024")));
+            return Err(StoreError::invalid(format!("blocks {blocks:?} are out of range 0..1024")));
         }
         let (offset, len) =
             (blocks.start * BLOCK_SIZE as u32, blocks.len() as u32 * BLOCK_SIZE as u32);

@@ -53,7 +53,7 @@ impl Aio {
         let answer = unsafe { libc::syscall(libc::SYS_io_setup, DEPTH, &raw mut context) };
         if answer != 0 {
             let error = io::Error::last_os_error();
-            tracing::info!(%error, "no io_submit here: writing one after the other");
+            tracing::info!(%error, "Linux AIO is unavailable; falling back to pwrite");
             return None;
         }
         Some(Self(context))

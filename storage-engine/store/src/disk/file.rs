@@ -136,7 +136,7 @@ fn allocate(file: &File, size: u64) -> io::Result<()> {
     reserve(file, size).and_then(|()| file.set_len(size)).inspect_err(|_| {
         // Also what was reserved behind the file's end.
         if let Err(error) = file.set_len(0) {
-            tracing::warn!(%error, "a file for which there is no space keeps what it got");
+            tracing::warn!(%error, "failed to truncate the device file after preallocation failed");
         }
     })
 }

@@ -54,7 +54,9 @@ impl AsyncReads {
             io::Result::Ok(Self { file: file.try_clone()?, event, inner: Mutex::new(inner) })
         };
         open()
-            .inspect_err(|error| tracing::info!(%error, "no io_uring here: reading with pread"))
+            .inspect_err(
+                |error| tracing::info!(%error, "io_uring is unavailable; reading with pread"),
+            )
             .ok()
     }
 
@@ -168,7 +170,7 @@ impl Inner {
                 Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => {
-                    tracing::warn!(%error, "io_uring fails: reading with pread");
+                    tracing::warn!(%error, "io_uring submission failed; falling back to pread");
                     self.closed = true;
                     let left = self.ring.submission().len().min(self.queued.len());
                     let refused = self.queued.split_off(self.queued.len() - left);

@@ -235,7 +235,11 @@ impl SimDisk {
             true => Ok(()),
             false => Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
-                format!("misaligned or outside: {} bytes at {offset} of {}", buf.len(), self.len),
+                format!(
+                    "misaligned or out of range: {} bytes at {offset} of {}",
+                    buf.len(),
+                    self.len
+                ),
             )),
         }
     }

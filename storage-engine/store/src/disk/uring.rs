@@ -29,7 +29,9 @@ impl Uring {
     /// None where io_uring is refused.
     pub fn new() -> Option<Self> {
         open(DEPTH, opcode::Write::CODE)
-            .inspect_err(|error| tracing::info!(%error, "no io_uring here: writing with io_submit"))
+            .inspect_err(
+                |error| tracing::info!(%error, "io_uring is unavailable; trying Linux AIO"),
+            )
             .ok()
             .map(Self)
     }
@@ -54,7 +56,8 @@ impl Uring {
         let mut results = vec![None; writes.len()];
         self.complete(&mut results)?;
         writes.iter().zip(results).try_for_each(|(write, result)| {
-            let result = result.ok_or_else(|| io::Error::other("io_uring lost a write"))?;
+            let result = result
+                .ok_or_else(|| io::Error::other("io_uring returned no completion for a write"))?;
             finish_write(file, *write, result.into())
         })
     }

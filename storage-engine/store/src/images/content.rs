@@ -132,11 +132,11 @@ impl LongTable {
             false => BlockSet::from_bytes(bytes.array()?),
         };
         if there.len() != usize::from(count) {
-            return Err(Malformed("an image has another number of blocks than its chunk says"));
+            return Err(Malformed("an image's block count differs from its chunk's"));
         }
         let (blocks, rest) = bytes.as_chunks();
         if blocks.len() != usize::from(count) || !rest.is_empty() {
-            return Err(Malformed("an image is longer or shorter than its blocks"));
+            return Err(Malformed("an image's length does not match its block count"));
         }
         let mut has_hole = false;
         let mut decoded = Vec::with_capacity(blocks.len());

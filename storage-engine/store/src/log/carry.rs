@@ -66,7 +66,7 @@ impl GroupInner {
         let entries = match self.read_slots(core, slots, false) {
             // The next start mends it.
             Err(error @ StoreError::Corrupt { .. }) => {
-                tracing::error!(copyset = %self.id, %error, "others cannot have its log's room");
+                tracing::error!(copyset = %self.id, %error, "cannot relocate a corrupt WAL entry");
                 return Ok(false);
             }
             read => read?,

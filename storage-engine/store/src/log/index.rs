@@ -365,12 +365,12 @@ pub(crate) fn check_entries(next: Option<u64>, entries: &[LogEntry]) -> Result<(
         if next != Some(entry.position.index) {
             let (want, got) = (next.unwrap_or_default(), entry.position.index);
             return Err(StoreError::invalid(format!(
-                "entry {got} does not follow: expected {want}"
+                "non-consecutive log entry {got}: expected {want}"
             )));
         }
         if entry.len() > LogEntry::BYTES_MAX {
             let (len, max) = (entry.len(), LogEntry::BYTES_MAX);
-            return Err(StoreError::invalid(format!("entry of {len} bytes, at most {max} fit")));
+            return Err(StoreError::invalid(format!("entry has {len} bytes, the limit is {max}")));
         }
         next = next.map(|n| n + 1);
     }

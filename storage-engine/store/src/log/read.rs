@@ -85,9 +85,9 @@ impl GroupInner {
                         Ok(LogEntry { payload, ..entry })
                     }
                     other => {
-                        let why = other.err().map_or("another record is there", |e| e.0);
+                        let why = other.err().map_or("found a different record", |e| e.0);
                         Err(StoreError::corrupt(format!(
-                            "log entry {} of copyset {} at position {}: {why}",
+                            "log entry {} of copyset {} at WAL position {}: {why}",
                             slot.position,
                             self.id,
                             loc.start()

@@ -283,7 +283,7 @@ impl<'a> RawRecord<'a> {
             return Err(Malformed("a record is shorter than its header"));
         }
         let (record, rest) =
-            bytes.split_at_checked(len).ok_or(Malformed("a record is cut short"))?;
+            bytes.split_at_checked(len).ok_or(Malformed("a record is truncated"))?;
         if crc32c(&record[4..]) != crc {
             return Err(Malformed("a record's checksum does not match"));
         }
@@ -309,11 +309,11 @@ impl<'a> RawRecord<'a> {
             KIND_PURGE => Record::Purge(body.position()?),
             KIND_LOST => Record::Lost { upto: body.position()?, purged: body.position_option()? },
             KIND_ENTRY | KIND_PLACED_ENTRY => return self.decode_entry(body).map(Found::Entry),
-            _ => return Err(Malformed("the kind is unknown")),
+            _ => return Err(Malformed("unknown record kind")),
         };
         match body.is_empty() {
             true => Ok(Found::Record(found)),
-            false => Err(Malformed("a record is longer than its kind")),
+            false => Err(Malformed("a record has trailing bytes")),
         }
     }
 
@@ -323,7 +323,7 @@ impl<'a> RawRecord<'a> {
         let is_placed = self.kind == KIND_PLACED_ENTRY;
         let rest = count.checked_mul(if is_placed { ADDR_LEN } else { 1 });
         if rest.and_then(|rest| rest.checked_add(header_len)) != Some(body.len()) {
-            return Err(Malformed("an entry's lengths do not add up"));
+            return Err(Malformed("an entry's lengths do not match its record"));
         }
         let mut entry = FoundEntry {
             position,
@@ -359,7 +359,9 @@ pub(crate) fn records<'a>(
     header: &BatchHeader,
     bytes: &'a [u8],
 ) -> Result<Vec<(u32, u32, RawRecord<'a>)>, Malformed> {
-    let whole = bytes.get(BATCH_HEADER_LEN..header.len as usize).ok_or(Malformed("cut short"))?;
+    let whole = bytes
+        .get(BATCH_HEADER_LEN..header.len as usize)
+        .ok_or(Malformed("the batch is truncated"))?;
     let (mut rest, mut crcs, mut found) = (whole, Vec::new(), Vec::new());
     while !rest.is_empty() {
         let (record, after) = RawRecord::split(rest)?;
@@ -370,7 +372,7 @@ pub(crate) fn records<'a>(
     }
     match found.len() == header.records as usize && crc32c(&crcs) == header.body_crc {
         true => Ok(found),
-        false => Err(Malformed("the records are not those of the header")),
+        false => Err(Malformed("the records do not match the batch header")),
     }
 }
 

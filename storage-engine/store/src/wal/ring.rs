@@ -42,10 +42,10 @@ impl Ring {
         let (offset, room) = self.place(lsn);
         let len = bytes.len().min(room);
         let (head, wrapped) = bytes.split_at_mut(len);
-        self.device.read("read log", head, offset)?;
+        self.device.read("read the WAL", head, offset)?;
         match wrapped.is_empty() {
             true => Ok(()),
-            false => self.device.read("read log", wrapped, self.offset),
+            false => self.device.read("read the WAL", wrapped, self.offset),
         }
     }
 

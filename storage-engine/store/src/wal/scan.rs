@@ -103,7 +103,7 @@ pub(crate) fn scan(
         }
         if header.root_seq > root.seq {
             return Err(StoreError::corrupt(format!(
-                "the newest root ({}) is unreadable, the other one ({}) is outdated",
+                "the newest root ({}) is unreadable, the other one ({}) is stale",
                 header.root_seq, root.seq
             )));
         }
@@ -111,12 +111,12 @@ pub(crate) fn scan(
         end.seq = header.seq + 1;
         end.generation = header.generation;
         if end.lsn == root.head_lsn && end.seq != root.head_seq {
-            return Err(StoreError::corrupt("the log's batches are not those its root counted"));
+            return Err(StoreError::corrupt("WAL batch numbers do not match the root"));
         }
     }
     if end.lsn < root.head_lsn {
         return Err(StoreError::corrupt(format!(
-            "log batch {} at position {} is unreadable, but everything before {} was durable",
+            "WAL batch {} at position {} is unreadable, but everything before {} was durable",
             end.seq, end.lsn, root.head_lsn
         )));
     }
@@ -188,7 +188,7 @@ fn judge_tail(
         if let Some(header) = later {
             if header.mark >= end.seq {
                 return Err(StoreError::corrupt(format!(
-                    "log batch {} at position {} is unreadable, but batch {} proves that it was \
+                    "WAL batch {} at position {} is unreadable, but batch {} proves that it was \
                      acknowledged",
                     end.seq, end.lsn, header.seq
                 )));

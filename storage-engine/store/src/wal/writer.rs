@@ -263,11 +263,11 @@ impl Writer {
         let writes: Vec<(u64, &[u8])> =
             self.payloads.writes(&self.core.data).chain(records).collect();
         self.core.stats.commits().begin();
-        self.core.device.write_all("write log and payloads", &writes)?;
+        self.core.device.write_all("write the WAL and payloads", &writes)?;
         if sync && self.payloads.len() == 0 {
-            self.core.device.sync_log("sync log")?;
+            self.core.device.sync_log("sync the WAL")?;
         } else if sync {
-            self.core.device.sync("sync log and payloads")?;
+            self.core.device.sync("sync the WAL and payloads")?;
         }
         self.core.stats.commits().end();
         // They need not stay in memory until the next batch.

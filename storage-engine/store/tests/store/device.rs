@@ -110,7 +110,7 @@ fn foreign_data_is_named_and_never_overwritten() {
 fn sizes_out_of_range_are_refused_with_the_range() {
     let disk = SimDisk::new(64 << 20);
     for (size, words) in
-        [(1 << 20, "64 MiB"), (65 << 20, "65 MiB are to be formatted"), (1 << 60, "16 TiB")]
+        [(1 << 20, "64 MiB"), (65 << 20, "the requested size is 65 MiB"), (1 << 60, "16 TiB")]
     {
         let error = format(&disk, &format_options(size)).expect_err("refused").to_string();
         assert!(error.contains(words), "{error}");

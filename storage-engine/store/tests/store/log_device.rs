@@ -98,21 +98,21 @@ fn what_was_acknowledged_survives_a_loss_of_power_on_both() {
 fn only_the_log_that_belongs_to_the_device_is_taken() {
     let ((data, log), (_, other)) = (pair(), pair());
     let message = refusal(with_log(data.clone(), other));
-    assert!(message.contains("it is the log of device"), "{message}");
+    assert!(message.contains("it is the WAL of device"), "{message}");
     let message = refusal(with_log(data.clone(), disk(LOG)));
     assert!(message.contains("it is blank"), "{message}");
     let message = refusal(with_log(data.clone(), Arc::new(log.with_len(LOG / 2))));
-    assert!(message.contains("cut short to 8 MiB"), "{message}");
+    assert!(message.contains("truncated to 8 MiB"), "{message}");
     for len in [64 << 20, 128 << 20] {
         let message = refusal(Store::open(Arc::new(data.with_len(len)), options()));
-        assert!(message.contains("its log lies on another device"), "{message}");
+        assert!(message.contains("its WAL is on a separate device"), "{message}");
     }
     let message = refusal(Store::open(log.clone(), options()));
-    assert!(message.contains("the log of a Curve device"), "{message}");
+    assert!(message.contains("the WAL of a Curve device"), "{message}");
     let whole = disk(64 << 20);
     format(&*whole, &format_options(SIZE)).expect("format");
     let message = refusal(with_log(whole.clone(), log.clone()));
-    assert!(message.contains("the device has its log on itself"), "{message}");
+    assert!(message.contains("formatted with an internal WAL"), "{message}");
     // One damaged copy of its name is no loss, and is mended.
     for offset in [100, 4096 + 20] {
         log.flip_bit(offset, 3);
@@ -121,7 +121,7 @@ fn only_the_log_that_belongs_to_the_device_is_taken() {
     log.flip_bit(100, 3);
     log.flip_bit(4096 + 20, 3);
     let message = refusal(with_log(data, log));
-    assert!(message.contains("its owner is unreadable: checksum"), "{message}");
+    assert!(message.contains("its label is unreadable: checksum"), "{message}");
 }
 
 #[test]
@@ -181,9 +181,9 @@ fn nothing_but_blank_devices_becomes_a_log() {
     let blank = || disk(64 << 20);
     let formatted = |log: Arc<SimDisk>| format_with_log(blank(), log, &format_options(SIZE));
     let message = refusal(formatted(pair().1));
-    assert!(message.contains("it holds the log of device"), "{message}");
+    assert!(message.contains("it contains the WAL of device"), "{message}");
     let message = refusal(formatted(pair().0));
-    assert!(message.contains("it is device"), "{message}");
+    assert!(message.contains("it is data device"), "{message}");
     let message = refusal(formatted(disk((8 << 20) - 4096)));
     assert!(message.contains("at least 8 MiB are needed"), "{message}");
     let foreign = disk(LOG);
