@@ -3,7 +3,8 @@
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::ops::{Deref, DerefMut};
 use std::ptr::NonNull;
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use crate::disk::ALIGN;
 
@@ -33,8 +34,7 @@ impl AlignedBuf {
     /// A buffer of `len` bytes, from the pool if one fits. Its content is unspecified.
     pub fn take(len: usize) -> PooledBuf {
         let class = CLASSES.iter().position(|(capacity, _)| *capacity >= len);
-        let reused =
-            class.and_then(|i| POOL[i].lock().unwrap_or_else(PoisonError::into_inner).pop());
+        let reused = class.and_then(|i| POOL[i].lock().pop());
         let capacity = class.map_or(len, |i| CLASSES[i].0);
         let mut buf = reused.unwrap_or_else(|| Self::with_capacity(capacity));
         buf.len = len;
@@ -116,7 +116,7 @@ impl Drop for PooledBuf {
         let Some(class) = CLASSES.iter().position(|(capacity, _)| *capacity == buf.capacity) else {
             return;
         };
-        let mut free = POOL[class].lock().unwrap_or_else(PoisonError::into_inner);
+        let mut free = POOL[class].lock();
         if free.len() < CLASSES[class].1 {
             free.push(buf);
         }

@@ -1,10 +1,11 @@
 //! Changing the chunk space of a group, one whole entry at a time.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, MutexGuard};
 
 use bytes::Bytes;
 use curve_types::{BLOCK_SIZE, ChunkKey, VolumeId};
+use parking_lot::MutexGuard;
 
 use crate::log::index::Placed;
 use crate::payload;

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use curve_types::CopysetId;
+use parking_lot::{Condvar, Mutex, RwLock};
 
 use crate::data::DataArea;
 use crate::group::GroupInner;
@@ -70,7 +71,7 @@ impl Core {
     }
 
     pub fn call_pressure(&self) {
-        if let Some(callback) = &*self.pressure.read().unwrap_or_else(PoisonError::into_inner) {
+        if let Some(callback) = &*self.pressure.read() {
             callback();
         }
     }
@@ -115,12 +116,12 @@ impl Core {
     }
 
     pub fn groups(&self) -> Vec<Arc<GroupInner>> {
-        self.groups.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+        self.groups.read().values().cloned().collect()
     }
 
     /// Where snapshots on their way in arrive.
     pub fn shadows(&self) -> Vec<Arc<Space>> {
-        let mut shadows = self.installing.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shadows = self.installing.lock();
         shadows.retain(|space| space.strong_count() > 0);
         shadows.iter().filter_map(|space| space.upgrade()).collect()
     }
@@ -128,7 +129,7 @@ impl Core {
     /// Takes a space out of use.
     pub fn retire(&self, space: Arc<Space>) {
         if space.retire() {
-            self.retired.lock().unwrap_or_else(PoisonError::into_inner).push(space);
+            self.retired.lock().push(space);
             self.let_go();
         }
     }
@@ -195,12 +196,8 @@ pub(crate) struct Upkeep {
 }
 
 impl Upkeep {
-    fn lock(&self) -> MutexGuard<'_, Requests> {
-        self.requests.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn change(&self, change: impl FnOnce(&mut Requests)) {
-        change(&mut self.lock());
+        change(&mut self.requests.lock());
         self.arrived.notify_one();
         if let Some(wake) = self.waker.get() {
             wake();
@@ -246,29 +243,25 @@ impl Upkeep {
     }
 
     pub fn wake(&self) {
-        drop(self.lock());
+        drop(self.requests.lock());
         self.arrived.notify_all();
     }
 
     /// What there is to do now.
     pub fn take_now(&self) -> Requests {
-        std::mem::take(&mut *self.lock())
+        std::mem::take(&mut *self.requests.lock())
     }
 
     /// Waits for something to do, at most for so long if that is given: then there may be nothing.
     pub fn take(&self, at_most: Option<Duration>) -> Requests {
         let waiting = |requests: &mut Requests| requests.is_empty();
-        let requests = self.lock();
-        let mut requests = match at_most {
-            None => {
-                let waited = self.arrived.wait_while(requests, waiting);
-                waited.unwrap_or_else(PoisonError::into_inner)
-            }
+        let mut requests = self.requests.lock();
+        match at_most {
+            None => self.arrived.wait_while(&mut requests, waiting),
             Some(time) => {
-                let waited = self.arrived.wait_timeout_while(requests, time, waiting);
-                waited.unwrap_or_else(PoisonError::into_inner).0
+                self.arrived.wait_while_for(&mut requests, waiting, time);
             }
-        };
+        }
         std::mem::take(&mut requests)
     }
 }

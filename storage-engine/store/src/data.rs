@@ -2,11 +2,12 @@
 //! that orders supersession against pins.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use curve_types::BLOCK_SIZE;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::StoreError;
 use crate::aligned::AlignedBuf;
@@ -101,12 +102,12 @@ impl DataArea {
     }
 
     pub fn writes(&self) -> MutexGuard<'_, Commits> {
-        self.writes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.writes.lock()
     }
 
     /// Notes that one more table refers to each of the blocks.
     pub fn share(&self, blocks: impl Iterator<Item = u32>) -> u64 {
-        let mut alloc = self.alloc.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut alloc = self.alloc.lock();
         let before = alloc.shared();
         blocks.for_each(|block| alloc.share(block));
         self.shared.store(alloc.shared(), Ordering::Relaxed);
@@ -124,7 +125,7 @@ impl DataArea {
         if blocks.is_empty() || self.shared.load(Ordering::Relaxed) == 0 {
             return;
         }
-        let mut alloc = self.alloc.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut alloc = self.alloc.lock();
         blocks.retain(|block| !alloc.unshare(*block));
         self.shared.store(alloc.shared(), Ordering::Relaxed);
     }
@@ -145,7 +146,7 @@ impl DataArea {
     /// Blocks that nobody holds, blocks that the log holds as payloads, and those that are withheld
     /// as the disk could not read them.
     pub fn free_logged_and_withheld_blocks(&self) -> (u64, u64, u64) {
-        let alloc = self.alloc.lock().unwrap_or_else(PoisonError::into_inner);
+        let alloc = self.alloc.lock();
         (alloc.free_blocks(), alloc.logged_blocks(), alloc.withheld_blocks())
     }
 
@@ -221,7 +222,7 @@ impl DataArea {
 
     /// Whether the disk may go on although it cannot read the block.
     fn may_lose(&self, block: u32) -> bool {
-        let mut alloc = self.alloc.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut alloc = self.alloc.lock();
         alloc.note_unreadable(block) <= UNREADABLE_MAX
     }
 
@@ -236,7 +237,7 @@ impl DataArea {
         while at < blocks.len() {
             let want = (blocks.len() - at).min(RUN_BLOCKS_MAX) as u32;
             let run = {
-                let mut alloc = self.alloc.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut alloc = self.alloc.lock();
                 alloc.take_run(want, Holder::Table)
             };
             let Some((start, len)) = run else {
@@ -336,7 +337,7 @@ impl Overlay {
     }
 
     pub fn wake(&self) {
-        drop(self.gate.lock().unwrap_or_else(PoisonError::into_inner));
+        drop(self.gate.lock());
         self.room.notify_all();
     }
 
@@ -347,10 +348,10 @@ impl Overlay {
             return Ok(());
         }
         ask_flush();
-        let mut gate = self.gate.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut gate = self.gate.lock();
         while self.bytes() >= self.bytes_max {
             device.check()?;
-            gate = self.room.wait(gate).unwrap_or_else(PoisonError::into_inner);
+            self.room.wait(&mut gate);
         }
         Ok(())
     }

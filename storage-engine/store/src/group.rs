@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use curve_types::{ChunkKey, CopysetId, VolumeId};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use crate::core::Core;
 use crate::install::Staged;
@@ -65,16 +66,16 @@ impl GroupInner {
     }
 
     pub fn log(&self) -> MutexGuard<'_, LogIndex> {
-        self.log.lock().unwrap_or_else(PoisonError::into_inner)
+        self.log.lock()
     }
 
     /// Changed under the apply lock, but for what is done with.
     pub fn children(&self) -> MutexGuard<'_, Vec<Child>> {
-        self.children.lock().unwrap_or_else(PoisonError::into_inner)
+        self.children.lock()
     }
 
     pub fn lock_apply(&self) -> MutexGuard<'_, ()> {
-        self.apply.lock().unwrap_or_else(PoisonError::into_inner)
+        self.apply.lock()
     }
 
     pub fn created_at(&self, lsn: u64) {
@@ -100,13 +101,13 @@ impl GroupInner {
 
     /// As captured last.
     pub fn captured_state(&self) -> State {
-        self.last_state.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.last_state.lock().clone()
     }
 
     /// None while the provider is ending.
     fn known_state(&self) -> Option<(Option<LogPosition>, Bytes)> {
         let provider = {
-            let registered = self.provider.read().unwrap_or_else(PoisonError::into_inner);
+            let registered = self.provider.read();
             registered.as_ref().map(Weak::upgrade)
         };
         let now = provider.as_ref().map(|alive| alive.as_ref().map(|provider| provider.state()));
@@ -118,7 +119,7 @@ impl GroupInner {
 
     /// `now` is the provider's answer; the inner None that of one that is ending.
     fn newest_state(&self, now: Option<Option<State>>) -> Option<State> {
-        let mut last = self.last_state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last_state.lock();
         match now {
             None => {}
             // After an install the tables are new before the host has heard of it.
@@ -133,7 +134,7 @@ impl GroupInner {
     }
 
     fn leave_state(&self, state: State) {
-        let mut last = self.last_state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last_state.lock();
         if index_of(&state) >= index_of(&last) {
             *last = state;
         }
@@ -149,7 +150,7 @@ impl GroupInner {
     ) -> Result<bool, StoreError> {
         let installed = self.space.install(staged, applied.index)?;
         if installed {
-            let mut last = self.last_state.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut last = self.last_state.lock();
             *last = (Some(applied), state);
         }
         Ok(installed)
@@ -191,7 +192,7 @@ impl GroupInner {
 
     fn provide(&self, provider: &Arc<dyn StateProvider>) {
         let weak = Arc::downgrade(provider);
-        *self.provider.write().unwrap_or_else(PoisonError::into_inner) = Some(weak);
+        *self.provider.write() = Some(weak);
     }
 }
 

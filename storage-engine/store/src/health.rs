@@ -1,6 +1,8 @@
 //! The first error that fails the store, and access to the disk that records it.
 
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
 
 use crate::{Disk, StoreError};
 
@@ -34,7 +36,7 @@ impl Device {
         match self.failure() {
             Some(error) => callback(error),
             None => {
-                *self.callback.lock().unwrap_or_else(PoisonError::into_inner) = Some(callback);
+                *self.callback.lock() = Some(callback);
                 // The failure may have come between the look and the registration.
                 if let Some(error) = self.failure() {
                     self.call_back(error);
@@ -44,7 +46,7 @@ impl Device {
     }
 
     fn call_back(&self, error: StoreError) {
-        let callback = self.callback.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let callback = self.callback.lock().take();
         if let Some(callback) = callback {
             callback(error);
         }

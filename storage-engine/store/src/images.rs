@@ -7,10 +7,11 @@ mod content;
 
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use curve_types::BLOCK_SIZE;
+use parking_lot::Mutex;
 
 use crate::StoreError;
 use crate::aligned::AlignedBuf;
@@ -50,10 +51,6 @@ impl TableArea {
         })
     }
 
-    fn alloc(&self) -> std::sync::MutexGuard<'_, Allocator> {
-        self.alloc.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// An image that a checkpoint refers to.
     pub fn found(
         self: &Arc<Self>,
@@ -61,7 +58,7 @@ impl TableArea {
         kind: Kind,
         crc: u32,
     ) -> Result<Arc<Image>, Malformed> {
-        let mut alloc = self.alloc();
+        let mut alloc = self.alloc.lock();
         if !places.iter().all(|place| alloc.claim(*place, Holder::Table)) {
             return Err(Malformed("a table image is out of range or overlaps another"));
         }
@@ -71,13 +68,13 @@ impl TableArea {
     /// Frees the places of dead images. To be called when a checkpoint is durable, by who still holds
     /// all tables that it has.
     pub fn release(&self) {
-        let dead = std::mem::take(&mut *self.dead.lock().unwrap_or_else(PoisonError::into_inner));
-        let mut alloc = self.alloc();
+        let dead = std::mem::take(&mut *self.dead.lock());
+        let mut alloc = self.alloc.lock();
         dead.into_iter().for_each(|place| alloc.release(place, Holder::Table));
     }
 
     fn take(&self, count: usize) -> Option<Vec<u32>> {
-        let mut alloc = self.alloc();
+        let mut alloc = self.alloc.lock();
         if alloc.free_blocks() < count as u64 {
             return None;
         }
@@ -116,7 +113,7 @@ impl std::fmt::Debug for Image {
 impl Drop for Image {
     fn drop(&mut self) {
         self.forget_content();
-        let mut dead = self.area.dead.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut dead = self.area.dead.lock();
         dead.extend(self.places());
     }
 }
@@ -147,16 +144,12 @@ impl Image {
         self.crc
     }
 
-    fn content(&self) -> std::sync::MutexGuard<'_, Option<Content>> {
-        self.content.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub fn is_loaded(&self) -> bool {
-        self.content().is_some()
+        self.content.lock().is_some()
     }
 
     fn forget_content(&self) {
-        if self.content().take().is_some() {
+        if self.content.lock().take().is_some() {
             self.area.cache.left(self.memory_len());
         }
     }
@@ -169,7 +162,7 @@ impl Image {
     /// Its table of that number, from memory or the device. What is damaged fails the store, as it
     /// would at the next open.
     pub fn load(self: &Arc<Self>, nth: u16) -> Result<ImageTable, StoreError> {
-        if let Some(content) = &*self.content() {
+        if let Some(content) = &*self.content.lock() {
             self.used.store(true, Ordering::Relaxed);
             self.area.cache.hit();
             return self.table(content, nth);
@@ -193,7 +186,7 @@ impl Image {
     }
 
     fn keep(self: &Arc<Self>, content: &Content) {
-        let before = self.content().replace(content.clone());
+        let before = self.content.lock().replace(content.clone());
         if before.is_none() {
             // Or it could be the first to go.
             self.used.store(true, Ordering::Relaxed);
@@ -306,7 +299,7 @@ impl Sweep {
     }
 
     fn load_image(&mut self, image: &Arc<Image>, nth: u16) -> Result<ImageTable, StoreError> {
-        if let Some(content) = &*image.content() {
+        if let Some(content) = &*image.content.lock() {
             return image.table(content, nth);
         }
         let place = image.places()[0];
@@ -390,7 +383,7 @@ mod tests {
     #[test]
     fn a_place_is_free_once_a_checkpoint_without_its_image_is_durable() {
         let area = area(1 << 20);
-        let free = || area.alloc().free_blocks();
+        let free = || area.alloc.lock().free_blocks();
         let all = free();
         let held = image(&area, 1023);
         area.release();

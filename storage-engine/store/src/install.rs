@@ -6,10 +6,11 @@
 //! travel: the sender names it, and the receiver keeps its own.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use curve_types::{BLOCK_SIZE, BLOCKS_PER_CHUNK, ChunkKey, VolumeId};
+use parking_lot::Mutex;
 
 use crate::chunk::{Displaced, Taken};
 use crate::core::Switch;
@@ -210,7 +211,7 @@ impl Group {
         let core = self.core();
         core.device.check()?;
         let space = Space::new(core.data.clone(), ChunkMap::new());
-        let mut installing = core.installing.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut installing = core.installing.lock();
         installing.push(Arc::downgrade(&space));
         drop(installing);
         Ok(Install { group: self.clone(), space, heads: Mutex::default(), committed: false })
@@ -229,7 +230,7 @@ impl Install {
                 "incremental snapshot needs chunk {key} as of entry {changed}, which is missing"
             )));
         }
-        let mut heads = self.heads.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut heads = self.heads.lock();
         match heads.insert(key, head) {
             None => Ok(()),
             Some(_) => {
@@ -263,7 +264,7 @@ impl Install {
             core.upkeep.request_flush();
             core.serve();
         })?;
-        let one_at_a_time = core.installing.lock().unwrap_or_else(PoisonError::into_inner);
+        let one_at_a_time = core.installing.lock();
         let room = core.usage().admissible_blocks();
         if blocks > room {
             let what = format!("a snapshot needs {blocks} more blocks, {room} are available");
@@ -299,7 +300,7 @@ impl Install {
             return;
         }
         self.committed = true;
-        let heads = self.heads.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let heads = self.heads.get_mut();
         let mut heads = std::mem::take(heads);
         cut_cycles(&mut heads);
         let staged = Staged { space: self.space.clone(), heads };

@@ -5,10 +5,11 @@
 
 use std::io;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use curve_types::{BLOCK_SIZE, ByteSize, ClusterId, DeviceId, log_device_size_min};
+use parking_lot::Mutex;
 
 use crate::aligned::AlignedBuf;
 use crate::codec::{Get, Malformed, Put, seal};
@@ -271,7 +272,7 @@ impl Side {
     }
 
     fn sync(&self) -> io::Result<()> {
-        let mut synced = self.synced.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut synced = self.synced.lock();
         if let Synced::Failed(kind) = *synced {
             return Err(io::Error::new(kind, "an earlier sync of this disk failed"));
         }

@@ -1,7 +1,7 @@
 //! Payloads that are written once: straight to blocks of the data area while the log's record
 //! holds their numbers and checksums. Applying the entry hands the same blocks to a chunk table.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use curve_types::{BLOCK_SIZE, Payload};
@@ -30,7 +30,7 @@ pub(crate) fn place(data: &DataArea, payload: &Payload) -> Option<Blocks> {
     }
     let mut numbers = Vec::with_capacity(count as usize);
     {
-        let mut alloc = data.alloc.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut alloc = data.alloc.lock();
         let roomy = alloc.free_blocks() >= data.flush_reserve() + count
             && alloc.logged_blocks() + count <= data.logged_max();
         if !roomy {
@@ -48,7 +48,7 @@ pub(crate) fn place(data: &DataArea, payload: &Payload) -> Option<Blocks> {
 
 /// The log needs these blocks no more.
 pub(crate) fn let_go<'a>(data: &DataArea, payloads: impl IntoIterator<Item = &'a Blocks>) {
-    let mut alloc = data.alloc.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut alloc = data.alloc.lock();
     let addrs = payloads.into_iter().flat_map(|blocks| blocks.iter());
     addrs.for_each(|addr| alloc.release(addr.block, Holder::Log));
 }

@@ -2,8 +2,10 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, TryLockError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use crate::core::Core;
 use crate::upkeep::UpkeepThread;
@@ -101,17 +103,15 @@ impl Loops {
 
     /// Nothing if it is a part of that loop's own work that calls.
     fn with<T>(&self, of: &Mutex<T>, step: impl FnOnce(&mut T)) {
-        match of.try_lock() {
-            Ok(mut one) => step(&mut one),
-            Err(TryLockError::Poisoned(poisoned)) => step(&mut poisoned.into_inner()),
-            Err(TryLockError::WouldBlock) => {}
+        if let Some(mut one) = of.try_lock() {
+            step(&mut one);
         }
     }
 }
 
 impl Core {
     fn loops(&self) -> Option<Arc<Loops>> {
-        self.loops.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.loops.lock().clone()
     }
 
     /// To be called before a wait for what the threads do: where there are none, does it.
@@ -131,6 +131,6 @@ impl Core {
     /// Does what is left and ends the loops.
     pub fn close(&self) {
         self.serve();
-        drop(self.loops.lock().unwrap_or_else(PoisonError::into_inner).take());
+        drop(self.loops.lock().take());
     }
 }

@@ -9,10 +9,11 @@ mod store_tables;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockWriteGuard, Weak};
+use std::sync::{Arc, Weak};
 
 use bytes::{Bytes, BytesMut};
 use curve_types::{BLOCK_SIZE, CHUNK_SIZE, ChunkKey, VolumeId};
+use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 
 use crate::StoreError;
 use crate::alloc::Holder;
@@ -103,27 +104,19 @@ impl Space {
         })
     }
 
-    fn tables(&self) -> std::sync::RwLockReadGuard<'_, Tables> {
-        self.tables.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn tables_mut(&self) -> RwLockWriteGuard<'_, Tables> {
-        self.tables.write().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The tables now. Take a pin (or the checkpoint's tick) first.
     pub fn snapshot(&self) -> ChunkMap {
-        self.tables().chunks.clone()
+        self.tables.read().chunks.clone()
     }
 
     pub fn place(&self, key: ChunkKey, index: u16) -> Result<Place, StoreError> {
         self.load(key)?;
-        place(&self.tables().chunks, key, index)
+        place(&self.tables.read().chunks, key, index)
     }
 
     /// Whether the chunk can be looked at without a read of the device.
     pub fn is_loaded(&self, key: ChunkKey) -> bool {
-        let tables = self.tables();
+        let tables = self.tables.read();
         let image = tables.chunks.get(&key).and_then(|chunk| chunk.table().image());
         image.is_none_or(|image| image.is_loaded())
     }
@@ -131,7 +124,7 @@ impl Space {
     /// Brings the chunk's table to memory, so that nobody waits for that with the tables locked.
     fn load(&self, key: ChunkKey) -> Result<(), StoreError> {
         let table = {
-            let tables = self.tables();
+            let tables = self.tables.read();
             let table = tables.chunks.get(&key).map(|chunk| chunk.table());
             let is_away =
                 |table: &&Arc<Table>| table.image().is_some_and(|image| !image.is_loaded());
@@ -142,7 +135,7 @@ impl Space {
 
     /// All chunks, in order. None once the space is retired.
     pub fn chunk_keys(&self) -> Option<Vec<ChunkKey>> {
-        let tables = self.tables();
+        let tables = self.tables.read();
         (!tables.retired).then(|| tables.chunks.keys().copied().collect())
     }
 
@@ -153,7 +146,7 @@ impl Space {
         let mut used = BTreeMap::new();
         let mut after = Bound::Unbounded;
         loop {
-            let tables = self.tables();
+            let tables = self.tables.read();
             if tables.retired {
                 return None;
             }
@@ -171,9 +164,9 @@ impl Space {
     /// that a walk over all chunks meets what copies share once.
     pub fn table_blocks(&self, key: ChunkKey) -> Result<Vec<u16>, StoreError> {
         self.load(key)?;
-        let base = self.tables().chunks.get(&key).and_then(|chunk| chunk.base());
+        let base = self.tables.read().chunks.get(&key).and_then(|chunk| chunk.base());
         base.map_or(Ok(()), |volume| self.load(ChunkKey { volume, ..key }))?;
-        let tables = self.tables();
+        let tables = self.tables.read();
         let Some(chunk) = tables.chunks.get(&key) else { return Ok(Vec::new()) };
         let base = chunk.base().and_then(|volume| tables.chunks.get(&ChunkKey { volume, ..key }));
         let (chunk, base) = (chunk.open()?, base.map(|base| base.open()).transpose()?);
@@ -183,7 +176,7 @@ impl Space {
 
     /// Blocks in memory now, in table order.
     pub fn dirty_blocks(&self) -> Vec<DirtyBlock> {
-        let mut tables = self.tables_mut();
+        let mut tables = self.tables.write();
         let Tables { chunks, dirty, .. } = &mut *tables;
         let mut blocks = Vec::new();
         dirty.retain(|key| {
@@ -201,7 +194,7 @@ impl Space {
     /// Tells the tables where blocks are now. One that changed meanwhile keeps its newer bytes, and
     /// the block that the flusher wrote is superseded at once (one with a home was, by the change).
     pub fn flushed(&self, placed: &[(DirtyBlock, BlockAddr)]) {
-        let mut tables = self.tables_mut();
+        let mut tables = self.tables.write();
         let mut left_memory = 0;
         let mut superseded = Vec::new();
         for (block, addr) in placed {
@@ -225,7 +218,7 @@ impl Space {
     /// Gives back everything; what pins and the last checkpoint refer to stays until released.
     /// False, without effect, if that was done before.
     pub fn retire(&self) -> bool {
-        let mut tables = self.tables_mut();
+        let mut tables = self.tables.write();
         if std::mem::replace(&mut tables.retired, true) {
             return false;
         }
@@ -339,7 +332,7 @@ impl Space {
     /// When a block was written last; None if it is a hole.
     pub fn written(&self, key: ChunkKey, index: u16) -> Result<Option<Written>, StoreError> {
         self.load(key)?;
-        let tables = self.tables();
+        let tables = self.tables.read();
         let Some(chunk) = tables.chunks.get(&key) else { return Ok(None) };
         Ok(chunk.open()?.written(index))
     }
@@ -347,7 +340,7 @@ impl Space {
     /// Whether the chunk is here, with what a peer wants to be kept of it.
     pub fn can_keep(&self, key: ChunkKey, changed: u64, keep: &Keep) -> Result<bool, StoreError> {
         self.load(key)?;
-        let tables = self.tables();
+        let tables = self.tables.read();
         let chunk = tables.chunks.get(&key);
         Ok(match (keep, chunk) {
             (Keep::Nothing, _) => true,
@@ -363,12 +356,12 @@ impl Space {
     /// Puts an installed snapshot in place. False, without effect, if the space is retired.
     pub fn install(&self, staged: &Staged, applied: u64) -> Result<bool, StoreError> {
         // The caller holds the apply lock and is the flusher: nobody else changes tables meanwhile.
-        if self.tables().retired {
+        if self.tables.read().retired {
             return Ok(false);
         }
         self.count_copies(usize::MAX)?;
         let old = self.snapshot();
-        let arrived = std::mem::take(&mut staged.space.tables_mut().chunks);
+        let arrived = std::mem::take(&mut staged.space.tables.write().chunks);
         let mut tally = Tally::default();
         let mut note = |displaced| tally.note(displaced);
         let merged = staged.merge(old, arrived, applied, Some(&mut note))?;
@@ -383,7 +376,7 @@ impl Space {
 
     /// The tables, unless the space is retired.
     fn changeable(&self) -> Option<RwLockWriteGuard<'_, Tables>> {
-        Some(self.tables_mut()).filter(|tables| !tables.retired)
+        Some(self.tables.write()).filter(|tables| !tables.retired)
     }
 
     /// The chunk, to change its blocks.
@@ -459,7 +452,7 @@ impl Space {
 
     /// Takes all of the blocks for the tables, or none.
     fn claim(&self, blocks: &[BlockAddr]) -> bool {
-        let mut alloc = self.data.alloc.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut alloc = self.data.alloc.lock();
         let taken = blocks.iter().take_while(|addr| alloc.claim(addr.block, Holder::Table)).count();
         let whole = taken == blocks.len();
         if !whole {
@@ -522,7 +515,7 @@ impl Space {
 
     fn punch(&self, entry: u64, key: ChunkKey, blocks: Range<u32>) -> Result<(), StoreError> {
         self.load(key)?;
-        let mut tables = self.tables_mut();
+        let mut tables = self.tables.write();
         self.count_copies_of(&mut tables, key.index)?;
         let Some(shared) = tables.chunks.get_mut(&key) else { return Ok(()) };
         let mut edited = Arc::make_mut(shared).edit()?;

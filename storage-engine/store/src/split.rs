@@ -2,7 +2,7 @@
 //! checkpoint makes both durable at once; a crash before that leaves the old group whole, and the
 //! replay of the entry divides it again.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use curve_types::{ChunkKey, CopysetId};
@@ -43,7 +43,7 @@ impl Apply<'_> {
         };
         core.upkeep.request_checkpoint();
         let NewGroup { id, vote, applied, state } = new;
-        let mut groups = core.groups.write().unwrap_or_else(PoisonError::into_inner);
+        let mut groups = core.groups.write();
         if groups.contains_key(&id) {
             drop(groups);
             core.retire(space);

@@ -1,12 +1,13 @@
 //! The open device: threads, groups, checkpoints, usage.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, mpsc};
+use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
 use curve_types::{BLOCK_SIZE, CopysetId};
+use parking_lot::{Mutex, RwLock};
 
 use crate::core::{Core, Upkeep};
 use crate::data::{DataArea, Overlay};
@@ -296,7 +297,7 @@ impl Store {
 
     /// A group that exists.
     pub fn group(&self, id: CopysetId) -> Option<Group> {
-        let groups = self.core().groups.read().unwrap_or_else(PoisonError::into_inner);
+        let groups = self.core().groups.read();
         groups.get(&id).cloned().map(|inner| self.handle(inner))
     }
 
@@ -310,7 +311,7 @@ impl Store {
         let core = self.core();
         let reserved = WalSpace::cost(Record::LEN_MAX);
         core.reserve(reserved, Purpose::Control)?;
-        let mut groups = core.groups.write().unwrap_or_else(PoisonError::into_inner);
+        let mut groups = core.groups.write();
         if groups.contains_key(&id) {
             core.wal.written(0, reserved);
             return Err(StoreError::invalid(format!("copyset {id} exists already")));
@@ -328,7 +329,7 @@ impl Store {
         let core = self.core();
         let reserved = WalSpace::cost(Record::LEN_MAX);
         core.reserve(reserved, Purpose::Open)?;
-        let mut groups = core.groups.write().unwrap_or_else(PoisonError::into_inner);
+        let mut groups = core.groups.write();
         let Some(inner) = groups.remove(&id) else {
             core.wal.written(0, reserved);
             return Err(StoreError::NoGroup(id));
@@ -389,7 +390,7 @@ impl Store {
     /// `Usage::log_sixteenths`), or the logs reach `log_entries_pressed`, and again for each further 1/16; also before an
     /// append waits for room in a full WAL. The store checkpoints by itself; the host must purge.
     pub fn on_wal_pressure(&self, callback: Box<dyn Fn() + Send + Sync>) {
-        *self.core().pressure.write().unwrap_or_else(PoisonError::into_inner) = Some(callback);
+        *self.core().pressure.write() = Some(callback);
     }
 
     /// See `StoreOptions`.
@@ -474,7 +475,7 @@ fn start_threads(core: Arc<Core>, root: Root, next: Capture) -> Result<Arc<Owner
     let writer = || Writer::new(core.clone(), next.clone());
     let upkeep = || UpkeepThread::new(core.clone(), root);
     if let Some(loops) = Loops::start(&core, writer, upkeep) {
-        *core.loops.lock().unwrap_or_else(PoisonError::into_inner) = Some(loops);
+        *core.loops.lock() = Some(loops);
         return Ok(Arc::new(Owner { core, threads: None }));
     }
     let spawn = |name: &str, body: Box<dyn FnOnce() + Send>| {

@@ -7,11 +7,12 @@
 //! that are given out soon.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use curve_types::BLOCK_SIZE;
+use parking_lot::MutexGuard;
 
 use crate::StoreError;
 use crate::aligned::AlignedBuf;
@@ -115,7 +116,7 @@ impl Toucher {
     }
 
     fn allocator(&self) -> MutexGuard<'_, Allocator> {
-        self.core.data.alloc.lock().unwrap_or_else(PoisonError::into_inner)
+        self.core.data.alloc.lock()
     }
 
     /// The first blocks from one on that the file system calls unwritten.

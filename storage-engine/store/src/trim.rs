@@ -4,7 +4,7 @@
 //! volume never shrinks. Only block devices are told: a file keeps its space, as that is what it
 //! was preallocated for (see `touch`).
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::alloc::PIECE_BLOCKS;
@@ -52,7 +52,7 @@ impl Trimmer {
         let data = &self.core.data;
         let end = self.pieces().min(self.next + LOOK_PIECES.min(self.left));
         let taken = {
-            let mut alloc = data.alloc.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut alloc = data.alloc.lock();
             // Never what the flusher may need.
             let spare = alloc.free_blocks().saturating_sub(data.flush_reserve());
             let most = RUN_PIECES.min((spare / u64::from(PIECE_BLOCKS)) as u32);
@@ -65,7 +65,7 @@ impl Trimmer {
         }
         let [from, to] = [taken.start, taken.end].map(|n| data.device_offset(n * PIECE_BLOCKS));
         let discarded = self.core.device.disk().discard(from..to);
-        let mut alloc = data.alloc.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut alloc = data.alloc.lock();
         alloc.give_back_pieces(taken);
         if let Err(error) = discarded {
             // Nothing is lost by it.

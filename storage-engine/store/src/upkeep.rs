@@ -5,7 +5,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -151,7 +151,7 @@ impl UpkeepThread {
     /// free.
     fn let_go(&self) -> Result<(), StoreError> {
         let groups = self.core.groups().into_iter().map(|group| group.space.clone());
-        let retired = self.core.retired.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let retired = self.core.retired.lock().clone();
         let spaces: Vec<Arc<Space>> = groups.chain(retired).collect();
         let mut room = LET_GO_TABLES;
         for space in &spaces {
@@ -324,8 +324,7 @@ impl UpkeepThread {
         switches: &[Switch],
     ) -> Result<Vec<Captured>, StoreError> {
         let known = start.groups.get(&id).copied().unwrap_or_default();
-        let group =
-            self.core.groups.read().unwrap_or_else(PoisonError::into_inner).get(&id).cloned();
+        let group = self.core.groups.read().get(&id).cloned();
         let mut meta = GroupMeta {
             vote: known.vote,
             applied: None,
@@ -488,7 +487,7 @@ impl UpkeepThread {
         };
         // What it superseded by itself, and all of it if the group was removed.
         let shadow = staged.space;
-        let mut installing = self.core.installing.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut installing = self.core.installing.lock();
         installing.retain(|space| !std::ptr::eq(space.as_ptr(), Arc::as_ptr(&shadow)));
         drop(installing);
         self.core.retire(shadow);
@@ -510,7 +509,7 @@ impl UpkeepThread {
         for group in self.core.groups() {
             pinned += group.space.release(self.checkpoint_tick);
         }
-        let mut retired = self.core.retired.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut retired = self.core.retired.lock();
         retired.retain(|space| {
             pinned += space.release(self.checkpoint_tick);
             !space.is_drained()

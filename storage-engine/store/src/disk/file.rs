@@ -6,8 +6,10 @@ use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use super::aio::Aio;
 use super::reads::AsyncReads;
@@ -165,7 +167,7 @@ impl Disk for FileDisk {
     }
 
     fn write_all_at(&self, writes: &[(u64, &[u8])]) -> io::Result<()> {
-        let mut slot = self.together.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slot = self.together.lock();
         match (writes, slot.take()) {
             ([_, _, ..], Some(mut together)) => {
                 together.write_all(&self.file, writes)?;
@@ -247,7 +249,7 @@ mod tests {
             let writes: Vec<(u64, &[u8])> = writes.collect();
             disk.write_all_at(&[(0, &filled(750, 0)), (0, &filled(1, 0))]).expect("write zeroes");
             disk.write_all_at(&writes).expect("write");
-            assert!(disk.together.lock().expect("lock").is_some());
+            assert!(disk.together.lock().is_some());
             for (offset, written) in writes {
                 let mut read = AlignedBuf::take(written.len());
                 disk.read_at(&mut read, offset).expect("read");

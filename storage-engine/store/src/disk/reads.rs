@@ -4,9 +4,9 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::os::unix::fs::FileExt;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use io_uring::{IoUring, opcode, types};
+use parking_lot::Mutex;
 
 use super::uring;
 use crate::aligned::{AlignedBuf, PooledBuf};
@@ -65,25 +65,21 @@ impl AsyncReads {
         self.event.as_fd()
     }
 
-    fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Begins to fill `buf` from `offset`, at the next `submit`. False, and `done` is dropped, if this
     /// read must be made in another way.
     pub(crate) fn begin(&self, buf: PooledBuf, offset: u64, done: ReadDone) -> bool {
-        self.inner().begin(&self.file, Waiting { buf, offset, done })
+        self.inner.lock().begin(&self.file, Waiting { buf, offset, done })
     }
 
     /// Whether others are under way.
     pub fn are_several(&self) -> bool {
-        let inner = self.inner();
+        let inner = self.inner.lock();
         inner.free.len() + 1 < inner.waiting.len()
     }
 
     /// Sends what was begun to the disk, with one system call.
     pub fn submit(&self) {
-        let refused = self.inner().submit();
+        let refused = self.inner.lock().submit();
         for Waiting { buf, offset, done } in refused {
             let mut other = AlignedBuf::take(buf.len());
             // The ring may still refer to it.
@@ -94,7 +90,7 @@ impl AsyncReads {
 
     /// Calls back for every read that has ended.
     pub fn reap(&self) {
-        let ended = self.inner().ended();
+        let ended = self.inner.lock().ended();
         ended.into_iter().for_each(|(waiting, result)| self.finish(waiting, result));
     }
 
@@ -116,7 +112,7 @@ impl AsyncReads {
     pub fn close(&self) {
         loop {
             let ended = {
-                let mut inner = self.inner();
+                let mut inner = self.inner.lock();
                 inner.closed = true;
                 inner.queued.clear();
                 if inner.free.len() == inner.waiting.len() {

@@ -5,8 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use super::{ALIGN, Disk};
 
@@ -83,77 +85,73 @@ impl SimDisk {
         Self { len, state: Mutex::default() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Writes and syncs so far.
     pub fn operations(&self) -> u64 {
-        self.lock().operations
+        self.state.lock().operations
     }
 
     /// The power goes when operation number `operation` (counted from 0) begins. An interrupted
     /// write may survive in part, like every write that was not synced.
     pub fn crash_at(&self, operation: u64) {
-        self.lock().crash_at = Some(operation);
+        self.state.lock().crash_at = Some(operation);
     }
 
     /// From now on it is like a preallocated file: it tells which blocks were never written.
     pub fn make_sparse(&self) {
-        self.lock().is_sparse = true;
+        self.state.lock().is_sparse = true;
     }
 
     /// From now on it is a part of a disk that others sync all the time, or not.
     pub fn share(&self, is_shared: bool) {
-        self.lock().syncs_of_others = is_shared.then_some(0);
+        self.state.lock().syncs_of_others = is_shared.then_some(0);
     }
 
     /// From now on it takes discards, after which other bytes are there.
     pub fn take_discards(&self) {
-        self.lock().discarded = Some(Arc::new([0xdd; ALIGN]));
+        self.state.lock().discarded = Some(Arc::new([0xdd; ALIGN]));
     }
 
     /// From now on it remembers what happens to it. All that was written before counts as synced.
     pub fn record(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let (durable, operations) = (state.visible.clone(), Vec::new());
         state.recording = Some(Recording { len: self.len, durable, operations });
     }
 
     /// What was remembered since `record`.
     pub fn recording(&self) -> Option<Recording> {
-        self.lock().recording.clone()
+        self.state.lock().recording.clone()
     }
 
     /// How many operations that is by now.
     pub fn recorded(&self) -> usize {
-        self.lock().recording.as_ref().map_or(0, |recording| recording.operations.len())
+        self.state.lock().recording.as_ref().map_or(0, |recording| recording.operations.len())
     }
 
     /// Operation number `operation` answers EIO and has no effect.
     pub fn fail_at(&self, operation: u64) {
-        self.lock().fail_at = Some(operation);
+        self.state.lock().fail_at = Some(operation);
     }
 
     /// Reads of the 4 KiB block at this offset answer EIO until it is written.
     pub fn fail_reads_of(&self, offset: u64) {
-        self.lock().bad_blocks.insert(offset / ALIGN as u64);
+        self.state.lock().bad_blocks.insert(offset / ALIGN as u64);
     }
 
     /// Syncs that begin from now on take so long, in real time.
     pub fn set_sync_time(&self, time: Duration) {
-        self.lock().sync_time = time;
+        self.state.lock().sync_time = time;
     }
 
     /// Writes that begin from now on take so long, in real time.
     pub fn set_write_time(&self, time: Duration) {
-        self.lock().write_time = time;
+        self.state.lock().write_time = time;
     }
 
     /// What a restarted machine would find: everything synced, and of the rest each 4 KiB block
     /// for which `survives` says so (it is asked in the order of the writes).
     pub fn after_crash(&self, mut survives: impl FnMut() -> bool) -> Self {
-        let state = self.lock();
+        let state = self.state.lock();
         let mut durable = state.durable.clone();
         for (block, bytes) in &state.volatile {
             if survives() {
@@ -178,7 +176,7 @@ impl SimDisk {
             sync_time: Duration::ZERO,
             write_time: Duration::ZERO,
             recording: None,
-            ..self.lock().clone()
+            ..self.state.lock().clone()
         };
         Self { len: self.len, state: Mutex::new(state) }
     }
@@ -190,14 +188,14 @@ impl SimDisk {
 
     /// Where a reader sees a block of which `wanted` is true.
     pub fn find_where(&self, wanted: impl Fn(&[u8]) -> bool) -> Vec<u64> {
-        let state = self.lock();
+        let state = self.state.lock();
         let found = state.visible.iter().filter(|(_, block)| wanted(&block[..]));
         found.map(|(number, _)| number * ALIGN as u64).collect()
     }
 
     /// Flips one bit, durably.
     pub fn flip_bit(&self, offset: u64, bit: u8) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let number = offset / ALIGN as u64;
         let State { durable, visible, .. } = &mut *state;
         for blocks in [durable, visible] {
@@ -210,7 +208,7 @@ impl SimDisk {
     pub fn with_len(&self, len: u64) -> Self {
         let mut copy = self.after_crash(|| true);
         let past = len / ALIGN as u64;
-        let state = copy.state.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let state = copy.state.get_mut();
         state.durable.retain(|block, _| *block < past);
         state.visible.retain(|block, _| *block < past);
         copy.len = len;
@@ -219,7 +217,7 @@ impl SimDisk {
 
     /// Bytes as a reader sees them, at any alignment.
     pub fn peek(&self, offset: u64, len: usize) -> Vec<u8> {
-        let state = self.lock();
+        let state = self.state.lock();
         let byte = |at: u64| {
             let block = state.visible.get(&(at / ALIGN as u64));
             block.map_or(0, |b| b[(at % ALIGN as u64) as usize])
@@ -288,7 +286,7 @@ impl Disk for SimDisk {
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
         self.check(buf, offset)?;
-        let state = self.lock();
+        let state = self.state.lock();
         let first = offset / ALIGN as u64;
         for (number, target) in (first..).zip(buf.chunks_exact_mut(ALIGN)) {
             if state.bad_blocks.contains(&number) {
@@ -304,11 +302,11 @@ impl Disk for SimDisk {
 
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
         self.check(buf, offset)?;
-        let write_time = self.lock().write_time;
+        let write_time = self.state.lock().write_time;
         if !write_time.is_zero() {
             std::thread::sleep(write_time);
         }
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let crashed = state.begin()?;
         let first = offset / ALIGN as u64;
         // Logs are zeroed when they are made, and may be long.
@@ -322,14 +320,14 @@ impl Disk for SimDisk {
     }
 
     fn syncs_of_all(&self) -> Option<u64> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let syncs = state.syncs_of_others.as_mut()?;
         *syncs += 1000;
         Some(*syncs)
     }
 
     fn next_unwritten(&self, from: u64) -> io::Result<Option<Range<u64>>> {
-        let state = self.lock();
+        let state = self.state.lock();
         let mut unwritten = (from / ALIGN as u64..self.len / ALIGN as u64)
             .skip_while(|block| state.visible.contains_key(block))
             .take_while(|block| state.is_sparse && !state.visible.contains_key(block));
@@ -339,12 +337,12 @@ impl Disk for SimDisk {
     }
 
     fn takes_discards(&self) -> bool {
-        self.lock().discarded.is_some()
+        self.state.lock().discarded.is_some()
     }
 
     /// Is no operation that is counted, as it comes at any time.
     fn discard(&self, bytes: Range<u64>) -> io::Result<()> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.crash_at.is_some_and(|at| state.operations > at) {
             return Err(power_loss());
         }
@@ -355,11 +353,11 @@ impl Disk for SimDisk {
     }
 
     fn sync(&self) -> io::Result<()> {
-        let sync_time = self.lock().sync_time;
+        let sync_time = self.state.lock().sync_time;
         if !sync_time.is_zero() {
             std::thread::sleep(sync_time);
         }
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.begin()? {
             return Err(power_loss());
         }

@@ -2,7 +2,9 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
 
 use super::Image;
 
@@ -51,7 +53,7 @@ impl Cache {
     /// The image has content now. Others lose theirs if it is too much.
     pub(super) fn keep(&self, image: &Arc<Image>) {
         self.bytes.fetch_add(image.memory_len(), Ordering::Relaxed);
-        let mut ring = self.ring.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ring = self.ring.lock();
         ring.push_back(Arc::downgrade(image));
         // Two looks for each that comes, so that those that are gone do not pile up.
         let mut looks: u32 = 2;

@@ -64,7 +64,7 @@ impl Space {
     /// Counts the blocks of at most so many tables of copies. Returns of how many.
     pub fn count_copies(&self, tables_max: usize) -> Result<usize, StoreError> {
         let mut due: Vec<(Uncounted, Arc<Table>)> = {
-            let tables = self.tables();
+            let tables = self.tables.read();
             let first = tables.uncounted.iter().take(tables_max);
             first.map(|(of, table)| (*of, table.clone())).collect()
         };
@@ -72,7 +72,7 @@ impl Space {
         let mut sweep = Sweep::over(due.iter().filter_map(|(_, table)| table.image()), false);
         for (of, table) in &due {
             let loaded = sweep.load(table)?;
-            self.count_copy(&mut self.tables_mut(), *of, &loaded);
+            self.count_copy(&mut self.tables.write(), *of, &loaded);
         }
         Ok(due.len())
     }
@@ -122,7 +122,7 @@ impl Space {
     ) -> Result<Option<BlockSet>, StoreError> {
         self.load(key)?;
         base.map_or(Ok(()), |volume| self.load(ChunkKey { volume, ..key }))?;
-        let tables = self.tables();
+        let tables = self.tables.read();
         if tables.retired {
             return Ok(None);
         }

@@ -1,8 +1,9 @@
 //! Moving chunks to a space of their own.
 
-use std::sync::{Arc, Mutex, RwLock};
+use std::sync::Arc;
 
 use curve_types::ChunkKey;
+use parking_lot::{Mutex, RwLock};
 
 use super::copies::Uncounted;
 use super::{Space, Tables};
@@ -31,7 +32,7 @@ impl Space {
     /// The tick of the oldest reader that was at work where its chunks were before.
     pub(super) fn inherited_pin(&self) -> Option<u64> {
         let oldest = self.origins.iter().filter_map(|(origin, until)| {
-            let oldest = origin.upgrade()?.reclaim().pins.keys().next().copied()?;
+            let oldest = origin.upgrade()?.reclaim.lock().pins.keys().next().copied()?;
             (oldest < *until).then_some(oldest)
         });
         oldest.min()

@@ -40,7 +40,7 @@ impl Space {
         len: u32,
     ) -> Result<Option<Located>, StoreError> {
         let pin = self.pin();
-        let tables = self.tables();
+        let tables = self.tables.read();
         // Places, not the chunk: holding the chunk would make a writer beside us copy it.
         let found = tables.chunks.get(&key).map(|chunk| places(chunk, offset, len)).transpose()?;
         Ok((!tables.retired).then_some((pin, found)))

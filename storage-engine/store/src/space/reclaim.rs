@@ -1,8 +1,8 @@
 //! Blocks that no table shows any more, and who still needs them: readers, views, checkpoints.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, MutexGuard, PoisonError};
 
 use curve_types::planted::{self, Bug};
 
@@ -53,14 +53,14 @@ impl Pin {
     /// is overwritten meanwhile, it costs no more room than they take.
     pub fn view(&self) -> ChunkMap {
         let chunks = self.space.snapshot();
-        self.space.reclaim().pins.insert(self.tick, Some(Fresh::default()));
+        self.space.reclaim.lock().pins.insert(self.tick, Some(Fresh::default()));
         chunks
     }
 }
 
 impl Drop for Pin {
     fn drop(&mut self) {
-        let Reclaim { pins, pending, viewed, .. } = &mut *self.space.reclaim();
+        let Reclaim { pins, pending, viewed, .. } = &mut *self.space.reclaim.lock();
         if let Some(Some(_)) = pins.remove(&self.tick) {
             // The next release finds out which of them other views need.
             std::mem::take(viewed).into_iter().rev().for_each(|block| pending.push_front(block));
@@ -69,12 +69,8 @@ impl Drop for Pin {
 }
 
 impl Space {
-    pub(super) fn reclaim(&self) -> MutexGuard<'_, Reclaim> {
-        self.reclaim.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub fn pin(self: &Arc<Self>) -> Pin {
-        let mut reclaim = self.reclaim();
+        let mut reclaim = self.reclaim.lock();
         let tick = self.data.pin_tick();
         reclaim.pins.insert(tick, None);
         Pin { space: self.clone(), tick }
@@ -82,7 +78,7 @@ impl Space {
 
     /// Blocks that no table had, before the first one gets them.
     pub fn note_fresh(&self, blocks: impl Iterator<Item = u32> + Clone) {
-        for fresh in self.reclaim().pins.values_mut().flatten() {
+        for fresh in self.reclaim.lock().pins.values_mut().flatten() {
             blocks.clone().for_each(|block| fresh.insert(block));
         }
     }
@@ -104,11 +100,11 @@ impl Space {
             return;
         }
         if planted::has(Bug::ReuseBlockBeforeCheckpoint) {
-            let mut alloc = self.data.alloc.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut alloc = self.data.alloc.lock();
             return blocks.into_iter().for_each(|block| alloc.release(block, Holder::Table));
         }
         self.data.pending.fetch_add(blocks.len() as u64, Ordering::Relaxed);
-        let mut reclaim = self.reclaim();
+        let mut reclaim = self.reclaim.lock();
         let now = self.data.now();
         reclaim.pending.extend(blocks.into_iter().map(|block| (now, block)));
     }
@@ -117,12 +113,12 @@ impl Space {
     /// (a tick) on refers to. Returns how many only pins hold back.
     pub fn release(&self, checkpoint: u64) -> u64 {
         let inherited = self.inherited_pin();
-        let Reclaim { pins, pending, viewed, .. } = &mut *self.reclaim();
+        let Reclaim { pins, pending, viewed, .. } = &mut *self.reclaim.lock();
         let reader = pins.iter().find(|(_, fresh)| fresh.is_none()).map(|(tick, _)| *tick);
         let oldest = reader.into_iter().chain(inherited).fold(checkpoint, u64::min);
         let count = pending.partition_point(|(tick, _)| *tick < oldest);
         let mut released = 0;
-        let mut alloc = self.data.alloc.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut alloc = self.data.alloc.lock();
         for (tick, block) in pending.drain(..count) {
             let mut views = pins.range(..=tick).flat_map(|(_, fresh)| fresh);
             if views.all(|fresh| fresh.contains(block)) {
@@ -155,7 +151,7 @@ impl Space {
             dropped.push(chunk.table().clone());
         }
         self.data.dropped.fetch_add(dropped.len() as u64, Ordering::Relaxed);
-        self.reclaim().dropped.append(&mut dropped);
+        self.reclaim.lock().dropped.append(&mut dropped);
         self.let_go(LET_GO_AT_ONCE).map(drop)
     }
 
@@ -163,7 +159,7 @@ impl Space {
     /// of none while there are copies that may share these blocks and are not counted.
     pub fn let_go(&self, tables_max: usize) -> Result<usize, StoreError> {
         let mut tables = {
-            let dropped = &mut self.reclaim().dropped;
+            let dropped = &mut self.reclaim.lock().dropped;
             // What was copied before it was dropped shows here, and nothing is copied later.
             if self.data.uncounted.load(Ordering::Acquire) > 0 {
                 return Ok(0);
@@ -184,10 +180,10 @@ impl Space {
 
     /// Nothing left to release.
     pub fn is_drained(&self) -> bool {
-        if !self.tables().uncounted.is_empty() {
+        if !self.tables.read().uncounted.is_empty() {
             return false;
         }
-        let reclaim = self.reclaim();
+        let reclaim = self.reclaim.lock();
         reclaim.pending.is_empty() && reclaim.viewed.is_empty() && reclaim.dropped.is_empty()
     }
 }

@@ -250,7 +250,7 @@ impl Space {
     /// Takes over restated tables. One that has changed since keeps its own way.
     pub fn restate(&self, mut restated: Vec<Restated>) {
         while !restated.is_empty() {
-            let mut tables = self.tables_mut();
+            let mut tables = self.tables.write();
             for Restated { key, old, new } in
                 restated.drain(restated.len().saturating_sub(RESTATED_AT_ONCE)..)
             {

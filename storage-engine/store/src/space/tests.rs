@@ -57,10 +57,10 @@ fn a_view_holds_back_only_what_it_shows() {
     let space = space();
     let key = ChunkKey { volume: VolumeId::from_bytes([1; 16]), index: ChunkIndex(0) };
     let adopt = || {
-        let taken = space.data.alloc.lock().expect("no panic").take_run(1, Holder::Log);
+        let taken = space.data.alloc.lock().take_run(1, Holder::Log);
         let addr = BlockAddr { block: taken.expect("room").0, crc: 0 };
         assert!(space.adopt(1, key, 0, &[addr], None).expect("adopt"));
-        space.data.alloc.lock().expect("no panic").release(addr.block, Holder::Log);
+        space.data.alloc.lock().release(addr.block, Holder::Log);
         (addr.block, space.release(space.data.pin_tick()))
     };
     let mut shown = Vec::new();

@@ -2,10 +2,11 @@
 
 use std::collections::VecDeque;
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use curve_types::CopysetId;
+use parking_lot::{Condvar, Mutex};
 
 use crate::StoreError;
 use crate::group::GroupInner;
@@ -106,16 +107,12 @@ pub(crate) struct Queue {
 }
 
 impl Queue {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Waits until less than the limit is queued.
     pub fn wait_for_room(&self, device: &Device) -> Result<(), StoreError> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         while state.bytes >= QUEUE_BYTES_MAX {
             device.check()?;
-            state = self.drained.wait(state).unwrap_or_else(PoisonError::into_inner);
+            self.drained.wait(&mut state);
         }
         Ok(())
     }
@@ -123,7 +120,7 @@ impl Queue {
     /// `order` is what the caller locked to decide the order, if anything: let go before the IO
     /// thread wakes, which would only run into it.
     pub fn push<Lock>(&self, queued: impl IntoIterator<Item = Queued>, order: Lock) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let was_empty = state.jobs.is_empty();
         for item in queued {
             state.bytes += item.bytes();
@@ -145,24 +142,22 @@ impl Queue {
 
     /// Takes everything that waits now.
     pub fn take_now(&self) -> VecDeque<Queued> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.bytes = 0;
         std::mem::take(&mut state.jobs)
     }
 
     /// Takes everything that waits; `idle` bounds the waiting if given.
     pub fn take(&self, idle: Option<Duration>) -> Next {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         while state.jobs.is_empty() {
             if state.closed {
                 return Next::Closed;
             }
             match idle {
-                None => state = self.filled.wait(state).unwrap_or_else(PoisonError::into_inner),
+                None => self.filled.wait(&mut state),
                 Some(idle) => {
-                    let waited = self.filled.wait_timeout(state, idle);
-                    let (guard, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
-                    state = guard;
+                    let timeout = self.filled.wait_for(&mut state, idle);
                     if timeout.timed_out() && state.jobs.is_empty() && !state.closed {
                         return Next::Idle;
                     }
@@ -180,12 +175,12 @@ impl Queue {
 
     /// No more jobs will come: the IO thread ends when it has written what waits.
     pub fn close(&self) {
-        self.lock().closed = true;
+        self.state.lock().closed = true;
         self.filled.notify_all();
     }
 
     pub fn wake(&self) {
-        drop(self.lock());
+        drop(self.state.lock());
         self.filled.notify_all();
         self.drained.notify_all();
     }

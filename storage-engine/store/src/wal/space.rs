@@ -1,10 +1,10 @@
 //! How full the ring is. Room is reserved before a record is queued, so that the IO thread never
 //! finds the ring full.
 
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use curve_types::{BLOCK_SIZE, ByteSize};
+use parking_lot::{Condvar, Mutex};
 
 use crate::StoreError;
 use crate::health::Device;
@@ -49,10 +49,6 @@ impl WalSpace {
         Self { len, state: Mutex::new(state), room: Condvar::new() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Most that a record of this length can take: it might begin a batch of its own.
     pub fn cost(record_len: usize) -> u64 {
         (BATCH_HEADER_LEN + record_len) as u64 / BLOCK_SIZE * BLOCK_SIZE + BLOCK_SIZE
@@ -79,7 +75,7 @@ impl WalSpace {
     ) -> Result<(), StoreError> {
         let limit = self.limit(purpose);
         let fits = |s: &State| s.head - s.tail + s.reserved + bytes <= limit;
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let mut deadline = None;
         while !fits(&state) {
             device.check()?;
@@ -88,7 +84,7 @@ impl WalSpace {
                 deadline = Some(now + wait);
                 drop(state);
                 press();
-                state = self.lock();
+                state = self.state.lock();
                 continue;
             }
             let left = deadline.map_or(Duration::ZERO, |d| d.saturating_duration_since(now));
@@ -96,7 +92,7 @@ impl WalSpace {
                 let used = ByteSize(state.head - state.tail + state.reserved);
                 return Err(StoreError::WalFull { used, total: ByteSize(self.len) });
             }
-            state = self.room.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
+            self.room.wait_for(&mut state, left);
         }
         state.reserved += bytes;
         Ok(())
@@ -104,7 +100,7 @@ impl WalSpace {
 
     /// A batch of `bytes` was written for which `reserved` had been taken.
     pub fn written(&self, bytes: u64, reserved: u64) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.head += bytes;
         state.reserved -= reserved;
         let gained = reserved > bytes;
@@ -116,7 +112,7 @@ impl WalSpace {
 
     /// A root is durable: what lies before `tail` may be overwritten.
     pub fn root_written(&self, tail: u64, checkpoint: u64) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.tail = tail;
         state.checkpoint = checkpoint;
         drop(state);
@@ -124,23 +120,23 @@ impl WalSpace {
     }
 
     pub fn wake(&self) {
-        drop(self.lock());
+        drop(self.state.lock());
         self.room.notify_all();
     }
 
     /// Where the next batch begins.
     pub fn head(&self) -> u64 {
-        self.lock().head
+        self.state.lock().head
     }
 
     pub fn used(&self) -> u64 {
-        let state = self.lock();
+        let state = self.state.lock();
         state.head - state.tail + state.reserved
     }
 
     /// Bytes written since the last checkpoint.
     pub fn since_checkpoint(&self) -> u64 {
-        let state = self.lock();
+        let state = self.state.lock();
         state.head - state.checkpoint
     }
 }

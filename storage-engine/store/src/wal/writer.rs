@@ -3,12 +3,13 @@
 //! syncs, the next one gathers.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use curve_types::CopysetId;
 use curve_types::planted::{self, Bug};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::StoreError;
 use crate::core::Core;
@@ -59,7 +60,7 @@ pub(crate) struct WriterStats {
 
 impl WriterStats {
     pub fn commits(&self) -> MutexGuard<'_, Commits> {
-        self.commits.lock().unwrap_or_else(PoisonError::into_inner)
+        self.commits.lock()
     }
 }
 

@@ -1,6 +1,6 @@
 //! Copies of volumes: what they cost, and that neither side sees what happens to the other.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use crate::rig::{Blob, checkpoint, chunk, durable, open, put, sim, written_by_checkpoint};
 use bytes::Bytes;
@@ -9,6 +9,7 @@ use curve_store::{
     StoreError, Written,
 };
 use curve_types::{CopysetId, VolumeId};
+use parking_lot::Mutex;
 
 const BLOCK: u32 = 4096;
 const BLOCKS: u32 = 1000;
@@ -336,7 +337,7 @@ fn a_provider_may_end_while_it_is_asked() {
     }
     impl StateProvider for Leaving {
         fn state(&self) -> (Option<LogPosition>, Bytes) {
-            drop(self.user.lock().expect("lock").take());
+            drop(self.user.lock().take());
             (Some(self.at), Bytes::new())
         }
     }
@@ -352,7 +353,7 @@ fn a_provider_may_end_while_it_is_asked() {
     group.set_state_provider(&provider);
     drop(provider);
     let user = leaving.clone();
-    *leaving.user.lock().expect("lock") = Some(user);
+    *leaving.user.lock() = Some(user);
     drop(leaving);
     checkpoint(&store).expect("checkpoint");
     checkpoint(&store).expect("of what it left");

@@ -2,7 +2,7 @@
 //! a crash. Everything that was acknowledged, and some prefix of the rest in order.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -11,6 +11,7 @@ use curve_store::{
     SimDisk, StateProvider, Store, StoreError, StoreOptions, Vote,
 };
 use curve_types::{ChunkKey, CopysetId, VolumeId};
+use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -239,7 +240,7 @@ struct MachineState(Mutex<Option<LogPosition>>);
 
 impl StateProvider for MachineState {
     fn state(&self) -> (Option<LogPosition>, Bytes) {
-        let applied = *self.0.lock().expect("lock");
+        let applied = *self.0.lock();
         (applied, Bytes::from(format!("{applied:?}")))
     }
 }
@@ -323,7 +324,7 @@ impl Host {
         self.asked.push(now());
         Box::new(move |result| {
             if result.is_ok() {
-                let mut acknowledged = acknowledged.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut acknowledged = acknowledged.lock();
                 let before = acknowledged.last().map_or(0, |(_, count)| *count);
                 assert!(before <= count, "callbacks out of order");
                 acknowledged.push((now(), count));
@@ -528,7 +529,7 @@ impl Host {
         durable(|answer| {
             let both: Done = Box::new(move |result| {
                 if result.is_ok() {
-                    *applied.0.lock().expect("lock") = Some(position);
+                    *applied.0.lock() = Some(position);
                 }
                 done(result.clone());
                 answer(result);
@@ -558,8 +559,7 @@ impl Host {
         let (asked, incarnations) = (std::mem::take(&mut self.asked), self.incarnations);
         let (seed, acknowledged) = (self.rng.random(), self.acknowledged.clone());
         drop(self);
-        let acknowledged =
-            std::mem::take(&mut *acknowledged.lock().unwrap_or_else(PoisonError::into_inner));
+        let acknowledged = std::mem::take(&mut *acknowledged.lock());
         Work { seed, base, steps, asked, acknowledged, histories, incarnations }
     }
 
@@ -690,7 +690,7 @@ impl Machine {
         let position = command.entry(self.history.len() as u64).position;
         let apply = self.group.begin_apply(position.index)?;
         command.apply_to_store(&apply, self.volume, position)?;
-        *self.state.0.lock().expect("lock") = Some(position);
+        *self.state.0.lock() = Some(position);
         self.history.push(command);
         Ok(())
     }
