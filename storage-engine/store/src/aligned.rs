@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buffers_are_aligned_and_keep_what_was_put() {
+    fn buffers_are_aligned_and_keep_their_content() {
         for len in [1, 4096, 5000, 1 << 20, (1 << 20) + 4096] {
             let mut buf = AlignedBuf::take(len);
             assert_eq!(buf.as_ptr() as usize % ALIGN, 0);

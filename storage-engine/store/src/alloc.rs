@@ -10,7 +10,7 @@ use std::ops::Range;
 
 /// Who needs a block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Holder {
+pub(crate) enum BlockOwner {
     Table,
     Log,
 }
@@ -22,8 +22,8 @@ const SHARES_MAX: u16 = u16::MAX;
 
 /// Blocks of a piece, 1 MiB: what is free in shorter runs is not worth a command to the device, and
 /// soon written again.
-pub(crate) const PIECE_BLOCKS: u32 = 256;
-const PIECE_WORDS: usize = PIECE_BLOCKS as usize / 64;
+pub(crate) const SEGMENT_BLOCKS: u32 = 256;
+const SEGMENT_WORDS: usize = SEGMENT_BLOCKS as usize / 64;
 
 /// Two bitmaps with a moving cursor, so that blocks written together lie together.
 #[derive(Debug)]
@@ -63,7 +63,7 @@ impl Allocator {
         let log = vec![0; words];
         let unreadable = BTreeSet::new();
         // Who was here before is not known.
-        let used = vec![u64::MAX; words.div_ceil(64 * PIECE_WORDS)];
+        let used = vec![u64::MAX; words.div_ceil(64 * SEGMENT_WORDS)];
         Self {
             table,
             log,
@@ -102,7 +102,10 @@ impl Allocator {
 
     /// Notes one more table that holds a block which a table holds already.
     pub fn share(&mut self, block: u32) {
-        assert!(self.holds(block, Holder::Table), "block {block} is shared but no table owns it");
+        assert!(
+            self.is_owned_by(block, BlockOwner::Table),
+            "block {block} is shared but no table owns it"
+        );
         let page = self.shares[block as usize / SHARES_PAGE]
             .get_or_insert_with(|| Box::new([0; SHARES_PAGE]));
         let count = &mut page[block as usize % SHARES_PAGE];
@@ -140,29 +143,29 @@ impl Allocator {
     }
 
     /// Notes a holder; false if there is no such block or it is that holder's already.
-    pub fn claim(&mut self, block: u32, holder: Holder) -> bool {
-        if block >= self.blocks || self.holds(block, holder) {
+    pub fn claim(&mut self, block: u32, owner: BlockOwner) -> bool {
+        if block >= self.blocks || self.is_owned_by(block, owner) {
             return false;
         }
-        self.set(block, holder);
+        self.set(block, owner);
         true
     }
 
     /// Takes a block that nobody holds; false if there is no such block.
-    pub fn claim_free(&mut self, block: u32, holder: Holder) -> bool {
+    pub fn claim_free(&mut self, block: u32, owner: BlockOwner) -> bool {
         if block >= self.blocks || self.taken(block) {
             return false;
         }
-        self.set(block, holder);
+        self.set(block, owner);
         true
     }
 
     /// Takes a run of 1 to `max` neighbouring free blocks; None when nothing is free.
-    pub fn take_run(&mut self, max: u32, holder: Holder) -> Option<(u32, u32)> {
+    pub fn take_run(&mut self, max: u32, owner: BlockOwner) -> Option<(u32, u32)> {
         let start = self.next_free(self.cursor).or_else(|| self.next_free(0))?;
         let mut len = 0;
         while len < max && start + len < self.blocks && !self.taken(start + len) {
-            self.set(start + len, holder);
+            self.set(start + len, owner);
             len += 1;
         }
         self.cursor = start + len;
@@ -171,39 +174,41 @@ impl Allocator {
 
     /// Takes the first of these pieces that the device takes for used although nobody holds a block
     /// of them, at most so many neighbours. The answer ends where the search did.
-    pub fn take_pieces(&mut self, pieces: Range<u32>, max: u32) -> Range<u32> {
-        let end = pieces.end;
-        let first = pieces.clone().find(|piece| max > 0 && self.is_idle(*piece)).unwrap_or(end);
-        let last = (first..end).take(max as usize).take_while(|piece| self.is_idle(*piece)).last();
+    pub fn take_segments(&mut self, segments: Range<u32>, max: u32) -> Range<u32> {
+        let end = segments.end;
+        let first =
+            segments.clone().find(|segment| max > 0 && self.is_idle(*segment)).unwrap_or(end);
+        let last =
+            (first..end).take(max as usize).take_while(|segment| self.is_idle(*segment)).last();
         let taken = first..last.map_or(end, |last| last + 1);
-        let blocks = taken.start * PIECE_BLOCKS..taken.end * PIECE_BLOCKS;
-        blocks.for_each(|block| self.set(block, Holder::Table));
+        let blocks = taken.start * SEGMENT_BLOCKS..taken.end * SEGMENT_BLOCKS;
+        blocks.for_each(|block| self.set(block, BlockOwner::Table));
         taken
     }
 
-    /// Releases what `take_pieces` took: the device knows now that they are free.
-    pub fn give_back_pieces(&mut self, pieces: Range<u32>) {
-        let blocks = pieces.start * PIECE_BLOCKS..pieces.end * PIECE_BLOCKS;
-        blocks.for_each(|block| self.release(block, Holder::Table));
-        pieces.for_each(|piece| self.used[piece as usize / 64] &= !(1 << (piece % 64)));
+    /// Releases what `take_segments` took: the device knows now that they are free.
+    pub fn release_segments(&mut self, segments: Range<u32>) {
+        let blocks = segments.start * SEGMENT_BLOCKS..segments.end * SEGMENT_BLOCKS;
+        blocks.for_each(|block| self.release(block, BlockOwner::Table));
+        segments.for_each(|segment| self.used[segment as usize / 64] &= !(1 << (segment % 64)));
     }
 
-    fn is_idle(&self, piece: u32) -> bool {
-        let words = piece as usize * PIECE_WORDS..(piece as usize + 1) * PIECE_WORDS;
+    fn is_idle(&self, segment: u32) -> bool {
+        let words = segment as usize * SEGMENT_WORDS..(segment as usize + 1) * SEGMENT_WORDS;
         let is_free = |words: &[u64]| words.iter().all(|word| *word == 0);
-        self.used[piece as usize / 64] >> (piece % 64) & 1 != 0
+        self.used[segment as usize / 64] >> (segment % 64) & 1 != 0
             && is_free(&self.table[words.clone()])
             && is_free(&self.log[words])
     }
 
-    pub fn release(&mut self, block: u32, holder: Holder) {
-        let held = block < self.blocks && self.holds(block, holder);
-        assert!(held, "block {block} is released twice by {holder:?}");
-        self.words(holder)[block as usize / 64] &= !(1 << (block % 64));
-        self.logged -= u32::from(holder == Holder::Log);
+    pub fn release(&mut self, block: u32, owner: BlockOwner) {
+        let owned = block < self.blocks && self.is_owned_by(block, owner);
+        assert!(owned, "block {block} is released twice by {owner:?}");
+        self.words(owner)[block as usize / 64] &= !(1 << (block % 64));
+        self.logged -= u32::from(owner == BlockOwner::Log);
         self.free += u32::from(!self.taken(block));
         if !self.taken(block) && self.unreadable.contains(&block) {
-            self.set(block, Holder::Table);
+            self.set(block, BlockOwner::Table);
             self.withheld += 1;
         }
     }
@@ -219,42 +224,42 @@ impl Allocator {
         self.unreadable.len()
     }
 
-    fn words(&mut self, holder: Holder) -> &mut [u64] {
-        match holder {
-            Holder::Table => &mut self.table,
-            Holder::Log => &mut self.log,
+    fn words(&mut self, owner: BlockOwner) -> &mut [u64] {
+        match owner {
+            BlockOwner::Table => &mut self.table,
+            BlockOwner::Log => &mut self.log,
         }
     }
 
-    fn holds(&self, block: u32, holder: Holder) -> bool {
-        let words = match holder {
-            Holder::Table => &self.table,
-            Holder::Log => &self.log,
+    fn is_owned_by(&self, block: u32, owner: BlockOwner) -> bool {
+        let words = match owner {
+            BlockOwner::Table => &self.table,
+            BlockOwner::Log => &self.log,
         };
         words[block as usize / 64] >> (block % 64) & 1 != 0
     }
 
     fn taken(&self, block: u32) -> bool {
-        self.holds(block, Holder::Table) || self.holds(block, Holder::Log)
+        self.is_owned_by(block, BlockOwner::Table) || self.is_owned_by(block, BlockOwner::Log)
     }
 
-    fn set(&mut self, block: u32, holder: Holder) {
+    fn set(&mut self, block: u32, owner: BlockOwner) {
         self.free -= u32::from(!self.taken(block));
-        self.logged += u32::from(holder == Holder::Log);
-        self.words(holder)[block as usize / 64] |= 1 << (block % 64);
-        let piece = block / PIECE_BLOCKS;
-        self.used[piece as usize / 64] |= 1 << (piece % 64);
+        self.logged += u32::from(owner == BlockOwner::Log);
+        self.words(owner)[block as usize / 64] |= 1 << (block % 64);
+        let segment = block / SEGMENT_BLOCKS;
+        self.used[segment as usize / 64] |= 1 << (segment % 64);
     }
 
     fn next_free(&self, from: u32) -> Option<u32> {
         let first = from as usize / 64;
-        let held = |index: usize| Some(self.table.get(index)? | self.log[index]);
-        let masked = held(first)? | ((1u64 << (from % 64)) - 1);
+        let owned = |index: usize| Some(self.table.get(index)? | self.log[index]);
+        let masked = owned(first)? | ((1u64 << (from % 64)) - 1);
         if masked != u64::MAX {
             return Some(first as u32 * 64 + masked.trailing_ones());
         }
         let (index, word) = (first + 1..self.table.len())
-            .filter_map(|index| Some((index, held(index)?)))
+            .filter_map(|index| Some((index, owned(index)?)))
             .find(|(_, word)| *word != u64::MAX)?;
         Some(index as u32 * 64 + word.trailing_ones())
     }
@@ -262,11 +267,11 @@ impl Allocator {
 
 #[cfg(test)]
 mod tests {
-    use super::Holder::{Log, Table};
+    use super::BlockOwner::{Log, Table};
     use super::*;
 
     #[test]
-    fn every_block_is_given_out_exactly_once() {
+    fn every_block_is_allocated_exactly_once() {
         let mut allocator = Allocator::new(150);
         assert!(allocator.claim(70, Table) && !allocator.claim(70, Table));
         assert!(!allocator.claim(150, Table) && allocator.claim(71, Log));
@@ -282,37 +287,37 @@ mod tests {
     }
 
     #[test]
-    fn pieces_of_which_nobody_holds_a_block_go_back_to_the_device_once() {
-        let mut allocator = Allocator::new(10 * PIECE_BLOCKS + 99);
-        assert!(allocator.claim_for_table(PIECE_BLOCKS - 1));
-        assert!(allocator.claim(5 * PIECE_BLOCKS, Log));
+    fn free_segments_are_discarded_once() {
+        let mut allocator = Allocator::new(10 * SEGMENT_BLOCKS + 99);
+        assert!(allocator.claim_for_table(SEGMENT_BLOCKS - 1));
+        assert!(allocator.claim(5 * SEGMENT_BLOCKS, Log));
         let mut seen = Vec::new();
         let mut sweep = |allocator: &mut Allocator| {
             seen.clear();
             let mut next = 0;
             while next < 10 {
-                let taken = allocator.take_pieces(next..10, 3);
+                let taken = allocator.take_segments(next..10, 3);
                 next = taken.end;
-                let blocks = taken.start * PIECE_BLOCKS..taken.end * PIECE_BLOCKS;
+                let blocks = taken.start * SEGMENT_BLOCKS..taken.end * SEGMENT_BLOCKS;
                 assert!(blocks.clone().all(|block| !allocator.claim_free(block, Log)));
-                allocator.give_back_pieces(taken.clone());
+                allocator.release_segments(taken.clone());
                 seen.extend(Some(taken).filter(|taken| !taken.is_empty()));
             }
             seen.clone()
         };
         assert_eq!(sweep(&mut allocator), [1..4, 4..5, 6..9, 9..10]);
-        assert_eq!(allocator.free_blocks(), u64::from(10 * PIECE_BLOCKS + 97));
+        assert_eq!(allocator.free_blocks(), u64::from(10 * SEGMENT_BLOCKS + 97));
         assert_eq!(sweep(&mut allocator), []);
-        allocator.release(5 * PIECE_BLOCKS, Log);
+        allocator.release(5 * SEGMENT_BLOCKS, Log);
         assert_eq!(allocator.take_run(1, Table), Some((0, 1)));
-        assert!(allocator.claim_free(7 * PIECE_BLOCKS, Table));
-        allocator.release(7 * PIECE_BLOCKS, Table);
+        assert!(allocator.claim_free(7 * SEGMENT_BLOCKS, Table));
+        allocator.release(7 * SEGMENT_BLOCKS, Table);
         assert_eq!(sweep(&mut allocator), [5..6, 7..8]);
-        assert_eq!(allocator.take_pieces(0..10, 0), 10..10);
+        assert_eq!(allocator.take_segments(0..10, 0), 10..10);
     }
 
     #[test]
-    fn a_block_of_several_tables_stays_until_the_last_lets_go() {
+    fn a_shared_block_is_freed_with_its_last_reference() {
         let mut allocator = Allocator::new(5000);
         assert!(!allocator.claim_for_table(5000) && !allocator.unshare(4999));
         (0..3).for_each(|_| assert!(allocator.claim_for_table(4999)));
@@ -324,22 +329,22 @@ mod tests {
     }
 
     #[test]
-    fn a_block_that_could_not_be_read_is_not_given_out_again() {
-        for holder in [Table, Log] {
+    fn an_unreadable_block_is_not_reallocated() {
+        for owner in [Table, Log] {
             let mut allocator = Allocator::new(3);
-            assert_eq!(allocator.take_run(3, holder), Some((0, 3)));
+            assert_eq!(allocator.take_run(3, owner), Some((0, 3)));
             assert_eq!((allocator.note_unreadable(1), allocator.note_unreadable(1)), (1, 1));
-            (0..3).for_each(|block| allocator.release(block, holder));
+            (0..3).for_each(|block| allocator.release(block, owner));
             assert_eq!((allocator.free_blocks(), allocator.logged_blocks()), (2, 0));
             assert_eq!(allocator.withheld_blocks(), 1);
-            let given = [allocator.take_run(3, holder), allocator.take_run(3, holder)];
+            let given = [allocator.take_run(3, owner), allocator.take_run(3, owner)];
             assert_eq!(given, [Some((0, 1)), Some((2, 1))]);
-            assert_eq!(allocator.take_run(3, holder), None);
+            assert_eq!(allocator.take_run(3, owner), None);
         }
     }
 
     #[test]
-    fn a_block_is_free_when_its_last_holder_lets_go() {
+    fn a_block_is_free_when_its_last_owner_releases_it() {
         for [first, second] in [[Table, Log], [Log, Table]] {
             let mut allocator = Allocator::new(1);
             assert!(allocator.claim(0, Table) && allocator.claim(0, Log));

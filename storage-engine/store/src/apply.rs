@@ -42,7 +42,7 @@ impl<'a> Apply<'a> {
     }
 
     /// Whether the chunk can be changed without reading its table from the device.
-    pub fn has_at_hand(&self, key: ChunkKey) -> bool {
+    pub fn is_table_cached(&self, key: ChunkKey) -> bool {
         self.space.is_loaded(key)
     }
 
@@ -69,12 +69,12 @@ impl<'a> Apply<'a> {
         {
             check_range(offset, payload.len() as u64)?;
             let first = (u64::from(offset) / BLOCK_SIZE) as u16;
-            let landing = (!durable).then_some(&payload);
-            if self.space.adopt(position.index, key, first, blocks, landing)? {
+            let in_flight = (!durable).then_some(&payload);
+            if self.space.adopt(position.index, key, first, blocks, in_flight)? {
                 return Ok(());
             }
         }
-        let payload = match (payload::is_left_out(&payload), placed) {
+        let payload = match (payload::is_placeholder(&payload), placed) {
             (false, _) => payload,
             (true, Some(Placed { blocks, .. })) => payload::read(&self.space.data, &blocks)?,
             // The log is gone, and the group with it.
@@ -96,12 +96,12 @@ impl<'a> Apply<'a> {
     /// Forgets all chunks of a volume. The blocks of a large one are given back by and by.
     pub fn delete_volume(&self, volume: VolumeId) -> Result<(), StoreError> {
         self.space.delete_volume(volume)?;
-        self.group.core().let_go();
+        self.group.core().wake_for_backlog();
         // Room for tables is free when a checkpoint does without them, and while there is little
         // no writes may come that would bring one.
         let core = self.group.core();
         if core.checkpoint_bytes.load(Ordering::Relaxed) > core.superblock.layout.slot_len / 2 {
-            core.upkeep.request_checkpoint();
+            core.maintenance.request_checkpoint();
         }
         Ok(())
     }
@@ -115,7 +115,7 @@ impl<'a> Apply<'a> {
         kind: CopyKind,
     ) -> Result<(), StoreError> {
         self.space.copy_volume(self.entry, from, to, kind)?;
-        self.group.core().let_go();
+        self.group.core().wake_for_backlog();
         Ok(())
     }
 
@@ -131,7 +131,7 @@ impl Drop for Apply<'_> {
     fn drop(&mut self) {
         let core = self.group.core();
         if core.data.overlay.wants_flush() || core.data.wants_checkpoint() {
-            core.upkeep.request_flush();
+            core.maintenance.request_flush();
         }
     }
 }
@@ -148,14 +148,14 @@ mod tests {
     const BLOCK: usize = BLOCK_SIZE as usize;
 
     fn durable(start: impl FnOnce(Done)) {
-        let (answer, question) = mpsc::channel();
-        start(Box::new(move |result| drop(answer.send(result))));
-        question.recv().expect("an answer").expect("durable");
+        let (sender, receiver) = mpsc::channel();
+        start(Box::new(move |result| drop(sender.send(result))));
+        receiver.recv().expect("an answer").expect("durable");
     }
 
     /// As after a crash: one read for each write that was under way would take minutes.
     #[test]
-    fn what_the_log_placed_is_applied_without_being_read() {
+    fn placed_payloads_are_applied_without_being_read() {
         let disk = Arc::new(SimDisk::new(64 << 20));
         let (cluster, device, name) = (ClusterId::random(), DeviceId::random(), "test".into());
         let options = FormatOptions { cluster, device, name, size: 64 << 20 };

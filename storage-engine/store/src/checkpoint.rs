@@ -13,7 +13,7 @@ use crate::codec::{Get, Malformed, Put, UNKNOWN_PRESENCE, UNKNOWN_VOTE_FLAGS, cr
 use crate::images::{Image, Kind, TableArea};
 use crate::log::{LogPosition, Vote};
 use crate::root::Root;
-use crate::space::{ChunkMap, own_bases};
+use crate::space::{ChunkMap, base_cycles};
 use crate::table::{Table, TableBlock};
 use crate::{Disk, StoreError, Superblock};
 
@@ -397,7 +397,7 @@ impl<'a> Reader<'a> {
                 return Err(Malformed("a chunk appears twice").into());
             }
         }
-        if !own_bases(chunks.keys().copied(), |key| chunks.get(&key)?.base()).is_empty() {
+        if !base_cycles(chunks.keys().copied(), |key| chunks.get(&key)?.base()).is_empty() {
             return Err(Malformed("the bases of chunks form a cycle").into());
         }
         Ok(chunks)

@@ -16,21 +16,21 @@ pub(crate) struct InMemory {
     pub bytes: Bytes,
     pub written: Written,
     /// Where the log's write of these bytes puts them. None if the flusher is to find a place.
-    pub home: Option<BlockAddr>,
+    pub disk_addr: Option<BlockAddr>,
 }
 
 impl InMemory {
     fn displaced(self) -> Displaced {
-        match self.home {
+        match self.disk_addr {
             None => Displaced::Memory,
-            Some(home) => Displaced::Both(home.block),
+            Some(disk_addr) => Displaced::Both(disk_addr.block),
         }
     }
 }
 
 /// Where one block of a chunk is.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Place {
+pub(crate) enum Location {
     Hole,
     /// Applied, and not known to be on the device; always 4096 bytes.
     Memory(Bytes),
@@ -148,7 +148,11 @@ impl Chunk {
     pub fn taken_in_memory(&self) -> Taken {
         Taken {
             blocks: self.overlay.len() as u64,
-            device: self.overlay.values().filter_map(|block| Some(block.home?.block)).collect(),
+            device: self
+                .overlay
+                .values()
+                .filter_map(|block| Some(block.disk_addr?.block))
+                .collect(),
             in_memory: self.overlay.keys().copied().collect(),
         }
     }
@@ -156,7 +160,7 @@ impl Chunk {
     /// Whether the block in memory is still these very bytes, with the same home.
     pub fn holds(&self, index: u16, block: &InMemory) -> bool {
         let same = |held: &InMemory| {
-            held.bytes.as_ptr() == block.bytes.as_ptr() && held.home == block.home
+            held.bytes.as_ptr() == block.bytes.as_ptr() && held.disk_addr == block.disk_addr
         };
         self.overlay.get(&index).is_some_and(same)
     }
@@ -204,13 +208,13 @@ impl Opened<'_> {
         self.chunk.table.get(&self.loaded, index)
     }
 
-    pub fn place(&self, index: u16) -> Place {
+    pub fn location(&self, index: u16) -> Location {
         match self.chunk.overlay.get(&index) {
-            Some(block) => Place::Memory(block.bytes.clone()),
+            Some(block) => Location::Memory(block.bytes.clone()),
             None => match self.device(index) {
-                None => Place::Hole,
-                Some(TableBlock { addr, .. }) if addr.is_lost() => Place::Lost(addr),
-                Some(TableBlock { addr, .. }) => Place::Device(addr),
+                None => Location::Hole,
+                Some(TableBlock { addr, .. }) if addr.is_lost() => Location::Lost(addr),
+                Some(TableBlock { addr, .. }) => Location::Device(addr),
             },
         }
     }
@@ -246,9 +250,9 @@ impl Opened<'_> {
 
     /// Blocks of the device that it refers to, those included whose bytes are still on their way.
     pub fn device_blocks(&self) -> Vec<u32> {
-        let homes = self.chunk.overlay.values().filter_map(|block| block.home);
+        let disk_addrs = self.chunk.overlay.values().filter_map(|block| block.disk_addr);
         let addrs = self.table_blocks().into_iter().map(|(_, block)| block.addr);
-        homes.chain(addrs.filter(|addr| !addr.is_lost())).map(|addr| addr.block).collect()
+        disk_addrs.chain(addrs.filter(|addr| !addr.is_lost())).map(|addr| addr.block).collect()
     }
 
     /// Indices of blocks that are not holes, in order.
@@ -263,7 +267,10 @@ impl Opened<'_> {
     /// that of a block in memory that has none yet.
     pub fn checksums(&self, crc: impl Fn(&[u8]) -> u32) -> Vec<(u16, Option<u32>)> {
         let of_memory = |(index, block): (&u16, &InMemory)| {
-            (*index, Some(block.home.map_or_else(|| crc(&block.bytes), |home| home.crc)))
+            (
+                *index,
+                Some(block.disk_addr.map_or_else(|| crc(&block.bytes), |disk_addr| disk_addr.crc)),
+            )
         };
         let of_table = |(index, block): (u16, TableBlock)| {
             (index, (!block.addr.is_lost()).then_some(block.addr.crc))
@@ -391,7 +398,7 @@ impl Edited<'_> {
             let in_memory = base.and_then(|base| base.chunk.overlay.get(&index));
             if let Some(block) = in_memory {
                 taken.in_memory.push(index);
-                taken.device.extend(block.home.map(|home| home.block));
+                taken.device.extend(block.disk_addr.map(|disk_addr| disk_addr.block));
                 self.chunk.overlay.insert(index, InMemory { written: Written(0), ..block.clone() });
                 continue;
             }
@@ -429,34 +436,35 @@ mod tests {
         let mut chunk = with_blocks(&[(7, block(14, 70)), (5, block(12, 70)), (6, block(13, 70))]);
         let (addr, written) = (block(90, 0).addr, Written::at(140));
         let bytes = Bytes::from(vec![1; 4096]);
-        let landing = InMemory { bytes: bytes.clone(), written, home: Some(addr) };
+        let in_flight = InMemory { bytes: bytes.clone(), written, disk_addr: Some(addr) };
         let mut edited = chunk.edit().expect("no image");
         assert_eq!(edited.clear(5), Displaced::Device(12));
         assert_eq!(edited.clear(5), Displaced::Nothing);
-        let homeless = InMemory { home: None, ..landing.clone() };
-        assert_eq!(edited.write(6, homeless), Displaced::Device(13));
-        assert_eq!(edited.write(6, landing.clone()), Displaced::Memory);
+        let unallocated = InMemory { disk_addr: None, ..in_flight.clone() };
+        assert_eq!(edited.write(6, unallocated), Displaced::Device(13));
+        assert_eq!(edited.write(6, in_flight.clone()), Displaced::Memory);
         assert_eq!(edited.adopt(6, block(13, 70)), Displaced::Both(90));
-        assert_eq!(edited.write(6, landing), Displaced::Device(13));
-        let held =
-            |bytes: &Bytes, home| chunk.holds(6, &InMemory { bytes: bytes.clone(), written, home });
+        assert_eq!(edited.write(6, in_flight), Displaced::Device(13));
+        let held = |bytes: &Bytes, disk_addr| {
+            chunk.holds(6, &InMemory { bytes: bytes.clone(), written, disk_addr })
+        };
         assert!(held(&bytes, Some(addr)) && !held(&Bytes::from(vec![1; 4096]), Some(addr)));
         assert!(!held(&bytes, None) && !held(&bytes, Some(block(91, 0).addr)));
         chunk.flushed(6, addr);
         assert!(!chunk.has_overlay());
         let opened = chunk.open().expect("no image");
-        assert_eq!(opened.place(6), Place::Device(addr));
+        assert_eq!(opened.location(6), Location::Device(addr));
         let history = [5, 6, 7].map(|index| opened.written(index));
         assert_eq!(history, [None, Some(written), Some(Written::at(70))]);
         assert_eq!((chunk.len(), opened.occupied()), (2, vec![6, 7]));
     }
 
     #[test]
-    fn a_chunk_takes_over_what_it_is_told_to_keep() {
+    fn keep_from_takes_only_the_kept_blocks() {
         let in_memory = |byte: u8| InMemory {
             bytes: Bytes::from(vec![byte; 4096]),
             written: Written::at(1),
-            home: None,
+            disk_addr: None,
         };
         let lost = TableBlock { addr: BlockAddr::lost(1), written: Written(0) };
         let mut old = with_blocks(&[
@@ -476,10 +484,10 @@ mod tests {
             |what| displaced.push(what),
         );
         let new = new.open().expect("no image");
-        assert_eq!(new.place(0), Place::Device(block(10, 100).addr));
+        assert_eq!(new.location(0), Location::Device(block(10, 100).addr));
         assert_eq!(new.written(0), Some(Written::at(100)));
-        assert_eq!(new.place(1), Place::Device(block(21, 200).addr));
-        assert_eq!(new.place(4), Place::Memory(Bytes::from(vec![4; 4096])));
+        assert_eq!(new.location(1), Location::Device(block(21, 200).addr));
+        assert_eq!(new.location(4), Location::Memory(Bytes::from(vec![4; 4096])));
         assert_eq!(new.occupied(), [0, 1, 4]);
         let device = |number| Displaced::Device(number);
         assert_eq!(displaced, [device(11), device(12), Displaced::Lost, Displaced::Memory]);

@@ -40,7 +40,7 @@ pub(crate) struct Core {
     pub installing: Mutex<Vec<Weak<Space>>>,
     /// Spaces out of use that still wait for their blocks to be released.
     pub retired: Mutex<Vec<Arc<Space>>>,
-    pub upkeep: Upkeep,
+    pub maintenance: Maintenance,
     /// Sequence of the newest durable root.
     pub root_seq: AtomicU64,
     /// Of the newest root.
@@ -59,14 +59,14 @@ impl Core {
         self.device.check()?;
         let wait = if is_simulated() { Duration::ZERO } else { self.options.wal_full_wait };
         self.wal.reserve(cost, purpose, wait, &self.device, || {
-            self.press();
+            self.signal_pressure();
             self.serve();
         })
     }
 
     /// Asks for all that makes logs shorter: a purge by the host, and a checkpoint by ourselves.
-    pub fn press(&self) {
-        self.upkeep.request_checkpoint();
+    pub fn signal_pressure(&self) {
+        self.maintenance.request_checkpoint();
         self.call_pressure();
     }
 
@@ -130,14 +130,14 @@ impl Core {
     pub fn retire(&self, space: Arc<Space>) {
         if space.retire() {
             self.retired.lock().push(space);
-            self.let_go();
+            self.wake_for_backlog();
         }
     }
 
     /// Wakes upkeep if there are tables to count.
-    pub fn let_go(&self) {
+    pub fn wake_for_backlog(&self) {
         if self.data.has_backlog() {
-            self.upkeep.request_flush();
+            self.maintenance.request_flush();
         }
     }
 
@@ -146,7 +146,7 @@ impl Core {
         self.queue.wake();
         self.wal.wake();
         self.data.overlay.wake();
-        self.upkeep.wake();
+        self.maintenance.wake();
     }
 
     pub fn is_failed(&self) -> bool {
@@ -159,7 +159,7 @@ impl Core {
 }
 
 /// A snapshot that arrived whole and is to replace a group's state.
-pub(crate) struct Switch {
+pub(crate) struct PendingInstall {
     pub group: Arc<GroupInner>,
     pub staged: Staged,
     pub applied: LogPosition,
@@ -177,7 +177,7 @@ pub(crate) struct Requests {
     pub checkpointed: Vec<Done>,
     /// Who waits for a root that says how far the log goes.
     pub rooted: Vec<Done>,
-    pub switches: Vec<Switch>,
+    pub installs: Vec<PendingInstall>,
     pub stop: bool,
 }
 
@@ -189,13 +189,13 @@ impl Requests {
 }
 
 #[derive(Default)]
-pub(crate) struct Upkeep {
+pub(crate) struct Maintenance {
     requests: Mutex<Requests>,
     arrived: Condvar,
     waker: OnceLock<Waker>,
 }
 
-impl Upkeep {
+impl Maintenance {
     fn change(&self, change: impl FnOnce(&mut Requests)) {
         change(&mut self.requests.lock());
         self.arrived.notify_one();
@@ -231,10 +231,10 @@ impl Upkeep {
         self.change(|r| r.rooted.push(done));
     }
 
-    pub fn switch(&self, switch: Switch) {
+    pub fn install(&self, install: PendingInstall) {
         self.change(|r| {
             r.checkpoint = true;
-            r.switches.push(switch);
+            r.installs.push(install);
         });
     }
 

@@ -41,7 +41,7 @@ impl Group {
     }
 
     /// Drops the entry at `damaged` and all that follow it, durable at `done`. How far the log went
-    /// is remembered for good, see `owes`.
+    /// is remembered for good, see `lost_tail`.
     pub fn cut_damage(&self, damaged: LogPosition, done: Done) -> Result<(), StoreError> {
         let core = self.core();
         let cost = WalSpace::cost(Record::LEN_MAX);
@@ -66,7 +66,7 @@ impl Group {
     }
 
     /// How far the log went before damage was cut off, for as long as it is shorter.
-    pub fn owes(&self) -> Option<LogPosition> {
-        self.inner.log().owes()
+    pub fn lost_tail(&self) -> Option<LogPosition> {
+        self.inner.log().lost_tail()
     }
 }

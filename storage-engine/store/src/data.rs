@@ -11,7 +11,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::StoreError;
 use crate::aligned::AlignedBuf;
-use crate::alloc::{Allocator, Holder};
+use crate::alloc::{Allocator, BlockOwner};
 use crate::codec::crc32c;
 use crate::health::Device;
 use crate::table::BlockAddr;
@@ -208,7 +208,7 @@ impl DataArea {
             let block = run[at].block;
             let offset = self.device_offset(block);
             if let Err(source) = self.device.disk().read_at(bytes, offset) {
-                let is_block_lost = is_of_sector(&source) && self.may_lose(block);
+                let is_block_lost = is_media_error(&source) && self.may_lose(block);
                 let error = StoreError::io("read data", offset, source);
                 if !is_block_lost {
                     return Err(self.device.fail(error));
@@ -238,7 +238,7 @@ impl DataArea {
             let want = (blocks.len() - at).min(RUN_BLOCKS_MAX) as u32;
             let run = {
                 let mut alloc = self.alloc.lock();
-                alloc.take_run(want, Holder::Table)
+                alloc.take_run(want, BlockOwner::Table)
             };
             let Some((start, len)) = run else {
                 let what = format!(
@@ -270,7 +270,7 @@ impl DataArea {
 
 /// Whether a read failed because of what lies there, which is no news of the rest of the disk. Linux
 /// answers EIO, or ENODATA for a medium error and EILSEQ for a failed integrity check.
-fn is_of_sector(error: &io::Error) -> bool {
+fn is_media_error(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EIO | libc::ENODATA | libc::EILSEQ))
 }
 
@@ -289,7 +289,7 @@ pub(crate) fn is_written(
         match device.disk().read_at(bytes, offset) {
             Ok(()) if first_bad(run, bytes).is_some() => return Ok(false),
             Ok(()) => {}
-            Err(error) if is_of_sector(&error) => {}
+            Err(error) if is_media_error(&error) => {}
             Err(source) => return Err(device.fail(StoreError::io("read data", offset, source))),
         }
     }

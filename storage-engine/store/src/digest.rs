@@ -8,19 +8,19 @@ use crate::images::Sweep;
 use crate::space::ChunkMap;
 
 /// The tables of a group, held still. Blocks that they refer to may be reused: a digest reads none.
-pub struct HeldTables {
+pub struct CapturedTables {
     chunks: ChunkMap,
 }
 
 impl Apply<'_> {
     /// The tables now. Takes as long as a view; the digest, which takes longer, may be made
     /// elsewhere.
-    pub fn hold_tables(&self) -> HeldTables {
-        HeldTables { chunks: self.space().snapshot() }
+    pub fn capture_tables(&self) -> CapturedTables {
+        CapturedTables { chunks: self.space().snapshot() }
     }
 }
 
-impl HeldTables {
+impl CapturedTables {
     /// CRC-64/NVME over `state` and then, in order, every chunk's volume (16), index (4) and number
     /// of blocks (4), and every block's number (2) and CRC32C (4), integers little-endian. None if
     /// a block is lost: nobody knows here what it was; and if the device fails.

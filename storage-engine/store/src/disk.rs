@@ -46,7 +46,7 @@ pub trait Disk: Send + Sync + 'static {
         Ok(None)
     }
     /// How often anybody has synced the disk that this one is a part of, where the system counts that.
-    fn syncs_of_all(&self) -> Option<u64> {
+    fn flush_count(&self) -> Option<u64> {
         None
     }
     /// Whether it may be told what nobody needs.
@@ -95,8 +95,8 @@ impl<D: Disk + ?Sized> Disk for Arc<D> {
         (**self).next_unwritten(from)
     }
 
-    fn syncs_of_all(&self) -> Option<u64> {
-        (**self).syncs_of_all()
+    fn flush_count(&self) -> Option<u64> {
+        (**self).flush_count()
     }
 
     fn takes_discards(&self) -> bool {

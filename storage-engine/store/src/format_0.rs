@@ -17,7 +17,7 @@ use crate::chunk::Chunk;
 use crate::codec::{Get, crc32c};
 use crate::disk::{Disk, SimDisk};
 use crate::health::Device;
-use crate::images::{Content, Gathered, ImageWriter, TableArea};
+use crate::images::{Content, ImageWriter, Packer, TableArea};
 use crate::payload::Blocks;
 use crate::root::{self, Root};
 use crate::space::ChunkMap;
@@ -152,7 +152,7 @@ fn chunks(images: &mut ImageWriter<'_>) -> ChunkMap {
     let all: Vec<(u16, TableBlock)> =
         (0..BLOCKS_PER_CHUNK as u16).map(|index| listed(index, 15, 5)).collect();
     let full = image(&all);
-    let mut short = Gathered::default();
+    let mut short = Packer::default();
     assert!(short.add(&list) && short.add(&Table::listed(vec![listed(5, 12, 6)])));
     let short = images.add(short.finish()).expect("write").expect("room");
     let short = Table::on_image((short, 1), vec![listed(6, 13, 7)], 2);
@@ -282,7 +282,7 @@ fn released() -> (&'static str, &'static str) {
 }
 
 #[test]
-fn what_is_written_is_what_was_written() {
+fn the_encoder_reproduces_the_released_bytes() {
     let log = Arc::new(SimDisk::new(LOG_DEVICE_LEN));
     let device = Arc::new(SimDisk::new(SIZE));
     format_small_with_log(device, log.clone(), &format_options(), 1).expect("format");
@@ -294,7 +294,7 @@ fn what_is_written_is_what_was_written() {
 }
 
 #[test]
-fn what_was_written_is_read_as_it_was_meant() {
+fn the_released_bytes_decode_to_the_expected_values() {
     let disk = disk_of(released().0, SIZE);
     let superblock = superblock::load(&*disk).expect("superblock");
     assert_eq!(superblock, expected_superblock());
@@ -363,7 +363,7 @@ fn check_checkpoint(disk: &Arc<SimDisk>, superblock: &Superblock, root: &Root) {
 }
 
 #[test]
-fn a_device_that_was_written_then_opens() {
+fn a_device_of_the_released_format_opens() {
     let disk = disk_of(released().0, SIZE);
     let (_store, found) = Store::open(disk, StoreOptions::default()).expect("open");
     let [first, third] = &found[..] else { panic!("{} groups", found.len()) };
@@ -378,7 +378,7 @@ fn a_device_that_was_written_then_opens() {
 }
 
 #[test]
-fn a_log_that_was_written_then_is_known() {
+fn a_wal_device_of_the_released_format_is_recognized() {
     let log = disk_of(released().1, LOG_DEVICE_LEN);
     let device = Arc::new(SimDisk::new(SIZE));
     let unused = Arc::new(SimDisk::new(LOG_DEVICE_LEN));

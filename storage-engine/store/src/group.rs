@@ -262,13 +262,13 @@ impl Group {
         let costs: Vec<u64> = entries.iter().zip(&placed).map(cost).collect();
         let total = costs.iter().sum();
         if let Err(error) = core.reserve(total, Purpose::Entries) {
-            payload::let_go(&core.data, placed.iter().flatten());
+            payload::release(&core.data, placed.iter().flatten());
             return Err(error);
         }
         let mut log = self.inner.log();
         if let Err(error) = self.appendable(&log, &entries) {
             core.wal.written(0, total);
-            payload::let_go(&core.data, placed.iter().flatten());
+            payload::release(&core.data, placed.iter().flatten());
             return Err(error);
         }
         let mut queued: Vec<Queued> = Vec::with_capacity(entries.len() + 1);
@@ -325,7 +325,7 @@ impl Group {
             Ok(())
         })
         .map_err(|(error, _)| error)?;
-        self.core().upkeep.request_advance();
+        self.core().maintenance.request_advance();
         Ok(())
     }
 
@@ -339,7 +339,7 @@ impl Group {
         let core = self.core();
         let reserved = WalSpace::cost(Record::LEN_MAX);
         let purpose = match record {
-            Record::Truncate(_) | Record::Purge(_) => Purpose::Relief,
+            Record::Truncate(_) | Record::Purge(_) => Purpose::Reclaim,
             _ => Purpose::Control,
         };
         if let Err(error) = core.reserve(reserved, purpose) {
@@ -410,7 +410,7 @@ impl Group {
     pub fn begin_apply(&self, index: u64) -> Result<Apply<'_>, StoreError> {
         let core = self.core();
         core.data.overlay.wait_for_room(&core.device, || {
-            core.upkeep.request_flush();
+            core.maintenance.request_flush();
             core.serve();
         })?;
         let excluded = self.inner.lock_apply();

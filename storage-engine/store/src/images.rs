@@ -15,13 +15,13 @@ use parking_lot::Mutex;
 
 use crate::StoreError;
 use crate::aligned::AlignedBuf;
-use crate::alloc::{Allocator, Holder};
+use crate::alloc::{Allocator, BlockOwner};
 use crate::codec::{Malformed, crc32c};
 use crate::health::Device;
 use crate::table::{Loaded, Table};
 use cache::Cache;
 
-pub(crate) use content::{Content, Gathered, ImageTable, Kind};
+pub(crate) use content::{Content, ImageTable, Kind, Packer};
 
 const BLOCK: usize = BLOCK_SIZE as usize;
 /// Blocks of the longest image.
@@ -59,7 +59,7 @@ impl TableArea {
         crc: u32,
     ) -> Result<Arc<Image>, Malformed> {
         let mut alloc = self.alloc.lock();
-        if !places.iter().all(|place| alloc.claim(*place, Holder::Table)) {
+        if !places.iter().all(|place| alloc.claim(*place, BlockOwner::Table)) {
             return Err(Malformed("a table image is out of range or overlaps another"));
         }
         Ok(Arc::new(Image::new(self, places, kind, crc, None)))
@@ -70,7 +70,7 @@ impl TableArea {
     pub fn release(&self) {
         let dead = std::mem::take(&mut *self.dead.lock());
         let mut alloc = self.alloc.lock();
-        dead.into_iter().for_each(|place| alloc.release(place, Holder::Table));
+        dead.into_iter().for_each(|place| alloc.release(place, BlockOwner::Table));
     }
 
     fn take(&self, count: usize) -> Option<Vec<u32>> {
@@ -80,7 +80,7 @@ impl TableArea {
         }
         let mut places = Vec::with_capacity(count);
         while places.len() < count {
-            let (start, len) = alloc.take_run((count - places.len()) as u32, Holder::Table)?;
+            let (start, len) = alloc.take_run((count - places.len()) as u32, BlockOwner::Table)?;
             places.extend(start..start + len);
         }
         Some(places)
@@ -112,7 +112,7 @@ impl std::fmt::Debug for Image {
 
 impl Drop for Image {
     fn drop(&mut self) {
-        self.forget_content();
+        self.evict();
         let mut dead = self.area.dead.lock();
         dead.extend(self.places());
     }
@@ -148,9 +148,9 @@ impl Image {
         self.content.lock().is_some()
     }
 
-    fn forget_content(&self) {
+    fn evict(&self) {
         if self.content.lock().take().is_some() {
-            self.area.cache.left(self.memory_len());
+            self.area.cache.evicted(self.memory_len());
         }
     }
 
@@ -381,7 +381,7 @@ mod tests {
 
     /// The newest durable checkpoint may refer to it until then.
     #[test]
-    fn a_place_is_free_once_a_checkpoint_without_its_image_is_durable() {
+    fn image_blocks_are_free_once_a_checkpoint_without_the_image_is_durable() {
         let area = area(1 << 20);
         let free = || area.alloc.lock().free_blocks();
         let all = free();
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_holds_the_images_in_use_and_no_more_than_it_may() {
+    fn the_cache_keeps_hot_images_within_its_limit() {
         let len = Kind::Long(100).encoded_len() as u64;
         let area = area(3 * len);
         let images: Vec<Arc<Image>> = (0..20).map(|_| image(&area, 100)).collect();

@@ -13,9 +13,9 @@ use curve_types::{BLOCK_SIZE, BLOCKS_PER_CHUNK, ChunkKey, VolumeId};
 use parking_lot::Mutex;
 
 use crate::chunk::{Displaced, Taken};
-use crate::core::Switch;
+use crate::core::PendingInstall;
 use crate::images::Sweep;
-use crate::space::{ChunkMap, Space, check_range, own_bases};
+use crate::space::{ChunkMap, Space, base_cycles, check_range};
 use crate::table::Written;
 use crate::{BlockSet, Done, Group, LogPosition, StoreError};
 
@@ -261,7 +261,7 @@ impl Install {
         }
         check_range(offset, data.len() as u64)?;
         core.data.overlay.wait_for_room(&core.device, || {
-            core.upkeep.request_flush();
+            core.maintenance.request_flush();
             core.serve();
         })?;
         let one_at_a_time = core.installing.lock();
@@ -273,7 +273,7 @@ impl Install {
         self.space.put(key, (u64::from(offset) / BLOCK_SIZE) as u16, data, written)?;
         drop(one_at_a_time);
         if core.data.overlay.wants_flush() {
-            core.upkeep.request_flush();
+            core.maintenance.request_flush();
         }
         Ok(())
     }
@@ -304,7 +304,7 @@ impl Install {
         let mut heads = std::mem::take(heads);
         cut_cycles(&mut heads);
         let staged = Staged { space: self.space.clone(), heads };
-        core.upkeep.switch(Switch {
+        core.maintenance.install(PendingInstall {
             group: self.group.inner.clone(),
             staged,
             applied,
@@ -318,7 +318,7 @@ impl Install {
 /// show it.
 fn cut_cycles(heads: &mut BTreeMap<ChunkKey, ChunkHead>) {
     let keys: Vec<ChunkKey> = heads.keys().copied().collect();
-    for key in own_bases(keys, |key| Some(heads.get(&key)?.copy?.base)) {
+    for key in base_cycles(keys, |key| Some(heads.get(&key)?.copy?.base)) {
         tracing::error!(chunk = %key, "snapshot chunk has a cyclic base; ignoring the base");
         if let Some(head) = heads.get_mut(&key) {
             // What it shares is lost then, and the peers have it.
@@ -342,7 +342,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_base_that_leads_back_to_itself_is_forgotten() {
+    fn cycles_of_bases_are_broken() {
         let key = |n: u8| ChunkKey { volume: VolumeId::from_bytes([n; 16]), index: ChunkIndex(0) };
         let based = |n: u8, base: u8| {
             let copy = Some(CopyOf { base: key(base).volume, born: 1 });

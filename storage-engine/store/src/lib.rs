@@ -26,9 +26,11 @@ mod images;
 mod install;
 mod log;
 mod log_device;
+mod maintenance;
 #[cfg(test)]
 mod newer_format;
 mod payload;
+mod prezero;
 mod recover;
 mod repair;
 mod root;
@@ -40,9 +42,7 @@ mod superblock;
 #[cfg(feature = "sim")]
 pub mod synthetic;
 mod table;
-mod touch;
 mod trim;
-mod upkeep;
 mod view;
 mod wal;
 
@@ -52,7 +52,7 @@ pub use crate::{
 };
 pub use apply::Apply;
 pub use block_set::BlockSet;
-pub use digest::HeldTables;
+pub use digest::CapturedTables;
 pub use disk::{AsyncReads, Disk, FileDisk};
 pub use error::StoreError;
 pub use group::Group;

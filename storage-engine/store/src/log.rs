@@ -5,9 +5,9 @@ use std::fmt;
 use bytes::Bytes;
 use curve_types::{DeviceId, Payload};
 
-pub(crate) mod carry;
 pub(crate) mod index;
 pub(crate) mod read;
+pub(crate) mod relocate;
 
 /// Identifies a log entry: the leader (term and node) that proposed it, and its index.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]

@@ -15,8 +15,8 @@ use crate::aligned::AlignedBuf;
 use crate::codec::{Get, Malformed, Put, seal};
 use crate::disk::ALIGN;
 use crate::superblock::{
-    COPIES, HEAD_LEN, SIZE_MAX, WAL_LEN_LEAST, WAL_LEN_MAX, begin_named, make_whole, open_named,
-    plan_with_log, write_format,
+    COPIES, HEAD_LEN, SIZE_MAX, WAL_LEN_LEAST, WAL_LEN_MAX, begin_header, open_header,
+    plan_with_log, repair_copies, write_format,
 };
 use crate::{
     AsyncReads, DeviceState, Disk, FormatOptions, StoreError, Superblock, inspect, superblock,
@@ -27,7 +27,7 @@ pub(crate) const MAGIC: &[u8; 8] = b"CURVEWAL";
 
 /// What a log's device says of itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Owner {
+struct Label {
     cluster: ClusterId,
     device: DeviceId,
     wal_len: u64,
@@ -70,11 +70,11 @@ fn format_planned(
     log: Arc<dyn Disk>,
     superblock: Superblock,
 ) -> Result<Arc<dyn Disk>, StoreError> {
-    let owner = Owner { in_use: false, ..owner_of(&superblock) };
-    write_owner(&*log, &owner)?;
+    let label = Label { in_use: false, ..label_of(&superblock) };
+    write_label(&*log, &label)?;
     let joined = Joined::new(disk, log.clone(), superblock.size);
     write_format(&joined, superblock)?;
-    write_owner(&*log, &Owner { in_use: true, ..owner })?;
+    write_label(&*log, &Label { in_use: true, ..label })?;
     Ok(Arc::new(joined))
 }
 
@@ -83,7 +83,7 @@ pub fn with_log(disk: Arc<dyn Disk>, log: Arc<dyn Disk>) -> Result<Arc<dyn Disk>
     let superblock: Superblock = superblock::load(&*disk)?;
     check_log(&*log, &superblock)?;
     // A damaged copy is made whole, and whatever was formatted is in use from now on.
-    make_whole(&*log, &encode(&owner_of(&superblock)))?;
+    repair_copies(&*log, &encode(&label_of(&superblock)))?;
     Ok(Arc::new(Joined::new(disk, log, superblock.size)))
 }
 
@@ -92,7 +92,7 @@ pub fn erase_with_log(disk: &dyn Disk, log: &dyn Disk) -> Result<(), StoreError>
     let superblock = superblock::load(disk)?;
     check_log(log, &superblock)?;
     // As good as blank once the device is, and its log until then.
-    write_owner(log, &Owner { in_use: false, ..owner_of(&superblock) })?;
+    write_label(log, &Label { in_use: false, ..label_of(&superblock) })?;
     superblock::erase(disk)
 }
 
@@ -102,12 +102,12 @@ pub fn check_log(log: &dyn Disk, device: &Superblock) -> Result<(), StoreError> 
         return unusable("the data device was formatted with an internal WAL".to_owned());
     }
     match inspect_log(log)? {
-        LogDevice::Of(owner) if Owner { in_use: true, ..owner } == owner_of(device) => Ok(()),
-        LogDevice::Of(owner) => unusable(format!(
+        LogDevice::Of(label) if Label { in_use: true, ..label } == label_of(device) => Ok(()),
+        LogDevice::Of(label) => unusable(format!(
             "it is the WAL of device {} of cluster {} ({})",
-            owner.device,
-            owner.cluster,
-            ByteSize(owner.wal_len)
+            label.device,
+            label.cluster,
+            ByteSize(label.wal_len)
         )),
         LogDevice::Blank => {
             unusable("it is blank, but the data device expects its WAL there".to_owned())
@@ -128,15 +128,15 @@ pub fn check_blank_log(log: &dyn Disk, device_size: u64) -> Result<(), StoreErro
 /// Nothing is lost if a log is made here. What is left of a format that was cut short does not count.
 fn check_unused(log: &dyn Disk) -> Result<(), StoreError> {
     match inspect_log(log)? {
-        LogDevice::Blank | LogDevice::Of(Owner { in_use: false, .. }) => Ok(()),
-        LogDevice::Of(owner) => unusable(format!("it contains the WAL of device {}", owner.device)),
+        LogDevice::Blank | LogDevice::Of(Label { in_use: false, .. }) => Ok(()),
+        LogDevice::Of(label) => unusable(format!("it contains the WAL of device {}", label.device)),
         LogDevice::Unusable { what } => unusable(what),
     }
 }
 
 /// Of a device that is in use.
-fn owner_of(superblock: &Superblock) -> Owner {
-    Owner {
+fn label_of(superblock: &Superblock) -> Label {
+    Label {
         cluster: superblock.cluster,
         device: superblock.device,
         wal_len: superblock.layout.wal_len,
@@ -145,10 +145,10 @@ fn owner_of(superblock: &Superblock) -> Owner {
 }
 
 /// Durably, one copy after the other.
-fn write_owner(log: &dyn Disk, owner: &Owner) -> Result<(), StoreError> {
+fn write_label(log: &dyn Disk, label: &Label) -> Result<(), StoreError> {
     for offset in COPIES {
         let io = |step| move |source| StoreError::io(step, offset, source);
-        log.write_at(&encode(owner), offset).map_err(io("write the WAL device label"))?;
+        log.write_at(&encode(label), offset).map_err(io("write the WAL device label"))?;
         log.sync().map_err(io("sync the WAL device label"))?;
     }
     Ok(())
@@ -160,7 +160,7 @@ fn unusable<T>(what: String) -> Result<T, StoreError> {
 
 enum LogDevice {
     Blank,
-    Of(Owner),
+    Of(Label),
     Unusable { what: String },
 }
 
@@ -179,12 +179,12 @@ fn inspect_log(log: &dyn Disk) -> Result<LogDevice, StoreError> {
     let mut damage = None;
     for copy in copies.iter().filter(|copy| copy.starts_with(MAGIC)) {
         match decode(copy) {
-            Ok(owner) if log.len() < HEAD_LEN + owner.wal_len => {
-                let (is, was) = (ByteSize(log.len()), ByteSize(HEAD_LEN + owner.wal_len));
+            Ok(label) if log.len() < HEAD_LEN + label.wal_len => {
+                let (is, was) = (ByteSize(log.len()), ByteSize(HEAD_LEN + label.wal_len));
                 let what = format!("it is truncated to {is}, but its WAL needs {was}");
                 return Ok(LogDevice::Unusable { what });
             }
-            Ok(owner) => return Ok(LogDevice::Of(owner)),
+            Ok(label) => return Ok(LogDevice::Of(label)),
             Err(malformed) => damage = Some(malformed.0),
         }
     }
@@ -204,17 +204,17 @@ fn inspect_log(log: &dyn Disk) -> Result<LogDevice, StoreError> {
     })
 }
 
-fn encode(owner: &Owner) -> AlignedBuf {
-    let mut buf = begin_named(MAGIC);
-    buf.put(&owner.cluster.to_bytes());
-    buf.put(&owner.device.to_bytes());
-    buf.put_u64(owner.wal_len);
-    buf.put_u32(u32::from(owner.in_use));
+fn encode(label: &Label) -> AlignedBuf {
+    let mut buf = begin_header(MAGIC);
+    buf.put(&label.cluster.to_bytes());
+    buf.put(&label.device.to_bytes());
+    buf.put_u64(label.wal_len);
+    buf.put_u32(u32::from(label.in_use));
     seal(buf)
 }
 
-fn decode(block: &[u8]) -> Result<Owner, Malformed> {
-    let fields = &mut open_named(block, MAGIC)?;
+fn decode(block: &[u8]) -> Result<Label, Malformed> {
+    let fields = &mut open_header(block, MAGIC)?;
     let cluster = ClusterId::from_bytes(fields.array()?);
     let device = DeviceId::from_bytes(fields.array()?);
     let wal_len = fields.u64()?;
@@ -226,7 +226,7 @@ fn decode(block: &[u8]) -> Result<Owner, Malformed> {
         1 => true,
         _ => return Err(Malformed("the in-use flag is neither 0 nor 1")),
     };
-    Ok(Owner { cluster, device, wal_len, in_use })
+    Ok(Label { cluster, device, wal_len, in_use })
 }
 
 /// Two disks with one range of addresses.
@@ -249,7 +249,7 @@ struct Side {
 /// durable, and the kernel tells of a failure once only: none is tried after it.
 #[derive(Clone, Copy)]
 enum Synced {
-    Well,
+    Ok,
     /// Also while a sync is under way, in case it panics.
     Failed(io::ErrorKind),
 }
@@ -257,7 +257,7 @@ enum Synced {
 impl Side {
     /// What an earlier process has written may not be durable yet.
     fn new(disk: Arc<dyn Disk>) -> Self {
-        Self { disk, written: AtomicBool::new(true), synced: Mutex::new(Synced::Well) }
+        Self { disk, written: AtomicBool::new(true), synced: Mutex::new(Synced::Ok) }
     }
 
     fn write(&self, write: impl FnOnce(&dyn Disk) -> io::Result<()>) -> io::Result<()> {
@@ -282,7 +282,7 @@ impl Side {
                 *synced = Synced::Failed(error.kind());
                 return Err(error);
             }
-            *synced = Synced::Well;
+            *synced = Synced::Ok;
         }
         Ok(())
     }
@@ -339,8 +339,8 @@ impl Disk for Joined {
         Ok(found.map(within).filter(|range| !range.is_empty()))
     }
 
-    fn syncs_of_all(&self) -> Option<u64> {
-        self.data.disk.syncs_of_all()
+    fn flush_count(&self) -> Option<u64> {
+        self.data.disk.flush_count()
     }
 
     /// As above.
@@ -390,11 +390,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_flipped_bit_of_an_owner_is_noticed() {
+    fn any_flipped_bit_of_a_label_is_noticed() {
         let (cluster, device) = (ClusterId::random(), DeviceId::random());
-        let owner = Owner { cluster, device, wal_len: 64 << 20, in_use: true };
-        let whole = encode(&owner);
-        assert_eq!(decode(&whole), Ok(owner));
+        let label = Label { cluster, device, wal_len: 64 << 20, in_use: true };
+        let whole = encode(&label);
+        assert_eq!(decode(&whole), Ok(label));
         for bit in (64..ALIGN * 8).step_by(61) {
             let mut damaged = whole.to_vec();
             damaged[bit / 8] ^= 1 << (bit % 8);
@@ -403,15 +403,15 @@ mod tests {
     }
 
     #[test]
-    fn lengths_that_no_ring_has_are_refused() {
-        let owner = |wal_len| Owner {
+    fn invalid_wal_lengths_are_refused() {
+        let label = |wal_len| Label {
             cluster: ClusterId::random(),
             device: DeviceId::random(),
             wal_len,
             in_use: false,
         };
         for wal_len in [0, WAL_LEN_LEAST - BLOCK_SIZE, WAL_LEN_LEAST + 1, u64::MAX] {
-            decode(&encode(&owner(wal_len))).expect_err("a wrong length");
+            decode(&encode(&label(wal_len))).expect_err("a wrong length");
         }
     }
 }

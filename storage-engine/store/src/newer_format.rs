@@ -48,7 +48,7 @@ fn either_superblock_of_a_newer_format_is_enough() {
 }
 
 #[test]
-fn either_owner_of_a_newer_log_is_enough() {
+fn either_wal_label_of_a_newer_format_is_enough() {
     for offset in [0, BLOCK_SIZE] {
         let [data, log] = [64 << 20, 2 << 20].map(|len| Arc::new(SimDisk::new(len)));
         let (cluster, device) = (ClusterId::random(), DeviceId::random());

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use curve_types::{BLOCK_SIZE, Payload};
 
 use crate::aligned::{AlignedBuf, PooledBuf};
-use crate::alloc::Holder;
+use crate::alloc::BlockOwner;
 use crate::data::DataArea;
 use crate::disk::ALIGN;
 use crate::table::BlockAddr;
@@ -38,7 +38,8 @@ pub(crate) fn place(data: &DataArea, payload: &Payload) -> Option<Blocks> {
         }
         while (numbers.len() as u64) < count {
             // There are enough, as was seen above.
-            let (start, len) = alloc.take_run(count as u32 - numbers.len() as u32, Holder::Log)?;
+            let (start, len) =
+                alloc.take_run(count as u32 - numbers.len() as u32, BlockOwner::Log)?;
             numbers.extend(start..start + len);
         }
     }
@@ -47,23 +48,23 @@ pub(crate) fn place(data: &DataArea, payload: &Payload) -> Option<Blocks> {
 }
 
 /// The log needs these blocks no more.
-pub(crate) fn let_go<'a>(data: &DataArea, payloads: impl IntoIterator<Item = &'a Blocks>) {
+pub(crate) fn release<'a>(data: &DataArea, payloads: impl IntoIterator<Item = &'a Blocks>) {
     let mut alloc = data.alloc.lock();
     let addrs = payloads.into_iter().flat_map(|blocks| blocks.iter());
-    addrs.for_each(|addr| alloc.release(addr.block, Holder::Log));
+    addrs.for_each(|addr| alloc.release(addr.block, BlockOwner::Log));
 }
 
 /// Never read: where it is in memory tells it from bytes.
-static LEFT_OUT: [u8; LogEntry::BYTES_MAX] = [0; LogEntry::BYTES_MAX];
+static PLACEHOLDER: [u8; LogEntry::BYTES_MAX] = [0; LogEntry::BYTES_MAX];
 
 /// Stands for a payload of that length which is on the device; see `Group::entries_to_apply`. None
 /// if it is longer than one can be.
-pub(crate) fn leave_out(len: usize) -> Option<Payload> {
-    LEFT_OUT.get(..len).map(|zeroes| Bytes::from_static(zeroes).into())
+pub(crate) fn placeholder(len: usize) -> Option<Payload> {
+    PLACEHOLDER.get(..len).map(|zeroes| Bytes::from_static(zeroes).into())
 }
 
-pub(crate) fn is_left_out(payload: &Bytes) -> bool {
-    !payload.is_empty() && std::ptr::eq(payload.as_ptr(), LEFT_OUT.as_ptr())
+pub(crate) fn is_placeholder(payload: &Bytes) -> bool {
+    !payload.is_empty() && std::ptr::eq(payload.as_ptr(), PLACEHOLDER.as_ptr())
 }
 
 /// Reads a payload back. `Corrupt` if it is not what was written.
@@ -194,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_the_disk_cannot_take_is_copied_and_short_neighbours_are_one_write() {
+    fn short_or_unaligned_payloads_are_copied_and_coalesced() {
         let mut gather = Gather::new(1 << 20, 256 << 10);
         gather.add(&payload(&[1], true), &blocks([7]));
         gather.add(&payload(&[2, 3], true), &blocks([8, 9]));

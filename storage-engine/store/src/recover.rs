@@ -9,7 +9,7 @@ use bytes::Bytes;
 use curve_types::BLOCK_SIZE;
 use curve_types::CopysetId;
 
-use crate::alloc::{Allocator, Holder};
+use crate::alloc::{Allocator, BlockOwner};
 use crate::checkpoint::{self, ReadError};
 use crate::codec::{Get, Malformed};
 use crate::data::is_written;
@@ -61,7 +61,7 @@ pub(crate) fn recover(
     let replay = RefCell::new(replay);
     // Of an entry that was carried forward, the payload was written long ago.
     let whole = |record: &RawRecord<'_>| {
-        Ok(replay.borrow().holds(record) || payload_is_whole(device, superblock, record)?)
+        Ok(replay.borrow().holds(record) || payload_is_intact(device, superblock, record)?)
     };
     let end = scan(ring, superblock.salt(), root, whole, |batch, at, len, record| {
         replay.borrow_mut().on_record(Loc { batch, at, len }, record)
@@ -70,7 +70,7 @@ pub(crate) fn recover(
 }
 
 /// Whether the payload that a record refers to, if it does, is what was to be written there.
-fn payload_is_whole(
+fn payload_is_intact(
     device: &Device,
     superblock: &Superblock,
     record: &RawRecord<'_>,
@@ -226,7 +226,7 @@ impl Replay {
             Found::Entry(entry) => {
                 // Kept, as the host is about to ask for it. One with its payload is too long for that.
                 let head = match entry.blocks {
-                    Some(_) => record.entry().ok().zip(payload::leave_out(entry.payload_len())),
+                    Some(_) => record.entry().ok().zip(payload::placeholder(entry.payload_len())),
                     None => None,
                 };
                 let head = head.map(|(entry, payload)| LogEntry { payload, ..entry });
@@ -326,7 +326,7 @@ impl Replay {
             drop(found.log.take_freed());
             let alloc = &mut self.alloc;
             let mut addrs = found.log.payloads().flat_map(|blocks| blocks.iter());
-            if let Some(addr) = addrs.find(|addr| !alloc.claim(addr.block, Holder::Log)) {
+            if let Some(addr) = addrs.find(|addr| !alloc.claim(addr.block, BlockOwner::Log)) {
                 let block = addr.block;
                 return Err(StoreError::corrupt(format!(
                     "the log of copyset {id} refers to block {block}, which is out of range or \

@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use curve_types::{BLOCK_SIZE, BLOCKS_PER_CHUNK, ChunkKey};
 
-use crate::chunk::Place;
+use crate::chunk::Location;
 use crate::codec::crc32c;
 use crate::{ChunkView, Group, StoreError};
 
@@ -47,8 +47,8 @@ impl Group {
             )));
         }
         let at = block as u16;
-        let was = view.place(key, at)?;
-        if !matches!(was, Place::Device(_) | Place::Lost(_)) {
+        let was = view.location(key, at)?;
+        if !matches!(was, Location::Device(_) | Location::Lost(_)) {
             return Ok(Repair::Superseded);
         }
         if view.applied().is_none_or(|applied| applied.index > index) {
@@ -62,11 +62,11 @@ impl Group {
         }
         let space = &self.inner.space;
         // The view's pin keeps the block's number from being given to another version.
-        if !view.is_of(space) || space.place(key, at)? != was {
+        if !view.is_of(space) || space.location(key, at)? != was {
             return Ok(Repair::Superseded);
         }
         // Of a lost block there is no checksum.
-        if let Place::Device(addr) = was
+        if let Location::Device(addr) = was
             && crc32c(&bytes) != addr.crc
         {
             return Ok(Repair::Differs);
@@ -74,7 +74,7 @@ impl Group {
         let Some(written) = space.written(key, at)? else { return Ok(Repair::Superseded) };
         space.put(key, at, &bytes, &[written])?;
         drop(apply);
-        self.core().upkeep.request_checkpoint();
+        self.core().maintenance.request_checkpoint();
         Ok(Repair::Done)
     }
 }

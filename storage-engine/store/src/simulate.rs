@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::core::Core;
-use crate::upkeep::UpkeepThread;
+use crate::maintenance::MaintenanceThread;
 use crate::wal::writer::Writer;
 use crate::{Disk, FileDisk, Usage};
 
@@ -64,7 +64,7 @@ impl Steps {
     /// None once the store is closed.
     pub fn settle(&self) -> Option<Usage> {
         let core = self.0.upgrade()?;
-        core.upkeep.request_checkpoint();
+        core.maintenance.request_checkpoint();
         core.serve();
         Some(core.usage())
     }
@@ -73,7 +73,7 @@ impl Steps {
 /// The loops of a store without threads.
 pub(crate) struct Loops {
     writer: Mutex<Writer>,
-    upkeep: Mutex<UpkeepThread>,
+    maintenance: Mutex<MaintenanceThread>,
 }
 
 impl Loops {
@@ -81,18 +81,21 @@ impl Loops {
     pub fn start(
         core: &Arc<Core>,
         writer: impl FnOnce() -> Writer,
-        upkeep: impl FnOnce() -> UpkeepThread,
+        maintenance: impl FnOnce() -> MaintenanceThread,
     ) -> Option<Arc<Self>> {
         let waker = SIMULATED.get()?.opened(core.device.disk(), Steps(Arc::downgrade(core)));
         core.queue.set_waker(waker.clone());
-        core.upkeep.set_waker(waker);
-        Some(Arc::new(Self { writer: Mutex::new(writer()), upkeep: Mutex::new(upkeep()) }))
+        core.maintenance.set_waker(waker);
+        Some(Arc::new(Self {
+            writer: Mutex::new(writer()),
+            maintenance: Mutex::new(maintenance()),
+        }))
     }
 
     /// Does all that waits.
     pub fn run(&self) {
         self.write();
-        self.with(&self.upkeep, UpkeepThread::step);
+        self.with(&self.maintenance, MaintenanceThread::step);
         self.write();
     }
 

@@ -1,9 +1,9 @@
 //! The chunk space of one group: its tables, the blocks it displaced, and who still needs them.
 
 mod copies;
-mod divide;
 mod read;
 mod reclaim;
+mod split;
 mod store_tables;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,20 +16,20 @@ use curve_types::{BLOCK_SIZE, CHUNK_SIZE, ChunkKey, VolumeId};
 use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 
 use crate::StoreError;
-use crate::alloc::Holder;
-use crate::chunk::{Chunk, Displaced, Edited, InMemory, Place};
+use crate::alloc::BlockOwner;
+use crate::chunk::{Chunk, Displaced, Edited, InMemory, Location};
 use crate::data::DataArea;
 use crate::install::{Keep, Staged};
 use crate::table::{BlockAddr, Table, TableBlock, Written};
 
 pub use copies::CopyKind;
 use copies::Uncounted;
-pub(crate) use copies::own_bases;
+pub(crate) use copies::base_cycles;
 pub use read::{BegunRead, Fetched};
-pub(crate) use read::{place, places, read_places};
+pub(crate) use read::{location, locations, read_locations};
 pub(crate) use reclaim::Pin;
 use reclaim::Reclaim;
-pub(crate) use store_tables::{Restated, store_arrived, store_tables};
+pub(crate) use store_tables::{Rewritten, store_arrived, store_tables};
 
 const BLOCK: u32 = BLOCK_SIZE as u32;
 
@@ -56,8 +56,8 @@ pub(crate) struct DirtyBlock {
 
 impl DirtyBlock {
     /// Whether the log's own write brings it there.
-    pub fn has_home(&self) -> bool {
-        self.block.home.is_some()
+    pub fn has_disk_addr(&self) -> bool {
+        self.block.disk_addr.is_some()
     }
 }
 
@@ -109,9 +109,9 @@ impl Space {
         self.tables.read().chunks.clone()
     }
 
-    pub fn place(&self, key: ChunkKey, index: u16) -> Result<Place, StoreError> {
+    pub fn location(&self, key: ChunkKey, index: u16) -> Result<Location, StoreError> {
         self.load(key)?;
-        place(&self.tables.read().chunks, key, index)
+        location(&self.tables.read().chunks, key, index)
     }
 
     /// Whether the chunk can be looked at without a read of the device.
@@ -126,9 +126,9 @@ impl Space {
         let table = {
             let tables = self.tables.read();
             let table = tables.chunks.get(&key).map(|chunk| chunk.table());
-            let is_away =
+            let is_evicted =
                 |table: &&Arc<Table>| table.image().is_some_and(|image| !image.is_loaded());
-            table.filter(is_away).cloned()
+            table.filter(is_evicted).cloned()
         };
         table.map_or(Ok(()), |table| table.load().map(drop))
     }
@@ -204,7 +204,7 @@ impl Space {
                     Arc::make_mut(chunk).flushed(block.index, *addr);
                     left_memory += 1;
                 }
-                None if block.has_home() => {}
+                None if block.has_disk_addr() => {}
                 None => superseded.push(addr.block),
             }
         }
@@ -225,7 +225,7 @@ impl Space {
         let chunks = std::mem::take(&mut tables.chunks);
         tables.dirty.clear();
         drop(tables);
-        if let Err(error) = self.forget(chunks.into_values()) {
+        if let Err(error) = self.drop_chunks(chunks.into_values()) {
             // Which has failed the store: nothing of it will be used again.
             tracing::error!(%error, "failed to release the blocks of dropped chunks");
         }
@@ -272,7 +272,7 @@ impl Space {
                     Err(error) => return Err(error),
                 }
             };
-            blocks.push((index as u16, InMemory { bytes: whole, written, home: None }));
+            blocks.push((index as u16, InMemory { bytes: whole, written, disk_addr: None }));
         }
         self.load(key)?;
         if let Some(mut tables) = self.changeable() {
@@ -299,7 +299,7 @@ impl Space {
             let addr = BlockAddr::lost(self.data.losses.fetch_add(1, Ordering::Relaxed));
             tally.note(edited.adopt(*index, TableBlock { addr, written: *written }));
         }
-        self.settle(lost.len() as u64, tally);
+        self.account(lost.len() as u64, tally);
         Ok(())
     }
 
@@ -314,7 +314,7 @@ impl Space {
     ) -> Result<(), StoreError> {
         let in_memory = |(i, written): (usize, &Written)| {
             let bytes = nth_block(data, i);
-            (first + i as u16, InMemory { bytes, written: *written, home: None })
+            (first + i as u16, InMemory { bytes, written: *written, disk_addr: None })
         };
         self.load(key)?;
         let Some(mut tables) = self.changeable() else { return Ok(()) };
@@ -370,7 +370,7 @@ impl Space {
         for (key, taken) in merged.taken {
             self.note_shared(&mut tables, key, &taken);
         }
-        self.settle(0, tally);
+        self.account(0, tally);
         Ok(true)
     }
 
@@ -402,12 +402,12 @@ impl Space {
         let mut tally = Tally::default();
         blocks.into_iter().for_each(|(index, block)| tally.note(edited.write(index, block)));
         self.data.overlay.add_blocks(count);
-        self.settle(count, tally);
+        self.account(count, tally);
         Ok(())
     }
 
     /// Accounts for `count` blocks that hold data now.
-    fn settle(&self, count: u64, tally: Tally) {
+    fn account(&self, count: u64, tally: Tally) {
         let still_shared = self.supersede(tally.superseded);
         self.data.live.fetch_add(count, Ordering::Relaxed);
         self.data.live.fetch_sub(tally.occupied - still_shared, Ordering::Relaxed);
@@ -433,11 +433,11 @@ impl Space {
         self.note_fresh(blocks.iter().map(|addr| addr.block));
         let written = Written::at(entry);
         if let Some(payload) = payload {
-            let landing = blocks.iter().enumerate().map(|(i, addr)| {
+            let in_flight = blocks.iter().enumerate().map(|(i, addr)| {
                 let bytes = nth_block(payload, i);
-                (first + i as u16, InMemory { bytes, written, home: Some(*addr) })
+                (first + i as u16, InMemory { bytes, written, disk_addr: Some(*addr) })
             });
-            self.put_blocks(&mut tables, entry, key, landing.collect())?;
+            self.put_blocks(&mut tables, entry, key, in_flight.collect())?;
             return Ok(true);
         }
         let mut edited = self.edit(&mut tables, key)?;
@@ -446,17 +446,18 @@ impl Space {
         for (index, addr) in (first..).zip(blocks) {
             tally.note(edited.adopt(index, TableBlock { addr: *addr, written }));
         }
-        self.settle(blocks.len() as u64, tally);
+        self.account(blocks.len() as u64, tally);
         Ok(true)
     }
 
     /// Takes all of the blocks for the tables, or none.
     fn claim(&self, blocks: &[BlockAddr]) -> bool {
         let mut alloc = self.data.alloc.lock();
-        let taken = blocks.iter().take_while(|addr| alloc.claim(addr.block, Holder::Table)).count();
+        let taken =
+            blocks.iter().take_while(|addr| alloc.claim(addr.block, BlockOwner::Table)).count();
         let whole = taken == blocks.len();
         if !whole {
-            blocks[..taken].iter().for_each(|addr| alloc.release(addr.block, Holder::Table));
+            blocks[..taken].iter().for_each(|addr| alloc.release(addr.block, BlockOwner::Table));
         }
         whole
     }
@@ -489,7 +490,7 @@ impl Space {
         let mut at = from;
         while at < to {
             let stop = ((at / BLOCK + 1) * BLOCK).min(to);
-            if self.place(key, (at / BLOCK) as u16)? != Place::Hole {
+            if self.location(key, (at / BLOCK) as u16)? != Location::Hole {
                 self.write(entry, key, at, Bytes::from(vec![0; (stop - at) as usize]))?;
             }
             at = stop;
@@ -526,9 +527,9 @@ impl Space {
         let (is_empty, base) = (chunk.is_empty(), chunk.base());
         if is_empty {
             tables.chunks.remove(&key);
-            self.orphan(&mut tables, key, base);
+            self.reparent(&mut tables, key, base);
         }
-        self.settle(0, tally);
+        self.account(0, tally);
         Ok(())
     }
 }

@@ -38,10 +38,10 @@ impl Apply<'_> {
     /// the removal of this group before the new one is durable.
     pub fn split(&self, new: NewGroup, moves: impl Fn(&ChunkKey) -> bool, done: Done) {
         let core = self.group().core();
-        let Some(space) = self.space().divide(moves) else {
+        let Some(space) = self.space().split(moves) else {
             return done(Err(StoreError::NoGroup(self.group().id())));
         };
-        core.upkeep.request_checkpoint();
+        core.maintenance.request_checkpoint();
         let NewGroup { id, vote, applied, state } = new;
         let mut groups = core.groups.write();
         if groups.contains_key(&id) {

@@ -9,18 +9,18 @@ use bytes::Bytes;
 use curve_types::{BLOCK_SIZE, CopysetId};
 use parking_lot::{Mutex, RwLock};
 
-use crate::core::{Core, Upkeep};
+use crate::core::{Core, Maintenance};
 use crate::data::{DataArea, Overlay};
 use crate::group::GroupInner;
 use crate::health::Device;
 use crate::images::TableArea;
 use crate::log::index::LogIndex;
+use crate::maintenance::MaintenanceThread;
 use crate::recover::{Recovery, recover};
 use crate::root::{self, Root};
 use crate::simulate::Loops;
 use crate::space::{ChunkMap, Space};
 use crate::superblock;
-use crate::upkeep::UpkeepThread;
 use crate::wal::format::Record;
 use crate::wal::queue::{Job, Queue, Queued};
 use crate::wal::ring::Ring;
@@ -40,7 +40,7 @@ const LOG_ENTRIES_PRESSED: u64 = 1 << 17;
 
 /// Later than hosts purge all that is applied, which most often suffices, and before they refuse to
 /// propose.
-const LOG_CARRIED_FROM: u64 = 11;
+const LOG_RELOCATE_FROM: u64 = 11;
 
 /// From there on, a copy costs more than another write.
 const PAYLOAD_BYTES_COPIED: usize = 256 << 10;
@@ -78,7 +78,7 @@ pub struct StoreOptions {
     pub log_entries_pressed: u64,
     /// Sixteenths of the WAL in use from which entries that no purge can drop are written again at its
     /// end.
-    pub log_carried_from: u64,
+    pub log_relocate_from: u64,
     /// Payloads up to this length are copied on their way to the device, so that neighbours make one write.
     pub payload_bytes_copied: usize,
     /// Tables of chunks kept in memory; others are read back from the device. Changes that no image
@@ -97,7 +97,7 @@ impl Default for StoreOptions {
             idle_mark_after: Duration::from_millis(100),
             wal_full_wait: Duration::from_secs(10),
             log_entries_pressed: LOG_ENTRIES_PRESSED,
-            log_carried_from: LOG_CARRIED_FROM,
+            log_relocate_from: LOG_RELOCATE_FROM,
             payload_bytes_copied: PAYLOAD_BYTES_COPIED,
             table_bytes_max: TABLE_BYTES,
             table_blocks_listed: TABLE_BLOCKS_LISTED,
@@ -201,18 +201,18 @@ pub(crate) struct Owner {
 
 impl Drop for Owner {
     fn drop(&mut self) {
-        let Some([upkeep, io]) = self.threads.take() else { return self.core.close() };
+        let Some([maintenance, io]) = self.threads.take() else { return self.core.close() };
         let me = std::thread::current().id();
         // If a callback held the last handle, the threads end by themselves.
-        let by_callback = [&upkeep, &io].iter().any(|thread| thread.thread().id() == me);
+        let by_callback = [&maintenance, &io].iter().any(|thread| thread.thread().id() == me);
         let join = |thread: JoinHandle<()>| {
             if !by_callback && thread.join().is_err() {
                 tracing::error!("a store thread panicked");
             }
         };
         // The upkeep thread may wait for the IO thread, so it ends first.
-        self.core.upkeep.stop();
-        join(upkeep);
+        self.core.maintenance.stop();
+        join(maintenance);
         self.core.queue.close();
         join(io);
     }
@@ -253,7 +253,7 @@ impl Store {
         store.record_open(end.cut)?;
         if store.superblock().has_log_elsewhere() {
             // Logs and devices can be mixed up: an older copy of this log ends before this.
-            store.await_done(|core, done| core.upkeep.root(done))?;
+            store.await_done(|core, done| core.maintenance.root(done))?;
         }
         let groups = recovered
             .into_iter()
@@ -277,10 +277,10 @@ impl Store {
     }
 
     fn await_done(&self, start: impl FnOnce(&Core, Done)) -> Result<(), StoreError> {
-        let (answer, question) = mpsc::channel();
-        start(self.core(), Box::new(move |result| drop(answer.send(result))));
+        let (sender, receiver) = mpsc::channel();
+        start(self.core(), Box::new(move |result| drop(sender.send(result))));
         self.core().serve();
-        question.recv().unwrap_or_else(|_| self.core().device.check())
+        receiver.recv().unwrap_or_else(|_| self.core().device.check())
     }
 
     pub(crate) fn core(&self) -> &Core {
@@ -357,7 +357,7 @@ impl Store {
     /// Starts a checkpoint of all groups that covers at least what was applied before the call.
     pub fn checkpoint(&self, done: Done) {
         match self.core().device.check() {
-            Ok(()) => self.core().upkeep.checkpoint(done),
+            Ok(()) => self.core().maintenance.checkpoint(done),
             Err(error) => done(Err(error)),
         }
     }
@@ -453,7 +453,7 @@ fn build_core(
         groups: RwLock::new(recovered.iter().map(|(g, _, _)| (g.id, g.clone())).collect()),
         installing: Mutex::default(),
         retired: Mutex::default(),
-        upkeep: Upkeep::default(),
+        maintenance: Maintenance::default(),
         root_seq: AtomicU64::new(root.seq),
         checkpoint_bytes: AtomicU64::new(root.checkpoint_bytes()),
         checkpoint_written: AtomicU64::default(),
@@ -473,8 +473,8 @@ fn build_core(
 
 fn start_threads(core: Arc<Core>, root: Root, next: Capture) -> Result<Arc<Owner>, StoreError> {
     let writer = || Writer::new(core.clone(), next.clone());
-    let upkeep = || UpkeepThread::new(core.clone(), root);
-    if let Some(loops) = Loops::start(&core, writer, upkeep) {
+    let maintenance = || MaintenanceThread::new(core.clone(), root);
+    if let Some(loops) = Loops::start(&core, writer, maintenance) {
         *core.loops.lock() = Some(loops);
         return Ok(Arc::new(Owner { core, threads: None }));
     }
@@ -485,9 +485,9 @@ fn start_threads(core: Arc<Core>, root: Root, next: Capture) -> Result<Arc<Owner
             .spawn(move || span.in_scope(body))
             .map_err(|source| StoreError::io("start a thread", 0, source))
     };
-    let (writer, upkeep) = (writer(), upkeep());
+    let (writer, maintenance) = (writer(), maintenance());
     let io = spawn("curve-store-io", Box::new(move || writer.run()))?;
-    let threads = match spawn("curve-store-up", Box::new(move || upkeep.run())) {
+    let threads = match spawn("curve-store-up", Box::new(move || maintenance.run())) {
         Ok(up) => Some([up, io]),
         Err(error) => {
             core.queue.close();

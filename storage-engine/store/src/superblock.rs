@@ -373,12 +373,12 @@ pub(crate) fn load(disk: &dyn Disk) -> Result<Superblock, StoreError> {
         }
         DeviceState::Damaged { what } => return Err(StoreError::Unusable { what }),
     };
-    make_whole(disk, &encode(&superblock))?;
+    repair_copies(disk, &encode(&superblock))?;
     Ok(superblock)
 }
 
 /// Rewrites those of the two copies of a block that differ from it.
-pub(crate) fn make_whole(disk: &dyn Disk, block: &[u8]) -> Result<(), StoreError> {
+pub(crate) fn repair_copies(disk: &dyn Disk, block: &[u8]) -> Result<(), StoreError> {
     for offset in COPIES {
         let mut copy = AlignedBuf::take(ALIGN);
         let io = |step| move |source| StoreError::io(step, offset, source);
@@ -393,7 +393,7 @@ pub(crate) fn make_whole(disk: &dyn Disk, block: &[u8]) -> Result<(), StoreError
 }
 
 /// A block that names what a device is, as far as all of these are alike.
-pub(crate) fn begin_named(magic: &[u8]) -> AlignedBuf {
+pub(crate) fn begin_header(magic: &[u8]) -> AlignedBuf {
     let mut buf = AlignedBuf::with_capacity(ALIGN);
     buf.put(magic);
     buf.put_u32(FORMAT);
@@ -413,7 +413,7 @@ pub(crate) fn refuse_newer(block: &[u8], magic: &[u8]) -> Result<(), StoreError>
 }
 
 /// What follows in one that was sealed.
-pub(crate) fn open_named<'a>(block: &'a [u8], magic: &[u8]) -> Result<&'a [u8], Malformed> {
+pub(crate) fn open_header<'a>(block: &'a [u8], magic: &[u8]) -> Result<&'a [u8], Malformed> {
     let mut fields = unseal(block, magic)?;
     if fields.u32()? != FORMAT {
         return Err(Malformed("format is not 0, the only one this version reads"));
@@ -425,7 +425,7 @@ pub(crate) fn open_named<'a>(block: &'a [u8], magic: &[u8]) -> Result<&'a [u8], 
 }
 
 fn encode(superblock: &Superblock) -> AlignedBuf {
-    let mut buf = begin_named(MAGIC);
+    let mut buf = begin_header(MAGIC);
     buf.put(&superblock.cluster.to_bytes());
     buf.put(&superblock.device.to_bytes());
     buf.put_u64(superblock.size);
@@ -441,7 +441,7 @@ fn encode(superblock: &Superblock) -> AlignedBuf {
 }
 
 fn decode(block: &[u8]) -> Result<Superblock, Malformed> {
-    let fields = &mut open_named(block, MAGIC)?;
+    let fields = &mut open_header(block, MAGIC)?;
     let cluster = ClusterId::from_bytes(fields.array()?);
     let device = DeviceId::from_bytes(fields.array()?);
     let size = fields.u64()?;

@@ -270,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_block_counts_as_written_after_every_index_it_may_have_been() {
+    fn rounding_the_write_index_never_hides_a_write() {
         for index in [0, 1, 63, 64, 65, 1 << 37] {
             let written = Written::at(index);
             assert!(index.checked_sub(1).is_none_or(|before| written.is_after(before)));

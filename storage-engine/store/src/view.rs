@@ -6,9 +6,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use curve_types::{BLOCK_SIZE, CHUNK_SIZE, ChunkKey};
 
-use crate::chunk::{Chunk, Place};
+use crate::chunk::{Chunk, Location};
 use crate::codec::crc32c;
-use crate::space::{ChunkMap, Pin, Space, place, places, read_places};
+use crate::space::{ChunkMap, Pin, Space, location, locations, read_locations};
 use crate::store::Owner;
 use crate::table::Written;
 use crate::{BlockSet, ChunkHead, CopyOf, Group, Keep, LogPosition, StoreError};
@@ -44,7 +44,7 @@ struct Released(Arc<Owner>);
 
 impl Drop for Released {
     fn drop(&mut self) {
-        self.0.core.upkeep.request_flush();
+        self.0.core.maintenance.request_flush();
     }
 }
 
@@ -131,17 +131,17 @@ impl ChunkView {
     pub fn checksums(&self, key: ChunkKey, blocks: Range<u32>) -> Result<Vec<u32>, StoreError> {
         let (offset, len) =
             (blocks.start * BLOCK_SIZE as u32, blocks.len() as u32 * BLOCK_SIZE as u32);
-        let places = self.chunk(key).map(|chunk| places(chunk, offset, len)).transpose()?;
-        let checksum = |place: Place| match place {
-            Place::Memory(bytes) => crc32c(&bytes),
-            Place::Device(addr) | Place::Lost(addr) => addr.crc,
-            Place::Hole => 0,
+        let locations = self.chunk(key).map(|chunk| locations(chunk, offset, len)).transpose()?;
+        let checksum = |location: Location| match location {
+            Location::Memory(bytes) => crc32c(&bytes),
+            Location::Device(addr) | Location::Lost(addr) => addr.crc,
+            Location::Hole => 0,
         };
-        Ok(places.unwrap_or_default().into_iter().map(checksum).collect())
+        Ok(locations.unwrap_or_default().into_iter().map(checksum).collect())
     }
 
-    pub(crate) fn place(&self, key: ChunkKey, index: u16) -> Result<Place, StoreError> {
-        place(&self.shared.chunks, key, index)
+    pub(crate) fn location(&self, key: ChunkKey, index: u16) -> Result<Location, StoreError> {
+        location(&self.shared.chunks, key, index)
     }
 
     pub(crate) fn is_of(&self, space: &Arc<Space>) -> bool {
@@ -156,8 +156,8 @@ impl ChunkView {
         }
         let (offset, len) =
             (blocks.start * BLOCK_SIZE as u32, blocks.len() as u32 * BLOCK_SIZE as u32);
-        let found = self.chunk(key).map(|chunk| places(chunk, offset, len)).transpose()?;
-        read_places(&self.shared.pin.space.data, found, key, offset, len)
+        let found = self.chunk(key).map(|chunk| locations(chunk, offset, len)).transpose()?;
+        read_locations(&self.shared.pin.space.data, found, key, offset, len)
     }
 }
 

@@ -17,7 +17,7 @@ const WRITE: u16 = 1;
 /// `struct iocb`.
 #[repr(C)]
 #[derive(Default)]
-struct Request {
+struct Iocb {
     data: u64,
     key_and_flags: u64,
     opcode: u16,
@@ -34,7 +34,7 @@ struct Request {
 /// `struct io_event`.
 #[repr(C)]
 #[derive(Clone, Copy, Default)]
-struct Ended {
+struct IoEvent {
     data: u64,
     request: u64,
     result: i64,
@@ -66,17 +66,17 @@ impl Aio {
 
     #[expect(unsafe_code, reason = "the kernel reads the buffers behind the borrow checker's back")]
     fn write_some(&mut self, file: &File, writes: &[(u64, &[u8])]) -> io::Result<()> {
-        let request = |(number, (offset, buf)): (u64, &(u64, &[u8]))| Request {
+        let request = |(number, (offset, buf)): (u64, &(u64, &[u8]))| Iocb {
             data: number,
             opcode: WRITE,
             file: file.as_raw_fd().cast_unsigned(),
             buf: buf.as_ptr().addr() as u64,
             len: buf.len() as u64,
             offset: *offset,
-            ..Request::default()
+            ..Iocb::default()
         };
-        let requests: Vec<Request> = (0..).zip(writes).map(request).collect();
-        let list: Vec<*const Request> = requests.iter().map(ptr::from_ref).collect();
+        let requests: Vec<Iocb> = (0..).zip(writes).map(request).collect();
+        let list: Vec<*const Iocb> = requests.iter().map(ptr::from_ref).collect();
         // SAFETY: the kernel copies the requests. What they refer to is borrowed until `wait` has seen
         // all that was taken end, or the context is gone.
         let taken =
@@ -93,7 +93,7 @@ impl Aio {
     /// Waits until so many have ended.
     #[expect(unsafe_code, reason = "std has no io_getevents")]
     fn wait(&mut self, mut count: usize, results: &mut [i64]) -> io::Result<()> {
-        let mut ended = [Ended::default(); DEPTH];
+        let mut ended = [IoEvent::default(); DEPTH];
         while count > 0 {
             let no_timeout = ptr::null::<libc::timespec>();
             let events = ended.as_mut_ptr();
@@ -108,7 +108,7 @@ impl Aio {
                     error => return Err(error),
                 }
             };
-            for Ended { data, result, .. } in &ended[..answer] {
+            for IoEvent { data, result, .. } in &ended[..answer] {
                 results[*data as usize] = *result;
             }
             count -= answer;

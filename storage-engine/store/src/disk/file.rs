@@ -25,18 +25,18 @@ pub struct FileDisk {
     file: File,
     len: u64,
     /// None where neither way is allowed, or after it has failed.
-    together: Mutex<Option<Together>>,
+    batch_writer: Mutex<Option<BatchWriter>>,
     /// None where there is no io_uring.
     reads: Option<Arc<AsyncReads>>,
 }
 
 /// How several writes are under way at once.
-enum Together {
+enum BatchWriter {
     Uring(Box<Uring>),
     Aio(Aio),
 }
 
-impl Together {
+impl BatchWriter {
     fn new() -> Option<Self> {
         Uring::new().map(|ring| Self::Uring(Box::new(ring))).or_else(|| Aio::new().map(Self::Aio))
     }
@@ -99,7 +99,7 @@ impl FileDisk {
         lock(&file)?;
         let len = io::Seek::seek(&mut &file, io::SeekFrom::End(0))?;
         let reads = AsyncReads::new(&file).map(Arc::new);
-        Ok(Self { file, len, together: Mutex::new(Together::new()), reads })
+        Ok(Self { file, len, batch_writer: Mutex::new(BatchWriter::new()), reads })
     }
 }
 
@@ -167,15 +167,15 @@ impl Disk for FileDisk {
     }
 
     fn write_all_at(&self, writes: &[(u64, &[u8])]) -> io::Result<()> {
-        let mut slot = self.together.lock();
+        let mut slot = self.batch_writer.lock();
         match (writes, slot.take()) {
-            ([_, _, ..], Some(mut together)) => {
-                together.write_all(&self.file, writes)?;
-                *slot = Some(together);
+            ([_, _, ..], Some(mut batch_writer)) => {
+                batch_writer.write_all(&self.file, writes)?;
+                *slot = Some(batch_writer);
                 Ok(())
             }
-            (_, together) => {
-                *slot = together;
+            (_, batch_writer) => {
+                *slot = batch_writer;
                 writes.iter().try_for_each(|(offset, buf)| self.write_at(buf, *offset))
             }
         }
@@ -189,7 +189,7 @@ impl Disk for FileDisk {
     }
 
     /// The kernel counts flushes (`Documentation/block/stat.rst`), for whole disks alone.
-    fn syncs_of_all(&self) -> Option<u64> {
+    fn flush_count(&self) -> Option<u64> {
         let device = self.file.metadata().ok()?.dev();
         let device = format!("/sys/dev/block/{}:{}", libc::major(device), libc::minor(device));
         let is_part = Path::new(&device).join("partition").exists();
@@ -237,7 +237,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("dir");
         test(&disk(&dir));
         let aio = Aio::new().expect("a kernel that has io_submit");
-        test(&FileDisk { together: Mutex::new(Some(Together::Aio(aio))), ..disk(&dir) });
+        test(&FileDisk { batch_writer: Mutex::new(Some(BatchWriter::Aio(aio))), ..disk(&dir) });
     }
 
     #[test]
@@ -249,7 +249,7 @@ mod tests {
             let writes: Vec<(u64, &[u8])> = writes.collect();
             disk.write_all_at(&[(0, &filled(750, 0)), (0, &filled(1, 0))]).expect("write zeroes");
             disk.write_all_at(&writes).expect("write");
-            assert!(disk.together.lock().is_some());
+            assert!(disk.batch_writer.lock().is_some());
             for (offset, written) in writes {
                 let mut read = AlignedBuf::take(written.len());
                 disk.read_at(&mut read, offset).expect("read");
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_was_cut_short_is_ended_and_one_that_failed_is_an_error() {
+    fn a_short_write_is_completed_and_a_failed_one_is_an_error() {
         let dir = tempfile::tempdir().expect("dir");
         let (disk, buf) = (disk(&dir), filled(3, 9));
         for (result, written) in [(2 * BLOCK as i64, 1), (-i64::from(libc::EAGAIN), 3), (0, 3)] {

@@ -319,7 +319,7 @@ impl Disk for SimDisk {
         if crashed { Err(power_loss()) } else { Ok(()) }
     }
 
-    fn syncs_of_all(&self) -> Option<u64> {
+    fn flush_count(&self) -> Option<u64> {
         let mut state = self.state.lock();
         let syncs = state.syncs_of_others.as_mut()?;
         *syncs += 1000;

@@ -46,7 +46,7 @@ impl Cache {
     }
 
     /// Content of that length has left memory.
-    pub(super) fn left(&self, len: u64) {
+    pub(super) fn evicted(&self, len: u64) {
         self.bytes.fetch_sub(len, Ordering::Relaxed);
     }
 
@@ -56,14 +56,14 @@ impl Cache {
         let mut ring = self.ring.lock();
         ring.push_back(Arc::downgrade(image));
         // Two looks for each that comes, so that those that are gone do not pile up.
-        let mut looks: u32 = 2;
-        while looks > 0 || self.bytes() > self.bytes_max {
-            looks = looks.saturating_sub(1);
+        let mut visits: u32 = 2;
+        while visits > 0 || self.bytes() > self.bytes_max {
+            visits = visits.saturating_sub(1);
             let Some(first) = ring.pop_front() else { break };
             let Some(image) = first.upgrade() else { continue };
             let is_idle = !image.used.swap(false, Ordering::Relaxed);
             match is_idle && self.bytes() > self.bytes_max {
-                true => image.forget_content(),
+                true => image.evict(),
                 false => ring.push_back(first),
             }
         }

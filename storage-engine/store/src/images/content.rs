@@ -201,11 +201,11 @@ fn next<'a>(rest: &mut &'a [u8]) -> Result<Option<&'a [u8]>, Malformed> {
 
 /// Short tables that are to share an image.
 #[derive(Default)]
-pub(crate) struct Gathered {
+pub(crate) struct Packer {
     bytes: Vec<u8>,
 }
 
-impl Gathered {
+impl Packer {
     /// False, without effect, if there is no room left.
     pub fn add(&mut self, table: &Table) -> bool {
         let has_room = self.bytes.len() + Self::len_of(table.len()) <= ShortTables::LEN;

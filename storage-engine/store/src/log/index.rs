@@ -45,7 +45,7 @@ pub(crate) struct Slot {
 impl Slot {
     /// The entry with its payload, if that is in memory.
     pub fn whole(&self) -> Option<&LogEntry> {
-        self.cached.as_ref().filter(|entry| !payload::is_left_out(&entry.payload))
+        self.cached.as_ref().filter(|entry| !payload::is_placeholder(&entry.payload))
     }
 }
 
@@ -197,7 +197,7 @@ impl LogIndex {
     }
 
     /// How far the log went before, while it is shorter.
-    pub fn owes(&self) -> Option<LogPosition> {
+    pub fn lost_tail(&self) -> Option<LogPosition> {
         self.lost.filter(|lost| self.state().last.is_none_or(|last| last < *lost))
     }
 

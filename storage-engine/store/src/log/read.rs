@@ -41,11 +41,11 @@ impl GroupInner {
         let mut entries = Vec::with_capacity(slots.len());
         let mut at = 0;
         while at < slots.len() {
-            let at_hand = match with_payloads {
+            let cached = match with_payloads {
                 true => slots[at].whole(),
                 false => slots[at].cached.as_ref(),
             };
-            if let Some(entry) = at_hand {
+            if let Some(entry) = cached {
                 entries.push(entry.clone());
                 at += 1;
                 continue;
@@ -78,7 +78,7 @@ impl GroupInner {
                     Ok((group, entry)) if group == self.id && entry.position == slot.position => {
                         let Some(blocks) = &slot.blocks else { return Ok(entry) };
                         let len = blocks.len() * BLOCK_SIZE as usize;
-                        let payload = match payload::leave_out(len).filter(|_| !with_payloads) {
+                        let payload = match payload::placeholder(len).filter(|_| !with_payloads) {
                             Some(stand_in) => stand_in,
                             None => payload::read(&core.data, blocks)?.into(),
                         };

@@ -58,7 +58,7 @@ impl Space {
             tables.chunks.insert(key, Arc::new(copy));
         }
         drop(tables);
-        self.forget(dropped.into_iter().map(|(_, chunk)| chunk))
+        self.drop_chunks(dropped.into_iter().map(|(_, chunk)| chunk))
     }
 
     /// Counts the blocks of at most so many tables of copies. Returns of how many.
@@ -143,11 +143,11 @@ impl Space {
         let Some(mut tables) = self.changeable() else { return Ok(()) };
         let dropped = self.drop_volume(&mut tables, volume);
         drop(tables);
-        self.forget(dropped.into_iter().map(|(_, chunk)| chunk))
+        self.drop_chunks(dropped.into_iter().map(|(_, chunk)| chunk))
     }
 
     /// Of a chunk that is gone: gives those that are based on it another base.
-    pub(super) fn orphan(&self, tables: &mut Tables, gone: ChunkKey, base: Option<VolumeId>) {
+    pub(super) fn reparent(&self, tables: &mut Tables, gone: ChunkKey, base: Option<VolumeId>) {
         if self.data.shared.load(Ordering::Relaxed) == 0 {
             return;
         }
@@ -167,7 +167,7 @@ impl Space {
         }
     }
 
-    /// The answer is for `forget`, which may take a while: the tables need not be locked for it.
+    /// The answer is for `drop_chunks`, which may take a while: the tables need not be locked for it.
     fn drop_volume(&self, tables: &mut Tables, volume: VolumeId) -> Vec<(ChunkKey, Arc<Chunk>)> {
         let keys: Vec<ChunkKey> =
             tables.chunks.range(all_of(volume)).map(|(key, _)| *key).collect();
@@ -178,8 +178,8 @@ impl Space {
             dropped[at].1.base()
         };
         let mut heirs: BTreeMap<ChunkIndex, VolumeId> = BTreeMap::new();
-        let orphans = tables.chunks.iter_mut().filter(|(_, chunk)| chunk.base() == Some(volume));
-        for (key, chunk) in orphans {
+        let children = tables.chunks.iter_mut().filter(|(_, chunk)| chunk.base() == Some(volume));
+        for (key, chunk) in children {
             let base = inherit(heirs.entry(key.index), key.volume, || base_of(key.index));
             Arc::make_mut(chunk).set_base(base);
         }
@@ -188,7 +188,7 @@ impl Space {
 }
 
 /// Of each cycle of chunks that are each other's base, one chunk.
-pub(crate) fn own_bases(
+pub(crate) fn base_cycles(
     keys: impl IntoIterator<Item = ChunkKey>,
     base_of: impl Fn(ChunkKey) -> Option<VolumeId>,
 ) -> Vec<ChunkKey> {

@@ -8,13 +8,13 @@ use curve_types::ChunkKey;
 
 use super::{BLOCK, ChunkMap, Pin, Space, check_range};
 use crate::aligned::{AlignedBuf, PooledBuf};
-use crate::chunk::{Chunk, Place};
+use crate::chunk::{Chunk, Location};
 use crate::data::{DataArea, first_bad};
 use crate::table::BlockAddr;
 use crate::{AsyncReads, StoreError};
 
 /// Where the blocks of a range are (None: all holes), kept from being reused by the pin.
-type Located = (Pin, Option<Vec<Place>>);
+type Located = (Pin, Option<Vec<Location>>);
 
 impl Space {
     /// None once the space is retired: its tables are empty, which does not mean zeroes.
@@ -26,8 +26,8 @@ impl Space {
     ) -> Result<Option<Bytes>, StoreError> {
         check_range(offset, u64::from(len))?;
         self.load(key)?;
-        let Some((pin, places)) = self.locate(key, offset, len)? else { return Ok(None) };
-        let result = read_places(&self.data, places, key, offset, len);
+        let Some((pin, locations)) = self.locate(key, offset, len)? else { return Ok(None) };
+        let result = read_locations(&self.data, locations, key, offset, len);
         drop(pin);
         result.map(Some)
     }
@@ -42,7 +42,8 @@ impl Space {
         let pin = self.pin();
         let tables = self.tables.read();
         // Places, not the chunk: holding the chunk would make a writer beside us copy it.
-        let found = tables.chunks.get(&key).map(|chunk| places(chunk, offset, len)).transpose()?;
+        let found =
+            tables.chunks.get(&key).map(|chunk| locations(chunk, offset, len)).transpose()?;
         Ok((!tables.retired).then_some((pin, found)))
     }
 
@@ -61,14 +62,14 @@ impl Space {
         if !self.is_loaded(key) {
             return Ok(BegunRead::Declined);
         }
-        let Some((pin, places)) = self.locate(key, offset, len)? else {
+        let Some((pin, locations)) = self.locate(key, offset, len)? else {
             return Ok(BegunRead::Declined);
         };
-        let on_device = |place: &Place| matches!(place, Place::Device(_));
-        if !places.as_ref().is_some_and(|places| places.iter().any(on_device)) {
-            return read_places(&self.data, places, key, offset, len).map(BegunRead::Ready);
+        let on_device = |location: &Location| matches!(location, Location::Device(_));
+        if !locations.as_ref().is_some_and(|locations| locations.iter().any(on_device)) {
+            return read_locations(&self.data, locations, key, offset, len).map(BegunRead::Ready);
         }
-        let Some(addrs) = neighbours(&places.unwrap_or_default()) else {
+        let Some(addrs) = contiguous(&locations.unwrap_or_default()) else {
             return Ok(BegunRead::Declined);
         };
         let at = self.data.device_offset(addrs[0].block);
@@ -116,10 +117,10 @@ impl Fetched {
 }
 
 /// The blocks' addresses, if all of them lie on the device, one after the other.
-fn neighbours(places: &[Place]) -> Option<Vec<BlockAddr>> {
-    let mut addrs: Vec<BlockAddr> = Vec::with_capacity(places.len());
-    for place in places {
-        let Place::Device(addr) = place else { return None };
+fn contiguous(locations: &[Location]) -> Option<Vec<BlockAddr>> {
+    let mut addrs: Vec<BlockAddr> = Vec::with_capacity(locations.len());
+    for location in locations {
+        let Location::Device(addr) = location else { return None };
         if addrs.last().is_some_and(|last| last.block + 1 != addr.block) {
             return None;
         }
@@ -129,54 +130,58 @@ fn neighbours(places: &[Place]) -> Option<Vec<BlockAddr>> {
 }
 
 /// Where one block is.
-pub(crate) fn place(chunks: &ChunkMap, key: ChunkKey, index: u16) -> Result<Place, StoreError> {
-    chunks.get(&key).map_or(Ok(Place::Hole), |chunk| Ok(chunk.open()?.place(index)))
+pub(crate) fn location(
+    chunks: &ChunkMap,
+    key: ChunkKey,
+    index: u16,
+) -> Result<Location, StoreError> {
+    chunks.get(&key).map_or(Ok(Location::Hole), |chunk| Ok(chunk.open()?.location(index)))
 }
 
 /// Where the blocks that `offset..offset + len` touches are.
-pub(crate) fn places(chunk: &Chunk, offset: u32, len: u32) -> Result<Vec<Place>, StoreError> {
+pub(crate) fn locations(chunk: &Chunk, offset: u32, len: u32) -> Result<Vec<Location>, StoreError> {
     let chunk = chunk.open()?;
     let blocks = offset / BLOCK..(offset + len).div_ceil(BLOCK);
-    Ok(blocks.map(|index| chunk.place(index as u16)).collect())
+    Ok(blocks.map(|index| chunk.location(index as u16)).collect())
 }
 
 /// Reads bytes of one chunk (None: all holes). Whoever looked up the places still holds the pin.
-pub(crate) fn read_places(
+pub(crate) fn read_locations(
     data: &DataArea,
-    places: Option<Vec<Place>>,
+    locations: Option<Vec<Location>>,
     key: ChunkKey,
     offset: u32,
     len: u32,
 ) -> Result<Bytes, StoreError> {
-    let Some(places) = places.filter(|_| len > 0) else {
+    let Some(locations) = locations.filter(|_| len > 0) else {
         return Ok(Bytes::from(vec![0; len as usize]));
     };
     let within = (offset % BLOCK) as usize..(offset % BLOCK + len) as usize;
-    if let [Place::Memory(bytes)] = &places[..] {
+    if let [Location::Memory(bytes)] = &locations[..] {
         return Ok(bytes.slice(within));
     }
-    let mut buf = AlignedBuf::take(places.len() * BLOCK as usize);
+    let mut buf = AlignedBuf::take(locations.len() * BLOCK as usize);
     let mut at = 0;
-    while at < places.len() {
+    while at < locations.len() {
         let target = &mut buf[at * BLOCK as usize..];
-        let run = match &places[at] {
-            Place::Hole => {
+        let run = match &locations[at] {
+            Location::Hole => {
                 target[..BLOCK as usize].fill(0);
                 1
             }
-            Place::Memory(bytes) => {
+            Location::Memory(bytes) => {
                 target[..BLOCK as usize].copy_from_slice(bytes);
                 1
             }
-            Place::Lost(_) => {
+            Location::Lost(_) => {
                 return Err(StoreError::LostBlock { key, block: offset / BLOCK + at as u32 });
             }
-            Place::Device(_) => {
-                let on_device = |place: &Place| match place {
-                    Place::Device(addr) => Some(*addr),
+            Location::Device(_) => {
+                let on_device = |location: &Location| match location {
+                    Location::Device(addr) => Some(*addr),
                     _ => None,
                 };
-                let addrs: Vec<BlockAddr> = places[at..].iter().map_while(on_device).collect();
+                let addrs: Vec<BlockAddr> = locations[at..].iter().map_while(on_device).collect();
                 if let Some(bad) = data.read_verified(&addrs, target)? {
                     let block = offset / BLOCK + (at + bad) as u32;
                     let device_block = addrs[bad].block;

@@ -8,7 +8,7 @@ use curve_types::planted::{self, Bug};
 
 use super::{ChunkMap, Space};
 use crate::StoreError;
-use crate::alloc::Holder;
+use crate::alloc::BlockOwner;
 use crate::chunk::Chunk;
 use crate::images::Sweep;
 use crate::table::Table;
@@ -40,7 +40,7 @@ impl Fresh {
 }
 
 /// Tables whose blocks are given back at once: reading them takes some milliseconds.
-const LET_GO_AT_ONCE: usize = 16;
+const RELEASED_INLINE: usize = 16;
 
 /// Keeps superseded blocks of a space from being reused while it lives.
 pub(crate) struct Pin {
@@ -101,7 +101,7 @@ impl Space {
         }
         if planted::has(Bug::ReuseBlockBeforeCheckpoint) {
             let mut alloc = self.data.alloc.lock();
-            return blocks.into_iter().for_each(|block| alloc.release(block, Holder::Table));
+            return blocks.into_iter().for_each(|block| alloc.release(block, BlockOwner::Table));
         }
         self.data.pending.fetch_add(blocks.len() as u64, Ordering::Relaxed);
         let mut reclaim = self.reclaim.lock();
@@ -122,7 +122,7 @@ impl Space {
         for (tick, block) in pending.drain(..count) {
             let mut views = pins.range(..=tick).flat_map(|(_, fresh)| fresh);
             if views.all(|fresh| fresh.contains(block)) {
-                alloc.release(block, Holder::Table);
+                alloc.release(block, BlockOwner::Table);
                 released += 1;
             } else {
                 viewed.push((tick, block));
@@ -134,16 +134,17 @@ impl Space {
     }
 
     /// Gives the blocks of chunks back that no table shows any more: of many chunks by and by, see
-    /// `let_go`, as whoever applies an entry keeps others waiting.
-    pub(super) fn forget(
+    /// `release_dropped`, as whoever applies an entry keeps others waiting.
+    pub(super) fn drop_chunks(
         &self,
         chunks: impl Iterator<Item = Arc<Chunk>>,
     ) -> Result<(), StoreError> {
         let mut dropped = Vec::new();
         for chunk in chunks {
             if chunk.has_overlay() {
-                let homes = chunk.overlay().filter_map(|(_, block)| block.home);
-                let still_shared = self.supersede(homes.map(|home| home.block).collect());
+                let disk_addrs = chunk.overlay().filter_map(|(_, block)| block.disk_addr);
+                let still_shared =
+                    self.supersede(disk_addrs.map(|disk_addr| disk_addr.block).collect());
                 let in_memory = chunk.overlay().count() as u64;
                 self.data.overlay.remove_blocks(in_memory);
                 self.data.live.fetch_sub(in_memory - still_shared, Ordering::Relaxed);
@@ -152,12 +153,12 @@ impl Space {
         }
         self.data.dropped.fetch_add(dropped.len() as u64, Ordering::Relaxed);
         self.reclaim.lock().dropped.append(&mut dropped);
-        self.let_go(LET_GO_AT_ONCE).map(drop)
+        self.release_dropped(RELEASED_INLINE).map(drop)
     }
 
     /// Gives back the blocks of at most so many tables of chunks that are gone. Returns of how many:
     /// of none while there are copies that may share these blocks and are not counted.
-    pub fn let_go(&self, tables_max: usize) -> Result<usize, StoreError> {
+    pub fn release_dropped(&self, tables_max: usize) -> Result<usize, StoreError> {
         let mut tables = {
             let dropped = &mut self.reclaim.lock().dropped;
             // What was copied before it was dropped shows here, and nothing is copied later.

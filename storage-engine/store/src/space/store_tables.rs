@@ -8,11 +8,11 @@ use curve_types::ChunkKey;
 
 use super::{ChunkMap, Space};
 use crate::StoreError;
-use crate::images::{Content, Gathered, Image, ImageWriter, Kind, Sweep};
+use crate::images::{Content, Image, ImageWriter, Kind, Packer, Sweep};
 use crate::table::{Table, Written};
 
 /// Tables that are taken over before readers and writers get a turn.
-const RESTATED_AT_ONCE: usize = 256;
+const REPLACED_AT_ONCE: usize = 256;
 /// A table may have one change for so many of its blocks before it is stored anew.
 const BLOCKS_PER_CHANGE: usize = 4;
 /// Shared images of which less than half is in use, before what is left of them goes together, and
@@ -21,7 +21,7 @@ const SPARSE_MIN: usize = 4;
 const SPARSE_MAX: usize = 1024;
 
 /// A table that says the same in another way.
-pub(crate) struct Restated {
+pub(crate) struct Rewritten {
     key: ChunkKey,
     old: Arc<Table>,
     new: Arc<Table>,
@@ -35,7 +35,7 @@ pub(crate) fn store_tables(
     chunks: &mut ChunkMap,
     images: &mut ImageWriter<'_>,
     listed_max: usize,
-) -> Result<Vec<Restated>, StoreError> {
+) -> Result<Vec<Rewritten>, StoreError> {
     let sparse = sparse_images(chunks);
     Storing::new(images, listed_max).store(chunks, |image| sparse.contains(&image.places()[0]))
 }
@@ -45,7 +45,7 @@ pub(crate) fn store_arrived(
     chunks: &mut ChunkMap,
     images: &mut ImageWriter<'_>,
     listed_max: usize,
-) -> Result<Vec<Restated>, StoreError> {
+) -> Result<Vec<Rewritten>, StoreError> {
     Storing::new(images, listed_max).store(chunks, |_| false)
 }
 
@@ -59,7 +59,7 @@ fn sparse_images(chunks: &ChunkMap) -> BTreeSet<u32> {
             // Copies may have the same one.
             && (Arc::strong_count(table) == 1 || seen.insert(Arc::as_ptr(table)))
         {
-            *used.entry(image.places()[0]).or_default() += Gathered::len_of(table.len());
+            *used.entry(image.places()[0]).or_default() += Packer::len_of(table.len());
         }
     }
     used.retain(|_, len| *len < Kind::Short.encoded_len() / 2);
@@ -109,11 +109,11 @@ struct Storing<'a, 'b> {
     is_full: bool,
     /// Short tables that are to share the next image, and the same without one.
     short: Vec<(Arc<Table>, Table)>,
-    gathered: Gathered,
-    /// By where the old ones are, which the chunks and then `restated` keep there. What was written
+    packer: Packer,
+    /// By where the old ones are, which the chunks and then `rewritten` keep there. What was written
     /// before the index may have got that.
     stored: HashMap<*const Table, (Arc<Table>, u64)>,
-    restated: Vec<Restated>,
+    rewritten: Vec<Rewritten>,
 }
 
 impl<'a, 'b> Storing<'a, 'b> {
@@ -123,9 +123,9 @@ impl<'a, 'b> Storing<'a, 'b> {
             listed_max: listed_max.max(1),
             is_full: false,
             short: Vec::new(),
-            gathered: Gathered::default(),
+            packer: Packer::default(),
             stored: HashMap::new(),
-            restated: Vec::new(),
+            rewritten: Vec::new(),
         }
     }
 
@@ -133,7 +133,7 @@ impl<'a, 'b> Storing<'a, 'b> {
         mut self,
         chunks: &mut ChunkMap,
         is_sparse: impl Fn(&Image) -> bool,
-    ) -> Result<Vec<Restated>, StoreError> {
+    ) -> Result<Vec<Rewritten>, StoreError> {
         let is_due = |table: &Table| {
             let is_sparse = table.image().is_some_and(|image| is_sparse(image));
             table.len() > 0 && (is_sparse || self.has_changed(table))
@@ -156,11 +156,11 @@ impl<'a, 'b> Storing<'a, 'b> {
                     && *since <= born
                 {
                     Arc::make_mut(chunk).set_table(new.clone());
-                    self.restated.push(Restated { key, old, new: new.clone() });
+                    self.rewritten.push(Rewritten { key, old, new: new.clone() });
                 }
             }
         }
-        Ok(self.restated)
+        Ok(self.rewritten)
     }
 
     /// Whether so much of it is listed that memory and checkpoints should have it as an image.
@@ -189,33 +189,33 @@ impl<'a, 'b> Storing<'a, 'b> {
             };
             let listed = Table::listed(blocks);
             let is_short = listed.len() < BLOCKS_PER_CHANGE * self.listed_max
-                && Gathered::can_have(listed.len());
+                && Packer::can_have(listed.len());
             match related.filter(|related| !self.has_changed(related)) {
                 Some(related) => self.note(old, related, born),
-                None if is_short => self.gather(old, listed)?,
+                None if is_short => self.pack(old, listed)?,
                 None => {
                     let image = self.images.add(Content::long(listed.changes()))?;
                     self.place(old, listed, image.map(|image| (image, 0)));
                 }
             }
         }
-        self.store_gathered()
+        self.store_packed()
     }
 
-    fn gather(&mut self, old: &Arc<Table>, listed: Table) -> Result<(), StoreError> {
-        if !self.gathered.add(&listed) {
-            self.store_gathered()?;
-            self.gathered.add(&listed);
+    fn pack(&mut self, old: &Arc<Table>, listed: Table) -> Result<(), StoreError> {
+        if !self.packer.add(&listed) {
+            self.store_packed()?;
+            self.packer.add(&listed);
         }
         self.short.push((old.clone(), listed));
         Ok(())
     }
 
-    fn store_gathered(&mut self) -> Result<(), StoreError> {
+    fn store_packed(&mut self) -> Result<(), StoreError> {
         if self.short.is_empty() {
             return Ok(());
         }
-        let image = self.images.add(std::mem::take(&mut self.gathered).finish())?;
+        let image = self.images.add(std::mem::take(&mut self.packer).finish())?;
         for (nth, (old, listed)) in (0..).zip(std::mem::take(&mut self.short)) {
             self.place(&old, listed, image.clone().map(|image| (image, nth)));
         }
@@ -248,11 +248,11 @@ impl<'a, 'b> Storing<'a, 'b> {
 
 impl Space {
     /// Takes over restated tables. One that has changed since keeps its own way.
-    pub fn restate(&self, mut restated: Vec<Restated>) {
-        while !restated.is_empty() {
+    pub fn replace_tables(&self, mut rewritten: Vec<Rewritten>) {
+        while !rewritten.is_empty() {
             let mut tables = self.tables.write();
-            for Restated { key, old, new } in
-                restated.drain(restated.len().saturating_sub(RESTATED_AT_ONCE)..)
+            for Rewritten { key, old, new } in
+                rewritten.drain(rewritten.len().saturating_sub(REPLACED_AT_ONCE)..)
             {
                 let chunk = tables.chunks.get_mut(&key);
                 if let Some(chunk) = chunk.filter(|chunk| **chunk.table() == *old) {

@@ -22,9 +22,9 @@ fn write_flushed(space: &Arc<Space>, key: ChunkKey, byte: u8) {
     space.write(1, key, 0, Bytes::from(vec![byte; BLOCK as usize])).expect("write");
     let dirty = space.dirty_blocks();
     let bytes: Vec<Bytes> = dirty.iter().map(|dirty| dirty.block.bytes.clone()).collect();
-    let mut places = Vec::new();
-    space.data.write(&bytes, |_, addr| places.push(addr)).expect("room");
-    let placed: Vec<_> = dirty.into_iter().zip(places).collect();
+    let mut locations = Vec::new();
+    space.data.write(&bytes, |_, addr| locations.push(addr)).expect("room");
+    let placed: Vec<_> = dirty.into_iter().zip(locations).collect();
     space.flushed(&placed);
 }
 
@@ -53,14 +53,14 @@ fn a_block_is_reused_only_after_no_checkpoint_and_no_pin_refers_to_it() {
 }
 
 #[test]
-fn a_view_holds_back_only_what_it_shows() {
+fn a_view_pins_only_the_blocks_it_references() {
     let space = space();
     let key = ChunkKey { volume: VolumeId::from_bytes([1; 16]), index: ChunkIndex(0) };
     let adopt = || {
-        let taken = space.data.alloc.lock().take_run(1, Holder::Log);
+        let taken = space.data.alloc.lock().take_run(1, BlockOwner::Log);
         let addr = BlockAddr { block: taken.expect("room").0, crc: 0 };
         assert!(space.adopt(1, key, 0, &[addr], None).expect("adopt"));
-        space.data.alloc.lock().release(addr.block, Holder::Log);
+        space.data.alloc.lock().release(addr.block, BlockOwner::Log);
         (addr.block, space.release(space.data.pin_tick()))
     };
     let mut shown = Vec::new();
@@ -82,7 +82,7 @@ fn a_view_holds_back_only_what_it_shows() {
 }
 
 #[test]
-fn a_retired_space_answers_no_read_and_what_was_pinned_before_still_does() {
+fn a_retired_space_is_readable_only_through_earlier_pins() {
     let space = space();
     let key = ChunkKey { volume: VolumeId::from_bytes([1; 16]), index: ChunkIndex(0) };
     write_flushed(&space, key, 7);
@@ -91,8 +91,8 @@ fn a_retired_space_answers_no_read_and_what_was_pinned_before_still_does() {
     assert_eq!(space.read(key, 0, BLOCK).expect("no disk error"), None);
     space.write(1, key, 10, Bytes::from_static(b"part of a block")).expect("ignored");
     space.release(space.data.pin_tick());
-    let found = chunks.get(&key).map(|chunk| places(chunk, 0, BLOCK).expect("in memory"));
-    let bytes = read_places(&pin.space.data, found, key, 0, BLOCK).expect("read");
+    let found = chunks.get(&key).map(|chunk| locations(chunk, 0, BLOCK).expect("in memory"));
+    let bytes = read_locations(&pin.space.data, found, key, 0, BLOCK).expect("read");
     assert!(bytes.iter().all(|byte| *byte == 7));
     assert!(!space.is_drained(), "the pin holds the block back");
 }

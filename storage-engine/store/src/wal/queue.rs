@@ -48,7 +48,7 @@ pub(crate) enum Job {
     },
     /// An entry that the log has already, to be found in another place from now on. With `blocks`,
     /// its payload is there and may be left out.
-    Again {
+    Relocate {
         group: Arc<GroupInner>,
         id: u64,
         entry: LogEntry,

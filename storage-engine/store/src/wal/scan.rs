@@ -120,7 +120,7 @@ pub(crate) fn scan(
             end.seq, end.lsn, root.head_lsn
         )));
     }
-    judge_tail(&mut window, salt, root, &mut end)?;
+    check_tail(&mut window, salt, root, &mut end)?;
     Ok(end)
 }
 
@@ -167,7 +167,7 @@ fn next_batch(
 
 /// Looks at everything after the end. A later batch whose mark covers the missing one proves that
 /// it was acknowledged: damage. Otherwise what is there was in flight when the power went.
-fn judge_tail(
+fn check_tail(
     window: &mut Window<'_>,
     salt: u64,
     root: &Root,

@@ -23,7 +23,7 @@ pub(crate) enum Purpose {
     Entries,
     Control,
     /// Truncations and purges.
-    Relief,
+    Reclaim,
     /// Opening, removing a group, ending an install.
     Open,
 }
@@ -59,19 +59,19 @@ impl WalSpace {
         match purpose {
             Purpose::Entries => self.len - OPEN_RESERVE - control,
             Purpose::Control => self.len - OPEN_RESERVE - control / 2,
-            Purpose::Relief => self.len - OPEN_RESERVE,
+            Purpose::Reclaim => self.len - OPEN_RESERVE,
             Purpose::Open => self.len,
         }
     }
 
-    /// Takes room, or calls `press` once and waits for the tail to move.
+    /// Takes room, or calls `signal_pressure` once and waits for the tail to move.
     pub fn reserve(
         &self,
         bytes: u64,
         purpose: Purpose,
         wait: Duration,
         device: &Device,
-        press: impl Fn(),
+        signal_pressure: impl Fn(),
     ) -> Result<(), StoreError> {
         let limit = self.limit(purpose);
         let fits = |s: &State| s.head - s.tail + s.reserved + bytes <= limit;
@@ -83,7 +83,7 @@ impl WalSpace {
             if deadline.is_none() && bytes <= limit {
                 deadline = Some(now + wait);
                 drop(state);
-                press();
+                signal_pressure();
                 state = self.state.lock();
                 continue;
             }

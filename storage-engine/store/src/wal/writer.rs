@@ -114,7 +114,7 @@ pub(crate) struct Writer {
     cache: VecDeque<CachedEntry>,
     cache_bytes: usize,
     /// A durable batch is not covered by a mark yet.
-    mark_owed: bool,
+    mark_due: bool,
     /// Fullness at which the pressure callback is due next, in sixteenths of the ring.
     pressure_at: u64,
     /// Records to be written until the logs' entries are counted again: before, there cannot be
@@ -139,7 +139,7 @@ impl Writer {
             next,
             cache: VecDeque::new(),
             cache_bytes: 0,
-            mark_owed: false,
+            mark_due: false,
             pressure_at: PRESSURE_FROM,
             // Those that were found at the open are counted with the first.
             count_after: 0,
@@ -149,8 +149,7 @@ impl Writer {
     /// Runs until the queue is closed and empty.
     pub fn run(mut self) {
         loop {
-            let idle: Option<Duration> =
-                self.mark_owed.then_some(self.core.options.idle_mark_after);
+            let idle: Option<Duration> = self.mark_due.then_some(self.core.options.idle_mark_after);
             match self.core.queue.take(idle) {
                 Next::Jobs(jobs) => self.write_all(jobs),
                 Next::Idle => self.write_mark(),
@@ -169,7 +168,7 @@ impl Writer {
 
     /// Writes the mark that is owed, if one is.
     pub fn mark(&mut self) {
-        if self.mark_owed {
+        if self.mark_due {
             self.write_mark();
         }
     }
@@ -203,7 +202,7 @@ impl Writer {
             };
             self.complete(taken, result);
         }
-        self.press();
+        self.signal_pressure();
     }
 
     fn encode(&mut self, job: &mut Job) {
@@ -226,7 +225,7 @@ impl Writer {
                 group.log().place(entry.position.index, *id, loc);
             }
             // Read where it was until this one is durable.
-            Job::Again { group, entry, blocks, loc, .. } => {
+            Job::Relocate { group, entry, blocks, loc, .. } => {
                 *loc = Some(self.add_entry(group.id, entry, blocks.as_ref()));
             }
             Job::Nothing | Job::Capture(_) => {}
@@ -274,10 +273,10 @@ impl Writer {
         // They need not stay in memory until the next batch.
         self.payloads.clear();
         // This batch's mark covers those that dropped them.
-        payload::let_go(&self.core.data, &std::mem::take(&mut self.freed));
+        payload::release(&self.core.data, &std::mem::take(&mut self.freed));
         self.next.lsn += len;
         self.next.seq += 1;
-        self.mark_owed = header.records > 0;
+        self.mark_due = header.records > 0;
         self.count_after = self.count_after.saturating_sub(u64::from(header.records));
         self.core.wal.written(len, reserved);
         let stats = &self.core.stats;
@@ -303,7 +302,7 @@ impl Writer {
                         len,
                     });
                 }
-                Job::Again { group, id, entry, loc: Some(loc), .. } if result.is_ok() => {
+                Job::Relocate { group, id, entry, loc: Some(loc), .. } if result.is_ok() => {
                     group.log().place(entry.position.index, id, loc);
                 }
                 // Without an answer the asker's channel closes, which it takes for the failure.
@@ -314,8 +313,8 @@ impl Writer {
             }
             calls.extend(queued.done);
         }
-        if !self.mark_owed && result.is_ok() {
-            payload::let_go(&self.core.data, &std::mem::take(&mut self.freed));
+        if !self.mark_due && result.is_ok() {
+            payload::release(&self.core.data, &std::mem::take(&mut self.freed));
         }
         calls.into_iter().for_each(|done| done(result.clone()));
         while self.cache_bytes > self.core.options.log_cache_bytes_max as usize
@@ -337,18 +336,18 @@ impl Writer {
                 self.payloads.clear();
                 // A failure is already recorded by the device, and nobody waits for a mark.
                 let _ = self.commit(cost, true);
-                self.mark_owed = false;
+                self.mark_due = false;
             }
             // Nothing is written or freed any more once the device has failed.
-            Err(_) => self.mark_owed = device.check().is_ok(),
+            Err(_) => self.mark_due = device.check().is_ok(),
         }
     }
 
     /// Asks for checkpoints and purges as the ring fills.
-    fn press(&mut self) {
+    fn signal_pressure(&mut self) {
         let core = &self.core;
         if core.wal.since_checkpoint() > core.wal.len / 4 {
-            core.upkeep.request_checkpoint();
+            core.maintenance.request_checkpoint();
         }
         let sixteenths = core.usage().log_sixteenths();
         if sixteenths < PRESSURE_FROM {
@@ -356,7 +355,7 @@ impl Writer {
         } else if sixteenths >= self.pressure_at {
             self.pressure_at = sixteenths + 1;
             core.call_pressure();
-            core.upkeep.request_advance();
+            core.maintenance.request_advance();
         }
         if self.count_after == 0 {
             self.count_entries();
@@ -369,7 +368,7 @@ impl Writer {
         let held: u64 = self.core.groups().iter().map(|group| group.log().len()).sum();
         let most = self.core.options.log_entries_pressed;
         if held >= most {
-            self.core.press();
+            self.core.signal_pressure();
         }
         self.count_after = most.saturating_sub(held).max(most / 16);
     }

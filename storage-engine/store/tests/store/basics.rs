@@ -12,7 +12,7 @@ const GROUP: CopysetId = CopysetId(7);
 const MS: Duration = Duration::from_millis(1);
 
 #[test]
-fn what_was_appended_is_read_back_before_and_after_reopening() {
+fn appended_entries_are_readable_before_and_after_reopening() {
     let disk = sim(64 << 20, 1 << 20);
     let (store, found) = open(&disk);
     assert!(found.is_empty());
@@ -167,7 +167,7 @@ fn reopening_changes_nothing() {
 }
 
 #[test]
-fn a_view_stays_what_it_was_while_everything_is_overwritten() {
+fn a_view_is_unchanged_by_overwrites() {
     let disk = sim(64 << 20, 1 << 20);
     let (store, _) = open(&disk);
     let group = durable(|done| store.create_group(GROUP, done)).expect("create");
@@ -193,7 +193,7 @@ fn a_view_stays_what_it_was_while_everything_is_overwritten() {
 }
 
 #[test]
-fn what_commits_take_is_told_also_while_one_hangs() {
+fn commit_latency_includes_a_hanging_commit() {
     let disk = sim(64 << 20, 1 << 20);
     // No mark of an idle log is written in between.
     let idle_mark_after = Duration::from_secs(3600);

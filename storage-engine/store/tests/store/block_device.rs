@@ -59,7 +59,7 @@ fn content(number: u32) -> Bytes {
 }
 
 #[test]
-fn a_block_device_works_and_gets_back_what_is_free() {
+fn a_block_device_works_and_free_space_is_discarded() {
     let dir = tempfile::tempdir().expect("dir");
     let file = sparse(dir.path(), 512 * MIB);
     let device = Loop::over(&file);
@@ -95,7 +95,7 @@ fn a_block_device_works_and_gets_back_what_is_free() {
 }
 
 #[test]
-fn a_file_that_finds_no_room_is_no_device_afterwards() {
+fn failed_preallocation_leaves_an_empty_file() {
     let dir = tempfile::tempdir().expect("dir");
     let file = sparse(dir.path(), 256 * MIB);
     run("mkfs.ext4", &["-q"], &file);

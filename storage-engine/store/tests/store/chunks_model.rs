@@ -47,7 +47,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 
     #[test]
-    fn chunks_hold_what_an_array_would(actions in prop::collection::vec(action(), 1..60)) {
+    fn chunks_match_an_array_model(actions in prop::collection::vec(action(), 1..60)) {
         let disk = sim(64 << 20, 1 << 20);
         let (mut store, _) = open_with(&disk, crash_options());
         let mut group = durable(|done| store.create_group(CopysetId(1), done)).expect("create");

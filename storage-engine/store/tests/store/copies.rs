@@ -55,7 +55,7 @@ fn filled(blocks: u32) -> (Arc<SimDisk>, Store, Group) {
 }
 
 #[test]
-fn a_copy_takes_room_only_for_what_differs() {
+fn a_copy_uses_space_only_for_changed_blocks() {
     let (disk, store, group) = full();
     let blocks = u64::from(BLOCKS);
     copy(&group, 100, 1, 2, CopyKind::Snapshot);
@@ -142,7 +142,7 @@ fn snapshots_fit(blocks: u32) {
 }
 
 #[test]
-fn snapshots_of_short_tables_come_to_rest_and_go_on_sharing_them() {
+fn snapshots_keep_sharing_short_tables_across_checkpoints() {
     let disk = sim(64 << 20, 1 << 20);
     let (store, _) = open(&disk);
     let group = durable(|done| store.create_group(CopysetId(1), done)).expect("create");
@@ -164,7 +164,7 @@ fn snapshots_of_short_tables_come_to_rest_and_go_on_sharing_them() {
 
 /// A replica that gets them from a peer has a whole table for each at first.
 #[test]
-fn so_they_do_when_they_arrive_from_a_peer() {
+fn snapshots_received_from_a_peer_fit_into_a_checkpoint() {
     const FEW: u32 = 200;
     const COPIES: u8 = 200;
     let disk = sim(64 << 20, 1 << 20);
@@ -205,7 +205,7 @@ fn so_they_do_when_they_arrive_from_a_peer() {
 }
 
 #[test]
-fn what_a_copy_got_counts_as_written_by_it() {
+fn inherited_blocks_count_as_written_by_the_copy_entry() {
     let (disk, store, group) = full();
     copy(&group, 6400, 1, 2, CopyKind::Snapshot);
     write(&group, 12_800, id(1), 0, 1);
@@ -257,7 +257,7 @@ fn blocks_in_memory_are_copied_too() {
 /// left. When that goes, or is overwritten, the room that their tables take must not grow with
 /// their number.
 #[test]
-fn clones_of_a_volume_that_goes_stay_small_in_checkpoints() {
+fn clones_of_a_deleted_volume_stay_small_in_checkpoints() {
     let (disk, store, group) = full();
     for n in 10..90 {
         copy(&group, 100 * u64::from(n), 1, 2, CopyKind::Snapshot);
@@ -283,7 +283,7 @@ fn clones_of_a_volume_that_goes_stay_small_in_checkpoints() {
 
 /// A copy made again would be of what its original is by then.
 #[test]
-fn no_checkpoint_shows_tables_with_a_state_from_before() {
+fn no_checkpoint_pairs_tables_with_a_stale_state() {
     let (disk, store, group) = full();
     let at = |index| LogPosition { term: 1, node: crate::rig::node(), index };
     let provider: Arc<dyn StateProvider> = Arc::new(Blob(Some(at(1)), Bytes::new()));
@@ -328,7 +328,7 @@ fn a_copy_stays_whole_while_its_original_is_written_and_flushed() {
 
 /// Its last user lets go of a provider while a checkpoint asks it.
 #[test]
-fn a_provider_may_end_while_it_is_asked() {
+fn a_provider_may_be_dropped_during_a_checkpoint() {
     struct Leaving {
         group: Group,
         at: LogPosition,

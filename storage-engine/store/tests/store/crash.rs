@@ -13,7 +13,7 @@ fn acknowledged_work_survives_crashes_at_random_moments() {
 }
 
 #[test]
-fn so_it_does_with_the_log_elsewhere() {
+fn acknowledged_work_survives_crashes_with_a_separate_wal_device() {
     (0..30).for_each(|seed| run(seed, 4, Log::Elsewhere));
 }
 

@@ -229,7 +229,7 @@ fn a_few_blocks_that_the_disk_cannot_read_are_damage_and_more_fail_the_store() {
 }
 
 #[test]
-fn what_cannot_be_read_where_the_log_is_empty_is_no_damage() {
+fn unreadable_blocks_in_the_unused_wal_are_ignored() {
     const WAL: u64 = 16 << 20;
     let disk = sim(4 * SIZE, WAL);
     let (store, _) = open(&disk);
@@ -262,7 +262,7 @@ fn a_payload_that_the_disk_cannot_read_is_a_damaged_entry() {
 }
 
 #[test]
-fn a_log_that_is_cut_before_damage_owes_what_it_lost() {
+fn a_log_truncated_at_a_corrupt_entry_remembers_its_lost_tail() {
     let disk = sim(SIZE, 1 << 20);
     let (store, _) = open(&disk);
     let group = durable(|done| store.create_group(GROUP, done)).expect("create");
@@ -283,7 +283,7 @@ fn a_log_that_is_cut_before_damage_owes_what_it_lost() {
     let (store, found) = open(&disk);
     let group = found[0].group.clone();
     let damaged = placed(1, 6).position;
-    assert_eq!((group.find_damage().expect("read"), group.owes()), (Some(damaged), None));
+    assert_eq!((group.find_damage().expect("read"), group.lost_tail()), (Some(damaged), None));
     durable(|done| group.cut_damage(damaged, done)).expect("cut");
     assert_eq!(group.find_damage().expect("read"), None);
     let again = group.cut_damage(damaged, Box::new(|_| ()));
@@ -291,14 +291,14 @@ fn a_log_that_is_cut_before_damage_owes_what_it_lost() {
     drop((found, group, store));
 
     let last = placed(1, 9).position;
-    let owes = |disk: &Arc<SimDisk>| {
+    let lost_tail = |disk: &Arc<SimDisk>| {
         let (store, mut found) = open(disk);
         let group = found.remove(0).group;
         assert_eq!(group.log_state().last, Some(placed(1, 5).position));
-        assert_eq!(group.owes(), Some(last));
+        assert_eq!(group.lost_tail(), Some(last));
         (store, group)
     };
-    let (store, group) = owes(&disk);
+    let (store, group) = lost_tail(&disk);
     // The record leaves the WAL; then the checkpoint says so.
     for _ in 0..40 {
         durable(|done| {
@@ -310,19 +310,19 @@ fn a_log_that_is_cut_before_damage_owes_what_it_lost() {
     }
     drop((group, store));
     let later = copy(&disk);
-    let (store, group) = owes(&disk);
+    let (store, group) = lost_tail(&disk);
     (6..9).for_each(|index| append(&group, placed(1, index)));
-    assert_eq!(group.owes(), Some(last));
+    assert_eq!(group.lost_tail(), Some(last));
     append(&group, placed(1, 9));
-    assert_eq!(group.owes(), None);
+    assert_eq!(group.lost_tail(), None);
     drop((group, store));
     let (_store, found) = open(&disk);
-    assert_eq!(found[0].group.owes(), None);
+    assert_eq!(found[0].group.lost_tail(), None);
 
     // A leader of a later term was elected without this replica's vote: nothing else can follow.
-    let (_store, group) = owes(&later);
+    let (_store, group) = lost_tail(&later);
     append(&group, placed(2, 6));
-    assert_eq!(group.owes(), None);
+    assert_eq!(group.lost_tail(), None);
 }
 
 #[test]
@@ -353,7 +353,7 @@ fn a_purge_that_no_checkpoint_contains_does_not_outlive_a_cut() {
         let (store, found) = open(&disk);
         let group = &found[0].group;
         assert_eq!(group.log_state().last, Some(placed(4).position));
-        assert_eq!(group.owes(), Some(placed(9).position));
+        assert_eq!(group.lost_tail(), Some(placed(9).position));
         crate::rig::checkpoint(&store).expect("checkpoint");
     }
     let (store, found) = open(&disk);

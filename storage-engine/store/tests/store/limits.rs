@@ -13,7 +13,7 @@ const GROUP: CopysetId = CopysetId(1);
 const SIZE: u64 = 64 << 20;
 
 #[test]
-fn a_full_wal_refuses_after_pressure_and_goes_on_after_a_purge() {
+fn a_full_wal_rejects_appends_until_a_purge() {
     let disk = sim(SIZE, 1 << 20);
     let (store, _) = open(&disk);
     let group = durable(|done| store.create_group(GROUP, done)).expect("create");
@@ -138,7 +138,7 @@ fn overwriting_forever_needs_no_more_than_the_reserve() {
 
 /// What a view held back at the last checkpoint may be free since.
 #[test]
-fn blocks_that_a_dropped_view_held_are_found_when_room_is_scarce() {
+fn blocks_of_a_dropped_view_are_reclaimed_when_space_is_low() {
     const BLOCKS: u64 = 2_000;
     let disk = sim_small(SIZE, 8 << 20, BLOCKS);
     let (store, _) = open(&disk);
@@ -322,9 +322,9 @@ fn an_install_into_a_group_that_was_removed_leaves_nothing() {
 
     // The checkpoint waits for this group, having seen the other.
     let applying = other.begin_apply(1).expect("apply");
-    let (answer, question) = std::sync::mpsc::channel();
+    let (sender, receiver) = std::sync::mpsc::channel();
     let position = LogPosition { term: 4, node: crate::rig::node(), index: 100 };
-    install.commit(position, Bytes::new(), Box::new(move |result| drop(answer.send(result))));
+    install.commit(position, Bytes::new(), Box::new(move |result| drop(sender.send(result))));
     std::thread::sleep(Duration::from_millis(50));
     durable(|done| store.remove_group(GROUP, done)).expect("remove");
     drop(group);
@@ -333,7 +333,7 @@ fn an_install_into_a_group_that_was_removed_leaves_nothing() {
     durable(|done| anew.append(entries.clone(), done)).expect("append");
     drop(applying);
 
-    let result = question.recv_timeout(Duration::from_secs(60)).expect("the callback comes");
+    let result = receiver.recv_timeout(Duration::from_secs(60)).expect("the callback comes");
     assert!(matches!(result, Err(StoreError::NoGroup(GROUP))), "{result:?}");
     crate::rig::checkpoint(&store).expect("checkpoint");
     let usage = store.usage();
@@ -346,7 +346,7 @@ fn an_install_into_a_group_that_was_removed_leaves_nothing() {
 
 /// As of a copyset that has lost its quorum: nobody knows whether its last entry is committed.
 #[test]
-fn a_group_that_cannot_apply_leaves_the_others_their_log() {
+fn a_stuck_group_does_not_fill_the_wal_for_others() {
     let disk = sim(SIZE, 1 << 20);
     let (mut store, _) = open(&disk);
     let other = CopysetId(2);
@@ -377,7 +377,7 @@ fn a_group_that_cannot_apply_leaves_the_others_their_log() {
 }
 
 #[test]
-fn votes_leave_room_for_the_purge_that_makes_room() {
+fn votes_leave_wal_space_for_a_purge() {
     let disk = sim(SIZE, 1 << 20);
     let (store, _) = open(&disk);
     let group = durable(|done| store.create_group(GROUP, done)).expect("create");

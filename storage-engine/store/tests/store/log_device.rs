@@ -74,7 +74,7 @@ fn short_payloads_go_to_the_log_alone_and_reach_the_data_later() {
 }
 
 #[test]
-fn what_was_acknowledged_survives_a_loss_of_power_on_both() {
+fn acknowledged_entries_survive_power_loss_on_both_devices() {
     let (mut data, mut log) = pair();
     let mut entries = Vec::new();
     for round in 0..40u64 {
@@ -141,7 +141,7 @@ fn an_older_copy_of_the_log_is_refused() {
 }
 
 #[test]
-fn an_interrupted_erasure_leaves_both_as_they_were_or_as_good_as_blank() {
+fn an_interrupted_erase_leaves_both_devices_intact_or_reusable() {
     for step in 0..=8 {
         for survives in [false, true] {
             let (data, log) = pair();
@@ -201,7 +201,7 @@ fn nothing_but_blank_devices_becomes_a_log() {
 struct Block([u8; BLOCK]);
 
 #[test]
-fn a_format_that_is_cut_short_is_done_again_or_is_whole() {
+fn an_interrupted_format_is_complete_or_can_be_repeated() {
     let operations = {
         let (data, log) = pair();
         [data.operations(), log.operations()]
@@ -261,7 +261,7 @@ fn a_slow_data_disk_shows_although_only_the_log_is_waited_for() {
 }
 
 #[test]
-fn a_sync_that_failed_is_not_made_up_for_by_the_next() {
+fn a_failed_sync_is_permanent() {
     for side in [0, 1] {
         let (data, log) = pair();
         let (store, _) = open(&data, &log);

@@ -90,7 +90,7 @@ fn a_payload_is_written_once() {
 
 /// So that few accesses read it back.
 #[test]
-fn what_is_written_in_sequence_lies_in_sequence() {
+fn sequential_writes_are_contiguous_on_the_device() {
     let disk = sim(4 * SIZE, 1 << 20);
     let (store, group) = start(&disk);
     let other = durable(|done| store.create_group(CopysetId(2), done)).expect("create");
@@ -131,7 +131,7 @@ fn an_entry_that_is_applied_twice_ends_in_the_same_bytes() {
 }
 
 #[test]
-fn a_payload_in_a_place_of_another_shape_is_written_there() {
+fn a_payload_applied_at_an_unaligned_offset_is_rewritten() {
     let disk = sim(SIZE, 1 << 20);
     let (store, group) = start(&disk);
     let entry = blocks_entry(0, 2);
@@ -256,7 +256,7 @@ fn a_purge_past_the_logs_end_frees_its_payloads() {
 /// A mark that finds no room is still owed: until there is one, a recovery reads what the last
 /// batch dropped.
 #[test]
-fn a_full_log_keeps_what_its_last_batch_dropped() {
+fn a_full_wal_keeps_payloads_dropped_by_its_last_batch() {
     let disk = sim(SIZE, 1 << 20);
     let idle_mark_after = Duration::from_millis(1);
     let (store, _) = open_with(&disk, StoreOptions { idle_mark_after, ..strict() });

@@ -73,7 +73,7 @@ fn fetch(
 }
 
 #[test]
-fn reads_without_a_thread_answer_as_others_do() {
+fn asynchronous_reads_match_blocking_reads() {
     let dir = tempfile::tempdir().expect("directory");
     let (store, group, key) = filled(&dir.path().join("device"));
     for (offset, len) in [(0, 4096), (0, FILLED), (8192, 65536), (100, 10), (4000, 8192), (1, 1)] {

@@ -95,7 +95,7 @@ fn a_peers_bytes_of_the_same_version_are_taken_and_kept() {
 }
 
 #[test]
-fn a_block_that_the_disk_cannot_read_gets_another_place() {
+fn an_unreadable_block_is_repaired_to_a_new_address() {
     let node = damaged();
     let data_at = u64::from_le_bytes(node.disk.peek(88, 8).try_into().expect("eight bytes"));
     node.disk.fail_reads_of(data_at);

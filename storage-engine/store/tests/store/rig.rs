@@ -52,11 +52,11 @@ pub fn open_with(disk: &Arc<SimDisk>, options: StoreOptions) -> (Store, Vec<Reco
 
 /// Runs something that takes a callback, and waits for the callback.
 pub fn durable<T>(start: impl FnOnce(Done) -> Result<T, StoreError>) -> Result<T, StoreError> {
-    let (answer, question) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     let started = start(Box::new(move |result| {
-        let _ = answer.send(result);
+        let _ = sender.send(result);
     }))?;
-    question.recv_timeout(Duration::from_secs(60)).expect("the callback comes").map(|()| started)
+    receiver.recv_timeout(Duration::from_secs(60)).expect("the callback comes").map(|()| started)
 }
 
 pub fn checkpoint(store: &Store) -> Result<(), StoreError> {

@@ -190,7 +190,7 @@ fn reopen(disk: &Arc<SimDisk>, known: &Acknowledged) -> (Store, Vec<RecoveredGro
 }
 
 #[test]
-fn a_group_is_divided_whenever_the_power_goes() {
+fn a_split_survives_power_loss_at_any_point() {
     for seed in 0..150 {
         let mut rng = SmallRng::seed_from_u64(seed);
         let mut disk = sim_small(64 << 20, 1 << 20, 2_000);
@@ -235,7 +235,7 @@ fn split(host: &mut Host) -> Result<(), StoreError> {
 }
 
 #[test]
-fn who_reads_the_old_group_as_it_was_still_can() {
+fn a_view_from_before_the_split_stays_readable() {
     let (_disk, store, mut host) = prepared();
     let view = host.group.view().expect("view");
     split(&mut host).expect("split");
@@ -258,7 +258,7 @@ fn who_reads_the_old_group_as_it_was_still_can() {
 }
 
 #[test]
-fn a_group_that_is_there_gets_nothing() {
+fn a_split_into_an_existing_group_drops_the_moved_chunks() {
     let (disk, store, mut host) = prepared();
     let there = durable(|done| store.create_group(NEW, done)).expect("create");
     let error = split(&mut host).expect_err("it exists");
@@ -274,7 +274,7 @@ fn a_group_that_is_there_gets_nothing() {
 }
 
 #[test]
-fn what_left_a_group_that_is_removed_goes_with_it_or_stays_whole() {
+fn removing_the_parent_removes_the_child_or_leaves_it_intact() {
     for _ in 0..20 {
         let (disk, store, mut host) = prepared();
         let (answer, answered) = std::sync::mpsc::channel();

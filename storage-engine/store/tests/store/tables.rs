@@ -137,10 +137,10 @@ fn tables_without_room_in_memory_are_read_back() {
 }
 
 #[test]
-fn a_digest_is_the_same_wherever_tables_are_and_leaves_them_there() {
+fn a_digest_bypasses_the_table_cache_and_does_not_depend_on_it() {
     let (disk, store, group) = filled(options());
     let digest = |group: &Group| {
-        let tables = group.begin_apply(2).expect("apply").hold_tables();
+        let tables = group.begin_apply(2).expect("apply").capture_tables();
         tables.digest(b"state").expect("no block is lost")
     };
     let in_memory = digest(&group);

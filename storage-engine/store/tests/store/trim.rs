@@ -39,7 +39,7 @@ fn settle(disk: &SimDisk, least: u64) {
 }
 
 #[test]
-fn all_that_is_free_is_discarded_and_nothing_else() {
+fn exactly_the_free_space_is_discarded() {
     // So large that the store writes no checkpoint of its own for one volume.
     let disk = sim(256 * MIB, MIB);
     disk.take_discards();

@@ -283,7 +283,7 @@ pub fn crash_options() -> StoreOptions {
     // Most tables have images, and nearly all of them are read back for each use.
     StoreOptions {
         log_cache_bytes_max: 100_000,
-        log_carried_from: 2,
+        log_relocate_from: 2,
         overlay_bytes_max: 1 << 20,
         payload_bytes_copied: 8_000,
         table_bytes_max: 1_000,

@@ -11,7 +11,7 @@ use super::{Space, Tables};
 impl Space {
     /// Moves the chunks of which `moves` is true to a space of their own. None, without effect, if
     /// the space is retired.
-    pub fn divide(self: &Arc<Self>, moves: impl Fn(&ChunkKey) -> bool) -> Option<Arc<Self>> {
+    pub fn split(self: &Arc<Self>, moves: impl Fn(&ChunkKey) -> bool) -> Option<Arc<Self>> {
         let mut tables = self.changeable()?;
         let chunks = tables.chunks.extract_if(.., |key, _| moves(key)).collect();
         let dirty = tables.dirty.extract_if(.., |key| moves(key)).collect();

@@ -16,12 +16,15 @@ use crate::wal::space::Purpose;
 
 /// Most that is carried forward, as a part of the ring, and in bytes: what is appended meanwhile waits
 /// for it. Of a payload with blocks of its own only their numbers are written.
-const CARRIED_PART: u64 = 8;
-const CARRIED_MAX: u64 = 64 << 20;
+const RELOCATED_PART: u64 = 8;
+const RELOCATED_MAX: u64 = 64 << 20;
 
 /// Queues all entries that these groups need to be written again, which changes nothing else. False,
 /// without effect, if that would be too much, or if there is none.
-pub(crate) fn carry_forward(core: &Core, groups: &[Arc<GroupInner>]) -> Result<bool, StoreError> {
+pub(crate) fn relocate_entries(
+    core: &Core,
+    groups: &[Arc<GroupInner>],
+) -> Result<bool, StoreError> {
     // Entries of others, for which room was taken too, may be in the first and the last batch.
     let cost = |slots: &[Slot]| {
         let records = slots.iter().map(|slot| entry_record_len(slot.len, slot.blocks.as_ref()));
@@ -35,29 +38,29 @@ pub(crate) fn carry_forward(core: &Core, groups: &[Arc<GroupInner>]) -> Result<b
     let all: Vec<(Arc<GroupInner>, u64, Vec<Slot>)> = groups.iter().map(needed).collect();
     let total: u64 = all.iter().map(|(_, cost, _)| cost).sum();
     let is_empty = all.iter().all(|(.., slots)| slots.is_empty());
-    if is_empty || total > CARRIED_MAX.min(core.wal.len / CARRIED_PART) {
+    if is_empty || total > RELOCATED_MAX.min(core.wal.len / RELOCATED_PART) {
         return Ok(false);
     }
-    let mut carried = false;
+    let mut relocated = false;
     for (group, cost, slots) in all {
         // Never waits: it is the upkeep thread that would have to make room.
         match core.wal.reserve(cost, Purpose::Entries, Duration::ZERO, &core.device, || ()) {
-            Err(StoreError::WalFull { .. }) => return Ok(carried),
+            Err(StoreError::WalFull { .. }) => return Ok(relocated),
             reserved => reserved?,
         }
-        let queued = group.write_again(core, &slots, cost);
+        let queued = group.queue_relocation(core, &slots, cost);
         if !matches!(queued, Ok(true)) {
             core.wal.written(0, cost);
         }
-        carried |= queued?;
+        relocated |= queued?;
     }
-    Ok(carried)
+    Ok(relocated)
 }
 
 impl GroupInner {
     /// False, without effect, if the log has changed since these were all that it needs: who works gives
     /// room back by itself.
-    fn write_again(
+    fn queue_relocation(
         self: &Arc<Self>,
         core: &Core,
         slots: &[Slot],
@@ -78,7 +81,7 @@ impl GroupInner {
         }
         let again = |(slot, entry): (&Slot, _)| {
             let (id, blocks) = (slot.id, slot.blocks.clone());
-            Queued::new(Job::Again { id, group: self.clone(), entry, blocks, loc: None }, 0)
+            Queued::new(Job::Relocate { id, group: self.clone(), entry, blocks, loc: None }, 0)
         };
         let mut queued: Vec<Queued> = slots.iter().zip(entries).map(again).collect();
         // Given back with the last, so that nobody takes it before.

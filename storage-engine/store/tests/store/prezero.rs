@@ -26,7 +26,7 @@ fn data_offset(superblock: &[u8]) -> u64 {
 }
 
 #[test]
-fn every_block_is_written_once_and_data_stays_what_it_is() {
+fn prezeroing_writes_each_block_once_and_preserves_data() {
     const BLOCKS: u64 = 4_000;
     let disk = sim_small(64 << 20, 1 << 20, BLOCKS);
     disk.make_sparse();
@@ -57,7 +57,7 @@ fn every_block_is_written_once_and_data_stays_what_it_is() {
 }
 
 #[test]
-fn beside_others_only_what_is_given_out_soon_is_written() {
+fn a_shared_disk_is_prezeroed_only_just_ahead_of_the_allocator() {
     const BLOCKS: u64 = 18_000;
     const SOON: u64 = 64 << 20;
     let disk = sim_small(96 << 20, 1 << 20, BLOCKS);
@@ -78,7 +78,7 @@ fn beside_others_only_what_is_given_out_soon_is_written() {
 }
 
 #[test]
-fn a_preallocated_file_is_written_ahead_of_time() {
+fn a_preallocated_file_is_prezeroed() {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
     let size = 64 << 20;
     let disk = Arc::new(create(&dir.path().join("device"), size));

@@ -16,13 +16,13 @@ use parking_lot::MutexGuard;
 
 use crate::StoreError;
 use crate::aligned::AlignedBuf;
-use crate::alloc::{Allocator, Holder};
+use crate::alloc::{Allocator, BlockOwner};
 use crate::core::Core;
 
 /// Blocks that are given out soon, 64 MiB: small writes take at least ten seconds for them.
-const SOON: u64 = 1 << 14;
+const LOOKAHEAD_BLOCKS: u64 = 1 << 14;
 /// How often it looks whether others use the disk.
-const LOOK_PERIOD: Duration = Duration::from_millis(500);
+const POLL_PERIOD: Duration = Duration::from_millis(500);
 /// Syncs within that time that a machine makes while it has nothing to do.
 const SYNCS_IDLE: u64 = 10;
 /// Blocks of one step: little enough that a write which comes meanwhile hardly waits.
@@ -34,7 +34,7 @@ const PAUSE_BUSY: Duration = Duration::from_millis(5);
 /// disk is left to clients for nine tenths of the time.
 const PAUSE_PER_STEP: u32 = 9;
 
-pub(crate) struct Toucher {
+pub(crate) struct Prezeroer {
     core: Arc<Core>,
     /// From where on the next step looks for blocks that the file system calls unwritten.
     next: u64,
@@ -44,7 +44,7 @@ pub(crate) struct Toucher {
     is_ahead: bool,
     is_shared: bool,
     /// When it looked for them last, and how often the disk had been synced.
-    looked_at: Instant,
+    polled_at: Instant,
     syncs: u64,
     /// Batches of the log that were written until the last step.
     batches: u64,
@@ -53,9 +53,9 @@ pub(crate) struct Toucher {
     zeroes: AlignedBuf,
 }
 
-impl Toucher {
+impl Prezeroer {
     pub fn new(core: Arc<Core>) -> Self {
-        let syncs = core.device.disk().syncs_of_all().unwrap_or(0);
+        let syncs = core.device.disk().flush_count().unwrap_or(0);
         Self {
             core,
             next: 0,
@@ -63,7 +63,7 @@ impl Toucher {
             is_ahead: false,
             // Until it is known.
             is_shared: true,
-            looked_at: Instant::now(),
+            polled_at: Instant::now(),
             syncs,
             batches: 0,
             took: Duration::ZERO,
@@ -77,7 +77,7 @@ impl Toucher {
             return None;
         }
         if self.is_ahead {
-            return Some(LOOK_PERIOD);
+            return Some(POLL_PERIOD);
         }
         let batches = self.core.stats.batches.load(Ordering::Relaxed);
         let busy = std::mem::replace(&mut self.batches, batches) != batches || self.is_shared;
@@ -86,25 +86,25 @@ impl Toucher {
 
     pub fn step(&mut self) -> Result<(), StoreError> {
         let begun = Instant::now();
-        if begun - self.looked_at >= LOOK_PERIOD {
+        if begun - self.polled_at >= POLL_PERIOD {
             // Where nobody counts, each device goes by its own log.
-            let syncs = self.core.device.disk().syncs_of_all().unwrap_or(0);
+            let syncs = self.core.device.disk().flush_count().unwrap_or(0);
             self.is_shared = syncs.saturating_sub(self.syncs) > SYNCS_IDLE;
-            (self.looked_at, self.syncs) = (begun, syncs);
+            (self.polled_at, self.syncs) = (begun, syncs);
         }
-        let soon = u64::from(self.allocator().cursor()) + SOON;
+        let horizon = u64::from(self.allocator().cursor()) + LOOKAHEAD_BLOCKS;
         loop {
             let Some(found) = self.unwritten(self.next) else {
                 self.is_done = true;
                 break;
             };
             self.next = found.start;
-            self.is_ahead = self.is_shared && self.next >= soon;
+            self.is_ahead = self.is_shared && self.next >= horizon;
             if self.is_ahead {
                 break;
             }
             self.next = found.end.min(found.start + STEP_BLOCKS);
-            if self.touch(found.start as u32..self.next as u32)? {
+            if self.prezero(found.start as u32..self.next as u32)? {
                 break;
             }
         }
@@ -134,11 +134,11 @@ impl Toucher {
     }
 
     /// Writes zeroes to those of the blocks that nobody holds; false if there was none.
-    fn touch(&mut self, blocks: Range<u32>) -> Result<bool, StoreError> {
+    fn prezero(&mut self, blocks: Range<u32>) -> Result<bool, StoreError> {
         let data = &self.core.data;
         let claimed: Vec<u32> = {
             let mut alloc = self.allocator();
-            blocks.filter(|block| alloc.claim_free(*block, Holder::Table)).collect()
+            blocks.filter(|block| alloc.claim_free(*block, BlockOwner::Table)).collect()
         };
         if self.zeroes.is_empty() {
             let len = (STEP_BLOCKS * BLOCK_SIZE) as usize;
@@ -151,7 +151,7 @@ impl Toucher {
             self.core.device.write("prezero blocks", bytes, data.device_offset(run[0]))
         });
         let mut alloc = self.allocator();
-        claimed.iter().for_each(|block| alloc.release(*block, Holder::Table));
+        claimed.iter().for_each(|block| alloc.release(*block, BlockOwner::Table));
         written.map(|()| !claimed.is_empty())
     }
 }

@@ -13,15 +13,15 @@ use curve_types::{BLOCK_SIZE, CopysetId};
 
 use crate::StoreError;
 use crate::checkpoint::{GroupMeta, Writer};
-use crate::core::{Core, Requests, Switch};
+use crate::core::{Core, PendingInstall, Requests};
 use crate::group::GroupInner;
 use crate::images::ImageWriter;
-use crate::log::carry::carry_forward;
+use crate::log::relocate::relocate_entries;
+use crate::prezero::Prezeroer;
 use crate::root::{self, Root};
-use crate::space::{ChunkMap, DirtyBlock, Restated, Space, store_arrived, store_tables};
+use crate::space::{ChunkMap, DirtyBlock, Rewritten, Space, store_arrived, store_tables};
 use crate::split::Child;
 use crate::table::BlockAddr;
-use crate::touch::Toucher;
 use crate::trim::Trimmer;
 use crate::wal::queue::{Job, Queued};
 use crate::wal::writer::Capture;
@@ -30,16 +30,16 @@ use crate::wal::writer::Capture;
 const FLUSH_BLOCKS: usize = 256;
 /// Tables of copied or deleted chunks that are counted together, of up to 1 GiB, and the time until
 /// the next ones: others get the disk and the allocator in between.
-const LET_GO_TABLES: usize = 256;
-const LET_GO_PAUSE: Duration = Duration::from_millis(5);
+const BACKLOG_TABLES: usize = 256;
+const BACKLOG_PAUSE: Duration = Duration::from_millis(5);
 
-pub(crate) struct UpkeepThread {
+pub(crate) struct MaintenanceThread {
     core: Arc<Core>,
     root: Root,
     /// Pin tick of the last durable checkpoint.
     checkpoint_tick: u64,
     /// Where the log has to have come to before entries are carried forward again.
-    carry_at: u64,
+    relocate_at: u64,
 }
 
 /// One group as the checkpoint will show it.
@@ -55,28 +55,28 @@ struct Captured {
     log_replaced: bool,
 }
 
-impl UpkeepThread {
+impl MaintenanceThread {
     pub fn new(core: Arc<Core>, root: Root) -> Self {
-        Self { core, root, checkpoint_tick: 0, carry_at: 0 }
+        Self { core, root, checkpoint_tick: 0, relocate_at: 0 }
     }
 
     /// Runs until it is stopped.
     pub fn run(mut self) {
-        let mut toucher = Toucher::new(self.core.clone());
+        let mut prezeroer = Prezeroer::new(self.core.clone());
         let mut trimmer = Trimmer::new(self.core.clone());
         loop {
             let has_backlog = self.has_backlog();
             // The one is for files, the other for block devices.
-            let (touches, trims) = (toucher.pause(), trimmer.pause());
-            let pause = if has_backlog { Some(LET_GO_PAUSE) } else { touches.or(trims) };
-            let requests = self.core.upkeep.take(pause);
+            let (prezeroes, trims) = (prezeroer.pause(), trimmer.pause());
+            let pause = if has_backlog { Some(BACKLOG_PAUSE) } else { prezeroes.or(trims) };
+            let requests = self.core.maintenance.take(pause);
             if requests.stop {
                 return self.answer(requests);
             }
             match requests.is_empty() {
                 false => self.answer(requests),
-                true if has_backlog => self.failed(&self.let_go()),
-                true if touches.is_some() => self.failed(&toucher.step()),
+                true if has_backlog => self.failed(&self.process_backlog()),
+                true if prezeroes.is_some() => self.failed(&prezeroer.step()),
                 true => trimmer.step(),
             }
         }
@@ -84,7 +84,7 @@ impl UpkeepThread {
 
     /// Does what is asked for now.
     pub fn step(&mut self) {
-        let requests = self.core.upkeep.take_now();
+        let requests = self.core.maintenance.take_now();
         if !requests.is_empty() {
             self.answer(requests);
         }
@@ -97,11 +97,11 @@ impl UpkeepThread {
             && self.core.groups().iter().any(|group| !group.children().is_empty())
         {
             // What left a group waits for a checkpoint that nobody else may ask for.
-            self.core.upkeep.request_checkpoint();
+            self.core.maintenance.request_checkpoint();
         }
         self.failed(&result);
         let left = requests.checkpointed.into_iter().chain(requests.rooted);
-        left.chain(requests.switches.into_iter().map(|s| s.done))
+        left.chain(requests.installs.into_iter().map(|s| s.done))
             .for_each(|done| done(result.clone()));
     }
 
@@ -118,7 +118,7 @@ impl UpkeepThread {
     fn serve(&mut self, requests: &mut Requests) -> Result<(), StoreError> {
         if self.has_backlog() {
             // Here too: there may always be something to serve.
-            self.let_go()?;
+            self.process_backlog()?;
         }
         if requests.flush {
             // Views may have gone since the last checkpoint, and with them what they held back.
@@ -128,7 +128,7 @@ impl UpkeepThread {
         let scarce = data.free_blocks() < data.flush_reserve() * 2 / 3 && data.reclaimable() > 0;
         let reclaim = scarce || data.wants_checkpoint();
         if requests.checkpoint || (requests.flush && reclaim) {
-            self.checkpoint(&mut requests.switches)?;
+            self.checkpoint(&mut requests.installs)?;
         }
         if requests.flush && self.core.data.overlay.wants_flush() {
             self.flush_all()?;
@@ -136,7 +136,7 @@ impl UpkeepThread {
         if requests.advance && self.core.wal.used() > self.core.wal.len / 4 {
             self.advance_tail()?;
         }
-        self.carry_forward()?;
+        self.relocate_entries()?;
         match requests.rooted.is_empty() {
             true => Ok(()),
             false => self.move_root(self.root.tail_lsn),
@@ -149,19 +149,19 @@ impl UpkeepThread {
 
     /// Counts blocks of copied chunks, and gives back those of deleted ones, for the next checkpoint to
     /// free.
-    fn let_go(&self) -> Result<(), StoreError> {
+    fn process_backlog(&self) -> Result<(), StoreError> {
         let groups = self.core.groups().into_iter().map(|group| group.space.clone());
         let retired = self.core.retired.lock().clone();
         let spaces: Vec<Arc<Space>> = groups.chain(retired).collect();
-        let mut room = LET_GO_TABLES;
+        let mut room = BACKLOG_TABLES;
         for space in &spaces {
             room -= space.count_copies(room)?;
         }
         for space in &spaces {
-            room -= space.let_go(room)?;
+            room -= space.release_dropped(room)?;
         }
         if self.core.data.wants_checkpoint() {
-            self.core.upkeep.request_checkpoint();
+            self.core.maintenance.request_checkpoint();
         }
         Ok(())
     }
@@ -171,7 +171,7 @@ impl UpkeepThread {
         let spaces = groups.iter().map(|group| group.space.clone());
         let spaces: Vec<Arc<Space>> = spaces.chain(self.core.shadows()).collect();
         let dirty: Vec<Vec<DirtyBlock>> = spaces.iter().map(|space| space.dirty_blocks()).collect();
-        self.await_homes(dirty.iter().flatten())?;
+        self.await_payloads(dirty.iter().flatten())?;
         for (space, blocks) in spaces.iter().zip(dirty) {
             self.write_blocks(space, blocks, |_| ())?;
         }
@@ -179,20 +179,20 @@ impl UpkeepThread {
         self.core.shadows().iter().try_for_each(|shadow| {
             let mut images = ImageWriter::new(&self.core.images);
             let listed_max = self.core.options.table_blocks_listed;
-            let restated = store_arrived(&mut shadow.snapshot(), &mut images, listed_max)?;
+            let rewritten = store_arrived(&mut shadow.snapshot(), &mut images, listed_max)?;
             images.flush()?;
             self.core.checkpoint_written.fetch_add(images.written * BLOCK_SIZE, Ordering::Relaxed);
-            shadow.restate(restated);
+            shadow.replace_tables(rewritten);
             Ok(())
         })
     }
 
     /// Blocks with a home may be read there once the log has written them: waits for that.
-    fn await_homes<'a>(
+    fn await_payloads<'a>(
         &self,
         mut blocks: impl Iterator<Item = &'a DirtyBlock>,
     ) -> Result<(), StoreError> {
-        match blocks.any(DirtyBlock::has_home) {
+        match blocks.any(DirtyBlock::has_disk_addr) {
             true => self.barrier().map(drop),
             false => Ok(()),
         }
@@ -208,9 +208,9 @@ impl UpkeepThread {
     ) -> Result<(), StoreError> {
         // By where they are in memory, all at once, so that no two share a place: how many there are,
         // and where they go.
-        let mut homeless: HashMap<*const u8, (usize, Option<BlockAddr>)> = HashMap::new();
-        for dirty in blocks.iter().filter(|dirty| !dirty.has_home()) {
-            homeless.entry(dirty.block.bytes.as_ptr()).or_default().0 += 1;
+        let mut unallocated: HashMap<*const u8, (usize, Option<BlockAddr>)> = HashMap::new();
+        for dirty in blocks.iter().filter(|dirty| !dirty.has_disk_addr()) {
+            unallocated.entry(dirty.block.bytes.as_ptr()).or_default().0 += 1;
         }
         let mut blocks = blocks.into_iter().peekable();
         while blocks.peek().is_some() {
@@ -218,14 +218,14 @@ impl UpkeepThread {
             let mut seen = HashSet::new();
             let is_fresh = |dirty: &&DirtyBlock| {
                 let at = dirty.block.bytes.as_ptr();
-                homeless.get(&at).is_some_and(|(_, place)| place.is_none()) && seen.insert(at)
+                unallocated.get(&at).is_some_and(|(_, place)| place.is_none()) && seen.insert(at)
             };
-            let fresh = part.iter().filter(|dirty| !dirty.has_home()).filter(is_fresh);
+            let fresh = part.iter().filter(|dirty| !dirty.has_disk_addr()).filter(is_fresh);
             let fresh: Vec<Bytes> = fresh.map(|dirty| dirty.block.bytes.clone()).collect();
             let (mut written, mut shared) = (Vec::new(), Vec::new());
             self.core.data.write(&fresh, |n, addr| {
                 written.push(addr.block);
-                if let Some((count, place)) = homeless.get_mut(&fresh[n].as_ptr()) {
+                if let Some((count, place)) = unallocated.get_mut(&fresh[n].as_ptr()) {
                     *place = Some(addr);
                     shared.extend(std::iter::repeat_n(addr.block, *count - 1));
                 }
@@ -234,8 +234,8 @@ impl UpkeepThread {
             // Before any table has it: it must not become free while others are still to get it.
             self.core.data.share_flushed(shared.into_iter());
             let arrived = part.into_iter().filter_map(|dirty| {
-                let place = || homeless.get(&dirty.block.bytes.as_ptr())?.1;
-                let addr = dirty.block.home.or_else(place)?;
+                let place = || unallocated.get(&dirty.block.bytes.as_ptr())?.1;
+                let addr = dirty.block.disk_addr.or_else(place)?;
                 Some((dirty, addr))
             });
             let done: Vec<(DirtyBlock, BlockAddr)> = arrived.collect();
@@ -247,10 +247,10 @@ impl UpkeepThread {
 
     /// Waits until everything queued so far is durable.
     fn barrier(&self) -> Result<Capture, StoreError> {
-        let (answer, question) = mpsc::channel();
-        self.core.queue.push([Queued::new(Job::Capture(answer), 0)], ());
+        let (sender, receiver) = mpsc::channel();
+        self.core.queue.push([Queued::new(Job::Capture(sender), 0)], ());
         self.core.serve_writes();
-        question.recv().map_err(|_| {
+        receiver.recv().map_err(|_| {
             self.core
                 .device
                 .check()
@@ -259,32 +259,32 @@ impl UpkeepThread {
         })
     }
 
-    /// Writes a checkpoint of everything; `switches` take effect with it.
-    fn checkpoint(&mut self, switches: &mut Vec<Switch>) -> Result<(), StoreError> {
+    /// Writes a checkpoint of everything; `installs` take effect with it.
+    fn checkpoint(&mut self, installs: &mut Vec<PendingInstall>) -> Result<(), StoreError> {
         // Nothing arrives for them any more, and none of it has a home.
-        for Switch { staged, .. } in &*switches {
+        for PendingInstall { staged, .. } in &*installs {
             self.write_blocks(&staged.space, staged.space.dirty_blocks(), |_| ())?;
         }
         let start = self.barrier()?;
         let tick = self.core.data.pin_tick();
         let mut captured = Vec::with_capacity(start.groups.len());
         for id in start.groups.keys() {
-            captured.extend(self.capture(*id, &start, switches)?);
+            captured.extend(self.capture(*id, &start, installs)?);
         }
         captured.sort_by_key(|group| group.id);
-        let has_namesake = |child: &Child| start.groups.contains_key(&child.group.id);
-        if captured.iter().any(|group| group.group.children().iter().any(has_namesake)) {
+        let reuses_id = |child: &Child| start.groups.contains_key(&child.group.id);
+        if captured.iter().any(|group| group.group.children().iter().any(reuses_id)) {
             // A recovery must not read after `start` that the earlier group of that id is gone.
-            return self.checkpoint(switches);
+            return self.checkpoint(installs);
         }
-        self.await_homes(captured.iter().flat_map(|group| &group.dirty))?;
+        self.await_payloads(captured.iter().flat_map(|group| &group.dirty))?;
         captured.iter_mut().try_for_each(|group| self.write_captured(group))?;
         // Taken before the barrier: entries without a place yet will get one after `start`.
         let tail = tail_of(&captured, start.lsn);
         let end = self.barrier()?;
         self.core.device.sync("sync flushed data")?;
         let seq = self.root.checkpoint_seq + 1;
-        let restated = self.write_tables(&mut captured)?;
+        let rewritten = self.write_tables(&mut captured)?;
         let (frames, frames_crc) = self.write_frames(seq, &captured)?;
         let root = Root {
             seq: self.root.seq + 1,
@@ -299,18 +299,18 @@ impl UpkeepThread {
         };
         self.write_root(root)?;
         self.checkpoint_tick = tick;
-        for (group, restated) in captured.iter().zip(restated) {
-            group.space.restate(restated);
+        for (group, rewritten) in captured.iter().zip(rewritten) {
+            group.space.replace_tables(rewritten);
         }
         self.core.images.release();
         for done in &captured {
             let group = &done.group;
-            if !switches.iter().any(|s| Arc::ptr_eq(&s.group, group)) {
+            if !installs.iter().any(|s| Arc::ptr_eq(&s.group, group)) {
                 group.checkpointed(&self.core, done.meta.applied);
             }
             group.release_children(&self.core, start.lsn);
         }
-        switches.drain(..).for_each(|switch| self.switch(switch));
+        installs.drain(..).for_each(|install| self.install(install));
         self.release_blocks();
         Ok(())
     }
@@ -321,7 +321,7 @@ impl UpkeepThread {
         &self,
         id: CopysetId,
         start: &Capture,
-        switches: &[Switch],
+        installs: &[PendingInstall],
     ) -> Result<Vec<Captured>, StoreError> {
         let known = start.groups.get(&id).copied().unwrap_or_default();
         let group = self.core.groups.read().get(&id).cloned();
@@ -337,26 +337,26 @@ impl UpkeepThread {
         let Some(group) = group.filter(|group| group.first_lsn_is(known.first_lsn)) else {
             return Ok(Vec::new());
         };
-        let switch = switches.iter().find(|s| Arc::ptr_eq(&s.group, &group));
+        let install = installs.iter().find(|s| Arc::ptr_eq(&s.group, &group));
         let mut log_replaced = false;
         let space = group.space.clone();
         let (chunks, mut dirty);
         // Whole entries, and no repair between the two looks at the tables.
         let excluded = group.lock_apply();
-        if let Some(switch) = switch {
-            meta.applied = Some(switch.applied);
-            meta.state = switch.state.clone();
-            log_replaced = !group.log().holds(switch.applied);
+        if let Some(install) = install {
+            meta.applied = Some(install.applied);
+            meta.state = install.state.clone();
+            log_replaced = !group.log().holds(install.applied);
             if log_replaced {
                 meta.first_lsn = start.lsn;
             }
-            if meta.last_purged.is_none_or(|purged| purged.index < switch.applied.index) {
-                meta.last_purged = Some(switch.applied);
+            if meta.last_purged.is_none_or(|purged| purged.index < install.applied.index) {
+                meta.last_purged = Some(install.applied);
             }
-            let arrived = switch.staged.space.snapshot();
+            let arrived = install.staged.space.snapshot();
             dirty = space.dirty_blocks();
             let old = space.snapshot();
-            let merged = switch.staged.merge(old, arrived, switch.applied.index, None)?;
+            let merged = install.staged.merge(old, arrived, install.applied.index, None)?;
             chunks = merged.chunks;
             // Others are not in the checkpoint.
             dirty.retain(|dirty| {
@@ -397,16 +397,16 @@ impl UpkeepThread {
     }
 
     /// Brings tables that have changed to images.
-    fn write_tables(&self, captured: &mut [Captured]) -> Result<Vec<Vec<Restated>>, StoreError> {
+    fn write_tables(&self, captured: &mut [Captured]) -> Result<Vec<Vec<Rewritten>>, StoreError> {
         let mut images = ImageWriter::new(&self.core.images);
         let listed_max = self.core.options.table_blocks_listed;
-        let restated: Result<_, _> = captured
+        let rewritten: Result<_, _> = captured
             .iter_mut()
             .map(|group| store_tables(&mut group.chunks, &mut images, listed_max))
             .collect();
         images.flush()?;
         self.core.checkpoint_written.fetch_add(images.written * BLOCK_SIZE, Ordering::Relaxed);
-        restated
+        rewritten
     }
 
     fn write_frames(&self, seq: u64, captured: &[Captured]) -> Result<(u32, u32), StoreError> {
@@ -446,19 +446,19 @@ impl UpkeepThread {
     }
 
     /// Moves the tail past entries that groups can neither apply nor drop, once the ring is so full.
-    fn carry_forward(&mut self) -> Result<(), StoreError> {
+    fn relocate_entries(&mut self) -> Result<(), StoreError> {
         let (wal, part) = (&self.core.wal, self.core.wal.len / 16);
-        let is_full = wal.used() >= part * self.core.options.log_carried_from;
-        if !is_full || wal.head() < self.carry_at {
+        let is_full = wal.used() >= part * self.core.options.log_relocate_from;
+        if !is_full || wal.head() < self.relocate_at {
             return Ok(());
         }
         // Others are near the log's end.
         let soon = self.root.tail_lsn + wal.len / 4;
         let mut groups = self.core.groups();
         groups.retain(|group| group.log().tail(None).is_some_and(|tail| tail < soon));
-        let is_carried = carry_forward(&self.core, &groups)?;
-        self.carry_at = wal.head() + if is_carried { part } else { part / 8 };
-        if !is_carried {
+        let is_relocated = relocate_entries(&self.core, &groups)?;
+        self.relocate_at = wal.head() + if is_relocated { part } else { part / 8 };
+        if !is_relocated {
             return Ok(());
         }
         self.barrier()?;
@@ -479,8 +479,8 @@ impl UpkeepThread {
     }
 
     /// The durable checkpoint shows the installed state: shows it in memory too.
-    fn switch(&self, switch: Switch) {
-        let Switch { group, staged, applied, state, done } = switch;
+    fn install(&self, install: PendingInstall) {
+        let PendingInstall { group, staged, applied, state, done } = install;
         let installed = {
             let _excluded = group.lock_apply();
             group.install(&staged, applied, state)
@@ -492,7 +492,7 @@ impl UpkeepThread {
         drop(installing);
         self.core.retire(shadow);
         // Which gives images to the tables that were merged anew.
-        self.core.upkeep.request_checkpoint();
+        self.core.maintenance.request_checkpoint();
         // Tells the WAL about the log's new base, so that the next checkpoint's view of it agrees.
         let rebased = installed.and_then(|installed| match installed {
             true => group.rebase(&self.core, applied),
