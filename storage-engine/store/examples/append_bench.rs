@@ -1,5 +1,5 @@
-//! Appends of 4 KiB to a store on a real file, interleaved in one run with the same number of raw
-//! writes and fdatasyncs beside it. `cargo run -p curve-store --example append_bench -- DIR`
+//! Compares 4 KiB appends to a store on a real file with raw writes and fdatasyncs, in alternating
+//! rounds. `cargo run -p curve-store --example append_bench -- DIR`
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! Buffers aligned for O_DIRECT, reused through a small pool. The crate's only memory unsafety.
+//! Buffers aligned for O_DIRECT, reused through a small pool.
 
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::ops::{Deref, DerefMut};
@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 
 use crate::disk::ALIGN;
 
-/// Capacities kept for reuse, with how many of each: many small ones for reads of a few blocks,
-/// few large ones. At most 6.5 MiB in a process.
+/// Pooled size classes as (capacity, buffers kept): many small ones for reads of a few blocks, few
+/// large ones. At most 6.5 MiB per process.
 const CLASSES: [(usize, usize); 4] =
     [(4 << 10, 128), (16 << 10, 32), (128 << 10, 12), (1 << 20, 4)];
 
@@ -55,7 +55,7 @@ impl AlignedBuf {
         self.len = 0;
     }
 
-    /// Moves the length within the capacity; bytes that appear are unspecified.
+    /// Sets the length, within the capacity. Newly exposed bytes are unspecified.
     pub fn set_len(&mut self, len: usize) {
         assert!(len <= self.capacity, "aligned buffer overflow");
         self.len = len;
@@ -107,7 +107,7 @@ impl DerefMut for AlignedBuf {
     }
 }
 
-/// Goes back to the pool when dropped.
+/// A buffer that returns to the pool when dropped.
 pub(crate) struct PooledBuf(Option<AlignedBuf>);
 
 impl Drop for PooledBuf {

@@ -1,51 +1,50 @@
-//! Which blocks of the data area are free. Pure memory: rebuilt from checkpoint and log at open.
+//! Bitmap block allocator. In memory only: rebuilt from the checkpoint and the WAL at open.
 //!
-//! A block may have two holders at once: the log, as an entry's payload, from the append on until
-//! the entry is dropped for good; and a chunk table, from the moment the entry is applied until the
-//! block is superseded. It is free when neither holds it. Snapshots make several tables hold one
-//! block: how many more than one is counted apart, as most blocks are in one only.
+//! A block can have two owners at once. The log owns it as an entry's payload, from the append
+//! until the entry is durably dropped. A chunk table owns it from the apply until the block is
+//! superseded. It is free when it has neither owner. Snapshots let several tables share a block;
+//! the additional references are counted separately, because most blocks have none.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-/// Who needs a block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum BlockOwner {
     Table,
     Log,
 }
 
-/// Blocks whose further tables are counted together.
+/// Blocks per page of reference counts.
 const SHARES_PAGE: usize = 4096;
-/// A block of which so many copies exist is never free again until the next open counts anew.
+/// Reference counts saturate here. Such a block is not freed until the next open recounts.
 const SHARES_MAX: u16 = u16::MAX;
 
-/// Blocks of a piece, 1 MiB: what is free in shorter runs is not worth a command to the device, and
-/// soon written again.
+/// Blocks per segment (1 MiB), the unit of discard. Shorter free runs are not worth a device
+/// command and are soon reused.
 pub(crate) const SEGMENT_BLOCKS: u32 = 256;
 const SEGMENT_WORDS: usize = SEGMENT_BLOCKS as usize / 64;
 
-/// Two bitmaps with a moving cursor, so that blocks written together lie together.
+/// Two bitmaps and a next-fit cursor, so that blocks written together are contiguous.
 #[derive(Debug)]
 pub(crate) struct Allocator {
-    /// One bit per block, set when held; the bits past the last block are set for the table.
+    /// One bit per block, set if a table owns it. The padding bits past the last block are set too.
     table: Vec<u64>,
     log: Vec<u64>,
     blocks: u32,
     free: u32,
     logged: u32,
-    /// How many tables beyond the first hold each block; a page is there once it counts something.
+    /// Table references to each block beyond the first. Pages are allocated on first use.
     shares: Vec<Option<Box<[u16; SHARES_PAGE]>>>,
     /// Sum of `shares`.
     shared: u64,
-    /// Blocks that the disk could not read. They are never free again until the next open: by then
-    /// the disk may have put others in their place.
+    /// Blocks that the disk could not read. They are not reused until the next open, by which time
+    /// the disk may have remapped them.
     unreadable: BTreeSet<u32>,
-    /// How many of these nobody else holds any more.
+    /// Unreadable blocks that no table or log entry references any more.
     withheld: u32,
     /// Where the next search starts.
     cursor: u32,
-    /// One bit per piece: the device may take it for used.
+    /// One bit per segment, set if it may have been written since it was last discarded.
     used: Vec<u64>,
 }
 
@@ -62,7 +61,7 @@ impl Allocator {
         shares.resize_with((blocks as usize).div_ceil(SHARES_PAGE), || None);
         let log = vec![0; words];
         let unreadable = BTreeSet::new();
-        // Who was here before is not known.
+        // Discards from before the open are not recorded.
         let used = vec![u64::MAX; words.div_ceil(64 * SEGMENT_WORDS)];
         Self {
             table,
@@ -79,14 +78,14 @@ impl Allocator {
         }
     }
 
-    /// How many fewer blocks there are than entries of tables that refer to one.
+    /// Total number of table references beyond each block's first.
     pub fn shared(&self) -> u64 {
         self.shared
     }
 
-    /// Notes one more table that holds the block; false if there is no such block.
+    /// Adds a table reference to the block. Returns false if the block is out of range.
     pub fn claim_for_table(&mut self, block: u32) -> bool {
-        // Once for each block at every open: the fewer looks at memory the better.
+        // Runs once per block at every open, so it keeps memory accesses to a minimum.
         if block >= self.blocks {
             return false;
         }
@@ -100,7 +99,7 @@ impl Allocator {
         true
     }
 
-    /// Notes one more table that holds a block which a table holds already.
+    /// Adds a reference to a block that a table already owns.
     pub fn share(&mut self, block: u32) {
         assert!(
             self.is_owned_by(block, BlockOwner::Table),
@@ -115,8 +114,7 @@ impl Allocator {
         }
     }
 
-    /// One of the tables that hold the block lets go of it; false, without effect, if there is only
-    /// one.
+    /// Drops one of several table references. Returns false, without effect, if it is the only one.
     pub fn unshare(&mut self, block: u32) -> bool {
         let page = self.shares.get_mut(block as usize / SHARES_PAGE).and_then(Option::as_mut);
         let count = page.map(|page| &mut page[block as usize % SHARES_PAGE]);
@@ -128,7 +126,7 @@ impl Allocator {
         true
     }
 
-    /// From where on blocks are given out next.
+    /// The block at which the next allocation starts searching.
     pub fn cursor(&self) -> u32 {
         self.cursor
     }
@@ -137,12 +135,12 @@ impl Allocator {
         u64::from(self.free)
     }
 
-    /// Blocks that the log holds, whether or not a table holds them too.
+    /// Blocks owned by the log, whether or not a table owns them too.
     pub fn logged_blocks(&self) -> u64 {
         u64::from(self.logged)
     }
 
-    /// Notes a holder; false if there is no such block or it is that holder's already.
+    /// Adds an owner. Returns false if the block is out of range or already has that owner.
     pub fn claim(&mut self, block: u32, owner: BlockOwner) -> bool {
         if block >= self.blocks || self.is_owned_by(block, owner) {
             return false;
@@ -151,7 +149,7 @@ impl Allocator {
         true
     }
 
-    /// Takes a block that nobody holds; false if there is no such block.
+    /// Allocates this block. Returns false if it is out of range or not free.
     pub fn claim_free(&mut self, block: u32, owner: BlockOwner) -> bool {
         if block >= self.blocks || self.taken(block) {
             return false;
@@ -160,7 +158,7 @@ impl Allocator {
         true
     }
 
-    /// Takes a run of 1 to `max` neighbouring free blocks; None when nothing is free.
+    /// Allocates 1 to `max` contiguous blocks as (start, length). None if no block is free.
     pub fn take_run(&mut self, max: u32, owner: BlockOwner) -> Option<(u32, u32)> {
         let start = self.next_free(self.cursor).or_else(|| self.next_free(0))?;
         let mut len = 0;
@@ -172,8 +170,8 @@ impl Allocator {
         Some((start, len))
     }
 
-    /// Takes the first of these pieces that the device takes for used although nobody holds a block
-    /// of them, at most so many neighbours. The answer ends where the search did.
+    /// Allocates the first run of up to `max` segments in the range that are entirely free and not
+    /// yet discarded. The returned range ends where the search stopped.
     pub fn take_segments(&mut self, segments: Range<u32>, max: u32) -> Range<u32> {
         let end = segments.end;
         let first =
@@ -186,7 +184,7 @@ impl Allocator {
         taken
     }
 
-    /// Releases what `take_segments` took: the device knows now that they are free.
+    /// Frees segments from `take_segments` and marks them discarded.
     pub fn release_segments(&mut self, segments: Range<u32>) {
         let blocks = segments.start * SEGMENT_BLOCKS..segments.end * SEGMENT_BLOCKS;
         blocks.for_each(|block| self.release(block, BlockOwner::Table));
@@ -213,12 +211,12 @@ impl Allocator {
         }
     }
 
-    /// Blocks that are not free only because the disk could not read them.
+    /// Blocks that are unavailable only because the disk could not read them.
     pub fn withheld_blocks(&self) -> u64 {
         self.withheld.into()
     }
 
-    /// Keeps a block that somebody holds from being given out again. How many there are by now.
+    /// Prevents an allocated block from being reused. Returns the number of unreadable blocks.
     pub fn note_unreadable(&mut self, block: u32) -> usize {
         self.unreadable.insert(block);
         self.unreadable.len()

@@ -1,4 +1,4 @@
-//! Changing the chunk space of a group, one whole entry at a time.
+//! Applies log entries to a group's chunk space, one whole entry at a time.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,8 +12,8 @@ use crate::payload;
 use crate::space::{CopyKind, Space, check_range};
 use crate::{Group, LogPosition, StoreError};
 
-/// Permission to change the chunk space. Changes are in memory until the next checkpoint; after
-/// a crash the host replays the log.
+/// Guard for changing the chunk space. Changes stay in memory until the next checkpoint; after a
+/// crash the host replays the log.
 pub struct Apply<'a> {
     group: &'a Group,
     space: Arc<Space>,
@@ -46,14 +46,14 @@ impl<'a> Apply<'a> {
         self.space.is_loaded(key)
     }
 
-    /// Writes at any byte alignment; partial blocks are read, changed and written.
+    /// Writes at any byte alignment. Partial blocks take a read-modify-write.
     pub fn write(&self, key: ChunkKey, offset: u32, data: Bytes) -> Result<(), StoreError> {
         self.space.write(self.entry, key, offset, data)
     }
 
-    /// As `write`, of the payload with which the entry at `position` was appended. If that went to
-    /// blocks of its own, the chunk takes them over and nothing is written a second time; the bytes
-    /// may then be left out, see `Group::entries_to_apply`.
+    /// Like `write`, for the payload of the entry at `position`. If the payload was placed in the
+    /// data area, the chunk adopts those blocks without a second write. `payload` may then be a
+    /// placeholder, see `Group::entries_to_apply`.
     pub fn write_payload(
         &self,
         position: LogPosition,
@@ -77,7 +77,7 @@ impl<'a> Apply<'a> {
         let payload = match (payload::is_placeholder(&payload), placed) {
             (false, _) => payload,
             (true, Some(Placed { blocks, .. })) => payload::read(&self.space.data, &blocks)?,
-            // The log is gone, and the group with it.
+            // The entry is no longer in the log, so the group was removed.
             (true, None) => return Err(StoreError::NoGroup(self.group.id())),
         };
         self.write(key, offset, payload)
@@ -93,12 +93,12 @@ impl<'a> Apply<'a> {
         self.space.discard(self.entry, key, offset, len)
     }
 
-    /// Forgets all chunks of a volume. The blocks of a large one are given back by and by.
+    /// Deletes all chunks of a volume. A large volume's blocks are released in the background.
     pub fn delete_volume(&self, volume: VolumeId) -> Result<(), StoreError> {
         self.space.delete_volume(volume)?;
         self.group.core().wake_for_backlog();
-        // Room for tables is free when a checkpoint does without them, and while there is little
-        // no writes may come that would bring one.
+        // Only a checkpoint frees table space. While that space is low, writes may be rejected and
+        // so never trigger one.
         let core = self.group.core();
         if core.checkpoint_bytes.load(Ordering::Relaxed) > core.superblock.layout.slot_len / 2 {
             core.maintenance.request_checkpoint();
@@ -106,8 +106,7 @@ impl<'a> Apply<'a> {
         Ok(())
     }
 
-    /// Gives `to` copies of all chunks of `from`, in place of those that it has. They share the
-    /// blocks until one of them changes.
+    /// Replaces the chunks of `to` with copy-on-write copies of all chunks of `from`.
     pub fn copy_volume(
         &self,
         from: VolumeId,
@@ -119,7 +118,7 @@ impl<'a> Apply<'a> {
         Ok(())
     }
 
-    /// As `Group::read`.
+    /// See `Group::read`.
     pub fn read(&self, key: ChunkKey, offset: u32, len: u32) -> Result<Bytes, StoreError> {
         let found = self.space.read(key, offset, len)?;
         // Installs are excluded, so that only a removal can have retired the space.
@@ -153,7 +152,7 @@ mod tests {
         receiver.recv().expect("an answer").expect("durable");
     }
 
-    /// As after a crash: one read for each write that was under way would take minutes.
+    /// During replay after a crash, one read per pending write would take minutes.
     #[test]
     fn placed_payloads_are_applied_without_being_read() {
         let disk = Arc::new(SimDisk::new(64 << 20));
@@ -181,7 +180,7 @@ mod tests {
             |index| LogEntry { payload: Bytes::from(vec![0; BLOCK]).into(), ..entry(index) };
         assert_eq!(left_out, [1, 2, 3].map(zeroes));
         let key = ChunkKey { volume: VolumeId::from_bytes([1; 16]), index: ChunkIndex(0) };
-        // The second lies across blocks, and the third is applied twice: these are read after all.
+        // The second is unaligned and the third is applied twice, so both have to be read.
         for (index, offset) in [(1, 0), (2, BLOCK * 3 / 2), (3, BLOCK * 3), (3, BLOCK * 3)] {
             let LogEntry { position, payload, .. } = left_out[index - 1].clone();
             let apply = group.begin_apply(position.index).expect("apply");

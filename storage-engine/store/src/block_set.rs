@@ -1,8 +1,8 @@
-//! A set of blocks of one chunk, as checkpoints and snapshots write it.
+//! A bitmap of the blocks of one chunk, as stored in checkpoints and snapshots.
 
 use curve_types::BLOCKS_PER_CHUNK;
 
-/// Block `i` is in it if bit `i % 8` of byte `i / 8` is set.
+/// Contains block `i` if bit `i % 8` of byte `i / 8` is set.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BlockSet([u8; Self::LEN]);
 
@@ -33,7 +33,7 @@ impl BlockSet {
         self.rank(BLOCKS_PER_CHUNK as u16)
     }
 
-    /// How many blocks before this one are in it.
+    /// Number of members below `block`.
     pub(crate) fn rank(&self, block: u16) -> usize {
         let (whole, rest) = self.0.split_at(usize::from(block) / 8);
         let part = rest.first().map_or(0, |byte| byte & ((1 << (block % 8)) - 1));
@@ -44,7 +44,7 @@ impl BlockSet {
         (before + part.count_ones()) as usize
     }
 
-    /// In order.
+    /// Members in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u16> + '_ {
         (0..BLOCKS_PER_CHUNK as u16).filter(|block| self.has(*block))
     }

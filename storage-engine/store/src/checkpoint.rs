@@ -1,5 +1,5 @@
-//! Checkpoint bytes: frames of 256 KiB in one of two slots, holding every group's meta, state blob
-//! and chunks, with the images that their tables are made of. Encodes and decodes; decides nothing.
+//! Checkpoint encoding: frames of 256 KiB in one of two slots. They contain each group's metadata,
+//! state blob and chunks, with references to the table images. No policy lives here.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -22,28 +22,28 @@ pub(crate) const FRAME_LEN: usize = 256 << 10;
 const MAGIC: u32 = u32::from_le_bytes(*b"CKPT");
 /// magic, salt, checkpoint sequence, frame number, payload length, CRC.
 const HEADER_LEN: usize = 4 + 8 + 8 + 4 + 4 + 4;
-/// Forms of a chunk's table: that of a chunk before it in the checkpoint, a list, changes of an
-/// image, or changes of one of an image's short tables.
+/// Encodings of a chunk's table: a reference to an earlier chunk's table, a plain list, changes to
+/// a long image, or changes to one of an image's short tables.
 const FORM_SAME: u8 = 0;
 const FORM_LIST: u8 = 1;
 const FORM_IMAGE: u8 = 2;
 const FORM_SHORT: u8 = 3;
-/// With the form: the chunk is a copy.
+/// Flag in the form byte: the chunk is a copy.
 const COPY: u8 = 0x80;
-/// What is there of a group's meta.
+/// Presence flags of the optional `GroupMeta` fields.
 const HAS_VOTE: u8 = 1;
 const HAS_LOST: u8 = 2;
 
-/// What a checkpoint says of a group, besides its chunks.
+/// A group's checkpointed state, apart from its chunks.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct GroupMeta {
     pub vote: Option<Vote>,
     pub applied: Option<LogPosition>,
     pub last_purged: Option<LogPosition>,
-    /// Damage has taken entries up to this one from the log, at some time.
+    /// The highest entry that was ever truncated because of corruption.
     pub lost: Option<LogPosition>,
-    /// Log records before this WAL position are dead: of an earlier group of the same id, or from
-    /// before a snapshot was installed.
+    /// Records before this WAL position are obsolete: they belong to an earlier group with the same
+    /// id, or predate a snapshot install.
     pub first_lsn: u64,
     pub state: Bytes,
 }
@@ -56,7 +56,7 @@ pub(crate) struct Writer<'a> {
     frame: AlignedBuf,
     frames: u32,
     crcs: Vec<u8>,
-    /// Those written, by where they are in memory, with their number.
+    /// Numbers of the tables written so far, keyed by address.
     tables: HashMap<*const Table, u32>,
     failed: Option<StoreError>,
 }
@@ -141,7 +141,7 @@ impl<'a> Writer<'a> {
         self.put_u64(chunks as u64);
     }
 
-    /// The chunk has no block in memory any more, and lives as long as the writer.
+    /// Writes a chunk. It must have no overlay blocks and must outlive the writer.
     pub fn chunk(&mut self, key: ChunkKey, chunk: &Chunk) {
         assert!(!chunk.has_overlay(), "a checkpoint refers to blocks on the device only");
         assert!(!chunk.is_empty(), "a chunk without blocks is none");
@@ -155,7 +155,7 @@ impl<'a> Writer<'a> {
             Some(Kind::Short) => FORM_SHORT,
         };
         let is_copy = born > 0 || base.is_some();
-        // Put together before it goes into frames, as there are many.
+        // One buffered copy into the frame is cheaper than one per field.
         let mut bytes = Vec::with_capacity(64 + table.changes().len() * TableBlock::LISTED_LEN);
         bytes.put_bytes(&key.volume.to_bytes());
         bytes.put_u32(key.index.0);
@@ -220,7 +220,7 @@ fn frame_crc(frame: &[u8]) -> u32 {
     digest.finalize() as u32
 }
 
-/// The checkpoint of a fresh device. Returns the root that makes it hold.
+/// Writes the checkpoint of a new device. Returns the root that commits it.
 pub(crate) fn write_empty(disk: &dyn Disk, sb: &Superblock) -> Result<Root, StoreError> {
     let mut writer = Writer::new(disk, sb, 0);
     writer.group_count(0);
@@ -256,9 +256,9 @@ pub(crate) struct Reader<'a> {
     next: u32,
     crcs: Vec<u8>,
     area: Arc<TableArea>,
-    /// By the first of their places.
+    /// Images seen so far, keyed by their first block.
     images: HashMap<u32, Arc<Image>>,
-    /// Those read, in order, with the number of chunks that have each.
+    /// Tables read so far, in order, each with the number of chunks that share it.
     pub tables: Vec<(Arc<Table>, u32)>,
 }
 
@@ -315,12 +315,12 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// Bytes that can still follow; bounds what a length field may claim.
+    /// Upper bound on the unread bytes, for validating length fields.
     fn remaining_max(&self) -> usize {
         self.end - self.at + (self.root.frames - self.next) as usize * FRAME_LEN
     }
 
-    /// Checks that nothing follows and that the frames are those the root was written for.
+    /// Checks that no data follows and that the frames match the root.
     pub fn finish(&self) -> Result<(), ReadError> {
         if self.at != self.end || self.next != self.root.frames {
             return Err(unknown("data after its last group".to_owned()));
@@ -328,8 +328,9 @@ impl<'a> Reader<'a> {
         self.check_frames_crc()
     }
 
-    /// Decides whether a read error is damage or a newer format. Unknown content counts as newer only
-    /// if all frames are those of the root: a stale frame of an aborted checkpoint is valid on its own.
+    /// Decides whether a read error means corruption or a newer format. Unknown content counts as
+    /// newer only if all frames match the root, because a stale frame from an aborted checkpoint is
+    /// valid on its own.
     pub fn classify(&mut self, error: ReadError) -> ReadError {
         let newer = match error {
             ReadError::Malformed(why) if why == UNKNOWN_VOTE_FLAGS || why == UNKNOWN_PRESENCE => {
@@ -375,7 +376,7 @@ impl<'a> Reader<'a> {
         Ok((id, meta))
     }
 
-    /// The chunks of the group read just before. Their tables are not known to be sound yet.
+    /// Reads the chunks of the group just read. Their tables are not validated yet.
     pub fn chunks(&mut self) -> Result<ChunkMap, ReadError> {
         let mut chunks = BTreeMap::new();
         for _ in 0..self.u64()? {

@@ -1,4 +1,4 @@
-//! One chunk: its table, and the blocks that are still in memory.
+//! One chunk: its block table, and its overlay of applied blocks that are still in memory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,13 +9,13 @@ use curve_types::VolumeId;
 use crate::table::{BlockAddr, Loaded, Table, TableBlock, Written};
 use crate::{BlockSet, StoreError};
 
-/// A block that is applied and must still be read from memory.
+/// An overlay block: applied, but not yet readable from the device.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct InMemory {
-    /// Always 4096.
+    /// Always 4096 bytes.
     pub bytes: Bytes,
     pub written: Written,
-    /// Where the log's write of these bytes puts them. None if the flusher is to find a place.
+    /// Where the WAL writer is placing these bytes. None if the flusher has to allocate a block.
     pub disk_addr: Option<BlockAddr>,
 }
 
@@ -35,43 +35,43 @@ pub(crate) enum Location {
     /// Applied, and not known to be on the device; always 4096 bytes.
     Memory(Bytes),
     Device(BlockAddr),
-    /// Its peers know it; see `BlockAddr::lost`.
+    /// Only other replicas have the data; see `BlockAddr::lost`.
     Lost(BlockAddr),
 }
 
-/// A block is in at most one of the two maps. Cloned on write while a view or a checkpoint holds
-/// the same chunk.
+/// A block is in the overlay or in the table, never both. The chunk is cloned on write while a view
+/// or a checkpoint shares it.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Chunk {
     overlay: BTreeMap<u16, InMemory>,
     table: Arc<Table>,
-    /// Index of the last entry that changed any of it, holes made included.
+    /// Index of the last entry that changed the chunk, including by punching holes.
     changed: u64,
-    /// Index of the entry that made it as a copy of another; 0 if none did. What it got with that
-    /// counts as written by that entry.
+    /// Index of the entry that created it as a copy, or 0. Inherited blocks count as written by
+    /// that entry.
     born: u64,
-    /// The volume whose chunk of the same index it is probably most alike: it was copied from that,
-    /// or that was copied from what it was. Never itself or one that leads back to it.
+    /// The volume whose chunk of the same index is probably most similar: the source of this copy,
+    /// or a copy of an earlier version of it. Bases never form a cycle.
     base: Option<VolumeId>,
 }
 
-/// What a chunk took over from its base, counted.
+/// The blocks that a chunk inherited from its base, for accounting.
 #[derive(Default)]
 pub(crate) struct Taken {
     pub blocks: u64,
-    /// Blocks of the device that it refers to now.
+    /// Device blocks that gained a reference.
     pub device: Vec<u32>,
-    /// Indices of those that are in memory.
+    /// Indices of the inherited overlay blocks.
     pub in_memory: Vec<u16>,
 }
 
-/// What a change displaced.
+/// The previous location of an overwritten or cleared block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Displaced {
     Nothing,
     Memory,
     Device(u32),
-    /// In memory, with a place on the device that was its own.
+    /// In the overlay, with a disk address already assigned.
     Both(u32),
     Lost,
 }
@@ -87,13 +87,12 @@ impl Displaced {
 }
 
 impl Chunk {
-    /// As a checkpoint has it.
+    /// A chunk loaded from a checkpoint.
     pub fn restored(table: Arc<Table>, changed: u64, born: u64, base: Option<VolumeId>) -> Self {
         Self { overlay: BTreeMap::new(), table, changed, born, base }
     }
 
-    /// What the entry at `index` makes of it under the name of another volume; this is the one of
-    /// `own`.
+    /// The copy that the entry at `index` makes for another volume. `own` is this chunk's volume.
     pub fn copied(&self, index: u64, own: VolumeId) -> Self {
         Self { changed: index, born: index, base: Some(own), ..self.clone() }
     }
@@ -106,7 +105,7 @@ impl Chunk {
         self.base
     }
 
-    /// Makes it the copy that it is on the replica that it came from.
+    /// Sets the copy metadata to that of the replica that sent the chunk.
     pub fn become_copy(&mut self, born: u64, base: Option<VolumeId>) {
         (self.born, self.base) = (born, base);
     }
@@ -123,7 +122,7 @@ impl Chunk {
         self.changed
     }
 
-    /// Notes that the entry at `index` changes it.
+    /// Records a change by the entry at `index`.
     pub fn change_at(&mut self, index: u64) {
         self.changed = self.changed.max(index);
     }
@@ -144,7 +143,7 @@ impl Chunk {
         self.overlay.iter().map(|(i, b)| (*i, b))
     }
 
-    /// What a copy takes over besides the table.
+    /// The overlay blocks that a copy inherits along with the table.
     pub fn taken_in_memory(&self) -> Taken {
         Taken {
             blocks: self.overlay.len() as u64,
@@ -157,7 +156,7 @@ impl Chunk {
         }
     }
 
-    /// Whether the block in memory is still these very bytes, with the same home.
+    /// Whether the overlay still has this exact buffer, with the same disk address.
     pub fn holds(&self, index: u16, block: &InMemory) -> bool {
         let same = |held: &InMemory| {
             held.bytes.as_ptr() == block.bytes.as_ptr() && held.disk_addr == block.disk_addr
@@ -165,7 +164,7 @@ impl Chunk {
         self.overlay.get(&index).is_some_and(same)
     }
 
-    /// The block in memory is now at `addr`.
+    /// Moves an overlay block into the table, at `addr`.
     pub fn flushed(&mut self, index: u16, addr: BlockAddr) {
         if let Some(InMemory { written, .. }) = self.overlay.remove(&index) {
             Arc::make_mut(&mut self.table).add(index, TableBlock { addr, written });
@@ -176,28 +175,28 @@ impl Chunk {
         &self.table
     }
 
-    /// Gives it a table that says the same.
+    /// Replaces the table with an equivalent one.
     pub fn set_table(&mut self, table: Arc<Table>) {
         self.table = table;
     }
 
-    /// To look at its blocks.
+    /// Loads the table for reading.
     pub fn open(&self) -> Result<Opened<'_>, StoreError> {
         Ok(self.with_image(self.table.load()?))
     }
 
-    /// The same, with the table's image read already.
+    /// Like `open`, with the table's image already loaded.
     pub fn with_image(&self, loaded: Loaded) -> Opened<'_> {
         Opened { loaded, chunk: self }
     }
 
-    /// To change its blocks.
+    /// Loads the table for modification.
     pub fn edit(&mut self) -> Result<Edited<'_>, StoreError> {
         Ok(Edited { loaded: self.table.load()?, chunk: self })
     }
 }
 
-/// A chunk with all of its table in memory.
+/// A chunk whose table is fully loaded.
 pub(crate) struct Opened<'a> {
     chunk: &'a Chunk,
     loaded: Loaded,
@@ -230,7 +229,7 @@ impl Opened<'_> {
         Some(written.max(Written::at(self.chunk.born)))
     }
 
-    /// Whether a block that `other` has is this one's too, in the same place.
+    /// Whether both chunks reference the same storage for this block.
     pub fn shares(&self, other: &Self, index: u16) -> bool {
         match (self.chunk.overlay.get(&index), self.device(index)) {
             (Some(block), _) => other.chunk.holds(index, block),
@@ -243,12 +242,12 @@ impl Opened<'_> {
         }
     }
 
-    /// Every block that is not in memory, by index: on the device, or lost.
+    /// The blocks outside the overlay (on the device or lost), in index order.
     pub fn table_blocks(&self) -> Vec<(u16, TableBlock)> {
         self.chunk.table.blocks(&self.loaded)
     }
 
-    /// Blocks of the device that it refers to, those included whose bytes are still on their way.
+    /// Referenced device blocks, including those whose write is still in flight.
     pub fn device_blocks(&self) -> Vec<u32> {
         let disk_addrs = self.chunk.overlay.values().filter_map(|block| block.disk_addr);
         let addrs = self.table_blocks().into_iter().map(|(_, block)| block.addr);
@@ -263,8 +262,8 @@ impl Opened<'_> {
         all
     }
 
-    /// The checksum of every block that is not a hole, by index; None of one that is lost. `crc` makes
-    /// that of a block in memory that has none yet.
+    /// Checksums of all blocks except holes, in index order; None for a lost block. `crc` computes
+    /// it for overlay blocks that have none yet.
     pub fn checksums(&self, crc: impl Fn(&[u8]) -> u32) -> Vec<(u16, Option<u32>)> {
         let of_memory = |(index, block): (&u16, &InMemory)| {
             (
@@ -283,7 +282,7 @@ impl Opened<'_> {
         all
     }
 
-    /// All that it refers to, for one that has taken all over.
+    /// Accounting for a copy that inherits every block.
     fn taken(&self) -> Taken {
         Taken {
             blocks: self.chunk.len() as u64,
@@ -292,7 +291,7 @@ impl Opened<'_> {
         }
     }
 
-    /// Whether `copy`, which is empty, with these blocks of this one is what a copy would be.
+    /// Whether `copy` is empty and inheriting `blocks` would make it an exact copy of this chunk.
     fn is_all_of(&self, copy: &Chunk, blocks: &BlockSet) -> bool {
         let birth = Written::at(copy.born);
         let is_taken = |(index, block): &(u16, TableBlock)| {
@@ -305,7 +304,7 @@ impl Opened<'_> {
     }
 }
 
-/// As `Opened`, to be changed.
+/// The mutable counterpart of `Opened`.
 pub(crate) struct Edited<'a> {
     pub chunk: &'a mut Chunk,
     loaded: Loaded,
@@ -313,7 +312,7 @@ pub(crate) struct Edited<'a> {
 
 impl Edited<'_> {
     fn set_device(&mut self, index: u16, block: Option<TableBlock>) -> Option<TableBlock> {
-        // A hole stays one without a table of its own.
+        // Clearing a hole must not clone a shared table.
         if block.is_none() && self.chunk.table.get(&self.loaded, index).is_none() {
             return None;
         }
@@ -325,7 +324,7 @@ impl Edited<'_> {
             || self.chunk.table.get(&self.loaded, index).is_some()
     }
 
-    /// Puts a block into memory.
+    /// Writes a block to the overlay.
     pub fn write(&mut self, index: u16, block: InMemory) -> Displaced {
         debug_assert_eq!(block.bytes.len() as u64, curve_types::BLOCK_SIZE);
         match self.chunk.overlay.insert(index, block) {
@@ -334,14 +333,14 @@ impl Edited<'_> {
         }
     }
 
-    /// Makes a block one that is on the device, or lost.
+    /// Points a block at the device, or marks it lost.
     pub fn adopt(&mut self, index: u16, block: TableBlock) -> Displaced {
         let in_memory = self.chunk.overlay.remove(&index);
         let in_table = self.set_device(index, Some(block));
         in_memory.map_or_else(|| Displaced::from_table(in_table), InMemory::displaced)
     }
 
-    /// Makes a block a hole.
+    /// Turns a block into a hole.
     pub fn clear(&mut self, index: u16) -> Displaced {
         match self.chunk.overlay.remove(&index) {
             Some(old) => old.displaced(),
@@ -349,8 +348,8 @@ impl Edited<'_> {
         }
     }
 
-    /// Takes over from `old`, which it replaces, those blocks of which `keeps` says so and that it
-    /// does not have itself. What happens to all others of `old` is told to `displaced`.
+    /// Inherits from `old`, which this chunk replaces, the blocks that `keeps` selects and that
+    /// this chunk lacks. All other blocks of `old` are reported to `displaced`.
     pub fn keep_from(
         &mut self,
         old: &Opened<'_>,
@@ -377,15 +376,15 @@ impl Edited<'_> {
         }
     }
 
-    /// Takes the blocks that it does not have from `base`. What that does not have is lost: whoever
-    /// said that it is there was wrong, and the peers know better.
+    /// Inherits from `base` those of `blocks` that this chunk lacks. If `base` lacks one too, the
+    /// sender was wrong: the block is marked lost, to be repaired from a peer.
     pub fn take_shared(
         mut self,
         base: Option<&Opened<'_>>,
         blocks: &BlockSet,
     ) -> Result<Taken, StoreError> {
         if let Some(base) = base.filter(|base| base.is_all_of(self.chunk, blocks)) {
-            // One table for all, as on the replica that it came from.
+            // Share the whole table, as the sending replica does.
             self.chunk.table = base.chunk.table.clone();
             return Ok(self.chunk.open()?.taken());
         }

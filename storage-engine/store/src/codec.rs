@@ -6,7 +6,7 @@ use crate::aligned::AlignedBuf;
 use crate::disk::ALIGN;
 use crate::log::{LogPosition, Vote};
 
-/// Fields did not fit into the bytes given, or hold a value outside their set.
+/// A decoding error: the input is too short, or a value is invalid.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Malformed(pub &'static str);
 
@@ -19,7 +19,7 @@ pub(crate) fn crc32c(bytes: &[u8]) -> u32 {
     curve_types::crc32c(&[bytes])
 }
 
-/// Fills a block of the device up and ends it with the checksum of all before.
+/// Pads the buffer to one block and stores a checksum of the rest in its last four bytes.
 pub(crate) fn seal(mut block: AlignedBuf) -> AlignedBuf {
     block.pad();
     let crc = crc32c(&block[..ALIGN - 4]);
@@ -27,7 +27,7 @@ pub(crate) fn seal(mut block: AlignedBuf) -> AlignedBuf {
     block
 }
 
-/// What follows the magic in a block that `seal` ended.
+/// Verifies a block from `seal` and returns the bytes after the magic.
 pub(crate) fn unseal<'a>(block: &'a [u8], magic: &[u8]) -> Result<&'a [u8], Malformed> {
     let (sealed, mut crc) = block.split_at(ALIGN - 4);
     let fields = sealed.strip_prefix(magic).ok_or(Malformed("bad magic number"))?;
@@ -86,7 +86,7 @@ impl Put for AlignedBuf {
     }
 }
 
-/// Reads fields one after another. `fill` is the only thing an implementation supplies.
+/// Reads consecutive fields. Implementations supply only `fill`.
 pub(crate) trait Get {
     type Error: From<Malformed>;
 

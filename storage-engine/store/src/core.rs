@@ -1,4 +1,4 @@
-//! What the threads and handles of one open store share.
+//! State shared by the threads and handles of one open store.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,26 +35,26 @@ pub(crate) struct Core {
     pub data: Arc<DataArea>,
     pub images: Arc<TableArea>,
     pub groups: RwLock<BTreeMap<CopysetId, Arc<GroupInner>>>,
-    /// Shadow spaces of installs under way: the flusher serves them too. Held while one of them
-    /// takes blocks, so that they do not all take the same room.
+    /// Shadow spaces of snapshot installs in progress; the flusher covers them too. Locked while an
+    /// install adds blocks, so that concurrent installs do not count the same free space.
     pub installing: Mutex<Vec<Weak<Space>>>,
-    /// Spaces out of use that still wait for their blocks to be released.
+    /// Retired spaces whose blocks are not all released yet.
     pub retired: Mutex<Vec<Arc<Space>>>,
     pub maintenance: Maintenance,
     /// Sequence of the newest durable root.
     pub root_seq: AtomicU64,
-    /// Of the newest root.
+    /// Size of the checkpoint that the newest root refers to.
     pub checkpoint_bytes: AtomicU64,
     /// Bytes that checkpoints wrote since the open.
     pub checkpoint_written: AtomicU64,
     pub pressure: RwLock<Option<Pressure>>,
     pub stats: WriterStats,
-    /// In a simulation, until the store is closed.
+    /// Set only in a simulation, until the store is closed.
     pub loops: Mutex<Option<Arc<Loops>>>,
 }
 
 impl Core {
-    /// Takes room in the ring; waits for it as the options say.
+    /// Reserves WAL space, waiting up to `wal_full_wait` for it.
     pub fn reserve(&self, cost: u64, purpose: Purpose) -> Result<(), StoreError> {
         self.device.check()?;
         let wait = if is_simulated() { Duration::ZERO } else { self.options.wal_full_wait };
@@ -64,7 +64,7 @@ impl Core {
         })
     }
 
-    /// Asks for all that makes logs shorter: a purge by the host, and a checkpoint by ourselves.
+    /// Requests a checkpoint, and a purge by the host. Freeing log space takes both.
     pub fn signal_pressure(&self) {
         self.maintenance.request_checkpoint();
         self.call_pressure();
@@ -83,7 +83,7 @@ impl Core {
         let (table_hits, table_misses) = tables.hits_and_misses();
         Usage {
             data_blocks_total: data.blocks_total,
-            // While the flusher gives several tables one place it counts too few for a moment.
+            // Briefly negative while the flusher assigns one block to several tables.
             data_blocks_used: data
                 .live
                 .load(Ordering::Relaxed)
@@ -119,7 +119,7 @@ impl Core {
         self.groups.read().values().cloned().collect()
     }
 
-    /// Where snapshots on their way in arrive.
+    /// The shadow spaces of snapshot installs in progress.
     pub fn shadows(&self) -> Vec<Arc<Space>> {
         let mut shadows = self.installing.lock();
         shadows.retain(|space| space.strong_count() > 0);
@@ -134,14 +134,14 @@ impl Core {
         }
     }
 
-    /// Wakes upkeep if there are tables to count.
+    /// Wakes the maintenance thread if copied or dropped tables await reference counting.
     pub fn wake_for_backlog(&self) {
         if self.data.has_backlog() {
             self.maintenance.request_flush();
         }
     }
 
-    /// Wakes everyone who waits, for the end or after a failure.
+    /// Wakes all waiting threads, at shutdown or after a failure.
     pub fn wake_all(&self) {
         self.queue.wake();
         self.wal.wake();
@@ -158,7 +158,7 @@ impl Core {
     }
 }
 
-/// A snapshot that arrived whole and is to replace a group's state.
+/// A fully received snapshot that is waiting to replace a group's state.
 pub(crate) struct PendingInstall {
     pub group: Arc<GroupInner>,
     pub staged: Staged,
@@ -167,7 +167,7 @@ pub(crate) struct PendingInstall {
     pub done: Done,
 }
 
-/// What the upkeep thread is asked to do.
+/// Pending work for the maintenance thread.
 #[derive(Default)]
 pub(crate) struct Requests {
     pub flush: bool,
@@ -175,7 +175,7 @@ pub(crate) struct Requests {
     /// Entries were purged: the WAL's tail may move without a checkpoint.
     pub advance: bool,
     pub checkpointed: Vec<Done>,
-    /// Who waits for a root that says how far the log goes.
+    /// Callbacks waiting for a root that records the current WAL head.
     pub rooted: Vec<Done>,
     pub installs: Vec<PendingInstall>,
     pub stop: bool,
@@ -247,12 +247,12 @@ impl Maintenance {
         self.arrived.notify_all();
     }
 
-    /// What there is to do now.
+    /// Takes the pending requests without waiting.
     pub fn take_now(&self) -> Requests {
         std::mem::take(&mut *self.requests.lock())
     }
 
-    /// Waits for something to do, at most for so long if that is given: then there may be nothing.
+    /// Waits for requests. The result may be empty if `at_most` elapses first.
     pub fn take(&self, at_most: Option<Duration>) -> Requests {
         let waiting = |requests: &mut Requests| requests.is_empty();
         let mut requests = self.requests.lock();

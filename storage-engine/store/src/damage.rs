@@ -1,7 +1,7 @@
-//! Damaged entries of a log: found, and cut off.
+//! Finds corrupt log entries and truncates the log before them.
 //!
-//! A replica acknowledged what it loses then: until its log is as long again it must not lead, and
-//! vote only for who has all of it, as it would have with its whole log.
+//! The replica has acknowledged the entries that it loses. Until its log has caught up again it
+//! must not lead, and it must vote as if it still had them.
 
 use std::ops::Range;
 
@@ -11,11 +11,11 @@ use crate::wal::queue::{Job, Queued};
 use crate::wal::space::{Purpose, WalSpace};
 use crate::{Done, Group, LogPosition, StoreError};
 
-/// Bytes of entries looked at together.
+/// Bytes of entries verified per read.
 const READ_BYTES_MAX: usize = 4 << 20;
 
 impl Group {
-    /// The first entry that cannot be read back because of damage, if there is one.
+    /// The first corrupt entry, if any.
     pub fn find_damage(&self) -> Result<Option<LogPosition>, StoreError> {
         let mut from = 0;
         loop {
@@ -40,8 +40,8 @@ impl Group {
         }
     }
 
-    /// Drops the entry at `damaged` and all that follow it, durable at `done`. How far the log went
-    /// is remembered for good, see `lost_tail`.
+    /// Drops the entry at `damaged` and all later ones, durable at `done`. The former end of the
+    /// log is recorded permanently, see `lost_tail`.
     pub fn cut_damage(&self, damaged: LogPosition, done: Done) -> Result<(), StoreError> {
         let core = self.core();
         let cost = WalSpace::cost(Record::LEN_MAX);
@@ -53,7 +53,7 @@ impl Group {
             return Err(StoreError::invalid(format!("entry {damaged} is not in the log")));
         };
         let job = |record| Job::Record { group: self.id(), record };
-        // In this order: a crash in between finds the damage once more.
+        // `Lost` goes first: after a crash in between, the corruption is simply found again.
         let lost = Queued::new(job(Record::Lost { upto, purged }), cost);
         let kept = damaged.index.checked_sub(1);
         let truncate = Queued {
@@ -65,7 +65,7 @@ impl Group {
         Ok(())
     }
 
-    /// How far the log went before damage was cut off, for as long as it is shorter.
+    /// The end of the log before corrupt entries were truncated, until the log has caught up.
     pub fn lost_tail(&self) -> Option<LogPosition> {
         self.inner.log().lost_tail()
     }

@@ -1,5 +1,5 @@
-//! The data area shared by all groups: its blocks, the budget of blocks in memory, and the clock
-//! that orders supersession against pins.
+//! The data area shared by all groups: block IO, the overlay's memory budget, and the logical clock
+//! that orders superseded blocks against pins.
 
 use std::io;
 use std::sync::Arc;
@@ -17,50 +17,49 @@ use crate::health::Device;
 use crate::table::BlockAddr;
 use crate::wal::writer::Commits;
 
-/// Blocks of one flush write.
+/// Most blocks per flush write.
 const RUN_BLOCKS_MAX: usize = 256;
-/// The log may hold this part of the data area as payloads, up to `LOGGED_BYTES_MAX`: room that no
-/// volume gets, and that bounds what a member can catch up on from the log.
+/// Log payloads may use 1/`LOGGED_PART` of the data area, up to `LOGGED_BYTES_MAX`. Volumes cannot
+/// use this space, and it bounds how far a replica can catch up from the log.
 const LOGGED_PART: u64 = 16;
 const LOGGED_BYTES_MAX: u64 = 4 << 30;
-/// A checkpoint is due when it would free this part of the data area.
+/// A checkpoint is due when it would free 1/`RECLAIM_PART` of the data area.
 const RECLAIM_PART: u64 = 32;
 
-/// So many blocks that the disk cannot read are taken for damage, whose bytes the peers have: a
-/// scratch costs a few neighbours. A disk that loses more while a process runs is about to lose all.
+/// Up to this many unreadable blocks are treated as corrupt and repaired from peers: a scratch
+/// costs a few adjacent blocks. A disk that loses more during one process's lifetime is failing.
 const UNREADABLE_MAX: usize = 16;
 
-/// With the log on a device of its own: up to this length a payload is written there alone, so that
-/// only that device is waited for, and is brought to the data area later, many at once. Of longer
-/// ones the second write costs more than the wait.
+/// With a separate WAL device, payloads up to this length are written inline, so that the commit
+/// waits for that device only. They reach the data area later, in bulk. For longer payloads the
+/// second write costs more than the wait.
 const DEFERRED_MAX: usize = 32 << 10;
 
 pub(crate) struct DataArea {
     pub device: Arc<Device>,
     offset: u64,
     pub blocks_total: u64,
-    /// Payloads up to this length go into the log's records.
+    /// Payloads up to this length are stored inline in WAL records.
     pub deferred_max: usize,
     pub alloc: Mutex<Allocator>,
     pub overlay: Overlay,
-    /// Ticks with every pin. A block superseded at tick `t` is referred to by no pin younger
-    /// than `t`.
+    /// Advances with every pin. No pin newer than `t` references a block superseded at tick `t`.
     clock: AtomicU64,
-    /// Blocks that live tables refer to, those in memory included.
+    /// Blocks referenced by live tables, including overlay blocks.
     pub live: AtomicU64,
-    /// Entries of live tables beyond the first that refer to a block; see `Allocator::shared`.
+    /// References from live tables beyond each block's first; see `Allocator::shared`.
     pub shared: AtomicU64,
-    /// Tables of chunks that are gone, whose blocks are still in `live`.
+    /// Tables of dropped chunks whose blocks are still counted in `live`.
     pub dropped: AtomicU64,
     /// Tables of copies whose blocks are not in `shared` yet.
     pub uncounted: AtomicU64,
     /// Superseded blocks not yet released.
     pub pending: AtomicU64,
-    /// Part of `pending` that only views and installs hold back, as of the last release.
+    /// The part of `pending` that only views and installs pin, as of the last release.
     pub pinned: AtomicU64,
-    /// Number of the next partial write of a damaged block; see `BlockAddr::lost`.
+    /// Sequence number for the next lost block; see `BlockAddr::lost`.
     pub losses: AtomicU32,
-    /// How long the disk takes for what the flusher writes.
+    /// Latency of the flusher's writes.
     writes: Mutex<Commits>,
 }
 
@@ -91,12 +90,12 @@ impl DataArea {
         }
     }
 
-    /// The same with its log on another device.
+    /// Enables deferred writes, for a store with a separate WAL device.
     pub fn deferring(self) -> Self {
         Self { deferred_max: DEFERRED_MAX, ..self }
     }
 
-    /// Whether upkeep has tables of copies, or of chunks that are gone, to count.
+    /// Whether tables of copied or dropped chunks await reference counting.
     pub fn has_backlog(&self) -> bool {
         [&self.dropped, &self.uncounted].iter().any(|tables| tables.load(Ordering::Relaxed) > 0)
     }
@@ -105,7 +104,7 @@ impl DataArea {
         self.writes.lock()
     }
 
-    /// Notes that one more table refers to each of the blocks.
+    /// Adds a table reference to each block. Returns the increase of `shared`.
     pub fn share(&self, blocks: impl Iterator<Item = u32>) -> u64 {
         let mut alloc = self.alloc.lock();
         let before = alloc.shared();
@@ -114,13 +113,14 @@ impl DataArea {
         alloc.shared() - before
     }
 
-    /// As `share`, of blocks that were counted for each table while they were in memory.
+    /// Like `share`, for blocks that `live` counted once per table while they were in the overlay.
     pub fn share_flushed(&self, blocks: impl Iterator<Item = u32>) {
         let shared = self.share(blocks);
         self.live.fetch_sub(shared, Ordering::Relaxed);
     }
 
-    /// Takes from the list the blocks that other tables go on referring to.
+    /// Drops a reference to each shared block and removes it from `blocks`, leaving those that only
+    /// this table referenced.
     pub fn unshare(&self, blocks: &mut Vec<u32>) {
         if blocks.is_empty() || self.shared.load(Ordering::Relaxed) == 0 {
             return;
@@ -143,20 +143,19 @@ impl DataArea {
         self.free_logged_and_withheld_blocks().0
     }
 
-    /// Blocks that nobody holds, blocks that the log holds as payloads, and those that are withheld
-    /// as the disk could not read them.
+    /// Counts of free blocks, log payload blocks, and blocks withheld as unreadable.
     pub fn free_logged_and_withheld_blocks(&self) -> (u64, u64, u64) {
         let alloc = self.alloc.lock();
         (alloc.free_blocks(), alloc.logged_blocks(), alloc.withheld_blocks())
     }
 
-    /// Most blocks that the log may hold.
+    /// Most blocks that log payloads may use.
     pub fn logged_max(&self) -> u64 {
         (self.blocks_total / LOGGED_PART).min(LOGGED_BYTES_MAX / BLOCK_SIZE)
     }
 
-    /// Blocks that a checkpoint must be able to find for what is in memory: a full overlay, what
-    /// it supersedes, and what is written while the checkpoint runs.
+    /// Free blocks that a checkpoint needs to flush the overlay: one full overlay, the blocks that
+    /// it supersedes, and the writes that arrive during the checkpoint.
     pub fn flush_reserve(&self) -> u64 {
         self.overlay.bytes_max / BLOCK_SIZE * 3
     }
@@ -167,7 +166,7 @@ impl DataArea {
         pending.saturating_sub(self.pinned.load(Ordering::Relaxed))
     }
 
-    /// Whether enough waits for a checkpoint to write one for it.
+    /// Whether enough blocks are reclaimable to justify a checkpoint.
     pub fn wants_checkpoint(&self) -> bool {
         self.reclaimable() > self.blocks_total / RECLAIM_PART
     }
@@ -176,8 +175,8 @@ impl DataArea {
         self.offset + u64::from(block) * BLOCK_SIZE
     }
 
-    /// Reads blocks into `buf`, neighbours at once. The answer is the first of them that the disk
-    /// cannot read, or whose bytes do not match their checksum, if any.
+    /// Reads blocks into `buf`, coalescing contiguous ones. Returns the index of the first block
+    /// that is unreadable or fails its checksum, if any.
     pub fn read_verified(
         &self,
         addrs: &[BlockAddr],
@@ -198,7 +197,7 @@ impl DataArea {
         Ok(first_bad(addrs, buf))
     }
 
-    /// The first of these neighbours that cannot be read. Those before it are in `bytes`.
+    /// Reads a run block by block, up to the first unreadable one, and returns that one's index.
     fn read_singly(
         &self,
         run: &[BlockAddr],
@@ -220,14 +219,14 @@ impl DataArea {
         Ok(None)
     }
 
-    /// Whether the disk may go on although it cannot read the block.
+    /// Records an unreadable block. Returns false once the disk has too many to stay in service.
     fn may_lose(&self, block: u32) -> bool {
         let mut alloc = self.alloc.lock();
         alloc.note_unreadable(block) <= UNREADABLE_MAX
     }
 
-    /// Writes blocks to fresh places, in runs as long as free space allows, and tells `placed`
-    /// of each. Durable after the next sync.
+    /// Writes to newly allocated blocks, in runs as long as free space allows, and reports each
+    /// address to `placed`. Durable after the next sync.
     pub fn write(
         &self,
         blocks: &[Bytes],
@@ -268,15 +267,15 @@ impl DataArea {
     }
 }
 
-/// Whether a read failed because of what lies there, which is no news of the rest of the disk. Linux
-/// answers EIO, or ENODATA for a medium error and EILSEQ for a failed integrity check.
+/// Whether a read error concerns only these sectors rather than the whole disk. Linux returns EIO,
+/// or ENODATA for a medium error and EILSEQ for a failed integrity check.
 fn is_media_error(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EIO | libc::ENODATA | libc::EILSEQ))
 }
 
-/// Before there is a data area: whether blocks of the one that begins at `offset` are as they were to
-/// be written. A write that was torn can be read: what the disk cannot read was whole once, and is
-/// damage for whoever needs it.
+/// Whether these blocks of the data area at `offset` were completely written. For recovery, before
+/// the `DataArea` exists. A torn write is still readable, so an unreadable block counts as written;
+/// a later read reports it as corrupt.
 pub(crate) fn is_written(
     device: &Device,
     offset: u64,
@@ -302,7 +301,7 @@ pub(crate) fn first_bad(addrs: &[BlockAddr], buf: &[u8]) -> Option<usize> {
     blocks.position(|(addr, bytes)| crc32c(bytes) != addr.crc)
 }
 
-/// Counts blocks in memory and makes appliers wait for the flusher.
+/// Accounts for overlay memory, and applies back-pressure until the flusher catches up.
 pub(crate) struct Overlay {
     pub bytes_max: u64,
     bytes: AtomicU64,
@@ -319,7 +318,7 @@ impl Overlay {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Whether the flusher should work: early enough that appliers rarely wait.
+    /// Whether the flusher should run. The threshold is low enough that applying rarely waits.
     pub fn wants_flush(&self) -> bool {
         self.bytes() > self.bytes_max / 2
     }
@@ -341,7 +340,7 @@ impl Overlay {
         self.room.notify_all();
     }
 
-    /// Waits until less than the maximum is in memory, or the store failed.
+    /// Waits until the overlay is below its limit or the store has failed.
     pub fn wait_for_room(&self, device: &Device, ask_flush: impl Fn()) -> Result<(), StoreError> {
         device.check()?;
         if self.bytes() < self.bytes_max {

@@ -1,37 +1,36 @@
-//! A digest of a group's tables as one log entry leaves them: replicas that are alike have the same
-//! one at the same index. Nothing is read from the device; that what lies there matches its
-//! checksum is for the scrub to see.
+//! Digest of a group's tables at one log index, for comparing replicas. It reads no data blocks;
+//! verifying them against their checksums is the scrub's job.
 
 use crate::Apply;
 use crate::codec::crc32c;
 use crate::images::Sweep;
 use crate::space::ChunkMap;
 
-/// The tables of a group, held still. Blocks that they refer to may be reused: a digest reads none.
+/// A point-in-time copy of a group's tables. It pins no data blocks, since a digest reads none.
 pub struct CapturedTables {
     chunks: ChunkMap,
 }
 
 impl Apply<'_> {
-    /// The tables now. Takes as long as a view; the digest, which takes longer, may be made
-    /// elsewhere.
+    /// Captures the tables, at the cost of taking a view. The slower digest can then be computed on
+    /// another thread.
     pub fn capture_tables(&self) -> CapturedTables {
         CapturedTables { chunks: self.space().snapshot() }
     }
 }
 
 impl CapturedTables {
-    /// CRC-64/NVME over `state` and then, in order, every chunk's volume (16), index (4) and number
-    /// of blocks (4), and every block's number (2) and CRC32C (4), integers little-endian. None if
-    /// a block is lost: nobody knows here what it was; and if the device fails.
+    /// CRC-64/NVME over `state` and then, in order, every chunk's volume (16 bytes), index (4) and
+    /// block count (4), and every block's number (2) and CRC32C (4), all little-endian. None if a
+    /// block is lost, so that its checksum is unknown, or if the device fails.
     pub fn digest(&self, state: &[u8]) -> Option<u64> {
         let mut digest = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc64Nvme);
         digest.update(state);
         let mut bytes = Vec::new();
-        // Tables in use stay in memory: these are needed once.
+        // Bypass the cache: a single pass must not evict hot tables.
         let images = self.chunks.values().filter_map(|chunk| chunk.table().image());
         let mut sweep = Sweep::over(images, false);
-        // Whether a chunk without blocks has a table is each replica's own affair.
+        // Replicas may differ in whether they keep a table for an empty chunk.
         for (key, chunk) in self.chunks.iter().filter(|(_, chunk)| !chunk.is_empty()) {
             bytes.clear();
             bytes.extend_from_slice(&key.volume.to_bytes());

@@ -1,4 +1,4 @@
-//! The disk as the store sees it, so that tests can own it.
+//! The disk interface of the store, which tests replace with a simulated disk.
 
 use std::io;
 use std::ops::Range;
@@ -27,7 +27,6 @@ pub(crate) const ALIGN: usize = 4096;
 pub trait Disk: Send + Sync + 'static {
     /// Length in bytes.
     fn len(&self) -> u64;
-    /// True for a device without any byte.
     fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -35,40 +34,40 @@ pub trait Disk: Send + Sync + 'static {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()>;
     /// Writes all of `buf` at `offset`.
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()>;
-    /// Writes several buffers, each at its offset, in any order; at once where the disk can.
+    /// Writes several buffers, each at its offset, in any order and concurrently if possible.
     fn write_all_at(&self, writes: &[(u64, &[u8])]) -> io::Result<()> {
         writes.iter().try_for_each(|(offset, buf)| self.write_at(buf, *offset))
     }
-    /// The first range at or after `from` that is reserved but was never written, if the disk is a
-    /// file on a file system that makes a difference of that.
+    /// The first preallocated but unwritten extent at or after `from`, if the disk is a file on a
+    /// file system that tracks such extents.
     fn next_unwritten(&self, from: u64) -> io::Result<Option<Range<u64>>> {
         let _ = from;
         Ok(None)
     }
-    /// How often anybody has synced the disk that this one is a part of, where the system counts that.
+    /// Flushes of the underlying physical disk by all of its users, if the system counts them.
     fn flush_count(&self) -> Option<u64> {
         None
     }
-    /// Whether it may be told what nobody needs.
+    /// Whether `discard` is supported.
     fn takes_discards(&self) -> bool {
         false
     }
-    /// Tells it that nobody needs these bytes: what is read there afterwards is anything.
+    /// Discards a byte range. Its content is undefined afterwards.
     fn discard(&self, bytes: Range<u64>) -> io::Result<()> {
         let _ = bytes;
         Err(io::ErrorKind::Unsupported.into())
     }
-    /// How to read without a thread that waits, where the disk can.
+    /// The asynchronous read queue, if the disk has one.
     fn async_reads(&self) -> Option<&Arc<AsyncReads>> {
         None
     }
     /// Makes every write that has returned durable.
     fn sync(&self) -> io::Result<()>;
-    /// Whether the log lies on a disk of its own.
+    /// Whether the disk includes a separate WAL device.
     fn has_log(&self) -> bool {
         false
     }
-    /// Makes every write to the log that has returned durable.
+    /// Makes every completed write to the WAL durable.
     fn sync_log(&self) -> io::Result<()> {
         self.sync()
     }

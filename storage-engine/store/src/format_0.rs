@@ -1,6 +1,6 @@
-//! The bytes of format 0, as they were written once (`format_0.txt`): a device with each record of the
-//! log and each form of a table, and a log on a device of its own. What is written today must be
-//! the same, and what is read from those bytes must be what was meant.
+//! Golden test of format 0. `format_0.txt` has a device with every WAL record kind and table form,
+//! and a separate WAL device. The current code must write the same bytes and decode them to the
+//! expected values.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -29,10 +29,10 @@ use crate::{
     format_small_with_log, with_log,
 };
 
-/// Runs of bytes that are not all zero: offset, how often, and what. The log's device begins after
-/// the line `log`. It is released: never change it.
+/// One line per non-zero run: offset, repeat count, hex bytes. The WAL device starts after the line
+/// `log`. This format is released: never change the file.
 const BYTES: &str = include_str!("format_0.txt");
-/// A multiple of what an image has for a block.
+/// A multiple of the size of a block's entry in an image, so that runs repeat.
 const RUN_LEN: usize = 48;
 
 const SIZE: u64 = 64 << 20;
@@ -70,7 +70,7 @@ fn at(term: u64, index: u64) -> LogPosition {
     LogPosition { term, node: node(), index }
 }
 
-/// What lies in a block of the data area.
+/// The content of a data block.
 fn content(block: u32) -> Vec<u8> {
     let mut bytes = format!("block {block}").into_bytes();
     bytes.resize(BLOCK_SIZE as usize, 0);
@@ -90,7 +90,7 @@ enum Logged {
     Entry(LogEntry, Option<Blocks>),
 }
 
-/// Group 1 stays, group 2 has seen everything.
+/// Group 1 survives; group 2 covers the remaining record kinds and is removed.
 fn log() -> Vec<(CopysetId, Logged)> {
     let entry = |index, payload: Vec<u8>| {
         let header = Bytes::from(format!("header {index}"));
@@ -132,8 +132,8 @@ fn meta() -> GroupMeta {
     }
 }
 
-/// Of group 3: a list, an image with a change and a hole, the same table under another name, an image
-/// of all blocks, and the second of two short tables with a change.
+/// The chunks of group 3: a list, an image with a change and a hole, the same table in another
+/// volume, a full image, and the second of two short tables with a change.
 fn chunks(images: &mut ImageWriter<'_>) -> ChunkMap {
     let mut image = |blocks: &[(u16, TableBlock)]| {
         let image = images.add(Content::long(blocks)).expect("write").expect("room");
@@ -185,7 +185,7 @@ fn table_area(disk: &Arc<SimDisk>, superblock: &Superblock) -> Arc<TableArea> {
     TableArea::new(Arc::new(Device::new(disk.clone())), superblock.layout.images(), 1 << 20)
 }
 
-/// What today's code makes of it.
+/// The device as the current code writes it.
 fn written() -> Arc<SimDisk> {
     let disk = Arc::new(SimDisk::new(SIZE));
     let superblock = format_small(&*disk, &format_options(), WAL_LEN, DATA_BLOCKS).expect("format");
@@ -233,7 +233,7 @@ fn written() -> Arc<SimDisk> {
     disk
 }
 
-/// As in `BYTES`.
+/// Dumps a disk in the format of `BYTES`.
 fn text_of(disk: &SimDisk) -> String {
     let blocks = disk.find_where(|block| block.iter().any(|byte| *byte != 0));
     let mut text = String::new();
@@ -256,7 +256,7 @@ fn text_of(disk: &SimDisk) -> String {
     text
 }
 
-/// The other direction.
+/// The inverse of `text_of`.
 fn disk_of(text: &str, len: u64) -> Arc<SimDisk> {
     let disk = SimDisk::new(len);
     let number = |text: &str, radix| u64::from_str_radix(text, radix).expect("a number");
@@ -345,7 +345,7 @@ fn check_checkpoint(disk: &Arc<SimDisk>, superblock: &Superblock, root: &Root) {
     let found = reader.chunks().ok().expect(sound);
     reader.finish().ok().expect(sound);
     assert_eq!(reader.tables.iter().map(|(_, chunks)| *chunks).collect::<Vec<_>>(), [1, 2, 1, 1]);
-    // Elsewhere, so that nothing of the bytes is read that is not there.
+    // Build the expected chunks on another disk, so that they cannot fill gaps in the fixture.
     let other = table_area(&Arc::new(SimDisk::new(SIZE)), superblock);
     let mut images = ImageWriter::new(&other);
     let expected = chunks(&mut images);

@@ -1,6 +1,6 @@
-//! For fuzzers: devices that hold any bytes under valid checksums, as only a fault of ours or
-//! another version could have written them. Opening one ends in an answer or an error, and what
-//! was opened once opens again.
+//! Fuzz entry points: devices with arbitrary content under valid checksums, as only a bug or
+//! another version could write them. Opening one must succeed or return an error, and a device that
+//! opened once must open again.
 
 use std::collections::HashSet;
 use std::sync::{Arc, LazyLock, mpsc};
@@ -20,11 +20,11 @@ use crate::{Disk, FormatOptions, Store, StoreOptions, Superblock, checkpoint};
 
 const SIZE: u64 = 64 << 20;
 const WAL_LEN: u64 = 1 << 20;
-/// Few, so that the input names some that exist.
+/// Small, so that random input hits existing blocks.
 const BLOCKS: u64 = 64;
 
-/// Opens a device whose log is the input: of each record kind and group in one byte, the length of
-/// its body in the next, then the body.
+/// Opens a device whose WAL is built from the input. Each record is one byte of kind and group, one
+/// byte of body length, and the body.
 pub fn open_log(data: &[u8]) {
     open_twice(&with_log_of(data));
 }
@@ -74,8 +74,8 @@ fn seal(batch: &mut BatchBuilder, header: &mut BatchHeader, superblock: &Superbl
     batch.start();
 }
 
-/// Opens a device whose checkpoint is the input. What follows after its end are the images that it
-/// refers to. The answer is how many blocks its tables have, if it can be opened.
+/// Opens a device whose checkpoint is the input; trailing bytes supply the images that it refers
+/// to. Returns the number of used blocks if the device opens.
 pub fn open_checkpoint(data: &[u8]) -> Option<u64> {
     let (disk, superblock) = formatted();
     let root = write_checkpoint(&disk, &superblock, data)?;
@@ -86,7 +86,7 @@ pub fn open_checkpoint(data: &[u8]) -> Option<u64> {
     open_twice(&disk)
 }
 
-/// None if it is too long.
+/// None if `data` does not fit into a slot.
 pub(crate) fn write_checkpoint(
     disk: &Arc<SimDisk>,
     superblock: &Superblock,
@@ -101,8 +101,8 @@ pub(crate) fn write_checkpoint(
     Some(root)
 }
 
-/// Puts images where the checkpoint wants them, with the checksums that it has. The answer is how many
-/// bytes follow after its end, from which they are made.
+/// Writes the images that the checkpoint refers to, forged to match its checksums. Their content
+/// comes from the bytes after the checkpoint's end, whose count is returned.
 fn write_images(disk: &Arc<SimDisk>, superblock: &Superblock, root: &Root) -> usize {
     let area = Arc::new(Device::new(disk.clone()));
     let area = TableArea::new(area, superblock.layout.images(), 0);
@@ -130,10 +130,9 @@ fn write_images(disk: &Arc<SimDisk>, superblock: &Superblock, root: &Root) -> us
     content.len()
 }
 
-/// Four bytes that give the whole this checksum: what the register must be before them, bit by bit
-/// from the end.
+/// The four bytes to append to `bytes` to get this checksum, found by running the CRC backwards.
 fn suffix_for(bytes: &[u8], crc: u32) -> u32 {
-    /// Of CRC-32C, lowest bit first.
+    /// The reflected CRC-32C polynomial.
     const POLYNOMIAL: u32 = 0x82f6_3b78;
     let before = (0..32).fold(!crc, |register, _| match register >> 31 {
         0 => register << 1,
@@ -142,7 +141,7 @@ fn suffix_for(bytes: &[u8], crc: u32) -> u32 {
     before ^ !crc32c(bytes)
 }
 
-/// A copy of a device that is formatted once.
+/// A fresh copy of a device that is formatted once per process.
 pub(crate) fn formatted() -> (Arc<SimDisk>, Superblock) {
     static BLANK: LazyLock<(SimDisk, Superblock)> = LazyLock::new(|| {
         let disk = SimDisk::new(SIZE);
@@ -163,7 +162,7 @@ fn open_twice(disk: &Arc<SimDisk>) -> Option<u64> {
     let (store, groups) = Store::open(disk.clone(), StoreOptions::default()).ok()?;
     let used = store.usage().data_blocks_used;
     for found in &groups {
-        // Payloads and blocks may be damaged, which is an answer too.
+        // Payloads and blocks may be corrupt, so errors are acceptable here.
         let _ = found.group.entries(0..u64::MAX, usize::MAX);
         let view = found.group.view().expect("the group is there");
         for key in view.chunks() {

@@ -27,20 +27,19 @@ use crate::{
 /// State of a group that handles and threads share.
 pub(crate) struct GroupInner {
     pub id: CopysetId,
-    /// Position of the record that created it (or from which on its log counts); `u64::MAX`
-    /// until it has one.
+    /// WAL position from which its records count, normally that of its create record; `u64::MAX`
+    /// until one is assigned.
     first_lsn: AtomicU64,
     log: Mutex<LogIndex>,
-    /// Held while an entry is applied, and while anyone looks at state and tables together.
+    /// Held while an entry is applied, and while state and tables are read together.
     apply: Mutex<()>,
     pub space: Arc<Space>,
     /// Applied position and state as last captured.
     last_state: Mutex<(Option<LogPosition>, Bytes)>,
     provider: RwLock<Option<Weak<dyn StateProvider>>>,
-    /// What left it since the last checkpoint that a recovery finds; see `Apply::split`.
+    /// Groups split off since the last durable checkpoint; see `Apply::split`.
     children: Mutex<Vec<Child>>,
-    /// Index of the last entry whose applying was begun since the open; changed under the apply
-    /// lock.
+    /// Highest index passed to `begin_apply` since the open. Changed under the apply lock.
     begun: AtomicU64,
 }
 
@@ -69,7 +68,7 @@ impl GroupInner {
         self.log.lock()
     }
 
-    /// Changed under the apply lock, but for what is done with.
+    /// Changed under the apply lock, except to remove children that have become durable.
     pub fn children(&self) -> MutexGuard<'_, Vec<Child>> {
         self.children.lock()
     }
@@ -86,9 +85,9 @@ impl GroupInner {
         self.first_lsn.load(Ordering::Acquire) == lsn
     }
 
-    /// Applied position and state blob; the apply lock is held. Without a provider it is what was
-    /// captured last. `HostGone` if the tables are further than that: to apply the difference again
-    /// would copy volumes as they are by then.
+    /// The applied position and state blob. The caller holds the apply lock. Without a provider,
+    /// returns the last captured state, or `HostGone` if the tables are ahead of it: replaying the
+    /// difference would copy volumes from their later content.
     pub fn state(&self) -> Result<(Option<LogPosition>, Bytes), StoreError> {
         for _ in 0..HOST_ENDS_WITHIN.as_millis() {
             if let Some(state) = self.known_state() {
@@ -99,12 +98,12 @@ impl GroupInner {
         Err(StoreError::HostGone(self.id))
     }
 
-    /// As captured last.
+    /// The last captured state.
     pub fn captured_state(&self) -> State {
         self.last_state.lock().clone()
     }
 
-    /// None while the provider is ending.
+    /// None while the provider is being dropped.
     fn known_state(&self) -> Option<(Option<LogPosition>, Bytes)> {
         let provider = {
             let registered = self.provider.read();
@@ -112,17 +111,17 @@ impl GroupInner {
         };
         let now = provider.as_ref().map(|alive| alive.as_ref().map(|provider| provider.state()));
         let known = self.newest_state(now);
-        // Not before: its end may come with it, which calls `leave_state`.
+        // Only now: this may be the last reference, and the provider's drop calls `leave_state`.
         drop(provider);
         known
     }
 
-    /// `now` is the provider's answer; the inner None that of one that is ending.
+    /// `now` is the provider's state: None without a provider, `Some(None)` if it was dropped.
     fn newest_state(&self, now: Option<Option<State>>) -> Option<State> {
         let mut last = self.last_state.lock();
         match now {
             None => {}
-            // After an install the tables are new before the host has heard of it.
+            // After an install, the tables are replaced before the host learns of it.
             Some(Some(now)) if index_of(&now) < index_of(&last) => {}
             Some(Some(now)) => *last = now,
             Some(None) if index_of(&last).unwrap_or(0) < self.begun.load(Ordering::Relaxed) => {
@@ -140,8 +139,8 @@ impl GroupInner {
         }
     }
 
-    /// Puts an installed state in place; the apply lock is held. False, without effect, if the group
-    /// was removed.
+    /// Swaps in a snapshot's state. The caller holds the apply lock. Returns false, without effect,
+    /// if the group was removed.
     pub fn install(
         &self,
         staged: &Staged,
@@ -156,8 +155,8 @@ impl GroupInner {
         Ok(installed)
     }
 
-    /// Makes the log continue after an installed snapshot, in memory and in the WAL. `NoGroup` if
-    /// the group was removed: its id may be another group's by now.
+    /// Restarts the log after an installed snapshot, in memory and in the WAL. `NoGroup` if the
+    /// group was removed, since its id may have been reused.
     pub fn rebase(&self, core: &Core, applied: LogPosition) -> Result<(), StoreError> {
         let cost = WalSpace::cost(Record::LEN_MAX);
         core.reserve(2 * cost, Purpose::Open)?;
@@ -179,13 +178,13 @@ impl GroupInner {
         Ok(())
     }
 
-    /// A durable checkpoint contains `applied`.
+    /// Called when a checkpoint that contains `applied` is durable.
     pub fn checkpointed(&self, core: &Core, applied: Option<LogPosition>) {
         let mut log = self.log();
         log.checkpointed(applied);
         let freed = log.take_freed();
         if !freed.is_empty() {
-            // In the queue's order: the purge that dropped them may still be on its way.
+            // Free them through the queue: the purge that dropped them may not be durable yet.
             core.queue.push([Queued { freed, ..Queued::new(Job::Nothing, 0) }], log);
         }
     }
@@ -196,14 +195,14 @@ impl GroupInner {
     }
 }
 
-/// Applied position and the blob that belongs to it.
+/// An applied position and the matching state blob.
 pub(crate) type State = (Option<LogPosition>, Bytes);
 
 fn index_of(state: &State) -> Option<u64> {
     state.0.map(|applied| applied.index)
 }
 
-/// A provider that has no users any more calls `Group::leave_state` by then.
+/// How long a provider may take to call `Group::leave_state` after its last reference is dropped.
 const HOST_ENDS_WITHIN: Duration = Duration::from_secs(2);
 
 /// Handle to a group. All methods may be called from any thread.
@@ -230,7 +229,7 @@ impl Group {
 
     // ---- log: every call below is one step in the disk's single write order ----
 
-    /// Remembers the vote at once, calls `done` when it is durable.
+    /// Sets the vote immediately and calls `done` when it is durable.
     pub fn save_vote(&self, vote: Vote, done: Done) {
         let result = self.record(Record::Vote(vote), done, |log| {
             log.vote = Some(vote);
@@ -245,11 +244,10 @@ impl Group {
         self.inner.log().vote
     }
 
-    /// Appends entries that follow the last one. Readable on return, durable at `done`; callbacks
-    /// of one store come strictly in the order of the calls. On Err nothing was appended and
-    /// `done` was dropped uncalled.
+    /// Appends consecutive entries. They are readable on return and durable at `done`; a store runs
+    /// callbacks strictly in call order. On Err nothing was appended and `done` is never called.
     ///
-    /// Waits while more than 64 MiB are queued, and up to `wal_full_wait` for room in a full WAL.
+    /// Blocks while more than 64 MiB are queued, and for up to `wal_full_wait` if the WAL is full.
     pub fn append(&self, entries: Vec<LogEntry>, done: Done) -> Result<(), StoreError> {
         let core = self.core();
         check_entries(None, &entries)?;
@@ -292,9 +290,9 @@ impl Group {
         }
     }
 
-    /// Blocks of a chunk that are not known to be the same in the chunk of that index of `base`;
-    /// without a base, all that hold data. It may name a block whose bytes are alike, never miss
-    /// one whose bytes differ.
+    /// The blocks of a chunk that may differ from the chunk of the same index in `base`, or all
+    /// allocated blocks if there is no base. May include identical blocks, but never misses a
+    /// changed one.
     pub fn changes(&self, key: ChunkKey, base: Option<VolumeId>) -> Result<BlockSet, StoreError> {
         self.core().device.check()?;
         self.inner.space.changes(key, base)?.ok_or(StoreError::NoGroup(self.id()))
@@ -314,11 +312,11 @@ impl Group {
         .map_err(|(error, _)| error)
     }
 
-    /// Drops entries up to and including `upto` from the log. They stay on disk, out of sight,
-    /// until a durable checkpoint contains their effect: after a crash `LogState::last_purged`
-    /// may therefore be lower again, never above `applied`. `upto` may lie past the last entry
-    /// if a durable checkpoint has it as applied (after a snapshot was installed): the log is then
-    /// empty and continues after `upto`.
+    /// Drops entries up to and including `upto`. They stay on disk, hidden, until a durable
+    /// checkpoint contains their effect, so after a crash `LogState::last_purged` may be lower
+    /// again; it is never above `applied`. `upto` may be past the last entry if a durable
+    /// checkpoint has applied it (after a snapshot install). The log is then empty and continues
+    /// after `upto`.
     pub fn purge(&self, upto: LogPosition, done: Done) -> Result<(), StoreError> {
         self.record(Record::Purge(upto), done, |log| {
             log.purge(upto);
@@ -329,7 +327,7 @@ impl Group {
         Ok(())
     }
 
-    /// Changes the log in memory and queues the record of it, in one order for all callers.
+    /// Changes the in-memory log and queues the WAL record under one lock, so both agree on order.
     fn record(
         &self,
         record: Record,
@@ -360,8 +358,8 @@ impl Group {
         Ok(())
     }
 
-    /// Entries of `range` that exist, in order, as many as fit into `bytes_max`, but at least one
-    /// if there is one. What was purged or is not there yet is left out.
+    /// The entries in `range`, in order, up to `bytes_max` but at least one. Purged and missing
+    /// entries are omitted.
     pub fn entries(
         &self,
         range: Range<u64>,
@@ -370,8 +368,8 @@ impl Group {
         self.inner.read_entries(self.core(), range, bytes_max, true)
     }
 
-    /// As `entries`, for who hands payloads to `Apply::write_payload` and does not look at them: those
-    /// that have blocks of their own are not read back from there. Zeroes stand for them.
+    /// Like `entries`, for callers that only pass payloads to `Apply::write_payload`. Payloads
+    /// placed in the data area are not read; a zero-filled placeholder replaces them.
     pub fn entries_to_apply(
         &self,
         range: Range<u64>,
@@ -384,29 +382,29 @@ impl Group {
         self.inner.log().state()
     }
 
-    /// Whether the log still has exactly this entry, be it for a checkpoint only.
+    /// Whether the log still has exactly this entry, even if purged and awaiting a checkpoint.
     pub fn holds(&self, position: LogPosition) -> bool {
         self.inner.log().holds(position)
     }
 
     // ---- chunk space ----
 
-    /// Registers who answers for the applied position and state at checkpoints; only a weak
-    /// reference is kept. Until then a checkpoint repeats what was recovered. Register before the
+    /// Registers the source of the applied position and state for checkpoints. Only a weak
+    /// reference is kept. Until then, checkpoints repeat the recovered state. Call this before the
     /// first `begin_apply`.
     pub fn set_state_provider(&self, provider: &Arc<dyn StateProvider>) {
         self.inner.provide(provider);
     }
 
-    /// To be called by a state provider as it ends, with what it would answer from now on.
+    /// Hands over the final state. A state provider calls this when it is dropped.
     pub fn leave_state(&self, state: (Option<LogPosition>, Bytes)) {
         self.inner.leave_state(state);
     }
 
-    /// Starts applying the entry at `index` (or several up to it that may be seen together). Waits
-    /// while the overlay is full. Excludes checkpoints, views and installs until the returned value
-    /// is dropped, so they see whole entries; drop it only after the state machine's own applied position moved,
-    /// and call nothing of the log part meanwhile (it may wait for a checkpoint).
+    /// Starts applying the entry at `index`, or several entries up to it as one unit. Blocks while
+    /// the overlay is full. The guard excludes checkpoints, views and installs, so they see whole
+    /// entries. Drop it only after advancing the state machine's applied position, and do not call
+    /// log methods while holding it: they may wait for a checkpoint.
     pub fn begin_apply(&self, index: u64) -> Result<Apply<'_>, StoreError> {
         let core = self.core();
         core.data.overlay.wait_for_room(&core.device, || {
@@ -418,7 +416,7 @@ impl Group {
         Ok(Apply::new(self, self.inner.space.clone(), index, excluded))
     }
 
-    /// Waits until the entry that is being applied is, if one is.
+    /// Waits for the apply in progress, if any, to finish.
     pub fn settle(&self) {
         drop(self.inner.lock_apply());
     }
@@ -429,9 +427,8 @@ impl Group {
         self.inner.space.read(key, offset, len)?.ok_or(StoreError::NoGroup(self.id()))
     }
 
-    /// As `read`, without a thread that waits for the disk: `fetched` is called by whoever reaps
-    /// `Store::async_reads`, after they were submitted, and must not block. Not every read can be
-    /// made that way.
+    /// Asynchronous `read`. After submission, the thread that reaps `Store::async_reads` calls
+    /// `fetched`, which must not block. Some reads are declined; see `BegunRead`.
     pub fn begin_read(
         &self,
         key: ChunkKey,
@@ -448,15 +445,14 @@ impl Group {
         self.inner.space.chunk_keys().ok_or(StoreError::NoGroup(self.id()))
     }
 
-    /// Blocks that hold data, by volume; what copies share counts for each. `NoGroup` if the group was
-    /// removed.
+    /// Allocated blocks per volume; a shared block counts for each volume. `NoGroup` if the group
+    /// was removed.
     pub fn used_blocks(&self) -> Result<BTreeMap<VolumeId, u64>, StoreError> {
         self.inner.space.used_blocks().ok_or(StoreError::NoGroup(self.id()))
     }
 
-    /// Indices of the chunk's blocks that are not in memory, in order: reads of them go to the
-    /// device, or find that they are lost. What it shares with the chunk that it is based on is
-    /// left out, as it is met there.
+    /// Indices of the chunk's blocks outside the overlay (on the device or lost), in order. Blocks
+    /// shared with the base chunk are omitted, since they are listed for that chunk.
     pub fn table_blocks(&self, key: ChunkKey) -> Result<Vec<u16>, StoreError> {
         self.inner.space.table_blocks(key)
     }

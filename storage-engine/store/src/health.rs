@@ -1,4 +1,4 @@
-//! The first error that fails the store, and access to the disk that records it.
+//! Disk access that fails the store on the first error.
 
 use std::sync::{Arc, OnceLock};
 
@@ -8,12 +8,12 @@ use crate::{Disk, StoreError};
 
 type FailureCallback = Box<dyn FnOnce(StoreError) + Send>;
 
-/// The disk with its fate. Any error of the disk fails the store for good.
+/// A disk and its failure state. Any disk error fails the store permanently.
 pub(crate) struct Device {
     disk: Arc<dyn Disk>,
     failure: OnceLock<StoreError>,
     callback: Mutex<Option<FailureCallback>>,
-    /// Wake whoever waits for something that will now never come.
+    /// Wakes all waiting threads on failure.
     wakers: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
@@ -22,12 +22,12 @@ impl Device {
         Self { disk, failure: OnceLock::new(), callback: Mutex::new(None), wakers: OnceLock::new() }
     }
 
-    /// Raw access, for writers that report their own step.
+    /// Raw access, for callers that handle errors themselves.
     pub fn disk(&self) -> &dyn Disk {
         &*self.disk
     }
 
-    /// Called once while the store is put together.
+    /// Called once, while the store is opened.
     pub fn set_wakers(&self, wake: Box<dyn Fn() + Send + Sync>) {
         let _ = self.wakers.set(wake);
     }
@@ -37,7 +37,7 @@ impl Device {
             Some(error) => callback(error),
             None => {
                 *self.callback.lock() = Some(callback);
-                // The failure may have come between the look and the registration.
+                // The store may have failed between the check and the registration.
                 if let Some(error) = self.failure() {
                     self.call_back(error);
                 }
@@ -64,7 +64,7 @@ impl Device {
         }
     }
 
-    /// Fails the store unless it already has, and gives the error back.
+    /// Fails the store unless it has already failed, and returns the error.
     pub fn fail(&self, error: StoreError) -> StoreError {
         if self.failure.set(error.clone()).is_ok() {
             tracing::error!(%error, "store failed; all further operations on the device are rejected");
@@ -89,7 +89,7 @@ impl Device {
             .map_err(|source| self.fail(StoreError::io(step, offset, source)))
     }
 
-    /// Writes all of several ranges, in any order.
+    /// Writes several ranges, in any order.
     pub fn write_all(&self, step: &'static str, writes: &[(u64, &[u8])]) -> Result<(), StoreError> {
         self.check()?;
         let offset = writes.first().map_or(0, |(offset, _)| *offset);

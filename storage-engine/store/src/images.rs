@@ -1,6 +1,6 @@
-//! Images of chunk tables in an area of their own. An image is never changed: a checkpoint writes
-//! new ones to free places, and the places of those that no table has any more are free once a
-//! later checkpoint is durable. What memory has of them is bounded.
+//! Table images: immutable on-disk copies of chunk tables, in an area of their own. A checkpoint
+//! writes new images to free blocks. The blocks of an unreferenced image are freed once a later
+//! checkpoint is durable. A bounded cache keeps images in memory.
 
 mod cache;
 mod content;
@@ -24,23 +24,23 @@ use cache::Cache;
 pub(crate) use content::{Content, ImageTable, Kind, Packer};
 
 const BLOCK: usize = BLOCK_SIZE as usize;
-/// Blocks of the longest image.
+/// Blocks in the largest image.
 const PLACES_MAX: usize = 4;
-/// Bytes that are read or written together.
+/// Most bytes per read or write.
 const BATCH_LEN: usize = 1 << 20;
 
-/// Where images lie, and which of its blocks are free.
+/// The device area for images, and its allocator.
 pub(crate) struct TableArea {
     device: Arc<Device>,
     offset: u64,
     alloc: Mutex<Allocator>,
-    /// Blocks of images that no table has any more.
+    /// Blocks of unreferenced images, not freed yet.
     dead: Mutex<Vec<u32>>,
     pub cache: Cache,
 }
 
 impl TableArea {
-    /// `bytes_max` bounds what of the images is kept in memory.
+    /// `bytes_max` is the capacity of the image cache.
     pub fn new(device: Arc<Device>, at: Range<u64>, bytes_max: u64) -> Arc<Self> {
         Arc::new(Self {
             device,
@@ -51,7 +51,7 @@ impl TableArea {
         })
     }
 
-    /// An image that a checkpoint refers to.
+    /// Registers an image found in a checkpoint.
     pub fn found(
         self: &Arc<Self>,
         places: &[u32],
@@ -65,8 +65,8 @@ impl TableArea {
         Ok(Arc::new(Image::new(self, places, kind, crc, None)))
     }
 
-    /// Frees the places of dead images. To be called when a checkpoint is durable, by who still holds
-    /// all tables that it has.
+    /// Frees the blocks of unreferenced images. Call this once a checkpoint is durable, while still
+    /// holding references to all of its tables.
     pub fn release(&self) {
         let dead = std::mem::take(&mut *self.dead.lock());
         let mut alloc = self.alloc.lock();
@@ -91,16 +91,15 @@ impl TableArea {
     }
 }
 
-/// Tables as a checkpoint found them: that of one chunk, or of several that are much alike, or short
-/// ones of any.
+/// One long table, which similar chunks may share as their base, or several unrelated short tables.
 pub(crate) struct Image {
     area: Arc<TableArea>,
     places: [u32; PLACES_MAX],
     kind: Kind,
     crc: u32,
-    /// Unless it must be read.
+    /// None unless cached.
     content: Mutex<Option<Content>>,
-    /// Since the cache last looked.
+    /// The reference bit of the CLOCK cache.
     used: AtomicBool,
 }
 
@@ -154,12 +153,12 @@ impl Image {
         }
     }
 
-    /// About what its content takes of memory.
+    /// Approximate memory use of the cached content.
     fn memory_len(&self) -> u64 {
         self.kind.encoded_len() as u64
     }
 
-    /// Its table of that number, from memory or the device. What is damaged fails the store, as it
+    /// Returns table `nth`, from the cache or the device. A corrupt image fails the store, as it
     /// would at the next open.
     pub fn load(self: &Arc<Self>, nth: u16) -> Result<ImageTable, StoreError> {
         if let Some(content) = &*self.content.lock() {
@@ -188,7 +187,7 @@ impl Image {
     fn keep(self: &Arc<Self>, content: &Content) {
         let before = self.content.lock().replace(content.clone());
         if before.is_none() {
-            // Or it could be the first to go.
+            // Otherwise it could be evicted first.
             self.used.store(true, Ordering::Relaxed);
             self.area.cache.keep(self);
         }
@@ -210,14 +209,14 @@ impl Image {
     }
 }
 
-/// Writes images, many at once.
+/// Writes images in batches.
 pub(crate) struct ImageWriter<'a> {
     area: &'a Arc<TableArea>,
     bytes: AlignedBuf,
     places: Vec<u32>,
-    /// Those in `bytes`.
+    /// The images buffered in `bytes`.
     images: Vec<Arc<Image>>,
-    /// Blocks written in all.
+    /// Total blocks written.
     pub written: u64,
 }
 
@@ -227,7 +226,7 @@ impl<'a> ImageWriter<'a> {
         Self { area, bytes, places: Vec::new(), images: Vec::new(), written: 0 }
     }
 
-    /// None if there is no room. It is on the device after the next `flush`.
+    /// Buffers an image for the next `flush`. None if the area is full.
     pub fn add(&mut self, content: Content) -> Result<Option<Arc<Image>>, StoreError> {
         let kind = content.kind();
         let Some(places) = self.area.take(kind.places_len()) else { return Ok(None) };
@@ -254,33 +253,33 @@ impl<'a> ImageWriter<'a> {
             rest = after;
             (self.area.offset_of(run[0]), bytes)
         });
-        // One by one: a batch would keep the log waiting for the ring that both share.
+        // One at a time: a batch would block the WAL writer, which uses the same io_uring.
         for (offset, bytes) in runs {
             self.area.device.write("write table images", bytes, offset)?;
         }
         self.written += self.places.len() as u64;
         self.bytes.clear();
         self.places.clear();
-        // Only now can they be read again.
+        // They may be evicted only now that they can be read back.
         self.images.drain(..).for_each(|image| self.area.cache.keep(&image));
         Ok(())
     }
 }
 
-/// Reads images in the order of their places, neighbours at once.
+/// Reads many images in disk order, with read-ahead.
 pub(crate) struct Sweep {
-    /// First and last places of those to come.
+    /// First and last block of each upcoming image.
     ahead: VecDeque<(u32, u32)>,
-    /// Whether what is read stays in memory, as far as there is room.
+    /// Whether to add the images to the cache.
     keeps: bool,
     first: u32,
     bytes: AlignedBuf,
-    /// First place and content of the image that was read last: the next table may be in it too.
+    /// First block and content of the last image read, which may contain the next table too.
     last: Option<(u32, Content)>,
 }
 
 impl Sweep {
-    /// Of images in the order in which they will be asked for.
+    /// `images` must be in the order in which they will be loaded.
     pub fn over<'a>(images: impl Iterator<Item = &'a Arc<Image>>, keeps: bool) -> Self {
         let mut ahead: Vec<(u32, u32)> = images
             .map(|image| {
@@ -288,7 +287,7 @@ impl Sweep {
                 (places[0], places[places.len() - 1])
             })
             .collect();
-        // Short tables share them.
+        // Short tables share images.
         ahead.dedup();
         let bytes = AlignedBuf::with_capacity(0);
         Self { ahead: ahead.into(), keeps, first: 0, bytes, last: None }
@@ -331,7 +330,7 @@ impl Sweep {
         image.places().iter().all(|place| *place >= self.first && u64::from(*place) < end)
     }
 
-    /// Reads from the image on, as far as half of the bytes are wanted.
+    /// Reads ahead from `image`, as long as at least half of the blocks read are needed.
     fn read_ahead(&mut self, image: &Image) -> Result<(), StoreError> {
         let first = image.places[0];
         while self.ahead.front().is_some_and(|(next, _)| *next < first) {
@@ -379,7 +378,7 @@ mod tests {
         image
     }
 
-    /// The newest durable checkpoint may refer to it until then.
+    /// Until then, the newest durable checkpoint may refer to the image.
     #[test]
     fn image_blocks_are_free_once_a_checkpoint_without_the_image_is_durable() {
         let area = area(1 << 20);

@@ -1,9 +1,9 @@
-//! A Raft snapshot on its way in: blocks that arrive go to shadow tables, and together with what is
-//! kept of the present state they take its place in one durable step.
+//! Installs a Raft snapshot. Received blocks go to shadow tables, which are merged with the kept
+//! part of the current state and replace it in one durable step.
 //!
-//! What a group has applied is a prefix of one log. So a block that the sender has not written
-//! since the position up to which the receiver has applied is the same on both, and need not
-//! travel: the sender names it, and the receiver keeps its own.
+//! Snapshots are incremental. Every replica has applied a prefix of the same log, so a block that
+//! the sender has not written since the receiver's applied position is identical on both. The
+//! sender only lists such a block, and the receiver keeps its own copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,12 +19,12 @@ use crate::space::{ChunkMap, Space, base_cycles, check_range};
 use crate::table::Written;
 use crate::{BlockSet, Done, Group, LogPosition, StoreError};
 
-/// What the receiver of a snapshot keeps of a chunk; what arrives of it replaces that.
+/// The blocks of a chunk that a snapshot's receiver keeps. Received blocks take precedence.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub enum Keep {
     #[default]
     Nothing,
-    /// No entry since has changed it.
+    /// The chunk is unchanged since the receiver's applied position.
     All,
     Blocks(Box<BlockSet>),
 }
@@ -47,24 +47,24 @@ impl Keep {
     }
 }
 
-/// What the receiver of a snapshot is told of a chunk besides its blocks.
+/// A chunk's metadata in a snapshot.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ChunkHead {
     /// Index of the last entry that changed the chunk.
     pub changed: u64,
-    /// What the receiver has of it already.
+    /// The blocks that the receiver already has.
     pub keep: Keep,
     pub copy: Option<CopyOf>,
-    /// Blocks that are those of the copy's base, as that is in the snapshot.
+    /// Blocks shared with the snapshot's version of the base chunk.
     pub shared: Option<Box<BlockSet>>,
 }
 
-/// What a chunk is a copy of.
+/// The origin of a copied chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CopyOf {
     /// The volume whose chunk of the same index is probably most like it.
     pub base: VolumeId,
-    /// Index of the entry that made it: what it was given counts as written by that. 0: none did.
+    /// Index of the entry that made the copy, or 0. Inherited blocks count as written by it.
     pub born: u64,
 }
 
@@ -82,24 +82,24 @@ impl ChunkHead {
     }
 }
 
-/// The chunks of a group after a switch.
+/// The chunks of a group after an install.
 #[derive(Default)]
 pub(crate) struct Merged {
     pub chunks: ChunkMap,
-    /// What chunks took over from others.
+    /// Blocks that chunks inherited from their bases.
     pub taken: Vec<(ChunkKey, Taken)>,
 }
 
-/// What has arrived.
+/// A received snapshot.
 pub(crate) struct Staged {
-    /// Blocks that arrived.
+    /// The shadow space with the received blocks.
     pub space: Arc<Space>,
     heads: BTreeMap<ChunkKey, ChunkHead>,
 }
 
 impl Staged {
-    /// The chunks after the switch: `arrived`, and what is kept of `old`. `displaced`, if anybody wants
-    /// to know, is told of the rest of `old`.
+    /// Merges `arrived` with the kept blocks of `old`. The other blocks of `old` are reported to
+    /// `displaced`, if given.
     pub fn merge(
         &self,
         old: ChunkMap,
@@ -116,7 +116,7 @@ impl Staged {
                 keep => changed.push((key, chunk, keep)),
             }
         }
-        // The whole store waits: they are read in the order in which they lie on the device.
+        // The whole store waits for this, so read the images in disk order.
         changed.sort_by_key(|(_, chunk, _)| chunk.table().image().map(|image| image.places()[0]));
         let images = changed.iter().filter_map(|(_, chunk, _)| chunk.table().image());
         let mut sweep = Sweep::over(images, false);
@@ -151,7 +151,7 @@ impl Staged {
                 Some(copy) if chunk.born() != copy.born => {
                     Arc::make_mut(chunk).become_copy(copy.born, Some(copy.base));
                 }
-                // All bases are those of the sender, among which none leads back to itself.
+                // Use only the sender's bases, which are known to be acyclic.
                 copy if chunk.base() != copy.map(|copy| copy.base) => {
                     Arc::make_mut(chunk).set_base(copy.map(|copy| copy.base));
                 }
@@ -167,7 +167,7 @@ impl Staged {
         Some(ChunkKey { volume: self.heads.get(&key)?.copy?.base, ..key })
     }
 
-    /// Gives the chunks what they share with their bases, those first that others are based on.
+    /// Lets chunks inherit their shared blocks, bases before the chunks that depend on them.
     fn share(
         &self,
         chunks: &mut ChunkMap,
@@ -195,18 +195,18 @@ impl Staged {
     }
 }
 
-/// A snapshot on its way in. Dropped without `commit`, it leaves no trace: its blocks count as
-/// unused at once, and are free with the next checkpoint.
+/// A snapshot being received. Dropping it without `commit` aborts the install: its blocks count as
+/// unused immediately and are freed by the next checkpoint.
 pub struct Install {
     group: Group,
     space: Arc<Space>,
     heads: Mutex<BTreeMap<ChunkKey, ChunkHead>>,
-    /// The switch has what arrived.
+    /// Set once a `PendingInstall` owns the shadow space.
     committed: bool,
 }
 
 impl Group {
-    /// Starts receiving a snapshot into shadow tables. The present state stays in use.
+    /// Starts receiving a snapshot into shadow tables. The current state stays in use.
     pub fn begin_install(&self) -> Result<Install, StoreError> {
         let core = self.core();
         core.device.check()?;
@@ -219,9 +219,8 @@ impl Group {
 }
 
 impl Install {
-    /// Begins a chunk. `Invalid` if what is to be kept of it is not here: then this replica does not
-    /// have the state that the sender takes it to have. Of chunks that are not named nothing is
-    /// kept.
+    /// Begins a chunk. `Invalid` if blocks to keep are missing, which means that the sender is
+    /// wrong about this replica's state. Nothing is kept of chunks that are never begun.
     pub fn begin_chunk(&self, key: ChunkKey, head: ChunkHead) -> Result<(), StoreError> {
         head.check().map_err(|why| StoreError::invalid(format!("chunk {key} {why}")))?;
         let changed = head.changed;
@@ -239,10 +238,10 @@ impl Install {
         }
     }
 
-    /// Stores whole blocks that arrived, with when each was written; `offset` is a multiple of
-    /// 4096. Waits while the overlay is full. `NoSpace` (without effect, and the store goes on) if
-    /// writes of that size would not be admitted either: the present state keeps its blocks until
-    /// `commit`, so a device must have room for both. Every block counts as new.
+    /// Stores whole received blocks with their write indexes; `offset` is a multiple of 4096.
+    /// Blocks while the overlay is full. Returns `NoSpace`, without effect and without failing the
+    /// store, if a write of this size would not be admitted. The current state keeps its blocks
+    /// until `commit`, so the device needs space for both: every block counts as new.
     pub fn put(
         &self,
         key: ChunkKey,
@@ -278,8 +277,8 @@ impl Install {
         Ok(())
     }
 
-    /// Notes a block whose bytes the sender does not know: reads of it fail here too, until a peer
-    /// that has them repairs it, or all of it is written.
+    /// Marks a block that the sender has lost. Reads of it fail here too, until it is repaired from
+    /// a peer or fully overwritten.
     pub fn lose(&self, key: ChunkKey, block: u32, written: Written) -> Result<(), StoreError> {
         if u64::from(block) >= BLOCKS_PER_CHUNK {
             return Err(StoreError::invalid(format!("block {block} is out of range 0..1024")));
@@ -287,12 +286,14 @@ impl Install {
         self.space.lose(key, block as u16, written)
     }
 
-    /// Replaces the group's chunk space, applied position, state and log base in one durable
-    /// step. The log keeps entries after `applied` if it holds `applied` itself; otherwise it is
-    /// emptied and continues after it. The switch is visible when `done` is called; until then
-    /// (and after a crash before it) the old state holds. Nothing may be applied or appended
-    /// between this call and `done`, and the provider must answer with the new state before
-    /// `begin_apply` is called again. `done` runs on the upkeep thread.
+    /// Replaces the group's chunk space, applied position, state and log base in one durable step.
+    /// The log keeps the entries after `applied` if it contains `applied` itself; otherwise it is
+    /// emptied and continues after it.
+    ///
+    /// The new state is visible when `done` is called, on the maintenance thread. Until then, and
+    /// after an earlier crash, the old state remains. Nothing may be applied or appended between
+    /// this call and `done`, and the provider must return the new state before the next
+    /// `begin_apply`.
     pub fn commit(mut self, applied: LogPosition, state: Bytes, done: Done) {
         let core = self.group.owner.core.clone();
         if let Err(error) = core.device.check() {
@@ -314,14 +315,13 @@ impl Install {
     }
 }
 
-/// Forgets a base that leads back to itself. None does on a sound peer, and no checkpoint could
-/// show it.
+/// Breaks cycles of bases. A healthy peer sends none, and a checkpoint with one would be invalid.
 fn cut_cycles(heads: &mut BTreeMap<ChunkKey, ChunkHead>) {
     let keys: Vec<ChunkKey> = heads.keys().copied().collect();
     for key in base_cycles(keys, |key| Some(heads.get(&key)?.copy?.base)) {
         tracing::error!(chunk = %key, "snapshot chunk has a cyclic base; ignoring the base");
         if let Some(head) = heads.get_mut(&key) {
-            // What it shares is lost then, and the peers have it.
+            // Its shared blocks become lost, and are repaired from peers.
             head.copy = None;
         }
     }

@@ -1,7 +1,9 @@
-//! One disk: a write-ahead log shared by all Raft groups on it, and the chunk space of each group.
+//! The storage engine of one disk: a write-ahead log (WAL) shared by all Raft groups on the disk,
+//! and a redirect-on-write chunk space for each group.
 //!
-//! Synchronous: durable completions arrive as callbacks on the disk's IO thread. Nothing here
-//! knows Raft, the network or a runtime. Bytes on disk are described in `FORMAT.md`.
+//! The API is synchronous; durability is reported through callbacks on the disk's IO thread. The
+//! crate does not depend on Raft, the network or an async runtime. `FORMAT.md` describes the
+//! on-disk format.
 
 mod aligned;
 mod alloc;

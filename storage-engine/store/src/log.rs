@@ -1,4 +1,4 @@
-//! The vocabulary of a group's replicated log, as the store keeps it: positions, entries, votes.
+//! The types of a group's replicated log: positions, entries and votes.
 
 use std::fmt;
 
@@ -23,8 +23,8 @@ impl fmt::Display for LogPosition {
     }
 }
 
-/// One entry. The store never looks into `kind`, `header` and `payload`; they are kept apart so
-/// that a payload received from the network is never copied to be joined with its header.
+/// One entry. `kind`, `header` and `payload` are opaque to the store. Header and payload are
+/// separate so that a payload received from the network need not be copied.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LogEntry {
     pub position: LogPosition,

@@ -1,7 +1,7 @@
-//! A log on a device of its own: how it is known to belong to the other one, and both as one disk.
+//! A separate WAL device: the label that binds it to its data device, and a `Disk` that joins both.
 //!
-//! The log's device begins with two copies of a block that names the device it belongs to; the ring
-//! begins at 64 KiB. In the addresses of the joined disk it lies after the end of the other device.
+//! The WAL device starts with two copies of the label; the ring starts at 64 KiB. In the joined
+//! address space the ring follows the end of the data device.
 
 use std::io;
 use std::ops::Range;
@@ -22,20 +22,20 @@ use crate::{
     AsyncReads, DeviceState, Disk, FormatOptions, StoreError, Superblock, inspect, superblock,
 };
 
-/// First bytes of both copies.
+/// Magic number of the label.
 pub(crate) const MAGIC: &[u8; 8] = b"CURVEWAL";
 
-/// What a log's device says of itself.
+/// Identifies the data device that a WAL device belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Label {
     cluster: ClusterId,
     device: DeviceId,
     wal_len: u64,
-    /// False until the device that it belongs to is formatted: before, there is nothing in it.
+    /// False until the data device is formatted. Until then the WAL is empty.
     in_use: bool,
 }
 
-/// Formats a blank device, with its log on another blank one.
+/// Formats a blank data device and a blank WAL device.
 pub fn format_with_log(
     disk: Arc<dyn Disk>,
     log: Arc<dyn Disk>,
@@ -46,7 +46,7 @@ pub fn format_with_log(
     format_planned(disk, log, superblock)
 }
 
-/// As `format_small`, with the log on another device: all of that, however short.
+/// Like `format_small`, with a separate WAL device. The minimum WAL size is not enforced.
 #[cfg(feature = "sim")]
 pub fn format_small_with_log(
     disk: Arc<dyn Disk>,
@@ -60,7 +60,7 @@ pub fn format_small_with_log(
     format_planned(disk, log, superblock)
 }
 
-/// Of the longest ring that the device holds.
+/// Length of the largest ring that fits on the device.
 fn ring_len(log: &dyn Disk) -> u64 {
     log.len().saturating_sub(HEAD_LEN).min(WAL_LEN_MAX) / BLOCK_SIZE * BLOCK_SIZE
 }
@@ -78,25 +78,25 @@ fn format_planned(
     Ok(Arc::new(joined))
 }
 
-/// A formatted device together with its log.
+/// Joins a formatted data device with its WAL device.
 pub fn with_log(disk: Arc<dyn Disk>, log: Arc<dyn Disk>) -> Result<Arc<dyn Disk>, StoreError> {
     let superblock: Superblock = superblock::load(&*disk)?;
     check_log(&*log, &superblock)?;
-    // A damaged copy is made whole, and whatever was formatted is in use from now on.
+    // Repairs a corrupt copy, and sets `in_use` if formatting was interrupted before that.
     repair_copies(&*log, &encode(&label_of(&superblock)))?;
     Ok(Arc::new(Joined::new(disk, log, superblock.size)))
 }
 
-/// As `erase`, of a device and its log.
+/// Like `erase`, for a data device and its WAL device.
 pub fn erase_with_log(disk: &dyn Disk, log: &dyn Disk) -> Result<(), StoreError> {
     let superblock = superblock::load(disk)?;
     check_log(log, &superblock)?;
-    // As good as blank once the device is, and its log until then.
+    // With `in_use` cleared, it remains this device's WAL until the erase, and is reusable after.
     write_label(log, &Label { in_use: false, ..label_of(&superblock) })?;
     superblock::erase(disk)
 }
 
-/// Whether this is the log of the formatted device.
+/// Checks that `log` is the WAL device of this data device.
 pub fn check_log(log: &dyn Disk, device: &Superblock) -> Result<(), StoreError> {
     if !device.has_log_elsewhere() {
         return unusable("the data device was formatted with an internal WAL".to_owned());
@@ -116,7 +116,7 @@ pub fn check_log(log: &dyn Disk, device: &Superblock) -> Result<(), StoreError> 
     }
 }
 
-/// Whether a blank device of that size may have its log here.
+/// Checks that `log` can become the WAL device of a blank data device of this size.
 pub fn check_blank_log(log: &dyn Disk, device_size: u64) -> Result<(), StoreError> {
     let (is, least) = (ByteSize(log.len()), log_device_size_min(ByteSize(device_size)));
     if is < least {
@@ -125,7 +125,7 @@ pub fn check_blank_log(log: &dyn Disk, device_size: u64) -> Result<(), StoreErro
     check_unused(log)
 }
 
-/// Nothing is lost if a log is made here. What is left of a format that was cut short does not count.
+/// Checks that formatting would destroy no data. Leftovers of an interrupted format do not count.
 fn check_unused(log: &dyn Disk) -> Result<(), StoreError> {
     match inspect_log(log)? {
         LogDevice::Blank | LogDevice::Of(Label { in_use: false, .. }) => Ok(()),
@@ -134,7 +134,7 @@ fn check_unused(log: &dyn Disk) -> Result<(), StoreError> {
     }
 }
 
-/// Of a device that is in use.
+/// The label of a WAL device in use.
 fn label_of(superblock: &Superblock) -> Label {
     Label {
         cluster: superblock.cluster,
@@ -144,7 +144,7 @@ fn label_of(superblock: &Superblock) -> Label {
     }
 }
 
-/// Durably, one copy after the other.
+/// Writes and syncs the two copies, one after the other.
 fn write_label(log: &dyn Disk, label: &Label) -> Result<(), StoreError> {
     for offset in COPIES {
         let io = |step| move |source| StoreError::io(step, offset, source);
@@ -229,40 +229,40 @@ fn decode(block: &[u8]) -> Result<Label, Malformed> {
     Ok(Label { cluster, device, wal_len, in_use })
 }
 
-/// Two disks with one range of addresses.
+/// The data device and the WAL device in one address space.
 struct Joined {
     data: Side,
     log: Side,
-    /// Where the log's ring begins.
+    /// The offset at which the WAL starts.
     split: u64,
 }
 
 struct Side {
     disk: Arc<dyn Disk>,
-    /// Something was written since the last sync began.
+    /// Set if a write has completed since the last sync began.
     written: AtomicBool,
-    /// Held by the sync under way: whoever finds nothing to sync waits for it.
+    /// Held during a sync, so that a caller with nothing to sync still waits for the one in flight.
     synced: Mutex<Synced>,
 }
 
-/// How the last sync ended. After one that failed nothing is known of what it should have made
-/// durable, and the kernel tells of a failure once only: none is tried after it.
+/// The outcome of the last sync. A failure is permanent: the state of the unsynced data is unknown,
+/// and the kernel reports the error only once.
 #[derive(Clone, Copy)]
 enum Synced {
     Ok,
-    /// Also while a sync is under way, in case it panics.
+    /// Also set during a sync, in case it panics.
     Failed(io::ErrorKind),
 }
 
 impl Side {
-    /// What an earlier process has written may not be durable yet.
+    /// Starts dirty, since an earlier process's writes may not be durable yet.
     fn new(disk: Arc<dyn Disk>) -> Self {
         Self { disk, written: AtomicBool::new(true), synced: Mutex::new(Synced::Ok) }
     }
 
     fn write(&self, write: impl FnOnce(&dyn Disk) -> io::Result<()>) -> io::Result<()> {
         let written = write(&*self.disk);
-        // Also after an error: part of it may be there.
+        // Even a failed write may have been applied in part.
         self.written.store(true, Ordering::Release);
         written
     }
@@ -293,7 +293,7 @@ impl Joined {
         Self { data: Side::new(data), log: Side::new(log), split }
     }
 
-    /// The disk at this address, and where there.
+    /// Maps an offset to a disk and the offset on that disk.
     fn side(&self, offset: u64) -> (&Side, u64) {
         match offset.checked_sub(self.split) {
             None => (&self.data, offset),
@@ -332,7 +332,7 @@ impl Disk for Joined {
         Ok(())
     }
 
-    /// Of the data only: the log was written once when it was formatted.
+    /// Covers the data device only: formatting writes the whole WAL.
     fn next_unwritten(&self, from: u64) -> io::Result<Option<Range<u64>>> {
         let found = self.data.disk.next_unwritten(from)?;
         let within = |range: Range<u64>| range.start..range.end.min(self.split);
@@ -343,7 +343,7 @@ impl Disk for Joined {
         self.data.disk.flush_count()
     }
 
-    /// As above.
+    /// Only the data device is ever discarded.
     fn takes_discards(&self) -> bool {
         self.data.disk.takes_discards()
     }
@@ -364,8 +364,8 @@ impl Disk for Joined {
         self.log.sync()
     }
 
-    /// Both at once, where a thread can be had: one for the time of a sync costs less than waiting
-    /// for one after the other.
+    /// Syncs both disks in parallel if a thread can be spawned, which costs less than two syncs in
+    /// sequence.
     fn sync(&self) -> io::Result<()> {
         if !self.data.is_written() || !self.log.is_written() {
             return self.log.sync().and_then(|()| self.data.sync());

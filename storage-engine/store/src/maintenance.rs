@@ -1,7 +1,6 @@
-//! The upkeep thread: flushes blocks from memory to the data area, checkpoints, and thereby frees
-//! WAL and data space; with nothing else to do it counts the blocks of what was copied, gives back
-//! those of what was deleted, writes blocks ahead of time and tells the device what is free. It waits
-//! for the IO thread, never the other way round.
+//! The maintenance thread: flushes the overlay and writes checkpoints, which frees WAL and data
+//! space. When idle, it updates reference counts for copied and deleted volumes, prezeroes and
+//! trims. It may wait for the IO thread, never the reverse.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering;
@@ -26,10 +25,10 @@ use crate::trim::Trimmer;
 use crate::wal::queue::{Job, Queued};
 use crate::wal::writer::Capture;
 
-/// Blocks flushed between two updates of the tables, so that appliers get room early.
+/// Blocks flushed per table update, so that a blocked apply resumes early.
 const FLUSH_BLOCKS: usize = 256;
-/// Tables of copied or deleted chunks that are counted together, of up to 1 GiB, and the time until
-/// the next ones: others get the disk and the allocator in between.
+/// Copied or dropped tables processed per step (up to 1 GiB of data), and the pause between steps,
+/// which leaves the disk and the allocator to other work.
 const BACKLOG_TABLES: usize = 256;
 const BACKLOG_PAUSE: Duration = Duration::from_millis(5);
 
@@ -38,11 +37,11 @@ pub(crate) struct MaintenanceThread {
     root: Root,
     /// Pin tick of the last durable checkpoint.
     checkpoint_tick: u64,
-    /// Where the log has to have come to before entries are carried forward again.
+    /// The WAL head must reach this position before the next relocation.
     relocate_at: u64,
 }
 
-/// One group as the checkpoint will show it.
+/// One group's state as captured for a checkpoint.
 struct Captured {
     id: CopysetId,
     meta: GroupMeta,
@@ -51,7 +50,7 @@ struct Captured {
     dirty: Vec<DirtyBlock>,
     space: Arc<Space>,
     group: Arc<GroupInner>,
-    /// An install replaces the log: no entry of it is needed any more.
+    /// An install replaces the log, so none of its entries is needed.
     log_replaced: bool,
 }
 
@@ -66,7 +65,7 @@ impl MaintenanceThread {
         let mut trimmer = Trimmer::new(self.core.clone());
         loop {
             let has_backlog = self.has_backlog();
-            // The one is for files, the other for block devices.
+            // Prezeroing applies to files and trimming to block devices, so only one is active.
             let (prezeroes, trims) = (prezeroer.pause(), trimmer.pause());
             let pause = if has_backlog { Some(BACKLOG_PAUSE) } else { prezeroes.or(trims) };
             let requests = self.core.maintenance.take(pause);
@@ -82,7 +81,7 @@ impl MaintenanceThread {
         }
     }
 
-    /// Does what is asked for now.
+    /// Serves the pending requests without waiting.
     pub fn step(&mut self) {
         let requests = self.core.maintenance.take_now();
         if !requests.is_empty() {
@@ -96,7 +95,7 @@ impl MaintenanceThread {
         if matches!(result, Err(StoreError::HostGone(_)))
             && self.core.groups().iter().any(|group| !group.children().is_empty())
         {
-            // What left a group waits for a checkpoint that nobody else may ask for.
+            // A split waits for a checkpoint, and nothing else may request one.
             self.core.maintenance.request_checkpoint();
         }
         self.failed(&result);
@@ -105,7 +104,7 @@ impl MaintenanceThread {
             .for_each(|done| done(result.clone()));
     }
 
-    /// Fails the store for an error that is its own.
+    /// Fails the store on any error except `HostGone`.
     fn failed(&self, result: &Result<(), StoreError>) {
         if let Err(error) = result
             && !matches!(error, StoreError::HostGone(_))
@@ -117,11 +116,11 @@ impl MaintenanceThread {
 
     fn serve(&mut self, requests: &mut Requests) -> Result<(), StoreError> {
         if self.has_backlog() {
-            // Here too: there may always be something to serve.
+            // Also done here, because a busy thread may never become idle.
             self.process_backlog()?;
         }
         if requests.flush {
-            // Views may have gone since the last checkpoint, and with them what they held back.
+            // Views dropped since the last checkpoint no longer pin their blocks.
             self.release_blocks();
         }
         let data = &self.core.data;
@@ -147,8 +146,8 @@ impl MaintenanceThread {
         self.core.data.has_backlog() && !self.core.is_failed()
     }
 
-    /// Counts blocks of copied chunks, and gives back those of deleted ones, for the next checkpoint to
-    /// free.
+    /// Counts the references of copied chunks, and releases the blocks of deleted ones for the next
+    /// checkpoint to free.
     fn process_backlog(&self) -> Result<(), StoreError> {
         let groups = self.core.groups().into_iter().map(|group| group.space.clone());
         let retired = self.core.retired.lock().clone();
@@ -175,7 +174,7 @@ impl MaintenanceThread {
         for (space, blocks) in spaces.iter().zip(dirty) {
             self.write_blocks(space, blocks, |_| ())?;
         }
-        // No checkpoint sees those, and a whole copyset may be on its way.
+        // Checkpoints skip shadow spaces, whose tables may be as large as a whole copyset's.
         self.core.shadows().iter().try_for_each(|shadow| {
             let mut images = ImageWriter::new(&self.core.images);
             let listed_max = self.core.options.table_blocks_listed;
@@ -187,7 +186,7 @@ impl MaintenanceThread {
         })
     }
 
-    /// Blocks with a home may be read there once the log has written them: waits for that.
+    /// Waits until the WAL writer has written those blocks that already have a disk address.
     fn await_payloads<'a>(
         &self,
         mut blocks: impl Iterator<Item = &'a DirtyBlock>,
@@ -198,16 +197,16 @@ impl MaintenanceThread {
         }
     }
 
-    /// Brings blocks without a home to fresh places, those of copies to one, and tells first `placed`
-    /// and then the tables where all are.
+    /// Writes the blocks that have no disk address yet, once per buffer shared between copies.
+    /// Reports the addresses of all blocks to `placed`, then to the tables.
     fn write_blocks(
         &self,
         space: &Space,
         blocks: Vec<DirtyBlock>,
         mut placed: impl FnMut(&[(DirtyBlock, BlockAddr)]),
     ) -> Result<(), StoreError> {
-        // By where they are in memory, all at once, so that no two share a place: how many there are,
-        // and where they go.
+        // Reference count and disk address per buffer, keyed by its address in memory. All buffers
+        // are alive at this point, so the keys are distinct.
         let mut unallocated: HashMap<*const u8, (usize, Option<BlockAddr>)> = HashMap::new();
         for dirty in blocks.iter().filter(|dirty| !dirty.has_disk_addr()) {
             unallocated.entry(dirty.block.bytes.as_ptr()).or_default().0 += 1;
@@ -231,7 +230,8 @@ impl MaintenanceThread {
                 }
             })?;
             space.note_fresh(written.into_iter());
-            // Before any table has it: it must not become free while others are still to get it.
+            // Count all references first, so that the block cannot be freed before each table has
+            // it.
             self.core.data.share_flushed(shared.into_iter());
             let arrived = part.into_iter().filter_map(|dirty| {
                 let place = || unallocated.get(&dirty.block.bytes.as_ptr())?.1;
@@ -259,9 +259,9 @@ impl MaintenanceThread {
         })
     }
 
-    /// Writes a checkpoint of everything; `installs` take effect with it.
+    /// Writes a checkpoint of all groups, which also commits `installs`.
     fn checkpoint(&mut self, installs: &mut Vec<PendingInstall>) -> Result<(), StoreError> {
-        // Nothing arrives for them any more, and none of it has a home.
+        // Staged snapshots are complete, and none of their overlay blocks has a disk address.
         for PendingInstall { staged, .. } in &*installs {
             self.write_blocks(&staged.space, staged.space.dirty_blocks(), |_| ())?;
         }
@@ -274,12 +274,13 @@ impl MaintenanceThread {
         captured.sort_by_key(|group| group.id);
         let reuses_id = |child: &Child| start.groups.contains_key(&child.group.id);
         if captured.iter().any(|group| group.group.children().iter().any(reuses_id)) {
-            // A recovery must not read after `start` that the earlier group of that id is gone.
+            // Start over: recovery must not find the removal of an earlier group with the child's
+            // id after `start`.
             return self.checkpoint(installs);
         }
         self.await_payloads(captured.iter().flat_map(|group| &group.dirty))?;
         captured.iter_mut().try_for_each(|group| self.write_captured(group))?;
-        // Taken before the barrier: entries without a place yet will get one after `start`.
+        // Computed before the barrier: entries without a WAL location will get one after `start`.
         let tail = tail_of(&captured, start.lsn);
         let end = self.barrier()?;
         self.core.device.sync("sync flushed data")?;
@@ -315,8 +316,9 @@ impl MaintenanceThread {
         Ok(())
     }
 
-    /// The group, and what has left it; nothing if the group was removed since `start`: the record of
-    /// that will be durable before the checkpoint is. Shown as it was, its log would hold payloads that are free by then.
+    /// Captures a group and its split children. Returns nothing if the group was removed since
+    /// `start`: the removal becomes durable before the checkpoint does, so the group's log would
+    /// refer to freed payloads.
     fn capture(
         &self,
         id: CopysetId,
@@ -333,7 +335,7 @@ impl MaintenanceThread {
             first_lsn: known.first_lsn,
             state: Bytes::new(),
         };
-        // A group created anew under the id is not the one the WAL knew at `start`.
+        // A group recreated under the same id is not the one that the WAL had at `start`.
         let Some(group) = group.filter(|group| group.first_lsn_is(known.first_lsn)) else {
             return Ok(Vec::new());
         };
@@ -341,7 +343,7 @@ impl MaintenanceThread {
         let mut log_replaced = false;
         let space = group.space.clone();
         let (chunks, mut dirty);
-        // Whole entries, and no repair between the two looks at the tables.
+        // Capture whole entries only, with no repair between the two reads of the tables.
         let excluded = group.lock_apply();
         if let Some(install) = install {
             meta.applied = Some(install.applied);
@@ -358,11 +360,11 @@ impl MaintenanceThread {
             let old = space.snapshot();
             let merged = install.staged.merge(old, arrived, install.applied.index, None)?;
             chunks = merged.chunks;
-            // Others are not in the checkpoint.
+            // Only blocks that survive the merge belong in the checkpoint.
             dirty.retain(|dirty| {
                 chunks.get(&dirty.key).is_some_and(|chunk| chunk.holds(dirty.index, &dirty.block))
             });
-            // What was taken from those is in memory under another name as well.
+            // Overlay blocks inherited from a base are dirty in the inheriting chunk too.
             for (key, taken) in merged.taken {
                 let Some(chunk) = chunks.get(&key) else { continue };
                 let block = |index| Some((index, chunk.in_memory(index)?.clone()));
@@ -373,8 +375,8 @@ impl MaintenanceThread {
             (meta.applied, meta.state) = group.state()?;
             (chunks, dirty) = (space.snapshot(), space.dirty_blocks());
         }
-        // What left the group before this look is in the same checkpoint, what leaves it later is
-        // still in its tables.
+        // Children split off so far join this checkpoint. The chunks of a later split are still in
+        // the captured tables.
         let children = group.children();
         let mut captured: Vec<Captured> =
             children.iter().map(|child| capture_child(child, start.lsn)).collect();
@@ -384,7 +386,7 @@ impl MaintenanceThread {
         Ok(captured)
     }
 
-    /// Brings a captured group's blocks to the device.
+    /// Flushes a captured group's overlay blocks.
     fn write_captured(&self, captured: &mut Captured) -> Result<(), StoreError> {
         let Captured { chunks, dirty, space, .. } = captured;
         self.write_blocks(space, std::mem::take(dirty), |placed| {
@@ -396,7 +398,7 @@ impl MaintenanceThread {
         })
     }
 
-    /// Brings tables that have changed to images.
+    /// Writes images for the tables that have changed enough.
     fn write_tables(&self, captured: &mut [Captured]) -> Result<Vec<Vec<Rewritten>>, StoreError> {
         let mut images = ImageWriter::new(&self.core.images);
         let listed_max = self.core.options.table_blocks_listed;
@@ -424,7 +426,7 @@ impl MaintenanceThread {
         Ok(written)
     }
 
-    /// Makes the root hold: from here on the old one's WAL and blocks may be reused.
+    /// Commits a root. WAL space and blocks that only the old root needed may then be reused.
     fn write_root(&mut self, root: Root) -> Result<(), StoreError> {
         root::write(self.core.device.disk(), &self.core.superblock, &root)?;
         self.core.device.sync("sync root")?;
@@ -435,7 +437,7 @@ impl MaintenanceThread {
         Ok(())
     }
 
-    /// Same checkpoint, later tail: lets purged entries' WAL space go without a checkpoint.
+    /// Frees the WAL space of purged entries by writing a root with the same checkpoint.
     fn advance_tail(&mut self) -> Result<(), StoreError> {
         let needed = self.core.groups().into_iter().filter_map(|group| group.log().tail(None));
         let tail = needed.fold(self.root.checkpoint_lsn, u64::min);
@@ -445,14 +447,15 @@ impl MaintenanceThread {
         }
     }
 
-    /// Moves the tail past entries that groups can neither apply nor drop, once the ring is so full.
+    /// Once the ring is full enough, relocates entries that groups can neither apply nor purge, and
+    /// advances the tail past them.
     fn relocate_entries(&mut self) -> Result<(), StoreError> {
         let (wal, part) = (&self.core.wal, self.core.wal.len / 16);
         let is_full = wal.used() >= part * self.core.options.log_relocate_from;
         if !is_full || wal.head() < self.relocate_at {
             return Ok(());
         }
-        // Others are near the log's end.
+        // Only groups with entries in the oldest quarter of the ring are stuck.
         let soon = self.root.tail_lsn + wal.len / 4;
         let mut groups = self.core.groups();
         groups.retain(|group| group.log().tail(None).is_some_and(|tail| tail < soon));
@@ -465,7 +468,7 @@ impl MaintenanceThread {
         self.advance_tail()
     }
 
-    /// Same checkpoint, and what is durable by now.
+    /// Writes a root with the same checkpoint, this tail and the current durable head.
     fn move_root(&mut self, tail: u64) -> Result<(), StoreError> {
         let end = self.barrier()?;
         self.write_root(Root {
@@ -478,22 +481,22 @@ impl MaintenanceThread {
         })
     }
 
-    /// The durable checkpoint shows the installed state: shows it in memory too.
+    /// Applies an install in memory, after the checkpoint that contains it is durable.
     fn install(&self, install: PendingInstall) {
         let PendingInstall { group, staged, applied, state, done } = install;
         let installed = {
             let _excluded = group.lock_apply();
             group.install(&staged, applied, state)
         };
-        // What it superseded by itself, and all of it if the group was removed.
+        // The shadow space still owns the blocks it superseded, or all if the group was removed.
         let shadow = staged.space;
         let mut installing = self.core.installing.lock();
         installing.retain(|space| !std::ptr::eq(space.as_ptr(), Arc::as_ptr(&shadow)));
         drop(installing);
         self.core.retire(shadow);
-        // Which gives images to the tables that were merged anew.
+        // The next checkpoint writes images for the merged tables.
         self.core.maintenance.request_checkpoint();
-        // Tells the WAL about the log's new base, so that the next checkpoint's view of it agrees.
+        // Record the new log base in the WAL, so that the next checkpoint agrees with it.
         let rebased = installed.and_then(|installed| match installed {
             true => group.rebase(&self.core, applied),
             false => Err(StoreError::NoGroup(group.id)),

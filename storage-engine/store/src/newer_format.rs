@@ -1,4 +1,4 @@
-//! A device that a newer version wrote is refused by name, and not a byte of it changes.
+//! A device written by a newer version is rejected with `NewerFormat` and left unchanged.
 
 use std::sync::Arc;
 
@@ -30,7 +30,7 @@ fn assert_not_opened(disk: &Arc<SimDisk>, words: &str) {
     assert_refused(disk, || Store::open(disk.clone(), StoreOptions::default()).err(), words);
 }
 
-/// Gives a superblock or a log owner the format number 1, with a valid checksum.
+/// Sets the format of a superblock or WAL label to 1, with a valid checksum.
 fn raise_format(disk: &SimDisk, offset: u64) {
     let mut block = AlignedBuf::with_capacity(ALIGN);
     block.put(&disk.peek(offset, ALIGN));

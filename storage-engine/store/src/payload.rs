@@ -1,5 +1,6 @@
-//! Payloads that are written once: straight to blocks of the data area while the log's record
-//! holds their numbers and checksums. Applying the entry hands the same blocks to a chunk table.
+//! Placed payloads, which avoid the double write of a WAL. The payload goes straight to the data
+//! area, and the WAL record stores only its block numbers and checksums. Applying the entry hands
+//! the same blocks to a chunk table.
 
 use std::sync::Arc;
 
@@ -13,13 +14,12 @@ use crate::disk::ALIGN;
 use crate::table::BlockAddr;
 use crate::{LogEntry, StoreError};
 
-/// Where a payload lies, block by block.
+/// The data blocks of a placed payload, in order.
 pub(crate) type Blocks = Arc<[BlockAddr]>;
 
-/// Takes fresh blocks for a payload that consists of whole ones. None if it does not, if it is
-/// short and the log has a device of its own, or if the log holds as many blocks as it may or the
-/// flusher needs what is free: it then goes into the log's record, and is written a second time
-/// after it is applied.
+/// Allocates data blocks for a payload. Returns None if the payload is not whole blocks, if it is
+/// short and the WAL has its own device, if the log has reached its block limit, or if the flusher
+/// needs the free space. The payload is then stored inline, and written again after it is applied.
 pub(crate) fn place(data: &DataArea, payload: &Payload) -> Option<Blocks> {
     let count = payload.len() as u64 / BLOCK_SIZE;
     if payload.len() <= data.deferred_max {
@@ -37,7 +37,7 @@ pub(crate) fn place(data: &DataArea, payload: &Payload) -> Option<Blocks> {
             return None;
         }
         while (numbers.len() as u64) < count {
-            // There are enough, as was seen above.
+            // Cannot fail: free space was checked above.
             let (start, len) =
                 alloc.take_run(count as u32 - numbers.len() as u32, BlockOwner::Log)?;
             numbers.extend(start..start + len);
@@ -47,18 +47,18 @@ pub(crate) fn place(data: &DataArea, payload: &Payload) -> Option<Blocks> {
     Some(numbers.into_iter().enumerate().map(addr).collect())
 }
 
-/// The log needs these blocks no more.
+/// Releases the log's ownership of these blocks.
 pub(crate) fn release<'a>(data: &DataArea, payloads: impl IntoIterator<Item = &'a Blocks>) {
     let mut alloc = data.alloc.lock();
     let addrs = payloads.into_iter().flat_map(|blocks| blocks.iter());
     addrs.for_each(|addr| alloc.release(addr.block, BlockOwner::Log));
 }
 
-/// Never read: where it is in memory tells it from bytes.
+/// Never read: a placeholder is recognized by its address.
 static PLACEHOLDER: [u8; LogEntry::BYTES_MAX] = [0; LogEntry::BYTES_MAX];
 
-/// Stands for a payload of that length which is on the device; see `Group::entries_to_apply`. None
-/// if it is longer than one can be.
+/// A stand-in for a placed payload of this length; see `Group::entries_to_apply`. None if `len`
+/// exceeds the maximum entry size.
 pub(crate) fn placeholder(len: usize) -> Option<Payload> {
     PLACEHOLDER.get(..len).map(|zeroes| Bytes::from_static(zeroes).into())
 }
@@ -67,7 +67,7 @@ pub(crate) fn is_placeholder(payload: &Bytes) -> bool {
     !payload.is_empty() && std::ptr::eq(payload.as_ptr(), PLACEHOLDER.as_ptr())
 }
 
-/// Reads a payload back. `Corrupt` if it is not what was written.
+/// Reads a placed payload. `Corrupt` if it is unreadable or fails its checksum.
 pub(crate) fn read(data: &DataArea, blocks: &[BlockAddr]) -> Result<Bytes, StoreError> {
     let mut buf: PooledBuf = AlignedBuf::take(blocks.len() * BLOCK_SIZE as usize);
     match data.read_verified(blocks, &mut buf)? {
@@ -79,18 +79,18 @@ pub(crate) fn read(data: &DataArea, blocks: &[BlockAddr]) -> Result<Bytes, Store
     }
 }
 
-/// Payloads of one batch on their way to the disk.
+/// Collects the payload writes of one batch.
 pub(crate) struct Gather {
-    /// Copies of those that the disk cannot take from where they are; reused.
+    /// Reusable bounce buffer for short or unaligned payloads.
     copied: AlignedBuf,
     runs: Vec<Run>,
-    /// Bytes of all.
+    /// Total bytes.
     len: usize,
     /// See `StoreOptions::payload_bytes_copied`.
     copied_max: usize,
 }
 
-/// Neighbouring blocks, both on the device and in memory.
+/// Blocks that are contiguous both on the device and in memory.
 struct Run {
     start: u32,
     blocks: usize,
@@ -98,7 +98,7 @@ struct Run {
 }
 
 enum Source {
-    /// From here on in `copied`.
+    /// An offset into `copied`.
     Copied(usize),
     Payload(Bytes),
 }
@@ -153,7 +153,7 @@ impl Gather {
         }
     }
 
-    /// What is to be written where.
+    /// The writes as (device offset, bytes).
     pub fn writes<'a>(&'a self, data: &'a DataArea) -> impl Iterator<Item = (u64, &'a [u8])> {
         self.runs.iter().map(|run| {
             let bytes = match &run.source {
@@ -171,7 +171,7 @@ mod tests {
 
     const BLOCK: usize = BLOCK_SIZE as usize;
 
-    /// Blocks of one byte each, at an address that the disk takes, or one that it does not.
+    /// One block per byte of `bytes`, filled with that byte, in an aligned or unaligned buffer.
     fn payload(bytes: &[u8], aligned: bool) -> Bytes {
         let shift = usize::from(!aligned);
         let mut buf = AlignedBuf::take(bytes.len() * BLOCK + shift);
@@ -185,7 +185,7 @@ mod tests {
         numbers.into_iter().map(|block| BlockAddr { block, crc: 0 }).collect()
     }
 
-    /// First block, number of blocks, byte of the first, and whether it is a copy.
+    /// Each run's first block, length, first byte, and whether it was copied.
     fn runs(gather: &Gather) -> Vec<(u32, usize, u8, bool)> {
         let run = |run: &Run| match &run.source {
             Source::Copied(at) => (run.start, run.blocks, gather.copied[*at], true),

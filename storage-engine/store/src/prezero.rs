@@ -1,10 +1,9 @@
-//! Writes zeroes to free blocks that were never written, in the background.
+//! Prezeroing: writes zeroes to the unwritten extents of a device file, in the background.
 //!
-//! A preallocated file consists of extents that the file system marks as unwritten. The first
-//! write to a block makes the next sync commit the file system's journal, which costs a small
-//! write a quarter of its speed. Writing all of the file ahead of time costs nobody anything while
-//! nobody else uses the disk. Other devices may share it: beside them, only those blocks are written
-//! that are given out soon.
+//! The file system marks preallocated extents as unwritten. The first write to such a block makes
+//! the next sync commit the file system's journal, which slows small writes by a quarter. On an
+//! otherwise idle disk, the whole file is prezeroed. If other devices are using the same disk, only
+//! the blocks just ahead of the allocator are.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,34 +18,34 @@ use crate::aligned::AlignedBuf;
 use crate::alloc::{Allocator, BlockOwner};
 use crate::core::Core;
 
-/// Blocks that are given out soon, 64 MiB: small writes take at least ten seconds for them.
+/// How far to stay ahead of the allocator: 64 MiB, or at least ten seconds of small writes.
 const LOOKAHEAD_BLOCKS: u64 = 1 << 14;
-/// How often it looks whether others use the disk.
+/// How often to check for other users of the disk.
 const POLL_PERIOD: Duration = Duration::from_millis(500);
-/// Syncs within that time that a machine makes while it has nothing to do.
+/// Flushes per `POLL_PERIOD` that an idle machine may cause.
 const SYNCS_IDLE: u64 = 10;
-/// Blocks of one step: little enough that a write which comes meanwhile hardly waits.
+/// Blocks per step: few enough that a concurrent write is hardly delayed.
 const STEP_BLOCKS: u64 = 64;
-/// Between two steps: at most 125 MiB/s on an idle device, 50 MiB/s beside other work.
+/// Pauses between steps: at most 125 MiB/s on an idle device, 50 MiB/s on a busy one.
 const PAUSE_IDLE: Duration = Duration::from_millis(2);
 const PAUSE_BUSY: Duration = Duration::from_millis(5);
-/// Beside other work a step is followed by a pause so many times as long as it took, so that a slow
-/// disk is left to clients for nine tenths of the time.
+/// On a busy disk, a pause lasts this many times as long as the step before, so that clients get
+/// nine tenths of a slow disk's time.
 const PAUSE_PER_STEP: u32 = 9;
 
 pub(crate) struct Prezeroer {
     core: Arc<Core>,
-    /// From where on the next step looks for blocks that the file system calls unwritten.
+    /// The block at which the next step searches for unwritten extents.
     next: u64,
-    /// Nothing is left to do.
+    /// No unwritten extents remain.
     is_done: bool,
-    /// Nothing is left to do while others use the disk.
+    /// The lookahead is covered, so there is no work while the disk is shared.
     is_ahead: bool,
     is_shared: bool,
-    /// When it looked for them last, and how often the disk had been synced.
+    /// Time and flush count of the last check for other users.
     polled_at: Instant,
     syncs: u64,
-    /// Batches of the log that were written until the last step.
+    /// WAL batches written as of the last step.
     batches: u64,
     /// How long the last step took.
     took: Duration,
@@ -61,7 +60,7 @@ impl Prezeroer {
             next: 0,
             is_done: false,
             is_ahead: false,
-            // Until it is known.
+            // Assume so until the first check.
             is_shared: true,
             polled_at: Instant::now(),
             syncs,
@@ -71,7 +70,7 @@ impl Prezeroer {
         }
     }
 
-    /// How long to wait for other work before the next step; None if there is none.
+    /// The delay before the next step; None if prezeroing is finished.
     pub fn pause(&mut self) -> Option<Duration> {
         if self.is_done || self.core.is_failed() {
             return None;
@@ -87,7 +86,7 @@ impl Prezeroer {
     pub fn step(&mut self) -> Result<(), StoreError> {
         let begun = Instant::now();
         if begun - self.polled_at >= POLL_PERIOD {
-            // Where nobody counts, each device goes by its own log.
+            // Without a flush count, only this store's own WAL activity throttles prezeroing.
             let syncs = self.core.device.disk().flush_count().unwrap_or(0);
             self.is_shared = syncs.saturating_sub(self.syncs) > SYNCS_IDLE;
             (self.polled_at, self.syncs) = (begun, syncs);
@@ -119,7 +118,7 @@ impl Prezeroer {
         self.core.data.alloc.lock()
     }
 
-    /// The first blocks from one on that the file system calls unwritten.
+    /// The first range of unwritten data blocks at or after `from`.
     fn unwritten(&self, from: u64) -> Option<Range<u64>> {
         let data = &self.core.data;
         let begin = data.device_offset(0);
@@ -133,7 +132,7 @@ impl Prezeroer {
         (!blocks.is_empty()).then_some(blocks)
     }
 
-    /// Writes zeroes to those of the blocks that nobody holds; false if there was none.
+    /// Zeroes the free blocks of the range. Returns false if there were none.
     fn prezero(&mut self, blocks: Range<u32>) -> Result<bool, StoreError> {
         let data = &self.core.data;
         let claimed: Vec<u32> = {

@@ -1,4 +1,4 @@
-//! Rebuilding a store's memory from its last checkpoint and its WAL.
+//! Crash recovery: rebuilds a store's in-memory state from the last checkpoint and the WAL.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -28,7 +28,7 @@ use crate::wal::scan::{End, scan};
 use crate::wal::writer::{Capture, WalGroup};
 use crate::{StoreError, Superblock};
 
-/// One group as found.
+/// A recovered group.
 pub(crate) struct FoundGroup {
     pub log: LogIndex,
     pub applied: Option<LogPosition>,
@@ -36,17 +36,17 @@ pub(crate) struct FoundGroup {
     pub chunks: ChunkMap,
 }
 
-/// Everything found.
+/// The result of recovery.
 pub(crate) struct Recovery {
     pub groups: BTreeMap<CopysetId, FoundGroup>,
-    /// Chunks of removed groups. The last checkpoint refers to them, so their blocks stay taken
+    /// Chunks of removed groups. The last checkpoint refers to them, so their blocks stay allocated
     /// until the next one is durable.
     pub removed: Vec<ChunkMap>,
     pub alloc: Allocator,
-    /// Above the number of every lost block.
+    /// Greater than the sequence number of every lost block.
     pub losses: u32,
     pub end: End,
-    /// Where the writer goes on.
+    /// The state from which the WAL writer resumes.
     pub next: Capture,
 }
 
@@ -59,7 +59,7 @@ pub(crate) fn recover(
 ) -> Result<Recovery, StoreError> {
     let replay = Replay::from_checkpoint(device.disk(), superblock, root, images)?;
     let replay = RefCell::new(replay);
-    // Of an entry that was carried forward, the payload was written long ago.
+    // A relocated entry's payload was written with an earlier batch and cannot be torn.
     let whole = |record: &RawRecord<'_>| {
         Ok(replay.borrow().holds(record) || payload_is_intact(device, superblock, record)?)
     };
@@ -69,7 +69,7 @@ pub(crate) fn recover(
     replay.into_inner().finish(end)
 }
 
-/// Whether the payload that a record refers to, if it does, is what was to be written there.
+/// Whether the record's placed payload, if any, was completely written.
 fn payload_is_intact(
     device: &Device,
     superblock: &Superblock,
@@ -90,8 +90,8 @@ fn payload_blocks(record: &RawRecord<'_>) -> Option<Blocks> {
     }
 }
 
-/// Where the payloads of the log's last batch lie while no mark covers it: a recovery takes other
-/// bytes there for a write that was torn before anybody was told of it.
+/// Device offsets of the payloads of the last batch, if no mark covers it. Recovery treats a
+/// checksum mismatch there as a torn, unacknowledged write.
 #[cfg(feature = "sim")]
 pub fn unmarked_payloads(disk: Arc<dyn Disk>) -> Result<Vec<u64>, StoreError> {
     let superblock = crate::superblock::load(&*disk)?;
@@ -176,7 +176,7 @@ impl Replay {
         reader.finish()
     }
 
-    /// Takes the blocks of all tables, each as often as there are chunks that have it.
+    /// Marks the blocks of all tables allocated, with one reference per chunk that uses the table.
     fn claim_blocks(&mut self, mut tables: Vec<(Arc<Table>, u32)>) -> Result<(), ReadError> {
         tables.sort_unstable_by_key(|(table, _)| table.image().map(|image| image.places()[0]));
         let mut sweep = Sweep::over(tables.iter().filter_map(|(table, _)| table.image()), true);
@@ -208,7 +208,7 @@ impl Replay {
         Ok(())
     }
 
-    /// Whether it is of an entry that was found already.
+    /// Whether the record repeats an entry that was already recovered.
     fn holds(&self, record: &RawRecord<'_>) -> bool {
         let Ok(Found::Entry(entry)) = record.decode() else { return false };
         let found = self.groups.get(&record.group);
@@ -217,14 +217,14 @@ impl Replay {
 
     fn on_record(&mut self, loc: Loc, record: &RawRecord<'_>) -> Result<(), StoreError> {
         let id = record.group;
-        // Its checksum is valid, so this is what was written.
+        // The checksum is valid, so a decoding error means a newer format.
         let found = record.decode().map_err(|why| {
             let (kind, at) = (record.kind, loc.start());
             StoreError::newer_format(format!("WAL record of kind {kind} at {at}: {}", why.0))
         })?;
         match found {
             Found::Entry(entry) => {
-                // Kept, as the host is about to ask for it. One with its payload is too long for that.
+                // Cache it, since the host is about to read it. Inline payloads are too large.
                 let head = match entry.blocks {
                     Some(_) => record.entry().ok().zip(payload::placeholder(entry.payload_len())),
                     None => None,
@@ -253,14 +253,14 @@ impl Replay {
             return;
         }
         if log.holds_placed(position, entry.blocks.as_ref()) {
-            // Carried forward; the tail has not followed yet.
+            // A relocated duplicate: the tail has not passed the original yet.
             return;
         }
         match log.next_index() {
             Some(next) if position.index < next => {
                 log.truncate_after(position.index.checked_sub(1));
             }
-            // Purged past its end, as after an install: the log began anew here.
+            // The log was purged past its end, as after an install, and restarts here.
             Some(next)
                 if position.index > next
                     && purged.is_some_and(|purged| purged.index + 1 == position.index) =>
@@ -322,7 +322,7 @@ impl Replay {
             found.log.finish_recovery(purged).map_err(|why| {
                 StoreError::corrupt(format!("the log of copyset {id} has a gap: {why}"))
             })?;
-            // Whoever dropped them while they were written has let them go.
+            // Entries dropped during replay own no blocks: only surviving payloads are claimed.
             drop(found.log.take_freed());
             let alloc = &mut self.alloc;
             let mut addrs = found.log.payloads().flat_map(|blocks| blocks.iter());

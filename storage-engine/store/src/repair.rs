@@ -1,9 +1,9 @@
-//! A damaged block gets its bytes back from a replica that still has them.
+//! Repairs a corrupt block with data from another replica.
 //!
-//! A checksum detects damage but does not name a version of a block: two versions may share one. So
-//! it is the log that says whether a peer's bytes are the right ones. All replicas have the same
-//! block at the same applied position; if this one's has not changed from a position at or before
-//! the peer's to one at or after it, the peer's bytes are those that were here.
+//! A checksum detects corruption but does not identify a version, since two versions may collide.
+//! The log decides instead. All replicas have the same block at the same applied position, so the
+//! peer's data is correct if the local block is unchanged between a position at or before the
+//! peer's and one at or after it.
 
 use bytes::Bytes;
 use curve_types::{BLOCK_SIZE, BLOCKS_PER_CHUNK, ChunkKey};
@@ -12,26 +12,26 @@ use crate::chunk::Location;
 use crate::codec::crc32c;
 use crate::{ChunkView, Group, StoreError};
 
-/// What came of a repair.
+/// The outcome of a repair.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Repair {
-    /// The block reads again.
+    /// The block is readable again.
     Done,
-    /// It was overwritten or dropped since the view: nothing is left to repair.
+    /// The block was overwritten or dropped since the view, and needs no repair.
     Superseded,
-    /// The bytes are from before the view: ask again.
+    /// The peer's data predates the view: fetch it again.
     TooOld,
-    /// The bytes are of a position that is not applied here yet: offer them again.
+    /// The peer is ahead of this replica's applied position: retry with the same data.
     TooNew,
-    /// The bytes are of the same version and not those that the checksum was made of. Never taken.
+    /// The data is of the right version but does not match the checksum. It is never accepted.
     Differs,
 }
 
 impl Group {
-    /// Replaces block `block` of a chunk, found damaged in `view`, by the bytes that a peer has at
-    /// applied index `index`. Waits while the overlay is full. As with every change of chunks, a
-    /// crash before the next checkpoint undoes it, so one is asked for at once: what was read seldom
-    /// may be written as seldom, and no other would come.
+    /// Replaces a block that is corrupt in `view` with a peer's data as of applied index `index`.
+    /// Blocks while the overlay is full. Like any chunk change, the repair is lost in a crash
+    /// before the next checkpoint. It therefore requests one, since on cold data nothing else
+    /// would.
     pub fn repair(
         &self,
         view: &ChunkView,
@@ -54,18 +54,18 @@ impl Group {
         if view.applied().is_none_or(|applied| applied.index > index) {
             return Ok(Repair::TooOld);
         }
-        // Changes nothing that an entry wrote: no index belongs to it.
+        // Index 0: a repair belongs to no log entry.
         let apply = self.begin_apply(0)?;
         let (applied, _) = self.inner.state()?;
         if applied.is_none_or(|applied| applied.index < index) {
             return Ok(Repair::TooNew);
         }
         let space = &self.inner.space;
-        // The view's pin keeps the block's number from being given to another version.
+        // The view's pin prevents the device block from being reused for another version.
         if !view.is_of(space) || space.location(key, at)? != was {
             return Ok(Repair::Superseded);
         }
-        // Of a lost block there is no checksum.
+        // A lost block has no checksum.
         if let Location::Device(addr) = was
             && crc32c(&bytes) != addr.crc
         {

@@ -1,5 +1,5 @@
-//! The root: one 4 KiB block, written alternately to two places, that says which checkpoint holds
-//! and where the WAL begins. Writing it is the moment a checkpoint takes effect.
+//! The root: a 4 KiB block, written alternately to two locations, that names the current checkpoint
+//! and the WAL tail. Writing it is the commit point of a checkpoint.
 
 use curve_types::BLOCK_SIZE;
 
@@ -10,7 +10,7 @@ use crate::disk::ALIGN;
 use crate::{Disk, StoreError, Superblock};
 
 const MAGIC: &[u8; 8] = b"CURVROOT";
-/// Byte offsets of the two places; a root goes to `seq % 2`.
+/// Byte offsets of the two root blocks; a root goes to `seq % 2`.
 const PLACES: [u64; 2] = [2 * BLOCK_SIZE, 3 * BLOCK_SIZE];
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -26,8 +26,8 @@ pub(crate) struct Root {
     pub checkpoint_lsn: u64,
     /// Start of the batch from which the WAL must be read; everything before may be overwritten.
     pub tail_lsn: u64,
-    /// End of what was durable when the root was written, with the sequence and generation the
-    /// batch there would have. A WAL that ends before this is damaged, never torn.
+    /// The durable end of the WAL when the root was written, with the sequence and generation of
+    /// the next batch. A WAL that ends earlier is corrupt, not torn.
     pub head_lsn: u64,
     pub head_seq: u64,
     pub generation: u64,

@@ -1,4 +1,4 @@
-//! What a simulation puts in the place of the machine: devices, and the time that their work takes.
+//! Hooks for deterministic simulation, which replaces the devices and the store's threads.
 
 use std::io;
 use std::path::Path;
@@ -12,21 +12,21 @@ use crate::maintenance::MaintenanceThread;
 use crate::wal::writer::Writer;
 use crate::{Disk, FileDisk, Usage};
 
-/// Tells that a store has something to do.
+/// Signals that a store has work to do.
 pub type Waker = Arc<dyn Fn() + Send + Sync>;
 
 /// The simulated machine.
 pub trait Machine: Send + Sync + 'static {
-    /// The device at `path`, made with `len` bytes if there is none.
+    /// Opens the device at `path`, or creates it with `len` bytes.
     fn open_or_create(&self, path: &Path, len: u64) -> io::Result<Arc<dyn Disk>>;
-    /// A store was opened on `disk`. It has no threads: `steps` does their work.
+    /// Called when a store is opened on `disk`. The store has no threads; `steps` drives it.
     fn opened(&self, disk: &dyn Disk, steps: Steps) -> Waker;
 }
 
 static SIMULATED: OnceLock<Box<dyn Machine>> = OnceLock::new();
 
-/// Puts `machine` in the place of the real one, for all of this process and for good; false if
-/// there is one in place already.
+/// Installs `machine` for the rest of the process's life. Returns false if one is already
+/// installed.
 pub fn simulate(machine: Box<dyn Machine>) -> bool {
     SIMULATED.set(machine).is_ok()
 }
@@ -43,13 +43,13 @@ pub fn open_or_create(path: &Path, len: u64) -> io::Result<Arc<dyn Disk>> {
     }
 }
 
-/// Does what the threads of one store would do.
+/// Runs the work of one store's threads.
 pub struct Steps(Weak<Core>);
 
 impl Steps {
-    /// Does all that waits; `is_idle` says that nothing came for the time that the last call
-    /// answered. The answer is after how long to call again even if the waker was not called;
-    /// None once the store is closed.
+    /// Runs all pending work. `is_idle` means that the delay from the last call passed without a
+    /// wake-up. Returns the delay after which to call again even without one, or None once the
+    /// store is closed.
     pub fn step(&self, is_idle: bool) -> Option<Duration> {
         let core = self.0.upgrade()?;
         let loops = core.loops()?;
@@ -60,8 +60,8 @@ impl Steps {
         Some(core.options.idle_mark_after)
     }
 
-    /// Writes a checkpoint, which frees what is superseded, and says what blocks are used for then.
-    /// None once the store is closed.
+    /// Writes a checkpoint, which frees superseded blocks, and returns the resulting usage. None
+    /// once the store is closed.
     pub fn settle(&self) -> Option<Usage> {
         let core = self.0.upgrade()?;
         core.maintenance.request_checkpoint();
@@ -70,14 +70,14 @@ impl Steps {
     }
 }
 
-/// The loops of a store without threads.
+/// The WAL writer and the maintenance loop of a store without threads.
 pub(crate) struct Loops {
     writer: Mutex<Writer>,
     maintenance: Mutex<MaintenanceThread>,
 }
 
 impl Loops {
-    /// Those of `core` where there is a simulation.
+    /// Creates the loops for `core`. None outside a simulation.
     pub fn start(
         core: &Arc<Core>,
         writer: impl FnOnce() -> Writer,
@@ -92,19 +92,19 @@ impl Loops {
         }))
     }
 
-    /// Does all that waits.
+    /// Runs all pending work.
     pub fn run(&self) {
         self.write();
         self.with(&self.maintenance, MaintenanceThread::step);
         self.write();
     }
 
-    /// Writes what is queued.
+    /// Writes the queued WAL jobs.
     pub fn write(&self) {
         self.with(&self.writer, Writer::step);
     }
 
-    /// Nothing if it is a part of that loop's own work that calls.
+    /// Runs a step, unless called reentrantly from the same loop.
     fn with<T>(&self, of: &Mutex<T>, step: impl FnOnce(&mut T)) {
         if let Some(mut one) = of.try_lock() {
             step(&mut one);
@@ -117,21 +117,21 @@ impl Core {
         self.loops.lock().clone()
     }
 
-    /// To be called before a wait for what the threads do: where there are none, does it.
+    /// Call this before waiting for the store's threads. In a simulation it runs their work inline.
     pub fn serve(&self) {
         if let Some(loops) = self.loops() {
             loops.run();
         }
     }
 
-    /// As `serve`, for what only the IO thread does.
+    /// Like `serve`, for the IO thread's work only.
     pub fn serve_writes(&self) {
         if let Some(loops) = self.loops() {
             loops.write();
         }
     }
 
-    /// Does what is left and ends the loops.
+    /// Runs the remaining work and drops the loops.
     pub fn close(&self) {
         self.serve();
         drop(self.loops.lock().take());

@@ -1,4 +1,4 @@
-//! The chunk space of one group: its tables, the blocks it displaced, and who still needs them.
+//! The chunk space of one group: its tables, its superseded blocks, and the pins on them.
 
 mod copies;
 mod read;
@@ -40,14 +40,14 @@ struct Tables {
     chunks: ChunkMap,
     /// Chunks that may have blocks in memory.
     dirty: BTreeSet<ChunkKey>,
-    /// Tables of copies as they were made, whose blocks do not count as theirs yet: nobody may give
-    /// one of these blocks back before that.
+    /// Tables of new copies whose block references are not counted yet. None of their blocks may be
+    /// released until they are.
     uncounted: BTreeMap<Uncounted, Arc<Table>>,
-    /// A retired space takes no more changes: its blocks are already given back.
+    /// A retired space ignores changes; its blocks are already being released.
     retired: bool,
 }
 
-/// A block in memory that the flusher is to bring to the device.
+/// An overlay block to be flushed.
 pub(crate) struct DirtyBlock {
     pub key: ChunkKey,
     pub index: u16,
@@ -55,18 +55,18 @@ pub(crate) struct DirtyBlock {
 }
 
 impl DirtyBlock {
-    /// Whether the log's own write brings it there.
+    /// Whether the WAL writer places this block, so that the flusher need not write it.
     pub fn has_disk_addr(&self) -> bool {
         self.block.disk_addr.is_some()
     }
 }
 
-/// What changed blocks displaced, counted.
+/// Accounting for the blocks that a change displaced.
 #[derive(Default)]
 struct Tally {
-    /// Blocks that were no holes before.
+    /// Displaced blocks that were not holes.
     occupied: u64,
-    /// Blocks that have left memory.
+    /// Blocks removed from the overlay.
     in_memory: u64,
     superseded: Vec<u32>,
 }
@@ -86,8 +86,8 @@ pub(crate) struct Space {
     pub data: Arc<DataArea>,
     tables: RwLock<Tables>,
     reclaim: Mutex<Reclaim>,
-    /// The spaces that its chunks were in before, and until when: readers that were at work there by
-    /// then may still read its blocks.
+    /// The spaces that this one was split from, each with the tick of the split. Readers pinned
+    /// there before that tick may still read this space's blocks.
     origins: Vec<(Weak<Space>, u64)>,
 }
 
@@ -104,7 +104,7 @@ impl Space {
         })
     }
 
-    /// The tables now. Take a pin (or the checkpoint's tick) first.
+    /// A copy-on-write snapshot of the tables. Take a pin (or the checkpoint's tick) first.
     pub fn snapshot(&self) -> ChunkMap {
         self.tables.read().chunks.clone()
     }
@@ -114,14 +114,14 @@ impl Space {
         location(&self.tables.read().chunks, key, index)
     }
 
-    /// Whether the chunk can be looked at without a read of the device.
+    /// Whether the chunk's table is available without IO.
     pub fn is_loaded(&self, key: ChunkKey) -> bool {
         let tables = self.tables.read();
         let image = tables.chunks.get(&key).and_then(|chunk| chunk.table().image());
         image.is_none_or(|image| image.is_loaded())
     }
 
-    /// Brings the chunk's table to memory, so that nobody waits for that with the tables locked.
+    /// Loads the chunk's table into the cache, so that the IO happens outside the tables lock.
     fn load(&self, key: ChunkKey) -> Result<(), StoreError> {
         let table = {
             let tables = self.tables.read();
@@ -139,8 +139,8 @@ impl Space {
         (!tables.retired).then(|| tables.chunks.keys().copied().collect())
     }
 
-    /// Blocks that hold data, by volume; what copies share counts for each. None once the space is
-    /// retired. Looks at some chunks at a time: writes wait meanwhile.
+    /// Allocated blocks per volume; a shared block counts for each volume. None once the space is
+    /// retired. Scans in batches, because the lock blocks writers.
     pub fn used_blocks(&self) -> Option<BTreeMap<VolumeId, u64>> {
         const CHUNKS: usize = 4096;
         let mut used = BTreeMap::new();
@@ -160,8 +160,8 @@ impl Space {
         }
     }
 
-    /// Indices of the chunk's blocks that are not in memory and no block of its base, in order: so
-    /// that a walk over all chunks meets what copies share once.
+    /// Indices of the chunk's blocks that are neither in the overlay nor shared with its base, in
+    /// order. A walk over all chunks thus visits a shared block once.
     pub fn table_blocks(&self, key: ChunkKey) -> Result<Vec<u16>, StoreError> {
         self.load(key)?;
         let base = self.tables.read().chunks.get(&key).and_then(|chunk| chunk.base());
@@ -174,7 +174,7 @@ impl Space {
         Ok(chunk.table_blocks().into_iter().map(|(index, _)| index).filter(own).collect())
     }
 
-    /// Blocks in memory now, in table order.
+    /// The current overlay blocks, in table order.
     pub fn dirty_blocks(&self) -> Vec<DirtyBlock> {
         let mut tables = self.tables.write();
         let Tables { chunks, dirty, .. } = &mut *tables;
@@ -191,8 +191,9 @@ impl Space {
         blocks
     }
 
-    /// Tells the tables where blocks are now. One that changed meanwhile keeps its newer bytes, and
-    /// the block that the flusher wrote is superseded at once (one with a home was, by the change).
+    /// Moves flushed blocks from the overlay into the tables. A block overwritten meanwhile keeps
+    /// its newer data, and the flushed copy is superseded. If it already had a disk address, the
+    /// overwrite has superseded it.
     pub fn flushed(&self, placed: &[(DirtyBlock, BlockAddr)]) {
         let mut tables = self.tables.write();
         let mut left_memory = 0;
@@ -208,15 +209,15 @@ impl Space {
                 None => superseded.push(addr.block),
             }
         }
-        // No table got them, which `share_flushed` may have counted on.
+        // No table received these blocks, although `share_flushed` may have counted a reference.
         let still_shared = self.supersede(superseded);
         self.data.live.fetch_add(still_shared, Ordering::Relaxed);
         drop(tables);
         self.data.overlay.remove_blocks(left_memory);
     }
 
-    /// Gives back everything; what pins and the last checkpoint refer to stays until released.
-    /// False, without effect, if that was done before.
+    /// Drops all chunks. Blocks that pins or the last checkpoint refer to are released later.
+    /// Returns false, without effect, if the space is already retired.
     pub fn retire(&self) -> bool {
         let mut tables = self.tables.write();
         if std::mem::replace(&mut tables.retired, true) {
@@ -226,15 +227,15 @@ impl Space {
         tables.dirty.clear();
         drop(tables);
         if let Err(error) = self.drop_chunks(chunks.into_values()) {
-            // Which has failed the store: nothing of it will be used again.
+            // The error has failed the store, so the leak is harmless.
             tracing::error!(%error, "failed to release the blocks of dropped chunks");
         }
         true
     }
 
-    /// Replaces whole and partial blocks, as the entry at `entry` says. One caller at a time; reads
-    /// may go on beside it. A damaged block of which a part is replaced is lost: the log goes on,
-    /// and the peers have its bytes.
+    /// Writes whole and partial blocks for the entry at index `entry`. Allows one writer at a time,
+    /// concurrent with reads. A partial write to a corrupt block marks the block lost instead of
+    /// failing, so that applying continues and a peer can repair it.
     pub fn write(
         self: &Arc<Self>,
         entry: u64,
@@ -262,7 +263,7 @@ impl Space {
                         merged[within..within + piece.len()].copy_from_slice(&piece);
                         merged.freeze()
                     }
-                    // What is retired takes no change.
+                    // The space is retired.
                     Ok(None) => return Ok(()),
                     Err(error) if error.unreadable_block().is_some() => {
                         tracing::error!(chunk = %key, %error, "partial write to a corrupt block; marking the block lost");
@@ -303,8 +304,8 @@ impl Space {
         Ok(())
     }
 
-    /// Gives a block other bytes for those that it should have had all along: a repair, or what a
-    /// peer sends of a snapshot. When it was written stays `written`.
+    /// Stores blocks from a repair or a snapshot. They are not new writes, so they keep the write
+    /// indexes in `written`.
     pub fn put(
         &self,
         key: ChunkKey,
@@ -322,7 +323,7 @@ impl Space {
         self.put_blocks(&mut tables, 0, key, blocks)
     }
 
-    /// Makes a block one whose bytes only a peer may know.
+    /// Marks a block lost: only a peer may have its data.
     pub fn lose(&self, key: ChunkKey, index: u16, written: Written) -> Result<(), StoreError> {
         self.load(key)?;
         let Some(mut tables) = self.changeable() else { return Ok(()) };
@@ -337,7 +338,7 @@ impl Space {
         Ok(chunk.open()?.written(index))
     }
 
-    /// Whether the chunk is here, with what a peer wants to be kept of it.
+    /// Whether this replica has the blocks of the chunk that a snapshot's sender wants it to keep.
     pub fn can_keep(&self, key: ChunkKey, changed: u64, keep: &Keep) -> Result<bool, StoreError> {
         self.load(key)?;
         let tables = self.tables.read();
@@ -353,9 +354,9 @@ impl Space {
         })
     }
 
-    /// Puts an installed snapshot in place. False, without effect, if the space is retired.
+    /// Swaps in a received snapshot. Returns false, without effect, if the space is retired.
     pub fn install(&self, staged: &Staged, applied: u64) -> Result<bool, StoreError> {
-        // The caller holds the apply lock and is the flusher: nobody else changes tables meanwhile.
+        // The caller is the flusher and holds the apply lock, so the tables cannot change.
         if self.tables.read().retired {
             return Ok(false);
         }
@@ -374,12 +375,12 @@ impl Space {
         Ok(true)
     }
 
-    /// The tables, unless the space is retired.
+    /// Locks the tables for writing. None if the space is retired.
     fn changeable(&self) -> Option<RwLockWriteGuard<'_, Tables>> {
         Some(self.tables.write()).filter(|tables| !tables.retired)
     }
 
-    /// The chunk, to change its blocks.
+    /// Opens the chunk for modification, creating it if necessary.
     fn edit<'a>(&self, tables: &'a mut Tables, key: ChunkKey) -> Result<Edited<'a>, StoreError> {
         self.count_copies_of(tables, key.index)?;
         Arc::make_mut(tables.chunks.entry(key).or_default()).edit()
@@ -406,7 +407,7 @@ impl Space {
         Ok(())
     }
 
-    /// Accounts for `count` blocks that hold data now.
+    /// Accounts for `count` newly written blocks and the blocks that they displaced.
     fn account(&self, count: u64, tally: Tally) {
         let still_shared = self.supersede(tally.superseded);
         self.data.live.fetch_add(count, Ordering::Relaxed);
@@ -414,9 +415,9 @@ impl Space {
         self.data.overlay.remove_blocks(tally.in_memory);
     }
 
-    /// Makes the chunk's blocks from `first` on those that the log wrote; `payload` has their
-    /// bytes if that write may not have reached the device yet. False, without effect, if a table
-    /// has had one of the blocks since the last checkpoint: the entry is applied a second time.
+    /// Points the chunk's blocks from `first` on at a placed payload. Pass `payload` if its write
+    /// may still be in flight. Returns false, without effect, if a table has owned one of the
+    /// blocks since the last checkpoint, which means that the entry is being applied again.
     pub fn adopt(
         &self,
         entry: u64,
@@ -450,7 +451,7 @@ impl Space {
         Ok(true)
     }
 
-    /// Takes all of the blocks for the tables, or none.
+    /// Claims all of the blocks for the tables, or none.
     fn claim(&self, blocks: &[BlockAddr]) -> bool {
         let mut alloc = self.data.alloc.lock();
         let taken =

@@ -1,6 +1,6 @@
-//! Dividing a group: chunks that are to be another group's leave it with one entry. The next
-//! checkpoint makes both durable at once; a crash before that leaves the old group whole, and the
-//! replay of the entry divides it again.
+//! Splits a group: one log entry moves some of its chunks to a new group. The next checkpoint makes
+//! both groups durable atomically. After an earlier crash the old group is intact, and replaying
+//! the entry splits it again.
 
 use std::sync::Arc;
 
@@ -14,28 +14,28 @@ use crate::wal::queue::{Job, Queued};
 use crate::wal::writer::WalGroup;
 use crate::{Apply, Done, LogPosition, LogState, StoreError, Vote};
 
-/// What a group begins with that leaves another.
+/// The initial state of a group created by a split.
 #[derive(Clone, Debug)]
 pub struct NewGroup {
     pub id: CopysetId,
     pub vote: Vote,
-    /// The entry that divides: its log begins after that.
+    /// The split entry. The new group's log starts after it.
     pub applied: LogPosition,
-    /// Its own state blob.
+    /// The new group's state blob.
     pub state: Bytes,
 }
 
-/// A group that has left another and that no durable checkpoint has yet. It is nobody's to use.
+/// A split-off group that is in no durable checkpoint yet, and must not be used.
 pub(crate) struct Child {
     pub group: Arc<GroupInner>,
     done: Done,
 }
 
 impl Apply<'_> {
-    /// Moves the chunks of which `moves` is true to a new group. That can be used once `done` was
-    /// called with Ok, and is there after a crash from then on. If the device has a group of that
-    /// id, which then gets the data from its peers, the chunks are only forgotten; so they are by
-    /// the removal of this group before the new one is durable.
+    /// Moves the chunks selected by `moves` to a new group, which is durable and usable once `done`
+    /// is called with Ok. If the device already has a group with that id, the chunks are dropped
+    /// and that group gets the data from its peers. They are also dropped if this group is removed
+    /// before the new one is durable.
     pub fn split(&self, new: NewGroup, moves: impl Fn(&ChunkKey) -> bool, done: Done) {
         let core = self.group().core();
         let Some(space) = self.space().split(moves) else {
@@ -51,7 +51,7 @@ impl Apply<'_> {
         }
         let mut log = LogIndex::recovered(Some(vote), None, None);
         log.installed(applied);
-        // Nothing in the WAL is its own yet.
+        // No WAL record belongs to the new group yet.
         let group = GroupInner::new(id, u64::MAX, log, space, (Some(applied), state));
         groups.insert(id, group.clone());
         drop(groups);
@@ -60,14 +60,13 @@ impl Apply<'_> {
 }
 
 impl GroupInner {
-    /// With the group itself.
+    /// Takes the pending children, to be removed along with this group.
     pub fn abandon_children(&self) -> Vec<(CopysetId, Done)> {
         let children = std::mem::take(&mut *self.children());
         children.into_iter().map(|child| (child.group.id, child.done)).collect()
     }
 
-    /// Forgets the children that a durable checkpoint has, which begins at `lsn`: from now on they
-    /// are groups like others.
+    /// Turns the children contained in the durable checkpoint at `lsn` into ordinary groups.
     pub fn release_children(&self, core: &Core, lsn: u64) {
         let formed: Vec<Child> =
             self.children().extract_if(.., |child| child.group.first_lsn_is(lsn)).collect();
@@ -75,7 +74,7 @@ impl GroupInner {
             let (vote, LogState { last_purged, .. }) = group.log().vote_and_state();
             let known = WalGroup { vote, last_purged, lost: None, first_lsn: lsn };
             let job = Job::Adopt { group: group.id, known };
-            // After that, in the queue's order, comes whatever it writes.
+            // All of the new group's records are queued after this job.
             core.queue.push([Queued { done: Some(done), ..Queued::new(job, 0) }], ());
         }
     }

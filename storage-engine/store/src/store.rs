@@ -28,25 +28,25 @@ use crate::wal::space::{Purpose, WalSpace};
 use crate::wal::writer::{Capture, Commits, Writer, WriterStats};
 use crate::{AsyncReads, Disk, Group, LogPosition, LogState, StoreError, Superblock, Vote};
 
-/// The overlay takes at most this part of the data area's size, so that the reserve kept for
-/// flushing it stays a small part of a small device.
+/// The overlay is limited to 1/`OVERLAY_PART` of the data area, so that the flush reserve stays
+/// small on a small device.
 const OVERLAY_PART: u64 = 48;
-/// Least size of the overlay: a few entries of the largest size.
+/// Minimum overlay size.
 const OVERLAY_MIN: u64 = 1 << 20;
-/// What half of the largest ring (1 GiB) holds of writes of 4 KiB that are synced one by one. Of
-/// those that share batches it would hold millions, and a start applies all since the last
-/// checkpoint. Memory remembers where each entry is in under 400 bytes: 50 MB then.
+/// The number of individually synced 4 KiB writes that fill half of the largest ring (1 GiB). With
+/// batching the ring could take millions, and a restart replays all since the last checkpoint. The
+/// log index needs under 400 bytes per entry, so 50 MB at this limit.
 const LOG_ENTRIES_PRESSED: u64 = 1 << 17;
 
-/// Later than hosts purge all that is applied, which most often suffices, and before they refuse to
-/// propose.
+/// Above the level at which hosts purge all applied entries, which usually suffices, and below the
+/// level at which they reject proposals.
 const LOG_RELOCATE_FROM: u64 = 11;
 
-/// From there on, a copy costs more than another write.
+/// Above this size, a copy costs more than a separate write.
 const PAYLOAD_BYTES_COPIED: usize = 256 << 10;
-/// The tables of 60 GiB: with more on the device, those of what is in use should be among them.
+/// Enough for the tables of 60 GiB. On larger devices it should still cover the working set.
 const TABLE_BYTES: u64 = 192 << 20;
-/// A long table's image takes 4 KiB at least, this many blocks listed 900 bytes.
+/// A long table's image takes at least 4 KiB; a list of this many changes takes 900 bytes.
 const TABLE_BLOCKS_LISTED: usize = 64;
 
 /// Completion of a durable operation. Runs on the disk's IO thread, in log order: it must not
@@ -55,37 +55,37 @@ pub type Done = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
 
 /// Supplies a group's applied position and state when the store checkpoints.
 pub trait StateProvider: Send + Sync {
-    /// Called on the store's upkeep thread (or by `Group::view`) while the group's apply
-    /// lock is held, so the answer matches the chunk tables exactly. It must not call
-    /// `begin_apply`, and a lock that it takes must never be held by a caller of `begin_apply`.
+    /// Called on the maintenance thread (or by `Group::view`) with the group's apply lock held, so
+    /// the result matches the chunk tables exactly. It must not call `begin_apply`, nor take a lock
+    /// that a caller of `begin_apply` may hold.
     fn state(&self) -> (Option<LogPosition>, Bytes);
 }
 
 /// Settings of an open store.
 #[derive(Clone, Debug)]
 pub struct StoreOptions {
-    /// Applied blocks held in memory before the flusher has written them. `begin_apply` waits
-    /// while more than this is dirty.
+    /// Capacity of the overlay, which buffers applied blocks until they are flushed. `begin_apply`
+    /// blocks while it is full.
     pub overlay_bytes_max: u64,
-    /// Recent log entries kept in memory; older ones are read back from the WAL.
+    /// Capacity of the cache of recent log entries; older ones are read back from the WAL.
     pub log_cache_bytes_max: u64,
-    /// An idle log writes one mark-only batch after this time, so that damage to the last
-    /// acknowledged batch is told from a torn tail.
+    /// An idle WAL writes one mark-only batch after this time, so that recovery can distinguish
+    /// corruption of the last acknowledged batch from a torn tail.
     pub idle_mark_after: Duration,
-    /// How long `append` waits for room in a full WAL before it answers `WalFull`.
+    /// How long `append` waits for space in a full WAL before it returns `WalFull`.
     pub wal_full_wait: Duration,
-    /// Entries in the logs of all groups at which pressure begins, however full the WAL is.
+    /// Total log entries of all groups at which WAL pressure is signalled, however empty the WAL
+    /// is.
     pub log_entries_pressed: u64,
-    /// Sixteenths of the WAL in use from which entries that no purge can drop are written again at its
-    /// end.
+    /// WAL usage, in sixteenths, from which entries that cannot be purged are relocated to its
+    /// head.
     pub log_relocate_from: u64,
-    /// Payloads up to this length are copied on their way to the device, so that neighbours make one write.
+    /// Payloads up to this length are copied, so that adjacent ones coalesce into one write.
     pub payload_bytes_copied: usize,
-    /// Tables of chunks kept in memory; others are read back from the device. Changes that no image
-    /// has yet come on top.
+    /// Capacity of the table cache. Changes that are in no image yet use additional memory.
     pub table_bytes_max: u64,
-    /// Changes of a chunk's table from which it gets another image on the device, if they are not a
-    /// quarter of its blocks before. Fewer are in memory, and in every checkpoint.
+    /// A chunk's table gets a new image after this many changes, or once a quarter of its blocks
+    /// have changed. Until then the changes stay in memory and are listed in every checkpoint.
     pub table_blocks_listed: usize,
 }
 
@@ -105,8 +105,7 @@ impl Default for StoreOptions {
     }
 }
 
-/// A group found at open. The host replays the log after `applied` through its state machine,
-/// as far as it knows it committed.
+/// A group found at open. The host replays the entries after `applied` that it knows are committed.
 #[derive(Clone, Debug)]
 pub struct RecoveredGroup {
     pub group: Group,
@@ -118,65 +117,64 @@ pub struct RecoveredGroup {
     pub state: Bytes,
 }
 
-/// Space on the device. Blocks are of 4 KiB.
+/// Space usage and IO counters of the device. Blocks are 4 KiB.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Usage {
     pub data_blocks_total: u64,
-    /// Blocks that live chunk tables refer to, overlay blocks included. Those of a volume that was
-    /// deleted count until upkeep has given them back, some GiB per second.
+    /// Blocks referenced by live chunk tables, including overlay blocks. A deleted volume's blocks
+    /// count until the maintenance thread has released them, at a few GiB per second.
     pub data_blocks_used: u64,
-    /// Blocks that may be written at once.
+    /// Blocks that can be allocated now.
     pub data_blocks_free: u64,
     /// Superseded, but still referred to by the last checkpoint or a view.
     pub data_blocks_pending_free: u64,
-    /// Part of these that only views hold back, as of the last checkpoint.
+    /// The part of `data_blocks_pending_free` that only views pin, as of the last checkpoint.
     pub data_blocks_pinned: u64,
-    /// Kept free so that what was admitted can always be flushed, and for payloads in the log.
+    /// Reserved for flushing admitted writes, and for log payloads.
     pub data_blocks_reserve: u64,
-    /// Blocks that hold payloads of log entries, applied or not, and most that may.
+    /// Blocks with payloads of log entries, applied or not, and their limit.
     pub data_blocks_logged: u64,
     pub data_blocks_logged_max: u64,
-    /// Blocks that nobody uses and that are not free, as the disk could not read them. They are free
-    /// again after the next start.
+    /// Unused blocks that are withheld because the disk could not read them. They are free again
+    /// after a restart.
     pub data_blocks_withheld: u64,
     pub wal_bytes_total: u64,
     pub wal_bytes_used: u64,
     pub overlay_bytes: u64,
     pub overlay_bytes_max: u64,
-    /// Of the last checkpoint, and most that one may have.
+    /// Size of the last checkpoint, and its limit.
     pub checkpoint_bytes: u64,
     pub checkpoint_bytes_max: u64,
-    /// Tables of chunks in memory that could be read back, and most that may be.
+    /// Size of the table cache, and its limit.
     pub table_bytes: u64,
     pub table_bytes_max: u64,
     /// Counters since the open.
     pub table_hits: u64,
     pub table_misses: u64,
-    /// By checkpoints, with the images of tables.
+    /// Includes table images.
     pub checkpoint_bytes_written: u64,
     pub wal_batches_written: u64,
     pub wal_records_written: u64,
     pub wal_bytes_written: u64,
-    /// Since the format.
+    /// Counted since the device was formatted.
     pub roots_written: u64,
 }
 
 impl Usage {
-    /// Blocks that nobody else can have: those that hold data, and what was replaced while a view needs
-    /// it.
+    /// Blocks that cannot be reclaimed: live data, and superseded blocks pinned by views.
     pub fn occupied_blocks(&self) -> u64 {
         self.data_blocks_used + self.data_blocks_pinned
     }
 
-    /// How full the log is: its ring or the blocks that it may hold, whichever is fuller.
+    /// Log usage in sixteenths: of the ring or of the payload block limit, whichever is fuller.
     pub fn log_sixteenths(&self) -> u64 {
         let part = |used: u64, total: u64| used * 16 / total.max(1);
         part(self.wal_bytes_used, self.wal_bytes_total)
             .max(part(self.data_blocks_logged, self.data_blocks_logged_max))
     }
 
-    /// Blocks that proposals may still be admitted for. Everything admitted but not yet applied
-    /// must be subtracted by the caller.
+    /// Blocks available to new proposals. The caller must subtract those that it has admitted but
+    /// not yet applied.
     pub fn admissible_blocks(&self) -> u64 {
         self.data_blocks_total
             .saturating_sub(self.data_blocks_used)
@@ -185,17 +183,17 @@ impl Usage {
     }
 }
 
-/// Handle to an open device. When the last handle (groups, views and installs count) is gone,
-/// what was queued is written and the threads end.
+/// Handle to an open device. When the last handle is dropped (groups, views and installs count),
+/// queued writes are completed and the threads exit.
 #[derive(Clone)]
 pub struct Store {
     owner: Arc<Owner>,
 }
 
-/// Ends the threads when the last handle goes.
+/// Stops the threads when the last handle is dropped.
 pub(crate) struct Owner {
     pub core: Arc<Core>,
-    /// Upkeep and IO; taken by the drop. None in a simulation.
+    /// The maintenance and IO threads. None in a simulation.
     threads: Option<[JoinHandle<()>; 2]>,
 }
 
@@ -203,14 +201,14 @@ impl Drop for Owner {
     fn drop(&mut self) {
         let Some([maintenance, io]) = self.threads.take() else { return self.core.close() };
         let me = std::thread::current().id();
-        // If a callback held the last handle, the threads end by themselves.
+        // If a callback dropped the last handle, joining would deadlock; the threads exit anyway.
         let by_callback = [&maintenance, &io].iter().any(|thread| thread.thread().id() == me);
         let join = |thread: JoinHandle<()>| {
             if !by_callback && thread.join().is_err() {
                 tracing::error!("a store thread panicked");
             }
         };
-        // The upkeep thread may wait for the IO thread, so it ends first.
+        // The maintenance thread may wait for the IO thread, so stop it first.
         self.core.maintenance.stop();
         join(maintenance);
         self.core.queue.close();
@@ -231,7 +229,7 @@ impl Store {
             return Err(StoreError::Unusable { what });
         }
         let device = Arc::new(Device::new(disk));
-        // What we are about to read may still be in a volatile cache: pin it down first.
+        // Recovery must not rely on data that is only in a volatile write cache.
         device.sync("sync before recovery")?;
         let root = root::load(device.disk(), &superblock)?;
         let layout = superblock.layout;
@@ -252,7 +250,7 @@ impl Store {
         let store = Self { owner: owner.clone() };
         store.record_open(end.cut)?;
         if store.superblock().has_log_elsewhere() {
-            // Logs and devices can be mixed up: an older copy of this log ends before this.
+            // Record the new WAL head, so that a stale copy of the WAL device is rejected later.
             store.await_done(|core, done| core.maintenance.root(done))?;
         }
         let groups = recovered
@@ -266,7 +264,7 @@ impl Store {
         Ok((store, groups))
     }
 
-    /// Begins the new generation of the log, durably.
+    /// Durably starts a new WAL generation.
     fn record_open(&self, cut: bool) -> Result<(), StoreError> {
         let reserved = WalSpace::cost(Record::LEN_MAX);
         self.core().reserve(reserved, Purpose::Open)?;
@@ -295,7 +293,6 @@ impl Store {
         Group { owner: self.owner.clone(), inner }
     }
 
-    /// A group that exists.
     pub fn group(&self, id: CopysetId) -> Option<Group> {
         let groups = self.core().groups.read();
         groups.get(&id).cloned().map(|inner| self.handle(inner))
@@ -324,7 +321,7 @@ impl Store {
         Ok(self.handle(inner))
     }
 
-    /// Forgets a group and all its data, durable at `done`.
+    /// Removes a group and all its data, durable at `done`.
     pub fn remove_group(&self, id: CopysetId, done: Done) -> Result<(), StoreError> {
         let core = self.core();
         let reserved = WalSpace::cost(Record::LEN_MAX);
@@ -343,7 +340,7 @@ impl Store {
         }
         drop(groups);
         let children = {
-            // So that nothing leaves it any more.
+            // Excludes a concurrent split.
             let _whole_entries = inner.lock_apply();
             core.retire(inner.space.clone());
             inner.abandon_children()
@@ -362,19 +359,19 @@ impl Store {
         }
     }
 
-    /// Reads begun by `Group::begin_read`; they end when these are reaped. None where the disk
-    /// reads with threads only.
+    /// The queue behind `Group::begin_read`; reads complete when it is reaped. None if the disk
+    /// supports only blocking reads.
     pub fn async_reads(&self) -> Option<&Arc<AsyncReads>> {
         self.core().device.disk().async_reads()
     }
 
-    /// How fast the device has been so far.
+    /// Commit latency statistics of the device.
     pub fn commits(&self) -> Commits {
         *self.core().stats.commits()
     }
 
-    /// The same of a device whose log lies elsewhere, at what it writes after the commits: those say
-    /// nothing of it.
+    /// Latency statistics of the flusher's writes, if the WAL has its own device. Commit latency
+    /// would not reveal a slow data device then.
     pub fn deferred_writes(&self) -> Commits {
         match self.superblock().has_log_elsewhere() {
             true => *self.core().data.writes(),
@@ -386,9 +383,10 @@ impl Store {
         self.core().usage()
     }
 
-    /// Called (on the IO thread, must not block) each time the log becomes fuller than half (see
-    /// `Usage::log_sixteenths`), or the logs reach `log_entries_pressed`, and again for each further 1/16; also before an
-    /// append waits for room in a full WAL. The store checkpoints by itself; the host must purge.
+    /// Registers a callback that asks the host to purge; the store checkpoints by itself. It runs
+    /// on the IO thread and must not block. It fires when the log becomes half full (see
+    /// `Usage::log_sixteenths`) or reaches `log_entries_pressed`, again for each further 1/16, and
+    /// before an append waits for space in a full WAL.
     pub fn on_wal_pressure(&self, callback: Box<dyn Fn() + Send + Sync>) {
         *self.core().pressure.write() = Some(callback);
     }
@@ -398,7 +396,7 @@ impl Store {
         self.core().options.log_entries_pressed
     }
 
-    /// Called once when the store fails; at once if it already has.
+    /// Registers a callback that runs once when the store fails, or immediately if it already has.
     pub fn on_failure(&self, callback: Box<dyn FnOnce(StoreError) + Send>) {
         self.core().device.on_failure(callback);
     }
@@ -438,7 +436,7 @@ fn build_core(
             (GroupInner::new(id, first_lsn, group.log, space, state), group.applied, group.state)
         })
         .collect();
-    // Each space has counted the blocks that its tables share as often as they appear.
+    // Each space counted a shared block once per reference.
     let shared = data.shared.load(Ordering::Relaxed);
     data.live.fetch_sub(shared, Ordering::Relaxed);
     let core = Arc::new(Core {

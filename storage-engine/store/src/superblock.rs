@@ -1,5 +1,5 @@
-//! Identity and layout of a device: the two superblock copies, formatting, and telling a blank
-//! device from a foreign one.
+//! Identity and layout of a device: the two superblock copies, formatting, and detection of foreign
+//! data.
 
 use std::ops::Range;
 
@@ -12,35 +12,35 @@ use crate::{Disk, StoreError, checkpoint, log_device, root};
 
 /// First bytes of both superblock copies.
 const MAGIC: &[u8; 8] = b"CURVEDEV";
-/// Of superblocks and log owners, and of the device that they describe.
+/// The on-disk format version, stored in superblocks and WAL labels.
 const FORMAT: u32 = 0;
 /// Bytes before the WAL: superblocks in blocks 0 and 1, roots in 2 and 3, the rest reserved.
 pub(crate) const HEAD_LEN: u64 = 64 << 10;
 /// Byte offsets of the two copies.
 pub(crate) const COPIES: [u64; 2] = [0, BLOCK_SIZE];
-/// Longest name.
+/// Maximum name length in bytes.
 const NAME_MAX: usize = 255;
-/// Shortest log that can be used.
+/// The smallest WAL that can be opened.
 pub(crate) const WAL_LEN_LEAST: u64 = 1 << 20;
-/// Shortest and longest one that is made. All of it is read at each open. More would help only a
-/// replica that was away for longer, and that gets what changed by the tables.
+/// Size limits of a newly formatted WAL. Every open reads all of it. A larger one would only help a
+/// replica that was away for longer, and that catches up by an incremental snapshot.
 pub(crate) const WAL_LEN_MIN: u64 = 8 << 20;
 pub(crate) const WAL_LEN_MAX: u64 = 1 << 30;
 /// Smallest device: an 8 MiB WAL and room for a few checkpointed states.
 const SIZE_MIN: u64 = 64 << 20;
 /// Largest device: what a 32-bit block number addresses.
 pub(crate) const SIZE_MAX: u64 = 16 << 40;
-/// Checkpoint bytes per data block in the worst case (a chunk that holds one block).
+/// Checkpoint bytes per data block in the worst case (one block per chunk).
 const TABLE_BYTES_PER_BLOCK: u64 = 48;
-/// Bytes for images of tables per data block: room for two of each full chunk's. Tables that find
-/// none are in the checkpoint itself.
+/// Image area bytes per data block: enough for two images of each full chunk. Tables that do not
+/// fit are stored in the checkpoint itself.
 const IMAGE_BYTES_PER_BLOCK: u64 = 24;
 
-/// What a device is to become.
+/// Parameters for formatting a device.
 #[derive(Clone, Debug)]
 pub struct FormatOptions {
     pub cluster: ClusterId,
-    /// Granted by the MDS; at once the Raft node id.
+    /// Assigned by the MDS; also the Raft node id.
     pub device: DeviceId,
     /// Human name of the process that owns the device, at most 255 bytes; for error messages.
     pub name: String,
@@ -60,19 +60,19 @@ pub struct Superblock {
 }
 
 impl Superblock {
-    /// Whether its log lies on another device; see `with_log`.
+    /// Whether the WAL is on a separate device; see `with_log`.
     pub fn has_log_elsewhere(&self) -> bool {
         self.layout.wal_offset >= self.size
     }
 
-    /// Stamped into every batch, root and checkpoint frame, so that what an earlier format left
-    /// on the same file is never taken for ours.
+    /// Stamped into every batch, root and checkpoint frame, so that leftovers from an earlier
+    /// format of the same file are never accepted.
     pub(crate) fn salt(&self) -> u64 {
         self.device.0.as_u128() as u64
     }
 }
 
-/// Where the areas lie, in bytes.
+/// Offsets and sizes of the device's areas, in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Layout {
     pub wal_offset: u64,
@@ -90,7 +90,7 @@ impl Layout {
         Self::plan_areas(size, wal_len)
     }
 
-    /// Of a device whose log of that length lies elsewhere: in its addresses, after its end.
+    /// The layout with a separate WAL device, which is addressed after the end of the data device.
     fn plan_with_log(size: u64, wal_len: u64) -> Self {
         Self { wal_offset: size, wal_len, ..Self::plan_areas(size, 0) }
     }
@@ -115,7 +115,7 @@ impl Layout {
         }
     }
 
-    /// Where images of tables lie: between the slots and the data.
+    /// The image area, between the checkpoint slots and the data area.
     pub fn images(&self) -> Range<u64> {
         self.checkpoint_offset + 2 * self.slot_len..self.data_offset
     }
@@ -146,20 +146,20 @@ impl Layout {
     }
 }
 
-/// What lies on a device.
+/// The result of `inspect`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum DeviceState {
     /// Superblocks are all zero: may be formatted.
     Blank,
-    /// Somebody else's bytes: never formatted by us.
+    /// Contains other data, and is never formatted.
     Foreign { what: String },
-    /// Ours.
+    /// A Curve device.
     Formatted(Superblock),
-    /// Ours, but unreadable or cut short.
+    /// A Curve device that is unreadable or truncated.
     Damaged { what: String },
 }
 
-/// Looks at a device without changing it.
+/// Classifies a device without changing it.
 pub fn inspect(disk: &dyn Disk) -> Result<DeviceState, StoreError> {
     if disk.len() < HEAD_LEN {
         let (is, min) = (ByteSize(disk.len()), ByteSize(SIZE_MIN));
@@ -202,7 +202,7 @@ pub fn inspect(disk: &dyn Disk) -> Result<DeviceState, StoreError> {
     Ok(DeviceState::Foreign { what })
 }
 
-/// Names what commonly lies on a disk. Some of these leave the first blocks zero.
+/// Recognizes common on-disk formats. Some of them leave the first blocks zero.
 fn known_signature(disk: &dyn Disk) -> Result<Option<&'static str>, StoreError> {
     const SIGNATURES: [(u64, &[u8], &str); 14] = [
         (0, log_device::MAGIC, "the WAL of a Curve device"),
@@ -240,14 +240,15 @@ fn known_signature(disk: &dyn Disk) -> Result<Option<&'static str>, StoreError> 
     Ok(None)
 }
 
-/// Formats a blank device: WAL area zeroed (so that a later overwrite needs no file system
-/// journal commit), an empty checkpoint, its root, and last the superblocks, which make it ours.
+/// Formats a blank device. Zeroes the WAL, so that later overwrites need no file system journal
+/// commit, then writes an empty checkpoint and its root. The superblocks come last and commit the
+/// format.
 pub fn format(disk: &dyn Disk, options: &FormatOptions) -> Result<Superblock, StoreError> {
     let superblock = plan(disk, options)?;
     write_format(disk, superblock)
 }
 
-/// What `format` would make of the device if its log of that length lay elsewhere.
+/// The superblock for a device with a separate WAL of `wal_len` bytes.
 pub(crate) fn plan_with_log(
     disk: &dyn Disk,
     options: &FormatOptions,
@@ -258,8 +259,8 @@ pub(crate) fn plan_with_log(
     Ok(superblock)
 }
 
-/// As `format`, with a WAL of another length (at least 1 MiB) and at most so many data blocks, so
-/// that tests see many laps of the one and much reuse of the other.
+/// Like `format`, with a given WAL length (at least 1 MiB) and a cap on data blocks, so that tests
+/// wrap the WAL and reuse blocks often.
 #[cfg(feature = "sim")]
 pub fn format_small(
     disk: &dyn Disk,
@@ -293,8 +294,8 @@ pub(crate) fn write_format(
     Ok(superblock)
 }
 
-/// Whether a device that is blank can be formatted with that size and name. To be asked before it is
-/// given an identity, so that one which cannot be used takes none.
+/// Checks that a blank device can be formatted with this size and name. Call it before requesting a
+/// device id, so that an unusable device does not consume one.
 pub fn check_format(disk: &dyn Disk, size: u64, name: &str) -> Result<(), StoreError> {
     let size = size / BLOCK_SIZE * BLOCK_SIZE;
     if !(SIZE_MIN..=SIZE_MAX).contains(&size) {
@@ -338,7 +339,7 @@ fn plan(disk: &dyn Disk, options: &FormatOptions) -> Result<Superblock, StoreErr
     }
 }
 
-/// Makes a formatted device a blank one, durably. A crash on the way leaves the one or the other.
+/// Durably makes a formatted device blank. A crash leaves it either formatted or blank.
 pub fn erase(disk: &dyn Disk) -> Result<(), StoreError> {
     for offset in COPIES {
         zero(disk, offset, offset + BLOCK_SIZE)?;
@@ -361,7 +362,7 @@ fn zero(disk: &dyn Disk, from: u64, to: u64) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// The superblock of a device that can be opened; both copies are whole on return.
+/// Loads the superblock of a usable device, and repairs a bad copy.
 pub(crate) fn load(disk: &dyn Disk) -> Result<Superblock, StoreError> {
     let superblock = match inspect(disk)? {
         DeviceState::Formatted(superblock) => superblock,
@@ -377,7 +378,7 @@ pub(crate) fn load(disk: &dyn Disk) -> Result<Superblock, StoreError> {
     Ok(superblock)
 }
 
-/// Rewrites those of the two copies of a block that differ from it.
+/// Rewrites each of the two header copies that differs from `block`.
 pub(crate) fn repair_copies(disk: &dyn Disk, block: &[u8]) -> Result<(), StoreError> {
     for offset in COPIES {
         let mut copy = AlignedBuf::take(ALIGN);
@@ -392,7 +393,7 @@ pub(crate) fn repair_copies(disk: &dyn Disk, block: &[u8]) -> Result<(), StoreEr
     Ok(())
 }
 
-/// A block that names what a device is, as far as all of these are alike.
+/// Starts a device header (a superblock or a WAL label) with the fields that both have.
 pub(crate) fn begin_header(magic: &[u8]) -> AlignedBuf {
     let mut buf = AlignedBuf::with_capacity(ALIGN);
     buf.put(magic);
@@ -412,7 +413,7 @@ pub(crate) fn refuse_newer(block: &[u8], magic: &[u8]) -> Result<(), StoreError>
     }
 }
 
-/// What follows in one that was sealed.
+/// Verifies a device header and returns the bytes after the fields of `begin_header`.
 pub(crate) fn open_header<'a>(block: &'a [u8], magic: &[u8]) -> Result<&'a [u8], Malformed> {
     let mut fields = unseal(block, magic)?;
     if fields.u32()? != FORMAT {

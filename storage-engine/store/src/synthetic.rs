@@ -1,5 +1,4 @@
-//! Devices as years of use leave them, made without writing their data: for tests of what full ones
-//! cost.
+//! Builds full, fragmented devices without writing their data, for scalability tests.
 
 use std::sync::Arc;
 
@@ -15,9 +14,9 @@ use crate::space::{ChunkMap, store_tables};
 use crate::table::{BlockAddr, Table, TableBlock, Written};
 use crate::{Disk, StoreError, superblock};
 
-/// Coprime to the number of blocks: so that its multiples meet each block, none next to the last.
+/// Coprime to the number of blocks, so that its multiples visit each block, never two in sequence.
 const STRIDE: u64 = 15_485_863;
-/// Blocks of a table that are listed, as stores do it.
+/// The default of `StoreOptions::table_blocks_listed`.
 const LISTED_MAX: usize = 64;
 
 /// The volume that `fill` gives to a copyset.
@@ -25,9 +24,9 @@ pub fn volume_of(copyset: CopysetId) -> VolumeId {
     VolumeId::from_bytes([copyset.0 as u8; 16])
 }
 
-/// Gives every group of a closed store, of which the last checkpoint has no chunks, the first
-/// `chunks` ones of a volume of its own. The first `blocks_each` of their blocks are there, each
-/// somewhere else than the one before it; reads find them damaged.
+/// Gives every group of a closed store the first `chunks` chunks of a volume of its own, each with
+/// its first `blocks_each` blocks allocated and scattered. The last checkpoint must have no chunks.
+/// The data is not written, so reads fail their checksums.
 pub fn fill(disk: Arc<dyn Disk>, chunks: u32, blocks_each: u16) -> Result<(), StoreError> {
     let superblock = superblock::load(&*disk)?;
     let root = root::load(&*disk, &superblock)?;
@@ -51,7 +50,7 @@ pub fn fill(disk: Arc<dyn Disk>, chunks: u32, blocks_each: u16) -> Result<(), St
     let mut writer = Writer::new(&*disk, &superblock, seq);
     writer.group_count(groups.len());
     let mut images = ImageWriter::new(&area);
-    // The writer tells tables by where they are: all stay until it is done.
+    // The writer identifies tables by address, so all must stay alive until it finishes.
     let mut all: Vec<ChunkMap> = Vec::new();
     for (id, meta) in groups {
         let chunk = |index| {

@@ -1,5 +1,5 @@
-//! The table of a chunk: for each 4 KiB block where it is on the device. What a checkpoint has
-//! stored lies in an image on the device, and the table is that image with changes.
+//! A chunk's table maps each 4 KiB block to its address on the device. It consists of an optional
+//! on-disk image, written by a checkpoint, and an in-memory list of changes.
 
 use std::sync::Arc;
 
@@ -17,43 +17,41 @@ pub(crate) struct BlockAddr {
     pub crc: u32,
 }
 
-/// Never block numbers: the data area is smaller.
+/// Sentinel block numbers, beyond the end of any data area.
 const NO_BLOCK: u32 = u32::MAX;
 const LOST: u32 = u32::MAX - 1;
 
 impl BlockAddr {
-    /// Of a block that was damaged when part of it was written: this replica does not know its
-    /// bytes any more. `loss` tells one such write from the next.
+    /// The address of a lost block: it was corrupt before a partial write, so this replica no
+    /// longer has its data. `loss` distinguishes successive such writes.
     pub fn lost(loss: u32) -> Self {
         Self { block: LOST, crc: loss }
     }
 
-    /// Whether no block of the device belongs to it.
     pub fn is_lost(self) -> bool {
         self.block == LOST
     }
 }
 
-/// When a block was written last: the log index in units of 64, rounded down, so that four bytes
-/// last for 2^38 entries. From there on it says nothing any more.
+/// When a block was last written: the log index divided by 64, so that four bytes cover 2^38
+/// entries. Later indexes saturate to `UNKNOWN`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Written(pub u32);
 
 impl Written {
-    /// Of a block of which that is not known.
     pub const UNKNOWN: Self = Self(u32::MAX);
 
     pub fn at(index: u64) -> Self {
         Self(u32::try_from(index / 64).unwrap_or(u32::MAX))
     }
 
-    /// Whether it may have been by an entry after `index`.
+    /// Whether the block may have been written by an entry after `index`.
     pub fn is_after(self, index: u64) -> bool {
         self == Self::UNKNOWN || u64::from(self.0) >= index / 64
     }
 }
 
-/// A block that is not in memory, as a table has it.
+/// A table's entry for one block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct TableBlock {
     pub addr: BlockAddr,
@@ -61,10 +59,10 @@ pub(crate) struct TableBlock {
 }
 
 impl TableBlock {
-    /// Bytes of one in an image, and with its index in a list.
+    /// Encoded size in an image, and in a list, where the block index precedes it.
     pub const LEN: usize = 12;
     pub const LISTED_LEN: usize = 2 + Self::LEN;
-    /// What a change makes of a block that the image has.
+    /// The change that removes one of the image's blocks.
     const HOLE: Self = Self { addr: BlockAddr { block: NO_BLOCK, crc: 0 }, written: Written(0) };
 
     pub fn is_hole(self) -> bool {
@@ -86,22 +84,22 @@ impl TableBlock {
         Self { addr: BlockAddr { block, crc }, written: Written(written) }
     }
 
-    /// With its index, as it is listed.
+    /// Decodes a list item: block index and entry.
     pub fn from_listed(bytes: &[u8; Self::LISTED_LEN]) -> (u16, Self) {
         let [first, second, block @ ..] = bytes;
         (u16::from_le_bytes([*first, *second]), Self::from_bytes(block))
     }
 }
 
-/// One for a chunk and its copies, as long as they are the same.
+/// Shared between a chunk and its copies until one of them changes.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Table {
     image: Option<Arc<Image>>,
-    /// Which of the image's tables it is.
+    /// The table's number within the image.
     nth: u16,
-    /// What is not as in the image, by index.
+    /// Differences from the image, sorted by block index.
     changes: Vec<(u16, TableBlock)>,
-    /// Blocks that are no holes.
+    /// Number of blocks, excluding holes.
     count: u16,
 }
 
@@ -111,16 +109,16 @@ impl PartialEq for Table {
     }
 }
 
-/// The image of a table, in memory.
+/// A table's loaded image, if it has one.
 pub(crate) type Loaded = Option<ImageTable>;
 
 impl Table {
-    /// Without an image.
+    /// A table without an image.
     pub fn listed(blocks: Vec<(u16, TableBlock)>) -> Self {
         Self { count: blocks.len() as u16, changes: blocks, ..Self::default() }
     }
 
-    /// As the table of that number in the image, but for `changes`; in all it has `count` blocks.
+    /// Table `nth` of `image` with `changes` applied, which has `count` blocks in total.
     pub fn on_image(
         (image, nth): (Arc<Image>, u16),
         changes: Vec<(u16, TableBlock)>,
@@ -133,12 +131,11 @@ impl Table {
         self.image.as_ref()
     }
 
-    /// The image, by where it is in memory, and which of its tables.
+    /// The image's address in memory and the table's number within it.
     pub fn place(&self) -> (Option<*const Image>, u16) {
         (self.image.as_ref().map(Arc::as_ptr), self.nth)
     }
 
-    /// Its number in the image.
     pub fn nth(&self) -> u16 {
         self.nth
     }
@@ -162,7 +159,7 @@ impl Table {
         }
     }
 
-    /// All, by index.
+    /// All blocks, in index order.
     pub fn blocks(&self, loaded: &Loaded) -> Vec<(u16, TableBlock)> {
         let mut blocks = Vec::with_capacity(self.len());
         let mut changes = self.changes.iter().copied().peekable();
@@ -177,7 +174,7 @@ impl Table {
         blocks
     }
 
-    /// Gives a block another place, or none. The answer is what it had.
+    /// Sets or clears a block's entry and returns the previous one.
     pub fn set(
         &mut self,
         loaded: &Loaded,
@@ -192,7 +189,7 @@ impl Table {
         old
     }
 
-    /// Gives a place to a block that is a hole.
+    /// Sets the entry of a block that is currently a hole.
     pub fn add(&mut self, index: u16, block: TableBlock) {
         self.put(index, block);
         self.count += 1;
@@ -206,8 +203,8 @@ impl Table {
         }
     }
 
-    /// The same blocks as changes of this table's image, if it has one. What was written until
-    /// `birth` may count as written then.
+    /// Encodes `blocks` as a delta against this table's image, if it has one. Write indexes up to
+    /// `birth` are treated as equal.
     pub fn relate(
         &self,
         blocks: &[(u16, TableBlock)],
@@ -243,7 +240,7 @@ impl Table {
         }
     }
 
-    /// Changes as `put_changes` wrote them; holes only if there is an image to have them in.
+    /// Decodes the list items of `put_changes`. Holes are valid only if the table has an image.
     pub fn changes_from(
         mut bytes: &[u8],
         has_image: bool,

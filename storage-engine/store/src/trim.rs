@@ -1,8 +1,8 @@
-//! Gives space that became free back to the device, in the background after each checkpoint.
+//! Discards (trims) free space in the background after each checkpoint.
 //!
-//! A flash disk that is not told what is free copies it around for ever, and gets slow with it; a thin
-//! volume never shrinks. Only block devices are told: a file keeps its space, as that is what it
-//! was preallocated for (see `prezero`).
+//! Without discards, an SSD keeps copying dead data and slows down, and a thin volume never
+//! shrinks. Only block devices are trimmed: a file must keep its preallocated space (see
+//! `prezero`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,22 +10,21 @@ use std::time::Duration;
 use crate::alloc::SEGMENT_BLOCKS;
 use crate::core::Core;
 
-/// Pieces that go back with one command, for whose time the flusher waits: with some disks that is
-/// milliseconds.
+/// Segments per discard command. The flusher waits for it, which takes milliseconds on some disks.
 const RUN_SEGMENTS: u32 = 4;
-/// Pieces that one step looks at, while it keeps others from taking blocks: some microseconds.
+/// Segments scanned per step, under the allocator lock: a few microseconds.
 const SCAN_SEGMENTS: u32 = 4096;
-/// Between two steps: at most 800 MiB/s. Some disks serve nothing else while they do this.
+/// Pause between steps: at most 800 MiB/s. Some disks serve no other IO during a discard.
 const PAUSE: Duration = Duration::from_millis(5);
 
 pub(crate) struct Trimmer {
     core: Arc<Core>,
-    /// Where the next step begins, and pieces until all were looked at since the last checkpoint.
+    /// The next segment to scan, and how many remain in the pass since the last checkpoint.
     next: u32,
     left: u32,
-    /// The root that this checkpoint wrote, or a later one.
+    /// The root that started this pass. A newer root starts another.
     root_seq: u64,
-    /// Whether the device wants to know.
+    /// Whether the device supports discard.
     wanted: bool,
 }
 
@@ -35,7 +34,7 @@ impl Trimmer {
         Self { core, next: 0, left: 0, root_seq, wanted }
     }
 
-    /// How long to wait for other work before the next step; None if there is none.
+    /// The delay before the next step; None if there is no work.
     pub fn pause(&mut self) -> Option<Duration> {
         let root_seq = self.core.root_seq();
         if std::mem::replace(&mut self.root_seq, root_seq) != root_seq {
@@ -53,7 +52,7 @@ impl Trimmer {
         let end = self.segments().min(self.next + SCAN_SEGMENTS.min(self.left));
         let taken = {
             let mut alloc = data.alloc.lock();
-            // Never what the flusher may need.
+            // Leave the flusher's reserve available.
             let spare = alloc.free_blocks().saturating_sub(data.flush_reserve());
             let most = RUN_SEGMENTS.min((spare / u64::from(SEGMENT_BLOCKS)) as u32);
             alloc.take_segments(self.next..end, most)
@@ -68,7 +67,7 @@ impl Trimmer {
         let mut alloc = data.alloc.lock();
         alloc.release_segments(taken);
         if let Err(error) = discarded {
-            // Nothing is lost by it.
+            // Harmless: discard is only an optimization.
             tracing::info!(%error, "discard failed; trimming is disabled");
             self.wanted = false;
         }

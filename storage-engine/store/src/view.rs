@@ -1,4 +1,4 @@
-//! A group's state held still, for a Raft snapshot.
+//! Point-in-time views of a group's state, for sending Raft snapshots.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,15 +14,15 @@ use crate::table::Written;
 use crate::{BlockSet, ChunkHead, CopyOf, Group, Keep, LogPosition, StoreError};
 
 impl Group {
-    /// The group's state now, held still for a Raft snapshot. Asks the state provider. `NoGroup`
-    /// if the group was removed.
+    /// Takes a consistent view of the tables and of the state provider's state. `NoGroup` if the
+    /// group was removed.
     pub fn view(&self) -> Result<ChunkView, StoreError> {
         self.core().device.check()?;
         let _whole_entries = self.inner.lock_apply();
         let (applied, state) = self.inner.state()?;
         let pin = self.inner.space.pin();
         let chunks = pin.view();
-        // A removed group's tables may have been empty already.
+        // If the group was removed, the captured tables may already have been empty.
         self.check_exists()?;
         let _released = Released(self.owner.clone());
         let shared = ViewInner { pin, chunks, applied, state, _released };
@@ -35,11 +35,11 @@ struct ViewInner {
     chunks: ChunkMap,
     applied: Option<LogPosition>,
     state: Bytes,
-    /// After the pin.
+    /// Must be dropped after `pin`.
     _released: Released,
 }
 
-/// Has upkeep look again at what a view held back.
+/// On drop, makes the maintenance thread release the blocks that the view pinned.
 struct Released(Arc<Owner>);
 
 impl Drop for Released {
@@ -54,26 +54,26 @@ pub struct ChunkView {
     shared: Arc<ViewInner>,
 }
 
-/// What a replica that has applied the log up to some index lacks of a chunk.
+/// The part of a chunk that a lagging replica needs.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChunkDelta {
     pub head: ChunkHead,
-    /// Runs of blocks that it lacks, in order.
+    /// Runs of blocks to send, in order.
     pub runs: Vec<Range<u32>>,
 }
 
 impl ChunkView {
-    /// Applied position that belongs to the tables.
+    /// The applied position of the view.
     pub fn applied(&self) -> Option<LogPosition> {
         self.shared.applied
     }
 
-    /// State blob that belongs to the tables.
+    /// The state blob at that position.
     pub fn state(&self) -> &Bytes {
         &self.shared.state
     }
 
-    /// All chunks that hold at least one block, in order.
+    /// All non-empty chunks, in order.
     pub fn chunks(&self) -> Vec<ChunkKey> {
         self.shared.chunks.keys().copied().collect()
     }
@@ -82,18 +82,18 @@ impl ChunkView {
         self.shared.chunks.get(&key)
     }
 
-    /// Runs of blocks that hold data, in order. Everything else of the chunk is holes.
+    /// Runs of allocated blocks, in order. The rest of the chunk is holes.
     pub fn block_ranges(&self, key: ChunkKey) -> Result<Vec<Range<u32>>, StoreError> {
         self.chunk(key).map_or(Ok(Vec::new()), |chunk| Ok(runs(chunk.open()?.occupied())))
     }
 
-    /// What must be sent of a chunk to a replica that has applied entries up to `since`, which is
-    /// not after the view's own position; of a replica without any state it is None.
+    /// The delta of a chunk for a replica that has applied entries up to `since`, which must not be
+    /// after the view's position. Pass None for a replica without any state.
     pub fn delta(&self, key: ChunkKey, since: Option<u64>) -> Result<ChunkDelta, StoreError> {
         let Some(chunk) = self.chunk(key) else {
             return Ok(ChunkDelta { head: ChunkHead::default(), runs: Vec::new() });
         };
-        // What is based on what changes without a change of the chunk.
+        // Always send the base: it can change while the chunk does not.
         let copy = chunk.base().map(|base| CopyOf { base, born: chunk.born() });
         let head = ChunkHead { changed: chunk.changed(), copy, ..ChunkHead::default() };
         if since.is_some_and(|since| head.changed <= since) {
@@ -120,14 +120,14 @@ impl ChunkView {
         Ok(ChunkDelta { head, runs: runs(sent) })
     }
 
-    /// When each block of a run that `delta` gave was written.
+    /// The write index of each block in a run from `delta`.
     pub fn written(&self, key: ChunkKey, blocks: Range<u32>) -> Result<Vec<Written>, StoreError> {
         let chunk = self.chunk(key).map(|chunk| chunk.open()).transpose()?;
         let written = |block: u32| chunk.as_ref()?.written(block as u16);
         Ok(blocks.map(|block| written(block).unwrap_or(Written::UNKNOWN)).collect())
     }
 
-    /// The CRC32C of each block of a run that `delta` gave; of one that is lost, anything.
+    /// The CRC32C of each block in a run from `delta`; unspecified for a lost block.
     pub fn checksums(&self, key: ChunkKey, blocks: Range<u32>) -> Result<Vec<u32>, StoreError> {
         let (offset, len) =
             (blocks.start * BLOCK_SIZE as u32, blocks.len() as u32 * BLOCK_SIZE as u32);
@@ -161,7 +161,7 @@ impl ChunkView {
     }
 }
 
-/// Runs of neighbours in a sorted list.
+/// Groups sorted block indices into contiguous runs.
 fn runs(blocks: Vec<u16>) -> Vec<Range<u32>> {
     let mut ranges: Vec<Range<u32>> = Vec::new();
     for index in blocks.into_iter().map(u32::from) {

@@ -1,7 +1,7 @@
 //! The write-ahead log: one ring of 4 KiB-aligned batches for all groups of the disk.
 //!
-//! `format` is its bytes, `space` the accounting of the ring, `queue` what waits to be written,
-//! `writer` the IO thread, `scan` reading it back at open, `ring` raw access.
+//! `format` encodes batches, `space` accounts for the ring, `queue` feeds the IO thread in
+//! `writer`, `scan` reads the WAL during recovery, and `ring` maps positions to the device.
 
 pub(crate) mod format;
 pub(crate) mod queue;

@@ -1,6 +1,6 @@
-//! Several writes at once where io_uring is refused, by the older interface of the kernel
-//! (`linux/aio_abi.h`), which the seccomp profiles of container runtimes allow. It waits for nothing
-//! that is written with O_DIRECT, and needs no thread.
+//! Batched writes through Linux AIO (`linux/aio_abi.h`), the fallback where io_uring is blocked.
+//! The seccomp profiles of container runtimes allow it. With O_DIRECT, submission does not block,
+//! so no extra thread is needed.
 
 use std::fs::File;
 use std::io;
@@ -9,7 +9,7 @@ use std::ptr;
 
 use super::file::finish_write;
 
-/// Writes that are submitted at once; more follow when these are done.
+/// Queue depth. Larger batches are submitted in rounds.
 const DEPTH: usize = 64;
 /// `IOCB_CMD_PWRITE`.
 const WRITE: u16 = 1;
@@ -41,11 +41,11 @@ struct IoEvent {
     result2: i64,
 }
 
-/// A context of the kernel's.
+/// A kernel AIO context.
 pub(super) struct Aio(libc::c_ulong);
 
 impl Aio {
-    /// None where this is refused too, or where other processes have all that the machine allows.
+    /// None if AIO is blocked too, or if the system-wide limit on requests is exhausted.
     #[expect(unsafe_code, reason = "std has no io_setup")]
     pub fn new() -> Option<Self> {
         let mut context: libc::c_ulong = 0;
@@ -59,7 +59,8 @@ impl Aio {
         Some(Self(context))
     }
 
-    /// Writes everything. After an error it must be dropped, which waits for what is under way.
+    /// Writes all buffers. After an error the context must be dropped, which waits for the writes
+    /// in flight.
     pub fn write_all(&mut self, file: &File, writes: &[(u64, &[u8])]) -> io::Result<()> {
         writes.chunks(DEPTH).try_for_each(|some| self.write_some(file, some))
     }
@@ -77,11 +78,11 @@ impl Aio {
         };
         let requests: Vec<Iocb> = (0..).zip(writes).map(request).collect();
         let list: Vec<*const Iocb> = requests.iter().map(ptr::from_ref).collect();
-        // SAFETY: the kernel copies the requests. What they refer to is borrowed until `wait` has seen
-        // all that was taken end, or the context is gone.
+        // SAFETY: the kernel copies the requests. Their buffers stay borrowed until `wait` has seen
+        // every accepted request complete, or the context is destroyed.
         let taken =
             unsafe { libc::syscall(libc::SYS_io_submit, self.0, list.len(), list.as_ptr()) };
-        // What was not taken counts as not written yet: how it ends says why.
+        // A rejected request counts as 0 bytes written; `finish_write` retries it or fails.
         let mut results = vec![0; writes.len()];
         self.wait(usize::try_from(taken).unwrap_or(0), &mut results)?;
         writes
@@ -90,15 +91,15 @@ impl Aio {
             .try_for_each(|(write, result)| finish_write(file, *write, result))
     }
 
-    /// Waits until so many have ended.
+    /// Waits for `count` completions.
     #[expect(unsafe_code, reason = "std has no io_getevents")]
     fn wait(&mut self, mut count: usize, results: &mut [i64]) -> io::Result<()> {
         let mut ended = [IoEvent::default(); DEPTH];
         while count > 0 {
             let no_timeout = ptr::null::<libc::timespec>();
             let events = ended.as_mut_ptr();
-            // SAFETY: the kernel writes at most `count` events, and `ended` has room for `DEPTH`,
-            // which is as many as were submitted at most.
+            // SAFETY: the kernel writes at most `count` events. `ended` has room for `DEPTH`, and
+            // no more than that were submitted.
             let answer = unsafe {
                 libc::syscall(libc::SYS_io_getevents, self.0, count, count, events, no_timeout)
             };
@@ -120,7 +121,7 @@ impl Aio {
 impl Drop for Aio {
     #[expect(unsafe_code, reason = "std has no io_destroy")]
     fn drop(&mut self) {
-        // SAFETY: no memory is passed. It returns when nothing is under way any more.
+        // SAFETY: no memory is passed. The call returns once no request is in flight.
         unsafe { libc::syscall(libc::SYS_io_destroy, self.0) };
     }
 }

@@ -1,4 +1,4 @@
-//! Telling a block device that nobody needs some of its bytes (`linux/fs.h`).
+//! Discard (TRIM) for block devices (`linux/fs.h`).
 
 use std::fs::File;
 use std::io;
@@ -8,7 +8,7 @@ use std::os::fd::AsRawFd;
 /// `_IO(0x12, 119)`.
 const BLKDISCARD: u32 = 0x1277;
 
-/// `Unsupported` if the device cannot make use of it.
+/// Fails with `Unsupported` if the device does not support discard.
 #[expect(unsafe_code, reason = "std has no BLKDISCARD")]
 pub(super) fn discard(device: &File, bytes: Range<u64>) -> io::Result<()> {
     let range = [bytes.start, bytes.end - bytes.start];

@@ -1,4 +1,4 @@
-//! Which parts of a file were never written, as the file system says (FIEMAP, `linux/fiemap.h`).
+//! Finds the unwritten extents of a file (FIEMAP, `linux/fiemap.h`).
 
 use std::fs::File;
 use std::io;
@@ -9,7 +9,7 @@ use std::os::fd::AsRawFd;
 const FS_IOC_FIEMAP: u32 = 0xc020_660b;
 const EXTENT_LAST: u32 = 0x1;
 const EXTENT_UNWRITTEN: u32 = 0x800;
-/// Extents that one call tells.
+/// Extents fetched per call.
 const EXTENTS: usize = 64;
 
 #[repr(C)]

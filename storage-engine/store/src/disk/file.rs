@@ -16,21 +16,21 @@ use super::reads::AsyncReads;
 use super::uring::Uring;
 use super::{Disk, discard, extents};
 
-/// The kernel tears down the io_uring of a process that was killed after its end, and only then is
-/// the device released.
+/// How long to wait for the file lock. The kernel tears down a killed process's io_uring
+/// asynchronously, and releases the device only afterwards.
 const RELEASED_WITHIN: Duration = Duration::from_secs(3);
 
 /// A file or block device. Locked against a second opener for as long as it lives.
 pub struct FileDisk {
     file: File,
     len: u64,
-    /// None where neither way is allowed, or after it has failed.
+    /// None if neither io_uring nor AIO is available, or after a batch has failed.
     batch_writer: Mutex<Option<BatchWriter>>,
-    /// None where there is no io_uring.
+    /// None if io_uring is unavailable.
     reads: Option<Arc<AsyncReads>>,
 }
 
-/// How several writes are under way at once.
+/// The kernel interface used to submit several writes at once.
 enum BatchWriter {
     Uring(Box<Uring>),
     Aio(Aio),
@@ -50,8 +50,8 @@ impl BatchWriter {
     }
 }
 
-/// Ends a write of which the kernel says how much it wrote, or why not: what is missing is written
-/// here, which tells what was wrong.
+/// Handles the result (a byte count or a negative errno) of an asynchronous write. The rest of a
+/// short write is written synchronously, which also surfaces the underlying error.
 pub(super) fn finish_write(
     file: &File,
     (offset, buf): (u64, &[u8]),
@@ -120,7 +120,7 @@ fn lock(file: &File) -> io::Result<()> {
     }
 }
 
-/// Opens with O_DIRECT, or without it where the file system has none (tmpfs).
+/// Opens with O_DIRECT, or without it if the file system does not support it (tmpfs).
 fn open_direct(path: &Path, create: bool) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(create).custom_flags(libc::O_DIRECT | libc::O_CLOEXEC);
@@ -132,11 +132,11 @@ fn open_direct(path: &Path, create: bool) -> io::Result<File> {
     }
 }
 
-/// Gives an empty file its space and then its length, at once: whatever fails in between leaves a
-/// file that is empty, never one that is too short and would be taken for a device.
+/// Preallocates an empty file, then sets its length in one step. A failure leaves the file empty,
+/// never a short file that could be mistaken for a device.
 fn allocate(file: &File, size: u64) -> io::Result<()> {
     reserve(file, size).and_then(|()| file.set_len(size)).inspect_err(|_| {
-        // Also what was reserved behind the file's end.
+        // Truncating also frees the space preallocated past the end of the file.
         if let Err(error) = file.set_len(0) {
             tracing::warn!(%error, "failed to truncate the device file after preallocation failed");
         }
@@ -188,7 +188,7 @@ impl Disk for FileDisk {
         }
     }
 
-    /// The kernel counts flushes (`Documentation/block/stat.rst`), for whole disks alone.
+    /// The kernel counts flushes for whole disks only (`Documentation/block/stat.rst`).
     fn flush_count(&self) -> Option<u64> {
         let device = self.file.metadata().ok()?.dev();
         let device = format!("/sys/dev/block/{}:{}", libc::major(device), libc::minor(device));
@@ -197,7 +197,7 @@ impl Disk for FileDisk {
         counts.ok()?.split_whitespace().nth(15)?.parse().ok()
     }
 
-    /// Not if it is a file: that was given its space for good.
+    /// False for a regular file, which must keep its preallocated space.
     fn takes_discards(&self) -> bool {
         self.file.metadata().is_ok_and(|metadata| metadata.file_type().is_block_device())
     }
@@ -232,7 +232,7 @@ mod tests {
         FileDisk::open_or_create(&dir.path().join("device"), 64 << 20).expect("create")
     }
 
-    /// As it is, and as it is where io_uring is refused.
+    /// Runs the test with the default interface, then with the AIO fallback.
     fn each_way(test: impl Fn(&FileDisk)) {
         let dir = tempfile::tempdir().expect("dir");
         test(&disk(&dir));
@@ -243,7 +243,7 @@ mod tests {
     #[test]
     fn several_writes_arrive_with_and_without_io_uring() {
         each_way(|disk| {
-            // More than are submitted at once, of one to three blocks.
+            // More writes than the queue depth, of one to three blocks each.
             let bufs: Vec<PooledBuf> = (0..150).map(|n| filled(n % 3 + 1, n as u8 | 1)).collect();
             let writes = (0..).zip(&bufs).map(|(n, buf)| (n * 5 * BLOCK, &buf[..]));
             let writes: Vec<(u64, &[u8])> = writes.collect();
@@ -262,7 +262,7 @@ mod tests {
     fn one_write_that_fails_fails_all_with_and_without_io_uring() {
         each_way(|disk| {
             let buf = filled(1, 7);
-            // No file reaches as far as the second.
+            // The second offset exceeds the maximum file size.
             let writes: [(u64, &[u8]); 3] = [(0, &buf), (1 << 63, &buf), (BLOCK, &buf)];
             let error = disk.write_all_at(&writes).expect_err("one cannot be written");
             assert_eq!(error.raw_os_error(), Some(libc::EINVAL));

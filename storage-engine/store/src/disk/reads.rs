@@ -1,4 +1,4 @@
-//! Reads that no thread waits for: submitted through io_uring, announced by an eventfd.
+//! Asynchronous reads: submitted through io_uring, with completions signalled on an eventfd.
 
 use std::fs::File;
 use std::io;
@@ -11,14 +11,13 @@ use parking_lot::Mutex;
 use super::uring;
 use crate::aligned::{AlignedBuf, PooledBuf};
 
-/// Reads under way at most; the ring has as many places.
+/// Queue depth: the most reads in flight.
 const DEPTH: u32 = 128;
 
-/// Told how a read ended, with the filled buffer.
+/// Completion callback; receives the filled buffer.
 pub(crate) type ReadDone = Box<dyn FnOnce(io::Result<PooledBuf>) + Send>;
 
-/// One file's reads under way. Whoever has `event` in its poll set calls `reap` when it is
-/// readable.
+/// The read queue of one file. The caller polls `event` and calls `reap` when it is readable.
 pub struct AsyncReads {
     file: File,
     event: OwnedFd,
@@ -27,10 +26,10 @@ pub struct AsyncReads {
 
 struct Inner {
     ring: IoUring,
-    /// By the completion's user data. The kernel writes into these buffers.
+    /// Indexed by the completion's user data. The kernel writes into these buffers.
     waiting: Vec<Option<Waiting>>,
     free: Vec<usize>,
-    /// Begun, but not submitted yet.
+    /// Slots that are queued but not submitted yet.
     queued: Vec<usize>,
     closed: bool,
 }
@@ -42,7 +41,7 @@ struct Waiting {
 }
 
 impl AsyncReads {
-    /// None where io_uring is refused.
+    /// None if io_uring is unavailable.
     pub(super) fn new(file: &File) -> Option<Self> {
         let open = || {
             let ring = uring::open(DEPTH, opcode::Read::CODE)?;
@@ -60,35 +59,35 @@ impl AsyncReads {
             .ok()
     }
 
-    /// Becomes readable, edge by edge, when reads have ended.
+    /// Becomes readable when reads complete. Poll it edge-triggered.
     pub fn event(&self) -> BorrowedFd<'_> {
         self.event.as_fd()
     }
 
-    /// Begins to fill `buf` from `offset`, at the next `submit`. False, and `done` is dropped, if this
-    /// read must be made in another way.
+    /// Queues a read into `buf` for the next `submit`. Returns false and drops `done` if the caller
+    /// has to fall back to a blocking read.
     pub(crate) fn begin(&self, buf: PooledBuf, offset: u64, done: ReadDone) -> bool {
         self.inner.lock().begin(&self.file, Waiting { buf, offset, done })
     }
 
-    /// Whether others are under way.
+    /// Whether more than one read is queued or in flight.
     pub fn are_several(&self) -> bool {
         let inner = self.inner.lock();
         inner.free.len() + 1 < inner.waiting.len()
     }
 
-    /// Sends what was begun to the disk, with one system call.
+    /// Submits all queued reads with one system call.
     pub fn submit(&self) {
         let refused = self.inner.lock().submit();
         for Waiting { buf, offset, done } in refused {
             let mut other = AlignedBuf::take(buf.len());
-            // The ring may still refer to it.
+            // Leak the buffer: the ring may still refer to it.
             std::mem::forget(buf);
             done(self.file.read_exact_at(&mut other, offset).map(|()| other));
         }
     }
 
-    /// Calls back for every read that has ended.
+    /// Runs the callback of every completed read.
     pub fn reap(&self) {
         let ended = self.inner.lock().ended();
         ended.into_iter().for_each(|(waiting, result)| self.finish(waiting, result));
@@ -98,7 +97,7 @@ impl AsyncReads {
         let Waiting { mut buf, offset, done } = waiting;
         let read = match result {
             len if usize::try_from(len) == Ok(buf.len()) => Ok(()),
-            // A short read says nothing of why: that comes with the next one.
+            // A short read carries no error code; a blocking retry gets one.
             0.. => self.file.read_exact_at(&mut buf, offset),
             errno if [-libc::EINTR, -libc::EAGAIN].contains(&errno) => {
                 self.file.read_exact_at(&mut buf, offset)
@@ -108,7 +107,7 @@ impl AsyncReads {
         done(read.map(|()| buf));
     }
 
-    /// Begins no more, and waits for what is under way.
+    /// Rejects further reads and waits for those in flight.
     pub fn close(&self) {
         loop {
             let ended = {
@@ -118,7 +117,7 @@ impl AsyncReads {
                 if inner.free.len() == inner.waiting.len() {
                     return;
                 }
-                // Interrupted or not, the loop looks again.
+                // The loop retries after an interruption.
                 let _ = inner.ring.submit_and_wait(1);
                 inner.ended()
             };
@@ -127,7 +126,7 @@ impl AsyncReads {
     }
 }
 
-/// The kernel may write into the buffers until then.
+/// Waits for reads in flight, since the kernel may still write into their buffers.
 impl Drop for AsyncReads {
     fn drop(&mut self) {
         self.close();
@@ -147,8 +146,9 @@ impl Inner {
             .offset(waiting.offset)
             .build()
             .user_data(slot as u64);
-        // SAFETY: the buffer lies in `waiting`, untouched, until the completion was seen, or is
-        // leaked; the file is open as long as anything is under way: `close` waits for that.
+        // SAFETY: the buffer stays in `waiting`, untouched, until its completion is reaped, or else
+        // it is leaked. The file stays open while reads are in flight, because `close` waits for
+        // them.
         if unsafe { self.ring.submission().push(&read) }.is_err() {
             self.free.push(slot);
             return false;
@@ -158,7 +158,7 @@ impl Inner {
         true
     }
 
-    /// Those that the kernel does not take, if it refuses any.
+    /// Returns the reads that the kernel rejected, if any.
     fn submit(&mut self) -> Vec<Waiting> {
         while !self.queued.is_empty() {
             match self.ring.submit() {
@@ -198,6 +198,6 @@ fn eventfd() -> io::Result<OwnedFd> {
     if fd == -1 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: the descriptor was just made and belongs to nobody else.
+    // SAFETY: the descriptor was just created and has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }

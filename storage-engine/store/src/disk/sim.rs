@@ -1,6 +1,6 @@
-//! A disk in memory for tests: forgets what was not synced, tears what was in flight, fails on
-//! demand, and counts operations so that a crash can be put at each of them, or remembers them so
-//! that it can be put there afterwards.
+//! An in-memory disk for tests. It loses unsynced writes, tears writes in flight and injects
+//! errors. It counts operations so that a test can crash at any of them, and can record them so
+//! that the crash point is chosen afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,40 +12,39 @@ use parking_lot::Mutex;
 
 use super::{ALIGN, Disk};
 
-/// Shared: a copy of a disk is cheap.
+/// Reference-counted, so that cloning a disk is cheap.
 type Block = Arc<[u8; ALIGN]>;
 
 #[derive(Clone, Default)]
 struct State {
-    /// Blocks that survive anything, sparse; others are zero.
+    /// Synced blocks. Missing ones read as zeroes.
     durable: BTreeMap<u64, Block>,
     /// Writes since the last sync, in order.
     volatile: Vec<(u64, Block)>,
-    /// The newest of both.
+    /// What reads return: `durable` with `volatile` applied.
     visible: BTreeMap<u64, Block>,
     /// Writes and syncs so far.
     operations: u64,
-    /// The power goes when this operation begins: it and all later ones fail.
+    /// Power is lost when this operation begins: it and all later ones fail.
     crash_at: Option<u64>,
     /// This operation fails with EIO, once.
     fail_at: Option<u64>,
-    /// Reads that touch these blocks fail with EIO, until they are written: a disk puts others in
-    /// their place then.
+    /// Reads of these blocks fail with EIO until a write remaps them, as on a real disk.
     bad_blocks: BTreeSet<u64>,
-    /// What a sync takes beside its work, and a write.
+    /// Added latency of a sync and of a write.
     sync_time: Duration,
     write_time: Duration,
-    /// It tells which blocks were never written.
+    /// Whether the disk reports unwritten extents.
     is_sparse: bool,
-    /// How often others have synced the disk that it is a part of; None if there are none.
+    /// Flush count of other users of the physical disk; None if it is not shared.
     syncs_of_others: Option<u64>,
-    /// What it has of blocks that were discarded; None if it takes no discards.
+    /// The content of discarded blocks; None if discard is unsupported.
     discarded: Option<Block>,
-    /// All operations, if they are remembered.
+    /// Set while operations are recorded.
     recording: Option<Recording>,
 }
 
-/// What a disk was, and what happened to it since.
+/// A disk's initial content and the operations since.
 #[derive(Clone)]
 pub struct Recording {
     len: u64,
@@ -60,8 +59,7 @@ enum Operation {
 }
 
 impl Recording {
-    /// What a restarted machine would find if the power had gone after so many of them; see
-    /// `SimDisk::after_crash`.
+    /// The disk after a power loss following the first `operations`; see `SimDisk::after_crash`.
     pub fn after_crash(&self, operations: usize, survives: impl FnMut() -> bool) -> SimDisk {
         let mut state = State { durable: self.durable.clone(), ..State::default() };
         for operation in &self.operations[..operations] {
@@ -90,66 +88,66 @@ impl SimDisk {
         self.state.lock().operations
     }
 
-    /// The power goes when operation number `operation` (counted from 0) begins. An interrupted
-    /// write may survive in part, like every write that was not synced.
+    /// Cuts the power when operation number `operation` (counted from 0) begins. An interrupted
+    /// write may survive in part, like any unsynced write.
     pub fn crash_at(&self, operation: u64) {
         self.state.lock().crash_at = Some(operation);
     }
 
-    /// From now on it is like a preallocated file: it tells which blocks were never written.
+    /// Makes the disk report unwritten extents, like a preallocated file.
     pub fn make_sparse(&self) {
         self.state.lock().is_sparse = true;
     }
 
-    /// From now on it is a part of a disk that others sync all the time, or not.
+    /// Sets whether other users keep flushing the same physical disk.
     pub fn share(&self, is_shared: bool) {
         self.state.lock().syncs_of_others = is_shared.then_some(0);
     }
 
-    /// From now on it takes discards, after which other bytes are there.
+    /// Enables discard. Discarded blocks read as a fill pattern.
     pub fn take_discards(&self) {
         self.state.lock().discarded = Some(Arc::new([0xdd; ALIGN]));
     }
 
-    /// From now on it remembers what happens to it. All that was written before counts as synced.
+    /// Starts recording operations. All earlier writes count as synced.
     pub fn record(&self) {
         let mut state = self.state.lock();
         let (durable, operations) = (state.visible.clone(), Vec::new());
         state.recording = Some(Recording { len: self.len, durable, operations });
     }
 
-    /// What was remembered since `record`.
+    /// The operations since `record`.
     pub fn recording(&self) -> Option<Recording> {
         self.state.lock().recording.clone()
     }
 
-    /// How many operations that is by now.
+    /// Number of recorded operations.
     pub fn recorded(&self) -> usize {
         self.state.lock().recording.as_ref().map_or(0, |recording| recording.operations.len())
     }
 
-    /// Operation number `operation` answers EIO and has no effect.
+    /// Makes operation number `operation` fail with EIO, without effect.
     pub fn fail_at(&self, operation: u64) {
         self.state.lock().fail_at = Some(operation);
     }
 
-    /// Reads of the 4 KiB block at this offset answer EIO until it is written.
+    /// Makes reads of the 4 KiB block at this offset fail with EIO until it is written.
     pub fn fail_reads_of(&self, offset: u64) {
         self.state.lock().bad_blocks.insert(offset / ALIGN as u64);
     }
 
-    /// Syncs that begin from now on take so long, in real time.
+    /// Sets the latency of later syncs, in real time.
     pub fn set_sync_time(&self, time: Duration) {
         self.state.lock().sync_time = time;
     }
 
-    /// Writes that begin from now on take so long, in real time.
+    /// Sets the latency of later writes, in real time.
     pub fn set_write_time(&self, time: Duration) {
         self.state.lock().write_time = time;
     }
 
-    /// What a restarted machine would find: everything synced, and of the rest each 4 KiB block
-    /// for which `survives` says so (it is asked in the order of the writes).
+    /// The disk after a power loss: all synced data, plus each unsynced 4 KiB block for which
+    /// `survives` returns true. It is called in write order.
     pub fn after_crash(&self, mut survives: impl FnMut() -> bool) -> Self {
         let state = self.state.lock();
         let mut durable = state.durable.clone();
@@ -166,8 +164,8 @@ impl SimDisk {
         Self { len: self.len, state: Mutex::new(state) }
     }
 
-    /// What a restarted process would find: all that was written, synced or not, and no faults but
-    /// blocks that cannot be read.
+    /// The disk after a process kill: all writes, synced or not. Unreadable blocks are the only
+    /// faults that persist.
     pub fn after_kill(&self) -> Self {
         let state = State {
             operations: 0,
@@ -181,12 +179,12 @@ impl SimDisk {
         Self { len: self.len, state: Mutex::new(state) }
     }
 
-    /// Where a reader sees this content of a block.
+    /// Offsets of the blocks with this content.
     pub fn find(&self, content: &[u8]) -> Vec<u64> {
         self.find_where(|block| block == content)
     }
 
-    /// Where a reader sees a block of which `wanted` is true.
+    /// Offsets of the written blocks that match `wanted`.
     pub fn find_where(&self, wanted: impl Fn(&[u8]) -> bool) -> Vec<u64> {
         let state = self.state.lock();
         let found = state.visible.iter().filter(|(_, block)| wanted(&block[..]));
@@ -204,7 +202,7 @@ impl SimDisk {
         }
     }
 
-    /// A copy that is cut to (or grown to) another length.
+    /// A copy truncated or extended to `len`.
     pub fn with_len(&self, len: u64) -> Self {
         let mut copy = self.after_crash(|| true);
         let past = len / ALIGN as u64;
@@ -215,7 +213,7 @@ impl SimDisk {
         copy
     }
 
-    /// Bytes as a reader sees them, at any alignment.
+    /// Reads bytes at any alignment.
     pub fn peek(&self, offset: u64, len: usize) -> Vec<u8> {
         let state = self.state.lock();
         let byte = |at: u64| {
@@ -244,7 +242,7 @@ impl SimDisk {
 }
 
 impl State {
-    /// Counts an operation; Err if it fails without effect, Ok(true) if the power goes during it.
+    /// Counts an operation. Err if it fails without effect, Ok(true) if power is lost during it.
     fn begin(&mut self) -> io::Result<bool> {
         let number = self.operations;
         self.operations += 1;
@@ -309,7 +307,7 @@ impl Disk for SimDisk {
         let mut state = self.state.lock();
         let crashed = state.begin()?;
         let first = offset / ALIGN as u64;
-        // Logs are zeroed when they are made, and may be long.
+        // Formatting zeroes the whole WAL, so zero blocks share one allocation.
         let zero = zero_block();
         let block = |source: &[u8]| match source == &zero[..] {
             true => zero.clone(),
@@ -340,7 +338,7 @@ impl Disk for SimDisk {
         self.state.lock().discarded.is_some()
     }
 
-    /// Is no operation that is counted, as it comes at any time.
+    /// Not counted as an operation, because its timing is not deterministic.
     fn discard(&self, bytes: Range<u64>) -> io::Result<()> {
         let mut state = self.state.lock();
         if state.crash_at.is_some_and(|at| state.operations > at) {

@@ -1,4 +1,4 @@
-//! Several writes at once, with one system call, through io_uring.
+//! Batched writes through io_uring, with one system call per batch.
 
 use std::fs::File;
 use std::io;
@@ -8,13 +8,13 @@ use io_uring::{IoUring, Probe, opcode, types};
 
 use super::file::finish_write;
 
-/// Writes that are submitted at once; more follow when these are done.
+/// Queue depth. Larger batches are submitted in rounds.
 const DEPTH: u32 = 64;
 
 pub(super) struct Uring(IoUring);
 
-/// A ring that knows the operation. An error where the kernel is too old for it, or where it or the
-/// container's seccomp profile refuses io_uring.
+/// Creates a ring that supports `operation`. Fails if the kernel is too old, or if the kernel or
+/// the container's seccomp profile blocks io_uring.
 pub(super) fn open(depth: u32, operation: u8) -> io::Result<IoUring> {
     let ring = IoUring::new(depth)?;
     let mut probe = Probe::new();
@@ -26,7 +26,7 @@ pub(super) fn open(depth: u32, operation: u8) -> io::Result<IoUring> {
 }
 
 impl Uring {
-    /// None where io_uring is refused.
+    /// None if io_uring is unavailable.
     pub fn new() -> Option<Self> {
         open(DEPTH, opcode::Write::CODE)
             .inspect_err(
@@ -36,8 +36,8 @@ impl Uring {
             .map(Self)
     }
 
-    /// Writes everything. After an error the ring may still refer to buffers it never submitted:
-    /// it must be dropped.
+    /// Writes all buffers. After an error the ring must be dropped, since it may still refer to
+    /// buffers that it never submitted.
     pub fn write_all(&mut self, file: &File, writes: &[(u64, &[u8])]) -> io::Result<()> {
         writes.chunks(DEPTH as usize).try_for_each(|some| self.write_some(file, some))
     }
@@ -48,8 +48,8 @@ impl Uring {
         for (number, (offset, buf)) in (0..).zip(writes) {
             let len = u32::try_from(buf.len()).map_err(io::Error::other)?;
             let write = opcode::Write::new(descriptor, buf.as_ptr(), len).offset(*offset);
-            // SAFETY: the buffers are borrowed until `complete` has seen every submitted write end,
-            // and the file is open as long.
+            // SAFETY: the buffers stay borrowed, and the file open, until `complete` has seen every
+            // submitted write finish.
             unsafe { self.0.submission().push(&write.build().user_data(number)) }
                 .map_err(io::Error::other)?;
         }
@@ -62,7 +62,7 @@ impl Uring {
         })
     }
 
-    /// Waits for as many completions as there are results. Err only if none is outstanding.
+    /// Waits for one completion per result. Returns Err only when no write is in flight.
     fn complete(&mut self, results: &mut [Option<i32>]) -> io::Result<()> {
         let mut ended = 0;
         while ended < results.len() {
@@ -80,7 +80,7 @@ impl Uring {
                 if ended + unsubmitted >= results.len() {
                     return Err(error);
                 }
-                // The kernel is short of something while writes are under way: they will end.
+                // The kernel is short of resources, but the writes in flight will complete.
                 std::thread::yield_now();
             }
         }

@@ -1,4 +1,4 @@
-//! Which images stay in memory: those used since the cache last came by, as long as all fit.
+//! The cache of table images, with CLOCK eviction.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,7 +13,7 @@ pub(crate) struct Cache {
     bytes: AtomicU64,
     hits: AtomicU64,
     misses: AtomicU64,
-    /// Those with content, and some that are gone, in the order in which they are looked at.
+    /// Cached images in CLOCK order, including some that have been dropped.
     ring: Mutex<VecDeque<Weak<Image>>>,
 }
 
@@ -32,7 +32,6 @@ impl Cache {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Tables looked up, in memory and on the device.
     pub fn hits_and_misses(&self) -> (u64, u64) {
         (self.hits.load(Ordering::Relaxed), self.misses.load(Ordering::Relaxed))
     }
@@ -45,17 +44,17 @@ impl Cache {
         self.misses.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Content of that length has left memory.
+    /// Accounts for `len` evicted bytes.
     pub(super) fn evicted(&self, len: u64) {
         self.bytes.fetch_sub(len, Ordering::Relaxed);
     }
 
-    /// The image has content now. Others lose theirs if it is too much.
+    /// Adds an image whose content was just loaded, and evicts others while over the limit.
     pub(super) fn keep(&self, image: &Arc<Image>) {
         self.bytes.fetch_add(image.memory_len(), Ordering::Relaxed);
         let mut ring = self.ring.lock();
         ring.push_back(Arc::downgrade(image));
-        // Two looks for each that comes, so that those that are gone do not pile up.
+        // Visit at least two entries per insert, so that dropped images do not accumulate.
         let mut visits: u32 = 2;
         while visits > 0 || self.bytes() > self.bytes_max {
             visits = visits.saturating_sub(1);

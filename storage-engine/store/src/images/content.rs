@@ -1,4 +1,4 @@
-//! What images hold: a long table, or several short ones.
+//! The content of an image: one long table, or several short ones.
 
 use std::sync::Arc;
 
@@ -9,17 +9,16 @@ use crate::BlockSet;
 use crate::codec::{Get, Malformed, Put};
 use crate::table::{Table, TableBlock};
 
-/// What an image is made of.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Kind {
-    /// One table, of so many blocks.
+    /// One table with this many blocks.
     Long(u16),
-    /// Several tables, in one block of the area.
+    /// Several tables packed into one block.
     Short,
 }
 
 impl Kind {
-    /// Blocks of the area that it takes.
+    /// Size on the device, in blocks.
     pub fn places_len(self) -> usize {
         self.encoded_len().div_ceil(BLOCK_SIZE as usize)
     }
@@ -65,7 +64,6 @@ impl Content {
         }
     }
 
-    /// The table of that number.
     pub fn table(&self, nth: u16) -> Option<ImageTable> {
         match self {
             Self::Long(table) => (nth == 0).then(|| ImageTable::Long(table.clone())),
@@ -89,7 +87,7 @@ impl ImageTable {
         }
     }
 
-    /// By index.
+    /// Blocks in index order.
     pub fn iter(&self) -> impl Iterator<Item = (u16, TableBlock)> {
         let (long, short) = match self {
             Self::Long(table) => (Some(table), None),
@@ -107,13 +105,13 @@ pub(crate) struct LongTable {
 }
 
 impl LongTable {
-    /// Of so many blocks.
+    /// Encoded size of a table of `count` blocks.
     pub fn encoded_len(count: u16) -> usize {
         let set = if u64::from(count) == BLOCKS_PER_CHUNK { 0 } else { BlockSet::LEN };
         set + usize::from(count) * TableBlock::LEN
     }
 
-    /// In order.
+    /// `blocks` must be sorted by index.
     pub fn new(blocks: &[(u16, TableBlock)]) -> Self {
         let there = blocks.iter().map(|(index, _)| *index).collect();
         Self { there, blocks: blocks.iter().map(|(_, block)| *block).collect() }
@@ -164,8 +162,8 @@ impl LongTable {
     }
 }
 
-/// One block of the device, as it is there: for each table its number of blocks, none of which says
-/// that no more follow, and then these.
+/// One image block in its on-disk form: for each table a block count and then the blocks. A count
+/// of zero ends the list.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ShortTables(Bytes);
 
@@ -187,7 +185,7 @@ impl ShortTables {
     }
 }
 
-/// The blocks of the next table, as they are listed.
+/// Splits off the encoded blocks of the next table.
 fn next<'a>(rest: &mut &'a [u8]) -> Result<Option<&'a [u8]>, Malformed> {
     if rest.len() < 2 {
         return Ok(None);
@@ -199,14 +197,14 @@ fn next<'a>(rest: &mut &'a [u8]) -> Result<Option<&'a [u8]>, Malformed> {
     Ok(Some(listed).filter(|listed| !listed.is_empty()))
 }
 
-/// Short tables that are to share an image.
+/// Packs short tables into one image.
 #[derive(Default)]
 pub(crate) struct Packer {
     bytes: Vec<u8>,
 }
 
 impl Packer {
-    /// False, without effect, if there is no room left.
+    /// Returns false, without effect, if the table does not fit.
     pub fn add(&mut self, table: &Table) -> bool {
         let has_room = self.bytes.len() + Self::len_of(table.len()) <= ShortTables::LEN;
         if has_room {
@@ -215,7 +213,7 @@ impl Packer {
         has_room
     }
 
-    /// Whether an image could have a table of so many blocks.
+    /// Whether a table of `blocks` blocks fits into an empty image.
     pub fn can_have(blocks: usize) -> bool {
         Self::len_of(blocks) <= ShortTables::LEN
     }
@@ -230,7 +228,7 @@ impl Packer {
     }
 }
 
-/// Listed as in a checkpoint.
+/// A block list in the checkpoint's encoding.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ShortTable(Bytes);
 

@@ -1,4 +1,4 @@
-//! Where each entry of one group's log is: in memory, in the WAL, or both. Pure memory.
+//! The in-memory index of one group's log: where each entry is cached and stored. Does no IO.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -7,12 +7,12 @@ use crate::StoreError;
 use crate::log::{LogEntry, LogPosition, LogState, Vote};
 use crate::payload::{self, Blocks};
 
-/// Place of an entry's record in the WAL.
+/// Location of an entry's record in the WAL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Loc {
     /// Position of the batch.
     pub batch: u64,
-    /// Bytes from there to the record.
+    /// Offset of the record within the batch.
     pub at: u32,
     pub len: u32,
 }
@@ -30,15 +30,15 @@ impl Loc {
 #[derive(Clone, Debug)]
 pub(crate) struct Slot {
     pub position: LogPosition,
-    /// Tells this entry from another that had the same index before a truncation.
+    /// Distinguishes this entry from a truncated one with the same index.
     pub id: u64,
-    /// Set when the IO thread has given it a place.
+    /// Set once the IO thread has put the entry into a batch.
     pub loc: Option<Loc>,
     /// Bytes of header and payload.
     pub len: usize,
-    /// None once evicted from the tail cache. Without its payload if it was read back at the open.
+    /// None once evicted from the tail cache. After recovery, the payload is a placeholder.
     pub cached: Option<LogEntry>,
-    /// Where the payload is, unless it is in the record.
+    /// The payload's data blocks; None if it is inline.
     pub blocks: Option<Blocks>,
 }
 
@@ -49,31 +49,31 @@ impl Slot {
     }
 }
 
-/// What applying an entry needs to know of its payload.
+/// A payload that was placed in the data area.
 pub(crate) struct Placed {
     pub blocks: Blocks,
-    /// Whether they are on the device.
+    /// Whether the blocks have been written and synced.
     pub durable: bool,
 }
 
-/// The log of one group. Physically it may reach further back than `last_purged`: what no durable
-/// checkpoint contains yet is kept for the replay after a crash.
+/// The log of one group. It may retain entries at or before `last_purged`: crash recovery needs
+/// them until a durable checkpoint contains their effect.
 #[derive(Debug, Default)]
 pub(crate) struct LogIndex {
     pub vote: Option<Vote>,
-    /// The furthest that the log went when damage was cut off it.
+    /// The highest entry that was ever truncated because of corruption.
     lost: Option<LogPosition>,
     last_purged: Option<LogPosition>,
     slots: VecDeque<Slot>,
     /// Applied position of the last durable checkpoint.
     durable_applied: Option<LogPosition>,
     next_id: u64,
-    /// Entries with a lower id are on the device.
+    /// Entries with a lower id are durable.
     durable_below: u64,
-    /// Payloads of entries that were dropped. Whoever drops them takes these, and lets them go once
-    /// a crash cannot bring the entries back.
+    /// Payloads of dropped entries. The caller takes them with `take_freed`, and releases them once
+    /// a crash can no longer bring the entries back.
     freed: Vec<Blocks>,
-    /// The group is gone: nothing is appended any more.
+    /// The group was removed and accepts no more appends.
     pub removed: bool,
 }
 
@@ -95,7 +95,7 @@ impl LogIndex {
         LogState { last_purged: self.last_purged, last }
     }
 
-    /// Entries in memory, those included that only a checkpoint still needs.
+    /// Number of entries, including purged ones that await a checkpoint.
     pub fn len(&self) -> u64 {
         self.slots.len() as u64
     }
@@ -123,7 +123,7 @@ impl LogIndex {
         id
     }
 
-    /// Adds an entry that was read back from the WAL. `cached` is None, or lacks its payload.
+    /// Adds an entry recovered from the WAL. `cached` is None or has a placeholder payload.
     pub fn push_recovered(
         &mut self,
         position: LogPosition,
@@ -137,24 +137,24 @@ impl LogIndex {
         self.durable(id);
     }
 
-    /// The entry, and every one before it, is on the device.
+    /// Marks this entry and all earlier ones durable.
     pub fn durable(&mut self, id: u64) {
         self.durable_below = id + 1;
     }
 
-    /// Where the payload of exactly this entry is; None if it is in the record.
+    /// The placed payload of exactly this entry; None if it is inline.
     pub fn placed(&self, position: LogPosition) -> Option<Placed> {
         let slot = self.slot(position)?;
         let durable = slot.id < self.durable_below;
         slot.blocks.clone().map(|blocks| Placed { blocks, durable })
     }
 
-    /// Blocks of all entries that are held.
+    /// The placed payloads of all retained entries.
     pub fn payloads(&self) -> impl Iterator<Item = &Blocks> {
         self.slots.iter().filter_map(|slot| slot.blocks.as_ref())
     }
 
-    /// Payloads of what was dropped since the last call.
+    /// Takes the payloads of the entries dropped since the last call.
     pub fn take_freed(&mut self) -> Vec<Blocks> {
         std::mem::take(&mut self.freed)
     }
@@ -168,14 +168,14 @@ impl LogIndex {
         self.slots.get_mut(usize::try_from(at).ok()?).filter(|slot| slot.id == id)
     }
 
-    /// The entry got its place, unless it was dropped meanwhile.
+    /// Records the entry's WAL location, unless it has been dropped.
     pub fn place(&mut self, index: u64, id: u64, loc: Loc) {
         if let Some(slot) = self.slot_mut(index, id) {
             slot.loc = Some(loc);
         }
     }
 
-    /// Forgets the entry's bytes; they can be read back from the WAL.
+    /// Evicts the entry from the cache; it can be read back from the WAL.
     pub fn evict(&mut self, index: u64, id: u64) {
         if let Some(slot) = self.slot_mut(index, id) {
             debug_assert!(slot.loc.is_some());
@@ -191,17 +191,18 @@ impl LogIndex {
         }
     }
 
-    /// Damage takes entries up to this one.
+    /// Records that entries up to `upto` were lost to corruption.
     pub fn lose(&mut self, upto: LogPosition) {
         self.lost = self.lost.max(Some(upto));
     }
 
-    /// How far the log went before, while it is shorter.
+    /// The end of the log before corrupt entries were truncated, until the log has caught up.
     pub fn lost_tail(&self) -> Option<LogPosition> {
         self.lost.filter(|lost| self.state().last.is_none_or(|last| last < *lost))
     }
 
-    /// Drops the entry and all that follow it, up to the one returned; None if it is not there.
+    /// Drops this entry and all later ones. Returns the former last entry, or None if `damaged` is
+    /// not in the log.
     pub fn cut_damage(&mut self, damaged: LogPosition) -> Option<LogPosition> {
         let last = self.state().last.filter(|_| self.holds(damaged) && !self.removed)?;
         self.lose(last);
@@ -209,7 +210,7 @@ impl LogIndex {
         Some(last)
     }
 
-    /// Whether truncating there would cut into what was purged.
+    /// Whether truncating there leaves the purged entries alone.
     pub fn can_truncate_after(&self, kept: Option<u64>) -> bool {
         match (kept, self.last_purged) {
             (_, None) => true,
@@ -229,15 +230,15 @@ impl LogIndex {
         self.drop_unneeded();
     }
 
-    /// A purge read back from the WAL takes effect only as far as the checkpoint reaches; what
-    /// lies after that is needed for the replay.
+    /// Replays a purge, but only up to the checkpoint's applied position: later entries have to be
+    /// applied again.
     pub fn purge_recovered(&mut self, upto: LogPosition) {
         if let Some(applied) = self.durable_applied {
             self.purge(if applied.index < upto.index { applied } else { upto });
         }
     }
 
-    /// A checkpoint that contains `applied` is durable.
+    /// Called when a checkpoint that contains `applied` is durable.
     pub fn checkpointed(&mut self, applied: Option<LogPosition>) {
         self.durable_applied = applied;
         self.drop_unneeded();
@@ -254,8 +255,8 @@ impl LogIndex {
         }
     }
 
-    /// First WAL position that is needed once a checkpoint contains `applied` (or the last durable
-    /// one, if None is given): None if no placed entry is.
+    /// The first WAL position still needed once a checkpoint contains `applied` (by default, the
+    /// last durable checkpoint's). None if no needed entry has a WAL location.
     pub fn tail(&self, applied: Option<Option<LogPosition>>) -> Option<u64> {
         let applied = applied.unwrap_or(self.durable_applied);
         let upto = self.unneeded_upto(applied);
@@ -263,7 +264,7 @@ impl LogIndex {
         first.loc.map(|loc| loc.batch)
     }
 
-    /// A snapshot at `applied` replaced everything: keeps what follows it, if it is the same log.
+    /// Handles a snapshot installed at `applied`. Later entries are kept if the log matches it.
     pub fn installed(&mut self, applied: LogPosition) {
         if !self.holds(applied) {
             self.drop_all();
@@ -272,25 +273,25 @@ impl LogIndex {
         self.checkpointed(Some(applied));
     }
 
-    /// Whether the log holds exactly this entry.
+    /// Whether the log contains exactly this entry.
     pub fn holds(&self, position: LogPosition) -> bool {
         self.slot(position).is_some()
     }
 
-    /// Whether the log holds exactly this entry, with its payload there.
+    /// Whether the log contains exactly this entry, with its payload in `blocks`.
     pub fn holds_placed(&self, position: LogPosition, blocks: Option<&Blocks>) -> bool {
         self.slot(position).is_some_and(|slot| slot.blocks.as_ref() == blocks)
     }
 
-    /// Whether any of these was dropped or carried elsewhere since it was looked up: what is read in
-    /// its old place says nothing of it.
+    /// Whether any of these entries was dropped or relocated since it was looked up, which makes a
+    /// read of its old location meaningless.
     pub fn has_moved(&self, slots: &[Slot]) -> bool {
         let is_there =
             |slot: &Slot| self.slot(slot.position).is_some_and(|now| now.loc == slot.loc);
         !slots.iter().all(is_there)
     }
 
-    /// The entries that `tail` waits for, if none of them is out of sight.
+    /// The entries that pin the WAL tail. Empty if some of them are purged and await a checkpoint.
     pub fn needed(&self) -> Vec<Slot> {
         let from = self.unneeded_upto(self.durable_applied).map_or(0, |upto| upto + 1);
         match self.last_purged.is_some_and(|purged| purged.index >= from) {
@@ -304,7 +305,7 @@ impl LogIndex {
         self.slots.get(usize::try_from(at).ok()?).filter(|slot| slot.position == position)
     }
 
-    /// Ends the recovery of a log that was purged up to `purged` at some time.
+    /// Finishes recovery. `purged` is the highest purge that the WAL or the checkpoint recorded.
     pub fn finish_recovery(&mut self, purged: Option<LogPosition>) -> Result<(), String> {
         let first = self.first_index();
         if let Some(purged) = purged
@@ -351,14 +352,14 @@ impl LogIndex {
             .collect()
     }
 
-    /// Forgets everything, for a removed group.
+    /// Drops all entries and marks the group removed.
     pub fn clear(&mut self) {
         self.drop_all();
         self.removed = true;
     }
 }
 
-/// Refuses entries that do not follow each other or are too long.
+/// Rejects entries that are not consecutive or are too large.
 pub(crate) fn check_entries(next: Option<u64>, entries: &[LogEntry]) -> Result<(), StoreError> {
     let mut next = next.or_else(|| entries.first().map(|e| e.position.index));
     for entry in entries {

@@ -1,4 +1,4 @@
-//! Entries of a group's log, read back from memory, the ring and the data area.
+//! Reads log entries from the cache, the WAL and the data area.
 
 use std::ops::Range;
 
@@ -11,7 +11,7 @@ use crate::payload;
 use crate::wal::format::RawRecord;
 use crate::{LogEntry, StoreError};
 
-/// Entries read back from the WAL are read in spans of at most this.
+/// Most bytes per WAL read.
 const READ_SPAN_MAX: u64 = 1 << 20;
 
 impl GroupInner {
@@ -57,7 +57,7 @@ impl GroupInner {
         Ok(entries)
     }
 
-    /// Reads entries that lie near each other in the WAL with one access.
+    /// Reads entries that are close together in the WAL with one IO.
     fn read_span(
         &self,
         core: &Core,
@@ -99,11 +99,11 @@ impl GroupInner {
     }
 }
 
-/// How many slots from the first on can be read with one access.
+/// Number of leading slots that one IO can read.
 fn uncached_span(slots: &[Slot]) -> usize {
     let Some(first) = slots.first().and_then(|slot| slot.loc) else { return 1 };
     let span = first.start()..=first.start() + READ_SPAN_MAX;
-    // Those that are carried forward may lie before it for a moment.
+    // During a relocation, later entries may briefly have lower positions.
     let near = |slot: &&Slot| {
         let is_in = |loc: Loc| span.contains(&loc.start()) && span.contains(&loc.end());
         slot.whole().is_none() && slot.loc.is_some_and(is_in)

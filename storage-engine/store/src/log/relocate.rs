@@ -1,5 +1,7 @@
-//! The ring has one tail for all groups. One that cannot apply what its log holds, as it has no
-//! quorum, would keep it where it is for days: its entries are written again at the log's end.
+//! Relocates old log entries to the head of the WAL.
+//!
+//! All groups share the ring's tail. A group without a quorum can neither apply nor purge its
+//! entries, and could otherwise pin the tail for days.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,18 +16,18 @@ use crate::wal::format::{BATCH_SOFT_MAX, entry_record_len};
 use crate::wal::queue::{Job, Queued};
 use crate::wal::space::Purpose;
 
-/// Most that is carried forward, as a part of the ring, and in bytes: what is appended meanwhile waits
-/// for it. Of a payload with blocks of its own only their numbers are written.
+/// Limits of one relocation, as a fraction of the ring and in bytes, because appends queue behind
+/// it. For a placed payload only the block addresses are rewritten.
 const RELOCATED_PART: u64 = 8;
 const RELOCATED_MAX: u64 = 64 << 20;
 
-/// Queues all entries that these groups need to be written again, which changes nothing else. False,
-/// without effect, if that would be too much, or if there is none.
+/// Queues a rewrite of all entries that these groups need; their logs do not change. Returns false,
+/// without effect, if there are none or they exceed the limits.
 pub(crate) fn relocate_entries(
     core: &Core,
     groups: &[Arc<GroupInner>],
 ) -> Result<bool, StoreError> {
-    // Entries of others, for which room was taken too, may be in the first and the last batch.
+    // The first and last batch may be shared with other groups' separately reserved entries.
     let cost = |slots: &[Slot]| {
         let records = slots.iter().map(|slot| entry_record_len(slot.len, slot.blocks.as_ref()));
         let len: usize = records.sum();
@@ -43,7 +45,7 @@ pub(crate) fn relocate_entries(
     }
     let mut relocated = false;
     for (group, cost, slots) in all {
-        // Never waits: it is the upkeep thread that would have to make room.
+        // Must not wait: only this thread, the maintenance thread, can free WAL space.
         match core.wal.reserve(cost, Purpose::Entries, Duration::ZERO, &core.device, || ()) {
             Err(StoreError::WalFull { .. }) => return Ok(relocated),
             reserved => reserved?,
@@ -58,8 +60,8 @@ pub(crate) fn relocate_entries(
 }
 
 impl GroupInner {
-    /// False, without effect, if the log has changed since these were all that it needs: who works gives
-    /// room back by itself.
+    /// Returns false, without effect, if the log has changed since `slots` was taken: an active
+    /// group frees its own WAL space.
     fn queue_relocation(
         self: &Arc<Self>,
         core: &Core,
@@ -67,7 +69,7 @@ impl GroupInner {
         reserved: u64,
     ) -> Result<bool, StoreError> {
         let entries = match self.read_slots(core, slots, false) {
-            // The next start mends it.
+            // The next start repairs the log.
             Err(error @ StoreError::Corrupt { .. }) => {
                 tracing::error!(copyset = %self.id, %error, "cannot relocate a corrupt WAL entry");
                 return Ok(false);
@@ -84,7 +86,7 @@ impl GroupInner {
             Queued::new(Job::Relocate { id, group: self.clone(), entry, blocks, loc: None }, 0)
         };
         let mut queued: Vec<Queued> = slots.iter().zip(entries).map(again).collect();
-        // Given back with the last, so that nobody takes it before.
+        // Release the reservation with the last entry, so that it covers them all.
         queued.last_mut().into_iter().for_each(|last| last.reserved = reserved);
         core.queue.push(queued, log);
         Ok(true)

@@ -1,4 +1,4 @@
-//! What was deleted is given back without anybody waiting for it.
+//! Copying or deleting a large volume does not block writes.
 
 use std::fs::File;
 use std::sync::mpsc;
@@ -19,7 +19,7 @@ fn checkpoint(store: &Store) {
     checkpointed.recv().expect("an answer").expect("checkpoint");
 }
 
-/// It took more than a second, for the tables to be read.
+/// Reading the tables synchronously would take more than a second.
 #[test]
 fn a_large_volume_that_is_copied_or_deleted_keeps_no_write_waiting() {
     let (dir, size) = (tempfile::tempdir().expect("a directory"), 56 << 30);
@@ -41,7 +41,7 @@ fn a_large_volume_that_is_copied_or_deleted_keeps_no_write_waiting() {
     let volume = |byte| VolumeId::from_bytes([byte; 16]);
     let original = synthetic::volume_of(id);
     let mut index = 0;
-    // An entry that takes long, and the write that comes after it.
+    // Times a potentially slow entry together with the write that follows it.
     let mut beside_a_write = |change: &dyn Fn(&Apply<'_>)| {
         let began = Instant::now();
         change(&group.begin_apply(index + 1).expect("apply"));

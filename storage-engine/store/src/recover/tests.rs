@@ -1,4 +1,4 @@
-//! How long a device with many tables takes to open, and how much memory.
+//! Time and memory needed to open a device with many tables.
 
 use std::fs::File;
 use std::path::Path;
@@ -13,7 +13,7 @@ use crate::{FormatOptions, Store, StoreOptions, format_small, synthetic};
 
 const GROUPS: u32 = 8;
 
-/// What is written of a device.
+/// How much of a device is allocated.
 struct Written {
     chunks_per_group: u32,
     blocks_each: u16,
@@ -25,8 +25,7 @@ impl Written {
     }
 }
 
-/// A sparse file whose checkpoint has the tables of that, every block somewhere else than the one
-/// before it.
+/// Formats a device and gives it a checkpoint with fully fragmented tables for `written`.
 fn device(disk: Arc<FileDisk>, size: u64, written: &Written) {
     let (cluster, device) = (ClusterId::random(), DeviceId::random());
     let options = FormatOptions { cluster, device, name: "test".into(), size };
@@ -42,21 +41,21 @@ fn device(disk: Arc<FileDisk>, size: u64, written: &Written) {
     synthetic::fill(disk, written.chunks_per_group, written.blocks_each).expect("make tables");
 }
 
-/// What this thread has had of a processor: other tests run beside it.
+/// CPU time of this thread. Wall time would depend on the other tests.
 fn processor_time() -> Duration {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").expect("Linux");
     let nanoseconds = text.split(' ').next().and_then(|number| number.parse().ok());
     Duration::from_nanos(nanoseconds.expect("nanoseconds"))
 }
 
-/// The most memory that this process has had, in KiB.
+/// Peak resident memory of this process, in KiB.
 fn memory_used() -> u64 {
     let text = std::fs::read_to_string("/proc/self/status").expect("Linux");
     let line = text.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("a line for it");
     line.trim().trim_end_matches(" kB").parse().expect("a number")
 }
 
-/// Names the device to the process that opens it, which has not made its tables.
+/// Passes the device path to the child process, whose memory use excludes building the tables.
 const DEVICE: &str = "CURVE_TEST_DEVICE";
 
 #[test]
@@ -65,14 +64,13 @@ fn the_tables_of_100_gib_in_random_order_are_there_in_seconds() {
     check("in_random_order", &written, 100 << 10);
 }
 
-/// Each took 800 bytes of memory when they were.
+/// Keeping them all in memory would take 800 bytes each.
 #[test]
 fn tables_of_chunks_of_which_little_is_written_are_not_all_in_memory() {
     check("little_is_written", &Written { chunks_per_group: 20_000, blocks_each: 32 }, 100 << 10);
 }
 
-/// Opens such a device in a process of its own, by the test of that name, with at most so many KiB of
-/// memory.
+/// Builds a device and opens it in a child process that runs `test`. `memory_max` is in KiB.
 fn check(test: &str, written: &Written, memory_max: u64) {
     if let Some(path) = std::env::var_os(DEVICE) {
         return open(path.as_ref(), written, memory_max);

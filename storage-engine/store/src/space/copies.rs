@@ -1,4 +1,4 @@
-//! Whole volumes of a group: copies of all their chunks, which share the blocks, and their end.
+//! Copy-on-write copies of whole volumes, and volume deletion.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,22 +14,22 @@ use crate::images::Sweep;
 use crate::table::{Loaded, Table};
 use crate::{BlockSet, StoreError};
 
-/// Which table of a copy is not counted yet: the chunk's index and volume, and the tick of the copy.
+/// Identifies a copied table that is not counted yet: chunk index, volume, and tick of the copy.
 pub(super) type Uncounted = (ChunkIndex, VolumeId, u64);
 
-/// What a copy is for. Its content is the same.
+/// The purpose of a copy. It affects only the choice of bases, not the content.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CopyKind {
-    /// It stays as it is while the original goes on. What was copied before is then more like the
-    /// newest copy than like the original.
+    /// An immutable copy. Earlier copies are rebased onto it, since they resemble it more than they
+    /// resemble the changing original.
     Snapshot,
-    /// It goes its own way.
+    /// A writable copy that diverges from its source.
     Clone,
 }
 
 impl Space {
-    /// See `Apply::copy_volume`. That the blocks of tables have one more is counted afterwards, as it
-    /// takes long for a large volume: by upkeep, or before one of the chunks changes.
+    /// See `Apply::copy_volume`. Incrementing the reference counts is slow for a large volume, so
+    /// it is deferred to the maintenance thread or to the first change of a chunk.
     pub fn copy_volume(
         &self,
         entry: u64,
@@ -61,7 +61,7 @@ impl Space {
         self.drop_chunks(dropped.into_iter().map(|(_, chunk)| chunk))
     }
 
-    /// Counts the blocks of at most so many tables of copies. Returns of how many.
+    /// Counts the block references of up to `tables_max` copied tables. Returns how many it did.
     pub fn count_copies(&self, tables_max: usize) -> Result<usize, StoreError> {
         let mut due: Vec<(Uncounted, Arc<Table>)> = {
             let tables = self.tables.read();
@@ -77,8 +77,8 @@ impl Space {
         Ok(due.len())
     }
 
-    /// Counts copies of chunks with that index, one of which is about to change: what it gives up
-    /// would be free while others show it.
+    /// Counts the references of all copied chunks with this index, before one of them changes.
+    /// Otherwise a block that it drops could be freed while a copy still refers to it.
     pub(super) fn count_copies_of(
         &self,
         tables: &mut Tables,
@@ -94,7 +94,7 @@ impl Space {
     }
 
     fn count_copy(&self, tables: &mut Tables, of: Uncounted, loaded: &Loaded) {
-        // Somebody else may have done so while the table was read.
+        // Another thread may have counted it while the table was loading.
         let Some(table) = tables.uncounted.remove(&of) else { return };
         let addrs = table.blocks(loaded).into_iter().map(|(_, block)| block.addr);
         let on_device = addrs.filter(|addr| !addr.is_lost()).map(|addr| addr.block);
@@ -103,8 +103,8 @@ impl Space {
         self.data.uncounted.fetch_sub(1, Ordering::Release);
     }
 
-    /// Accounts for blocks that a chunk refers to like others. Those without a place on the device
-    /// count for each until they have one.
+    /// Accounts for blocks that a chunk inherited. A block without a disk address counts once per
+    /// chunk until it is flushed.
     pub(super) fn note_shared(&self, tables: &mut Tables, key: ChunkKey, taken: &Taken) {
         let shared = self.data.share(taken.device.iter().copied());
         self.data.live.fetch_add(taken.blocks - shared, Ordering::Relaxed);
@@ -146,7 +146,7 @@ impl Space {
         self.drop_chunks(dropped.into_iter().map(|(_, chunk)| chunk))
     }
 
-    /// Of a chunk that is gone: gives those that are based on it another base.
+    /// Gives the chunks that were based on the removed chunk `gone` a new base.
     pub(super) fn reparent(&self, tables: &mut Tables, gone: ChunkKey, base: Option<VolumeId>) {
         if self.data.shared.load(Ordering::Relaxed) == 0 {
             return;
@@ -167,7 +167,8 @@ impl Space {
         }
     }
 
-    /// The answer is for `drop_chunks`, which may take a while: the tables need not be locked for it.
+    /// Removes a volume's chunks and returns them for `drop_chunks`, which may be slow and does not
+    /// need the tables lock.
     fn drop_volume(&self, tables: &mut Tables, volume: VolumeId) -> Vec<(ChunkKey, Arc<Chunk>)> {
         let keys: Vec<ChunkKey> =
             tables.chunks.range(all_of(volume)).map(|(key, _)| *key).collect();
@@ -187,7 +188,7 @@ impl Space {
     }
 }
 
-/// Of each cycle of chunks that are each other's base, one chunk.
+/// Returns one chunk from each cycle of bases.
 pub(crate) fn base_cycles(
     keys: impl IntoIterator<Item = ChunkKey>,
     base_of: impl Fn(ChunkKey) -> Option<VolumeId>,
@@ -215,8 +216,8 @@ fn all_of(volume: VolumeId) -> RangeInclusive<ChunkKey> {
     at(0)..=at(u32::MAX)
 }
 
-/// The base of a chunk that has lost its own: of the first, what that was based on, of the others
-/// the first, as they are more alike than either is to what is left.
+/// The new base of a chunk whose base was removed. The first such chunk takes the removed chunk's
+/// base. The others are based on the first, because siblings are the most similar.
 fn inherit(
     heir: Entry<'_, ChunkIndex, VolumeId>,
     volume: VolumeId,

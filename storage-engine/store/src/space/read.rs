@@ -1,4 +1,4 @@
-//! Reading bytes of chunks: where the blocks are, and then the bytes, verified.
+//! The read path: locates a range's blocks, reads them and verifies their checksums.
 
 use std::io;
 use std::sync::Arc;
@@ -13,11 +13,11 @@ use crate::data::{DataArea, first_bad};
 use crate::table::BlockAddr;
 use crate::{AsyncReads, StoreError};
 
-/// Where the blocks of a range are (None: all holes), kept from being reused by the pin.
+/// The locations of a range's blocks (None: all holes), and the pin that prevents their reuse.
 type Located = (Pin, Option<Vec<Location>>);
 
 impl Space {
-    /// None once the space is retired: its tables are empty, which does not mean zeroes.
+    /// None once the space is retired: its empty tables must not read as zeroes.
     pub fn read(
         self: &Arc<Self>,
         key: ChunkKey,
@@ -41,7 +41,7 @@ impl Space {
     ) -> Result<Option<Located>, StoreError> {
         let pin = self.pin();
         let tables = self.tables.read();
-        // Places, not the chunk: holding the chunk would make a writer beside us copy it.
+        // Copy the locations: a reference to the chunk would force a concurrent writer to clone it.
         let found =
             tables.chunks.get(&key).map(|chunk| locations(chunk, offset, len)).transpose()?;
         Ok((!tables.retired).then_some((pin, found)))
@@ -82,17 +82,17 @@ impl Space {
     }
 }
 
-/// How a read began.
+/// The result of starting an asynchronous read.
 pub enum BegunRead {
-    /// Nothing of it was on the disk.
+    /// The read needed no disk IO.
     Ready(Bytes),
-    /// The callback comes once these are submitted: by whoever began a read, or by another.
+    /// The read is queued. The callback runs after any thread has submitted and reaped this queue.
     Pending(Arc<AsyncReads>),
     /// Use `Group::read`; the callback was dropped.
     Declined,
 }
 
-/// What the disk answered to a read.
+/// A completed asynchronous read, not yet verified.
 pub struct Fetched {
     pin: Pin,
     addrs: Vec<BlockAddr>,
@@ -103,7 +103,8 @@ pub struct Fetched {
 }
 
 impl Fetched {
-    /// The bytes, verified. None if the disk could not read them all: `Group::read` finds out which.
+    /// Verifies and returns the data. None after an IO error; `Group::read` then finds the bad
+    /// block.
     pub fn into_bytes(self) -> Result<Option<Bytes>, StoreError> {
         let Self { pin: _pin, addrs, key, offset, len, read } = self;
         let Ok(buf) = read else { return Ok(None) };
@@ -116,7 +117,7 @@ impl Fetched {
     }
 }
 
-/// The blocks' addresses, if all of them lie on the device, one after the other.
+/// The blocks' addresses, if they are all on the device and contiguous.
 fn contiguous(locations: &[Location]) -> Option<Vec<BlockAddr>> {
     let mut addrs: Vec<BlockAddr> = Vec::with_capacity(locations.len());
     for location in locations {
@@ -138,14 +139,14 @@ pub(crate) fn location(
     chunks.get(&key).map_or(Ok(Location::Hole), |chunk| Ok(chunk.open()?.location(index)))
 }
 
-/// Where the blocks that `offset..offset + len` touches are.
+/// The locations of the blocks that overlap `offset..offset + len`.
 pub(crate) fn locations(chunk: &Chunk, offset: u32, len: u32) -> Result<Vec<Location>, StoreError> {
     let chunk = chunk.open()?;
     let blocks = offset / BLOCK..(offset + len).div_ceil(BLOCK);
     Ok(blocks.map(|index| chunk.location(index as u16)).collect())
 }
 
-/// Reads bytes of one chunk (None: all holes). Whoever looked up the places still holds the pin.
+/// Reads bytes of one chunk (None: all holes). The caller must still hold the lookup's pin.
 pub(crate) fn read_locations(
     data: &DataArea,
     locations: Option<Vec<Location>>,

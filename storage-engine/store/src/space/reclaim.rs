@@ -1,4 +1,4 @@
-//! Blocks that no table shows any more, and who still needs them: readers, views, checkpoints.
+//! Deferred freeing of superseded blocks, once no reader, view or checkpoint refers to them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -15,17 +15,17 @@ use crate::table::Table;
 
 #[derive(Default)]
 pub(super) struct Reclaim {
-    /// Ticks of the readers and views at work; of a view with the blocks that it does not refer to.
+    /// Active pins by tick. A view's pin also tracks the blocks allocated after it was taken.
     pub pins: BTreeMap<u64, Option<Fresh>>,
-    /// Superseded device blocks with the tick of their supersession, in order.
+    /// Superseded device blocks, each with the tick at which it was superseded, oldest first.
     pending: VecDeque<(u64, u32)>,
-    /// The same, earlier ones, which only views still need.
+    /// Older superseded blocks that only views still pin.
     viewed: Vec<(u64, u32)>,
-    /// Tables of chunks that are gone. Their blocks still count as used.
+    /// Tables of dropped chunks. Their blocks still count as used.
     dropped: Vec<Arc<Table>>,
 }
 
-/// Blocks that the tables got after a view was taken, as a sparse bitmap: they mostly lie together.
+/// Blocks added to the tables after a view was taken. A sparse bitmap, since they mostly cluster.
 #[derive(Default)]
 pub(super) struct Fresh(BTreeMap<u32, u64>);
 
@@ -39,18 +39,18 @@ impl Fresh {
     }
 }
 
-/// Tables whose blocks are given back at once: reading them takes some milliseconds.
+/// Dropped tables that are released synchronously. Reading this many takes a few milliseconds.
 const RELEASED_INLINE: usize = 16;
 
-/// Keeps superseded blocks of a space from being reused while it lives.
+/// Prevents the reuse of a space's superseded blocks until dropped.
 pub(crate) struct Pin {
     pub space: Arc<Space>,
     tick: u64,
 }
 
 impl Pin {
-    /// The tables as they are now, for long. The pin holds no block back that they get later: however much
-    /// is overwritten meanwhile, it costs no more room than they take.
+    /// Snapshots the tables for a long-lived view. The pin then ignores blocks allocated later, so
+    /// it never retains more than the snapshot's own blocks, however much is overwritten.
     pub fn view(&self) -> ChunkMap {
         let chunks = self.space.snapshot();
         self.space.reclaim.lock().pins.insert(self.tick, Some(Fresh::default()));
@@ -62,7 +62,7 @@ impl Drop for Pin {
     fn drop(&mut self) {
         let Reclaim { pins, pending, viewed, .. } = &mut *self.space.reclaim.lock();
         if let Some(Some(_)) = pins.remove(&self.tick) {
-            // The next release finds out which of them other views need.
+            // The next `release` checks which of them other views still pin.
             std::mem::take(viewed).into_iter().rev().for_each(|block| pending.push_front(block));
         }
     }
@@ -76,16 +76,16 @@ impl Space {
         Pin { space: self.clone(), tick }
     }
 
-    /// Blocks that no table had, before the first one gets them.
+    /// Records newly allocated blocks for the views. Call this before a table refers to them.
     pub fn note_fresh(&self, blocks: impl Iterator<Item = u32> + Clone) {
         for fresh in self.reclaim.lock().pins.values_mut().flatten() {
             blocks.clone().for_each(|block| fresh.insert(block));
         }
     }
 
-    /// Blocks to which one table less refers: those of no other table are free some time. How many
-    /// are another's. Called when no table shows them any more, or while the tables are locked for
-    /// writing, so that the tick orders against pins.
+    /// Drops one table reference to each block, and queues the unreferenced ones for release.
+    /// Returns how many are still shared. To order the tick against pins, call this after the
+    /// blocks have left the tables, or under the tables' write lock.
     pub(super) fn supersede(&self, mut blocks: Vec<u32>) -> u64 {
         let dropped = blocks.len();
         self.data.unshare(&mut blocks);
@@ -94,7 +94,7 @@ impl Space {
         shared as u64
     }
 
-    /// Notes when the blocks became unused.
+    /// Queues unreferenced blocks with the current tick.
     fn queue(&self, blocks: Vec<u32>) {
         if blocks.is_empty() || planted::has(Bug::LeakBlocks) {
             return;
@@ -109,8 +109,8 @@ impl Space {
         reclaim.pending.extend(blocks.into_iter().map(|block| (now, block)));
     }
 
-    /// Releases superseded blocks that no pin of this space and no checkpoint from `checkpoint`
-    /// (a tick) on refers to. Returns how many only pins hold back.
+    /// Frees the superseded blocks that no pin of this space, and no checkpoint at or after tick
+    /// `checkpoint`, refers to. Returns how many are retained by pins alone.
     pub fn release(&self, checkpoint: u64) -> u64 {
         let inherited = self.inherited_pin();
         let Reclaim { pins, pending, viewed, .. } = &mut *self.reclaim.lock();
@@ -133,8 +133,8 @@ impl Space {
         (viewed.len() + pending.partition_point(|(tick, _)| *tick < checkpoint)) as u64
     }
 
-    /// Gives the blocks of chunks back that no table shows any more: of many chunks by and by, see
-    /// `release_dropped`, as whoever applies an entry keeps others waiting.
+    /// Releases the blocks of chunks that have left the tables. Beyond a few chunks the work is
+    /// deferred to `release_dropped`, because a slow apply delays later entries.
     pub(super) fn drop_chunks(
         &self,
         chunks: impl Iterator<Item = Arc<Chunk>>,
@@ -156,12 +156,12 @@ impl Space {
         self.release_dropped(RELEASED_INLINE).map(drop)
     }
 
-    /// Gives back the blocks of at most so many tables of chunks that are gone. Returns of how many:
-    /// of none while there are copies that may share these blocks and are not counted.
+    /// Releases the blocks of up to `tables_max` dropped tables and returns the number of tables.
+    /// Does nothing while uncounted copies exist, since they may share these blocks.
     pub fn release_dropped(&self, tables_max: usize) -> Result<usize, StoreError> {
         let mut tables = {
             let dropped = &mut self.reclaim.lock().dropped;
-            // What was copied before it was dropped shows here, and nothing is copied later.
+            // Any copy of a dropped table is visible here, and none can be made later.
             if self.data.uncounted.load(Ordering::Acquire) > 0 {
                 return Ok(0);
             }
@@ -179,7 +179,7 @@ impl Space {
         Ok(tables.len())
     }
 
-    /// Nothing left to release.
+    /// Whether nothing is left to release.
     pub fn is_drained(&self) -> bool {
         if !self.tables.read().uncounted.is_empty() {
             return false;

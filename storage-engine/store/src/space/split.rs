@@ -1,4 +1,4 @@
-//! Moving chunks to a space of their own.
+//! Splits chunks off into a new space.
 
 use std::sync::Arc;
 
@@ -9,8 +9,8 @@ use super::copies::Uncounted;
 use super::{Space, Tables};
 
 impl Space {
-    /// Moves the chunks of which `moves` is true to a space of their own. None, without effect, if
-    /// the space is retired.
+    /// Moves the chunks selected by `moves` to a new space. None, without effect, if this space is
+    /// retired.
     pub fn split(self: &Arc<Self>, moves: impl Fn(&ChunkKey) -> bool) -> Option<Arc<Self>> {
         let mut tables = self.changeable()?;
         let chunks = tables.chunks.extract_if(.., |key, _| moves(key)).collect();
@@ -18,7 +18,7 @@ impl Space {
         let moves_uncounted =
             |(index, volume, _): &Uncounted| moves(&ChunkKey { volume: *volume, index: *index });
         let uncounted = tables.uncounted.extract_if(.., |of, _| moves_uncounted(of)).collect();
-        // After all pins of readers that may have seen the chunks here.
+        // This tick is later than the pin of any reader that may have seen the chunks here.
         let here = (Arc::downgrade(self), self.data.pin_tick());
         let origins = self.origins.iter().cloned().chain([here]).collect();
         Some(Arc::new(Self {
@@ -29,7 +29,7 @@ impl Space {
         }))
     }
 
-    /// The tick of the oldest reader that was at work where its chunks were before.
+    /// The oldest pin in an origin space that predates the split.
     pub(super) fn inherited_pin(&self) -> Option<u64> {
         let oldest = self.origins.iter().filter_map(|(origin, until)| {
             let oldest = origin.upgrade()?.reclaim.lock().pins.keys().next().copied()?;

@@ -1,5 +1,5 @@
-//! Which tables a checkpoint brings to images, so that it writes little of them and memory can do
-//! without them: those of which much has changed.
+//! Chooses the tables that a checkpoint writes as images: those with many changes. This keeps
+//! checkpoints small and makes the tables evictable.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -11,26 +11,28 @@ use crate::StoreError;
 use crate::images::{Content, Image, ImageWriter, Kind, Packer, Sweep};
 use crate::table::{Table, Written};
 
-/// Tables that are taken over before readers and writers get a turn.
+/// Tables replaced per lock acquisition, so that readers and writers get a turn.
 const REPLACED_AT_ONCE: usize = 256;
-/// A table may have one change for so many of its blocks before it is stored anew.
+/// A table gets a new image once it has one change per this many blocks.
 const BLOCKS_PER_CHANGE: usize = 4;
-/// Shared images of which less than half is in use, before what is left of them goes together, and
-/// how many of them at once: each may have to be read.
+/// Shared images that are less than half used are compacted once there are `SPARSE_MIN` of them. At
+/// most `SPARSE_MAX` are compacted at a time, since each may have to be read.
 const SPARSE_MIN: usize = 4;
 const SPARSE_MAX: usize = 1024;
 
-/// A table that says the same in another way.
+/// An equivalent replacement for a chunk's table.
 pub(crate) struct Rewritten {
     key: ChunkKey,
     old: Arc<Table>,
     new: Arc<Table>,
 }
 
-/// Restates tables of captured chunks, which have no block in memory any more: one that has changed
-/// in a quarter of its blocks, or in `listed_max`, gets another image, which it shares if it is short,
-/// or becomes changes of its base's. So do those in shared images that are mostly out of use. Images
-/// are on their way to the device when this returns. Without room for one a table stays as it is.
+/// Rewrites the tables of captured chunks, which must have no overlay blocks. A table is due if a
+/// quarter of its blocks, or `listed_max`, have changed, or if it is in a mostly unused shared
+/// image. It then gets a new image (shared, if it is short), or becomes a delta against its base's
+/// image.
+///
+/// The caller must flush `images`. If the image area is full, a table gets no new image.
 pub(crate) fn store_tables(
     chunks: &mut ChunkMap,
     images: &mut ImageWriter<'_>,
@@ -40,7 +42,7 @@ pub(crate) fn store_tables(
     Storing::new(images, listed_max).store(chunks, |image| sparse.contains(&image.places()[0]))
 }
 
-/// The same for chunks that are still arriving; what is left of their images waits for a checkpoint.
+/// Like `store_tables`, for a snapshot being received. Compaction is left to the next checkpoint.
 pub(crate) fn store_arrived(
     chunks: &mut ChunkMap,
     images: &mut ImageWriter<'_>,
@@ -49,14 +51,14 @@ pub(crate) fn store_arrived(
     Storing::new(images, listed_max).store(chunks, |_| false)
 }
 
-/// First places of shared images of which little is in use, if there are several: they would take all
-/// room.
+/// First blocks of the mostly unused shared images, if there are enough to compact. Left alone they
+/// would fill the area.
 fn sparse_images(chunks: &ChunkMap) -> BTreeSet<u32> {
     let mut used: BTreeMap<u32, usize> = BTreeMap::new();
     let mut seen = HashSet::new();
     for table in chunks.values().map(|chunk| chunk.table()) {
         if let Some(image) = table.image().filter(|image| image.kind() == Kind::Short)
-            // Copies may have the same one.
+            // Copies may share a table; count it once.
             && (Arc::strong_count(table) == 1 || seen.insert(Arc::as_ptr(table)))
         {
             *used.entry(image.places()[0]).or_default() += Packer::len_of(table.len());
@@ -69,10 +71,10 @@ fn sparse_images(chunks: &ChunkMap) -> BTreeSet<u32> {
     }
 }
 
-/// A chunk whose table is due, and the one whose table it may become changes of.
+/// A chunk whose table is due, and the base chunk that it may become a delta against.
 type Due = (ChunkKey, Option<ChunkKey>);
 
-/// The due chunks, those first that others are based on, and otherwise in the order of their images.
+/// Groups the due chunks so that bases come before their dependents, each group in disk order.
 fn generations(
     chunks: &ChunkMap,
     mut due: BTreeSet<ChunkKey>,
@@ -105,13 +107,14 @@ fn generations(
 struct Storing<'a, 'b> {
     images: &'a mut ImageWriter<'b>,
     listed_max: usize,
-    /// No room is left for images.
+    /// The image area is full.
     is_full: bool,
-    /// Short tables that are to share the next image, and the same without one.
+    /// The short tables for the next shared image: the old table and its plain block list.
     short: Vec<(Arc<Table>, Table)>,
     packer: Packer,
-    /// By where the old ones are, which the chunks and then `rewritten` keep there. What was written
-    /// before the index may have got that.
+    /// New tables by the address of the old one, which the chunks and then `rewritten` keep alive.
+    /// The index is the lowest `born` for which the new table is valid, since a delta may round
+    /// earlier write indexes up to it.
     stored: HashMap<*const Table, (Arc<Table>, u64)>,
     rewritten: Vec<Rewritten>,
 }
@@ -140,7 +143,7 @@ impl<'a, 'b> Storing<'a, 'b> {
         };
         let due = chunks.iter().filter(|(_, chunk)| is_due(chunk.table()));
         let due = due.map(|(key, _)| *key).collect();
-        // One that only has to leave its image goes on by itself, unless its base has the same.
+        // A table that is due only for compaction ignores its base, unless both use the same image.
         let base_of = |key: ChunkKey| {
             let chunk = &chunks[&key];
             let base = ChunkKey { volume: chunk.base()?, ..key };
@@ -163,7 +166,7 @@ impl<'a, 'b> Storing<'a, 'b> {
         Ok(self.rewritten)
     }
 
-    /// Whether so much of it is listed that memory and checkpoints should have it as an image.
+    /// Whether the table has enough changes to deserve a new image.
     fn has_changed(&self, table: &Table) -> bool {
         let changes_max = table.len().div_ceil(BLOCKS_PER_CHANGE).clamp(1, self.listed_max);
         table.changes().len() >= changes_max
@@ -171,7 +174,7 @@ impl<'a, 'b> Storing<'a, 'b> {
 
     fn store_generation(&mut self, chunks: &ChunkMap, due: &[Due]) -> Result<(), StoreError> {
         let images = due.iter().filter_map(|(key, _)| chunks.get(key)?.table().image());
-        // Reads what is needed once without pushing others out of memory.
+        // Bypass the cache: a single pass must not evict hot tables.
         let mut sweep = Sweep::over(images, false);
         for (key, base) in due {
             let Some(chunk) = chunks.get(key) else { continue };
@@ -222,7 +225,7 @@ impl<'a, 'b> Storing<'a, 'b> {
         Ok(())
     }
 
-    /// Without a place it becomes the one of which less is listed.
+    /// Points the table at its new image. Without one, keeps whichever form lists fewer blocks.
     fn place(&mut self, old: &Arc<Table>, listed: Table, place: Option<(Arc<Image>, u16)>) {
         match place {
             Some(place) => {
@@ -239,7 +242,7 @@ impl<'a, 'b> Storing<'a, 'b> {
 
     fn note(&mut self, old: &Arc<Table>, new: Table, since: u64) {
         match self.stored.get_mut(&Arc::as_ptr(old)) {
-            // Copies go on sharing one.
+            // Copies keep sharing one table.
             Some((known, valid_since)) if **known == new => *valid_since = since.min(*valid_since),
             _ => drop(self.stored.insert(Arc::as_ptr(old), (Arc::new(new), since))),
         }
@@ -247,7 +250,7 @@ impl<'a, 'b> Storing<'a, 'b> {
 }
 
 impl Space {
-    /// Takes over restated tables. One that has changed since keeps its own way.
+    /// Swaps in rewritten tables, skipping any that have changed since they were captured.
     pub fn replace_tables(&self, mut rewritten: Vec<Rewritten>) {
         while !rewritten.is_empty() {
             let mut tables = self.tables.write();

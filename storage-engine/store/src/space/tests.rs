@@ -1,4 +1,4 @@
-//! Which blocks a space gives back, and when.
+//! When a space frees superseded blocks.
 
 use curve_types::{ChunkIndex, VolumeId};
 
@@ -17,7 +17,7 @@ fn space() -> Arc<Space> {
     Space::new(Arc::new(data), ChunkMap::new())
 }
 
-/// One block written and put on the device, as the flusher does it.
+/// Writes one block and flushes it as the flusher would.
 fn write_flushed(space: &Arc<Space>, key: ChunkKey, byte: u8) {
     space.write(1, key, 0, Bytes::from(vec![byte; BLOCK as usize])).expect("write");
     let dirty = space.dirty_blocks();
@@ -28,8 +28,8 @@ fn write_flushed(space: &Arc<Space>, key: ChunkKey, byte: u8) {
     space.flushed(&placed);
 }
 
-/// A block superseded while a checkpoint is being written is in that checkpoint's tables: were
-/// it reused before the next one holds, a recovery would read another block's bytes.
+/// A block superseded during a checkpoint is still in that checkpoint's tables. If it were reused
+/// before the next checkpoint is durable, recovery would read the wrong data.
 #[test]
 fn a_block_is_reused_only_after_no_checkpoint_and_no_pin_refers_to_it() {
     let space = space();

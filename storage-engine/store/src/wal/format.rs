@@ -1,4 +1,4 @@
-//! Bytes of batches and records.
+//! Encoding of WAL batches and records.
 
 use bytes::Bytes;
 use curve_types::{BLOCK_SIZE, CopysetId};
@@ -16,16 +16,16 @@ pub(crate) const BATCH_HEADER_LEN: usize = 4 + 4 + 6 * 8 + 4 + 4 + 4;
 const RECORD_HEADER_LEN: usize = 16;
 /// Term, node, index, header length, payload length.
 const ENTRY_FIELDS_LEN: usize = 32 + 4 + 4;
-/// A batch takes no further record once it is this long: larger ones gain no throughput and
-/// delay those who wait for the first record.
+/// A batch is closed once it is this long. Larger batches gain no throughput and add latency for
+/// their first record.
 pub(crate) const BATCH_SOFT_MAX: usize = 1 << 20;
 /// Longest batch: one entry of the largest size on top of the soft limit.
 pub(crate) const BATCH_MAX: usize = BATCH_SOFT_MAX + LogEntry::BYTES_MAX + (16 << 10);
 
-/// Header of a batch. `lsn / ring length` is the lap, `lsn % ring length` the place.
+/// Header of a batch. `lsn / ring length` is the lap, `lsn % ring length` the offset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct BatchHeader {
-    /// Position of the batch in the endless log, in bytes.
+    /// Position of the batch in the unbounded WAL, in bytes.
     pub lsn: u64,
     /// One more than the batch before.
     pub seq: u64,
@@ -56,7 +56,7 @@ impl BatchHeader {
         fields
     }
 
-    /// Reads a header that lies at the start of `bytes`; None unless it is whole and ours.
+    /// Decodes the header at the start of `bytes`. None unless it is valid and has this salt.
     pub fn decode(salt: u64, bytes: &[u8]) -> Option<Self> {
         let (mut fields, _) = bytes.split_at_checked(BATCH_HEADER_LEN)?;
         if fields.u32().ok()? != MAGIC {
@@ -148,7 +148,7 @@ impl BatchBuilder {
 /// A change that is not a log entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Record {
-    /// First record after each open: what was cut, if anything.
+    /// First record after each open. `cut` is set if recovery discarded a torn tail.
     Open {
         cut: bool,
     },
@@ -158,8 +158,9 @@ pub(crate) enum Record {
     /// Keep entries up to this index.
     Truncate(Option<u64>),
     Purge(LogPosition),
-    /// Damage takes entries up to this one from the log, by the truncation that follows. A purge
-    /// that no checkpoint contains is taken back, as it may be of such entries.
+    /// The truncation that follows drops entries up to `upto` because of corruption. Also resets
+    /// the purge point to `purged`, since a purge that no checkpoint contains may cover those
+    /// entries.
     Lost {
         upto: LogPosition,
         purged: Option<LogPosition>,
@@ -200,11 +201,11 @@ impl Record {
         }
     }
 
-    /// Bytes in a batch, at most.
+    /// Maximum encoded size.
     pub const LEN_MAX: usize = RECORD_HEADER_LEN + 65;
 }
 
-/// Bytes of the record of an entry whose header and payload have `len`.
+/// Encoded size of an entry whose header and payload total `len` bytes.
 pub(crate) fn entry_record_len(len: usize, blocks: Option<&Blocks>) -> usize {
     let placed = blocks.map_or(0, |blocks| blocks.len());
     RECORD_HEADER_LEN + ENTRY_FIELDS_LEN + len - placed * BLOCK_SIZE as usize + placed * ADDR_LEN
@@ -235,21 +236,21 @@ pub(crate) fn add_entry(
     })
 }
 
-/// A record as found in a batch.
+/// A decoded record.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Found {
     Record(Record),
     Entry(FoundEntry),
 }
 
-/// An entry without its header, and without its payload if that is in the record too.
+/// An entry's metadata, without its header and payload bytes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct FoundEntry {
     pub position: LogPosition,
     kind: u8,
     header_len: usize,
     payload_len: usize,
-    /// Where the payload is, unless it is in the record.
+    /// The payload's data blocks; None if it is inline.
     pub blocks: Option<Blocks>,
 }
 
@@ -341,7 +342,7 @@ impl<'a> RawRecord<'a> {
         Ok(entry)
     }
 
-    /// The entry, copied out; without its payload if that is elsewhere.
+    /// Copies the entry out of the record. A placed payload is left empty.
     pub fn entry(&self) -> Result<LogEntry, Malformed> {
         let Found::Entry(found) = self.decode()? else {
             return Err(Malformed("not an entry"));
@@ -353,8 +354,8 @@ impl<'a> RawRecord<'a> {
     }
 }
 
-/// All records of a batch (`bytes` starts with its header), each with its place and length, after
-/// all checksums held.
+/// Verifies all checksums of a batch and returns its records, each with offset and length. `bytes`
+/// starts with the batch header.
 pub(crate) fn records<'a>(
     header: &BatchHeader,
     bytes: &'a [u8],

@@ -1,4 +1,4 @@
-//! What waits for the IO thread, in the one order in which it will be on disk.
+//! The IO thread's job queue. Its order is the order on disk.
 
 use std::collections::VecDeque;
 use std::sync::mpsc::Sender;
@@ -19,8 +19,8 @@ use crate::store::Done;
 use crate::wal::format::Record;
 use crate::wal::writer::{Capture, WalGroup};
 
-/// Bytes of entries that may wait before `append` makes its caller wait: about 50 ms of a fast
-/// disk, so that a stalled one does not fill the memory.
+/// Queued entry bytes at which `append` blocks: about 50 ms of a fast disk. This bounds memory use
+/// when a disk stalls.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 
 pub(crate) enum Job {
@@ -28,13 +28,13 @@ pub(crate) enum Job {
         group: CopysetId,
         record: Record,
     },
-    /// Only a callback that keeps its place in the order.
+    /// Writes nothing; only orders a callback or the release of payloads.
     Nothing,
     /// The first record of a group.
     Create {
         group: Arc<GroupInner>,
     },
-    /// A group that a checkpoint has, and no record.
+    /// Registers a group that a checkpoint created, without writing a record.
     Adopt {
         group: CopysetId,
         known: WalGroup,
@@ -43,11 +43,11 @@ pub(crate) enum Job {
         group: Arc<GroupInner>,
         id: u64,
         entry: LogEntry,
-        /// Where the payload goes, unless it goes into the record.
+        /// The payload's data blocks; None if it is inline.
         blocks: Option<Blocks>,
     },
-    /// An entry that the log has already, to be found in another place from now on. With `blocks`,
-    /// its payload is there and may be left out.
+    /// Rewrites an existing entry at the head of the WAL. With `blocks`, the payload stays in place
+    /// and may be a placeholder.
     Relocate {
         group: Arc<GroupInner>,
         id: u64,
@@ -56,16 +56,15 @@ pub(crate) enum Job {
         /// Set by the IO thread.
         loc: Option<Loc>,
     },
-    /// Answers what is durable and what the WAL says of each group, once everything queued before
-    /// is durable.
+    /// A barrier: once all earlier jobs are durable, replies with the WAL's end and group states.
     Capture(Sender<Capture>),
 }
 
 pub(crate) struct Queued {
     pub job: Job,
-    /// Room taken in the ring.
+    /// Bytes reserved in the ring.
     pub reserved: u64,
-    /// Payloads of entries that this drops.
+    /// Payloads of the entries that this job drops.
     pub freed: Vec<Blocks>,
     pub done: Option<Done>,
 }
@@ -83,10 +82,10 @@ impl Queued {
     }
 }
 
-/// What the IO thread is to do next.
+/// The result of waiting for jobs.
 pub(crate) enum Next {
     Jobs(VecDeque<Queued>),
-    /// Nothing came within the idle time.
+    /// The idle timeout expired.
     Idle,
     Closed,
 }
@@ -117,8 +116,8 @@ impl Queue {
         Ok(())
     }
 
-    /// `order` is what the caller locked to decide the order, if anything: let go before the IO
-    /// thread wakes, which would only run into it.
+    /// `order` is the lock guard, if any, under which the caller ordered these jobs. It is released
+    /// before the IO thread is woken, which would otherwise block on it.
     pub fn push<Lock>(&self, queued: impl IntoIterator<Item = Queued>, order: Lock) {
         let mut state = self.state.lock();
         let was_empty = state.jobs.is_empty();
@@ -140,14 +139,14 @@ impl Queue {
         let _ = self.waker.set(waker);
     }
 
-    /// Takes everything that waits now.
+    /// Takes all queued jobs without waiting.
     pub fn take_now(&self) -> VecDeque<Queued> {
         let mut state = self.state.lock();
         state.bytes = 0;
         std::mem::take(&mut state.jobs)
     }
 
-    /// Takes everything that waits; `idle` bounds the waiting if given.
+    /// Takes all queued jobs, waiting up to `idle` (or indefinitely) for the first.
     pub fn take(&self, idle: Option<Duration>) -> Next {
         let mut state = self.state.lock();
         while state.jobs.is_empty() {
@@ -173,7 +172,7 @@ impl Queue {
         Next::Jobs(jobs)
     }
 
-    /// No more jobs will come: the IO thread ends when it has written what waits.
+    /// Makes the IO thread exit once it has written the queued jobs.
     pub fn close(&self) {
         self.state.lock().closed = true;
         self.filled.notify_all();

@@ -1,4 +1,4 @@
-//! Reading and writing byte ranges of the endless log in its ring on the device.
+//! Maps byte ranges of the unbounded WAL onto its ring on the device.
 
 use std::sync::Arc;
 
@@ -29,15 +29,15 @@ impl Ring {
         (self.offset + within, (self.len - within) as usize)
     }
 
-    /// Where on the device the bytes at `lsn` go: to one place, or to two if they wrap. `lsn` and
-    /// the length are multiples of 4096, the length at most the ring's.
+    /// The device writes for `bytes` at `lsn`: one, or two if the range wraps. `lsn` and the length
+    /// are multiples of 4096, and the length is at most the ring's.
     pub fn writes<'a>(&self, lsn: u64, bytes: &'a [u8]) -> impl Iterator<Item = (u64, &'a [u8])> {
         let (offset, room) = self.place(lsn);
         let (head, wrapped) = bytes.split_at(bytes.len().min(room));
         [(offset, head), (self.offset, wrapped)].into_iter().filter(|(_, part)| !part.is_empty())
     }
 
-    /// As for `writes`.
+    /// Has the same requirements as `writes`.
     pub fn read(&self, lsn: u64, bytes: &mut [u8]) -> Result<(), StoreError> {
         let (offset, room) = self.place(lsn);
         let len = bytes.len().min(room);
@@ -49,8 +49,8 @@ impl Ring {
         }
     }
 
-    /// Reads blocks as zeroes that the disk cannot read, and returns their positions. That is then no
-    /// failure of the device.
+    /// Like `read`, but zero-fills unreadable blocks and returns their positions instead of failing
+    /// the device.
     pub fn read_leniently(&self, lsn: u64, bytes: &mut [u8]) -> Vec<u64> {
         let disk = self.device.disk();
         let (offset, room) = self.place(lsn);
@@ -70,7 +70,7 @@ impl Ring {
         unreadable
     }
 
-    /// Reads the blocks that hold `from..to`; the second value is where `from` is in them.
+    /// Reads the blocks that cover `from..to`. Also returns the offset of `from` in the buffer.
     pub fn read_span(&self, from: u64, to: u64) -> Result<(PooledBuf, usize), StoreError> {
         let start = from / BLOCK_SIZE * BLOCK_SIZE;
         let mut buf = AlignedBuf::take((to.next_multiple_of(BLOCK_SIZE) - start) as usize);

@@ -1,4 +1,4 @@
-//! Reading the WAL back at open, and telling a torn tail from damage.
+//! Scans the WAL during recovery, and distinguishes a torn tail from corruption.
 
 use curve_types::BLOCK_SIZE;
 use curve_types::planted::{self, Bug};
@@ -19,7 +19,7 @@ pub(crate) struct End {
     pub lsn: u64,
     pub seq: u64,
     pub generation: u64,
-    /// Something after the end was begun and never acknowledged.
+    /// An unacknowledged partial write follows the end.
     pub cut: bool,
 }
 
@@ -28,18 +28,18 @@ struct Window<'a> {
     ring: &'a Ring,
     buf: PooledBuf,
     lsn: u64,
-    /// Blocks that the disk cannot read, for which there are zeroes in `buf`.
+    /// Positions of unreadable blocks, which are zero-filled in `buf`.
     unreadable: Vec<u64>,
 }
 
 impl Window<'_> {
-    /// The bytes from `lsn` on, at least `len` of them. Never more than a ring's length from the
-    /// scan's start is asked for.
+    /// At least `len` bytes starting at `lsn`. Callers stay within one ring length of the scan's
+    /// start.
     fn at(&mut self, lsn: u64, len: usize) -> Result<&[u8], StoreError> {
         self.load(lsn, len);
         let asked = lsn..lsn + len as u64;
         if let Some(bad) = self.unreadable.iter().copied().find(|bad| asked.contains(bad)) {
-            // Fails the device, unless it can after all.
+            // Retry the read; a second error fails the device.
             let at = (bad - self.lsn) as usize;
             self.ring.read(bad, &mut self.buf[at..at + BLOCK])?;
             self.unreadable.retain(|other| *other != bad);
@@ -48,7 +48,7 @@ impl Window<'_> {
         Ok(&self.buf[(lsn - self.lsn) as usize..])
     }
 
-    /// As `at`, with zeroes for what cannot be read.
+    /// Like `at`, with zeroes for unreadable blocks.
     fn at_leniently(&mut self, lsn: u64, len: usize) -> &[u8] {
         self.load(lsn, len);
         &self.buf[(lsn - self.lsn) as usize..]
@@ -65,10 +65,9 @@ impl Window<'_> {
     }
 }
 
-/// Feeds every valid record from the root's tail on to `visit` (with the batch's position, the
-/// record's place in it and its length), and finds the end. Damage before the end of what was
-/// acknowledged is an error. Only the last batch can have been written without its payloads:
-/// `whole` is asked of that one.
+/// Calls `visit` for every valid record from the root's tail on, with the batch's position and the
+/// record's offset and length, and returns the end of the WAL. Corruption of acknowledged data is
+/// an error. Only the last batch can have torn payloads, so `whole` checks only its records.
 pub(crate) fn scan(
     ring: &Ring,
     salt: u64,
@@ -83,7 +82,7 @@ pub(crate) fn scan(
         end.generation = root.generation;
     }
     loop {
-        // The ring never holds more than its length: reading on would meet the tail again.
+        // Reading more than one ring length would wrap around to the tail.
         if end.lsn - root.tail_lsn >= ring.len {
             return Ok(end);
         }
@@ -133,7 +132,7 @@ fn all(answers: impl Iterator<Item = Result<bool, StoreError>>) -> Result<bool, 
     Ok(true)
 }
 
-/// Whether a batch was begun after this one, which is done only once this one is durable.
+/// Whether a later batch was started, which proves that this one was durable.
 fn is_followed(
     window: &mut Window<'_>,
     salt: u64,
@@ -148,7 +147,7 @@ fn is_followed(
     Ok(next_batch(window, salt, &after)?.is_some())
 }
 
-/// The header at the end so far, if it continues the log.
+/// The batch header at `end`, if it continues the log.
 fn next_batch(
     window: &mut Window<'_>,
     salt: u64,
@@ -165,8 +164,8 @@ fn next_batch(
     }))
 }
 
-/// Looks at everything after the end. A later batch whose mark covers the missing one proves that
-/// it was acknowledged: damage. Otherwise what is there was in flight when the power went.
+/// Scans the rest of the ring. A later batch whose mark covers the missing one proves that it was
+/// acknowledged, and so corrupt. Otherwise the remains were in flight during a crash.
 fn check_tail(
     window: &mut Window<'_>,
     salt: u64,
@@ -176,8 +175,8 @@ fn check_tail(
     let limit = root.tail_lsn + window.ring.len;
     let mut lsn = end.lsn;
     while lsn < limit {
-        // What proves that the missing batch was acknowledged began at its end. Further on the log may
-        // be empty, and the next lap writes what cannot be read there.
+        // A batch that proves the acknowledgement starts right after the missing one. Further on
+        // the ring may be unused, and the next lap overwrites any unreadable blocks.
         let bytes = match lsn - end.lsn > BATCH_MAX as u64 {
             true => window.at_leniently(lsn, BLOCK),
             false => window.at(lsn, BLOCK)?,

@@ -1,5 +1,5 @@
-//! How full the ring is. Room is reserved before a record is queued, so that the IO thread never
-//! finds the ring full.
+//! Space accounting for the WAL. Space is reserved before a record is queued, so the IO thread
+//! never finds the ring full.
 
 use std::time::{Duration, Instant};
 
@@ -10,12 +10,12 @@ use crate::StoreError;
 use crate::health::Device;
 use crate::wal::format::BATCH_HEADER_LEN;
 
-/// Part of the ring kept for votes, truncations, purges and marks, so that a log full of entries
-/// can still be purged. Half of it is for what gives room back alone.
+/// 1/`CONTROL_PART` of the ring is reserved for votes, truncations, purges and marks, so that a WAL
+/// full of entries can still be purged. Half of it is only for records that free space.
 const CONTROL_PART: u64 = 16;
-/// As much of it as large rings need: a thousand batches of one such record each.
+/// Cap on that reserve: a thousand single-record batches.
 const CONTROL_MAX: u64 = 4 << 20;
-/// Blocks that not even those take, kept for what opens the store and for what gives room back.
+/// A last reserve, only for `Purpose::Open`.
 const OPEN_RESERVE: u64 = 8 * BLOCK_SIZE;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -49,7 +49,7 @@ impl WalSpace {
         Self { len, state: Mutex::new(state), room: Condvar::new() }
     }
 
-    /// Most that a record of this length can take: it might begin a batch of its own.
+    /// Worst-case space for a record of this length, which may need a batch of its own.
     pub fn cost(record_len: usize) -> u64 {
         (BATCH_HEADER_LEN + record_len) as u64 / BLOCK_SIZE * BLOCK_SIZE + BLOCK_SIZE
     }
@@ -64,7 +64,8 @@ impl WalSpace {
         }
     }
 
-    /// Takes room, or calls `signal_pressure` once and waits for the tail to move.
+    /// Reserves space. If the ring is full, calls `signal_pressure` once and waits up to `wait` for
+    /// the tail to advance.
     pub fn reserve(
         &self,
         bytes: u64,
@@ -98,7 +99,7 @@ impl WalSpace {
         Ok(())
     }
 
-    /// A batch of `bytes` was written for which `reserved` had been taken.
+    /// Advances the head by `bytes` and releases a reservation of `reserved`.
     pub fn written(&self, bytes: u64, reserved: u64) {
         let mut state = self.state.lock();
         state.head += bytes;
@@ -110,7 +111,7 @@ impl WalSpace {
         }
     }
 
-    /// A root is durable: what lies before `tail` may be overwritten.
+    /// Called when a root is durable. Positions before `tail` may then be overwritten.
     pub fn root_written(&self, tail: u64, checkpoint: u64) {
         let mut state = self.state.lock();
         state.tail = tail;

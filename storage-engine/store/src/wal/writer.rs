@@ -1,6 +1,6 @@
-//! The IO thread: drains the queue into batches, whose payloads and records are written together
-//! and synced once, and then completes them in order. One batch is in flight at a time: while it
-//! syncs, the next one gathers.
+//! The IO thread, which implements group commit. It drains the queue into a batch, writes its
+//! records and payloads together, syncs once, and runs the callbacks in order. One batch is in
+//! flight at a time; jobs for the next one accumulate meanwhile.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -22,13 +22,13 @@ use crate::wal::format::{self, BATCH_SOFT_MAX, BatchBuilder, BatchHeader, Record
 use crate::wal::queue::{Job, Next, Queued};
 use crate::wal::space::{Purpose, WalSpace};
 
-/// What the WAL says of a group up to some position.
+/// A group's state according to the WAL, as of some position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct WalGroup {
     pub vote: Option<Vote>,
     pub last_purged: Option<LogPosition>,
     pub lost: Option<LogPosition>,
-    /// Records of the group before this position are dead.
+    /// The group's records before this position are obsolete.
     pub first_lsn: u64,
 }
 
@@ -40,7 +40,7 @@ impl WalGroup {
     }
 }
 
-/// The end of the durable log, and every group as of there.
+/// The end of the durable WAL, and every group's state at that position.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Capture {
     pub lsn: u64,
@@ -64,11 +64,11 @@ impl WriterStats {
     }
 }
 
-/// How long the device takes for a batch and its sync, or for what is written later.
+/// Latency statistics of a device's commits (write and sync), or of its deferred writes.
 #[derive(Clone, Copy, Default)]
 pub struct Commits {
     pub count: u64,
-    /// Of all that have ended.
+    /// Total duration of the completed commits.
     time: Duration,
     under_way_since: Option<Instant>,
 }
@@ -84,7 +84,8 @@ impl Commits {
         self.time += since.elapsed();
     }
 
-    /// What one took on average since `before`, or takes by now; None if there was none.
+    /// Mean latency since `before`, or the age of the commit in flight if that is longer. None if
+    /// there is neither.
     pub fn mean_since(&self, before: &Self) -> Option<Duration> {
         let count = u32::try_from(self.count - before.count).unwrap_or(u32::MAX);
         let ended = (self.time - before.time).checked_div(count);
@@ -105,8 +106,9 @@ pub(crate) struct Writer {
     batch: BatchBuilder,
     /// Payloads of the batch.
     payloads: Gather,
-    /// Payloads that durable batches have dropped. The last of these batches may also hold the
-    /// entries; until a mark covers it, a recovery reads their payloads to tell whether it is torn.
+    /// Payloads of entries that durable batches have dropped. The last batch may contain those
+    /// entries too, and until a mark covers it, recovery reads their payloads to detect a torn
+    /// write.
     freed: Vec<Blocks>,
     /// Position, sequence and generation of the next batch.
     next: Capture,
@@ -115,17 +117,16 @@ pub(crate) struct Writer {
     cache_bytes: usize,
     /// A durable batch is not covered by a mark yet.
     mark_due: bool,
-    /// Fullness at which the pressure callback is due next, in sixteenths of the ring.
+    /// Log usage, in sixteenths, at which the pressure callback fires next.
     pressure_at: u64,
-    /// Records to be written until the logs' entries are counted again: before, there cannot be
-    /// too many.
+    /// Records to write before the next count of log entries. The limit cannot be reached sooner.
     count_after: u64,
 }
 
-/// Sixteenths of the ring, or of the blocks that the log may hold, at which pressure begins.
+/// Log usage, in sixteenths of the ring or of the payload block limit, at which pressure begins.
 const PRESSURE_FROM: u64 = 8;
-/// A batch takes no further entry once its payloads are this long: several of the largest writes
-/// share a sync, and none waits long for the others.
+/// A batch is closed once its payloads are this long: several of the largest writes share a sync,
+/// and none waits long for the others.
 const PAYLOADS_SOFT_MAX: usize = 4 << 20;
 
 impl Writer {
@@ -141,7 +142,7 @@ impl Writer {
             cache_bytes: 0,
             mark_due: false,
             pressure_at: PRESSURE_FROM,
-            // Those that were found at the open are counted with the first.
+            // Count the recovered entries after the first write.
             count_after: 0,
         }
     }
@@ -158,7 +159,7 @@ impl Writer {
         }
     }
 
-    /// Writes what is queued now.
+    /// Writes the queued jobs without waiting for more.
     pub fn step(&mut self) {
         let jobs = self.core.queue.take_now();
         if !jobs.is_empty() {
@@ -166,7 +167,7 @@ impl Writer {
         }
     }
 
-    /// Writes the mark that is owed, if one is.
+    /// Writes a mark if one is due.
     pub fn mark(&mut self) {
         if self.mark_due {
             self.write_mark();
@@ -192,7 +193,7 @@ impl Writer {
                 self.encode(&mut queued.job);
                 taken.push(queued);
                 if self.batch.is_empty() {
-                    // No record at the front needs no batch: everything before it is durable.
+                    // A leading job without a record needs no batch: all earlier ones are durable.
                     break;
                 }
             }
@@ -224,7 +225,7 @@ impl Writer {
                 }
                 group.log().place(entry.position.index, *id, loc);
             }
-            // Read where it was until this one is durable.
+            // Readers use the old location until this batch is durable.
             Job::Relocate { group, entry, blocks, loc, .. } => {
                 *loc = Some(self.add_entry(group.id, entry, blocks.as_ref()));
             }
@@ -270,9 +271,9 @@ impl Writer {
             self.core.device.sync("sync the WAL and payloads")?;
         }
         self.core.stats.commits().end();
-        // They need not stay in memory until the next batch.
+        // Do not keep the payload buffers alive until the next batch.
         self.payloads.clear();
-        // This batch's mark covers those that dropped them.
+        // This batch's mark covers the batches that dropped these payloads.
         payload::release(&self.core.data, &std::mem::take(&mut self.freed));
         self.next.lsn += len;
         self.next.seq += 1;
@@ -305,7 +306,7 @@ impl Writer {
                 Job::Relocate { group, id, entry, loc: Some(loc), .. } if result.is_ok() => {
                     group.log().place(entry.position.index, id, loc);
                 }
-                // Without an answer the asker's channel closes, which it takes for the failure.
+                // On error the sender is dropped, which the waiting thread treats as a failure.
                 Job::Capture(answer) if result.is_ok() => {
                     let _ = answer.send(self.next.clone());
                 }
@@ -325,8 +326,8 @@ impl Writer {
         }
     }
 
-    /// Covers the last batch by a mark, so that damage to it is told from a torn tail. Without room
-    /// for it the mark stays owed: what that batch dropped must not be reused yet.
+    /// Covers the last batch with a mark, so that its corruption is not mistaken for a torn tail.
+    /// If the ring is full the mark stays due, and the payloads that batch dropped stay allocated.
     fn write_mark(&mut self) {
         let cost = WalSpace::cost(0);
         let device = &self.core.device;
@@ -334,7 +335,7 @@ impl Writer {
             Ok(()) => {
                 self.batch.start();
                 self.payloads.clear();
-                // A failure is already recorded by the device, and nobody waits for a mark.
+                // The device has recorded any failure, and no caller waits for a mark.
                 let _ = self.commit(cost, true);
                 self.mark_due = false;
             }
@@ -343,7 +344,7 @@ impl Writer {
         }
     }
 
-    /// Asks for checkpoints and purges as the ring fills.
+    /// Requests checkpoints and purges as the ring fills.
     fn signal_pressure(&mut self) {
         let core = &self.core;
         if core.wal.since_checkpoint() > core.wal.len / 4 {
@@ -362,8 +363,8 @@ impl Writer {
         }
     }
 
-    /// Asks for a purge if the logs hold too many entries: a ring that is far from half full of
-    /// small ones could need gigabytes of memory.
+    /// Requests a purge if the logs have too many entries. Indexing small entries could take
+    /// gigabytes of memory long before the ring is half full.
     fn count_entries(&mut self) {
         let held: u64 = self.core.groups().iter().map(|group| group.log().len()).sum();
         let most = self.core.options.log_entries_pressed;
@@ -374,7 +375,7 @@ impl Writer {
     }
 }
 
-/// Always, unless a test has planted a bug.
+/// True unless a test has planted a bug.
 fn must_sync(jobs: &[Queued]) -> bool {
     let is_vote =
         |queued: &Queued| matches!(queued.job, Job::Record { record: Record::Vote(_), .. });
@@ -383,7 +384,7 @@ fn must_sync(jobs: &[Queued]) -> bool {
 }
 
 impl Capture {
-    /// Applies a record that lies at `lsn`, while writing or while reading back.
+    /// Applies the record at `lsn` to the group states. Used by the writer and by recovery.
     pub fn remember(&mut self, group: CopysetId, record: &Record, lsn: u64) {
         match record {
             Record::CreateGroup => {
