@@ -2,7 +2,7 @@
 # cargo's RUSTC_WORKSPACE_WRAPPER for fuzz targets: compiles our own crates with what libFuzzer
 # needs to explore them. Libraries are as in every other build, so they are not built again.
 case " $* " in
-  # They run while cargo builds, without libFuzzer's part of this.
+  # These run at build time, where the libFuzzer runtime is not linked.
   *" --crate-name build_script_"* | *" proc-macro "*) exec "$@" ;;
 esac
 exec "$@" -Cpasses=sancov-module \

@@ -1,11 +1,11 @@
-//! What the data plane reads from sockets: frame headers, and the bodies of chunk and Raft
-//! messages. What was understood must encode to something that is understood alike.
+//! Fuzzes the data plane's decoders: frame headers, chunk messages and Raft messages. Every decoded
+//! message must survive an encode and decode round trip.
 
 use bytes::Bytes;
 use curve_wire::chunk::{Command, PeerBlock, PeerRead, Read, decode_reply, encode_reply};
 use curve_wire::frame::{HEADER_LEN, Header, crc32c};
 
-/// The first byte says which kind the rest is.
+/// The first byte selects the decoder.
 pub fn frames(data: &[u8]) {
     let Some((kind, data)) = data.split_first() else { return };
     let body = Bytes::copy_from_slice(data);
@@ -39,7 +39,7 @@ fn joined((head, payload): (Bytes, Bytes)) -> Bytes {
     [head, payload].concat().into()
 }
 
-/// With the checksum that belongs to it.
+/// Fixes up the checksum, so that the input reaches the field validation.
 fn header(data: &[u8]) {
     let Some(raw) = data.first_chunk::<HEADER_LEN>() else { return };
     let mut raw = *raw;

@@ -1,7 +1,7 @@
-//! What fuzzers call, one function a target: each takes any bytes, and panics if they do harm.
+//! Fuzz targets, one function each. A target accepts any bytes and panics if it finds a bug.
 //!
-//! `cargo xtask fuzz` explores them with libFuzzer, from the inputs in `seeds/`. The tests here only
-//! change those inputs at random, which needs no build of its own.
+//! `cargo xtask fuzz` runs them under libFuzzer, starting from `seeds/`. The tests here only mutate
+//! those seeds at random, which needs no instrumented build.
 
 mod frames;
 mod nbd;
@@ -9,12 +9,12 @@ mod nbd;
 pub use frames::frames;
 pub use nbd::nbd;
 
-/// Opens a device by the records of its log.
+/// Opens a device whose WAL records come from the input.
 pub fn log(data: &[u8]) {
     curve_store::fuzzing::open_log(data);
 }
 
-/// Opens a device by its checkpoint.
+/// Opens a device whose checkpoint is the input.
 pub fn checkpoint(data: &[u8]) {
     curve_store::fuzzing::open_checkpoint(data);
 }

@@ -1,5 +1,5 @@
-//! The NBD server, by what one client sends, in the handshake or after it. The device
-//! behind it checks what it is asked.
+//! Fuzzes the NBD server with one client's bytes, during or after the handshake. The backing device
+//! asserts that requests are in bounds.
 
 use std::sync::Arc;
 
@@ -7,15 +7,15 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use curve_client::{BlockDevice, BlockError};
 
-/// Refuses nothing: every request that comes through must be within it.
+/// A device that accepts every request, and panics on one that is out of bounds.
 struct Zeroes;
 
 const SIZE: u64 = 1 << 20;
 
-/// The client's flags, and the old way in, which asks for no answer.
+/// The client flags and `NBD_OPT_EXPORT_NAME`, which enters the transmission phase directly.
 const HANDSHAKE: &[u8] = b"\0\0\0\x03IHAVEOPT\0\0\0\x01\0\0\0\0";
 
-/// The first byte says where the session begins and what device it is about.
+/// The first byte selects whether the handshake is fuzzed too, and whether the export is read-only.
 pub fn nbd(data: &[u8]) {
     let Some((first, rest)) = data.split_first() else { return };
     let handshake = if first % 2 == 0 { HANDSHAKE } else { &[] };

@@ -1,4 +1,4 @@
-//! Each target with inputs of its seeds after a few random changes. The same number makes the same input.
+//! Runs each target on random mutations of its seeds. The input number determines the mutations.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ use rand::{Rng, SeedableRng};
 
 const INPUTS: u64 = 1_000;
 const CHANGES_MAX: u32 = 8;
-/// Where lengths and counts go wrong.
+/// Boundary values for lengths and counts.
 const EDGES: [u8; 6] = [0, 1, 0x7f, 0x80, 0xfe, 0xff];
 
 #[test]

@@ -1,4 +1,4 @@
-//! Fuzzes opening a device by its checkpoint.
+//! Fuzzes checkpoint recovery.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| curve_fuzz::checkpoint(data));

@@ -1,4 +1,4 @@
-//! Fuzzes opening a device by the records of its log.
+//! Fuzzes WAL recovery.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| curve_fuzz::log(data));

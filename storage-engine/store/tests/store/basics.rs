@@ -1,4 +1,4 @@
-//! What a host sees of a store that nothing happens to: log, chunk space, groups, reopening.
+//! A store without faults: log, chunk space, groups, reopening.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -195,7 +195,7 @@ fn a_view_is_unchanged_by_overwrites() {
 #[test]
 fn commit_latency_includes_a_hanging_commit() {
     let disk = sim(64 << 20, 1 << 20);
-    // No mark of an idle log is written in between.
+    // Prevents idle marks, which would count as commits.
     let idle_mark_after = Duration::from_secs(3600);
     let (store, _) = open_with(&disk, StoreOptions { idle_mark_after, ..options() });
     let group = durable(|done| store.create_group(GROUP, done)).expect("create");

@@ -1,5 +1,5 @@
-//! What only real devices show: a raw block device in use, what it is told of free space, and a file
-//! system without room for a device. Needs root, for loop devices and mounts.
+//! Tests that need real devices: a raw block device, discard, and a file system too small for the
+//! device file. Needs root, for loop devices and mounts.
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
@@ -14,7 +14,7 @@ use curve_store::{Disk, FileDisk, Group, Store, format};
 use curve_types::{CHUNK_SIZE, CopysetId, VolumeId};
 
 const MIB: u64 = 1 << 20;
-/// Long enough for the pauses between discards on a machine with much else to do.
+/// Long enough for the pauses between discards on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 fn run(program: &str, args: &[&str], last: &Path) -> String {
@@ -31,7 +31,7 @@ fn sparse(dir: &Path, len: u64) -> PathBuf {
     path
 }
 
-/// A block device whose bytes lie in a file.
+/// A loop device.
 struct Loop(PathBuf);
 
 impl Loop {
@@ -46,7 +46,7 @@ impl Drop for Loop {
     }
 }
 
-/// Whole chunks of a volume.
+/// Writes whole chunks of a volume.
 fn fill(group: &Group, volume: VolumeId, chunks: u32) {
     for number in 0..chunks {
         let apply = group.begin_apply(1).expect("apply");

@@ -1,4 +1,4 @@
-//! The chunk space against an array of bytes, through flushes, checkpoints and reopenings.
+//! Compares the chunk space with a byte array across flushes, checkpoints and reopens.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use curve_types::{CopysetId, VolumeId};
 use proptest::prelude::*;
 
 const SPAN: u32 = 64 << 10;
-/// Each has two chunks.
+/// Each volume has two chunks.
 const VOLUMES: u8 = 4;
 
 fn id(volume: u8) -> VolumeId {
@@ -108,7 +108,7 @@ proptest! {
         let distinct: BTreeSet<Vec<u8>> = model.values().flat_map(blocks).collect();
         prop_assert!(used + 1 >= distinct.len() as u64);
         prop_assert!(used <= model.len() as u64 * u64::from(SPAN) / 4096);
-        // What nothing refers to any more is free again, to the last block.
+        // No block leaks once all volumes are deleted.
         let apply = group.begin_apply(1).expect("apply");
         (0..VOLUMES).for_each(|volume| apply.delete_volume(id(volume)).expect("delete"));
         drop(apply);

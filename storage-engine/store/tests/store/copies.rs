@@ -1,4 +1,4 @@
-//! Copies of volumes: what they cost, and that neither side sees what happens to the other.
+//! Volume copies: their space cost, and their isolation from the source.
 
 use std::sync::Arc;
 
@@ -44,7 +44,7 @@ fn full() -> (Arc<SimDisk>, Store, Group) {
     filled(BLOCKS)
 }
 
-/// A chunk of so many blocks with their number as content, on the device.
+/// A store with one flushed chunk of `blocks` blocks, each filled with its number.
 fn filled(blocks: u32) -> (Arc<SimDisk>, Store, Group) {
     let disk = sim(64 << 20, 1 << 20);
     let (store, _) = open(&disk);
@@ -72,7 +72,7 @@ fn a_copy_uses_space_only_for_changed_blocks() {
     assert_eq!(before.data_blocks_used, blocks + 11);
     assert_eq!(before.data_blocks_free + blocks + 11, before.data_blocks_total);
 
-    // The same after it was read back, and neither side sees the other's changes.
+    // Usage survives a reopen, and no volume sees another's changes.
     drop((group, store));
     let (store, found) = open(&disk);
     let group = found[0].group.clone();
@@ -100,8 +100,8 @@ fn a_copy_uses_space_only_for_changed_blocks() {
     assert_eq!(store.usage().data_blocks_free, store.usage().data_blocks_total);
 }
 
-/// 256 whole tables are 3 MB, and a slot holds less. What is in the checkpoint is the chain of
-/// differences, from whatever end it is taken apart.
+/// 256 full tables take 3 MB, more than a slot. The checkpoint must store a chain of deltas, in
+/// whatever order snapshots are deleted.
 #[test]
 fn many_snapshots_of_a_chunk_fit_into_a_checkpoint() {
     // A long table, and one that would share its image with others.
@@ -125,13 +125,13 @@ fn snapshots_fit(blocks: u32) {
         assert_eq!((byte(&group, n, next), byte(&group, n, next - 1)), (n, 0), "snapshot {n}");
     };
     (3..=254).for_each(check);
-    // Every second goes, and the volume itself: others are based on them.
+    // Delete every second snapshot and the volume itself, all of which are bases.
     (2..=254).step_by(2).for_each(|n| delete(&group, 30_000, n));
     delete(&group, 30_001, 1);
     checkpoint(&store).expect("checkpoint");
     assert!(store.usage().checkpoint_bytes <= 256 << 10);
     (3..=254).step_by(2).for_each(check);
-    // A rollback, and a snapshot of what was rolled back: no chain may lead back to itself.
+    // A rollback and a snapshot of the result must not create a cycle of bases.
     copy(&group, 30_002, 101, 1, CopyKind::Clone);
     copy(&group, 30_003, 1, 2, CopyKind::Snapshot);
     checkpoint(&store).expect("checkpoint");
@@ -146,7 +146,7 @@ fn snapshots_keep_sharing_short_tables_across_checkpoints() {
     let disk = sim(64 << 20, 1 << 20);
     let (store, _) = open(&disk);
     let group = durable(|done| store.create_group(CopysetId(1), done)).expect("create");
-    // Each has a block of its own, and ten more each that are the same.
+    // Eight versions of one block, with ten identical snapshots of each.
     for n in 2..=9 {
         write(&group, u64::from(n) * 100, id(1), 0, n);
         checkpoint(&store).expect("checkpoint");
@@ -162,7 +162,7 @@ fn snapshots_keep_sharing_short_tables_across_checkpoints() {
     }
 }
 
-/// A replica that gets them from a peer has a whole table for each at first.
+/// A replica that receives the copies from a peer starts with a full table for each.
 #[test]
 fn snapshots_received_from_a_peer_fit_into_a_checkpoint() {
     const FEW: u32 = 200;
@@ -224,7 +224,7 @@ fn inherited_blocks_count_as_written_by_the_copy_entry() {
     drop((group, store));
     let (_store, found) = open(&disk);
     assert_eq!(history(&found[0].group), expected);
-    // A replica from before the copy needs all of it.
+    // A replica that predates the copy can keep none of it.
     let view = found[0].group.view().expect("view");
     let delta = view.delta(chunk(id(2), 0), Some(6300)).expect("delta");
     assert_eq!((delta.head.keep, &delta.runs[0]), (Keep::Nothing, &(0..1)));
@@ -232,7 +232,7 @@ fn inherited_blocks_count_as_written_by_the_copy_entry() {
     assert_eq!(delta.head.shared.map(|shared| shared.iter().count()), Some(BLOCKS as usize - 1));
 }
 
-/// Blocks that are still on their way to the device when they are copied.
+/// Copies blocks that are still in the overlay.
 #[test]
 fn blocks_in_memory_are_copied_too() {
     let disk = sim(64 << 20, 1 << 20);
@@ -253,9 +253,8 @@ fn blocks_in_memory_are_copied_too() {
     assert_eq!(used(&store), 21, "the deletion came after the checkpoint");
 }
 
-/// Each clone of a volume was copied from a snapshot that is gone since: all are based on what is
-/// left. When that goes, or is overwritten, the room that their tables take must not grow with
-/// their number.
+/// The clones' snapshots are deleted, so all are based on the original volume. When that is deleted
+/// or overwritten, their checkpoint size must not grow with their number.
 #[test]
 fn clones_of_a_deleted_volume_stay_small_in_checkpoints() {
     let (disk, store, group) = full();
@@ -267,7 +266,7 @@ fn clones_of_a_deleted_volume_stay_small_in_checkpoints() {
     checkpoint(&store).expect("checkpoint");
     let small = store.usage().checkpoint_bytes;
     assert!(small <= 256 << 10, "{small} bytes");
-    // Trimmed to nothing, which leaves no chunk to be based on.
+    // Discard the whole chunk, which removes the base.
     let apply = group.begin_apply(20_000).expect("apply");
     apply.discard(chunk(id(1), 0), 0, 4 << 20).expect("discard");
     drop(apply);
@@ -281,7 +280,7 @@ fn clones_of_a_deleted_volume_stay_small_in_checkpoints() {
     assert!((60..90).all(|n| byte(&found[0].group, n, 700) == 700u32 as u8));
 }
 
-/// A copy made again would be of what its original is by then.
+/// Replaying a copy on newer tables would copy the wrong data.
 #[test]
 fn no_checkpoint_pairs_tables_with_a_stale_state() {
     let (disk, store, group) = full();
@@ -301,8 +300,7 @@ fn no_checkpoint_pairs_tables_with_a_stale_state() {
     assert_eq!((found[0].applied, byte(&found[0].group, 1, 0)), (Some(at(2)), 99));
 }
 
-/// The flusher takes blocks of a copy and of its original part by part, while the original is
-/// written.
+/// The flusher writes a copy and its original in parts, while the original is overwritten.
 #[test]
 fn a_copy_stays_whole_while_its_original_is_written_and_flushed() {
     let (_disk, store, group) = full();
@@ -326,13 +324,13 @@ fn a_copy_stays_whole_while_its_original_is_written_and_flushed() {
     assert_eq!((usage.data_blocks_used, usage.data_blocks_free), (0, usage.data_blocks_total));
 }
 
-/// Its last user lets go of a provider while a checkpoint asks it.
+/// The provider's last other reference is dropped while a checkpoint calls it.
 #[test]
 fn a_provider_may_be_dropped_during_a_checkpoint() {
     struct Leaving {
         group: Group,
         at: LogPosition,
-        /// What keeps it alive.
+        /// A self-reference that keeps it alive until `state` is called.
         user: Mutex<Option<Arc<Leaving>>>,
     }
     impl StateProvider for Leaving {

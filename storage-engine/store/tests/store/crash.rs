@@ -1,5 +1,5 @@
-//! Power loss at every moment: what was acknowledged is there, nothing is torn, and what the
-//! state machines replay ends in the same bytes as the reference model.
+//! Power loss at any point: acknowledged writes survive, nothing is torn, and replay matches the
+//! reference model.
 
 use crate::rig::crashes::{Disks, Log, replay, run};
 use crate::rig::model::{Host, crash_options};
@@ -33,7 +33,7 @@ fn acknowledged_work_survives_a_crash_at_each_operation() {
     }
 }
 
-/// As many moments as take about 10 s; the long form has all.
+/// About 10 s worth of crash points; the ignored long test covers all.
 #[test]
 fn acknowledged_work_survives_a_crash_after_each_write_and_sync_of_a_recording() {
     replay(1, 150);

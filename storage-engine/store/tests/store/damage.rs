@@ -1,4 +1,4 @@
-//! Damage is told from a torn tail, and a disk that fails once is never trusted again.
+//! Corruption is distinguished from a torn tail, and a disk error fails the store permanently.
 
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -81,7 +81,7 @@ fn a_damaged_last_batch_that_no_mark_covers_is_cut() {
     damaged.flip_bit(batch_of(&disk, 11) + 2000, 0);
     let (store, found) = open(&damaged);
     assert_eq!(found[0].log_state.last.map(|p| p.index), Some(10));
-    // What was cut never comes back, even when the same space is written again.
+    // Truncated entries never reappear, even when their space is rewritten.
     durable(|done| found[0].group.append(vec![entry(2, 11, 10)], done)).expect("append");
     drop((found, store));
     let (_store, found) = open(&damaged);
@@ -142,7 +142,7 @@ fn damaged_roots_and_checkpoints_are_refused_by_name() {
     }
 }
 
-/// As the superblock's byte table says.
+/// Reads the slot length from the superblock; see `FORMAT.md`.
 fn slot_len(disk: &SimDisk) -> u64 {
     u64::from_le_bytes(disk.peek(80, 8).try_into().expect("eight bytes"))
 }
@@ -253,7 +253,7 @@ fn a_payload_that_the_disk_cannot_read_is_a_damaged_entry() {
     let group = durable(|done| store.create_group(GROUP, done)).expect("create");
     let placed = |index: u64| crate::rig::entry_of(1, index, &[index as u8 + 1; 4096]);
     durable(|done| group.append((0..4).map(placed).collect(), done)).expect("append");
-    // By then the others have left the memory.
+    // After this append, the earlier entries have been evicted from the cache.
     durable(|done| group.append(vec![placed(4)], done)).expect("append");
     let [at] = disk.find(&placed(2).payload)[..] else { panic!("one copy") };
     disk.fail_reads_of(at);
@@ -272,7 +272,7 @@ fn a_log_truncated_at_a_corrupt_entry_remembers_its_lost_tail() {
     };
     (0..10).for_each(|index| append(&group, placed(1, index)));
     assert_eq!(group.find_damage().expect("read"), None);
-    // Until the idle log is marked.
+    // Wait for the idle mark.
     std::thread::sleep(Duration::from_millis(50));
     drop((group, store));
     for index in [6, 8] {
@@ -299,7 +299,7 @@ fn a_log_truncated_at_a_corrupt_entry_remembers_its_lost_tail() {
         (store, group)
     };
     let (store, group) = lost_tail(&disk);
-    // The record leaves the WAL; then the checkpoint says so.
+    // Move the WAL tail past the `Lost` record, so that only the checkpoint has it.
     for _ in 0..40 {
         durable(|done| {
             group.save_vote(Vote::default(), done);
@@ -319,7 +319,7 @@ fn a_log_truncated_at_a_corrupt_entry_remembers_its_lost_tail() {
     let (_store, found) = open(&disk);
     assert_eq!(found[0].group.lost_tail(), None);
 
-    // A leader of a later term was elected without this replica's vote: nothing else can follow.
+    // An entry of a later term also ends the wait: its leader was elected without this replica.
     let (_store, group) = lost_tail(&later);
     append(&group, placed(2, 6));
     assert_eq!(group.lost_tail(), None);
@@ -339,7 +339,7 @@ fn a_purge_that_no_checkpoint_contains_does_not_outlive_a_cut() {
     crate::rig::checkpoint(&store).expect("checkpoint");
     durable(|done| group.purge(placed(9).position, done)).expect("purge");
     std::thread::sleep(Duration::from_millis(50));
-    // As if all were applied by then, and the process died before a checkpoint said so.
+    // Simulates a crash after all entries were applied, but before the next checkpoint.
     let disk = Arc::new(disk.after_crash(|| false));
     let [at] = disk.find(&placed(5).payload)[..] else { panic!("one copy") };
     disk.flip_bit(at + 77, 3);
@@ -348,7 +348,7 @@ fn a_purge_that_no_checkpoint_contains_does_not_outlive_a_cut() {
     assert_eq!(found[0].group.log_state().last, Some(placed(9).position));
     durable(|done| found[0].group.cut_damage(placed(5).position, done)).expect("cut");
     drop((found, store));
-    // With the record in the WAL, and in the checkpoint only.
+    // First with the record in the WAL, then with only the checkpoint.
     for _ in 0..2 {
         let (store, found) = open(&disk);
         let group = &found[0].group;

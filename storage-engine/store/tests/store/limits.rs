@@ -60,7 +60,7 @@ fn many_small_entries_press_for_a_purge_long_before_the_wal_is_half_full() {
     store.on_wal_pressure(Box::new(move || {
         count.fetch_add(1, Ordering::SeqCst);
     }));
-    // The callback comes after the answer, so that a second one makes sure of it.
+    // The pressure callback runs after `done`; a second, empty append waits for it.
     let append = |from: u64, to: u64| {
         for group in &groups {
             let entries = (from..to).map(|index| entry(1, index, 8)).collect();
@@ -136,7 +136,7 @@ fn overwriting_forever_needs_no_more_than_the_reserve() {
     assert!(usage.data_blocks_used * 100 / usage.data_blocks_total > 80, "{usage:?}");
 }
 
-/// What a view held back at the last checkpoint may be free since.
+/// Blocks that a view pinned at the last checkpoint may have become free since.
 #[test]
 fn blocks_of_a_dropped_view_are_reclaimed_when_space_is_low() {
     const BLOCKS: u64 = 2_000;
@@ -310,7 +310,7 @@ fn an_idle_log_writes_one_mark_and_then_rests() {
     );
 }
 
-/// The group goes while the checkpoint that holds its snapshot is being written, and its id returns.
+/// The group is removed and recreated while the checkpoint with its snapshot is being written.
 #[test]
 fn an_install_into_a_group_that_was_removed_leaves_nothing() {
     let disk = sim_small(SIZE, 1 << 20, 2_000);
@@ -320,7 +320,7 @@ fn an_install_into_a_group_that_was_removed_leaves_nothing() {
     let install = group.begin_install().expect("install");
     put(&install, chunk(VolumeId::random(), 0), 0, vec![9; 1 << 20]).expect("put");
 
-    // The checkpoint waits for this group, having seen the other.
+    // The checkpoint captures the first group, then blocks on this one.
     let applying = other.begin_apply(1).expect("apply");
     let (sender, receiver) = std::sync::mpsc::channel();
     let position = LogPosition { term: 4, node: crate::rig::node(), index: 100 };
@@ -344,7 +344,7 @@ fn an_install_into_a_group_that_was_removed_leaves_nothing() {
     assert_eq!(found[0].group.entries(0..9, 9999).expect("read"), entries);
 }
 
-/// As of a copyset that has lost its quorum: nobody knows whether its last entry is committed.
+/// Like a copyset without a quorum, which cannot tell whether its last entry is committed.
 #[test]
 fn a_stuck_group_does_not_fill_the_wal_for_others() {
     let disk = sim(SIZE, 1 << 20);

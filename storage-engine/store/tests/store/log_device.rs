@@ -1,4 +1,4 @@
-//! A log on a device of its own: what is where, what a loss of power leaves, and what is refused.
+//! A separate WAL device: data placement, power loss, and rejection of wrong devices.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ fn disk(len: u64) -> Arc<SimDisk> {
 
 const SIZE: u64 = 64 << 20;
 
-/// A device and its log, formatted.
+/// A formatted data device and WAL device.
 fn pair() -> (Arc<SimDisk>, Arc<SimDisk>) {
     let (data, log) = (disk(64 << 20), disk(LOG));
     format_with_log(data.clone(), log.clone(), &format_options(SIZE)).expect("format");
@@ -31,7 +31,7 @@ fn open(data: &Arc<SimDisk>, log: &Arc<SimDisk>) -> (Store, Vec<curve_store::Rec
     Store::open(disk, options()).expect("open")
 }
 
-/// An entry of whole blocks, each like no other.
+/// An entry of whole blocks, each with unique content.
 fn blocks_entry(index: u64, blocks: usize) -> LogEntry {
     let block = |b: usize| [(index * 512 + b as u64 + 1).to_le_bytes(); BLOCK / 8].concat();
     entry_of(1, index, &(0..blocks).flat_map(block).collect::<Vec<u8>>())
@@ -87,7 +87,7 @@ fn acknowledged_entries_survive_power_loss_on_both_devices() {
         let entry = blocks_entry(round, [1, 16, 3, 64][round as usize % 4]);
         durable(|done| group.append(vec![entry.clone()], done)).expect("append");
         entries.push(entry);
-        // Nothing of what was not synced is there afterwards.
+        // All unsynced writes are lost.
         let left = [&data, &log].map(|disk| Arc::new(disk.after_crash(|| false)));
         drop((group, store));
         [data, log] = left;
@@ -113,7 +113,7 @@ fn only_the_log_that_belongs_to_the_device_is_taken() {
     format(&*whole, &format_options(SIZE)).expect("format");
     let message = refusal(with_log(whole.clone(), log.clone()));
     assert!(message.contains("formatted with an internal WAL"), "{message}");
-    // One damaged copy of its name is no loss, and is mended.
+    // One corrupt copy of the label is repaired from the other.
     for offset in [100, 4096 + 20] {
         log.flip_bit(offset, 3);
         with_log(data.clone(), log.clone()).expect("the other copy");
@@ -145,7 +145,7 @@ fn an_interrupted_erase_leaves_both_devices_intact_or_reusable() {
     for step in 0..=8 {
         for survives in [false, true] {
             let (data, log) = pair();
-            // Four steps at the log, and then as many at the data.
+            // Four operations on the WAL device, then four on the data device.
             let crashing = if step < 4 { &log } else { &data };
             crashing.crash_at(crashing.operations() + step % 4 + if step == 8 { 4 } else { 0 });
             assert_eq!(erase_with_log(&*data, &*log).is_ok(), step == 8);
@@ -160,7 +160,7 @@ fn an_interrupted_erase_leaves_both_devices_intact_or_reusable() {
     }
 }
 
-/// What the operator and the documentation promise.
+/// The operator and the documentation rely on this minimum.
 #[test]
 fn a_log_of_just_the_least_size_is_accepted() {
     for size in [SIZE, 128 << 30, 256 << 30, 1 << 40] {
@@ -196,7 +196,7 @@ fn nothing_but_blank_devices_becomes_a_log() {
     assert!(message.contains("it is already device"), "{message}");
 }
 
-/// Where a disk takes it from.
+/// A block aligned as `Disk` requires.
 #[repr(align(4096))]
 struct Block([u8; BLOCK]);
 
@@ -267,7 +267,7 @@ fn a_failed_sync_is_permanent() {
         let (store, _) = open(&data, &log);
         let group = durable(|done| store.create_group(GROUP, done)).expect("create");
         let disks = [&data, &log];
-        // The write goes well, the sync after it does not.
+        // The write succeeds and the following sync fails.
         disks[side].fail_at(disks[side].operations() + 1);
         let entry = blocks_entry(0, 16);
         durable(|done| group.append(vec![entry.clone()], done)).expect_err("not durable");

@@ -1,5 +1,5 @@
-//! Payloads that are written once: where they are, when their blocks are free, and what a crash
-//! or damage makes of them.
+//! Placed payloads: their location, when their blocks are freed, and the effects of crashes and
+//! corruption.
 
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -14,7 +14,7 @@ const GROUP: CopysetId = CopysetId(1);
 const SIZE: u64 = 64 << 20;
 const BLOCK: usize = 4096;
 
-/// A log that never goes idle and keeps nothing in memory.
+/// No idle marks and no entry cache.
 fn strict() -> StoreOptions {
     StoreOptions { idle_mark_after: Duration::from_secs(600), log_cache_bytes_max: 0, ..options() }
 }
@@ -25,7 +25,7 @@ fn start(disk: &Arc<SimDisk>) -> (Store, Group) {
     (store, group)
 }
 
-/// An entry of whole blocks, each like no other.
+/// An entry of whole blocks, each with unique content.
 fn blocks_entry(index: u64, blocks: usize) -> LogEntry {
     let block = |b: usize| [(index * 512 + b as u64 + 1).to_le_bytes(); BLOCK / 8].concat();
     entry_of(1, index, &(0..blocks).flat_map(block).collect::<Vec<u8>>())
@@ -52,7 +52,7 @@ fn purge(store: &Store, group: &Group, position: LogPosition) {
     crate::rig::checkpoint(store).expect("checkpoint");
 }
 
-/// A batch of its own, which covers those before it by a mark.
+/// Writes another batch, whose mark covers the earlier ones.
 fn next_batch(group: &Group) {
     durable(|done| {
         group.save_vote(Vote::default(), done);
@@ -88,7 +88,7 @@ fn a_payload_is_written_once() {
     }
 }
 
-/// So that few accesses read it back.
+/// Contiguous data can be read back with few IOs.
 #[test]
 fn sequential_writes_are_contiguous_on_the_device() {
     let disk = sim(4 * SIZE, 1 << 20);
@@ -182,8 +182,8 @@ fn a_torn_payload_of_the_last_batch_is_cut() {
     append(group, &entries[1]);
 }
 
-/// A write that was torn can be read. One that cannot was whole: cutting it off like a torn one would
-/// take along what the others of its batch were told.
+/// A torn write is readable, so an unreadable payload was complete. Truncating it as torn would
+/// also drop the other acknowledged entries of its batch.
 #[test]
 fn a_payload_of_the_last_batch_that_the_disk_cannot_read_is_damage() {
     let disk = sim(SIZE, 1 << 20);
@@ -219,15 +219,15 @@ fn a_damaged_payload_that_was_acknowledged_is_reported() {
     assert!(store.failure().is_none());
 }
 
-/// The batch is the last one of the log until another follows, and whether its payloads are whole
-/// decides whether it counts: they must not be overwritten before.
+/// Until another batch follows, recovery validates the last one by its payloads, so they must not
+/// be overwritten.
 #[test]
 fn a_payload_dropped_by_its_own_batch_is_free_only_after_the_next_one() {
     let disk = sim(SIZE, 1 << 20);
     let (store, group) = start(&disk);
     let (told, ended) = mpsc::channel();
     let inner = group.clone();
-    // What a callback queues is taken into one batch.
+    // Jobs queued from a callback end up in one batch.
     let both = move |result: Result<(), StoreError>| {
         result.expect("durable");
         inner.append(vec![blocks_entry(1, 2)], Box::new(|_| ())).expect("append");
@@ -253,8 +253,8 @@ fn a_purge_past_the_logs_end_frees_its_payloads() {
     assert_eq!(store.usage().data_blocks_free, store.usage().data_blocks_total);
 }
 
-/// A mark that finds no room is still owed: until there is one, a recovery reads what the last
-/// batch dropped.
+/// A mark stays due while the WAL is full. Until it is written, recovery reads the payloads that
+/// the last batch dropped.
 #[test]
 fn a_full_wal_keeps_payloads_dropped_by_its_last_batch() {
     let disk = sim(SIZE, 1 << 20);
@@ -272,7 +272,7 @@ fn a_full_wal_keeps_payloads_dropped_by_its_last_batch() {
     let full = votes.find_map(Result::err);
     assert!(matches!(full, Some(StoreError::WalFull { .. })), "{full:?}");
     durable(|done| store.remove_group(CopysetId(2), done)).expect("there is room for that");
-    // The mark is tried meanwhile.
+    // Let the writer attempt the mark.
     std::thread::sleep(Duration::from_millis(50));
     durable(|done| group.append(Vec::new(), done)).expect("nothing");
     assert_eq!(store.usage().data_blocks_logged, 2);

@@ -1,12 +1,12 @@
-//! What the crash tests would find: a few seeds of them fail once a bug is planted.
+//! Checks that the crash tests detect planted bugs.
 
 use std::process::Command;
 
 use crate::rig::crashes::{Log, run};
 use curve_types::planted::{Bug, plant};
 
-/// Enough for what only threads that happen to meet bring out: a vote alone in its batch, and the
-/// power lost before the next, is seen by 1 to 2 seeds of a hundred.
+/// Enough for rare thread interleavings: only 1 or 2 seeds in a hundred lose power right after a
+/// batch that contains only a vote.
 const SEEDS: u64 = 1000;
 
 /// Set in the child process that runs this test alone.
@@ -23,7 +23,7 @@ fn planted_bugs_are_found() {
         assert!(output.status.success() && stdout.contains(" 1 passed"), "{stdout}");
         return;
     }
-    // What is not the store's, and what costs no data.
+    // These bugs are outside the store, or lose no data.
     let others = [Bug::IgnoreEpoch, Bug::EmptySnapshot, Bug::ForgetDeletions, Bug::LeakBlocks];
     let bugs = Bug::ALL.iter().filter(|(_, bug)| !others.contains(bug));
     for (name, bug) in bugs {

@@ -1,4 +1,4 @@
-//! Blocks are written ahead of time where a file system wants that, and nothing else changes.
+//! Prezeroing writes unwritten extents and leaves data intact.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use curve_types::{ClusterId, CopysetId, DeviceId, VolumeId};
 
 /// Waits until no block from `from` to `to` is unwritten any more.
 fn wait_until_written(disk: &dyn Disk, from: u64, to: u64) {
-    // Others use the machine's disk.
+    // The machine's disk may be busy.
     let deadline = Instant::now() + Duration::from_secs(120);
     let left = || disk.next_unwritten(from).expect("answers").filter(|range| range.start < to);
     while let Some(range) = left() {
@@ -20,7 +20,7 @@ fn wait_until_written(disk: &dyn Disk, from: u64, to: u64) {
     }
 }
 
-/// First byte of the data area, as the superblock's byte table says.
+/// Reads the offset of the data area from the superblock; see `FORMAT.md`.
 fn data_offset(superblock: &[u8]) -> u64 {
     u64::from_le_bytes(superblock[88..96].try_into().expect("eight bytes"))
 }
@@ -42,7 +42,7 @@ fn prezeroing_writes_each_block_once_and_preserves_data() {
     }
     let at = data_offset(&disk.peek(0, 4096));
     wait_until_written(&*disk, at, at + BLOCKS * 4096);
-    // The last of them are given back only after they were written.
+    // The last blocks are released only after their write has completed.
     std::thread::sleep(Duration::from_millis(50));
     let usage = store.usage();
     assert_eq!(usage.data_blocks_free + 100, usage.data_blocks_total, "{usage:?}");

@@ -1,4 +1,4 @@
-//! Reads without a thread answer what reads with one do. Where io_uring is refused, all decline.
+//! Asynchronous reads return the same data as blocking reads. Without io_uring, all are declined.
 
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -13,8 +13,8 @@ use curve_types::{ChunkKey, ClusterId, CopysetId, DeviceId, VolumeId};
 const SIZE: u64 = 64 << 20;
 const FILLED: u32 = 256 << 10;
 
-/// A store on a real file, with one chunk whose first blocks hold data. The file is written
-/// throughout, so that nothing writes it ahead of time while a test cuts it.
+/// A store on a real file, with one chunk whose first blocks have data. The file is fully written
+/// first, so that prezeroing does not run while a test truncates it.
 fn filled(path: &Path) -> (Store, Group, ChunkKey) {
     std::fs::write(path, vec![0; SIZE as usize]).expect("write");
     std::fs::File::open(path).and_then(|file| file.sync_all()).expect("sync");
@@ -43,7 +43,7 @@ fn begin(group: &Group, key: ChunkKey, offset: u32, len: u32) -> (BegunRead, Ans
     (group.begin_read(key, offset, len, fetched).expect("begin"), answers)
 }
 
-/// The answer to a read that needs the disk.
+/// Performs an asynchronous read that needs disk IO.
 fn fetch(
     store: &Store,
     group: &Group,
@@ -82,7 +82,7 @@ fn asynchronous_reads_match_blocking_reads() {
     }
     let Some(reads) = store.async_reads() else { return };
 
-    // Holes and bytes in memory need no disk; what lies in several pieces needs a thread.
+    // Holes and overlay blocks need no IO; a fragmented range needs a blocking read.
     group.begin_apply(1).expect("apply").write(key, 4096, vec![1; 4096].into()).expect("write");
     for (key, offset, len) in [(key, FILLED, 4096), (key, 4096, 100), (chunk(key.volume, 9), 0, 5)]
     {
@@ -93,7 +93,7 @@ fn asynchronous_reads_match_blocking_reads() {
     }
     assert!(matches!(begin(&group, key, 0, 3 * 4096).0, BegunRead::Declined));
 
-    // Closing answers what is under way, submitted or not, and declines the rest.
+    // Closing completes all pending reads, submitted or not, and declines later ones.
     let begun: Vec<Answers> = (2..60)
         .map(|block| begin(&group, key, block * 4096, 4096))
         .map(|(begun, answers)| {

@@ -1,4 +1,4 @@
-//! A peer's bytes replace a damaged block only when the log says that they are what was there.
+//! A peer's data replaces a corrupt block only if the log shows that it is the same version.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ struct Damaged {
     group: Group,
     key: ChunkKey,
     disk: Arc<SimDisk>,
-    /// Kept: the store holds it weakly.
+    /// The store keeps only a weak reference.
     provider: Arc<Blob>,
 }
 
@@ -54,7 +54,7 @@ impl Damaged {
         self.group.view().expect("view")
     }
 
-    /// Offers what a peer has at an applied index.
+    /// Offers a peer's data as of an applied index.
     fn offer(&self, view: &ChunkView, index: u64, bytes: Bytes) -> Repair {
         self.group.repair(view, self.key, BLOCK, index, bytes).expect("repair")
     }
@@ -82,7 +82,7 @@ fn a_peers_bytes_of_the_same_version_are_taken_and_kept() {
     assert_eq!(node.offer(&view, 5, bytes()), Repair::Superseded);
 
     drop(view);
-    // Nothing else is written that a checkpoint could come from.
+    // No other write could trigger a checkpoint.
     let deadline = Instant::now() + Duration::from_secs(20);
     while node.store.usage().roots_written == roots {
         assert!(Instant::now() < deadline, "the repair is in no checkpoint");
@@ -119,7 +119,7 @@ fn bytes_that_differ_are_refused() {
     }
 }
 
-/// Also when what was written since has the same checksum, being the same bytes.
+/// Even if the newer write has the same bytes, and so the same checksum.
 #[test]
 fn a_block_that_was_written_meanwhile_keeps_its_newer_bytes() {
     for newer in [Bytes::from(vec![9; 4096]), bytes()] {
@@ -139,7 +139,7 @@ fn a_block_that_was_written_meanwhile_keeps_its_newer_bytes() {
     assert!(node.read().expect("read").iter().all(|byte| *byte == 0));
 }
 
-/// The log goes on; only the block's other bytes are to be had from a peer.
+/// Applying continues, and the rest of the block has to come from a peer.
 #[test]
 fn a_damaged_block_of_which_a_part_is_written_is_lost_until_repaired() {
     let node = damaged();

@@ -22,7 +22,7 @@ pub fn sim(size: u64, wal_len: u64) -> Arc<SimDisk> {
     sim_small(size, wal_len, u64::MAX)
 }
 
-/// Of a device like no other.
+/// Format options with random ids.
 pub fn format_options(size: u64) -> FormatOptions {
     let (cluster, device) = (ClusterId::random(), DeviceId::random());
     FormatOptions { cluster, device, name: "test".into(), size }
@@ -87,7 +87,7 @@ pub fn written_by_checkpoint(store: &Store) -> u64 {
     store.usage().checkpoint_bytes_written - before
 }
 
-/// Puts blocks into an install as if nobody knew when they were written.
+/// Puts blocks into an install, with unknown write indexes.
 pub fn put(install: &Install, key: ChunkKey, offset: u32, data: Vec<u8>) -> Result<(), StoreError> {
     let written = vec![Written::UNKNOWN; data.len() / 4096];
     install.put(key, offset, &data.into(), &written)
@@ -97,7 +97,7 @@ pub fn chunk(volume: VolumeId, index: u32) -> ChunkKey {
     ChunkKey { volume, index: ChunkIndex(index) }
 }
 
-/// A provider that always answers the same.
+/// A state provider with a fixed state.
 pub struct Blob(pub Option<LogPosition>, pub Bytes);
 
 impl StateProvider for Blob {

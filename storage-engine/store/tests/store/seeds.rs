@@ -1,4 +1,4 @@
-//! What the fuzzers begin with: devices that they could make nothing of would teach them nothing.
+//! Checks that the fuzz seeds are valid inputs; rejected seeds would give the fuzzer no coverage.
 
 use curve_store::fuzzing::{open_checkpoint, open_log};
 
@@ -10,7 +10,7 @@ macro_rules! seed {
 
 #[test]
 fn tables_and_their_images_are_read_from_the_input() {
-    // 3 blocks, of which another chunk has a copy, and 40 that a chunk has again and again.
+    // 3 blocks shared with a copy, and 40 that one chunk references repeatedly.
     assert_eq!(open_checkpoint(seed!("checkpoint/images")), Some(43));
     assert_eq!(open_checkpoint(seed!("checkpoint/short")), Some(6));
     for seed in [&seed!("checkpoint/tables")[..], seed!("checkpoint/copies")] {

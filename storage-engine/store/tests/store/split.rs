@@ -1,5 +1,4 @@
-//! Groups that are divided: what moves, what a crash at any moment leaves, and what stands in the
-//! way.
+//! Splitting a group: which chunks move, crashes at any point, and conflicts with other groups.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +16,7 @@ use rand::{Rng, SeedableRng};
 
 const OLD: CopysetId = CopysetId(1);
 const NEW: CopysetId = CopysetId(2);
-/// Entry of the old group that divides it.
+/// Index of the split entry in the old group.
 const SPLIT: u64 = 20;
 const CHUNKS: u32 = 6;
 const BLOCKS: u32 = 8;
@@ -26,12 +25,12 @@ fn key(n: u32) -> ChunkKey {
     chunk(VolumeId::from_bytes([7; 16]), n)
 }
 
-/// Those of odd number move.
+/// Odd-numbered chunks move.
 fn moves(key: &ChunkKey) -> bool {
     key.index.0 % 2 == 1
 }
 
-/// Where the entry of either group writes: anywhere before the split, among its own chunks after.
+/// The write target of an entry: any chunk before the split, the group's own chunks after it.
 fn target(group: CopysetId, index: u64) -> (ChunkKey, u32) {
     let n = index as u32;
     let chunk = match (group, index > SPLIT) {
@@ -41,7 +40,7 @@ fn target(group: CopysetId, index: u64) -> (ChunkKey, u32) {
     (key(chunk), (n / 3 % BLOCKS) * 4096)
 }
 
-/// Half of them short enough for the log's record.
+/// Every other entry is a partial block, and so is stored inline.
 fn entry(group: CopysetId, index: u64) -> LogEntry {
     let fill = [(index * 2 + u64::from(group == NEW) + 1).to_le_bytes(); 512].concat();
     let len = if index.is_multiple_of(2) { 4096 } else { 1000 };
@@ -56,7 +55,7 @@ fn write(contents: &mut Contents, group: CopysetId, index: u64) {
     block[..payload.len()].copy_from_slice(&payload);
 }
 
-/// What both groups hold after so many entries of each, if the split is among those.
+/// The groups' contents after `old` and `new` entries. `new` is None before the split.
 fn expected(old: u64, new: Option<u64>) -> BTreeMap<CopysetId, Contents> {
     let mut contents = Contents::new();
     (0..old.min(SPLIT)).for_each(|index| write(&mut contents, OLD, index));
@@ -81,14 +80,14 @@ fn position(index: u64) -> LogPosition {
     entry(OLD, index).position
 }
 
-/// The state of a machine that has applied so far.
+/// Registers a state provider at `applied`.
 fn provide(group: &Group, applied: LogPosition) -> Arc<dyn StateProvider> {
     let provider: Arc<dyn StateProvider> = Arc::new(Blob(Some(applied), Bytes::from_static(b"s")));
     group.set_state_provider(&provider);
     provider
 }
 
-/// Its state moves with each entry.
+/// A state machine whose applied position advances with each entry.
 struct Host {
     group: Group,
     provider: Option<Arc<dyn StateProvider>>,
@@ -123,7 +122,7 @@ struct Acknowledged {
     new: Option<u64>,
 }
 
-/// Brings both groups from where they are to the end of their work; stops at the disk's failure.
+/// Runs the rest of both groups' workload, stopping if the disk fails.
 fn work(
     store: &Store,
     found: Vec<RecoveredGroup>,
@@ -168,7 +167,7 @@ fn work(
     Ok(())
 }
 
-/// Opens, checks that what was acknowledged is there, in its group alone.
+/// Opens the disk and checks that each acknowledged write is present, in its own group only.
 fn reopen(disk: &Arc<SimDisk>, known: &Acknowledged) -> (Store, Vec<RecoveredGroup>) {
     let (store, found) = open(disk);
     let new = found.iter().find(|found| found.group.id() == NEW);
@@ -197,7 +196,7 @@ fn a_split_survives_power_loss_at_any_point() {
         let mut known = Acknowledged::default();
         let (mut store, mut found) = open(&disk);
         for crashes in 0..5 {
-            // The last one comes when all is done.
+            // The last crash comes after all work is done.
             let after = if crashes < 4 { rng.random_range(0..90) } else { u64::MAX / 2 };
             disk.crash_at(disk.operations() + after);
             let worked = work(&store, found, &mut known);

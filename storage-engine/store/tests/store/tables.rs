@@ -1,4 +1,4 @@
-//! Tables of chunks: a checkpoint writes those that have changed, and memory holds those in use.
+//! Chunk tables: a checkpoint writes only changed ones, and the cache keeps those in use.
 
 use std::sync::Arc;
 
@@ -61,8 +61,8 @@ fn a_checkpoint_writes_what_changed_since_the_last_one() {
     assert_eq!(written(&|| ()), one);
 }
 
-/// Of a large volume of which little is written. Each round changes one chunk for the last time, and
-/// others that will change again: images must not stay for what is left in them.
+/// A large, sparsely written volume. Each round changes one chunk for the last time, along with
+/// others that will change again. Mostly dead images must be compacted.
 #[test]
 fn short_tables_share_images_and_leave_no_gaps_behind() {
     const MANY: u32 = 2000;
@@ -81,7 +81,7 @@ fn short_tables_share_images_and_leave_no_gaps_behind() {
         }
         checkpoint(&store).expect("checkpoint");
     }
-    // What is left of several images may still go together.
+    // This checkpoint may still compact images.
     checkpoint(&store).expect("checkpoint");
     let idle = written_by_checkpoint(&store);
     assert!(idle < u64::from(MANY) * 43 + 500, "{idle} bytes: more than where tables are");
@@ -110,7 +110,7 @@ fn tables_without_room_in_memory_are_read_back() {
     let misses = store.usage().table_misses;
     assert_eq!((byte(&group, 1, 2, 150), byte(&group, 1, 5, 199)), (150, 199));
     assert!(store.usage().table_misses > misses);
-    // Parts of blocks, holes, copies and their end.
+    // Partial blocks, holes, copies and deletion.
     let apply = group.begin_apply(100).expect("apply");
     apply.write(chunk(id(1), 0), 4097, Bytes::from_static(&[77])).expect("write");
     apply.discard(chunk(id(1), 1), 0, 4096 * 10).expect("discard");
@@ -172,7 +172,7 @@ fn replaced_images_make_room_with_the_checkpoint_that_replaces_them() {
     }
 }
 
-/// A copyset on its way in may be larger than memory.
+/// A copyset being received may be larger than memory.
 #[test]
 fn tables_of_a_snapshot_that_arrives_get_images_before_it_is_whole() {
     let disk = sim(256 << 20, 1 << 20);

@@ -1,5 +1,5 @@
-//! What the device is told of free space: all that is free after a checkpoint, and nothing that the
-//! log, a table or the last checkpoint needs.
+//! After a checkpoint all free space is discarded, but no block that the log, a table or the last
+//! checkpoint needs.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use curve_store::{Group, SimDisk};
 use curve_types::{CHUNK_SIZE, CopysetId, VolumeId};
 
 const MIB: u64 = 1 << 20;
-/// Long enough for the pauses between discards on a machine with much else to do.
+/// Long enough for the pauses between discards on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 fn content(byte: u8) -> Bytes {
@@ -27,7 +27,7 @@ fn discarded(disk: &SimDisk) -> u64 {
     disk.find(&[0xdd; 4096]).len() as u64 * 4096
 }
 
-/// Waits until nothing more is discarded, and at least so much was.
+/// Waits until at least `least` bytes are discarded and discarding has stopped.
 fn settle(disk: &SimDisk, least: u64) {
     let since = Instant::now();
     let mut before = 0;
@@ -51,13 +51,13 @@ fn exactly_the_free_space_is_discarded() {
         apply.write(key, 0, content(byte)).expect("write");
     }
     checkpoint(&store).expect("checkpoint");
-    // Blocks that only the log has.
+    // Blocks that only the log owns.
     let logged: Vec<_> = (0..4).map(|index| entry(1, index, MIB as usize)).collect();
     durable(|done| group.append(logged.clone(), done)).expect("append");
     settle(&disk, 120 * MIB);
     let deleted = VolumeId::from_bytes([2; 16]);
     group.begin_apply(2).expect("apply").delete_volume(deleted).expect("delete");
-    // The last checkpoint has it still.
+    // The last checkpoint still refers to the deleted volume.
     settle(&disk, 120 * MIB);
     let before = discarded(&disk);
     let left = Arc::new(disk.after_crash(|| true));

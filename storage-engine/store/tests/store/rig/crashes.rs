@@ -14,7 +14,7 @@ use super::model::{Host, crash_options};
 const SIZE: u64 = 64 << 20;
 /// Small enough that a run goes around the ring several times.
 const WAL: u64 = 1 << 20;
-/// Where a log's device has its ring.
+/// Offset of the ring on a WAL device.
 const RING: u64 = 64 << 10;
 /// Few enough that blocks are reused soon after they are released.
 const BLOCKS: u64 = 2_000;
@@ -26,7 +26,7 @@ pub enum Log {
     Elsewhere,
 }
 
-/// What one store has its data and its log on.
+/// A store's data device and optional WAL device.
 pub struct Disks {
     data: Arc<SimDisk>,
     log: Option<Arc<SimDisk>>,
@@ -49,7 +49,7 @@ impl Disks {
         std::iter::once(&self.data).chain(&self.log)
     }
 
-    /// As the store sees them.
+    /// The joined disk that the store opens.
     pub fn joined(&self) -> Result<Arc<dyn Disk>, StoreError> {
         match &self.log {
             None => Ok(self.data.clone()),
@@ -57,12 +57,12 @@ impl Disks {
         }
     }
 
-    /// The power goes at one of the next operations of each, not at the same moment.
+    /// Each disk loses power independently, at one of its next operations.
     pub fn crash_soon(&self, mut after: impl FnMut() -> u64) {
         self.each().for_each(|disk| disk.crash_at(disk.operations() + after()));
     }
 
-    /// Nothing that is still queued arrives.
+    /// Cuts the power before any queued write reaches the disks.
     pub fn crash_now(&self) {
         self.crash_soon(|| 0);
     }
@@ -103,8 +103,8 @@ pub fn run(seed: u64, cycles: u32, log: Log) {
     host.end();
 }
 
-/// Works once, and opens what crashes would have left: after so many of the disk's operations, spread
-/// evenly, with none, some and all of the blocks that were not synced.
+/// Records one workload, then recovers from crashes at `moments` evenly spaced operations, each
+/// with none, some and all of the unsynced blocks.
 pub fn replay(seed: u64, moments: usize) {
     println!("seed {seed}, replayed");
     let disks = Disks::format(Log::OnDevice);

@@ -1,5 +1,5 @@
-//! A reference host: a few groups whose state machines write chunks, and what must be found after
-//! a crash. Everything that was acknowledged, and some prefix of the rest in order.
+//! A reference host: a few groups whose state machines write chunks. After a crash, the store must
+//! contain every acknowledged step and some prefix of the others.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,18 +18,18 @@ use rand::{Rng, SeedableRng};
 use super::{checkpoint, chunk, durable, node, put};
 
 const CHUNKS: u32 = 3;
-/// A group's volume, and two that are copied from it and to it, and written as well.
+/// A group's volume, and two more that are copied from and to it, and also written.
 const VOLUMES: u32 = 3;
 const SPAN: u32 = 96 << 10;
-/// After that long without a request, the store does what is for idle times.
+/// Long enough for the store to start its idle-time work.
 const IDLE: Duration = Duration::from_millis(12);
 
-/// A chunk of all volumes of a group, by number.
+/// Maps a number to a chunk of one of the group's volumes.
 fn key_of(volume: VolumeId, number: u32) -> ChunkKey {
     chunk(sibling(volume, number / CHUNKS), number % CHUNKS)
 }
 
-/// In memory as the network leaves it, so that the disk can take it from there.
+/// Page-aligned like a network buffer, so that the disk can write it without a copy.
 fn aligned(bytes: &[u8]) -> Bytes {
     let mut memory = vec![0; bytes.len() + 4096];
     let at = memory.as_ptr().align_offset(4096);
@@ -92,7 +92,7 @@ impl Command {
         self.kind >= 3 || (self.chunk == chunk && blocks.contains(&block))
     }
 
-    /// Of a command that copies a volume: from where to where.
+    /// Source and target volume of a copy command.
     fn copies(&self) -> (u32, u32) {
         let other = 1 + self.salt % (VOLUMES - 1);
         if self.kind == 4 { (0, other) } else { (other, 0) }
@@ -172,7 +172,7 @@ enum Step {
     Install(LogPosition),
 }
 
-/// What the log part of a group must be.
+/// The expected state of a group's log.
 #[derive(Clone, Default, Debug)]
 struct LogModel {
     vote: Option<Vote>,
@@ -254,19 +254,19 @@ pub struct Host {
     steps: Vec<(CopysetId, Step)>,
     /// State of the log before `steps`.
     base: BTreeMap<CopysetId, LogModel>,
-    /// When each of them was asked for, in operations of the disk that is recorded, if one is.
+    /// The number of recorded disk operations when each step was issued, if recording.
     asked: Vec<usize>,
-    /// How many of `steps` were acknowledged when.
+    /// Pairs of (recorded disk operations, acknowledged steps).
     acknowledged: Arc<Mutex<Vec<(usize, usize)>>>,
     recorded: Option<Arc<SimDisk>>,
-    /// Of groups that were removed.
+    /// Histories of removed groups.
     removed: Vec<(CopysetId, Vec<Command>)>,
-    /// Groups that were created or found so far: each has terms of its own, so that a position is
-    /// never one of two groups that had the same id.
+    /// Groups created or recovered so far. Each gets its own range of terms, so that groups which
+    /// reuse an id never share a log position.
     incarnations: u64,
 }
 
-/// What is known of a host's work when the power has gone.
+/// A host's record of its work at the time of the crash.
 #[derive(Clone)]
 pub struct Work {
     seed: u64,
@@ -274,7 +274,7 @@ pub struct Work {
     steps: Vec<(CopysetId, Step)>,
     asked: Vec<usize>,
     acknowledged: Vec<(usize, usize)>,
-    /// Of each group that there was.
+    /// The history of every group that ever existed.
     histories: Vec<(CopysetId, Vec<Command>)>,
     incarnations: u64,
 }
@@ -309,7 +309,7 @@ impl Host {
         }
     }
 
-    /// Notes how far the recording of that disk is with each step.
+    /// Timestamps each step with this disk's recorded operation count.
     pub fn follow(&mut self, disk: &Arc<SimDisk>) {
         self.recorded = Some(disk.clone());
     }
@@ -332,7 +332,7 @@ impl Host {
         })
     }
 
-    /// Works; Err is the disk's failure.
+    /// Runs random operations. Err means that the disk failed.
     pub fn work(&mut self, rounds: u32) -> Result<(), StoreError> {
         for _ in 0..rounds {
             if self.machines.len() < 3 {
@@ -404,7 +404,7 @@ impl Host {
                     self.asked.pop();
                     self.logs.get_mut(&id).expect("exists").entries.pop_last();
                 }
-                // Give room back: everything that was applied may go.
+                // Free WAL space by applying and purging.
                 self.machines.keys().copied().collect::<Vec<_>>().into_iter().try_for_each(
                     |id| {
                         self.apply(id)?;
@@ -480,7 +480,7 @@ impl Host {
         })
     }
 
-    /// A snapshot that reaches further than what is applied, sometimes within the own log.
+    /// Installs a snapshot ahead of the applied position, sometimes within the group's log.
     fn install(&mut self, id: CopysetId) -> Result<(), StoreError> {
         let machine = &self.machines[&id];
         let (group, volume, term) = (machine.group.clone(), machine.volume, machine.term + 500);
@@ -546,12 +546,12 @@ impl Host {
         });
     }
 
-    /// Opens what the crash left and compares. Returns the host on that disk.
+    /// Recovers from the crashed disk, checks it against the model, and returns a host on it.
     pub fn after_crash(self, disk: Arc<dyn Disk>) -> Self {
         self.stop().resumed(disk, None)
     }
 
-    /// Ends all work, whatever of it is durable.
+    /// Stops the host, whether or not its work is durable.
     pub fn stop(mut self) -> Work {
         let mut histories = std::mem::take(&mut self.removed);
         histories.extend(self.machines.iter().map(|(id, machine)| (*id, machine.history.clone())));
@@ -566,7 +566,7 @@ impl Host {
     fn resume(&mut self, found: RecoveredGroup, histories: &[(CopysetId, Vec<Command>)]) {
         let (id, group) = (found.group.id(), found.group);
         let log = &self.logs[&id];
-        // The id may have been that of several groups.
+        // Several groups may have used this id.
         let known = found.applied.or(log.purged);
         let is_of = |(of, history): &&(CopysetId, Vec<Command>)| {
             let has = |p: LogPosition| {
@@ -588,7 +588,7 @@ impl Host {
             || (count <= history.len()
                 && history[count - 1].entry(count as u64 - 1).position
                     == found.applied.expect("some"));
-        // What was purged was applied, although recovery may show it again.
+        // Purged entries were applied, although recovery may bring them back.
         let purged_known = log.purged.is_none_or(|p| {
             let known = history.get(p.index as usize);
             let known = known.is_some_and(|command| command.entry(p.index).position == p);
@@ -597,8 +597,8 @@ impl Host {
             known
         });
         if !applied_known || !purged_known {
-            // An older incarnation (the removal was lost) or an install that came through without
-            // an answer: its history is not known any more, only that it is consistent.
+            // An older incarnation (the removal was lost), or an install that committed without
+            // being acknowledged. Its state is consistent, but its history is unknown.
             durable(|done| self.store.remove_group(id, done)).expect("remove");
             LogModel::step(&mut self.logs, id, &Step::Remove);
             LogModel::step(&mut self.base, id, &Step::Remove);
@@ -620,7 +620,7 @@ impl Host {
         check_contents(&group, volume, &contents_after(&history));
     }
 
-    /// Removes everything: all blocks must come back.
+    /// Removes all groups and checks that no block has leaked.
     pub fn end(self) {
         let Self { store, machines, .. } = self;
         for id in machines.keys() {
@@ -628,8 +628,8 @@ impl Host {
         }
         drop(machines);
         checkpoint(&store).expect("checkpoint");
-        // The last payloads are free once a mark covers the records that dropped them, and blocks
-        // that are written ahead of time once that is done.
+        // The last payloads are freed once a mark covers the records that dropped them, and
+        // prezeroed blocks once their write completes.
         let deadline = Instant::now() + Duration::from_secs(10);
         let mut usage = store.usage();
         while usage.data_blocks_free < usage.data_blocks_total && Instant::now() < deadline {
@@ -642,14 +642,14 @@ impl Host {
 }
 
 impl Work {
-    /// Opens what the crash left and compares. The power went after so many operations of the disk
-    /// that was recorded, or after all.
+    /// Recovers from the crashed disk and checks it against the model. Power was lost after
+    /// `operations` recorded operations, or after all of them.
     pub fn resumed(self, disk: Arc<dyn Disk>, operations: Option<usize>) -> Host {
         let Self { seed, base, mut steps, asked, acknowledged, histories, incarnations } = self;
         let operations = operations.unwrap_or(usize::MAX);
         let answered = acknowledged.partition_point(|(when, _)| *when <= operations);
         let acknowledged = acknowledged[..answered].last().map_or(0, |(_, count)| *count);
-        // What was asked for at that moment has written nothing yet, if it was to.
+        // A step issued at the crash point has written nothing yet.
         let begun = asked.partition_point(|asked| *asked < operations);
         steps.truncate(begun.max(acknowledged));
         let (store, found) = Store::open(disk, crash_options()).expect("open after crash");
@@ -659,8 +659,8 @@ impl Work {
         for at in 0..=steps.len() {
             if at >= acknowledged {
                 match compare(&model, &found) {
-                    // The last match: a purge that recovery holds back until a checkpoint contains
-                    // it looks like one that was lost, and takes effect with a later open.
+                    // Keep the last match: a purge that recovery defers until a checkpoint looks
+                    // like a lost one, but takes effect at a later open.
                     Ok(()) => matched = Some(model.clone()),
                     Err(difference) => why += &format!("after step {at}: {difference}\n"),
                 }
