@@ -1,6 +1,6 @@
-//! Objects on a disk of this machine, as far as they were read. Each has a file with the same bytes at the
-//! same places, and holes where nothing was read yet. What that disk makes of them is not trusted either:
-//! a hole and damage look alike, as checksums that are wrong, and are read from the server.
+//! A read cache of objects on a local disk. Each object has a sparse file with the same layout, and
+//! holes where nothing has been read yet. The disk is not trusted: holes and corruption both fail
+//! the checksum, and the range is then read from the server.
 
 use std::fs::{self, DirBuilder, File, Metadata, TryLockError};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
@@ -20,37 +20,37 @@ use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-/// Reads whose bytes wait to be written, each at most 1 MiB as the kernel asks for them.
+/// Pending cache writes. Each has at most 1 MiB, the size of a kernel read request.
 const WRITES_MAX: usize = 16;
-/// A read from the server waits so long to be one of them. Else it is not kept.
+/// How long a read waits for a write slot before it skips caching.
 const WRITE_WAIT: Duration = Duration::from_millis(100);
-/// By then the server has answered, too.
+/// After this long, reading from the server is faster.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
-/// After a failure the disk is left alone for so long.
+/// The cache is bypassed for this long after a disk error.
 const PAUSE: Duration = Duration::from_secs(60);
-/// What may be written at once, in time at the permitted rate.
+/// The burst size of the write rate limit, as time at that rate.
 const BURST: Duration = Duration::from_secs(1);
-/// Disk space that a file counts for at least: each needs memory, and an inode.
+/// Minimum size charged per file, since each costs memory and an inode.
 const FILE_COST: u64 = 64 << 10;
 /// Unit of `MetadataExt::blocks`.
 const SECTOR: u64 = 512;
 
-/// The file system, and the number of the block.
+/// File system and block number.
 pub(crate) type ObjectId = (VolumeId, u64);
 
 #[derive(Clone, Debug)]
 pub struct DiskCacheOptions {
-    /// For one process at a time.
+    /// Locked by one process at a time.
     pub directory: PathBuf,
     pub bytes_max: u64,
-    /// What may be written there, to spare the disk; 0 for no limit.
+    /// Write rate limit, to reduce disk wear; 0 for no limit.
     pub bytes_per_second: u64,
 }
 
 /// Shared by all buckets of a process.
 pub struct DiskCache {
     options: DiskCacheOptions,
-    /// Locks the directory as long as it is open. Without it, nothing is there and nothing is kept.
+    /// Keeps the directory locked. Until it is set, reads miss and nothing is cached.
     lock: OnceLock<File>,
     files: Mutex<Files>,
     pace: Mutex<Pace>,
@@ -60,7 +60,7 @@ pub struct DiskCache {
     misses: Counter,
 }
 
-/// Their sizes, by their last use.
+/// The sizes of the cached files, in LRU order.
 struct Files {
     sizes: LruCache<ObjectId, u64>,
     bytes: u64,
@@ -73,7 +73,7 @@ impl Files {
         self.bytes -= self.sizes.put(id, bytes).unwrap_or_default();
     }
 
-    /// Those that have to go, so that the others have no more than `bytes_max`.
+    /// Removes and returns the least recently used files until the rest fit into `bytes_max`.
     fn evict(&mut self, bytes_max: u64) -> Vec<ObjectId> {
         let mut evicted = Vec::new();
         while self.bytes > bytes_max
@@ -86,7 +86,7 @@ impl Files {
     }
 }
 
-/// When the disk may be used again.
+/// The earliest times at which the disk may be read and written again.
 struct Pace {
     read: Instant,
     write: Instant,
@@ -110,7 +110,7 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl DiskCache {
-    /// Of no use before `open`.
+    /// The cache is inactive until `open` succeeds.
     pub fn new(options: DiskCacheOptions) -> Self {
         let now = Instant::now();
         Self {
@@ -125,7 +125,7 @@ impl DiskCache {
         }
     }
 
-    /// Takes over the directory with what an earlier process has left there. Blocks.
+    /// Locks the directory and adopts the files of an earlier process. Does blocking I/O.
     pub fn open(&self) -> io::Result<()> {
         let directory = &self.options.directory;
         DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
@@ -149,7 +149,7 @@ impl DiskCache {
         found.iter().for_each(|(_, id, metadata)| files.insert(*id, metadata));
         drop(files);
         self.evict()?;
-        // Only now is it there for others.
+        // This activates the cache.
         let _ = self.lock.set(lock);
         Ok(())
     }
@@ -161,7 +161,7 @@ impl DiskCache {
         registry.register("miss_bytes", "Bytes of files that were not", self.misses.clone());
     }
 
-    /// Waits until all is written that is to be kept.
+    /// Waits for all pending cache writes.
     pub async fn settle(&self) {
         drop(self.writes.acquire_many(WRITES_MAX as u32).await);
     }
@@ -170,7 +170,7 @@ impl DiskCache {
         self.options.directory.join(format!("{file_system}.{block}"))
     }
 
-    /// As much as there is of the range, which may be anything.
+    /// Reads a range, possibly short. The caller must verify the bytes.
     pub(crate) async fn read(&self, id: ObjectId, range: Range<u64>) -> Option<Vec<u8>> {
         self.lock.get()?;
         locked(&self.files).sizes.get(&id)?;
@@ -190,12 +190,12 @@ impl DiskCache {
         }
     }
 
-    /// Counts what a file got from here, or did not.
+    /// Counts `len` bytes as a hit or a miss.
     pub(crate) fn note(&self, was_here: bool, len: u32) {
         if was_here { &self.hits } else { &self.misses }.inc_by(len.into());
     }
 
-    /// Keeps a part of an object, unless there is too much to write. Goes on in the background.
+    /// Caches part of an object in the background, unless writes are throttled or backed up.
     pub(crate) async fn keep(self: &Arc<Self>, id: ObjectId, at: u64, bytes: Bytes) {
         let rate = self.options.bytes_per_second;
         let now = Instant::now();
@@ -209,7 +209,7 @@ impl DiskCache {
             if let Err(error) = cache.write(id, at, &bytes) {
                 cache.pause(&error);
             }
-            // First: once all is settled, whoever drops the cache has given back its directory.
+            // Drop the cache first, so that after `flush` the caller's drop unlocks the directory.
             drop(cache);
             drop(permit);
         });
@@ -220,7 +220,8 @@ impl DiskCache {
         let file = file.write(true).create(true).truncate(false).mode(0o600).open(self.path(id))?;
         let written = file.write_all_at(bytes, at);
         {
-            // Of two writes to a file, the one that comes later here sees what both have taken.
+            // Stat under the lock, so that the later of two concurrent writes records the total
+            // size.
             let mut files = locked(&self.files);
             files.insert(id, &file.metadata()?);
         }

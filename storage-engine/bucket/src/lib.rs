@@ -1,7 +1,7 @@
-//! Blocks of files as objects of an S3 bucket: `PREFIX/FILE SYSTEM/BLOCK`, written once and never changed.
+//! Stores file blocks as immutable S3 objects named `PREFIX/FILE SYSTEM/BLOCK`.
 //!
-//! What servers, proxies and disks make of an object is not trusted. Behind every 64 KiB of it lies a
-//! CRC32C of them and of where they belong.
+//! Servers, proxies and disks are not trusted: every 64 KiB of an object is followed by a CRC32C of
+//! the data and its position.
 
 mod cache;
 
@@ -25,28 +25,28 @@ use thiserror::Error;
 
 pub use self::cache::{DiskCache, DiskCacheOptions};
 
-/// Bytes with a checksum of their own. Whoever reads some of them reads all.
+/// Bytes per checksum, and therefore the granularity of reads.
 const UNIT: usize = 64 << 10;
 const CHECKSUM: usize = size_of::<u32>();
-/// Requests under way at a time: what a small file costs is the server's delay, not its size.
+/// Concurrent requests. Small files are bound by the server's latency, not by bandwidth.
 const REQUESTS_MAX: usize = 32;
-/// One request: a block beside as many others as there may be, over 10 Mbit/s.
+/// Enough for one block at full concurrency over 10 Mbit/s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
-/// A server that fails or does not answer is asked again for so long.
+/// How long a failing or unresponsive server is retried.
 const PATIENCE: Duration = Duration::from_secs(180);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// The same for `check`, for which somebody waits.
+/// Shorter limits for `check`, which a user waits for.
 const CHECK_PATIENCE: Duration = Duration::from_secs(2);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(4);
-/// Bytes may be damaged on their way; those that lie there so are no better the next time.
+/// Attempts after a checksum mismatch. Retries help with corruption in transit, not at rest.
 const TRIES_MAX: usize = 3;
 const DEFAULT_REGION: &str = "us-east-1";
-/// Some answer with whole pages.
+/// Some servers return whole HTML pages as errors.
 const REASON_LEN_MAX: usize = 300;
-/// No file has this block.
+/// The block number that `check` uses. No file has it.
 const TRIAL: u64 = u64::MAX;
 
-/// Why a bucket cannot be used, or did not do what was asked.
+/// Why a bucket is misconfigured or a request failed.
 #[derive(Debug, Error)]
 pub enum BucketError {
     #[error("{field} is {value:?}: expected {expected}")]
@@ -60,7 +60,7 @@ pub enum BucketError {
 }
 
 impl BucketError {
-    /// Whether other keys might help.
+    /// Whether the server rejected the credentials.
     pub fn is_denied(&self) -> bool {
         let denied = |error: &Error| {
             matches!(error, Error::PermissionDenied { .. } | Error::Unauthenticated { .. })
@@ -69,17 +69,17 @@ impl BucketError {
     }
 }
 
-/// What of a file system lies in a bucket.
+/// One file system's objects in a bucket.
 pub struct Bucket {
     name: String,
     store: Arc<dyn ObjectStore>,
-    /// Begins the names of all its objects.
+    /// The common prefix of its objects.
     root: Path,
     file_system: VolumeId,
 }
 
 impl Bucket {
-    /// Asks the server nothing yet.
+    /// Does not contact the server.
     pub fn open(at: &proto::Bucket, file_system: VolumeId) -> Result<Self, BucketError> {
         Self::with_patience(at, &file_system.to_string(), file_system, PATIENCE)
     }
@@ -103,7 +103,7 @@ impl Bucket {
             .with_access_key_id(&at.access_key)
             .with_secret_access_key(&at.secret_key)
             .with_client_options(ClientOptions::new().with_timeout(REQUEST_TIMEOUT))
-            // Not every server can delete many at once.
+            // Not every server supports bulk deletes.
             .with_disable_bulk_delete(true)
             .with_retry(retry);
         if !at.endpoint.is_empty() {
@@ -115,7 +115,8 @@ impl Bucket {
         Ok(Self { name: at.name.clone(), store: Arc::new(store), root, file_system })
     }
 
-    /// Whether a file system of that name could be there: writes a block, reads it, and deletes it.
+    /// Checks that the bucket can hold a file system `name`, by writing, reading and deleting a
+    /// block.
     pub async fn check(at: &proto::Bucket, name: &str) -> Result<(), BucketError> {
         let bucket = Self::with_patience(at, name, VolumeId::default(), CHECK_PATIENCE)?;
         let tried = async {
@@ -150,8 +151,8 @@ impl Bucket {
         }
     }
 
-    /// From the cache if it is there, which then has it the next time. Never takes longer than blocks are
-    /// kept that no file needs any more.
+    /// Reads a range of a block through `cache`. Times out before the grace period of garbage
+    /// blocks ends.
     pub async fn get(
         &self,
         block: u64,
@@ -176,7 +177,7 @@ impl Bucket {
         self.within(PATIENCE, got).await
     }
 
-    /// Also as the object has it.
+    /// Reads and verifies a range. Returns the data, and the raw bytes with their checksums.
     async fn get_intact(&self, part: &Part) -> Result<(Bytes, Bytes), BucketError> {
         let object = self.object(part.block);
         for _ in 0..TRIES_MAX {
@@ -190,22 +191,22 @@ impl Bucket {
         Err(BucketError::Damaged { object })
     }
 
-    /// Done if absent.
+    /// Succeeds if the block is absent.
     pub async fn delete(&self, block: u64) -> Result<(), BucketError> {
         self.unless_absent(self.store.delete(&self.object(block)).await)
     }
 
-    /// Deletes all that the file system has there.
+    /// Deletes all objects of the file system.
     pub async fn delete_all(&self) -> Result<(), BucketError> {
         let found = self.store.list(Some(&self.root)).map_err(|error| self.failed(error));
-        // Not `delete_stream`, which keeps their order: one slow answer holds up all others.
+        // Not `delete_stream`: it preserves order, so one slow response would stall the rest.
         let delete = |object: ObjectMeta| async move {
             self.unless_absent(self.store.delete(&object.location).await)
         };
         found.try_for_each_concurrent(REQUESTS_MAX, delete).await
     }
 
-    /// Blocks that have been there for at least `age` and are not needed, with the lengths of their objects.
+    /// Lists leaked blocks, which are unneeded and at least `age` old, with their object sizes.
     pub async fn left_over(
         &self,
         age: Duration,
@@ -221,14 +222,14 @@ impl Bucket {
         Ok(left)
     }
 
-    /// Covers where the bytes belong, too: another block, or another file system's, is not taken for them.
-    /// Never 0, which a hole in a cached object would have.
+    /// Includes the position, so that data of another block or file system is detected. Never 0, so
+    /// that a hole in a cached object does not verify.
     fn checksum(&self, block: u64, unit: usize, data: &[u8]) -> [u8; CHECKSUM] {
         let place = [block.to_le_bytes(), (unit as u64).to_le_bytes()].concat();
         crc32c(&[&self.file_system.to_bytes(), &place, data]).max(1).to_le_bytes()
     }
 
-    /// A block as its object has it.
+    /// Encodes a block as an object, with a checksum after each unit.
     fn seal(&self, block: u64, data: &Bytes) -> PutPayload {
         let units = (0..data.len()).step_by(UNIT);
         let units = units.map(|at| data.slice(at..data.len().min(at + UNIT)));
@@ -239,9 +240,9 @@ impl Bucket {
         sealed.collect()
     }
 
-    /// The part that was asked for, unless something is missing or damaged. `sealed` has whole units.
+    /// Verifies whole units and extracts the requested range. `None` if it is truncated or corrupt.
     fn unseal(&self, part: &Part, mut sealed: Vec<u8>) -> Option<Bytes> {
-        // Each moves to the end of the one before it.
+        // Strip the checksums in place.
         let mut len = 0;
         for (number, at) in (0..sealed.len()).step_by(UNIT + CHECKSUM).enumerate() {
             let end = sealed.len().min(at + UNIT + CHECKSUM);
@@ -273,7 +274,7 @@ impl Bucket {
     }
 }
 
-/// Bytes of a block, and the units that have them.
+/// A byte range of a block, and the checksum units that cover it.
 struct Part {
     block: u64,
     bytes: Range<usize>,
@@ -287,7 +288,7 @@ impl Part {
         Self { block, bytes, units }
     }
 
-    /// Where the units are in the object.
+    /// The byte range of those units in the object.
     fn places(&self) -> Range<u64> {
         let place = |unit: usize| (unit * (UNIT + CHECKSUM)) as u64;
         place(self.units.start)..place(self.units.end)
@@ -311,19 +312,19 @@ fn validate(at: &proto::Bucket) -> Result<(), BucketError> {
     Ok(())
 }
 
-/// An object, or the whole bucket.
+/// Whether the object or the whole bucket is missing.
 fn is_absent(error: &Error) -> bool {
     matches!(error, Error::NotFound { .. }) || reason(error).contains("NoSuchBucket")
 }
 
-/// Whether the same bytes might arrive the next time. Servers answer with 400 to an upload that is damaged or
-/// stalls on its way, which the library takes for our fault.
+/// Whether a retry may succeed. Servers return 400 for an upload that is corrupted or stalls in
+/// transit, and `object_store` does not retry client errors.
 fn is_transient(error: &Error) -> bool {
     let reason = reason(error);
     ["XAmzContentSHA256Mismatch", "RequestTimeout"].iter().any(|code| reason.contains(code))
 }
 
-/// What the server said, which comes as XML inside of what the library says; else the innermost cause.
+/// Extracts the S3 error message and code from the XML in the error, or else the innermost cause.
 fn reason(error: &Error) -> String {
     let text = curve_wire::with_causes(error);
     let value = |tag: &str| {
@@ -353,7 +354,7 @@ mod tests {
 
     use super::*;
 
-    /// Of the file system with that root.
+    /// The bucket of the file system with this root.
     fn bucket(store: &Arc<InMemory>, root: &str) -> Bucket {
         let file_system = VolumeId::from_bytes([root.len() as u8; 16]);
         Bucket { name: "files".into(), store: store.clone(), root: root.into(), file_system }
@@ -429,7 +430,7 @@ mod tests {
             let damaged = bucket.get(7, 0, len, None).await;
             assert!(matches!(damaged, Err(BucketError::Damaged { .. })), "bit {bit}");
         }
-        // Cut where a unit ends, each unit that is left is whole.
+        // Truncated at a unit boundary, the remaining units still verify.
         for len_left in [0, 1, UNIT + CHECKSUM, whole.len() - 1] {
             let cut = whole.slice(..len_left);
             bucket.store.put(&bucket.object(7), cut.into()).await.expect("put");
@@ -495,7 +496,7 @@ mod tests {
             bucket.put(block, data.clone()).await.expect("put");
             assert!(get(block).await);
             limited.settle().await;
-            // The next cache goes by the files' times, which are as coarse as the kernel's tick.
+            // A reopened cache orders by file times, whose granularity is the kernel's tick.
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
         bucket.delete_all().await.expect("delete");

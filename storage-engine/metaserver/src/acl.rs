@@ -1,26 +1,26 @@
-//! POSIX access control lists, as Linux has them in extended attributes, and modes that go with them: a mode
-//! shows what a list permits its owner, all whom the mask limits, and others. Kernels check who may do what.
+//! POSIX ACLs in Linux's xattr encoding, kept consistent with the mode: the mode bits mirror the
+//! owner, mask (or group) and other entries. Permission checks are left to the client's kernel.
 
 use bytes::Bytes;
 
 use crate::Errno;
 use crate::record::{TYPE, Xattr};
 
-/// Of any inode but symbolic links. Stored only if it says more than the mode.
+/// The access ACL of any inode except a symbolic link. Stored only if the mode cannot express it.
 pub const ACCESS: &[u8] = b"system.posix_acl_access";
-/// Of a directory, for what is made in it.
+/// The default ACL of a directory, inherited by new children.
 pub const DEFAULT: &[u8] = b"system.posix_acl_default";
-/// Bits of a mode that a list has, too.
+/// The mode bits that an ACL mirrors.
 pub const RWX: u32 = 0o777;
 
-/// Version 2, with which each begins.
+/// Every encoded ACL starts with its version, 2.
 const HEADER: [u8; 4] = [2, 0, 0, 0];
-/// Kernels with pages of 4 KiB cannot read a longer one, and then refuse the file to everybody.
+/// Kernels with 4 KiB pages cannot read a longer ACL, and then deny all access to the file.
 const LEN_MAX: usize = 4096;
-/// Without named users and groups, and the mask that these need.
+/// Entries of a minimal ACL: no named users or groups, and no mask.
 const ENTRIES_MIN: usize = 3;
 
-// Tags, in the order in which entries come.
+// Entry tags, in their required order.
 const USER_OBJ: u16 = 1;
 const USER: u16 = 2;
 const GROUP_OBJ: u16 = 4;
@@ -32,7 +32,7 @@ pub fn is_list(name: &[u8]) -> bool {
     name == ACCESS || name == DEFAULT
 }
 
-/// The mode of an inode once an extended attribute is set, and what is then stored of that.
+/// Returns the inode's mode after setting an xattr, and the value to store, if any.
 pub fn set(mode: u32, name: &[u8], value: Bytes) -> Result<(u32, Option<Bytes>), Errno> {
     match mode & TYPE {
         _ if !is_list(name) => return Ok((mode, Some(value))),
@@ -49,7 +49,7 @@ pub fn set(mode: u32, name: &[u8], value: Bytes) -> Result<(u32, Option<Bytes>),
     }
 }
 
-/// The mode and the lists of what is made in a directory that has a default one.
+/// Returns the mode and ACLs of an inode created in a directory with a default ACL.
 pub fn inherit(default: &Xattr, mode: u32) -> Result<(u32, Vec<Xattr>), Errno> {
     let mut acl = Acl::parse(&default.value)?;
     let mode = mode & (!RWX | acl.mode());
@@ -60,7 +60,7 @@ pub fn inherit(default: &Xattr, mode: u32) -> Result<(u32, Vec<Xattr>), Errno> {
     Ok((mode, access.into_iter().chain(default).collect()))
 }
 
-/// A list after a change of the mode.
+/// Rewrites an ACL to match a new mode.
 pub fn with_mode(value: &[u8], mode: u32) -> Result<Bytes, Errno> {
     let mut acl = Acl::parse(value)?;
     acl.set_mode(mode);
@@ -70,7 +70,7 @@ pub fn with_mode(value: &[u8], mode: u32) -> Result<Bytes, Errno> {
 struct Entry {
     tag: u16,
     permissions: u16,
-    /// Of a named user or group.
+    /// The uid or gid of a named entry.
     id: u32,
 }
 
@@ -90,7 +90,7 @@ impl Entry {
     }
 }
 
-/// A valid one.
+/// A validated ACL.
 struct Acl(Vec<Entry>);
 
 impl Acl {
@@ -124,8 +124,8 @@ impl Acl {
         self.0.len() > ENTRIES_MIN
     }
 
-    /// Which entries a mode shows, and from which bit on: the first, the last, and the one before that. This is
-    /// the mask, or the group's where there is none.
+    /// The entries that the mode mirrors, as (index, bit shift): owner, mask (or the owning group
+    /// if there is no mask), and other.
     fn shown(&self) -> [(usize, u32); 3] {
         let last = self.0.len() - 1;
         [(0, 6), (last - 1, 3), (last, 0)]
@@ -176,7 +176,7 @@ mod tests {
         }
     }
 
-    /// By Linux, too.
+    /// Linux rejects these too.
     #[test]
     fn lists_that_cannot_be_are_refused() {
         for entries in [

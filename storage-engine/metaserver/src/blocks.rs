@@ -1,8 +1,8 @@
-//! Numbers of blocks: which a session may put into files, which several parts of files need, and which none does.
+//! Block numbers: reservation, refcounts and garbage.
 //!
-//! A block comes into one part of one file. Copying puts it into others, and only then it is counted how many parts
-//! need it, so that the last one to let go of it leaves garbage. Only the partition that it came into deletes it;
-//! others that it is copied to borrow it, and give it back in place of deleting it.
+//! A new block belongs to one part of one file. It gets a refcount only when it is copied into
+//! another part, and becomes garbage when the last reference goes. Only the partition that first
+//! received a block deletes it. Other partitions borrow it, and return it instead of deleting it.
 
 use std::collections::BTreeSet;
 
@@ -16,15 +16,15 @@ use crate::record::{BlockCounter, Garbage, Reservation, Shared};
 use crate::transaction::{Records, Stop, Transaction};
 use crate::{Errno, Key};
 
-/// Blocks reserved at a time: as many as a record has bits for.
+/// Blocks per reservation: one for each bit of its bitmap.
 const RESERVED: u64 = u64::BITS as u64;
-/// The partition that has all numbers at first.
+/// The partition that initially owns all block numbers.
 const SOURCE: u16 = Ino::ROOT.partition();
-/// Numbers that another one gets from it at a time: for some seconds of small files.
+/// Block numbers per grant to another partition: enough for a few seconds of small files.
 const GRANTED: u64 = 1 << 14;
-/// Left out after a recovery. A volume has 2^32 numbers.
+/// Block numbers skipped after a forced recovery. A volume has 2^32 of them.
 const BLOCKS_GAP: u64 = 1 << 24;
-/// Reservations that end when a new one is made: more than one, so that they become fewer.
+/// Expired reservations reclaimed per new one. More than one, so that a backlog shrinks.
 const ENDED_AT_ONCE: usize = 4;
 
 pub fn shared_key(partition: u16, block: u64) -> Key {
@@ -36,15 +36,15 @@ fn garbage_key(partition: u16, block: u64) -> Key {
 }
 
 impl Reservation {
-    /// Which may still be put into a file.
+    /// The blocks that may still be added to a file.
     fn blocks(&self, first: u64) -> impl Iterator<Item = u64> + use<> {
         let open = self.open;
         (0..RESERVED).filter(move |n| open & 1 << n != 0).map(move |n| first + n)
     }
 }
 
-/// Gives a session numbers for blocks that it is about to upload, and returns the first. What is
-/// left of old ones is garbage: their mounts are gone, or use newer ones.
+/// Reserves block numbers for a session's uploads and returns the first. Unused blocks of expired
+/// reservations become garbage: their mounts are gone or have newer reservations.
 pub fn reserve(
     t: &mut Transaction<'_>,
     now: i64,
@@ -69,7 +69,7 @@ pub fn reserve(
     Ok(first)
 }
 
-/// The first of so many numbers that nobody else gets.
+/// Allocates `count` consecutive block numbers and returns the first.
 fn take_numbers(t: &mut Transaction<'_>, partition: u16, count: u64) -> Result<u64, Stop> {
     let counter = Key::BlockCounter(of_partition(partition));
     let BlockCounter { mut next, mut end } = t.get(counter)?.unwrap_or_default();
@@ -82,7 +82,8 @@ fn take_numbers(t: &mut Transaction<'_>, partition: u16, count: u64) -> Result<u
     Ok(next)
 }
 
-/// Sets the counter to what another partition has made of it, unless a recovery has left a gap meanwhile.
+/// Applies a counter update made by another partition. The counter never moves back, because a
+/// recovery may have advanced it in the meantime.
 pub fn raise_counter(t: &mut Transaction<'_>, encoded: Option<Bytes>) -> Result<(), Stop> {
     let counter = Key::BlockCounter(of_partition(t.here()));
     let raised = BlockCounter::decode(encoded.unwrap_or_default()).map_err(|_| Errno::EINVAL)?;
@@ -91,20 +92,22 @@ pub fn raise_counter(t: &mut Transaction<'_>, encoded: Option<Bytes>) -> Result<
     Ok(())
 }
 
-/// The counter of a partition's blocks, with a number behind all that lost commands may have reserved.
+/// Returns the partition's block counter, advanced past every number that lost commands may have
+/// reserved.
 pub fn after_gap(records: &dyn Records, partition: u16) -> Result<(Key, Vec<u8>), Stop> {
     let counter = Key::BlockCounter(of_partition(partition));
     let BlockCounter { next, end } = Transaction::new(records).get(counter)?.unwrap_or_default();
     Ok((counter, BlockCounter { next: next + BLOCKS_GAP, end }.encode_to_vec()))
 }
 
-/// That of a partition of which nothing was known when so many gaps were left.
+/// The initial counter of a partition that had no records when `gaps` recoveries took place.
 pub fn first_counter(gaps: u64) -> Option<Bytes> {
     (gaps > 0).then(|| BlockCounter { next: gaps * BLOCKS_GAP, end: 0 }.encode_to_vec().into())
 }
 
-/// Blocks of a partition that may yet be put into files, from a number on: those that are reserved, however long
-/// ago, and those that it has yet to reserve. Of the root's partition, the first of these stands for all after it.
+/// Lists the blocks that may still be added to files, starting at `from`: reserved ones, expired or
+/// not, and the partition's unreserved range. In the root's partition that range is unbounded and
+/// is represented by its first number.
 pub fn reserved(
     records: &dyn Records,
     partition: u16,
@@ -112,7 +115,7 @@ pub fn reserved(
     count_max: usize,
 ) -> Result<Vec<u64>, Stop> {
     let (t, mut found) = (Transaction::new(records), Vec::new());
-    // First: what is reserved from now on comes after it.
+    // Read the counter first: any later reservation lies above it.
     let counter = Key::BlockCounter(of_partition(partition));
     let BlockCounter { next, end } = t.get(counter)?.unwrap_or_default();
     let first = Key::Reservation(of_partition(partition), from / RESERVED * RESERVED);
@@ -145,7 +148,8 @@ pub fn commit(
     Ok(())
 }
 
-/// Lets go of blocks that one part has needed, or none. They are garbage unless others need them.
+/// Drops a part's reference to each block (or discards unused ones). A block without other
+/// references becomes garbage.
 pub fn discard(
     t: &mut Transaction<'_>,
     now: i64,
@@ -154,8 +158,8 @@ pub fn discard(
 ) -> Result<(), Stop> {
     for block in blocks {
         let key = shared_key(partition, block);
-        // The record stays while one part needs the block. Whoever reads all files for what they need may read
-        // where the block is too early, and where it was too late.
+        // Keep the record even at refcount 1. A scan of all files could otherwise miss the block,
+        // by reading the copy's target too early and its source too late.
         match t.get::<Shared>(key)? {
             Some(shared) if shared.parts > 1 => {
                 t.put(key, Some(&Shared { parts: shared.parts - 1, ..shared }));
@@ -170,15 +174,15 @@ pub fn discard(
     Ok(())
 }
 
-/// Notes that one more part needs a block, which a part in partition `from` does.
+/// Adds a reference to a block that is copied from a part in partition `from`.
 pub fn share(t: &mut Transaction<'_>, from: u16, block: u64) -> Result<(), Stop> {
     let (key, alone) = (shared_key(t.here(), block), Shared { parts: 1, ..Shared::default() });
     match t.get::<Shared>(key)? {
-        // It was about to be given back.
+        // The borrowed block was waiting to be returned: revive it.
         Some(Shared { parts: 0, .. }) => t.put::<Garbage>(garbage_key(t.here(), block), None),
         None if from != t.here() => {
             let mut lent = t.get(shared_key(from, block))?.unwrap_or(alone.clone());
-            // Else a recovery has lost that it was borrowed before.
+            // Already listed if a recovery of this partition lost an earlier borrow.
             if !lent.borrowers.contains(&t.here().into()) {
                 lent.borrowers.push(t.here().into());
                 lent.parts = lent.parts.saturating_add(1);
@@ -194,7 +198,8 @@ pub fn share(t: &mut Transaction<'_>, from: u16, block: u64) -> Result<(), Stop>
     Ok(())
 }
 
-/// Those of some blocks of the garbage that must not be deleted, each with the partition that has lent it.
+/// Returns those garbage `blocks` that are borrowed, and so must not be deleted, each with its
+/// lender.
 pub fn borrowed(records: &dyn Records, blocks: &[u64]) -> Result<Vec<(u64, u16)>, Stop> {
     let (t, mut found) = (Transaction::new(records), Vec::new());
     for block in BTreeSet::from_iter(blocks) {
@@ -207,7 +212,7 @@ pub fn borrowed(records: &dyn Records, blocks: &[u64]) -> Result<Vec<(u64, u16)>
     Ok(found)
 }
 
-/// Blocks of a partition that files need and that were ever copied, from a number on.
+/// Lists the blocks that have a refcount record, starting at `from`.
 pub fn shared(
     records: &dyn Records,
     partition: u16,
@@ -219,14 +224,15 @@ pub fn shared(
     found.take(count_max).map(|found| Ok(found?.0)).collect()
 }
 
-/// Blocks that were deleted need not be remembered; those that were borrowed are given back.
+/// Removes the garbage records of deleted blocks, and returns borrowed blocks to their lenders.
 pub fn forget(t: &mut Transaction<'_>, now: i64, blocks: &[u64]) -> Result<(), Stop> {
     let borrowed = borrowed(t.records(), blocks)?;
     t.need(borrowed.iter().map(|(block, lender)| shared_key(*lender, *block)))?;
     for (block, lender) in borrowed {
         t.put::<Shared>(shared_key(t.here(), block), None);
         let mut lent: Shared = t.get(shared_key(lender, block))?.unwrap_or_default();
-        // Else a recovery has lost the loan, or that it was given back: a file there may need the block.
+        // Not listed if a recovery lost the borrow or an earlier return. Keep the lender's refcount
+        // then: one of its files may still use the block.
         if let Some(at) = lent.borrowers.iter().position(|other| *other == u32::from(t.here())) {
             lent.borrowers.remove(at);
             t.put(shared_key(lender, block), Some(&lent));
@@ -239,8 +245,8 @@ pub fn forget(t: &mut Transaction<'_>, now: i64, blocks: &[u64]) -> Result<(), S
     Ok(())
 }
 
-/// Blocks of a partition that no file has needed since a time, from a number on. Whoever read before
-/// where bytes are may still be reading them.
+/// Lists the blocks that became garbage at or before `since_ns`, starting at `from`. Newer garbage
+/// may still be in use by a reader that fetched its slices earlier.
 pub fn garbage(
     records: &dyn Records,
     partition: u16,

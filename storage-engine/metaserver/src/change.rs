@@ -1,4 +1,4 @@
-//! One command of a partition's log, carried out on its records.
+//! Executes one mutation against a partition's records, and implements create, setattr and xattrs.
 
 use curve_types::Ino;
 use curve_wire::file::PARTITIONS_MAX;
@@ -14,13 +14,13 @@ use crate::{
     Errno, acl, blocks, content, delegation, fragmented, intents, locks, quota, repair, unnamed,
 };
 
-/// Longest target of a symbolic link, as Linux has it without the NUL.
+/// Longest symbolic link target: Linux's `PATH_MAX` without the NUL.
 const TARGET_LEN_MAX: usize = 4095;
-/// All that an inode's extended attributes may take: what Linux can list at once.
+/// Total size of an inode's xattrs: the most that Linux can list in one call.
 const XATTRS_BYTES_MAX: usize = 64 << 10;
 
-/// Works out what a change writes, without writing it. `fresh` is the number of an inode that it
-/// makes. Every replica must come to the same: no clock, no randomness.
+/// Computes a mutation's reply and write set without storing anything. `next_ino` is the number for
+/// a new inode. Must be deterministic across replicas: no clock, no randomness.
 pub fn carry_out(
     records: &dyn Records,
     change: Mutation,
@@ -78,7 +78,7 @@ pub fn carry_out(
             delegation::begin(t, Ino(directory))
         }
         Kind::GiveBack(directory) => delegation::end(t, Ino(directory), change.silent),
-        // Metaservers answer that without a command, but for one that has just begun to lead.
+        // Recalls normally bypass the log. Only a leader that was just elected may log one.
         Kind::Want(_) => Ok(()),
         Kind::All(_)
         | Kind::Hold(_)
@@ -87,7 +87,7 @@ pub fn carry_out(
         | Kind::ForgetIntent(_) => Err(Errno::EINVAL.into()),
     }?;
     let attributes = |ino: &Ino| Ok(all.inode(*ino)?.attributes(*ino));
-    // Nobody has what goes with a removed directory, and it may be much.
+    // No mount needs the attributes of a deleted tree's inodes, and there may be many.
     let changed = if is_deletion { &[] } else { all.changed() };
     let changed = changed.iter().map(attributes).collect::<Result<_, Stop>>()?;
     let numbers = MutationReply { first_block, first_inode, copied, ..MutationReply::default() };
@@ -110,13 +110,14 @@ fn make_root(t: &mut Transaction<'_>, now: i64, permissions: u32) -> Result<(), 
         ..Inode::default()
     };
     t.put_inode(Ino::ROOT, &root)?;
-    // From the first file on, so that there can be a limit at any time.
+    // Track usage from the start, so that a limit can be set at any time.
     quota::set(t, now, &SetQuota { ino: Ino::ROOT.0, ..SetQuota::default() })
 }
 
-/// The number of what is made, and with it its partition. What belongs together stays together, as changes across
-/// partitions are slow. So a directory goes elsewhere only where unrelated trees begin (as Orlov's allocator has it
-/// for ext4): right below a root or a quota, and below what another mount has made.
+/// Chooses a new inode's number, and thereby its partition. Cross-partition mutations are slow, so
+/// related inodes stay together. As in ext4's Orlov allocator, a directory moves to another
+/// partition only where unrelated trees begin: directly below the root, a quota directory, or a
+/// directory created by another mount.
 fn place(t: &Transaction<'_>, asked: &MakeFile, fresh: Ino) -> Result<Ino, Stop> {
     let partition = match asked.partition {
         Some(partition) if partition >= PARTITIONS_MAX.into() => return Err(Errno::EINVAL.into()),
@@ -168,7 +169,8 @@ pub fn make(t: &mut Transaction<'_>, now: i64, asked: MakeFile, fresh: Ino) -> R
         target,
         has_xattrs: !xattrs.is_empty(),
         quota: directory.quota,
-        // Whoever makes one by asking may not come back to it.
+        // Only write-back inherits the delegation: a mount that creates a directory synchronously
+        // may never use it again.
         delegated: if is_directory && t.ignores_quotas { directory.delegated } else { 0 },
         maker: if is_directory { t.records().session() } else { 0 },
     };
@@ -188,7 +190,7 @@ pub fn make(t: &mut Transaction<'_>, now: i64, asked: MakeFile, fresh: Ino) -> R
     Ok(())
 }
 
-/// The mode of what is made in a directory, and the extended attributes that it begins with.
+/// Returns a new inode's mode and initial xattrs, from the parent's default ACL or the umask.
 fn inherited(
     t: &Transaction<'_>,
     ino: Ino,
@@ -241,7 +243,7 @@ fn set_attributes(t: &mut Transaction<'_>, now: i64, asked: &SetAttributes) -> R
 fn note_access(t: &mut Transaction<'_>, now: i64, asked: &NoteAccess) -> Result<(), Stop> {
     let NoteAccess { ino, before_ns, accessed_ns } = *asked;
     let mut inode = match t.inode(Ino(ino)) {
-        // It is being changed, and not worth to be taken from whoever does that.
+        // An atime update is not worth a delegation recall.
         Err(Stop::Delegated(_)) => return Err(Errno::EAGAIN.into()),
         found => found?,
     };
@@ -252,7 +254,7 @@ fn note_access(t: &mut Transaction<'_>, now: i64, asked: &NoteAccess) -> Result<
     t.put_inode(Ino(ino), &inode)
 }
 
-/// Has an inode's access control list, if there is one, say the same as its new mode.
+/// Updates the inode's access ACL, if any, to match its new mode.
 fn update_acl(t: &mut Transaction<'_>, ino: Ino, mode: u32) -> Result<(), Stop> {
     let mut all = t.xattrs(ino)?;
     let access = all.xattrs.iter_mut().find(|xattr| xattr.name == acl::ACCESS);
@@ -262,7 +264,7 @@ fn update_acl(t: &mut Transaction<'_>, ino: Ino, mode: u32) -> Result<(), Stop> 
     Ok(())
 }
 
-/// Bytes that one change may clear: mounts cut what is longer into pieces.
+/// Most bytes that one mutation may zero. Mounts split longer ranges.
 const CLEARED_AT_ONCE: u64 = 1 << 30;
 
 fn allocate(t: &mut Transaction<'_>, now: i64, asked: &AllocateFile) -> Result<(), Stop> {
@@ -327,7 +329,7 @@ fn remove_xattr(t: &mut Transaction<'_>, now: i64, asked: &FileName) -> Result<(
     let mut all = t.xattrs(ino)?;
     match all.xattrs.binary_search_by(|xattr| xattr.name.cmp(&asked.name)) {
         Ok(at) => drop(all.xattrs.remove(at)),
-        // Removing a list that is not there succeeds on Linux.
+        // Removing an absent ACL succeeds on Linux.
         Err(_) if acl::is_list(&asked.name) => return Ok(()),
         Err(_) => return Err(Errno::ENODATA.into()),
     }

@@ -1,4 +1,4 @@
-//! What files hold: which slices of which blocks.
+//! File contents: the map from byte ranges to blocks, stored as one record per 4 MiB part.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -12,23 +12,22 @@ use crate::record::{Inode, Part, PartSlice, TYPE};
 use crate::transaction::{Records, Stop, Transaction};
 use crate::{Errno, Key, fragmented};
 
-/// Bytes of a file whose slices are one record. A block is no longer.
+/// Bytes of a file covered by one record, and the maximum size of a block.
 const PART_LEN: u64 = CHUNK_SIZE;
-/// Slices of a part from which on whoever writes it has to compact it, and which it can have: they are one record.
+/// Slices per part: above `CROWDED` the writer must compact it; `SLICES_MAX` bounds the record.
 const CROWDED: usize = 256;
 const SLICES_MAX: usize = 4096;
-/// Blocks that one change lets go of: it has to fit into memory, and all others wait for it.
+/// Blocks freed per mutation. Bounds its memory and the time it stalls the partition.
 const FREED_AT_ONCE: usize = 1024;
-/// Records from which on a change copies nothing further, for the same reasons. Of long files that is 2 GiB.
+/// A copy stops after writing this many records, for the same reasons: about 2 GiB of a large file.
 const COPIED_AT_ONCE: usize = 1024;
-/// The same in parts, from another partition: the file is held meanwhile.
+/// Parts per copy from another partition. Lower, because the source file is locked meanwhile.
 const BORROWED_AT_ONCE: u64 = 16;
 
-/// How far a time that a mount has shown may be from the metaserver's: a clock that is wrong must not set files'
-/// times.
+/// Largest accepted skew of a timestamp from a mount, so that a wrong clock cannot set file times.
 const SHOWN_WITHIN_NS: u64 = 60_000_000_000;
 
-/// Whether a time that a mount has shown may be kept.
+/// Whether a timestamp reported by a mount is close enough to `now` to be stored.
 pub fn is_near(now: i64, shown: i64) -> bool {
     now.abs_diff(shown) < SHOWN_WITHIN_NS
 }
@@ -40,8 +39,8 @@ impl PartSlice {
     }
 }
 
-/// Puts blocks that the session has uploaded into a file, each once, over what is there. Returns where
-/// parts begin that have many slices now: they should be compacted.
+/// Overlays uploaded blocks on a file; each reserved block can be committed only once. Returns the
+/// offsets of the parts that now need compaction.
 pub fn write(
     t: &mut Transaction<'_>,
     now: i64,
@@ -56,7 +55,7 @@ pub fn write(
     if asked.if_size.is_some_and(|size| size != inode.size) {
         return Err(Errno::EAGAIN.into());
     }
-    // Each in one part alone: only copies are counted.
+    // A new block may appear in only one part, because only copies are refcounted.
     let mut parts = BTreeMap::new();
     for Slice { at, block, .. } in &asked.slices {
         if *parts.entry(*block).or_insert(at / PART_LEN) != at / PART_LEN {
@@ -79,21 +78,21 @@ pub fn write(
         overlay(t, now, ino, number, start as u32..start as u32 + len, &[slice])?;
         inode.size = inode.size.max(end);
     }
-    // Always another time: by that, kernels drop what they remember of the bytes.
+    // The mtime must always change: kernels use it to invalidate their page cache.
     let WriteFile { shown_ns, before_ns, .. } = asked;
     let is_as_shown = before_ns == inode.modified_ns && is_near(now, shown_ns);
     inode.modified_ns = if is_as_shown { shown_ns } else { now };
     inode.changed_ns = if is_as_shown { shown_ns.max(inode.changed_ns + 1) } else { now };
     t.put_inode(ino, &inode)?;
     let parts: BTreeSet<u64> = parts.into_values().collect();
-    // Not so for copies: each would get blocks of its own.
+    // Copies are not marked: compaction would unshare their blocks.
     if !with_more_slices(t, ino, parts.iter().copied(), FRAGMENTED)?.is_empty() {
         fragmented::note(t, now, ino);
     }
     with_more_slices(t, ino, parts, CROWDED)
 }
 
-/// Where those of some parts begin that have more than so many slices.
+/// Returns the file offsets of the given parts that have more than `count` slices.
 fn with_more_slices(
     t: &Transaction<'_>,
     ino: Ino,
@@ -108,8 +107,8 @@ fn with_more_slices(
     Ok(found)
 }
 
-/// Has a file hold what there is in a range of another one, or of itself elsewhere, by the same blocks. Returns
-/// how many bytes it got to, and where parts begin that should be compacted.
+/// Copies a range between files, or within one, by sharing blocks. Returns the number of bytes
+/// copied and the offsets of the parts that need compaction.
 pub fn copy(t: &mut Transaction<'_>, now: i64, asked: &CopyRange) -> Result<(u64, Vec<u64>), Stop> {
     let CopyRange { ino, at, new_ino, new_at, len } = *asked;
     let (from, to) = (Ino(ino), Ino(new_ino));
@@ -137,7 +136,7 @@ pub fn copy(t: &mut Transaction<'_>, now: i64, asked: &CopyRange) -> Result<(u64
         let slices = moved(t, from, at + copied..at + next, start as u32)?;
         let range = start as u32..(start + next - copied) as u32;
         let added = match overlay(t, now, to, number, range, &slices) {
-            // They are too many. Who writes the bytes instead makes one of them.
+            // Too many slices. The caller falls back to writing the data, which takes one slice.
             Err(Stop::Refused(Errno::ENOSPC)) => break,
             added => added?,
         };
@@ -153,7 +152,7 @@ pub fn copy(t: &mut Transaction<'_>, now: i64, asked: &CopyRange) -> Result<(u64
     Ok((copied, with_more_slices(t, to, parts, CROWDED)?))
 }
 
-/// What a file has in a short range, as slices of a part that is to have it from `start` on.
+/// Returns the slices of a short file range, rebased to offset `start` of the target part.
 fn moved(
     t: &Transaction<'_>,
     ino: Ino,
@@ -180,8 +179,8 @@ fn moved(
     Ok(found)
 }
 
-/// The first parts that together have as many blocks as one change may let go of, and whether there
-/// are more.
+/// Takes parts until they reach the per-mutation limit of freed blocks. Also returns whether any
+/// parts remain.
 fn some_parts(
     parts: impl Iterator<Item = Result<(u64, Part), Stop>>,
 ) -> Result<(Vec<(u64, Part)>, bool), Stop> {
@@ -197,8 +196,8 @@ fn some_parts(
     Ok((taken, false))
 }
 
-/// Cuts off what a file has behind `size`, from its end on, and returns where it ends then: of a long
-/// file one change cuts only a part.
+/// Truncates a file towards `size`, working from its end, and returns the size reached. A large
+/// file takes several mutations.
 pub fn cut(t: &mut Transaction<'_>, now: i64, ino: Ino, size: u64) -> Result<u64, Stop> {
     let behind = t.range(Key::Part(ino, size / PART_LEN)).rev();
     let (parts, is_long) = some_parts(behind)?;
@@ -210,7 +209,7 @@ pub fn cut(t: &mut Transaction<'_>, now: i64, ino: Ino, size: u64) -> Result<u64
     Ok(end)
 }
 
-/// Lets a range of a file read as zeroes.
+/// Punches a hole: the range reads as zeroes.
 pub fn clear(t: &mut Transaction<'_>, now: i64, ino: Ino, range: Range<u64>) -> Result<(), Stop> {
     let parts: Vec<u64> = t
         .range::<Part>(Key::Part(ino, range.start / PART_LEN))
@@ -225,8 +224,8 @@ pub fn clear(t: &mut Transaction<'_>, now: i64, ino: Ino, range: Range<u64>) -> 
     Ok(())
 }
 
-/// Replaces slices of a part that follow each other by a block that holds the same bytes, if they are still
-/// these. There may be others by now: whoever appends all the time does not keep a file in many pieces.
+/// Replaces consecutive slices of a part by one block with the same data, if they are unchanged.
+/// The part may have gained other slices, so continuous appends cannot starve compaction.
 pub fn compact(
     t: &mut Transaction<'_>,
     now: i64,
@@ -255,7 +254,7 @@ pub fn compact(
     Ok(())
 }
 
-/// Frees as much of a file that nobody can read any more as one change may; returns whether that was all.
+/// Frees a deleted file's blocks, up to the per-mutation limit. Returns whether all are freed.
 pub fn delete(t: &mut Transaction<'_>, now: i64, ino: Ino) -> Result<bool, Stop> {
     let (parts, is_long) = some_parts(t.range(Key::Part(ino, 0)))?;
     for (number, Part { slices }) in parts {
@@ -266,8 +265,8 @@ pub fn delete(t: &mut Transaction<'_>, now: i64, ino: Ino) -> Result<bool, Stop>
     Ok(!is_long)
 }
 
-/// Replaces a range of a part by slices, and by zeroes where there are none. Returns the blocks that the part
-/// needs from now on, and did not before.
+/// Replaces a range of a part by `new` slices; gaps become holes. Returns the blocks that the part
+/// newly references.
 fn overlay(
     t: &mut Transaction<'_>,
     now: i64,
@@ -309,7 +308,7 @@ fn overlay(
     Ok(&after - &before)
 }
 
-/// Where bytes of a file are: all slices of as many parts as make up `count_max`, at least of one.
+/// Returns the slices of a file range, in whole parts: as many as fit `count_max`, at least one.
 pub fn slices(
     records: &dyn Records,
     ino: Ino,

@@ -1,6 +1,6 @@
-//! Directories that are delegated to a session: it makes, renames and removes files there at once, and says so
-//! later. Others are told nothing of such a directory and change nothing in it before it was given back, or taken
-//! from a session that is silent.
+//! Directory delegations. The owning session creates, renames and removes entries locally and
+//! writes the mutations back later. Other sessions can neither read nor modify the directory until
+//! the delegation is returned, or revoked from an unresponsive owner.
 
 use curve_types::{Ino, SessionId};
 use curve_wire::file::TOGETHER_MAX;
@@ -14,13 +14,13 @@ use crate::record::{Inode, Told};
 use crate::transaction::{Records, Stop, Transaction, Written};
 use crate::{Errno, Key, locks, names, quota, unnamed};
 
-/// Delegates a directory to the session that asks.
+/// Delegates a directory to the requesting session.
 pub fn begin(t: &mut Transaction<'_>, directory: Ino) -> Result<(), Stop> {
     let mut inode = t.directory(directory)?;
     if inode.links == 0 {
         return Err(Errno::ENOENT.into());
     }
-    // Whoever makes a file at once knows neither what it inherits nor whether there may be one more.
+    // A mount that creates files locally can neither apply default ACLs nor enforce inode quotas.
     if inode.has_xattrs || !quota::takes_any_inode(t, inode.quota)? {
         return Err(Errno::EOPNOTSUPP.into());
     }
@@ -28,7 +28,8 @@ pub fn begin(t: &mut Transaction<'_>, directory: Ino) -> Result<(), Stop> {
     t.put_inode(directory, &inode)
 }
 
-/// Gives a directory back, or takes it from a session that is silent. Does nothing if that has not got it.
+/// Ends the delegation of the requesting session or, if `silent` is nonzero, revokes that
+/// session's. Does nothing if the session is not the owner.
 pub fn end(t: &mut Transaction<'_>, directory: Ino, silent: u64) -> Result<(), Stop> {
     let holder = if silent == 0 { t.records().session() } else { silent };
     let inode: Option<Inode> = t.get(Key::Inode(directory))?;
@@ -38,7 +39,7 @@ pub fn end(t: &mut Transaction<'_>, directory: Ino, silent: u64) -> Result<(), S
     }
 }
 
-/// The session that has a directory.
+/// The session that a directory is delegated to.
 pub fn holder(records: &dyn Records, directory: Ino) -> Result<Option<SessionId>, Stop> {
     let inode: Option<Inode> = Transaction::new(records).get(Key::Inode(directory))?;
     Ok(inode.map(|inode| SessionId(inode.delegated)).filter(|session| session.0 != 0))
@@ -48,20 +49,22 @@ fn told_key(partition: u16, session: u64) -> Key {
     Key::Told(of_partition(partition), session)
 }
 
-/// What a session has told of changes that it had made.
+/// Loads a session's write-back progress.
 pub fn told(records: &dyn Records, partition: u16, session: u64) -> Result<Told, Stop> {
     let told = Transaction::new(records).get(told_key(partition, session))?;
     Ok(told.unwrap_or_default())
 }
 
 impl Told {
-    /// What the session is answered if it has told of a change before: the outcome is not changed by that.
+    /// Returns the result for a duplicate write-back, or `None` if `number` is new. A write-back
+    /// that failed keeps failing.
     pub fn errno_of(&self, number: u64) -> Option<u32> {
         let is_refused = self.refused.contains(&number);
         (number <= self.number).then_some(if is_refused { Errno::ESTALE.0 as u32 } else { 0 })
     }
 
-    /// With the next change. Only those that were sent together may come again.
+    /// Records the next write-back. Only the last batch can be resent, so older failures are
+    /// dropped.
     pub fn note(mut self, number: u64, errno: u32) -> Self {
         self.number = number;
         self.refused.retain(|refused| number - refused < TOGETHER_MAX as u64);
@@ -74,12 +77,13 @@ impl Told {
     }
 }
 
-/// It has ended.
+/// Removes the write-back progress of a session that has ended.
 pub fn forget(t: &mut Transaction<'_>, partition: u16, session: u64) {
     t.put::<Told>(told_key(partition, session), None);
 }
 
-/// Makes a change that the session has made already. `fresh` is the first number that nobody has got.
+/// Applies a mutation that the session has already completed locally. `next_ino` is the first
+/// unallocated inode number.
 pub fn follow(
     records: &dyn Records,
     change: Mutation,
@@ -113,15 +117,15 @@ pub fn follow(
         }
         _ => Err(Errno::EINVAL.into()),
     }?;
-    // By the clock here: what has lost its name may be open.
+    // The inode may be an open orphan now. Start its keep-alive from the server's clock.
     unnamed::keep(t, change.now_ns, &[done.ino])?;
-    // Of the directory, the session knows more.
+    // Omit the directory: the session's own copy of its attributes is newer.
     let (changed, exceeds_quota) = (vec![t.inode(ino)?.attributes(ino)], t.exceeds_quota);
     let answer = MutationReply { changed, exceeds_quota, ..MutationReply::default() };
     Ok((answer, all.into_written()))
 }
 
-/// Refuses what was done to an inode whose name is another one's by now: the directory was taken from the session.
+/// Fails if the name now refers to another inode, which can happen after a revocation.
 fn check_name_of(t: &Transaction<'_>, directory: u64, name: &[u8], ino: Ino) -> Result<(), Stop> {
     t.directory(Ino(directory))?;
     match t.entry(Ino(directory), name)? {

@@ -1,8 +1,8 @@
-//! What a file system answers when it refuses.
+//! Error codes of file system operations.
 
 use std::fmt;
 
-/// An error number of Linux.
+/// A Linux error number.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Errno(pub i32);
 

@@ -1,5 +1,5 @@
-//! Files that lie in many pieces. They are noted with the change that makes them so, and stay noted until they are
-//! compacted: whoever does that may die at any time.
+//! The queue of files to compact. A file is marked by the write that fragments it and stays marked
+//! until it is compacted, so the compactor may crash at any time.
 
 use curve_types::Ino;
 use curve_wire::proto::FragmentedFile;
@@ -9,7 +9,7 @@ use crate::key::of_partition;
 use crate::record::Fragmented;
 use crate::transaction::{Records, Stop, Transaction};
 
-/// A file is left alone for so long after it was written: what is being written would be copied for nothing.
+/// Compaction waits this long after a write, because compacting an active file is wasted work.
 pub const QUIET_FOR_NS: i64 = 30_000_000_000;
 
 fn key(ino: Ino) -> Key {
@@ -20,7 +20,7 @@ pub fn note(t: &mut Transaction<'_>, now: i64, ino: Ino) {
     t.put(key(ino), Some(&Fragmented { since_ns: now }));
 }
 
-/// Unless it was noted again meanwhile.
+/// Clears the mark, unless the file was marked again in the meantime.
 pub fn forget(t: &mut Transaction<'_>, file: &FragmentedFile) -> Result<(), Stop> {
     let key = key(Ino(file.ino));
     if t.get(key)? == Some(Fragmented { since_ns: file.since_ns }) {
@@ -29,7 +29,7 @@ pub fn forget(t: &mut Transaction<'_>, file: &FragmentedFile) -> Result<(), Stop
     Ok(())
 }
 
-/// Files of a partition that are due to be compacted. Some may be gone.
+/// Lists the files that are due for compaction. Some may have been deleted.
 pub fn fragmented(
     records: &dyn Records,
     now: i64,

@@ -1,6 +1,6 @@
-//! Records that a partition keeps as they are while another one decides about them (`intents`). Nobody reads or
-//! changes them meanwhile. Nobody waits for them here, either: whoever is refused lets go of all that it holds
-//! itself, so there is no deadlock.
+//! The participant side of two-phase commit (see `two_phase`): exclusive locks on records, stored
+//! as `Holds`. A locked record can be neither read nor written. Nothing waits for a lock: on a
+//! conflict the client releases all its locks and retries, which rules out deadlock.
 
 use std::collections::BTreeMap;
 
@@ -13,23 +13,23 @@ use crate::record::{Hold, Holds};
 use crate::transaction::{Records, Stop, Transaction, Written};
 use crate::{Errno, Key, blocks};
 
-/// Records that are held at a time: their names are one record, which every change and question reads.
+/// Most records locked at a time. Their keys share one record, which every request reads.
 const HELD_MAX: usize = 2 * BORROWED_MAX;
 
 fn key(t: &Transaction<'_>) -> Key {
     Key::Holds(of_partition(t.here()))
 }
 
-/// The oldest first.
+/// All locks of the partition, oldest first.
 pub fn all(t: &Transaction<'_>) -> Result<Vec<Hold>, Stop> {
     Ok(t.get::<Holds>(key(t))?.unwrap_or_default().holds)
 }
 
-/// What a change or a question may use: a partition's records but for those that are held, and what is borrowed
-/// from others.
+/// The records that a request may access: the partition's unlocked records, plus those borrowed
+/// from other partitions.
 pub struct Usable<'a> {
     records: &'a dyn Records,
-    /// For which intent.
+    /// The owning intent of each locked key.
     held: BTreeMap<Bytes, u64>,
     borrowed: BTreeMap<Key, Option<Bytes>>,
 }
@@ -47,7 +47,7 @@ impl<'a> Usable<'a> {
         intent.map_or(Ok(()), |intent| Err(Stop::Held(*intent)))
     }
 
-    /// Some records are written without having been read.
+    /// Checks locks for the write set too, because some records are written without being read.
     pub(crate) fn check_written(&self, written: &Written) -> Result<(), Stop> {
         written.keys().try_for_each(|key| self.check_free(*key))?;
         Transaction::new(self).need(written.keys().copied())
@@ -71,7 +71,8 @@ impl Records for Usable<'_> {
         self.records.session()
     }
 
-    /// Entries and parts are held only together with their inode, which is read first.
+    /// Needs no lock check: entries and parts are locked only with their inode, which is read
+    /// first.
     fn range(
         &self,
         from: Key,
@@ -83,7 +84,7 @@ impl Records for Usable<'_> {
     }
 }
 
-/// Holds records for an intent, all or none, and returns them.
+/// Locks records for an intent, all or none, and returns their values.
 pub fn hold(
     t: &mut Transaction<'_>,
     now: i64,
@@ -102,7 +103,8 @@ pub fn hold(
         let key = Key::of(record)?;
         let value = usable.get(key)?;
         if let (Key::Inode(ino), Some(_)) = (key, &value) {
-            // Written as it is, so that mounts forget it: the change can be seen before it gets here.
+            // Rewrite the inode unchanged to invalidate cached copies: the mutation becomes visible
+            // at the coordinator before it is applied here.
             t.put(key, Some(&t.inode(ino)?));
         }
         found.push(key.with(value));
@@ -113,8 +115,7 @@ pub fn hold(
     Ok(found)
 }
 
-/// Writes what an intent has made of the records that are held for it, and lets go of all. Does nothing the
-/// second time.
+/// Applies an intent's writes and releases all its locks. Idempotent.
 pub fn release(t: &mut Transaction<'_>, asked: IntentRecords) -> Result<(), Stop> {
     let (own, holds): (Vec<_>, Vec<_>) =
         all(t)?.into_iter().partition(|hold| hold.intent == asked.intent);
@@ -122,7 +123,7 @@ pub fn release(t: &mut Transaction<'_>, asked: IntentRecords) -> Result<(), Stop
         return Ok(());
     }
     for record in asked.records {
-        // What a recovery has lost the hold of may have been changed since.
+        // If a recovery lost the lock, the record may have changed since.
         if !own.iter().any(|hold| hold.keys.contains(&record.key)) {
             continue;
         }

@@ -1,13 +1,17 @@
-//! Changes that need records of several partitions: two-phase locking, and two-phase commit with presumed abort
-//! (Mohan, Lindsay, Obermarck 1986). Each step is a command of one partition's log; a mount carries the messages.
+//! Cross-partition mutations: two-phase locking, and two-phase commit with presumed abort (Mohan,
+//! Lindsay, Obermarck 1986). Each step is a command in one partition's log; the mount relays the
+//! messages.
 //!
-//! 1. The change goes to one partition, which notes an *intent* and answers with what it needs of others.
-//! 2. These hold that (`holds`). The change goes to the first again, with the records; it may need more.
-//! 3. That makes the change as if all records were its own, and notes in the intent what the others have to write.
-//! 4. They write it and let go. The intent is forgotten.
+//! 1. The coordinating partition logs an *intent* and replies with the remote keys it needs.
+//! 2. The participants lock those records (`record_locks`). The mount resends the mutation with
+//!    their values; the coordinator may ask for more.
+//! 3. The coordinator executes the mutation as if all records were local, and stores the remote
+//!    writes in the intent. This is the commit point.
+//! 4. The participants apply the writes and unlock. The intent is deleted.
 //!
-//! Anybody may settle an intent: before step 3 it is given up for good, after it they do step 4. All that a change
-//! reads stays as it is until step 3, so changes are serializable: two renames cannot make a cycle.
+//! Any client may resolve an intent: before step 3 that aborts it permanently, afterwards the
+//! client performs step 4. Everything a mutation reads stays unchanged until step 3, so mutations
+//! are serializable: two renames cannot create a cycle.
 
 use std::collections::BTreeSet;
 
@@ -23,15 +27,16 @@ use crate::record::Intent;
 use crate::transaction::{Records, Stop, Transaction, Written, malformed};
 use crate::{Errno, Key, change, delegation, unnamed};
 
-/// In one answer.
+/// Intents per reply.
 const UNFINISHED_MAX: usize = 1024;
 
 fn key(intent: u64) -> Key {
     Key::Intent(of_partition(Ino(intent).partition()), Ino(intent).number())
 }
 
-/// The number of an inode that one partition makes in another. It follows from a number of its own, so that the other
-/// need not be asked; that counts its own in the lower half. None once those have become too long.
+/// Derives the number of an inode that this partition creates in `partition`, without consulting
+/// it. Each partition allocates its own inodes from the lower half of its number space; the upper
+/// half is divided among the creating partitions. `None` if `next_ino` exceeds that slice.
 pub fn ino_in(partition: u16, fresh: Ino) -> Option<Ino> {
     const HALF: u64 = Ino::NUMBER_MAX / 2 + 1;
     const EACH: u64 = HALF / PARTITIONS_MAX as u64;
@@ -39,7 +44,7 @@ pub fn ino_in(partition: u16, fresh: Ino) -> Option<Ino> {
     (fresh.number() < EACH).then(|| Ino::new(partition, number))
 }
 
-/// Works out what one change writes in this partition. `fresh` is the number of an inode or an intent that it makes.
+/// Computes one mutation's writes to this partition. `next_ino` numbers a new inode or intent.
 pub fn carry_out(
     records: &dyn Records,
     change: Mutation,
@@ -60,7 +65,7 @@ pub fn carry_out(
     Ok((answer, t.into_written()))
 }
 
-/// With what it writes in all partitions.
+/// Executes the mutation and returns its writes to all partitions.
 fn attempt(
     records: &dyn Records,
     mut change: Mutation,
@@ -75,7 +80,7 @@ fn attempt(
     Ok((answer, written))
 }
 
-/// Nearly all changes need no other partition, and end here.
+/// First attempt. Nearly all mutations are local and finish here; the others get an intent.
 fn begin(
     records: &dyn Records,
     change: Mutation,
@@ -111,7 +116,7 @@ fn decide(records: &dyn Records, change: Mutation) -> Result<(MutationReply, Wri
 }
 
 fn needs(intent: u64, keys: Vec<Key>) -> MutationReply {
-    // Whoever needs an inode often takes its last name.
+    // The mutation often unlinks the inode it needs, so request its orphan record up front.
     let with_it = keys.iter().filter(|key| matches!(key, Key::Inode(_)));
     let mut all: BTreeSet<Key> = with_it.map(|key| unnamed::key(key.ino())).collect();
     all.extend(keys);
@@ -119,7 +124,7 @@ fn needs(intent: u64, keys: Vec<Key>) -> MutationReply {
     MutationReply { errno: Errno::EXDEV.0 as u32, intent, needs, ..MutationReply::default() }
 }
 
-/// What other partitions have to write. Nothing if it was not decided by now: then it never is.
+/// Returns the remote writes of a committed intent. An undecided intent is aborted and has none.
 fn settle(t: &mut Transaction<'_>, intent: u64) -> Result<Vec<FileRecord>, Stop> {
     let key = key(intent);
     let Some(decided) = t.get::<Intent>(key)?.and_then(|intent| intent.decided) else {
@@ -129,7 +134,8 @@ fn settle(t: &mut Transaction<'_>, intent: u64) -> Result<Vec<FileRecord>, Stop>
     Ok(IntentRecords::decode(decided).map_err(|error| malformed(key, &error))?.records)
 }
 
-/// Some intents that a partition has decided about, or held records for, since a time or longer.
+/// Lists intents that this partition has coordinated, or locked records for, since `since_ns` or
+/// earlier. The list may be incomplete.
 pub fn unfinished(records: &dyn Records, since_ns: i64) -> Result<Vec<u64>, Stop> {
     let t = Transaction::new(records);
     let holds = holds::all(&t)?.into_iter().filter(|hold| hold.since_ns <= since_ns);

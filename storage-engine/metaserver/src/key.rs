@@ -1,4 +1,4 @@
-//! What records are called where they are stored.
+//! Record keys and their encoding.
 
 use bytes::Bytes;
 use curve_types::Ino;
@@ -8,7 +8,7 @@ use sha2::{Digest, Sha256};
 
 use crate::{Errno, record};
 
-/// Names a record. Everything of one inode lies together.
+/// The key of a record. All records of one inode are adjacent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Key {
     Inode(Ino),
@@ -17,38 +17,38 @@ pub enum Key {
     Quota(Ino),
     /// Entries of a directory.
     Entries(Ino, NameHash),
-    /// So many times 4 MiB from the beginning of a file on.
+    /// The nth 4 MiB part of a file.
     Part(Ino, u64),
-    /// Of a partition: the next number of a block. From here on all are of `of_partition`.
+    /// The next free block number. This and all following keys use the inode from `of_partition`.
     BlockCounter(Ino),
-    /// From the first of its blocks on.
+    /// A block reservation, by its first block.
     Reservation(Ino, u64),
-    /// A block that no file needs.
+    /// An unreferenced block.
     Garbage(Ino, u64),
-    /// A block that several parts of files need, or have needed.
+    /// The refcount of a block that has been copied.
     Shared(Ino, u64),
-    /// By its number, an inode that no name points to.
+    /// An orphan, by inode number.
     Unnamed(Ino, u64),
-    /// By its number, a session that has had locks.
+    /// The liveness of a session that has taken file locks.
     Locker(Ino, u64),
-    /// By its number, a session that had directories delegated to it.
+    /// The write-back progress of a session.
     Told(Ino, u64),
-    /// By its directory, which lies in another partition, a quota.
+    /// This partition's share of a quota whose directory is in another partition.
     QuotaShare(Ino, u64),
-    /// By its number, a change that needs records of other partitions.
+    /// A cross-partition mutation that this partition coordinates.
     Intent(Ino, u64),
     Holds(Ino),
-    /// By its number, a file that is to be compacted.
+    /// A file marked for compaction, by inode number.
     Fragmented(Ino, u64),
 }
 
-/// What a partition knows of no single inode, or of many, is called by this one.
+/// The pseudo-inode under which partition-wide records are stored.
 pub(crate) fn of_partition(partition: u16) -> Ino {
     Ino::new(partition, 0)
 }
 
-/// The first 60 bits of a name's SHA-256: a listing's cookies have to fit into 63 bits, and nobody
-/// can find so many names with the same one that a directory refuses the next.
+/// The first 60 bits of a name's SHA-256. Short enough for 63-bit readdir cookies, and long enough
+/// that finding `SLOTS` colliding names is infeasible.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct NameHash(u64);
 
@@ -69,9 +69,9 @@ const QUOTA_SHARE: u8 = 13;
 const INTENT: u8 = 14;
 const HOLDS: u8 = 15;
 const FRAGMENTED: u8 = 16;
-/// Bits of a cookie that tell names of one hash apart.
+/// Cookie bits that distinguish colliding names.
 const SLOT_BITS: u32 = 3;
-/// Names of one hash that a directory may have.
+/// Most names with the same hash in one directory.
 pub(crate) const SLOTS: u32 = 1 << SLOT_BITS;
 
 impl NameHash {
@@ -89,12 +89,12 @@ impl NameHash {
         Self(hash)
     }
 
-    /// Where a listing goes on after the entry.
+    /// The cookie that resumes a listing after this entry.
     pub fn cookie(self, slot: u32) -> u64 {
         self.0 << SLOT_BITS | u64::from(slot)
     }
 
-    /// Whose entries come first in a listing that goes on after `cookie`, and in which slot.
+    /// The hash and slot at which a listing resumes after `cookie`.
     pub fn after(cookie: u64) -> (Self, u32) {
         let next = cookie + 1;
         (Self(next >> SLOT_BITS), next as u32 % SLOTS)
@@ -102,7 +102,7 @@ impl NameHash {
 }
 
 impl Key {
-    /// Which inode it is about: its partition has the record.
+    /// The inode that the key belongs to, which determines its partition.
     pub fn ino(&self) -> Ino {
         match self {
             Self::Inode(ino)
@@ -125,7 +125,7 @@ impl Key {
         }
     }
 
-    /// What tells it from others of its inode and kind.
+    /// Distinguishes keys of the same inode and kind.
     pub fn number(&self) -> u64 {
         match self {
             Self::Inode(_)
@@ -148,7 +148,7 @@ impl Key {
         }
     }
 
-    /// Inode, kind, and where there may be several of a kind their number; big-endian.
+    /// Inode, kind and, for numbered kinds, the number; big-endian.
     pub fn encode(&self) -> Vec<u8> {
         let (kind, is_numbered) = match self {
             Self::Inode(_) => (INODE, false),
@@ -178,13 +178,13 @@ impl Key {
         out
     }
 
-    /// As a mount carries it to another partition.
+    /// The wire form in which a mount forwards a record to another partition.
     pub(crate) fn with(&self, value: Option<Bytes>) -> FileRecord {
         FileRecord { ino: self.ino().0, key: self.encode().into(), value }
     }
 
-    /// Inverse of `with`. Refuses kinds that no change needs of another partition, and a value that is not of its
-    /// kind: reading that would stop the replica.
+    /// Inverse of `to_record`. Rejects kinds that never cross partitions, and values that do not
+    /// decode: reading one later would stop the replica.
     pub(crate) fn of(carried: &FileRecord) -> Result<Self, Errno> {
         fn is<R: Message + Default>(carried: &FileRecord) -> bool {
             R::decode(carried.value.clone().unwrap_or_default()).is_ok()
@@ -208,7 +208,7 @@ impl Key {
         (is_valid && key.encode() == carried.key).then_some(key).ok_or(Errno::EINVAL)
     }
 
-    /// The last that there can be of its inode and kind.
+    /// The highest possible key of the same inode and kind.
     pub fn last_of_kind(&self) -> Self {
         match *self {
             Self::Entries(ino, _) => Self::Entries(ino, NameHash::LAST),

@@ -1,9 +1,9 @@
-//! What mounts may answer by themselves: they remember what the leader of a partition has told them, for as
-//! long as their lease lasts. Whatever a change makes old, the leader tells them before anybody learns of the
-//! change, or waits until their leases are over.
+//! Cache coherence. A mount may cache replies from a partition's leader while its lease lasts.
+//! Before a mutation becomes visible, the leader invalidates the affected cache entries and waits
+//! for each mount to acknowledge, or for its lease to expire.
 //!
-//! A mount renews its lease again and again while it is in use. The leader holds that question back until
-//! there is something to be told, and takes the next one for a receipt.
+//! Renewals are long polls: the leader delays the reply until it has invalidations or delegation
+//! recalls to deliver, and the next renewal acknowledges them.
 
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::io;
@@ -17,61 +17,64 @@ use curve_wire::proto::{Dropped, RenewLease};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-/// How long a renewal is held back: well within a lease, as the next one has to come before its end.
+/// Longest delay of a renewal's reply. Well within a lease, so that the next renewal is in time.
 const HELD_BACK: Duration = Duration::from_millis(300);
-/// Inodes that one mount may remember. Beyond, it has to begin anew.
+/// Inodes that one mount may cache. Beyond this it must drop its cache and start a new lease.
 const KNOWN_MAX: usize = 100_000;
-/// Of so many changes it is known which inodes they were about.
+/// Length of the history of recently modified inodes.
 const RECENT_MAX: usize = 4096;
-/// So long after its end, what a lease was about is forgotten.
+/// How long the state of an expired lease is kept.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
-/// So long after the end of its lease, nothing more is expected of a mount that a directory is delegated to. One that
-/// is there tells within that what it has done: it does so all the time.
+/// A delegation can be revoked this long after its owner's lease expired. A live mount writes back
+/// continuously, so it finishes within this time.
 const SILENT: Duration = Duration::from_secs(5);
-/// The same from when it was asked for the directory on, if it does not change anything there.
+/// A delegation can also be revoked this long after a recall, unless the owner is still writing
+/// back to the directory.
 const HELD_MAX: Duration = Duration::from_secs(30);
 
-/// Those of one copyset. Only what its leader knows matters.
+/// The leases of one copyset. Only the leader's state matters.
 #[derive(Default)]
 pub struct Leases {
     state: Mutex<State>,
-    /// A mount has something to drop, or has said that it did.
+    /// Signalled when an invalidation is queued or acknowledged.
     changed: Notify,
 }
 
 #[derive(Default)]
 struct State {
-    /// In which the rest was learnt, and whether this replica was known to lead then.
+    /// The term that this state belongs to, and whether this replica was known to be its leader.
     term: u64,
     was_leader: bool,
-    /// Until then mounts may use what an earlier leader told them.
+    /// Until then mounts may still use leases that are not tracked here, such as a previous
+    /// leader's.
     quiet_until: Option<Instant>,
     leases: HashMap<SessionId, Lease>,
-    /// Number of the last `Dropped` of any lease.
+    /// Number of the latest invalidation, across all leases.
     last_dropped: u64,
     recent: VecDeque<(Ino, u64)>,
-    /// Index of the last change that `recent` may lack.
+    /// Log index of the latest mutation that may be missing from `recent`.
     forgotten: u64,
-    /// Index of the last change of all, which may not be seen yet.
+    /// Log index of the latest mutation, which may not be visible yet.
     last_change: u64,
 }
 
 struct Lease {
-    /// The mount's own: each time that it begins anew a higher one.
+    /// Chosen by the mount; increases with each new lease.
     number: u64,
     volume: VolumeId,
     until: Instant,
     known: HashSet<Ino>,
-    /// What the mount has not said to have dropped.
+    /// Invalidations and recalls that the mount has not acknowledged.
     dropped: VecDeque<Dropped>,
-    /// Directories that others want, since when.
+    /// Recalled directories, each with the time of its recall.
     wanted: HashMap<Ino, Instant>,
-    /// Nothing is done any more in directories that are delegated to it.
+    /// The mount no longer uses any of its delegations.
     is_last: bool,
 }
 
 impl State {
-    /// When nobody can use any more what was to be dropped up to a number, if that lies ahead.
+    /// When the grace period and all leases with unacknowledged invalidations up to `last` will
+    /// have expired. `None` if there is nothing to wait for.
     fn settled_at(&self, volume: VolumeId, last: u64) -> Option<Instant> {
         let has_to_drop = |lease: &&Lease| {
             let next = lease.dropped.front();
@@ -81,8 +84,8 @@ impl State {
         ends.chain(self.quiet_until).max().filter(|end| *end > Instant::now())
     }
 
-    /// Renews a lease, or begins one, and says whether that is worth anything to others; None if the mount
-    /// remembers what nobody here knows of, or too much.
+    /// Starts or renews a lease, and returns whether waiters should be woken. `None` if the lease
+    /// is unknown or caches too many inodes.
     fn renew(
         &mut self,
         volume: VolumeId,
@@ -116,8 +119,8 @@ impl Leases {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// To be called before anything is done as the leader of a term. `applied` is the index of the last
-    /// change by now.
+    /// Must be called before acting as leader of `term`; resets the state after a leader change.
+    /// `applied` returns the log index of the latest mutation.
     pub fn lead(
         &self,
         term: u64,
@@ -134,8 +137,8 @@ impl Leases {
         Ok(())
     }
 
-    /// To be called before a change is to be seen: others than its own session have to drop what they know
-    /// of these inodes.
+    /// Queues invalidations of `inos` for all other sessions. Must be called before the mutation
+    /// becomes visible.
     pub fn change(&self, volume: VolumeId, session: SessionId, index: u64, inos: &BTreeSet<Ino>) {
         let mut state = self.state();
         state.last_change = index;
@@ -162,7 +165,7 @@ impl Leases {
                 }
             }
         }
-        // Those that have been away for so long begin anew.
+        // Drop long-expired leases with a large backlog. Their mounts must start new ones.
         let now = Instant::now();
         let may_be_long = |lease: &Lease| lease.until + SILENT > now;
         leases.retain(|_, lease| lease.dropped.len() <= RECENT_MAX || may_be_long(lease));
@@ -171,7 +174,8 @@ impl Leases {
         }
     }
 
-    /// Whether a mount may remember what these inodes were at an index: not if one has changed since.
+    /// Registers that a mount caches `inos` as of log index `index`. Returns false if it must not,
+    /// for example because one of them has changed since.
     pub fn remember(
         &self,
         session: SessionId,
@@ -190,7 +194,8 @@ impl Leases {
         true
     }
 
-    /// Asks a mount for a directory that is delegated to it. False if it is silent: then it has to begin anew.
+    /// Recalls a delegation. Returns false if the owner is unresponsive: the delegation may then be
+    /// revoked, and the owner must start a new lease.
     pub fn want(&self, session: SessionId, directory: Ino) -> bool {
         let (mut state, now) = (self.state(), Instant::now());
         let State { leases, last_dropped, quiet_until, last_change, .. } = &mut *state;
@@ -200,7 +205,7 @@ impl Leases {
         let is_new = !lease.wanted.contains_key(&directory);
         let since = *lease.wanted.entry(directory).or_insert(now);
         if lease.is_last || lease.until + SILENT <= now || since + HELD_MAX <= now {
-            // It may use what it knows until its lease is over.
+            // The mount may keep using its cache until the lease expires.
             *quiet_until = (*quiet_until).max(Some(lease.until));
             leases.remove(&session);
             self.changed.notify_waiters();
@@ -215,7 +220,7 @@ impl Leases {
         true
     }
 
-    /// Returns once nobody can use what changes of a file system have made old so far.
+    /// Waits until no mount can use a cache entry invalidated so far in this file system.
     pub async fn settled(&self, volume: VolumeId) {
         let last = self.state().last_dropped;
         loop {
@@ -229,8 +234,8 @@ impl Leases {
         }
     }
 
-    /// Renews a lease, or begins one. `asked_at` is not after the leader was sure to be one. Answers with what
-    /// is to be dropped, perhaps after a while; None if that is all that the mount remembers.
+    /// Starts or renews a lease. `received_at` must not be later than the leadership check.
+    /// Long-polls for invalidations; `None` tells the mount to drop its whole cache.
     pub async fn renew(
         &self,
         volume: VolumeId,
@@ -250,7 +255,7 @@ impl Leases {
                 let held = state.leases.get(&session).filter(|held| held.number == asked.number)?;
                 held.dropped.iter().copied().collect()
             };
-            // One that begins is wanted at once.
+            // The mount is waiting for a new lease, so reply at once.
             let may_wait = dropped.is_empty() && !asked.is_new;
             if !may_wait || timeout_at(asked_at + HELD_BACK, changed).await.is_err() {
                 return Some(dropped);
@@ -274,7 +279,7 @@ mod tests {
         leases.renew(VolumeId::default(), ONE, asked, Instant::now()).await
     }
 
-    /// One that has a lease, under which it remembers inode 5 as it was at index 10.
+    /// Session `ONE` has a lease and caches inode 5 as of index 10.
     async fn known() -> Leases {
         let leases = Leases::default();
         leases.lead(1, true, || Ok(10)).expect("read");
@@ -309,7 +314,7 @@ mod tests {
             assert_eq!(Instant::now(), began, "it was told at once");
         };
         tokio::join!(told, changed);
-        // It does not answer any more.
+        // The mount stops responding.
         let renewed = Instant::now() - HELD_BACK;
         assert!(leases.remember(ONE, 1, 13, &inos(&[5])));
         leases.change(VolumeId::default(), OTHER, 14, &inos(&[5]));
@@ -366,7 +371,7 @@ mod tests {
                 && !leases.remember(OTHER, 1, 11, &inos(&[7]))
         );
         assert!(!leases.remember(ONE, 1, 9, &inos(&[6])), "before the leader led");
-        // A late question of a lease that is over does not begin it again.
+        // A delayed request must not restart a superseded lease.
         let begin = |number| RenewLease { number, is_new: true, ..RenewLease::default() };
         assert_eq!(renew(&leases, begin(3)).await, Some(vec![]));
         assert_eq!(renew(&leases, begin(2)).await, None);
@@ -379,7 +384,7 @@ mod tests {
         leases.lead(1, true, || Ok(20)).expect("read");
         leases.settled(VolumeId::default()).await;
         let began = Instant::now();
-        // This one is not seen yet.
+        // This mutation is not visible yet.
         leases.change(VolumeId::default(), OTHER, 21, &inos(&[5]));
         leases.lead(3, true, || Ok(20)).expect("read");
         assert!(!leases.remember(ONE, 1, 20, &inos(&[5])));

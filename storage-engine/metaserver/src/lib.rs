@@ -1,13 +1,13 @@
-//! Metadata of file systems: what directories hold, and what is known of each file.
+//! The metaserver: stores the inodes, directories and block maps of file systems.
 //!
-//! `machine` is what a copyset of a metadata pool replicates, `table` where a device keeps it,
-//! `service` what mounts may ask, `overdue` finds what is to be deleted, `server` puts it together.
+//! Server: `server` wires it up, `service` handles requests from mounts, `leases` keeps their
+//! caches coherent, `machine` is the Raft state machine, `table` its LSM tree, `gc` finds
+//! background work.
 //!
-//! `key` and `record` are what a partition stores, `transaction` the records as one change sees
-//! them, `change`, `names`, `acl`, `content`, `blocks`, `fragmented`, `locks`, `quota`, `unnamed` and `repair` what may
-//! be done to them, `delegation` what mounts may do before they tell of it, `together` how several changes are one
-//! command, `read` what may be asked: pure functions, which do not know whether a record lies here or in another
-//! partition. `intents` and `holds` bring them those that lie in others.
+//! Operations are pure functions over a `transaction` of `key`s and `record`s, and do not know
+//! which partition stores a record. A command passes through `batch`, `two_phase` (with
+//! `record_locks`) and `mutation`, which dispatches to `namespace`, `content`, `blocks`, `quota`
+//! and the rest. `delegation` applies write-backs, and `read` serves queries.
 
 mod acl;
 mod blocks;

@@ -1,8 +1,8 @@
-//! Locks of files: of ranges, as `fcntl` has them, and of whole files, as `flock` has them.
+//! File locks: `fcntl` byte-range locks and `flock` whole-file locks.
 //!
-//! Sessions that have any say again and again that they are alive. Whoever finds a lock of one in its
-//! way that has not for a while takes it, and that session changes nothing any more: it may not have
-//! noticed.
+//! Sessions with locks send keep-alives. A conflicting request breaks the lock of a session whose
+//! keep-alives have stopped. That session is then barred from all mutations, because it may not
+//! know that it lost the lock.
 
 use curve_types::Ino;
 use curve_wire::file::{BORROWED_MAX, PARTITIONS_MAX};
@@ -13,18 +13,19 @@ use crate::record::{Lock, Locker, Locks};
 use crate::transaction::{Records, Stop, Transaction};
 use crate::{Errno, Key};
 
-/// Several times as long as mounts take to say anew that they are alive.
+/// Time without a keep-alive after which a lock can be broken: several keep-alive intervals.
 pub const LOST_AFTER_NS: i64 = 60_000_000_000;
-/// Nothing is in the way of those that go by this: metaservers may just have been away for some time.
+/// Time after which even non-conflicting locks are dropped to make room. Much longer, because the
+/// metaservers themselves may have been down.
 pub const FORGOTTEN_AFTER_NS: i64 = 3_600_000_000_000;
-/// Locks of one file: they are one record.
+/// Locks per file; they share one record.
 const LOCKS_MAX: usize = 1024;
 
 fn locker(partition: u16, session: u64) -> Key {
     Key::Locker(of_partition(partition), session)
 }
 
-/// Refuses a session that a lock was taken from.
+/// Rejects a session that has lost a lock.
 pub fn check_session(t: &Transaction<'_>, partition: u16, session: u64) -> Result<(), Stop> {
     match t.get::<Locker>(locker(partition, session))? {
         Some(Locker { is_over: true, .. }) => Err(Errno::ESTALE.into()),
@@ -32,18 +33,18 @@ pub fn check_session(t: &Transaction<'_>, partition: u16, session: u64) -> Resul
     }
 }
 
-/// Notes that a session is alive.
+/// Records a keep-alive.
 pub fn keep(t: &mut Transaction<'_>, now: i64, partition: u16, session: u64) -> Result<(), Stop> {
     t.put(locker(partition, session), Some(&Locker { seen_ns: now, is_over: false }));
     Ok(())
 }
 
-/// Notes that a session has ended: whoever finds a lock of it takes that at once.
+/// Ends a session, so that its remaining locks can be broken immediately.
 pub fn end(t: &mut Transaction<'_>, partition: u16, session: u64) {
     t.put::<Locker>(locker(partition, session), None);
 }
 
-/// Whether nothing was heard of a session for so long.
+/// Whether the session has ended, lost a lock, or sent no keep-alive for `for_ns`.
 fn is_silent(
     t: &Transaction<'_>,
     now: i64,
@@ -55,7 +56,7 @@ fn is_silent(
     Ok(seen.is_none_or(|seen| seen.is_over || seen.seen_ns.saturating_add(for_ns) <= now))
 }
 
-/// Whether the lock is of another session than the one that asks, and may be taken from it.
+/// Whether the lock belongs to another session and may be broken.
 fn is_lost(t: &Transaction<'_>, now: i64, ino: Ino, lock: &Lock, asks: u64) -> Result<bool, Stop> {
     Ok(lock.session != asks && is_silent(t, now, ino, lock.session, LOST_AFTER_NS)?)
 }
@@ -82,8 +83,8 @@ impl Lock {
     }
 }
 
-/// Takes all locks of a file from sessions that are lost. They are over in all partitions: none may have
-/// noticed, and what a lock protects may lie anywhere.
+/// Removes the `lost` sessions' locks on a file and bars those sessions in every partition: they
+/// may not have noticed, and a lock may protect data anywhere.
 fn take_from(
     t: &mut Transaction<'_>,
     now: i64,
@@ -92,7 +93,7 @@ fn take_from(
     locks: &mut Vec<Lock>,
 ) -> Result<(), Stop> {
     locks.retain(|lock| !lost.contains(&lock.session));
-    // Others have ended, or are over already.
+    // Skip sessions that have ended or are already barred.
     let mut alive = Vec::new();
     for session in lost {
         let seen = t.get::<Locker>(locker(t.here(), *session))?;
@@ -100,7 +101,8 @@ fn take_from(
     }
     let over = Locker { seen_ns: now, is_over: true };
     for partition in (0..PARTITIONS_MAX).take(partitions as usize).chain([t.here()]) {
-        // Of hundreds, the last: a change cannot reach more.
+        // A mutation can lock only so many remote records. With hundreds of sessions, bar the last
+        // ones.
         let count =
             if partition == t.here() { alive.len() } else { BORROWED_MAX / partitions as usize };
         for session in alive.iter().rev().take(count) {
@@ -110,7 +112,7 @@ fn take_from(
     Ok(())
 }
 
-/// Takes a lock or releases it. What the owner has of the range already is replaced.
+/// Takes or releases a lock, replacing the owner's existing locks on the range.
 pub fn set(
     t: &mut Transaction<'_>,
     now: i64,
@@ -149,7 +151,7 @@ pub fn set(
         }
     }
     if !asked.release {
-        // As in Linux, ranges that touch become one.
+        // As in Linux, adjacent ranges are merged.
         left.retain(|lock| {
             let touches = lock.is_owned_as(&new)
                 && lock.exclusive == new.exclusive
@@ -163,7 +165,7 @@ pub fn set(
         left.push(new);
     }
     if left.len() > LOCKS_MAX {
-        // Shared ones are in nobody's way, and may be of mounts that died long ago.
+        // Shared locks may never conflict, so those of long-dead mounts can accumulate.
         let mut lost = Vec::new();
         for lock in &left {
             let is_known = lock.session == session || lost.contains(&lock.session);
@@ -180,7 +182,7 @@ pub fn set(
     Ok(())
 }
 
-/// A lock that keeps a session from the one that it asks for.
+/// Finds a lock that conflicts with the request, as `F_GETLK` does.
 pub fn blocker(
     records: &dyn Records,
     now: i64,

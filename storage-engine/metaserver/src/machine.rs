@@ -1,8 +1,8 @@
-//! The state machine of a copyset that holds partitions: who may still change them, and their
-//! records. Deterministic: every replica gives the same answer.
+//! The Raft state machine of a metadata copyset: session fences and the partitions' records. It is
+//! deterministic, so every replica computes the same reply.
 //!
-//! A change comes as a write of the partition, a chunk of the file system, with a `Mutation` for
-//! its data, and is answered by a `MutationReply`.
+//! A mutation arrives as a chunk write, where the chunk is the partition and the data is an encoded
+//! `Mutation`. The reply is a `MutationReply`.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,7 +25,7 @@ use crate::leases::Leases;
 use crate::table::{Effect, Parts, Table, Tables};
 use crate::{Key, Outcome, carry_out_all};
 
-/// What the machine and whoever answers reads share.
+/// State shared between the state machine and the request handlers.
 #[derive(Clone)]
 pub struct Replica {
     pub state: Arc<RwLock<CopysetState>>,
@@ -40,8 +40,8 @@ impl Replica {
 }
 
 impl Replica {
-    /// To be called before anything is done as the leader, if this replica is it, and before what was done is
-    /// answered: then it has led, which may not be known everywhere yet.
+    /// Updates the lease state for the current term. Call it before acting as leader, and with
+    /// `has_led` before replying: the replica has led then, even if the leadership watch lags.
     pub fn lead(&self, group: &GroupHandle, has_led: bool) -> io::Result<()> {
         let Leadership { term, is_leader, .. } = *group.watch().borrow();
         let applied = || self.table().applied();
@@ -58,13 +58,13 @@ pub struct MetadataMachine {
     copyset: CopysetId,
     tables: Arc<Tables>,
     replica: Replica,
-    /// Records could not be synced: what is lost of them shows when they are read anew.
+    /// A sync failed. Only reopening the table shows which records were lost.
     is_unsynced: AtomicBool,
 }
 
 impl MetadataMachine {
-    /// `blob` is what `state` returned at the last checkpoint. Before the first one the log still has
-    /// everything: records that are there are of an earlier replica, or come again.
+    /// `blob` is the result of `state` at the last checkpoint. Without one the log is complete, so
+    /// existing records are deleted: they are an earlier replica's, or will be replayed.
     pub fn open(copyset: CopysetId, tables: Arc<Tables>, blob: Option<Bytes>) -> io::Result<Self> {
         let blob = blob.filter(|blob| !blob.is_empty());
         if blob.is_none() {
@@ -86,10 +86,10 @@ impl MetadataMachine {
         change(&mut self.replica.state.write().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// The outer error is the disk's and stops the replica.
+    /// The outer error is a storage failure and stops the replica.
     fn carry_out(&self, index: u64, command: Command) -> io::Result<ChunkReply> {
         let table = self.replica.table();
-        // After a crash: the records have its effect, and nobody waits for the answer.
+        // Replay after a crash: the records already reflect the command, and no client is waiting.
         let is_done = index <= table.applied()?;
         let decided = match &command {
             Command::Write { range, writer, .. } => {
@@ -124,7 +124,7 @@ impl MetadataMachine {
         Ok(Ok(Bytes::new()))
     }
 
-    /// Those that were just fenced: nobody ever asks what they were answered.
+    /// Deletes the cached replies of sessions that were just fenced.
     fn forget_sessions(
         &self,
         table: &Table,
@@ -133,7 +133,7 @@ impl MetadataMachine {
         session: Option<SessionId>,
     ) -> io::Result<()> {
         let state = self.replica.state.read().unwrap_or_else(PoisonError::into_inner);
-        // The next incarnation of a session asks what the last one was answered.
+        // Keep them if a later incarnation of the session could still ask for them.
         let is_over = |session, epoch: Epoch| {
             state.check_read(volume, session, epoch.last_incarnation()).is_err()
         };
@@ -141,8 +141,8 @@ impl MetadataMachine {
     }
 }
 
-/// The state in a blob: index of the last command that had written anything (8), then what
-/// `CopysetState` encodes. Refused if the records have lost such a command.
+/// Decodes a checkpoint: the index of the last command that wrote records (8 bytes), then the
+/// `CopysetState`. Fails if the table has lost that command.
 fn decode(blob: Bytes, table: &Table) -> io::Result<CopysetState> {
     let invalid = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
     let (written, state) =
@@ -155,7 +155,7 @@ fn decode(blob: Bytes, table: &Table) -> io::Result<CopysetState> {
     CopysetState::decode(state).map_err(|error| invalid(error.to_string()))
 }
 
-/// Carries out a change that was admitted, unless it was before.
+/// Executes an admitted mutation, or returns the cached reply of a duplicate.
 fn change(
     table: &Table,
     leases: &Leases,
@@ -174,7 +174,7 @@ fn change(
         return Err(unknown_command(index, "it has unknown fields"));
     }
     if change.kind.is_none() {
-        // It only makes its session's incarnation known. What the last one was answered has to stay.
+        // Only announces a new incarnation of the session. Keep the previous one's cached replies.
         return Ok(Ok(Bytes::new()));
     }
     if let Some(answer) = table.answer(volume, writer)? {
@@ -182,7 +182,7 @@ fn change(
     }
     let records = table.partition(volume, partition).asked_by(writer.session);
     let fresh = records.next_inode()?;
-    // While others are under way, copies of them may still come.
+    // Keep the cached replies while other mutations are in flight: duplicates may still arrive.
     let ends_session =
         matches!(change.kind, Some(Kind::EndSession(_))) && writer.floor == writer.seq;
     let Outcome { answer, written, last_made } = carry_out_all(&records, change, fresh)?;
@@ -222,8 +222,8 @@ impl StateMachine for MetadataMachine {
         self.replica.table().leave_gaps(position.term, position.index)
     }
 
-    /// The log may be forgotten up to here, so the records have to be durable. If they may not be, no
-    /// further command is applied, and `open` will see whether some are missing.
+    /// The log may be truncated up to here, so the records must be durable. If the sync fails, no
+    /// further command is applied, and `open` detects whether records are missing.
     fn state(&self) -> Bytes {
         let applied = self.replica.table().applied();
         if let Err(error) = self.tables.sync() {
@@ -243,7 +243,7 @@ impl StateMachine for MetadataMachine {
         Ok(())
     }
 
-    /// The records may be further than the state that goes with them, as after a crash.
+    /// The records may be ahead of the accompanying state, as they can be after a crash.
     fn snapshot(&self, _view: ChunkView) -> Box<dyn SnapshotSource> {
         Box::new(Sender(self.replica.table().parts()))
     }
@@ -278,7 +278,7 @@ impl SnapshotSink for Receiver {
 
 impl Drop for Receiver {
     fn drop(&mut self) {
-        // The last part says up to where they go. Without it, the next transfer begins anew.
+        // Only the last part sets the applied index. An incomplete transfer restarts from scratch.
         let begun = self.table.take().filter(|table| table.applied().is_ok_and(|index| index == 0));
         if let Some(Err(error)) = begun.map(|table| self.tables.delete(table)) {
             tracing::warn!(copyset = %self.copyset, %error, "a part of a snapshot is left");

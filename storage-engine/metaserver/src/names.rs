@@ -1,7 +1,7 @@
-//! Changes of what is called how: links, removals, renames.
+//! Namespace operations: link, unlink, rmdir and rename.
 //!
-//! Kernels refuse much of this before they ask. What they know may have changed since, by another
-//! mount: so everything is judged here once more, in Linux' order.
+//! The client's kernel has already checked most error cases, but another mount may have changed the
+//! tree since. Everything is therefore checked again here, in the same order as in Linux.
 
 use std::collections::BTreeSet;
 
@@ -15,9 +15,9 @@ use crate::{Errno, Key, quota, unnamed};
 
 pub const NAME_LEN_MAX: usize = 255;
 const LINKS_MAX: u32 = i32::MAX as u32;
-/// Directories within each other that a rename looks through: all others wait for it.
+/// Most ancestors that a rename walks; it stalls the partition meanwhile.
 const DEPTH_MAX: usize = 1 << 16;
-/// Entries of a removed directory that go in one change: all others wait for it.
+/// Entries of a removed directory deleted per mutation; it stalls the partition meanwhile.
 const DROPPED_AT_ONCE: usize = 256;
 
 pub fn check_name(name: &[u8]) -> Result<(), Errno> {
@@ -30,8 +30,7 @@ pub fn check_name(name: &[u8]) -> Result<(), Errno> {
     }
 }
 
-/// Notes that a directory has so many more entries, of which so many are directories. Refuses one
-/// that was removed.
+/// Adjusts a directory's entry and subdirectory counts and its times. Fails if it has been removed.
 pub fn update_directory(
     t: &mut Transaction<'_>,
     now: i64,
@@ -70,7 +69,7 @@ pub fn rmdir(t: &mut Transaction<'_>, now: i64, asked: &RemoveFile) -> Result<()
     remove_tree(t, now, asked)
 }
 
-/// Removes a directory. What is in it goes bit by bit, like all that no name points to.
+/// Unlinks a directory. Its contents are deleted incrementally by orphan collection.
 pub fn remove_tree(t: &mut Transaction<'_>, now: i64, asked: &RemoveFile) -> Result<(), Stop> {
     let directory = Ino(asked.parent);
     let entry = existing(t, directory, &asked.name)?;
@@ -89,10 +88,10 @@ fn check_empty(t: &Transaction<'_>, entry: &Entry) -> Result<(), Stop> {
     }
 }
 
-/// Counts one name less for what an entry points to. Its inode stays, as a mount may have it open.
+/// Decrements the link count of an entry's inode. The inode stays, as a mount may have it open.
 fn drop_link(t: &mut Transaction<'_>, now: i64, entry: &Entry) -> Result<(), Stop> {
     let ino = entry.ino();
-    // Also of a directory that another session has: nobody needs what is in it.
+    // Ignore delegations: the contents of a removed directory no longer matter.
     let mut inode = t.stored_inode(ino)?;
     inode.links = if inode.is_directory() { 0 } else { inode.links.saturating_sub(1) };
     inode.delegated = 0;
@@ -104,13 +103,13 @@ fn drop_link(t: &mut Transaction<'_>, now: i64, entry: &Entry) -> Result<(), Sto
     if inode.quota == ino.0 {
         quota::remove(t, ino)?;
     }
-    // What is in a directory need not wait until nobody has that open.
+    // A removed tree's contents can be deleted without waiting for the directory to be closed.
     let has_entries = inode.is_directory() && inode.size > 0;
     unnamed::note(t, if has_entries { unnamed::GOING } else { now }, ino, inode.size);
     Ok(())
 }
 
-/// Drops some of what is in a removed directory; returns whether that was all.
+/// Unlinks a batch of a removed directory's entries. Returns whether it is now empty.
 pub fn empty(t: &mut Transaction<'_>, now: i64, directory: Ino) -> Result<bool, Stop> {
     let first = Key::Entries(directory, NameHash::from_number(0));
     let found = t.range::<Entries>(first).take(DROPPED_AT_ONCE).collect::<Result<Vec<_>, _>>()?;
@@ -120,7 +119,7 @@ pub fn empty(t: &mut Transaction<'_>, now: i64, directory: Ino) -> Result<bool, 
     for (hash, Entries { entries }) in found {
         let mut had_quota = false;
         for entry in &entries {
-            // A recovery of another partition may have lost it, or that it was moved out of here.
+            // A recovery of another partition may have lost the inode, or its move out of here.
             let inode = t.get::<Inode>(Key::Inode(entry.ino()))?;
             let is_here = |inode: &Inode| !inode.is_directory() || inode.parent == directory.0;
             let Some(inode) = inode.filter(is_here) else { continue };
@@ -128,7 +127,7 @@ pub fn empty(t: &mut Transaction<'_>, now: i64, directory: Ino) -> Result<bool, 
             drop_link(t, now, entry)?;
         }
         t.put::<Entries>(Key::Entries(directory, NameHash::from_number(hash)), None);
-        // Each may have shares in all partitions.
+        // One quota per mutation: each may have shares in all partitions.
         if had_quota {
             return Ok(false);
         }
@@ -136,7 +135,7 @@ pub fn empty(t: &mut Transaction<'_>, now: i64, directory: Ino) -> Result<bool, 
     Ok(is_all)
 }
 
-/// Refuses to move what would then count towards another quota: its users have to copy it.
+/// Rejects a move between quotas with `EXDEV`, which makes applications copy instead.
 fn check_quota(t: &Transaction<'_>, ino: Ino, to: Ino) -> Result<(), Stop> {
     match quota::counts_in(t, ino, &t.inode(ino)?)? == t.inode(to)?.quota {
         true => Ok(()),
@@ -187,7 +186,7 @@ pub fn rename(t: &mut Transaction<'_>, now: i64, asked: RenameFile) -> Result<()
         None if exchange => return Err(Errno::ENOENT.into()),
         _ => {}
     }
-    // What is in one directory lies in none that is there, too.
+    // A rename within one directory cannot create a cycle.
     let moves = from != to;
     if moves && source.is_directory() && is_within(t, to, source.ino(), from)? {
         return Err(Errno::EINVAL.into());
@@ -199,7 +198,7 @@ pub fn rename(t: &mut Transaction<'_>, now: i64, asked: RenameFile) -> Result<()
     }
     if let Some(target) = target {
         if target.ino == source.ino {
-            // Two names of one file: POSIX has both stay.
+            // Two links to the same file: POSIX keeps both.
             return Ok(());
         }
         if exchange {
@@ -226,14 +225,15 @@ pub fn rename(t: &mut Transaction<'_>, now: i64, asked: RenameFile) -> Result<()
     put_entry(t, now, &source, to, new_name)
 }
 
-/// Whether a directory is `ancestor` or lies in it. That lies in `parent`.
+/// Whether `directory` is `ancestor` or a descendant of it. `parent` is the parent of `ancestor`.
 fn is_within(
     t: &Transaction<'_>,
     directory: Ino,
     ancestor: Ino,
     parent: Ino,
 ) -> Result<bool, Stop> {
-    // As far as they are at hand. The way up ends there, so that what many use need not be held.
+    // Collect the available ancestors of `parent`. The walk below stops at any of them, which
+    // avoids locking busy directories near the root.
     let (mut above, mut at) = (BTreeSet::from([Ino::ROOT]), parent);
     while above.len() < DEPTH_MAX && above.insert(at) {
         match t.stored_inode(at) {
@@ -253,7 +253,7 @@ fn is_within(
     Err(Errno::ELOOP.into())
 }
 
-/// Takes an entry out of its directory.
+/// Removes an entry from its directory.
 fn take_entry(
     t: &mut Transaction<'_>,
     now: i64,
@@ -265,7 +265,7 @@ fn take_entry(
     update_directory(t, now, directory, -1, -i32::from(entry.is_directory()))
 }
 
-/// Puts what is in no directory into one, under a name that is free.
+/// Links a detached inode into a directory under an unused name.
 pub fn put_entry(
     t: &mut Transaction<'_>,
     now: i64,

@@ -1,5 +1,6 @@
-//! Removes what is left of deleted file systems, and finds partitions in which something is to be deleted, compacted
-//! or finished. Blocks are the chunkservers', so a client of both has to do that.
+//! Background scans. Removes the records of deleted file systems, and finds partitions that need
+//! garbage collection, compaction or intent resolution. That work involves chunkservers, so it is
+//! handed to a file system client.
 
 use std::io;
 use std::time::Duration;
@@ -16,10 +17,10 @@ use crate::transaction::Stop;
 use crate::{fragmented, garbage, unfinished, unnamed};
 
 const PERIOD: Duration = Duration::from_secs(30);
-/// After a thousand records of a deleted file system: others use the same disk.
+/// Pause after each batch of removed records, to leave disk bandwidth for requests.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Names partitions again and again that this device leads, until nothing is overdue.
+/// Periodically sends each partition that this device leads and that has work due to `overdue`.
 pub async fn watch(host: &RaftHost, replicas: &Replicas, overdue: &mpsc::Sender<(VolumeId, u16)>) {
     while !overdue.is_closed() {
         tokio::time::sleep(PERIOD).await;
@@ -34,7 +35,7 @@ pub async fn watch(host: &RaftHost, replicas: &Replicas, overdue: &mpsc::Sender<
             match found {
                 Ok(found) => {
                     for partition in found {
-                        // Whoever waits for them is told if it is closed.
+                        // The outer loop ends once the receiver is gone.
                         let _ = overdue.send(partition).await;
                     }
                 }

@@ -1,12 +1,12 @@
-//! Quotas: what there may be in a directory, with all below it. An inode counts towards that of the
-//! directory that it was made in. One quota may lie within another, and counts there too.
+//! Directory quotas. An inode counts towards the quota of the directory it was created in. Quotas
+//! nest, and usage counts towards every enclosing quota.
 //!
-//! A file's room is free once its last name is gone, long before its blocks are; what it grows by from
-//! then on counts until it is deleted.
+//! A file's usage is released when its last link is removed, long before its blocks are deleted.
+//! Any growth after that counts until the file is deleted.
 //!
-//! Each partition counts the changes that it makes in a *share* of its own, which has a part of the room that is left
-//! (O'Neil's escrow method). A change that needs more looks at all shares and divides the room anew, so limits are
-//! exact.
+//! Each partition tracks usage in its own *share*, which holds part of the remaining headroom
+//! (O'Neil's escrow method). A mutation that needs more reads all shares and redistributes the
+//! headroom, so limits are exact.
 
 use curve_types::Ino;
 use curve_wire::proto::{QuotaShare, SetQuota};
@@ -16,7 +16,7 @@ use crate::record::{Inode, Quota, TYPE};
 use crate::transaction::{Records, Stop, Transaction};
 use crate::{Errno, Key, unnamed};
 
-/// Quotas within each other: a change counts towards each.
+/// Maximum nesting depth; a mutation updates every level.
 const NESTED_MAX: usize = 256;
 
 fn key(partition: u16, directory: Ino) -> Key {
@@ -26,7 +26,7 @@ fn key(partition: u16, directory: Ino) -> Key {
     }
 }
 
-/// Bytes and inodes that one takes.
+/// The bytes and inodes that an inode is charged for.
 fn taken(t: &Transaction<'_>, ino: Ino, inode: &Inode) -> Result<(i64, i64), Stop> {
     let is_file = inode.mode & TYPE == libc::S_IFREG;
     Ok(match inode.links {
@@ -36,8 +36,8 @@ fn taken(t: &Transaction<'_>, ino: Ino, inode: &Inode) -> Result<(i64, i64), Sto
     })
 }
 
-/// The directory towards whose quota an inode counts; 0 if there is none. One that has a quota counts
-/// towards the next.
+/// The directory whose quota an inode is charged to; 0 if none. A quota directory itself is charged
+/// to the enclosing quota.
 pub fn counts_in(t: &Transaction<'_>, ino: Ino, inode: &Inode) -> Result<u64, Stop> {
     match inode.quota == ino.0 {
         true => Ok(t.get::<Quota>(Key::Quota(ino))?.map_or(0, |quota| quota.outer)),
@@ -45,7 +45,7 @@ pub fn counts_in(t: &Transaction<'_>, ino: Ino, inode: &Inode) -> Result<u64, St
     }
 }
 
-/// Counts what an inode takes from now on.
+/// Charges the difference between two versions of an inode.
 pub fn count(
     t: &mut Transaction<'_>,
     ino: Ino,
@@ -58,14 +58,14 @@ pub fn count(
     add(t, directory, bytes - old_bytes, inodes - old_inodes)
 }
 
-/// An inode without a name goes.
+/// Releases the usage of an orphan that is being deleted.
 pub fn forget(t: &mut Transaction<'_>, ino: Ino) -> Result<(), Stop> {
     let inode = t.inode(ino)?;
     let (bytes, inodes) = taken(t, ino, &inode)?;
     add(t, inode.quota, -bytes, -inodes)
 }
 
-/// All shares of a quota; that of the directory's partition is the first.
+/// All shares of a quota, starting with the one in the directory's partition.
 struct Shares(Vec<(Key, Quota)>);
 
 impl Shares {
@@ -73,7 +73,7 @@ impl Shares {
         let Some(mut first) = t.get::<Quota>(Key::Quota(directory))? else { return Ok(None) };
         let is_known =
             directory.partition() == t.here() || first.partitions.contains(&t.here().into());
-        // A recovery of the directory's partition may have lost that this one counts.
+        // A recovery of the directory's partition may have lost this partition's registration.
         if !is_known && t.get::<Quota>(key(t.here(), directory))?.is_some() {
             first.partitions.push(t.here().into());
         }
@@ -87,15 +87,16 @@ impl Shares {
         Ok(Some(Self(all)))
     }
 
-    /// Bytes and inodes. Counts wrap, so that they are right again once sparse files of absurd sizes are gone.
+    /// Total bytes and inodes. The sums wrap, so they are correct again once huge sparse files are
+    /// gone.
     fn used(&self) -> (i64, i64) {
         self.0.iter().fold((0, 0), |(bytes, inodes): (i64, i64), (_, share)| {
             (bytes.wrapping_add(share.bytes), inodes.wrapping_add(share.inodes))
         })
     }
 
-    /// Divides the room that these limits leave: half of it evenly, the rest to the partition that asks. Returns the
-    /// bytes and inodes, which are below 0 if there are too many.
+    /// Redistributes the headroom under these limits: half evenly, the rest to this partition.
+    /// Returns the total headroom in bytes and inodes, negative if a limit is exceeded.
     fn divide(self, t: &mut Transaction<'_>, bytes_max: u64, inodes_max: u64) -> (i64, i64) {
         let left = |max: u64, used: i64| match max {
             0 => 0,
@@ -118,13 +119,13 @@ impl Shares {
     }
 }
 
-/// This partition's share, which begins without any room. None of a quota that is gone.
+/// This partition's share, created without headroom on first use. `None` if the quota is gone.
 fn own_share(t: &mut Transaction<'_>, directory: Ino) -> Result<Option<Quota>, Stop> {
     if let Some(share) = t.get(key(t.here(), directory))? {
         return Ok(Some(share));
     }
     let Some(mut first) = t.get::<Quota>(Key::Quota(directory))? else { return Ok(None) };
-    // A recovery may have lost an earlier one.
+    // Already registered if a recovery lost an earlier share.
     first.partitions.retain(|partition| *partition != u32::from(t.here()));
     first.partitions.push(t.here().into());
     t.put(Key::Quota(directory), Some(&first));
@@ -135,7 +136,7 @@ fn own_share(t: &mut Transaction<'_>, directory: Ino) -> Result<Option<Quota>, S
 fn add(t: &mut Transaction<'_>, directory: u64, bytes: i64, inodes: i64) -> Result<(), Stop> {
     let mut next = Ino(if (bytes, inodes) == (0, 0) { 0 } else { directory });
     for _ in 0..NESTED_MAX {
-        // Of a tree that was removed, all has been counted.
+        // A missing quota belongs to a removed tree, whose usage has already been released.
         let share = if next.0 == 0 { None } else { own_share(t, next)? };
         let Some(mut share) = share else { return Ok(()) };
         share.bytes = share.bytes.wrapping_add(bytes);
@@ -162,7 +163,7 @@ fn add(t: &mut Transaction<'_>, directory: u64, bytes: i64, inodes: i64) -> Resu
     Err(Errno::ELOOP.into())
 }
 
-/// Whether this partition can count any number of inodes towards a directory's quota without asking another.
+/// Whether this partition has a share of every enclosing quota, and none of them limits inodes.
 pub fn takes_any_inode(t: &Transaction<'_>, mut directory: u64) -> Result<bool, Stop> {
     for _ in 0..NESTED_MAX {
         if directory == 0 {
@@ -194,7 +195,7 @@ pub fn set(t: &mut Transaction<'_>, now: i64, asked: &SetQuota) -> Result<(), St
     t.put_inode(ino, &inode)
 }
 
-/// Forgets the quota of a directory that was removed; what is still in it counts nowhere any more.
+/// Deletes the quota of a removed directory and releases its usage from the enclosing quotas.
 pub fn remove(t: &mut Transaction<'_>, ino: Ino) -> Result<(), Stop> {
     let Some(shares) = Shares::of(t, ino)? else { return Ok(()) };
     let (bytes, inodes) = shares.used();
@@ -202,12 +203,12 @@ pub fn remove(t: &mut Transaction<'_>, ino: Ino) -> Result<(), Stop> {
     add(t, shares.0[0].1.outer, bytes.wrapping_neg(), inodes.wrapping_neg())
 }
 
-/// The directory towards whose quota what is in a directory counts, or a file itself; 0 if there is none.
+/// The quota directory that applies to a file, or to a directory's contents; 0 if none.
 pub fn quota_of(records: &dyn Records, ino: Ino) -> Result<u64, Stop> {
     Ok(Transaction::new(records).inode(ino)?.quota)
 }
 
-/// What a partition knows of a directory's quota.
+/// This partition's share of a directory's quota.
 pub fn quota_share(records: &dyn Records, directory: Ino) -> Result<Option<QuotaShare>, Stop> {
     let share = Transaction::new(records).get(key(records.partition(), directory))?;
     Ok(share.map(|Quota { outer, bytes_max, inodes_max, bytes, inodes, partitions, .. }| {

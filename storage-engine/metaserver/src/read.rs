@@ -1,4 +1,4 @@
-//! What may be asked of a partition's records.
+//! Read-only queries on a partition's records.
 
 use bytes::Bytes;
 use curve_types::Ino;
@@ -14,12 +14,12 @@ pub fn attributes(records: &dyn Records, ino: Ino) -> Result<FileAttributes, Sto
     Ok(Transaction::new(records).inode(ino)?.attributes(ino))
 }
 
-/// As the cluster knows them, also of a directory that is delegated to another session.
+/// The stored attributes, even of a directory that is delegated to another session.
 pub fn stored_attributes(records: &dyn Records, ino: Ino) -> Result<FileAttributes, Stop> {
     Ok(Transaction::new(records).stored_inode(ino)?.attributes(ino))
 }
 
-/// What an entry points to. Its attributes may lie in another partition.
+/// Looks up a name. The inode may be in another partition.
 pub fn look_up(records: &dyn Records, directory: Ino, name: &[u8]) -> Result<Ino, Stop> {
     if name.len() > NAME_LEN_MAX {
         return Err(Errno::ENAMETOOLONG.into());
@@ -30,7 +30,7 @@ pub fn look_up(records: &dyn Records, directory: Ino, name: &[u8]) -> Result<Ino
     Ok(entry.ino())
 }
 
-/// Where a symbolic link points.
+/// The target of a symbolic link.
 pub fn target(records: &dyn Records, ino: Ino) -> Result<Bytes, Stop> {
     let inode = Transaction::new(records).inode(ino)?;
     match inode.target.is_empty() {
@@ -50,13 +50,13 @@ pub fn xattr_names(records: &dyn Records, ino: Ino) -> Result<Vec<Bytes>, Stop> 
     Ok(all.into_iter().map(|xattr| xattr.name).collect())
 }
 
-/// The directory that a directory is in; the root is in itself.
+/// The parent of a directory; the root is its own parent.
 pub fn parent(records: &dyn Records, directory: Ino) -> Result<Ino, Stop> {
     Ok(Ino(Transaction::new(records).directory(directory)?.parent))
 }
 
-/// At most so many entries of a directory, from the one that follows a cookie on; 0 begins. What is
-/// there all the time is listed once, whatever comes and goes between two calls.
+/// Lists up to `count_max` entries after `cookie` (0: from the start). An entry that exists
+/// throughout a listing is returned exactly once, despite concurrent changes.
 pub fn list(
     records: &dyn Records,
     directory: Ino,

@@ -1,13 +1,13 @@
-//! What is stored, generated from `proto/record.proto`, and what can be told from a record alone.
+//! Record types, generated from `proto/record.proto`, and their accessors.
 
 use curve_types::Ino;
 use curve_wire::proto::FileAttributes;
 
 include!(concat!(env!("OUT_DIR"), "/curve.metaserver.v0.rs"));
 
-/// Bits of a mode that say what it is.
+/// The file type bits of a mode.
 pub const TYPE: u32 = libc::S_IFMT;
-/// Bits of a mode that say who may do what.
+/// The permission bits of a mode.
 pub const PERMISSIONS: u32 = !TYPE & 0o7777;
 
 impl Inode {

@@ -1,7 +1,7 @@
-//! Mends records that do not fit each other: inodes, and the names that point to them.
+//! Repairs inconsistencies between inodes and directory entries, as found by `fs check`.
 //!
-//! Whoever asks has looked at all of them, which took a while. What has changed meanwhile is refused with
-//! `EAGAIN`, so that nobody's change is undone.
+//! The client's scan is not atomic. A repair of anything that changed since the scan fails with
+//! `EAGAIN`, so that it cannot undo a concurrent mutation.
 
 use bytes::Bytes;
 use curve_types::Ino;
@@ -13,10 +13,11 @@ use crate::record::{Entry, Inode, TYPE};
 use crate::transaction::{Stop, Transaction};
 use crate::{Errno, Key, quota, unnamed};
 
-/// Where in the root all gets a name that has lost its own.
+/// The directory under the root that receives inodes without an entry.
 const LOST_AND_FOUND: Bytes = Bytes::from_static(b"lost+found");
 
-/// Has an inode count what was found. `fresh` is the number of an inode that this may make.
+/// Sets an inode's counts to the scanned values. `next_ino` is used if `lost+found` must be
+/// created.
 pub fn inode(
     t: &mut Transaction<'_>,
     now: i64,
@@ -27,7 +28,7 @@ pub fn inode(
     let RepairInode { ino, changed_ns, names, entries, directories, parent } = *asked;
     let ino = Ino(ino);
     let mut inode = t.inode(ino)?;
-    // Every change of its names or entries sets this, too.
+    // Every change to its links or entries updates the ctime.
     if inode.changed_ns != changed_ns {
         return Err(Errno::EAGAIN.into());
     }
@@ -46,13 +47,12 @@ pub fn inode(
     if is_removed {
         return quota::remove(t, ino);
     }
-    // Not before the inode: what it has counted towards its quota depends on it.
+    // Only after `put_inode`, whose quota accounting reads the orphan record.
     unnamed::forget(t, ino);
     if names == 0 { keep_lost(t, now, ino, &inode, fresh) } else { Ok(()) }
 }
 
-/// Gives an inode a name. It counts towards the same quota as before, so that it can be moved back to where
-/// that is.
+/// Links an inode into `lost+found`. It stays charged to its old quota, so it can be moved back.
 fn keep_lost(
     t: &mut Transaction<'_>,
     now: i64,
@@ -77,7 +77,8 @@ fn keep_lost(
     put_entry(t, now, &entry, directory, name)
 }
 
-/// Removes a name whose inode is not there or is a directory that lies elsewhere, or has it say of which type that is.
+/// Removes an entry whose inode is missing or is a directory with another parent, or corrects the
+/// entry's file type.
 pub fn entry(t: &mut Transaction<'_>, now: i64, asked: FileName) -> Result<(), Stop> {
     t.ignores_quotas = true;
     let FileName { ino, name } = asked;
@@ -89,7 +90,7 @@ pub fn entry(t: &mut Transaction<'_>, now: i64, asked: FileName) -> Result<(), S
     if kind == Some(entry.mode) {
         return Err(Errno::EAGAIN.into());
     }
-    // It may have been removed: what is in it has to go, too.
+    // Unlike `update_directory`, accept a removed directory: its entries must be deletable too.
     let mut inode = t.directory(directory)?;
     t.remove_entry(directory, &name)?;
     match kind {

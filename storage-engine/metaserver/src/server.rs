@@ -1,4 +1,4 @@
-//! Puts a metaserver together: device, records, Raft host, data plane.
+//! Assembles a metaserver from its device, record tables, Raft host and data-plane service.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -25,7 +25,7 @@ use crate::overdue;
 use crate::service::{FileService, Replicas};
 use crate::table::{CacheMetrics, Tables};
 
-/// An open device with its copysets; serves whatever sockets it is given.
+/// An open device with its copysets. The caller supplies the listener.
 pub struct MetaServer {
     device: DeviceId,
     peer_key: Key,
@@ -39,8 +39,8 @@ pub struct MetaServer {
 }
 
 impl MetaServer {
-    /// Starts every copyset found on the device. Their records are in `dir`. Partitions of which
-    /// something is to be deleted go to `overdue`.
+    /// Starts every copyset found on the device, with its records in `dir`. Partitions that need
+    /// garbage collection are sent to `overdue`.
     pub async fn start(
         opened: OpenDevice,
         dir: PathBuf,
@@ -126,18 +126,18 @@ impl DiskServer for MetaServer {
         dropped
     }
 
-    /// Its changes need hardly any room.
+    /// Ignored: metadata mutations need very little space.
     fn set_full(&self, _copysets: BTreeSet<CopysetId>) {}
 }
 
-/// What `run` needs besides what all disk servers do.
+/// Options for `run`.
 pub struct MetaServerOptions {
     pub disk: DiskServerOptions,
-    /// Where records are kept.
+    /// Directory of the LSM tree.
     pub records: PathBuf,
-    /// Of records that were read.
+    /// Size of the LSM tree's block cache.
     pub cache: ByteSize,
-    /// Gets the partitions of which something is to be deleted, again and again until it is.
+    /// Receives partitions that need garbage collection or compaction, repeatedly until it is done.
     pub overdue: mpsc::Sender<(VolumeId, u16)>,
 }
 

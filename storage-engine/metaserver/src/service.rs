@@ -1,5 +1,5 @@
-//! The data plane: decides whether a caller may do what it asks, and does it where this replica
-//! leads. Raft's own frames go to the host.
+//! The data-plane service: authorizes mutations and queries and serves them on the leader. Raft
+//! frames are passed to the Raft host.
 
 use std::collections::HashMap;
 use std::io;
@@ -33,18 +33,18 @@ use crate::{
     unnamed, unnamed_of, xattr, xattr_names,
 };
 
-/// Slices in one answer, but for those of one part, which are never fewer than all.
+/// Slices per reply. A part is never split across replies.
 const SLICES_MAX: usize = 4096;
 const BLOCKS_MAX: usize = 4096;
 const FILES_MAX: usize = 256;
-/// Blocks are deleted so long after the last file let go of them: longer than a read waits for a bucket.
+/// Delay before an unreferenced block is deleted. Longer than the timeout of a bucket read.
 pub const GRACE_S: u32 = 300;
 
 pub fn seconds_ago(seconds: u32) -> i64 {
     now_ns() - i64::from(seconds) * 1_000_000_000
 }
 
-/// What questions need of each replica.
+/// The replicas on this device, for the request handlers.
 #[derive(Clone, Default)]
 pub struct Replicas(Arc<RwLock<HashMap<CopysetId, Replica>>>);
 
@@ -75,7 +75,7 @@ impl Replicas {
 pub struct FileService {
     pub host: RaftHost,
     pub replicas: Replicas,
-    /// But for renewals of leases.
+    /// Counts queries, excluding lease renewals.
     pub questions: Counter,
 }
 
@@ -98,7 +98,7 @@ impl Service for FileService {
 }
 
 impl FileService {
-    /// A reply, encoded.
+    /// Handles a request and returns the encoded reply.
     async fn answer(&self, principal: &Principal, frame: Frame) -> Result<Bytes, ChunkError> {
         let copyset = CopysetId(frame.header.group);
         match frame.header.kind {
@@ -141,7 +141,8 @@ impl FileService {
                 let state = replica.state.read().unwrap_or_else(PoisonError::into_inner);
                 state.check_read(range.key.volume, writer.session, writer.epoch)?;
             }
-            // Clocks of mounts differ by more than those of the servers.
+            // The mutation is re-encoded below with the server's time: mounts' clocks are less
+            // reliable.
             let change = Mutation::decode(data.clone()).map_err(|error| malformed(&error))?;
             if change.encoded_len() != data.len() {
                 tracing::warn!(?principal, %copyset, "refused a change of a newer version");
@@ -174,7 +175,7 @@ impl FileService {
         let (header, payload) = command.encode();
         replica.lead(&group, false).map_err(|error| damaged(copyset, &error))?;
         let answer = leader::propose(&group, header, payload.into()).await?;
-        // Again, since it may have begun to lead meanwhile.
+        // Check again: this replica may have become leader in the meantime.
         replica.lead(&group, true).map_err(|error| damaged(copyset, &error))?;
         let Some((volume, session, lease)) = asked else { return Ok(answer) };
         let answer = if lease == 0 { answer } else { leased(&replica, session, lease, answer) };
@@ -230,7 +231,7 @@ impl FileService {
                 found => found.map(|facts| QueryReply { index, ..facts }),
             }
         };
-        // A few records, as any change reads here: to wake another thread takes longer.
+        // Point reads run inline, as they do for mutations: a thread handoff would cost more.
         match if is_short { find() } else { in_thread(find).await } {
             Ok(mut facts) => {
                 if lease != 0 {
@@ -243,24 +244,24 @@ impl FileService {
                 replica.leases.settled(volume).await;
                 Ok(facts)
             }
-            // Answered above.
+            // `find` has turned these into replies.
             Err(Stop::Refused(_) | Stop::Delegated(_) | Stop::Held(_)) => {
                 Err(ChunkError::BadRequest)
             }
-            // Mounts ask for an inode where it is.
+            // Mounts must send a query to the inode's own partition.
             Err(Stop::Elsewhere(_)) => Err(ChunkError::BadRequest),
             Err(Stop::Read(error)) => Err(damaged(copyset, &error)),
         }
     }
 }
 
-/// Who has a directory that a session wants.
+/// The result of recalling a directory's delegation.
 enum Holder {
-    /// Or the session itself.
+    /// The directory is not delegated, or is delegated to the requester.
     Nobody,
-    /// A session that was asked to give it back.
+    /// The owner has been asked to return it.
     Asked,
-    /// It can be taken from this one.
+    /// The delegation can be revoked from this session.
     Silent(SessionId),
 }
 
@@ -286,20 +287,20 @@ async fn holder_of(
     }
 }
 
-/// A message as whoever asked gets it.
+/// Encodes a successful reply.
 fn reply(message: &impl Message) -> Bytes {
     let (head, data) = encode_reply(&Ok(message.encode_to_vec().into()));
     [head, data].concat().into()
 }
 
-/// What a session is told that wants a directory: 0, or the directory, if it has to ask again.
+/// The reply to a recall. `delegated` is the directory if the requester must retry, else 0.
 fn wish(delegated: u64) -> Bytes {
     let errno = if delegated == 0 { 0 } else { Errno::EBUSY.0 as u32 };
     let answer = MutationReply { errno, delegated, ..MutationReply::default() };
     reply(&answer)
 }
 
-/// Says in a reply to a change whether the mount may remember what it has changed.
+/// Registers a mutation's changed inodes under the lease, and sets `is_leased` in the reply.
 fn leased(replica: &Replica, session: SessionId, lease: u64, raw: Bytes) -> Bytes {
     let Ok(Ok(data)) = decode_reply(&raw) else { return raw };
     let Ok(answer) = MutationReply::decode(data) else { return raw };
@@ -320,7 +321,7 @@ fn damaged(copyset: CopysetId, error: &io::Error) -> ChunkError {
     ChunkError::Damaged
 }
 
-/// What a question is about, if its answer may be remembered.
+/// The inode that a query is about, if its reply is cacheable.
 fn about(question: &Query) -> Option<Ino> {
     match &question.kind {
         Some(Kind::LookUp(FileName { ino, .. }) | Kind::Attributes(ino)) => Some(Ino(*ino)),
@@ -331,7 +332,8 @@ fn about(question: &Query) -> Option<Ino> {
     }
 }
 
-/// What a session was told last: whoever goes on with a mount has to answer the same.
+/// A session's cached replies. An agent that resumes the mount must give the kernel the same
+/// results.
 fn answered(table: &Table, volume: VolumeId, session: SessionId) -> Result<QueryReply, Stop> {
     let answers = table.answers(volume, session).map_err(Stop::Read)?;
     let last_change = answers.last_key_value().map_or(0, |(number, _)| *number);
@@ -341,7 +343,7 @@ fn answered(table: &Table, volume: VolumeId, session: SessionId) -> Result<Query
         let mut answer = answer.map_err(|error| Stop::Read(io::Error::other(error)))?;
         let several = std::mem::take(&mut answer.answers);
         let all = [answer].into_iter().chain(several).filter(|answer| answer.asked != 0);
-        // What the change was about: all of them have to fit into one frame.
+        // Keep only the target inode, so that all replies fit into one frame.
         answered.extend(all.map(|mut answer| {
             answer.changed.truncate(1);
             answer.records.clear();
@@ -351,7 +353,7 @@ fn answered(table: &Table, volume: VolumeId, session: SessionId) -> Result<Query
     Ok(QueryReply { answered, last_change, ..QueryReply::default() })
 }
 
-/// What a partition knows.
+/// Runs a query against a snapshot of a partition.
 fn facts(stored: &Partition, question: Query) -> Result<QueryReply, Stop> {
     let (partition, number) = (&Usable::new(stored, Vec::new())?, stored.partition());
     let known = |ino| match attributes(partition, ino) {
@@ -369,7 +371,7 @@ fn facts(stored: &Partition, question: Query) -> Result<QueryReply, Stop> {
         Kind::List(ListDirectory { ino, cookie, count_max, with_attributes }) => {
             let count_max = count_max.clamp(1, ENTRIES_MAX as u32) as usize;
             facts.ino = parent(partition, Ino(ino))?.0;
-            // By their time a mount knows which pages belong together.
+            // The mount uses the directory's timestamp to tell whether pages are consistent.
             facts.attributes = Some(attributes(partition, Ino(ino))?);
             facts.entries = list(partition, Ino(ino), cookie, count_max)?;
             for entry in facts.entries.iter_mut().filter(|_| with_attributes) {

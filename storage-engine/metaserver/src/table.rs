@@ -1,9 +1,9 @@
-//! Where a device's copysets keep the records of their partitions: a log-structured merge tree.
+//! Record storage for a device's copysets: one LSM tree (a fjall keyspace) per copyset.
 //!
-//! What a command writes goes there at once, with the command's index, and is not synced: after a
-//! crash the log has it again, and commands whose effect has survived are passed over. So the
-//! records may be further than a copyset's state says, never less far: they are synced before a
-//! checkpoint takes the state, after which the log may forget the commands.
+//! A command's writes go into the tree together with its log index, without a sync. After a crash
+//! the Raft log is replayed, skipping commands whose writes survived. The records may therefore be
+//! ahead of the checkpointed state but never behind it: they are synced before each checkpoint,
+//! after which the log may be truncated.
 //!
 //! | key | value |
 //! |---|---|
@@ -49,22 +49,22 @@ const ANSWER: u8 = 3;
 const DELETED: u8 = 4;
 const GAPS: u8 = 5;
 const FORMAT: u8 = 6;
-/// Records of a deleted file system that go at a time.
+/// Records of a deleted file system removed per batch.
 const REMOVED_AT_ONCE: usize = 1000;
-/// Bytes that a copyset has written and keeps in memory, beside the cache. A device has eight or more.
+/// Memtable size per copyset, in addition to the block cache. A device has eight or more copysets.
 const UNSORTED_MAX: u64 = 16 << 20;
-/// Threads that flush and compact, however few processors there are. In fjall 3.1 a single one can wait for itself
-/// for good, and the first of several spins while all others are busy.
+/// Flush and compaction threads, regardless of the CPU count. In fjall 3.1 a single worker can
+/// deadlock on itself, and the first of several spins while all others are busy.
 const WORKERS: usize = 4;
 
 /// The tables of all copysets on a device.
 pub struct Tables {
     database: Database,
-    /// By the names of tables: one that is opened again has the same.
+    /// By table name, so that all handles of a table share one.
     before: Mutex<HashMap<String, Before>>,
 }
 
-/// While a command's batch is being written: the records as they were before it.
+/// While a command's batch is being written: a snapshot from just before it.
 type Before = Arc<Mutex<Option<Snapshot>>>;
 
 /// The records of one copyset. Cheap to clone.
@@ -75,23 +75,23 @@ pub struct Table {
     before: Before,
 }
 
-/// A partition as it was at one moment.
+/// A point-in-time view of a partition.
 pub struct Partition {
     snapshot: Snapshot,
     records: Keyspace,
     volume: VolumeId,
     number: u16,
-    /// Who asks.
+    /// The requesting session.
     session: u64,
 }
 
-/// What one command writes.
+/// The writes of one command.
 pub struct Effect {
-    /// None if it made none.
+    /// The last inode number allocated, if any.
     pub inode: Option<Ino>,
     pub written: Written,
     pub answer: Bytes,
-    /// Nobody ever asks what the session was answered.
+    /// Delete the session's cached replies instead of adding one.
     pub ends_session: bool,
 }
 
@@ -103,8 +103,9 @@ fn io_error(error: fjall::Error) -> io::Error {
 }
 
 fn options() -> KeyspaceCreateOptions {
-    // The whole filter or index of a compacted file has megabytes. The cache keeps nothing that is larger than one
-    // of its shards, of which it has four for each processor: each lookup would read it anew.
+    // Partition the filters and indexes of compacted files, which otherwise take megabytes each.
+    // The cache has four shards per CPU and keeps nothing larger than a shard, so every lookup
+    // would read them from disk again.
     let once_compacted = || PartitioningPolicy::new([false, true]);
     KeyspaceCreateOptions::default()
         .max_memtable_size(UNSORTED_MAX)
@@ -136,7 +137,7 @@ fn check_format(records: &Keyspace) -> io::Result<()> {
 }
 
 fn key(kind: u8, volume: VolumeId, rest: &[&[u8]]) -> Vec<u8> {
-    // No more room than it needs: the database keeps this very vector in memory.
+    // Allocate exactly: the memtable keeps this very buffer.
     let mut key = Vec::with_capacity(17 + rest.iter().map(|part| part.len()).sum::<usize>());
     key.push(kind);
     key.extend_from_slice(&volume.to_bytes());
@@ -154,7 +155,7 @@ fn answer_key(volume: VolumeId, writer: &Writer) -> Vec<u8> {
 }
 
 impl Tables {
-    /// `cache_bytes` bounds what is kept in memory of what was read.
+    /// `cache_bytes` is the size of the block cache.
     pub fn open(dir: &Path, cache_bytes: u64) -> io::Result<Self> {
         let database = Database::builder(dir).cache_size(cache_bytes).manual_journal_persist(true);
         let database = database.worker_threads(WORKERS).open().map_err(io_error)?;
@@ -186,8 +187,8 @@ impl Tables {
         Ok(Table { database: self.database.clone(), records, before })
     }
 
-    /// The records of a copyset: those that are furthest, if a snapshot has left several, or none yet.
-    /// The others are deleted.
+    /// Opens a copyset's table, creating it if necessary. If a snapshot transfer left several,
+    /// keeps the one with the highest applied index and deletes the rest.
     pub fn open_table(&self, copyset: CopysetId) -> io::Result<Table> {
         let mut furthest: Option<(u64, Table)> = None;
         for (_, table) in self.of(copyset)? {
@@ -201,7 +202,7 @@ impl Tables {
         furthest.map_or_else(|| self.begin_table(copyset), |(_, table)| Ok(table))
     }
 
-    /// An empty table, which `open_table` prefers once it is further than the present one.
+    /// Creates an empty table, which `open_table` prefers once it is ahead of the current one.
     pub fn begin_table(&self, copyset: CopysetId) -> io::Result<Table> {
         let last = self.of(copyset)?.into_iter().map(|(number, _)| number).max();
         self.table(copyset, last.map_or(0, |last| last + 1))
@@ -212,12 +213,12 @@ impl Tables {
         self.database.delete_keyspace(table.records).map_err(io_error)
     }
 
-    /// Forgets everything of a copyset.
+    /// Deletes all tables of a copyset.
     pub fn delete_all(&self, copyset: CopysetId) -> io::Result<()> {
         self.of(copyset)?.into_iter().try_for_each(|(_, table)| self.delete(table))
     }
 
-    /// Returns once what has been written is durable.
+    /// Makes all writes so far durable.
     pub fn sync(&self) -> io::Result<()> {
         self.database.persist(PersistMode::SyncAll).map_err(io_error)
     }
@@ -228,14 +229,15 @@ impl Table {
         self.before.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Has all of a command, or nothing. The database's own does not (fjall 3.1): a flush or compaction that ends
-    /// while a batch is being written makes visible what there is of that.
+    /// A snapshot that contains each command entirely or not at all. fjall 3.1's own snapshots do
+    /// not guarantee that: a flush or compaction that ends during a batch exposes the partial
+    /// batch.
     fn snapshot(&self) -> Snapshot {
         let before = self.before();
         before.clone().unwrap_or_else(|| self.database.snapshot())
     }
 
-    /// For commands, which come one at a time. No reader waits for it.
+    /// Commits a command's batch without blocking readers. Calls must not overlap.
     fn commit(&self, batch: OwnedWriteBatch) -> io::Result<()> {
         *self.before() = Some(self.database.snapshot());
         let committed = batch.commit().map_err(io_error);
@@ -259,7 +261,7 @@ impl Table {
         }
     }
 
-    /// Those of all file systems in which an inode was ever made.
+    /// The partitions, of all file systems, that have ever allocated an inode number.
     pub fn partitions(&self) -> io::Result<Vec<(VolumeId, u16)>> {
         let keys = self.records.prefix([LAST_INODE]).map(|found| found.key().map_err(io_error));
         keys.map(|key| {
@@ -272,7 +274,7 @@ impl Table {
         .collect()
     }
 
-    /// What a change was answered, if it was carried out before.
+    /// The cached reply to a mutation, if it has been executed before.
     pub fn answer(&self, volume: VolumeId, writer: &Writer) -> io::Result<Option<Bytes>> {
         let stored = self.records.get(answer_key(volume, writer)).map_err(io_error)?;
         let known = [writer.epoch.0, writer.seq].map(u64::to_be_bytes);
@@ -280,12 +282,12 @@ impl Table {
         Ok(answer.map(|answer| Bytes::from(answer).slice(16..)))
     }
 
-    /// Whether a session has changed anything here, and may still do so.
+    /// Whether the session has made a mutation here and has neither ended nor been fenced.
     pub fn knows(&self, volume: VolumeId, session: SessionId) -> bool {
         self.records.prefix(answers_key(volume, session)).next().is_some()
     }
 
-    /// What changes of a session were answered last, by their numbers.
+    /// A session's cached replies, by sequence number.
     pub fn answers(
         &self,
         volume: VolumeId,
@@ -298,7 +300,7 @@ impl Table {
         answers.collect()
     }
 
-    /// Writes all that a change does, or nothing.
+    /// Writes a mutation's effect atomically.
     pub fn write(
         &self,
         index: u64,
@@ -331,8 +333,8 @@ impl Table {
         self.commit(batch)
     }
 
-    /// Forgets one session, or all of a file system, as far as their epochs are over: what they were
-    /// answered, and once that is all, what they had told of changes, and that they had locks.
+    /// Deletes the cached replies from fenced epochs of one session, or of all sessions of a file
+    /// system. A session with no replies left also loses its `Told` and `Locker` records.
     pub fn forget_sessions(
         &self,
         index: u64,
@@ -365,7 +367,7 @@ impl Table {
         self.commit(batch)
     }
 
-    /// Forgets a file system. Its records may be many, and go by `remove_some`.
+    /// Marks a file system as deleted. `remove_batch` removes its records incrementally.
     pub fn delete(&self, index: u64, volume: VolumeId) -> io::Result<()> {
         let mut batch = self.database.batch();
         batch.insert(&self.records, [APPLIED], index.to_be_bytes());
@@ -376,7 +378,7 @@ impl Table {
         self.commit(batch)
     }
 
-    /// What is left of deleted file systems.
+    /// The deleted file systems that still have records.
     pub fn remains(&self) -> io::Result<Vec<Remains>> {
         let deleted = self.records.prefix([DELETED]).map(|found| {
             let key = found.key().map_err(io_error)?;
@@ -388,7 +390,7 @@ impl Table {
     }
 }
 
-/// Records of a deleted file system, from one on.
+/// A cursor over the remaining records of a deleted file system.
 pub struct Remains {
     table: Table,
     volume: VolumeId,
@@ -396,7 +398,7 @@ pub struct Remains {
 }
 
 impl Remains {
-    /// Removes some, and answers with the others; None after the last.
+    /// Removes one batch and returns the advanced cursor, or `None` when done.
     pub fn remove_some(self) -> io::Result<Option<Self>> {
         let Self { table: Table { database, records, .. }, volume, next } = &self;
         let (kind, mut batch) = (next[0], database.batch());
@@ -422,19 +424,19 @@ impl Remains {
 }
 
 impl Partition {
-    /// As a session may know it.
+    /// Sets the requesting session, which decides access to delegated directories.
     pub fn asked_by(self, session: SessionId) -> Self {
         Self { session: session.0, ..self }
     }
 
-    /// Index of the last command that wrote what is read here. That of the table may be ahead: it is seen
-    /// before the rest of its batch.
+    /// The applied index of this snapshot. `Table::applied` may be ahead, because the index becomes
+    /// visible before the rest of its batch.
     pub fn applied(&self) -> io::Result<u64> {
         let stored = self.snapshot.get(&self.records, [APPLIED]).map_err(io_error)?;
         stored.map_or(Ok(0), |raw| number(&raw))
     }
 
-    /// The number of the next inode that it makes.
+    /// The next inode number to allocate.
     pub fn next_inode(&self) -> io::Result<Ino> {
         let key = key(LAST_INODE, self.volume, &[&self.number.to_be_bytes()]);
         let last = self.snapshot.get(&self.records, key).map_err(io_error)?;
@@ -445,13 +447,13 @@ impl Partition {
         Ok(Ino::new(self.number, last + 1))
     }
 
-    /// At most so many inodes, from one on.
+    /// Lists up to `count_max` inodes, starting at `from`.
     pub fn inodes(&self, from: Ino, count_max: usize) -> Result<Vec<Ino>, Stop> {
         let key = |ino: Ino| self::key(RECORD, self.volume, &[&Key::Inode(ino).encode()]);
         let end = key(Ino::new(self.number, Ino::NUMBER_MAX));
         let (mut found, mut next) = (Vec::new(), from.max(Ino::new(self.number, 1)));
         while found.len() < count_max {
-            // An inode's own record comes first, then much else of it.
+            // Seek to each inode's first record, skipping its many others.
             let Some(record) = self.snapshot.range(&self.records, key(next)..=end.clone()).next()
             else {
                 break;

@@ -1,5 +1,5 @@
-//! Changes that a mount had under way at once come as one command of the log. Each is carried out on what the
-//! ones before it have left, wholly or not at all.
+//! Batches: a mount's concurrent mutations share one log command. Each mutation is atomic and sees
+//! the writes of those before it.
 
 use std::{io, iter};
 
@@ -12,16 +12,16 @@ use crate::holds::Usable;
 use crate::transaction::{Records, Stop, Written};
 use crate::{Errno, Key, attributes, delegation, intents};
 
-/// What a command has come to.
+/// The result of a command.
 #[derive(Default)]
 pub struct Outcome {
     pub answer: MutationReply,
     pub written: Written,
-    /// The last number that it has given to an inode or an intent.
+    /// The last number allocated to an inode or an intent.
     pub last_made: Option<Ino>,
 }
 
-/// What is stored, as the changes before have left it.
+/// The stored records, overlaid with the batch's earlier writes.
 struct Changed<'a> {
     records: &'a dyn Records,
     written: &'a Written,
@@ -43,7 +43,7 @@ impl Records for Changed<'_> {
         self.records.session()
     }
 
-    /// Mounts send what looks through many records alone.
+    /// Unsupported: mounts do not batch mutations that scan ranges.
     fn range(
         &self,
         _from: Key,
@@ -52,17 +52,17 @@ impl Records for Changed<'_> {
     }
 }
 
-/// Works out what a command of one or several changes writes, without writing it. `fresh` is the number of
-/// the first inode that it makes. Fails only if the records cannot be read.
+/// Computes the outcome of a mutation or a batch without storing anything. `next_ino` is the first
+/// free inode number. Fails only if records cannot be read.
 pub fn carry_out_all(records: &dyn Records, change: Mutation, fresh: Ino) -> io::Result<Outcome> {
     let Mutation { now_ns, session, kind, .. } = change;
     let Some(Kind::All(all)) = kind else {
         return carry_out_one(records, Mutation { kind, done: None, ..change }, fresh);
     };
     let (mut done, mut fresh) = (Outcome::default(), fresh);
-    // What the session has made already goes on from here, once it gets a directory.
+    // Write-backs stay in order: once one must be retried, so must all later ones.
     let mut stopped: Option<MutationReply> = None;
-    // By other times, kernels notice that a file has changed: so each has its own.
+    // Each mutation gets its own timestamp, because kernels detect changes by comparing times.
     for (change, now_ns) in all.changes.into_iter().zip(now_ns..) {
         let change = Mutation { now_ns, session, silent: 0, ..change };
         let is_done = change.done.is_some();
@@ -85,7 +85,7 @@ pub fn carry_out_all(records: &dyn Records, change: Mutation, fresh: Ino) -> io:
     Ok(done)
 }
 
-/// What the session has made already is made once, however often it says so.
+/// Executes a mutation of a batch, deduplicating write-backs.
 fn follow_one(records: &dyn Records, change: Mutation, fresh: Ino) -> io::Result<Outcome> {
     let (session, partition) = (change.session, fresh.partition());
     let Some(done) = change.done else { return carry_out_one(records, change, fresh) };
@@ -106,7 +106,7 @@ fn follow_one(records: &dyn Records, change: Mutation, fresh: Ino) -> io::Result
     Ok(outcome)
 }
 
-/// None if there is nothing, or nothing that the session may know.
+/// Maps every failure but a read error to `None`: the record is absent or inaccessible.
 fn found<T>(result: Result<T, Stop>) -> io::Result<Option<T>> {
     match result {
         Ok(found) => Ok(Some(found)),
@@ -116,13 +116,15 @@ fn found<T>(result: Result<T, Stop>) -> io::Result<Option<T>> {
 }
 
 fn carry_out_one(records: &dyn Records, change: Mutation, fresh: Ino) -> io::Result<Outcome> {
-    // A partition is looked after from its first number on, and this may be all that ever happens there.
+    // Background scans cover only partitions that have allocated a number, and a lock may be the
+    // only thing that ever happens in this one.
     let takes_number = matches!(change.kind, Some(Kind::Hold(_)));
     let asked = change.asked;
     let refused =
         |errno: Errno| MutationReply { errno: errno.0 as u32, ..MutationReply::default() };
     let answer = match intents::carry_out(records, change, fresh) {
-        // It goes on: this is not what whoever asks again is to be answered.
+        // Not final: leave `asked` unset, so that a resumed mount does not take this for the
+        // result.
         Ok((answer, written)) if answer.intent != 0 => {
             let last_made = (answer.intent == fresh.0).then_some(fresh);
             return Ok(Outcome { answer, written, last_made });
@@ -136,7 +138,7 @@ fn carry_out_one(records: &dyn Records, change: Mutation, fresh: Ino) -> io::Res
         }
         Err(Stop::Refused(errno)) => MutationReply { asked, ..refused(errno) },
         Err(Stop::Elsewhere(_)) => MutationReply { asked, ..refused(Errno::EXDEV) },
-        // It is asked again.
+        // The mount retries these, so `asked` stays unset.
         Err(Stop::Delegated(ino)) => MutationReply { delegated: ino.0, ..refused(Errno::EBUSY) },
         Err(Stop::Held(held_by)) => MutationReply { held_by, ..refused(Errno::EBUSY) },
         Err(Stop::Read(error)) => return Err(error),

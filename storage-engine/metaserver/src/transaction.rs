@@ -1,4 +1,4 @@
-//! The records as one change sees them: what it wrote itself before what is stored.
+//! One mutation's view of the records: its own buffered writes over the stored state.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,12 +13,12 @@ use crate::key::{Key, NameHash, SLOTS};
 use crate::quota;
 use crate::record::{Entries, Entry, Inode, Xattrs};
 
-/// Why a change was not made. Nothing of it is left.
+/// Why an operation was aborted. None of its writes take effect.
 #[derive(Debug, Error)]
 pub enum Stop {
     #[error("refused: {0:?}")]
     Refused(Errno),
-    /// The change needs records of other partitions.
+    /// The operation needs records from other partitions.
     #[error("{0:?} lie in other partitions")]
     Elsewhere(Vec<Key>),
     #[error("a record is held for intent {0}")]
@@ -35,17 +35,17 @@ impl From<Errno> for Stop {
     }
 }
 
-/// What is stored.
+/// Read access to a partition's stored records.
 pub trait Records {
     fn get(&self, key: Key) -> Result<Option<Bytes>, Stop>;
 
-    /// Whose they are.
+    /// The partition that stores them.
     fn partition(&self) -> u16;
 
-    /// Who asks for them.
+    /// The requesting session.
     fn session(&self) -> u64;
 
-    /// The records of one inode and kind, from a key on, by their numbers.
+    /// Iterates over the records of one inode and kind from `from` on, with their key numbers.
     fn range(
         &self,
         from: Key,
@@ -57,18 +57,18 @@ pub(crate) fn malformed(key: Key, error: &prost::DecodeError) -> Stop {
     Stop::Read(io::Error::new(io::ErrorKind::InvalidData, what))
 }
 
-/// What a change has written; None where it removed a record.
+/// Buffered writes; `None` deletes the record.
 pub type Written = BTreeMap<Key, Option<Vec<u8>>>;
 
-/// One change under way.
+/// A mutation in progress.
 pub(crate) struct Transaction<'a> {
     records: &'a dyn Records,
     written: Written,
-    /// Inodes that it changed, in that order.
+    /// Modified inodes, in order of first modification.
     changed: Vec<Ino>,
-    /// It says what is so already: no quota refuses that.
+    /// Set for write-backs and repairs, which record accomplished facts that a quota cannot reject.
     pub ignores_quotas: bool,
-    /// There is more than one allows.
+    /// A limit was exceeded while `ignores_quotas` was set.
     pub exceeds_quota: bool,
 }
 
@@ -87,12 +87,12 @@ impl<'a> Transaction<'a> {
         self.records
     }
 
-    /// The partition that makes the change.
+    /// The partition that executes the mutation.
     pub fn here(&self) -> u16 {
         self.records.partition()
     }
 
-    /// Says what is about to be read. What other partitions have of it is then borrowed at once, not one by one.
+    /// Declares keys that are about to be read, so that remote ones are fetched in one round trip.
     pub fn need(&self, keys: impl IntoIterator<Item = Key>) -> Result<(), Stop> {
         let is_missing = |key: &Key| {
             key.ino().partition() != self.here()
@@ -102,12 +102,12 @@ impl<'a> Transaction<'a> {
         if missing.is_empty() { Ok(()) } else { Err(Stop::Elsewhere(missing)) }
     }
 
-    /// Whether it writes in another partition.
+    /// Whether the write set includes another partition's records.
     pub fn crosses(&self) -> bool {
         self.written.keys().any(|key| key.ino().partition() != self.here())
     }
 
-    /// Records that it writes.
+    /// The number of records written.
     pub fn len(&self) -> usize {
         self.written.len()
     }
@@ -136,7 +136,7 @@ impl<'a> Transaction<'a> {
         self.written.insert(key, record.map(Vec::from));
     }
 
-    /// The stored records of one inode and kind, from a key on, by their numbers.
+    /// Like `Records::range`, but decoded. Does not see this transaction's own writes.
     pub fn range<R: Message + Default>(
         &self,
         from: Key,
@@ -147,7 +147,7 @@ impl<'a> Transaction<'a> {
         })
     }
 
-    /// Refuses an inode that is gone with `ESTALE`: whoever names it has seen it.
+    /// Reads an inode. A missing one is `ESTALE`, since the caller must have seen it before.
     pub fn inode(&self, ino: Ino) -> Result<Inode, Stop> {
         let inode = self.stored_inode(ino)?;
         match inode.delegated {
@@ -157,12 +157,12 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// The same also of a directory that is delegated to another session, which may know more of it.
+    /// Like `inode`, but ignores delegations. The owner of one may have newer attributes.
     pub fn stored_inode(&self, ino: Ino) -> Result<Inode, Stop> {
         self.get(Key::Inode(ino))?.ok_or(Stop::Refused(Errno::ESTALE))
     }
 
-    /// A directory that can be looked into.
+    /// Like `inode`, but fails with `ENOTDIR` for anything but a directory.
     pub fn directory(&self, ino: Ino) -> Result<Inode, Stop> {
         let inode = self.inode(ino)?;
         match inode.is_directory() {
@@ -171,7 +171,7 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Refused with `EDQUOT` if it takes more than there may be.
+    /// Writes an inode and charges its quota. Fails with `EDQUOT` if that exceeds a limit.
     pub fn put_inode(&mut self, ino: Ino, inode: &Inode) -> Result<(), Stop> {
         if inode.quota != 0 {
             let before = self.get(Key::Inode(ino))?;
@@ -190,7 +190,7 @@ impl<'a> Transaction<'a> {
         Ok(entries.into_iter().find(|entry| entry.name == name))
     }
 
-    /// Puts an entry where there is none of that name.
+    /// Adds an entry. The name must be unused.
     pub fn add_entry(
         &mut self,
         directory: Ino,
@@ -208,7 +208,7 @@ impl<'a> Transaction<'a> {
         Ok(())
     }
 
-    /// Takes out an entry that is there.
+    /// Removes an existing entry.
     pub fn remove_entry(&mut self, directory: Ino, name: &[u8]) -> Result<(), Stop> {
         let key = Key::Entries(directory, NameHash::of(name));
         let mut entries: Entries = self.get(key)?.unwrap_or_default();

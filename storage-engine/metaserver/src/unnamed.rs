@@ -1,5 +1,5 @@
-//! What no name points to any more, but a mount may still have open. Each says again and again which of
-//! these it has; what none has named for a while is deleted.
+//! Orphans: inodes without links that a mount may still have open, stored as `Unnamed` records.
+//! Mounts send keep-alives for the orphans they have open; the others are deleted after a timeout.
 
 use curve_types::Ino;
 use curve_wire::proto::UnnamedFile;
@@ -9,12 +9,12 @@ use crate::record::{Inode, Locks, Unnamed, Xattrs};
 use crate::transaction::{Records, Stop, Transaction};
 use crate::{Key, content, names, quota};
 
-/// Several times as long as a mount takes to say anew what it has open, also if its agent is replaced.
+/// Several keep-alive intervals, with time to spare for an agent restart.
 pub const KEPT_FOR_NS: i64 = 120_000_000_000;
-/// Records from which on a change deletes nothing further: all others wait for it.
+/// A mutation stops deleting after this many writes; it stalls the partition meanwhile.
 const WRITTEN_MAX: usize = 1024;
 
-/// When what is being deleted was last known to be open: some of it may be gone.
+/// The `kept_ns` of an orphan whose deletion has begun. Keep-alives cannot revive it.
 pub const GOING: i64 = i64::MIN;
 
 pub fn key(ino: Ino) -> Key {
@@ -25,12 +25,12 @@ fn is_due(now: i64, unnamed: &Unnamed) -> bool {
     unnamed.kept_ns.saturating_add(KEPT_FOR_NS) <= now
 }
 
-/// Notes that the last name of an inode is gone, and when it was last known to be open.
+/// Records that an inode has lost its last link, and when it was last known to be open.
 pub fn note(t: &mut Transaction<'_>, kept_ns: i64, ino: Ino, size: u64) {
     t.put(key(ino), Some(&Unnamed { kept_ns, size, is_new: false }));
 }
 
-/// The same of a file that begins without a name.
+/// Records a file created without a name (`O_TMPFILE`).
 pub fn note_new(t: &mut Transaction<'_>, now: i64, ino: Ino) {
     t.put(key(ino), Some(&Unnamed { kept_ns: now, size: 0, is_new: true }));
 }
@@ -43,18 +43,18 @@ pub fn is_noted(t: &Transaction<'_>, ino: Ino) -> Result<bool, Stop> {
     Ok(t.get::<Unnamed>(key(ino))?.is_some())
 }
 
-/// The inode has a name, or is gone.
+/// Removes the orphan record of an inode that has been linked or deleted.
 pub fn forget(t: &mut Transaction<'_>, ino: Ino) {
     t.put::<Unnamed>(key(ino), None);
 }
 
-/// Bytes by which a file has grown since it lost its last name.
+/// Bytes by which a file has grown since it lost its last link.
 pub fn growth(t: &Transaction<'_>, ino: Ino, size: u64) -> Result<u64, Stop> {
     let unnamed = t.get::<Unnamed>(key(ino))?;
     Ok(unnamed.map_or(0, |unnamed| size.saturating_sub(unnamed.size)))
 }
 
-/// A mount has these open.
+/// Records a keep-alive for orphans that a mount has open.
 pub fn keep(t: &mut Transaction<'_>, now: i64, inos: &[u64]) -> Result<(), Stop> {
     for ino in inos.iter().copied().map(Ino) {
         let unnamed = t.get::<Unnamed>(key(ino))?.filter(|unnamed| unnamed.kept_ns != GOING);
@@ -65,7 +65,7 @@ pub fn keep(t: &mut Transaction<'_>, now: i64, inos: &[u64]) -> Result<(), Stop>
     Ok(())
 }
 
-/// Deletes what nobody has open. Of much something is left, which stays due.
+/// Deletes the expired orphans among `inos`. A large one is deleted only partly and stays due.
 pub fn delete(t: &mut Transaction<'_>, now: i64, inos: &[u64]) -> Result<(), Stop> {
     for ino in inos.iter().copied().map(Ino) {
         let due = t.get::<Unnamed>(key(ino))?.filter(|unnamed| is_due(now, unnamed));
@@ -85,7 +85,7 @@ pub fn delete(t: &mut Transaction<'_>, now: i64, inos: &[u64]) -> Result<(), Sto
         t.put::<Xattrs>(Key::Xattrs(ino), None);
         t.put::<Locks>(Key::Locks(ino), None);
         forget(t, ino);
-        // The next might need yet other records, while those are held.
+        // The next orphan might need more remote records while these are still locked.
         if t.len() > WRITTEN_MAX || (is_directory && t.crosses()) {
             break;
         }
@@ -93,7 +93,7 @@ pub fn delete(t: &mut Transaction<'_>, now: i64, inos: &[u64]) -> Result<(), Sto
     Ok(())
 }
 
-/// Those of some inodes that no name points to.
+/// Returns the orphans among `inos`.
 pub fn unnamed_of(records: &dyn Records, now: i64, inos: &[u64]) -> Result<Vec<UnnamedFile>, Stop> {
     let t = Transaction::new(records);
     let mut found = Vec::new();
@@ -104,7 +104,7 @@ pub fn unnamed_of(records: &dyn Records, now: i64, inos: &[u64]) -> Result<Vec<U
     Ok(found)
 }
 
-/// What no name of a partition points to, from a number on.
+/// Iterates over a partition's orphans, starting at inode number `from`.
 pub fn unnamed(
     records: &dyn Records,
     partition: u16,

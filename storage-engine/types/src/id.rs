@@ -80,8 +80,8 @@ uuid_id!(
     ClusterId
 );
 uuid_id!(
-    /// One formatted device (or MDS data directory), and at once its Raft node id. A wiped device
-    /// comes back under another id, so that it can never vote for what it forgot.
+    /// One formatted device (or MDS data directory), and also its Raft node id. A wiped device gets
+    /// a new id, so that it cannot vote as a member whose log it has lost.
     DeviceId
 );
 uuid_id!(
@@ -103,14 +103,13 @@ number_id!(
 );
 number_id!(
     /// Orders the attachments of one volume: a higher epoch fences every lower one. The upper 32
-    /// bits count attachments and are raised by the MDS; the lower 32 count how often the holder
-    /// of a session resumed it, and are raised by the holder.
+    /// bits count attachments and are raised by the MDS. The lower 32 count incarnations, and are
+    /// raised by the session's owner each time it resumes the session.
     Epoch(u64)
 );
 
 number_id!(
-    /// An inode of one file system, as `stat` shows it; never reused. The upper 16 bits say which
-    /// partition has it.
+    /// An inode number, as `stat` shows it; never reused. The upper 16 bits are its partition.
     Ino(u64)
 );
 
@@ -118,10 +117,10 @@ number_id!(
 const INO_BITS: u32 = 48;
 
 impl Ino {
-    /// The directory that everything else is in.
+    /// The root directory.
     pub const ROOT: Self = Self(1);
 
-    /// The last number of an inode in its partition.
+    /// The highest inode number within a partition.
     pub const NUMBER_MAX: u64 = (1 << INO_BITS) - 1;
 
     /// `number` is below 2^48.
@@ -133,7 +132,7 @@ impl Ino {
         (self.0 >> INO_BITS) as u16
     }
 
-    /// Within its partition.
+    /// The number within its partition.
     pub const fn number(self) -> u64 {
         self.0 & ((1 << INO_BITS) - 1)
     }
@@ -143,17 +142,17 @@ impl Ino {
 const INCARNATION_BITS: u32 = 32;
 
 impl Epoch {
-    /// What the MDS grants to a volume's `n`th attachment, before its holder ever restarted.
+    /// The epoch that the MDS grants to a volume's `n`th attachment, at incarnation 0.
     pub const fn of_attachment(n: u64) -> Self {
         Self(n << INCARNATION_BITS)
     }
 
-    /// Which of the volume's attachments this is; what a session's key is made for.
+    /// The attachment count. A session's key is bound to it.
     pub const fn attachment(self) -> u64 {
         self.0 >> INCARNATION_BITS
     }
 
-    /// How often the holder of the session has resumed it.
+    /// How often the session has been resumed.
     pub const fn incarnation(self) -> u64 {
         self.0 & ((1 << INCARNATION_BITS) - 1)
     }
@@ -168,7 +167,7 @@ impl Epoch {
         Self::of_attachment(self.attachment() + 1)
     }
 
-    /// Fences what the previous holder of the same session left in flight.
+    /// Fences the in-flight requests of the session's previous incarnation.
     pub const fn next_incarnation(self) -> Self {
         Self(self.0 + 1)
     }

@@ -51,7 +51,7 @@ pub struct ShardRange {
 }
 
 impl ShardRange {
-    /// Those of a pool with a single copyset.
+    /// All shards of a pool.
     pub const ALL: Self = Self { first: 0, end: SHARDS_PER_POOL };
 
     /// Divides all shards of a pool into `parts` contiguous ranges whose sizes differ by at most
@@ -69,7 +69,7 @@ impl ShardRange {
         self.end - self.first
     }
 
-    /// Lower and upper half; None of a single shard.
+    /// The lower and upper half; `None` for a single shard.
     pub fn halves(self) -> Option<(Self, Self)> {
         let middle = self.first + self.len().div_ceil(2);
         let upper = Self { first: middle, ..self };
@@ -82,9 +82,8 @@ impl ShardRange {
     }
 }
 
-/// Shard of a chunk. Consecutive chunks of a volume go to shards that lie evenly apart, starting
-/// at a place that depends on the volume, so that both a single large volume and many small ones
-/// load every copyset alike.
+/// The shard of a chunk. Consecutive chunks go to evenly spaced shards, starting at a per-volume
+/// offset, so that one large volume and many small ones both load all copysets evenly.
 pub fn chunk_shard(key: ChunkKey) -> ShardId {
     let stride = SHARDS_PER_POOL / SHARDS_PER_VOLUME;
     let slot = bit_reverse_slot(key.index.0 % SHARDS_PER_VOLUME);
@@ -98,9 +97,9 @@ fn first_shard(volume: VolumeId) -> u32 {
 }
 
 impl VolumeId {
-    /// A fresh random identity whose chunks lie in the same shards as those of `other`, so that
-    /// each copyset can give it the blocks of `other`'s chunks. One in `SHARDS_PER_POOL` random
-    /// ones is, which takes well under a millisecond to find.
+    /// A random id whose chunks map to the same shards as those of `other`, so that the two can
+    /// share blocks within each copyset. One in `SHARDS_PER_POOL` random ids qualifies, so the
+    /// search takes well under a millisecond.
     pub fn random_beside(other: Self) -> Self {
         let place = first_shard(other);
         loop {

@@ -25,11 +25,11 @@ pub use stripe::{ChunkSpan, STRIPE_WIDTH, StripeUnit, StripeUnitError};
 pub const REPLICAS_MIN: u32 = 3;
 /// Device class of metaservers' devices, and of no others.
 pub const METADATA_CLASS: &str = "metadata";
-/// Largest volume: what a 32-bit chunk index addresses, kept well below it so that tables of one
-/// volume stay describable in one message.
+/// Largest volume. Well below the range of a 32-bit chunk index, so that one message can describe
+/// all of a volume's tables.
 pub const VOLUME_SIZE_MAX: u64 = 64 << 40;
-/// Least size of the device that holds the log of a device of that size, where the two are apart:
-/// each quarter of a log costs a checkpoint of all tables.
+/// Minimum size of a separate log device for a data device of this size. Every quarter of the log
+/// triggers a checkpoint of all tables.
 pub fn log_device_size_min(device: ByteSize) -> ByteSize {
     ByteSize((device.0 / 256).clamp(8 << 20, 1 << 30))
 }

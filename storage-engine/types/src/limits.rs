@@ -1,4 +1,4 @@
-//! What a volume's owner may limit: operations and bytes per second, for reads, writes and both.
+//! Per-volume rate limits: operations and bytes per second, for reads, writes and both.
 
 use std::fmt;
 
@@ -6,15 +6,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::ByteSize;
 
-/// At the least, the largest request of a front end (32 MiB) is paid off in about the two minutes after
-/// which a kernel reports a hung task.
+/// At this rate the largest front-end request (32 MiB) takes about two minutes, the kernel's
+/// hung-task timeout.
 const BYTES_PER_SECOND_MIN: u64 = 1 << 18;
 
-/// Limits of a volume. 0 is no limit, and a volume that nobody limited has none.
+/// The rate limits of a volume. 0, the default, means unlimited.
 ///
-/// The shape is that of QEMU's throttle groups and of Ceph's `rbd_qos_*`, with one depth for all
-/// buckets in seconds instead of six in operations and bytes: that is how long a volume that was
-/// idle may run without its limits mattering, which is what people mean by a burst.
+/// Modelled on QEMU's throttle groups and Ceph's `rbd_qos_*`, but with one token bucket depth in
+/// seconds instead of six in operations and bytes. The depth is how many seconds of unused
+/// allowance an idle volume can save up for a burst.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct VolumeLimits {
     /// Reads and writes together, per second.
@@ -25,11 +25,11 @@ pub struct VolumeLimits {
     pub bytes_per_second: u64,
     pub read_bytes_per_second: u64,
     pub write_bytes_per_second: u64,
-    /// What was not used is kept for so long; 0: for as long as smooths single requests.
+    /// Unused allowance accumulates for this long; 0: just enough to smooth single requests.
     pub burst_seconds: u64,
 }
 
-/// New values of some limits; the others stay.
+/// A partial update of limits; `None` leaves a limit unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct LimitsChange {
     pub iops: Option<u64>,
@@ -41,7 +41,7 @@ pub struct LimitsChange {
     pub burst_seconds: Option<u64>,
 }
 
-/// What a limit counts, and so which values make sense.
+/// The unit of a limit, which determines its valid range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LimitKind {
     Iops,
@@ -49,7 +49,7 @@ pub enum LimitKind {
     BurstSeconds,
 }
 
-/// Why a value is no limit.
+/// Why a limit is invalid.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LimitError {
     #[error("is {value}: expected 0 (unlimited) or a number from {min} to {max}")]
@@ -59,10 +59,10 @@ pub enum LimitError {
 }
 
 impl LimitKind {
-    /// Fails for what nobody can have meant.
+    /// Rejects implausible values.
     pub fn check(self, value: u64) -> Result<(), LimitError> {
         let (min, max) = match self {
-            // The most is above what any device does, and far from where the arithmetic ends.
+            // The maximums exceed any device and are far from arithmetic overflow.
             Self::Iops => (1, 1_000_000_000),
             Self::BytesPerSecond => (BYTES_PER_SECOND_MIN, 1 << 40),
             Self::BurstSeconds => (1, 3600),
@@ -116,7 +116,7 @@ impl VolumeLimits {
         ]
     }
 
-    /// The part of each of so many attachments, so that all of them together keep to these limits.
+    /// Each attachment's equal share, so that together they stay within these limits.
     pub fn shared_by(self, attachments: u64) -> Self {
         let part = |limit: u64, min: u64| match limit {
             0 => 0,
@@ -134,13 +134,13 @@ impl VolumeLimits {
         }
     }
 
-    /// Whether nothing is held back.
+    /// Whether no rate is limited.
     pub fn is_unlimited(&self) -> bool {
         self.named().iter().all(|(_, kind, value)| *kind == LimitKind::BurstSeconds || *value == 0)
     }
 }
 
-/// The limits that there are, `write_iops 500, burst_seconds 10`, or `none`.
+/// Prints the limits that are set, as in `write_iops 500, burst_seconds 10`, or `none`.
 impl fmt::Display for VolumeLimits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let set = self.named().into_iter().filter(|(_, _, value)| *value != 0);
@@ -167,7 +167,7 @@ impl LimitsChange {
         }
     }
 
-    /// Whether it changes nothing at all, whatever was before.
+    /// Whether no limit is updated.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }

@@ -1,5 +1,5 @@
-//! CRC-32C (Castagnoli), the checksum of everything that is sent or stored, and payloads that know
-//! the checksums of their blocks: a process computes them once, for its peers and its disk.
+//! CRC-32C (Castagnoli), the checksum of everything sent or stored, and payloads that carry their
+//! per-block checksums, so that a process computes them once for both its peers and its disk.
 
 use std::ops::{Deref, Range};
 use std::sync::{Arc, LazyLock};
@@ -11,7 +11,7 @@ use crate::BLOCK_SIZE;
 
 const BLOCK: usize = BLOCK_SIZE as usize;
 
-/// Of the parts as if they were one.
+/// The checksum of the concatenation of `parts`.
 pub fn crc32c(parts: &[&[u8]]) -> u32 {
     if let [whole] = parts {
         return checksum(CrcAlgorithm::Crc32Iscsi, whole) as u32;
@@ -21,27 +21,27 @@ pub fn crc32c(parts: &[&[u8]]) -> u32 {
     digest.finalize() as u32
 }
 
-/// For each byte of a checksum, what it becomes when a block of zeroes follows: linear, as all of a
-/// CRC is, so that the four are combined by XOR.
+/// Lookup tables that advance a CRC over one block of zeroes, one table per byte of the CRC. A CRC
+/// is linear, so the four results combine by XOR.
 static BLOCK_APPENDED: LazyLock<[[u32; 256]; 4]> = LazyLock::new(|| {
     let after =
         |crc: u32| checksum_combine(CrcAlgorithm::Crc32Iscsi, crc.into(), 0, BLOCK_SIZE) as u32;
     std::array::from_fn(|byte| std::array::from_fn(|value| after((value as u32) << (8 * byte))))
 });
 
-/// The checksum of what has `crc`, followed by a block that has `block`.
+/// Extends `crc` by one block whose checksum is `block`.
 fn append_block(crc: u32, block: u32) -> u32 {
     let tables = &*BLOCK_APPENDED;
     let bytes = crc.to_le_bytes().into_iter().zip(tables);
     bytes.fold(block, |sum, (byte, table)| sum ^ table[usize::from(byte)])
 }
 
-/// CRC32C of each whole block of 4 KiB, counted from the end of some bytes; may be unknown.
+/// The CRC32C of each whole 4 KiB block of a buffer, aligned to its end; may be unknown.
 #[derive(Clone, Default, Debug)]
 pub struct BlockSums(Option<Arc<[u32]>>);
 
 impl BlockSums {
-    /// Reads all bytes once: also gives the checksum of the whole.
+    /// Computes the block checksums and the checksum of the whole buffer in one pass.
     pub fn compute(bytes: &[u8]) -> (Self, u32) {
         let (head, blocks) = bytes.split_at(bytes.len() % BLOCK);
         let sums: Arc<[u32]> = blocks.chunks_exact(BLOCK).map(|block| crc32c(&[block])).collect();
@@ -50,31 +50,31 @@ impl BlockSums {
     }
 }
 
-/// Bytes on their way to a disk or a peer.
+/// Data to write or send, with its block checksums if known.
 #[derive(Clone, Default, Debug)]
 pub struct Payload {
     bytes: Bytes,
-    /// Of exactly these bytes, which are whole blocks then.
+    /// If known, they cover `bytes` exactly, which then consists of whole blocks.
     sums: BlockSums,
 }
 
 impl Payload {
-    /// The last of the bytes that `sums` was computed from. It forgets them unless they are those of
-    /// all its blocks and no other.
+    /// `bytes` must be a suffix of the buffer that `sums` was computed from. The checksums are kept
+    /// only if they cover it exactly.
     pub fn at_end(bytes: Bytes, sums: &BlockSums) -> Self {
         let fits = |sums: &&Arc<[u32]>| sums.len() * BLOCK == bytes.len();
         let sums = BlockSums(sums.0.as_ref().filter(fits).cloned());
         Self { bytes, sums }
     }
 
-    /// Some of its blocks, of which it has a whole number.
+    /// A range of blocks. The payload must consist of whole blocks.
     pub fn blocks(&self, blocks: Range<usize>) -> Self {
         let sums = self.sums.0.as_ref().map(|sums| sums[blocks.clone()].into());
         let bytes = self.bytes.slice(blocks.start * BLOCK..blocks.end * BLOCK);
         Self { bytes, sums: BlockSums(sums) }
     }
 
-    /// CRC32C of the block of this number.
+    /// The CRC32C of one block.
     pub fn block_sum(&self, block: usize) -> u32 {
         match &self.sums.0 {
             Some(sums) => sums[block],
@@ -82,7 +82,7 @@ impl Payload {
         }
     }
 
-    /// CRC32C of `head` and these bytes together.
+    /// The CRC32C of `head` followed by this payload.
     pub fn crc_behind(&self, head: &[u8]) -> u32 {
         match &self.sums.0 {
             Some(sums) => sums.iter().fold(crc32c(&[head]), |crc, sum| append_block(crc, *sum)),

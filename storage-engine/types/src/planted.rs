@@ -1,24 +1,24 @@
-//! Bugs that tests plant to show that they would find them. A build without the feature `planted`
-//! has none: every question is answered no when it is compiled.
+//! Bug injection, to show that tests detect these bugs. Without the `planted` feature, `has` is
+//! constant `false` and the checks compile away.
 
 /// One bug, and what it breaks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Bug {
-    /// The store acknowledges what it has written and not synced.
+    /// The store acknowledges writes before syncing them.
     AcknowledgeBeforeSync,
     /// The store acknowledges a vote that is not synced.
     SkipVoteSync,
-    /// The store gives out blocks again to which the last checkpoint still refers.
+    /// The store reuses blocks that the last checkpoint still references.
     ReuseBlockBeforeCheckpoint,
-    /// The store takes the last batch of the log for one that was torn, and cuts it.
+    /// The store treats the last batch of the log as torn and truncates it.
     TruncateAcknowledged,
-    /// A copyset carries out the writes of an attachment that was fenced.
+    /// A copyset executes the writes of a fenced attachment.
     IgnoreEpoch,
-    /// A copyset answers that it has taken a snapshot, and has kept nothing.
+    /// A copyset acknowledges a snapshot without capturing any data.
     EmptySnapshot,
     /// Some replicas of a copyset do not remember that a volume was deleted.
     ForgetDeletions,
-    /// The store never frees what was superseded or deleted.
+    /// The store never frees overwritten or deleted blocks.
     LeakBlocks,
 }
 
@@ -41,7 +41,7 @@ static PLANTED: std::sync::atomic::AtomicU8 = std::sync::atomic::AtomicU8::new(N
 #[cfg(feature = "planted")]
 const NONE: u8 = u8::MAX;
 
-/// From now on the process has this bug, in the place of any before.
+/// Injects `bug` into this process, replacing any earlier one.
 #[cfg(feature = "planted")]
 pub fn plant(bug: Option<Bug>) {
     let planted = bug.map_or(NONE, |bug| bug as u8);

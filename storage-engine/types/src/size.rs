@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 #[serde(transparent)]
 pub struct ByteSize(pub u64);
 
-/// Why a text is not a size.
+/// Why a size cannot be parsed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("size {text:?} is not a number of bytes: write for example 4096, 512Mi, 10Gi or 1T")]
 pub struct ParseSizeError {

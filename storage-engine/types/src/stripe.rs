@@ -1,5 +1,5 @@
-//! Which byte of which chunk a byte of a volume is. As in RAID 0, neighbouring chunks take turns
-//! with one unit each until they are full.
+//! Maps volume offsets to chunk offsets. As in RAID 0, stripe units go round-robin to a set of
+//! neighbouring chunks until those are full.
 
 use std::fmt;
 use std::ops::Range;
@@ -9,19 +9,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ByteSize, CHUNK_SIZE, ChunkIndex};
 
-/// Chunks that take turns: so many neighbours lie in different copysets even in the smallest pool.
+/// Chunks per stripe set. This many neighbours are in different copysets even in the smallest pool.
 pub const STRIPE_WIDTH: u64 = 8;
-/// Bytes of these.
+/// Bytes per stripe set.
 const SET_SIZE: u64 = STRIPE_WIDTH * CHUNK_SIZE;
-/// Shorter pieces cost more in messages and log than their disks gain.
+/// Smaller units cost more in messages and log entries than they gain in disk parallelism.
 const UNIT_MIN: u64 = 64 << 10;
 
-/// Bytes of a volume that follow each other in one chunk. By default a whole one: no striping.
+/// Consecutive volume bytes stored in one chunk. The default is a whole chunk: no striping.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(try_from = "u64", into = "u64")]
 pub struct StripeUnit(u64);
 
-/// Why something is no stripe unit.
+/// Why a stripe unit is invalid.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("stripe unit is {0:?}: expected a power of two from 64Ki to 4Mi")]
 pub struct StripeUnitError(String);
@@ -45,7 +45,7 @@ impl StripeUnit {
         self != Self::default()
     }
 
-    /// What each chunk has of these bytes of a volume, in the order of the chunks.
+    /// Splits a volume byte range into one span per chunk, in chunk order.
     pub fn split(self, bytes: Range<u64>) -> impl Iterator<Item = ChunkSpan> {
         let sets = bytes.start / SET_SIZE..bytes.end.div_ceil(SET_SIZE);
         (sets.start * STRIPE_WIDTH..sets.end * STRIPE_WIDTH).filter_map(move |index| {
@@ -55,7 +55,7 @@ impl StripeUnit {
         })
     }
 
-    /// Where in the volume a byte of a chunk is.
+    /// The volume offset of a byte in a chunk.
     pub fn volume_offset(self, index: ChunkIndex, offset: u32) -> u64 {
         let (index, offset) = (u64::from(index.0), u64::from(offset));
         let unit = offset / self.0 * STRIPE_WIDTH + index % STRIPE_WIDTH;
@@ -76,7 +76,7 @@ impl Default for StripeUnit {
     }
 }
 
-/// 0, which a message has that does not say, is the default.
+/// 0, the value of an unset protobuf field, means the default.
 impl TryFrom<u64> for StripeUnit {
     type Error = StripeUnitError;
 
@@ -89,7 +89,7 @@ impl TryFrom<u64> for StripeUnit {
     }
 }
 
-/// For messages, which leave the default out.
+/// The protobuf form, in which the default is 0.
 impl From<StripeUnit> for u64 {
     fn from(unit: StripeUnit) -> Self {
         if unit.is_striped() { unit.0 } else { 0 }

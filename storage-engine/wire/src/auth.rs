@@ -1,5 +1,5 @@
-//! The handshake that opens every data-plane connection: both sides prove that they know the key
-//! of the principal the caller claims to be, and the server says which device it is.
+//! The handshake that opens every data-plane connection. Both sides prove that they know the key of
+//! the caller's claimed principal, and the server identifies its device.
 //!
 //! | step | bytes |
 //! |---|---|
@@ -9,9 +9,9 @@
 //! | accept, server to caller | one byte, 1 |
 //!
 //! A proof is HMAC-SHA256 under the claim's key over a label ("server" or "client"), the hello and
-//! the welcome up to its proof. Keys form a tree under the cluster key: peers use the peer key, a
-//! session uses HMAC(peer key, its claim), so that a chunkserver knows every session key without
-//! asking anybody and a session can claim nothing that it was not given.
+//! the welcome up to its proof. Keys form a tree under the cluster key: peers use the peer key and
+//! a session uses HMAC(peer key, its claim). A chunkserver can thus derive every session key
+//! locally, and a session cannot claim more than it was granted.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ use sha2::Sha256;
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// A stranger may hold a connection no longer than this before it is authenticated.
+/// How long a connection may stay unauthenticated.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const HELLO_MAGIC: &[u8; 4] = b"CRVH";
 const WELCOME_MAGIC: &[u8; 4] = b"CRVW";
@@ -31,7 +31,7 @@ const HELLO_LEN: usize = 4 + 1 + CLAIM_LEN + 32;
 const WELCOME_SIGNED_LEN: usize = 4 + 1 + 16 + 32;
 const WELCOME_LEN: usize = WELCOME_SIGNED_LEN + 32;
 
-/// A 32-byte secret. Prints nothing of itself.
+/// A 32-byte secret, redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Key(pub [u8; 32]);
 
@@ -65,12 +65,13 @@ impl Key {
         self.0.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// Key of MDS processes among themselves.
+    /// The key for connections between MDS processes.
     pub fn mds_peer_key(&self) -> Self {
         self.derive(&[b"mds peers"])
     }
 
-    /// Key of chunkservers, and of the MDS towards them. Given out at registration.
+    /// The key for connections to chunkservers from their peers and the MDS. Issued at
+    /// registration.
     pub fn chunkserver_peer_key(&self) -> Self {
         self.derive(&[b"chunkserver peers"])
     }
@@ -92,15 +93,15 @@ impl Key {
     }
 }
 
-/// Who a caller is.
+/// The identity of a caller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Principal {
     /// A process of the same kind: an MDS to an MDS, a chunkserver to a chunkserver.
     Peer { device: DeviceId },
     /// The MDS, to a chunkserver: may fence and delete.
     Mds { device: DeviceId },
-    /// One attachment of one volume. `epoch` has the MDS's half only; an agent may raise the lower
-    /// half on its own.
+    /// One attachment of one volume. `epoch` has only the upper half, which the MDS assigns; an
+    /// agent may raise the lower half on its own.
     Session { session: SessionId, volume: VolumeId, epoch: Epoch, read_only: bool },
 }
 
@@ -144,7 +145,7 @@ impl Principal {
     }
 }
 
-/// The key that the claim must prove to know, under the peer key of the server's kind.
+/// Derives the key for a claim from the server's peer key.
 fn claim_key(peer_key: &Key, claim: &[u8; CLAIM_LEN]) -> Key {
     match claim[0] {
         3 => peer_key.derive(&[b"session", claim]),
@@ -152,12 +153,12 @@ fn claim_key(peer_key: &Key, claim: &[u8; CLAIM_LEN]) -> Key {
     }
 }
 
-/// The key that the MDS hands to the holder of a session.
+/// The key that the MDS issues to the owner of a session.
 pub fn session_key(peer_key: &Key, principal: &Principal) -> Key {
     claim_key(peer_key, &principal.encode())
 }
 
-/// What a caller shows.
+/// A caller's identity and key.
 #[derive(Clone, Debug)]
 pub struct Credentials {
     pub principal: Principal,
@@ -165,12 +166,12 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Of a process that knows the peer key itself.
+    /// Credentials for a process that knows the peer key.
     pub fn peer(principal: Principal, peer_key: &Key) -> Self {
         Self { principal, key: claim_key(peer_key, &principal.encode()) }
     }
 
-    /// Of a session, with the key that the MDS returned for it.
+    /// Credentials for a session, with the key that the MDS issued.
     pub fn session(principal: Principal, key: Key) -> Self {
         Self { principal, key }
     }
@@ -193,7 +194,7 @@ pub enum HandshakeError {
     WrongDevice { found: DeviceId, expected: DeviceId },
 }
 
-/// Caller's side. `expected` is the device that must answer.
+/// Client side of the handshake. Fails unless the server is device `expected`.
 pub async fn connect<S>(
     stream: &mut S,
     credentials: &Credentials,
@@ -243,7 +244,7 @@ where
     Ok(())
 }
 
-/// Server's side: returns who called.
+/// Server side of the handshake. Returns the authenticated caller.
 pub async fn accept<S>(
     stream: &mut S,
     device: DeviceId,
@@ -265,7 +266,7 @@ where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let mut hello = [0; HELLO_LEN];
-    // The magic first, so that a stranger's protocol is dropped at its first bytes.
+    // Check the magic first, so that a foreign protocol is rejected after its first bytes.
     stream.read_exact(&mut hello[..5]).await?;
     if &hello[..4] != HELLO_MAGIC || hello[4] != VERSION {
         return Err(HandshakeError::Protocol);

@@ -1,9 +1,9 @@
-//! An error's message with its causes: log lines and gRPC statuses carry one text.
+//! Formats an error chain as one string, for log lines and gRPC statuses.
 
 use std::error::Error;
 
-/// The messages of `error` and of its sources, outermost first, joined by `": "`. One that the
-/// text so far already holds is left out: errors of hyper, tonic and kube print their own causes.
+/// Joins the messages of `error` and its sources with `": "`, outermost first. Skips a message that
+/// is already included, because errors of hyper, tonic and kube print their own causes.
 pub fn with_causes(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();

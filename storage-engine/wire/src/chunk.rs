@@ -1,5 +1,5 @@
-//! Data-plane messages about chunks: commands that go through a copyset's log, reads that its
-//! leader answers, blocks that its replicas ask of each other, and the ways each can fail.
+//! Data-plane messages about chunks: logged commands, reads from the leader, block reads between
+//! replicas, and their errors.
 //!
 //! All requests share one 64-byte header, followed by the payload of a write:
 //!
@@ -16,9 +16,9 @@
 //! | 48 | 8 | seq |
 //! | 56 | 8 | floor |
 //!
-//! Payload of what is about a snapshot: the id of the snapshot (16). A digest has the number of the
-//! scrub as its seq. Payload of a split: the id of the new copyset and the first and the end of its
-//! shards (4 each).
+//! Snapshot, thaw and restore carry the snapshot id (16 bytes) as payload. A digest carries the
+//! scrub number in `seq`. The payload of a split is the new copyset's id and the first and end of
+//! its shard range (4 bytes each).
 
 use std::collections::BTreeMap;
 
@@ -33,11 +33,11 @@ use thiserror::Error;
 pub const KIND_PROPOSE: u16 = 0x0201;
 /// Frame kind of a read.
 pub const KIND_READ: u16 = 0x0202;
-/// Frame kind of a replica's question for a block as its peer has it.
+/// Frame kind of a block read from a peer replica.
 pub const KIND_PEER_READ: u16 = 0x0203;
-/// Frame kind of the question which blocks of a chunk differ from those of a snapshot.
+/// Frame kind of a query for the blocks of a chunk that differ from a snapshot.
 pub const KIND_CHANGES: u16 = 0x0204;
-/// Frame kind of the question how many bytes each volume has in a copyset, without a body.
+/// Frame kind of a query for each volume's usage in a copyset. It has no body.
 pub const KIND_USAGE: u16 = 0x0205;
 /// Bytes before the payload.
 const OP_HEADER_LEN: usize = 64;
@@ -57,8 +57,8 @@ const OP_CHANGES: u8 = 12;
 const OP_DIGEST: u8 = 13;
 const OP_SPLIT: u8 = 14;
 
-/// Who writes. `seq` numbers the writes of a session; `floor` is the lowest `seq` that is still
-/// unresolved in the copyset, so that no delayed duplicate below it may take effect any more.
+/// Identifies a write. `seq` numbers the writes of a session. `floor` is the lowest `seq` still
+/// unresolved in the copyset; delayed duplicates below it must not take effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Writer {
     pub session: SessionId,
@@ -76,13 +76,13 @@ pub struct ChunkRange {
 }
 
 impl ChunkRange {
-    /// Whether it begins and ends between blocks.
+    /// Whether both ends are block-aligned.
     pub fn has_whole_blocks(&self) -> bool {
         (self.offset | self.len).is_multiple_of(BLOCK_SIZE as u32)
     }
 }
 
-/// What a copyset's log holds.
+/// An entry of a copyset's Raft log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Command {
     /// `data.len() == range.len`.
@@ -99,47 +99,46 @@ pub enum Command {
         range: ChunkRange,
         writer: Writer,
     },
-    /// Refuse, for good, everything of this volume below `min_epoch`.
+    /// Permanently reject all requests for this volume below `min_epoch`.
     Fence {
         volume: VolumeId,
         min_epoch: Epoch,
     },
-    /// Refuse, for good, everything of this one session below `min_epoch`.
+    /// Permanently reject all requests of this session below `min_epoch`.
     Revoke {
         volume: VolumeId,
         session: SessionId,
         min_epoch: Epoch,
     },
-    /// Drop all chunks and the fence of a volume that the MDS has deleted; its id never returns.
+    /// Drop all chunks and the fence of a volume that the MDS has deleted. Its id is never reused.
     DeleteVolume {
         volume: VolumeId,
     },
-    /// Keep what the volume's chunks are now as those of `snapshot`, and freeze the volume: until
-    /// it is thawed, its writes are refused. A repetition is done while that freeze lasts, and
-    /// `Thawed` later.
+    /// Capture the volume's chunks as `snapshot` and freeze the volume: writes are rejected until
+    /// it is thawed. A retry succeeds during the freeze and fails with `Thawed` after it.
     Snapshot {
         volume: VolumeId,
         snapshot: VolumeId,
     },
-    /// End the freeze that `snapshot` began; done if that is over.
+    /// End the freeze that `snapshot` began. Idempotent.
     Thaw {
         volume: VolumeId,
         snapshot: VolumeId,
     },
-    /// Give the volume the chunks of `snapshot` for its own, once: at or below an epoch that it
-    /// was done at before it changes nothing. Refuses, for good, what is below `epoch`.
+    /// Replace the volume's chunks with those of `snapshot`, and permanently reject requests below
+    /// `epoch`. A no-op if a restore at this or a later epoch has already been applied.
     Restore {
         volume: VolumeId,
         snapshot: VolumeId,
         epoch: Epoch,
     },
-    /// Make a digest of the whole copyset as it is here, for this scrub. Changes nothing: replicas
-    /// say what theirs is, and whoever hears that compares.
+    /// Compute a digest of the copyset at this log index, for this scrub. Changes nothing: replicas
+    /// report their digests to the MDS, which compares them.
     Digest {
         scrub: u64,
     },
-    /// Give the chunks of these shards to the copyset `to`, which begins with that, on the same
-    /// devices, and knows of every volume what this one does.
+    /// Move the chunks of these shards to the new copyset `to`, which starts on the same devices
+    /// and inherits this copyset's per-volume state.
     Split {
         to: CopysetId,
         shards: ShardRange,
@@ -278,7 +277,7 @@ impl Command {
         OpHeader { op, offset: 0, len: 0, index: 0, volume, writer }
     }
 
-    /// Cuts a command between header and payload, without copying or looking into either.
+    /// Splits a command into header and payload, without copying or parsing either.
     pub fn split(raw: &Bytes) -> Result<(Bytes, Bytes), ChunkMessageError> {
         if raw.len() < OP_HEADER_LEN {
             return Err(ChunkMessageError::Short(raw.len()));
@@ -370,9 +369,9 @@ impl Read {
     }
 }
 
-/// Which blocks of a snapshot's chunk hold other data than those of `base`, an earlier or later
-/// snapshot of the same volume; without one, which hold data at all. Answered by a bitmap: bit
-/// `i % 8` of byte `i / 8` for block `i`.
+/// Asks which blocks of a snapshot's chunk differ from `base`, an earlier or later snapshot of the
+/// same volume, or without `base` which blocks hold data. The reply is a bitmap: bit `i % 8` of
+/// byte `i / 8` for block `i`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Changes {
     pub key: ChunkKey,
@@ -382,7 +381,7 @@ pub struct Changes {
 }
 
 impl Changes {
-    /// Of the answer.
+    /// Length of the reply in bytes.
     pub const BITMAP_LEN: usize = BLOCKS_PER_CHUNK as usize / 8;
 
     pub fn encode(&self) -> Bytes {
@@ -407,7 +406,7 @@ impl Changes {
     }
 }
 
-/// One block, asked of a peer by a replica whose own copy is damaged.
+/// A request for one block, sent to a peer by a replica whose own copy is corrupt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PeerRead {
     pub key: ChunkKey,
@@ -436,12 +435,12 @@ impl PeerRead {
     }
 }
 
-/// The answer to a `PeerRead`, inside of a `ChunkReply`.
+/// The reply to a `PeerRead`, inside a `ChunkReply`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PeerBlock {
-    /// Log index up to which the replica has applied what the block shows.
+    /// The applied log index that the block reflects.
     pub applied: u64,
-    /// Always 4096.
+    /// Always 4096 bytes.
     pub data: Bytes,
 }
 
@@ -460,7 +459,7 @@ impl PeerBlock {
     }
 }
 
-/// The answer to `KIND_USAGE`, inside of a `ChunkReply`: 24 bytes for each volume.
+/// The reply to `KIND_USAGE`, inside a `ChunkReply`: 24 bytes per volume.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Usage(pub BTreeMap<VolumeId, u64>);
 
@@ -484,10 +483,10 @@ impl Usage {
     }
 }
 
-/// Why a chunk request was not carried out.
+/// Why a chunk request failed.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum ChunkError {
-    /// Ask `leader`, or anyone if it is unknown. Nothing was applied.
+    /// Retry at `leader`, or at any replica if it is unknown. Nothing was applied.
     #[error("this replica does not lead the copyset")]
     NotLeader { leader: Option<DeviceId> },
     /// This device has no replica of the copyset. Nothing was applied.
@@ -514,21 +513,21 @@ pub enum ChunkError {
     /// Stored bytes do not match their checksum.
     #[error("stored data is damaged")]
     Damaged,
-    /// A snapshot is being taken. Nothing was applied; it is over within seconds.
+    /// A snapshot is being taken. Nothing was applied; the freeze ends within seconds.
     #[error("the volume is frozen while a snapshot is taken")]
     Frozen,
     /// The snapshot was taken here before, and the volume has been written since.
     #[error("the freeze of this snapshot has ended")]
     Thawed,
-    /// A newer map says which copyset has the chunk now.
+    /// The copyset was split. A newer topology has the chunk's copyset.
     #[error("the chunk is another copyset's by now")]
     Moved,
 }
 
-/// Answer to a command (empty) or a read (its data).
+/// Reply to a command (empty) or a read (its data).
 pub type ChunkReply = Result<Bytes, ChunkError>;
 
-/// Encodes a reply body: one status byte, then what belongs to the status.
+/// Encodes a reply body: one status byte, then the data for that status.
 pub fn encode_reply(reply: &ChunkReply) -> (Bytes, Bytes) {
     let mut head = BytesMut::with_capacity(17);
     let mut data = Bytes::new();
@@ -564,7 +563,7 @@ pub fn encode_reply(reply: &ChunkReply) -> (Bytes, Bytes) {
     (head.freeze(), data)
 }
 
-/// Inverse of `encode_reply`. The outer error means that the peer sent nonsense.
+/// Inverse of `encode_reply`. The outer error means that the reply is malformed.
 pub fn decode_reply(body: &Bytes) -> Result<ChunkReply, ChunkMessageError> {
     let status = *body.first().ok_or(ChunkMessageError::Short(0))?;
     let rest = body.slice(1..);

@@ -20,12 +20,12 @@ const UNREPORTED_VERSION: &str = "0.1.0";
 const VERSION_CHARS_MAX: usize = 64;
 
 impl Build {
-    /// Of this process.
+    /// The build of this process.
     pub fn own() -> Self {
         Self { version: env!("CARGO_PKG_VERSION").to_owned(), feature_level: SUPPORTED }
     }
 
-    /// Of the process that sent `build`.
+    /// The build of a peer, from the optional field that it sent.
     pub fn reported(build: Option<Self>) -> Self {
         match build {
             None => Self { version: UNREPORTED_VERSION.to_owned(), feature_level: 0 },
@@ -48,8 +48,8 @@ impl FeatureStatus {
     }
 }
 
-/// Stops a replica that cannot decode a committed command. Leaders log only what they can decode, so
-/// a newer version proposed it, and skipping it would make this replica diverge.
+/// Stops a replica that cannot decode a committed command. Leaders log only what they can decode,
+/// so a newer version proposed it, and skipping it would make this replica diverge.
 pub fn unknown_command(index: u64, cause: impl Display) -> io::Error {
     let message = format!(
         "log entry {index} is a command that version {} does not know ({cause}): upgrade this server",

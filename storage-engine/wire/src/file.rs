@@ -1,9 +1,9 @@
 //! Data-plane messages about file systems.
 //!
-//! A file system is a volume of a metadata pool, and each of its partitions a chunk of that. What a
-//! mount changes is a `chunk::Command::Write` of the partition with a `Mutation` for its data,
-//! answered by a `MutationReply`. What it asks is a `chunk::Read` of the partition, followed by a
-//! `Query`, and answered by `QueryReply`.
+//! A file system is a volume in a metadata pool, and each partition is one of its chunks. A
+//! mutation is a `chunk::Command::Write` to the partition whose data is a `Mutation`; the reply is
+//! a `MutationReply`. A query is a `chunk::Read` of the partition followed by a `Query`; the reply
+//! is a `QueryReply`.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -15,45 +15,45 @@ use thiserror::Error;
 use crate::chunk::{ChunkMessageError, ChunkRange, Read};
 use crate::proto::{Mutation, MutationReply, Query, mutation, query};
 
-/// How far a session's newest change may be ahead of its oldest that is still under way: so many
-/// answers are kept for it.
+/// How far a session's newest mutation may be ahead of its oldest in-flight one. This many replies
+/// are cached per session.
 pub const CHANGES_MAX: u64 = 1024;
 
-/// Of one file system. Each is a copyset's only one of it, and a volume's chunks lie in no more copysets.
+/// Partitions per file system. Each needs its own copyset, and a volume spans at most this many.
 pub const PARTITIONS_MAX: u16 = SHARDS_PER_VOLUME as u16;
 
-/// Records of other partitions that one change may need.
+/// Remote records that one mutation may lock.
 pub const BORROWED_MAX: usize = 2048;
 
-/// Seconds after which metaservers finish an intent that is in nobody's way: its mount has died.
+/// Age in seconds at which metaservers resolve an uncontended intent, assuming that its mount died.
 pub const ABANDONED_AFTER_S: u32 = 30;
 
-/// Changes that may be one command of the log.
+/// Mutations per batch.
 pub const TOGETHER_MAX: usize = 64;
 
-/// Numbers for new files that come with a delegated directory.
+/// Inode numbers granted with each delegation.
 pub const DELEGATED_INODES: u64 = 1 << 12;
 
-/// Entries of a directory in one answer: fewer are all that is left.
+/// Directory entries per reply. A shorter reply ends the listing.
 pub const ENTRIES_MAX: usize = 1024;
 
-/// How long a mount may use what it remembers of a partition, from when it asked for that.
+/// Duration of a cache lease, measured from when the mount requested it.
 pub const LEASE: Duration = Duration::from_secs(1);
 
-/// How long a number that was reserved for a block can be counted on.
+/// Lifetime of a block reservation.
 pub const RESERVED_FOR: Duration = Duration::from_secs(3600);
 
-/// Slices in 4 MiB of a file beyond which these are compacted in the background. Each is a request to whoever reads
-/// them, and may keep a whole block from being deleted.
+/// Slices per 4 MiB part above which it is compacted in the background. Each slice costs readers a
+/// request and may keep a whole block from being deleted.
 pub const FRAGMENTED: usize = 16;
 
-/// The least memory, in bytes, that a mount can keep to.
+/// The smallest memory budget of a mount, in bytes.
 pub const MOUNT_MEMORY_MIN: u64 = 256 << 20;
 
-/// Frame kind of a question about a partition.
+/// Frame kind of a partition query.
 pub const KIND_ASK: u16 = 0x0205;
 
-/// The time, as file systems keep it: nanoseconds since 1970.
+/// The current time as a file timestamp: nanoseconds since the Unix epoch.
 pub fn now_ns() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since.as_nanos()).unwrap_or(i64::MAX)
@@ -72,13 +72,13 @@ impl From<mutation::Kind> for Mutation {
 }
 
 impl MutationReply {
-    /// Whether nothing was done because somebody else is at work there: it has to be asked for again.
+    /// Whether a delegation or a record lock blocked the mutation, so that it must be retried.
     pub fn is_put_off(&self) -> bool {
         self.delegated != 0 || self.held_by != 0
     }
 }
 
-/// Why a question cannot be decoded.
+/// Why a query cannot be decoded.
 #[derive(Debug, Error)]
 pub enum FileMessageError {
     #[error(transparent)]
@@ -87,7 +87,7 @@ pub enum FileMessageError {
     Question(#[from] DecodeError),
 }
 
-/// A question of a session.
+/// A query with its partition and session.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Ask {
     pub partition: ChunkKey,
@@ -97,7 +97,7 @@ pub struct Ask {
 }
 
 impl Ask {
-    /// As a read of the partition.
+    /// The equivalent chunk read, which is the query's header.
     pub fn read(&self) -> Read {
         let range = ChunkRange { key: self.partition, offset: 0, len: CHUNK_SIZE as u32 };
         Read { range, session: self.session, epoch: self.epoch }

@@ -30,10 +30,10 @@ pub const HEADER_LEN: usize = 64;
 pub const BODY_LEN_MAX: u32 = 8 << 20;
 const MAGIC: [u8; 4] = *b"CRV1";
 const VERSION: u8 = 1;
-/// Of a shorter body, the checksum as a whole is cheaper than what it saves later.
+/// Below this body length, per-block checksums cost more than they save later.
 const SUMMED_FROM: usize = 4 * BLOCK_SIZE as usize;
 
-/// Whether a frame asks or answers.
+/// Whether a frame is a request or a reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Direction {
     Request,
@@ -59,11 +59,11 @@ pub struct Header {
 pub struct Frame {
     pub header: Header,
     pub body: Bytes,
-    /// Of a long body.
+    /// Per-block checksums; known only for long bodies.
     pub sums: BlockSums,
 }
 
-/// Why bytes are not a frame. The connection is of no further use then: its framing is lost.
+/// Why a frame is invalid. Framing is lost then, so the connection must be closed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum FrameError {
     #[error("frame starts with {0:02x?}, expected the magic \"CRV1\"")]
@@ -144,8 +144,8 @@ impl Header {
         })
     }
 
-    /// Checks a received body against the header. Of a long one it keeps the checksums of blocks,
-    /// for who sends its payload on or writes it to a disk.
+    /// Checks a received body against the header. For a long body it returns per-block checksums,
+    /// which are reused when the payload is forwarded or written to disk.
     pub fn verify_body(&self, body: &[u8]) -> Result<BlockSums, FrameError> {
         let (sums, found) = match body.len() < SUMMED_FROM {
             true => (BlockSums::default(), crc32c(&[body])),

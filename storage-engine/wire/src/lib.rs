@@ -1,4 +1,4 @@
-//! What Curve processes say to each other, and how they prove who they are.
+//! Protocols and authentication between Curve processes.
 //!
 //! Control plane: protobuf over tonic with mutual TLS (`proto`, `tls`, `pki`). Data plane: frames
 //! over TCP (`frame`, `chunk`) on connections authenticated by a key handshake (`auth`, `rpc`).

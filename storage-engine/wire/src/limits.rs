@@ -1,4 +1,4 @@
-//! Limits of a volume between their message and their type.
+//! Conversions between `VolumeLimits` and its protobuf message.
 
 use curve_types::{LimitsChange, VolumeLimits};
 

@@ -1,4 +1,4 @@
-//! Connections of Curve processes to each other, so that a simulation can own the network.
+//! TCP connections behind a trait, so that a simulation can replace the network.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,15 +14,14 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::transport::server::{Connected, TcpConnectInfo};
 use tonic::transport::{Channel, Endpoint, Uri};
 
-/// A peer whose host acknowledges nothing for so long, or that takes nothing out of a full socket,
-/// is lost: the connection fails with `TimedOut`. Without such a limit, what waits for a host that
-/// lost its power waits for a quarter of an hour. A connection made anew costs a round trip or two,
-/// so a false alarm is cheap.
+/// A connection fails with `TimedOut` if the peer acknowledges nothing, or keeps its receive window
+/// closed, for this long. TCP's default takes a quarter of an hour to notice a host that lost
+/// power. Reconnecting costs a round trip or two, so a false alarm is cheap.
 pub const SILENCE_MAX: Duration = Duration::from_secs(3);
-/// An idle connection is probed after so long, and then as often.
+/// TCP keepalive idle time and probe interval.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What connections are made over.
+/// A real or simulated network.
 #[async_trait]
 pub trait Network: Send + Sync + 'static {
     /// Connects to `HOST:PORT`.
@@ -32,18 +31,17 @@ pub trait Network: Send + Sync + 'static {
 
 static SIMULATED: OnceLock<Box<dyn Network>> = OnceLock::new();
 
-/// Puts `network` in the place of the machine's, for all of this process and for good. To be
-/// called before any connection is made; false if there is one in place already.
+/// Permanently replaces the network for this process. Call it before any connection is made.
+/// Returns false if the network was already replaced.
 pub fn simulate(network: Box<dyn Network>) -> bool {
     SIMULATED.set(network).is_ok()
 }
 
-/// Sends small messages without delay, and has the kernel notice the loss of the peer's host.
+/// Disables Nagle's algorithm and enables dead-peer detection.
 fn set_up(stream: &tokio::net::TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = SockRef::from(stream);
-    // For what is sent and not acknowledged; the probes are for what was sent and acknowledged,
-    // and is awaited.
+    // The user timeout covers unacknowledged data; keepalives cover the wait for a reply.
     socket.set_tcp_user_timeout(Some(SILENCE_MAX))?;
     let probes = TcpKeepalive::new().with_time(PROBE_INTERVAL).with_interval(PROBE_INTERVAL);
     socket.set_tcp_keepalive(&probes)
@@ -144,7 +142,7 @@ impl AsyncWrite for Stream {
     }
 }
 
-/// The type is the one by which tonic finds the peer's certificates; nobody asks for the addresses.
+/// tonic finds the peer's certificates through this type. The addresses are unused.
 impl Connected for Stream {
     type ConnectInfo = TcpConnectInfo;
 
@@ -153,7 +151,7 @@ impl Connected for Stream {
     }
 }
 
-/// What a listening socket does.
+/// A source of incoming connections.
 #[async_trait]
 pub trait Accept: Send + Sync + 'static {
     async fn accept(&self) -> io::Result<(Stream, SocketAddr)>;
@@ -163,7 +161,7 @@ pub trait Accept: Send + Sync + 'static {
 impl Accept for tokio::net::TcpListener {
     async fn accept(&self) -> io::Result<(Stream, SocketAddr)> {
         let (stream, address) = tokio::net::TcpListener::accept(self).await?;
-        // A connection that has gone is noticed by whoever reads from it.
+        // If the connection is already dead, the first read reports it.
         let _ = set_up(&stream);
         Ok((stream.into(), address))
     }
@@ -181,7 +179,7 @@ impl Listener {
         self.0.accept().await
     }
 
-    /// What arrives, for a gRPC server.
+    /// The incoming connections as a stream, for a gRPC server.
     pub fn incoming(self) -> impl futures::Stream<Item = io::Result<Stream>> {
         futures::stream::unfold(self, |listener| async move {
             let accepted = listener.accept().await.map(|(stream, _)| stream);
@@ -210,8 +208,8 @@ mod tests {
         assert!(set.expect("run ip").success());
     }
 
-    /// Both ends of a connection in a network of this thread's own, which is then switched off
-    /// after `sent` went from one end to the other.
+    /// Connects two ends in a private network namespace, transfers `sent`, then takes the link
+    /// down.
     async fn silenced(sent: &[u8]) -> (Stream, Stream) {
         unshare(CloneFlags::CLONE_NEWNET).expect("a network of its own: this test runs as root");
         set_loopback("up");

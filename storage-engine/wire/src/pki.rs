@@ -16,10 +16,10 @@ use thiserror::Error;
 pub const CA_FILE: &str = "ca.crt";
 pub const CERT_FILE: &str = "tls.crt";
 pub const KEY_FILE: &str = "tls.key";
-/// Beside them, for an MDS only: 64 hexadecimal digits.
+/// In the same directory, for an MDS only: 64 hexadecimal digits.
 pub const CLUSTER_KEY_FILE: &str = "cluster.key";
 
-/// What a process is, and thereby what it may ask for.
+/// The kind of a process, which determines its permissions.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Role {
     Mds,
@@ -27,7 +27,7 @@ pub enum Role {
     Agent,
     Csi,
     Operator,
-    /// A person with the command line.
+    /// An administrator using the CLI.
     Admin,
     /// May read metrics, nothing else.
     Metrics,
@@ -71,7 +71,7 @@ impl FromStr for Role {
     }
 }
 
-/// Why certificates could not be made, read or understood.
+/// Why certificates could not be generated, stored or parsed.
 #[derive(Debug, Error)]
 pub enum PkiError {
     #[error("make a certificate")]
@@ -92,7 +92,7 @@ pub struct Authority {
     key_pem: String,
 }
 
-/// What one process shows and trusts: PEM texts.
+/// A process's certificate, private key and trusted CA, in PEM.
 #[derive(Clone)]
 pub struct Identity {
     pub ca_pem: String,
@@ -119,7 +119,7 @@ impl Authority {
         Ok(Self { cert_pem: cert.pem(), key_pem: key.serialize_pem() })
     }
 
-    /// One that was made before.
+    /// Loads an existing authority.
     pub fn from_pem(cert_pem: &str, key_pem: &str) -> Self {
         Self { cert_pem: cert_pem.to_owned(), key_pem: key_pem.to_owned() }
     }
@@ -160,7 +160,7 @@ impl Identity {
         Ok(Self { ca_pem: read(CA_FILE)?, cert_pem: read(CERT_FILE)?, key_pem: read(KEY_FILE)? })
     }
 
-    /// Writes what `load` reads; the directory is made if needed, the key readable by its owner.
+    /// Inverse of `load`. Creates the directory if needed; only the owner can read the files.
     pub fn save(&self, dir: &Path) -> Result<(), PkiError> {
         let at = |path: &Path| {
             let path = path.to_owned();
@@ -173,7 +173,7 @@ impl Identity {
     }
 }
 
-/// Writes a file that only its owner may read: the whole text or, after a crash, what was there.
+/// Atomically writes a file that only its owner may read.
 pub fn write_private(path: &Path, text: &str) -> Result<(), PkiError> {
     use std::io::Write;
     use std::os::unix::fs::OpenOptionsExt;
@@ -190,12 +190,12 @@ pub fn write_private(path: &Path, text: &str) -> Result<(), PkiError> {
         .map_err(|source| PkiError::Write { path: path.to_owned(), source })
 }
 
-/// A new root of the data-plane keys, as `cluster.key` holds it.
+/// Generates the root of the data-plane keys, in the format of `cluster.key`.
 pub fn generate_cluster_key() -> String {
     crate::auth::Key::random().to_hex()
 }
 
-/// Who a verified client certificate (DER) belongs to.
+/// Returns the role and name in a verified client certificate (DER).
 pub fn peer_identity(der: &[u8]) -> Result<(Role, String), PkiError> {
     let (_, cert) = x509_parser::parse_x509_certificate(der).map_err(|_| PkiError::Parse)?;
     let subject = cert.subject();

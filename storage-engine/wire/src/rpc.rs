@@ -1,5 +1,5 @@
-//! Requests and replies over one authenticated data-plane connection: many in flight, answers in
-//! any order, requests handed to the server in the order they were sent.
+//! Requests and replies over one authenticated data-plane connection. Many requests can be in
+//! flight. The server receives them in the order sent, and may reply in any order.
 //!
 //! A connection never retries. When it breaks, every request in flight fails with `Closed` at
 //! once, which is how the loss of a peer is noticed long before any timeout.
@@ -19,7 +19,7 @@ use crate::auth::HandshakeError;
 /// whose requests are split over chunks; a caller beyond it waits.
 pub const IN_FLIGHT_MAX: usize = 512;
 
-/// Why a request got no answer. It may or may not have been carried out.
+/// Why a request got no reply. It may or may not have been executed.
 #[derive(Debug, Error)]
 pub enum RpcError {
     #[error("connect to {address}")]

@@ -21,10 +21,10 @@ use crate::tls::{TlsError, rustls_server_config};
 
 /// Connections to the metrics port at a time; a scraper needs one.
 const SCRAPES_MAX: usize = 16;
-/// A scrape that takes longer is cut off, so that slow strangers hold no slot.
+/// Longer scrapes are aborted, so that slow clients cannot occupy the slots.
 const SCRAPE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
-/// What is logged without `CURVE_LOG`: openraft tells at `info` of every message of every group.
+/// The filter without `CURVE_LOG`. At `info`, openraft logs every message of every group.
 const FILTER_DEFAULT: &str = "info,openraft=warn";
 
 /// Logs go to stderr: JSON lines, or readable text on a terminal. `CURVE_LOG` filters.
@@ -40,7 +40,7 @@ pub fn init_logging() {
     };
 }
 
-/// Why there are no metrics.
+/// Why metrics cannot be served.
 #[derive(Debug, Error)]
 pub enum MetricsError {
     #[error("listen for metrics at {address}")]
@@ -49,9 +49,8 @@ pub enum MetricsError {
     Serve(#[source] TlsError),
 }
 
-/// The metrics port of what serves one only if asked to, or under an identity that is not its own.
-/// Bound before anything else is taken over, so that an address that cannot be listened on costs
-/// nobody a volume.
+/// A metrics port for processes where it is optional or uses a separate identity. It is bound
+/// before the process takes over any volume, so that a bad address cannot interrupt I/O.
 pub struct MetricsPort {
     listener: Listener,
     identity: Identity,
@@ -64,7 +63,7 @@ impl MetricsPort {
         Ok(Self { listener, identity })
     }
 
-    /// Serves `registry` if there is a port. Ends only by failing.
+    /// Serves `registry` if there is a port. Returns only on failure.
     pub async fn serve(port: Option<Self>, registry: Arc<Registry>) -> Result<(), MetricsError> {
         let Some(Self { listener, identity }) = port else {
             return std::future::pending().await;
@@ -104,7 +103,7 @@ async fn serve_scrape(
 ) {
     let stream = match acceptor.accept(stream).await {
         Ok(stream) => stream,
-        // Kubernetes looks whether the port is open, every few seconds.
+        // Kubernetes TCP probes connect and close every few seconds.
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => return,
         Err(error) => {
             tracing::warn!(%address, %error, "refused a connection to the metrics port");

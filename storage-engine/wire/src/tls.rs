@@ -22,7 +22,7 @@ pub enum TlsError {
 
 /// Makes `ring` the process's crypto provider; harmless when called again.
 pub fn install_crypto_provider() {
-    // An error says that one is installed already, which is what is wanted.
+    // Fails only if a provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
 }
 

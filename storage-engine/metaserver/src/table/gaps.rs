@@ -1,4 +1,5 @@
-//! Numbers that partitions leave out after a recovery: commands that are lost may have given them out.
+//! Gaps in inode and block numbers after a forced recovery. Lost commands may have allocated
+//! numbers, which must not be reused.
 
 use std::io;
 
@@ -7,16 +8,16 @@ use fjall::Readable;
 use super::{APPLIED, GAPS, LAST_INODE, Partition, RECORD, Table, io_error, key, number};
 use crate::blocks;
 
-/// Inodes: far more than are made in a partition before somebody notices that its quorum is lost.
+/// Inode numbers skipped: far more than a partition allocates before a lost quorum is noticed.
 pub(super) const INODES: u64 = 1 << 32;
 
-/// What `Table::leave_gaps` has left. Of partitions that were not known then, the numbers begin behind as many.
+/// State of `Table::leave_gaps`. A partition without records starts numbering after `count` gaps.
 #[derive(Default)]
 struct Gaps {
-    /// Term of the last command that left them: its index may come again, where damage has cut the log.
+    /// Term of the last recovery. Its index is not unique, since corruption can truncate the log.
     last: u64,
     count: u64,
-    /// The highest index that the records had before one: a checkpoint of the log may still name it.
+    /// The highest applied index before any recovery. A checkpoint may still refer to it.
     furthest: u64,
 }
 
@@ -33,20 +34,21 @@ impl Table {
         Gaps::read(self.records.get([GAPS]).map_err(io_error)?)
     }
 
-    /// The most that `applied` has ever said.
+    /// The highest value that `applied` has ever returned.
     pub fn furthest(&self) -> io::Result<u64> {
         Ok(self.applied()?.max(self.gaps()?.furthest))
     }
 
-    /// After the last commands before one were lost: what they gave out must not be given out again. Once for each
-    /// such command.
+    /// Skips the numbers that commands lost before this recovery entry may have allocated.
+    /// Idempotent for each entry.
     pub fn leave_gaps(&self, term: u64, index: u64) -> io::Result<()> {
         let Gaps { last, count, .. } = self.gaps()?;
         if term <= last {
             return Ok(());
         }
         let mut batch = self.database.batch();
-        // The records may be further, by commands that are lost. Later ones must not be taken for those.
+        // The records may be ahead by lost commands. Reset the index, or new commands would be
+        // skipped as replays.
         batch.insert(&self.records, [APPLIED], index.to_be_bytes());
         let gaps = [term, count + 1, self.furthest()?].map(u64::to_be_bytes);
         batch.insert(&self.records, [GAPS], gaps.as_flattened());
@@ -64,7 +66,7 @@ impl Table {
 }
 
 impl Partition {
-    /// How many there are.
+    /// The number of gaps left so far.
     pub(super) fn gaps(&self) -> io::Result<u64> {
         let stored = self.snapshot.get(&self.records, [GAPS]).map_err(io_error)?;
         Gaps::read(stored).map(|gaps| gaps.count)
@@ -98,12 +100,12 @@ mod tests {
         assert!(blocks > 1_000_000 && blocks.is_multiple_of(64), "{blocks}");
         table.leave_gaps(5, 2)?;
         assert_eq!(counter(&table).next, blocks, "the command comes again after a crash");
-        // The records have what the log has lost.
+        // The records contain a command that the log has lost.
         write(&table, 9, volume, "lost")?;
         table.leave_gaps(7, 2)?;
         assert_eq!((counter(&table).next, table.applied()?), (2 * blocks, 2));
         assert_eq!(table.furthest()?, 9, "or the last checkpoint would not open");
-        // What was in this partition is lost altogether.
+        // A partition whose records were all lost.
         let unknown = table.partition(VolumeId::random(), 2);
         assert!(unknown.next_inode()?.number() > 2_000_000);
         let stored = unknown.get(Key::BlockCounter(of_partition(2))).expect("read");

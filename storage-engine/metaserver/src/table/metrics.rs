@@ -1,4 +1,4 @@
-//! How well the cache in front of the records does, read when somebody asks.
+//! Block cache metrics of the LSM trees, collected at scrape time.
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 
 use crate::service::Replicas;
 
-/// By copyset, since its records were opened.
+/// Counts per copyset, since its table was opened.
 pub struct CacheMetrics(pub Replicas);
 
 impl fmt::Debug for CacheMetrics {

@@ -1,4 +1,4 @@
-//! The records of a copyset on their way to another replica.
+//! Raft snapshot transfer: a copyset's records, cut into parts.
 
 use std::io;
 
@@ -8,14 +8,14 @@ use fjall::{Keyspace, PersistMode, Readable, Snapshot};
 use super::{APPLIED, Table, io_error};
 
 pub(super) const PART_LEN_MAX: usize = 1 << 20;
-/// Longest record, which is that of extended attributes, with its key.
+/// Upper bound for a record and its key. Xattr records are the largest.
 const RECORD_LEN_MAX: usize = 128 << 10;
 
-/// The records of a copyset as they were at one moment, as parts of at most 1 MiB.
+/// A point-in-time copy of a copyset's records, read in parts of at most 1 MiB.
 pub struct Parts {
     snapshot: Snapshot,
     records: Keyspace,
-    /// Where the next part goes on; None after the last.
+    /// First key of the next part; `None` after the last.
     next: Option<Vec<u8>>,
 }
 
@@ -25,7 +25,7 @@ impl Table {
         Parts { snapshot: self.snapshot(), records: self.records.clone(), next }
     }
 
-    /// Takes in a part of another replica's records. With the last one they are whole, and durable.
+    /// Stores a part received from another replica. The last part completes the table and syncs it.
     pub fn put_part(&self, part: &[u8]) -> io::Result<()> {
         let mut batch = self.database.batch();
         let (mut rest, mut is_last) = (part, false);
@@ -52,7 +52,7 @@ impl Table {
 }
 
 impl Parts {
-    /// The next part; the last one ends with the index of the last command.
+    /// Returns the next part. The last one ends with the applied index.
     pub fn next_part(&mut self) -> io::Result<Option<Bytes>> {
         let Some(from) = self.next.take() else { return Ok(None) };
         let mut part = Vec::new();

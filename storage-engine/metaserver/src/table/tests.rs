@@ -1,4 +1,4 @@
-//! Records on a real disk.
+//! Tests of tables on a real disk.
 
 use std::collections::BTreeSet;
 use std::mem::ManuallyDrop;
@@ -33,7 +33,7 @@ pub fn write(table: &Table, index: u64, volume: VolumeId, name: &str) -> io::Res
     Ok(fresh)
 }
 
-/// A command that writes nothing else.
+/// Applies a command that writes only these records.
 fn put(table: &Table, index: u64, volume: VolumeId, written: Written) -> io::Result<()> {
     let writer = Writer { session: SessionId(1), epoch: Epoch(1), seq: index, floor: index };
     let effect = Effect { inode: None, written, answer: Bytes::new(), ends_session: false };
@@ -45,7 +45,8 @@ fn contents(table: &Table) -> Vec<(Bytes, Bytes)> {
     found.map(|(key, record)| (key.into(), record.into())).collect()
 }
 
-/// As in a pod that is limited to the time of one processor: it sees one, but who writes runs beside who flushes.
+/// As in a pod with a CPU limit of 1: the process sees one CPU, but writes and flushes run in
+/// parallel.
 #[test]
 fn records_leave_memory_also_where_there_is_one_processor() -> io::Result<()> {
     let thread = Pid::from_raw(0);
@@ -61,7 +62,7 @@ fn records_leave_memory_also_where_there_is_one_processor() -> io::Result<()> {
         let record = |number| (Key::Inode(Ino::new(0, number)), Some(vec![7; 1000]));
         put(&table, index, volume, (0..bytes / 1000).map(record).collect())
     };
-    // Memory is full again while the first flush is under way, and each further command asks for the next.
+    // The memtable fills again during the first flush, and every further command requests another.
     write(1, 4 * UNSORTED_MAX)?;
     while table.records.sealed_memtable_count() + table.records.table_count() == 0 {
         assert!(began.elapsed() < FLUSHED_WITHIN, "no flush begins");
@@ -77,8 +78,8 @@ fn records_leave_memory_also_where_there_is_one_processor() -> io::Result<()> {
     Ok(())
 }
 
-/// The cache has four shards for each processor, and keeps nothing that is larger than one: here as on a large
-/// machine.
+/// The cache has four shards per CPU and keeps nothing larger than a shard. A tiny cache here
+/// mimics a machine with many CPUs.
 #[test]
 fn a_lookup_reads_little_where_the_cache_has_small_shards() -> io::Result<()> {
     const FLUSHES: u64 = 8;
@@ -162,7 +163,7 @@ fn of_a_session_nothing_stays_once_its_last_epoch_is_over() -> io::Result<()> {
     Ok(())
 }
 
-/// The log could not do the rest after a crash: who had locks is found by what was answered.
+/// Log replay could not finish a partial cleanup: `Locker` records are found via cached replies.
 #[test]
 fn sessions_are_forgotten_all_at_once() -> io::Result<()> {
     const SESSIONS: u64 = 3;
@@ -175,7 +176,7 @@ fn sessions_are_forgotten_all_at_once() -> io::Result<()> {
         let (inode, answer) = (Some(Ino::new(2, id)), Bytes::new());
         table.write(id, volume, &writer, Effect { inode, written, answer, ends_session: false })?;
     }
-    // Asked for each session: nothing is gone before the last one is known to be over.
+    // Called for each session: nothing may be deleted before the last one has been checked.
     let is_whole = |_, _| table.knows(volume, SessionId(1));
     table.forget_sessions(SESSIONS + 1, volume, None, is_whole)?;
     let partition = table.partition(volume, 2);
@@ -243,7 +244,7 @@ fn a_copy_takes_the_place_of_records_once_it_is_whole() -> io::Result<()> {
     }
     assert!(count > 3 && copy.applied()? == 102);
     assert!(copy.put_part(b"nonsense").is_err());
-    // One that was cut off.
+    // An interrupted transfer.
     tables.begin_table(COPYSET)?.put_part(&table.parts().next_part()?.expect("some"))?;
     let copied = contents(&copy);
     drop((old, copy, tables));

@@ -1,5 +1,5 @@
-//! Three metaservers in one process, on disks that lose their power: what was answered stays, and
-//! is done once.
+//! Three metaservers in one process, with power failures: acknowledged mutations are durable and
+//! executed exactly once.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -60,7 +60,7 @@ struct Rig {
     nodes: Vec<Node>,
     partition: ChunkKey,
     epoch: Epoch,
-    /// Number of the last change.
+    /// Sequence number of the last mutation.
     seq: u64,
 }
 
@@ -102,7 +102,7 @@ impl Rig {
         let opened =
             OpenDevice { device: node.device, peer_key: self.peer_key.clone(), store, recovered };
         let (records, cache) = (node.records.path().to_owned(), ByteSize(8 << 20));
-        // Nobody deletes what is overdue.
+        // No garbage collector runs.
         let (overdue, _) = mpsc::channel(1);
         let start = MetaServer::start(opened, records, cache, timing(), ReadPolicy::Lease, overdue);
         let server = start.await?;
@@ -116,7 +116,7 @@ impl Rig {
         Ok(())
     }
 
-    /// The power of one node goes; what it had not synced to its disk is torn or lost.
+    /// Cuts a node's power; its unsynced writes are torn or lost.
     async fn power_off(&mut self, number: usize) -> Result<()> {
         let node = &mut self.nodes[number];
         let (server, serving) = node.running.take().context("the node runs")?;
@@ -150,7 +150,7 @@ impl Rig {
         }
     }
 
-    /// What whoever leads answers.
+    /// Sends a request to the current leader.
     async fn call(&self, kind: u16, body: Bytes) -> Result<ChunkReply> {
         let principal = Principal::Session {
             session: SESSION,
@@ -178,7 +178,7 @@ impl Rig {
         }
     }
 
-    /// Asks for a change, again if it has been. One of no kind does nothing.
+    /// Sends or resends mutation `seq`. One without a kind is a no-op.
     async fn change_as(
         &self,
         seq: u64,
@@ -285,7 +285,7 @@ async fn what_was_answered_is_done_once_whichever_server_dies() -> Result<()> {
         ensure!(removed.errno == 0);
         ensure!(rig.list().await? == expected);
     }
-    // As each of them has it.
+    // Check every replica, by making it the leader.
     for number in 0..3 {
         let device = rig.nodes[number].device;
         let deadline = tokio::time::Instant::now() + PATIENCE;
@@ -296,23 +296,23 @@ async fn what_was_answered_is_done_once_whichever_server_dies() -> Result<()> {
         }
         ensure!(rig.list().await? == expected, "{number} has something else");
     }
-    // Several as one are done once, too.
+    // Batches are deduplicated too.
     let asked = rig.seq + 1;
     let changes = ["some", "more", "some"].map(|name| Mutation { asked, ..make(name).into() });
     let several = mutation::Kind::All(Mutations { changes: changes.into() });
     let answer = rig.change(several.clone()).await?;
     ensure!(answer.answers.iter().map(|a| a.errno).eq([0, 0, libc::EEXIST as u32]), "{answer:?}");
     ensure!(rig.change_as(asked, several).await? == answer);
-    // What a later version may ask for: to leave that out would be wrong.
+    // An unknown field from a newer version must be rejected, not ignored.
     let unknown = [&Mutation::from(make("unknown")).encode_to_vec()[..], &[0x98, 0x06, 1]];
     let refused = rig.propose(asked + 1, asked + 1, unknown.concat().into()).await?;
     ensure!(refused == Err(ChunkError::BadRequest), "{refused:?}");
-    // Whoever goes on with the mount learns what it was told last.
+    // An agent that resumes the mount can fetch the last replies.
     let last = rig.change(make("last")).await?;
     rig.epoch = rig.epoch.next_incarnation();
     rig.change_as(1, None).await?;
     let facts = rig.ask(query::Kind::Answered(true)).await?;
-    // What it was about, but not what else has changed.
+    // They include the target inode only.
     let last = MutationReply { changed: last.changed[..1].to_vec(), ..last };
     ensure!(facts.last_change == rig.seq && facts.answered.last() == Some(&last), "{facts:?}");
     ensure!(facts.answered.is_sorted_by_key(|answer| answer.asked));
@@ -322,7 +322,7 @@ async fn what_was_answered_is_done_once_whichever_server_dies() -> Result<()> {
     let missing = rig.ask(query::Kind::LookUp(missing)).await?;
     ensure!(missing.errno == libc::ENOENT as u32);
 
-    // Nobody goes on with it any more, and no late copy is carried out.
+    // Ending the session drops its replies, and late duplicates are rejected.
     let late = rig.seq;
     ensure!(rig.change(mutation::Kind::EndSession(EndSession {})).await?.errno == 0);
     let facts = rig.ask(query::Kind::Answered(true)).await?;

@@ -1,4 +1,4 @@
-//! What is done to files and directories has the outcome that Linux' own file systems have.
+//! File and directory operations behave as on Linux's own file systems.
 
 mod acl;
 mod content;

@@ -1,4 +1,4 @@
-//! Messages that come back as they were sent, and those that are refused.
+//! Round trips of chunk messages, and rejection of malformed ones.
 
 use super::*;
 
@@ -7,7 +7,7 @@ fn range(offset: u32, len: u32) -> ChunkRange {
     ChunkRange { key, offset, len }
 }
 
-/// What a chunkserver makes of the command's frame.
+/// Encodes a command and decodes it as a chunkserver does.
 fn received(command: &Command) -> Result<Command, ChunkMessageError> {
     let (head, data) = command.encode();
     let (header, payload) = Command::split(&[&head[..], &data[..]].concat().into())?;

@@ -1,4 +1,4 @@
-//! The calling side of a connection.
+//! The client side of a connection.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,7 +16,7 @@ use crate::net;
 
 type Waiting = (oneshot::Sender<Frame>, OwnedSemaphorePermit);
 
-/// Requests that await their answer; `None` once the connection is lost.
+/// Requests that await their reply; `None` once the connection is lost.
 struct Pending(Mutex<Option<HashMap<u64, Waiting>>>);
 
 impl Pending {

@@ -12,18 +12,18 @@ use crate::auth::{self, Key, Principal};
 use crate::frame::{Direction, Frame};
 use crate::net::{Listener, Stream};
 
-/// Connections that have not yet authenticated. Beyond it new ones wait in the listen backlog, so
-/// strangers cannot exhaust memory or descriptors.
+/// Most connections in the handshake at once. Further ones wait in the listen backlog, so that
+/// unauthenticated peers cannot exhaust memory or descriptors.
 const HANDSHAKES_MAX: usize = 128;
 
-/// One request, with who sent it.
+/// A request and its authenticated sender.
 pub struct Request {
     pub principal: Principal,
     pub frame: Frame,
 }
 
-/// Owed for every request. Dropping it unanswered closes nothing: the caller then waits for its
-/// own timeout, so a service answers even when it refuses.
+/// Sends the reply to one request. Dropping it leaves the caller waiting for its own timeout, so a
+/// service must reply even when it rejects the request.
 pub struct Replier {
     kind: u16,
     group: u32,
@@ -33,7 +33,7 @@ pub struct Replier {
 }
 
 impl Replier {
-    /// False once the connection is gone: whoever asked has asked another by now, perhaps.
+    /// False once the connection is closed. The caller may have retried elsewhere by then.
     pub fn is_connected(&self) -> bool {
         !self.queue.is_closed()
     }
@@ -48,7 +48,7 @@ impl Replier {
     }
 }
 
-/// What a process does with requests.
+/// A request handler.
 pub trait Service: Send + Sync + 'static {
     /// Called in the order of arrival on each connection and must not block: work that waits goes
     /// into a task that owns the `Replier`.

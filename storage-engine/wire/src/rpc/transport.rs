@@ -1,4 +1,4 @@
-//! Moves frames between a socket and memory. Knows nothing of who asks what.
+//! Reads and writes frames on a socket, without interpreting them.
 
 use bytes::{Buf, Bytes, BytesMut};
 use std::io;
@@ -19,9 +19,9 @@ const GATHER_BYTES: usize = 128 << 10;
 /// Bodies at least this long are written without being copied into the gather buffer.
 const COPY_MAX: usize = 16 << 10;
 const READ_BUFFER: usize = 64 << 10;
-/// Of memory that is written to disks as it is.
+/// Buffer alignment for direct I/O.
 const ALIGN: usize = 4096;
-/// Shorter bodies are not worth a page of room.
+/// Shorter bodies are not worth a page of padding.
 const ALIGNED_FROM: usize = 32 << 10;
 
 /// A frame to be sent: its body in two parts, so that payloads are not copied.
@@ -51,8 +51,8 @@ impl Outgoing {
     }
 }
 
-/// Writes what the queue gives until it closes or the socket fails. `in_flight` has a permit less
-/// for each request of the connection that is under way.
+/// Writes queued frames until the queue closes or the socket fails. Each in-flight request of the
+/// connection takes one permit of `in_flight`.
 pub(super) async fn write_frames<W>(
     mut socket: W,
     mut queue: mpsc::Receiver<Outgoing>,
@@ -62,8 +62,8 @@ pub(super) async fn write_frames<W>(
 {
     let mut gather = BytesMut::with_capacity(GATHER_BYTES);
     while let Some(first) = queue.recv().await {
-        // The runtime goes on with this task as soon as something is queued, before others that are
-        // ready and have more for it: they come first, as a system call costs more than a frame.
+        // tokio runs this task as soon as a frame is queued, ahead of other ready tasks that are
+        // about to queue more. Yield so that their frames share the system call.
         if in_flight.available_permits() + 1 < IN_FLIGHT_MAX {
             tokio::task::yield_now().await;
         }
@@ -94,8 +94,8 @@ async fn write_all<W: AsyncWrite + Unpin>(socket: &mut W, gather: &mut BytesMut)
     result
 }
 
-/// Room for so many bytes, of which the last one lies before a multiple of 4096 if there are many:
-/// a payload is the end of its body, and one of whole blocks can go to the disk from there.
+/// Allocates a body buffer. A long one ends on a page boundary: the payload is the tail of the
+/// body, so a payload of whole blocks is aligned for direct I/O.
 fn body_buffer(len: usize) -> BytesMut {
     if len < ALIGNED_FROM {
         return BytesMut::with_capacity(len);
@@ -118,7 +118,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         Self { socket: BufReader::with_capacity(READ_BUFFER, socket) }
     }
 
-    /// The next frame; `Ok(None)` at a clean end. A damaged frame is an `InvalidData` error.
+    /// The next frame; `Ok(None)` at a clean end. A corrupt frame is an `InvalidData` error.
     pub(super) async fn next(&mut self) -> io::Result<Option<Frame>> {
         let mut raw = [0; HEADER_LEN];
         match self.socket.read_exact(&mut raw).await {
@@ -191,7 +191,7 @@ mod tests {
                 });
             }
         };
-        // From a task of the runtime's own thread, as a connection's reader is one.
+        // Spawn from a runtime task, as a connection's reader does.
         tokio::spawn(answers).await.expect("no panic");
         writer.await.expect("no panic");
         assert_eq!(writes.load(Ordering::Relaxed), 1);

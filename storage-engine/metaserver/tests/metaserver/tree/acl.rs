@@ -1,4 +1,4 @@
-//! Access control lists. All that is expected here is what ext4 does.
+//! POSIX ACLs. All expected results match ext4.
 
 use bytes::Bytes;
 use curve_metaserver::{Errno, attributes, xattr, xattr_names};
@@ -10,10 +10,10 @@ use crate::tree::memory::{Memory, refusal};
 const ACCESS: Bytes = Bytes::from_static(b"system.posix_acl_access");
 const DEFAULT: Bytes = Bytes::from_static(b"system.posix_acl_default");
 const EMPTY: Bytes = Bytes::from_static(&[2, 0, 0, 0]);
-/// The id of whoever is not named.
+/// The id of an unnamed entry.
 const NONE: u32 = u32::MAX;
 
-/// By tags, permissions and ids.
+/// Encodes (tag, permissions, id) entries.
 fn list(entries: &[(u8, u8, u32)]) -> Bytes {
     let mut value = EMPTY.to_vec();
     for (tag, permissions, id) in entries {
@@ -23,18 +23,18 @@ fn list(entries: &[(u8, u8, u32)]) -> Bytes {
     value.into()
 }
 
-/// What the owner, the group and others may do.
+/// A minimal ACL.
 fn plain([owner, group, others]: [u8; 3]) -> Bytes {
     list(&[(1, owner, NONE), (4, group, NONE), (32, others, NONE)])
 }
 
-/// What the owner, user 1000, the group, all that the mask limits, and others may do.
+/// An ACL with a mask and an entry for user 1000.
 fn named([owner, user, group, mask, others]: [u8; 5]) -> Bytes {
     let (owner, user, group) = ((1, owner, NONE), (2, user, 1000), (4, group, NONE));
     list(&[owner, user, group, (16, mask, NONE), (32, others, NONE)])
 }
 
-/// Answers with the mode.
+/// Sets an xattr and returns the new mode.
 fn set(memory: &mut Memory, ino: Ino, name: Bytes, value: Bytes) -> Result<u32, Errno> {
     let asked = SetXattr { ino: ino.0, name, value, ..SetXattr::default() };
     memory.change(Kind::SetXattr(asked)).map(|answer| answer.changed[0].mode)

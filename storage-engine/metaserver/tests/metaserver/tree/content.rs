@@ -1,4 +1,4 @@
-//! Files hold what was written last, and every block is in a file or garbage.
+//! Files contain the last data written, and every block is referenced or garbage.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,14 +12,14 @@ use proptest::prelude::*;
 
 use crate::tree::memory::{Memory, refusal};
 
-/// A file, what it should hold, and what was uploaded.
+/// A file, a model of its contents, and the uploaded blocks.
 pub struct File {
     pub memory: Memory,
     pub ino: Ino,
     size: u64,
     /// Bytes that are not zero.
     bytes: BTreeMap<u64, u8>,
-    /// Each has one value throughout.
+    /// Each block is filled with one value.
     blocks: BTreeMap<u64, u8>,
 }
 
@@ -52,14 +52,14 @@ impl File {
         assert_eq!(answer.changed[0].size, self.size);
     }
 
-    /// As a mount does for parts that have become many slices.
+    /// Compacts a part as a mount does.
     fn compact(&mut self, part: u64) {
         let (from, to) = (part * CHUNK_SIZE, CHUNK_SIZE);
         let found = refusal(slices(&self.memory, self.ino, from, to, 1)).expect("read");
         let before: Vec<Slice> = found.into_iter().filter(|slice| slice.at / to == part).collect();
         let (Some(first), Some(last)) = (before.first(), before.last()) else { return };
         let (at, end) = (first.at, last.at + u64::from(last.len));
-        // A block has one value here: only a part that has no other can be one.
+        // Test blocks have one value, so only a uniform part can be compacted.
         let value = self.bytes[&at];
         if (at..end).any(|place| self.bytes.get(&place) != Some(&value)) {
             return;
@@ -71,7 +71,7 @@ impl File {
         assert_eq!(self.memory.change(Kind::Compact(asked)).map(|_| ()), Err(Errno::EAGAIN));
     }
 
-    /// Has a part of two slices made one, while a third is appended.
+    /// Compacts two slices while a third is appended.
     fn compact_beside_an_append(&mut self) {
         let found = refusal(slices(&self.memory, self.ino, 0, CHUNK_SIZE, 9)).expect("read");
         let [first, second] = found[..] else { panic!("{found:?}") };
@@ -102,7 +102,7 @@ impl File {
         let unused = refusal(garbage(&self.memory, 0, 0, i64::MAX, usize::MAX)).expect("list");
         let unused: BTreeSet<u64> = unused.into_iter().collect();
         assert!(used.is_disjoint(&unused));
-        // Each number is one of these, and only goes from the first to the last.
+        // Each block number is in exactly one state: reserved, then used, then garbage.
         let reserved = refusal(reserved(&self.memory, 0, 0, usize::MAX)).expect("list");
         let next = *reserved.last().expect("the first that nobody has reserved");
         let all: Vec<u64> = reserved.into_iter().chain(used).chain(unused).collect();
@@ -118,7 +118,7 @@ enum Step {
     Compact(u64),
 }
 
-/// Around the edges of parts.
+/// Offsets near part boundaries.
 fn place() -> impl Strategy<Value = u64> {
     (0u64..3, 0u64..40).prop_map(|(part, near)| (part * CHUNK_SIZE + near).saturating_sub(20))
 }

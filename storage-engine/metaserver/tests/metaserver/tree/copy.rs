@@ -1,4 +1,4 @@
-//! Copies share blocks with what they were made from, and either can change or go before the other.
+//! Copies share blocks with their source, and each can be modified or deleted independently.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -15,19 +15,19 @@ use prost::Message;
 use crate::tree::memory::{Memory, refusal};
 
 const FILES: usize = 3;
-/// That 4 MiB of a file can be in.
+/// Most slices per 4 MiB part.
 const SLICES_MAX: u64 = 4096;
 
-/// Bytes that are not zero, by where they are.
+/// Nonzero bytes by offset.
 type Content = BTreeMap<u64, u8>;
 
-/// What a range holds, as it is from `to` on.
+/// The contents of a range, rebased to `to`.
 fn moved(content: &Content, range: Range<u64>, to: u64) -> Content {
     let begins = range.start;
     content.range(range).map(|(at, byte)| (at - begins + to, *byte)).collect()
 }
 
-/// What a file should be.
+/// The model of a file.
 struct File {
     ino: Ino,
     size: u64,
@@ -47,7 +47,7 @@ impl File {
     }
 }
 
-/// Files by their numbers, and what was uploaded.
+/// The files, and the uploaded blocks.
 struct Files {
     memory: Memory,
     files: Vec<File>,
@@ -113,7 +113,7 @@ impl Files {
         file.put(at..at + len, Content::new());
     }
 
-    /// As a mount does for parts that have become many slices.
+    /// Compacts a part as a mount does.
     fn compact(&mut self, file: usize, part: u64) {
         let File { ino, content, .. } = &self.files[file];
         let (ino, mut before) = (ino.0, self.slices(*ino));
@@ -127,7 +127,7 @@ impl Files {
         self.memory.change(Kind::Compact(asked)).expect("compact");
     }
 
-    /// Removes a file with all that it holds, and makes another one.
+    /// Deletes a file and creates a new one.
     fn replace(&mut self, file: usize) {
         let removed = RemoveFile { parent: Ino::ROOT.0, name: file.to_string().into() };
         self.memory.change(Kind::Unlink(removed)).expect("remove");
@@ -145,8 +145,7 @@ impl Files {
         refusal(garbage(&self.memory, 0, 0, i64::MAX, usize::MAX)).expect("list")
     }
 
-    /// Files hold what they should. Each block is needed, garbage or reserved, and it is known by how many
-    /// parts of files it is needed.
+    /// Checks the contents, that each block is referenced, garbage or reserved, and the refcounts.
     fn check(&self) {
         let mut parts = BTreeSet::new();
         for File { ino, size, content } in &self.files {
@@ -171,7 +170,7 @@ impl Files {
         let listed = refusal(shared(&self.memory, 0, 0, usize::MAX)).expect("list");
         assert!(listed.iter().eq(noted.keys()) && listed.iter().all(|b| needed.contains_key(b)));
         for (block, parts) in &needed {
-            // Of the others, nobody has made a copy.
+            // A block without a refcount record has one reference.
             assert_eq!(noted.get(block).unwrap_or(&1), parts, "need {block}");
         }
 
@@ -193,7 +192,7 @@ enum Step {
     Replace(usize),
 }
 
-/// Around the edges of parts.
+/// Offsets near part boundaries.
 fn place() -> impl Strategy<Value = u64> {
     (0u64..3, 0u64..40).prop_map(|(part, near)| (part * CHUNK_SIZE + near).saturating_sub(20))
 }

@@ -20,7 +20,7 @@ const FILE: u32 = libc::S_IFREG | 0o644;
 const DIRECTORY: u32 = libc::S_IFDIR | 0o755;
 const OTHER: u64 = 2;
 
-/// With a directory that is delegated, and the first number for what is made there.
+/// Creates a delegated directory. Also returns the first inode number granted with it.
 fn delegated() -> (Memory, Ino, u64) {
     let mut memory = Memory::new();
     let directory = memory.make(Ino::ROOT, "directory", DIRECTORY).expect("a new name");
@@ -28,7 +28,7 @@ fn delegated() -> (Memory, Ino, u64) {
     (memory, directory, answer.first_inode)
 }
 
-/// What a session has done ahead, by the number that it has given it.
+/// A write-back with this sequence number.
 fn done(number: u64, ino: u64, kind: Kind) -> Mutation {
     let done = Some(Done { number, at_ns: 1_000_000 + number as i64, ino });
     Mutation { done, ..kind.into() }
@@ -83,7 +83,7 @@ fn a_session_tells_what_it_has_made_and_removed() {
     );
     let file = attributes(&memory, Ino(first)).expect("it is there");
     assert_eq!((file.links, file.modified_ns), (1, 1_000_001));
-    // What is made as usual gets none of these numbers.
+    // Synchronous creates do not use the granted range.
     let usual = memory.make(directory, "usual", FILE).expect("a new name");
     assert_eq!(usual.0, first + DELEGATED_INODES);
 
@@ -99,7 +99,7 @@ fn a_session_tells_what_it_has_made_and_removed() {
     }
 }
 
-/// What a mount does in a directory that only it knows, as changes that it tells of later.
+/// Turns local operations in a delegated directory into write-backs.
 fn changes_ahead(steps: &[(u8, u8, u8)], directory: Ino, first: u64) -> Vec<Mutation> {
     const NAMES: [&str; 3] = ["a", "b", "c"];
     let (mut names, mut next, mut changes) = (BTreeMap::new(), first, Vec::new());
@@ -128,7 +128,7 @@ fn changes_ahead(steps: &[(u8, u8, u8)], directory: Ino, first: u64) -> Vec<Muta
 }
 
 proptest! {
-    /// A mount tells again what was not answered, and whoever goes on with it what was not forgotten.
+    /// A mount resends unacknowledged write-backs, and a resumed mount resends those still spooled.
     #[test]
     fn what_a_session_tells_again_is_done_once(
         steps in prop::collection::vec((0..3u8, 0..3u8, 0..3u8), 1..40),
@@ -142,7 +142,7 @@ proptest! {
         }
         let mut known = 0;
         for (from, count) in tellings.into_iter().chain([(0, changes.len())]) {
-            // Never more than the next ones.
+            // Resend from any point, but never skip ahead.
             let from = from.min(known);
             let to = (from + count).min(changes.len());
             if from < to {
@@ -193,7 +193,7 @@ fn others_know_and_change_nothing_of_it_before_it_is_given_back() {
         assert_eq!(stored_attributes(memory, directory).expect("what is known").size, 1);
         assert_eq!(memory.make(directory, "other", FILE), Err(Errno::EBUSY));
         assert_eq!(memory.change(Kind::Delegate(directory.0)).map(|_| ()), Err(Errno::EBUSY));
-        // It has not got it.
+        // Only the owner can return the delegation.
         memory.change(Kind::GiveBack(directory.0)).expect("nothing to do");
         assert!(attributes(memory, directory).is_err());
     });
@@ -203,13 +203,13 @@ fn others_know_and_change_nothing_of_it_before_it_is_given_back() {
         memory.make(directory, "other", FILE).expect("nobody has it");
         assert!(attributes(memory, Ino(first)).is_err(), "this was not given back");
     });
-    // One that was silent for long says what it has done before: nothing is in its way.
+    // A former owner's late write-back succeeds if nothing conflicts with it.
     memory.tell(2, first + 1, making(directory, "late", FILE)).expect("there is no such name");
     for refused in [Errno::EEXIST, Errno::ESTALE] {
         let taken = memory.tell(3, first + 2, making(directory, "other", FILE));
         assert_eq!(taken.map(|_| ()), Err(refused), "it stays so if it is told again");
     }
-    // The name of what it has removed or renamed is another file's by now.
+    // The name that it removed or renamed now refers to another file.
     memory.as_other(|memory| {
         memory.make(directory, "new", FILE).expect("a new name");
         memory.change(renamed(directory, "new", "late")).expect("its file");

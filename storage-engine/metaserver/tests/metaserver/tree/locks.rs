@@ -1,4 +1,4 @@
-//! Locks exclude each other as in Linux, and go on when whoever had them is gone.
+//! File locks conflict as in Linux, and can be broken once their owner is gone.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::tree::memory::{Memory, refusal};
 
 const LEN: u64 = 12;
 
-/// What each owner, by session and number, has of each byte: whether exclusively.
+/// For each (session, owner) and byte: whether it is locked, and whether exclusively.
 type Model = BTreeMap<(u64, u64), [Option<bool>; LEN as usize]>;
 
 #[derive(Clone, Debug)]
@@ -89,7 +89,7 @@ fn a_session_that_is_silent_loses_its_locks_and_changes_nothing_more() {
         memory.change(Kind::Lock(whole)).map(|_| ())
     };
     assert_eq!(lock(&mut memory, 1), Ok(()));
-    // The other kind is another matter.
+    // `fcntl` and `flock` locks do not conflict.
     memory.session = 2;
     let range = LockFile { whole: false, ..whole };
     memory.change(Kind::Lock(range)).expect("nobody has a range");
@@ -110,7 +110,7 @@ fn a_session_that_is_silent_loses_its_locks_and_changes_nothing_more() {
     assert_eq!(lock(&mut memory, 3), Err(Errno::EAGAIN));
 }
 
-/// Each is in nobody's way, so that nobody takes them one by one.
+/// Shared locks do not conflict, so no request breaks them individually.
 #[test]
 fn shared_locks_of_mounts_that_died_do_not_lock_others_out() {
     let mut memory = Memory::new();
@@ -136,7 +136,7 @@ fn shared_locks_of_mounts_that_died_do_not_lock_others_out() {
     assert_eq!(memory.change(shared(0)).map(drop), Err(Errno::ESTALE), "it may not have noticed");
 }
 
-/// The metaservers may have been away for longer than a session may be silent.
+/// The metaservers may have been down for longer than the keep-alive timeout.
 #[test]
 fn no_mount_takes_a_lock_from_itself() {
     let mut memory = Memory::new();

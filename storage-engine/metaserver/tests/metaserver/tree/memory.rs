@@ -17,12 +17,12 @@ use curve_wire::proto::{
 #[derive(Clone)]
 pub struct Memory {
     pub records: BTreeMap<Key, Bytes>,
-    /// When the last command came.
+    /// Time of the last command.
     pub now_ns: i64,
-    /// Whose it is.
+    /// The requesting session.
     pub session: u64,
     last_made: Ino,
-    /// Numbers for blocks that are still to be used.
+    /// Reserved block numbers not yet used.
     blocks: Range<u64>,
 }
 
@@ -60,7 +60,7 @@ impl Memory {
         Self { records, now_ns: 1, session: 1, last_made, blocks: 0..0 }
     }
 
-    /// The innermost towards which an inode counts, where there is one partition.
+    /// The innermost quota of an inode. Assumes a single partition.
     pub fn quota(&self, ino: Ino) -> FileQuota {
         let ino = refusal(quota_of(self, ino)).expect("it exists");
         let share = refusal(quota_share(self, Ino(ino))).expect("read").expect("a quota");
@@ -73,7 +73,7 @@ impl Memory {
         done(self.carry_out(change.into()))
     }
 
-    /// Several changes as one command.
+    /// Executes a batch.
     pub fn change_all(
         &mut self,
         changes: Vec<impl Into<Mutation>>,
@@ -106,7 +106,7 @@ impl Memory {
         self.change(making(parent, name, mode)).map(|answer| Ino(answer.changed[0].ino))
     }
 
-    /// A number for a block that is uploaded next, as a mount takes them.
+    /// Takes the next reserved block number, as a mount does.
     pub fn next_block(&mut self) -> u64 {
         self.blocks.next().unwrap_or_else(|| {
             let answer = self.change(Kind::ReserveBlocks(ReserveBlocks {}));
@@ -126,7 +126,7 @@ impl Memory {
             let found = self.look_up(at, name)?;
             match refusal(attributes(self, found))?.mode & libc::S_IFMT {
                 libc::S_IFDIR => Ok(found),
-                // All of them point to nothing.
+                // All symbolic links in these tests dangle.
                 libc::S_IFLNK => Err(Errno::ENOENT),
                 _ => Err(Errno::ENOTDIR),
             }
@@ -134,7 +134,7 @@ impl Memory {
     }
 }
 
-/// Of a file, a directory, or a symbolic link to nothing.
+/// A mutation that creates a file, a directory or a dangling symbolic link.
 pub fn making(parent: Ino, name: &str, mode: u32) -> Kind {
     let name = Bytes::copy_from_slice(name.as_bytes());
     let is_link = mode & libc::S_IFMT == libc::S_IFLNK;

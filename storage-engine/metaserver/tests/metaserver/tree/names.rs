@@ -20,7 +20,7 @@ use curve_metaserver::{Errno, attributes, list, xattr};
 use crate::tree::memory::{Memory, making, refusal};
 
 impl Memory {
-    /// All that is below a directory: path, type, and how many names a file has.
+    /// Collects the path, type and link count of everything below a directory.
     pub fn walk(&self, directory: Ino, path: &str, found: &mut BTreeMap<String, (u32, u64)>) {
         let own = attributes(self, directory).expect("it is there");
         let (mut listed, mut directories) = (0, 0);
@@ -78,7 +78,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What a mount asks for.
+/// The mutation that a mount sends for a step.
 fn asked(memory: &Memory, step: &Step) -> Result<Kind, Errno> {
     let bytes = |name: &str| Bytes::copy_from_slice(name.as_bytes());
     Ok(match step {

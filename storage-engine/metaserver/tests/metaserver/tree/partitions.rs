@@ -1,4 +1,4 @@
-//! Several partitions do what one does, however their messages are interleaved, and wherever a mount dies.
+//! Several partitions behave like one, under any message interleaving and any mount crash.
 
 mod cluster;
 mod recovery;
@@ -42,7 +42,7 @@ fn spread() -> (Cluster, [Ino; 3], [Ino; 3]) {
     (cluster, directories, files)
 }
 
-/// All that was ever made, in the order in which it was.
+/// All inodes ever created, in creation order.
 #[derive(Clone)]
 struct Made {
     directories: Vec<Ino>,
@@ -50,7 +50,7 @@ struct Made {
 }
 
 impl Made {
-    /// The change that some numbers stand for, and whose partition is asked for it.
+    /// Maps random numbers to a mutation and an inode of its coordinating partition.
     fn change(&self, [kind, first, second, name, new_name, amount]: [usize; 6]) -> (Ino, Kind) {
         let [at, to] = [first, second].map(|n| self.directories[n % self.directories.len()]);
         let [name, new_name] = [name, new_name].map(|n| NAMES[n % NAMES.len()]);
@@ -77,7 +77,7 @@ impl Made {
     }
 }
 
-/// Several partitions, and one that makes each change at the moment at which they decide about it.
+/// A cluster, and a single-partition model that applies each mutation at its commit point.
 struct Compared {
     cluster: Cluster,
     made: Made,
@@ -115,7 +115,7 @@ impl Compared {
         }
     }
 
-    /// Whoever asks is told what the model has, or has to wait: nobody sees half of a change.
+    /// Every read matches the model or is blocked: no partial mutation is visible.
     fn look(&self) {
         for (ino, in_model) in self.made.all().zip(self.made_in_model.all()) {
             let usable = Usable::new(self.cluster.at(ino), Vec::new()).expect("read");
@@ -147,7 +147,7 @@ proptest! {
             let (mount, unfinished) = (&mut mounts[session], both.cluster.unfinished());
             match mount {
                 Some((errand, in_model)) if !errand.is_over() && luck > 0 => both.step(errand, in_model),
-                // Also of mounts that are alive.
+                // Resolve intents of live mounts too.
                 _ if luck < 6 && !unfinished.is_empty() => {
                     let (intent, found_in) = unfinished[numbers[0] % unfinished.len()];
                     *mount = Some((Errand::settling(intent, found_in), None));
@@ -212,7 +212,7 @@ fn a_change_is_whole_or_absent_wherever_its_mount_dies_and_then_whoever_settles_
                 (expected.paths(), expected.used(ROOT))
             );
             if first > 0 {
-                // It has only stood still.
+                // The mount had only stalled, and now continues.
                 assert_eq!(errand.finish(&mut cluster), None);
                 assert_eq!((cluster.paths(), cluster.unfinished()), (expected.paths(), Vec::new()));
             }
@@ -281,7 +281,8 @@ fn a_block_is_deleted_once_by_its_own_partition_when_no_copy_needs_it() {
         }
         deleted
     };
-    // Round and round; each has let go of it before it gets it again, and has said so or not.
+    // Copy in a circle. Each partition drops the block before it gets it again, with or without
+    // having returned it.
     for (round, from) in [1, 2, 0].repeat(3).into_iter().enumerate() {
         copy(&mut cluster, from, (from + 1) % 3);
         empty(&mut cluster, from);

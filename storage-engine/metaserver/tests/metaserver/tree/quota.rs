@@ -1,4 +1,4 @@
-//! Quotas count what is below a directory, whatever is done there.
+//! Quota usage matches the directory tree after any sequence of operations.
 
 use std::collections::BTreeMap;
 
@@ -108,7 +108,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What is refused changes nothing, so nobody looks.
+/// Errors are ignored, since a rejected mutation changes nothing.
 fn take(memory: &mut Memory, directories: &mut Vec<Ino>, step: Step) {
     let at = |directory: usize| directories[directory % directories.len()];
     let name = |name: u8| Bytes::from(vec![b'a' + name]);
@@ -148,7 +148,7 @@ fn take(memory: &mut Memory, directories: &mut Vec<Ino>, step: Step) {
     }
 }
 
-/// Deletes some of what nobody needs; returns whether there was any.
+/// Deletes a batch of expired orphans; returns whether there were any.
 fn collect(memory: &mut Memory) -> bool {
     let found = refusal(unnamed(memory, 0, 0, memory.now_ns).collect::<Result<Vec<_>, _>>());
     let found = found.expect("list");
@@ -158,7 +158,7 @@ fn collect(memory: &mut Memory) -> bool {
     is_due
 }
 
-/// Sizes of what is below a directory, by inode.
+/// Collects the sizes of everything below a directory, by inode.
 fn below(memory: &Memory, directory: Ino, found: &mut BTreeMap<u64, u64>) {
     for entry in refusal(list(memory, directory, 0, 100)).expect("list") {
         let attributes = refusal(attributes(memory, Ino(entry.ino))).expect("it is there");
@@ -178,11 +178,11 @@ proptest! {
         for step in steps {
             take(&mut memory, &mut directories, step);
         }
-        // What is in a removed directory counts until it is gone.
+        // The contents of a removed directory count until they are deleted.
         while collect(&mut memory) {}
         for directory in directories {
             let links = refusal(attributes(&memory, directory)).map_or(0, |found| found.links);
-            // Others count where they lie.
+            // Directories without their own quota are covered by the enclosing one.
             let own = memory.records.contains_key(&curve_metaserver::Key::Quota(directory));
             if links == 0 || !own {
                 continue;

@@ -1,4 +1,4 @@
-//! Records that do not fit each other are mended, and nobody's change is undone.
+//! Inconsistent records are repaired without undoing concurrent mutations.
 
 use std::collections::BTreeMap;
 
@@ -39,7 +39,7 @@ impl Tree {
         self.memory.records.remove(&key).expect("it is there");
     }
 
-    /// As somebody asks who looks at everything now.
+    /// The repair request that a scan would produce now.
     fn found(&self, ino: Ino, names: u32, entries: u64, directories: u32) -> RepairInode {
         let changed_ns = attributes(&self.memory, ino).expect("it is there").changed_ns;
         RepairInode { ino: ino.0, changed_ns, names, entries, directories, parent: 0 }
@@ -68,7 +68,7 @@ impl Tree {
         (quota.bytes, quota.inodes)
     }
 
-    /// All paths, once everything was found to fit.
+    /// Verifies consistency and returns all paths.
     fn paths(&self) -> Vec<String> {
         let mut found = BTreeMap::new();
         self.memory.walk(Ino::ROOT, "", &mut found);
@@ -154,7 +154,7 @@ fn what_has_a_name_is_not_deleted_and_what_has_none_is() {
 
     let removed = RemoveFile { parent: team.0, name: "file".into() };
     tree.memory.change(Kind::Unlink(removed)).expect("remove");
-    // A wrong count of links, which is put right.
+    // A wrong link count is corrected.
     let before = tree.counted();
     tree.repair(file, 3, 0, 0);
     tree.memory.records.insert(note, Bytes::from_static(&[0x10, 100]));
@@ -167,7 +167,7 @@ fn what_has_a_name_is_not_deleted_and_what_has_none_is() {
 fn what_has_changed_since_is_left() {
     let mut tree = Tree::new();
     let (team, file) = (tree.team, tree.file);
-    // Whoever looked at `below` before and at `team` after this has not seen the file anywhere.
+    // A scan that reads `below` before this rename and `team` after it misses the file.
     let (asked, directory) = (tree.found(file, 0, 0, 0), tree.found(team, 1, 2, 1));
     tree.rename((team, "file".to_owned()), (tree.below, "moved"));
     for late in [asked, directory] {

@@ -1,4 +1,4 @@
-//! What was removed stays for those who have it open, and then goes with all that it held.
+//! An orphan survives while it is open, and is then deleted with its blocks.
 
 use curve_metaserver::{Errno, KEPT_FOR_NS, attributes, garbage, unnamed};
 use curve_types::{CHUNK_SIZE, Ino};

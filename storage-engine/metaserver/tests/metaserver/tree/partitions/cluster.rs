@@ -1,4 +1,4 @@
-//! Several partitions in memory, and mounts that carry messages between them one at a time.
+//! Several partitions in memory, and mounts that relay messages between them one at a time.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -15,13 +15,13 @@ pub const PARTITIONS: u16 = 3;
 #[derive(Clone)]
 pub struct Cluster(pub Vec<Memory>);
 
-/// A change under way.
+/// A mutation in progress.
 pub struct Errand {
     session: u64,
     coordinator: u16,
     change: Mutation,
     holders: BTreeSet<u16>,
-    /// What is sent next, and where; None for the change itself.
+    /// The next messages and their partitions; `None` for the mutation itself.
     next: VecDeque<(u16, Option<Kind>)>,
 }
 
@@ -37,7 +37,7 @@ impl Errand {
         Self { session, coordinator, change, holders, next: [(coordinator, None)].into() }
     }
 
-    /// Of somebody who has found an intent in a partition.
+    /// Resolves an intent that was found in partition `found_in`.
     pub fn settling(intent: u64, found_in: u16) -> Self {
         let mut errand = Self::new(9, Ino(intent), Kind::Settle(intent));
         (errand.change.intent, errand.holders) = (intent, [found_in].into());
@@ -48,7 +48,7 @@ impl Errand {
         self.next.is_empty()
     }
 
-    /// Sends one message. Returns the answer if the change was made or refused by it.
+    /// Sends one message. Returns the reply if that committed or rejected the mutation.
     pub fn step(&mut self, cluster: &mut Cluster) -> Option<MutationReply> {
         let (partition, kind) = self.next.pop_front()?;
         let memory = &mut cluster.0[usize::from(partition)];
@@ -99,7 +99,7 @@ impl Errand {
     }
 }
 
-/// Of a directory that may go to a partition.
+/// A mkdir that may be placed in `partition`.
 pub fn placing(parent: Ino, name: &str, partition: u16) -> Kind {
     let Kind::Make(asked) = making(parent, name, libc::S_IFDIR) else { unreachable!("it makes") };
     Kind::Make(MakeFile { partition: Some(partition.into()), ..asked })
@@ -126,7 +126,7 @@ impl Cluster {
         Ino(self.change(at, kind).changed[0].ino)
     }
 
-    /// With the partitions that they are found in.
+    /// The unfinished intents, each with the partition that reports it.
     pub fn unfinished(&self) -> Vec<(u64, u16)> {
         let found = self.0.iter().map(|memory| unfinished(memory, i64::MAX).expect("read"));
         found
@@ -168,7 +168,7 @@ impl Cluster {
         shares.fold((0, 0), |sum, share| (sum.0 + share.bytes, sum.1 + share.inodes))
     }
 
-    /// All paths, once every count was found to be right.
+    /// Verifies all counts and returns all paths.
     pub fn paths(&self) -> Vec<(String, (u32, u64))> {
         let (mut all, mut found) = (Memory::empty(0), Default::default());
         all.records = self.0.iter().flat_map(|memory| memory.records.clone()).collect();

@@ -1,4 +1,4 @@
-//! One partition has lost its last commands, by a recovery that accepts that. It does no harm to the others.
+//! A forced recovery that loses one partition's last commands does not harm the others.
 
 use curve_metaserver::{Errno, attributes, garbage};
 use curve_wire::proto::{
