@@ -131,7 +131,9 @@ impl DiskCache {
         DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
         let lock = File::create(directory.join("lock"))?;
         lock.try_lock().map_err(|error| match error {
-            TryLockError::WouldBlock => io::Error::other("another process has its cache there"),
+            TryLockError::WouldBlock => {
+                io::Error::other("the cache directory is locked by another process")
+            }
             TryLockError::Error(error) => error,
         })?;
         let mut found = Vec::new();
@@ -156,9 +158,9 @@ impl DiskCache {
 
     pub fn register_metrics(&self, registry: &mut Registry) {
         let registry = registry.sub_registry_with_prefix("curve_file_cache");
-        registry.register("bytes", "Disk space in use", self.size.clone());
-        registry.register("hit_bytes", "Bytes of files that were there", self.hits.clone());
-        registry.register("miss_bytes", "Bytes of files that were not", self.misses.clone());
+        registry.register("bytes", "Disk space used by the cache", self.size.clone());
+        registry.register("hit_bytes", "File bytes served from the cache", self.hits.clone());
+        registry.register("miss_bytes", "File bytes that missed the cache", self.misses.clone());
     }
 
     /// Waits for all pending cache writes.
@@ -248,7 +250,7 @@ impl DiskCache {
 
     fn pause(&self, error: &io::Error) {
         let directory = self.options.directory.display();
-        tracing::warn!(%directory, %error, "files are not cached for a minute");
+        tracing::warn!(%directory, %error, "disk cache I/O failed, bypassing it for a minute");
         let until = Instant::now() + PAUSE;
         *locked(&self.pace) = Pace { read: until, write: until };
     }

@@ -53,9 +53,9 @@ pub enum BucketError {
     Setting { field: &'static str, value: String, expected: &'static str },
     #[error("bucket {bucket:?}: {}", reason(.error))]
     Request { bucket: String, error: Error },
-    #[error("bucket {bucket:?}: no answer from the server for {} s", .after.as_secs())]
+    #[error("bucket {bucket:?}: request timed out after {} s", .after.as_secs())]
     Silent { bucket: String, after: Duration },
-    #[error("object {object} is damaged")]
+    #[error("object {object} is corrupt: checksum mismatch or truncated")]
     Damaged { object: Path },
 }
 
@@ -144,7 +144,8 @@ impl Bucket {
         loop {
             match self.store.put(&object, sealed.clone()).await {
                 Err(error) if is_transient(&error) && more.next().is_some() => {
-                    tracing::warn!(%object, reason = %reason(&error), "an upload did not arrive intact");
+                    let (bucket, reason) = (&self.name, reason(&error));
+                    tracing::warn!(%bucket, %object, %reason, "upload failed in transit, retrying");
                 }
                 done => return done.map(drop).map_err(|error| self.failed(error)),
             }
@@ -185,7 +186,7 @@ impl Bucket {
             let sealed = sealed.map_err(|error| self.failed(error))?;
             match self.unseal(part, sealed.to_vec()) {
                 Some(data) => return Ok((data, sealed)),
-                None => tracing::warn!(%object, "an object was damaged when it was read"),
+                None => tracing::warn!(bucket = %self.name, %object, "object checksum mismatch"),
             }
         }
         Err(BucketError::Damaged { object })
@@ -307,7 +308,7 @@ fn validate(at: &proto::Bucket) -> Result<(), BucketError> {
         return refused("bucket", &at.name, "the name of a bucket");
     }
     if at.access_key.is_empty() || at.secret_key.is_empty() {
-        return refused("access key", &at.access_key, "one, and a secret key");
+        return refused("access key", &at.access_key, "both an access key and a secret key");
     }
     Ok(())
 }

@@ -145,11 +145,13 @@ impl MetadataMachine {
 /// `CopysetState`. Fails if the table has lost that command.
 fn decode(blob: Bytes, table: &Table) -> io::Result<CopysetState> {
     let invalid = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
-    let (written, state) =
-        blob.split_first_chunk().ok_or_else(|| invalid("a copyset's state is cut off".into()))?;
+    let (written, state) = blob
+        .split_first_chunk()
+        .ok_or_else(|| invalid("copyset checkpoint is truncated".into()))?;
     let (written, applied) = (u64::from_be_bytes(*written), table.furthest()?);
     if applied < written {
-        let what = format!("the records end at command {applied}, the state goes on to {written}");
+        let what =
+            format!("the records end at command {applied}, but the checkpoint requires {written}");
         return Err(invalid(what));
     }
     CopysetState::decode(state).map_err(|error| invalid(error.to_string()))
@@ -206,7 +208,7 @@ impl StateMachine for MetadataMachine {
         payload: Bytes,
     ) -> io::Result<Answer> {
         if self.is_unsynced.load(Ordering::Relaxed) {
-            return Err(io::Error::other("the records could not be synced"));
+            return Err(io::Error::other("an earlier sync of the metadata records failed"));
         }
         let reply = match Command::decode_parts(&header, payload) {
             Ok(command) => self.carry_out(position.index, command)?,
@@ -227,7 +229,7 @@ impl StateMachine for MetadataMachine {
     fn state(&self) -> Bytes {
         let applied = self.replica.table().applied();
         if let Err(error) = self.tables.sync() {
-            tracing::error!(copyset = %self.copyset, %error, "records not synced");
+            tracing::error!(copyset = %self.copyset, %error, "failed to sync metadata records");
             self.is_unsynced.store(true, Ordering::Relaxed);
         }
         let written = applied.unwrap_or(u64::MAX);
@@ -281,7 +283,7 @@ impl Drop for Receiver {
         // Only the last part sets the applied index. An incomplete transfer restarts from scratch.
         let begun = self.table.take().filter(|table| table.applied().is_ok_and(|index| index == 0));
         if let Some(Err(error)) = begun.map(|table| self.tables.delete(table)) {
-            tracing::warn!(copyset = %self.copyset, %error, "a part of a snapshot is left");
+            tracing::warn!(copyset = %self.copyset, %error, "failed to delete a partial snapshot");
         }
     }
 }

@@ -9,6 +9,7 @@ use curve_raft::{RaftHost, in_thread};
 use curve_types::VolumeId;
 use curve_wire::file::{ABANDONED_AFTER_S, now_ns};
 use curve_wire::proto::UnnamedFile;
+use curve_wire::with_causes;
 use tokio::sync::mpsc;
 
 use crate::service::{GRACE_S, Replicas, seconds_ago};
@@ -29,7 +30,7 @@ pub async fn watch(host: &RaftHost, replicas: &Replicas, overdue: &mpsc::Sender<
             if let Some(group) = host.group(led.id)
                 && let Err(error) = replica.lead(&group, false)
             {
-                tracing::warn!(copyset = %led.id, %error, "records cannot be read");
+                tracing::warn!(copyset = %led.id, %error, "failed to read metadata records");
             }
             let found = in_thread(move || partitions(&replica.table())).await;
             match found {
@@ -39,7 +40,10 @@ pub async fn watch(host: &RaftHost, replicas: &Replicas, overdue: &mpsc::Sender<
                         let _ = overdue.send(partition).await;
                     }
                 }
-                Err(error) => tracing::warn!(copyset = %led.id, %error, "cannot look for garbage"),
+                Err(error) => {
+                    let error = with_causes(&error);
+                    tracing::warn!(copyset = %led.id, %error, "garbage collection scan failed");
+                }
             }
         }
     }
@@ -52,7 +56,7 @@ pub async fn clear(host: &RaftHost, replicas: &Replicas) {
         for report in host.reports() {
             let Some(replica) = replicas.get(report.id) else { continue };
             if let Err(error) = remove_deleted(replica.table()).await {
-                tracing::warn!(copyset = %report.id, %error, "a deleted file system is not all gone");
+                tracing::warn!(copyset = %report.id, %error, "failed to purge a deleted file system");
             }
         }
     }

@@ -92,7 +92,7 @@ impl DiskServer for MetaServer {
     fn register_metrics(&self, registry: &mut Registry) {
         self.host.register_metrics(registry);
         registry.register_collector(Box::new(CacheMetrics(self.replicas.clone())));
-        let help = "Questions that were asked, by mounts and by work in the background";
+        let help = "Metadata queries from mounts and background tasks, excluding lease renewals";
         registry.register("curve_metaserver_questions", help, self.questions.clone());
     }
 

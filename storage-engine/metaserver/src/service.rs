@@ -20,6 +20,7 @@ use curve_wire::proto::{
     mutation::Kind as Change, query::Kind,
 };
 use curve_wire::rpc::{Replier, Request, Service};
+use curve_wire::with_causes;
 use prometheus_client::metrics::counter::Counter;
 use prost::Message;
 
@@ -108,7 +109,7 @@ impl FileService {
                 Ok(reply(&facts))
             }
             kind => {
-                tracing::warn!(?principal, kind, "refused a frame of unknown kind");
+                tracing::warn!(?principal, %copyset, kind, "rejected a frame of unknown kind");
                 Err(ChunkError::BadRequest)
             }
         }
@@ -127,7 +128,7 @@ impl FileService {
         body: &Bytes,
     ) -> Result<Bytes, ChunkError> {
         let malformed = |error: &(dyn std::error::Error + 'static)| {
-            tracing::warn!(?principal, %copyset, error, "refused a malformed command");
+            tracing::warn!(?principal, %copyset, error, "rejected a malformed command");
             ChunkError::BadRequest
         };
         let (header, payload) = Command::split(body).map_err(|error| malformed(&error))?;
@@ -145,7 +146,7 @@ impl FileService {
             // reliable.
             let change = Mutation::decode(data.clone()).map_err(|error| malformed(&error))?;
             if change.encoded_len() != data.len() {
-                tracing::warn!(?principal, %copyset, "refused a change of a newer version");
+                tracing::warn!(?principal, %copyset, "rejected a mutation from a newer version");
                 return Err(ChunkError::BadRequest);
             }
             if matches!(&change.kind, Some(Change::All(all)) if all.changes.len() > TOGETHER_MAX) {
@@ -190,7 +191,8 @@ impl FileService {
         body: &Bytes,
     ) -> Result<QueryReply, ChunkError> {
         let asked = Ask::decode(body).map_err(|error| {
-            tracing::warn!(?principal, %copyset, %error, "refused a malformed question");
+            let error = with_causes(&error);
+            tracing::warn!(?principal, %copyset, %error, "rejected a malformed query");
             ChunkError::BadRequest
         })?;
         authorize::read(principal, &asked.read())?;
@@ -317,7 +319,7 @@ fn leased(replica: &Replica, session: SessionId, lease: u64, raw: Bytes) -> Byte
 }
 
 fn damaged(copyset: CopysetId, error: &io::Error) -> ChunkError {
-    tracing::error!(%copyset, %error, "records cannot be read");
+    tracing::error!(%copyset, %error, "failed to read metadata records");
     ChunkError::Damaged
 }
 

@@ -8,11 +8,11 @@
 //! | key | value |
 //! |---|---|
 //! | 0 | index of the last command that wrote anything (8) |
-//! | 1, file system (16), what `Key` encodes | record |
-//! | 2, file system (16), partition (2) | number of the last inode that it made (8) |
-//! | 3, file system (16), session (8), number of a change modulo 1,024 (2) | its epoch (8) and number (8), what it was answered |
-//! | 4, file system (16) | nothing: it is deleted, and what is left of its records goes bit by bit |
-//! | 5 | term of the last command that left gaps (8), how many have (8), the highest index before them (8) |
+//! | 1, file system (16), encoded `Key` | record |
+//! | 2, file system (16), partition (2) | last inode number allocated (8) |
+//! | 3, file system (16), session (8), seq modulo 1,024 (2) | epoch (8), seq (8), cached reply |
+//! | 4, file system (16) | empty: tombstone of a file system whose records are being removed |
+//! | 5 | term of the last recovery (8), number of gaps (8), highest index before a recovery (8) |
 //! | 6 | format of the table (8); absent: 0, the only one that this build reads |
 //!
 //! Numbers are big-endian.
@@ -115,7 +115,7 @@ fn options() -> KeyspaceCreateOptions {
 
 fn number(raw: &[u8]) -> io::Result<u64> {
     let raw = raw.try_into().map_err(|_| {
-        let what = format!("a number in the records has {} bytes", raw.len());
+        let what = format!("stored integer has {} bytes, expected 8", raw.len());
         io::Error::new(io::ErrorKind::InvalidData, what)
     })?;
     Ok(u64::from_be_bytes(raw))
@@ -267,7 +267,8 @@ impl Table {
         keys.map(|key| {
             let key = key?;
             let parts = key[1..].split_first_chunk().zip(key[1..].last_chunk());
-            let malformed = || io::Error::new(io::ErrorKind::InvalidData, "a partition's key");
+            let malformed =
+                || io::Error::new(io::ErrorKind::InvalidData, "malformed partition key");
             let ((volume, _), number) = parts.ok_or_else(malformed)?;
             Ok((VolumeId::from_bytes(*volume), u16::from_be_bytes(*number)))
         })
@@ -382,7 +383,8 @@ impl Table {
     pub fn remains(&self) -> io::Result<Vec<Remains>> {
         let deleted = self.records.prefix([DELETED]).map(|found| {
             let key = found.key().map_err(io_error)?;
-            let malformed = |_| io::Error::new(io::ErrorKind::InvalidData, "a deletion's key");
+            let malformed =
+                |_| io::Error::new(io::ErrorKind::InvalidData, "malformed tombstone key");
             let volume = VolumeId::from_bytes(key[1..].try_into().map_err(malformed)?);
             Ok(Remains { table: self.clone(), volume, next: self::key(RECORD, volume, &[]) })
         });

@@ -19,9 +19,9 @@ pub enum Stop {
     #[error("refused: {0:?}")]
     Refused(Errno),
     /// The operation needs records from other partitions.
-    #[error("{0:?} lie in other partitions")]
+    #[error("records {0:?} are in other partitions")]
     Elsewhere(Vec<Key>),
-    #[error("a record is held for intent {0}")]
+    #[error("record is locked by intent {0}")]
     Held(u64),
     #[error("directory {0} is delegated to another session")]
     Delegated(Ino),
@@ -53,7 +53,7 @@ pub trait Records {
 }
 
 pub(crate) fn malformed(key: Key, error: &prost::DecodeError) -> Stop {
-    let what = format!("{key:?} is stored as what is no such record: {error}");
+    let what = format!("record {key:?} is corrupt: {error}");
     Stop::Read(io::Error::new(io::ErrorKind::InvalidData, what))
 }
 

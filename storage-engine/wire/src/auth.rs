@@ -182,15 +182,15 @@ impl Credentials {
 pub enum HandshakeError {
     #[error("handshake took longer than {HANDSHAKE_TIMEOUT:?}")]
     Timeout,
-    #[error("handshake i/o")]
+    #[error("I/O error during the handshake")]
     Io(#[from] std::io::Error),
     #[error("the peer does not speak the Curve handshake, version {VERSION}")]
     Protocol,
     #[error("the peer claims an unknown kind of principal")]
     UnknownPrincipal,
-    #[error("the peer could not prove that it knows the key of {claim}")]
+    #[error("authentication of {claim} failed: wrong key")]
     BadProof { claim: &'static str },
-    #[error("device {found} answered where {expected} was expected")]
+    #[error("connected to device {found}, expected {expected}")]
     WrongDevice { found: DeviceId, expected: DeviceId },
 }
 

@@ -160,7 +160,7 @@ pub enum ChunkMessageError {
     Short(usize),
     #[error("chunk operation is {0}, expected 1 to 14")]
     Operation(u8),
-    #[error("chunk range {offset}+{len} is empty or leaves the chunk of {CHUNK_SIZE} bytes")]
+    #[error("chunk range {offset}+{len} is empty or exceeds the chunk size of {CHUNK_SIZE} bytes")]
     Range { offset: u32, len: u32 },
     #[error("write payload has {found} bytes, its header says {expected}")]
     Payload { found: usize, expected: u32 },
@@ -487,10 +487,10 @@ impl Usage {
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum ChunkError {
     /// Retry at `leader`, or at any replica if it is unknown. Nothing was applied.
-    #[error("this replica does not lead the copyset")]
+    #[error("this replica is not the copyset's leader")]
     NotLeader { leader: Option<DeviceId> },
     /// This device has no replica of the copyset. Nothing was applied.
-    #[error("no replica of the copyset here")]
+    #[error("this device has no replica of the copyset")]
     NoSuchCopyset,
     /// A newer attachment owns the volume; this session never succeeds again.
     #[error("fenced: the volume accepts epoch {min_epoch} and above")]
@@ -499,19 +499,19 @@ pub enum ChunkError {
     #[error("the volume was deleted")]
     Deleted,
     /// `seq` lies below the session's floor: a late duplicate.
-    #[error("the write's sequence number lies below the session's floor")]
+    #[error("stale write: its sequence number is below the session's floor")]
     Stale,
     #[error("the copyset's devices are full")]
     NoSpace,
     /// It may or may not be applied later; retry with the same `seq`.
-    #[error("the copyset cannot answer now")]
+    #[error("the copyset is temporarily unavailable")]
     Unavailable,
     #[error("the request is malformed or its range is not allowed")]
     BadRequest,
-    #[error("this connection may not do that")]
+    #[error("permission denied for this connection")]
     Forbidden,
     /// Stored bytes do not match their checksum.
-    #[error("stored data is damaged")]
+    #[error("stored data is corrupt")]
     Damaged,
     /// A snapshot is being taken. Nothing was applied; the freeze ends within seconds.
     #[error("the volume is frozen while a snapshot is taken")]
@@ -520,7 +520,7 @@ pub enum ChunkError {
     #[error("the freeze of this snapshot has ended")]
     Thawed,
     /// The copyset was split. A newer topology has the chunk's copyset.
-    #[error("the chunk is another copyset's by now")]
+    #[error("the chunk has moved to another copyset")]
     Moved,
 }
 

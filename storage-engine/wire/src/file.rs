@@ -83,7 +83,7 @@ impl MutationReply {
 pub enum FileMessageError {
     #[error(transparent)]
     Chunk(#[from] ChunkMessageError),
-    #[error("question about files")]
+    #[error("decode a metadata query")]
     Question(#[from] DecodeError),
 }
 

@@ -70,11 +70,11 @@ pub enum FrameError {
     Magic([u8; 4]),
     #[error("frame header checksum is {found:#010x}, expected {expected:#010x}")]
     HeaderCrc { found: u32, expected: u32 },
-    #[error("frame version is {0}, this process speaks version 1")]
+    #[error("frame version is {0}, expected 1")]
     Version(u8),
     #[error("frame direction is {0}, expected 0 (request) or 1 (reply)")]
     Direction(u8),
-    #[error("frame asks for features {0:#x}, this process knows none")]
+    #[error("frame requires unsupported features {0:#x}")]
     Features(u32),
     #[error("frame body is {0} bytes long, at most {BODY_LEN_MAX} are accepted")]
     BodyLen(u32),

@@ -74,7 +74,7 @@ impl FromStr for Role {
 /// Why certificates could not be generated, stored or parsed.
 #[derive(Debug, Error)]
 pub enum PkiError {
-    #[error("make a certificate")]
+    #[error("generate a certificate")]
     Generate(#[from] rcgen::Error),
     #[error("read {path}")]
     Read { path: PathBuf, source: std::io::Error },
@@ -82,7 +82,7 @@ pub enum PkiError {
     Write { path: PathBuf, source: std::io::Error },
     #[error("the peer's certificate cannot be parsed")]
     Parse,
-    #[error("role {0:?} is none of mds, chunkserver, agent, csi, operator, admin, metrics")]
+    #[error("role {0:?} is not one of mds, chunkserver, agent, csi, operator, admin, metrics")]
     UnknownRole(String),
 }
 

@@ -28,6 +28,6 @@ pub enum RpcError {
     Handshake { address: String, source: HandshakeError },
     #[error("the connection closed")]
     Closed,
-    #[error("request body of {0} bytes is longer than a frame may be")]
+    #[error("request body of {0} bytes exceeds the maximum frame size")]
     TooLong(usize),
 }

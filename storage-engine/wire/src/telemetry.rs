@@ -106,7 +106,7 @@ async fn serve_scrape(
         // Kubernetes TCP probes connect and close every few seconds.
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => return,
         Err(error) => {
-            tracing::warn!(%address, %error, "refused a connection to the metrics port");
+            tracing::warn!(%address, %error, "TLS handshake on the metrics port failed");
             return;
         }
     };
@@ -118,7 +118,7 @@ async fn serve_scrape(
         .keep_alive(false)
         .serve_connection(TokioIo::new(stream), service);
     if let Err(error) = connection.await {
-        tracing::debug!(%address, %error, "metrics connection ended");
+        tracing::debug!(%address, %error, "metrics connection failed");
     }
 }
 

@@ -14,9 +14,9 @@ use crate::pki::{Identity, Role};
 pub enum TlsError {
     #[error("parse {what}")]
     Pem { what: &'static str, source: rustls::pki_types::pem::Error },
-    #[error("use the certificates")]
+    #[error("configure TLS with the certificates")]
     Rustls(#[from] rustls::Error),
-    #[error("trust the certificate authority")]
+    #[error("build the client certificate verifier")]
     Verifier(#[from] rustls::server::VerifierBuilderError),
 }
 

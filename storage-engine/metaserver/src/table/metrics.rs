@@ -21,8 +21,8 @@ impl fmt::Debug for CacheMetrics {
 impl Collector for CacheMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         for (name, help, is_hit) in [
-            ("curve_metaserver_cache_hits", "Blocks of records that were found in memory.", true),
-            ("curve_metaserver_cache_misses", "Blocks of records that were read from disk.", false),
+            ("curve_metaserver_cache_hits", "LSM tree blocks served from the cache.", true),
+            ("curve_metaserver_cache_misses", "LSM tree blocks read from disk.", false),
         ] {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
             for (copyset, replica) in self.0.all() {

@@ -31,8 +31,9 @@ impl Table {
         let (mut rest, mut is_last) = (part, false);
         while !rest.is_empty() {
             let mut field = || {
-                let malformed =
-                    || io::Error::new(io::ErrorKind::InvalidData, "a record is cut off");
+                let malformed = || {
+                    io::Error::new(io::ErrorKind::InvalidData, "truncated record in snapshot part")
+                };
                 let (len, after) = rest.split_first_chunk().ok_or_else(malformed)?;
                 let len = u32::from_be_bytes(*len) as usize;
                 let (field, after) = after.split_at_checked(len).ok_or_else(malformed)?;

@@ -1,5 +1,6 @@
 //! The serving side: accepts, authenticates, and hands requests to a `Service`.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -11,6 +12,7 @@ use super::transport::{FrameReader, Outgoing, WRITE_QUEUE, write_frames};
 use crate::auth::{self, Key, Principal};
 use crate::frame::{Direction, Frame};
 use crate::net::{Listener, Stream};
+use crate::with_causes;
 
 /// Most connections in the handshake at once. Further ones wait in the listen backlog, so that
 /// unauthenticated peers cannot exhaust memory or descriptors.
@@ -70,7 +72,7 @@ pub async fn serve<S: Service>(
         let (stream, address) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(%error, "accept failed");
+                tracing::warn!(%error, "failed to accept a data-plane connection");
                 // Out of descriptors: accepting again at once would spin.
                 tokio::time::sleep(std::time::Duration::from_millis(100)).await;
                 continue;
@@ -82,14 +84,22 @@ pub async fn serve<S: Service>(
             let shaken = auth::accept(&mut stream, device, &peer_key).await;
             drop(permit);
             match shaken {
-                Ok(principal) => serve_connection(stream, principal, service).await,
-                Err(error) => tracing::warn!(%address, %error, "refused a connection"),
+                Ok(principal) => serve_connection(stream, address, principal, service).await,
+                Err(error) => {
+                    let error = with_causes(&error);
+                    tracing::warn!(%address, %error, "data-plane handshake failed");
+                }
             }
         });
     }
 }
 
-async fn serve_connection<S: Service>(stream: Stream, principal: Principal, service: Arc<S>) {
+async fn serve_connection<S: Service>(
+    stream: Stream,
+    address: SocketAddr,
+    principal: Principal,
+    service: Arc<S>,
+) {
     let (read_half, write_half) = stream.into_split();
     let (queue, queued) = mpsc::channel(WRITE_QUEUE);
     let permits = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
@@ -99,12 +109,12 @@ async fn serve_connection<S: Service>(stream: Stream, principal: Principal, serv
         let frame = match frames.next().await {
             Ok(Some(frame)) if frame.header.direction == Direction::Request => frame,
             Ok(Some(_)) => {
-                tracing::warn!(?principal, "closed a connection that sent a reply as a request");
+                tracing::warn!(%address, ?principal, "closing connection: unexpected reply frame");
                 break;
             }
             Ok(None) => break,
             Err(error) => {
-                tracing::warn!(?principal, %error, "closed a connection");
+                tracing::warn!(%address, ?principal, %error, "closing connection: read failed");
                 break;
             }
         };
