@@ -7,12 +7,13 @@ use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use curve_types::VolumeId;
 use lru::LruCache;
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
@@ -27,7 +28,7 @@ const WRITE_WAIT: Duration = Duration::from_millis(100);
 /// After this long, reading from the server is faster.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// The cache is bypassed for this long after a disk error.
-const PAUSE: Duration = Duration::from_secs(60);
+const BYPASS_FOR: Duration = Duration::from_secs(60);
 /// The burst size of the write rate limit, as time at that rate.
 const BURST: Duration = Duration::from_secs(1);
 /// Minimum size charged per file, since each costs memory and an inode.
@@ -53,7 +54,7 @@ pub struct DiskCache {
     /// Keeps the directory locked. Until it is set, reads miss and nothing is cached.
     lock: OnceLock<File>,
     files: Mutex<Files>,
-    pace: Mutex<Pace>,
+    throttle: Mutex<Throttle>,
     writes: Arc<Semaphore>,
     size: Gauge,
     hits: Counter,
@@ -87,12 +88,12 @@ impl Files {
 }
 
 /// The earliest times at which the disk may be read and written again.
-struct Pace {
+struct Throttle {
     read: Instant,
     write: Instant,
 }
 
-impl Pace {
+impl Throttle {
     fn admit_write(&mut self, len: usize, bytes_per_second: u64, now: Instant) -> bool {
         if now < self.write {
             return false;
@@ -105,10 +106,6 @@ impl Pace {
     }
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl DiskCache {
     /// The cache is inactive until `open` succeeds.
     pub fn new(options: DiskCacheOptions) -> Self {
@@ -117,7 +114,7 @@ impl DiskCache {
             options,
             lock: OnceLock::new(),
             files: Mutex::new(Files { sizes: LruCache::unbounded(), bytes: 0 }),
-            pace: Mutex::new(Pace { read: now, write: now }),
+            throttle: Mutex::new(Throttle { read: now, write: now }),
             writes: Arc::new(Semaphore::new(WRITES_MAX)),
             size: Gauge::default(),
             hits: Counter::default(),
@@ -147,7 +144,7 @@ impl DiskCache {
             }
         }
         found.sort_unstable_by_key(|(used, id, _)| (*used, *id));
-        let mut files = locked(&self.files);
+        let mut files = self.files.lock();
         found.iter().for_each(|(_, id, metadata)| files.insert(*id, metadata));
         drop(files);
         self.evict()?;
@@ -175,8 +172,8 @@ impl DiskCache {
     /// Reads a range, possibly short. The caller must verify the bytes.
     pub(crate) async fn read(&self, id: ObjectId, range: Range<u64>) -> Option<Vec<u8>> {
         self.lock.get()?;
-        locked(&self.files).sizes.get(&id)?;
-        if Instant::now() < locked(&self.pace).read {
+        self.files.lock().sizes.get(&id)?;
+        if Instant::now() < self.throttle.lock().read {
             return None;
         }
         let path = self.path(id);
@@ -186,22 +183,22 @@ impl DiskCache {
             // It was evicted just now.
             Err(error) if error.kind() == ErrorKind::NotFound => None,
             Err(error) => {
-                self.pause(&error);
+                self.bypass(&error);
                 None
             }
         }
     }
 
     /// Counts `len` bytes as a hit or a miss.
-    pub(crate) fn note(&self, was_here: bool, len: u32) {
-        if was_here { &self.hits } else { &self.misses }.inc_by(len.into());
+    pub(crate) fn record_lookup(&self, is_hit: bool, len: u32) {
+        if is_hit { &self.hits } else { &self.misses }.inc_by(len.into());
     }
 
     /// Caches part of an object in the background, unless writes are throttled or backed up.
-    pub(crate) async fn keep(self: &Arc<Self>, id: ObjectId, at: u64, bytes: Bytes) {
+    pub(crate) async fn insert(self: &Arc<Self>, id: ObjectId, at: u64, bytes: Bytes) {
         let rate = self.options.bytes_per_second;
         let now = Instant::now();
-        if self.lock.get().is_none() || !locked(&self.pace).admit_write(bytes.len(), rate, now) {
+        if self.lock.get().is_none() || !self.throttle.lock().admit_write(bytes.len(), rate, now) {
             return;
         }
         let permit = timeout(WRITE_WAIT, self.writes.clone().acquire_owned()).await;
@@ -209,9 +206,9 @@ impl DiskCache {
         let cache = self.clone();
         spawn_blocking(move || {
             if let Err(error) = cache.write(id, at, &bytes) {
-                cache.pause(&error);
+                cache.bypass(&error);
             }
-            // Drop the cache first, so that after `flush` the caller's drop unlocks the directory.
+            // Drop the cache first, so that after `settle` the caller's drop unlocks the directory.
             drop(cache);
             drop(permit);
         });
@@ -224,7 +221,7 @@ impl DiskCache {
         {
             // Stat under the lock, so that the later of two concurrent writes records the total
             // size.
-            let mut files = locked(&self.files);
+            let mut files = self.files.lock();
             files.insert(id, &file.metadata()?);
         }
         self.evict()?;
@@ -233,7 +230,7 @@ impl DiskCache {
 
     fn evict(&self) -> io::Result<()> {
         let evicted = {
-            let mut files = locked(&self.files);
+            let mut files = self.files.lock();
             let evicted = files.evict(self.options.bytes_max);
             self.size.set(files.bytes as i64);
             evicted
@@ -248,11 +245,11 @@ impl DiskCache {
         removed
     }
 
-    fn pause(&self, error: &io::Error) {
+    fn bypass(&self, error: &io::Error) {
         let directory = self.options.directory.display();
         tracing::warn!(%directory, %error, "disk cache I/O failed, bypassing it for a minute");
-        let until = Instant::now() + PAUSE;
-        *locked(&self.pace) = Pace { read: until, write: until };
+        let until = Instant::now() + BYPASS_FOR;
+        *self.throttle.lock() = Throttle { read: until, write: until };
     }
 }
 
@@ -278,9 +275,9 @@ mod tests {
     fn the_disk_gets_no_more_than_its_rate() {
         const RATE: u64 = 1000;
         let start = Instant::now();
-        let mut pace = Pace { read: start, write: start };
+        let mut throttle = Throttle { read: start, write: start };
         let steps = (0..10_000).map(|step| start + Duration::from_millis(step));
-        let written = steps.filter(|now| pace.admit_write(100, RATE, *now)).count() * 100;
+        let written = steps.filter(|now| throttle.admit_write(100, RATE, *now)).count() * 100;
         assert!((10_000..=11_100).contains(&written), "{written} bytes in 10 s");
     }
 }

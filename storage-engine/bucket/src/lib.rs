@@ -33,10 +33,10 @@ const REQUESTS_MAX: usize = 32;
 /// Enough for one block at full concurrency over 10 Mbit/s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a failing or unresponsive server is retried.
-const PATIENCE: Duration = Duration::from_secs(180);
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(180);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// Shorter limits for `check`, which a user waits for.
-const CHECK_PATIENCE: Duration = Duration::from_secs(2);
+const CHECK_RETRY_TIMEOUT: Duration = Duration::from_secs(2);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(4);
 /// Attempts after a checksum mismatch. Retries help with corruption in transit, not at rest.
 const TRIES_MAX: usize = 3;
@@ -44,7 +44,7 @@ const DEFAULT_REGION: &str = "us-east-1";
 /// Some servers return whole HTML pages as errors.
 const REASON_LEN_MAX: usize = 300;
 /// The block number that `check` uses. No file has it.
-const TRIAL: u64 = u64::MAX;
+const PROBE_BLOCK: u64 = u64::MAX;
 
 /// Why a bucket is misconfigured or a request failed.
 #[derive(Debug, Error)]
@@ -81,22 +81,22 @@ pub struct Bucket {
 impl Bucket {
     /// Does not contact the server.
     pub fn open(at: &proto::Bucket, file_system: VolumeId) -> Result<Self, BucketError> {
-        Self::with_patience(at, &file_system.to_string(), file_system, PATIENCE)
+        Self::with_retry_timeout(at, &file_system.to_string(), file_system, RETRY_TIMEOUT)
     }
 
-    fn with_patience(
+    fn with_retry_timeout(
         at: &proto::Bucket,
         directory: &str,
         file_system: VolumeId,
-        patience: Duration,
+        retry_timeout: Duration,
     ) -> Result<Self, BucketError> {
         validate(at)?;
         curve_wire::tls::install_crypto_provider();
         let failed = |error| BucketError::Request { bucket: at.name.clone(), error };
         let root = Path::parse(&at.prefix).map_err(|error| failed(error.into()))?;
         let region = if at.region.is_empty() { DEFAULT_REGION } else { &at.region };
-        let backoff = BackoffConfig { max_backoff: PAUSE_MAX, ..BackoffConfig::default() };
-        let retry = RetryConfig { backoff, max_retries: usize::MAX, retry_timeout: patience };
+        let backoff = BackoffConfig { max_backoff: BACKOFF_MAX, ..BackoffConfig::default() };
+        let retry = RetryConfig { backoff, max_retries: usize::MAX, retry_timeout };
         let mut server = AmazonS3Builder::new()
             .with_bucket_name(&at.name)
             .with_region(region)
@@ -118,12 +118,12 @@ impl Bucket {
     /// Checks that the bucket can hold a file system `name`, by writing, reading and deleting a
     /// block.
     pub async fn check(at: &proto::Bucket, name: &str) -> Result<(), BucketError> {
-        let bucket = Self::with_patience(at, name, VolumeId::default(), CHECK_PATIENCE)?;
+        let bucket = Self::with_retry_timeout(at, name, VolumeId::default(), CHECK_RETRY_TIMEOUT)?;
         let tried = async {
             let data = Bytes::from_static(b"curve");
-            bucket.put(TRIAL, data.clone()).await?;
-            bucket.get(TRIAL, 0, data.len() as u32, None).await?;
-            bucket.delete(TRIAL).await
+            bucket.put(PROBE_BLOCK, data.clone()).await?;
+            bucket.get(PROBE_BLOCK, 0, data.len() as u32, None).await?;
+            bucket.delete(PROBE_BLOCK).await
         };
         bucket.within(CHECK_TIMEOUT, tried).await
     }
@@ -163,26 +163,26 @@ impl Bucket {
     ) -> Result<Bytes, BucketError> {
         let part = Part::new(block, offset, len);
         let got = async {
-            let Some(cache) = cache else { return Ok(self.get_intact(&part).await?.0) };
+            let Some(cache) = cache else { return Ok(self.get_verified(&part).await?.0) };
             let id = (self.file_system, block);
-            let found = cache.read(id, part.places()).await;
+            let found = cache.read(id, part.object_range()).await;
             let found = found.and_then(|sealed| self.unseal(&part, sealed));
-            cache.note(found.is_some(), len);
+            cache.record_lookup(found.is_some(), len);
             if let Some(data) = found {
                 return Ok(data);
             }
-            let (data, sealed) = self.get_intact(&part).await?;
-            cache.keep(id, part.places().start, sealed).await;
+            let (data, sealed) = self.get_verified(&part).await?;
+            cache.insert(id, part.object_range().start, sealed).await;
             Ok(data)
         };
-        self.within(PATIENCE, got).await
+        self.within(RETRY_TIMEOUT, got).await
     }
 
     /// Reads and verifies a range. Returns the data, and the raw bytes with their checksums.
-    async fn get_intact(&self, part: &Part) -> Result<(Bytes, Bytes), BucketError> {
+    async fn get_verified(&self, part: &Part) -> Result<(Bytes, Bytes), BucketError> {
         let object = self.object(part.block);
         for _ in 0..TRIES_MAX {
-            let sealed = self.store.get_range(&object, part.places()).await;
+            let sealed = self.store.get_range(&object, part.object_range()).await;
             let sealed = sealed.map_err(|error| self.failed(error))?;
             match self.unseal(part, sealed.to_vec()) {
                 Some(data) => return Ok((data, sealed)),
@@ -194,7 +194,7 @@ impl Bucket {
 
     /// Succeeds if the block is absent.
     pub async fn delete(&self, block: u64) -> Result<(), BucketError> {
-        self.unless_absent(self.store.delete(&self.object(block)).await)
+        self.ignore_absent(self.store.delete(&self.object(block)).await)
     }
 
     /// Deletes all objects of the file system.
@@ -202,7 +202,7 @@ impl Bucket {
         let found = self.store.list(Some(&self.root)).map_err(|error| self.failed(error));
         // Not `delete_stream`: it preserves order, so one slow response would stall the rest.
         let delete = |object: ObjectMeta| async move {
-            self.unless_absent(self.store.delete(&object.location).await)
+            self.ignore_absent(self.store.delete(&object.location).await)
         };
         found.try_for_each_concurrent(REQUESTS_MAX, delete).await
     }
@@ -263,7 +263,7 @@ impl Bucket {
         self.root.clone().join(block.to_string())
     }
 
-    fn unless_absent(&self, done: Result<(), Error>) -> Result<(), BucketError> {
+    fn ignore_absent(&self, done: Result<(), Error>) -> Result<(), BucketError> {
         match done {
             Err(error) if is_absent(&error) => Ok(()),
             done => done.map_err(|error| self.failed(error)),
@@ -290,7 +290,7 @@ impl Part {
     }
 
     /// The byte range of those units in the object.
-    fn places(&self) -> Range<u64> {
+    fn object_range(&self) -> Range<u64> {
         let place = |unit: usize| (unit * (UNIT + CHECKSUM)) as u64;
         place(self.units.start)..place(self.units.end)
     }
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_not_what_was_written_is_never_data() {
+    async fn corrupt_or_misplaced_objects_are_never_returned() {
         let store = Arc::default();
         let (other, bucket, data) = (bucket(&store, "a/12"), bucket(&store, "a/1"), data());
         bucket.put(7, data.clone()).await.expect("put");
@@ -453,7 +453,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_read_once_needs_no_server() {
+    async fn cached_ranges_need_no_server() {
         let (store, directory) = (Arc::default(), TempDir::new().expect("directory"));
         let (bucket, data) = (bucket(&store, "a/1"), data());
         let first = cache(&directory, u64::MAX);
@@ -483,11 +483,11 @@ mod tests {
         assert!(get(&next, 0..UNIT).await, "the server has it");
         next.settle().await;
         bucket.delete(7).await.expect("delete");
-        assert!(get(&next, 0..UNIT).await, "it was mended");
+        assert!(get(&next, 0..UNIT).await, "the cache was repaired");
     }
 
     #[tokio::test]
-    async fn what_was_read_last_is_kept_as_far_as_there_is_room() {
+    async fn the_least_recently_used_objects_are_evicted() {
         let (store, directory) = (Arc::default(), TempDir::new().expect("directory"));
         let (bucket, data) = (bucket(&store, "a/1"), data());
         let len = data.len() as u64;
@@ -533,7 +533,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_what_is_old_and_not_needed_is_left_over() {
+    async fn only_old_unneeded_blocks_are_left_over() {
         let store = Arc::default();
         let (bucket, other) = (bucket(&store, "a/1"), bucket(&store, "a/12"));
         for block in [1, 2, 3] {
@@ -547,7 +547,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_that_cannot_be_are_refused_with_their_names() {
+    fn invalid_settings_are_rejected_by_name() {
         let good = proto::Bucket {
             name: "files".into(),
             access_key: "a".into(),
@@ -574,7 +574,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_server_said_is_told_without_its_wrapping() {
+    fn the_server_error_is_extracted_from_its_xml() {
         let body = "403: <Error><Code>AccessDenied</Code><Message>Access Denied.</Message></Error>";
         let error = Error::Generic { store: "S3", source: body.into() };
         assert_eq!(reason(&error), "Access Denied. (AccessDenied)");

@@ -226,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_leaves_what_it_does_not_name() {
+    fn an_update_keeps_the_other_limits() {
         let before = VolumeLimits { iops: 100, burst_seconds: 5, ..Default::default() };
         let change = LimitsChange { iops: Some(0), write_iops: Some(7), ..Default::default() };
         let after = VolumeLimits { write_iops: 7, burst_seconds: 5, ..Default::default() };
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn attachments_share_what_is_limited_and_none_is_left_without() {
+    fn attachments_share_limits_and_each_gets_a_minimum() {
         let whole = VolumeLimits {
             iops: 100,
             write_iops: 2,
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_makes_no_sense_is_refused_with_what_does() {
+    fn an_invalid_limit_is_rejected_with_the_valid_range() {
         LimitKind::Iops.check(0).expect("unlimited");
         LimitKind::BytesPerSecond.check(1 << 20).expect("a MiB");
         let error = LimitKind::BytesPerSecond.check(4096).expect_err("hangs").to_string();

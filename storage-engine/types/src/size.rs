@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_a_size_is_refused_by_name() {
+    fn an_invalid_size_is_quoted_in_the_error() {
         for text in ["", "Gi", "-1", "1.5Gi", "10 Gi", "99999999999Ti", "1Zi"] {
             let error = text.parse::<ByteSize>().expect_err(text);
             assert!(error.to_string().contains(text), "{error}");

@@ -34,7 +34,7 @@ mod tests {
     }
 
     #[test]
-    fn every_cause_is_told_once() {
+    fn every_cause_appears_once() {
         let cases: [(&[&str], &str); 3] = [
             (&["open the log"], "open the log"),
             (&["open the log", "read a", "no such file"], "open the log: read a: no such file"),

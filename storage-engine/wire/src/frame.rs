@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_header_that_says_what_is_not_known_is_refused() {
+    fn a_valid_header_with_unknown_values_is_rejected() {
         let decoded = |at: usize, byte: u8| {
             let mut raw = header().encode();
             raw[at] = byte;

@@ -1,11 +1,12 @@
 //! The client side of a connection.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use curve_types::{DeviceId, Payload};
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use super::transport::{FrameReader, Outgoing, WRITE_QUEUE, write_frames};
@@ -21,17 +22,17 @@ struct Pending(Mutex<Option<HashMap<u64, Waiting>>>);
 
 impl Pending {
     fn insert(&self, id: u64, waiting: Waiting) -> Result<(), RpcError> {
-        let mut pending = self.0.lock().expect("no panic while held");
+        let mut pending = self.0.lock();
         pending.as_mut().ok_or(RpcError::Closed)?.insert(id, waiting);
         Ok(())
     }
 
     fn remove(&self, id: u64) -> Option<Waiting> {
-        self.0.lock().expect("no panic while held").as_mut()?.remove(&id)
+        self.0.lock().as_mut()?.remove(&id)
     }
 
     fn close(&self) {
-        drop(self.0.lock().expect("no panic while held").take());
+        drop(self.0.lock().take());
     }
 }
 

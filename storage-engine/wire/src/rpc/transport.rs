@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn answers_that_are_ready_together_go_out_together() {
+    async fn ready_replies_share_one_write() {
         let (writes, in_flight) = (Arc::default(), Arc::new(Semaphore::new(IN_FLIGHT_MAX)));
         in_flight.forget_permits(8);
         let (queue, frames) = mpsc::channel(8);
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_long_body_ends_where_a_page_does() {
+    async fn a_long_body_ends_on_a_page_boundary() {
         let (near, far) = tokio::io::duplex(1 << 16);
         let (queue, frames) = mpsc::channel(1);
         let writer =
