@@ -28,14 +28,14 @@ const GROUP: u16 = 8;
 const MASK: u16 = 16;
 const OTHER: u16 = 32;
 
-pub fn is_list(name: &[u8]) -> bool {
+pub fn is_acl(name: &[u8]) -> bool {
     name == ACCESS || name == DEFAULT
 }
 
 /// Returns the inode's mode after setting an xattr, and the value to store, if any.
 pub fn set(mode: u32, name: &[u8], value: Bytes) -> Result<(u32, Option<Bytes>), Errno> {
     match mode & TYPE {
-        _ if !is_list(name) => return Ok((mode, Some(value))),
+        _ if !is_acl(name) => return Ok((mode, Some(value))),
         libc::S_IFLNK => return Err(Errno::EOPNOTSUPP),
         _ if value[..] == HEADER => return Ok((mode, None)),
         _ if value.len() > LEN_MAX => return Err(Errno::ENOSPC),
@@ -45,7 +45,7 @@ pub fn set(mode: u32, name: &[u8], value: Bytes) -> Result<(u32, Option<Bytes>),
     let acl = Acl::parse(&value)?;
     match name == DEFAULT {
         true => Ok((mode, Some(value))),
-        false => Ok((mode & !RWX | acl.mode(), acl.says_more().then_some(value))),
+        false => Ok((mode & !RWX | acl.mode(), acl.is_extended().then_some(value))),
     }
 }
 
@@ -55,7 +55,7 @@ pub fn inherit(default: &Xattr, mode: u32) -> Result<(u32, Vec<Xattr>), Errno> {
     let mode = mode & (!RWX | acl.mode());
     acl.set_mode(mode);
     let access = Xattr { name: Bytes::from_static(ACCESS), value: acl.encode() };
-    let access = acl.says_more().then_some(access);
+    let access = acl.is_extended().then_some(access);
     let default = (mode & TYPE == libc::S_IFDIR).then(|| default.clone());
     Ok((mode, access.into_iter().chain(default).collect()))
 }
@@ -120,23 +120,26 @@ impl Acl {
         HEADER.into_iter().chain(self.0.iter().flat_map(Entry::encode)).collect()
     }
 
-    fn says_more(&self) -> bool {
+    fn is_extended(&self) -> bool {
         self.0.len() > ENTRIES_MIN
     }
 
     /// The entries that the mode mirrors, as (index, bit shift): owner, mask (or the owning group
     /// if there is no mask), and other.
-    fn shown(&self) -> [(usize, u32); 3] {
+    fn mode_entries(&self) -> [(usize, u32); 3] {
         let last = self.0.len() - 1;
         [(0, 6), (last - 1, 3), (last, 0)]
     }
 
     fn mode(&self) -> u32 {
-        self.shown().into_iter().map(|(at, bit)| u32::from(self.0[at].permissions) << bit).sum()
+        self.mode_entries()
+            .into_iter()
+            .map(|(at, bit)| u32::from(self.0[at].permissions) << bit)
+            .sum()
     }
 
     fn set_mode(&mut self, mode: u32) {
-        for (at, bit) in self.shown() {
+        for (at, bit) in self.mode_entries() {
             self.0[at].permissions = (mode >> bit & 7) as u16;
         }
     }
@@ -146,13 +149,13 @@ impl Acl {
 mod tests {
     use super::*;
 
-    const NOBODY: u32 = u32::MAX;
-    const OWNER: (u16, u16, u32) = (USER_OBJ, 7, NOBODY);
+    const NO_ID: u32 = u32::MAX;
+    const OWNER: (u16, u16, u32) = (USER_OBJ, 7, NO_ID);
     const ONE: (u16, u16, u32) = (USER, 4, 1000);
-    const GROUPS: (u16, u16, u32) = (GROUP_OBJ, 5, NOBODY);
+    const GROUPS: (u16, u16, u32) = (GROUP_OBJ, 5, NO_ID);
     const TEAM: (u16, u16, u32) = (GROUP, 2, 1000);
-    const LIMIT: (u16, u16, u32) = (MASK, 6, NOBODY);
-    const OTHERS: (u16, u16, u32) = (OTHER, 1, NOBODY);
+    const LIMIT: (u16, u16, u32) = (MASK, 6, NO_ID);
+    const OTHERS: (u16, u16, u32) = (OTHER, 1, NO_ID);
 
     fn value(entries: &[(u16, u16, u32)]) -> Bytes {
         let entries = entries.iter();
@@ -162,13 +165,13 @@ mod tests {
 
     #[test]
     fn a_mode_shows_the_mask_where_there_is_one() {
-        for (entries, mode, says_more) in [
+        for (entries, mode, is_extended) in [
             (&[OWNER, GROUPS, OTHERS][..], 0o751, false),
             (&[OWNER, GROUPS, LIMIT, OTHERS], 0o761, true),
             (&[OWNER, ONE, ONE, GROUPS, TEAM, LIMIT, OTHERS], 0o761, true),
         ] {
             let mut acl = Acl::parse(&value(entries)).expect("it is valid");
-            assert_eq!((acl.mode(), acl.says_more()), (mode, says_more), "{entries:?}");
+            assert_eq!((acl.mode(), acl.is_extended()), (mode, is_extended), "{entries:?}");
             acl.set_mode(0o640);
             assert_eq!(acl.mode(), 0o640);
             acl.set_mode(mode);
@@ -178,16 +181,16 @@ mod tests {
 
     /// Linux rejects these too.
     #[test]
-    fn lists_that_cannot_be_are_refused() {
+    fn invalid_acls_are_rejected() {
         for entries in [
             &[OWNER][..],
             &[OWNER, OTHERS, GROUPS],
             &[OWNER, OWNER, GROUPS, OTHERS],
             &[OWNER, ONE, GROUPS, OTHERS],
             &[OWNER, GROUPS, LIMIT, LIMIT, OTHERS],
-            &[OWNER, (USER, 4, NOBODY), GROUPS, LIMIT, OTHERS],
+            &[OWNER, (USER, 4, NO_ID), GROUPS, LIMIT, OTHERS],
             &[OWNER, (3, 4, 1000), GROUPS, LIMIT, OTHERS],
-            &[OWNER, GROUPS, (OTHER, 8, NOBODY)],
+            &[OWNER, GROUPS, (OTHER, 8, NO_ID)],
         ] {
             assert!(Acl::parse(&value(entries)).is_err(), "{entries:?}");
         }

@@ -13,19 +13,19 @@ use prost::Message;
 
 use crate::key::of_partition;
 use crate::record::{BlockCounter, Garbage, Reservation, Shared};
-use crate::transaction::{Records, Stop, Transaction};
+use crate::transaction::{Abort, Records, Transaction};
 use crate::{Errno, Key};
 
 /// Blocks per reservation: one for each bit of its bitmap.
-const RESERVED: u64 = u64::BITS as u64;
+const RESERVATION_LEN: u64 = u64::BITS as u64;
 /// The partition that initially owns all block numbers.
 const SOURCE: u16 = Ino::ROOT.partition();
 /// Block numbers per grant to another partition: enough for a few seconds of small files.
-const GRANTED: u64 = 1 << 14;
+const GRANT_LEN: u64 = 1 << 14;
 /// Block numbers skipped after a forced recovery. A volume has 2^32 of them.
 const BLOCKS_GAP: u64 = 1 << 24;
 /// Expired reservations reclaimed per new one. More than one, so that a backlog shrinks.
-const ENDED_AT_ONCE: usize = 4;
+const EXPIRE_BATCH: usize = 4;
 
 pub fn shared_key(partition: u16, block: u64) -> Key {
     Key::Shared(of_partition(partition), block)
@@ -39,7 +39,7 @@ impl Reservation {
     /// The blocks that may still be added to a file.
     fn blocks(&self, first: u64) -> impl Iterator<Item = u64> + use<> {
         let open = self.open;
-        (0..RESERVED).filter(move |n| open & 1 << n != 0).map(move |n| first + n)
+        (0..RESERVATION_LEN).filter(move |n| open & 1 << n != 0).map(move |n| first + n)
     }
 }
 
@@ -50,32 +50,32 @@ pub fn reserve(
     now: i64,
     partition: u16,
     session: u64,
-) -> Result<u64, Stop> {
+) -> Result<u64, Abort> {
     let oldest = t.range::<Reservation>(Key::Reservation(of_partition(partition), 0));
     let kept_ns = RESERVED_FOR.as_nanos() as i64;
-    let is_over = |found: &Result<(u64, Reservation), Stop>| match found {
+    let is_expired = |found: &Result<(u64, Reservation), Abort>| match found {
         Ok((_, reservation)) => reservation.since_ns.saturating_add(kept_ns) <= now,
         Err(_) => true,
     };
-    let over: Vec<_> =
-        oldest.take_while(is_over).take(ENDED_AT_ONCE).collect::<Result<_, Stop>>()?;
-    for (first, reservation) in over {
+    let expired: Vec<_> =
+        oldest.take_while(is_expired).take(EXPIRE_BATCH).collect::<Result<_, Abort>>()?;
+    for (first, reservation) in expired {
         discard(t, now, partition, reservation.blocks(first).collect())?;
         t.put::<Reservation>(Key::Reservation(of_partition(partition), first), None);
     }
-    let first = take_numbers(t, partition, RESERVED)?;
+    let first = allocate(t, partition, RESERVATION_LEN)?;
     let reservation = Reservation { session, open: u64::MAX, since_ns: now };
     t.put(Key::Reservation(of_partition(partition), first), Some(&reservation));
     Ok(first)
 }
 
 /// Allocates `count` consecutive block numbers and returns the first.
-fn take_numbers(t: &mut Transaction<'_>, partition: u16, count: u64) -> Result<u64, Stop> {
+fn allocate(t: &mut Transaction<'_>, partition: u16, count: u64) -> Result<u64, Abort> {
     let counter = Key::BlockCounter(of_partition(partition));
     let BlockCounter { mut next, mut end } = t.get(counter)?.unwrap_or_default();
     if partition != SOURCE && next >= end {
-        next = take_numbers(t, SOURCE, GRANTED)?;
-        end = next.saturating_add(GRANTED);
+        next = allocate(t, SOURCE, GRANT_LEN)?;
+        end = next.saturating_add(GRANT_LEN);
     }
     let after = next.checked_add(count).ok_or(Errno::ENOSPC)?;
     t.put(counter, Some(&BlockCounter { next: after, end }));
@@ -84,8 +84,8 @@ fn take_numbers(t: &mut Transaction<'_>, partition: u16, count: u64) -> Result<u
 
 /// Applies a counter update made by another partition. The counter never moves back, because a
 /// recovery may have advanced it in the meantime.
-pub fn raise_counter(t: &mut Transaction<'_>, encoded: Option<Bytes>) -> Result<(), Stop> {
-    let counter = Key::BlockCounter(of_partition(t.here()));
+pub fn raise_counter(t: &mut Transaction<'_>, encoded: Option<Bytes>) -> Result<(), Abort> {
+    let counter = Key::BlockCounter(of_partition(t.partition()));
     let raised = BlockCounter::decode(encoded.unwrap_or_default()).map_err(|_| Errno::EINVAL)?;
     let BlockCounter { next, end } = t.get(counter)?.unwrap_or_default();
     t.put(counter, Some(&BlockCounter { next: next.max(raised.next), end }));
@@ -94,7 +94,7 @@ pub fn raise_counter(t: &mut Transaction<'_>, encoded: Option<Bytes>) -> Result<
 
 /// Returns the partition's block counter, advanced past every number that lost commands may have
 /// reserved.
-pub fn after_gap(records: &dyn Records, partition: u16) -> Result<(Key, Vec<u8>), Stop> {
+pub fn after_gap(records: &dyn Records, partition: u16) -> Result<(Key, Vec<u8>), Abort> {
     let counter = Key::BlockCounter(of_partition(partition));
     let BlockCounter { next, end } = Transaction::new(records).get(counter)?.unwrap_or_default();
     Ok((counter, BlockCounter { next: next + BLOCKS_GAP, end }.encode_to_vec()))
@@ -113,12 +113,12 @@ pub fn reserved(
     partition: u16,
     from: u64,
     count_max: usize,
-) -> Result<Vec<u64>, Stop> {
+) -> Result<Vec<u64>, Abort> {
     let (t, mut found) = (Transaction::new(records), Vec::new());
     // Read the counter first: any later reservation lies above it.
     let counter = Key::BlockCounter(of_partition(partition));
     let BlockCounter { next, end } = t.get(counter)?.unwrap_or_default();
-    let first = Key::Reservation(of_partition(partition), from / RESERVED * RESERVED);
+    let first = Key::Reservation(of_partition(partition), from / RESERVATION_LEN * RESERVATION_LEN);
     for reservation in t.range::<Reservation>(first) {
         if found.len() >= count_max {
             return Ok(found);
@@ -137,9 +137,9 @@ pub fn commit(
     partition: u16,
     session: u64,
     block: u64,
-) -> Result<(), Stop> {
-    let key = Key::Reservation(of_partition(partition), block / RESERVED * RESERVED);
-    let bit = 1 << (block % RESERVED);
+) -> Result<(), Abort> {
+    let key = Key::Reservation(of_partition(partition), block / RESERVATION_LEN * RESERVATION_LEN);
+    let bit = 1 << (block % RESERVATION_LEN);
     let reservation: Option<Reservation> = t.get(key)?;
     let own = reservation.filter(|found| found.session == session && found.open & bit != 0);
     let mut reservation = own.ok_or(Errno::EINVAL)?;
@@ -155,7 +155,7 @@ pub fn discard(
     now: i64,
     partition: u16,
     blocks: BTreeSet<u64>,
-) -> Result<(), Stop> {
+) -> Result<(), Abort> {
     for block in blocks {
         let key = shared_key(partition, block);
         // Keep the record even at refcount 1. A scan of all files could otherwise miss the block,
@@ -175,16 +175,16 @@ pub fn discard(
 }
 
 /// Adds a reference to a block that is copied from a part in partition `from`.
-pub fn share(t: &mut Transaction<'_>, from: u16, block: u64) -> Result<(), Stop> {
-    let (key, alone) = (shared_key(t.here(), block), Shared { parts: 1, ..Shared::default() });
+pub fn share(t: &mut Transaction<'_>, from: u16, block: u64) -> Result<(), Abort> {
+    let (key, alone) = (shared_key(t.partition(), block), Shared { parts: 1, ..Shared::default() });
     match t.get::<Shared>(key)? {
         // The borrowed block was waiting to be returned: revive it.
-        Some(Shared { parts: 0, .. }) => t.put::<Garbage>(garbage_key(t.here(), block), None),
-        None if from != t.here() => {
+        Some(Shared { parts: 0, .. }) => t.put::<Garbage>(garbage_key(t.partition(), block), None),
+        None if from != t.partition() => {
             let mut lent = t.get(shared_key(from, block))?.unwrap_or(alone.clone());
             // Already listed if a recovery of this partition lost an earlier borrow.
-            if !lent.borrowers.contains(&t.here().into()) {
-                lent.borrowers.push(t.here().into());
+            if !lent.borrowers.contains(&t.partition().into()) {
+                lent.borrowers.push(t.partition().into());
                 lent.parts = lent.parts.saturating_add(1);
             }
             t.put(shared_key(from, block), Some(&lent));
@@ -200,11 +200,11 @@ pub fn share(t: &mut Transaction<'_>, from: u16, block: u64) -> Result<(), Stop>
 
 /// Returns those garbage `blocks` that are borrowed, and so must not be deleted, each with its
 /// lender.
-pub fn borrowed(records: &dyn Records, blocks: &[u64]) -> Result<Vec<(u64, u16)>, Stop> {
+pub fn borrowed(records: &dyn Records, blocks: &[u64]) -> Result<Vec<(u64, u16)>, Abort> {
     let (t, mut found) = (Transaction::new(records), Vec::new());
     for block in BTreeSet::from_iter(blocks) {
         if let Some(Shared { parts: 0, lender: Some(lender), .. }) =
-            t.get(shared_key(t.here(), *block))?
+            t.get(shared_key(t.partition(), *block))?
         {
             found.push((*block, lender as u16));
         }
@@ -218,29 +218,30 @@ pub fn shared(
     partition: u16,
     from: u64,
     count_max: usize,
-) -> Result<Vec<u64>, Stop> {
+) -> Result<Vec<u64>, Abort> {
     let t = Transaction::new(records);
     let found = t.range::<Shared>(Key::Shared(of_partition(partition), from));
     found.take(count_max).map(|found| Ok(found?.0)).collect()
 }
 
 /// Removes the garbage records of deleted blocks, and returns borrowed blocks to their lenders.
-pub fn forget(t: &mut Transaction<'_>, now: i64, blocks: &[u64]) -> Result<(), Stop> {
+pub fn forget(t: &mut Transaction<'_>, now: i64, blocks: &[u64]) -> Result<(), Abort> {
     let borrowed = borrowed(t.records(), blocks)?;
-    t.need(borrowed.iter().map(|(block, lender)| shared_key(*lender, *block)))?;
+    t.require(borrowed.iter().map(|(block, lender)| shared_key(*lender, *block)))?;
     for (block, lender) in borrowed {
-        t.put::<Shared>(shared_key(t.here(), block), None);
+        t.put::<Shared>(shared_key(t.partition(), block), None);
         let mut lent: Shared = t.get(shared_key(lender, block))?.unwrap_or_default();
         // Not listed if a recovery lost the borrow or an earlier return. Keep the lender's refcount
         // then: one of its files may still use the block.
-        if let Some(at) = lent.borrowers.iter().position(|other| *other == u32::from(t.here())) {
+        if let Some(at) = lent.borrowers.iter().position(|other| *other == u32::from(t.partition()))
+        {
             lent.borrowers.remove(at);
             t.put(shared_key(lender, block), Some(&lent));
             discard(t, now, lender, [block].into())?;
         }
     }
     for block in blocks {
-        t.put::<Garbage>(garbage_key(t.here(), *block), None);
+        t.put::<Garbage>(garbage_key(t.partition(), *block), None);
     }
     Ok(())
 }
@@ -253,10 +254,10 @@ pub fn garbage(
     from: u64,
     since_ns: i64,
     count_max: usize,
-) -> Result<Vec<u64>, Stop> {
+) -> Result<Vec<u64>, Abort> {
     let t = Transaction::new(records);
     let found = t.range::<Garbage>(Key::Garbage(of_partition(partition), from));
-    let is_old = |found: &Result<(u64, Garbage), Stop>| match found {
+    let is_old = |found: &Result<(u64, Garbage), Abort>| match found {
         Ok((_, garbage)) => garbage.since_ns <= since_ns,
         Err(_) => true,
     };

@@ -9,7 +9,7 @@ use curve_wire::proto::{CompactFile, CopyRange, Slice, WriteFile};
 
 use crate::blocks::{commit, discard, share, shared_key};
 use crate::record::{Inode, Part, PartSlice, TYPE};
-use crate::transaction::{Records, Stop, Transaction};
+use crate::transaction::{Abort, Records, Transaction};
 use crate::{Errno, Key, fragmented};
 
 /// Bytes of a file covered by one record, and the maximum size of a block.
@@ -18,18 +18,18 @@ const PART_LEN: u64 = CHUNK_SIZE;
 const CROWDED: usize = 256;
 const SLICES_MAX: usize = 4096;
 /// Blocks freed per mutation. Bounds its memory and the time it stalls the partition.
-const FREED_AT_ONCE: usize = 1024;
+const FREED_BLOCKS_MAX: usize = 1024;
 /// A copy stops after writing this many records, for the same reasons: about 2 GiB of a large file.
-const COPIED_AT_ONCE: usize = 1024;
+const COPY_RECORDS_MAX: usize = 1024;
 /// Parts per copy from another partition. Lower, because the source file is locked meanwhile.
-const BORROWED_AT_ONCE: u64 = 16;
+const REMOTE_COPY_PARTS_MAX: u64 = 16;
 
 /// Largest accepted skew of a timestamp from a mount, so that a wrong clock cannot set file times.
-const SHOWN_WITHIN_NS: u64 = 60_000_000_000;
+const CLOCK_SKEW_MAX_NS: u64 = 60_000_000_000;
 
 /// Whether a timestamp reported by a mount is close enough to `now` to be stored.
-pub fn is_near(now: i64, shown: i64) -> bool {
-    now.abs_diff(shown) < SHOWN_WITHIN_NS
+pub fn is_within_skew(now: i64, shown: i64) -> bool {
+    now.abs_diff(shown) < CLOCK_SKEW_MAX_NS
 }
 
 impl PartSlice {
@@ -45,19 +45,19 @@ pub fn write(
     t: &mut Transaction<'_>,
     now: i64,
     session: u64,
-    asked: WriteFile,
-) -> Result<Vec<u64>, Stop> {
-    let ino = Ino(asked.ino);
+    request: WriteFile,
+) -> Result<Vec<u64>, Abort> {
+    let ino = Ino(request.ino);
     let mut inode = t.inode(ino)?;
     if inode.mode & TYPE != libc::S_IFREG {
         return Err(Errno::EINVAL.into());
     }
-    if asked.if_size.is_some_and(|size| size != inode.size) {
+    if request.if_size.is_some_and(|size| size != inode.size) {
         return Err(Errno::EAGAIN.into());
     }
     // A new block may appear in only one part, because only copies are refcounted.
     let mut parts = BTreeMap::new();
-    for Slice { at, block, .. } in &asked.slices {
+    for Slice { at, block, .. } in &request.slices {
         if *parts.entry(*block).or_insert(at / PART_LEN) != at / PART_LEN {
             return Err(Errno::EINVAL.into());
         }
@@ -65,7 +65,7 @@ pub fn write(
     for block in parts.keys() {
         commit(t, ino.partition(), session, *block)?;
     }
-    for slice in asked.slices {
+    for slice in request.slices {
         let Slice { at, len, block, offset } = slice;
         let (number, start) = (at / PART_LEN, at % PART_LEN);
         let end = at.checked_add(u64::from(len)).filter(|end| i64::try_from(*end).is_ok());
@@ -79,15 +79,15 @@ pub fn write(
         inode.size = inode.size.max(end);
     }
     // The mtime must always change: kernels use it to invalidate their page cache.
-    let WriteFile { shown_ns, before_ns, .. } = asked;
-    let is_as_shown = before_ns == inode.modified_ns && is_near(now, shown_ns);
+    let WriteFile { shown_ns, before_ns, .. } = request;
+    let is_as_shown = before_ns == inode.modified_ns && is_within_skew(now, shown_ns);
     inode.modified_ns = if is_as_shown { shown_ns } else { now };
     inode.changed_ns = if is_as_shown { shown_ns.max(inode.changed_ns + 1) } else { now };
     t.put_inode(ino, &inode)?;
     let parts: BTreeSet<u64> = parts.into_values().collect();
     // Copies are not marked: compaction would unshare their blocks.
     if !with_more_slices(t, ino, parts.iter().copied(), FRAGMENTED)?.is_empty() {
-        fragmented::note(t, now, ino);
+        fragmented::mark(t, now, ino);
     }
     with_more_slices(t, ino, parts, CROWDED)
 }
@@ -98,7 +98,7 @@ fn with_more_slices(
     ino: Ino,
     numbers: impl IntoIterator<Item = u64>,
     count: usize,
-) -> Result<Vec<u64>, Stop> {
+) -> Result<Vec<u64>, Abort> {
     let mut found = Vec::new();
     for number in numbers {
         let part: Part = t.get(Key::Part(ino, number))?.unwrap_or_default();
@@ -109,8 +109,12 @@ fn with_more_slices(
 
 /// Copies a range between files, or within one, by sharing blocks. Returns the number of bytes
 /// copied and the offsets of the parts that need compaction.
-pub fn copy(t: &mut Transaction<'_>, now: i64, asked: &CopyRange) -> Result<(u64, Vec<u64>), Stop> {
-    let CopyRange { ino, at, new_ino, new_at, len } = *asked;
+pub fn copy(
+    t: &mut Transaction<'_>,
+    now: i64,
+    request: &CopyRange,
+) -> Result<(u64, Vec<u64>), Abort> {
+    let CopyRange { ino, at, new_ino, new_at, len } = *request;
     let (from, to) = (Ino(ino), Ino(new_ino));
     let (source, mut target) = (t.inode(from)?, t.inode(to)?);
     let len = len.min(source.size.saturating_sub(at));
@@ -122,22 +126,24 @@ pub fn copy(t: &mut Transaction<'_>, now: i64, asked: &CopyRange) -> Result<(u64
     if new_at.checked_add(len).is_none_or(|end| i64::try_from(end).is_err()) {
         return Err(Errno::EFBIG.into());
     }
-    let is_here = from.partition() == t.here();
-    let len = if is_here { len } else { len.min(BORROWED_AT_ONCE * PART_LEN) };
-    if !is_here {
-        t.need((at / PART_LEN..(at + len).div_ceil(PART_LEN)).map(|part| Key::Part(from, part)))?;
-        let slices = moved(t, from, at..at + len, 0)?.into_iter();
-        t.need(slices.map(|slice| shared_key(from.partition(), slice.block)))?;
+    let is_local = from.partition() == t.partition();
+    let len = if is_local { len } else { len.min(REMOTE_COPY_PARTS_MAX * PART_LEN) };
+    if !is_local {
+        t.require(
+            (at / PART_LEN..(at + len).div_ceil(PART_LEN)).map(|part| Key::Part(from, part)),
+        )?;
+        let slices = rebased_slices(t, from, at..at + len, 0)?.into_iter();
+        t.require(slices.map(|slice| shared_key(from.partition(), slice.block)))?;
     }
     let mut copied = 0;
-    while copied < len && t.len() < COPIED_AT_ONCE {
+    while copied < len && t.len() < COPY_RECORDS_MAX {
         let (number, start) = ((new_at + copied) / PART_LEN, (new_at + copied) % PART_LEN);
         let next = (copied + PART_LEN - start).min(len);
-        let slices = moved(t, from, at + copied..at + next, start as u32)?;
+        let slices = rebased_slices(t, from, at + copied..at + next, start as u32)?;
         let range = start as u32..(start + next - copied) as u32;
         let added = match overlay(t, now, to, number, range, &slices) {
             // Too many slices. The caller falls back to writing the data, which takes one slice.
-            Err(Stop::Refused(Errno::ENOSPC)) => break,
+            Err(Abort::Refused(Errno::ENOSPC)) => break,
             added => added?,
         };
         added.into_iter().try_for_each(|block| share(t, from.partition(), block))?;
@@ -153,12 +159,12 @@ pub fn copy(t: &mut Transaction<'_>, now: i64, asked: &CopyRange) -> Result<(u64
 }
 
 /// Returns the slices of a short file range, rebased to offset `start` of the target part.
-fn moved(
+fn rebased_slices(
     t: &Transaction<'_>,
     ino: Ino,
     range: Range<u64>,
     start: u32,
-) -> Result<Vec<PartSlice>, Stop> {
+) -> Result<Vec<PartSlice>, Abort> {
     let mut found = Vec::new();
     for number in range.start / PART_LEN..range.end.div_ceil(PART_LEN) {
         let Part { slices } = t.get(Key::Part(ino, number))?.unwrap_or_default();
@@ -181,13 +187,13 @@ fn moved(
 
 /// Takes parts until they reach the per-mutation limit of freed blocks. Also returns whether any
 /// parts remain.
-fn some_parts(
-    parts: impl Iterator<Item = Result<(u64, Part), Stop>>,
-) -> Result<(Vec<(u64, Part)>, bool), Stop> {
+fn take_free_batch(
+    parts: impl Iterator<Item = Result<(u64, Part), Abort>>,
+) -> Result<(Vec<(u64, Part)>, bool), Abort> {
     let (mut taken, mut blocks) = (Vec::new(), 0);
     for found in parts {
         let (number, part) = found?;
-        if blocks >= FREED_AT_ONCE {
+        if blocks >= FREED_BLOCKS_MAX {
             return Ok((taken, true));
         }
         blocks += part.slices.len();
@@ -198,10 +204,10 @@ fn some_parts(
 
 /// Truncates a file towards `size`, working from its end, and returns the size reached. A large
 /// file takes several mutations.
-pub fn cut(t: &mut Transaction<'_>, now: i64, ino: Ino, size: u64) -> Result<u64, Stop> {
+pub fn truncate(t: &mut Transaction<'_>, now: i64, ino: Ino, size: u64) -> Result<u64, Abort> {
     let behind = t.range(Key::Part(ino, size / PART_LEN)).rev();
-    let (parts, is_long) = some_parts(behind)?;
-    let end = parts.last().filter(|_| is_long).map_or(size, |(number, _)| number * PART_LEN);
+    let (parts, has_more) = take_free_batch(behind)?;
+    let end = parts.last().filter(|_| has_more).map_or(size, |(number, _)| number * PART_LEN);
     for (number, _) in parts {
         let from = end.saturating_sub(number * PART_LEN) as u32;
         overlay(t, now, ino, number, from..PART_LEN as u32, &[])?;
@@ -210,12 +216,17 @@ pub fn cut(t: &mut Transaction<'_>, now: i64, ino: Ino, size: u64) -> Result<u64
 }
 
 /// Punches a hole: the range reads as zeroes.
-pub fn clear(t: &mut Transaction<'_>, now: i64, ino: Ino, range: Range<u64>) -> Result<(), Stop> {
+pub fn punch_hole(
+    t: &mut Transaction<'_>,
+    now: i64,
+    ino: Ino,
+    range: Range<u64>,
+) -> Result<(), Abort> {
     let parts: Vec<u64> = t
         .range::<Part>(Key::Part(ino, range.start / PART_LEN))
         .map(|found| Ok(found?.0))
         .take_while(|number| !matches!(number, Ok(number) if number * PART_LEN >= range.end))
-        .collect::<Result<_, Stop>>()?;
+        .collect::<Result<_, Abort>>()?;
     for number in parts {
         let start = number * PART_LEN;
         let within = |at: u64| at.saturating_sub(start).min(PART_LEN) as u32;
@@ -230,10 +241,10 @@ pub fn compact(
     t: &mut Transaction<'_>,
     now: i64,
     session: u64,
-    asked: &CompactFile,
-) -> Result<(), Stop> {
-    let (ino, before) = (Ino(asked.ino), &asked.before);
-    let Slice { at, len, block, offset } = asked.after.ok_or(Errno::EINVAL)?;
+    request: &CompactFile,
+) -> Result<(), Abort> {
+    let (ino, before) = (Ino(request.ino), &request.before);
+    let Slice { at, len, block, offset } = request.after.ok_or(Errno::EINVAL)?;
     let (first, last) = (before.first().ok_or(Errno::EINVAL)?, before.last());
     let number = at / PART_LEN;
     let Part { slices } = t.get(Key::Part(ino, number))?.unwrap_or_default();
@@ -255,14 +266,14 @@ pub fn compact(
 }
 
 /// Frees a deleted file's blocks, up to the per-mutation limit. Returns whether all are freed.
-pub fn delete(t: &mut Transaction<'_>, now: i64, ino: Ino) -> Result<bool, Stop> {
-    let (parts, is_long) = some_parts(t.range(Key::Part(ino, 0)))?;
+pub fn delete(t: &mut Transaction<'_>, now: i64, ino: Ino) -> Result<bool, Abort> {
+    let (parts, has_more) = take_free_batch(t.range(Key::Part(ino, 0)))?;
     for (number, Part { slices }) in parts {
         let blocks = slices.iter().map(|slice| slice.block).collect();
         discard(t, now, ino.partition(), blocks)?;
         t.put::<Part>(Key::Part(ino, number), None);
     }
-    Ok(!is_long)
+    Ok(!has_more)
 }
 
 /// Replaces a range of a part by `new` slices; gaps become holes. Returns the blocks that the part
@@ -274,7 +285,7 @@ fn overlay(
     number: u64,
     range: Range<u32>,
     new: &[PartSlice],
-) -> Result<BTreeSet<u64>, Stop> {
+) -> Result<BTreeSet<u64>, Abort> {
     let key = Key::Part(ino, number);
     let Part { slices } = t.get(key)?.unwrap_or_default();
     let blocks = |slices: &[PartSlice]| -> BTreeSet<u64> {
@@ -315,7 +326,7 @@ pub fn slices(
     at: u64,
     len: u64,
     count_max: usize,
-) -> Result<Vec<Slice>, Stop> {
+) -> Result<Vec<Slice>, Abort> {
     let t = Transaction::new(records);
     let size = t.inode(ino)?.size;
     let end = at.saturating_add(len).min(size);

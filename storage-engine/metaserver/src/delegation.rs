@@ -7,21 +7,21 @@ use curve_wire::file::TOGETHER_MAX;
 use curve_wire::proto::{Done, Mutation, MutationReply, mutation::Kind};
 use prost::Message;
 
-use crate::change::make;
-use crate::content::is_near;
+use crate::content::is_within_skew;
 use crate::key::of_partition;
+use crate::mutation::make;
 use crate::record::{Inode, Told};
-use crate::transaction::{Records, Stop, Transaction, Written};
-use crate::{Errno, Key, locks, names, quota, unnamed};
+use crate::transaction::{Abort, Records, Transaction, WriteSet};
+use crate::{Errno, Key, file_locks, namespace, orphans, quota};
 
 /// Delegates a directory to the requesting session.
-pub fn begin(t: &mut Transaction<'_>, directory: Ino) -> Result<(), Stop> {
+pub fn begin(t: &mut Transaction<'_>, directory: Ino) -> Result<(), Abort> {
     let mut inode = t.directory(directory)?;
     if inode.links == 0 {
         return Err(Errno::ENOENT.into());
     }
     // A mount that creates files locally can neither apply default ACLs nor enforce inode quotas.
-    if inode.has_xattrs || !quota::takes_any_inode(t, inode.quota)? {
+    if inode.has_xattrs || !quota::has_unlimited_inodes(t, inode.quota)? {
         return Err(Errno::EOPNOTSUPP.into());
     }
     inode.delegated = t.records().session();
@@ -30,29 +30,29 @@ pub fn begin(t: &mut Transaction<'_>, directory: Ino) -> Result<(), Stop> {
 
 /// Ends the delegation of the requesting session or, if `silent` is nonzero, revokes that
 /// session's. Does nothing if the session is not the owner.
-pub fn end(t: &mut Transaction<'_>, directory: Ino, silent: u64) -> Result<(), Stop> {
-    let holder = if silent == 0 { t.records().session() } else { silent };
+pub fn end(t: &mut Transaction<'_>, directory: Ino, silent: u64) -> Result<(), Abort> {
+    let owner = if silent == 0 { t.records().session() } else { silent };
     let inode: Option<Inode> = t.get(Key::Inode(directory))?;
-    match inode.filter(|inode| inode.delegated == holder) {
+    match inode.filter(|inode| inode.delegated == owner) {
         Some(inode) => t.put_inode(directory, &Inode { delegated: 0, ..inode }),
         None => Ok(()),
     }
 }
 
 /// The session that a directory is delegated to.
-pub fn holder(records: &dyn Records, directory: Ino) -> Result<Option<SessionId>, Stop> {
+pub fn owner(records: &dyn Records, directory: Ino) -> Result<Option<SessionId>, Abort> {
     let inode: Option<Inode> = Transaction::new(records).get(Key::Inode(directory))?;
     Ok(inode.map(|inode| SessionId(inode.delegated)).filter(|session| session.0 != 0))
 }
 
-fn told_key(partition: u16, session: u64) -> Key {
+fn progress_key(partition: u16, session: u64) -> Key {
     Key::Told(of_partition(partition), session)
 }
 
 /// Loads a session's write-back progress.
-pub fn told(records: &dyn Records, partition: u16, session: u64) -> Result<Told, Stop> {
-    let told = Transaction::new(records).get(told_key(partition, session))?;
-    Ok(told.unwrap_or_default())
+pub fn progress(records: &dyn Records, partition: u16, session: u64) -> Result<Told, Abort> {
+    let progress = Transaction::new(records).get(progress_key(partition, session))?;
+    Ok(progress.unwrap_or_default())
 }
 
 impl Told {
@@ -65,68 +65,69 @@ impl Told {
 
     /// Records the next write-back. Only the last batch can be resent, so older failures are
     /// dropped.
-    pub fn note(mut self, number: u64, errno: u32) -> Self {
+    pub fn record(mut self, number: u64, errno: u32) -> Self {
         self.number = number;
         self.refused.retain(|refused| number - refused < TOGETHER_MAX as u64);
         self.refused.extend((errno != 0).then_some(number));
         self
     }
 
-    pub fn write(&self, written: &mut Written, partition: u16, session: u64) {
-        written.insert(told_key(partition, session), Some(self.encode_to_vec()));
+    pub fn write(&self, written: &mut WriteSet, partition: u16, session: u64) {
+        written.insert(progress_key(partition, session), Some(self.encode_to_vec()));
     }
 }
 
 /// Removes the write-back progress of a session that has ended.
 pub fn forget(t: &mut Transaction<'_>, partition: u16, session: u64) {
-    t.put::<Told>(told_key(partition, session), None);
+    t.put::<Told>(progress_key(partition, session), None);
 }
 
 /// Applies a mutation that the session has already completed locally. `next_ino` is the first
 /// unallocated inode number.
-pub fn follow(
+pub fn apply_write_back(
     records: &dyn Records,
-    change: Mutation,
+    mutation: Mutation,
     done: &Done,
-    fresh: Ino,
-) -> Result<(MutationReply, Written), Stop> {
-    let (mut all, ino, now) = (Transaction::new(records), Ino(done.ino), change.now_ns);
+    next_ino: Ino,
+) -> Result<(MutationReply, WriteSet), Abort> {
+    let (mut all, ino, now) = (Transaction::new(records), Ino(done.ino), mutation.now_ns);
     let t = &mut all;
-    locks::check_session(t, fresh.partition(), change.session)?;
+    file_locks::check_session(t, next_ino.partition(), mutation.session)?;
     t.ignores_quotas = true;
-    let now = if is_near(now, done.at_ns) { done.at_ns } else { now };
-    match change.kind.ok_or(Errno::EINVAL)? {
-        Kind::Make(asked) => {
-            let has_number = ino.partition() == fresh.partition() && ino.number() < fresh.number();
+    let now = if is_within_skew(now, done.at_ns) { done.at_ns } else { now };
+    match mutation.kind.ok_or(Errno::EINVAL)? {
+        Kind::Make(request) => {
+            let has_number =
+                ino.partition() == next_ino.partition() && ino.number() < next_ino.number();
             if !has_number || t.get::<Inode>(Key::Inode(ino))?.is_some() {
                 return Err(Errno::EINVAL.into());
             }
-            make(t, now, asked, ino)
+            make(t, now, request, ino)
         }
-        Kind::Unlink(asked) => {
-            check_name_of(t, asked.parent, &asked.name, ino)?;
-            names::unlink(t, now, &asked)
+        Kind::Unlink(request) => {
+            check_name_of(t, request.parent, &request.name, ino)?;
+            namespace::unlink(t, now, &request)
         }
-        Kind::Rmdir(asked) => {
-            check_name_of(t, asked.parent, &asked.name, ino)?;
-            names::rmdir(t, now, &asked)
+        Kind::Rmdir(request) => {
+            check_name_of(t, request.parent, &request.name, ino)?;
+            namespace::rmdir(t, now, &request)
         }
-        Kind::Rename(asked) if asked.parent == asked.new_parent => {
-            check_name_of(t, asked.parent, &asked.name, ino)?;
-            names::rename(t, now, asked)
+        Kind::Rename(request) if request.parent == request.new_parent => {
+            check_name_of(t, request.parent, &request.name, ino)?;
+            namespace::rename(t, now, request)
         }
         _ => Err(Errno::EINVAL.into()),
     }?;
     // The inode may be an open orphan now. Start its keep-alive from the server's clock.
-    unnamed::keep(t, change.now_ns, &[done.ino])?;
+    orphans::keep_alive(t, mutation.now_ns, &[done.ino])?;
     // Omit the directory: the session's own copy of its attributes is newer.
     let (changed, exceeds_quota) = (vec![t.inode(ino)?.attributes(ino)], t.exceeds_quota);
-    let answer = MutationReply { changed, exceeds_quota, ..MutationReply::default() };
-    Ok((answer, all.into_written()))
+    let reply = MutationReply { changed, exceeds_quota, ..MutationReply::default() };
+    Ok((reply, all.into_write_set()))
 }
 
 /// Fails if the name now refers to another inode, which can happen after a revocation.
-fn check_name_of(t: &Transaction<'_>, directory: u64, name: &[u8], ino: Ino) -> Result<(), Stop> {
+fn check_name_of(t: &Transaction<'_>, directory: u64, name: &[u8], ino: Ino) -> Result<(), Abort> {
     t.directory(Ino(directory))?;
     match t.entry(Ino(directory), name)? {
         Some(entry) if entry.ino() == ino => Ok(()),

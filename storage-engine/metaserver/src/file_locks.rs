@@ -10,14 +10,14 @@ use curve_wire::proto::LockFile;
 
 use crate::key::of_partition;
 use crate::record::{Lock, Locker, Locks};
-use crate::transaction::{Records, Stop, Transaction};
+use crate::transaction::{Abort, Records, Transaction};
 use crate::{Errno, Key};
 
 /// Time without a keep-alive after which a lock can be broken: several keep-alive intervals.
-pub const LOST_AFTER_NS: i64 = 60_000_000_000;
+pub const LOCK_TIMEOUT_NS: i64 = 60_000_000_000;
 /// Time after which even non-conflicting locks are dropped to make room. Much longer, because the
 /// metaservers themselves may have been down.
-pub const FORGOTTEN_AFTER_NS: i64 = 3_600_000_000_000;
+pub const ABANDONED_LOCK_TIMEOUT_NS: i64 = 3_600_000_000_000;
 /// Locks per file; they share one record.
 const LOCKS_MAX: usize = 1024;
 
@@ -26,7 +26,7 @@ fn locker(partition: u16, session: u64) -> Key {
 }
 
 /// Rejects a session that has lost a lock.
-pub fn check_session(t: &Transaction<'_>, partition: u16, session: u64) -> Result<(), Stop> {
+pub fn check_session(t: &Transaction<'_>, partition: u16, session: u64) -> Result<(), Abort> {
     match t.get::<Locker>(locker(partition, session))? {
         Some(Locker { is_over: true, .. }) => Err(Errno::ESTALE.into()),
         _ => Ok(()),
@@ -34,7 +34,12 @@ pub fn check_session(t: &Transaction<'_>, partition: u16, session: u64) -> Resul
 }
 
 /// Records a keep-alive.
-pub fn keep(t: &mut Transaction<'_>, now: i64, partition: u16, session: u64) -> Result<(), Stop> {
+pub fn keep_alive(
+    t: &mut Transaction<'_>,
+    now: i64,
+    partition: u16,
+    session: u64,
+) -> Result<(), Abort> {
     t.put(locker(partition, session), Some(&Locker { seen_ns: now, is_over: false }));
     Ok(())
 }
@@ -45,29 +50,35 @@ pub fn end(t: &mut Transaction<'_>, partition: u16, session: u64) {
 }
 
 /// Whether the session has ended, lost a lock, or sent no keep-alive for `for_ns`.
-fn is_silent(
+fn is_unresponsive(
     t: &Transaction<'_>,
     now: i64,
     ino: Ino,
     session: u64,
     for_ns: i64,
-) -> Result<bool, Stop> {
+) -> Result<bool, Abort> {
     let seen = t.get::<Locker>(locker(ino.partition(), session))?;
     Ok(seen.is_none_or(|seen| seen.is_over || seen.seen_ns.saturating_add(for_ns) <= now))
 }
 
 /// Whether the lock belongs to another session and may be broken.
-fn is_lost(t: &Transaction<'_>, now: i64, ino: Ino, lock: &Lock, asks: u64) -> Result<bool, Stop> {
-    Ok(lock.session != asks && is_silent(t, now, ino, lock.session, LOST_AFTER_NS)?)
+fn is_breakable(
+    t: &Transaction<'_>,
+    now: i64,
+    ino: Ino,
+    lock: &Lock,
+    requester: u64,
+) -> Result<bool, Abort> {
+    Ok(lock.session != requester && is_unresponsive(t, now, ino, lock.session, LOCK_TIMEOUT_NS)?)
 }
 
 impl Lock {
-    fn new(session: u64, asked: &LockFile) -> Self {
-        let LockFile { owner, first, last, whole, exclusive, pid, .. } = *asked;
+    fn new(session: u64, request: &LockFile) -> Self {
+        let LockFile { owner, first, last, whole, exclusive, pid, .. } = *request;
         Self { session, owner, first, last, whole, exclusive, pid }
     }
 
-    fn is_owned_as(&self, other: &Self) -> bool {
+    fn has_same_owner(&self, other: &Self) -> bool {
         (self.session, self.owner, self.whole) == (other.session, other.owner, other.whole)
     }
 
@@ -77,7 +88,7 @@ impl Lock {
 
     fn blocks(&self, other: &Self) -> bool {
         self.whole == other.whole
-            && !self.is_owned_as(other)
+            && !self.has_same_owner(other)
             && self.overlaps(other)
             && (self.exclusive || other.exclusive)
     }
@@ -85,26 +96,29 @@ impl Lock {
 
 /// Removes the `lost` sessions' locks on a file and bars those sessions in every partition: they
 /// may not have noticed, and a lock may protect data anywhere.
-fn take_from(
+fn break_locks(
     t: &mut Transaction<'_>,
     now: i64,
     partitions: u32,
     lost: &[u64],
     locks: &mut Vec<Lock>,
-) -> Result<(), Stop> {
+) -> Result<(), Abort> {
     locks.retain(|lock| !lost.contains(&lock.session));
     // Skip sessions that have ended or are already barred.
     let mut alive = Vec::new();
     for session in lost {
-        let seen = t.get::<Locker>(locker(t.here(), *session))?;
+        let seen = t.get::<Locker>(locker(t.partition(), *session))?;
         alive.extend(seen.is_some_and(|seen| !seen.is_over).then_some(*session));
     }
     let over = Locker { seen_ns: now, is_over: true };
-    for partition in (0..PARTITIONS_MAX).take(partitions as usize).chain([t.here()]) {
+    for partition in (0..PARTITIONS_MAX).take(partitions as usize).chain([t.partition()]) {
         // A mutation can lock only so many remote records. With hundreds of sessions, bar the last
         // ones.
-        let count =
-            if partition == t.here() { alive.len() } else { BORROWED_MAX / partitions as usize };
+        let count = if partition == t.partition() {
+            alive.len()
+        } else {
+            BORROWED_MAX / partitions as usize
+        };
         for session in alive.iter().rev().take(count) {
             t.put(locker(partition, *session), Some(&over));
         }
@@ -117,29 +131,29 @@ pub fn set(
     t: &mut Transaction<'_>,
     now: i64,
     partitions: u32,
-    asked: &LockFile,
-) -> Result<(), Stop> {
-    let (ino, session) = (Ino(asked.ino), t.records().session());
+    request: &LockFile,
+) -> Result<(), Abort> {
+    let (ino, session) = (Ino(request.ino), t.records().session());
     t.inode(ino)?;
-    if asked.first > asked.last {
+    if request.first > request.last {
         return Err(Errno::EINVAL.into());
     }
-    let mut new = Lock::new(session, asked);
+    let mut new = Lock::new(session, request);
     let Locks { mut locks } = t.get(Key::Locks(ino))?.unwrap_or_default();
-    if !asked.release {
+    if !request.release {
         let mut lost = Vec::new();
         for lock in locks.iter().filter(|lock| lock.blocks(&new)) {
-            if !is_lost(t, now, ino, lock, session)? {
+            if !is_breakable(t, now, ino, lock, session)? {
                 return Err(Errno::EAGAIN.into());
             }
             lost.push(lock.session);
         }
-        take_from(t, now, partitions, &lost, &mut locks)?;
-        keep(t, now, ino.partition(), session)?;
+        break_locks(t, now, partitions, &lost, &mut locks)?;
+        keep_alive(t, now, ino.partition(), session)?;
     }
     let mut left = Vec::with_capacity(locks.len() + 2);
     for lock in locks {
-        if !lock.is_owned_as(&new) || !lock.overlaps(&new) {
+        if !lock.has_same_owner(&new) || !lock.overlaps(&new) {
             left.push(lock);
             continue;
         }
@@ -150,10 +164,10 @@ pub fn set(
             left.push(Lock { first: new.last + 1, ..lock });
         }
     }
-    if !asked.release {
+    if !request.release {
         // As in Linux, adjacent ranges are merged.
         left.retain(|lock| {
-            let touches = lock.is_owned_as(&new)
+            let touches = lock.has_same_owner(&new)
                 && lock.exclusive == new.exclusive
                 && lock.first <= new.last.saturating_add(1)
                 && new.first <= lock.last.saturating_add(1);
@@ -169,11 +183,11 @@ pub fn set(
         let mut lost = Vec::new();
         for lock in &left {
             let is_known = lock.session == session || lost.contains(&lock.session);
-            if !is_known && is_silent(t, now, ino, lock.session, FORGOTTEN_AFTER_NS)? {
+            if !is_known && is_unresponsive(t, now, ino, lock.session, ABANDONED_LOCK_TIMEOUT_NS)? {
                 lost.push(lock.session);
             }
         }
-        take_from(t, now, partitions, &lost, &mut left)?;
+        break_locks(t, now, partitions, &lost, &mut left)?;
     }
     if left.len() > LOCKS_MAX {
         return Err(Errno::ENOLCK.into());
@@ -183,17 +197,17 @@ pub fn set(
 }
 
 /// Finds a lock that conflicts with the request, as `F_GETLK` does.
-pub fn blocker(
+pub fn conflicting_lock(
     records: &dyn Records,
     now: i64,
     session: u64,
-    asked: &LockFile,
-) -> Result<Option<LockFile>, Stop> {
-    let (t, ino) = (Transaction::new(records), Ino(asked.ino));
-    let new = Lock::new(session, asked);
+    request: &LockFile,
+) -> Result<Option<LockFile>, Abort> {
+    let (t, ino) = (Transaction::new(records), Ino(request.ino));
+    let new = Lock::new(session, request);
     let Locks { locks } = t.get(Key::Locks(ino))?.unwrap_or_default();
     for lock in locks.into_iter().filter(|lock| lock.blocks(&new)) {
-        if !is_lost(&t, now, ino, &lock, session)? {
+        if !is_breakable(&t, now, ino, &lock, session)? {
             let Lock { owner, first, last, whole, exclusive, pid, .. } = lock;
             let (ino, release) = (ino.0, false);
             return Ok(Some(LockFile { ino, owner, first, last, whole, exclusive, release, pid }));

@@ -14,21 +14,21 @@ use tokio::sync::mpsc;
 
 use crate::service::{GRACE_S, Replicas, seconds_ago};
 use crate::table::Table;
-use crate::transaction::Stop;
-use crate::{fragmented, garbage, unfinished, unnamed};
+use crate::transaction::Abort;
+use crate::{fragmented, garbage, orphans, unfinished};
 
 const PERIOD: Duration = Duration::from_secs(30);
 /// Pause after each batch of removed records, to leave disk bandwidth for requests.
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// Periodically sends each partition that this device leads and that has work due to `overdue`.
-pub async fn watch(host: &RaftHost, replicas: &Replicas, overdue: &mpsc::Sender<(VolumeId, u16)>) {
+pub async fn scan(host: &RaftHost, replicas: &Replicas, overdue: &mpsc::Sender<(VolumeId, u16)>) {
     while !overdue.is_closed() {
         tokio::time::sleep(PERIOD).await;
         for led in host.reports().into_iter().filter(|report| report.is_leader) {
             let Some(replica) = replicas.get(led.id) else { continue };
             if let Some(group) = host.group(led.id)
-                && let Err(error) = replica.lead(&group, false)
+                && let Err(error) = replica.observe_term(&group, false)
             {
                 tracing::warn!(copyset = %led.id, %error, "failed to read metadata records");
             }
@@ -50,40 +50,40 @@ pub async fn watch(host: &RaftHost, replicas: &Replicas, overdue: &mpsc::Sender<
 }
 
 /// Removes the records of deleted file systems from this device.
-pub async fn clear(host: &RaftHost, replicas: &Replicas) {
+pub async fn purge_deleted(host: &RaftHost, replicas: &Replicas) {
     loop {
         tokio::time::sleep(PERIOD).await;
         for report in host.reports() {
             let Some(replica) = replicas.get(report.id) else { continue };
             if let Err(error) = remove_deleted(replica.table()).await {
-                tracing::warn!(copyset = %report.id, %error, "failed to purge a deleted file system");
+                tracing::warn!(copyset = %report.id, %error, "failed to purge deleted file system");
             }
         }
     }
 }
 
 async fn remove_deleted(table: Table) -> io::Result<()> {
-    for remains in in_thread(move || table.remains()).await? {
-        let mut next = Some(remains);
-        while let Some(remains) = next {
-            next = in_thread(move || remains.remove_some()).await?;
+    for purge in in_thread(move || table.pending_purges()).await? {
+        let mut next = Some(purge);
+        while let Some(purge) = next {
+            next = in_thread(move || purge.remove_batch()).await?;
             tokio::time::sleep(PAUSE).await;
         }
     }
     Ok(())
 }
 
-fn partitions(table: &Table) -> Result<Vec<(VolumeId, u16)>, Stop> {
+fn partitions(table: &Table) -> Result<Vec<(VolumeId, u16)>, Abort> {
     let (now, mut found) = (now_ns(), Vec::new());
     let unused_since = seconds_ago(GRACE_S);
-    for (file_system, number) in table.partitions().map_err(Stop::Read)? {
+    for (file_system, number) in table.partitions().map_err(Abort::Read)? {
         let partition = table.partition(file_system, number);
         let due_or_failed =
-            |file: &Result<UnnamedFile, Stop>| !file.as_ref().is_ok_and(|f| !f.is_due);
+            |file: &Result<UnnamedFile, Abort>| !file.as_ref().is_ok_and(|f| !f.is_due);
         let is_due = !garbage(&partition, number, 0, unused_since, 1)?.is_empty()
             || !unfinished(&partition, seconds_ago(ABANDONED_AFTER_S))?.is_empty()
             || !fragmented(&partition, now, 1)?.is_empty()
-            || unnamed(&partition, number, 0, now).find(due_or_failed).transpose()?.is_some();
+            || orphans(&partition, number, 0, now).find(due_or_failed).transpose()?.is_some();
         found.extend(is_due.then_some((file_system, number)));
     }
     Ok(found)

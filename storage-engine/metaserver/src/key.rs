@@ -179,33 +179,33 @@ impl Key {
     }
 
     /// The wire form in which a mount forwards a record to another partition.
-    pub(crate) fn with(&self, value: Option<Bytes>) -> FileRecord {
+    pub(crate) fn to_record(self, value: Option<Bytes>) -> FileRecord {
         FileRecord { ino: self.ino().0, key: self.encode().into(), value }
     }
 
     /// Inverse of `to_record`. Rejects kinds that never cross partitions, and values that do not
     /// decode: reading one later would stop the replica.
-    pub(crate) fn of(carried: &FileRecord) -> Result<Self, Errno> {
-        fn is<R: Message + Default>(carried: &FileRecord) -> bool {
-            R::decode(carried.value.clone().unwrap_or_default()).is_ok()
+    pub(crate) fn from_record(wire: &FileRecord) -> Result<Self, Errno> {
+        fn is<R: Message + Default>(wire: &FileRecord) -> bool {
+            R::decode(wire.value.clone().unwrap_or_default()).is_ok()
         }
-        let ino = Ino(carried.ino);
-        let number = carried.key.last_chunk().map_or(0, |number| u64::from_be_bytes(*number));
-        let (key, is_valid) = match *carried.key.get(size_of::<Ino>()).ok_or(Errno::EINVAL)? {
-            INODE => (Self::Inode(ino), is::<record::Inode>(carried)),
-            XATTRS => (Self::Xattrs(ino), is::<record::Xattrs>(carried)),
-            ENTRIES => (Self::Entries(ino, NameHash(number)), is::<record::Entries>(carried)),
-            PART => (Self::Part(ino, number), is::<record::Part>(carried)),
-            BLOCK_COUNTER => (Self::BlockCounter(ino), is::<record::BlockCounter>(carried)),
-            GARBAGE => (Self::Garbage(ino, number), is::<record::Garbage>(carried)),
-            SHARED => (Self::Shared(ino, number), is::<record::Shared>(carried)),
-            UNNAMED => (Self::Unnamed(ino, number), is::<record::Unnamed>(carried)),
-            LOCKER => (Self::Locker(ino, number), is::<record::Locker>(carried)),
-            QUOTA => (Self::Quota(ino), is::<record::Quota>(carried)),
-            QUOTA_SHARE => (Self::QuotaShare(ino, number), is::<record::Quota>(carried)),
+        let ino = Ino(wire.ino);
+        let number = wire.key.last_chunk().map_or(0, |number| u64::from_be_bytes(*number));
+        let (key, is_valid) = match *wire.key.get(size_of::<Ino>()).ok_or(Errno::EINVAL)? {
+            INODE => (Self::Inode(ino), is::<record::Inode>(wire)),
+            XATTRS => (Self::Xattrs(ino), is::<record::Xattrs>(wire)),
+            ENTRIES => (Self::Entries(ino, NameHash(number)), is::<record::Entries>(wire)),
+            PART => (Self::Part(ino, number), is::<record::Part>(wire)),
+            BLOCK_COUNTER => (Self::BlockCounter(ino), is::<record::BlockCounter>(wire)),
+            GARBAGE => (Self::Garbage(ino, number), is::<record::Garbage>(wire)),
+            SHARED => (Self::Shared(ino, number), is::<record::Shared>(wire)),
+            UNNAMED => (Self::Unnamed(ino, number), is::<record::Unnamed>(wire)),
+            LOCKER => (Self::Locker(ino, number), is::<record::Locker>(wire)),
+            QUOTA => (Self::Quota(ino), is::<record::Quota>(wire)),
+            QUOTA_SHARE => (Self::QuotaShare(ino, number), is::<record::Quota>(wire)),
             _ => return Err(Errno::EINVAL),
         };
-        (is_valid && key.encode() == carried.key).then_some(key).ok_or(Errno::EINVAL)
+        (is_valid && key.encode() == wire.key).then_some(key).ok_or(Errno::EINVAL)
     }
 
     /// The highest possible key of the same inode and kind.
@@ -232,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_known_of_an_inode_lies_together_and_entries_in_order_of_their_hashes() {
+    fn keys_sort_by_inode_then_kind_then_name_hash() {
         let hash = |name: &str| NameHash::of(name.as_bytes());
         let mut keys: Vec<Key> = [Ino::ROOT, Ino::new(0, 300), Ino::new(1, 2), Ino::new(256, 1)]
             .into_iter()
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listing_goes_on_after_its_cookie() {
+    fn a_listing_resumes_after_its_cookie() {
         let hash = NameHash::of(b"name");
         assert_eq!(NameHash::after(hash.cookie(2)), (hash, 3));
         assert_eq!(NameHash::after(hash.cookie(SLOTS - 1)), (NameHash(hash.0 + 1), 0));

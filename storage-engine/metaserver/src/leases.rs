@@ -8,29 +8,29 @@
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::io;
 use std::pin::pin;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use curve_types::{Ino, SessionId, VolumeId};
 use curve_wire::file::LEASE;
 use curve_wire::proto::{Dropped, RenewLease};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 /// Longest delay of a renewal's reply. Well within a lease, so that the next renewal is in time.
-const HELD_BACK: Duration = Duration::from_millis(300);
+const LONG_POLL_MAX: Duration = Duration::from_millis(300);
 /// Inodes that one mount may cache. Beyond this it must drop its cache and start a new lease.
-const KNOWN_MAX: usize = 100_000;
+const CACHED_MAX: usize = 100_000;
 /// Length of the history of recently modified inodes.
 const RECENT_MAX: usize = 4096;
 /// How long the state of an expired lease is kept.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
+const EXPIRED_KEPT_FOR: Duration = Duration::from_secs(60);
 /// A delegation can be revoked this long after its owner's lease expired. A live mount writes back
 /// continuously, so it finishes within this time.
-const SILENT: Duration = Duration::from_secs(5);
+const REVOKE_AFTER: Duration = Duration::from_secs(5);
 /// A delegation can also be revoked this long after a recall, unless the owner is still writing
 /// back to the directory.
-const HELD_MAX: Duration = Duration::from_secs(30);
+const RECALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The leases of one copyset. Only the leader's state matters.
 #[derive(Default)]
@@ -47,15 +47,15 @@ struct State {
     was_leader: bool,
     /// Until then mounts may still use leases that are not tracked here, such as a previous
     /// leader's.
-    quiet_until: Option<Instant>,
+    grace_until: Option<Instant>,
     leases: HashMap<SessionId, Lease>,
     /// Number of the latest invalidation, across all leases.
-    last_dropped: u64,
+    last_invalidation: u64,
     recent: VecDeque<(Ino, u64)>,
     /// Log index of the latest mutation that may be missing from `recent`.
-    forgotten: u64,
+    recent_floor: u64,
     /// Log index of the latest mutation, which may not be visible yet.
-    last_change: u64,
+    last_mutation: u64,
 }
 
 struct Lease {
@@ -63,11 +63,11 @@ struct Lease {
     number: u64,
     volume: VolumeId,
     until: Instant,
-    known: HashSet<Ino>,
+    cached: HashSet<Ino>,
     /// Invalidations and recalls that the mount has not acknowledged.
-    dropped: VecDeque<Dropped>,
+    pending: VecDeque<Dropped>,
     /// Recalled directories, each with the time of its recall.
-    wanted: HashMap<Ino, Instant>,
+    recalls: HashMap<Ino, Instant>,
     /// The mount no longer uses any of its delegations.
     is_last: bool,
 }
@@ -75,13 +75,13 @@ struct Lease {
 impl State {
     /// When the grace period and all leases with unacknowledged invalidations up to `last` will
     /// have expired. `None` if there is nothing to wait for.
-    fn settled_at(&self, volume: VolumeId, last: u64) -> Option<Instant> {
-        let has_to_drop = |lease: &&Lease| {
-            let next = lease.dropped.front();
-            lease.volume == volume && next.is_some_and(|drop| drop.number <= last)
+    fn wait_deadline(&self, volume: VolumeId, last: u64) -> Option<Instant> {
+        let has_pending = |lease: &&Lease| {
+            let next = lease.pending.front();
+            lease.volume == volume && next.is_some_and(|invalidation| invalidation.number <= last)
         };
-        let ends = self.leases.values().filter(has_to_drop).map(|lease| lease.until);
-        ends.chain(self.quiet_until).max().filter(|end| *end > Instant::now())
+        let ends = self.leases.values().filter(has_pending).map(|lease| lease.until);
+        ends.chain(self.grace_until).max().filter(|end| *end > Instant::now())
     }
 
     /// Starts or renews a lease, and returns whether waiters should be woken. `None` if the lease
@@ -90,73 +90,81 @@ impl State {
         &mut self,
         volume: VolumeId,
         session: SessionId,
-        asked: RenewLease,
+        request: RenewLease,
         until: Instant,
     ) -> Option<bool> {
-        let RenewLease { number, is_new, seen, is_last } = asked;
-        let begins = is_new && self.leases.get(&session).is_none_or(|held| held.number < number);
+        let RenewLease { number, is_new, seen, is_last } = request;
+        let begins = is_new && self.leases.get(&session).is_none_or(|entry| entry.number < number);
         if begins {
             let now = Instant::now();
-            self.leases.retain(|_, held| held.until + FORGOTTEN_AFTER > now);
-            let (known, dropped, wanted) = (HashSet::new(), VecDeque::new(), HashMap::new());
-            let lease = Lease { number, volume, until, known, dropped, wanted, is_last };
+            self.leases.retain(|_, entry| entry.until + EXPIRED_KEPT_FOR > now);
+            let (cached, pending, recalls) = (HashSet::new(), VecDeque::new(), HashMap::new());
+            let lease = Lease { number, volume, until, cached, pending, recalls, is_last };
             self.leases.insert(session, lease);
         }
-        let held = self.leases.get_mut(&session).filter(|held| held.number == number)?;
-        if held.known.len() >= KNOWN_MAX {
+        let entry = self.leases.get_mut(&session).filter(|entry| entry.number == number)?;
+        if entry.cached.len() >= CACHED_MAX {
             return None;
         }
-        held.until = held.until.max(until);
-        held.is_last = is_last;
-        let before = held.dropped.len();
-        held.dropped.retain(|drop| drop.number > seen);
-        Some(begins || held.dropped.len() < before)
+        entry.until = entry.until.max(until);
+        entry.is_last = is_last;
+        let before = entry.pending.len();
+        entry.pending.retain(|invalidation| invalidation.number > seen);
+        Some(begins || entry.pending.len() < before)
     }
 }
 
 impl Leases {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Must be called before acting as leader of `term`; resets the state after a leader change.
     /// `applied` returns the log index of the latest mutation.
-    pub fn lead(
+    pub fn observe_term(
         &self,
         term: u64,
         is_leader: bool,
         applied: impl FnOnce() -> io::Result<u64>,
     ) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.term < term || (is_leader && !state.was_leader) {
-            let (quiet_until, last_change) = (Some(Instant::now() + LEASE), state.last_change);
-            let (was_leader, forgotten) = (is_leader, applied()?.max(last_change));
-            *state =
-                State { term, was_leader, quiet_until, forgotten, last_change, ..State::default() };
+            let (grace_until, last_mutation) = (Some(Instant::now() + LEASE), state.last_mutation);
+            let (was_leader, recent_floor) = (is_leader, applied()?.max(last_mutation));
+            *state = State {
+                term,
+                was_leader,
+                grace_until,
+                recent_floor,
+                last_mutation,
+                ..State::default()
+            };
         }
         Ok(())
     }
 
     /// Queues invalidations of `inos` for all other sessions. Must be called before the mutation
     /// becomes visible.
-    pub fn change(&self, volume: VolumeId, session: SessionId, index: u64, inos: &BTreeSet<Ino>) {
-        let mut state = self.state();
-        state.last_change = index;
-        let State { leases, last_dropped, recent, forgotten, .. } = &mut *state;
+    pub fn invalidate(
+        &self,
+        volume: VolumeId,
+        session: SessionId,
+        index: u64,
+        inos: &BTreeSet<Ino>,
+    ) {
+        let mut state = self.state.lock();
+        state.last_mutation = index;
+        let State { leases, last_invalidation, recent, recent_floor, .. } = &mut *state;
         recent.extend(inos.iter().map(|ino| (*ino, index)));
         while recent.len() > RECENT_MAX {
-            *forgotten = recent.pop_front().map_or(*forgotten, |(_, index)| index);
+            *recent_floor = recent.pop_front().map_or(*recent_floor, |(_, index)| index);
         }
-        if let Some(own) = leases.get_mut(&session).filter(|own| !own.wanted.is_empty()) {
-            own.wanted.retain(|directory, _| !inos.contains(directory));
+        if let Some(own) = leases.get_mut(&session).filter(|own| !own.recalls.is_empty()) {
+            own.recalls.retain(|directory, _| !inos.contains(directory));
         }
-        let before = *last_dropped;
-        for (_, lease) in leases.iter_mut().filter(|(holder, _)| **holder != session) {
+        let before = *last_invalidation;
+        for (_, lease) in leases.iter_mut().filter(|(owner, _)| **owner != session) {
             for ino in inos.iter().filter(|_| lease.volume == volume) {
-                if lease.known.remove(ino) {
-                    *last_dropped += 1;
-                    let number = *last_dropped;
-                    lease.dropped.push_back(Dropped {
+                if lease.cached.remove(ino) {
+                    *last_invalidation += 1;
+                    let number = *last_invalidation;
+                    lease.pending.push_back(Dropped {
                         number,
                         ino: ino.0,
                         index,
@@ -167,66 +175,68 @@ impl Leases {
         }
         // Drop long-expired leases with a large backlog. Their mounts must start new ones.
         let now = Instant::now();
-        let may_be_long = |lease: &Lease| lease.until + SILENT > now;
-        leases.retain(|_, lease| lease.dropped.len() <= RECENT_MAX || may_be_long(lease));
-        if *last_dropped > before {
+        let is_recent = |lease: &Lease| lease.until + REVOKE_AFTER > now;
+        leases.retain(|_, lease| lease.pending.len() <= RECENT_MAX || is_recent(lease));
+        if *last_invalidation > before {
             self.changed.notify_waiters();
         }
     }
 
     /// Registers that a mount caches `inos` as of log index `index`. Returns false if it must not,
     /// for example because one of them has changed since.
-    pub fn remember(
+    pub fn register(
         &self,
         session: SessionId,
         lease: u64,
         index: u64,
         inos: &BTreeSet<Ino>,
     ) -> bool {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let mut newer = state.recent.iter().rev().take_while(|(_, changed)| *changed > index);
-        if index < state.forgotten || newer.any(|(ino, _)| inos.contains(ino)) {
+        if index < state.recent_floor || newer.any(|(ino, _)| inos.contains(ino)) {
             return false;
         }
-        let held = state.leases.get_mut(&session).filter(|held| held.number == lease);
-        let Some(held) = held.filter(|held| held.known.len() < KNOWN_MAX) else { return false };
-        held.known.extend(inos);
+        let entry = state.leases.get_mut(&session).filter(|entry| entry.number == lease);
+        let Some(entry) = entry.filter(|entry| entry.cached.len() < CACHED_MAX) else {
+            return false;
+        };
+        entry.cached.extend(inos);
         true
     }
 
     /// Recalls a delegation. Returns false if the owner is unresponsive: the delegation may then be
     /// revoked, and the owner must start a new lease.
-    pub fn want(&self, session: SessionId, directory: Ino) -> bool {
-        let (mut state, now) = (self.state(), Instant::now());
-        let State { leases, last_dropped, quiet_until, last_change, .. } = &mut *state;
+    pub fn recall(&self, session: SessionId, directory: Ino) -> bool {
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        let State { leases, last_invalidation, grace_until, last_mutation, .. } = &mut *state;
         let Some(lease) = leases.get_mut(&session) else {
-            return quiet_until.is_none_or(|until| until + SILENT > now);
+            return grace_until.is_none_or(|until| until + REVOKE_AFTER > now);
         };
-        let is_new = !lease.wanted.contains_key(&directory);
-        let since = *lease.wanted.entry(directory).or_insert(now);
-        if lease.is_last || lease.until + SILENT <= now || since + HELD_MAX <= now {
+        let is_new = !lease.recalls.contains_key(&directory);
+        let since = *lease.recalls.entry(directory).or_insert(now);
+        if lease.is_last || lease.until + REVOKE_AFTER <= now || since + RECALL_TIMEOUT <= now {
             // The mount may keep using its cache until the lease expires.
-            *quiet_until = (*quiet_until).max(Some(lease.until));
+            *grace_until = (*grace_until).max(Some(lease.until));
             leases.remove(&session);
             self.changed.notify_waiters();
             return false;
         }
         if is_new {
-            *last_dropped += 1;
-            let (number, ino, index) = (*last_dropped, directory.0, *last_change);
-            lease.dropped.push_back(Dropped { number, ino, index, is_wanted: true });
+            *last_invalidation += 1;
+            let (number, ino, index) = (*last_invalidation, directory.0, *last_mutation);
+            lease.pending.push_back(Dropped { number, ino, index, is_wanted: true });
             self.changed.notify_waiters();
         }
         true
     }
 
     /// Waits until no mount can use a cache entry invalidated so far in this file system.
-    pub async fn settled(&self, volume: VolumeId) {
-        let last = self.state().last_dropped;
+    pub async fn wait_for_invalidations(&self, volume: VolumeId) {
+        let last = self.state.lock().last_invalidation;
         loop {
             let mut changed = pin!(self.changed.notified());
             changed.as_mut().enable();
-            let Some(end) = self.state().settled_at(volume, last) else { return };
+            let Some(end) = self.state.lock().wait_deadline(volume, last) else { return };
             tokio::select! {
                 () = changed => {}
                 () = sleep_until(end) => {}
@@ -240,25 +250,26 @@ impl Leases {
         &self,
         volume: VolumeId,
         session: SessionId,
-        asked: RenewLease,
-        asked_at: Instant,
+        request: RenewLease,
+        received_at: Instant,
     ) -> Option<Vec<Dropped>> {
-        let matters = self.state().renew(volume, session, asked, asked_at + LEASE)?;
-        if matters {
+        let should_wake = self.state.lock().renew(volume, session, request, received_at + LEASE)?;
+        if should_wake {
             self.changed.notify_waiters();
         }
         loop {
             let mut changed = pin!(self.changed.notified());
             changed.as_mut().enable();
-            let dropped: Vec<_> = {
-                let state = self.state();
-                let held = state.leases.get(&session).filter(|held| held.number == asked.number)?;
-                held.dropped.iter().copied().collect()
+            let pending: Vec<_> = {
+                let state = self.state.lock();
+                let entry =
+                    state.leases.get(&session).filter(|entry| entry.number == request.number)?;
+                entry.pending.iter().copied().collect()
             };
             // The mount is waiting for a new lease, so reply at once.
-            let may_wait = dropped.is_empty() && !asked.is_new;
-            if !may_wait || timeout_at(asked_at + HELD_BACK, changed).await.is_err() {
-                return Some(dropped);
+            let may_wait = pending.is_empty() && !request.is_new;
+            if !may_wait || timeout_at(received_at + LONG_POLL_MAX, changed).await.is_err() {
+                return Some(pending);
             }
         }
     }
@@ -275,122 +286,122 @@ mod tests {
         numbers.iter().copied().map(Ino).collect()
     }
 
-    async fn renew(leases: &Leases, asked: RenewLease) -> Option<Vec<Dropped>> {
-        leases.renew(VolumeId::default(), ONE, asked, Instant::now()).await
+    async fn renew(leases: &Leases, request: RenewLease) -> Option<Vec<Dropped>> {
+        leases.renew(VolumeId::default(), ONE, request, Instant::now()).await
     }
 
     /// Session `ONE` has a lease and caches inode 5 as of index 10.
-    async fn known() -> Leases {
+    async fn cached() -> Leases {
         let leases = Leases::default();
-        leases.lead(1, true, || Ok(10)).expect("read");
+        leases.observe_term(1, true, || Ok(10)).expect("read");
         tokio::time::advance(LEASE).await;
         let begun =
             renew(&leases, RenewLease { number: 1, is_new: true, ..RenewLease::default() }).await;
         assert_eq!(begun, Some(vec![]));
-        assert!(leases.remember(ONE, 1, 10, &inos(&[5])));
+        assert!(leases.register(ONE, 1, 10, &inos(&[5])));
         leases
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_change_waits_until_others_have_dropped_what_it_makes_old() {
-        let leases = known().await;
-        leases.change(VolumeId::default(), ONE, 11, &inos(&[5]));
-        leases.change(VolumeId::default(), OTHER, 12, &inos(&[6]));
+    async fn a_mutation_waits_for_its_invalidations_to_be_acknowledged() {
+        let leases = cached().await;
+        leases.invalidate(VolumeId::default(), ONE, 11, &inos(&[5]));
+        leases.invalidate(VolumeId::default(), OTHER, 12, &inos(&[6]));
         let began = Instant::now();
-        leases.settled(VolumeId::default()).await;
-        assert_eq!(Instant::now(), began, "nobody else knew them");
+        leases.wait_for_invalidations(VolumeId::default()).await;
+        assert_eq!(Instant::now(), began, "no other mount cached them");
 
-        let asked = RenewLease { number: 1, ..RenewLease::default() };
-        let told = async {
-            let told = renew(&leases, asked).await.expect("its lease");
-            assert_eq!((told.len(), told[0].ino, told[0].index), (1, 5, 13));
-            let seen = told[0].number;
-            let next = renew(&leases, RenewLease { seen, ..asked });
+        let request = RenewLease { number: 1, ..RenewLease::default() };
+        let delivered = async {
+            let delivered = renew(&leases, request).await.expect("its lease");
+            assert_eq!((delivered.len(), delivered[0].ino, delivered[0].index), (1, 5, 13));
+            let seen = delivered[0].number;
+            let next = renew(&leases, RenewLease { seen, ..request });
             assert_eq!(next.await, Some(vec![]));
         };
         let changed = async {
-            leases.change(VolumeId::default(), OTHER, 13, &inos(&[5]));
-            leases.settled(VolumeId::default()).await;
+            leases.invalidate(VolumeId::default(), OTHER, 13, &inos(&[5]));
+            leases.wait_for_invalidations(VolumeId::default()).await;
             assert_eq!(Instant::now(), began, "it was told at once");
         };
-        tokio::join!(told, changed);
+        tokio::join!(delivered, changed);
         // The mount stops responding.
-        let renewed = Instant::now() - HELD_BACK;
-        assert!(leases.remember(ONE, 1, 13, &inos(&[5])));
-        leases.change(VolumeId::default(), OTHER, 14, &inos(&[5]));
-        leases.settled(VolumeId::default()).await;
+        let renewed = Instant::now() - LONG_POLL_MAX;
+        assert!(leases.register(ONE, 1, 13, &inos(&[5])));
+        leases.invalidate(VolumeId::default(), OTHER, 14, &inos(&[5]));
+        leases.wait_for_invalidations(VolumeId::default()).await;
         assert_eq!(Instant::now(), renewed + LEASE);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_mount_is_asked_for_a_directory_as_long_as_it_may_answer() {
-        let leases = known().await;
-        assert!(leases.want(ONE, Ino(5)) && leases.want(ONE, Ino(5)));
-        let asked = RenewLease { number: 1, ..RenewLease::default() };
-        let told = renew(&leases, asked).await.expect("its lease");
-        let [Dropped { number: seen, ino: 5, is_wanted: true, .. }] = told[..] else {
-            panic!("{told:?}")
+    async fn a_delegation_is_revoked_only_from_an_unresponsive_mount() {
+        let leases = cached().await;
+        assert!(leases.recall(ONE, Ino(5)) && leases.recall(ONE, Ino(5)));
+        let request = RenewLease { number: 1, ..RenewLease::default() };
+        let delivered = renew(&leases, request).await.expect("its lease");
+        let [Dropped { number: seen, ino: 5, is_wanted: true, .. }] = delivered[..] else {
+            panic!("{delivered:?}")
         };
-        let renewed = RenewLease { seen, ..asked };
-        assert!(leases.want(ONE, Ino(5)));
+        let renewed = RenewLease { seen, ..request };
+        assert!(leases.recall(ONE, Ino(5)));
         assert_eq!(renew(&leases, renewed).await, Some(vec![]), "it was told once");
-        tokio::time::advance(LEASE + SILENT).await;
-        assert!(!leases.want(ONE, Ino(5)), "it is silent");
+        tokio::time::advance(LEASE + REVOKE_AFTER).await;
+        assert!(!leases.recall(ONE, Ino(5)), "it is silent");
         assert_eq!(renew(&leases, renewed).await, None, "what it had is another's");
 
         let begin = RenewLease { number: 2, is_new: true, ..RenewLease::default() };
         renew(&leases, begin).await;
-        assert!(leases.want(ONE, Ino(5)), "it is back");
+        assert!(leases.recall(ONE, Ino(5)), "it is back");
         for _ in 0..100 {
-            leases.change(VolumeId::default(), ONE, 11, &inos(&[5]));
-            tokio::time::advance(HELD_MAX / 2).await;
-            renew(&leases, RenewLease { number: 2, seen: u64::MAX, ..asked }).await;
-            assert!(leases.want(ONE, Ino(5)), "it still tells what it has done there");
+            leases.invalidate(VolumeId::default(), ONE, 11, &inos(&[5]));
+            tokio::time::advance(RECALL_TIMEOUT / 2).await;
+            renew(&leases, RenewLease { number: 2, seen: u64::MAX, ..request }).await;
+            assert!(leases.recall(ONE, Ino(5)), "it still tells what it has done there");
         }
-        tokio::time::advance(HELD_MAX).await;
-        renew(&leases, RenewLease { number: 2, seen: u64::MAX, ..asked }).await;
-        assert!(!leases.want(ONE, Ino(5)), "it does not give it back");
+        tokio::time::advance(RECALL_TIMEOUT).await;
+        renew(&leases, RenewLease { number: 2, seen: u64::MAX, ..request }).await;
+        assert!(!leases.recall(ONE, Ino(5)), "it does not give it back");
         renew(&leases, RenewLease { number: 3, is_last: true, ..begin }).await;
-        assert!(!leases.want(ONE, Ino(5)), "it has nothing");
+        assert!(!leases.recall(ONE, Ino(5)), "it has nothing");
 
-        leases.lead(2, true, || Ok(20)).expect("read");
-        assert!(leases.want(ONE, Ino(5)), "the new leader has not heard of it yet");
-        tokio::time::advance(LEASE + SILENT).await;
-        assert!(!leases.want(ONE, Ino(5)));
+        leases.observe_term(2, true, || Ok(20)).expect("read");
+        assert!(leases.recall(ONE, Ino(5)), "the new leader has not heard of it yet");
+        tokio::time::advance(LEASE + REVOKE_AFTER).await;
+        assert!(!leases.recall(ONE, Ino(5)));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_old_or_of_another_lease_is_not_remembered() {
-        let leases = known().await;
-        leases.change(VolumeId::default(), OTHER, 11, &inos(&[7]));
-        assert!(!leases.remember(ONE, 1, 10, &inos(&[6, 7])));
-        assert!(leases.remember(ONE, 1, 10, &inos(&[6])));
-        assert!(leases.remember(ONE, 1, 11, &inos(&[7])));
+    async fn stale_replies_and_superseded_leases_are_not_cacheable() {
+        let leases = cached().await;
+        leases.invalidate(VolumeId::default(), OTHER, 11, &inos(&[7]));
+        assert!(!leases.register(ONE, 1, 10, &inos(&[6, 7])));
+        assert!(leases.register(ONE, 1, 10, &inos(&[6])));
+        assert!(leases.register(ONE, 1, 11, &inos(&[7])));
         assert!(
-            !leases.remember(ONE, 2, 11, &inos(&[7]))
-                && !leases.remember(OTHER, 1, 11, &inos(&[7]))
+            !leases.register(ONE, 2, 11, &inos(&[7]))
+                && !leases.register(OTHER, 1, 11, &inos(&[7]))
         );
-        assert!(!leases.remember(ONE, 1, 9, &inos(&[6])), "before the leader led");
+        assert!(!leases.register(ONE, 1, 9, &inos(&[6])), "before the leader led");
         // A delayed request must not restart a superseded lease.
         let begin = |number| RenewLease { number, is_new: true, ..RenewLease::default() };
         assert_eq!(renew(&leases, begin(3)).await, Some(vec![]));
         assert_eq!(renew(&leases, begin(2)).await, None);
-        assert!(leases.remember(ONE, 3, 11, &inos(&[7])));
+        assert!(leases.register(ONE, 3, 11, &inos(&[7])));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_new_leader_waits_for_what_the_last_one_has_told() {
-        let leases = known().await;
-        leases.lead(1, true, || Ok(20)).expect("read");
-        leases.settled(VolumeId::default()).await;
+    async fn a_new_leader_waits_for_the_previous_leases_to_expire() {
+        let leases = cached().await;
+        leases.observe_term(1, true, || Ok(20)).expect("read");
+        leases.wait_for_invalidations(VolumeId::default()).await;
         let began = Instant::now();
         // This mutation is not visible yet.
-        leases.change(VolumeId::default(), OTHER, 21, &inos(&[5]));
-        leases.lead(3, true, || Ok(20)).expect("read");
-        assert!(!leases.remember(ONE, 1, 20, &inos(&[5])));
-        leases.settled(VolumeId::default()).await;
+        leases.invalidate(VolumeId::default(), OTHER, 21, &inos(&[5]));
+        leases.observe_term(3, true, || Ok(20)).expect("read");
+        assert!(!leases.register(ONE, 1, 20, &inos(&[5])));
+        leases.wait_for_invalidations(VolumeId::default()).await;
         assert_eq!(Instant::now(), began + LEASE);
-        let asked = RenewLease { number: 1, ..RenewLease::default() };
-        assert_eq!(renew(&leases, asked).await, None, "it has to begin anew");
+        let request = RenewLease { number: 1, ..RenewLease::default() };
+        assert_eq!(renew(&leases, request).await, None, "the lease must be restarted");
     }
 }

@@ -5,8 +5,8 @@
 //! `Mutation`. The reply is a `MutationReply`.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
 use curve_diskserver::CopysetState;
@@ -19,11 +19,12 @@ use curve_wire::chunk::{ChunkError, ChunkMessageError, ChunkReply, Command, Writ
 use curve_wire::feature_level::unknown_command;
 use curve_wire::file::CHANGES_MAX;
 use curve_wire::proto::{Mutation, MutationReply, mutation::Kind};
+use parking_lot::RwLock;
 use prost::Message;
 
 use crate::leases::Leases;
-use crate::table::{Effect, Parts, Table, Tables};
-use crate::{Key, Outcome, carry_out_all};
+use crate::table::{Effect, SnapshotParts, Table, Tables};
+use crate::{Key, Outcome, execute_command};
 
 /// State shared between the state machine and the request handlers.
 #[derive(Clone)]
@@ -35,19 +36,17 @@ pub struct Replica {
 
 impl Replica {
     pub fn table(&self) -> Table {
-        self.table.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.table.read().clone()
     }
-}
 
-impl Replica {
     /// Updates the lease state for the current term. Call it before acting as leader, and with
     /// `has_led` before replying: the replica has led then, even if the leadership watch lags.
-    pub fn lead(&self, group: &GroupHandle, has_led: bool) -> io::Result<()> {
+    pub fn observe_term(&self, group: &GroupHandle, has_led: bool) -> io::Result<()> {
         let Leadership { term, is_leader, .. } = *group.watch().borrow();
         let applied = || self.table().applied();
         match is_leader {
-            true => self.leases.lead(term, true, applied),
-            false if has_led => self.leases.lead(group.term(), false, applied),
+            true => self.leases.observe_term(term, true, applied),
+            false if has_led => self.leases.observe_term(group.term(), false, applied),
             false => Ok(()),
         }
     }
@@ -83,14 +82,14 @@ impl MetadataMachine {
     }
 
     fn change_state<T>(&self, change: impl FnOnce(&mut CopysetState) -> T) -> T {
-        change(&mut self.replica.state.write().unwrap_or_else(PoisonError::into_inner))
+        change(&mut self.replica.state.write())
     }
 
     /// The outer error is a storage failure and stops the replica.
-    fn carry_out(&self, index: u64, command: Command) -> io::Result<ChunkReply> {
+    fn execute(&self, index: u64, command: Command) -> io::Result<ChunkReply> {
         let table = self.replica.table();
         // Replay after a crash: the records already reflect the command, and no client is waiting.
-        let is_done = index <= table.applied()?;
+        let is_replay = index <= table.applied()?;
         let decided = match &command {
             Command::Write { range, writer, .. } => {
                 self.change_state(|state| state.admit(range.key.volume, writer))
@@ -107,12 +106,13 @@ impl MetadataMachine {
             }
             _ => Err(ChunkError::BadRequest),
         };
-        if decided.is_err() || is_done {
+        if decided.is_err() || is_replay {
             return Ok(decided.map(|()| Bytes::new()));
         }
         match command {
             Command::Write { range, writer, data } => {
-                return change(&table, &self.replica.leases, index, range.key, &writer, data);
+                let leases = &self.replica.leases;
+                return apply_mutation(&table, leases, index, range.key, &writer, data);
             }
             Command::Fence { volume, .. } => self.forget_sessions(&table, index, volume, None)?,
             Command::Revoke { volume, session, .. } => {
@@ -132,12 +132,12 @@ impl MetadataMachine {
         volume: VolumeId,
         session: Option<SessionId>,
     ) -> io::Result<()> {
-        let state = self.replica.state.read().unwrap_or_else(PoisonError::into_inner);
+        let state = self.replica.state.read();
         // Keep them if a later incarnation of the session could still ask for them.
-        let is_over = |session, epoch: Epoch| {
+        let is_fenced = |session, epoch: Epoch| {
             state.check_read(volume, session, epoch.last_incarnation()).is_err()
         };
-        table.forget_sessions(index, volume, session, is_over)
+        table.forget_sessions(index, volume, session, is_fenced)
     }
 }
 
@@ -148,7 +148,7 @@ fn decode(blob: Bytes, table: &Table) -> io::Result<CopysetState> {
     let (written, state) = blob
         .split_first_chunk()
         .ok_or_else(|| invalid("copyset checkpoint is truncated".into()))?;
-    let (written, applied) = (u64::from_be_bytes(*written), table.furthest()?);
+    let (written, applied) = (u64::from_be_bytes(*written), table.highest_applied()?);
     if applied < written {
         let what =
             format!("the records end at command {applied}, but the checkpoint requires {written}");
@@ -158,7 +158,7 @@ fn decode(blob: Bytes, table: &Table) -> io::Result<CopysetState> {
 }
 
 /// Executes an admitted mutation, or returns the cached reply of a duplicate.
-fn change(
+fn apply_mutation(
     table: &Table,
     leases: &Leases,
     index: u64,
@@ -171,32 +171,32 @@ fn change(
         return Ok(Err(ChunkError::BadRequest));
     }
     let len = data.len();
-    let change = Mutation::decode(data).map_err(|error| unknown_command(index, error))?;
-    if change.encoded_len() != len {
+    let mutation = Mutation::decode(data).map_err(|error| unknown_command(index, error))?;
+    if mutation.encoded_len() != len {
         return Err(unknown_command(index, "it has unknown fields"));
     }
-    if change.kind.is_none() {
+    if mutation.kind.is_none() {
         // Only announces a new incarnation of the session. Keep the previous one's cached replies.
         return Ok(Ok(Bytes::new()));
     }
-    if let Some(answer) = table.answer(volume, writer)? {
-        return Ok(Ok(answer));
+    if let Some(reply) = table.reply(volume, writer)? {
+        return Ok(Ok(reply));
     }
-    let records = table.partition(volume, partition).asked_by(writer.session);
-    let fresh = records.next_inode()?;
+    let records = table.partition(volume, partition).for_session(writer.session);
+    let next_ino = records.next_inode()?;
     // Keep the cached replies while other mutations are in flight: duplicates may still arrive.
     let ends_session =
-        matches!(change.kind, Some(Kind::EndSession(_))) && writer.floor == writer.seq;
-    let Outcome { answer, written, last_made } = carry_out_all(&records, change, fresh)?;
-    let answer = Bytes::from(MutationReply { index, ..answer }.encode_to_vec());
-    let told = |key: &Key| {
+        matches!(mutation.kind, Some(Kind::EndSession(_))) && writer.floor == writer.seq;
+    let Outcome { reply, written, last_allocated } = execute_command(&records, mutation, next_ino)?;
+    let reply = Bytes::from(MutationReply { index, ..reply }.encode_to_vec());
+    let is_cacheable = |key: &Key| {
         matches!(key, Key::Inode(_) | Key::Xattrs(_) | Key::Entries(..) | Key::Part(..))
     };
-    let inos = written.keys().filter(|key| told(key)).map(Key::ino).collect();
-    leases.change(volume, writer.session, index, &inos);
-    let effect = Effect { inode: last_made, written, answer: answer.clone(), ends_session };
+    let inos = written.keys().filter(|key| is_cacheable(key)).map(Key::ino).collect();
+    leases.invalidate(volume, writer.session, index, &inos);
+    let effect = Effect { inode: last_allocated, written, reply: reply.clone(), ends_session };
     table.write(index, volume, writer, effect)?;
-    Ok(Ok(answer))
+    Ok(Ok(reply))
 }
 
 impl StateMachine for MetadataMachine {
@@ -211,7 +211,7 @@ impl StateMachine for MetadataMachine {
             return Err(io::Error::other("an earlier sync of the metadata records failed"));
         }
         let reply = match Command::decode_parts(&header, payload) {
-            Ok(command) => self.carry_out(position.index, command)?,
+            Ok(command) => self.execute(position.index, command)?,
             // The leader lengthens a change after validating it, so a client can get this logged.
             Err(ChunkMessageError::Range { .. }) => Err(ChunkError::BadRequest),
             Err(error) => return Err(unknown_command(position.index, error)),
@@ -233,43 +233,47 @@ impl StateMachine for MetadataMachine {
             self.is_unsynced.store(true, Ordering::Relaxed);
         }
         let written = applied.unwrap_or(u64::MAX);
-        let state = self.replica.state.read().unwrap_or_else(PoisonError::into_inner).encode();
+        let state = self.replica.state.read().encode();
         [&written.to_be_bytes()[..], &state].concat().into()
     }
 
     fn restore(&mut self, state: Bytes) -> io::Result<()> {
         let table = self.tables.open_table(self.copyset)?;
         let state = decode(state, &table)?;
-        *self.replica.table.write().unwrap_or_else(PoisonError::into_inner) = table;
+        *self.replica.table.write() = table;
         self.change_state(|present| *present = state);
         Ok(())
     }
 
     /// The records may be ahead of the accompanying state, as they can be after a crash.
     fn snapshot(&self, _view: ChunkView) -> Box<dyn SnapshotSource> {
-        Box::new(Sender(self.replica.table().parts()))
+        Box::new(SnapshotSender(self.replica.table().parts()))
     }
 
     fn begin_install(&self) -> Box<dyn SnapshotSink> {
-        Box::new(Receiver { copyset: self.copyset, tables: self.tables.clone(), table: None })
+        Box::new(SnapshotReceiver {
+            copyset: self.copyset,
+            tables: self.tables.clone(),
+            table: None,
+        })
     }
 }
 
-struct Sender(Parts);
+struct SnapshotSender(SnapshotParts);
 
-impl SnapshotSource for Sender {
+impl SnapshotSource for SnapshotSender {
     fn next(&mut self) -> io::Result<Option<Bytes>> {
         self.0.next_part()
     }
 }
 
-struct Receiver {
+struct SnapshotReceiver {
     copyset: CopysetId,
     tables: Arc<Tables>,
     table: Option<Table>,
 }
 
-impl SnapshotSink for Receiver {
+impl SnapshotSink for SnapshotReceiver {
     fn put(&mut self, _install: &Install, part: Bytes) -> io::Result<()> {
         if self.table.is_none() {
             self.table = Some(self.tables.begin_table(self.copyset)?);
@@ -278,7 +282,7 @@ impl SnapshotSink for Receiver {
     }
 }
 
-impl Drop for Receiver {
+impl Drop for SnapshotReceiver {
     fn drop(&mut self) {
         // Only the last part sets the applied index. An incomplete transfer restarts from scratch.
         let begun = self.table.take().filter(|table| table.applied().is_ok_and(|index| index == 0));

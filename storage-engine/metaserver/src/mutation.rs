@@ -7,11 +7,12 @@ use curve_wire::proto::{
     SetXattr, mutation::Kind,
 };
 
-use crate::names::{self, check_name, update_directory};
+use crate::namespace::{self, check_name, update_directory};
 use crate::record::{Inode, PERMISSIONS, TYPE, Xattr, Xattrs};
-use crate::transaction::{Records, Stop, Transaction, Written};
+use crate::transaction::{Abort, Records, Transaction, WriteSet};
 use crate::{
-    Errno, acl, blocks, content, delegation, fragmented, intents, locks, quota, repair, unnamed,
+    Errno, acl, blocks, content, delegation, file_locks, fragmented, orphans, quota, repair,
+    two_phase,
 };
 
 /// Longest symbolic link target: Linux's `PATH_MAX` without the NUL.
@@ -21,63 +22,65 @@ const XATTRS_BYTES_MAX: usize = 64 << 10;
 
 /// Computes a mutation's reply and write set without storing anything. `next_ino` is the number for
 /// a new inode. Must be deterministic across replicas: no clock, no randomness.
-pub fn carry_out(
+pub fn execute(
     records: &dyn Records,
-    change: Mutation,
-    fresh: Ino,
-) -> Result<(MutationReply, Written), Stop> {
+    mutation: Mutation,
+    next_ino: Ino,
+) -> Result<(MutationReply, WriteSet), Abort> {
     let mut all = Transaction::new(records);
-    let (t, now) = (&mut all, change.now_ns);
-    let (partition, mut first_block, mut crowded) = (fresh.partition(), 0, Vec::new());
+    let (t, now) = (&mut all, mutation.now_ns);
+    let (partition, mut first_block, mut crowded) = (next_ino.partition(), 0, Vec::new());
     let (mut copied, mut first_inode) = (0, 0);
-    locks::check_session(t, partition, change.session)?;
-    let kind = change.kind.ok_or(Errno::EINVAL)?;
+    file_locks::check_session(t, partition, mutation.session)?;
+    let kind = mutation.kind.ok_or(Errno::EINVAL)?;
     let is_deletion = matches!(kind, Kind::DeleteUnnamed(_));
     match kind {
-        Kind::Make(asked) => place(t, &asked, fresh).and_then(|ino| make(t, now, asked, ino)),
-        Kind::Unlink(asked) => names::unlink(t, now, &asked),
-        Kind::Rmdir(asked) => names::rmdir(t, now, &asked),
-        Kind::Rename(asked) => names::rename(t, now, asked),
-        Kind::Link(asked) => names::link(t, now, asked),
-        Kind::SetAttributes(asked) => set_attributes(t, now, &asked),
-        Kind::NoteAccess(asked) => note_access(t, now, &asked),
-        Kind::SetXattr(asked) => set_xattr(t, now, asked),
-        Kind::RemoveXattr(asked) => remove_xattr(t, now, &asked),
+        Kind::Make(request) => {
+            place(t, &request, next_ino).and_then(|ino| make(t, now, request, ino))
+        }
+        Kind::Unlink(request) => namespace::unlink(t, now, &request),
+        Kind::Rmdir(request) => namespace::rmdir(t, now, &request),
+        Kind::Rename(request) => namespace::rename(t, now, request),
+        Kind::Link(request) => namespace::link(t, now, request),
+        Kind::SetAttributes(request) => set_attributes(t, now, &request),
+        Kind::NoteAccess(request) => note_access(t, now, &request),
+        Kind::SetXattr(request) => set_xattr(t, now, request),
+        Kind::RemoveXattr(request) => remove_xattr(t, now, &request),
         Kind::MakeRoot(permissions) => make_root(t, now, permissions),
         Kind::ReserveBlocks(_) => {
-            first_block = blocks::reserve(t, now, partition, change.session)?;
+            first_block = blocks::reserve(t, now, partition, mutation.session)?;
             Ok(())
         }
-        Kind::Write(asked) => {
-            crowded = content::write(t, now, change.session, asked)?;
+        Kind::Write(request) => {
+            crowded = content::write(t, now, mutation.session, request)?;
             Ok(())
         }
-        Kind::Compact(asked) => content::compact(t, now, change.session, &asked),
-        Kind::ForgetFragmented(file) => fragmented::forget(t, &file),
-        Kind::CopyRange(asked) => {
-            (copied, crowded) = content::copy(t, now, &asked)?;
+        Kind::Compact(request) => content::compact(t, now, mutation.session, &request),
+        Kind::ForgetFragmented(file) => fragmented::unmark(t, &file),
+        Kind::CopyRange(request) => {
+            (copied, crowded) = content::copy(t, now, &request)?;
             Ok(())
         }
-        Kind::ForgetBlocks(asked) => blocks::forget(t, now, &asked.blocks),
-        Kind::Allocate(asked) => allocate(t, now, &asked),
-        Kind::Lock(asked) => locks::set(t, now, change.partitions, &asked),
-        Kind::KeepLocks(_) => locks::keep(t, now, partition, change.session),
+        Kind::ForgetBlocks(request) => blocks::forget(t, now, &request.blocks),
+        Kind::Allocate(request) => allocate(t, now, &request),
+        Kind::Lock(request) => file_locks::set(t, now, mutation.partitions, &request),
+        Kind::KeepLocks(_) => file_locks::keep_alive(t, now, partition, mutation.session),
         Kind::EndSession(_) => {
-            locks::end(t, partition, change.session);
-            delegation::forget(t, partition, change.session);
+            file_locks::end(t, partition, mutation.session);
+            delegation::forget(t, partition, mutation.session);
             Ok(())
         }
-        Kind::KeepUnnamed(asked) => unnamed::keep(t, now, &asked.inos),
-        Kind::DeleteUnnamed(asked) => unnamed::delete(t, now, &asked.inos),
-        Kind::SetQuota(asked) => quota::set(t, now, &asked),
-        Kind::RemoveTree(asked) => names::remove_tree(t, now, &asked),
-        Kind::RepairInode(asked) => repair::inode(t, now, &asked, fresh),
-        Kind::RepairEntry(asked) => repair::entry(t, now, asked),
+        Kind::KeepUnnamed(request) => orphans::keep_alive(t, now, &request.inos),
+        Kind::DeleteUnnamed(request) => orphans::delete(t, now, &request.inos),
+        Kind::SetQuota(request) => quota::set(t, now, &request),
+        Kind::RemoveTree(request) => namespace::remove_tree(t, now, &request),
+        Kind::RepairInode(request) => repair::inode(t, now, &request, next_ino),
+        Kind::RepairEntry(request) => repair::entry(t, now, request),
         Kind::Delegate(directory) => {
-            first_inode = fresh.0;
+            first_inode = next_ino.0;
             delegation::begin(t, Ino(directory))
         }
-        Kind::GiveBack(directory) => delegation::end(t, Ino(directory), change.silent),
+        Kind::GiveBack(directory) => delegation::end(t, Ino(directory), mutation.silent),
         // Recalls normally bypass the log. Only a leader that was just elected may log one.
         Kind::Want(_) => Ok(()),
         Kind::All(_)
@@ -89,15 +92,15 @@ pub fn carry_out(
     let attributes = |ino: &Ino| Ok(all.inode(*ino)?.attributes(*ino));
     // No mount needs the attributes of a deleted tree's inodes, and there may be many.
     let changed = if is_deletion { &[] } else { all.changed() };
-    let changed = changed.iter().map(attributes).collect::<Result<_, Stop>>()?;
+    let changed = changed.iter().map(attributes).collect::<Result<_, Abort>>()?;
     let numbers = MutationReply { first_block, first_inode, copied, ..MutationReply::default() };
-    let answer = MutationReply { changed, crowded, ..numbers };
-    Ok((answer, all.into_written()))
+    let reply = MutationReply { changed, crowded, ..numbers };
+    Ok((reply, all.into_write_set()))
 }
 
-fn make_root(t: &mut Transaction<'_>, now: i64, permissions: u32) -> Result<(), Stop> {
+fn make_root(t: &mut Transaction<'_>, now: i64, permissions: u32) -> Result<(), Abort> {
     match t.inode(Ino::ROOT) {
-        Err(Stop::Refused(Errno::ESTALE)) => {}
+        Err(Abort::Refused(Errno::ESTALE)) => {}
         found => return found.and(Err(Errno::EEXIST.into())),
     }
     let root = Inode {
@@ -118,20 +121,25 @@ fn make_root(t: &mut Transaction<'_>, now: i64, permissions: u32) -> Result<(), 
 /// related inodes stay together. As in ext4's Orlov allocator, a directory moves to another
 /// partition only where unrelated trees begin: directly below the root, a quota directory, or a
 /// directory created by another mount.
-fn place(t: &Transaction<'_>, asked: &MakeFile, fresh: Ino) -> Result<Ino, Stop> {
-    let partition = match asked.partition {
+fn place(t: &Transaction<'_>, request: &MakeFile, next_ino: Ino) -> Result<Ino, Abort> {
+    let partition = match request.partition {
         Some(partition) if partition >= PARTITIONS_MAX.into() => return Err(Errno::EINVAL.into()),
-        Some(partition) if asked.mode & TYPE == libc::S_IFDIR => partition as u16,
-        _ => return Ok(fresh),
+        Some(partition) if request.mode & TYPE == libc::S_IFDIR => partition as u16,
+        _ => return Ok(next_ino),
     };
-    let parent = t.directory(Ino(asked.parent))?;
-    let begins_tree = parent.quota == asked.parent || parent.maker != t.records().session();
-    let elsewhere = intents::ino_in(partition, fresh);
-    Ok(elsewhere.filter(|_| begins_tree && partition != t.here()).unwrap_or(fresh))
+    let parent = t.directory(Ino(request.parent))?;
+    let begins_tree = parent.quota == request.parent || parent.maker != t.records().session();
+    let elsewhere = two_phase::ino_in(partition, next_ino);
+    Ok(elsewhere.filter(|_| begins_tree && partition != t.partition()).unwrap_or(next_ino))
 }
 
-pub fn make(t: &mut Transaction<'_>, now: i64, asked: MakeFile, fresh: Ino) -> Result<(), Stop> {
-    let MakeFile { parent, name, mode, uid, gid, device, target, umask, partition: _ } = asked;
+pub fn make(
+    t: &mut Transaction<'_>,
+    now: i64,
+    request: MakeFile,
+    next_ino: Ino,
+) -> Result<(), Abort> {
+    let MakeFile { parent, name, mode, uid, gid, device, target, umask, partition: _ } = request;
     let (kind, parent) = (mode & TYPE, Ino(parent));
     let is_directory = kind == libc::S_IFDIR;
     let has_name = !name.is_empty() || kind != libc::S_IFREG;
@@ -178,15 +186,15 @@ pub fn make(t: &mut Transaction<'_>, now: i64, asked: MakeFile, fresh: Ino) -> R
         inode.gid = directory.gid;
         inode.mode |= if is_directory { libc::S_ISGID } else { 0 };
     }
-    t.put_inode(fresh, &inode)?;
+    t.put_inode(next_ino, &inode)?;
     if inode.has_xattrs {
-        t.put_xattrs(fresh, &Xattrs { xattrs });
+        t.put_xattrs(next_ino, &Xattrs { xattrs });
     }
     if has_name {
-        t.add_entry(parent, name, fresh, kind)?;
+        t.add_entry(parent, name, next_ino, kind)?;
         return update_directory(t, now, parent, 1, i32::from(is_directory));
     }
-    unnamed::note_new(t, now, fresh);
+    orphans::add_tmpfile(t, now, next_ino);
     Ok(())
 }
 
@@ -197,7 +205,7 @@ fn inherited(
     directory: &Inode,
     mode: u32,
     umask: u32,
-) -> Result<(u32, Vec<Xattr>), Stop> {
+) -> Result<(u32, Vec<Xattr>), Abort> {
     if mode & TYPE == libc::S_IFLNK {
         return Ok((mode, Vec::new()));
     }
@@ -208,54 +216,54 @@ fn inherited(
     }
 }
 
-fn set_attributes(t: &mut Transaction<'_>, now: i64, asked: &SetAttributes) -> Result<(), Stop> {
-    let ino = Ino(asked.ino);
+fn set_attributes(t: &mut Transaction<'_>, now: i64, request: &SetAttributes) -> Result<(), Abort> {
+    let ino = Ino(request.ino);
     let mut inode = t.inode(ino)?;
-    if let Some(size) = asked.size {
+    if let Some(size) = request.size {
         match inode.mode & TYPE {
             libc::S_IFREG if i64::try_from(size).is_err() => return Err(Errno::EFBIG.into()),
             libc::S_IFREG => {}
             libc::S_IFDIR => return Err(Errno::EISDIR.into()),
             _ => return Err(Errno::EINVAL.into()),
         }
-        let end = content::cut(t, now, ino, size)?;
+        let end = content::truncate(t, now, ino, size)?;
         inode.size = if end == size { size } else { inode.size.min(end) };
         inode.modified_ns = now;
     }
-    if let Some(permissions) = asked.permissions {
+    if let Some(permissions) = request.permissions {
         inode.mode = inode.mode & TYPE | permissions & PERMISSIONS;
         if inode.has_xattrs {
             update_acl(t, ino, inode.mode)?;
         }
     }
-    if asked.drop_privileges && !inode.is_directory() {
+    if request.drop_privileges && !inode.is_directory() {
         let is_for_group = inode.mode & libc::S_IXGRP != 0;
         inode.mode &= !(libc::S_ISUID | if is_for_group { libc::S_ISGID } else { 0 });
     }
-    inode.uid = asked.uid.unwrap_or(inode.uid);
-    inode.gid = asked.gid.unwrap_or(inode.gid);
-    inode.accessed_ns = asked.accessed_ns.unwrap_or(inode.accessed_ns);
-    inode.modified_ns = asked.modified_ns.unwrap_or(inode.modified_ns);
+    inode.uid = request.uid.unwrap_or(inode.uid);
+    inode.gid = request.gid.unwrap_or(inode.gid);
+    inode.accessed_ns = request.accessed_ns.unwrap_or(inode.accessed_ns);
+    inode.modified_ns = request.modified_ns.unwrap_or(inode.modified_ns);
     inode.changed_ns = now;
     t.put_inode(ino, &inode)
 }
 
-fn note_access(t: &mut Transaction<'_>, now: i64, asked: &NoteAccess) -> Result<(), Stop> {
-    let NoteAccess { ino, before_ns, accessed_ns } = *asked;
+fn note_access(t: &mut Transaction<'_>, now: i64, request: &NoteAccess) -> Result<(), Abort> {
+    let NoteAccess { ino, before_ns, accessed_ns } = *request;
     let mut inode = match t.inode(Ino(ino)) {
         // An atime update is not worth a delegation recall.
-        Err(Stop::Delegated(_)) => return Err(Errno::EAGAIN.into()),
+        Err(Abort::Delegated(_)) => return Err(Errno::EAGAIN.into()),
         found => found?,
     };
     if inode.accessed_ns != before_ns {
         return Err(Errno::EAGAIN.into());
     }
-    inode.accessed_ns = if content::is_near(now, accessed_ns) { accessed_ns } else { now };
+    inode.accessed_ns = if content::is_within_skew(now, accessed_ns) { accessed_ns } else { now };
     t.put_inode(Ino(ino), &inode)
 }
 
 /// Updates the inode's access ACL, if any, to match its new mode.
-fn update_acl(t: &mut Transaction<'_>, ino: Ino, mode: u32) -> Result<(), Stop> {
+fn update_acl(t: &mut Transaction<'_>, ino: Ino, mode: u32) -> Result<(), Abort> {
     let mut all = t.xattrs(ino)?;
     let access = all.xattrs.iter_mut().find(|xattr| xattr.name == acl::ACCESS);
     let Some(access) = access else { return Ok(()) };
@@ -265,11 +273,11 @@ fn update_acl(t: &mut Transaction<'_>, ino: Ino, mode: u32) -> Result<(), Stop> 
 }
 
 /// Most bytes that one mutation may zero. Mounts split longer ranges.
-const CLEARED_AT_ONCE: u64 = 1 << 30;
+const HOLE_LEN_MAX: u64 = 1 << 30;
 
-fn allocate(t: &mut Transaction<'_>, now: i64, asked: &AllocateFile) -> Result<(), Stop> {
-    let AllocateFile { at, len, keep_size, clear, .. } = *asked;
-    let ino = Ino(asked.ino);
+fn allocate(t: &mut Transaction<'_>, now: i64, request: &AllocateFile) -> Result<(), Abort> {
+    let AllocateFile { at, len, keep_size, clear, .. } = *request;
+    let ino = Ino(request.ino);
     let mut inode = t.inode(ino)?;
     if inode.mode & TYPE != libc::S_IFREG {
         return Err(Errno::ENODEV.into());
@@ -278,11 +286,11 @@ fn allocate(t: &mut Transaction<'_>, now: i64, asked: &AllocateFile) -> Result<(
         return Err(Errno::EINVAL.into());
     }
     let end = at.checked_add(len).filter(|end| i64::try_from(*end).is_ok()).ok_or(Errno::EFBIG)?;
-    if clear && len > CLEARED_AT_ONCE {
+    if clear && len > HOLE_LEN_MAX {
         return Err(Errno::EINVAL.into());
     }
     if clear {
-        content::clear(t, now, ino, at..end)?;
+        content::punch_hole(t, now, ino, at..end)?;
     }
     if !keep_size {
         inode.size = inode.size.max(end);
@@ -291,9 +299,9 @@ fn allocate(t: &mut Transaction<'_>, now: i64, asked: &AllocateFile) -> Result<(
     t.put_inode(ino, &inode)
 }
 
-fn set_xattr(t: &mut Transaction<'_>, now: i64, asked: SetXattr) -> Result<(), Stop> {
-    let SetXattr { ino, name, value, must_exist, must_not_exist, drop_set_group_id } = asked;
-    if name.is_empty() || name.len() > names::NAME_LEN_MAX {
+fn set_xattr(t: &mut Transaction<'_>, now: i64, request: SetXattr) -> Result<(), Abort> {
+    let SetXattr { ino, name, value, must_exist, must_not_exist, drop_set_group_id } = request;
+    if name.is_empty() || name.len() > namespace::NAME_LEN_MAX {
         return Err(Errno::ERANGE.into());
     }
     let ino = Ino(ino);
@@ -323,14 +331,14 @@ fn set_xattr(t: &mut Transaction<'_>, now: i64, asked: SetXattr) -> Result<(), S
     t.put_inode(ino, &inode)
 }
 
-fn remove_xattr(t: &mut Transaction<'_>, now: i64, asked: &FileName) -> Result<(), Stop> {
-    let ino = Ino(asked.ino);
+fn remove_xattr(t: &mut Transaction<'_>, now: i64, request: &FileName) -> Result<(), Abort> {
+    let ino = Ino(request.ino);
     let mut inode = t.inode(ino)?;
     let mut all = t.xattrs(ino)?;
-    match all.xattrs.binary_search_by(|xattr| xattr.name.cmp(&asked.name)) {
+    match all.xattrs.binary_search_by(|xattr| xattr.name.cmp(&request.name)) {
         Ok(at) => drop(all.xattrs.remove(at)),
         // Removing an absent ACL succeeds on Linux.
-        Err(_) if acl::is_list(&asked.name) => return Ok(()),
+        Err(_) if acl::is_acl(&request.name) => return Ok(()),
         Err(_) => return Err(Errno::ENODATA.into()),
     }
     t.put_xattrs(ino, &all);

@@ -10,15 +10,15 @@ use curve_wire::proto::{LinkFile, RemoveFile, RenameFile};
 
 use crate::key::NameHash;
 use crate::record::{Entries, Entry, Inode};
-use crate::transaction::{Stop, Transaction};
-use crate::{Errno, Key, quota, unnamed};
+use crate::transaction::{Abort, Transaction};
+use crate::{Errno, Key, orphans, quota};
 
 pub const NAME_LEN_MAX: usize = 255;
 const LINKS_MAX: u32 = i32::MAX as u32;
 /// Most ancestors that a rename walks; it stalls the partition meanwhile.
 const DEPTH_MAX: usize = 1 << 16;
 /// Entries of a removed directory deleted per mutation; it stalls the partition meanwhile.
-const DROPPED_AT_ONCE: usize = 256;
+const UNLINK_BATCH: usize = 256;
 
 pub fn check_name(name: &[u8]) -> Result<(), Errno> {
     match name {
@@ -37,7 +37,7 @@ pub fn update_directory(
     ino: Ino,
     entries: i64,
     directories: i32,
-) -> Result<(), Stop> {
+) -> Result<(), Abort> {
     let mut inode = t.directory(ino)?;
     if inode.links == 0 {
         return Err(Errno::ENOENT.into());
@@ -48,40 +48,40 @@ pub fn update_directory(
     t.put_inode(ino, &inode)
 }
 
-fn existing(t: &Transaction<'_>, directory: Ino, name: &[u8]) -> Result<Entry, Stop> {
+fn existing(t: &Transaction<'_>, directory: Ino, name: &[u8]) -> Result<Entry, Abort> {
     t.directory(directory)?;
-    t.entry(directory, name)?.ok_or(Stop::Refused(Errno::ENOENT))
+    t.entry(directory, name)?.ok_or(Abort::Refused(Errno::ENOENT))
 }
 
-pub fn unlink(t: &mut Transaction<'_>, now: i64, asked: &RemoveFile) -> Result<(), Stop> {
-    let directory = Ino(asked.parent);
-    let entry = existing(t, directory, &asked.name)?;
+pub fn unlink(t: &mut Transaction<'_>, now: i64, request: &RemoveFile) -> Result<(), Abort> {
+    let directory = Ino(request.parent);
+    let entry = existing(t, directory, &request.name)?;
     if entry.is_directory() {
         return Err(Errno::EISDIR.into());
     }
     drop_link(t, now, &entry)?;
-    t.remove_entry(directory, &asked.name)?;
+    t.remove_entry(directory, &request.name)?;
     update_directory(t, now, directory, -1, 0)
 }
 
-pub fn rmdir(t: &mut Transaction<'_>, now: i64, asked: &RemoveFile) -> Result<(), Stop> {
-    check_empty(t, &existing(t, Ino(asked.parent), &asked.name)?)?;
-    remove_tree(t, now, asked)
+pub fn rmdir(t: &mut Transaction<'_>, now: i64, request: &RemoveFile) -> Result<(), Abort> {
+    check_empty(t, &existing(t, Ino(request.parent), &request.name)?)?;
+    remove_tree(t, now, request)
 }
 
 /// Unlinks a directory. Its contents are deleted incrementally by orphan collection.
-pub fn remove_tree(t: &mut Transaction<'_>, now: i64, asked: &RemoveFile) -> Result<(), Stop> {
-    let directory = Ino(asked.parent);
-    let entry = existing(t, directory, &asked.name)?;
+pub fn remove_tree(t: &mut Transaction<'_>, now: i64, request: &RemoveFile) -> Result<(), Abort> {
+    let directory = Ino(request.parent);
+    let entry = existing(t, directory, &request.name)?;
     if !entry.is_directory() {
         return Err(Errno::ENOTDIR.into());
     }
     drop_link(t, now, &entry)?;
-    t.remove_entry(directory, &asked.name)?;
+    t.remove_entry(directory, &request.name)?;
     update_directory(t, now, directory, -1, -1)
 }
 
-fn check_empty(t: &Transaction<'_>, entry: &Entry) -> Result<(), Stop> {
+fn check_empty(t: &Transaction<'_>, entry: &Entry) -> Result<(), Abort> {
     match entry.is_directory() && t.inode(entry.ino())?.size > 0 {
         true => Err(Errno::ENOTEMPTY.into()),
         false => Ok(()),
@@ -89,7 +89,7 @@ fn check_empty(t: &Transaction<'_>, entry: &Entry) -> Result<(), Stop> {
 }
 
 /// Decrements the link count of an entry's inode. The inode stays, as a mount may have it open.
-fn drop_link(t: &mut Transaction<'_>, now: i64, entry: &Entry) -> Result<(), Stop> {
+fn drop_link(t: &mut Transaction<'_>, now: i64, entry: &Entry) -> Result<(), Abort> {
     let ino = entry.ino();
     // Ignore delegations: the contents of a removed directory no longer matter.
     let mut inode = t.stored_inode(ino)?;
@@ -105,17 +105,17 @@ fn drop_link(t: &mut Transaction<'_>, now: i64, entry: &Entry) -> Result<(), Sto
     }
     // A removed tree's contents can be deleted without waiting for the directory to be closed.
     let has_entries = inode.is_directory() && inode.size > 0;
-    unnamed::note(t, if has_entries { unnamed::GOING } else { now }, ino, inode.size);
+    orphans::add(t, if has_entries { orphans::DELETING } else { now }, ino, inode.size);
     Ok(())
 }
 
 /// Unlinks a batch of a removed directory's entries. Returns whether it is now empty.
-pub fn empty(t: &mut Transaction<'_>, now: i64, directory: Ino) -> Result<bool, Stop> {
+pub fn unlink_batch(t: &mut Transaction<'_>, now: i64, directory: Ino) -> Result<bool, Abort> {
     let first = Key::Entries(directory, NameHash::from_number(0));
-    let found = t.range::<Entries>(first).take(DROPPED_AT_ONCE).collect::<Result<Vec<_>, _>>()?;
-    let is_all = found.len() < DROPPED_AT_ONCE;
+    let found = t.range::<Entries>(first).take(UNLINK_BATCH).collect::<Result<Vec<_>, _>>()?;
+    let is_all = found.len() < UNLINK_BATCH;
     let entries = found.iter().flat_map(|(_, entries)| &entries.entries);
-    t.need(entries.map(|entry| Key::Inode(entry.ino())))?;
+    t.require(entries.map(|entry| Key::Inode(entry.ino())))?;
     for (hash, Entries { entries }) in found {
         let mut had_quota = false;
         for entry in &entries {
@@ -136,15 +136,15 @@ pub fn empty(t: &mut Transaction<'_>, now: i64, directory: Ino) -> Result<bool, 
 }
 
 /// Rejects a move between quotas with `EXDEV`, which makes applications copy instead.
-fn check_quota(t: &Transaction<'_>, ino: Ino, to: Ino) -> Result<(), Stop> {
-    match quota::counts_in(t, ino, &t.inode(ino)?)? == t.inode(to)?.quota {
+fn check_quota(t: &Transaction<'_>, ino: Ino, to: Ino) -> Result<(), Abort> {
+    match quota::charged_to(t, ino, &t.inode(ino)?)? == t.inode(to)?.quota {
         true => Ok(()),
         false => Err(Errno::EXDEV.into()),
     }
 }
 
-pub fn link(t: &mut Transaction<'_>, now: i64, asked: LinkFile) -> Result<(), Stop> {
-    let LinkFile { ino, new_parent, new_name } = asked;
+pub fn link(t: &mut Transaction<'_>, now: i64, request: LinkFile) -> Result<(), Abort> {
+    let LinkFile { ino, new_parent, new_name } = request;
     let (ino, directory) = (Ino(ino), Ino(new_parent));
     check_name(&new_name)?;
     t.directory(directory)?;
@@ -154,7 +154,7 @@ pub fn link(t: &mut Transaction<'_>, now: i64, asked: LinkFile) -> Result<(), St
     let mut inode = t.inode(ino)?;
     match inode.links {
         _ if inode.is_directory() => return Err(Errno::EPERM.into()),
-        0 if !unnamed::may_be_named(t, ino)? => return Err(Errno::ENOENT.into()),
+        0 if !orphans::may_be_linked(t, ino)? => return Err(Errno::ENOENT.into()),
         LINKS_MAX.. => return Err(Errno::EMLINK.into()),
         _ => {}
     }
@@ -163,14 +163,14 @@ pub fn link(t: &mut Transaction<'_>, now: i64, asked: LinkFile) -> Result<(), St
     inode.changed_ns = now;
     t.put_inode(ino, &inode)?;
     if inode.links == 1 {
-        unnamed::forget(t, ino);
+        orphans::remove(t, ino);
     }
     t.add_entry(directory, new_name, ino, inode.mode & libc::S_IFMT)?;
     update_directory(t, now, directory, 1, 0)
 }
 
-pub fn rename(t: &mut Transaction<'_>, now: i64, asked: RenameFile) -> Result<(), Stop> {
-    let RenameFile { parent, name, new_parent, new_name, exchange, no_replace } = asked;
+pub fn rename(t: &mut Transaction<'_>, now: i64, request: RenameFile) -> Result<(), Abort> {
+    let RenameFile { parent, name, new_parent, new_name, exchange, no_replace } = request;
     let (from, to) = (Ino(parent), Ino(new_parent));
     check_name(&name)?;
     check_name(&new_name)?;
@@ -178,7 +178,11 @@ pub fn rename(t: &mut Transaction<'_>, now: i64, asked: RenameFile) -> Result<()
         return Err(Errno::EINVAL.into());
     }
     let source = existing(t, from, &name)?;
-    t.need([Key::Inode(to), Key::Entries(to, NameHash::of(&new_name)), Key::Inode(source.ino())])?;
+    t.require([
+        Key::Inode(to),
+        Key::Entries(to, NameHash::of(&new_name)),
+        Key::Inode(source.ino()),
+    ])?;
     t.directory(to)?;
     let target = t.entry(to, &new_name)?;
     match &target {
@@ -231,14 +235,14 @@ fn is_within(
     directory: Ino,
     ancestor: Ino,
     parent: Ino,
-) -> Result<bool, Stop> {
+) -> Result<bool, Abort> {
     // Collect the available ancestors of `parent`. The walk below stops at any of them, which
     // avoids locking busy directories near the root.
     let (mut above, mut at) = (BTreeSet::from([Ino::ROOT]), parent);
     while above.len() < DEPTH_MAX && above.insert(at) {
         match t.stored_inode(at) {
             Ok(inode) => at = Ino(inode.parent),
-            Err(error @ Stop::Read(_)) => return Err(error),
+            Err(error @ Abort::Read(_)) => return Err(error),
             Err(_) => break,
         }
     }
@@ -260,7 +264,7 @@ fn take_entry(
     entry: &Entry,
     directory: Ino,
     name: &[u8],
-) -> Result<(), Stop> {
+) -> Result<(), Abort> {
     t.remove_entry(directory, name)?;
     update_directory(t, now, directory, -1, -i32::from(entry.is_directory()))
 }
@@ -272,7 +276,7 @@ pub fn put_entry(
     entry: &Entry,
     directory: Ino,
     name: bytes::Bytes,
-) -> Result<(), Stop> {
+) -> Result<(), Abort> {
     let mut inode = t.inode(entry.ino())?;
     if inode.is_directory() {
         inode.parent = directory.0;

@@ -6,87 +6,87 @@ use curve_wire::proto::UnnamedFile;
 
 use crate::key::of_partition;
 use crate::record::{Inode, Locks, Unnamed, Xattrs};
-use crate::transaction::{Records, Stop, Transaction};
-use crate::{Key, content, names, quota};
+use crate::transaction::{Abort, Records, Transaction};
+use crate::{Key, content, namespace, quota};
 
 /// Several keep-alive intervals, with time to spare for an agent restart.
-pub const KEPT_FOR_NS: i64 = 120_000_000_000;
+pub const ORPHAN_TIMEOUT_NS: i64 = 120_000_000_000;
 /// A mutation stops deleting after this many writes; it stalls the partition meanwhile.
 const WRITTEN_MAX: usize = 1024;
 
 /// The `kept_ns` of an orphan whose deletion has begun. Keep-alives cannot revive it.
-pub const GOING: i64 = i64::MIN;
+pub const DELETING: i64 = i64::MIN;
 
 pub fn key(ino: Ino) -> Key {
     Key::Unnamed(of_partition(ino.partition()), ino.number())
 }
 
-fn is_due(now: i64, unnamed: &Unnamed) -> bool {
-    unnamed.kept_ns.saturating_add(KEPT_FOR_NS) <= now
+fn is_due(now: i64, orphan: &Unnamed) -> bool {
+    orphan.kept_ns.saturating_add(ORPHAN_TIMEOUT_NS) <= now
 }
 
 /// Records that an inode has lost its last link, and when it was last known to be open.
-pub fn note(t: &mut Transaction<'_>, kept_ns: i64, ino: Ino, size: u64) {
+pub fn add(t: &mut Transaction<'_>, kept_ns: i64, ino: Ino, size: u64) {
     t.put(key(ino), Some(&Unnamed { kept_ns, size, is_new: false }));
 }
 
 /// Records a file created without a name (`O_TMPFILE`).
-pub fn note_new(t: &mut Transaction<'_>, now: i64, ino: Ino) {
+pub fn add_tmpfile(t: &mut Transaction<'_>, now: i64, ino: Ino) {
     t.put(key(ino), Some(&Unnamed { kept_ns: now, size: 0, is_new: true }));
 }
 
-pub fn may_be_named(t: &Transaction<'_>, ino: Ino) -> Result<bool, Stop> {
-    Ok(t.get::<Unnamed>(key(ino))?.is_some_and(|unnamed| unnamed.is_new))
+pub fn may_be_linked(t: &Transaction<'_>, ino: Ino) -> Result<bool, Abort> {
+    Ok(t.get::<Unnamed>(key(ino))?.is_some_and(|orphan| orphan.is_new))
 }
 
-pub fn is_noted(t: &Transaction<'_>, ino: Ino) -> Result<bool, Stop> {
+pub fn is_orphan(t: &Transaction<'_>, ino: Ino) -> Result<bool, Abort> {
     Ok(t.get::<Unnamed>(key(ino))?.is_some())
 }
 
 /// Removes the orphan record of an inode that has been linked or deleted.
-pub fn forget(t: &mut Transaction<'_>, ino: Ino) {
+pub fn remove(t: &mut Transaction<'_>, ino: Ino) {
     t.put::<Unnamed>(key(ino), None);
 }
 
 /// Bytes by which a file has grown since it lost its last link.
-pub fn growth(t: &Transaction<'_>, ino: Ino, size: u64) -> Result<u64, Stop> {
-    let unnamed = t.get::<Unnamed>(key(ino))?;
-    Ok(unnamed.map_or(0, |unnamed| size.saturating_sub(unnamed.size)))
+pub fn growth(t: &Transaction<'_>, ino: Ino, size: u64) -> Result<u64, Abort> {
+    let orphan = t.get::<Unnamed>(key(ino))?;
+    Ok(orphan.map_or(0, |orphan| size.saturating_sub(orphan.size)))
 }
 
 /// Records a keep-alive for orphans that a mount has open.
-pub fn keep(t: &mut Transaction<'_>, now: i64, inos: &[u64]) -> Result<(), Stop> {
+pub fn keep_alive(t: &mut Transaction<'_>, now: i64, inos: &[u64]) -> Result<(), Abort> {
     for ino in inos.iter().copied().map(Ino) {
-        let unnamed = t.get::<Unnamed>(key(ino))?.filter(|unnamed| unnamed.kept_ns != GOING);
-        if let Some(unnamed) = unnamed {
-            t.put(key(ino), Some(&Unnamed { kept_ns: now, ..unnamed }));
+        let orphan = t.get::<Unnamed>(key(ino))?.filter(|orphan| orphan.kept_ns != DELETING);
+        if let Some(orphan) = orphan {
+            t.put(key(ino), Some(&Unnamed { kept_ns: now, ..orphan }));
         }
     }
     Ok(())
 }
 
 /// Deletes the expired orphans among `inos`. A large one is deleted only partly and stays due.
-pub fn delete(t: &mut Transaction<'_>, now: i64, inos: &[u64]) -> Result<(), Stop> {
+pub fn delete(t: &mut Transaction<'_>, now: i64, inos: &[u64]) -> Result<(), Abort> {
     for ino in inos.iter().copied().map(Ino) {
-        let due = t.get::<Unnamed>(key(ino))?.filter(|unnamed| is_due(now, unnamed));
-        let Some(unnamed) = due else { continue };
+        let due = t.get::<Unnamed>(key(ino))?.filter(|orphan| is_due(now, orphan));
+        let Some(orphan) = due else { continue };
         let is_directory = t.inode(ino)?.is_directory();
         let is_gone = match is_directory {
-            true => names::empty(t, now, ino)?,
+            true => namespace::unlink_batch(t, now, ino)?,
             false => content::delete(t, now, ino)?,
         };
         if !is_gone {
-            let going = Unnamed { kept_ns: GOING, is_new: false, ..unnamed };
-            t.put(key(ino), Some(&going));
+            let deleting = Unnamed { kept_ns: DELETING, is_new: false, ..orphan };
+            t.put(key(ino), Some(&deleting));
             break;
         }
         quota::forget(t, ino)?;
         t.put::<Inode>(Key::Inode(ino), None);
         t.put::<Xattrs>(Key::Xattrs(ino), None);
         t.put::<Locks>(Key::Locks(ino), None);
-        forget(t, ino);
+        remove(t, ino);
         // The next orphan might need more remote records while these are still locked.
-        if t.len() > WRITTEN_MAX || (is_directory && t.crosses()) {
+        if t.len() > WRITTEN_MAX || (is_directory && t.writes_remote()) {
             break;
         }
     }
@@ -94,27 +94,31 @@ pub fn delete(t: &mut Transaction<'_>, now: i64, inos: &[u64]) -> Result<(), Sto
 }
 
 /// Returns the orphans among `inos`.
-pub fn unnamed_of(records: &dyn Records, now: i64, inos: &[u64]) -> Result<Vec<UnnamedFile>, Stop> {
+pub fn orphans_among(
+    records: &dyn Records,
+    now: i64,
+    inos: &[u64],
+) -> Result<Vec<UnnamedFile>, Abort> {
     let t = Transaction::new(records);
     let mut found = Vec::new();
     for ino in inos.iter().copied() {
-        let unnamed = t.get::<Unnamed>(key(Ino(ino)))?;
-        found.extend(unnamed.map(|unnamed| UnnamedFile { ino, is_due: is_due(now, &unnamed) }));
+        let orphan = t.get::<Unnamed>(key(Ino(ino)))?;
+        found.extend(orphan.map(|orphan| UnnamedFile { ino, is_due: is_due(now, &orphan) }));
     }
     Ok(found)
 }
 
 /// Iterates over a partition's orphans, starting at inode number `from`.
-pub fn unnamed(
+pub fn orphans(
     records: &dyn Records,
     partition: u16,
     from: u64,
     now: i64,
-) -> impl Iterator<Item = Result<UnnamedFile, Stop>> {
+) -> impl Iterator<Item = Result<UnnamedFile, Abort>> {
     let first = Key::Unnamed(of_partition(partition), from);
     Transaction::new(records).range::<Unnamed>(first).map(move |found| {
-        let (number, unnamed) = found?;
+        let (number, orphan) = found?;
         let ino = Ino::new(partition, number).0;
-        Ok(UnnamedFile { ino, is_due: is_due(now, &unnamed) })
+        Ok(UnnamedFile { ino, is_due: is_due(now, &orphan) })
     })
 }

@@ -13,8 +13,8 @@ use curve_wire::proto::{QuotaShare, SetQuota};
 
 use crate::key::of_partition;
 use crate::record::{Inode, Quota, TYPE};
-use crate::transaction::{Records, Stop, Transaction};
-use crate::{Errno, Key, unnamed};
+use crate::transaction::{Abort, Records, Transaction};
+use crate::{Errno, Key, orphans};
 
 /// Maximum nesting depth; a mutation updates every level.
 const NESTED_MAX: usize = 256;
@@ -27,10 +27,10 @@ fn key(partition: u16, directory: Ino) -> Key {
 }
 
 /// The bytes and inodes that an inode is charged for.
-fn taken(t: &Transaction<'_>, ino: Ino, inode: &Inode) -> Result<(i64, i64), Stop> {
+fn usage(t: &Transaction<'_>, ino: Ino, inode: &Inode) -> Result<(i64, i64), Abort> {
     let is_file = inode.mode & TYPE == libc::S_IFREG;
     Ok(match inode.links {
-        0 if is_file => (unnamed::growth(t, ino, inode.size)? as i64, 0),
+        0 if is_file => (orphans::growth(t, ino, inode.size)? as i64, 0),
         0 => (0, 0),
         _ => (if is_file { inode.size as i64 } else { 0 }, 1),
     })
@@ -38,7 +38,7 @@ fn taken(t: &Transaction<'_>, ino: Ino, inode: &Inode) -> Result<(i64, i64), Sto
 
 /// The directory whose quota an inode is charged to; 0 if none. A quota directory itself is charged
 /// to the enclosing quota.
-pub fn counts_in(t: &Transaction<'_>, ino: Ino, inode: &Inode) -> Result<u64, Stop> {
+pub fn charged_to(t: &Transaction<'_>, ino: Ino, inode: &Inode) -> Result<u64, Abort> {
     match inode.quota == ino.0 {
         true => Ok(t.get::<Quota>(Key::Quota(ino))?.map_or(0, |quota| quota.outer)),
         false => Ok(inode.quota),
@@ -51,17 +51,17 @@ pub fn count(
     ino: Ino,
     before: Option<&Inode>,
     after: &Inode,
-) -> Result<(), Stop> {
-    let (bytes, inodes) = taken(t, ino, after)?;
-    let (old_bytes, old_inodes) = before.map_or(Ok((0, 0)), |before| taken(t, ino, before))?;
-    let directory = counts_in(t, ino, after)?;
+) -> Result<(), Abort> {
+    let (bytes, inodes) = usage(t, ino, after)?;
+    let (old_bytes, old_inodes) = before.map_or(Ok((0, 0)), |before| usage(t, ino, before))?;
+    let directory = charged_to(t, ino, after)?;
     add(t, directory, bytes - old_bytes, inodes - old_inodes)
 }
 
 /// Releases the usage of an orphan that is being deleted.
-pub fn forget(t: &mut Transaction<'_>, ino: Ino) -> Result<(), Stop> {
+pub fn forget(t: &mut Transaction<'_>, ino: Ino) -> Result<(), Abort> {
     let inode = t.inode(ino)?;
-    let (bytes, inodes) = taken(t, ino, &inode)?;
+    let (bytes, inodes) = usage(t, ino, &inode)?;
     add(t, inode.quota, -bytes, -inodes)
 }
 
@@ -69,17 +69,17 @@ pub fn forget(t: &mut Transaction<'_>, ino: Ino) -> Result<(), Stop> {
 struct Shares(Vec<(Key, Quota)>);
 
 impl Shares {
-    fn of(t: &Transaction<'_>, directory: Ino) -> Result<Option<Self>, Stop> {
+    fn of(t: &Transaction<'_>, directory: Ino) -> Result<Option<Self>, Abort> {
         let Some(mut first) = t.get::<Quota>(Key::Quota(directory))? else { return Ok(None) };
-        let is_known =
-            directory.partition() == t.here() || first.partitions.contains(&t.here().into());
+        let is_known = directory.partition() == t.partition()
+            || first.partitions.contains(&t.partition().into());
         // A recovery of the directory's partition may have lost this partition's registration.
-        if !is_known && t.get::<Quota>(key(t.here(), directory))?.is_some() {
-            first.partitions.push(t.here().into());
+        if !is_known && t.get::<Quota>(key(t.partition(), directory))?.is_some() {
+            first.partitions.push(t.partition().into());
         }
         let others = first.partitions.iter().map(|partition| key(*partition as u16, directory));
         let others: Vec<Key> = others.collect();
-        t.need(others.iter().copied())?;
+        t.require(others.iter().copied())?;
         let mut all = vec![(Key::Quota(directory), first)];
         for key in others {
             all.push((key, t.get(key)?.unwrap_or_default()));
@@ -97,7 +97,7 @@ impl Shares {
 
     /// Redistributes the headroom under these limits: half evenly, the rest to this partition.
     /// Returns the total headroom in bytes and inodes, negative if a limit is exceeded.
-    fn divide(self, t: &mut Transaction<'_>, bytes_max: u64, inodes_max: u64) -> (i64, i64) {
+    fn redistribute(self, t: &mut Transaction<'_>, bytes_max: u64, inodes_max: u64) -> (i64, i64) {
         let left = |max: u64, used: i64| match max {
             0 => 0,
             _ => i64::try_from(max).unwrap_or(i64::MAX) - used.max(0),
@@ -105,10 +105,10 @@ impl Shares {
         let (used, count, outer) = (self.used(), self.0.len() as i64, self.0[0].1.outer);
         let (bytes, inodes) = (left(bytes_max, used.0), left(inodes_max, used.1));
         for (key, share) in self.0 {
-            let is_here = key.ino().partition() == t.here();
+            let is_local = key.ino().partition() == t.partition();
             let [bytes_room, inodes_room] = [bytes, inodes].map(|room| {
                 let each = room.max(0) / (2 * count);
-                if is_here { room - each * (count - 1) } else { each }
+                if is_local { room - each * (count - 1) } else { each }
             });
             t.put(
                 key,
@@ -120,20 +120,20 @@ impl Shares {
 }
 
 /// This partition's share, created without headroom on first use. `None` if the quota is gone.
-fn own_share(t: &mut Transaction<'_>, directory: Ino) -> Result<Option<Quota>, Stop> {
-    if let Some(share) = t.get(key(t.here(), directory))? {
+fn own_share(t: &mut Transaction<'_>, directory: Ino) -> Result<Option<Quota>, Abort> {
+    if let Some(share) = t.get(key(t.partition(), directory))? {
         return Ok(Some(share));
     }
     let Some(mut first) = t.get::<Quota>(Key::Quota(directory))? else { return Ok(None) };
     // Already registered if a recovery lost an earlier share.
-    first.partitions.retain(|partition| *partition != u32::from(t.here()));
-    first.partitions.push(t.here().into());
+    first.partitions.retain(|partition| *partition != u32::from(t.partition()));
+    first.partitions.push(t.partition().into());
     t.put(Key::Quota(directory), Some(&first));
     let Quota { outer, bytes_max, inodes_max, .. } = first;
     Ok(Some(Quota { outer, bytes_max, inodes_max, ..Quota::default() }))
 }
 
-fn add(t: &mut Transaction<'_>, directory: u64, bytes: i64, inodes: i64) -> Result<(), Stop> {
+fn add(t: &mut Transaction<'_>, directory: u64, bytes: i64, inodes: i64) -> Result<(), Abort> {
     let mut next = Ino(if (bytes, inodes) == (0, 0) { 0 } else { directory });
     for _ in 0..NESTED_MAX {
         // A missing quota belongs to a removed tree, whose usage has already been released.
@@ -143,7 +143,7 @@ fn add(t: &mut Transaction<'_>, directory: u64, bytes: i64, inodes: i64) -> Resu
         share.inodes = share.inodes.wrapping_add(inodes);
         share.bytes_room = share.bytes_room.saturating_sub(bytes);
         share.inodes_room = share.inodes_room.saturating_sub(inodes);
-        t.put(key(t.here(), next), Some(&share));
+        t.put(key(t.partition(), next), Some(&share));
         let Quota { outer, bytes_max, inodes_max, bytes_room, inodes_room, .. } = share;
         let is_over = |(bytes_room, inodes_room): (i64, i64)| {
             (bytes > 0 && bytes_max != 0 && (bytes_room < 0 || bytes as u64 > bytes_max))
@@ -153,7 +153,7 @@ fn add(t: &mut Transaction<'_>, directory: u64, bytes: i64, inodes: i64) -> Resu
             if t.ignores_quotas {
                 t.exceeds_quota = true;
             } else if let Some(shares) = Shares::of(t, next)?
-                && is_over(shares.divide(t, bytes_max, inodes_max))
+                && is_over(shares.redistribute(t, bytes_max, inodes_max))
             {
                 return Err(Errno::EDQUOT.into());
             }
@@ -164,12 +164,12 @@ fn add(t: &mut Transaction<'_>, directory: u64, bytes: i64, inodes: i64) -> Resu
 }
 
 /// Whether this partition has a share of every enclosing quota, and none of them limits inodes.
-pub fn takes_any_inode(t: &Transaction<'_>, mut directory: u64) -> Result<bool, Stop> {
+pub fn has_unlimited_inodes(t: &Transaction<'_>, mut directory: u64) -> Result<bool, Abort> {
     for _ in 0..NESTED_MAX {
         if directory == 0 {
             return Ok(true);
         }
-        match t.get(key(t.here(), Ino(directory)))? {
+        match t.get(key(t.partition(), Ino(directory)))? {
             Some(Quota { outer, inodes_max: 0, .. }) => directory = outer,
             _ => break,
         }
@@ -177,8 +177,8 @@ pub fn takes_any_inode(t: &Transaction<'_>, mut directory: u64) -> Result<bool, 
     Ok(false)
 }
 
-pub fn set(t: &mut Transaction<'_>, now: i64, asked: &SetQuota) -> Result<(), Stop> {
-    let SetQuota { ino, bytes_max, inodes_max } = *asked;
+pub fn set(t: &mut Transaction<'_>, now: i64, request: &SetQuota) -> Result<(), Abort> {
+    let SetQuota { ino, bytes_max, inodes_max } = *request;
     let ino = Ino(ino);
     let mut inode = t.directory(ino)?;
     let shares = match Shares::of(t, ino)? {
@@ -187,7 +187,7 @@ pub fn set(t: &mut Transaction<'_>, now: i64, asked: &SetQuota) -> Result<(), St
         None if inode.size > 0 => return Err(Errno::ENOTEMPTY.into()),
         None => Shares(vec![(Key::Quota(ino), Quota { outer: inode.quota, ..Quota::default() })]),
     };
-    let (bytes_room, inodes_room) = shares.divide(t, bytes_max, inodes_max);
+    let (bytes_room, inodes_room) = shares.redistribute(t, bytes_max, inodes_max);
     if bytes_room < 0 || inodes_room < 0 {
         return Err(Errno::EDQUOT.into());
     }
@@ -196,7 +196,7 @@ pub fn set(t: &mut Transaction<'_>, now: i64, asked: &SetQuota) -> Result<(), St
 }
 
 /// Deletes the quota of a removed directory and releases its usage from the enclosing quotas.
-pub fn remove(t: &mut Transaction<'_>, ino: Ino) -> Result<(), Stop> {
+pub fn remove(t: &mut Transaction<'_>, ino: Ino) -> Result<(), Abort> {
     let Some(shares) = Shares::of(t, ino)? else { return Ok(()) };
     let (bytes, inodes) = shares.used();
     shares.0.iter().for_each(|(key, _)| t.put::<Quota>(*key, None));
@@ -204,12 +204,12 @@ pub fn remove(t: &mut Transaction<'_>, ino: Ino) -> Result<(), Stop> {
 }
 
 /// The quota directory that applies to a file, or to a directory's contents; 0 if none.
-pub fn quota_of(records: &dyn Records, ino: Ino) -> Result<u64, Stop> {
+pub fn quota_of(records: &dyn Records, ino: Ino) -> Result<u64, Abort> {
     Ok(Transaction::new(records).inode(ino)?.quota)
 }
 
 /// This partition's share of a directory's quota.
-pub fn quota_share(records: &dyn Records, directory: Ino) -> Result<Option<QuotaShare>, Stop> {
+pub fn quota_share(records: &dyn Records, directory: Ino) -> Result<Option<QuotaShare>, Abort> {
     let share = Transaction::new(records).get(key(records.partition(), directory))?;
     Ok(share.map(|Quota { outer, bytes_max, inodes_max, bytes, inodes, partitions, .. }| {
         QuotaShare { outer, bytes_max, inodes_max, bytes, inodes, partitions }

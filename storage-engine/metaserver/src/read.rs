@@ -5,22 +5,22 @@ use curve_types::Ino;
 use curve_wire::proto::{DirectoryEntry, FileAttributes};
 
 use crate::key::NameHash;
-use crate::names::NAME_LEN_MAX;
+use crate::namespace::NAME_LEN_MAX;
 use crate::record::Entries;
-use crate::transaction::{Records, Stop, Transaction};
+use crate::transaction::{Abort, Records, Transaction};
 use crate::{Errno, Key};
 
-pub fn attributes(records: &dyn Records, ino: Ino) -> Result<FileAttributes, Stop> {
+pub fn attributes(records: &dyn Records, ino: Ino) -> Result<FileAttributes, Abort> {
     Ok(Transaction::new(records).inode(ino)?.attributes(ino))
 }
 
 /// The stored attributes, even of a directory that is delegated to another session.
-pub fn stored_attributes(records: &dyn Records, ino: Ino) -> Result<FileAttributes, Stop> {
+pub fn stored_attributes(records: &dyn Records, ino: Ino) -> Result<FileAttributes, Abort> {
     Ok(Transaction::new(records).stored_inode(ino)?.attributes(ino))
 }
 
 /// Looks up a name. The inode may be in another partition.
-pub fn look_up(records: &dyn Records, directory: Ino, name: &[u8]) -> Result<Ino, Stop> {
+pub fn look_up(records: &dyn Records, directory: Ino, name: &[u8]) -> Result<Ino, Abort> {
     if name.len() > NAME_LEN_MAX {
         return Err(Errno::ENAMETOOLONG.into());
     }
@@ -31,7 +31,7 @@ pub fn look_up(records: &dyn Records, directory: Ino, name: &[u8]) -> Result<Ino
 }
 
 /// The target of a symbolic link.
-pub fn target(records: &dyn Records, ino: Ino) -> Result<Bytes, Stop> {
+pub fn target(records: &dyn Records, ino: Ino) -> Result<Bytes, Abort> {
     let inode = Transaction::new(records).inode(ino)?;
     match inode.target.is_empty() {
         true => Err(Errno::EINVAL.into()),
@@ -39,19 +39,19 @@ pub fn target(records: &dyn Records, ino: Ino) -> Result<Bytes, Stop> {
     }
 }
 
-pub fn xattr(records: &dyn Records, ino: Ino, name: &[u8]) -> Result<Bytes, Stop> {
+pub fn xattr(records: &dyn Records, ino: Ino, name: &[u8]) -> Result<Bytes, Abort> {
     let all = Transaction::new(records).xattrs(ino)?.xattrs;
     let found = all.into_iter().find(|xattr| xattr.name == name);
     Ok(found.ok_or(Errno::ENODATA)?.value)
 }
 
-pub fn xattr_names(records: &dyn Records, ino: Ino) -> Result<Vec<Bytes>, Stop> {
+pub fn xattr_names(records: &dyn Records, ino: Ino) -> Result<Vec<Bytes>, Abort> {
     let all = Transaction::new(records).xattrs(ino)?.xattrs;
     Ok(all.into_iter().map(|xattr| xattr.name).collect())
 }
 
 /// The parent of a directory; the root is its own parent.
-pub fn parent(records: &dyn Records, directory: Ino) -> Result<Ino, Stop> {
+pub fn parent(records: &dyn Records, directory: Ino) -> Result<Ino, Abort> {
     Ok(Ino(Transaction::new(records).directory(directory)?.parent))
 }
 
@@ -62,7 +62,7 @@ pub fn list(
     directory: Ino,
     cookie: u64,
     count_max: usize,
-) -> Result<Vec<DirectoryEntry>, Stop> {
+) -> Result<Vec<DirectoryEntry>, Abort> {
     let t = Transaction::new(records);
     t.directory(directory)?;
     let (first, slot) = NameHash::after(cookie);

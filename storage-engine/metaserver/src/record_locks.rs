@@ -10,56 +10,62 @@ use curve_wire::proto::{FileRecord, IntentRecords};
 
 use crate::key::of_partition;
 use crate::record::{Hold, Holds};
-use crate::transaction::{Records, Stop, Transaction, Written};
+use crate::transaction::{Abort, Records, Transaction, WriteSet};
 use crate::{Errno, Key, blocks};
 
 /// Most records locked at a time. Their keys share one record, which every request reads.
-const HELD_MAX: usize = 2 * BORROWED_MAX;
+const LOCKED_MAX: usize = 2 * BORROWED_MAX;
 
 fn key(t: &Transaction<'_>) -> Key {
-    Key::Holds(of_partition(t.here()))
+    Key::Holds(of_partition(t.partition()))
 }
 
 /// All locks of the partition, oldest first.
-pub fn all(t: &Transaction<'_>) -> Result<Vec<Hold>, Stop> {
+pub fn all(t: &Transaction<'_>) -> Result<Vec<Hold>, Abort> {
     Ok(t.get::<Holds>(key(t))?.unwrap_or_default().holds)
 }
 
 /// The records that a request may access: the partition's unlocked records, plus those borrowed
 /// from other partitions.
-pub struct Usable<'a> {
+pub struct RecordView<'a> {
     records: &'a dyn Records,
     /// The owning intent of each locked key.
-    held: BTreeMap<Bytes, u64>,
+    locked: BTreeMap<Bytes, u64>,
     borrowed: BTreeMap<Key, Option<Bytes>>,
 }
 
-impl<'a> Usable<'a> {
-    pub fn new(records: &'a dyn Records, borrowed: Vec<FileRecord>) -> Result<Self, Stop> {
+impl<'a> RecordView<'a> {
+    pub fn new(records: &'a dyn Records, borrowed: Vec<FileRecord>) -> Result<Self, Abort> {
         let holds = all(&Transaction::new(records))?.into_iter();
-        let held = holds.flat_map(|hold| hold.keys.into_iter().map(move |key| (key, hold.intent)));
-        let borrowed = borrowed.into_iter().map(|record| Ok((Key::of(&record)?, record.value)));
-        Ok(Self { records, held: held.collect(), borrowed: borrowed.collect::<Result<_, Stop>>()? })
+        let locked =
+            holds.flat_map(|hold| hold.keys.into_iter().map(move |key| (key, hold.intent)));
+        let borrowed =
+            borrowed.into_iter().map(|record| Ok((Key::from_record(&record)?, record.value)));
+        Ok(Self {
+            records,
+            locked: locked.collect(),
+            borrowed: borrowed.collect::<Result<_, Abort>>()?,
+        })
     }
 
-    fn check_free(&self, key: Key) -> Result<(), Stop> {
-        let intent = if self.held.is_empty() { None } else { self.held.get(&key.encode()[..]) };
-        intent.map_or(Ok(()), |intent| Err(Stop::Held(*intent)))
+    fn check_unlocked(&self, key: Key) -> Result<(), Abort> {
+        let intent = if self.locked.is_empty() { None } else { self.locked.get(&key.encode()[..]) };
+        intent.map_or(Ok(()), |intent| Err(Abort::Locked(*intent)))
     }
 
     /// Checks locks for the write set too, because some records are written without being read.
-    pub(crate) fn check_written(&self, written: &Written) -> Result<(), Stop> {
-        written.keys().try_for_each(|key| self.check_free(*key))?;
-        Transaction::new(self).need(written.keys().copied())
+    pub(crate) fn check_written(&self, written: &WriteSet) -> Result<(), Abort> {
+        written.keys().try_for_each(|key| self.check_unlocked(*key))?;
+        Transaction::new(self).require(written.keys().copied())
     }
 }
 
-impl Records for Usable<'_> {
-    fn get(&self, key: Key) -> Result<Option<Bytes>, Stop> {
+impl Records for RecordView<'_> {
+    fn get(&self, key: Key) -> Result<Option<Bytes>, Abort> {
         if key.ino().partition() != self.partition() {
-            return self.borrowed.get(&key).cloned().ok_or_else(|| Stop::Elsewhere(vec![key]));
+            return self.borrowed.get(&key).cloned().ok_or_else(|| Abort::Remote(vec![key]));
         }
-        self.check_free(key)?;
+        self.check_unlocked(key)?;
         self.records.get(key)
     }
 
@@ -76,7 +82,7 @@ impl Records for Usable<'_> {
     fn range(
         &self,
         from: Key,
-    ) -> Box<dyn DoubleEndedIterator<Item = Result<(u64, Bytes), Stop>> + '_> {
+    ) -> Box<dyn DoubleEndedIterator<Item = Result<(u64, Bytes), Abort>> + '_> {
         match from.ino().partition() == self.partition() {
             true => self.records.range(from),
             false => Box::new(std::iter::once(Err(Errno::EXDEV.into()))),
@@ -85,29 +91,29 @@ impl Records for Usable<'_> {
 }
 
 /// Locks records for an intent, all or none, and returns their values.
-pub fn hold(
+pub fn lock(
     t: &mut Transaction<'_>,
     now: i64,
-    asked: IntentRecords,
-) -> Result<Vec<FileRecord>, Stop> {
-    let IntentRecords { intent, records } = asked;
+    request: IntentRecords,
+) -> Result<Vec<FileRecord>, Abort> {
+    let IntentRecords { intent, records } = request;
     if intent == 0 || !(1..=BORROWED_MAX).contains(&records.len()) {
         return Err(Errno::EINVAL.into());
     }
     let mut holds = all(t)?;
-    if holds.iter().map(|hold| hold.keys.len()).sum::<usize>() + records.len() > HELD_MAX {
-        return Err(Stop::Held(holds[0].intent));
+    if holds.iter().map(|hold| hold.keys.len()).sum::<usize>() + records.len() > LOCKED_MAX {
+        return Err(Abort::Locked(holds[0].intent));
     }
-    let (usable, mut found) = (Usable::new(t.records(), Vec::new())?, Vec::new());
+    let (view, mut found) = (RecordView::new(t.records(), Vec::new())?, Vec::new());
     for record in &records {
-        let key = Key::of(record)?;
-        let value = usable.get(key)?;
+        let key = Key::from_record(record)?;
+        let value = view.get(key)?;
         if let (Key::Inode(ino), Some(_)) = (key, &value) {
             // Rewrite the inode unchanged to invalidate cached copies: the mutation becomes visible
             // at the coordinator before it is applied here.
             t.put(key, Some(&t.inode(ino)?));
         }
-        found.push(key.with(value));
+        found.push(key.to_record(value));
     }
     let keys = records.into_iter().map(|record| record.key).collect();
     holds.push(Hold { intent, since_ns: now, keys });
@@ -116,18 +122,18 @@ pub fn hold(
 }
 
 /// Applies an intent's writes and releases all its locks. Idempotent.
-pub fn release(t: &mut Transaction<'_>, asked: IntentRecords) -> Result<(), Stop> {
+pub fn release(t: &mut Transaction<'_>, request: IntentRecords) -> Result<(), Abort> {
     let (own, holds): (Vec<_>, Vec<_>) =
-        all(t)?.into_iter().partition(|hold| hold.intent == asked.intent);
+        all(t)?.into_iter().partition(|hold| hold.intent == request.intent);
     if own.is_empty() {
         return Ok(());
     }
-    for record in asked.records {
+    for record in request.records {
         // If a recovery lost the lock, the record may have changed since.
         if !own.iter().any(|hold| hold.keys.contains(&record.key)) {
             continue;
         }
-        match Key::of(&record)? {
+        match Key::from_record(&record)? {
             Key::BlockCounter(_) => blocks::raise_counter(t, record.value)?,
             key => t.put_encoded(key, record.value),
         }

@@ -7,11 +7,11 @@ use bytes::Bytes;
 use curve_types::Ino;
 use curve_wire::proto::{FileName, MakeFile, RepairInode};
 
-use crate::change::make;
-use crate::names::put_entry;
+use crate::mutation::make;
+use crate::namespace::put_entry;
 use crate::record::{Entry, Inode, TYPE};
-use crate::transaction::{Stop, Transaction};
-use crate::{Errno, Key, quota, unnamed};
+use crate::transaction::{Abort, Transaction};
+use crate::{Errno, Key, orphans, quota};
 
 /// The directory under the root that receives inodes without an entry.
 const LOST_AND_FOUND: Bytes = Bytes::from_static(b"lost+found");
@@ -21,18 +21,18 @@ const LOST_AND_FOUND: Bytes = Bytes::from_static(b"lost+found");
 pub fn inode(
     t: &mut Transaction<'_>,
     now: i64,
-    asked: &RepairInode,
-    fresh: Ino,
-) -> Result<(), Stop> {
+    request: &RepairInode,
+    next_ino: Ino,
+) -> Result<(), Abort> {
     t.ignores_quotas = true;
-    let RepairInode { ino, changed_ns, names, entries, directories, parent } = *asked;
+    let RepairInode { ino, changed_ns, names, entries, directories, parent } = *request;
     let ino = Ino(ino);
     let mut inode = t.inode(ino)?;
     // Every change to its links or entries updates the ctime.
     if inode.changed_ns != changed_ns {
         return Err(Errno::EAGAIN.into());
     }
-    let is_removed = names == 0 && unnamed::is_noted(t, ino)?;
+    let is_removed = names == 0 && orphans::is_orphan(t, ino)?;
     inode.links = match inode.is_directory() {
         _ if is_removed => 0,
         true => directories.saturating_add(2),
@@ -48,25 +48,25 @@ pub fn inode(
         return quota::remove(t, ino);
     }
     // Only after `put_inode`, whose quota accounting reads the orphan record.
-    unnamed::forget(t, ino);
-    if names == 0 { keep_lost(t, now, ino, &inode, fresh) } else { Ok(()) }
+    orphans::remove(t, ino);
+    if names == 0 { link_into_lost_and_found(t, now, ino, &inode, next_ino) } else { Ok(()) }
 }
 
 /// Links an inode into `lost+found`. It stays charged to its old quota, so it can be moved back.
-fn keep_lost(
+fn link_into_lost_and_found(
     t: &mut Transaction<'_>,
     now: i64,
     ino: Ino,
     inode: &Inode,
-    fresh: Ino,
-) -> Result<(), Stop> {
+    next_ino: Ino,
+) -> Result<(), Abort> {
     let directory = match t.entry(Ino::ROOT, &LOST_AND_FOUND)? {
         Some(entry) => entry.ino(),
         None => {
             let (parent, mode) = (Ino::ROOT.0, libc::S_IFDIR | 0o700);
-            let asked = MakeFile { parent, name: LOST_AND_FOUND, mode, ..MakeFile::default() };
-            make(t, now, asked, fresh)?;
-            fresh
+            let request = MakeFile { parent, name: LOST_AND_FOUND, mode, ..MakeFile::default() };
+            make(t, now, request, next_ino)?;
+            next_ino
         }
     };
     let name = Bytes::from(format!("inode-{ino}"));
@@ -79,9 +79,9 @@ fn keep_lost(
 
 /// Removes an entry whose inode is missing or is a directory with another parent, or corrects the
 /// entry's file type.
-pub fn entry(t: &mut Transaction<'_>, now: i64, asked: FileName) -> Result<(), Stop> {
+pub fn entry(t: &mut Transaction<'_>, now: i64, request: FileName) -> Result<(), Abort> {
     t.ignores_quotas = true;
-    let FileName { ino, name } = asked;
+    let FileName { ino, name } = request;
     let directory = Ino(ino);
     let entry = t.entry(directory, &name)?.ok_or(Errno::EAGAIN)?;
     let found: Option<Inode> = t.get(Key::Inode(entry.ino()))?;

@@ -20,8 +20,8 @@ use curve_wire::telemetry::Registry;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::mpsc;
 
+use crate::gc;
 use crate::machine::MetadataMachine;
-use crate::overdue;
 use crate::service::{FileService, Replicas};
 use crate::table::{CacheMetrics, Tables};
 
@@ -35,7 +35,7 @@ pub struct MetaServer {
     tables: Arc<Tables>,
     addresses: Arc<AddressBook>,
     overdue: mpsc::Sender<(VolumeId, u16)>,
-    questions: Counter,
+    queries: Counter,
 }
 
 impl MetaServer {
@@ -63,8 +63,8 @@ impl MetaServer {
             read_policy,
         };
         let host = RaftHost::start(options, factory(replicas.clone(), tables.clone())).await?;
-        let questions = Counter::default();
-        Ok(Self { device, peer_key, store, host, replicas, tables, addresses, overdue, questions })
+        let queries = Counter::default();
+        Ok(Self { device, peer_key, store, host, replicas, tables, addresses, overdue, queries })
     }
 }
 
@@ -93,7 +93,7 @@ impl DiskServer for MetaServer {
         self.host.register_metrics(registry);
         registry.register_collector(Box::new(CacheMetrics(self.replicas.clone())));
         let help = "Metadata queries from mounts and background tasks, excluding lease renewals";
-        registry.register("curve_metaserver_questions", help, self.questions.clone());
+        registry.register("curve_metaserver_questions", help, self.queries.clone());
     }
 
     fn observe(&self, _reports: &[GroupReport]) {}
@@ -102,12 +102,12 @@ impl DiskServer for MetaServer {
         let service = FileService {
             host: self.host.clone(),
             replicas: self.replicas.clone(),
-            questions: self.questions.clone(),
+            queries: self.queries.clone(),
         };
         tokio::join!(
             rpc::serve(listener, self.device, self.peer_key.clone(), Arc::new(service)),
-            overdue::watch(&self.host, &self.replicas, &self.overdue),
-            overdue::clear(&self.host, &self.replicas),
+            gc::scan(&self.host, &self.replicas, &self.overdue),
+            gc::purge_deleted(&self.host, &self.replicas),
         );
     }
 

@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use tokio::time::Instant;
 
@@ -17,21 +17,22 @@ use curve_wire::file::{Ask, ENTRIES_MAX, KIND_ASK, TOGETHER_MAX, now_ns};
 use curve_wire::frame::Frame;
 use curve_wire::proto::{
     FileName, ListDirectory, Mutation, MutationReply, Query, QueryReply, ReadFile,
-    mutation::Kind as Change, query::Kind,
+    mutation::Kind as MutationKind, query::Kind,
 };
 use curve_wire::rpc::{Replier, Request, Service};
 use curve_wire::with_causes;
+use parking_lot::RwLock;
 use prometheus_client::metrics::counter::Counter;
 use prost::Message;
 
-use crate::delegation::holder;
+use crate::delegation::owner;
 use crate::machine::Replica;
 use crate::table::{Partition, Table};
-use crate::transaction::{Records, Stop};
+use crate::transaction::{Abort, Records};
 use crate::{
-    Errno, Usable, attributes, blocker, borrowed, fragmented, garbage, list, look_up, parent,
-    quota_of, quota_share, reserved, shared, slices, stored_attributes, target, unfinished,
-    unnamed, unnamed_of, xattr, xattr_names,
+    Errno, RecordView, attributes, borrowed, conflicting_lock, fragmented, garbage, list, look_up,
+    orphans, orphans_among, parent, quota_of, quota_share, reserved, shared, slices,
+    stored_attributes, target, unfinished, xattr, xattr_names,
 };
 
 /// Slices per reply. A part is never split across replies.
@@ -51,23 +52,23 @@ pub struct Replicas(Arc<RwLock<HashMap<CopysetId, Replica>>>);
 
 impl Replicas {
     pub fn insert(&self, id: CopysetId, replica: Replica) {
-        self.0.write().unwrap_or_else(PoisonError::into_inner).insert(id, replica);
+        self.0.write().insert(id, replica);
     }
 
     pub fn remove(&self, id: CopysetId) {
-        self.0.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
+        self.0.write().remove(&id);
     }
 
     pub fn clear(&self) {
-        self.0.write().unwrap_or_else(PoisonError::into_inner).clear();
+        self.0.write().clear();
     }
 
     pub fn all(&self) -> HashMap<CopysetId, Replica> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.read().clone()
     }
 
     pub fn get(&self, id: CopysetId) -> Option<Replica> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).get(&id).cloned()
+        self.0.read().get(&id).cloned()
     }
 }
 
@@ -77,7 +78,7 @@ pub struct FileService {
     pub host: RaftHost,
     pub replicas: Replicas,
     /// Counts queries, excluding lease renewals.
-    pub questions: Counter,
+    pub queries: Counter,
 }
 
 impl Service for FileService {
@@ -89,8 +90,8 @@ impl Service for FileService {
         // Bounded by the connection's in-flight limit, which the replier holds a share of.
         tokio::spawn(async move {
             let Request { principal, frame } = request;
-            let (head, payload) = match this.answer(&principal, frame).await {
-                Ok(answer) => (answer, Bytes::new()),
+            let (head, payload) = match this.handle(&principal, frame).await {
+                Ok(reply) => (reply, Bytes::new()),
                 Err(error) => encode_reply(&Err(error)),
             };
             replier.reply(head, payload).await;
@@ -100,13 +101,13 @@ impl Service for FileService {
 
 impl FileService {
     /// Handles a request and returns the encoded reply.
-    async fn answer(&self, principal: &Principal, frame: Frame) -> Result<Bytes, ChunkError> {
+    async fn handle(&self, principal: &Principal, frame: Frame) -> Result<Bytes, ChunkError> {
         let copyset = CopysetId(frame.header.group);
         match frame.header.kind {
             KIND_PROPOSE => self.propose(principal, copyset, &frame.body).await,
             KIND_ASK => {
-                let facts = self.ask(principal, copyset, &frame.body).await?;
-                Ok(reply(&facts))
+                let reply = self.query(principal, copyset, &frame.body).await?;
+                Ok(encode_ok(&reply))
             }
             kind => {
                 tracing::warn!(?principal, %copyset, kind, "rejected a frame of unknown kind");
@@ -136,196 +137,202 @@ impl FileService {
             Command::decode_parts(&header, payload).map_err(|error| malformed(&error))?;
         authorize::command(principal, &command)?;
         let (group, replica) = self.group(copyset)?;
-        let mut asked = None;
+        let mut origin = None;
         if let Command::Write { range, writer, data } = &mut command {
             {
-                let state = replica.state.read().unwrap_or_else(PoisonError::into_inner);
+                let state = replica.state.read();
                 state.check_read(range.key.volume, writer.session, writer.epoch)?;
             }
             // The mutation is re-encoded below with the server's time: mounts' clocks are less
             // reliable.
-            let change = Mutation::decode(data.clone()).map_err(|error| malformed(&error))?;
-            if change.encoded_len() != data.len() {
+            let mutation = Mutation::decode(data.clone()).map_err(|error| malformed(&error))?;
+            if mutation.encoded_len() != data.len() {
                 tracing::warn!(?principal, %copyset, "rejected a mutation from a newer version");
                 return Err(ChunkError::BadRequest);
             }
-            if matches!(&change.kind, Some(Change::All(all)) if all.changes.len() > TOGETHER_MAX) {
+            if let Some(MutationKind::All(all)) = &mutation.kind
+                && all.changes.len() > TOGETHER_MAX
+            {
                 return Err(ChunkError::BadRequest);
             }
-            asked = Some((range.key.volume, writer.session, change.lease));
-            let mut change = Mutation { silent: 0, ..change };
-            if let Some(Change::Want(directory)) = change.kind
+            origin = Some((range.key.volume, writer.session, mutation.lease));
+            let mut mutation = Mutation { silent: 0, ..mutation };
+            if let Some(MutationKind::Want(directory)) = mutation.kind
                 && group.watch().borrow().is_leader
             {
-                replica.lead(&group, false).map_err(|error| damaged(copyset, &error))?;
-                let holder = holder_of(&replica, range.key, writer.session, Ino(directory)).await;
-                match holder.map_err(|error| damaged(copyset, &error))? {
-                    Holder::Nobody => return Ok(wish(0)),
-                    Holder::Asked => return Ok(wish(directory)),
-                    Holder::Silent(session) => {
-                        let kind = Some(Change::GiveBack(directory));
-                        change = Mutation { silent: session.0, kind, ..change };
+                replica
+                    .observe_term(&group, false)
+                    .map_err(|error| read_failed(copyset, &error))?;
+                let recalled = recall(&replica, range.key, writer.session, Ino(directory)).await;
+                match recalled.map_err(|error| read_failed(copyset, &error))? {
+                    Recall::NotNeeded => return Ok(recall_reply(0)),
+                    Recall::Pending => return Ok(recall_reply(directory)),
+                    Recall::Unresponsive(session) => {
+                        let kind = Some(MutationKind::GiveBack(directory));
+                        mutation = Mutation { silent: session.0, kind, ..mutation };
                     }
                 }
             }
             let (now_ns, session) = (now_ns(), writer.session.0);
-            let change = Mutation { now_ns, session, lease: 0, ..change };
-            *data = change.encode_to_vec().into();
+            let mutation = Mutation { now_ns, session, lease: 0, ..mutation };
+            *data = mutation.encode_to_vec().into();
             range.len = data.len() as u32;
         }
         let (header, payload) = command.encode();
-        replica.lead(&group, false).map_err(|error| damaged(copyset, &error))?;
-        let answer = leader::propose(&group, header, payload.into()).await?;
+        replica.observe_term(&group, false).map_err(|error| read_failed(copyset, &error))?;
+        let reply = leader::propose(&group, header, payload.into()).await?;
         // Check again: this replica may have become leader in the meantime.
-        replica.lead(&group, true).map_err(|error| damaged(copyset, &error))?;
-        let Some((volume, session, lease)) = asked else { return Ok(answer) };
-        let answer = if lease == 0 { answer } else { leased(&replica, session, lease, answer) };
-        replica.leases.settled(volume).await;
-        Ok(answer)
+        replica.observe_term(&group, true).map_err(|error| read_failed(copyset, &error))?;
+        let Some((volume, session, lease)) = origin else { return Ok(reply) };
+        let reply =
+            if lease == 0 { reply } else { register_in_lease(&replica, session, lease, reply) };
+        replica.leases.wait_for_invalidations(volume).await;
+        Ok(reply)
     }
 
-    async fn ask(
+    async fn query(
         &self,
         principal: &Principal,
         copyset: CopysetId,
         body: &Bytes,
     ) -> Result<QueryReply, ChunkError> {
-        let asked = Ask::decode(body).map_err(|error| {
+        let ask = Ask::decode(body).map_err(|error| {
             let error = with_causes(&error);
             tracing::warn!(?principal, %copyset, %error, "rejected a malformed query");
             ChunkError::BadRequest
         })?;
-        authorize::read(principal, &asked.read())?;
+        authorize::read(principal, &ask.read())?;
         let (group, replica) = self.group(copyset)?;
-        let asked_at = Instant::now();
+        let received_at = Instant::now();
         leader::barrier(&group).await?;
-        replica.lead(&group, true).map_err(|error| damaged(copyset, &error))?;
-        let volume = asked.partition.volume;
+        replica.observe_term(&group, true).map_err(|error| read_failed(copyset, &error))?;
+        let volume = ask.partition.volume;
         {
-            let state = replica.state.read().unwrap_or_else(PoisonError::into_inner);
-            state.check_read(volume, asked.session, asked.epoch)?;
+            let state = replica.state.read();
+            state.check_read(volume, ask.session, ask.epoch)?;
         }
-        let number = u16::try_from(asked.partition.index.0).map_err(|_| ChunkError::BadRequest)?;
-        let (table, lease) = (replica.table(), asked.question.lease);
-        if let Some(Kind::Renew(renew)) = asked.question.kind {
-            let dropped = replica.leases.renew(volume, asked.session, renew, asked_at).await;
+        let number = u16::try_from(ask.partition.index.0).map_err(|_| ChunkError::BadRequest)?;
+        let (table, lease) = (replica.table(), ask.question.lease);
+        if let Some(Kind::Renew(renew)) = ask.question.kind {
+            let dropped = replica.leases.renew(volume, ask.session, renew, received_at).await;
             let (is_leased, dropped) = (dropped.is_some(), dropped.unwrap_or_default());
             return Ok(QueryReply { is_leased, dropped, ..QueryReply::default() });
         }
-        self.questions.inc();
-        let about = about(&asked.question);
-        let is_short = matches!(asked.question.kind, Some(Kind::LookUp(_) | Kind::Attributes(_)));
+        self.queries.inc();
+        let subject = subject(&ask.question);
+        let is_point_read =
+            matches!(ask.question.kind, Some(Kind::LookUp(_) | Kind::Attributes(_)));
         let find = move || {
-            let partition = table.partition(volume, number).asked_by(asked.session);
-            let index = partition.applied().map_err(Stop::Read)?;
-            let found = match asked.question.kind {
-                Some(Kind::Answered(_)) => answered(&table, volume, asked.session),
-                _ => facts(&partition, asked.question),
+            let partition = table.partition(volume, number).for_session(ask.session);
+            let index = partition.applied().map_err(Abort::Read)?;
+            let found = match ask.question.kind {
+                Some(Kind::Answered(_)) => cached_replies(&table, volume, ask.session),
+                _ => run_query(&partition, ask.question),
             };
             let refused =
                 |errno: Errno| QueryReply { errno: errno.0 as u32, index, ..QueryReply::default() };
             match found {
-                Err(Stop::Refused(errno)) => Ok(refused(errno)),
-                Err(Stop::Delegated(ino)) => {
+                Err(Abort::Refused(errno)) => Ok(refused(errno)),
+                Err(Abort::Delegated(ino)) => {
                     Ok(QueryReply { delegated: ino.0, ..refused(Errno::EBUSY) })
                 }
-                Err(Stop::Held(held_by)) => Ok(QueryReply { held_by, ..refused(Errno::EBUSY) }),
-                found => found.map(|facts| QueryReply { index, ..facts }),
+                Err(Abort::Locked(held_by)) => Ok(QueryReply { held_by, ..refused(Errno::EBUSY) }),
+                found => found.map(|reply| QueryReply { index, ..reply }),
             }
         };
         // Point reads run inline, as they do for mutations: a thread handoff would cost more.
-        match if is_short { find() } else { in_thread(find).await } {
-            Ok(mut facts) => {
+        match if is_point_read { find() } else { in_thread(find).await } {
+            Ok(mut reply) => {
                 if lease != 0 {
-                    let listed = facts.entries.iter().filter_map(|entry| entry.attributes.as_ref());
-                    let shown = facts.attributes.iter().chain(listed).map(|shown| Ino(shown.ino));
-                    let inos = shown.chain(about).collect();
+                    let listed = reply.entries.iter().filter_map(|entry| entry.attributes.as_ref());
+                    let shown = reply.attributes.iter().chain(listed).map(|shown| Ino(shown.ino));
+                    let inos = shown.chain(subject).collect();
                     let leases = &replica.leases;
-                    facts.is_leased = leases.remember(asked.session, lease, facts.index, &inos);
+                    reply.is_leased = leases.register(ask.session, lease, reply.index, &inos);
                 }
-                replica.leases.settled(volume).await;
-                Ok(facts)
+                replica.leases.wait_for_invalidations(volume).await;
+                Ok(reply)
             }
             // `find` has turned these into replies.
-            Err(Stop::Refused(_) | Stop::Delegated(_) | Stop::Held(_)) => {
+            Err(Abort::Refused(_) | Abort::Delegated(_) | Abort::Locked(_)) => {
                 Err(ChunkError::BadRequest)
             }
             // Mounts must send a query to the inode's own partition.
-            Err(Stop::Elsewhere(_)) => Err(ChunkError::BadRequest),
-            Err(Stop::Read(error)) => Err(damaged(copyset, &error)),
+            Err(Abort::Remote(_)) => Err(ChunkError::BadRequest),
+            Err(Abort::Read(error)) => Err(read_failed(copyset, &error)),
         }
     }
 }
 
 /// The result of recalling a directory's delegation.
-enum Holder {
+enum Recall {
     /// The directory is not delegated, or is delegated to the requester.
-    Nobody,
+    NotNeeded,
     /// The owner has been asked to return it.
-    Asked,
+    Pending,
     /// The delegation can be revoked from this session.
-    Silent(SessionId),
+    Unresponsive(SessionId),
 }
 
-async fn holder_of(
+async fn recall(
     replica: &Replica,
     key: ChunkKey,
-    wants: SessionId,
+    requester: SessionId,
     directory: Ino,
-) -> io::Result<Holder> {
-    let Ok(number) = u16::try_from(key.index.0) else { return Ok(Holder::Nobody) };
+) -> io::Result<Recall> {
+    let Ok(number) = u16::try_from(key.index.0) else { return Ok(Recall::NotNeeded) };
     let table = replica.table();
     let found = in_thread(move || {
-        let holder = holder(&table.partition(key.volume, number), directory)?;
-        Ok(holder.map(|holder| (holder, table.knows(key.volume, holder))))
+        let owner = owner(&table.partition(key.volume, number), directory)?;
+        Ok(owner.map(|owner| (owner, table.has_session(key.volume, owner))))
     });
     match found.await {
-        Err(Stop::Read(error)) => Err(error),
-        Ok(Some((holder, is_known))) if holder != wants => {
-            let is_silent = !is_known || !replica.leases.want(holder, directory);
-            Ok(if is_silent { Holder::Silent(holder) } else { Holder::Asked })
+        Err(Abort::Read(error)) => Err(error),
+        Ok(Some((owner, is_known))) if owner != requester => {
+            let is_unresponsive = !is_known || !replica.leases.recall(owner, directory);
+            Ok(if is_unresponsive { Recall::Unresponsive(owner) } else { Recall::Pending })
         }
-        _ => Ok(Holder::Nobody),
+        _ => Ok(Recall::NotNeeded),
     }
 }
 
 /// Encodes a successful reply.
-fn reply(message: &impl Message) -> Bytes {
+fn encode_ok(message: &impl Message) -> Bytes {
     let (head, data) = encode_reply(&Ok(message.encode_to_vec().into()));
     [head, data].concat().into()
 }
 
 /// The reply to a recall. `delegated` is the directory if the requester must retry, else 0.
-fn wish(delegated: u64) -> Bytes {
+fn recall_reply(delegated: u64) -> Bytes {
     let errno = if delegated == 0 { 0 } else { Errno::EBUSY.0 as u32 };
-    let answer = MutationReply { errno, delegated, ..MutationReply::default() };
-    reply(&answer)
+    let reply = MutationReply { errno, delegated, ..MutationReply::default() };
+    encode_ok(&reply)
 }
 
 /// Registers a mutation's changed inodes under the lease, and sets `is_leased` in the reply.
-fn leased(replica: &Replica, session: SessionId, lease: u64, raw: Bytes) -> Bytes {
+fn register_in_lease(replica: &Replica, session: SessionId, lease: u64, raw: Bytes) -> Bytes {
     let Ok(Ok(data)) = decode_reply(&raw) else { return raw };
-    let Ok(answer) = MutationReply::decode(data) else { return raw };
-    let index = answer.index;
-    let remember = |answer: MutationReply| {
-        let inos = answer.changed.iter().map(|changed| Ino(changed.ino)).collect();
-        let is_leased = replica.leases.remember(session, lease, index, &inos);
-        MutationReply { is_leased, ..answer }
+    let Ok(reply) = MutationReply::decode(data) else { return raw };
+    let index = reply.index;
+    let register = |reply: MutationReply| {
+        let inos = reply.changed.iter().map(|changed| Ino(changed.ino)).collect();
+        let is_leased = replica.leases.register(session, lease, index, &inos);
+        MutationReply { is_leased, ..reply }
     };
-    let MutationReply { answers, .. } = answer;
-    let answers = answers.into_iter().map(remember).collect();
-    let answer = remember(MutationReply { answers, ..answer });
-    reply(&answer)
+    let MutationReply { answers, .. } = reply;
+    let answers = answers.into_iter().map(register).collect();
+    let reply = register(MutationReply { answers, ..reply });
+    encode_ok(&reply)
 }
 
-fn damaged(copyset: CopysetId, error: &io::Error) -> ChunkError {
+fn read_failed(copyset: CopysetId, error: &io::Error) -> ChunkError {
     tracing::error!(%copyset, %error, "failed to read metadata records");
     ChunkError::Damaged
 }
 
 /// The inode that a query is about, if its reply is cacheable.
-fn about(question: &Query) -> Option<Ino> {
-    match &question.kind {
+fn subject(query: &Query) -> Option<Ino> {
+    match &query.kind {
         Some(Kind::LookUp(FileName { ino, .. }) | Kind::Attributes(ino)) => Some(Ino(*ino)),
         Some(Kind::Read(ReadFile { ino, .. }) | Kind::List(ListDirectory { ino, .. })) => {
             Some(Ino(*ino))
@@ -336,90 +343,96 @@ fn about(question: &Query) -> Option<Ino> {
 
 /// A session's cached replies. An agent that resumes the mount must give the kernel the same
 /// results.
-fn answered(table: &Table, volume: VolumeId, session: SessionId) -> Result<QueryReply, Stop> {
-    let answers = table.answers(volume, session).map_err(Stop::Read)?;
+fn cached_replies(
+    table: &Table,
+    volume: VolumeId,
+    session: SessionId,
+) -> Result<QueryReply, Abort> {
+    let answers = table.replies(volume, session).map_err(Abort::Read)?;
     let last_change = answers.last_key_value().map_or(0, |(number, _)| *number);
     let mut answered = Vec::new();
-    for answer in answers.into_values() {
-        let answer = MutationReply::decode(answer);
-        let mut answer = answer.map_err(|error| Stop::Read(io::Error::other(error)))?;
-        let several = std::mem::take(&mut answer.answers);
-        let all = [answer].into_iter().chain(several).filter(|answer| answer.asked != 0);
+    for reply in answers.into_values() {
+        let reply = MutationReply::decode(reply);
+        let mut reply = reply.map_err(|error| Abort::Read(io::Error::other(error)))?;
+        let several = std::mem::take(&mut reply.answers);
+        let all = [reply].into_iter().chain(several).filter(|reply| reply.asked != 0);
         // Keep only the target inode, so that all replies fit into one frame.
-        answered.extend(all.map(|mut answer| {
-            answer.changed.truncate(1);
-            answer.records.clear();
-            answer
+        answered.extend(all.map(|mut reply| {
+            reply.changed.truncate(1);
+            reply.records.clear();
+            reply
         }));
     }
     Ok(QueryReply { answered, last_change, ..QueryReply::default() })
 }
 
 /// Runs a query against a snapshot of a partition.
-fn facts(stored: &Partition, question: Query) -> Result<QueryReply, Stop> {
-    let (partition, number) = (&Usable::new(stored, Vec::new())?, stored.partition());
+fn run_query(stored: &Partition, query: Query) -> Result<QueryReply, Abort> {
+    let (partition, number) = (&RecordView::new(stored, Vec::new())?, stored.partition());
     let known = |ino| match attributes(partition, ino) {
         Ok(attributes) => Ok(Some(attributes)),
-        Err(Stop::Elsewhere(_) | Stop::Delegated(_) | Stop::Held(_)) => Ok(None),
+        Err(Abort::Remote(_) | Abort::Delegated(_) | Abort::Locked(_)) => Ok(None),
         Err(error) => Err(error),
     };
-    let mut facts = QueryReply::default();
-    match question.kind.ok_or(Errno::EINVAL)? {
+    let mut reply = QueryReply::default();
+    match query.kind.ok_or(Errno::EINVAL)? {
         Kind::LookUp(FileName { ino, name }) => {
             let found = look_up(partition, Ino(ino), &name)?;
-            (facts.ino, facts.attributes) = (found.0, known(found)?);
+            (reply.ino, reply.attributes) = (found.0, known(found)?);
         }
-        Kind::Attributes(ino) => facts.attributes = Some(attributes(partition, Ino(ino))?),
+        Kind::Attributes(ino) => reply.attributes = Some(attributes(partition, Ino(ino))?),
         Kind::List(ListDirectory { ino, cookie, count_max, with_attributes }) => {
             let count_max = count_max.clamp(1, ENTRIES_MAX as u32) as usize;
-            facts.ino = parent(partition, Ino(ino))?.0;
+            reply.ino = parent(partition, Ino(ino))?.0;
             // The mount uses the directory's timestamp to tell whether pages are consistent.
-            facts.attributes = Some(attributes(partition, Ino(ino))?);
-            facts.entries = list(partition, Ino(ino), cookie, count_max)?;
-            for entry in facts.entries.iter_mut().filter(|_| with_attributes) {
+            reply.attributes = Some(attributes(partition, Ino(ino))?);
+            reply.entries = list(partition, Ino(ino), cookie, count_max)?;
+            for entry in reply.entries.iter_mut().filter(|_| with_attributes) {
                 entry.attributes = known(Ino(entry.ino))?;
             }
         }
-        Kind::Target(ino) => facts.value = target(partition, Ino(ino))?,
-        Kind::Xattr(FileName { ino, name }) => facts.value = xattr(partition, Ino(ino), &name)?,
-        Kind::XattrNames(ino) => facts.names = xattr_names(partition, Ino(ino))?,
+        Kind::Target(ino) => reply.value = target(partition, Ino(ino))?,
+        Kind::Xattr(FileName { ino, name }) => reply.value = xattr(partition, Ino(ino), &name)?,
+        Kind::XattrNames(ino) => reply.names = xattr_names(partition, Ino(ino))?,
         Kind::Read(ReadFile { ino, at, len }) => {
-            facts.attributes = Some(attributes(partition, Ino(ino))?);
-            facts.slices = slices(partition, Ino(ino), at, len, SLICES_MAX)?;
+            reply.attributes = Some(attributes(partition, Ino(ino))?);
+            reply.slices = slices(partition, Ino(ino), at, len, SLICES_MAX)?;
         }
         Kind::Garbage(from) => {
             let since_ns = seconds_ago(GRACE_S);
-            facts.blocks = garbage(partition, number, from, since_ns, BLOCKS_MAX)?;
-            let borrowed = borrowed(partition, &facts.blocks)?;
-            facts.borrowed_blocks = borrowed.into_iter().map(|(block, _)| block).collect();
+            reply.blocks = garbage(partition, number, from, since_ns, BLOCKS_MAX)?;
+            let borrowed = borrowed(partition, &reply.blocks)?;
+            reply.borrowed_blocks = borrowed.into_iter().map(|(block, _)| block).collect();
         }
         Kind::Waiting(from) => {
-            facts.blocks = garbage(partition, number, from, i64::MAX, BLOCKS_MAX)?;
+            reply.blocks = garbage(partition, number, from, i64::MAX, BLOCKS_MAX)?;
         }
         Kind::Reserved(from) => {
-            facts.blocks = reserved(partition, number, from, BLOCKS_MAX)?;
+            reply.blocks = reserved(partition, number, from, BLOCKS_MAX)?;
         }
         Kind::Shared(from) => {
-            facts.blocks = shared(partition, number, from, BLOCKS_MAX)?;
+            reply.blocks = shared(partition, number, from, BLOCKS_MAX)?;
         }
-        Kind::Lock(asked) => facts.lock = blocker(partition, now_ns(), stored.session(), &asked)?,
+        Kind::Lock(request) => {
+            reply.lock = conflicting_lock(partition, now_ns(), stored.session(), &request)?
+        }
         Kind::Answered(_) | Kind::Renew(_) => return Err(Errno::EINVAL.into()),
         Kind::Inodes(from) => {
             let inos = stored.inodes(Ino(from), ENTRIES_MAX)?;
-            facts.inodes = inos
+            reply.inodes = inos
                 .into_iter()
                 .map(|ino| stored_attributes(stored, ino))
                 .collect::<Result<_, _>>()?;
         }
-        Kind::Quota(ino) => facts.ino = quota_of(partition, Ino(ino))?,
-        Kind::QuotaShare(ino) => facts.quota_share = quota_share(partition, Ino(ino))?,
-        Kind::Unfinished(age_s) => facts.intents = unfinished(stored, seconds_ago(age_s))?,
-        Kind::Fragmented(_) => facts.fragmented = fragmented(partition, now_ns(), FILES_MAX)?,
-        Kind::UnnamedOf(asked) => facts.unnamed = unnamed_of(stored, now_ns(), &asked.inos)?,
+        Kind::Quota(ino) => reply.ino = quota_of(partition, Ino(ino))?,
+        Kind::QuotaShare(ino) => reply.quota_share = quota_share(partition, Ino(ino))?,
+        Kind::Unfinished(age_s) => reply.intents = unfinished(stored, seconds_ago(age_s))?,
+        Kind::Fragmented(_) => reply.fragmented = fragmented(partition, now_ns(), FILES_MAX)?,
+        Kind::UnnamedOf(request) => reply.unnamed = orphans_among(stored, now_ns(), &request.inos)?,
         Kind::Unnamed(from) => {
-            let found = unnamed(partition, number, from, now_ns());
-            facts.unnamed = found.take(FILES_MAX).collect::<Result<_, _>>()?;
+            let found = orphans(partition, number, from, now_ns());
+            reply.unnamed = found.take(FILES_MAX).collect::<Result<_, _>>()?;
         }
     }
-    Ok(facts)
+    Ok(reply)
 }

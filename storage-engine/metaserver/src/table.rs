@@ -19,13 +19,13 @@
 
 mod gaps;
 mod metrics;
-mod parts;
 mod sequence;
+mod transfer;
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use curve_types::{CopysetId, Epoch, Ino, SessionId, VolumeId};
@@ -35,24 +35,25 @@ use fjall::config::PartitioningPolicy;
 use fjall::{
     Database, Keyspace, KeyspaceCreateOptions, OwnedWriteBatch, PersistMode, Readable, Snapshot,
 };
+use parking_lot::Mutex;
 
 pub use self::metrics::CacheMetrics;
-pub use self::parts::Parts;
+pub use self::transfer::SnapshotParts;
 use crate::blocks;
 use crate::key::{Key, of_partition};
-use crate::transaction::{Records, Stop, Written};
+use crate::transaction::{Abort, Records, WriteSet};
 
 const APPLIED: u8 = 0;
 const RECORD: u8 = 1;
 const LAST_INODE: u8 = 2;
-const ANSWER: u8 = 3;
+const REPLY: u8 = 3;
 const DELETED: u8 = 4;
 const GAPS: u8 = 5;
 const FORMAT: u8 = 6;
 /// Records of a deleted file system removed per batch.
-const REMOVED_AT_ONCE: usize = 1000;
+const PURGE_BATCH: usize = 1000;
 /// Memtable size per copyset, in addition to the block cache. A device has eight or more copysets.
-const UNSORTED_MAX: u64 = 16 << 20;
+const MEMTABLE_BYTES_MAX: u64 = 16 << 20;
 /// Flush and compaction threads, regardless of the CPU count. In fjall 3.1 a single worker can
 /// deadlock on itself, and the first of several spins while all others are busy.
 const WORKERS: usize = 4;
@@ -89,8 +90,8 @@ pub struct Partition {
 pub struct Effect {
     /// The last inode number allocated, if any.
     pub inode: Option<Ino>,
-    pub written: Written,
-    pub answer: Bytes,
+    pub written: WriteSet,
+    pub reply: Bytes,
     /// Delete the session's cached replies instead of adding one.
     pub ends_session: bool,
 }
@@ -108,7 +109,7 @@ fn options() -> KeyspaceCreateOptions {
     // would read them from disk again.
     let once_compacted = || PartitioningPolicy::new([false, true]);
     KeyspaceCreateOptions::default()
-        .max_memtable_size(UNSORTED_MAX)
+        .max_memtable_size(MEMTABLE_BYTES_MAX)
         .filter_block_partitioning_policy(once_compacted())
         .index_block_partitioning_policy(once_compacted())
 }
@@ -145,13 +146,13 @@ fn key(kind: u8, volume: VolumeId, rest: &[&[u8]]) -> Vec<u8> {
     key
 }
 
-fn answers_key(volume: VolumeId, session: SessionId) -> Vec<u8> {
-    key(ANSWER, volume, &[&session.0.to_be_bytes()])
+fn replies_key(volume: VolumeId, session: SessionId) -> Vec<u8> {
+    key(REPLY, volume, &[&session.0.to_be_bytes()])
 }
 
-fn answer_key(volume: VolumeId, writer: &Writer) -> Vec<u8> {
+fn reply_key(volume: VolumeId, writer: &Writer) -> Vec<u8> {
     let slot = (writer.seq % CHANGES_MAX) as u16;
-    key(ANSWER, volume, &[&writer.session.0.to_be_bytes(), &slot.to_be_bytes()])
+    key(REPLY, volume, &[&writer.session.0.to_be_bytes(), &slot.to_be_bytes()])
 }
 
 impl Tables {
@@ -164,10 +165,6 @@ impl Tables {
             check_format(&database.keyspace(&name, options).map_err(io_error)?)?;
         }
         Ok(Self { database, before: Mutex::default() })
-    }
-
-    fn before(&self) -> MutexGuard<'_, HashMap<String, Before>> {
-        self.before.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// All tables of a copyset, by number.
@@ -183,7 +180,7 @@ impl Tables {
         let records = self.database.keyspace(&name, options).map_err(io_error)?;
         // A snapshot from a newer peer may have filled it since `open`.
         check_format(&records)?;
-        let before = self.before().entry(name).or_default().clone();
+        let before = self.before.lock().entry(name).or_default().clone();
         Ok(Table { database: self.database.clone(), records, before })
     }
 
@@ -209,7 +206,7 @@ impl Tables {
     }
 
     pub fn delete(&self, table: Table) -> io::Result<()> {
-        self.before().remove(&**table.records.name());
+        self.before.lock().remove(&**table.records.name());
         self.database.delete_keyspace(table.records).map_err(io_error)
     }
 
@@ -225,23 +222,19 @@ impl Tables {
 }
 
 impl Table {
-    fn before(&self) -> MutexGuard<'_, Option<Snapshot>> {
-        self.before.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// A snapshot that contains each command entirely or not at all. fjall 3.1's own snapshots do
     /// not guarantee that: a flush or compaction that ends during a batch exposes the partial
     /// batch.
     fn snapshot(&self) -> Snapshot {
-        let before = self.before();
+        let before = self.before.lock();
         before.clone().unwrap_or_else(|| self.database.snapshot())
     }
 
     /// Commits a command's batch without blocking readers. Calls must not overlap.
     fn commit(&self, batch: OwnedWriteBatch) -> io::Result<()> {
-        *self.before() = Some(self.database.snapshot());
+        *self.before.lock() = Some(self.database.snapshot());
         let committed = batch.commit().map_err(io_error);
-        *self.before() = None;
+        *self.before.lock() = None;
         committed
     }
 
@@ -276,29 +269,29 @@ impl Table {
     }
 
     /// The cached reply to a mutation, if it has been executed before.
-    pub fn answer(&self, volume: VolumeId, writer: &Writer) -> io::Result<Option<Bytes>> {
-        let stored = self.records.get(answer_key(volume, writer)).map_err(io_error)?;
+    pub fn reply(&self, volume: VolumeId, writer: &Writer) -> io::Result<Option<Bytes>> {
+        let stored = self.records.get(reply_key(volume, writer)).map_err(io_error)?;
         let known = [writer.epoch.0, writer.seq].map(u64::to_be_bytes);
-        let answer = stored.filter(|stored| stored.starts_with(known.as_flattened()));
-        Ok(answer.map(|answer| Bytes::from(answer).slice(16..)))
+        let reply = stored.filter(|stored| stored.starts_with(known.as_flattened()));
+        Ok(reply.map(|reply| Bytes::from(reply).slice(16..)))
     }
 
     /// Whether the session has made a mutation here and has neither ended nor been fenced.
-    pub fn knows(&self, volume: VolumeId, session: SessionId) -> bool {
-        self.records.prefix(answers_key(volume, session)).next().is_some()
+    pub fn has_session(&self, volume: VolumeId, session: SessionId) -> bool {
+        self.records.prefix(replies_key(volume, session)).next().is_some()
     }
 
     /// A session's cached replies, by sequence number.
-    pub fn answers(
+    pub fn replies(
         &self,
         volume: VolumeId,
         session: SessionId,
     ) -> io::Result<BTreeMap<u64, Bytes>> {
-        let answers = self.records.prefix(answers_key(volume, session)).map(|found| {
-            let answer = Bytes::from(found.value().map_err(io_error)?);
-            Ok((number(&answer[8..16])?, answer.slice(16..)))
+        let replies = self.records.prefix(replies_key(volume, session)).map(|found| {
+            let reply = Bytes::from(found.value().map_err(io_error)?);
+            Ok((number(&reply[8..16])?, reply.slice(16..)))
         });
-        answers.collect()
+        replies.collect()
     }
 
     /// Writes a mutation's effect atomically.
@@ -323,13 +316,13 @@ impl Table {
             batch.insert(&self.records, key, ino.number().to_be_bytes());
         }
         if effect.ends_session {
-            for answer in self.records.prefix(answers_key(volume, writer.session)) {
-                batch.remove(&self.records, answer.key().map_err(io_error)?);
+            for reply in self.records.prefix(replies_key(volume, writer.session)) {
+                batch.remove(&self.records, reply.key().map_err(io_error)?);
             }
         } else {
             let known = [writer.epoch.0, writer.seq].map(u64::to_be_bytes);
-            let answer = [known.as_flattened(), &effect.answer].concat();
-            batch.insert(&self.records, answer_key(volume, writer), answer);
+            let reply = [known.as_flattened(), &effect.reply].concat();
+            batch.insert(&self.records, reply_key(volume, writer), reply);
         }
         self.commit(batch)
     }
@@ -341,21 +334,21 @@ impl Table {
         index: u64,
         volume: VolumeId,
         session: Option<SessionId>,
-        is_over: impl Fn(SessionId, Epoch) -> bool,
+        is_fenced: impl Fn(SessionId, Epoch) -> bool,
     ) -> io::Result<()> {
         let session = session.map(|session| session.0.to_be_bytes());
-        let prefix = key(ANSWER, volume, &[session.as_ref().map_or(&[], |session| &session[..])]);
+        let prefix = key(REPLY, volume, &[session.as_ref().map_or(&[], |session| &session[..])]);
         let (mut sessions, mut batch) = (BTreeMap::new(), self.database.batch());
         for found in self.records.prefix(prefix) {
-            let (key, answer) = found.into_inner().map_err(io_error)?;
-            let (session, epoch) = (number(&key[17..25])?, number(&answer[..8])?);
-            let is_over = is_over(SessionId(session), Epoch(epoch));
-            if is_over {
+            let (key, reply) = found.into_inner().map_err(io_error)?;
+            let (session, epoch) = (number(&key[17..25])?, number(&reply[..8])?);
+            let is_fenced = is_fenced(SessionId(session), Epoch(epoch));
+            if is_fenced {
                 batch.remove(&self.records, key);
             }
-            *sessions.entry(session).or_insert(true) &= is_over;
+            *sessions.entry(session).or_insert(true) &= is_fenced;
         }
-        let sessions = sessions.into_iter().filter(|(_, is_over)| *is_over);
+        let sessions = sessions.into_iter().filter(|(_, is_fenced)| *is_fenced);
         let sessions: Vec<u64> = sessions.map(|(session, _)| session).collect();
         for partition in self.partitions()?.into_iter().filter(|(of, _)| *of == volume) {
             let all = of_partition(partition.1);
@@ -380,28 +373,28 @@ impl Table {
     }
 
     /// The deleted file systems that still have records.
-    pub fn remains(&self) -> io::Result<Vec<Remains>> {
+    pub fn pending_purges(&self) -> io::Result<Vec<Purge>> {
         let deleted = self.records.prefix([DELETED]).map(|found| {
             let key = found.key().map_err(io_error)?;
             let malformed =
                 |_| io::Error::new(io::ErrorKind::InvalidData, "malformed tombstone key");
             let volume = VolumeId::from_bytes(key[1..].try_into().map_err(malformed)?);
-            Ok(Remains { table: self.clone(), volume, next: self::key(RECORD, volume, &[]) })
+            Ok(Purge { table: self.clone(), volume, next: self::key(RECORD, volume, &[]) })
         });
         deleted.collect()
     }
 }
 
 /// A cursor over the remaining records of a deleted file system.
-pub struct Remains {
+pub struct Purge {
     table: Table,
     volume: VolumeId,
     next: Vec<u8>,
 }
 
-impl Remains {
+impl Purge {
     /// Removes one batch and returns the advanced cursor, or `None` when done.
-    pub fn remove_some(self) -> io::Result<Option<Self>> {
+    pub fn remove_batch(self) -> io::Result<Option<Self>> {
         let Self { table: Table { database, records, .. }, volume, next } = &self;
         let (kind, mut batch) = (next[0], database.batch());
         let prefix = key(kind, *volume, &[]);
@@ -410,24 +403,24 @@ impl Remains {
             if !key.starts_with(&prefix) {
                 break;
             }
-            if count == REMOVED_AT_ONCE {
+            if count == PURGE_BATCH {
                 batch.commit().map_err(io_error)?;
                 return Ok(Some(Self { next: key.to_vec(), ..self }));
             }
             batch.remove(records, key);
         }
-        if kind == ANSWER {
+        if kind == REPLY {
             batch.remove(records, key(DELETED, *volume, &[]));
         }
         batch.commit().map_err(io_error)?;
-        let next = (kind < ANSWER).then(|| key(kind + 1, *volume, &[]));
+        let next = (kind < REPLY).then(|| key(kind + 1, *volume, &[]));
         Ok(next.map(|next| Self { next, ..self }))
     }
 }
 
 impl Partition {
     /// Sets the requesting session, which decides access to delegated directories.
-    pub fn asked_by(self, session: SessionId) -> Self {
+    pub fn for_session(self, session: SessionId) -> Self {
         Self { session: session.0, ..self }
     }
 
@@ -450,7 +443,7 @@ impl Partition {
     }
 
     /// Lists up to `count_max` inodes, starting at `from`.
-    pub fn inodes(&self, from: Ino, count_max: usize) -> Result<Vec<Ino>, Stop> {
+    pub fn inodes(&self, from: Ino, count_max: usize) -> Result<Vec<Ino>, Abort> {
         let key = |ino: Ino| self::key(RECORD, self.volume, &[&Key::Inode(ino).encode()]);
         let end = key(Ino::new(self.number, Ino::NUMBER_MAX));
         let (mut found, mut next) = (Vec::new(), from.max(Ino::new(self.number, 1)));
@@ -460,8 +453,8 @@ impl Partition {
             else {
                 break;
             };
-            let record = record.key().map_err(|error| Stop::Read(io_error(error)))?;
-            let ino = Ino(number(&record[17..25]).map_err(Stop::Read)?);
+            let record = record.key().map_err(|error| Abort::Read(io_error(error)))?;
+            let ino = Ino(number(&record[17..25]).map_err(Abort::Read)?);
             if *record == key(ino)[..] {
                 found.push(ino);
             }
@@ -472,16 +465,16 @@ impl Partition {
 }
 
 impl Records for Partition {
-    fn get(&self, key: Key) -> Result<Option<Bytes>, Stop> {
+    fn get(&self, key: Key) -> Result<Option<Bytes>, Abort> {
         if key.ino().partition() != self.number {
-            return Err(Stop::Elsewhere(vec![key]));
+            return Err(Abort::Remote(vec![key]));
         }
         let stored =
             self.snapshot.get(&self.records, self::key(RECORD, self.volume, &[&key.encode()]));
-        let stored = stored.map_err(|error| Stop::Read(io_error(error)))?;
+        let stored = stored.map_err(|error| Abort::Read(io_error(error)))?;
         match (stored, key) {
             (None, Key::BlockCounter(_)) => {
-                Ok(blocks::first_counter(self.gaps().map_err(Stop::Read)?))
+                Ok(blocks::first_counter(self.gaps().map_err(Abort::Read)?))
             }
             (stored, _) => Ok(stored.map(Bytes::from)),
         }
@@ -498,12 +491,12 @@ impl Records for Partition {
     fn range(
         &self,
         from: Key,
-    ) -> Box<dyn DoubleEndedIterator<Item = Result<(u64, Bytes), Stop>> + '_> {
+    ) -> Box<dyn DoubleEndedIterator<Item = Result<(u64, Bytes), Abort>> + '_> {
         let key = |key: Key| self::key(RECORD, self.volume, &[&key.encode()]);
         let found = self.snapshot.range(&self.records, key(from)..=key(from.last_of_kind()));
         Box::new(found.map(|found| {
-            let (key, record) = found.into_inner().map_err(|error| Stop::Read(io_error(error)))?;
-            Ok((number(&key[key.len() - 8..]).map_err(Stop::Read)?, Bytes::from(record)))
+            let (key, record) = found.into_inner().map_err(|error| Abort::Read(io_error(error)))?;
+            Ok((number(&key[key.len() - 8..]).map_err(Abort::Read)?, Bytes::from(record)))
         }))
     }
 }

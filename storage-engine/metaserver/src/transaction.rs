@@ -15,21 +15,21 @@ use crate::record::{Entries, Entry, Inode, Xattrs};
 
 /// Why an operation was aborted. None of its writes take effect.
 #[derive(Debug, Error)]
-pub enum Stop {
+pub enum Abort {
     #[error("refused: {0:?}")]
     Refused(Errno),
     /// The operation needs records from other partitions.
     #[error("records {0:?} are in other partitions")]
-    Elsewhere(Vec<Key>),
+    Remote(Vec<Key>),
     #[error("record is locked by intent {0}")]
-    Held(u64),
+    Locked(u64),
     #[error("directory {0} is delegated to another session")]
     Delegated(Ino),
     #[error("read a record")]
     Read(#[source] io::Error),
 }
 
-impl From<Errno> for Stop {
+impl From<Errno> for Abort {
     fn from(errno: Errno) -> Self {
         Self::Refused(errno)
     }
@@ -37,7 +37,7 @@ impl From<Errno> for Stop {
 
 /// Read access to a partition's stored records.
 pub trait Records {
-    fn get(&self, key: Key) -> Result<Option<Bytes>, Stop>;
+    fn get(&self, key: Key) -> Result<Option<Bytes>, Abort>;
 
     /// The partition that stores them.
     fn partition(&self) -> u16;
@@ -49,21 +49,21 @@ pub trait Records {
     fn range(
         &self,
         from: Key,
-    ) -> Box<dyn DoubleEndedIterator<Item = Result<(u64, Bytes), Stop>> + '_>;
+    ) -> Box<dyn DoubleEndedIterator<Item = Result<(u64, Bytes), Abort>> + '_>;
 }
 
-pub(crate) fn malformed(key: Key, error: &prost::DecodeError) -> Stop {
+pub(crate) fn malformed(key: Key, error: &prost::DecodeError) -> Abort {
     let what = format!("record {key:?} is corrupt: {error}");
-    Stop::Read(io::Error::new(io::ErrorKind::InvalidData, what))
+    Abort::Read(io::Error::new(io::ErrorKind::InvalidData, what))
 }
 
 /// Buffered writes; `None` deletes the record.
-pub type Written = BTreeMap<Key, Option<Vec<u8>>>;
+pub type WriteSet = BTreeMap<Key, Option<Vec<u8>>>;
 
 /// A mutation in progress.
 pub(crate) struct Transaction<'a> {
     records: &'a dyn Records,
-    written: Written,
+    written: WriteSet,
     /// Modified inodes, in order of first modification.
     changed: Vec<Ino>,
     /// Set for write-backs and repairs, which record accomplished facts that a quota cannot reject.
@@ -76,7 +76,7 @@ impl<'a> Transaction<'a> {
     pub fn new(records: &'a dyn Records) -> Self {
         Self {
             records,
-            written: Written::new(),
+            written: WriteSet::new(),
             changed: Vec::new(),
             ignores_quotas: false,
             exceeds_quota: false,
@@ -88,23 +88,23 @@ impl<'a> Transaction<'a> {
     }
 
     /// The partition that executes the mutation.
-    pub fn here(&self) -> u16 {
+    pub fn partition(&self) -> u16 {
         self.records.partition()
     }
 
     /// Declares keys that are about to be read, so that remote ones are fetched in one round trip.
-    pub fn need(&self, keys: impl IntoIterator<Item = Key>) -> Result<(), Stop> {
+    pub fn require(&self, keys: impl IntoIterator<Item = Key>) -> Result<(), Abort> {
         let is_missing = |key: &Key| {
-            key.ino().partition() != self.here()
-                && matches!(self.records.get(*key), Err(Stop::Elsewhere(_)))
+            key.ino().partition() != self.partition()
+                && matches!(self.records.get(*key), Err(Abort::Remote(_)))
         };
         let missing: Vec<Key> = keys.into_iter().filter(is_missing).collect();
-        if missing.is_empty() { Ok(()) } else { Err(Stop::Elsewhere(missing)) }
+        if missing.is_empty() { Ok(()) } else { Err(Abort::Remote(missing)) }
     }
 
     /// Whether the write set includes another partition's records.
-    pub fn crosses(&self) -> bool {
-        self.written.keys().any(|key| key.ino().partition() != self.here())
+    pub fn writes_remote(&self) -> bool {
+        self.written.keys().any(|key| key.ino().partition() != self.partition())
     }
 
     /// The number of records written.
@@ -112,7 +112,7 @@ impl<'a> Transaction<'a> {
         self.written.len()
     }
 
-    pub fn into_written(self) -> Written {
+    pub fn into_write_set(self) -> WriteSet {
         self.written
     }
 
@@ -120,7 +120,7 @@ impl<'a> Transaction<'a> {
         &self.changed
     }
 
-    pub fn get<R: Message + Default>(&self, key: Key) -> Result<Option<R>, Stop> {
+    pub fn get<R: Message + Default>(&self, key: Key) -> Result<Option<R>, Abort> {
         let decoded = match self.written.get(&key) {
             Some(written) => written.as_deref().map(R::decode),
             None => self.records.get(key)?.map(R::decode),
@@ -140,7 +140,7 @@ impl<'a> Transaction<'a> {
     pub fn range<R: Message + Default>(
         &self,
         from: Key,
-    ) -> impl DoubleEndedIterator<Item = Result<(u64, R), Stop>> + use<'a, R> {
+    ) -> impl DoubleEndedIterator<Item = Result<(u64, R), Abort>> + use<'a, R> {
         self.records.range(from).map(move |found| {
             let (number, raw) = found?;
             Ok((number, R::decode(raw).map_err(|error| malformed(from, &error))?))
@@ -148,22 +148,22 @@ impl<'a> Transaction<'a> {
     }
 
     /// Reads an inode. A missing one is `ESTALE`, since the caller must have seen it before.
-    pub fn inode(&self, ino: Ino) -> Result<Inode, Stop> {
+    pub fn inode(&self, ino: Ino) -> Result<Inode, Abort> {
         let inode = self.stored_inode(ino)?;
         match inode.delegated {
             0 => Ok(inode),
             session if session == self.records.session() => Ok(inode),
-            _ => Err(Stop::Delegated(ino)),
+            _ => Err(Abort::Delegated(ino)),
         }
     }
 
     /// Like `inode`, but ignores delegations. The owner of one may have newer attributes.
-    pub fn stored_inode(&self, ino: Ino) -> Result<Inode, Stop> {
-        self.get(Key::Inode(ino))?.ok_or(Stop::Refused(Errno::ESTALE))
+    pub fn stored_inode(&self, ino: Ino) -> Result<Inode, Abort> {
+        self.get(Key::Inode(ino))?.ok_or(Abort::Refused(Errno::ESTALE))
     }
 
     /// Like `inode`, but fails with `ENOTDIR` for anything but a directory.
-    pub fn directory(&self, ino: Ino) -> Result<Inode, Stop> {
+    pub fn directory(&self, ino: Ino) -> Result<Inode, Abort> {
         let inode = self.inode(ino)?;
         match inode.is_directory() {
             true => Ok(inode),
@@ -172,7 +172,7 @@ impl<'a> Transaction<'a> {
     }
 
     /// Writes an inode and charges its quota. Fails with `EDQUOT` if that exceeds a limit.
-    pub fn put_inode(&mut self, ino: Ino, inode: &Inode) -> Result<(), Stop> {
+    pub fn put_inode(&mut self, ino: Ino, inode: &Inode) -> Result<(), Abort> {
         if inode.quota != 0 {
             let before = self.get(Key::Inode(ino))?;
             quota::count(self, ino, before.as_ref(), inode)?;
@@ -184,7 +184,7 @@ impl<'a> Transaction<'a> {
         Ok(())
     }
 
-    pub fn entry(&self, directory: Ino, name: &[u8]) -> Result<Option<Entry>, Stop> {
+    pub fn entry(&self, directory: Ino, name: &[u8]) -> Result<Option<Entry>, Abort> {
         let entries: Option<Entries> = self.get(Key::Entries(directory, NameHash::of(name)))?;
         let entries = entries.unwrap_or_default().entries;
         Ok(entries.into_iter().find(|entry| entry.name == name))
@@ -197,7 +197,7 @@ impl<'a> Transaction<'a> {
         name: Bytes,
         ino: Ino,
         mode: u32,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), Abort> {
         let key = Key::Entries(directory, NameHash::of(&name));
         let mut entries: Entries = self.get(key)?.unwrap_or_default();
         let is_free = |slot: &u32| entries.entries.iter().all(|entry| entry.slot != *slot);
@@ -209,7 +209,7 @@ impl<'a> Transaction<'a> {
     }
 
     /// Removes an existing entry.
-    pub fn remove_entry(&mut self, directory: Ino, name: &[u8]) -> Result<(), Stop> {
+    pub fn remove_entry(&mut self, directory: Ino, name: &[u8]) -> Result<(), Abort> {
         let key = Key::Entries(directory, NameHash::of(name));
         let mut entries: Entries = self.get(key)?.unwrap_or_default();
         entries.entries.retain(|entry| entry.name != name);
@@ -217,7 +217,7 @@ impl<'a> Transaction<'a> {
         Ok(())
     }
 
-    pub fn xattrs(&self, ino: Ino) -> Result<Xattrs, Stop> {
+    pub fn xattrs(&self, ino: Ino) -> Result<Xattrs, Abort> {
         Ok(self.get(Key::Xattrs(ino))?.unwrap_or_default())
     }
 

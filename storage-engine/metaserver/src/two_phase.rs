@@ -21,11 +21,11 @@ use curve_wire::file::PARTITIONS_MAX;
 use curve_wire::proto::{FileRecord, IntentRecords, Mutation, MutationReply, mutation::Kind};
 use prost::Message;
 
-use crate::holds::{self, Usable};
 use crate::key::of_partition;
 use crate::record::Intent;
-use crate::transaction::{Records, Stop, Transaction, Written, malformed};
-use crate::{Errno, Key, change, delegation, unnamed};
+use crate::record_locks::{self, RecordView};
+use crate::transaction::{Abort, Records, Transaction, WriteSet, malformed};
+use crate::{Errno, Key, delegation, mutation, orphans};
 
 /// Intents per reply.
 const UNFINISHED_MAX: usize = 1024;
@@ -37,95 +37,97 @@ fn key(intent: u64) -> Key {
 /// Derives the number of an inode that this partition creates in `partition`, without consulting
 /// it. Each partition allocates its own inodes from the lower half of its number space; the upper
 /// half is divided among the creating partitions. `None` if `next_ino` exceeds that slice.
-pub fn ino_in(partition: u16, fresh: Ino) -> Option<Ino> {
+pub fn ino_in(partition: u16, next_ino: Ino) -> Option<Ino> {
     const HALF: u64 = Ino::NUMBER_MAX / 2 + 1;
     const EACH: u64 = HALF / PARTITIONS_MAX as u64;
-    let number = HALF + u64::from(fresh.partition()) * EACH + fresh.number();
-    (fresh.number() < EACH).then(|| Ino::new(partition, number))
+    let number = HALF + u64::from(next_ino.partition()) * EACH + next_ino.number();
+    (next_ino.number() < EACH).then(|| Ino::new(partition, number))
 }
 
 /// Computes one mutation's writes to this partition. `next_ino` numbers a new inode or intent.
-pub fn carry_out(
+pub fn execute(
     records: &dyn Records,
-    change: Mutation,
-    fresh: Ino,
-) -> Result<(MutationReply, Written), Stop> {
-    let (mut t, mut answer) = (Transaction::new(records), MutationReply::default());
-    match change.kind {
-        Some(Kind::Hold(asked)) => answer.records = holds::hold(&mut t, change.now_ns, asked)?,
-        Some(Kind::Release(asked)) => holds::release(&mut t, asked)?,
-        Some(Kind::Settle(intent)) => answer.records = settle(&mut t, intent)?,
+    mutation: Mutation,
+    next_ino: Ino,
+) -> Result<(MutationReply, WriteSet), Abort> {
+    let (mut t, mut reply) = (Transaction::new(records), MutationReply::default());
+    match mutation.kind {
+        Some(Kind::Hold(request)) => {
+            reply.records = record_locks::lock(&mut t, mutation.now_ns, request)?
+        }
+        Some(Kind::Release(request)) => record_locks::release(&mut t, request)?,
+        Some(Kind::Settle(intent)) => reply.records = resolve(&mut t, intent)?,
         Some(Kind::ForgetIntent(intent)) => {
-            t.need([key(intent)])?;
+            t.require([key(intent)])?;
             t.put::<Intent>(key(intent), None);
         }
-        _ if change.intent == 0 => return begin(records, change, fresh),
-        _ => return decide(records, change),
+        _ if mutation.intent == 0 => return begin(records, mutation, next_ino),
+        _ => return decide(records, mutation),
     }
-    Ok((answer, t.into_written()))
+    Ok((reply, t.into_write_set()))
 }
 
 /// Executes the mutation and returns its writes to all partitions.
 fn attempt(
     records: &dyn Records,
-    mut change: Mutation,
-    fresh: Ino,
-) -> Result<(MutationReply, Written), Stop> {
-    let usable = Usable::new(records, std::mem::take(&mut change.borrowed))?;
-    let (answer, written) = match change.done {
-        Some(done) => delegation::follow(&usable, change, &done, fresh),
-        None => change::carry_out(&usable, change, fresh),
+    mut mutation: Mutation,
+    next_ino: Ino,
+) -> Result<(MutationReply, WriteSet), Abort> {
+    let view = RecordView::new(records, std::mem::take(&mut mutation.borrowed))?;
+    let (reply, written) = match mutation.done {
+        Some(done) => delegation::apply_write_back(&view, mutation, &done, next_ino),
+        None => mutation::execute(&view, mutation, next_ino),
     }?;
-    usable.check_written(&written)?;
-    Ok((answer, written))
+    view.check_written(&written)?;
+    Ok((reply, written))
 }
 
 /// First attempt. Nearly all mutations are local and finish here; the others get an intent.
 fn begin(
     records: &dyn Records,
-    change: Mutation,
-    fresh: Ino,
-) -> Result<(MutationReply, Written), Stop> {
-    let (since_ns, is_done) = (change.now_ns, change.done.is_some());
-    match attempt(records, Mutation { borrowed: Vec::new(), ..change }, fresh) {
-        Err(Stop::Elsewhere(keys)) if !is_done => {
+    mutation: Mutation,
+    next_ino: Ino,
+) -> Result<(MutationReply, WriteSet), Abort> {
+    let (since_ns, is_write_back) = (mutation.now_ns, mutation.done.is_some());
+    match attempt(records, Mutation { borrowed: Vec::new(), ..mutation }, next_ino) {
+        Err(Abort::Remote(keys)) if !is_write_back => {
             let intent = Intent { since_ns, decided: None }.encode_to_vec();
-            Ok((needs(fresh.0, keys), [(key(fresh.0), Some(intent))].into()))
+            Ok((needs(next_ino.0, keys), [(key(next_ino.0), Some(intent))].into()))
         }
         outcome => outcome,
     }
 }
 
-fn decide(records: &dyn Records, change: Mutation) -> Result<(MutationReply, Written), Stop> {
-    let intent = change.intent;
+fn decide(records: &dyn Records, mutation: Mutation) -> Result<(MutationReply, WriteSet), Abort> {
+    let intent = mutation.intent;
     let Some(Intent { since_ns, decided: None }) = Transaction::new(records).get(key(intent))?
     else {
-        return Err(Stop::Held(intent));
+        return Err(Abort::Locked(intent));
     };
-    let (answer, written) = match attempt(records, change, Ino(intent)) {
-        Err(Stop::Elsewhere(keys)) => return Ok((needs(intent, keys), Written::new())),
+    let (reply, written) = match attempt(records, mutation, Ino(intent)) {
+        Err(Abort::Remote(keys)) => return Ok((needs(intent, keys), WriteSet::new())),
         outcome => outcome?,
     };
-    let (mut written, elsewhere): (Written, Written) =
+    let (mut written, remote): (WriteSet, WriteSet) =
         written.into_iter().partition(|(key, _)| key.ino().partition() == records.partition());
-    let records = elsewhere.into_iter().map(|(key, value)| key.with(value.map(Bytes::from)));
-    let elsewhere = IntentRecords { intent, records: records.collect() };
-    let decided = Some(elsewhere.encode_to_vec().into());
+    let records = remote.into_iter().map(|(key, value)| key.to_record(value.map(Bytes::from)));
+    let remote = IntentRecords { intent, records: records.collect() };
+    let decided = Some(remote.encode_to_vec().into());
     written.insert(key(intent), Some(Intent { since_ns, decided }.encode_to_vec()));
-    Ok((MutationReply { records: elsewhere.records, ..answer }, written))
+    Ok((MutationReply { records: remote.records, ..reply }, written))
 }
 
 fn needs(intent: u64, keys: Vec<Key>) -> MutationReply {
     // The mutation often unlinks the inode it needs, so request its orphan record up front.
     let with_it = keys.iter().filter(|key| matches!(key, Key::Inode(_)));
-    let mut all: BTreeSet<Key> = with_it.map(|key| unnamed::key(key.ino())).collect();
+    let mut all: BTreeSet<Key> = with_it.map(|key| orphans::key(key.ino())).collect();
     all.extend(keys);
-    let needs = all.iter().map(|key| key.with(None)).collect();
+    let needs = all.iter().map(|key| key.to_record(None)).collect();
     MutationReply { errno: Errno::EXDEV.0 as u32, intent, needs, ..MutationReply::default() }
 }
 
 /// Returns the remote writes of a committed intent. An undecided intent is aborted and has none.
-fn settle(t: &mut Transaction<'_>, intent: u64) -> Result<Vec<FileRecord>, Stop> {
+fn resolve(t: &mut Transaction<'_>, intent: u64) -> Result<Vec<FileRecord>, Abort> {
     let key = key(intent);
     let Some(decided) = t.get::<Intent>(key)?.and_then(|intent| intent.decided) else {
         t.put::<Intent>(key, None);
@@ -136,13 +138,13 @@ fn settle(t: &mut Transaction<'_>, intent: u64) -> Result<Vec<FileRecord>, Stop>
 
 /// Lists intents that this partition has coordinated, or locked records for, since `since_ns` or
 /// earlier. The list may be incomplete.
-pub fn unfinished(records: &dyn Records, since_ns: i64) -> Result<Vec<u64>, Stop> {
+pub fn unfinished(records: &dyn Records, since_ns: i64) -> Result<Vec<u64>, Abort> {
     let t = Transaction::new(records);
-    let holds = holds::all(&t)?.into_iter().filter(|hold| hold.since_ns <= since_ns);
+    let holds = record_locks::all(&t)?.into_iter().filter(|hold| hold.since_ns <= since_ns);
     let mut found: Vec<u64> = holds.map(|hold| hold.intent).collect();
-    for own in t.range::<Intent>(key(of_partition(t.here()).0)).take(UNFINISHED_MAX) {
+    for own in t.range::<Intent>(key(of_partition(t.partition()).0)).take(UNFINISHED_MAX) {
         let (number, intent) = own?;
-        found.extend((intent.since_ns <= since_ns).then_some(Ino::new(t.here(), number).0));
+        found.extend((intent.since_ns <= since_ns).then_some(Ino::new(t.partition(), number).0));
     }
     Ok(found)
 }

@@ -35,7 +35,7 @@ impl Table {
     }
 
     /// The highest value that `applied` has ever returned.
-    pub fn furthest(&self) -> io::Result<u64> {
+    pub fn highest_applied(&self) -> io::Result<u64> {
         Ok(self.applied()?.max(self.gaps()?.furthest))
     }
 
@@ -50,7 +50,7 @@ impl Table {
         // The records may be ahead by lost commands. Reset the index, or new commands would be
         // skipped as replays.
         batch.insert(&self.records, [APPLIED], index.to_be_bytes());
-        let gaps = [term, count + 1, self.furthest()?].map(u64::to_be_bytes);
+        let gaps = [term, count + 1, self.highest_applied()?].map(u64::to_be_bytes);
         batch.insert(&self.records, [GAPS], gaps.as_flattened());
         for (volume, number) in self.partitions()? {
             let partition = self.partition(volume, number);
@@ -85,7 +85,7 @@ mod tests {
     use crate::transaction::Records;
 
     #[test]
-    fn what_lost_commands_may_have_given_out_is_not_given_out_again() -> io::Result<()> {
+    fn numbers_from_lost_commands_are_not_reused() -> io::Result<()> {
         let dir = tempfile::tempdir()?;
         let table = Tables::open(dir.path(), 1 << 20)?.open_table(COPYSET)?;
         let volume = VolumeId::random();
@@ -104,7 +104,7 @@ mod tests {
         write(&table, 9, volume, "lost")?;
         table.leave_gaps(7, 2)?;
         assert_eq!((counter(&table).next, table.applied()?), (2 * blocks, 2));
-        assert_eq!(table.furthest()?, 9, "or the last checkpoint would not open");
+        assert_eq!(table.highest_applied()?, 9, "or the last checkpoint would not open");
         // A partition whose records were all lost.
         let unknown = table.partition(VolumeId::random(), 2);
         assert!(unknown.next_inode()?.number() > 2_000_000);

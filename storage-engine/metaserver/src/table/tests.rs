@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use nix::sched::{CpuSet, sched_getaffinity, sched_getcpu, sched_setaffinity};
 use nix::unistd::Pid;
 
-use super::parts::PART_LEN_MAX;
+use super::transfer::PART_LEN_MAX;
 use super::*;
 use crate::key::NameHash;
 
@@ -16,27 +16,27 @@ pub const COPYSET: CopysetId = CopysetId(3);
 const FLUSHED_WITHIN: Duration = Duration::from_secs(120);
 
 pub fn write(table: &Table, index: u64, volume: VolumeId, name: &str) -> io::Result<Ino> {
-    let fresh = table.partition(volume, 2).next_inode()?;
-    let written = Written::from([
-        (Key::Inode(fresh), Some(vec![7; 50_000])),
+    let next_ino = table.partition(volume, 2).next_inode()?;
+    let written = WriteSet::from([
+        (Key::Inode(next_ino), Some(vec![7; 50_000])),
         (Key::Entries(Ino::new(2, 1), NameHash::of(name.as_bytes())), Some(name.into())),
     ]);
     let writer = Writer { session: SessionId(1), epoch: Epoch(1), seq: index, floor: index };
-    let answer = Bytes::copy_from_slice(name.as_bytes());
+    let reply = Bytes::copy_from_slice(name.as_bytes());
     table.write(
         index,
         volume,
         &writer,
-        Effect { inode: Some(fresh), written, answer, ends_session: false },
+        Effect { inode: Some(next_ino), written, reply, ends_session: false },
     )?;
-    assert_eq!(table.answer(volume, &writer)?.as_deref(), Some(name.as_bytes()));
-    Ok(fresh)
+    assert_eq!(table.reply(volume, &writer)?.as_deref(), Some(name.as_bytes()));
+    Ok(next_ino)
 }
 
 /// Applies a command that writes only these records.
-fn put(table: &Table, index: u64, volume: VolumeId, written: Written) -> io::Result<()> {
+fn put(table: &Table, index: u64, volume: VolumeId, written: WriteSet) -> io::Result<()> {
     let writer = Writer { session: SessionId(1), epoch: Epoch(1), seq: index, floor: index };
-    let effect = Effect { inode: None, written, answer: Bytes::new(), ends_session: false };
+    let effect = Effect { inode: None, written, reply: Bytes::new(), ends_session: false };
     table.write(index, volume, &writer, effect)
 }
 
@@ -48,7 +48,7 @@ fn contents(table: &Table) -> Vec<(Bytes, Bytes)> {
 /// As in a pod with a CPU limit of 1: the process sees one CPU, but writes and flushes run in
 /// parallel.
 #[test]
-fn records_leave_memory_also_where_there_is_one_processor() -> io::Result<()> {
+fn memtables_are_flushed_with_a_single_cpu() -> io::Result<()> {
     let thread = Pid::from_raw(0);
     let (mut one, allowed) = (CpuSet::new(), sched_getaffinity(thread)?);
     one.set(sched_getcpu()?)?;
@@ -63,14 +63,14 @@ fn records_leave_memory_also_where_there_is_one_processor() -> io::Result<()> {
         put(&table, index, volume, (0..bytes / 1000).map(record).collect())
     };
     // The memtable fills again during the first flush, and every further command requests another.
-    write(1, 4 * UNSORTED_MAX)?;
+    write(1, 4 * MEMTABLE_BYTES_MAX)?;
     while table.records.sealed_memtable_count() + table.records.table_count() == 0 {
         assert!(began.elapsed() < FLUSHED_WITHIN, "no flush begins");
         std::thread::yield_now();
     }
-    write(2, UNSORTED_MAX)?;
+    write(2, MEMTABLE_BYTES_MAX)?;
     let mut indexes = 3..;
-    while table.database.write_buffer_size() > UNSORTED_MAX {
+    while table.database.write_buffer_size() > MEMTABLE_BYTES_MAX {
         assert!(began.elapsed() < FLUSHED_WITHIN, "they are never flushed");
         indexes.by_ref().take(100).try_for_each(|index| write(index, 0))?;
     }
@@ -108,7 +108,7 @@ fn a_lookup_reads_little_where_the_cache_has_small_shards() -> io::Result<()> {
 }
 
 #[test]
-fn what_is_read_is_of_the_index_that_is_read_with_it() -> io::Result<()> {
+fn a_snapshot_is_consistent_with_its_applied_index() -> io::Result<()> {
     let dir = tempfile::tempdir()?;
     let table = Tables::open(dir.path(), 1 << 20)?.open_table(COPYSET)?;
     let volume = VolumeId::random();
@@ -137,7 +137,7 @@ fn what_is_read_is_of_the_index_that_is_read_with_it() -> io::Result<()> {
 }
 
 #[test]
-fn of_a_session_nothing_stays_once_its_last_epoch_is_over() -> io::Result<()> {
+fn a_session_is_deleted_once_its_last_epoch_is_fenced() -> io::Result<()> {
     let dir = tempfile::tempdir()?;
     let table = Tables::open(dir.path(), 1 << 20)?.open_table(COPYSET)?;
     let (volume, all) = (VolumeId::random(), of_partition(2));
@@ -146,8 +146,8 @@ fn of_a_session_nothing_stays_once_its_last_epoch_is_over() -> io::Result<()> {
             Writer { session: SessionId(session), epoch: Epoch(epoch), seq: index, floor: 1 };
         let known = [Key::Told(all, session), Key::Locker(all, session)];
         let written = known.into_iter().map(|key| (key, Some(vec![7]))).collect();
-        let (inode, answer) = (Some(Ino::new(2, index)), Bytes::new());
-        let effect = Effect { inode, written, answer, ends_session: false };
+        let (inode, reply) = (Some(Ino::new(2, index)), Bytes::new());
+        let effect = Effect { inode, written, reply, ends_session: false };
         table.write(index, volume, &writer, effect)?;
     }
     let left = || {
@@ -157,7 +157,7 @@ fn of_a_session_nothing_stays_once_its_last_epoch_is_over() -> io::Result<()> {
     };
     table.forget_sessions(4, volume, None, |_, epoch| epoch == Epoch(1))?;
     assert_eq!(left(), [[false; 2], [true; 2]]);
-    assert!(!table.knows(volume, SessionId(1)) && table.knows(volume, SessionId(2)));
+    assert!(!table.has_session(volume, SessionId(1)) && table.has_session(volume, SessionId(2)));
     table.forget_sessions(5, volume, Some(SessionId(2)), |_, _| true)?;
     assert_eq!((left(), table.applied()?), ([[false; 2]; 2], 5));
     Ok(())
@@ -172,12 +172,12 @@ fn sessions_are_forgotten_all_at_once() -> io::Result<()> {
     let (volume, locker) = (VolumeId::random(), |id| Key::Locker(of_partition(2), id));
     for id in 1..=SESSIONS {
         let writer = Writer { session: SessionId(id), epoch: Epoch(1), seq: 1, floor: 1 };
-        let written = Written::from([(locker(id), Some(vec![7]))]);
-        let (inode, answer) = (Some(Ino::new(2, id)), Bytes::new());
-        table.write(id, volume, &writer, Effect { inode, written, answer, ends_session: false })?;
+        let written = WriteSet::from([(locker(id), Some(vec![7]))]);
+        let (inode, reply) = (Some(Ino::new(2, id)), Bytes::new());
+        table.write(id, volume, &writer, Effect { inode, written, reply, ends_session: false })?;
     }
     // Called for each session: nothing may be deleted before the last one has been checked.
-    let is_whole = |_, _| table.knows(volume, SessionId(1));
+    let is_whole = |_, _| table.has_session(volume, SessionId(1));
     table.forget_sessions(SESSIONS + 1, volume, None, is_whole)?;
     let partition = table.partition(volume, 2);
     assert!((1..=SESSIONS).all(|id| partition.get(locker(id)).expect("read").is_none()));
@@ -185,7 +185,7 @@ fn sessions_are_forgotten_all_at_once() -> io::Result<()> {
 }
 
 #[test]
-fn records_of_a_deleted_file_system_go_bit_by_bit() -> io::Result<()> {
+fn a_deleted_file_system_is_purged_in_batches() -> io::Result<()> {
     let dir = tempfile::tempdir()?;
     let table = Tables::open(dir.path(), 1 << 20)?.open_table(COPYSET)?;
     let (volume, other) = (VolumeId::random(), VolumeId::random());
@@ -193,26 +193,26 @@ fn records_of_a_deleted_file_system_go_bit_by_bit() -> io::Result<()> {
     let before = contents(&table);
     let writer = Writer { session: SessionId(1), epoch: Epoch(1), seq: 2, floor: 2 };
     let garbage = |block| (Key::Garbage(Ino::new(0, 0), block), Some(Vec::new()));
-    let written = (0..2 * REMOVED_AT_ONCE as u64).map(garbage).collect();
-    let (inode, answer) = (Some(Ino::new(0, 9)), Bytes::new());
-    let effect = Effect { inode, written, answer, ends_session: false };
+    let written = (0..2 * PURGE_BATCH as u64).map(garbage).collect();
+    let (inode, reply) = (Some(Ino::new(0, 9)), Bytes::new());
+    let effect = Effect { inode, written, reply, ends_session: false };
     table.write(2, volume, &writer, effect)?;
     table.delete(1, volume)?;
     assert_eq!(table.partitions()?, [(other, 2)]);
 
-    let (mut next, mut steps) = (table.remains()?.pop(), 0);
-    while let Some(remains) = next {
-        assert_eq!(table.remains()?.len(), 1, "whoever comes next has to go on");
-        next = remains.remove_some()?;
+    let (mut next, mut steps) = (table.pending_purges()?.pop(), 0);
+    while let Some(purge) = next {
+        assert_eq!(table.pending_purges()?.len(), 1, "the purge must stay resumable");
+        next = purge.remove_batch()?;
         steps += 1;
     }
     assert_eq!((steps, contents(&table)), (4, before));
-    assert!(table.remains()?.is_empty());
+    assert!(table.pending_purges()?.is_empty());
     Ok(())
 }
 
 #[test]
-fn a_copy_takes_the_place_of_records_once_it_is_whole() -> io::Result<()> {
+fn a_snapshot_replaces_the_table_once_it_is_complete() -> io::Result<()> {
     let dir = tempfile::tempdir()?;
     let (from, to) = (dir.path().join("from"), dir.path().join("to"));
     let (from, tables) = (Tables::open(&from, 1 << 20)?, Tables::open(&to, 1 << 20)?);
@@ -265,13 +265,13 @@ fn tables_that_replace_deleted_ones_survive_restarts() -> io::Result<()> {
     {
         let tables = open()?;
         let all = copysets().map(|id| tables.open_table(id)).collect::<io::Result<Vec<_>>>()?;
-        (1..=1000).try_for_each(|index| put(&all[0], index, volume, Written::new()))?;
+        (1..=1000).try_for_each(|index| put(&all[0], index, volume, WriteSet::new()))?;
         drop(all);
         copysets().try_for_each(|id| tables.delete_all(id))?;
     }
     {
         let tables = open()?;
-        copysets().try_for_each(|id| put(&tables.open_table(id)?, 1, volume, Written::new()))?;
+        copysets().try_for_each(|id| put(&tables.open_table(id)?, 1, volume, WriteSet::new()))?;
         tables.sync()?;
     }
     let tables = open()?;

@@ -12,7 +12,7 @@ pub(super) const PART_LEN_MAX: usize = 1 << 20;
 const RECORD_LEN_MAX: usize = 128 << 10;
 
 /// A point-in-time copy of a copyset's records, read in parts of at most 1 MiB.
-pub struct Parts {
+pub struct SnapshotParts {
     snapshot: Snapshot,
     records: Keyspace,
     /// First key of the next part; `None` after the last.
@@ -20,9 +20,9 @@ pub struct Parts {
 }
 
 impl Table {
-    pub fn parts(&self) -> Parts {
+    pub fn parts(&self) -> SnapshotParts {
         let next = Some(vec![APPLIED + 1]);
-        Parts { snapshot: self.snapshot(), records: self.records.clone(), next }
+        SnapshotParts { snapshot: self.snapshot(), records: self.records.clone(), next }
     }
 
     /// Stores a part received from another replica. The last part completes the table and syncs it.
@@ -52,7 +52,7 @@ impl Table {
     }
 }
 
-impl Parts {
+impl SnapshotParts {
     /// Returns the next part. The last one ends with the applied index.
     pub fn next_part(&mut self) -> io::Result<Option<Bytes>> {
         let Some(from) = self.next.take() else { return Ok(None) };

@@ -32,7 +32,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 const COPYSET: CopysetId = CopysetId(1);
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Fast enough for tests, slow enough for two busy cores.
 fn timing() -> Timing {
@@ -134,7 +134,7 @@ impl Rig {
     }
 
     async fn leader(&self) -> Result<usize> {
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
         loop {
             let leads = |node: &Node| {
                 let server = node.server().ok();
@@ -159,7 +159,7 @@ impl Rig {
             read_only: false,
         };
         let credentials = Credentials::session(principal, session_key(&self.peer_key, &principal));
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
         loop {
             let node = &self.nodes[self.leader().await?];
             let asked = async {
@@ -217,10 +217,10 @@ impl Rig {
         loop {
             let ino = Ino::ROOT.0;
             let asked = ListDirectory { ino, cookie, count_max: 7, with_attributes: true };
-            let facts = self.ask(query::Kind::List(asked)).await?;
-            let Some(last) = facts.entries.last() else { return Ok(found) };
+            let reply = self.ask(query::Kind::List(asked)).await?;
+            let Some(last) = reply.entries.last() else { return Ok(found) };
             cookie = last.cookie;
-            for entry in facts.entries {
+            for entry in reply.entries {
                 let attributes = entry.attributes.context("it is the partition's")?;
                 ensure!(attributes.ino == entry.ino && attributes.links == 1);
                 ensure!(found.insert(entry.name, entry.ino).is_none());
@@ -255,7 +255,7 @@ async fn a_change_that_outgrows_its_range_is_refused_and_stops_no_replica() -> R
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_answered_is_done_once_whichever_server_dies() -> Result<()> {
+async fn acknowledged_mutations_execute_once_whichever_server_dies() -> Result<()> {
     curve_wire::telemetry::init_logging();
     let mut rig = Rig::start().await?;
     ensure!(rig.change(mutation::Kind::MakeRoot(0o755)).await?.errno == 0);
@@ -288,7 +288,7 @@ async fn what_was_answered_is_done_once_whichever_server_dies() -> Result<()> {
     // Check every replica, by making it the leader.
     for number in 0..3 {
         let device = rig.nodes[number].device;
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
         while rig.leader().await? != number {
             ensure!(tokio::time::Instant::now() < deadline, "{number} does not take over");
             let leader = rig.nodes[rig.leader().await?].server()?.host().group(COPYSET);
@@ -311,12 +311,12 @@ async fn what_was_answered_is_done_once_whichever_server_dies() -> Result<()> {
     let last = rig.change(make("last")).await?;
     rig.epoch = rig.epoch.next_incarnation();
     rig.change_as(1, None).await?;
-    let facts = rig.ask(query::Kind::Answered(true)).await?;
+    let reply = rig.ask(query::Kind::Answered(true)).await?;
     // They include the target inode only.
     let last = MutationReply { changed: last.changed[..1].to_vec(), ..last };
-    ensure!(facts.last_change == rig.seq && facts.answered.last() == Some(&last), "{facts:?}");
-    ensure!(facts.answered.is_sorted_by_key(|answer| answer.asked));
-    ensure!(facts.answered.len() as u64 == rig.seq - 1 + answer.answers.len() as u64);
+    ensure!(reply.last_change == rig.seq && reply.answered.last() == Some(&last), "{reply:?}");
+    ensure!(reply.answered.is_sorted_by_key(|answer| answer.asked));
+    ensure!(reply.answered.len() as u64 == rig.seq - 1 + answer.answers.len() as u64);
 
     let missing = FileName { ino: Ino::ROOT.0, name: Bytes::from_static(b"0-0") };
     let missing = rig.ask(query::Kind::LookUp(missing)).await?;
@@ -325,8 +325,8 @@ async fn what_was_answered_is_done_once_whichever_server_dies() -> Result<()> {
     // Ending the session drops its replies, and late duplicates are rejected.
     let late = rig.seq;
     ensure!(rig.change(mutation::Kind::EndSession(EndSession {})).await?.errno == 0);
-    let facts = rig.ask(query::Kind::Answered(true)).await?;
-    ensure!(facts.answered.is_empty(), "{facts:?}");
+    let reply = rig.ask(query::Kind::Answered(true)).await?;
+    ensure!(reply.answered.is_empty(), "{reply:?}");
     ensure!(rig.change_as(late, make("late")).await.is_err());
     Ok(())
 }

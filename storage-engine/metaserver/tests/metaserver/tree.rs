@@ -7,7 +7,7 @@ mod delegation;
 mod locks;
 mod memory;
 mod names;
+mod orphans;
 mod partitions;
 mod quota;
 mod repair;
-mod unnamed;

@@ -57,7 +57,7 @@ fn state(memory: &Memory, ino: Ino) -> (u32, Vec<(Bytes, Bytes)>) {
 }
 
 #[test]
-fn what_is_made_in_a_directory_has_the_permissions_of_its_default_list_or_else_the_umask() {
+fn new_inodes_use_the_default_acl_or_else_the_umask() {
     let (file, directory, link) = (libc::S_IFREG, libc::S_IFDIR, libc::S_IFLNK);
     let (short, long) = (plain([7, 5, 1]), named([7, 5, 5, 7, 4]));
     let of_file = named([6, 5, 5, 6, 4]);
@@ -85,7 +85,7 @@ fn what_is_made_in_a_directory_has_the_permissions_of_its_default_list_or_else_t
 }
 
 #[test]
-fn a_mode_and_its_list_change_together() {
+fn mode_and_acl_change_together() {
     let mut memory = Memory::new();
     let ino = memory.make(Ino::ROOT, "file", libc::S_IFREG | 0o2640).expect("make");
     let long = named([7, 4, 1, 6, 0]);
@@ -107,7 +107,7 @@ fn a_mode_and_its_list_change_together() {
 }
 
 #[test]
-fn who_may_not_keep_set_group_id_loses_it_with_a_list_for_the_file_itself() {
+fn only_an_access_acl_drops_set_group_id() {
     let mut memory = Memory::new();
     let ino = memory.make(Ino::ROOT, "directory", libc::S_IFDIR | 0o2755).expect("make");
     for (name, mode) in [(DEFAULT, 0o2755), (ACCESS, 0o755)] {
@@ -124,7 +124,7 @@ fn who_may_not_keep_set_group_id_loses_it_with_a_list_for_the_file_itself() {
 }
 
 #[test]
-fn lists_are_refused_where_they_cannot_be_and_removed_where_they_are_not() {
+fn invalid_acls_are_rejected_and_removing_absent_ones_succeeds() {
     let mut memory = Memory::new();
     let file = memory.make(Ino::ROOT, "file", libc::S_IFREG | 0o600).expect("make");
     let link = memory.make(Ino::ROOT, "link", libc::S_IFLNK | 0o777).expect("make");

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use curve_metaserver::{Errno, QUIET_FOR_NS, fragmented, garbage, reserved, slices};
+use curve_metaserver::{COMPACTION_DELAY_NS, Errno, fragmented, garbage, reserved, slices};
 use curve_types::{CHUNK_SIZE, Ino};
 use curve_wire::file::{FRAGMENTED, RESERVED_FOR};
 use curve_wire::proto::{
@@ -104,7 +104,7 @@ impl File {
         assert!(used.is_disjoint(&unused));
         // Each block number is in exactly one state: reserved, then used, then garbage.
         let reserved = refusal(reserved(&self.memory, 0, 0, usize::MAX)).expect("list");
-        let next = *reserved.last().expect("the first that nobody has reserved");
+        let next = *reserved.last().expect("the first unreserved block");
         let all: Vec<u64> = reserved.into_iter().chain(used).chain(unused).collect();
         assert_eq!(all.len() as u64, next + 1);
         assert_eq!(BTreeSet::from_iter(all), (0..=next).collect());
@@ -147,7 +147,7 @@ proptest! {
 }
 
 #[test]
-fn an_append_does_not_keep_a_file_in_many_pieces() {
+fn an_append_does_not_prevent_compaction() {
     let mut file = File::new();
     file.write(0, 10, 7);
     file.write(10, 10, 7);
@@ -156,28 +156,28 @@ fn an_append_does_not_keep_a_file_in_many_pieces() {
 }
 
 #[test]
-fn a_file_in_many_pieces_is_due_from_when_it_rests_until_it_is_compacted() {
+fn an_idle_fragmented_file_is_due_until_it_is_compacted() {
     let mut file = File::new();
     let due = |file: &File, later: i64| {
         refusal(fragmented(&file.memory, file.memory.now_ns + later, 9)).expect("list")
     };
     (0..FRAGMENTED).for_each(|_| file.write(file.size, 10, 7));
-    assert_eq!(due(&file, QUIET_FOR_NS), []);
+    assert_eq!(due(&file, COMPACTION_DELAY_NS), []);
     file.write(file.size, 10, 7);
-    assert_eq!(due(&file, QUIET_FOR_NS - 1), []);
-    let [before] = due(&file, QUIET_FOR_NS)[..] else { panic!("one") };
+    assert_eq!(due(&file, COMPACTION_DELAY_NS - 1), []);
+    let [before] = due(&file, COMPACTION_DELAY_NS)[..] else { panic!("one") };
     assert_eq!(before.ino, file.ino.0);
     file.write(file.size, 10, 7);
     file.memory.change(Kind::ForgetFragmented(before)).expect("forget");
-    let [again] = due(&file, QUIET_FOR_NS)[..] else { panic!("it was written meanwhile") };
+    let [again] = due(&file, COMPACTION_DELAY_NS)[..] else { panic!("it was written meanwhile") };
     file.compact(0);
     file.memory.change(Kind::ForgetFragmented(again)).expect("forget");
-    assert_eq!(due(&file, QUIET_FOR_NS), []);
+    assert_eq!(due(&file, COMPACTION_DELAY_NS), []);
     file.check();
 }
 
 #[test]
-fn an_uploaded_block_is_garbage_only_once_it_cannot_come_into_a_file() {
+fn an_uploaded_block_is_garbage_only_once_its_reservation_expires() {
     let mut file = File::new();
     let reserved_for = RESERVED_FOR.as_nanos() as i64;
     let blocks = [file.upload(1), file.upload(1)];
@@ -194,7 +194,7 @@ fn an_uploaded_block_is_garbage_only_once_it_cannot_come_into_a_file() {
 }
 
 #[test]
-fn a_file_keeps_the_time_that_was_shown_unless_others_have_changed_it() {
+fn a_file_keeps_the_reported_mtime_unless_another_mount_changed_it() {
     let mut file = File::new();
     let mut write = |before_ns, shown_ns| {
         let block = file.upload(1);
@@ -214,7 +214,7 @@ fn a_file_keeps_the_time_that_was_shown_unless_others_have_changed_it() {
 }
 
 #[test]
-fn only_blocks_that_the_session_reserved_come_into_files_and_only_once() {
+fn only_reserved_blocks_can_be_committed_and_only_once() {
     let mut file = File::new();
     let write = |file: &mut File, slices: &[(u64, u64)]| {
         let slice = |(at, block): &(u64, u64)| Slice { at: *at, len: 5, block: *block, offset: 0 };

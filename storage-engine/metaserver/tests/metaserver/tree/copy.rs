@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use curve_metaserver::{Errno, KEPT_FOR_NS, Key, attributes, garbage, reserved, shared, slices};
+use curve_metaserver::{
+    Errno, Key, ORPHAN_TIMEOUT_NS, attributes, garbage, reserved, shared, slices,
+};
 use curve_types::{CHUNK_SIZE, Ino};
 use curve_wire::proto::{
     AllocateFile, CompactFile, CopyRange, Inos, MutationReply, RemoveFile, SetAttributes, SetQuota,
@@ -131,7 +133,7 @@ impl Files {
     fn replace(&mut self, file: usize) {
         let removed = RemoveFile { parent: Ino::ROOT.0, name: file.to_string().into() };
         self.memory.change(Kind::Unlink(removed)).expect("remove");
-        self.memory.now_ns += KEPT_FOR_NS;
+        self.memory.now_ns += ORPHAN_TIMEOUT_NS;
         let inos = vec![self.files[file].ino.0];
         self.memory.change(Kind::DeleteUnnamed(Inos { inos })).expect("delete");
         self.files[file] = File::make(&mut self.memory, file);
@@ -175,7 +177,7 @@ impl Files {
         }
 
         let reserved = refusal(reserved(&self.memory, 0, 0, usize::MAX)).expect("list");
-        let next = *reserved.last().expect("the first that nobody has reserved");
+        let next = *reserved.last().expect("the first unreserved block");
         let mut all: Vec<u64> = needed.into_keys().chain(self.garbage()).chain(reserved).collect();
         all.sort_unstable();
         assert!(all.iter().copied().eq(0..=next), "one is missing, or two things: {all:?}");
@@ -212,7 +214,7 @@ fn step() -> impl Strategy<Value = Step> {
 
 proptest! {
     #[test]
-    fn files_that_share_blocks_change_and_go_without_each_other(
+    fn files_that_share_blocks_are_independent(
         steps in prop::collection::vec(step(), 1..80),
     ) {
         let mut files = Files::new();
@@ -237,7 +239,7 @@ proptest! {
 }
 
 #[test]
-fn a_block_is_garbage_once_the_last_file_lets_go_of_it() {
+fn a_block_is_garbage_once_its_last_reference_is_dropped() {
     let ways: [fn(&mut Files); FILES] = [
         |files| files.resize(0, 0),
         |files| files.clear(1, 0, CHUNK_SIZE),
@@ -295,7 +297,7 @@ fn a_long_file_is_copied_by_several_changes() {
 }
 
 #[test]
-fn what_would_be_in_too_many_slices_is_left_to_who_copies_bytes() {
+fn a_copy_with_too_many_slices_falls_back_to_copying_data() {
     let mut files = Files::new();
     // A byte, a hole, a byte, and so on.
     files.write(0, 0, 1, 1);

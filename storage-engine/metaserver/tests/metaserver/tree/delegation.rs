@@ -10,7 +10,7 @@ use curve_wire::proto::{
     mutation::Kind,
 };
 
-use curve_metaserver::{Errno, KEPT_FOR_NS, Stop, attributes, list, stored_attributes};
+use curve_metaserver::{Abort, Errno, ORPHAN_TIMEOUT_NS, attributes, list, stored_attributes};
 
 use proptest::prelude::*;
 
@@ -24,7 +24,7 @@ const OTHER: u64 = 2;
 fn delegated() -> (Memory, Ino, u64) {
     let mut memory = Memory::new();
     let directory = memory.make(Ino::ROOT, "directory", DIRECTORY).expect("a new name");
-    let answer = memory.change(Kind::Delegate(directory.0)).expect("nobody has it");
+    let answer = memory.change(Kind::Delegate(directory.0)).expect("not delegated");
     (memory, directory, answer.first_inode)
 }
 
@@ -35,7 +35,7 @@ fn done(number: u64, ino: u64, kind: Kind) -> Mutation {
 }
 
 impl Memory {
-    fn tell(&mut self, number: u64, ino: u64, kind: Kind) -> Result<MutationReply, Errno> {
+    fn write_back(&mut self, number: u64, ino: u64, kind: Kind) -> Result<MutationReply, Errno> {
         self.change_all(vec![done(number, ino, kind)]).remove(0)
     }
 
@@ -62,7 +62,7 @@ fn rmdir(directory: Ino, name: &'static str) -> Kind {
 }
 
 #[test]
-fn a_session_tells_what_it_has_made_and_removed() {
+fn creates_and_removals_are_written_back() {
     let (mut memory, directory, first) = delegated();
     let below = Ino(first + 1);
     let changes = [
@@ -72,7 +72,7 @@ fn a_session_tells_what_it_has_made_and_removed() {
         (first + 2, rmdir(below, "gone")),
     ];
     for (number, (ino, kind)) in (1..).zip(changes) {
-        let told = memory.tell(number, ino, kind).expect("its directory").changed;
+        let told = memory.write_back(number, ino, kind).expect("its directory").changed;
         assert!(told.len() == 1 && told[0].ino == ino, "{told:?}");
     }
     let mut found = BTreeMap::new();
@@ -88,19 +88,19 @@ fn a_session_tells_what_it_has_made_and_removed() {
     assert_eq!(usual.0, first + DELEGATED_INODES);
 
     let refused = [
-        (usual.0 + 1, making(directory, "of a number that nobody has got", FILE)),
+        (usual.0 + 1, making(directory, "of an unallocated number", FILE)),
         (Ino::new(7, 1).0, making(directory, "of another partition", FILE)),
         (first, making(directory, "of a number that is used", FILE)),
         (first, Kind::GiveBack(directory.0)),
     ];
     for (number, (ino, kind)) in (10..).zip(refused) {
-        let answer = memory.tell(number, ino, kind.clone()).map(|_| ());
+        let answer = memory.write_back(number, ino, kind.clone()).map(|_| ());
         assert_eq!(answer, Err(Errno::EINVAL), "{kind:?}");
     }
 }
 
 /// Turns local operations in a delegated directory into write-backs.
-fn changes_ahead(steps: &[(u8, u8, u8)], directory: Ino, first: u64) -> Vec<Mutation> {
+fn write_backs(steps: &[(u8, u8, u8)], directory: Ino, first: u64) -> Vec<Mutation> {
     const NAMES: [&str; 3] = ["a", "b", "c"];
     let (mut names, mut next, mut changes) = (BTreeMap::new(), first, Vec::new());
     for (what, one, other) in steps {
@@ -130,24 +130,24 @@ fn changes_ahead(steps: &[(u8, u8, u8)], directory: Ino, first: u64) -> Vec<Muta
 proptest! {
     /// A mount resends unacknowledged write-backs, and a resumed mount resends those still spooled.
     #[test]
-    fn what_a_session_tells_again_is_done_once(
+    fn resent_write_backs_are_applied_once(
         steps in prop::collection::vec((0..3u8, 0..3u8, 0..3u8), 1..40),
-        tellings in prop::collection::vec((0..40usize, 1..10usize), 0..20),
+        resends in prop::collection::vec((0..40usize, 1..10usize), 0..20),
     ) {
         let (mut once, directory, first) = delegated();
         let mut often = once.clone();
-        let changes = changes_ahead(&steps, directory, first);
+        let changes = write_backs(&steps, directory, first);
         for answer in once.change_all(changes.clone()) {
-            answer.expect("nobody else is there");
+            answer.expect("no conflict");
         }
         let mut known = 0;
-        for (from, count) in tellings.into_iter().chain([(0, changes.len())]) {
+        for (from, count) in resends.into_iter().chain([(0, changes.len())]) {
             // Resend from any point, but never skip ahead.
             let from = from.min(known);
             let to = (from + count).min(changes.len());
             if from < to {
                 for answer in often.change_all(changes[from..to].to_vec()) {
-                    answer.expect("nobody else is there");
+                    answer.expect("no conflict");
                 }
             }
             known = known.max(to);
@@ -163,7 +163,7 @@ proptest! {
 }
 
 #[test]
-fn what_a_session_has_done_waits_in_order_for_a_directory() {
+fn blocked_write_backs_stay_in_order() {
     let (mut memory, directory, first) = delegated();
     let own = memory.make(Ino::ROOT, "own", DIRECTORY).expect("a new name");
     let changes = || {
@@ -171,25 +171,25 @@ fn what_a_session_has_done_waits_in_order_for_a_directory() {
         makes.map(|((at, name), n)| done(n + 1, first + n, making(at, name, FILE))).collect()
     };
     memory.change(Kind::GiveBack(directory.0)).expect("it has it");
-    memory.as_other(|memory| memory.change(Kind::Delegate(directory.0)).expect("nobody has it"));
+    memory.as_other(|memory| memory.change(Kind::Delegate(directory.0)).expect("not delegated"));
     let answers: Vec<_> = memory.change_all(changes()).into_iter().map(|a| a.map(|_| ())).collect();
     assert_eq!(answers, [Ok(()), Err(Errno::EBUSY), Err(Errno::EBUSY)]);
     memory.as_other(|memory| memory.change(Kind::GiveBack(directory.0)).expect("it has it"));
     memory.change_all(changes()).into_iter().for_each(|answer| drop(answer.expect("it is free")));
-    let count = |directory| list(&memory, directory, 0, 9).expect("nobody has it").len();
+    let count = |directory| list(&memory, directory, 0, 9).expect("not delegated").len();
     assert_eq!((count(own), count(directory)), (2, 1));
 }
 
 #[test]
-fn others_know_and_change_nothing_of_it_before_it_is_given_back() {
+fn a_delegation_blocks_other_sessions_until_it_is_returned() {
     let (mut memory, directory, first) = delegated();
-    memory.tell(1, first, making(directory, "below", DIRECTORY)).expect("its directory");
+    memory.write_back(1, first, making(directory, "below", DIRECTORY)).expect("its directory");
     memory.as_other(|memory| {
         let is_refused =
-            |ino| matches!(attributes(memory, ino), Err(Stop::Delegated(of)) if of == ino);
+            |ino| matches!(attributes(memory, ino), Err(Abort::Delegated(of)) if of == ino);
         assert!(is_refused(directory) && is_refused(Ino(first)));
-        assert!(matches!(list(memory, directory, 0, 9), Err(Stop::Delegated(_))));
-        assert_eq!(list(memory, Ino::ROOT, 0, 9).expect("nobody has the root").len(), 1);
+        assert!(matches!(list(memory, directory, 0, 9), Err(Abort::Delegated(_))));
+        assert_eq!(list(memory, Ino::ROOT, 0, 9).expect("the root is not delegated").len(), 1);
         assert_eq!(stored_attributes(memory, directory).expect("what is known").size, 1);
         assert_eq!(memory.make(directory, "other", FILE), Err(Errno::EBUSY));
         assert_eq!(memory.change(Kind::Delegate(directory.0)).map(|_| ()), Err(Errno::EBUSY));
@@ -200,13 +200,15 @@ fn others_know_and_change_nothing_of_it_before_it_is_given_back() {
     memory.change(Kind::GiveBack(directory.0)).expect("it has it");
     memory.as_other(|memory| {
         assert_eq!(memory.look_up(directory, "below"), Ok(Ino(first)));
-        memory.make(directory, "other", FILE).expect("nobody has it");
+        memory.make(directory, "other", FILE).expect("not delegated");
         assert!(attributes(memory, Ino(first)).is_err(), "this was not given back");
     });
     // A former owner's late write-back succeeds if nothing conflicts with it.
-    memory.tell(2, first + 1, making(directory, "late", FILE)).expect("there is no such name");
+    memory
+        .write_back(2, first + 1, making(directory, "late", FILE))
+        .expect("there is no such name");
     for refused in [Errno::EEXIST, Errno::ESTALE] {
-        let taken = memory.tell(3, first + 2, making(directory, "other", FILE));
+        let taken = memory.write_back(3, first + 2, making(directory, "other", FILE));
         assert_eq!(taken.map(|_| ()), Err(refused), "it stays so if it is told again");
     }
     // The name that it removed or renamed now refers to another file.
@@ -216,39 +218,39 @@ fn others_know_and_change_nothing_of_it_before_it_is_given_back() {
     });
     for (number, kind) in [(4, removed(directory, "late")), (5, renamed(directory, "late", "mine"))]
     {
-        assert_eq!(memory.tell(number, first + 1, kind).map(|_| ()), Err(Errno::ESTALE));
+        assert_eq!(memory.write_back(number, first + 1, kind).map(|_| ()), Err(Errno::ESTALE));
     }
     memory.look_up(directory, "late").expect("it was synced");
 }
 
 #[test]
-fn it_is_taken_only_from_the_session_that_is_silent() {
+fn a_revocation_applies_only_to_the_named_session() {
     let (mut memory, directory, _) = delegated();
     let give_back = |silent| Mutation { silent, ..Kind::GiveBack(directory.0).into() };
     memory.as_other(|memory| {
         memory.change(give_back(3)).expect("nothing to do");
         assert!(attributes(memory, directory).is_err());
         memory.change(give_back(1)).expect("taken");
-        memory.change(Kind::Delegate(directory.0)).expect("nobody has it");
+        memory.change(Kind::Delegate(directory.0)).expect("not delegated");
     });
-    assert!(matches!(attributes(&memory, directory), Err(Stop::Delegated(_))));
+    assert!(matches!(attributes(&memory, directory), Err(Abort::Delegated(_))));
 }
 
 #[test]
-fn whoever_exceeds_a_limit_that_is_set_later_is_told() {
+fn a_write_back_reports_exceeding_a_quota_set_later() {
     let (mut memory, directory, first) = delegated();
     let limit = SetQuota { ino: Ino::ROOT.0, inodes_max: 2, ..SetQuota::default() };
     memory.change(Kind::SetQuota(limit)).expect("there is less");
     for (number, exceeds) in [(1, false), (2, true)] {
         let name = if exceeds { "b" } else { "a" };
-        let told = memory.tell(number, first + number, making(directory, name, FILE));
+        let told = memory.write_back(number, first + number, making(directory, name, FILE));
         assert_eq!(told.expect("it is there").exceeds_quota, exceeds);
     }
     assert_eq!(memory.make(directory, "c", FILE), Err(Errno::EDQUOT));
 }
 
 #[test]
-fn none_is_delegated_where_files_inherit_much_or_may_be_too_many() {
+fn directories_with_xattrs_or_inode_quotas_are_not_delegated() {
     let mut memory = Memory::new();
     let [limited, listed] =
         ["limited", "listed"].map(|name| memory.make(Ino::ROOT, name, DIRECTORY).expect("made"));
@@ -267,18 +269,18 @@ fn none_is_delegated_where_files_inherit_much_or_may_be_too_many() {
 }
 
 #[test]
-fn what_is_in_a_removed_directory_goes_without_asking_who_has_it() {
+fn a_removed_tree_is_deleted_without_recalls() {
     let (mut memory, directory, first) = delegated();
-    memory.tell(1, first, making(directory, "below", DIRECTORY)).expect("its directory");
+    memory.write_back(1, first, making(directory, "below", DIRECTORY)).expect("its directory");
     memory.change(Kind::GiveBack(directory.0)).expect("it has it");
     memory.as_other(|memory| {
         let tree = RemoveFile { parent: Ino::ROOT.0, name: "directory".into() };
-        memory.change(Kind::RemoveTree(tree)).expect("nobody has it");
+        memory.change(Kind::RemoveTree(tree)).expect("not delegated");
         for ino in [directory.0, first] {
-            memory.now_ns += KEPT_FOR_NS;
+            memory.now_ns += ORPHAN_TIMEOUT_NS;
             let due = Inos { inos: vec![ino] };
-            memory.change(Kind::DeleteUnnamed(due)).expect("nobody has them open");
-            assert!(matches!(attributes(memory, Ino(ino)), Err(Stop::Refused(Errno::ESTALE))));
+            memory.change(Kind::DeleteUnnamed(due)).expect("they are not open");
+            assert!(matches!(attributes(memory, Ino(ino)), Err(Abort::Refused(Errno::ESTALE))));
         }
     });
 }

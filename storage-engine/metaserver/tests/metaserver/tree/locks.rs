@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use curve_metaserver::{Errno, FORGOTTEN_AFTER_NS, LOST_AFTER_NS, blocker};
+use curve_metaserver::{ABANDONED_LOCK_TIMEOUT_NS, Errno, LOCK_TIMEOUT_NS, conflicting_lock};
 use curve_types::Ino;
 use curve_wire::proto::{KeepLocks, LockFile, mutation::Kind};
 use proptest::prelude::*;
@@ -57,7 +57,7 @@ proptest! {
         for step in &steps {
             memory.session = step.session;
             let in_the_way = conflicts(&model, step);
-            let found = blocker(&memory, memory.now_ns, step.session, &asked(ino, step));
+            let found = conflicting_lock(&memory, memory.now_ns, step.session, &asked(ino, step));
             prop_assert_eq!(refusal(found).expect("look").is_some(), in_the_way);
             let done = memory.change(Kind::Lock(asked(ino, step))).map(|_| ());
             if in_the_way && !step.release {
@@ -92,13 +92,13 @@ fn a_session_that_is_silent_loses_its_locks_and_changes_nothing_more() {
     // `fcntl` and `flock` locks do not conflict.
     memory.session = 2;
     let range = LockFile { whole: false, ..whole };
-    memory.change(Kind::Lock(range)).expect("nobody has a range");
+    memory.change(Kind::Lock(range)).expect("no range is locked");
 
-    memory.now_ns += LOST_AFTER_NS - 10;
+    memory.now_ns += LOCK_TIMEOUT_NS - 10;
     assert_eq!(lock(&mut memory, 2), Err(Errno::EAGAIN));
     memory.session = 1;
     memory.change(Kind::KeepLocks(KeepLocks {})).expect("alive");
-    memory.now_ns += LOST_AFTER_NS - 10;
+    memory.now_ns += LOCK_TIMEOUT_NS - 10;
     assert_eq!(lock(&mut memory, 2), Err(Errno::EAGAIN), "it was heard of");
 
     memory.now_ns += 10;
@@ -128,9 +128,9 @@ fn shared_locks_of_mounts_that_died_do_not_lock_others_out() {
     (0..1024).for_each(|owner| drop(memory.change(shared(owner)).expect("lock")));
     memory.session = 2;
     assert_eq!(memory.change(shared(0)).map(drop), Err(Errno::ENOLCK));
-    memory.now_ns += LOST_AFTER_NS;
+    memory.now_ns += LOCK_TIMEOUT_NS;
     assert_eq!(memory.change(shared(0)).map(drop), Err(Errno::ENOLCK), "it may only be cut off");
-    memory.now_ns += FORGOTTEN_AFTER_NS;
+    memory.now_ns += ABANDONED_LOCK_TIMEOUT_NS;
     memory.change(shared(0)).expect("they are gone");
     memory.session = 1;
     assert_eq!(memory.change(shared(0)).map(drop), Err(Errno::ESTALE), "it may not have noticed");
@@ -138,7 +138,7 @@ fn shared_locks_of_mounts_that_died_do_not_lock_others_out() {
 
 /// The metaservers may have been down for longer than the keep-alive timeout.
 #[test]
-fn no_mount_takes_a_lock_from_itself() {
+fn a_mount_does_not_break_its_own_locks() {
     let mut memory = Memory::new();
     let ino = memory.make(Ino::ROOT, "file", libc::S_IFREG | 0o644).expect("make");
     let exclusive = |owner| {
@@ -146,6 +146,6 @@ fn no_mount_takes_a_lock_from_itself() {
         Kind::Lock(LockFile { whole: true, exclusive: true, ..all })
     };
     memory.change(exclusive(1)).expect("lock");
-    memory.now_ns += LOST_AFTER_NS;
+    memory.now_ns += LOCK_TIMEOUT_NS;
     assert_eq!(memory.change(exclusive(2)).map(drop), Err(Errno::EAGAIN));
 }

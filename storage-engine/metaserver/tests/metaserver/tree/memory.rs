@@ -5,7 +5,8 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use curve_metaserver::{
-    Errno, Key, Outcome, Records, Stop, attributes, carry_out_all, look_up, quota_of, quota_share,
+    Abort, Errno, Key, Outcome, Records, attributes, execute_command, look_up, quota_of,
+    quota_share,
 };
 use curve_types::Ino;
 use curve_wire::proto::{
@@ -21,18 +22,18 @@ pub struct Memory {
     pub now_ns: i64,
     /// The requesting session.
     pub session: u64,
-    last_made: Ino,
+    last_allocated: Ino,
     /// Reserved block numbers not yet used.
     blocks: Range<u64>,
 }
 
 impl Records for Memory {
-    fn get(&self, key: Key) -> Result<Option<Bytes>, Stop> {
+    fn get(&self, key: Key) -> Result<Option<Bytes>, Abort> {
         Ok(self.records.get(&key).cloned())
     }
 
     fn partition(&self) -> u16 {
-        self.last_made.partition()
+        self.last_allocated.partition()
     }
 
     fn session(&self) -> u64 {
@@ -42,7 +43,7 @@ impl Records for Memory {
     fn range(
         &self,
         from: Key,
-    ) -> Box<dyn DoubleEndedIterator<Item = Result<(u64, Bytes), Stop>> + '_> {
+    ) -> Box<dyn DoubleEndedIterator<Item = Result<(u64, Bytes), Abort>> + '_> {
         let found = self.records.range(from..=from.last_of_kind());
         Box::new(found.map(|(key, raw)| Ok((key.number(), raw.clone()))))
     }
@@ -56,8 +57,8 @@ impl Memory {
     }
 
     pub fn empty(partition: u16) -> Self {
-        let (records, last_made) = (BTreeMap::new(), Ino::new(partition, 1));
-        Self { records, now_ns: 1, session: 1, last_made, blocks: 0..0 }
+        let (records, last_allocated) = (BTreeMap::new(), Ino::new(partition, 1));
+        Self { records, now_ns: 1, session: 1, last_allocated, blocks: 0..0 }
     }
 
     /// The innermost quota of an inode. Assumes a single partition.
@@ -70,7 +71,7 @@ impl Memory {
 
     pub fn change(&mut self, change: impl Into<Mutation>) -> Result<MutationReply, Errno> {
         self.now_ns += 1;
-        done(self.carry_out(change.into()))
+        done(self.execute(change.into()))
     }
 
     /// Executes a batch.
@@ -81,17 +82,18 @@ impl Memory {
         self.now_ns += 1;
         let count = changes.len() as i64;
         let changes = changes.into_iter().map(Into::into).collect();
-        let answer = self.carry_out(Kind::All(Mutations { changes }).into());
+        let answer = self.execute(Kind::All(Mutations { changes }).into());
         self.now_ns += count - 1;
         answer.answers.into_iter().map(done).collect()
     }
 
-    pub fn carry_out(&mut self, change: Mutation) -> MutationReply {
+    pub fn execute(&mut self, change: Mutation) -> MutationReply {
         let (now_ns, session) = (self.now_ns, self.session);
-        let (change, fresh) = (Mutation { now_ns, session, ..change }, self.last_made.0 + 1);
-        let outcome = carry_out_all(self, change, Ino(fresh)).expect("memory can be read");
-        let Outcome { answer, written, last_made } = outcome;
-        self.last_made = last_made.unwrap_or(self.last_made);
+        let (change, next_ino) =
+            (Mutation { now_ns, session, ..change }, self.last_allocated.0 + 1);
+        let outcome = execute_command(self, change, Ino(next_ino)).expect("memory can be read");
+        let Outcome { reply: answer, written, last_allocated } = outcome;
+        self.last_allocated = last_allocated.unwrap_or(self.last_allocated);
         for (key, record) in written {
             assert_eq!(key.ino().partition(), self.partition(), "{key:?}");
             match record {
@@ -146,9 +148,9 @@ pub fn done(answer: MutationReply) -> Result<MutationReply, Errno> {
     if answer.errno == 0 { Ok(answer) } else { Err(Errno(answer.errno as i32)) }
 }
 
-pub fn refusal<T>(result: Result<T, Stop>) -> Result<T, Errno> {
+pub fn refusal<T>(result: Result<T, Abort>) -> Result<T, Errno> {
     result.map_err(|stop| match stop {
-        Stop::Refused(errno) => errno,
+        Abort::Refused(errno) => errno,
         error => panic!("{error}"),
     })
 }

@@ -158,7 +158,7 @@ proptest! {
     }
 
     #[test]
-    fn changes_that_go_together_do_what_they_do_one_by_one(
+    fn a_batch_is_equivalent_to_its_mutations_in_sequence(
         steps in prop::collection::vec(step(), 1..80),
     ) {
         let (mut one_by_one, mut together) = (Memory::new(), Memory::new());
@@ -174,7 +174,7 @@ proptest! {
 }
 
 #[test]
-fn a_listing_names_what_stays_once_while_others_come_and_go() {
+fn a_listing_returns_stable_entries_despite_concurrent_changes() {
     let mut memory = Memory::new();
     for number in 0..100 {
         memory.make(Ino::ROOT, &format!("stays-{number}"), libc::S_IFREG).expect("make");
@@ -196,7 +196,7 @@ fn a_listing_names_what_stays_once_while_others_come_and_go() {
 }
 
 #[test]
-fn what_is_made_in_a_directory_with_set_group_id_belongs_to_its_group() {
+fn children_of_a_set_group_id_directory_inherit_its_group() {
     let mut memory = Memory::new();
     let shared = memory.make(Ino::ROOT, "shared", libc::S_IFDIR | 0o2775).expect("make");
     let asked = SetAttributes { ino: shared.0, gid: Some(42), ..SetAttributes::default() };
@@ -265,7 +265,7 @@ fn extended_attributes_are_kept_up_to_their_limits() {
 }
 
 #[test]
-fn names_and_types_that_cannot_be_are_refused() {
+fn invalid_names_and_types_are_rejected() {
     let mut memory = Memory::new();
     let long = "x".repeat(256);
     for (name, errno) in

@@ -1,6 +1,6 @@
 //! An orphan survives while it is open, and is then deleted with its blocks.
 
-use curve_metaserver::{Errno, KEPT_FOR_NS, attributes, garbage, unnamed};
+use curve_metaserver::{Errno, ORPHAN_TIMEOUT_NS, attributes, garbage, orphans};
 use curve_types::{CHUNK_SIZE, Ino};
 use curve_wire::proto::{Inos, LinkFile, RemoveFile, UnnamedFile, mutation::Kind};
 
@@ -8,7 +8,7 @@ use crate::tree::content::File;
 use crate::tree::memory::{Memory, refusal};
 
 fn listed(memory: &Memory) -> Vec<UnnamedFile> {
-    refusal(unnamed(memory, 0, 0, memory.now_ns).collect()).expect("list")
+    refusal(orphans(memory, 0, 0, memory.now_ns).collect()).expect("list")
 }
 
 #[test]
@@ -24,10 +24,10 @@ fn a_removed_file_stays_while_it_is_open_and_then_goes_with_its_blocks() {
     let delete = |memory: &mut Memory| memory.change(Kind::DeleteUnnamed(inos())).expect("delete");
     let found = |memory: &Memory| refusal(attributes(memory, ino)).map(|found| found.links);
 
-    memory.now_ns += KEPT_FOR_NS - 10;
+    memory.now_ns += ORPHAN_TIMEOUT_NS - 10;
     assert_eq!(listed(&memory), [UnnamedFile { ino: ino.0, is_due: false }]);
     memory.change(Kind::KeepUnnamed(inos())).expect("keep");
-    memory.now_ns += KEPT_FOR_NS - 10;
+    memory.now_ns += ORPHAN_TIMEOUT_NS - 10;
     delete(&mut memory);
     assert_eq!(found(&memory), Ok(0), "it was open lately");
 
@@ -46,7 +46,7 @@ fn a_removed_file_stays_while_it_is_open_and_then_goes_with_its_blocks() {
 }
 
 #[test]
-fn a_file_that_begins_without_a_name_can_get_one_unless_it_has_had_one() {
+fn a_tmpfile_can_be_linked_only_if_it_never_was() {
     let mut memory = Memory::new();
     let ino = memory.make(Ino::ROOT, "", libc::S_IFREG | 0o600).expect("make");
     let links = |memory: &Memory| refusal(attributes(memory, ino)).map(|found| found.links);

@@ -4,8 +4,8 @@ mod cluster;
 mod recovery;
 
 use curve_metaserver::{
-    Errno, Key, LOST_AFTER_NS, Stop, Usable, attributes, borrowed, garbage, look_up, reserved,
-    slices,
+    Abort, Errno, Key, LOCK_TIMEOUT_NS, RecordView, attributes, borrowed, garbage, look_up,
+    reserved, slices,
 };
 use curve_types::Ino;
 use curve_wire::proto::{
@@ -14,7 +14,7 @@ use curve_wire::proto::{
 };
 use proptest::prelude::*;
 
-use self::cluster::{Cluster, Errand, PARTITIONS, placing};
+use self::cluster::{Cluster, PARTITIONS, Task, placing};
 use crate::tree::memory::{Memory, making, refusal};
 
 const ROOT: Ino = Ino::ROOT;
@@ -96,15 +96,15 @@ impl Compared {
         Self { cluster, made, model, made_in_model }
     }
 
-    fn step(&mut self, errand: &mut Errand, in_model: &Option<Kind>) {
-        let (Some(answer), Some(mut kind)) = (errand.step(&mut self.cluster), in_model.clone())
+    fn step(&mut self, task: &mut Task, in_model: &Option<Kind>) {
+        let (Some(answer), Some(mut kind)) = (task.step(&mut self.cluster), in_model.clone())
         else {
             return;
         };
         if let Kind::Make(asked) = &mut kind {
             asked.partition = None;
         }
-        let expected = self.model.carry_out(kind.clone().into());
+        let expected = self.model.execute(kind.clone().into());
         assert_eq!(answer.errno, expected.errno, "{kind:?}");
         if let (Kind::Make(asked), 0) = (kind, answer.errno) {
             for (made, answer) in [(&mut self.made, answer), (&mut self.made_in_model, expected)] {
@@ -118,16 +118,16 @@ impl Compared {
     /// Every read matches the model or is blocked: no partial mutation is visible.
     fn look(&self) {
         for (ino, in_model) in self.made.all().zip(self.made_in_model.all()) {
-            let usable = Usable::new(self.cluster.at(ino), Vec::new()).expect("read");
-            let found = match attributes(&usable, ino) {
-                Err(Stop::Held(_)) => continue,
+            let view = RecordView::new(self.cluster.at(ino), Vec::new()).expect("read");
+            let found = match attributes(&view, ino) {
+                Err(Abort::Locked(_)) => continue,
                 found => found.expect("nothing is deleted"),
             };
             let expected = attributes(&self.model, in_model).expect("nothing is deleted");
             assert_eq!((found.links, found.size), (expected.links, expected.size));
             let place = |made: &Made, ino| made.all().position(|other| other == ino);
             for name in NAMES {
-                let found = refusal(look_up(&usable, ino, name.as_bytes()));
+                let found = refusal(look_up(&view, ino, name.as_bytes()));
                 let expected = self.model.look_up(in_model, name);
                 let expected = expected.map(|ino| place(&self.made_in_model, ino));
                 assert_eq!(found.map(|ino| place(&self.made, ino)), expected);
@@ -138,24 +138,24 @@ impl Compared {
 
 proptest! {
     #[test]
-    fn mounts_that_work_at_once_and_die_leave_what_one_partition_would(
+    fn concurrent_crashing_mounts_match_a_single_partition(
         events in prop::collection::vec((0..3usize, 0..40usize, prop::array::uniform6(0..240usize)), 1..400),
     ) {
         let mut both = Compared::new();
-        let mut mounts: [Option<(Errand, Option<Kind>)>; 3] = [None, None, None];
+        let mut mounts: [Option<(Task, Option<Kind>)>; 3] = [None, None, None];
         for (session, luck, numbers) in events {
             let (mount, unfinished) = (&mut mounts[session], both.cluster.unfinished());
             match mount {
-                Some((errand, in_model)) if !errand.is_over() && luck > 0 => both.step(errand, in_model),
+                Some((task, in_model)) if !task.is_over() && luck > 0 => both.step(task, in_model),
                 // Resolve intents of live mounts too.
                 _ if luck < 6 && !unfinished.is_empty() => {
                     let (intent, found_in) = unfinished[numbers[0] % unfinished.len()];
-                    *mount = Some((Errand::settling(intent, found_in), None));
+                    *mount = Some((Task::resolving(intent, found_in), None));
                 }
                 _ => {
                     let (at, kind) = both.made.change(numbers);
                     let in_model = Some(both.made_in_model.change(numbers).1);
-                    *mount = Some((Errand::new(session as u64 + 1, at, kind), in_model));
+                    *mount = Some((Task::new(session as u64 + 1, at, kind), in_model));
                 }
             }
             both.look();
@@ -177,7 +177,7 @@ proptest! {
 }
 
 #[test]
-fn a_change_is_whole_or_absent_wherever_its_mount_dies_and_then_whoever_settles_it() {
+fn a_mutation_is_atomic_wherever_its_mount_and_its_resolver_crash() {
     let (mut start, [a, b, c], files) = spread();
     start.change(c, Kind::Rename(renaming(c, "a", a, "far")));
     for (at, kind) in [
@@ -189,21 +189,20 @@ fn a_change_is_whole_or_absent_wherever_its_mount_dies_and_then_whoever_settles_
         (ROOT, Kind::Rename(renaming(ROOT, "b", c, "b"))),
         (ROOT, Kind::Rename(RenameFile { exchange: true, ..renaming(ROOT, "c", b, "a") })),
     ] {
-        let (mut whole, mut errand, mut steps) =
-            (start.clone(), Errand::new(1, at, kind.clone()), 0);
-        while !errand.is_over() {
-            errand.step(&mut whole);
+        let (mut whole, mut task, mut steps) = (start.clone(), Task::new(1, at, kind.clone()), 0);
+        while !task.is_over() {
+            task.step(&mut whole);
             steps += 1;
         }
         assert!(steps >= 5 && whole.paths() != start.paths(), "{kind:?}");
         for (first, second) in
             (0..steps).flat_map(|first| (0..steps).map(move |second| (first, second)))
         {
-            let (mut cluster, mut errand) = (start.clone(), Errand::new(1, at, kind.clone()));
-            let is_decided = (0..first).filter_map(|_| errand.step(&mut cluster)).count() > 0;
+            let (mut cluster, mut task) = (start.clone(), Task::new(1, at, kind.clone()));
+            let is_decided = (0..first).filter_map(|_| task.step(&mut cluster)).count() > 0;
             if let Some((intent, found_in)) = cluster.unfinished().pop() {
-                let mut settling = Errand::settling(intent, found_in);
-                (0..second).for_each(|_| drop(settling.step(&mut cluster)));
+                let mut resolving = Task::resolving(intent, found_in);
+                (0..second).for_each(|_| drop(resolving.step(&mut cluster)));
             }
             cluster.settle_all();
             let expected = if is_decided { &whole } else { &start };
@@ -213,7 +212,7 @@ fn a_change_is_whole_or_absent_wherever_its_mount_dies_and_then_whoever_settles_
             );
             if first > 0 {
                 // The mount had only stalled, and now continues.
-                assert_eq!(errand.finish(&mut cluster), None);
+                assert_eq!(task.finish(&mut cluster), None);
                 assert_eq!((cluster.paths(), cluster.unfinished()), (expected.paths(), Vec::new()));
             }
         }
@@ -229,11 +228,11 @@ fn two_directories_never_move_into_each_other() {
     let mut outcomes = [0; 3];
     for order in 0..1 << 12 {
         let mut cluster = start.clone();
-        let mut errands = [(b, below[0]), (c, below[1])].map(|(from, to)| {
-            Errand::new(1, from, Kind::Rename(renaming(from, "moves", to, "moved")))
+        let mut tasks = [(b, below[0]), (c, below[1])].map(|(from, to)| {
+            Task::new(1, from, Kind::Rename(renaming(from, "moves", to, "moved")))
         });
         let turns = (0..12).map(|bit| order >> bit & 1).chain([0, 1].repeat(12));
-        let answers = turns.filter_map(|turn: usize| errands[turn].step(&mut cluster));
+        let answers = turns.filter_map(|turn: usize| tasks[turn].step(&mut cluster));
         outcomes[answers.filter(|answer| answer.errno == 0).count()] += 1;
         assert_eq!(cluster.paths().len(), start.paths().len(), "all can be reached");
     }
@@ -295,11 +294,11 @@ fn a_block_is_deleted_once_by_its_own_partition_when_no_copy_needs_it() {
 }
 
 #[test]
-fn who_has_lost_a_lock_changes_nothing_in_any_partition() {
+fn a_session_that_lost_a_lock_is_barred_in_every_partition() {
     let (mut cluster, _, files) = spread();
     let lock = Kind::Lock(LockFile { ino: files[1].0, exclusive: true, ..LockFile::default() });
     cluster.change(files[1], lock.clone());
-    cluster.pass(LOST_AFTER_NS);
+    cluster.pass(LOCK_TIMEOUT_NS);
     cluster.change_as(2, files[1], lock).expect("its owner is silent");
     for file in files {
         assert_eq!(cluster.change_as(1, file, resizing(file, 1)), Err(Errno::ESTALE));
@@ -330,7 +329,7 @@ fn records_that_cannot_be_read_are_refused() {
 }
 
 #[test]
-fn a_directory_moves_within_its_tree_without_what_is_above_that() {
+fn a_rename_within_a_subtree_needs_no_remote_ancestors() {
     let (mut cluster, [_, b, _], _) = spread();
     let tree = Ino(cluster.change_as(2, b, placing(b, "tree", 2)).expect("make").changed[0].ino);
     let [_, to] = ["a", "b"].map(|name| cluster.make(tree, making(tree, name, libc::S_IFDIR)));

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use curve_metaserver::{Errno, KEPT_FOR_NS, attributes, list, unnamed};
+use curve_metaserver::{Errno, ORPHAN_TIMEOUT_NS, attributes, list, orphans};
 use curve_types::Ino;
 use curve_wire::proto::{
     FileQuota, Inos, LinkFile, RemoveFile, RenameFile, SetAttributes, SetQuota, mutation::Kind,
@@ -45,7 +45,7 @@ fn a_tree_grows_as_far_as_its_quota_and_no_further() {
     assert_eq!(set(&mut memory, outer, 999, 0), Err(Errno::EDQUOT), "there is more");
     let plain = memory.make(Ino::ROOT, "plain", libc::S_IFDIR).expect("make");
     memory.make(plain, "file", libc::S_IFREG).expect("make");
-    assert_eq!(set(&mut memory, plain, 0, 0), Err(Errno::ENOTEMPTY), "nobody has counted");
+    assert_eq!(set(&mut memory, plain, 0, 0), Err(Errno::ENOTEMPTY), "its usage is unknown");
     assert_eq!((quota(&memory, plain).ino, quota(&memory, plain).bytes), (Ino::ROOT.0, 1000));
     let asked = LinkFile { ino: file.0, new_parent: outer.0, new_name: "link".into() };
     assert_eq!(memory.change(Kind::Link(asked)), Err(Errno::EXDEV));
@@ -59,7 +59,7 @@ fn a_tree_grows_as_far_as_its_quota_and_no_further() {
 }
 
 #[test]
-fn what_a_file_grows_by_without_a_name_counts_until_it_is_deleted() {
+fn growth_of_an_orphan_counts_until_it_is_deleted() {
     let mut memory = Memory::new();
     let directory = memory.make(Ino::ROOT, "directory", libc::S_IFDIR).expect("make");
     set(&mut memory, directory, 1000, 0).expect("it is empty");
@@ -75,7 +75,7 @@ fn what_a_file_grows_by_without_a_name_counts_until_it_is_deleted() {
     assert_eq!(quota(&memory, directory).bytes, 0);
     resize(&mut memory, file, 900).expect("it fits");
     assert_eq!(quota(&memory, directory).bytes, 300);
-    memory.now_ns += KEPT_FOR_NS;
+    memory.now_ns += ORPHAN_TIMEOUT_NS;
     assert!(collect(&mut memory) && !collect(&mut memory));
     assert_eq!(quota(&memory, directory).bytes, 0);
 }
@@ -150,7 +150,7 @@ fn take(memory: &mut Memory, directories: &mut Vec<Ino>, step: Step) {
 
 /// Deletes a batch of expired orphans; returns whether there were any.
 fn collect(memory: &mut Memory) -> bool {
-    let found = refusal(unnamed(memory, 0, 0, memory.now_ns).collect::<Result<Vec<_>, _>>());
+    let found = refusal(orphans(memory, 0, 0, memory.now_ns).collect::<Result<Vec<_>, _>>());
     let found = found.expect("list");
     let inos: Vec<u64> = found.iter().filter(|file| file.is_due).map(|file| file.ino).collect();
     let is_due = !inos.is_empty();
@@ -172,7 +172,7 @@ fn below(memory: &Memory, directory: Ino, found: &mut BTreeMap<u64, u64>) {
 
 proptest! {
     #[test]
-    fn a_quota_counts_what_is_there(steps in prop::collection::vec(step(), 1..80)) {
+    fn quota_usage_matches_the_tree(steps in prop::collection::vec(step(), 1..80)) {
         let mut memory = Memory::new();
         let mut directories = vec![Ino::ROOT];
         for step in steps {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use curve_metaserver::{Errno, KEPT_FOR_NS, Key, NameHash, attributes, unnamed};
+use curve_metaserver::{Errno, Key, NameHash, ORPHAN_TIMEOUT_NS, attributes, orphans};
 use curve_types::Ino;
 use curve_wire::proto::{
     FileName, Inos, MutationReply, RemoveFile, RenameFile, RepairInode, SetAttributes, SetQuota,
@@ -77,7 +77,7 @@ impl Tree {
 }
 
 #[test]
-fn what_has_lost_its_name_gets_one_and_can_be_moved_back() {
+fn a_lost_inode_goes_to_lost_and_found_and_can_be_moved_back() {
     let mut tree = Tree::new();
     let (before, team) = (tree.paths(), tree.team);
     tree.lose_name(team, "file");
@@ -100,7 +100,7 @@ fn what_has_lost_its_name_gets_one_and_can_be_moved_back() {
 }
 
 #[test]
-fn a_full_tree_can_be_mended() {
+fn a_tree_at_its_quota_can_be_repaired() {
     let mut tree = Tree::new();
     let (team, file) = (tree.team, tree.file);
     let removed = RemoveFile { parent: team.0, name: "file".into() };
@@ -112,7 +112,7 @@ fn a_full_tree_can_be_mended() {
 }
 
 #[test]
-fn names_of_nothing_go_and_others_get_the_type_of_their_inode() {
+fn dangling_entries_are_removed_and_wrong_types_corrected() {
     let mut tree = Tree::new();
     let (team, file, below) = (tree.team, tree.file, tree.below);
     assert_eq!(tree.repair_entry(team, "file"), Err(Errno::EAGAIN), "nothing is wrong with it");
@@ -129,7 +129,7 @@ fn names_of_nothing_go_and_others_get_the_type_of_their_inode() {
 }
 
 #[test]
-fn a_removed_directory_goes_with_its_names_of_nothing() {
+fn a_removed_directory_is_deleted_despite_dangling_entries() {
     let mut tree = Tree::new();
     let (team, below) = (tree.team, tree.below);
     let fifo = tree.memory.look_up(below, "deep").expect("it is there");
@@ -142,14 +142,14 @@ fn a_removed_directory_goes_with_its_names_of_nothing() {
 }
 
 #[test]
-fn what_has_a_name_is_not_deleted_and_what_has_none_is() {
+fn repair_keeps_orphan_records_only_for_unlinked_inodes() {
     let mut tree = Tree::new();
     let (team, file) = (tree.team, tree.file);
     let note = Key::Unnamed(Ino::new(0, 0), file.number());
     tree.memory.records.insert(note, Bytes::new());
     tree.repair(file, 1, 0, 0);
-    tree.memory.now_ns += KEPT_FOR_NS;
-    assert_eq!(unnamed(&tree.memory, 0, 0, tree.memory.now_ns).count(), 0);
+    tree.memory.now_ns += ORPHAN_TIMEOUT_NS;
+    assert_eq!(orphans(&tree.memory, 0, 0, tree.memory.now_ns).count(), 0);
     assert_eq!(tree.counted(), (100, 3));
 
     let removed = RemoveFile { parent: team.0, name: "file".into() };
@@ -164,7 +164,7 @@ fn what_has_a_name_is_not_deleted_and_what_has_none_is() {
 }
 
 #[test]
-fn what_has_changed_since_is_left() {
+fn inodes_changed_since_the_scan_are_not_repaired() {
     let mut tree = Tree::new();
     let (team, file) = (tree.team, tree.file);
     // A scan that reads `below` before this rename and `team` after it misses the file.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use curve_metaserver::{Errno, KEPT_FOR_NS, Key, quota_share, unfinished, unnamed};
+use curve_metaserver::{Errno, Key, ORPHAN_TIMEOUT_NS, orphans, quota_share, unfinished};
 use curve_types::Ino;
 use curve_wire::proto::{
     FileRecord, Inos, IntentRecords, MakeFile, Mutation, MutationReply, mutation::Kind,
@@ -16,11 +16,11 @@ pub const PARTITIONS: u16 = 3;
 pub struct Cluster(pub Vec<Memory>);
 
 /// A mutation in progress.
-pub struct Errand {
+pub struct Task {
     session: u64,
     coordinator: u16,
     change: Mutation,
-    holders: BTreeSet<u16>,
+    participants: BTreeSet<u16>,
     /// The next messages and their partitions; `None` for the mutation itself.
     next: VecDeque<(u16, Option<Kind>)>,
 }
@@ -30,18 +30,18 @@ fn of(partition: u16, intent: u64, records: &[FileRecord]) -> IntentRecords {
     IntentRecords { intent, records: own.cloned().collect() }
 }
 
-impl Errand {
+impl Task {
     pub fn new(session: u64, at: Ino, kind: Kind) -> Self {
         let change = Mutation { partitions: PARTITIONS.into(), ..kind.into() };
-        let (coordinator, holders) = (at.partition(), BTreeSet::new());
-        Self { session, coordinator, change, holders, next: [(coordinator, None)].into() }
+        let (coordinator, participants) = (at.partition(), BTreeSet::new());
+        Self { session, coordinator, change, participants, next: [(coordinator, None)].into() }
     }
 
     /// Resolves an intent that was found in partition `found_in`.
-    pub fn settling(intent: u64, found_in: u16) -> Self {
-        let mut errand = Self::new(9, Ino(intent), Kind::Settle(intent));
-        (errand.change.intent, errand.holders) = (intent, [found_in].into());
-        errand
+    pub fn resolving(intent: u64, found_in: u16) -> Self {
+        let mut task = Self::new(9, Ino(intent), Kind::Settle(intent));
+        (task.change.intent, task.participants) = (intent, [found_in].into());
+        task
     }
 
     pub fn is_over(&self) -> bool {
@@ -53,12 +53,12 @@ impl Errand {
         let (partition, kind) = self.next.pop_front()?;
         let memory = &mut cluster.0[usize::from(partition)];
         memory.session = self.session;
-        let mut answer = memory.carry_out(kind.clone().map_or(self.change.clone(), Into::into));
+        let mut answer = memory.execute(kind.clone().map_or(self.change.clone(), Into::into));
         match kind {
             _ if answer.is_put_off() => self.end(&[]),
             Some(kind) => {
                 assert_eq!(answer.errno, 0, "{kind:?}");
-                self.holders.insert(partition);
+                self.participants.insert(partition);
                 self.change.borrowed.extend(answer.records);
             }
             None if answer.intent == 0 => {
@@ -83,9 +83,11 @@ impl Errand {
 
     fn end(&mut self, decided: &[FileRecord]) {
         let intent = self.change.intent;
-        self.holders.extend(decided.iter().map(|record| Ino(record.ino).partition()));
-        let release = |holder: &u16| (*holder, Some(Kind::Release(of(*holder, intent, decided))));
-        self.next = self.holders.iter().map(release).collect();
+        self.participants.extend(decided.iter().map(|record| Ino(record.ino).partition()));
+        let release = |participant: &u16| {
+            (*participant, Some(Kind::Release(of(*participant, intent, decided))))
+        };
+        self.next = self.participants.iter().map(release).collect();
         self.next
             .extend((intent != 0).then_some((self.coordinator, Some(Kind::ForgetIntent(intent)))));
     }
@@ -115,7 +117,7 @@ impl Cluster {
     }
 
     pub fn change_as(&mut self, session: u64, at: Ino, kind: Kind) -> Result<MutationReply, Errno> {
-        done(Errand::new(session, at, kind).finish(self).expect("nobody is in its way"))
+        done(Task::new(session, at, kind).finish(self).expect("no lock conflict"))
     }
 
     pub fn change(&mut self, at: Ino, kind: Kind) -> MutationReply {
@@ -137,7 +139,7 @@ impl Cluster {
 
     pub fn settle_all(&mut self) {
         for (intent, found_in) in self.unfinished() {
-            Errand::settling(intent, found_in).finish(self);
+            Task::resolving(intent, found_in).finish(self);
         }
         assert_eq!(self.count(|key| matches!(key, Key::Intent(..) | Key::Holds(_))), 0);
     }
@@ -148,9 +150,9 @@ impl Cluster {
 
     pub fn delete_unnamed(&mut self) {
         while self.count(|key| matches!(key, Key::Unnamed(..))) > 0 {
-            self.pass(KEPT_FOR_NS);
+            self.pass(ORPHAN_TIMEOUT_NS);
             for at in (0..PARTITIONS).map(|partition| Ino::new(partition, 0)) {
-                let found = unnamed(self.at(at), at.partition(), 0, 0);
+                let found = orphans(self.at(at), at.partition(), 0, 0);
                 let inos = found.map(|file| file.expect("read").ino).collect();
                 self.change(at, Kind::DeleteUnnamed(Inos { inos }));
             }

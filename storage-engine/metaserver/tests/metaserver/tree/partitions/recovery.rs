@@ -40,7 +40,7 @@ fn a_quota_limits_a_partition_that_it_has_forgotten() {
 }
 
 #[test]
-fn a_removed_tree_goes_without_what_is_lost_or_has_left_it() {
+fn deleting_a_tree_skips_lost_and_moved_inodes() {
     let (mut cluster, [_, b, c], _) = spread();
     let moved = cluster.make(b, making(b, "moved", libc::S_IFDIR));
     cluster.change(b, Kind::Rename(renaming(b, "moved", c, "moved")));
