@@ -79,8 +79,8 @@ impl State {
         }
         let found = &self.pools[&pool];
         let message = format!(
-            "pool {:?} is full: {} more were asked for, its volumes have {} of {}, which is {} % \
-             (overcommit_percent) of its capacity of {}",
+            "pool {:?} is full: {} requested, but {} of {} are already provisioned; the limit is \
+             {} % (overcommit_percent) of its capacity of {}",
             found.name,
             ByteSize(more),
             ByteSize(provisioned),

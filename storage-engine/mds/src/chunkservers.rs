@@ -40,15 +40,15 @@ const FREEZE_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Why a volume's copysets could not all be told.
 #[derive(Debug, Error)]
 pub enum CommitError {
-    #[error("volume {0} does not exist any more")]
+    #[error("volume {0} no longer exists")]
     Gone(VolumeId),
     #[error("copyset {copyset} did not answer within {within:?}: {last}")]
     Deadline { copyset: CopysetId, within: Duration, last: String },
-    #[error("copyset {copyset} has no leader at this moment")]
+    #[error("copyset {copyset} has no leader")]
     Leaderless { copyset: CopysetId },
-    #[error("the copysets' answers took longer than {FREEZE_WINDOW:?}")]
+    #[error("freezing the copysets took longer than {FREEZE_WINDOW:?}")]
     Late,
-    #[error("copyset {copyset} refuses: {error}")]
+    #[error("copyset {copyset} rejected the command: {error}")]
     Refused { copyset: CopysetId, error: ChunkError },
 }
 
@@ -177,7 +177,7 @@ pub async fn thaw(node: &Arc<Node>, pairs: &[(VolumeId, VolumeId)]) {
     }
     while let Some(committed) = commits.join_next().await {
         if let Err(error) = committed.expect("a commit does not panic and is not cancelled") {
-            tracing::warn!(%error, "writes wait until the freeze of a snapshot runs out");
+            tracing::warn!(%error, "failed to thaw a copyset; writes are blocked until the snapshot freeze expires");
         }
     }
 }
@@ -202,7 +202,7 @@ pub async fn usage(node: &Arc<Node>) -> BTreeMap<VolumeId, u64> {
     };
     let mut used = Usage::default();
     while let Some(answered) = asked.join_next().await {
-        match answered.expect("a question does not panic and is not cancelled") {
+        match answered.expect("a usage query does not panic and is not cancelled") {
             (_, Some(Usage(part))) => {
                 part.into_iter().for_each(|(id, bytes)| *used.0.entry(id).or_default() += bytes);
             }
@@ -288,7 +288,7 @@ async fn commit(
     effort: Effort,
 ) -> Result<(), CommitError> {
     let Effort { deadline, within, call: timeout } = effort;
-    let mut last = "it has no replica whose address is known".to_owned();
+    let mut last = "no replica has a known address".to_owned();
     loop {
         let mut targets = targets(node, copyset);
         targets.reverse();

@@ -59,8 +59,8 @@ pub fn size_message(scene: Scene<'_>) -> Option<String> {
     let (_, copy) = scene.view.copy.as_ref().filter(|(_, copy)| !fits(copy))?;
     let (size, max) = (ByteSize(copy.state.len() as u64), ByteSize(COPY_BYTES_MAX as u64));
     Some(format!(
-        "the MDS have {size} of metadata and chunkservers keep a copy of at most {max}: if every MDS \
-         loses its directory nobody knows what the volumes are"
+        "the MDS state is {size}, above the {max} limit for its backup copy on chunkservers: the \
+         cluster cannot be restored if every MDS loses its data directory"
     ))
 }
 
@@ -107,12 +107,12 @@ impl Strangers {
 pub fn strangers_message(scene: Scene<'_>) -> Option<String> {
     let (cluster, names) = scene.view.strangers.waiting(scene.now)?;
     let advice = match scene.state.check_replaceable() {
-        Ok(()) => "if the MDS have lost their directories, `curve cluster restore` brings it back",
-        Err(_) => "give their devices back to it, or wipe them to use them here",
+        Ok(()) => "if every MDS lost its data directory, run `curve cluster restore`",
+        Err(_) => "return their devices to that cluster, or wipe them to use them here",
     };
     let (count, names) = (names.len(), names.join(", "));
     Some(format!(
-        "{count} chunkservers of cluster {cluster} ask to be admitted ({names}): {advice}"
+        "{count} chunkservers of cluster {cluster} are trying to register ({names}): {advice}"
     ))
 }
 
@@ -121,20 +121,24 @@ pub fn plan_restoration(scene: Scene<'_>) -> Result<(Bytes, String), String> {
     scene.state.check_replaceable().map_err(|refusal| refusal.message)?;
     let strangers = &scene.view.strangers;
     let (cluster, names) = strangers.waiting(scene.now).ok_or(
-        "no chunkserver of another cluster asks to be admitted: there is nothing to restore",
+        "no chunkserver of another cluster is trying to register: there is nothing to restore",
     )?;
     let copy = strangers.newest.as_ref().filter(|(of, _)| *of == cluster).map(|(_, copy)| copy);
     let copy = copy.ok_or_else(|| {
         let names = names.join(", ");
-        format!("none of the chunkservers that ask ({names}) has a copy of the state: start others")
+        format!(
+            "none of the registering chunkservers ({names}) has a copy of the state: start the \
+             other chunkservers"
+        )
     })?;
-    let old =
-        State::decode(&copy.state).map_err(|error| format!("the copy is damaged: {error}"))?;
+    let old = State::decode(&copy.state)
+        .map_err(|error| format!("the copy of the MDS state is corrupt: {error}"))?;
     let age = Duration::from_millis(scene.now_unix_ms.saturating_sub(copy.made_unix_ms));
     let warning = format!(
-        "cluster {:?} ({cluster}) would be back as it was {} ago, with {} volumes; {} of its {} \
-         chunkservers are here. What was created, grown or changed later is lost, and all \
-         attachments end. Pass --accept-data-loss to do it",
+        "cluster {:?} ({cluster}) would be restored to its state of {} ago, with {} volumes; {} \
+         of its {} chunkservers are present. Later changes to its metadata, such as new or \
+         resized volumes, are lost, and all attachments are fenced. Pass --accept-data-loss to \
+         proceed",
         old.cluster.as_ref().map(|cluster| cluster.name.as_str()).unwrap_or_default(),
         clock(age),
         old.volumes.values().filter(|volume| !volume.deleting).count(),

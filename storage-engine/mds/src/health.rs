@@ -226,8 +226,8 @@ fn down_message(scene: Scene<'_>) -> Option<String> {
         .collect();
     if !stuck.is_empty() {
         message.push_str(&format!(
-            "; no other chunkserver can take the replicas of {}, for lack of room or of another \
-             failure domain: add one or bring it back",
+            "; no other chunkserver can take the replicas of {}, for lack of space or of another \
+             failure domain: add a chunkserver or bring this one back",
             stuck.join(", ")
         ));
     }
@@ -248,8 +248,8 @@ fn crowded_message(scene: Scene<'_>) -> Option<String> {
         names.into_iter().map(|(name, host)| format!("{name} on {host}")).collect();
     (copysets > 0).then(|| {
         format!(
-            "{copysets} of {} copysets have two replicas on one host or in one zone ({}): they move \
-             apart once a chunkserver elsewhere has room",
+            "{copysets} of {} copysets have two replicas on one host or in one zone ({}): they \
+             move once a chunkserver in another failure domain has space",
             scene.state.copysets.len(),
             shown.join(", ")
         )
@@ -268,9 +268,9 @@ fn stuck_messages(scene: Scene<'_>) -> impl Iterator<Item = String> {
     stuck.map(move |(id, device)| {
         let (name, left) = (&device.name, scene.state.copysets_on(id).count());
         format!(
-            "chunkserver {name} cannot be drained: no other one can take all of the {left} \
-             replicas that are left, for lack of room or of another failure domain: add one, or \
-             keep them there with `curve disk undrain {name}`"
+            "chunkserver {name} cannot be drained: other chunkservers cannot take all of its \
+             {left} remaining replicas, for lack of space or of another failure domain: add a \
+             chunkserver, or cancel the drain with `curve disk undrain {name}`"
         )
     })
 }
@@ -306,8 +306,8 @@ fn slow_messages(scene: Scene<'_>) -> Vec<String> {
         let commit = scene.slow(id).filter(|_| scene.is_up(id))?;
         let (name, now) = (&device.name, commit.as_millis());
         Some(format!(
-            "chunkserver {name} has a slow disk (a commit takes {now} ms now): it is given no \
-             leadership until its commits have been sound for a minute"
+            "chunkserver {name} has a slow disk (commit latency {now} ms): it gets no leadership \
+             until its latency has been normal for a minute"
         ))
     };
     current(scene.state).filter_map(slow).collect()

@@ -24,7 +24,7 @@ impl Hold {
     pub fn load(dir: &Path, configured: Option<u32>) -> io::Result<Self> {
         let stored = match fs::read_to_string(dir.join(FILE)) {
             Ok(text) => Some(text.trim().parse().map_err(|_| {
-                let what = format!("{FILE} holds {text:?}: expected a feature level such as 0");
+                let what = format!("{FILE} contains {text:?}: expected a feature level such as 0");
                 io::Error::new(io::ErrorKind::InvalidData, what)
             })?),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,

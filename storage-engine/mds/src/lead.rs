@@ -11,6 +11,7 @@ use curve_wire::proto;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tonic::Status;
+use tracing::{Instrument, Span, info_span};
 
 use crate::chunkservers::{self, CommitError};
 use crate::feature_level;
@@ -44,11 +45,11 @@ pub async fn lead(node: Arc<Node>, metrics: Arc<Metrics>) {
     loop {
         let now = *leadership.borrow_and_update();
         if now.is_leader {
-            tracing::info!(term = now.term, "leading");
+            tracing::info!(term = now.term, "became the MDS leader");
             serve_term(&node, now.term, &metrics).await;
             node.end_serving();
             metrics.on_follower();
-            tracing::info!(term = now.term, "no longer leading");
+            tracing::info!(term = now.term, "lost MDS leadership");
         } else if leadership.changed().await.is_err() {
             return;
         }
@@ -73,7 +74,7 @@ async fn serve_as_leader(node: &Arc<Node>, term: u64, metrics: &Metrics) {
             Err(error) => Err(Status::unavailable(error.to_string())),
         };
         if let Err(status) = ready {
-            tracing::info!(error = status.message(), "not ready to lead yet");
+            tracing::info!(error = status.message(), "cannot serve as MDS leader yet; retrying");
             tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
@@ -109,11 +110,11 @@ async fn step(node: &Arc<Node>, errands: &Errands) {
     for command in due.commands {
         announce(&command);
         if let Err(status) = node.command(command).await {
-            tracing::warn!(error = status.message(), "a planned step was not carried out");
+            tracing::warn!(error = status.message(), "failed to commit a scheduler command");
         }
     }
     if let Err(status) = membership::record_newcomers(node).await {
-        tracing::warn!(error = status.message(), "a new MDS is not recorded yet");
+        tracing::warn!(error = status.message(), "failed to record a new MDS voter");
     }
     // The others wait for these.
     let splits = due.splits.into_iter().map(Errand::Split);
@@ -131,31 +132,40 @@ fn announce(command: &Kind) {
     let id = |raw: &[u8]| DeviceId::from_wire(raw).unwrap_or_default();
     match command {
         Kind::AddCopysets(add) => {
-            tracing::info!(pool = add.pool, copysets = add.placements.len(), "dividing a pool");
+            tracing::info!(
+                pool = add.pool,
+                copysets = add.placements.len(),
+                "creating the copysets of a pool"
+            );
         }
         Kind::RecreateCopyset(recreate) => {
-            tracing::warn!(copyset = recreate.copyset, "starting over with an unformed copyset");
+            tracing::warn!(copyset = recreate.copyset, "re-creating a copyset that failed to form");
         }
         Kind::BeginReplacement(log::Replacement { copyset, remove, add }) => {
             let (remove, add) = (id(remove), id(add));
-            tracing::info!(copyset, %remove, %add, "moving or re-creating a replica");
+            tracing::info!(copyset, %remove, %add, "starting a replica move or rebuild");
         }
         Kind::AbandonReplacement(log::Replacement { copyset, add, .. }) => {
-            tracing::warn!(copyset, add = %id(add), "giving up a replica's move or re-creation");
+            tracing::warn!(copyset, add = %id(add), "aborting a replica move or rebuild");
         }
         Kind::ObserveMembership(log::ObservedMembership { copyset, .. }) => {
-            tracing::info!(copyset, "replicas changed");
+            tracing::info!(copyset, "copyset membership changed");
         }
         Kind::PreferLeader(log::PreferLeader { copyset, device }) => {
-            tracing::info!(copyset, device = %id(device), "another replica is to lead");
+            tracing::info!(copyset, device = %id(device), "changing the preferred leader");
         }
         Kind::BeginSplit(copyset) => tracing::info!(copyset, "splitting a copyset"),
         Kind::RefillCopyset(refill) => {
-            tracing::info!(copyset = refill.copyset, "filling replicas of a recovered copyset");
+            tracing::info!(
+                copyset = refill.copyset,
+                "rebuilding the replicas of a recovered copyset"
+            );
         }
-        Kind::ForgetDevice(device) => tracing::info!(device = %id(device), "forgetting a device"),
+        Kind::ForgetDevice(device) => {
+            tracing::info!(device = %id(device), "removing a device from the cluster")
+        }
         Kind::AbandonSnapshots(log::VolumeIds { ids }) => {
-            tracing::warn!(snapshots = ids.len(), "giving up snapshots that were left unfinished");
+            tracing::warn!(snapshots = ids.len(), "aborting unfinished snapshots");
         }
         Kind::RaiseFeatureLevel(level) => tracing::info!(to = level, "raising the feature level"),
         Kind::BeginScrub(copyset) => tracing::info!(copyset, "scrubbing a copyset"),
@@ -170,7 +180,7 @@ fn announce_scrub(end: &log::EndScrub) {
     let total = |of: fn(&log::ReplicaFindings) -> u64| replicas.iter().map(of).sum::<u64>();
     let (repaired, lost) = (total(|found| found.repaired), total(|found| found.lost));
     let unrepaired = total(|found| found.unrepaired);
-    tracing::info!(copyset, number, repaired, lost, unrepaired, "a copyset is scrubbed");
+    tracing::info!(copyset, number, repaired, lost, unrepaired, "scrub finished");
     let known = || replicas.iter().filter_map(|found| found.digest);
     if known().any(|digest| Some(digest) != known().next()) {
         let digest = |found: &log::ReplicaFindings| {
@@ -181,7 +191,12 @@ fn announce_scrub(end: &log::EndScrub) {
         };
         let digests: Vec<String> = replicas.iter().map(digest).collect();
         let digests = digests.join(", ");
-        tracing::error!(copyset, index, digests, "replicas hold valid copies that differ");
+        tracing::error!(
+            copyset,
+            index,
+            digests,
+            "scrub found replicas with valid checksums but different data"
+        );
     }
 }
 
@@ -209,6 +224,18 @@ impl Subject {
 }
 
 impl Errand {
+    fn span(self) -> Span {
+        match self {
+            Self::Fence(volume) => info_span!("task", kind = "fence", %volume),
+            Self::Restore(volume) => info_span!("task", kind = "restore", %volume),
+            Self::Delete(volume) => info_span!("task", kind = "delete", %volume),
+            Self::EmptyBucket(file_system) => {
+                info_span!("task", kind = "empty_bucket", %file_system)
+            }
+            Self::Split(copyset) => info_span!("task", kind = "split", %copyset),
+        }
+    }
+
     fn subject(self) -> Subject {
         match self {
             Self::Fence(volume) | Self::Restore(volume) | Self::Delete(volume) => {
@@ -268,7 +295,7 @@ impl Errands {
         let (node, status) = (node.clone(), self.status.clone());
         let mut tasks = self.tasks.lock().expect("no panic while held");
         while tasks.try_join_next().is_some() {}
-        tasks.spawn(async move {
+        let work = async move {
             let done = match errand {
                 Errand::Fence(volume) => finish_fence(&node, volume).await,
                 Errand::Restore(volume) => finish_restoration(&node, volume).await,
@@ -278,7 +305,11 @@ impl Errands {
             };
             let has_failed = done.is_err();
             if let Err(status) = done {
-                tracing::warn!(?subject, error = status.message(), "will be tried again");
+                tracing::warn!(
+                    ?subject,
+                    error = status.message(),
+                    "background task failed; retrying"
+                );
                 let of_bucket = matches!(subject, Subject::Bucket(_));
                 tokio::time::sleep(if of_bucket { BUCKET_RETRY_PAUSE } else { RETRY_PAUSE }).await;
             }
@@ -290,7 +321,8 @@ impl Errands {
             }
             drop(status);
             node.wake.notify_one();
-        });
+        };
+        tasks.spawn(work.instrument(errand.span()));
     }
 }
 
@@ -322,7 +354,7 @@ async fn finish_split(node: &Arc<Node>, id: CopysetId) -> Result<(), Status> {
     chunkservers::split(node, id, to, shards).await.map_err(commit_status)?;
     node.command(Kind::FinishSplit(log::FinishSplit { copyset: id.0, left: to.0 })).await?;
     node.view().split.insert(to, node.now());
-    tracing::info!(copyset = %id, %to, first = shards.first, end = shards.end, "split");
+    tracing::info!(copyset = %id, %to, first = shards.first, end = shards.end, "copyset split finished");
     Ok(())
 }
 
@@ -358,7 +390,7 @@ pub async fn finish_restoration(node: &Arc<Node>, volume: VolumeId) -> Result<()
     chunkservers::restore(node, volume, snapshot, epoch).await.map_err(commit_status)?;
     let restored = log::Restored { volume_id: volume.to_wire(), epoch: epoch.0 };
     node.command(Kind::Restored(restored)).await?;
-    tracing::info!(%volume, %snapshot, "took over a snapshot's data");
+    tracing::info!(%volume, %snapshot, "restored a volume from a snapshot");
     Ok(())
 }
 
@@ -366,7 +398,7 @@ async fn finish_deletion(node: &Arc<Node>, volume: VolumeId) -> Result<(), Statu
     at_rest(node, volume).await?;
     chunkservers::delete(node, volume).await.map_err(commit_status)?;
     node.command(Kind::ForgetVolume(volume.to_wire())).await?;
-    tracing::info!(%volume, "dropped a deleted volume's chunks");
+    tracing::info!(%volume, "freed the chunks of a deleted volume");
     Ok(())
 }
 
@@ -376,7 +408,7 @@ async fn empty_bucket(node: &Arc<Node>, volume: VolumeId) -> Result<(), Status> 
     let failed = |error: BucketError| Status::unavailable(error.to_string());
     Bucket::open(&bucket.into(), volume).map_err(failed)?.delete_all().await.map_err(failed)?;
     node.command(Kind::ForgetBucket(volume.to_wire())).await?;
-    tracing::info!(%volume, "deleted a file system's objects");
+    tracing::info!(%volume, "deleted a file system's objects from its bucket");
     Ok(())
 }
 

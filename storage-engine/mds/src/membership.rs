@@ -101,10 +101,14 @@ pub async fn form_or_join(
             Step::Join(leaders) => {
                 for name in leaders {
                     match peers.join(&name, device).await {
-                        Ok(_) => tracing::info!(peer = name, "taken into the MDS group"),
+                        Ok(_) => tracing::info!(peer = name, "joined the MDS group"),
                         Err(status) => {
                             let error = status.message();
-                            tracing::info!(peer = name, error, "not taken in yet");
+                            tracing::info!(
+                                peer = name,
+                                error,
+                                "failed to join the MDS group; retrying"
+                            );
                             continue;
                         }
                     }
@@ -131,9 +135,12 @@ pub async fn form_or_join(
 
 /// The first command of a group: gives the cluster its id and name.
 pub async fn form_cluster(node: &Node) -> Result<(), Status> {
-    let report = node.group.report().ok_or_else(|| Status::unavailable("the replica stopped"))?;
+    let report = node
+        .group
+        .report()
+        .ok_or_else(|| Status::unavailable("the MDS Raft replica has stopped"))?;
     let members = name_voters(&node.peers, node.device, &report.voters)
-        .ok_or_else(|| Status::unavailable("not all voters have said who they are"))?;
+        .ok_or_else(|| Status::unavailable("some MDS voters have not reported their names"))?;
     let form = log::FormCluster {
         cluster_id: ClusterId::random().to_wire(),
         name: node.cluster_name.clone(),
@@ -175,6 +182,7 @@ fn name_voters(
 
 /// At the leader: lets `id` take the place of the member of that name. Callers see to it that only
 /// one runs at a time.
+#[tracing::instrument(skip_all, fields(mds = name, device = %id))]
 pub async fn take_in(node: &Node, name: &str, id: DeviceId) -> Result<ClusterId, Status> {
     node.leading_now().await?;
     let (cluster, old) = {
@@ -188,7 +196,7 @@ pub async fn take_in(node: &Node, name: &str, id: DeviceId) -> Result<ClusterId,
         let learners = BTreeSet::from([id]);
         if report.learners != learners {
             change(node, &report, report.voters.clone(), learners).await?;
-            tracing::info!(mds = name, device = %id, "added as a learner");
+            tracing::info!(mds = name, device = %id, "added an MDS as a learner");
         }
         let report = wait_caught_up(node, id).await?;
         let voters = {
@@ -196,7 +204,7 @@ pub async fn take_in(node: &Node, name: &str, id: DeviceId) -> Result<ClusterId,
             voters_with(&report.voters, (name, id), &node.state.read().members, name_of)
         };
         change(node, &report, voters, BTreeSet::new()).await?;
-        tracing::info!(mds = name, device = %id, replaced = %old, "made a voter");
+        tracing::info!(mds = name, device = %id, replaced = %old, "promoted an MDS to voter");
     }
     if old != id {
         let member = log::MdsMember { name: name.to_owned(), device_id: id.to_wire() };
@@ -234,7 +242,7 @@ pub async fn record_newcomers(node: &Node) -> Result<(), Status> {
     };
     let missing = unrecorded(&node.state.read().members, &report.voters, says);
     for (name, id) in missing {
-        tracing::info!(mds = name, device = %id, "recording a voter");
+        tracing::info!(mds = name, device = %id, "recording a new MDS voter");
         let member = log::MdsMember { name, device_id: id.to_wire() };
         node.command(Kind::ReplaceMds(member)).await?;
     }
@@ -253,7 +261,7 @@ fn unrecorded(
 }
 
 fn own_report(node: &Node) -> Result<GroupReport, Status> {
-    node.group.report().ok_or_else(|| Status::unavailable("the replica stopped"))
+    node.group.report().ok_or_else(|| Status::unavailable("the MDS Raft replica has stopped"))
 }
 
 async fn change(
@@ -279,7 +287,9 @@ async fn wait_caught_up(node: &Node, id: DeviceId) -> Result<GroupReport, Status
             return Ok(report);
         }
         if Instant::now() >= deadline {
-            return Err(Status::unavailable(format!("{id} is still catching up: ask again")));
+            return Err(Status::unavailable(format!(
+                "MDS learner {id} is still catching up: retry"
+            )));
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }

@@ -54,30 +54,34 @@ pub struct Metrics {
 impl Metrics {
     pub fn register(&self, registry: &mut Registry) {
         let registry = registry.sub_registry_with_prefix("curve_mds");
-        registry.register("leader", "1 at the leader", self.leader.clone());
-        registry.register("term", "Raft term, at the leader", self.term.clone());
+        registry.register("leader", "1 on the MDS leader, 0 on followers", self.leader.clone());
+        registry.register("term", "Raft term on the MDS leader, 0 on followers", self.term.clone());
         registry.register("chunkservers", "Chunkservers by state", self.chunkservers.clone());
-        let help = "Replicas that are yet to leave a chunkserver that is drained";
+        let help = "Replicas remaining on a draining chunkserver";
         registry.register("draining_replicas", help, self.draining.clone());
         registry.register("copysets", "Copysets by state", self.copysets.clone());
         registry.register("volumes", "Volumes by state", self.volumes.clone());
         let capacity = self.pool_capacity.clone();
-        let help = "Bytes that can be stored in a pool, each counted once";
+        let help = "Logical capacity of a pool, before replication";
         registry.register_with_unit("pool_capacity", help, Unit::Bytes, capacity);
         let used = self.pool_used.clone();
-        let help = "Bytes stored in a pool, each counted once";
+        let help = "Logical bytes used in a pool, before replication";
         registry.register_with_unit("pool_used", help, Unit::Bytes, used);
         let provisioned = self.pool_provisioned.clone();
         let help = "Sum of the sizes of a pool's volumes";
         registry.register_with_unit("pool_provisioned", help, Unit::Bytes, provisioned);
         let limit = self.pool_provisioned_limit.clone();
-        let help = "Sizes that the volumes of a pool may have in all: its capacity and overcommit";
+        let help = "Limit on the total size of a pool's volumes: capacity times overcommit";
         registry.register_with_unit("pool_provisioned_limit", help, Unit::Bytes, limit);
-        registry.register("scrubs", "Copysets to be scrubbed, by state", self.scrubs.clone());
-        let help = "What the last scrub of each copyset found: damaged blocks by what became of \
-                    them, and copysets whose replicas differ";
+        registry.register(
+            "scrubs",
+            "Copysets with a requested or running scrub, by state",
+            self.scrubs.clone(),
+        );
+        let help = "Findings of each copyset's last scrub: corrupt blocks by outcome, and copysets whose \
+             replicas differ";
         registry.register("scrub_findings", help, self.scrub_findings.clone());
-        let help = "Time since the scrub began that is longest ago of all copysets' last ones";
+        let help = "Age of the oldest last scrub among all copysets, measured from its start";
         let oldest = self.oldest_scrub.clone();
         registry.register_with_unit("oldest_scrub_age", help, Unit::Seconds, oldest);
     }

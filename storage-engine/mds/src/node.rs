@@ -189,7 +189,7 @@ impl Node {
                 self.wake.notify_one();
                 Ok(kind)
             }
-            None => Err(Status::internal("the state machine gave no answer")),
+            None => Err(Status::internal("the MDS state machine returned an empty reply")),
         }
     }
 }
@@ -242,11 +242,13 @@ pub fn check_cluster(state: &State, theirs: &[u8]) -> Result<(), Status> {
     let ours = cluster_id(state)?;
     match theirs == ours.to_bytes() {
         true => Ok(()),
-        false => Err(Status::unavailable(format!("these MDS serve another cluster, {ours}"))),
+        false => Err(Status::unavailable(format!("this MDS serves another cluster, {ours}"))),
     }
 }
 
 pub fn cluster_id(state: &State) -> Result<curve_types::ClusterId, Status> {
     let cluster = state.cluster.as_ref();
-    cluster.map(|cluster| cluster.id).ok_or_else(|| Status::unavailable("no cluster is formed yet"))
+    cluster
+        .map(|cluster| cluster.id)
+        .ok_or_else(|| Status::unavailable("the cluster is not formed yet"))
 }

@@ -70,7 +70,7 @@ impl FromStr for Peer {
 /// Why the settings make no sense together.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum OptionsError {
-    #[error("name is {name:?}, which is none of the peers: {peers}")]
+    #[error("name is {name:?}: expected one of the peers: {peers}")]
     NotAPeer { name: String, peers: String },
     #[error("peer {0:?} is listed twice")]
     DuplicatePeer(String),
@@ -138,7 +138,7 @@ mod tests {
         assert_eq!(options("a", &["a"]).validate(), Ok(()));
         assert_eq!(options("c", &["a", "b", "c"]).validate(), Ok(()));
         let error = |name, peers| options(name, peers).validate().expect_err("refused").to_string();
-        assert!(error("d", &["a", "b", "c"]).contains("none of the peers: a, b, c"));
+        assert!(error("d", &["a", "b", "c"]).contains("one of the peers: a, b, c"));
         assert!(error("a", &["a", "b"]).contains("2 peers"));
         assert!(error("a", &["a", "b", "b"]).contains("\"b\" is listed twice"));
         assert!(error("a", &["a", "b b", "c"]).contains("peer name is \"b b\""));

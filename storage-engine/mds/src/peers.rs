@@ -46,7 +46,7 @@ struct Known {
 
 /// Why peers cannot be asked.
 #[derive(Debug, thiserror::Error)]
-#[error("address of peer {name} is {address:?}")]
+#[error("invalid address {address:?} for peer {name}")]
 pub struct PeerAddressError {
     name: String,
     address: String,
@@ -127,19 +127,27 @@ impl Peers {
             });
         }
         while let Some(answered) = asked.join_next().await {
-            match answered.expect("asking does not panic and is not cancelled") {
+            match answered.expect("a poll does not panic and is not cancelled") {
                 (name, Ok(Ok(description))) => self.on_description(&name, description.into_inner()),
                 (name, Ok(Err(status))) => {
-                    tracing::debug!(peer = name, error = status.message(), "peer is silent");
+                    tracing::debug!(
+                        peer = name,
+                        error = status.message(),
+                        "failed to poll an MDS peer"
+                    );
                 }
-                (name, Err(_)) => tracing::debug!(peer = name, "peer is silent"),
+                (name, Err(_)) => tracing::debug!(peer = name, "timed out polling an MDS peer"),
             }
         }
     }
 
     fn on_description(&self, name: &str, description: PeerDescription) {
         if description.name != name {
-            tracing::error!(expected = name, found = description.name, "another peer answered");
+            tracing::error!(
+                expected = name,
+                found = description.name,
+                "an MDS peer replied with an unexpected name"
+            );
             return;
         }
         if let Some(id) = DeviceId::from_wire(&description.device_id) {
@@ -150,7 +158,7 @@ impl Peers {
 
     /// Asks `name`, which should lead, to take this process in.
     pub async fn join(&self, name: &str, id: DeviceId) -> Result<JoinResponse, Status> {
-        let unknown = || Status::not_found(format!("{name} is none of the peers"));
+        let unknown = || Status::not_found(format!("{name} is not a configured MDS peer"));
         let mut client = self.members.get(name).ok_or_else(unknown)?.client.clone();
         let request = JoinRequest {
             name: self.own.clone(),

@@ -50,15 +50,15 @@ const KEEPALIVE: Duration = Duration::from_secs(10);
 /// Why an MDS did not start, or stopped.
 #[derive(Debug, Error)]
 pub enum RunError {
-    #[error("settings")]
+    #[error("invalid settings")]
     Options(#[from] OptionsError),
-    #[error("certificates")]
+    #[error("load the certificates")]
     Pki(#[from] PkiError),
     #[error("read {path}")]
     ReadKey { path: PathBuf, source: std::io::Error },
-    #[error("{path} does not hold 64 hexadecimal digits")]
+    #[error("{path} does not contain 64 hexadecimal digits")]
     BadKey { path: PathBuf },
-    #[error("peers")]
+    #[error("configure the MDS peers")]
     Peers(#[from] PeerAddressError),
     #[error("create the data directory {path}")]
     CreateDir { path: PathBuf, source: std::io::Error },
@@ -68,17 +68,17 @@ pub enum RunError {
     OpenDevice { path: PathBuf, source: std::io::Error },
     #[error("the device file {path} {what}")]
     NotOurs { path: PathBuf, what: String },
-    #[error("the device file {path}")]
+    #[error("load the device file {path}")]
     Store { path: PathBuf, source: StoreError },
-    #[error("the Raft host")]
+    #[error("run the Raft host")]
     Host(#[from] HostError),
     #[error("listen on {address}")]
     Listen { address: SocketAddr, source: std::io::Error },
-    #[error("the gRPC server")]
+    #[error("run the gRPC server")]
     Grpc(#[from] tonic::transport::Error),
-    #[error("the metrics server")]
+    #[error("run the metrics server")]
     Metrics(#[from] tls::TlsError),
-    #[error("this replica stopped: {0}")]
+    #[error("the MDS Raft replica stopped: {0}")]
     ReplicaFailed(String),
 }
 
@@ -127,7 +127,7 @@ pub async fn serve(
         .map_err(|source| RunError::Hold { path: options.data_dir.clone(), source })?;
     let state = SharedState::default();
     let (host, device) = start_host(&options, &peers, &cluster_key, &state).await?;
-    tracing::info!(name = options.name, %device, "started");
+    tracing::info!(name = options.name, %device, "MDS started");
 
     let node = Arc::new(OnceLock::new());
     let peer_service = PeerService {
@@ -161,9 +161,9 @@ pub async fn serve(
     mds.end_serving();
     // Followers notice the end of a leader that hands over, or closes, at once.
     if tokio::time::timeout(DRAIN_TIMEOUT, host.shutdown()).await.is_err() {
-        tracing::warn!("the Raft host did not stop in time");
+        tracing::warn!("timed out waiting for the Raft host to stop");
     }
-    tracing::info!(name = options.name, "stopped");
+    tracing::info!(name = options.name, "MDS stopped");
     outcome
 }
 
@@ -293,8 +293,10 @@ fn open_device(dir: &Path, size: ByteSize, name: &str) -> Result<Opened, RunErro
             tracing::info!(path = %path.display(), %device, "formatting an empty device");
             format(&*disk, &options).map_err(store_error)?
         }
-        DeviceState::Foreign { what } => return Err(not_ours(format!("is not Curve's: {what}"))),
-        DeviceState::Damaged { what } => return Err(not_ours(format!("is damaged: {what}"))),
+        DeviceState::Foreign { what } => {
+            return Err(not_ours(format!("is not a Curve device: {what}")));
+        }
+        DeviceState::Damaged { what } => return Err(not_ours(format!("is corrupt: {what}"))),
     };
     if superblock.name != name {
         let what = format!("belongs to MDS {:?}, this is {name:?}", superblock.name);

@@ -94,8 +94,8 @@ pub fn finding_messages(state: &State) -> Vec<String> {
         .collect();
     if !differ.is_empty() {
         messages.push(format!(
-            "replicas of {} copysets ({}) hold valid copies that differ, and nothing was changed: \
-             `curve scrub status -o json` shows which; this is a bug, report it",
+            "replicas of {} copysets ({}) have valid checksums but different data, and were not \
+             repaired: see `curve scrub status -o json`; this is a bug, please report it",
             differ.len(),
             differ.join(", ")
         ));
@@ -104,15 +104,15 @@ pub fn finding_messages(state: &State) -> Vec<String> {
     let lost = count(|found| found.lost);
     if lost > 0 {
         messages.push(format!(
-            "{lost} damaged blocks were found on replicas while no other had their bytes: restore \
-             what they held from a backup"
+            "scrub found {lost} corrupt blocks with no intact replica: restore the affected data \
+             from a backup"
         ));
     }
     let unrepaired = count(|found| found.unrepaired);
     if unrepaired > 0 {
         messages.push(format!(
-            "{unrepaired} damaged blocks were found and not repaired in time: `curve scrub start` \
-             tries again"
+            "scrub found {unrepaired} corrupt blocks whose repair timed out: retry with `curve \
+             scrub start`"
         ));
     }
     messages

@@ -23,6 +23,7 @@ const TURN_WAIT: Duration = Duration::from_secs(5);
 /// Takes a snapshot of each volume under the name beside it. Answers with their ids, or with those
 /// of the same snapshots if they were taken before. May be dropped at any time: what it began is
 /// then given up.
+#[tracing::instrument(name = "take_snapshots", skip_all, fields(snapshots = ?wanted))]
 pub async fn take(
     node: &Arc<Node>,
     wanted: Vec<(VolumeId, String)>,
@@ -48,12 +49,14 @@ pub async fn take(
     });
     let begin = log::BeginSnapshots { snapshots: snapshots.collect() };
     let answer::Kind::Volumes(answered) = node.command(Kind::BeginSnapshots(begin)).await? else {
-        return Err(Status::internal("the state machine answered something else"));
+        return Err(Status::internal("unexpected reply from the MDS state machine"));
     };
     let ids_on_wire = || log::VolumeIds { ids: ids_to_wire(&ids) };
     if answered != ids_on_wire() {
         let known = log::ids_from_wire(&answered.ids);
-        return known.ok_or_else(|| Status::internal("the state machine answered no ids"));
+        return known.ok_or_else(|| {
+            Status::internal("the MDS state machine returned malformed snapshot ids")
+        });
     }
     let frozen = chunkservers::freeze(node, &pairs).await;
     let next = match &frozen {

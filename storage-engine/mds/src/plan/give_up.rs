@@ -11,7 +11,7 @@ pub fn may_give_up(scene: Scene<'_>, device: DeviceId) -> Result<(), String> {
     for (id, copyset) in &scene.state.copysets {
         if copyset.may_vote(device) {
             check(scene, device, *id, copyset).map_err(|why| {
-                format!("copyset {id} may need what device {device} has: it {why}")
+                format!("copyset {id} may need its replica on device {device}: it {why}")
             })?;
         }
     }
@@ -45,7 +45,7 @@ fn check(
     let (whole, quorum) = (copyset.voters.iter().filter(is_whole).count(), copyset.quorum());
     match whole >= quorum {
         true => Ok(()),
-        false => Err(format!("has {whole} whole replicas elsewhere, {quorum} are needed")),
+        false => Err(format!("has {whole} up-to-date replicas elsewhere, {quorum} are needed")),
     }
 }
 
@@ -120,15 +120,17 @@ mod tests {
         type Change = fn(&mut State, &mut View);
         let cases: [(&str, Change); 9] = [
             ("", |_, _| ()),
-            ("has 1 whole", |_, view| drop(view.devices.remove(&device(2)))),
-            ("has 1 whole", |_, view| replica(view, 2).log_end = None),
-            ("has 1 whole", |_, view| {
+            ("has 1 up-to-date", |_, view| drop(view.devices.remove(&device(2)))),
+            ("has 1 up-to-date", |_, view| replica(view, 2).log_end = None),
+            ("has 1 up-to-date", |_, view| {
                 replica(view, 2).log_end = Some(LogEnd { incomplete: true, ..LogEnd::default() });
             }),
-            ("has 1 whole", |state, _| {
+            ("has 1 up-to-date", |state, _| {
                 state.devices.get_mut(&device(2)).expect("known").superseded = true;
             }),
-            ("has 1 whole", |_, view| replica(view, 3).caught_up.retain(|id| *id != device(2))),
+            ("has 1 up-to-date", |_, view| {
+                replica(view, 3).caught_up.retain(|id| *id != device(2))
+            }),
             ("no leader", |_, view| replica(view, 3).leader = false),
             ("changing", |_, view| replica(view, 3).voters[1] = device(9)),
             ("recovered", |state, _| {
@@ -158,7 +160,7 @@ mod tests {
         assert_eq!(ask(&state, &view, 9), Ok(()));
         drop(view.devices.remove(&device(2)));
         let refused = ask(&state, &view, 9).expect_err("needed");
-        assert!(refused.contains("has 1 whole"), "{refused}");
+        assert!(refused.contains("has 1 up-to-date"), "{refused}");
         let kind = Some(Kind::GiveUpDevice(device(9).to_wire()));
         state.devices.get_mut(&device(1)).expect("known").superseded = true;
         state.devices.get_mut(&device(2)).expect("known").superseded = true;

@@ -16,12 +16,14 @@ use crate::view::{LogEnd, Report, Scene, Seen};
 /// What to give up, and with whom to go on, if the copyset is lost otherwise; or why not.
 pub fn plan_recovery(scene: Scene<'_>, id: CopysetId) -> Result<log::RecoverCopyset, String> {
     let Some(copyset) = scene.state.copysets.get(&id).filter(|copyset| copyset.active) else {
-        return Err(format!("copyset {id} does not exist, or is yet to be formed"));
+        return Err(format!("copyset {id} does not exist or is not formed yet"));
     };
     let unheard =
         |voter: &&DeviceId| !scene.is_up(**voter) && !scene.view.is_down(**voter, scene.now);
     if copyset.voters.iter().any(|voter| unheard(&voter)) {
-        return Err(format!("the MDS has yet to hear of all replicas of copyset {id}"));
+        return Err(format!(
+            "not all replicas of copyset {id} have reported to the MDS leader yet"
+        ));
     }
     let usable = |device: &DeviceId| -> Option<&Report> {
         let report = scene.view.devices.get(device)?.replicas.get(&id)?;

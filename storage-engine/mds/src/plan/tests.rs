@@ -708,7 +708,8 @@ fn a_drain_that_cannot_end_says_so_and_goes_on_when_a_host_is_added() {
     world.set_duty(&["cs-0"], Duty::Drain);
     world.settle(20);
     assert_eq!(world.replicas_on(1), 8);
-    let said = "chunkserver cs-0 cannot be drained: no other one can take all of the 8 replicas";
+    let said = "chunkserver cs-0 cannot be drained: other chunkservers cannot take all of its 8 \
+         remaining replicas";
     assert!(world.messages()[0].starts_with(said), "{:?}", world.messages());
     world.register(4, "cs-3", 4);
     world.settle(100);
@@ -987,7 +988,7 @@ fn repair_stops_before_the_devices_that_are_left_are_full() {
     world.settle(20);
     assert!(!has_spare(world.scene(), device(1)));
     let message = crate::health::cluster_status(world.scene(), &[]).messages.remove(0);
-    assert!(message.contains("can take the replicas of cs-0, for lack of room"), "{message}");
+    assert!(message.contains("can take the replicas of cs-0, for lack of space"), "{message}");
     world.settle(150);
     assert!(world.hosted.values().all(|replicas| replicas.len() <= 15));
     let left = world.state.copysets_on(device(1)).count();

@@ -351,7 +351,7 @@ async fn a_file_that_is_not_ours_is_left_alone() {
     std::fs::write(&path, &foreign).expect("write");
     let options = cluster.options(0);
     let error = run(options, std::future::pending()).await.expect_err("refused").to_string();
-    assert!(error.contains("is not Curve's"), "{error}");
+    assert!(error.contains("is not a Curve device"), "{error}");
     assert!(std::fs::read(&path).expect("read") == foreign, "it is untouched");
 
     // The device of another process of the cluster, put into the wrong directory.
@@ -378,5 +378,5 @@ async fn unusable_settings_are_named() {
     assert!(curve_wire::with_causes(&error).contains("/nonexistent/ca.crt"), "{error}");
     write_private(&options.tls_dir.join(CLUSTER_KEY_FILE), "short").expect("write");
     let error = run(options, std::future::pending()).await.expect_err("refused").to_string();
-    assert!(error.contains("cluster.key does not hold 64 hexadecimal digits"), "{error}");
+    assert!(error.contains("cluster.key does not contain 64 hexadecimal digits"), "{error}");
 }

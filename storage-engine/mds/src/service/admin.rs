@@ -54,11 +54,11 @@ impl MdsAdmin for Service {
         };
         let answer = self.0.mutate(&asked.request_id, Kind::CreatePool(create)).await?;
         let answer::Kind::Pool(id) = answer else {
-            return Err(Status::internal("the state machine answered something else"));
+            return Err(Status::internal("unexpected reply from the MDS state machine"));
         };
         let state = self.0.state.read();
         if !state.pools.contains_key(&PoolId(id)) {
-            return Err(Status::aborted("the pool was deleted meanwhile"));
+            return Err(Status::aborted("the pool was deleted concurrently"));
         }
         Ok(Response::new(pool_message(&state, PoolId(id))))
     }
@@ -107,7 +107,7 @@ impl MdsAdmin for Service {
         let request = log::RequestScrub { volume_id };
         let answer = self.0.mutate(&request_id, Kind::RequestScrub(request)).await?;
         let answer::Kind::Copysets(copysets) = answer else {
-            return Err(Status::internal("the state machine answered something else"));
+            return Err(Status::internal("unexpected reply from the MDS state machine"));
         };
         Ok(Response::new(StartScrubResponse { copysets: copysets.ids }))
     }
@@ -169,7 +169,7 @@ impl MdsAdmin for Service {
         for recover in self.0.look(plan).map_err(Status::failed_precondition)? {
             let survivor = DeviceId::from_wire(&recover.survivor).unwrap_or_default();
             let copyset = recover.copyset;
-            tracing::warn!(copyset, %survivor, "giving up all replicas of a copyset but one");
+            tracing::warn!(copyset, %survivor, "forcing copyset recovery from one replica; discarding the others");
             self.0.command(Kind::RecoverCopyset(recover)).await?;
         }
         Ok(Response::new(RecoverCopysetsResponse {}))
@@ -189,7 +189,7 @@ impl MdsAdmin for Service {
         // Nobody of those who come back has been silent.
         self.0.begin_serving(term);
         self.0.command(Kind::RestoreCluster(state)).await?;
-        tracing::warn!("restored the cluster from a copy that a chunkserver kept");
+        tracing::warn!("restored the MDS state from a chunkserver's copy");
         Ok(Response::new(RestoreClusterResponse {}))
     }
 
@@ -200,7 +200,9 @@ impl MdsAdmin for Service {
         Caller::require(&request, &CHANGERS)?;
         let (level, node) = (request.into_inner().level, self.0.clone());
         let stored = curve_raft::in_thread(move || node.hold.store(level)).await;
-        stored.map_err(|error| Status::internal(format!("store the hold: {error}")))?;
+        stored.map_err(|error| {
+            Status::internal(format!("failed to store the feature level hold: {error}"))
+        })?;
         tracing::info!(?level, "feature level hold changed");
         match self.0.hold.configured {
             Some(configured) if level.is_none_or(|level| level > configured) => {

@@ -17,7 +17,7 @@ impl Caller {
         let certificates = request.peer_certs();
         let first = certificates.as_ref().and_then(|certificates| certificates.first());
         let certificate =
-            first.ok_or_else(|| Status::unauthenticated("a client certificate is needed"))?;
+            first.ok_or_else(|| Status::unauthenticated("a client certificate is required"))?;
         let (role, name) = peer_identity(certificate)
             .map_err(|error| Status::unauthenticated(error.to_string()))?;
         Ok(Self { role, name })
@@ -31,7 +31,7 @@ impl Caller {
         }
         let allowed: Vec<&str> = roles.iter().map(|role| role.as_str()).collect();
         let message = format!(
-            "role {} may not do that: it is for {}",
+            "role {} may not make this request: allowed roles are {}",
             caller.role.as_str(),
             allowed.join(", ")
         );
@@ -44,7 +44,7 @@ impl Caller {
             return Ok(());
         }
         let (role, own) = (self.role.as_str(), &self.name);
-        let message = format!("{field} is {name:?}, but the certificate is of {role} {own:?}");
+        let message = format!("{field} is {name:?}, but the certificate belongs to {role} {own:?}");
         Err(Status::permission_denied(message))
     }
 }

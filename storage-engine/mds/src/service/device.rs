@@ -72,7 +72,7 @@ impl MdsDevice for Service {
         if !known {
             let mut view = self.0.view();
             view.devices_changed = self.0.now();
-            tracing::info!(name = asked.name, blank, "registered a device");
+            tracing::info!(name = asked.name, device = %id, blank, "registered a device");
         }
         let cluster: ClusterId = cluster_id_of(self)?;
         let is_void = |(_, copyset): &(&CopysetId, &Copyset)| copyset.void.contains(&id);
@@ -155,7 +155,7 @@ impl MdsDevice for Service {
         tokio::time::sleep(DOWN_AFTER).await;
         self.0.look(|scene| may_give_up(scene, id)).map_err(Status::failed_precondition)?;
         self.0.command(Kind::GiveUpDevice(id.to_wire())).await?;
-        tracing::warn!(name, device = %id, "a damaged device is given up, and filled anew");
+        tracing::warn!(name, device = %id, "approved wiping a corrupt device; its replicas will be rebuilt");
         Ok(Response::new(GiveUpResponse {}))
     }
 }
@@ -196,7 +196,7 @@ fn cluster_id_of(service: &Service) -> Result<ClusterId, Status> {
 }
 
 fn unexpected() -> Status {
-    Status::internal("the state machine answered something else")
+    Status::internal("unexpected reply from the MDS state machine")
 }
 
 fn facts_to_wire(id: DeviceId, device: Device) -> log::DeviceFacts {
@@ -214,7 +214,8 @@ fn facts_to_wire(id: DeviceId, device: Device) -> log::DeviceFacts {
 
 fn reports_from_wire(raw: Vec<ReplicaReport>) -> Result<BTreeMap<CopysetId, Report>, Status> {
     if raw.len() > REPLICAS_MAX {
-        let message = format!("{} replicas are reported, at most {REPLICAS_MAX} are", raw.len());
+        let message =
+            format!("heartbeat reports {} replicas: expected at most {REPLICAS_MAX}", raw.len());
         return Err(Status::invalid_argument(message));
     }
     let ids = |field: &str, raw: &[bytes::Bytes]| {

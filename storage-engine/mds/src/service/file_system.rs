@@ -39,7 +39,8 @@ impl MdsFileSystem for Service {
         let id = VolumeId::random();
         if let Some(bucket) = &bucket {
             if !data_pool.is_empty() {
-                let message = format!("data_pool is {data_pool:?}: expected none beside a bucket");
+                let message =
+                    format!("data_pool is {data_pool:?}: expected none when a bucket is given");
                 return Err(Status::invalid_argument(message));
             }
             validate_name("name of the file system", &name).map_err(status)?;
@@ -55,7 +56,7 @@ impl MdsFileSystem for Service {
         };
         match self.0.mutate(&request_id, Kind::CreateFileSystem(create)).await? {
             answer::Kind::VolumeId(id) => self.file_system(super::volume_id(&id)?),
-            _ => Err(Status::internal("the state machine answered something else")),
+            _ => Err(Status::internal("unexpected reply from the MDS state machine")),
         }
     }
 

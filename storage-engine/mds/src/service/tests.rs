@@ -104,7 +104,7 @@ async fn a_volume_is_attached_only_once_every_copyset_refuses_older_epochs() {
     let volume = create(&mut admin, "data").await;
     let mut operator = volumes(&mds, Role::Operator, "operator");
     let refused = operator.attach(attach("data", "node1")).await;
-    expect_refusal(refused, Code::PermissionDenied, "role operator attaches file systems only");
+    expect_refusal(refused, Code::PermissionDenied, "role operator may attach only file systems");
     let first = admin.attach(attach("data", "node1")).await.expect("attach").into_inner();
     assert_eq!(first.epoch, Epoch::of_attachment(1).0);
     let all: Vec<_> = (1..=8).map(|copyset| (copyset, Epoch::of_attachment(1).0)).collect();
@@ -218,7 +218,7 @@ async fn an_agent_gets_what_was_published_to_its_node_and_nothing_else() {
     expect_refusal(refused, Code::FailedPrecondition, "published exclusively to node1");
     let session = agent.attach(attach("data", "node1")).await.expect("attach").into_inner();
     let imposter = other.attach(attach("data", "node1")).await;
-    expect_refusal(imposter, Code::PermissionDenied, "the certificate is of agent \"node2\"");
+    expect_refusal(imposter, Code::PermissionDenied, "the certificate belongs to agent \"node2\"");
     let get = VolumeRef { by: Some(volume_ref::By::Name("data".to_owned())) };
     agent.get(get.clone()).await.expect("its own");
     expect_refusal(other.get(get).await, Code::PermissionDenied, "not published to node2");
@@ -288,7 +288,11 @@ async fn an_attachment_learns_of_changed_limits_with_its_renewal() {
     assert_eq!(renewed.limits, Some(told));
 
     let mut agent = volumes(&mds, Role::Agent, "node1");
-    expect_refusal(agent.set_limits(set).await, Code::PermissionDenied, "it is for csi, admin");
+    expect_refusal(
+        agent.set_limits(set).await,
+        Code::PermissionDenied,
+        "allowed roles are csi, admin",
+    );
 }
 
 #[tokio::test]
@@ -372,16 +376,16 @@ async fn roles_are_kept_apart() {
     for role in [Role::Agent, Role::Chunkserver, Role::Metrics, Role::Operator, Role::Mds] {
         let create = proto::CreateVolumeRequest { request_id: request_id(), ..Default::default() };
         let refused = volumes(&mds, role, "x").create(create).await;
-        expect_refusal(refused, Code::PermissionDenied, "it is for csi, admin");
+        expect_refusal(refused, Code::PermissionDenied, "allowed roles are csi, admin");
     }
     for role in [Role::Agent, Role::Csi, Role::Admin, Role::Metrics] {
         let mut client = MdsDeviceClient::new(mds.channel(role, "x"));
         let refused = client.register(proto::RegisterRequest::default()).await;
-        expect_refusal(refused, Code::PermissionDenied, "it is for chunkserver");
+        expect_refusal(refused, Code::PermissionDenied, "allowed roles are chunkserver");
     }
     let mut metrics = MdsAdminClient::new(mds.channel(Role::Metrics, "prometheus"));
     let refused = metrics.get_status(proto::GetStatusRequest {}).await;
-    expect_refusal(refused, Code::PermissionDenied, "role metrics may not do that");
+    expect_refusal(refused, Code::PermissionDenied, "role metrics may not make this request");
     let mut imposter = MdsDeviceClient::new(mds.channel(Role::Chunkserver, "cs-9"));
     let register = proto::RegisterRequest {
         name: "cs-0".to_owned(),
@@ -390,7 +394,11 @@ async fn roles_are_kept_apart() {
         ..Default::default()
     };
     let refused = imposter.register(register).await;
-    expect_refusal(refused, Code::PermissionDenied, "the certificate is of chunkserver \"cs-9\"");
+    expect_refusal(
+        refused,
+        Code::PermissionDenied,
+        "the certificate belongs to chunkserver \"cs-9\"",
+    );
 }
 
 #[tokio::test]

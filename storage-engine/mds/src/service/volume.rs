@@ -191,7 +191,7 @@ impl MdsVolume for Service {
         }
         let background = [Role::Csi, Role::Operator, Role::Chunkserver].contains(&caller.role);
         if background && !is_of_file_system {
-            let message = format!("role {} attaches file systems only", caller.role.as_str());
+            let message = format!("role {} may attach only file systems", caller.role.as_str());
             return Err(Status::permission_denied(message));
         }
         let open = log::OpenSession {
@@ -207,7 +207,7 @@ impl MdsVolume for Service {
         };
         let answer = self.0.mutate(&asked.request_id, Kind::OpenSession(open)).await?;
         let answer::Kind::Session(opened) = answer else {
-            return Err(Status::internal("the state machine answered something else"));
+            return Err(Status::internal("unexpected reply from the MDS state machine"));
         };
         let session = SessionId(opened.id);
         let now = self.0.now();
@@ -311,7 +311,7 @@ impl Service {
     ) -> Result<Response<proto::Volume>, Status> {
         match self.0.mutate(request_id, kind).await? {
             answer::Kind::VolumeId(id) => self.volume_message(volume_id(&id)?),
-            _ => Err(Status::internal("the state machine answered something else")),
+            _ => Err(Status::internal("unexpected reply from the MDS state machine")),
         }
     }
 

@@ -25,7 +25,7 @@ impl State {
             if *known == tag {
                 return answer.clone();
             }
-            let message = "request_id was used before, for another kind of request";
+            let message = "request_id was already used for a different kind of request";
             return refused(Refusal::new(Reason::Invalid, message));
         }
         match self.carry_out(kind, now_unix_ms) {
@@ -118,7 +118,7 @@ impl State {
         if !self.members.contains_key(&member.name) {
             let known: Vec<&str> = self.members.keys().map(String::as_str).collect();
             let (name, known) = (&member.name, known.join(", "));
-            let message = format!("name is {name:?}, which is no MDS of this cluster: {known}");
+            let message = format!("name is {name:?}: expected an MDS of this cluster: {known}");
             return Err(Refusal::new(Reason::NotFound, message));
         }
         self.members.insert(member.name, device);

@@ -23,7 +23,7 @@ impl State {
                 let claimed = claimed.map_or("none".to_owned(), |id| id.to_string());
                 let message = format!(
                     "device {id} ({}) belongs to cluster {claimed}; this is cluster {:?}, {}: \
-                     give it back to its cluster, or wipe it to use it here",
+                     return it to its cluster, or wipe it to use it here",
                     facts.name, cluster.name, cluster.id
                 );
                 return Err(Refusal::new(Reason::Precondition, message));
@@ -31,7 +31,7 @@ impl State {
             if !self.devices.contains_key(&id) {
                 let message = format!(
                     "device {id} ({}) is no longer part of cluster {:?}, its replicas were \
-                     re-created elsewhere: wipe it so that it joins anew",
+                     rebuilt elsewhere: wipe it so that it joins as a new device",
                     facts.name, cluster.name
                 );
                 return Err(Refusal::new(Reason::NotFound, message));
@@ -103,7 +103,7 @@ impl State {
             let current =
                 |device: &(&DeviceId, &Device)| !device.1.superseded && device.1.name == *name;
             let found = self.devices.iter().find(current).map(|(id, _)| *id);
-            let missing = || format!("there is no chunkserver {name:?}: `curve disk list`");
+            let missing = || format!("there is no chunkserver {name:?}: see `curve disk list`");
             found.ok_or_else(|| Refusal::new(Reason::NotFound, missing()))
         };
         let devices: Vec<DeviceId> =

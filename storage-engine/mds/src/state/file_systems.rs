@@ -109,8 +109,8 @@ impl State {
             return Err(Refusal::new(Reason::AlreadyExists, message));
         }
         let Some(pool) = self.metadata_pool() else {
-            let message = "the cluster has no metaservers, which keep the directories of file \
-                           systems: start three of them";
+            let message = "the cluster has no metaservers, which store file system metadata: start three of \
+                 them";
             return Err(Refusal::new(Reason::Precondition, message));
         };
         self.check_ready(pool)?;
@@ -131,7 +131,7 @@ impl State {
         let log::ChangeKeys { volume_id: id, access_key, secret_key } = change;
         let volume = self.live_volume(volume_id(&id)?)?;
         let Some(bucket) = &mut volume.bucket else {
-            let message = format!("{:?} has its files in no bucket", volume.shown_name());
+            let message = format!("{:?} does not store its data in a bucket", volume.shown_name());
             return Err(Refusal::new(Reason::Precondition, message));
         };
         (bucket.access_key, bucket.secret_key) = (access_key, secret_key);

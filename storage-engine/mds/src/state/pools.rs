@@ -29,8 +29,8 @@ impl State {
         }
         if create.name == METADATA_POOL || create.device_class == METADATA_CLASS {
             let message = format!(
-                "pool name is {:?} and device_class {:?}: {METADATA_POOL:?} is the pool of \
-                 metaservers, which comes with the first of them",
+                "pool name is {:?} and device_class {:?}: {METADATA_POOL:?} is reserved for the \
+                 pool of metaservers, which is created when the first one registers",
                 create.name, create.device_class
             );
             return Err(Refusal::new(Reason::Invalid, message));
@@ -76,15 +76,16 @@ impl State {
             return done();
         };
         if name == METADATA_POOL {
-            let message = format!("pool {name:?} belongs to the metaservers: it stays");
+            let message = format!("pool {name:?} belongs to the metaservers and cannot be deleted");
             return Err(Refusal::new(Reason::Precondition, message));
         }
         // The chunks of deleted ones go with the copysets, which may never answer any more.
         let is_left = |volume: &&Volume| volume.pool == id && !volume.deleting;
         let volumes = self.volumes.values().filter(is_left).count();
         if volumes > 0 {
-            let message =
-                format!("pool {name:?} holds {volumes} volumes and snapshots: delete them first");
+            let message = format!(
+                "pool {name:?} contains {volumes} volumes and snapshots: delete them first"
+            );
             return Err(Refusal::new(Reason::Precondition, message));
         }
         self.volumes.retain(|_, volume| volume.pool != id);
@@ -101,7 +102,7 @@ impl State {
             return Err(Refusal::new(Reason::NotFound, format!("pool {id} does not exist")));
         };
         if self.copysets_of(id).next().is_some() {
-            let message = format!("pool {:?} has its copysets", pool.name);
+            let message = format!("pool {:?} already has copysets", pool.name);
             return Err(Refusal::new(Reason::AlreadyExists, message));
         }
         let mut copysets = Vec::new();
@@ -110,7 +111,7 @@ impl State {
             let voters = self.validate_voters(pool, &placement.voters)?;
             let shards = ShardRange { first: placement.shard_first, end: placement.shard_end };
             if shards.first != next_shard || shards.end <= shards.first {
-                return Err(Refusal::new(Reason::Invalid, "shard ranges must follow each other"));
+                return Err(Refusal::new(Reason::Invalid, "shard ranges must be contiguous"));
             }
             next_shard = shards.end;
             copysets.push(Copyset::planned(id, shards, voters));
@@ -166,11 +167,11 @@ impl State {
             self.devices.get(voter).is_some_and(|device| device.domain(kind) == domain)
         });
         let refusal = if !copyset.is_at_rest() {
-            Some(format!("copyset {id} is not at rest"))
+            Some(format!("copyset {id} is being formed, moved, split or recovered"))
         } else if !copyset.voters.contains(&remove) || copyset.voters.contains(&add) {
             Some(format!("copyset {id} has no replica on {remove} or has one on {add}"))
         } else if copyset.void.contains(&add) {
-            Some(format!("{add} has yet to drop a replica of copyset {id} that was given up"))
+            Some(format!("device {add} has not yet dropped its discarded replica of copyset {id}"))
         } else if clash {
             Some(format!("copyset {id} has a replica in {} {domain:?} already", kind.as_str()))
         } else {
@@ -204,10 +205,7 @@ impl State {
         }
         let is_given_up = copyset.recovering.is_some_and(|from| observed.config_index <= from);
         if observed.config_index < copyset.config_index || is_given_up || voters.is_empty() {
-            return Err(Refusal::new(
-                Reason::Precondition,
-                "the report is older than what is known",
-            ));
+            return Err(Refusal::new(Reason::Precondition, "the membership report is stale"));
         }
         copyset.config_index = observed.config_index;
         copyset.recovering = None;
@@ -232,7 +230,10 @@ impl State {
             return refusal(format!("a copyset of pool {pool} is being split"));
         }
         match self.volumes.values().find(|volume| volume.pool == pool && owes(volume)) {
-            Some(volume) => refusal(format!("copysets are yet to hear of {:?}", volume.name)),
+            Some(volume) => refusal(format!(
+                "volume {:?} has a pending fence, restore, deletion or snapshot",
+                volume.name
+            )),
             None => Ok(()),
         }
     }
@@ -245,7 +246,9 @@ impl State {
     pub(super) fn begin_split(&mut self, id: u32) -> Applied {
         let copyset = self.copyset_mut(id)?.clone();
         if !copyset.is_at_rest() || copyset.shards.halves().is_none() {
-            let message = format!("copyset {id} is not at rest or has only one shard");
+            let message = format!(
+                "copyset {id} is being formed, moved, split or recovered, or has only one shard"
+            );
             return Err(Refusal::new(Reason::Precondition, message));
         }
         self.may_split(copyset.pool)?;
@@ -262,7 +265,7 @@ impl State {
         let copyset = self.copyset_mut(id)?;
         let named = copyset.splitting.filter(|splitting| splitting.0 == new);
         let Some((new, (kept, left))) = named.zip(copyset.shards.halves()) else {
-            let message = format!("copyset {new} is not leaving copyset {id}");
+            let message = format!("copyset {new} is not being split from copyset {id}");
             return Err(Refusal::new(Reason::Precondition, message));
         };
         (copyset.shards, copyset.splitting) = (kept, None);

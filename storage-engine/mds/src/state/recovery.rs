@@ -19,7 +19,7 @@ impl State {
         if !copyset.active || copyset.void.contains(&survivor) {
             let id = recover.copyset;
             let message =
-                format!("copyset {id} is not formed, or its replica on {survivor} is void");
+                format!("copyset {id} is not formed, or its replica on {survivor} was discarded");
             return Err(Refusal::new(Reason::Precondition, message));
         }
         let joining = copyset.joining.take().map(|joining| joining.add);
@@ -56,7 +56,7 @@ impl State {
             && voters.len() <= pool.replicas as usize
             && !voters.iter().any(|voter| copyset.void.contains(voter));
         if !fits {
-            let message = format!("copyset {id} cannot be filled up with these devices");
+            let message = format!("copyset {id} cannot be rebuilt on these devices");
             return Err(Refusal::new(Reason::Precondition, message));
         }
         self.copyset_mut(id)?.voters = voters;

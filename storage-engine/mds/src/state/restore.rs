@@ -44,8 +44,8 @@ impl State {
             return Ok(());
         }
         let message = format!(
-            "cluster {:?} ({}) has {} volumes and {} chunkservers of its own: only one that has \
-             none can become another",
+            "cluster {:?} ({}) has {} volumes and {} chunkservers of its own: only an empty \
+             cluster can be restored from a copy",
             cluster.name,
             cluster.id,
             self.volumes.len(),
@@ -58,7 +58,8 @@ impl State {
     pub(super) fn restore_cluster(&mut self, copy: &Bytes) -> Applied {
         self.check_replaceable()?;
         let restored = Self::decode(copy).ok().filter(|state| state.cluster.is_some());
-        let unreadable = || Refusal::new(Reason::Invalid, "the copy of the state cannot be read");
+        let unreadable =
+            || Refusal::new(Reason::Invalid, "the copy of the MDS state cannot be decoded");
         let mut restored = restored.ok_or_else(unreadable)?;
         restored.leave_gaps();
         restored.members = std::mem::take(&mut self.members);
@@ -76,7 +77,8 @@ impl State {
         let is_missed = self.may_have_missed(left) && !is_known;
         let copyset = self.copyset_mut(split.copyset)?;
         if !is_missed || copyset.splitting.is_some() {
-            let message = format!("copyset {left} is known, or another is leaving first");
+            let message =
+                format!("copyset {left} is already known, or another split is in progress");
             return Err(Refusal::new(Reason::Precondition, message));
         }
         // Only one at rest is split: a move that the copy knew of was over.

@@ -162,7 +162,7 @@ impl State {
             Some((scrub, running.began_unix_ms))
         });
         let Some((scrub, began_unix_ms)) = running else {
-            let message = format!("copyset {copyset} is not in scrub {number}");
+            let message = format!("scrub {number} is not running on copyset {copyset}");
             return Err(Refusal::new(Reason::Precondition, message));
         };
         let replicas = replicas.into_iter().map(load_findings).collect::<Result<_, _>>()?;

@@ -46,8 +46,8 @@ impl State {
             return Ok(());
         }
         let message = format!(
-            "there are {siblings} snapshots of the volume of {:?}, and {SNAPSHOTS_PER_VOLUME_MAX} \
-             are the most: delete some",
+            "cannot take snapshot {:?}: its volume has {siblings} snapshots and the limit is \
+             {SNAPSHOTS_PER_VOLUME_MAX}: delete some",
             snapshot.name
         );
         Err(Refusal::new(Reason::Exhausted, message))
@@ -60,7 +60,7 @@ impl State {
     ) -> Result<Vec<(VolumeId, Volume)>, Refusal> {
         let count = begin.snapshots.len();
         if !(1..=SNAPSHOTS_MAX).contains(&count) {
-            let message = format!("{count} snapshots are asked for: expected 1 to {SNAPSHOTS_MAX}");
+            let message = format!("{count} snapshots requested: expected 1 to {SNAPSHOTS_MAX}");
             return Err(Refusal::new(Reason::Invalid, message));
         }
         let mut seen = BTreeSet::new();
@@ -78,7 +78,8 @@ impl State {
             if volume.snapshot.is_some() {
                 let name = &volume.name;
                 let message = format!(
-                    "{name:?} is a snapshot itself: make a volume from it to take one of that"
+                    "{name:?} is a snapshot itself: create a volume from it and snapshot that \
+                     volume"
                 );
                 return Err(Refusal::new(Reason::Precondition, message));
             }
@@ -103,8 +104,8 @@ impl State {
             let name = &volume.name;
             let refusal = if !origins.contains(&volume.origin()) {
                 let message = format!(
-                    "snapshot {name:?} exists, of an earlier volume of that name: delete it, or \
-                     choose another name"
+                    "snapshot {name:?} exists and belongs to an earlier volume of that name: \
+                     delete it, or choose another name"
                 );
                 Refusal::new(Reason::AlreadyExists, message)
             } else if volume.snapshot.as_ref().is_some_and(|snapshot| !snapshot.ready) {
@@ -113,8 +114,8 @@ impl State {
                 || volume.created_unix_ms != found[0].1.created_unix_ms
             {
                 let message = format!(
-                    "snapshot {name:?} exists, of another moment than the others would be: delete \
-                     it, or choose another name"
+                    "snapshot {name:?} exists but was not taken together with the other requested \
+                     snapshots: delete it, or choose another name"
                 );
                 Refusal::new(Reason::AlreadyExists, message)
             } else {
@@ -131,7 +132,7 @@ impl State {
         let ids: Vec<VolumeId> = ids_from_wire(&ids.ids).ok_or_else(|| malformed("volume id"))?;
         for id in &ids {
             if self.found(*id).ok().and_then(|volume| volume.origin()).is_none() {
-                let message = format!("snapshot {id} was given up meanwhile");
+                let message = format!("snapshot {id} was aborted");
                 return Err(Refusal::new(Reason::NotReady, message));
             }
         }
@@ -174,7 +175,8 @@ impl State {
         let (snapshot_name, snapshot) = self.usable_snapshot("snapshot", from)?;
         if snapshot.volume != id {
             let message = format!(
-                "snapshot {snapshot_name:?} is of another volume: expected one of volume {name:?}"
+                "snapshot {snapshot_name:?} belongs to another volume: expected a snapshot of \
+                 volume {name:?}"
             );
             return Err(Refusal::new(Reason::Precondition, message));
         }
@@ -213,13 +215,14 @@ impl State {
         let name = &snapshot.name;
         if asked != snapshot.pool {
             let own = &self.pools[&snapshot.pool].name;
-            let message =
-                format!("pool is {pool:?}: expected {own:?}, that of snapshot {name:?}, or none");
+            let message = format!(
+                "pool is {pool:?}: expected {own:?}, the pool of snapshot {name:?}, or none"
+            );
             return Err(Refusal::new(Reason::Invalid, message));
         }
         if size != 0 && size < snapshot.size {
             let message = format!(
-                "size is {}: expected at least {}, that of snapshot {name:?}",
+                "size is {}: expected at least {}, the size of snapshot {name:?}",
                 ByteSize(size),
                 ByteSize(snapshot.size)
             );
@@ -248,7 +251,7 @@ impl State {
         if volume.snapshot.is_some() && !read_only {
             let name = &volume.name;
             let message = format!(
-                "{name:?} is a snapshot, which nobody can write: use it read-only, or make a \
+                "{name:?} is a snapshot and cannot be written: use it read-only, or create a \
                  volume from it"
             );
             return Err(Refusal::new(Reason::Precondition, message));
@@ -260,7 +263,7 @@ impl State {
     fn check_restored(&self, volume: &Volume) -> Result<(), Refusal> {
         let Some(source) = volume.restoring else { return Ok(()) };
         let message = format!(
-            "volume {:?} cannot be used yet: its data is still being taken over from {}",
+            "volume {:?} cannot be used yet: it is still being restored from {}",
             volume.name,
             self.name_of(source)
         );
@@ -272,7 +275,7 @@ impl State {
         let mut live = self.volumes.values().filter(|volume| !volume.deleting);
         let Some(volume) = live.find(|volume| volume.restoring == Some(id)) else { return Ok(()) };
         let message = format!(
-            "volume {:?} is still taking over the data of snapshot {}: try again in a moment",
+            "volume {:?} is still being restored from snapshot {}: try again in a moment",
             volume.name,
             self.name_of(id)
         );

@@ -259,7 +259,7 @@ fn bad_input_is_refused_by_name_and_value() {
         (create("new", 8, 1000), Reason::Invalid, "size is 1000 bytes: expected a multiple of 512"),
         (create("new", 8, GIB + 1), Reason::Invalid, "multiple of 512 from 1 MiB to 64 TiB"),
         (create("new", 8, u64::MAX), Reason::Invalid, "from 1 MiB to 64 TiB"),
-        (create("new", 8, 9 * GIB), Reason::Exhausted, "9 GiB more were asked for"),
+        (create("new", 8, 9 * GIB), Reason::Exhausted, "9 GiB requested"),
         (create("data", 8, 2 * GIB), Reason::AlreadyExists, "exists with other properties: 1 GiB"),
         (volume_in("nope"), Reason::NotFound, "pool is \"nope\": expected one of default"),
         (resize(GIB / 2), Reason::Invalid, "a volume can only grow"),
@@ -270,7 +270,7 @@ fn bad_input_is_refused_by_name_and_value() {
         (pool(3, 1, "a b"), Reason::Invalid, "device_class is \"a b\""),
         (overcommit(99), Reason::Invalid, "overcommit_percent is 99: expected 100 (no overcommit)"),
         (overcommit(2001), Reason::Invalid, "overcommit_percent is 2001: expected 100"),
-        (Kind::DeletePool("default".to_owned()), Reason::Precondition, "holds 1 volumes"),
+        (Kind::DeletePool("default".to_owned()), Reason::Precondition, "contains 1 volumes"),
         (register("cs-1", device(1), false, None), Reason::Precondition, "belongs to cluster none"),
         (publish("no de", false), Reason::Invalid, "node is \"no de\""),
     ];
@@ -403,7 +403,9 @@ fn a_replacement_keeps_failure_domains_apart() {
     assert!(refusal(&mut state, begin(1, 5)).1.contains("has a replica in host"));
     assert!(refusal(&mut state, begin(4, 5)).1.contains("no replica on"));
     apply(&mut state, begin(1, 4)).expect("another host");
-    assert!(refusal(&mut state, begin(2, 4)).1.contains("not at rest"));
+    assert!(
+        refusal(&mut state, begin(2, 4)).1.contains("is being formed, moved, split or recovered")
+    );
 
     apply(&mut state, observed(40, [2, 3, 4])).expect("observe");
     let copyset = &state.copysets[&CopysetId(1)];
@@ -645,7 +647,9 @@ fn the_cluster_is_formed_once() {
     };
     apply(&mut state, member("mds-0")).expect("known");
     assert_eq!(state.members["mds-0"], device(98));
-    assert!(refusal(&mut state, member("mds-7")).1.contains("no MDS of this cluster: mds-0"));
+    assert!(
+        refusal(&mut state, member("mds-7")).1.contains("expected an MDS of this cluster: mds-0")
+    );
 }
 
 #[test]

@@ -96,7 +96,7 @@ impl State {
         if volume.snapshot.is_some() {
             let name = &volume.name;
             let message = format!(
-                "{name:?} is a snapshot, which keeps its size: make a larger volume from it"
+                "{name:?} is a snapshot and cannot be resized: create a larger volume from it"
             );
             return Err(Refusal::new(Reason::Precondition, message));
         }

@@ -44,10 +44,10 @@ async fn a_copy_that_a_chunkserver_kept_brings_the_cluster_back() {
     // Nothing of the other cluster ends or is wiped meanwhile.
     let mut client = volumes(&mds, Role::Admin, "me");
     let unknown = client.renew_session(renewal(&session)).await;
-    expect_refusal(unknown, Code::Unavailable, "serve another cluster");
+    expect_refusal(unknown, Code::Unavailable, "serves another cluster");
     let (device_id, cluster_id) = (servers[0].device.to_wire(), session.cluster_id.clone());
     let damaged = server.give_up(proto::GiveUpRequest { device_id, cluster_id }).await;
-    expect_refusal(damaged, Code::Unavailable, "serve another cluster");
+    expect_refusal(damaged, Code::Unavailable, "serves another cluster");
 
     admin.restore_cluster(restore(true)).await.expect("restored");
     server.register(register(None)).await.expect("admitted");

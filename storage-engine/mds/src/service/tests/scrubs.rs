@@ -83,7 +83,7 @@ async fn a_scrub_says_what_it_repaired_and_which_replica_differs() {
         assert_eq!(odd.map(|replica| &*replica.name).collect::<Vec<_>>(), ["cs-1"]);
     }
     let messages = status(&mut admin).await.messages;
-    assert!(messages[0].contains("hold valid copies that differ"), "{messages:?}");
+    assert!(messages[0].contains("have valid checksums but different data"), "{messages:?}");
     // Another leader knows it too.
     mds.fail_over().await;
     assert_eq!(ended(&scrubs(&mut admin, None).await.expect("scrubs")), ended(&second));

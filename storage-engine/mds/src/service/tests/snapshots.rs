@@ -212,7 +212,7 @@ async fn a_freeze_that_ended_or_a_snapshot_that_is_gone_fails_the_attempt_at_onc
         refuse(&servers, Some(refusing));
         let started = Instant::now();
         let refused = admin.create_snapshots(snapshots_of(&[("db", "n")])).await;
-        expect_refusal(refused, code, "refuses");
+        expect_refusal(refused, code, "rejected the command");
         assert!(started.elapsed() < Duration::from_secs(4));
     }
 }
@@ -283,11 +283,15 @@ async fn a_clone_is_attached_only_once_every_copyset_has_its_data() {
     let call = admin.create(request.clone());
     assert!(tokio::time::timeout(Duration::from_millis(500), call).await.is_err(), "it waits");
     let refused = admin.attach(attach("copy", "node1")).await;
-    let sentence = "its data is still being taken over from \"db@n\"";
+    let sentence = "it is still being restored from \"db@n\"";
     expect_refusal(refused, Code::Unavailable, sentence);
     let delete = proto::DeleteVolumeRequest { volume: by_name("db@n"), request_id: request_id() };
     let refused = admin.delete(delete.clone()).await;
-    expect_refusal(refused, Code::FailedPrecondition, "\"copy\" is still taking over the data");
+    expect_refusal(
+        refused,
+        Code::FailedPrecondition,
+        "\"copy\" is still being restored from snapshot",
+    );
 
     refuse(&servers, None);
     let copy = admin.create(request).await.expect("retry").into_inner();
@@ -338,7 +342,7 @@ async fn a_clone_of_a_snapshot_that_a_copyset_lost_is_not_taken_for_empty() {
         }),
     );
     let refused = admin.create(clone_of("db@n", "copy")).await;
-    expect_refusal(refused, Code::Internal, "refuses: the volume");
+    expect_refusal(refused, Code::Internal, "rejected the command: the volume");
     // Deleting it is the way out.
     let delete = proto::DeleteVolumeRequest { volume: by_name("copy"), request_id: request_id() };
     admin.delete(delete).await.expect("delete");
@@ -378,7 +382,7 @@ async fn a_volume_is_rolled_back_while_it_is_not_attached() {
     expect_refusal(
         agent.rollback(rollback()).await,
         Code::PermissionDenied,
-        "it is for csi, admin",
+        "allowed roles are csi, admin",
     );
 }
 
@@ -390,7 +394,7 @@ async fn nothing_is_frozen_while_a_copyset_has_no_leader() {
     create(&mut admin, "db").await;
     mds.fail_over().await;
     let refused = admin.create_snapshots(snapshots_of(&[("db", "n")])).await;
-    expect_refusal(refused, Code::Unavailable, "has no leader at this moment");
+    expect_refusal(refused, Code::Unavailable, "has no leader");
     for server in &servers {
         let commands = server.told.commands.lock().expect("lock").clone();
         let froze = |command: &Command| matches!(command, Command::Snapshot { .. });

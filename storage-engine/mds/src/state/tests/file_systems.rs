@@ -140,7 +140,7 @@ fn a_deleted_file_system_is_remembered_until_its_bucket_is_empty() {
             secret_key,
         })
     };
-    assert_eq!(refusal(&mut state, keys(1)).1, "\"a\" has its files in no bucket");
+    assert_eq!(refusal(&mut state, keys(1)).1, "\"a\" does not store its data in a bucket");
     apply(&mut state, keys(2)).expect("changed");
     let state_now = State::decode(&state.encode()).expect("it reads what it wrote");
     let bucket = |state: &State| state.volumes[&volume(2)].bucket.clone();

@@ -29,8 +29,8 @@ fn without_overcommit_volumes_have_no_more_than_the_capacity() {
     apply(&mut state, create("data", 7, 9 * GIB)).expect("fits");
     let (reason, message) = refusal(&mut state, create("more", 8, GIB));
     assert_eq!(reason, Reason::Exhausted);
-    let sentence = "pool \"default\" is full: 1 GiB more were asked for, its volumes have 9 GiB of \
-                    9.5 GiB, which is 100 % (overcommit_percent) of its capacity of 9.5 GiB";
+    let sentence = "pool \"default\" is full: 1 GiB requested, but 9 GiB of 9.5 GiB are already provisioned; \
+         the limit is 100 % (overcommit_percent) of its capacity of 9.5 GiB";
     assert_eq!(message, sentence);
 }
 
@@ -46,8 +46,8 @@ fn volumes_are_made_and_grown_up_to_the_overcommit_and_not_beyond() {
     for kind in [create("three", 9, 1 << 20), resize(7, 9 * GIB + 512)] {
         let (reason, message) = refusal(&mut state, kind);
         assert_eq!(reason, Reason::Exhausted);
-        let sentence = "have 19 GiB of 19 GiB, which is 200 % (overcommit_percent) of its capacity \
-                        of 9.5 GiB";
+        let sentence = "but 19 GiB of 19 GiB are already provisioned; the limit is 200 % \
+             (overcommit_percent) of its capacity of 9.5 GiB";
         assert!(message.ends_with(sentence), "{message}");
     }
 }

@@ -107,7 +107,7 @@ fn snapshots_of_one_request_are_begun_together_or_not_at_all() {
     apply(&mut state, taken(&[40])).expect("ready");
     let (reason, message) = refusal(&mut state, begin(&[(7, "x", 41), (8, "x", 42)]));
     assert_eq!(reason, Reason::AlreadyExists);
-    assert!(message.contains("\"data@x\" exists, of another moment"), "{message}");
+    assert!(message.contains("\"data@x\" exists but was not taken together"), "{message}");
     // Each exists, but not of one moment.
     apply(&mut state, begin(&[(8, "x", 43)])).expect("begin");
     apply(&mut state, taken(&[43])).expect("ready");
@@ -125,16 +125,16 @@ fn unusable_requests_for_snapshots_are_refused_by_name_and_value() {
         })
     };
     let cases = [
-        (many(0), Reason::Invalid, "0 snapshots are asked for: expected 1 to 64"),
-        (many(65), Reason::Invalid, "65 snapshots are asked for: expected 1 to 64"),
+        (many(0), Reason::Invalid, "0 snapshots requested: expected 1 to 64"),
+        (many(65), Reason::Invalid, "65 snapshots requested: expected 1 to 64"),
         (begin(&[(7, "a@b", 30)]), Reason::Invalid, "snapshot name is \"a@b\": expected 1 to 128"),
         (begin(&[(7, "", 30)]), Reason::Invalid, "snapshot name is \"\""),
         (begin(&[(7, "a", 30), (7, "b", 31)]), Reason::Invalid, "\"data\" is listed twice"),
         (begin(&[(99, "a", 30)]), Reason::NotFound, "does not exist"),
         (begin(&[(20, "a", 30)]), Reason::Precondition, "\"data@one\" is a snapshot itself"),
-        (resize(20, 2 * GIB), Reason::Precondition, "a snapshot, which keeps its size"),
-        (open_as(20, false), Reason::Precondition, "use it read-only, or make a volume from it"),
-        (publish_as(20, false), Reason::Precondition, "nobody can write"),
+        (resize(20, 2 * GIB), Reason::Precondition, "a snapshot and cannot be resized"),
+        (open_as(20, false), Reason::Precondition, "use it read-only, or create a volume from it"),
+        (publish_as(20, false), Reason::Precondition, "cannot be written"),
         (rollback(20, 20), Reason::Precondition, "only a volume can be rolled back"),
         (create("x@y", 30, GIB), Reason::Invalid, "volume name is \"x@y\""),
     ];
@@ -161,7 +161,7 @@ fn a_snapshot_that_is_not_ready_is_of_no_use_and_can_be_given_up() {
     assert!(state.volumes[&volume(20)].deleting);
     let (reason, message) = refusal(&mut state, taken(&[20]));
     assert_eq!(reason, Reason::NotReady);
-    assert!(message.contains("was given up"), "{message}");
+    assert!(message.contains("was aborted"), "{message}");
     // The name is free at once; what is ready is never given up.
     apply(&mut state, begin(&[(7, "one", 21)])).expect("begin");
     apply(&mut state, taken(&[21])).expect("ready");
@@ -190,9 +190,9 @@ fn snapshots_outlive_their_volume() {
     apply(&mut state, create("data", 9, GIB)).expect("create");
     let (reason, message) = refusal(&mut state, begin(&[(9, "one", 30)]));
     assert_eq!(reason, Reason::AlreadyExists);
-    assert!(message.contains("of an earlier volume of that name"), "{message}");
+    assert!(message.contains("belongs to an earlier volume of that name"), "{message}");
     let (_, message) = refusal(&mut state, rollback(9, 20));
-    assert!(message.contains("expected one of volume \"data\""), "{message}");
+    assert!(message.contains("expected a snapshot of volume \"data\""), "{message}");
 }
 
 #[test]
@@ -206,8 +206,8 @@ fn a_clone_is_usable_once_it_has_its_data() {
     assert_eq!((found.restoring, found.source), (Some(volume(20)), Some(volume(20))));
     assert!(!found.owes_fence(), "taking the data over is its fence");
     assert_eq!(state.provisioned(POOL), 2 * GIB);
-    let sentence = "volume \"copy\" cannot be used yet: its data is still being taken over from \
-                    \"data@one\"";
+    let sentence =
+        "volume \"copy\" cannot be used yet: it is still being restored from \"data@one\"";
     for kind in [open_as(8, false), open_as(8, true), publish_as(8, false), begin(&[(8, "a", 30)])]
     {
         let (reason, message) = refusal(&mut state, kind);
@@ -215,7 +215,7 @@ fn a_clone_is_usable_once_it_has_its_data() {
     }
     let (reason, message) = refusal(&mut state, delete(20));
     assert_eq!(reason, Reason::Precondition);
-    assert!(message.contains("volume \"copy\" is still taking over the data"), "{message}");
+    assert!(message.contains("volume \"copy\" is still being restored from snapshot"), "{message}");
     assert_eq!(State::decode(&state.encode()).expect("its own bytes"), state);
 
     apply(&mut state, restored(8, Epoch(1))).expect("of another time");
@@ -247,8 +247,8 @@ fn a_clone_may_be_larger_and_lies_in_its_snapshots_pool() {
     };
     let of_volume = Kind::CreateVolume(clone_of(7, "copy", 8));
     let cases = [
-        (clone("second", 0), "pool is \"second\": expected \"default\", that of snapshot"),
-        (clone("", GIB - 512), "expected at least 1 GiB, that of snapshot \"data@one\""),
+        (clone("second", 0), "pool is \"second\": expected \"default\", the pool of snapshot"),
+        (clone("", GIB - 512), "expected at least 1 GiB, the size of snapshot \"data@one\""),
         (clone("", GIB + 1), "size is 1073741825 bytes: expected a multiple of 512"),
         (of_volume, "source is volume \"data\": expected a snapshot; take one first, data@NAME"),
     ];
@@ -399,7 +399,7 @@ fn a_volume_has_a_bounded_number_of_snapshots() {
     (0..256).for_each(|n| drop(apply(&mut state, begin(n)).expect("room")));
     let (reason, message) = refusal(&mut state, begin(256));
     assert_eq!(reason, Reason::Exhausted);
-    assert!(message.contains("256 snapshots of the volume of \"data@n256\""), "{message}");
+    assert!(message.contains("snapshot \"data@n256\": its volume has 256 snapshots"), "{message}");
     // What was taken before is still there.
     let last = VolumeId::from_bytes(1255u128.to_be_bytes()).to_wire();
     apply(&mut state, Kind::SnapshotsReady(log::VolumeIds { ids: vec![last] })).expect("ready");
