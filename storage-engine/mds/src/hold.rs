@@ -6,7 +6,8 @@
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::Mutex;
 
 /// In the data directory: the level in decimal. Absent if no command has set a hold.
 const FILE: &str = "feature-level-hold";
@@ -33,18 +34,14 @@ impl Hold {
         Ok(Self { dir: dir.to_owned(), configured, stored: Mutex::new(stored) })
     }
 
-    fn stored(&self) -> MutexGuard<'_, Option<u32>> {
-        self.stored.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The cluster must not be raised above it.
     pub fn level(&self) -> Option<u32> {
-        self.configured.into_iter().chain(*self.stored()).min()
+        self.configured.into_iter().chain(*self.stored.lock()).min()
     }
 
     /// Blocks until the change is durable.
     pub fn store(&self, level: Option<u32>) -> io::Result<()> {
-        let (mut stored, path) = (self.stored(), self.dir.join(FILE));
+        let (mut stored, path) = (self.stored.lock(), self.dir.join(FILE));
         match level {
             Some(level) => {
                 let temporary = path.with_extension("new");

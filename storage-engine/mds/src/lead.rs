@@ -2,12 +2,13 @@
 //! tells those who watch. Runs in every MDS and rests while another leads.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use curve_bucket::{Bucket, BucketError};
 use curve_types::{CopysetId, DeviceId, VolumeId};
 use curve_wire::proto;
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tonic::Status;
@@ -281,7 +282,7 @@ impl Errands {
     /// before it.
     fn start(&self, node: &Arc<Node>, mut due: Vec<Errand>) {
         {
-            let mut status = self.status.lock().expect("no panic while held");
+            let mut status = self.status.lock();
             let subjects: BTreeSet<Subject> = due.iter().map(|errand| errand.subject()).collect();
             status.failed.retain(|subject, _| subjects.contains(subject));
             due.sort_by_key(|errand| status.failed.get(&errand.subject()).copied());
@@ -293,7 +294,7 @@ impl Errands {
     fn run(&self, node: &Arc<Node>, errand: Errand) {
         let subject = errand.subject();
         let (node, status) = (node.clone(), self.status.clone());
-        let mut tasks = self.tasks.lock().expect("no panic while held");
+        let mut tasks = self.tasks.lock();
         while tasks.try_join_next().is_some() {}
         let work = async move {
             let done = match errand {
@@ -313,7 +314,7 @@ impl Errands {
                 let of_bucket = matches!(subject, Subject::Bucket(_));
                 tokio::time::sleep(if of_bucket { BUCKET_RETRY_PAUSE } else { RETRY_PAUSE }).await;
             }
-            let mut status = status.lock().expect("no panic while held");
+            let mut status = status.lock();
             status.running.remove(&subject);
             match has_failed {
                 true => drop(status.failed.insert(subject, Instant::now())),

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -11,6 +11,7 @@ use curve_raft::{ProposeError, ReadError};
 use curve_types::{DeviceId, VolumeId};
 use curve_wire::auth::Key;
 use curve_wire::proto;
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use tokio::sync::{Mutex as AsyncMutex, Notify, OwnedMutexGuard, watch};
 use tonic::{Code, Status};
@@ -88,13 +89,13 @@ impl Node {
     }
 
     pub fn view(&self) -> MutexGuard<'_, View> {
-        self.view.lock().expect("no panic while held")
+        self.view.lock()
     }
 
     /// Waits for its turn to tell a volume's copysets something.
     pub async fn fencing(&self, volume: VolumeId) -> OwnedMutexGuard<()> {
         let turn = {
-            let mut turns = self.fencing.lock().expect("no panic while held");
+            let mut turns = self.fencing.lock();
             turns.retain(|_, turn| turn.strong_count() > 0);
             let turn = turns.get(&volume).and_then(Weak::upgrade).unwrap_or_default();
             turns.insert(volume, Arc::downgrade(&turn));

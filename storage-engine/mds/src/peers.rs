@@ -1,7 +1,6 @@
 //! The other MDS processes: who they say they are, asked over and over; where a Raft node id lives.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use curve_raft::Resolve;
@@ -10,6 +9,7 @@ use curve_wire::pki::{Identity, Role};
 use curve_wire::proto::mds_peer_client::MdsPeerClient;
 use curve_wire::proto::{Build, DescribeRequest, JoinRequest, JoinResponse, PeerDescription};
 use curve_wire::{net, tls};
+use parking_lot::Mutex;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
@@ -80,10 +80,6 @@ impl Peers {
         Ok(Self { own: own.to_owned(), members, known: Mutex::new(Known::default()) })
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().expect("no panic while held")
-    }
-
     /// All configured names, in order, this process's included.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.members.keys().map(String::as_str)
@@ -94,16 +90,16 @@ impl Peers {
     }
 
     pub fn learn(&self, id: DeviceId, name: &str) {
-        self.known().names.insert(id, name.to_owned());
+        self.known.lock().names.insert(id, name.to_owned());
     }
 
     pub fn name_of(&self, id: DeviceId) -> Option<String> {
-        self.known().names.get(&id).cloned()
+        self.known.lock().names.get(&id).cloned()
     }
 
     /// What a peer said lately.
     pub fn heard(&self, name: &str) -> Option<PeerDescription> {
-        let known = self.known();
+        let known = self.known.lock();
         let (at, description) = known.heard.get(name)?;
         (at.elapsed() <= PEER_DOWN_AFTER).then(|| description.clone())
     }
@@ -153,7 +149,7 @@ impl Peers {
         if let Some(id) = DeviceId::from_wire(&description.device_id) {
             self.learn(id, name);
         }
-        self.known().heard.insert(name.to_owned(), (Instant::now(), description));
+        self.known.lock().heard.insert(name.to_owned(), (Instant::now(), description));
     }
 
     /// Asks `name`, which should lead, to take this process in.

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -15,6 +15,7 @@ use curve_wire::chunk::{ChunkError, Command, KIND_PROPOSE, encode_reply};
 use curve_wire::pki::{Authority, Identity, Role};
 use curve_wire::rpc::{self, Replier, Request};
 use curve_wire::{proto, tls};
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tonic::transport::{Channel, Endpoint};
@@ -64,7 +65,7 @@ impl Replication for Solo {
         if !self.leadership.borrow().is_leader {
             return Err(ProposeError::NotLeader { leader: None });
         }
-        let _order = self.order.lock().expect("no panic while held");
+        let _order = self.order.lock();
         Ok(self.state.apply(0, command).expect("a known command"))
     }
 
@@ -228,12 +229,12 @@ impl rpc::Service for Memory {
         let (header, payload) = Command::split(&request.frame.body).expect("a header");
         let command = Command::decode_parts(&header, payload).expect("a command");
         let group = request.frame.header.group;
-        let refuse = *self.0.refuse.lock().expect("no panic while held");
+        let refuse = *self.0.refuse.lock();
         let reply = match (by_mds, refuse.and_then(|refuse| refuse(group, &command))) {
             (false, _) => Err(ChunkError::Forbidden),
             (true, Some(error)) => Err(error),
             (true, None) => {
-                let mut commands = self.0.commands.lock().expect("no panic while held");
+                let mut commands = self.0.commands.lock();
                 commands.entry(group).or_default().push(command);
                 Ok(Bytes::new())
             }

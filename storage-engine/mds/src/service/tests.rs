@@ -75,7 +75,7 @@ fn publish(name: &str, node: &str) -> proto::PublishRequest {
 fn fences(servers: &[FakeChunkserver]) -> Vec<(u32, u64)> {
     let mut fences = Vec::new();
     for server in servers {
-        for (copyset, commands) in server.told.commands.lock().expect("lock").iter() {
+        for (copyset, commands) in server.told.commands.lock().iter() {
             fences.extend(commands.iter().filter_map(|command| match command {
                 Command::Fence { min_epoch, .. } => Some((*copyset, min_epoch.0)),
                 _ => None,
@@ -149,13 +149,13 @@ async fn attach_over_a_change_of_leader(
     request: proto::AttachRequest,
 ) -> proto::Session {
     for server in servers.iter() {
-        *server.told.refuse.lock().expect("lock") = Some(|_, _| Some(ChunkError::Unavailable));
+        *server.told.refuse.lock() = Some(|_, _| Some(ChunkError::Unavailable));
     }
     let call = admin.attach(request.clone());
     assert!(tokio::time::timeout(Duration::from_millis(400), call).await.is_err(), "it waits");
     mds.fail_over().await;
     for server in servers {
-        *server.told.refuse.lock().expect("lock") = None;
+        *server.told.refuse.lock() = None;
         server.heartbeat().await;
     }
     admin.attach(request).await.expect("retry").into_inner()
@@ -189,7 +189,7 @@ async fn a_revocation_that_was_interrupted_is_finished_by_the_next_leader() {
     assert_eq!(again.epoch, first.epoch, "the other node's session goes on");
     let mut told = std::collections::BTreeSet::new();
     for server in &servers {
-        for (copyset, commands) in server.told.commands.lock().expect("lock").iter() {
+        for (copyset, commands) in server.told.commands.lock().iter() {
             for command in commands {
                 if let Command::Revoke { session, min_epoch, .. } = command {
                     assert_eq!(*session, SessionId(first.id));
@@ -363,7 +363,7 @@ async fn a_deleted_volume_disappears_from_its_copysets() {
     }
     let deletes: usize = servers
         .iter()
-        .flat_map(|server| server.told.commands.lock().expect("lock").clone().into_values())
+        .flat_map(|server| server.told.commands.lock().clone().into_values())
         .flatten()
         .filter(|command| matches!(command, Command::DeleteVolume { .. }))
         .count();

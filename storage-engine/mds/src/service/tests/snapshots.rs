@@ -17,7 +17,7 @@ fn about(command: &Command) -> Option<(&'static str, VolumeId, VolumeId)> {
 fn carried_out(servers: &[FakeChunkserver], wanted: (&'static str, VolumeId, VolumeId)) -> usize {
     let mut copysets = std::collections::BTreeSet::new();
     for server in servers {
-        for (copyset, commands) in server.told.commands.lock().expect("lock").iter() {
+        for (copyset, commands) in server.told.commands.lock().iter() {
             if commands.iter().any(|command| about(command) == Some(wanted)) {
                 copysets.insert(*copyset);
             }
@@ -28,7 +28,7 @@ fn carried_out(servers: &[FakeChunkserver], wanted: (&'static str, VolumeId, Vol
 
 fn refuse(servers: &[FakeChunkserver], refuse: Option<crate::testing::Refusing>) {
     for server in servers {
-        *server.told.refuse.lock().expect("lock") = refuse;
+        *server.told.refuse.lock() = refuse;
     }
 }
 
@@ -172,9 +172,7 @@ async fn a_copyset_that_does_not_freeze_in_time_costs_all_snapshots_and_thaws_th
         state.volumes.iter().filter(|(_, v)| v.snapshot.is_some()).map(|(id, _)| *id).collect()
     };
     until("they are dropped", || mds.node.state.read().volumes.len() == 2).await;
-    let thawed = servers
-        .iter()
-        .flat_map(|server| server.told.commands.lock().expect("lock").clone().into_iter());
+    let thawed = servers.iter().flat_map(|server| server.told.commands.lock().clone().into_iter());
     let thawed = thawed.filter(|(_, commands)| {
         commands.iter().filter_map(about).any(|(step, of, _)| step == "thaw" && of == db)
     });
@@ -396,7 +394,7 @@ async fn nothing_is_frozen_while_a_copyset_has_no_leader() {
     let refused = admin.create_snapshots(snapshots_of(&[("db", "n")])).await;
     expect_refusal(refused, Code::Unavailable, "has no leader");
     for server in &servers {
-        let commands = server.told.commands.lock().expect("lock").clone();
+        let commands = server.told.commands.lock().clone();
         let froze = |command: &Command| matches!(command, Command::Snapshot { .. });
         assert!(!commands.values().flatten().any(froze));
     }
