@@ -23,7 +23,7 @@ impl State {
     /// they show with their volumes.
     pub fn provisioned(&self, pool: PoolId) -> u64 {
         let counts = |volume: &&Volume| {
-            volume.pool == pool && volume.snapshot.is_none() && !volume.is_of_file_system()
+            volume.pool == pool && volume.snapshot.is_none() && !volume.belongs_to_file_system()
         };
         self.volumes.values().filter(counts).map(|volume| volume.size).sum()
     }
@@ -72,7 +72,7 @@ impl State {
         shards
     }
 
-    pub(crate) fn check_room(&self, pool: PoolId, more: u64) -> Result<(), Refusal> {
+    pub(crate) fn check_capacity(&self, pool: PoolId, more: u64) -> Result<(), Refusal> {
         let (limit, provisioned) = (self.provisioned_limit(pool), self.provisioned(pool));
         if provisioned.checked_add(more).is_some_and(|sum| sum <= limit) {
             return Ok(());

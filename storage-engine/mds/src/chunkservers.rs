@@ -31,7 +31,7 @@ const THAW_DEADLINE: Duration = Duration::from_secs(5);
 /// Between two rounds over a copyset's replicas.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// A copyset that takes longer to say how much it has is not waited for: somebody looks at a list.
-const USAGE_WITHIN: Duration = Duration::from_secs(3);
+const USAGE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A replica that takes longer is passed over: the next one may know a leader.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same within `FREEZE_WINDOW`, which leaves less time.
@@ -97,7 +97,12 @@ impl Chunkservers {
 
 /// Makes every copyset of the volume refuse what is below `epoch`.
 pub async fn fence(node: &Arc<Node>, volume: VolumeId, epoch: Epoch) -> Result<(), CommitError> {
-    everywhere(node, [Command::Fence { volume, min_epoch: epoch }], Effort::patient()).await
+    commit_to_all_copysets(
+        node,
+        [Command::Fence { volume, min_epoch: epoch }],
+        RetryBudget::standard(),
+    )
+    .await
 }
 
 /// Makes every copyset of the volume refuse what `session` sends below `epoch`.
@@ -107,13 +112,17 @@ pub async fn revoke(
     session: SessionId,
     epoch: Epoch,
 ) -> Result<(), CommitError> {
-    everywhere(node, [Command::Revoke { volume, session, min_epoch: epoch }], Effort::patient())
-        .await
+    commit_to_all_copysets(
+        node,
+        [Command::Revoke { volume, session, min_epoch: epoch }],
+        RetryBudget::standard(),
+    )
+    .await
 }
 
 /// Makes every copyset of the volume drop its chunks.
 pub async fn delete(node: &Arc<Node>, volume: VolumeId) -> Result<(), CommitError> {
-    everywhere(node, [Command::DeleteVolume { volume }], Effort::patient()).await
+    commit_to_all_copysets(node, [Command::DeleteVolume { volume }], RetryBudget::standard()).await
 }
 
 /// Makes every copyset of the volume give it the chunks of `snapshot`, and refuse what is below
@@ -124,7 +133,12 @@ pub async fn restore(
     snapshot: VolumeId,
     epoch: Epoch,
 ) -> Result<(), CommitError> {
-    everywhere(node, [Command::Restore { volume, snapshot, epoch }], Effort::patient()).await
+    commit_to_all_copysets(
+        node,
+        [Command::Restore { volume, snapshot, epoch }],
+        RetryBudget::standard(),
+    )
+    .await
 }
 
 /// Makes a copyset give the chunks of these shards to another.
@@ -134,7 +148,7 @@ pub async fn split(
     to: CopysetId,
     shards: ShardRange,
 ) -> Result<(), CommitError> {
-    commit(node, copyset, &Command::Split { to, shards }, Effort::patient()).await
+    commit(node, copyset, &Command::Split { to, shards }, RetryBudget::standard()).await
 }
 
 /// Makes every copyset of each volume keep what it has as the snapshot beside it. Done means that
@@ -147,10 +161,10 @@ pub async fn freeze(node: &Arc<Node>, pairs: &[(VolumeId, VolumeId)]) -> Result<
     if let Some(copyset) = leaderless(node, pairs) {
         return Err(CommitError::Leaderless { copyset });
     }
-    let effort = Effort::begin(FREEZE_WINDOW, FREEZE_CALL_TIMEOUT);
-    everywhere(node, pairs.iter().map(freeze), effort).await?;
+    let budget = RetryBudget::begin(FREEZE_WINDOW, FREEZE_CALL_TIMEOUT);
+    commit_to_all_copysets(node, pairs.iter().map(freeze), budget).await?;
     // An answer that was there in time may have been looked at too late.
-    if Instant::now() > effort.deadline {
+    if Instant::now() > budget.deadline {
         return Err(CommitError::Late);
     }
     Ok(())
@@ -158,22 +172,22 @@ pub async fn freeze(node: &Arc<Node>, pairs: &[(VolumeId, VolumeId)]) -> Result<
 
 /// A copyset that is known not to answer: to freeze the others would only hold up writes.
 fn leaderless(node: &Node, pairs: &[(VolumeId, VolumeId)]) -> Option<CopysetId> {
-    node.look(|scene| {
-        let volumes = pairs.iter().filter_map(|(id, _)| Some((*id, scene.state.volumes.get(id)?)));
+    node.with_view(|view| {
+        let volumes = pairs.iter().filter_map(|(id, _)| Some((*id, view.state.volumes.get(id)?)));
         volumes
-            .flat_map(|(id, volume)| scene.state.copysets_of_volume(id, volume.pool))
-            .find(|copyset| scene.view.leader_of(*copyset, scene.now).is_none())
+            .flat_map(|(id, volume)| view.state.copysets_of_volume(id, volume.pool))
+            .find(|copyset| view.soft_state.leader_of(*copyset, view.now).is_none())
     })
 }
 
 /// Lets writes go on after a freeze, wherever that succeeds in time.
 pub async fn thaw(node: &Arc<Node>, pairs: &[(VolumeId, VolumeId)]) {
-    let effort = Effort::begin(THAW_DEADLINE, FREEZE_CALL_TIMEOUT);
+    let budget = RetryBudget::begin(THAW_DEADLINE, FREEZE_CALL_TIMEOUT);
     let mut commits = JoinSet::new();
     for (volume, snapshot) in pairs {
         let (volume, snapshot) = (*volume, *snapshot);
         // A volume that is gone has no writes that wait.
-        let _ = spawn_commits(node, &mut commits, &Command::Thaw { volume, snapshot }, effort);
+        let _ = spawn_commits(node, &mut commits, &Command::Thaw { volume, snapshot }, budget);
     }
     while let Some(committed) = commits.join_next().await {
         if let Err(error) = committed.expect("a commit does not panic and is not cancelled") {
@@ -185,23 +199,23 @@ pub async fn thaw(node: &Arc<Node>, pairs: &[(VolumeId, VolumeId)]) {
 /// Bytes that each volume has in one replica of its copysets. Not of volumes in a pool of which a copyset
 /// does not answer, or is being split: what leaves it is not asked yet.
 pub async fn usage(node: &Arc<Node>) -> BTreeMap<VolumeId, u64> {
-    let mut asked = JoinSet::new();
+    let mut queries = JoinSet::new();
     let mut volumes: BTreeMap<VolumeId, PoolId> = {
         let state = node.state.read();
         for (id, copyset) in &state.copysets {
             let (node, id, pool) = (node.clone(), *id, copyset.pool);
-            let is_whole = copyset.splitting.is_none();
-            if state.pools[&pool].holds_volumes() {
-                asked.spawn(async move {
-                    let usage = tokio::time::timeout(USAGE_WITHIN, usage_in(&node, id));
-                    (pool, if is_whole { usage.await.ok().flatten() } else { None })
+            let is_complete = copyset.splitting.is_none();
+            if state.pools[&pool].stores_volumes() {
+                queries.spawn(async move {
+                    let usage = tokio::time::timeout(USAGE_TIMEOUT, usage_in(&node, id));
+                    (pool, if is_complete { usage.await.ok().flatten() } else { None })
                 });
             }
         }
         state.volumes.iter().map(|(id, volume)| (*id, volume.pool)).collect()
     };
     let mut used = Usage::default();
-    while let Some(answered) = asked.join_next().await {
+    while let Some(answered) = queries.join_next().await {
         match answered.expect("a usage query does not panic and is not cancelled") {
             (_, Some(Usage(part))) => {
                 part.into_iter().for_each(|(id, bytes)| *used.0.entry(id).or_default() += bytes);
@@ -215,8 +229,8 @@ pub async fn usage(node: &Arc<Node>) -> BTreeMap<VolumeId, u64> {
 /// None if no replica that leads answers.
 async fn usage_in(node: &Node, copyset: CopysetId) -> Option<Usage> {
     for (device, address) in targets(node, copyset) {
-        let question = (KIND_USAGE, Bytes::new(), Bytes::new());
-        let call = node.chunkservers.call((device, &address), copyset, question, CALL_TIMEOUT);
+        let request = (KIND_USAGE, Bytes::new(), Bytes::new());
+        let call = node.chunkservers.call((device, &address), copyset, request, CALL_TIMEOUT);
         if let Ok(Ok(usage)) = call.await {
             return Usage::decode(&usage).ok();
         }
@@ -226,7 +240,7 @@ async fn usage_in(node: &Node, copyset: CopysetId) -> Option<Usage> {
 
 /// How long a command is tried.
 #[derive(Clone, Copy)]
-struct Effort {
+struct RetryBudget {
     deadline: Instant,
     /// From the beginning to the deadline.
     within: Duration,
@@ -234,26 +248,26 @@ struct Effort {
     call: Duration,
 }
 
-impl Effort {
+impl RetryBudget {
     fn begin(within: Duration, call: Duration) -> Self {
         Self { deadline: Instant::now() + within, within, call }
     }
 
     /// For what a caller waits for, and what may take an election.
-    fn patient() -> Self {
+    fn standard() -> Self {
         Self::begin(FENCE_DEADLINE, CALL_TIMEOUT)
     }
 }
 
 /// Commits each command in every copyset of its volume, all at once.
-async fn everywhere(
+async fn commit_to_all_copysets(
     node: &Arc<Node>,
     commands: impl IntoIterator<Item = Command>,
-    effort: Effort,
+    budget: RetryBudget,
 ) -> Result<(), CommitError> {
     let mut commits = JoinSet::new();
     for command in commands {
-        spawn_commits(node, &mut commits, &command, effort)?;
+        spawn_commits(node, &mut commits, &command, budget)?;
     }
     while let Some(committed) = commits.join_next().await {
         committed.expect("a commit does not panic and is not cancelled")?;
@@ -265,7 +279,7 @@ fn spawn_commits(
     node: &Arc<Node>,
     commits: &mut JoinSet<Result<(), CommitError>>,
     command: &Command,
-    effort: Effort,
+    budget: RetryBudget,
 ) -> Result<(), CommitError> {
     let copysets = {
         let Some(volume) = command.volume() else { return Ok(()) };
@@ -275,7 +289,7 @@ fn spawn_commits(
     };
     for copyset in copysets {
         let (node, command) = (node.clone(), command.clone());
-        commits.spawn(async move { commit(&node, copyset, &command, effort).await });
+        commits.spawn(async move { commit(&node, copyset, &command, budget).await });
     }
     Ok(())
 }
@@ -285,16 +299,16 @@ async fn commit(
     node: &Node,
     copyset: CopysetId,
     command: &Command,
-    effort: Effort,
+    budget: RetryBudget,
 ) -> Result<(), CommitError> {
-    let Effort { deadline, within, call: timeout } = effort;
+    let RetryBudget { deadline, within, call: timeout } = budget;
     let mut last = "no replica has a known address".to_owned();
     loop {
         let mut targets = targets(node, copyset);
         targets.reverse();
         // At most one detour by hint per round, so that two replicas that name each other do not
         // keep this from asking the third.
-        let mut detours = 1;
+        let mut redirects = 1;
         while let Some((device, address)) = targets.pop() {
             let (head, payload) = command.encode();
             let frame = (KIND_PROPOSE, head, payload);
@@ -302,14 +316,14 @@ async fn commit(
             match tokio::time::timeout_at(deadline, call).await {
                 Err(_) => return Err(CommitError::Deadline { copyset, within, last }),
                 Ok(Err(message)) => last = message,
-                Ok(Ok(reply)) => match verdict(node, command, reply) {
-                    Verdict::Done => return Ok(()),
-                    Verdict::Never(error) => return Err(CommitError::Refused { copyset, error }),
-                    Verdict::Again { leader, message } => {
+                Ok(Ok(reply)) => match classify(node, command, reply) {
+                    Outcome::Done => return Ok(()),
+                    Outcome::Fail(error) => return Err(CommitError::Refused { copyset, error }),
+                    Outcome::Retry { leader, message } => {
                         last = message;
                         let there = leader.and_then(|leader| address_of(node, leader));
-                        if let Some(there) = there.filter(|_| detours > 0) {
-                            detours -= 1;
+                        if let Some(there) = there.filter(|_| redirects > 0) {
+                            redirects -= 1;
                             targets.push(there);
                         }
                     }
@@ -323,36 +337,36 @@ async fn commit(
     }
 }
 
-enum Verdict {
+enum Outcome {
     Done,
-    Again { leader: Option<DeviceId>, message: String },
-    Never(ChunkError),
+    Retry { leader: Option<DeviceId>, message: String },
+    Fail(ChunkError),
 }
 
-fn verdict(node: &Node, command: &Command, reply: ChunkReply) -> Verdict {
-    let Err(error) = reply else { return Verdict::Done };
+fn classify(node: &Node, command: &Command, reply: ChunkReply) -> Outcome {
+    let Err(error) = reply else { return Outcome::Done };
     match (command, error) {
         // What was to be reached is surpassed.
         (Command::Fence { min_epoch: wanted, .. }, ChunkError::Fenced { min_epoch })
             if min_epoch >= *wanted =>
         {
-            Verdict::Done
+            Outcome::Done
         }
         // This one cannot become whole any more.
         (
             Command::Snapshot { .. },
             error @ (ChunkError::Deleted | ChunkError::Thawed | ChunkError::NoSpace),
-        ) => Verdict::Never(error),
+        ) => Outcome::Fail(error),
         // What is gone may be the snapshot, and the volume still without data.
         (Command::Restore { volume, .. }, ChunkError::Deleted) if !is_deleting(node, *volume) => {
-            Verdict::Never(ChunkError::Deleted)
+            Outcome::Fail(ChunkError::Deleted)
         }
-        (_, ChunkError::Deleted) => Verdict::Done,
-        (_, error @ (ChunkError::BadRequest | ChunkError::Forbidden)) => Verdict::Never(error),
+        (_, ChunkError::Deleted) => Outcome::Done,
+        (_, error @ (ChunkError::BadRequest | ChunkError::Forbidden)) => Outcome::Fail(error),
         (_, error @ ChunkError::NotLeader { leader }) => {
-            Verdict::Again { leader, message: error.to_string() }
+            Outcome::Retry { leader, message: error.to_string() }
         }
-        (_, other) => Verdict::Again { leader: None, message: other.to_string() },
+        (_, other) => Outcome::Retry { leader: None, message: other.to_string() },
     }
 }
 
@@ -362,12 +376,12 @@ fn is_deleting(node: &Node, volume: VolumeId) -> bool {
 
 /// Replicas to ask, the most promising first.
 fn targets(node: &Node, copyset: CopysetId) -> Vec<(DeviceId, String)> {
-    let order = node.look(|scene| {
-        let Some(found) = scene.state.copysets.get(&copyset) else { return Vec::new() };
-        let leader = scene.rightful_leader_of(copyset, found).map(|(leader, _)| leader);
+    let order = node.with_view(|view| {
+        let Some(found) = view.state.copysets.get(&copyset) else { return Vec::new() };
+        let leader = view.valid_leader_of(copyset, found).map(|(leader, _)| leader);
         let mut order: Vec<DeviceId> = leader.into_iter().collect();
         let mut voters = found.voters.clone();
-        voters.sort_by_key(|voter| !scene.is_up(*voter));
+        voters.sort_by_key(|voter| !view.is_up(*voter));
         order.extend(voters);
         order
     });

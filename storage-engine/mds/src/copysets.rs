@@ -6,29 +6,29 @@ use curve_wire::proto::{CopysetStatus, Health, ReplicaStatus};
 use crate::log::WireId;
 use crate::plan::plan_recovery;
 use crate::state::{Copyset, Device};
-use crate::view::{Condition, Scene};
+use crate::view::{ClusterView, Condition};
 
-pub fn copyset_statuses(scene: Scene<'_>) -> Vec<CopysetStatus> {
-    scene.state.copysets.iter().map(|(id, copyset)| status(scene, *id, copyset)).collect()
+pub fn copyset_statuses(view: ClusterView<'_>) -> Vec<CopysetStatus> {
+    view.state.copysets.iter().map(|(id, copyset)| status(view, *id, copyset)).collect()
 }
 
-fn status(scene: Scene<'_>, id: CopysetId, copyset: &Copyset) -> CopysetStatus {
+fn status(view: ClusterView<'_>, id: CopysetId, copyset: &Copyset) -> CopysetStatus {
     let name = |device: DeviceId| {
-        let found: Option<&Device> = scene.state.devices.get(&device);
+        let found: Option<&Device> = view.state.devices.get(&device);
         found.map_or_else(|| device.to_string(), |device| device.name.clone())
     };
-    let leader = scene.view.leader_of(id, scene.now).map(|(leader, _)| leader);
+    let leader = view.soft_state.leader_of(id, view.now).map(|(leader, _)| leader);
     let replica = |voter: &DeviceId| ReplicaStatus {
         name: name(*voter),
-        up: scene.is_up(*voter),
+        up: view.is_up(*voter),
         leader: leader == Some(*voter),
     };
-    let health = match scene.condition(id, copyset) {
-        Condition::Whole => Health::Ok,
+    let health = match view.condition(id, copyset) {
+        Condition::Healthy => Health::Ok,
         Condition::Degraded { .. } => Health::Warn,
         Condition::Unavailable => Health::Error,
     };
-    let recovery = (health == Health::Error).then(|| plan_recovery(scene, id));
+    let recovery = (health == Health::Error).then(|| plan_recovery(view, id));
     let (survivor, irrecoverable) = match recovery {
         Some(Ok(recover)) => (DeviceId::from_wire(&recover.survivor).map(name), None),
         Some(Err(why)) => (None, Some(why)),
@@ -36,7 +36,7 @@ fn status(scene: Scene<'_>, id: CopysetId, copyset: &Copyset) -> CopysetStatus {
     };
     CopysetStatus {
         id: id.0,
-        pool: scene.state.pools[&copyset.pool].name.clone(),
+        pool: view.state.pools[&copyset.pool].name.clone(),
         shards: copyset.shards.len(),
         health: health.into(),
         replicas: copyset.voters.iter().map(replica).collect(),

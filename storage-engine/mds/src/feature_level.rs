@@ -12,29 +12,29 @@ use tonic::Status;
 
 use crate::health::Member;
 use crate::state::State;
-use crate::view::Scene;
+use crate::view::ClusterView;
 
 /// Members that a message names.
 const NAMED_MAX: usize = 3;
 
-pub fn status(scene: Scene<'_>, mds: &[Member]) -> FeatureStatus {
+pub fn status(view: ClusterView<'_>, mds: &[Member]) -> FeatureStatus {
     let mut status = FeatureStatus {
-        level: scene.state.feature_level,
+        level: view.state.feature_level,
         supported: SUPPORTED,
         hold: mds.iter().filter_map(|member| member.hold).min(),
         blocked_by: String::new(),
-        members: members(scene, mds),
+        members: members(view, mds),
     };
     if status.level < SUPPORTED {
-        status.blocked_by = blocker(scene.state, &status).unwrap_or_default();
+        status.blocked_by = blocker(view.state, &status).unwrap_or_default();
     }
     status
 }
 
 /// The level to raise the cluster to now. Levels rise one at a time.
-pub fn plan_raise(scene: Scene<'_>, mds: &[Member]) -> Option<u32> {
-    let level = scene.state.feature_level;
-    (level < SUPPORTED && status(scene, mds).blocked_by.is_empty()).then_some(level + 1)
+pub fn plan_raise(view: ClusterView<'_>, mds: &[Member]) -> Option<u32> {
+    let level = view.state.feature_level;
+    (level < SUPPORTED && status(view, mds).blocked_by.is_empty()).then_some(level + 1)
 }
 
 /// Refuses a server that could not apply the cluster's logs.
@@ -73,8 +73,8 @@ fn blocker(state: &State, status: &FeatureStatus) -> Option<String> {
     (!behind.is_empty()).then(|| behind.join(", "))
 }
 
-fn members(scene: Scene<'_>, mds: &[Member]) -> Vec<MemberBuild> {
-    let Scene { state, view, now, .. } = scene;
+fn members(view: ClusterView<'_>, mds: &[Member]) -> Vec<MemberBuild> {
+    let ClusterView { state, soft_state, now, .. } = view;
     let member = |role: &str, name: &str, build: Option<&Build>| MemberBuild {
         role: role.to_owned(),
         name: name.to_owned(),
@@ -82,19 +82,19 @@ fn members(scene: Scene<'_>, mds: &[Member]) -> Vec<MemberBuild> {
     };
     let mut all: Vec<_> = mds.iter().map(|m| member("mds", &m.name, m.build.as_ref())).collect();
     for (id, device) in &state.devices {
-        let is_replaced = scene.is_out(*id) && state.copysets_on(*id).next().is_none();
+        let is_replaced = view.is_out(*id) && state.copysets_on(*id).next().is_none();
         if !device.superseded && !is_replaced {
             let role = if device.class == METADATA_CLASS { "metaserver" } else { "chunkserver" };
             // A server that is down may come back with another version.
-            let build = view.device_builds.get(id).filter(|_| scene.is_up(*id));
+            let build = soft_state.device_builds.get(id).filter(|_| view.is_up(*id));
             all.push(member(role, &device.name, build));
         }
     }
     let mut listed = BTreeSet::new();
     for (id, session) in state.volumes.values().flat_map(|volume| &volume.sessions) {
-        let build = view.session_builds.get(id);
+        let build = soft_state.session_builds.get(id);
         let identity = build.map(|build| (&build.version, build.feature_level));
-        if view.is_live(*id, now) && listed.insert((&session.node, identity)) {
+        if soft_state.is_live(*id, now) && listed.insert((&session.node, identity)) {
             all.push(member("client", &session.node, build));
         }
     }
@@ -109,14 +109,14 @@ mod tests {
 
     use super::*;
     use crate::state::{Device, Session, Volume};
-    use crate::view::{DOWN_AFTER, Heard, SESSION_LEASE, View};
+    use crate::view::{DOWN_AFTER, Heartbeat, SESSION_LEASE, SoftState};
 
     const DEVICE: DeviceId = DeviceId::from_bytes([1; 16]);
     const SESSION: SessionId = SessionId(1);
 
     struct Cluster {
         state: State,
-        view: View,
+        soft_state: SoftState,
         mds: Member,
         now: Duration,
     }
@@ -124,7 +124,7 @@ mod tests {
     impl Cluster {
         /// One MDS, one chunkserver and one client, all of this build.
         fn upgraded() -> Self {
-            let (mut state, mut view) = (State::default(), View::default());
+            let (mut state, mut soft_state) = (State::default(), SoftState::default());
             state.devices.insert(DEVICE, Device { name: "cs-0".into(), ..Device::default() });
             let mut volume = Volume::empty("data".into(), PoolId(1), 1 << 20, 0);
             let (epoch, node) = (Epoch(1), "node1".to_owned());
@@ -132,26 +132,26 @@ mod tests {
                 Session { epoch, node, read_only: false, shared: false, background: false };
             volume.sessions.insert(SESSION, session);
             state.volumes.insert(VolumeId::random(), volume);
-            view.on_heartbeat(&state, DEVICE, Duration::ZERO, Heard::default());
-            view.device_builds.insert(DEVICE, Build::own());
-            view.session_builds.insert(SESSION, Build::own());
+            soft_state.on_heartbeat(&state, DEVICE, Duration::ZERO, Heartbeat::default());
+            soft_state.device_builds.insert(DEVICE, Build::own());
+            soft_state.session_builds.insert(SESSION, Build::own());
             let (name, build) = ("mds-0".to_owned(), Some(Build::own()));
             let mds = Member { name, device: DEVICE, up: true, leader: true, build, hold: None };
-            Self { state, view, mds, now: Duration::ZERO }
+            Self { state, soft_state, mds, now: Duration::ZERO }
         }
 
-        fn look(&self) -> (Option<u32>, String) {
-            let Self { state, view, mds, now } = self;
+        fn evaluate(&self) -> (Option<u32>, String) {
+            let Self { state, soft_state, mds, now } = self;
             let out_after = Duration::from_secs(600);
-            let scene = Scene { state, view, now: *now, now_unix_ms: 0, out_after };
+            let view = ClusterView { state, soft_state, now: *now, now_unix_ms: 0, out_after };
             let mds = std::slice::from_ref(mds);
-            (plan_raise(scene, mds), status(scene, mds).blocked_by)
+            (plan_raise(view, mds), status(view, mds).blocked_by)
         }
     }
 
     #[test]
     fn the_level_rises_only_when_every_member_supports_it_and_nothing_holds_it() {
-        assert_eq!(Cluster::upgraded().look(), (Some(1), String::new()));
+        assert_eq!(Cluster::upgraded().evaluate(), (Some(1), String::new()));
         type Change = fn(&mut Cluster);
         let cases: [(Change, &str); 8] = [
             (|c| c.mds.hold = Some(0), "held at level 0"),
@@ -160,30 +160,30 @@ mod tests {
             (|c| c.state.devices.clear(), "no chunkserver has registered"),
             (|c| c.now = DOWN_AFTER * 2, "chunkserver cs-0 has not reported"),
             (
-                |c| drop(c.view.device_builds.insert(DEVICE, Build::reported(None))),
+                |c| drop(c.soft_state.device_builds.insert(DEVICE, Build::reported(None))),
                 "chunkserver cs-0 runs 0.1.0",
             ),
-            (|c| c.view.session_builds.clear(), "client node1 has not reported"),
+            (|c| c.soft_state.session_builds.clear(), "client node1 has not reported"),
             (
-                |c| drop(c.view.session_builds.insert(SESSION, Build::reported(None))),
+                |c| drop(c.soft_state.session_builds.insert(SESSION, Build::reported(None))),
                 "client node1 runs 0.1.0",
             ),
         ];
         for (change, blocked_by) in cases {
             let mut cluster = Cluster::upgraded();
             change(&mut cluster);
-            assert_eq!(cluster.look(), (None, blocked_by.to_owned()));
+            assert_eq!(cluster.evaluate(), (None, blocked_by.to_owned()));
         }
     }
 
     #[test]
     fn an_expired_session_and_a_replaced_device_block_nothing() {
         let mut cluster = Cluster::upgraded();
-        cluster.view.session_builds.clear();
+        cluster.soft_state.session_builds.clear();
         cluster.state.devices.insert(DeviceId::from_bytes([2; 16]), Device::default());
         cluster.now = SESSION_LEASE + Duration::from_secs(600);
-        cluster.view.on_heartbeat(&cluster.state, DEVICE, cluster.now, Heard::default());
-        assert_eq!(cluster.look().0, Some(1));
+        cluster.soft_state.on_heartbeat(&cluster.state, DEVICE, cluster.now, Heartbeat::default());
+        assert_eq!(cluster.evaluate().0, Some(1));
     }
 
     #[test]

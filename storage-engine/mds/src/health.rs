@@ -7,14 +7,14 @@ use std::time::Duration;
 use curve_types::{ByteSize, CopysetId, DeviceId, PoolId, SessionId};
 use curve_wire::proto;
 
-use crate::copies::{size_message, strangers_message};
 use crate::feature_level;
-use crate::fill::Fill;
 use crate::log::WireId;
-use crate::plan::has_spare;
+use crate::plan::can_evacuate;
+use crate::pool_usage::PoolUsage;
 use crate::scrubs::finding_messages;
 use crate::state::{Copyset, Device, State};
-use crate::view::{Condition, DOWN_AFTER, Scene};
+use crate::state_copy::{foreign_servers_message, size_message};
+use crate::view::{ClusterView, Condition, DOWN_AFTER};
 
 /// A device fuller than this is worth a warning: repair needs room.
 const NEARLY_FULL_PERCENT: u64 = 85;
@@ -31,29 +31,29 @@ pub struct Member {
     pub hold: Option<u32>,
 }
 
-pub fn cluster_status(scene: Scene<'_>, members: &[Member]) -> proto::ClusterStatus {
-    let state = scene.state;
-    let counts = Counts::of(scene);
-    let fills = Fill::of_pools(scene);
+pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::ClusterStatus {
+    let state = view.state;
+    let counts = Counts::of(view);
+    let usages = PoolUsage::of_pools(view);
     let mut messages = Vec::new();
-    messages.extend(strangers_message(scene));
+    messages.extend(foreign_servers_message(view));
     messages.extend(mds_message(members));
-    messages.extend(down_message(scene));
-    messages.extend(counts.messages(scene));
-    messages.extend(crowded_message(scene));
-    messages.extend(stuck_messages(scene));
-    messages.extend(pool_messages(scene));
-    messages.extend(fill_messages(state, &fills));
-    messages.extend(full_messages(scene));
-    messages.extend(slow_messages(scene));
+    messages.extend(down_message(view));
+    messages.extend(counts.messages(view));
+    messages.extend(colocation_message(view));
+    messages.extend(stuck_messages(view));
+    messages.extend(pool_messages(view));
+    messages.extend(fill_messages(state, &usages));
+    messages.extend(full_messages(view));
+    messages.extend(slow_messages(view));
     messages.extend(finding_messages(state));
     messages.extend(paused_message(state));
-    messages.extend(size_message(scene));
-    let pools: Vec<_> = fills.iter().map(|(id, fill)| pool_status(state, *id, fill)).collect();
+    messages.extend(size_message(view));
+    let pools: Vec<_> = usages.iter().map(|(id, fill)| pool_status(state, *id, fill)).collect();
     let nearly_full = pools.iter().any(|pool| pool.fill() == proto::Health::Error);
     let (scrub_schedule, scrub_window_secs) = state.scrubs.windows();
-    let clients = Clients::count(scene);
-    let health = if is_early(scene) {
+    let clients = Clients::count(view);
+    let health = if is_awaiting_heartbeats(view) {
         messages = vec!["a new MDS leader is waiting for the chunkservers to report".to_owned()];
         proto::Health::Unknown
     } else if counts.unavailable > 0 || nearly_full {
@@ -70,9 +70,9 @@ pub fn cluster_status(scene: Scene<'_>, members: &[Member]) -> proto::ClusterSta
         health: health.into(),
         messages,
         mds: members.iter().map(mds_status).collect(),
-        devices: current(state).map(|(id, device)| device_status(scene, id, device)).collect(),
+        devices: current(state).map(|(id, device)| device_status(view, id, device)).collect(),
         pools,
-        copysets_whole: counts.whole,
+        copysets_whole: counts.healthy,
         copysets_degraded: counts.degraded,
         copysets_unavailable: counts.unavailable,
         attached_volumes: clients.volumes,
@@ -81,7 +81,7 @@ pub fn cluster_status(scene: Scene<'_>, members: &[Member]) -> proto::ClusterSta
         paused_schedulers: paused(state),
         scrub_schedule,
         scrub_window_secs,
-        features: Some(feature_level::status(scene, members)),
+        features: Some(feature_level::status(view, members)),
     }
 }
 
@@ -101,10 +101,11 @@ fn current(state: &State) -> impl Iterator<Item = (DeviceId, &Device)> {
 }
 
 /// Right after a change of leaders, until every device had the time to report.
-fn is_early(scene: Scene<'_>) -> bool {
-    let heard = |id: DeviceId| scene.view.devices.contains_key(&id);
-    let mut known = current(scene.state);
-    scene.now.saturating_sub(scene.view.since) <= DOWN_AFTER && known.any(|(id, _)| !heard(id))
+fn is_awaiting_heartbeats(view: ClusterView<'_>) -> bool {
+    let has_reported = |id: DeviceId| view.soft_state.devices.contains_key(&id);
+    let mut known = current(view.state);
+    view.now.saturating_sub(view.soft_state.since) <= DOWN_AFTER
+        && known.any(|(id, _)| !has_reported(id))
 }
 
 /// Who uses the cluster, and how much.
@@ -117,18 +118,18 @@ struct Clients {
 }
 
 impl Clients {
-    fn count(scene: Scene<'_>) -> Self {
+    fn count(view: ClusterView<'_>) -> Self {
         let mut all = Self::default();
-        for volume in scene.state.volumes.values() {
-            let is_live = |id: &SessionId| scene.view.is_live(*id, scene.now);
+        for volume in view.state.volumes.values() {
+            let is_live = |id: &SessionId| view.soft_state.is_live(*id, view.now);
             let live: Vec<_> = volume.sessions.iter().filter(|(id, _)| is_live(id)).collect();
             if volume.is_file_system() {
                 all.mounts += live.iter().filter(|(_, session)| !session.background).count() as u32;
                 // What files hold is in another volume, or in a bucket, which is not counted.
                 continue;
             }
-            all.volumes += u32::from(!live.is_empty() && !volume.is_of_file_system());
-            for rates in live.iter().filter_map(|(id, _)| scene.view.rates(**id, scene.now)) {
+            all.volumes += u32::from(!live.is_empty() && !volume.belongs_to_file_system());
+            for rates in live.iter().filter_map(|(id, _)| view.soft_state.rates(**id, view.now)) {
                 all.rates.reads += rates.reads;
                 all.rates.read_bytes += rates.read_bytes;
                 all.rates.writes += rates.writes;
@@ -141,17 +142,17 @@ impl Clients {
 
 #[derive(Default)]
 struct Counts {
-    whole: u32,
+    healthy: u32,
     degraded: u32,
     unavailable: u32,
 }
 
 impl Counts {
-    fn of(scene: Scene<'_>) -> Self {
+    fn of(view: ClusterView<'_>) -> Self {
         let mut counts = Self::default();
-        for (id, copyset) in &scene.state.copysets {
-            match scene.condition(*id, copyset) {
-                Condition::Whole => counts.whole += 1,
+        for (id, copyset) in &view.state.copysets {
+            match view.condition(*id, copyset) {
+                Condition::Healthy => counts.healthy += 1,
                 Condition::Degraded { .. } => counts.degraded += 1,
                 Condition::Unavailable => counts.unavailable += 1,
             }
@@ -159,8 +160,8 @@ impl Counts {
         counts
     }
 
-    fn messages(&self, scene: Scene<'_>) -> Vec<String> {
-        let total = self.whole + self.degraded + self.unavailable;
+    fn messages(&self, view: ClusterView<'_>) -> Vec<String> {
+        let total = self.healthy + self.degraded + self.unavailable;
         let mut messages = Vec::new();
         if self.unavailable > 0 {
             messages.push(format!(
@@ -170,11 +171,11 @@ impl Counts {
             ));
         }
         if self.degraded > 0 {
-            let (have, want) = fewest_replicas(scene);
+            let (have, want) = fewest_replicas(view);
             let mut message =
                 format!("{} of {total} copysets have {have} of {want} replicas", self.degraded);
-            let joining = scene.state.copysets.values().filter_map(|copyset| copyset.joining);
-            let lost = joining.filter(|joining| !scene.is_move(*joining)).count();
+            let joining = view.state.copysets.values().filter_map(|copyset| copyset.joining);
+            let lost = joining.filter(|joining| !view.is_move(*joining)).count();
             if lost > 0 {
                 message.push_str(&format!("; {lost} replicas are being re-created"));
             }
@@ -185,14 +186,14 @@ impl Counts {
 }
 
 /// Replicas of the copyset that has lost most, and how many it should have.
-fn fewest_replicas(scene: Scene<'_>) -> (usize, usize) {
-    let missing = |(id, copyset): (&CopysetId, &Copyset)| match scene.condition(*id, copyset) {
+fn fewest_replicas(view: ClusterView<'_>) -> (usize, usize) {
+    let missing = |(id, copyset): (&CopysetId, &Copyset)| match view.condition(*id, copyset) {
         Condition::Degraded { replicas } => {
-            Some((replicas, scene.state.pools[&copyset.pool].replicas as usize))
+            Some((replicas, view.state.pools[&copyset.pool].replicas as usize))
         }
         _ => None,
     };
-    let all = scene.state.copysets.iter().filter_map(missing);
+    let all = view.state.copysets.iter().filter_map(missing);
     all.max_by_key(|(have, want)| want - have).unwrap_or_default()
 }
 
@@ -203,10 +204,10 @@ fn mds_message(members: &[Member]) -> Option<String> {
 }
 
 /// A device that is down matters until everything it held has been re-created elsewhere.
-fn down_message(scene: Scene<'_>) -> Option<String> {
-    let matters = |id: DeviceId| !scene.is_out(id) || scene.state.copysets_on(id).next().is_some();
-    let down: Vec<_> = current(scene.state)
-        .filter(|(id, _)| scene.view.is_down(*id, scene.now) && matters(*id))
+fn down_message(view: ClusterView<'_>) -> Option<String> {
+    let matters = |id: DeviceId| !view.is_out(id) || view.state.copysets_on(id).next().is_some();
+    let down: Vec<_> = current(view.state)
+        .filter(|(id, _)| view.soft_state.is_down(*id, view.now) && matters(*id))
         .collect();
     if down.is_empty() {
         return None;
@@ -214,14 +215,14 @@ fn down_message(scene: Scene<'_>) -> Option<String> {
     let shown: Vec<String> = down
         .iter()
         .map(|(id, device)| {
-            format!("{}, since {}", device.name, clock(scene.view.silence(*id, scene.now)))
+            format!("{}, since {}", device.name, format_hms(view.soft_state.silence(*id, view.now)))
         })
         .collect();
-    let total = current(scene.state).count();
+    let total = current(view.state).count();
     let mut message = format!("{} of {total} chunkservers down ({})", down.len(), shown.join("; "));
     let stuck: Vec<&str> = down
         .iter()
-        .filter(|(id, _)| !has_spare(scene, *id))
+        .filter(|(id, _)| !can_evacuate(view, *id))
         .map(|(_, device)| device.name.as_str())
         .collect();
     if !stuck.is_empty() {
@@ -235,11 +236,12 @@ fn down_message(scene: Scene<'_>) -> Option<String> {
 }
 
 /// The loss of one host, or zone, would take more of them than it may.
-fn crowded_message(scene: Scene<'_>) -> Option<String> {
+fn colocation_message(view: ClusterView<'_>) -> Option<String> {
     let (mut copysets, mut names) = (0, BTreeSet::new());
-    for copyset in scene.state.copysets.values() {
-        let crowded = copyset.voters.iter().filter(|voter| scene.is_crowded(copyset, **voter));
-        let found = crowded.filter_map(|voter| scene.state.devices.get(voter));
+    for copyset in view.state.copysets.values() {
+        let colocated =
+            copyset.voters.iter().filter(|voter| view.shares_failure_domain(copyset, **voter));
+        let found = colocated.filter_map(|voter| view.state.devices.get(voter));
         let found: Vec<_> = found.map(|device| (&device.name, &device.host)).collect();
         copysets += usize::from(!found.is_empty());
         names.extend(found);
@@ -250,23 +252,22 @@ fn crowded_message(scene: Scene<'_>) -> Option<String> {
         format!(
             "{copysets} of {} copysets have two replicas on one host or in one zone ({}): they \
              move once a chunkserver in another failure domain has space",
-            scene.state.copysets.len(),
+            view.state.copysets.len(),
             shown.join(", ")
         )
     })
 }
 
 /// Whether other devices cannot take all replicas that a person wants off this one.
-fn is_stuck(scene: Scene<'_>, id: DeviceId) -> bool {
-    scene.is_drained(id) && !has_spare(scene, id)
+fn is_stuck(view: ClusterView<'_>, id: DeviceId) -> bool {
+    view.is_drained(id) && !can_evacuate(view, id)
 }
 
 /// Those that are down are named by `down_message`.
-fn stuck_messages(scene: Scene<'_>) -> impl Iterator<Item = String> {
-    let stuck =
-        current(scene.state).filter(move |(id, _)| scene.is_up(*id) && is_stuck(scene, *id));
+fn stuck_messages(view: ClusterView<'_>) -> impl Iterator<Item = String> {
+    let stuck = current(view.state).filter(move |(id, _)| view.is_up(*id) && is_stuck(view, *id));
     stuck.map(move |(id, device)| {
-        let (name, left) = (&device.name, scene.state.copysets_on(id).count());
+        let (name, left) = (&device.name, view.state.copysets_on(id).count());
         format!(
             "chunkserver {name} cannot be drained: other chunkservers cannot take all of its \
              {left} remaining replicas, for lack of space or of another failure domain: add a \
@@ -276,41 +277,41 @@ fn stuck_messages(scene: Scene<'_>) -> impl Iterator<Item = String> {
 }
 
 /// `00:02:13`
-pub fn clock(silence: Duration) -> String {
+pub fn format_hms(silence: Duration) -> String {
     let seconds = silence.as_secs();
     format!("{:02}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60)
 }
 
-fn pool_messages(scene: Scene<'_>) -> Vec<String> {
-    let unready = |id| scene.state.check_ready(id).err().map(|refusal| refusal.message);
-    scene.state.pools.keys().filter_map(|id| unready(*id)).collect()
+fn pool_messages(view: ClusterView<'_>) -> Vec<String> {
+    let unready = |id| view.state.check_ready(id).err().map(|refusal| refusal.message);
+    view.state.pools.keys().filter_map(|id| unready(*id)).collect()
 }
 
-fn fill_messages(state: &State, fills: &BTreeMap<PoolId, Fill>) -> Vec<String> {
-    fills.iter().filter_map(|(id, fill)| fill.message(&state.pools.get(id)?.name)).collect()
+fn fill_messages(state: &State, usages: &BTreeMap<PoolId, PoolUsage>) -> Vec<String> {
+    usages.iter().filter_map(|(id, fill)| fill.message(&state.pools.get(id)?.name)).collect()
 }
 
-fn full_messages(scene: Scene<'_>) -> Vec<String> {
+fn full_messages(view: ClusterView<'_>) -> Vec<String> {
     let full = |(id, device): (DeviceId, &Device)| {
-        let seen = scene.view.devices.get(&id)?;
+        let seen = view.soft_state.devices.get(&id)?;
         seen.is_filled(NEARLY_FULL_PERCENT).then(|| {
             let (name, used) = (&device.name, ByteSize(seen.used));
             format!("chunkserver {name} is nearly full: {used} of {}", ByteSize(seen.capacity))
         })
     };
-    current(scene.state).filter_map(full).collect()
+    current(view.state).filter_map(full).collect()
 }
 
-fn slow_messages(scene: Scene<'_>) -> Vec<String> {
+fn slow_messages(view: ClusterView<'_>) -> Vec<String> {
     let slow = |(id, device): (DeviceId, &Device)| {
-        let commit = scene.slow(id).filter(|_| scene.is_up(id))?;
+        let commit = view.slow(id).filter(|_| view.is_up(id))?;
         let (name, now) = (&device.name, commit.as_millis());
         Some(format!(
             "chunkserver {name} has a slow disk (commit latency {now} ms): it gets no leadership \
              until its latency has been normal for a minute"
         ))
     };
-    current(scene.state).filter_map(slow).collect()
+    current(view.state).filter_map(slow).collect()
 }
 
 fn mds_status(member: &Member) -> proto::MdsStatus {
@@ -322,10 +323,10 @@ fn mds_status(member: &Member) -> proto::MdsStatus {
     }
 }
 
-fn device_status(scene: Scene<'_>, id: DeviceId, device: &Device) -> proto::DeviceStatus {
-    let seen = scene.view.devices.get(&id);
+fn device_status(view: ClusterView<'_>, id: DeviceId, device: &Device) -> proto::DeviceStatus {
+    let seen = view.soft_state.devices.get(&id);
     let leads = |copyset: &CopysetId| {
-        scene.view.leader_of(*copyset, scene.now).is_some_and(|(leader, _)| leader == id)
+        view.soft_state.leader_of(*copyset, view.now).is_some_and(|(leader, _)| leader == id)
     };
     proto::DeviceStatus {
         device_id: id.to_wire(),
@@ -333,20 +334,20 @@ fn device_status(scene: Scene<'_>, id: DeviceId, device: &Device) -> proto::Devi
         host: device.host.clone(),
         zone: device.zone.clone(),
         device_class: device.class.clone(),
-        up: scene.is_up(id),
-        silent_ms: scene.view.silence(id, scene.now).as_millis() as u64,
-        out: scene.is_out(id),
+        up: view.is_up(id),
+        silent_ms: view.soft_state.silence(id, view.now).as_millis() as u64,
+        out: view.is_out(id),
         capacity: device.capacity,
         used: seen.map_or(0, |seen| seen.used),
-        replicas: scene.state.copysets_on(id).count() as u32,
-        leaders: scene.state.copysets_on(id).filter(|(copyset, _)| leads(copyset)).count() as u32,
+        replicas: view.state.copysets_on(id).count() as u32,
+        leaders: view.state.copysets_on(id).filter(|(copyset, _)| leads(copyset)).count() as u32,
         address: device.address.clone(),
         duty: device.duty.code() as i32,
-        stuck: is_stuck(scene, id),
+        stuck: is_stuck(view, id),
     }
 }
 
-pub fn pool_message(state: &State, id: PoolId) -> proto::Pool {
+pub fn pool_to_proto(state: &State, id: PoolId) -> proto::Pool {
     let pool = &state.pools[&id];
     proto::Pool {
         id: id.0,
@@ -358,14 +359,14 @@ pub fn pool_message(state: &State, id: PoolId) -> proto::Pool {
     }
 }
 
-pub fn pool_statuses(scene: Scene<'_>) -> Vec<proto::PoolStatus> {
-    let fills = Fill::of_pools(scene);
-    fills.iter().map(|(id, fill)| pool_status(scene.state, *id, fill)).collect()
+pub fn pool_statuses(view: ClusterView<'_>) -> Vec<proto::PoolStatus> {
+    let usages = PoolUsage::of_pools(view);
+    usages.iter().map(|(id, fill)| pool_status(view.state, *id, fill)).collect()
 }
 
-fn pool_status(state: &State, id: PoolId, fill: &Fill) -> proto::PoolStatus {
+fn pool_status(state: &State, id: PoolId, fill: &PoolUsage) -> proto::PoolStatus {
     proto::PoolStatus {
-        pool: Some(pool_message(state, id)),
+        pool: Some(pool_to_proto(state, id)),
         logical_capacity: fill.capacity,
         provisioned: fill.provisioned,
         used: fill.used,

@@ -7,27 +7,27 @@
 
 mod capacity;
 mod chunkservers;
-mod copies;
 mod copysets;
 mod feature_level;
-mod fill;
+mod feature_level_hold;
 mod health;
-mod hold;
-mod lead;
+mod leader;
 mod log;
-mod machine;
 mod membership;
 mod metrics;
 mod node;
 mod options;
-mod pace;
 mod peers;
 mod plan;
+mod pool_usage;
 mod run;
 mod scrubs;
 mod service;
+mod slow_disk;
 mod snapshots;
 mod state;
+mod state_copy;
+mod state_machine;
 #[cfg(test)]
 mod testing;
 mod view;

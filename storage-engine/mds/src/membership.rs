@@ -42,26 +42,28 @@ fn next_step<'a>(
 ) -> Step {
     let (own_name, own_id) = own;
     let others: Vec<_> = others.into_iter().collect();
-    let heard = || others.iter().filter_map(|(name, said)| Some((*name, said.as_ref()?)));
-    let mut of_cluster: Vec<_> = heard().filter(|(_, said)| !said.cluster_id.is_empty()).collect();
+    let responsive =
+        || others.iter().filter_map(|(name, description)| Some((*name, description.as_ref()?)));
+    let mut of_cluster: Vec<_> =
+        responsive().filter(|(_, description)| !description.cluster_id.is_empty()).collect();
     if !of_cluster.is_empty() {
-        of_cluster.sort_by_key(|(_, said)| !said.leader);
+        of_cluster.sort_by_key(|(_, description)| !description.leader);
         return Step::Join(of_cluster.into_iter().map(|(name, _)| name.to_owned()).collect());
     }
-    if let Some((_, said)) = heard().find(|(_, said)| said.member) {
+    if let Some((_, description)) = responsive().find(|(_, description)| description.member) {
         // A group that is just being formed. With this process: help. Without: somebody began
         // before this directory was emptied; once that group has a leader it can be joined.
-        return match ids_from_wire(&said.voters) {
+        return match ids_from_wire(&description.voters) {
             Some(voters) if voters.contains(&own_id) => {
                 Step::Initialize(voters.into_iter().collect())
             }
             _ => Step::Wait,
         };
     }
-    if heard().count() < others.len() || others.iter().any(|(name, _)| *name < own_name) {
+    if responsive().count() < others.len() || others.iter().any(|(name, _)| *name < own_name) {
         return Step::Wait;
     }
-    let ids = heard().map(|(_, said)| DeviceId::from_wire(&said.device_id));
+    let ids = responsive().map(|(_, description)| DeviceId::from_wire(&description.device_id));
     match ids.chain([Some(own_id)]).collect::<Option<BTreeSet<_>>>() {
         Some(voters) if voters.len() == others.len() + 1 => Step::Initialize(voters),
         _ => Step::Wait,
@@ -121,7 +123,7 @@ pub async fn form_or_join(
                     let silent: Vec<_> = peers
                         .others()
                         .into_iter()
-                        .filter(|(_, said)| said.is_none())
+                        .filter(|(_, description)| description.is_none())
                         .map(|(name, _)| name)
                         .collect();
                     tracing::info!(?silent, "waiting for the other MDS processes");
@@ -183,8 +185,8 @@ fn name_voters(
 /// At the leader: lets `id` take the place of the member of that name. Callers see to it that only
 /// one runs at a time.
 #[tracing::instrument(skip_all, fields(mds = name, device = %id))]
-pub async fn take_in(node: &Node, name: &str, id: DeviceId) -> Result<ClusterId, Status> {
-    node.leading_now().await?;
+pub async fn admit_member(node: &Node, name: &str, id: DeviceId) -> Result<ClusterId, Status> {
+    node.confirm_leadership().await?;
     let (cluster, old) = {
         let state = node.state.read();
         let old = *state.members.get(name).ok_or_else(|| not_found("mds", name))?;
@@ -224,23 +226,23 @@ fn voters_with(
     name_of: impl Fn(DeviceId) -> Option<String>,
 ) -> BTreeSet<DeviceId> {
     let recorded = |voter| members.iter().any(|(other, id)| other != name && *id == voter);
-    let said = |voter| name_of(voter).is_some_and(|other| other != name);
-    let stays = |voter: &DeviceId| recorded(*voter) || said(*voter);
+    let description = |voter| name_of(voter).is_some_and(|other| other != name);
+    let stays = |voter: &DeviceId| recorded(*voter) || description(*voter);
     present.iter().copied().filter(stays).chain([id]).collect()
 }
 
 /// At the leader: records newcomers that were made voters by one that was lost, or gave up, before it
 /// could say so.
-pub async fn record_newcomers(node: &Node) -> Result<(), Status> {
+pub async fn record_new_voters(node: &Node) -> Result<(), Status> {
     let report = own_report(node)?;
     if report.changing {
         return Ok(());
     }
-    let says = |name: &str| match name == node.peers.own_name() {
+    let reported_id = |name: &str| match name == node.peers.own_name() {
         true => Some(node.device),
-        false => DeviceId::from_wire(&node.peers.heard(name)?.device_id),
+        false => DeviceId::from_wire(&node.peers.last_description(name)?.device_id),
     };
-    let missing = unrecorded(&node.state.read().members, &report.voters, says);
+    let missing = unrecorded(&node.state.read().members, &report.voters, reported_id);
     for (name, id) in missing {
         tracing::info!(mds = name, device = %id, "recording a new MDS voter");
         let member = log::MdsMember { name, device_id: id.to_wire() };
@@ -253,10 +255,10 @@ pub async fn record_newcomers(node: &Node) -> Result<(), Status> {
 fn unrecorded(
     members: &BTreeMap<String, DeviceId>,
     voters: &BTreeSet<DeviceId>,
-    says: impl Fn(&str) -> Option<DeviceId>,
+    reported_id: impl Fn(&str) -> Option<DeviceId>,
 ) -> Vec<(String, DeviceId)> {
     let gone = members.iter().filter(|(_, id)| !voters.contains(id));
-    let now = gone.filter_map(|(name, _)| Some((name.clone(), says(name)?)));
+    let now = gone.filter_map(|(name, _)| Some((name.clone(), reported_id(name)?)));
     now.filter(|(_, id)| voters.contains(id)).collect()
 }
 
@@ -281,7 +283,7 @@ async fn change(
 async fn wait_caught_up(node: &Node, id: DeviceId) -> Result<GroupReport, Status> {
     let deadline = Instant::now() + CATCH_UP_DEADLINE;
     loop {
-        node.leading()?;
+        node.leader_term()?;
         let report = own_report(node)?;
         if !report.changing && report.caught_up.contains(&id) {
             return Ok(report);

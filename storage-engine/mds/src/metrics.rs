@@ -8,9 +8,9 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 
-use crate::fill::Fill;
+use crate::pool_usage::PoolUsage;
 use crate::state::{Comparison, EndedScrub, Volume};
-use crate::view::{Condition, Scene};
+use crate::view::{ClusterView, Condition};
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug, EncodeLabelSet)]
 struct StateLabel {
@@ -99,12 +99,12 @@ impl Metrics {
         self.oldest_scrub.set(0);
     }
 
-    pub fn on_leader(&self, term: u64, scene: Scene<'_>) {
+    pub fn on_leader(&self, term: u64, view: ClusterView<'_>) {
         self.leader.set(1);
         self.term.set(i64::try_from(term).unwrap_or(i64::MAX));
-        let state = scene.state;
+        let state = view.state;
         let current = || state.devices.iter().filter(|(_, device)| !device.superseded);
-        let up = current().filter(|(id, _)| scene.is_up(**id)).count();
+        let up = current().filter(|(id, _)| view.is_up(**id)).count();
         set(&self.chunkservers, "up", up);
         set(&self.chunkservers, "down", current().count() - up);
         self.draining.clear();
@@ -116,32 +116,32 @@ impl Metrics {
 
         let conditions = || {
             let all = state.copysets.iter();
-            all.map(|(id, copyset)| scene.condition(*id, copyset))
+            all.map(|(id, copyset)| view.condition(*id, copyset))
         };
         let count = |wanted: fn(&Condition) -> bool| conditions().filter(wanted).count();
-        set(&self.copysets, "whole", count(|c| *c == Condition::Whole));
+        set(&self.copysets, "whole", count(|c| *c == Condition::Healthy));
         set(&self.copysets, "degraded", count(|c| matches!(c, Condition::Degraded { .. })));
         set(&self.copysets, "unavailable", count(|c| *c == Condition::Unavailable));
 
         let snapshots = state.volumes.values().filter(|v| v.snapshot.is_some() && !v.deleting);
         set(&self.volumes, "snapshot", snapshots.count());
         let is_volume =
-            |v: &&Volume| !v.is_of_file_system() && (v.snapshot.is_none() || v.deleting);
+            |v: &&Volume| !v.belongs_to_file_system() && (v.snapshot.is_none() || v.deleting);
         let volumes = || state.volumes.values().filter(is_volume);
         let attached = volumes().filter(|volume| !volume.sessions.is_empty()).count();
         let deleting = volumes().filter(|volume| volume.deleting).count();
         set(&self.volumes, "attached", attached);
         set(&self.volumes, "deleting", deleting);
         set(&self.volumes, "idle", volumes().count() - attached - deleting);
-        self.observe_pools(scene);
-        self.observe_scrubs(scene);
+        self.observe_pools(view);
+        self.observe_scrubs(view);
     }
 
-    fn observe_pools(&self, scene: Scene<'_>) {
-        for (id, fill) in Fill::of_pools(scene) {
-            let Some(pool) = scene.state.pools.get(&id) else { continue };
+    fn observe_pools(&self, view: ClusterView<'_>) {
+        for (id, fill) in PoolUsage::of_pools(view) {
+            let Some(pool) = view.state.pools.get(&id) else { continue };
             let label = PoolLabel { pool: pool.name.clone() };
-            let limit = scene.state.provisioned_limit(id);
+            let limit = view.state.provisioned_limit(id);
             self.pool_capacity.get_or_create(&label).set(fill.capacity);
             self.pool_used.get_or_create(&label).set(fill.used);
             self.pool_provisioned.get_or_create(&label).set(fill.provisioned);
@@ -156,8 +156,8 @@ impl Metrics {
         self.pool_provisioned_limit.clear();
     }
 
-    fn observe_scrubs(&self, scene: Scene<'_>) {
-        let scrubs = || scene.state.scrubs.copysets.values();
+    fn observe_scrubs(&self, view: ClusterView<'_>) {
+        let scrubs = || view.state.scrubs.copysets.values();
         set(&self.scrubs, "requested", scrubs().filter(|scrub| scrub.requested).count());
         set(&self.scrubs, "running", scrubs().filter(|scrub| scrub.running.is_some()).count());
         let last = || scrubs().filter_map(|scrub| scrub.last.as_ref());
@@ -170,7 +170,7 @@ impl Metrics {
         found("lost", last().map(|last| last.total(|found| found.lost)).sum());
         found("unrepaired", last().map(|last| last.total(|found| found.unrepaired)).sum());
         found("differing", last().filter(differ).count() as u64);
-        let ages = last().map(|last| scene.now_unix_ms.saturating_sub(last.began_unix_ms) / 1000);
+        let ages = last().map(|last| view.now_unix_ms.saturating_sub(last.began_unix_ms) / 1000);
         self.oldest_scrub.set(i64::try_from(ages.max().unwrap_or(0)).unwrap_or(i64::MAX));
     }
 }

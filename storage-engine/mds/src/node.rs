@@ -17,19 +17,19 @@ use tokio::sync::{Mutex as AsyncMutex, Notify, OwnedMutexGuard, watch};
 use tonic::{Code, Status};
 
 use crate::chunkservers::Chunkservers;
+use crate::feature_level_hold::FeatureLevelHold;
 use crate::health::Member;
-use crate::hold::Hold;
 use crate::log::{Answer, Command, WireId, answer, command::Kind};
-use crate::machine::{Replication, SharedState};
 use crate::peers::Peers;
 use crate::state::{Reason, Refusal, State};
-use crate::view::{Moment, Scene, View};
+use crate::state_machine::{Replication, SharedState};
+use crate::view::{ClusterView, Moment, SoftState};
 
 pub struct Node {
     pub device: DeviceId,
     pub cluster_name: String,
     pub out_after: Duration,
-    pub hold: Hold,
+    pub hold: FeatureLevelHold,
     /// Of chunkservers among themselves; session keys derive from it.
     pub chunkserver_key: Key,
     pub state: SharedState,
@@ -39,10 +39,10 @@ pub struct Node {
     pub topology: watch::Sender<Option<Arc<proto::Topology>>>,
     /// Wakes the leader's loop before its next tick.
     pub wake: Notify,
-    view: Mutex<View>,
+    soft_state: Mutex<SoftState>,
     /// Whoever fences, restores or freezes a volume holds its lock, so that an attach and the
     /// leader's own rounds do not commit the same epoch twice, and no snapshot shows half of that.
-    fencing: Mutex<BTreeMap<VolumeId, Weak<AsyncMutex<()>>>>,
+    volume_locks: Mutex<BTreeMap<VolumeId, Weak<AsyncMutex<()>>>>,
     /// The term for which this process serves as the leader; 0 while it does not.
     serving: AtomicU64,
     started: Instant,
@@ -53,7 +53,7 @@ pub struct Parts {
     pub device: DeviceId,
     pub cluster_name: String,
     pub out_after: Duration,
-    pub hold: Hold,
+    pub hold: FeatureLevelHold,
     pub cluster_key: Key,
     pub state: SharedState,
     pub peers: Arc<Peers>,
@@ -77,8 +77,8 @@ impl Node {
             group,
             topology: watch::Sender::new(None),
             wake: Notify::new(),
-            view: Mutex::new(View::default()),
-            fencing: Mutex::default(),
+            soft_state: Mutex::new(SoftState::default()),
+            volume_locks: Mutex::default(),
             serving: AtomicU64::new(0),
             started: Instant::now(),
         })
@@ -88,27 +88,27 @@ impl Node {
         self.started.elapsed()
     }
 
-    pub fn view(&self) -> MutexGuard<'_, View> {
-        self.view.lock()
+    pub fn soft_state(&self) -> MutexGuard<'_, SoftState> {
+        self.soft_state.lock()
     }
 
     /// Waits for its turn to tell a volume's copysets something.
-    pub async fn fencing(&self, volume: VolumeId) -> OwnedMutexGuard<()> {
-        let turn = {
-            let mut turns = self.fencing.lock();
-            turns.retain(|_, turn| turn.strong_count() > 0);
-            let turn = turns.get(&volume).and_then(Weak::upgrade).unwrap_or_default();
-            turns.insert(volume, Arc::downgrade(&turn));
-            turn
+    pub async fn lock_volume(&self, volume: VolumeId) -> OwnedMutexGuard<()> {
+        let lock = {
+            let mut locks = self.volume_locks.lock();
+            locks.retain(|_, lock| lock.strong_count() > 0);
+            let lock = locks.get(&volume).and_then(Weak::upgrade).unwrap_or_default();
+            locks.insert(volume, Arc::downgrade(&lock));
+            lock
         };
-        turn.lock_owned().await
+        lock.lock_owned().await
     }
 
     /// Runs a pure function over everything that is known now.
-    pub fn look<T>(&self, look: impl FnOnce(Scene<'_>) -> T) -> T {
-        let (state, view) = (self.state.read(), self.view());
+    pub fn with_view<T>(&self, inspect: impl FnOnce(ClusterView<'_>) -> T) -> T {
+        let (state, soft_state) = (self.state.read(), self.soft_state());
         let (now, out_after, now_unix_ms) = (self.now(), self.out_after, unix_ms());
-        look(Scene { state: &state, view: &view, now, now_unix_ms, out_after })
+        inspect(ClusterView { state: &state, soft_state: &soft_state, now, now_unix_ms, out_after })
     }
 
     /// The MDS group, as its leader sees it.
@@ -116,10 +116,16 @@ impl Node {
         let members = self.state.read().members.clone();
         let member = |(name, device): (String, DeviceId)| {
             let leader = device == self.device;
-            let said = self.peers.heard(&name).filter(|said| said.device_id == device.to_wire());
-            let (build, hold) = match said {
+            let description = self
+                .peers
+                .last_description(&name)
+                .filter(|description| description.device_id == device.to_wire());
+            let (build, hold) = match description {
                 _ if leader => (Some(proto::Build::own()), self.hold.level()),
-                Some(said) => (Some(proto::Build::reported(said.build)), said.feature_level_hold),
+                Some(description) => (
+                    Some(proto::Build::reported(description.build)),
+                    description.feature_level_hold,
+                ),
                 None => (None, None),
             };
             Member { name, device, up: build.is_some(), leader, build, hold }
@@ -129,7 +135,7 @@ impl Node {
 
     /// From now on this process answers as the leader of `term`, with an empty view.
     pub fn begin_serving(&self, term: u64) {
-        *self.view() = View::begin(self.now());
+        *self.soft_state() = SoftState::begin(self.now());
         self.serving.store(term, Ordering::Release);
     }
 
@@ -139,7 +145,7 @@ impl Node {
     }
 
     /// The term of this leader, or the refusal of a follower.
-    pub fn leading(&self) -> Result<u64, Status> {
+    pub fn leader_term(&self) -> Result<u64, Status> {
         let leadership = *self.group.leadership().borrow();
         let serving = self.serving.load(Ordering::Acquire);
         if leadership.is_leader && serving == leadership.term {
@@ -149,8 +155,8 @@ impl Node {
     }
 
     /// Leads, and its applied state contains everything that was acknowledged before.
-    pub async fn leading_now(&self) -> Result<u64, Status> {
-        let term = self.leading()?;
+    pub async fn confirm_leadership(&self) -> Result<u64, Status> {
+        let term = self.leader_term()?;
         match self.group.read_barrier().await {
             Ok(()) => Ok(term),
             Err(ReadError::NotLeader { .. }) => Err(not_leader()),
@@ -161,7 +167,7 @@ impl Node {
     /// Carries out a mutation, once per request id.
     pub async fn mutate(&self, request_id: &Bytes, kind: Kind) -> Result<answer::Kind, Status> {
         validate_request_id(request_id)?;
-        self.leading()?;
+        self.leader_term()?;
         self.propose(request_id.clone(), kind).await
     }
 

@@ -41,7 +41,7 @@ struct Member {
 #[derive(Default)]
 struct Known {
     names: BTreeMap<DeviceId, String>,
-    heard: BTreeMap<String, (Instant, PeerDescription)>,
+    last_description: BTreeMap<String, (Instant, PeerDescription)>,
 }
 
 /// Why peers cannot be asked.
@@ -98,31 +98,31 @@ impl Peers {
     }
 
     /// What a peer said lately.
-    pub fn heard(&self, name: &str) -> Option<PeerDescription> {
+    pub fn last_description(&self, name: &str) -> Option<PeerDescription> {
         let known = self.known.lock();
-        let (at, description) = known.heard.get(name)?;
+        let (at, description) = known.last_description.get(name)?;
         (at.elapsed() <= PEER_DOWN_AFTER).then(|| description.clone())
     }
 
     /// What every other peer said lately; `None` for the silent ones.
     pub fn others(&self) -> BTreeMap<&str, Option<PeerDescription>> {
         let others = self.names().filter(|name| *name != self.own);
-        others.map(|name| (name, self.heard(name))).collect()
+        others.map(|name| (name, self.last_description(name))).collect()
     }
 
     /// Asks all others at once.
     pub async fn poll(&self) {
-        let mut asked = tokio::task::JoinSet::new();
+        let mut polls = tokio::task::JoinSet::new();
         for (name, member) in self.members.iter().filter(|(name, _)| **name != self.own) {
             let (name, mut client) = (name.clone(), member.client.clone());
-            asked.spawn(async move {
+            polls.spawn(async move {
                 let mut request = tonic::Request::new(DescribeRequest {});
                 request.set_timeout(DESCRIBE_TIMEOUT);
                 let answer = client.describe(request);
                 (name, tokio::time::timeout(DESCRIBE_TIMEOUT, answer).await)
             });
         }
-        while let Some(answered) = asked.join_next().await {
+        while let Some(answered) = polls.join_next().await {
             match answered.expect("a poll does not panic and is not cancelled") {
                 (name, Ok(Ok(description))) => self.on_description(&name, description.into_inner()),
                 (name, Ok(Err(status))) => {
@@ -149,7 +149,7 @@ impl Peers {
         if let Some(id) = DeviceId::from_wire(&description.device_id) {
             self.learn(id, name);
         }
-        self.known.lock().heard.insert(name.to_owned(), (Instant::now(), description));
+        self.known.lock().last_description.insert(name.to_owned(), (Instant::now(), description));
     }
 
     /// Asks `name`, which should lead, to take this process in.

@@ -28,15 +28,15 @@ use thiserror::Error;
 use tokio::sync::Mutex;
 use tonic::service::Routes;
 
-use crate::hold::Hold;
-use crate::lead::lead;
-use crate::machine::{Machine, RaftGroup, SharedState};
+use crate::feature_level_hold::FeatureLevelHold;
+use crate::leader::lead;
 use crate::membership::{form_or_join, keep_polling};
 use crate::metrics::Metrics;
 use crate::node::{Node, Parts};
 use crate::options::{MdsOptions, OptionsError};
 use crate::peers::{PeerAddressError, Peers};
 use crate::service::{PeerService, Service};
+use crate::state_machine::{Machine, RaftGroup, SharedState};
 
 /// The device file in the data directory.
 const DEVICE_FILE: &str = "mds.device";
@@ -123,7 +123,7 @@ pub async fn serve(
     let identity = Identity::load(&options.tls_dir)?;
     let cluster_key = read_cluster_key(&options.tls_dir)?;
     let peers = Arc::new(Peers::new(&options.name, &options.peers, &identity)?);
-    let hold = Hold::load(&options.data_dir, options.feature_level)
+    let hold = FeatureLevelHold::load(&options.data_dir, options.feature_level)
         .map_err(|source| RunError::Hold { path: options.data_dir.clone(), source })?;
     let state = SharedState::default();
     let (host, device) = start_host(&options, &peers, &cluster_key, &state).await?;

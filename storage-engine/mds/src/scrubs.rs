@@ -6,11 +6,11 @@ use curve_wire::proto;
 use crate::log::WireId;
 use crate::plan::{is_due, is_open, scrub_report};
 use crate::state::{Comparison, Copyset, EndedScrub, Findings, RunningScrub, Scheduler, State};
-use crate::view::Scene;
+use crate::view::ClusterView;
 
 /// Of the copysets that hold a volume, or of all that have formed.
-pub fn scrubs(scene: Scene<'_>, volume: Option<(VolumeId, PoolId)>) -> proto::Scrubs {
-    let state = scene.state;
+pub fn scrubs(view: ClusterView<'_>, volume: Option<(VolumeId, PoolId)>) -> proto::Scrubs {
+    let state = view.state;
     let of_volume = volume.map(|(id, pool)| state.copysets_of_volume(id, pool));
     let wanted = |(id, copyset): &(&CopysetId, &Copyset)| {
         copyset.active && of_volume.as_ref().is_none_or(|of_volume| of_volume.contains(id))
@@ -20,30 +20,30 @@ pub fn scrubs(scene: Scene<'_>, volume: Option<(VolumeId, PoolId)>) -> proto::Sc
     proto::Scrubs {
         schedule,
         window_secs,
-        open: is_open(scene),
+        open: is_open(view),
         paused: state.paused.contains(&Scheduler::Scrub),
-        copysets: copysets.map(|(id, copyset)| copyset_scrub(scene, *id, copyset)).collect(),
+        copysets: copysets.map(|(id, copyset)| copyset_scrub(view, *id, copyset)).collect(),
     }
 }
 
-fn copyset_scrub(scene: Scene<'_>, id: CopysetId, copyset: &Copyset) -> proto::CopysetScrub {
-    let scrub = scene.state.scrubs.copysets.get(&id);
+fn copyset_scrub(view: ClusterView<'_>, id: CopysetId, copyset: &Copyset) -> proto::CopysetScrub {
+    let scrub = view.state.scrubs.copysets.get(&id);
     let running = |run: RunningScrub| proto::RunningScrub {
         began_unix_ms: run.began_unix_ms,
         requested: run.requested,
         replicas: copyset
             .voters
             .iter()
-            .map(|voter| replica(scene.state, *voter, scrub_report(scene, *voter, id, run.number)))
+            .map(|voter| replica(view.state, *voter, scrub_report(view, *voter, id, run.number)))
             .collect(),
     };
     proto::CopysetScrub {
         copyset: id.0,
-        pool: scene.state.pools[&copyset.pool].name.clone(),
+        pool: view.state.pools[&copyset.pool].name.clone(),
         requested: scrub.is_some_and(|scrub| scrub.requested),
-        due: is_due(scene, id),
+        due: is_due(view, id),
         running: scrub.and_then(|scrub| scrub.running).map(running),
-        last: scrub.and_then(|scrub| scrub.last.as_ref()).map(|last| ended(scene.state, last)),
+        last: scrub.and_then(|scrub| scrub.last.as_ref()).map(|last| ended(view.state, last)),
     }
 }
 

@@ -38,7 +38,7 @@ impl Service {
             Some(volume_ref::By::Name(name)) => {
                 let found = state.volume_by_name(name);
                 let (id, volume) = found
-                    .filter(|(_, volume)| !volume.is_of_file_system())
+                    .filter(|(_, volume)| !volume.belongs_to_file_system())
                     .ok_or_else(|| not_found("volume", format_args!("{name:?}")))?;
                 Ok(take(id, volume))
             }

@@ -18,7 +18,7 @@ use crate::log::{self, WireId, answer, command::Kind, ids_to_wire};
 use crate::node::Node;
 
 /// What keeps one of the volumes busy for longer must not hold up attachments of the others.
-const TURN_WAIT: Duration = Duration::from_secs(5);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Takes a snapshot of each volume under the name beside it. Answers with their ids, or with those
 /// of the same snapshots if they were taken before. May be dropped at any time: what it began is
@@ -30,17 +30,17 @@ pub async fn take(
 ) -> Result<Vec<VolumeId>, Status> {
     // In one order for all, so that no two wait for each other, and each once.
     let volumes: std::collections::BTreeSet<_> = wanted.iter().map(|(id, _)| *id).collect();
-    let mut turns = Vec::new();
-    let deadline = Instant::now() + TURN_WAIT;
+    let mut locks = Vec::new();
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     for volume in volumes {
-        let turn = tokio::time::timeout_at(deadline, node.fencing(volume)).await;
+        let lock = tokio::time::timeout_at(deadline, node.lock_volume(volume)).await;
         let busy = |_| Status::unavailable(format!("volume {volume} is being fenced or restored"));
-        turns.push(turn.map_err(busy)?);
+        locks.push(lock.map_err(busy)?);
     }
     let pairs: Vec<(VolumeId, VolumeId)> =
         wanted.iter().map(|(volume, _)| (*volume, VolumeId::random_beside(*volume))).collect();
     let ids: Vec<VolumeId> = pairs.iter().map(|(_, snapshot)| *snapshot).collect();
-    let _taking = Taking::begin(node, &ids);
+    let _in_progress = InProgressGuard::begin(node, &ids);
     let snapshots = wanted.into_iter().zip(&ids);
     let snapshots = snapshots.map(|((volume, name), id)| log::BeginSnapshot {
         volume_id: volume.to_wire(),
@@ -81,21 +81,21 @@ pub async fn take(
 }
 
 /// Keeps the leader's own planner from giving up what is being taken.
-struct Taking {
+struct InProgressGuard {
     node: Arc<Node>,
     ids: Vec<VolumeId>,
 }
 
-impl Taking {
+impl InProgressGuard {
     fn begin(node: &Arc<Node>, ids: &[VolumeId]) -> Self {
-        node.view().taking.extend(ids);
+        node.soft_state().snapshots_in_progress.extend(ids);
         Self { node: node.clone(), ids: ids.to_owned() }
     }
 }
 
-impl Drop for Taking {
+impl Drop for InProgressGuard {
     fn drop(&mut self) {
-        self.node.view().taking.retain(|id| !self.ids.contains(id));
+        self.node.soft_state().snapshots_in_progress.retain(|id| !self.ids.contains(id));
         self.node.wake.notify_one();
     }
 }

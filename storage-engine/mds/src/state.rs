@@ -1,7 +1,6 @@
 //! The cluster as the MDS group agrees on it. Changed only by `apply`, which is pure: no clock, no
 //! randomness, no I/O; every replica that applies the same commands holds the same state.
 
-mod answered;
 mod apply;
 mod codec;
 mod devices;
@@ -9,6 +8,7 @@ mod file_systems;
 mod limits;
 mod pools;
 mod recovery;
+mod reply_cache;
 mod restore;
 mod schedule;
 mod schedulers;
@@ -25,9 +25,9 @@ use curve_types::{
 
 use crate::log;
 
-pub use answered::Answered;
 pub use apply::{DEFAULT_POOL, validate_name};
 pub use codec::DecodeError;
+pub use reply_cache::ReplyCache;
 pub use schedule::Schedule;
 pub use schedulers::Scheduler;
 pub use scrubs::{Comparison, EndedScrub, Findings, RunningScrub, Scrub, Scrubs};
@@ -184,7 +184,7 @@ pub struct Session {
 
 impl Volume {
     /// Whether a copyset may still accept what it must refuse, and a fence is to change that.
-    pub fn owes_fence(&self) -> bool {
+    pub fn needs_fence(&self) -> bool {
         let owed = self.fenced_epoch < self.epoch || !self.revoking.is_empty();
         owed && self.restoring.is_none()
     }
@@ -192,7 +192,7 @@ impl Volume {
 
 impl Session {
     /// Whether sessions of several nodes may exist beside this one.
-    pub fn tolerant(&self) -> bool {
+    pub fn allows_sharing(&self) -> bool {
         self.read_only || self.shared
     }
 }
@@ -252,7 +252,7 @@ pub struct State {
     next_pool: u32,
     next_copyset: u32,
     next_session: u64,
-    answered: Answered,
+    replies: ReplyCache,
     /// Derived: volumes that are not being deleted, by name.
     names: BTreeMap<String, VolumeId>,
 }
@@ -276,7 +276,7 @@ impl Default for State {
             // 0 is the MDS's own group.
             next_copyset: 1,
             next_session: 1,
-            answered: Answered::default(),
+            replies: ReplyCache::default(),
             names: BTreeMap::new(),
         }
     }
@@ -299,7 +299,8 @@ impl State {
         &'a self,
         name: &str,
     ) -> impl Iterator<Item = (VolumeId, &'a Volume)> + use<'a> {
-        let is_volume = |volume: &Volume| volume.snapshot.is_none() && !volume.is_of_file_system();
+        let is_volume =
+            |volume: &Volume| volume.snapshot.is_none() && !volume.belongs_to_file_system();
         self.records_after(name).filter(move |(_, volume)| is_volume(volume))
     }
 

@@ -20,19 +20,19 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::lead::lead;
+use crate::leader::lead;
 use crate::log::WireId;
-use crate::machine::{Replication, SharedState};
 use crate::metrics::Metrics;
 use crate::node::{Node, Parts};
 use crate::options::Peer;
 use crate::peers::Peers;
 use crate::run::{leader_routes, serve_grpc};
+use crate::state_machine::{Replication, SharedState};
 
 /// SplitMix64.
-pub struct Dice(pub u64);
+pub struct Rng(pub u64);
 
-impl Dice {
+impl Rng {
     pub fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -49,7 +49,7 @@ pub fn clusters(usual: u64) -> u64 {
 }
 
 /// A group of one that needs no disk.
-pub struct Solo {
+pub struct SingleNodeGroup {
     device: DeviceId,
     state: SharedState,
     leadership: watch::Sender<Leadership>,
@@ -60,7 +60,7 @@ pub struct Solo {
 }
 
 #[async_trait]
-impl Replication for Solo {
+impl Replication for SingleNodeGroup {
     async fn propose(&self, command: Bytes) -> Result<Bytes, ProposeError> {
         if !self.leadership.borrow().is_leader {
             return Err(ProposeError::NotLeader { leader: None });
@@ -117,7 +117,7 @@ pub struct TestMds {
     pub address: SocketAddr,
     pub node: Arc<Node>,
     pub chunkserver_key: Key,
-    solo: Arc<Solo>,
+    group: Arc<SingleNodeGroup>,
     tasks: Vec<tokio::task::JoinHandle<()>>,
 }
 
@@ -136,7 +136,7 @@ impl TestMds {
         let address = listener.local_addr().expect("address");
         let (device, state) = (DeviceId::random(), SharedState::default());
         let leads = Leadership { term: 1, leader: Some(device), is_leader: true };
-        let solo = Arc::new(Solo {
+        let group = Arc::new(SingleNodeGroup {
             device,
             state: state.clone(),
             leadership: watch::Sender::new(leads),
@@ -150,14 +150,14 @@ impl TestMds {
         };
         let cluster_key = Key::random();
         let node = Node::new(Parts {
-            hold: crate::hold::Hold::default(),
+            hold: crate::feature_level_hold::FeatureLevelHold::default(),
             device,
             cluster_name: "demo".to_owned(),
             out_after,
             cluster_key: cluster_key.clone(),
             state,
             peers: Arc::new(Peers::new("mds-0", &[peer], &identity).expect("peers")),
-            group: solo.clone(),
+            group: group.clone(),
         });
         let routes = leader_routes(&node);
         let serve = tokio::spawn(async move {
@@ -166,23 +166,23 @@ impl TestMds {
         let leading = tokio::spawn(lead(node.clone(), Arc::new(Metrics::default())));
         let chunkserver_key = cluster_key.chunkserver_peer_key();
         let mds =
-            Self { authority, address, node, chunkserver_key, solo, tasks: vec![serve, leading] };
+            Self { authority, address, node, chunkserver_key, group, tasks: vec![serve, leading] };
         mds.wait_leading().await;
         mds
     }
 
     async fn wait_leading(&self) {
-        while self.node.leading().is_err() {
+        while self.node.leader_term().is_err() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
 
     /// Loses leadership and, after `meanwhile`, wins it again with an empty view.
     pub async fn fail_over(&self) {
-        self.solo.leadership.send_modify(|now| now.is_leader = false);
+        self.group.leadership.send_modify(|now| now.is_leader = false);
         tokio::time::sleep(Duration::from_millis(20)).await;
-        assert!(self.node.leading().is_err());
-        self.solo
+        assert!(self.node.leader_term().is_err());
+        self.group
             .leadership
             .send_modify(|now| *now = Leadership { term: now.term + 1, is_leader: true, ..*now });
         self.wait_leading().await;
@@ -190,7 +190,7 @@ impl TestMds {
 
     /// From now on no quorum confirms that it leads.
     pub fn cut_off(&self) {
-        self.solo.cut_off.store(true, Ordering::Relaxed);
+        self.group.cut_off.store(true, Ordering::Relaxed);
     }
 
     pub fn channel(&self, role: Role, name: &str) -> Channel {
@@ -214,15 +214,15 @@ pub type Refusing = fn(u32, &Command) -> Option<ChunkError>;
 
 /// What a fake chunkserver was told and did, by copyset.
 #[derive(Default)]
-pub struct Told {
+pub struct CommandLog {
     pub commands: Mutex<BTreeMap<u32, Vec<Command>>>,
     pub refuse: Mutex<Option<Refusing>>,
 }
 
 /// Remembers commands of the MDS as if they were committed.
-struct Memory(Arc<Told>);
+struct RecordingService(Arc<CommandLog>);
 
-impl rpc::Service for Memory {
+impl rpc::Service for RecordingService {
     fn on_request(&self, request: Request, replier: Replier) {
         assert_eq!(request.frame.header.kind, KIND_PROPOSE);
         let by_mds = matches!(request.principal, Principal::Mds { .. });
@@ -248,7 +248,7 @@ impl rpc::Service for Memory {
 pub struct FakeChunkserver {
     pub name: String,
     pub device: DeviceId,
-    pub told: Arc<Told>,
+    pub told: Arc<CommandLog>,
     pub address: String,
     client: proto::mds_device_client::MdsDeviceClient<Channel>,
     hosted: BTreeMap<u32, Vec<Bytes>>,
@@ -282,8 +282,8 @@ impl FakeChunkserver {
         let granted = client.register(request).await.expect("register").into_inner();
         let device = DeviceId::from_wire(&granted.device_id).expect("an id");
         assert_eq!(granted.peer_key[..], mds.chunkserver_key.0);
-        let told = Arc::new(Told::default());
-        let service = Arc::new(Memory(told.clone()));
+        let told = Arc::new(CommandLog::default());
+        let service = Arc::new(RecordingService(told.clone()));
         let server =
             tokio::spawn(rpc::serve(listener.into(), device, mds.chunkserver_key.clone(), service));
         let (name, hosted, scrubs) = (name.to_owned(), BTreeMap::new(), BTreeMap::new());

@@ -7,9 +7,9 @@ use std::time::Duration;
 use curve_types::{CopysetId, DeviceId, SessionId, VolumeId};
 use curve_wire::proto::{Build, IoRates, MdsCopy, ScrubReport};
 
-use crate::copies::Strangers;
-use crate::pace::Pace;
+use crate::slow_disk::CommitLatency;
 use crate::state::{Copyset, Device, Joining, Pool, Scheduler, State};
+use crate::state_copy::ForeignServers;
 
 /// Silence after which a device counts as down: devices report every second, so three reports are
 /// missing and a fourth is late.
@@ -19,7 +19,7 @@ pub const DOWN_AFTER: Duration = Duration::from_secs(5);
 pub const SESSION_LEASE: Duration = Duration::from_secs(30);
 
 /// What left another copyset so recently need not have a leader yet, nor have been reported.
-const FORMS_WITHIN: Duration = Duration::from_secs(5);
+const SPLIT_GRACE: Duration = Duration::from_secs(5);
 
 /// A moment, as the time since the process started.
 pub type Moment = Duration;
@@ -60,17 +60,17 @@ pub struct LogEnd {
 
 /// A device, as it last reported.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Seen {
+pub struct ObservedDevice {
     pub at: Moment,
     /// Since when it has been heard without a gap.
     pub up_since: Moment,
     pub capacity: u64,
     pub used: u64,
-    pub pace: Pace,
+    pub latency: CommitLatency,
     pub replicas: BTreeMap<CopysetId, Report>,
 }
 
-impl Seen {
+impl ObservedDevice {
     /// Whoever looks may have looked at the clock before a heartbeat that it sees.
     fn is_fresh(&self, now: Moment) -> bool {
         now.saturating_sub(self.at) <= DOWN_AFTER
@@ -94,10 +94,10 @@ pub struct Renewal {
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct View {
+pub struct SoftState {
     /// When this process became the leader.
     pub since: Moment,
-    pub devices: BTreeMap<DeviceId, Seen>,
+    pub devices: BTreeMap<DeviceId, ObservedDevice>,
     pub sessions: BTreeMap<SessionId, Renewal>,
     /// What each server and client last reported to run.
     pub device_builds: BTreeMap<DeviceId, Build>,
@@ -105,32 +105,34 @@ pub struct View {
     /// When a device was last registered that had not been there.
     pub devices_changed: Moment,
     /// Snapshots that this leader is taking; others that are not ready were left behind.
-    pub taking: BTreeSet<VolumeId>,
+    pub snapshots_in_progress: BTreeSet<VolumeId>,
     /// When copysets left others.
     pub split: BTreeMap<CopysetId, Moment>,
     /// What chunkservers are given to keep, and when it was made.
     pub copy: Option<(Moment, MdsCopy)>,
-    pub strangers: Strangers,
+    pub foreign_servers: ForeignServers,
 }
 
-impl View {
+impl SoftState {
     /// The view of a leader that has just begun.
     pub fn begin(now: Moment) -> Self {
         Self { since: now, devices_changed: now, ..Self::default() }
     }
 
-    pub fn on_heartbeat(&mut self, state: &State, id: DeviceId, now: Moment, heard: Heard) {
-        let Heard { capacity, used, commit, replicas } = heard;
+    pub fn on_heartbeat(&mut self, state: &State, id: DeviceId, now: Moment, heartbeat: Heartbeat) {
+        let Heartbeat { capacity, used, commit, replicas } = heartbeat;
         // A disk is compared with others of its kind.
         let class = |id: &DeviceId| state.devices.get(id).map(|device| &device.class);
-        let alike = |other: &DeviceId| *other != id && class(other) == class(&id);
+        let same_class = |other: &DeviceId| *other != id && class(other) == class(&id);
         let others = self.devices.iter();
-        let others = others.filter(|(other, seen)| alike(other) && seen.is_fresh(now));
-        let others = Pace::median(others.map(|(_, seen)| seen.pace));
+        let others = others.filter(|(other, seen)| same_class(other) && seen.is_fresh(now));
+        let others = CommitLatency::median(others.map(|(_, seen)| seen.latency));
         let before = self.devices.get(&id).filter(|seen| seen.is_fresh(now));
         let up_since = before.map_or(now, |seen| seen.up_since);
-        let pace = before.map(|seen| seen.pace).unwrap_or_default().after(commit, others, now);
-        self.devices.insert(id, Seen { at: now, up_since, capacity, used, pace, replicas });
+        let latency =
+            before.map(|seen| seen.latency).unwrap_or_default().after(commit, others, now);
+        self.devices
+            .insert(id, ObservedDevice { at: now, up_since, capacity, used, latency, replicas });
     }
 
     pub fn silence(&self, device: DeviceId, now: Moment) -> Duration {
@@ -194,7 +196,7 @@ impl View {
 
 /// What a heartbeat carries for the view.
 #[derive(Clone, Debug, Default)]
-pub struct Heard {
+pub struct Heartbeat {
     pub capacity: u64,
     pub used: u64,
     /// What a commit of the device took since the last report, on average.
@@ -204,7 +206,7 @@ pub struct Heard {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Condition {
-    Whole,
+    Healthy,
     /// A quorum, but fewer replicas than wanted.
     Degraded {
         replicas: usize,
@@ -214,9 +216,9 @@ pub enum Condition {
 
 /// State and view at one moment, with the setting that planners need: all that they may look at.
 #[derive(Clone, Copy)]
-pub struct Scene<'a> {
+pub struct ClusterView<'a> {
     pub state: &'a State,
-    pub view: &'a View,
+    pub soft_state: &'a SoftState,
     pub now: Moment,
     /// The same by the calendar.
     pub now_unix_ms: u64,
@@ -224,36 +226,36 @@ pub struct Scene<'a> {
     pub out_after: Duration,
 }
 
-impl<'a> Scene<'a> {
+impl<'a> ClusterView<'a> {
     pub fn is_up(&self, device: DeviceId) -> bool {
-        self.view.is_up(device, self.now)
+        self.soft_state.is_up(device, self.now)
     }
 
     /// Whether it has been up for so long, or for as long as it may be silent before it is replaced:
     /// a cluster that gives devices up early trusts them early too.
-    pub fn is_steady(&self, device: DeviceId, time: Duration) -> bool {
-        let time = time.min(self.patience());
-        let seen = self.view.devices.get(&device);
+    pub fn is_up_for(&self, device: DeviceId, time: Duration) -> bool {
+        let time = time.min(self.timeout());
+        let seen = self.soft_state.devices.get(&device);
         self.is_up(device)
             && seen.is_some_and(|seen| self.now.saturating_sub(seen.up_since) >= time)
     }
 
     /// Silence after which a device is given up, unless it is to go anyway.
-    fn patience(&self) -> Duration {
+    fn timeout(&self) -> Duration {
         self.out_after.max(DOWN_AFTER)
     }
 
     /// What a commit takes on a device that is called slow, see `pace`.
     pub fn slow(&self, device: DeviceId) -> Option<Duration> {
-        self.view.devices.get(&device)?.pace.slow()
+        self.soft_state.devices.get(&device)?.latency.slow()
     }
 
     /// Its replicas are to be re-created elsewhere: it was wiped, or silent for too long. One that is
     /// drained is not waited for: they are to go anyway.
     pub fn is_out(&self, id: DeviceId) -> bool {
-        let hurries = self.is_drained(id) && !self.state.paused.contains(&Scheduler::Drain);
-        let patience = if hurries { DOWN_AFTER } else { self.patience() };
-        self.is_wiped(id) || self.view.silence(id, self.now) > patience
+        let is_draining = self.is_drained(id) && !self.state.paused.contains(&Scheduler::Drain);
+        let timeout = if is_draining { DOWN_AFTER } else { self.timeout() };
+        self.is_wiped(id) || self.soft_state.silence(id, self.now) > timeout
     }
 
     pub fn is_drained(&self, id: DeviceId) -> bool {
@@ -262,7 +264,7 @@ impl<'a> Scene<'a> {
 
     /// Whether the replica is to leave the device as an earlier voter is in the same failure domain: a
     /// chunkserver may start on another host, or be given another zone.
-    pub fn is_crowded(&self, copyset: &Copyset, voter: DeviceId) -> bool {
+    pub fn shares_failure_domain(&self, copyset: &Copyset, voter: DeviceId) -> bool {
         let domain_of = |id: &DeviceId| {
             let domain = self.state.pools[&copyset.pool].failure_domain;
             self.state.devices.get(id).map(|device| device.domain(domain))
@@ -271,15 +273,15 @@ impl<'a> Scene<'a> {
         domain_of(&voter).is_some_and(|own| earlier.any(|id| domain_of(id) == Some(own)))
     }
 
-    /// As `View::leader_of`, but for those that a person has given up: they may not have heard of it.
-    pub fn rightful_leader_of(
+    /// As `SoftState::leader_of`, but for those that a person has given up: they may not have heard of it.
+    pub fn valid_leader_of(
         &self,
         id: CopysetId,
         copyset: &Copyset,
     ) -> Option<(DeviceId, &'a Report)> {
-        let all = self.view.leaders_of(id, self.now);
-        let rightful = all.filter(|(device, _)| !copyset.void.contains(device));
-        rightful.max_by_key(|(_, report)| report.term)
+        let all = self.soft_state.leaders_of(id, self.now);
+        let valid = all.filter(|(device, _)| !copyset.void.contains(device));
+        valid.max_by_key(|(_, report)| report.term)
     }
 
     /// Whether a replica is leaving a device that is there; otherwise it is lost and being
@@ -290,19 +292,19 @@ impl<'a> Scene<'a> {
 
     /// How a copyset fares. A replica on its way to another device is still where it was.
     pub fn condition(&self, id: CopysetId, copyset: &Copyset) -> Condition {
-        let split = self.view.split.get(&id);
-        let forms = split.is_some_and(|at| self.now.saturating_sub(*at) <= FORMS_WITHIN);
+        let split = self.soft_state.split.get(&id);
+        let forms = split.is_some_and(|at| self.now.saturating_sub(*at) <= SPLIT_GRACE);
         let hosts = |voter: DeviceId| self.hosts(voter, id) || forms && self.is_up(voter);
-        let whole = copyset.voters.iter().filter(|voter| hosts(**voter)).count();
-        let led = forms || self.view.leader_of(id, self.now).is_some();
+        let healthy = copyset.voters.iter().filter(|voter| hosts(**voter)).count();
+        let led = forms || self.soft_state.leader_of(id, self.now).is_some();
         if copyset.recovering.is_some() {
             // Others have a part at best.
             return if led { Condition::Degraded { replicas: 1 } } else { Condition::Unavailable };
         }
-        if whole == copyset.voters.len() && led {
-            Condition::Whole
-        } else if whole >= copyset.quorum() && led {
-            Condition::Degraded { replicas: whole }
+        if healthy == copyset.voters.len() && led {
+            Condition::Healthy
+        } else if healthy >= copyset.quorum() && led {
+            Condition::Degraded { replicas: healthy }
         } else {
             Condition::Unavailable
         }
@@ -310,7 +312,7 @@ impl<'a> Scene<'a> {
 
     /// A wiped device has nothing, however short ago it reported under its old identity.
     fn hosts(&self, id: DeviceId, copyset: CopysetId) -> bool {
-        let reported = || self.view.devices[&id].replicas.contains_key(&copyset);
+        let reported = || self.soft_state.devices[&id].replicas.contains_key(&copyset);
         !self.is_wiped(id) && self.is_up(id) && reported()
     }
 
@@ -320,10 +322,10 @@ impl<'a> Scene<'a> {
 
     /// Devices that may take replicas of the pool now.
     pub fn candidates(&self, pool: &'a Pool) -> impl Iterator<Item = (DeviceId, &'a Device)> {
-        let scene = *self;
-        let state: &'a State = scene.state;
+        let view = *self;
+        let state: &'a State = view.state;
         let ready = move |(id, device): &(&DeviceId, &Device)| {
-            device.suits(pool) && device.capacity > 0 && scene.is_up(**id)
+            device.suits(pool) && device.capacity > 0 && view.is_up(**id)
         };
         state.devices.iter().filter(ready).map(|(id, device)| (*id, device))
     }
@@ -337,31 +339,47 @@ mod tests {
     fn a_heartbeat_that_is_overtaken_by_another_is_as_good() {
         let (early, late) = (Duration::from_secs(1), Duration::from_millis(1001));
         let device = |n| DeviceId::from_bytes([n; 16]);
-        let (mut view, state) = (View::begin(Duration::ZERO), State::default());
+        let (mut soft_state, state) = (SoftState::begin(Duration::ZERO), State::default());
         let report = Report { leader: true, ..Report::default() };
-        let heard = Heard { replicas: [(CopysetId(1), report)].into(), ..Heard::default() };
-        view.on_heartbeat(&state, device(1), late, heard.clone());
-        view.on_heartbeat(&state, device(1), early, heard);
-        view.on_heartbeat(&state, device(2), late, Heard::default());
-        view.on_heartbeat(&state, device(3), early, Heard::default());
-        assert!((1..=3).all(|n| view.is_up(device(n), early)));
-        assert_eq!(view.leader_of(CopysetId(1), early).map(|(leader, _)| leader), Some(device(1)));
+        let heartbeat =
+            Heartbeat { replicas: [(CopysetId(1), report)].into(), ..Heartbeat::default() };
+        soft_state.on_heartbeat(&state, device(1), late, heartbeat.clone());
+        soft_state.on_heartbeat(&state, device(1), early, heartbeat);
+        soft_state.on_heartbeat(&state, device(2), late, Heartbeat::default());
+        soft_state.on_heartbeat(&state, device(3), early, Heartbeat::default());
+        assert!((1..=3).all(|n| soft_state.is_up(device(n), early)));
+        assert_eq!(
+            soft_state.leader_of(CopysetId(1), early).map(|(leader, _)| leader),
+            Some(device(1))
+        );
         let out_after = DOWN_AFTER;
-        let scene = Scene { state: &state, view: &view, now: early, now_unix_ms: 0, out_after };
-        assert!(scene.is_steady(device(2), Duration::ZERO));
+        let view = ClusterView {
+            state: &state,
+            soft_state: &soft_state,
+            now: early,
+            now_unix_ms: 0,
+            out_after,
+        };
+        assert!(view.is_up_for(device(2), Duration::ZERO));
     }
 
     #[test]
     fn a_device_is_steady_after_the_silence_that_would_have_it_replaced() {
         let (device, state) = (DeviceId::from_bytes([1; 16]), State::default());
-        let mut view = View::begin(Duration::ZERO);
-        let mut is_steady = |now: u64, out_after: u64| {
+        let mut soft_state = SoftState::begin(Duration::ZERO);
+        let mut is_up_for = |now: u64, out_after: u64| {
             let [now, out_after] = [now, out_after].map(Duration::from_secs);
-            view.on_heartbeat(&state, device, now, Heard::default());
-            let scene = Scene { state: &state, view: &view, now, now_unix_ms: 0, out_after };
-            scene.is_steady(device, Duration::from_secs(9))
+            soft_state.on_heartbeat(&state, device, now, Heartbeat::default());
+            let view = ClusterView {
+                state: &state,
+                soft_state: &soft_state,
+                now,
+                now_unix_ms: 0,
+                out_after,
+            };
+            view.is_up_for(device, Duration::from_secs(9))
         };
-        let found = [0, 4, 8].map(|now| [1, 8, 600].map(|out_after| is_steady(now, out_after)));
+        let found = [0, 4, 8].map(|now| [1, 8, 600].map(|out_after| is_up_for(now, out_after)));
         assert_eq!(found, [[false; 3], [false; 3], [true, true, false]]);
     }
 }

@@ -11,25 +11,26 @@ use curve_types::{CopysetId, DeviceId};
 
 use super::balance::MOVES_MAX;
 use super::placement::Load;
-use super::repair::{can_take_in, choose, replacement, replica_bytes};
+use super::repair::{choose, has_space_for, replacement, replica_bytes};
 use crate::log::command::Kind;
 use crate::state::{Copyset, Joining};
-use crate::view::{Condition, Scene};
+use crate::view::{ClusterView, Condition};
 
 /// Begins moves, as far as the limits allow, which are those of `balance`.
-pub fn plan_drains(scene: Scene<'_>) -> Vec<Kind> {
-    let mut load = Load::of(scene);
-    let joining = || scene.state.copysets.values().filter_map(|copyset| copyset.joining);
+pub fn plan_drains(view: ClusterView<'_>) -> Vec<Kind> {
+    let mut load = Load::of(view);
+    let joining = || view.state.copysets.values().filter_map(|copyset| copyset.joining);
     let mut busy: BTreeSet<DeviceId> = joining().flat_map(|j| [j.add, j.remove]).collect();
     let mut begun = BTreeSet::new();
     let mut moves = joining().count();
     let mut commands = Vec::new();
     let mut leaving: BTreeMap<DeviceId, Vec<(CopysetId, &Copyset)>> = BTreeMap::new();
-    for (id, copyset) in &scene.state.copysets {
+    for (id, copyset) in &view.state.copysets {
         // A chunkserver that has just moved may move on, as nodes are restarted one by one.
-        let stays = |voter| scene.is_steady(voter, Duration::MAX);
+        let stays = |voter| view.is_up_for(voter, Duration::MAX);
         let leaves = |voter: &&DeviceId| {
-            scene.is_drained(**voter) || scene.is_crowded(copyset, **voter) && stays(**voter)
+            view.is_drained(**voter)
+                || view.shares_failure_domain(copyset, **voter) && stays(**voter)
         };
         for voter in copyset.voters.iter().filter(leaves) {
             leaving.entry(*voter).or_default().push((*id, copyset));
@@ -43,22 +44,22 @@ pub fn plan_drains(scene: Scene<'_>) -> Vec<Kind> {
             continue;
         }
         let movable = |(id, copyset): &&(CopysetId, &Copyset)| {
-            let leader = scene.view.leader_of(*id, scene.now);
-            copyset.is_at_rest()
+            let leader = view.soft_state.leader_of(*id, view.now);
+            copyset.is_stable()
                 && !begun.contains(id)
                 && leader.is_some_and(|(_, report)| copyset.has_voters(&report.voters))
-                && scene.condition(*id, copyset) == Condition::Whole
+                && view.condition(*id, copyset) == Condition::Healthy
         };
         let leads = |id: CopysetId| {
-            scene.view.leader_of(id, scene.now).is_some_and(|(leader, _)| leader == *device)
+            view.soft_state.leader_of(id, view.now).is_some_and(|(leader, _)| leader == *device)
         };
         let mut movable: Vec<_> = replicas.iter().filter(movable).copied().collect();
         movable.sort_by_key(|(id, _)| (leads(*id), *id));
         let found = movable.into_iter().find_map(|(id, copyset)| {
-            let bytes = replica_bytes(scene, copyset);
-            let has_room = |taker| can_take_in(scene, taker, bytes);
-            let is_busy = |taker| busy.contains(&taker);
-            let add = choose(scene, &load, (id, copyset), *device, has_room, is_busy)?;
+            let bytes = replica_bytes(view, copyset);
+            let has_space = |target| has_space_for(view, target, bytes);
+            let is_busy = |target| busy.contains(&target);
+            let add = choose(view, &load, (id, copyset), *device, has_space, is_busy)?;
             Some((id, Joining { add, remove: *device }))
         });
         let Some((id, joining)) = found else { continue };

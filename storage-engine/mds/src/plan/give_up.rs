@@ -3,14 +3,14 @@
 use curve_types::{CopysetId, DeviceId};
 
 use crate::state::Copyset;
-use crate::view::Scene;
+use crate::view::ClusterView;
 
 /// Yes, if each copyset that has a voter there, or is about to, has a quorum without it; otherwise
 /// which has not, and why.
-pub fn may_give_up(scene: Scene<'_>, device: DeviceId) -> Result<(), String> {
-    for (id, copyset) in &scene.state.copysets {
+pub fn may_give_up(view: ClusterView<'_>, device: DeviceId) -> Result<(), String> {
+    for (id, copyset) in &view.state.copysets {
         if copyset.may_vote(device) {
-            check(scene, device, *id, copyset).map_err(|why| {
+            check(view, device, *id, copyset).map_err(|why| {
                 format!("copyset {id} may need its replica on device {device}: it {why}")
             })?;
         }
@@ -19,7 +19,7 @@ pub fn may_give_up(scene: Scene<'_>, device: DeviceId) -> Result<(), String> {
 }
 
 fn check(
-    scene: Scene<'_>,
+    view: ClusterView<'_>,
     device: DeviceId,
     id: CopysetId,
     copyset: &Copyset,
@@ -27,25 +27,28 @@ fn check(
     if copyset.recovering.is_some() {
         return Err("is being recovered".to_owned());
     }
-    let Some((_, report)) = scene.view.leader_of(id, scene.now) else {
+    let Some((_, report)) = view.soft_state.leader_of(id, view.now) else {
         return Err("has no leader".to_owned());
     };
     if !copyset.has_voters(&report.voters) {
         return Err("is changing its members".to_owned());
     }
-    let is_whole = |voter: &&DeviceId| {
-        let seen = scene.view.devices.get(*voter);
+    let is_up_to_date = |voter: &&DeviceId| {
+        let seen = view.soft_state.devices.get(*voter);
         let end = seen.and_then(|seen| seen.replicas.get(&id)?.log_end);
-        let is_there = scene.is_up(**voter) && !scene.is_out(**voter);
+        let is_there = view.is_up(**voter) && !view.is_out(**voter);
         // One that was away and still lacks writes is no copy of them.
         let is_current =
             end.is_some_and(|end| !end.incomplete) && report.caught_up.contains(*voter);
         **voter != device && is_there && is_current
     };
-    let (whole, quorum) = (copyset.voters.iter().filter(is_whole).count(), copyset.quorum());
-    match whole >= quorum {
+    let (up_to_date, quorum) =
+        (copyset.voters.iter().filter(is_up_to_date).count(), copyset.quorum());
+    match up_to_date >= quorum {
         true => Ok(()),
-        false => Err(format!("has {whole} up-to-date replicas elsewhere, {quorum} are needed")),
+        false => {
+            Err(format!("has {up_to_date} up-to-date replicas elsewhere, {quorum} are needed"))
+        }
     }
 }
 
@@ -58,7 +61,7 @@ mod tests {
     use super::*;
     use crate::log::{Command, WireId, answer, command::Kind};
     use crate::state::{Cluster, Device, Joining, State};
-    use crate::view::{Heard, LogEnd, Report, View};
+    use crate::view::{Heartbeat, LogEnd, Report, SoftState};
 
     const COPYSET: CopysetId = CopysetId(4);
 
@@ -66,15 +69,15 @@ mod tests {
         DeviceId::from_bytes([n; 16])
     }
 
-    fn replica(view: &mut View, n: u8) -> &mut Report {
-        let seen = view.devices.get_mut(&device(n)).expect("heard");
+    fn replica(soft_state: &mut SoftState, n: u8) -> &mut Report {
+        let seen = soft_state.devices.get_mut(&device(n)).expect("heard");
         seen.replicas.get_mut(&COPYSET).expect("reported")
     }
 
     /// One copyset on devices 1 to `voters`, led by the last, of which the first is silent; device 9
     /// has no replica.
-    fn cluster(voters: u8) -> (State, View) {
-        let (mut state, mut view) = (State::default(), View::begin(Duration::ZERO));
+    fn cluster(voters: u8) -> (State, SoftState) {
+        let (mut state, mut soft_state) = (State::default(), SoftState::begin(Duration::ZERO));
         state.cluster = Some(Cluster { id: ClusterId::from_bytes([1; 16]), name: "demo".into() });
         let all: Vec<DeviceId> = (1..=voters).map(device).collect();
         for n in (1..=voters).chain([9]) {
@@ -104,62 +107,63 @@ mod tests {
                 log_end: Some(LogEnd::default()),
                 ..Report::default()
             };
-            let heard = Heard { replicas: [(COPYSET, report)].into(), ..Heard::default() };
-            view.on_heartbeat(&state, device(n), Duration::from_secs(60), heard);
+            let heard = Heartbeat { replicas: [(COPYSET, report)].into(), ..Heartbeat::default() };
+            soft_state.on_heartbeat(&state, device(n), Duration::from_secs(60), heard);
         }
-        (state, view)
+        (state, soft_state)
     }
 
-    fn ask(state: &State, view: &View, n: u8) -> Result<(), String> {
+    fn ask(state: &State, soft_state: &SoftState, n: u8) -> Result<(), String> {
         let (now, out_after) = (Duration::from_secs(61), Duration::from_secs(600));
-        may_give_up(Scene { state, view, now, now_unix_ms: 0, out_after }, device(n))
+        may_give_up(ClusterView { state, soft_state, now, now_unix_ms: 0, out_after }, device(n))
     }
 
     #[test]
     fn a_device_is_given_up_only_if_a_quorum_of_others_is_whole() {
-        type Change = fn(&mut State, &mut View);
+        type Change = fn(&mut State, &mut SoftState);
         let cases: [(&str, Change); 9] = [
             ("", |_, _| ()),
-            ("has 1 up-to-date", |_, view| drop(view.devices.remove(&device(2)))),
-            ("has 1 up-to-date", |_, view| replica(view, 2).log_end = None),
-            ("has 1 up-to-date", |_, view| {
-                replica(view, 2).log_end = Some(LogEnd { incomplete: true, ..LogEnd::default() });
+            ("has 1 up-to-date", |_, soft_state| drop(soft_state.devices.remove(&device(2)))),
+            ("has 1 up-to-date", |_, soft_state| replica(soft_state, 2).log_end = None),
+            ("has 1 up-to-date", |_, soft_state| {
+                replica(soft_state, 2).log_end =
+                    Some(LogEnd { incomplete: true, ..LogEnd::default() });
             }),
             ("has 1 up-to-date", |state, _| {
                 state.devices.get_mut(&device(2)).expect("known").superseded = true;
             }),
-            ("has 1 up-to-date", |_, view| {
-                replica(view, 3).caught_up.retain(|id| *id != device(2))
+            ("has 1 up-to-date", |_, soft_state| {
+                replica(soft_state, 3).caught_up.retain(|id| *id != device(2))
             }),
-            ("no leader", |_, view| replica(view, 3).leader = false),
-            ("changing", |_, view| replica(view, 3).voters[1] = device(9)),
+            ("no leader", |_, soft_state| replica(soft_state, 3).leader = false),
+            ("changing", |_, soft_state| replica(soft_state, 3).voters[1] = device(9)),
             ("recovered", |state, _| {
                 state.copysets.get_mut(&COPYSET).expect("it is there").recovering = Some(1);
             }),
         ];
         for (expected, change) in cases {
-            let (mut state, mut view) = cluster(3);
-            change(&mut state, &mut view);
-            match ask(&state, &view, 1) {
+            let (mut state, mut soft_state) = cluster(3);
+            change(&mut state, &mut soft_state);
+            match ask(&state, &soft_state, 1) {
                 Ok(()) => assert_eq!(expected, ""),
                 Err(why) => {
                     assert!(!expected.is_empty() && why.contains(expected), "{expected}: {why}");
                     assert!(why.starts_with("copyset 4 "), "{why}");
                 }
             }
-            assert_eq!(ask(&state, &view, 9), Ok(()), "it has no replica");
+            assert_eq!(ask(&state, &soft_state, 9), Ok(()), "it has no replica");
         }
     }
 
     /// Its group may have made it a voter already, and what the others had may be gone since.
     #[test]
     fn who_is_joining_counts_as_a_voter() {
-        let (mut state, mut view) = cluster(3);
+        let (mut state, mut soft_state) = cluster(3);
         let copyset = state.copysets.get_mut(&COPYSET).expect("it is there");
         copyset.joining = Some(Joining { add: device(9), remove: device(1) });
-        assert_eq!(ask(&state, &view, 9), Ok(()));
-        drop(view.devices.remove(&device(2)));
-        let refused = ask(&state, &view, 9).expect_err("needed");
+        assert_eq!(ask(&state, &soft_state, 9), Ok(()));
+        drop(soft_state.devices.remove(&device(2)));
+        let refused = ask(&state, &soft_state, 9).expect_err("needed");
         assert!(refused.contains("has 1 up-to-date"), "{refused}");
         let kind = Some(Kind::GiveUpDevice(device(9).to_wire()));
         state.devices.get_mut(&device(1)).expect("known").superseded = true;

@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use curve_types::{CopysetId, DeviceId, PoolId};
 
-use super::balance::is_calm;
+use super::balance::is_pool_healthy;
 use super::orders::may_lead;
 use crate::log::{self, WireId, command::Kind};
 use crate::state::Copyset;
-use crate::view::Scene;
+use crate::view::ClusterView;
 
 /// What a device has of one pool.
 #[derive(Clone, Copy, Default)]
@@ -22,14 +22,14 @@ struct Share {
 }
 
 /// New first voters; a device gives or takes the lead of one copyset at a time.
-pub fn plan_first_voters(scene: Scene<'_>) -> Vec<Kind> {
+pub fn plan_first_voters(view: ClusterView<'_>) -> Vec<Kind> {
     let mut busy = BTreeSet::new();
-    for (id, copyset) in &scene.state.copysets {
-        let leader = scene.view.leader_of(*id, scene.now).map(|(leader, _)| leader);
+    for (id, copyset) in &view.state.copysets {
+        let leader = view.soft_state.leader_of(*id, view.now).map(|(leader, _)| leader);
         let first = copyset.voters.first().copied();
         // One that leads nothing, being slow or drained, is not waited for.
-        let leads = |id: DeviceId| scene.slow(id).is_none() && !scene.is_drained(id);
-        let first = first.filter(|first| scene.is_up(*first) && leads(*first));
+        let leads = |id: DeviceId| view.slow(id).is_none() && !view.is_drained(id);
+        let first = first.filter(|first| view.is_up(*first) && leads(*first));
         if first.is_some() && leader != first {
             // Not carried out yet.
             busy.extend(first);
@@ -37,10 +37,10 @@ pub fn plan_first_voters(scene: Scene<'_>) -> Vec<Kind> {
         }
     }
     let mut commands = Vec::new();
-    for pool in scene.state.pools.keys().filter(|pool| is_calm(scene, **pool)) {
-        let mut shares = shares(scene, *pool);
-        for (id, copyset) in scene.state.copysets_of(*pool) {
-            let Some(to) = choose(scene, copyset, &shares, &busy) else { continue };
+    for pool in view.state.pools.keys().filter(|pool| is_pool_healthy(view, **pool)) {
+        let mut shares = shares(view, *pool);
+        for (id, copyset) in view.state.copysets_of(*pool) {
+            let Some(to) = choose(view, copyset, &shares, &busy) else { continue };
             let from = copyset.voters[0];
             shares.entry(from).or_default().leaders -= 1;
             shares.entry(to).or_default().leaders += 1;
@@ -55,9 +55,9 @@ fn prefer(id: CopysetId, device: DeviceId) -> Kind {
     Kind::PreferLeader(log::PreferLeader { copyset: id.0, device: device.to_wire() })
 }
 
-fn shares(scene: Scene<'_>, pool: PoolId) -> BTreeMap<DeviceId, Share> {
+fn shares(view: ClusterView<'_>, pool: PoolId) -> BTreeMap<DeviceId, Share> {
     let mut shares: BTreeMap<DeviceId, Share> = BTreeMap::new();
-    for (_, copyset) in scene.state.copysets_of(pool) {
+    for (_, copyset) in view.state.copysets_of(pool) {
         for voter in &copyset.voters {
             shares.entry(*voter).or_default().replicas += 1;
         }
@@ -70,7 +70,7 @@ fn shares(scene: Scene<'_>, pool: PoolId) -> BTreeMap<DeviceId, Share> {
 
 /// The voter that leads least, if it should lead this copyset rather than the first one.
 fn choose(
-    scene: Scene<'_>,
+    view: ClusterView<'_>,
     copyset: &Copyset,
     shares: &BTreeMap<DeviceId, Share>,
     busy: &BTreeSet<DeviceId>,
@@ -79,14 +79,14 @@ fn choose(
     if copyset.joining.is_some() || busy.contains(from) {
         return None;
     }
-    let giver = shares.get(from).copied().unwrap_or_default();
-    let evens_out = |taker: Share| {
-        giver.leaders.saturating_sub(1) * taker.replicas >= (taker.leaders + 1) * giver.replicas
+    let source = shares.get(from).copied().unwrap_or_default();
+    let improves_balance = |target: Share| {
+        source.leaders.saturating_sub(1) * target.replicas >= (target.leaders + 1) * source.replicas
     };
-    let others = others.iter().filter(|id| !busy.contains(id) && may_lead(scene, **id));
-    let takers = others.filter_map(|id| Some((*id, *shares.get(id)?)));
-    let takers = takers.filter(|(_, taker)| giver.leaders > 0 && evens_out(*taker));
-    takers
-        .min_by_key(|(id, taker)| ((taker.leaders << 32) / taker.replicas.max(1), *id))
+    let others = others.iter().filter(|id| !busy.contains(id) && may_lead(view, **id));
+    let targets = others.filter_map(|id| Some((*id, *shares.get(id)?)));
+    let targets = targets.filter(|(_, target)| source.leaders > 0 && improves_balance(*target));
+    targets
+        .min_by_key(|(id, target)| ((target.leaders << 32) / target.replicas.max(1), *id))
         .map(|(id, _)| id)
 }

@@ -11,11 +11,11 @@ use super::recover::{next_members, recovery_orders};
 use super::scrub::scrub_orders;
 use crate::log::{WireId, ids_to_wire};
 use crate::state::{Copyset, Joining, Scheduler, State};
-use crate::view::{Condition, Report, Scene};
+use crate::view::{ClusterView, Condition, Report};
 
 /// A device must have been up for so long before leadership is moved to it: one that keeps falling
 /// over should not take its copysets along.
-const STEADY: Duration = Duration::from_secs(20);
+const UPTIME_MIN: Duration = Duration::from_secs(20);
 
 /// A device this full takes no more writes. Pools promise 95 % (`capacity`); the last two are for
 /// what is written until its report has reached the leaders of its copysets.
@@ -23,19 +23,19 @@ const FULL_PERCENT: u64 = 98;
 
 /// `term` is that of this MDS leader; replicas refuse orders of an older one.
 pub fn heartbeat_response(
-    scene: Scene<'_>,
+    view: ClusterView<'_>,
     device: DeviceId,
     known_topology: u64,
     term: u64,
 ) -> proto::HeartbeatResponse {
-    let state = scene.state;
+    let state = view.state;
     let mut response = proto::HeartbeatResponse {
         devices: (state.device_map_version > known_topology).then(|| device_map(state)),
-        scrubs: scrub_orders(scene, device),
+        scrubs: scrub_orders(view, device),
         ..Default::default()
     };
     // Their replicas follow leaders that see only how full their own devices are.
-    let full = scene.view.devices.iter().filter(|(_, seen)| seen.is_filled(FULL_PERCENT));
+    let full = view.soft_state.devices.iter().filter(|(_, seen)| seen.is_filled(FULL_PERCENT));
     let full: BTreeSet<DeviceId> = full.map(|(id, _)| *id).collect();
     for (id, copyset) in state.copysets_on(device) {
         let forms = !copyset.active && copyset.voters.contains(&device);
@@ -48,31 +48,31 @@ pub fn heartbeat_response(
             first_members: copyset.first_members,
         });
     }
-    let Some(seen) = scene.view.devices.get(&device) else { return response };
-    response.recover = recovery_orders(scene, device, seen, term);
+    let Some(seen) = view.soft_state.devices.get(&device) else { return response };
+    response.recover = recovery_orders(view, device, seen, term);
     for (id, report) in &seen.replicas {
         let copyset = state.copysets.get(id).filter(|copyset| copyset.is_on(device));
         let Some(copyset) = copyset else {
-            if is_unneeded(scene, device, *id, report) {
+            if may_drop_replica(view, device, *id, report) {
                 response.drop.push(id.0);
             }
             continue;
         };
         let leads =
-            scene.view.leader_of(*id, scene.now).is_some_and(|(leader, _)| leader == device);
+            view.soft_state.leader_of(*id, view.now).is_some_and(|(leader, _)| leader == device);
         if !leads {
             continue;
         }
-        if leaves(scene, *id, copyset, device, report) {
+        if leaves(view, *id, copyset, device, report) {
             // A leader does not take itself out: the next one will.
             if response.transfers.is_empty() {
-                response.transfers.extend(plan_step_down(scene, *id, copyset, device, report));
+                response.transfers.extend(plan_step_down(view, *id, copyset, device, report));
             }
-        } else if let Some(change) = plan_change(scene, *id, copyset, report, term) {
+        } else if let Some(change) = plan_change(view, *id, copyset, report, term) {
             response.changes.push(change);
         } else if response.transfers.is_empty() {
             // One at a time: each costs its copyset a moment without a leader.
-            response.transfers.extend(plan_transfer(scene, *id, copyset, device, report));
+            response.transfers.extend(plan_transfer(view, *id, copyset, device, report));
         }
     }
     response
@@ -81,21 +81,21 @@ pub fn heartbeat_response(
 /// Whether a replica that the state does not want on the device may be dropped. Unless the copyset
 /// is gone its group decides: a move that was given up may have been carried out all the same, so
 /// that the replica is a voter whose log the group counts on.
-fn is_unneeded(scene: Scene<'_>, device: DeviceId, id: CopysetId, own: &Report) -> bool {
-    let Some(copyset) = scene.state.copysets.get(&id) else {
+fn may_drop_replica(view: ClusterView<'_>, device: DeviceId, id: CopysetId, own: &Report) -> bool {
+    let Some(copyset) = view.state.copysets.get(&id) else {
         // One that is just leaving another is not known by itself yet.
-        return !scene.state.may_have_missed(id)
-            && scene.state.copysets.values().all(|copyset| copyset.splitting != Some(id));
+        return !view.state.may_have_missed(id)
+            && view.state.copysets.values().all(|copyset| copyset.splitting != Some(id));
     };
     if copyset.void.contains(&device) {
         // Not before the survivor has gone on without it: until then nothing is lost that a person
         // might still want.
         return copyset.recovering.is_none_or(|from| {
-            let leads = scene.rightful_leader_of(id, copyset);
+            let leads = view.valid_leader_of(id, copyset);
             leads.is_some_and(|(_, report)| report.config_index > from)
         });
     }
-    let Some((_, leads)) = scene.view.leader_of(id, scene.now) else { return false };
+    let Some((_, leads)) = view.soft_state.leader_of(id, view.now) else { return false };
     // A leader that was replaced without noticing knows less than the state or the replica.
     let outdated = leads.config_index < copyset.config_index
         || own.leader_id.is_some() && own.term > leads.term;
@@ -104,7 +104,7 @@ fn is_unneeded(scene: Scene<'_>, device: DeviceId, id: CopysetId, own: &Report) 
 
 /// The next step towards the wanted members, given what the leader reports.
 fn plan_change(
-    scene: Scene<'_>,
+    view: ClusterView<'_>,
     id: CopysetId,
     copyset: &Copyset,
     report: &Report,
@@ -124,14 +124,14 @@ fn plan_change(
         })
     };
     if copyset.recovering.is_some() {
-        let (voters, learners) = next_members(scene, copyset, report)?;
+        let (voters, learners) = next_members(view, copyset, report)?;
         return order(voters, learners);
     }
     match copyset.joining {
         Some(joining) if !report.learners.contains(&joining.add) => {
             order(Vec::new(), vec![joining.add])
         }
-        Some(joining) if may_exchange(scene, id, copyset, joining, report) => {
+        Some(joining) if may_promote(view, id, copyset, joining, report) => {
             let exchange = |voter: &DeviceId| match *voter == joining.remove {
                 true => joining.add,
                 false => *voter,
@@ -147,43 +147,43 @@ fn plan_change(
 
 /// Whether the new replica may take the old one's place. One that leaves for balance alone stays
 /// while another is away: three copies are better than two.
-fn may_exchange(
-    scene: Scene<'_>,
+fn may_promote(
+    view: ClusterView<'_>,
     id: CopysetId,
     copyset: &Copyset,
     joining: Joining,
     report: &Report,
 ) -> bool {
-    let whole = || scene.condition(id, copyset) == Condition::Whole;
-    report.caught_up.contains(&joining.add) && (!scene.is_move(joining) || whole())
+    let healthy = || view.condition(id, copyset) == Condition::Healthy;
+    report.caught_up.contains(&joining.add) && (!view.is_move(joining) || healthy())
 }
 
 /// Whether the leader is to be taken out of the group now.
 fn leaves(
-    scene: Scene<'_>,
+    view: ClusterView<'_>,
     id: CopysetId,
     copyset: &Copyset,
     leader: DeviceId,
     report: &Report,
 ) -> bool {
     let due = |joining: Joining| {
-        joining.remove == leader && may_exchange(scene, id, copyset, joining, report)
+        joining.remove == leader && may_promote(view, id, copyset, joining, report)
     };
     copyset.has_voters(&report.voters) && copyset.joining.is_some_and(due)
 }
 
 /// Leadership of a device that is to be taken out goes to a voter that stays.
 fn plan_step_down(
-    scene: Scene<'_>,
+    view: ClusterView<'_>,
     id: CopysetId,
     copyset: &Copyset,
     leader: DeviceId,
     report: &Report,
 ) -> Option<proto::TransferLeader> {
-    let stays = |voter: &DeviceId| *voter != leader && scene.is_up(*voter) && !scene.is_out(*voter);
+    let stays = |voter: &DeviceId| *voter != leader && view.is_up(*voter) && !view.is_out(*voter);
     let able = |voter: &&DeviceId| stays(voter) && report.caught_up.contains(*voter);
     let able = copyset.voters.iter().filter(able);
-    let unfit = |voter: DeviceId| scene.slow(voter).is_some() || scene.is_drained(voter);
+    let unfit = |voter: DeviceId| view.slow(voter).is_some() || view.is_drained(voter);
     let to = able.min_by_key(|voter| unfit(**voter))?;
     Some(proto::TransferLeader { copyset: id.0, to: to.to_wire() })
 }
@@ -191,30 +191,30 @@ fn plan_step_down(
 /// Leadership goes back to where it was planned once that device is steady, and away from a device
 /// that is slow or drained.
 fn plan_transfer(
-    scene: Scene<'_>,
+    view: ClusterView<'_>,
     id: CopysetId,
     copyset: &Copyset,
     leader: DeviceId,
     report: &Report,
 ) -> Option<proto::TransferLeader> {
-    if scene.state.paused.contains(&Scheduler::Leaders) || copyset.joining.is_some() {
+    if view.state.paused.contains(&Scheduler::Leaders) || copyset.joining.is_some() {
         return None;
     }
     // The first voter is where it was planned; one that is not to lead hands over to any.
-    let unfit = scene.slow(leader).is_some() || scene.is_drained(leader);
+    let unfit = view.slow(leader).is_some() || view.is_drained(leader);
     let asked = if unfit { copyset.voters.len() } else { 1 };
     let may_take =
-        |to: &&DeviceId| **to != leader && report.caught_up.contains(*to) && may_lead(scene, **to);
+        |to: &&DeviceId| **to != leader && report.caught_up.contains(*to) && may_lead(view, **to);
     let to = copyset.voters.iter().take(asked).find(may_take)?;
     Some(proto::TransferLeader { copyset: id.0, to: to.to_wire() })
 }
 
 /// Whether the device may be given leadership.
-pub fn may_lead(scene: Scene<'_>, device: DeviceId) -> bool {
-    scene.is_steady(device, STEADY)
-        && !scene.is_out(device)
-        && scene.slow(device).is_none()
-        && !scene.is_drained(device)
+pub fn may_lead(view: ClusterView<'_>, device: DeviceId) -> bool {
+    view.is_up_for(device, UPTIME_MIN)
+        && !view.is_out(device)
+        && view.slow(device).is_none()
+        && !view.is_drained(device)
 }
 
 /// Addresses of all devices.

@@ -12,7 +12,7 @@ use curve_types::{CopysetId, DeviceId, PoolId, SHARDS_PER_POOL, ShardRange};
 
 use crate::log::{self, command::Kind, ids_to_wire};
 use crate::state::{Copyset, Device, Joining, Pool};
-use crate::view::Scene;
+use crate::view::ClusterView;
 
 /// Fewest copysets of a pool: enough to spread leaders over three disks, few enough that a shallow
 /// queue still batches.
@@ -22,18 +22,18 @@ const COPYSETS_MIN: u32 = 8;
 const SETTLE: Duration = Duration::from_secs(2);
 /// A device that should form a group and is silent for so long is replaced: nothing is lost, the
 /// group holds nothing yet.
-const FORM_PATIENCE: Duration = Duration::from_secs(30);
+const FORM_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Divides pools that have no copysets and enough failure domains.
-pub fn plan_new_copysets(scene: Scene<'_>) -> Vec<Kind> {
-    if scene.now.saturating_sub(scene.view.devices_changed) < SETTLE {
+pub fn plan_new_copysets(view: ClusterView<'_>) -> Vec<Kind> {
+    if view.now.saturating_sub(view.soft_state.devices_changed) < SETTLE {
         return Vec::new();
     }
-    let mut load = Load::of(scene);
-    let undivided = |id: &PoolId| scene.state.copysets_of(*id).next().is_none();
+    let mut load = Load::of(view);
+    let undivided = |id: &PoolId| view.state.copysets_of(*id).next().is_none();
     let mut commands = Vec::new();
-    for (id, pool) in scene.state.pools.iter().filter(|(id, _)| undivided(id)) {
-        let devices: Vec<_> = scene.candidates(pool).collect();
+    for (id, pool) in view.state.pools.iter().filter(|(id, _)| undivided(id)) {
+        let devices: Vec<_> = view.candidates(pool).collect();
         let count = copyset_count(devices.len() as u32);
         let placements: Option<Vec<log::Placement>> = ShardRange::divide(count)
             .enumerate()
@@ -55,18 +55,18 @@ pub fn plan_new_copysets(scene: Scene<'_>) -> Vec<Kind> {
 }
 
 /// Starts over with copysets that cannot be formed, because too few of their devices are left.
-pub fn plan_recreations(scene: Scene<'_>) -> Vec<Kind> {
-    let mut load = Load::of(scene);
+pub fn plan_recreations(view: ClusterView<'_>) -> Vec<Kind> {
+    let mut load = Load::of(view);
     let lost =
-        |id: &DeviceId| scene.is_out(*id) || scene.view.silence(*id, scene.now) > FORM_PATIENCE;
-    let hopeless = |copyset: &Copyset| {
+        |id: &DeviceId| view.is_out(*id) || view.soft_state.silence(*id, view.now) > FORM_TIMEOUT;
+    let cannot_form = |copyset: &Copyset| {
         let left = copyset.voters.iter().filter(|voter| !lost(voter)).count();
         !copyset.active && left < copyset.quorum()
     };
     let mut commands = Vec::new();
-    for (id, copyset) in scene.state.copysets.iter().filter(|(_, copyset)| hopeless(copyset)) {
-        let pool = &scene.state.pools[&copyset.pool];
-        let devices: Vec<_> = scene.candidates(pool).collect();
+    for (id, copyset) in view.state.copysets.iter().filter(|(_, copyset)| cannot_form(copyset)) {
+        let pool = &view.state.pools[&copyset.pool];
+        let devices: Vec<_> = view.candidates(pool).collect();
         if let Some(voters) = load.place(pool, &devices, seed_of(*id)) {
             let voters = ids_to_wire(&voters);
             let recreate = log::RecreateCopyset { copyset: id.0, voters };
@@ -93,12 +93,12 @@ pub struct Load {
 }
 
 impl Load {
-    pub fn of(scene: Scene<'_>) -> Self {
-        Self::count(scene.state.copysets.values())
+    pub fn of(view: ClusterView<'_>) -> Self {
+        Self::count(view.state.copysets.values())
     }
 
-    pub fn of_pool(scene: Scene<'_>, pool: PoolId) -> Self {
-        Self::count(scene.state.copysets_of(pool).map(|(_, copyset)| copyset))
+    pub fn of_pool(view: ClusterView<'_>, pool: PoolId) -> Self {
+        Self::count(view.state.copysets_of(pool).map(|(_, copyset)| copyset))
     }
 
     fn count<'a>(copysets: impl Iterator<Item = &'a Copyset>) -> Self {
@@ -133,20 +133,24 @@ impl Load {
     }
 
     /// Whether the giver, without one of its replicas, is still as full as the taker with it.
-    pub fn evens_out(&self, giver: (DeviceId, &Device), taker: (DeviceId, &Device)) -> bool {
-        let (given, taken) = (self.replicas_on(giver.0), self.replicas_on(taker.0) + 1);
-        given > 0 && (given - 1) * mebibytes(taker.1) >= taken * mebibytes(giver.1)
+    pub fn improves_balance(
+        &self,
+        source: (DeviceId, &Device),
+        target: (DeviceId, &Device),
+    ) -> bool {
+        let (given, taken) = (self.replicas_on(source.0), self.replicas_on(target.0) + 1);
+        given > 0 && (given - 1) * mebibytes(target.1) >= taken * mebibytes(source.1)
     }
 
     /// Whether the giver is fuller than the taker without so many replicas that are on their way.
     pub fn is_fuller(
         &self,
-        giver: (DeviceId, &Device),
-        taker: (DeviceId, &Device),
+        source: (DeviceId, &Device),
+        target: (DeviceId, &Device),
         arriving: u128,
     ) -> bool {
-        let (given, taken) = (self.replicas_on(giver.0), self.replicas_on(taker.0));
-        given * mebibytes(taker.1) > taken.saturating_sub(arriving) * mebibytes(giver.1)
+        let (given, taken) = (self.replicas_on(source.0), self.replicas_on(target.0));
+        given * mebibytes(target.1) > taken.saturating_sub(arriving) * mebibytes(source.1)
     }
 
     fn replicas_on(&self, device: DeviceId) -> u128 {

@@ -8,26 +8,26 @@ use curve_types::{CopysetId, DeviceId};
 use curve_wire::proto;
 
 use super::placement::Load;
-use super::repair::{can_take_in, choose, replica_bytes};
+use super::repair::{choose, has_space_for, replica_bytes};
 use crate::log::{self, WireId, command::Kind, ids_to_wire};
 use crate::state::Copyset;
-use crate::view::{LogEnd, Report, Scene, Seen};
+use crate::view::{ClusterView, LogEnd, ObservedDevice, Report};
 
 /// What to give up, and with whom to go on, if the copyset is lost otherwise; or why not.
-pub fn plan_recovery(scene: Scene<'_>, id: CopysetId) -> Result<log::RecoverCopyset, String> {
-    let Some(copyset) = scene.state.copysets.get(&id).filter(|copyset| copyset.active) else {
+pub fn plan_recovery(view: ClusterView<'_>, id: CopysetId) -> Result<log::RecoverCopyset, String> {
+    let Some(copyset) = view.state.copysets.get(&id).filter(|copyset| copyset.active) else {
         return Err(format!("copyset {id} does not exist or is not formed yet"));
     };
-    let unheard =
-        |voter: &&DeviceId| !scene.is_up(**voter) && !scene.view.is_down(**voter, scene.now);
-    if copyset.voters.iter().any(|voter| unheard(&voter)) {
+    let unreported =
+        |voter: &&DeviceId| !view.is_up(**voter) && !view.soft_state.is_down(**voter, view.now);
+    if copyset.voters.iter().any(|voter| unreported(&voter)) {
         return Err(format!(
             "not all replicas of copyset {id} have reported to the MDS leader yet"
         ));
     }
     let usable = |device: &DeviceId| -> Option<&Report> {
-        let report = scene.view.devices.get(device)?.replicas.get(&id)?;
-        let is_there = scene.is_up(*device) && !scene.is_out(*device);
+        let report = view.soft_state.devices.get(device)?.replicas.get(&id)?;
+        let is_there = view.is_up(*device) && !view.is_out(*device);
         (is_there && !copyset.void.contains(device)).then_some(report)
     };
     let reports = || copyset.voters.iter().filter_map(usable);
@@ -38,7 +38,7 @@ pub fn plan_recovery(scene: Scene<'_>, id: CopysetId) -> Result<log::RecoverCopy
     if votes >= copyset.quorum() && reports().any(|report| is_complete(&report)) {
         return Err(format!("copyset {id} has a quorum of its replicas: it needs no recovery"));
     }
-    let devices = scene.state.devices.keys();
+    let devices = view.state.devices.keys();
     let best = devices.filter_map(|device| Some((usable(device)?.log_end?, *device))).max();
     let Some((LogEnd { config_index, .. }, survivor)) = best else {
         return Err(format!("no chunkserver that is up has a replica of copyset {id}"));
@@ -47,22 +47,22 @@ pub fn plan_recovery(scene: Scene<'_>, id: CopysetId) -> Result<log::RecoverCopy
 }
 
 /// Chooses who joins survivors, and replaces those that are gone again before they have.
-pub fn plan_refills(scene: Scene<'_>) -> Vec<Kind> {
+pub fn plan_refills(view: ClusterView<'_>) -> Vec<Kind> {
     let recovering =
         |copyset: &Copyset| copyset.recovering.is_some() && copyset.splitting.is_none();
-    let mut load = Load::of(scene);
+    let mut load = Load::of(view);
     let mut commands = Vec::new();
-    for (id, copyset) in scene.state.copysets.iter().filter(|(_, copyset)| recovering(copyset)) {
-        let replicas = scene.state.pools[&copyset.pool].replicas as usize;
+    for (id, copyset) in view.state.copysets.iter().filter(|(_, copyset)| recovering(copyset)) {
+        let replicas = view.state.pools[&copyset.pool].replicas as usize;
         let mut planned = copyset.clone();
         let survivor = planned.voters.first().copied();
-        planned.voters.retain(|voter| Some(*voter) == survivor || !scene.is_out(*voter));
-        let bytes = replica_bytes(scene, copyset);
+        planned.voters.retain(|voter| Some(*voter) == survivor || !view.is_out(*voter));
+        let bytes = replica_bytes(view, copyset);
         while planned.voters.len() < replicas {
-            let has_room = |device| can_take_in(scene, device, bytes);
+            let has_space = |device| has_space_for(view, device, bytes);
             // Nobody leaves for it.
-            let nobody = DeviceId::default();
-            let new = choose(scene, &load, (*id, &planned), nobody, has_room, |_| false);
+            let no_device = DeviceId::default();
+            let new = choose(view, &load, (*id, &planned), no_device, has_space, |_| false);
             let Some(new) = new else { break };
             load.add_replica(new);
             planned.voters.push(new);
@@ -76,13 +76,13 @@ pub fn plan_refills(scene: Scene<'_>) -> Vec<Kind> {
 }
 
 /// Devices that have dropped the replicas that were given up may have new ones.
-pub fn plan_settlements(scene: Scene<'_>) -> Vec<Kind> {
+pub fn plan_settlements(view: ClusterView<'_>) -> Vec<Kind> {
     let mut commands = Vec::new();
-    for (id, copyset) in &scene.state.copysets {
+    for (id, copyset) in &view.state.copysets {
         let has_dropped = |device: &&DeviceId| {
-            let seen = scene.view.devices.get(*device);
+            let seen = view.soft_state.devices.get(*device);
             let reports = seen.is_some_and(|seen| seen.replicas.contains_key(id));
-            !scene.state.devices.contains_key(*device) || scene.is_up(**device) && !reports
+            !view.state.devices.contains_key(*device) || view.is_up(**device) && !reports
         };
         let devices: Vec<DeviceId> = copyset.void.iter().filter(has_dropped).copied().collect();
         if !devices.is_empty() {
@@ -95,9 +95,9 @@ pub fn plan_settlements(scene: Scene<'_>) -> Vec<Kind> {
 
 /// Tells survivors to go on alone. They do so once: the configuration is another one then.
 pub fn recovery_orders(
-    scene: Scene<'_>,
+    view: ClusterView<'_>,
     device: DeviceId,
-    seen: &Seen,
+    seen: &ObservedDevice,
     term: u64,
 ) -> Vec<proto::RecoverReplica> {
     let order = |(id, copyset): (CopysetId, &Copyset)| {
@@ -108,12 +108,12 @@ pub fn recovery_orders(
         let (copyset, mds_term) = (id.0, term);
         due.then_some(proto::RecoverReplica { copyset, mds_term, expected_config_index })
     };
-    scene.state.copysets_on(device).filter_map(order).collect()
+    view.state.copysets_on(device).filter_map(order).collect()
 }
 
 /// Voters and learners that a survivor is to have next, if not those that it has.
 pub fn next_members(
-    scene: Scene<'_>,
+    view: ClusterView<'_>,
     copyset: &Copyset,
     report: &Report,
 ) -> Option<(Vec<DeviceId>, Vec<DeviceId>)> {
@@ -125,7 +125,7 @@ pub fn next_members(
     if report.learners != learners {
         return Some((vec![*survivor], others.to_vec()));
     }
-    let replicas = scene.state.pools[&copyset.pool].replicas as usize;
-    let whole = copyset.voters.len() == replicas && learners.is_subset(&report.caught_up);
-    whole.then(|| (copyset.voters.clone(), Vec::new()))
+    let replicas = view.state.pools[&copyset.pool].replicas as usize;
+    let is_ready = copyset.voters.len() == replicas && learners.is_subset(&report.caught_up);
+    is_ready.then(|| (copyset.voters.clone(), Vec::new()))
 }

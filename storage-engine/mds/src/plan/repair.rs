@@ -9,7 +9,7 @@ use super::balance;
 use super::placement::Load;
 use crate::log::{self, WireId, command::Kind, ids_to_wire};
 use crate::state::{Copyset, Joining};
-use crate::view::Scene;
+use crate::view::ClusterView;
 
 /// Replicas that one device receives at a time. Repair must leave room for clients.
 const INCOMING_MAX: usize = 2;
@@ -34,17 +34,17 @@ impl Incoming {
 }
 
 /// What leaders report and the state does not know yet.
-pub fn plan_observations(scene: Scene<'_>) -> Vec<Kind> {
+pub fn plan_observations(view: ClusterView<'_>) -> Vec<Kind> {
     let mut formed = Vec::new();
     let mut commands = Vec::new();
-    for (id, copyset) in &scene.state.copysets {
-        let Some((_, report)) = scene.rightful_leader_of(*id, copyset) else { continue };
+    for (id, copyset) in &view.state.copysets {
+        let Some((_, report)) = view.valid_leader_of(*id, copyset) else { continue };
         if !copyset.active {
             formed.push(id.0);
         }
         // As a restored state may not know it. They leave one after the other.
         let is_missed = |left: &&CopysetId| {
-            scene.state.may_have_missed(**left) && !scene.state.copysets.contains_key(left)
+            view.state.may_have_missed(**left) && !view.state.copysets.contains_key(left)
         };
         if let Some(left) =
             report.left.iter().find(is_missed).filter(|_| copyset.splitting.is_none())
@@ -55,7 +55,7 @@ pub fn plan_observations(scene: Scene<'_>) -> Vec<Kind> {
         }
         // Between the two steps of a change the old and the new voters are needed: one too many,
         // and soon over.
-        let replicas = scene.state.pools[&copyset.pool].replicas as usize;
+        let replicas = view.state.pools[&copyset.pool].replicas as usize;
         if report.voters.len() != replicas || copyset.splitting.is_some() {
             continue;
         }
@@ -63,8 +63,8 @@ pub fn plan_observations(scene: Scene<'_>) -> Vec<Kind> {
             // The survivor does not know yet that it is to go on alone.
             continue;
         }
-        let is_news = !copyset.has_voters(&report.voters) || copyset.recovering.is_some();
-        if is_news && report.config_index > copyset.config_index {
+        let has_changed = !copyset.has_voters(&report.voters) || copyset.recovering.is_some();
+        if has_changed && report.config_index > copyset.config_index {
             commands.push(Kind::ObserveMembership(log::ObservedMembership {
                 copyset: id.0,
                 config_index: report.config_index,
@@ -79,40 +79,40 @@ pub fn plan_observations(scene: Scene<'_>) -> Vec<Kind> {
 }
 
 /// Begins moving replicas off devices that are out, and gives up moves that have no point any more.
-pub fn plan_replacements(scene: Scene<'_>) -> Vec<Kind> {
+pub fn plan_replacements(view: ClusterView<'_>) -> Vec<Kind> {
     let mut commands = Vec::new();
     let mut incoming: BTreeMap<DeviceId, Incoming> = BTreeMap::new();
-    let mut load = Load::of(scene);
-    for (id, copyset) in &scene.state.copysets {
+    let mut load = Load::of(view);
+    for (id, copyset) in &view.state.copysets {
         let Some(joining) = copyset.joining else { continue };
-        if is_pointless(scene, &load, copyset, joining) {
+        if should_abort(view, &load, copyset, joining) {
             commands.push(Kind::AbandonReplacement(replacement(*id, joining)));
         } else {
-            incoming.entry(joining.add).or_default().add(replica_bytes(scene, copyset));
+            incoming.entry(joining.add).or_default().add(replica_bytes(view, copyset));
         }
     }
-    let at_rest = scene.state.copysets.iter().filter(|(_, copyset)| copyset.is_at_rest());
-    let mut due: Vec<_> = at_rest.collect();
+    let stable = view.state.copysets.iter().filter(|(_, copyset)| copyset.is_stable());
+    let mut due: Vec<_> = stable.collect();
     // There is not room for all at once, and whoever waits may lose another replica.
-    due.sort_by_key(|(_, copyset)| spare_replicas(scene, copyset));
+    due.sort_by_key(|(_, copyset)| failures_tolerated(view, copyset));
     for (id, copyset) in due {
         // Without a leader nothing can be moved; planning it would only hold up other copysets.
-        let Some((_, report)) = scene.view.leader_of(*id, scene.now) else { continue };
+        let Some((_, report)) = view.soft_state.leader_of(*id, view.now) else { continue };
         // A change is on its way or not yet taken over: who is to be replaced is not known.
         if !copyset.has_voters(&report.voters) {
             continue;
         }
-        let Some(remove) = copyset.voters.iter().find(|voter| scene.is_out(**voter)) else {
+        let Some(remove) = copyset.voters.iter().find(|voter| view.is_out(**voter)) else {
             continue;
         };
-        let bytes = replica_bytes(scene, copyset);
-        let has_room = |device: DeviceId| can_take_in(scene, device, bytes);
+        let bytes = replica_bytes(view, copyset);
+        let has_space = |device: DeviceId| has_space_for(view, device, bytes);
         let busy = |device: DeviceId| {
             let now = incoming.get(&device).copied().unwrap_or_default();
             let all = now.bytes.saturating_add(bytes);
-            now.replicas >= INCOMING_MAX || !can_take_in(scene, device, all)
+            now.replicas >= INCOMING_MAX || !has_space_for(view, device, all)
         };
-        let Some(add) = choose(scene, &load, (*id, copyset), *remove, has_room, busy) else {
+        let Some(add) = choose(view, &load, (*id, copyset), *remove, has_space, busy) else {
             continue;
         };
         incoming.entry(add).or_default().add(bytes);
@@ -124,24 +124,24 @@ pub fn plan_replacements(scene: Scene<'_>) -> Vec<Kind> {
 }
 
 /// How many replicas the copyset can lose and still have a quorum.
-fn spare_replicas(scene: Scene<'_>, copyset: &Copyset) -> usize {
-    let up = copyset.voters.iter().filter(|voter| scene.is_up(**voter) && !scene.is_out(**voter));
+fn failures_tolerated(view: ClusterView<'_>, copyset: &Copyset) -> usize {
+    let up = copyset.voters.iter().filter(|voter| view.is_up(**voter) && !view.is_out(**voter));
     up.count().saturating_sub(copyset.quorum())
 }
 
 /// The new replica's device is gone as well, or is to be emptied; or the old one is there, be it back
 /// or never gone, and the move does not even out the load or is in the way of a repair.
-fn is_pointless(scene: Scene<'_>, load: &Load, copyset: &Copyset, joining: Joining) -> bool {
-    let gone = scene.view.is_down(joining.add, scene.now)
-        || scene.is_out(joining.add)
-        || scene.is_drained(joining.add);
+fn should_abort(view: ClusterView<'_>, load: &Load, copyset: &Copyset, joining: Joining) -> bool {
+    let gone = view.soft_state.is_down(joining.add, view.now)
+        || view.is_out(joining.add)
+        || view.is_drained(joining.add);
     let wanted = || {
-        scene.is_drained(joining.remove)
-            || scene.is_crowded(copyset, joining.remove)
-            || balance::still_evens_out(scene, load, joining)
+        view.is_drained(joining.remove)
+            || view.shares_failure_domain(copyset, joining.remove)
+            || balance::still_improves_balance(view, load, joining)
     };
-    let in_the_way = || copyset.voters.iter().any(|voter| scene.is_out(*voter));
-    gone || scene.is_move(joining) && (in_the_way() || !wanted())
+    let blocks_repair = || copyset.voters.iter().any(|voter| view.is_out(*voter));
+    gone || view.is_move(joining) && (blocks_repair() || !wanted())
 }
 
 pub fn replacement(id: CopysetId, joining: Joining) -> log::Replacement {
@@ -151,19 +151,19 @@ pub fn replacement(id: CopysetId, joining: Joining) -> log::Replacement {
 
 /// Bytes of one replica of the copyset. Nobody counts them; taken is what a replica has on average
 /// on a device that is up and holds one, on the fullest such device, to be on the safe side.
-pub fn replica_bytes(scene: Scene<'_>, copyset: &Copyset) -> u64 {
+pub fn replica_bytes(view: ClusterView<'_>, copyset: &Copyset) -> u64 {
     let average = |voter: &DeviceId| {
-        let seen = scene.view.devices.get(voter)?;
-        let all = scene.state.copysets.values().filter(|other| other.voters.contains(voter));
+        let seen = view.soft_state.devices.get(voter)?;
+        let all = view.state.copysets.values().filter(|other| other.voters.contains(voter));
         Some(seen.used / all.count() as u64)
     };
-    let up = copyset.voters.iter().filter(|voter| scene.is_up(**voter));
+    let up = copyset.voters.iter().filter(|voter| view.is_up(**voter));
     up.filter_map(average).max().unwrap_or(0)
 }
 
 /// Whether the device has room for so many bytes more.
-pub fn can_take_in(scene: Scene<'_>, device: DeviceId, bytes: u64) -> bool {
-    scene.view.devices.get(&device).is_some_and(|seen| {
+pub fn has_space_for(view: ClusterView<'_>, device: DeviceId, bytes: u64) -> bool {
+    view.soft_state.devices.get(&device).is_some_and(|seen| {
         seen.used.saturating_add(bytes) <= seen.share_of_capacity(REPAIR_FULL_PERCENT)
     })
 }
@@ -172,33 +172,33 @@ pub fn can_take_in(scene: Scene<'_>, device: DeviceId, bytes: u64) -> bool {
 /// emptiest one whose failure domain has no other replica of the copyset. `busy` devices can take
 /// it later.
 pub fn choose(
-    scene: Scene<'_>,
+    view: ClusterView<'_>,
     load: &Load,
     (id, copyset): (CopysetId, &Copyset),
     remove: DeviceId,
-    has_room: impl Fn(DeviceId) -> bool,
+    has_space: impl Fn(DeviceId) -> bool,
     busy: impl Fn(DeviceId) -> bool,
 ) -> Option<DeviceId> {
-    let pool = &scene.state.pools[&copyset.pool];
+    let pool = &view.state.pools[&copyset.pool];
     let taken: BTreeSet<&str> = copyset
         .voters
         .iter()
         .filter(|voter| **voter != remove)
-        .filter_map(|voter| scene.state.devices.get(voter))
+        .filter_map(|voter| view.state.devices.get(voter))
         .map(|device| device.domain(pool.failure_domain))
         .collect();
-    let fits: Vec<_> = scene
+    let fits: Vec<_> = view
         .candidates(pool)
         .filter(|(device, facts)| {
             !copyset.voters.contains(device)
                 && !copyset.void.contains(device)
                 && !taken.contains(facts.domain(pool.failure_domain))
-                && has_room(*device)
+                && has_space(*device)
         })
         .collect();
-    let removed = scene.state.devices.get(&remove);
+    let removed = view.state.devices.get(&remove);
     let successor =
-        removed.filter(|device| device.superseded).and_then(|d| scene.state.successor(d));
+        removed.filter(|device| device.superseded).and_then(|d| view.state.successor(d));
     if let Some(successor) = successor.filter(|id| fits.iter().any(|(device, _)| device == id)) {
         // Wait for it rather than copy everything to somewhere else as well.
         return (!busy(successor)).then_some(successor);
@@ -210,20 +210,20 @@ pub fn choose(
 
 /// For status: whether other devices could take over all that this one holds and that is not on
 /// its way to them.
-pub fn has_spare(scene: Scene<'_>, remove: DeviceId) -> bool {
-    let mut load = Load::of(scene);
+pub fn can_evacuate(view: ClusterView<'_>, remove: DeviceId) -> bool {
+    let mut load = Load::of(view);
     let mut given: BTreeMap<DeviceId, u64> = BTreeMap::new();
     let stays = |copyset: &Copyset| {
         let leaves = copyset.joining.is_some_and(|joining| joining.remove == remove);
         copyset.voters.contains(&remove) && !leaves
     };
-    for (id, copyset) in scene.state.copysets.iter().filter(|(_, copyset)| stays(copyset)) {
-        let bytes = replica_bytes(scene, copyset);
-        let has_room = |device: DeviceId| {
+    for (id, copyset) in view.state.copysets.iter().filter(|(_, copyset)| stays(copyset)) {
+        let bytes = replica_bytes(view, copyset);
+        let has_space = |device: DeviceId| {
             let given = given.get(&device).copied().unwrap_or(0);
-            can_take_in(scene, device, given.saturating_add(bytes))
+            has_space_for(view, device, given.saturating_add(bytes))
         };
-        let Some(add) = choose(scene, &load, (*id, copyset), remove, has_room, |_| false) else {
+        let Some(add) = choose(view, &load, (*id, copyset), remove, has_space, |_| false) else {
             return false;
         };
         load.add_replica(add);

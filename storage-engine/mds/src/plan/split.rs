@@ -5,35 +5,35 @@ use std::time::Duration;
 
 use curve_types::PoolId;
 
-use super::balance::is_calm;
+use super::balance::is_pool_healthy;
 use super::placement::copyset_count;
 use crate::log::command::Kind;
 use crate::state::{Copyset, Pool};
-use crate::view::Scene;
+use crate::view::ClusterView;
 
 /// A device must have been up for so long before copysets are split for it: that is not undone if
 /// it goes.
-const STEADY: Duration = Duration::from_secs(30);
+const UPTIME_MIN: Duration = Duration::from_secs(30);
 
 /// One for each pool in which a split is due: of the largest copysets first, in order. None while
 /// those are being moved: smaller ones in their place would leave them large for good.
-pub fn plan_splits(scene: Scene<'_>) -> Vec<Option<Kind>> {
+pub fn plan_splits(view: ClusterView<'_>) -> Vec<Option<Kind>> {
     let wants = |(id, pool): &(&PoolId, &Pool)| {
-        let candidates = scene.candidates(pool);
-        let steady = candidates.filter(|(device, _)| scene.is_steady(*device, STEADY)).count();
-        let copysets = scene.state.copysets_of(**id).count() as u32;
-        pool.holds_volumes()
+        let candidates = view.candidates(pool);
+        let steady = candidates.filter(|(device, _)| view.is_up_for(*device, UPTIME_MIN)).count();
+        let copysets = view.state.copysets_of(**id).count() as u32;
+        pool.stores_volumes()
             && copysets > 0
             && copysets < copyset_count(steady as u32)
-            && scene.state.may_split(**id).is_ok()
-            && is_calm(scene, **id)
+            && view.state.may_split(**id).is_ok()
+            && is_pool_healthy(view, **id)
     };
     let largest = |(id, _): (&PoolId, _)| {
-        let copysets = || scene.state.copysets_of(*id);
+        let copysets = || view.state.copysets_of(*id);
         let most = copysets().map(|(_, copyset)| copyset.shards.len()).max()?;
         let able = |copyset: &Copyset| copyset.shards.len() == most && copyset.joining.is_none();
         let first = copysets().find(|(_, copyset)| able(copyset));
         first.map(|(copyset, _)| Kind::BeginSplit(copyset.0))
     };
-    scene.state.pools.iter().filter(wants).map(largest).collect()
+    view.state.pools.iter().filter(wants).map(largest).collect()
 }

@@ -12,7 +12,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::log::{WireId, ids_from_wire};
 use crate::state::{Copyset, FailureDomain, Scheduler, State};
-use crate::view::{Condition, Heard, LogEnd, Report, View};
+use crate::view::{Condition, Heartbeat, LogEnd, Report, SoftState};
 
 const OUT_AFTER: Duration = Duration::from_secs(60);
 const TERM: u64 = 7;
@@ -36,7 +36,7 @@ struct Group {
 /// A cluster in which every order is carried out at once.
 struct World {
     state: State,
-    view: View,
+    soft_state: SoftState,
     now: Duration,
     alive: BTreeMap<DeviceId, String>,
     /// What each device has on its disk.
@@ -58,7 +58,7 @@ impl World {
     fn new(hosts: &[u8]) -> Self {
         let mut world = Self {
             state: State::default(),
-            view: View::begin(Duration::ZERO),
+            soft_state: SoftState::begin(Duration::ZERO),
             now: Duration::ZERO,
             alive: BTreeMap::new(),
             hosted: BTreeMap::new(),
@@ -110,9 +110,9 @@ impl World {
         self.hosted.entry(device(n)).or_default();
     }
 
-    fn scene(&self) -> Scene<'_> {
-        let (state, view, now) = (&self.state, &self.view, self.now);
-        Scene { state, view, now, now_unix_ms: 0, out_after: OUT_AFTER }
+    fn view(&self) -> ClusterView<'_> {
+        let (state, soft_state, now) = (&self.state, &self.soft_state, self.now);
+        ClusterView { state, soft_state, now, now_unix_ms: 0, out_after: OUT_AFTER }
     }
 
     /// The leader that the group's members that are alive would elect.
@@ -127,7 +127,7 @@ impl World {
 
     fn heartbeat(&mut self, id: DeviceId) {
         self.report(id);
-        let response = heartbeat_response(self.scene(), id, 0, TERM);
+        let response = heartbeat_response(self.view(), id, 0, TERM);
         self.obey(id, response);
     }
 
@@ -169,12 +169,12 @@ impl World {
         }
         let used = self.hosted[&id].len() as u64 * self.replica_bytes;
         let commit = self.commits.get(&id).copied().unwrap_or(Duration::from_millis(1));
-        let heard = Heard { capacity: CAPACITY, used, commit: Some(commit), replicas };
-        self.view.on_heartbeat(&self.state, id, self.now, heard);
+        let heard = Heartbeat { capacity: CAPACITY, used, commit: Some(commit), replicas };
+        self.soft_state.on_heartbeat(&self.state, id, self.now, heard);
     }
 
     fn drops(&self, id: DeviceId) -> Vec<u32> {
-        heartbeat_response(self.scene(), id, 0, TERM).drop
+        heartbeat_response(self.view(), id, 0, TERM).drop
     }
 
     /// A copyset that works, its leader, another of its voters, and a device that has no replica.
@@ -281,7 +281,7 @@ impl World {
         for id in self.alive.keys().copied().collect::<Vec<_>>() {
             self.heartbeat(id);
         }
-        let due = plan(self.scene());
+        let due = plan(self.view());
         let count = due.commands.len();
         for command in due.commands {
             self.apply(command);
@@ -321,8 +321,8 @@ impl World {
     fn check(&self) {
         for (id, copyset) in &self.state.copysets {
             let pool = &self.state.pools[&copyset.pool];
-            let whole = copyset.voters.len() == pool.replicas as usize;
-            assert!(whole || copyset.recovering.is_some());
+            let healthy = copyset.voters.len() == pool.replicas as usize;
+            assert!(healthy || copyset.recovering.is_some());
             let known = copyset.voters.iter().filter_map(|v| self.state.devices.get(v));
             let hosts: Vec<_> = known.map(|d| d.domain(FailureDomain::Host)).collect();
             let distinct: BTreeSet<_> = hosts.iter().collect();
@@ -342,7 +342,7 @@ impl World {
 
     fn conditions(&self) -> Vec<Condition> {
         let all = self.state.copysets.iter();
-        all.map(|(id, copyset)| self.scene().condition(*id, copyset)).collect()
+        all.map(|(id, copyset)| self.view().condition(*id, copyset)).collect()
     }
 
     fn set_duty(&mut self, names: &[&str], duty: Duty) {
@@ -355,7 +355,7 @@ impl World {
     }
 
     fn messages(&self) -> Vec<String> {
-        crate::health::cluster_status(self.scene(), &[]).messages
+        crate::health::cluster_status(self.view(), &[]).messages
     }
 
     /// How many copysets the device leads.
@@ -374,7 +374,7 @@ impl World {
 fn three_devices_get_eight_copysets_with_leaders_spread() {
     let mut world = World::new(&[1, 2, 3]);
     world.settle(8);
-    assert_eq!(world.conditions(), [Condition::Whole; 8]);
+    assert_eq!(world.conditions(), [Condition::Healthy; 8]);
     let mut leaders: BTreeMap<DeviceId, usize> = BTreeMap::new();
     for copyset in world.state.copysets.values() {
         *leaders.entry(copyset.voters[0]).or_default() += 1;
@@ -389,25 +389,25 @@ fn replicas_that_come_to_lie_on_one_host_move_apart() {
     let mut world = World::new(&[1, 2, 3, 4]);
     world.settle(60);
     world.move_to(1, 2);
-    let crowded = |world: &World| {
+    let colocated = |world: &World| {
         let says = |message: &&String| message.contains("two replicas on one host");
         world.messages().iter().find(says).cloned()
     };
-    let message = crowded(&world).expect("a warning");
+    let message = colocated(&world).expect("a warning");
     assert!(message.contains("on host-2): they move"), "{message}");
     (0..200).for_each(|_| {
         world.pass();
     });
     world.check();
-    assert_eq!(crowded(&world), None);
+    assert_eq!(colocated(&world), None);
     assert_eq!(world.tick(), 0);
     // With nowhere to go they stay, and status goes on saying so.
     world.move_to(3, 2);
     (0..200).for_each(|_| {
         world.pass();
     });
-    assert!(crowded(&world).is_some());
-    assert!(world.conditions().iter().all(|condition| *condition == Condition::Whole));
+    assert!(colocated(&world).is_some());
+    assert!(world.conditions().iter().all(|condition| *condition == Condition::Healthy));
 }
 
 #[test]
@@ -415,7 +415,7 @@ fn a_blank_replica_may_vote_until_its_copyset_has_had_other_members() {
     let mut world = World::new(&[1, 2, 3]);
     world.settle(8);
     let may_vote = |world: &World, n| {
-        let orders = heartbeat_response(world.scene(), device(n), 0, TERM).host;
+        let orders = heartbeat_response(world.view(), device(n), 0, TERM).host;
         let may = orders.iter().filter(|order| order.first_members);
         may.map(|order| order.copyset).collect::<Vec<_>>()
     };
@@ -444,7 +444,7 @@ fn copysets_are_split_and_spread_as_devices_come() {
     world.settle(20);
     assert_eq!(world.conditions().len(), 8);
     world.settle(200);
-    assert_eq!(world.conditions(), [Condition::Whole; 16]);
+    assert_eq!(world.conditions(), [Condition::Healthy; 16]);
     let shards = |copyset: &Copyset| (copyset.shards.len(), copyset.shards.first);
     let mut ranges: Vec<_> = world.state.copysets.values().map(shards).collect();
     ranges.sort_unstable();
@@ -484,11 +484,11 @@ fn find_again(is_due: impl Fn(&World) -> bool) {
     let form = log::FormCluster { cluster_id, name, members: Vec::new() };
     world.apply(Kind::FormCluster(form));
     world.apply(Kind::RestoreCluster(copy));
-    world.view = View::begin(world.now);
+    world.soft_state = SoftState::begin(world.now);
     assert_eq!(world.state.copysets.len(), 8);
     world.settle(30);
     assert_eq!(shards(&world), before);
-    assert_eq!(world.conditions(), [Condition::Whole; 32]);
+    assert_eq!(world.conditions(), [Condition::Healthy; 32]);
 }
 
 #[test]
@@ -505,12 +505,12 @@ fn a_split_waits_for_what_all_copysets_must_hear_and_that_for_the_split() {
     };
     world.apply(Kind::CreateVolume(create));
     world.apply(Kind::BeginSplit(1));
-    assert_eq!(plan(world.scene()).splits, [CopysetId(1)]);
+    assert_eq!(plan(world.view()).splits, [CopysetId(1)]);
     let delete = log::DeleteVolume { volume_id: volume_id.clone(), ..Default::default() };
     world.apply(Kind::DeleteVolume(delete));
-    assert!(plan(world.scene()).deletions.is_empty(), "it would miss the new copyset");
+    assert!(plan(world.view()).deletions.is_empty(), "it would miss the new copyset");
     world.split(CopysetId(1));
-    let due = plan(world.scene());
+    let due = plan(world.view());
     assert_eq!(due.deletions.len(), 1);
     let begin = log::Command { kind: Some(Kind::BeginSplit(2)), ..Default::default() };
     let answer = world.state.apply(begin).kind;
@@ -533,7 +533,7 @@ fn no_small_copyset_is_split_while_the_large_one_moves() {
     let large = world.state.copysets.values_mut().find(large).expect("one is left");
     let joining = crate::state::Joining { add: device(4), remove: device(1) };
     large.joining = Some(joining);
-    assert_eq!(plan(world.scene()).commands, [], "nor does anything else move");
+    assert_eq!(plan(world.view()).commands, [], "nor does anything else move");
     world.settle(200);
     assert!(world.state.copysets.values().all(|copyset| copyset.shards.len() == 64));
 }
@@ -550,13 +550,13 @@ fn a_lost_device_is_replaced_after_the_time_and_not_before() {
     let mut world = World::new(&[1, 2, 3, 4]);
     world.settle(8);
     let copysets = world.state.copysets.len();
-    assert_eq!(world.conditions(), vec![Condition::Whole; copysets]);
+    assert_eq!(world.conditions(), vec![Condition::Healthy; copysets]);
     world.alive.remove(&device(1));
     world.settle(50);
     assert!(world.state.copysets.values().all(|copyset| copyset.joining.is_none()));
     assert!(world.conditions().contains(&Condition::Degraded { replicas: 2 }));
     world.settle(80);
-    assert_eq!(world.conditions(), vec![Condition::Whole; copysets]);
+    assert_eq!(world.conditions(), vec![Condition::Healthy; copysets]);
     assert_eq!(world.state.copysets_on(device(1)).count(), 0);
     assert_eq!(world.tick(), 0, "nothing is left to do");
 }
@@ -583,7 +583,7 @@ fn a_pool_of_a_class_stays_on_devices_of_it() {
     world.alive.remove(&device(1));
     world.settle(150);
     assert_eq!(used(&world), [2, 3, 4]);
-    assert!(world.conditions().iter().all(|condition| *condition == Condition::Whole));
+    assert!(world.conditions().iter().all(|condition| *condition == Condition::Healthy));
     // Better two replicas than one in the wrong place.
     world.alive.remove(&device(2));
     world.settle(150);
@@ -638,7 +638,7 @@ fn a_slow_device_leads_nothing_until_it_is_sound_again() {
     assert_eq!(led(&world), planned, "a burst");
     world.settle(10);
     assert_eq!(led(&world), 0);
-    assert_eq!(world.conditions(), [Condition::Whole; 8], "its replicas stay");
+    assert_eq!(world.conditions(), [Condition::Healthy; 8], "its replicas stay");
     world.commits.clear();
     world.settle(50);
     assert_eq!(led(&world), 0);
@@ -655,11 +655,11 @@ fn a_paused_repair_begins_nothing_and_goes_on_later() {
     world.settle(130);
     assert!(world.state.copysets.values().all(|copyset| copyset.joining.is_none()));
     assert!(world.conditions().contains(&Condition::Degraded { replicas: 2 }));
-    let messages = crate::health::cluster_status(world.scene(), &[]).messages;
+    let messages = crate::health::cluster_status(world.view(), &[]).messages;
     assert!(messages.contains(&"repair paused by command".to_owned()), "{messages:?}");
     world.state.paused.clear();
     world.settle(130);
-    assert_eq!(world.conditions(), vec![Condition::Whole; world.state.copysets.len()]);
+    assert_eq!(world.conditions(), vec![Condition::Healthy; world.state.copysets.len()]);
 }
 
 #[test]
@@ -685,7 +685,7 @@ fn a_drained_device_is_emptied_while_all_copysets_stay_whole() {
     let mut left = held;
     for second in 0..100 {
         world.tick();
-        assert_eq!(world.conditions(), vec![Condition::Whole; copysets]);
+        assert_eq!(world.conditions(), vec![Condition::Healthy; copysets]);
         let joining = world.state.copysets.values().filter_map(|copyset| copyset.joining);
         assert!(joining.filter(|joining| joining.remove == device(1)).count() <= 1);
         assert!(world.replicas_on(1) <= left, "none comes");
@@ -757,7 +757,7 @@ fn a_dead_device_that_is_to_leave_is_replaced_at_once() {
     world.set_duty(&["cs-0"], Duty::Leave);
     world.settle(OUT_AFTER.as_secs() as usize - 5);
     assert!(!world.state.devices.contains_key(&device(1)));
-    assert_eq!(world.conditions(), vec![Condition::Whole; world.state.copysets.len()]);
+    assert_eq!(world.conditions(), vec![Condition::Healthy; world.state.copysets.len()]);
 }
 
 #[test]
@@ -769,7 +769,7 @@ fn a_device_that_is_to_leave_is_forgotten_once_it_is_empty() {
         assert!(world.now < Duration::from_secs(160), "{} are left", world.replicas_on(1));
         world.tick();
     }
-    assert_eq!(world.conditions(), vec![Condition::Whole; world.state.copysets.len()]);
+    assert_eq!(world.conditions(), vec![Condition::Healthy; world.state.copysets.len()]);
     world.alive.remove(&device(1));
     world.register(11, "cs-0", 1);
     world.settle(200);
@@ -788,15 +788,15 @@ fn a_copyset_without_a_quorum_goes_on_with_what_is_left_once_that_is_ordered() {
     let (first, count) = (lost[0], lost.len());
     assert!(count < copysets, "{count}");
     let available = world.groups.keys().find(|id| !lost.contains(id)).expect("one");
-    assert!(plan_recovery(world.scene(), *available).is_err());
+    assert!(plan_recovery(world.view(), *available).is_err());
     for id in &lost {
         // The survivor may not have heard of the last configurations.
         world.state.copysets.get_mut(id).expect("known").config_index += 1000;
-        let recover = plan_recovery(world.scene(), *id).expect("one replica is left");
+        let recover = plan_recovery(world.view(), *id).expect("one replica is left");
         world.apply(Kind::RecoverCopyset(recover));
     }
     world.settle(60);
-    assert_eq!(world.conditions(), vec![Condition::Whole; copysets]);
+    assert_eq!(world.conditions(), vec![Condition::Healthy; copysets]);
     // They come back with what they had.
     for (n, name) in names.into_iter().enumerate() {
         let id = device(n as u8 + 1);
@@ -807,7 +807,7 @@ fn a_copyset_without_a_quorum_goes_on_with_what_is_left_once_that_is_ordered() {
     assert!((1..=2).all(|n| !world.hosted[&device(n)].contains(&first)));
     world.settle(200);
     assert!(world.state.copysets.values().all(|copyset| copyset.void.is_empty()));
-    assert_eq!(world.conditions(), vec![Condition::Whole; copysets]);
+    assert_eq!(world.conditions(), vec![Condition::Healthy; copysets]);
     assert_eq!(world.tick(), 0);
 }
 
@@ -819,7 +819,7 @@ fn a_wiped_device_that_was_just_heard_stands_in_the_way_of_no_recovery() {
         let name = world.alive.remove(&device(n)).expect("alive");
         world.register(20 + n, &name, n);
     }
-    let recover = plan_recovery(world.scene(), CopysetId(1)).expect("one of three is left");
+    let recover = plan_recovery(world.view(), CopysetId(1)).expect("one of three is left");
     assert_eq!(DeviceId::from_wire(&recover.survivor), Some(device(3)));
 }
 
@@ -832,22 +832,22 @@ fn the_replica_with_the_longest_log_is_the_one_that_goes_on() {
         |term, index, incomplete| Some(LogEnd { term, index, incomplete, ..LogEnd::default() });
     let [a, b, c] = group.voters[..] else { panic!("three") };
     let say = |world: &mut World, device: DeviceId, log_end| {
-        let seen = world.view.devices.get_mut(&device).expect("heard");
+        let seen = world.soft_state.devices.get_mut(&device).expect("heard");
         let report = seen.replicas.get_mut(&id).expect("its replica");
         (report.leader, report.log_end) = (false, log_end);
     };
     say(&mut world, a, end(3, 90, true));
     say(&mut world, b, end(4, 80, true));
     say(&mut world, c, None);
-    let recover = plan_recovery(world.scene(), id).expect("nobody has what was lost");
+    let recover = plan_recovery(world.view(), id).expect("nobody has what was lost");
     assert_eq!(DeviceId::from_wire(&recover.survivor), Some(b));
     say(&mut world, a, end(3, 90, false));
     say(&mut world, c, end(3, 70, false));
-    assert!(plan_recovery(world.scene(), id).is_err(), "two of three can elect a leader");
+    assert!(plan_recovery(world.view(), id).is_err(), "two of three can elect a leader");
     say(&mut world, c, None);
-    assert!(plan_recovery(world.scene(), id).is_err(), "a new replica votes for who has a log");
+    assert!(plan_recovery(world.view(), id).is_err(), "a new replica votes for who has a log");
     world.state.copysets.get_mut(&id).expect("known").first_members = false;
-    plan_recovery(world.scene(), id).expect("a blank one may have forgotten its own");
+    plan_recovery(world.view(), id).expect("a blank one may have forgotten its own");
 }
 
 #[test]
@@ -858,7 +858,7 @@ fn a_wiped_device_is_filled_again_under_its_new_identity() {
     world.register(22, "cs-1", 2);
     assert_eq!(world.conditions(), [Condition::Degraded { replicas: 2 }; 8], "lost at once");
     world.settle(40);
-    assert_eq!(world.conditions(), [Condition::Whole; 8]);
+    assert_eq!(world.conditions(), [Condition::Healthy; 8]);
     assert_eq!(world.state.copysets_on(device(22)).count(), 8);
     assert!(!world.state.devices.contains_key(&device(2)), "the old identity is forgotten");
 }
@@ -881,7 +881,7 @@ fn a_returned_device_ends_its_replacement() {
     world.settle(30);
     assert_eq!(moving(&world), 0);
     let copysets = world.state.copysets.len();
-    assert_eq!(world.conditions(), vec![Condition::Whole; copysets]);
+    assert_eq!(world.conditions(), vec![Condition::Healthy; copysets]);
     assert!(world.groups.values().all(|group| group.learners.is_empty()), "no learner is left");
 }
 
@@ -889,7 +889,7 @@ fn a_returned_device_ends_its_replacement() {
 fn copysets_that_can_never_be_formed_are_started_over() {
     let mut world = World::new(&[1, 2, 3, 4, 5]);
     world.settle(2);
-    let due = plan(world.scene());
+    let due = plan(world.view());
     due.commands.into_iter().for_each(|command| world.apply(command));
     assert!(world.state.copysets.values().all(|copyset| !copyset.active));
     world.alive.remove(&device(1));
@@ -928,13 +928,13 @@ fn a_replica_is_dropped_only_once_its_group_does_without_it() {
     group.config_index += 1;
     world.report(leader);
     assert!(world.drops(new).is_empty(), "it is a voter that the state does not know");
-    for command in plan(world.scene()).commands {
+    for command in plan(world.view()).commands {
         world.apply(command);
     }
     assert_eq!(world.drops(old), [id.0]);
     // It follows a leader of whom nothing was heard yet.
     let follows = Report { term: 4, leader_id: Some(new), ..Report::default() };
-    world.view.devices.get_mut(&old).expect("seen").replicas.insert(id, follows);
+    world.soft_state.devices.get_mut(&old).expect("seen").replicas.insert(id, follows);
     assert!(world.drops(old).is_empty());
     world.report(old);
     assert_eq!(world.drops(old), [id.0]);
@@ -986,19 +986,19 @@ fn repair_stops_before_the_devices_that_are_left_are_full() {
     world.settle(8);
     world.alive.remove(&device(1));
     world.settle(20);
-    assert!(!has_spare(world.scene(), device(1)));
-    let message = crate::health::cluster_status(world.scene(), &[]).messages.remove(0);
+    assert!(!can_evacuate(world.view(), device(1)));
+    let message = crate::health::cluster_status(world.view(), &[]).messages.remove(0);
     assert!(message.contains("can take the replicas of cs-0, for lack of space"), "{message}");
     world.settle(150);
     assert!(world.hosted.values().all(|replicas| replicas.len() <= 15));
     let left = world.state.copysets_on(device(1)).count();
     assert!((3..12).contains(&left), "{left} of 12 are left");
-    assert!(!has_spare(world.scene(), device(1)));
+    assert!(!can_evacuate(world.view(), device(1)));
     assert_eq!(world.tick(), 0, "nothing can be done");
 
     world.register(5, "cs-4", 5);
     world.settle(60);
-    assert_eq!(world.conditions(), [Condition::Whole; 16]);
+    assert_eq!(world.conditions(), [Condition::Healthy; 16]);
 }
 
 #[test]
@@ -1006,11 +1006,11 @@ fn leaders_are_told_which_copysets_have_a_full_device() {
     let mut world = World::new(&[1, 2, 3, 4]);
     world.settle(8);
     let full = |world: &World| -> BTreeSet<CopysetId> {
-        let host = (1..=4).flat_map(|n| heartbeat_response(world.scene(), device(n), 0, TERM).host);
+        let host = (1..=4).flat_map(|n| heartbeat_response(world.view(), device(n), 0, TERM).host);
         host.filter(|order| order.full).map(|order| CopysetId(order.copyset)).collect()
     };
     assert_eq!(full(&world), BTreeSet::new());
-    world.view.devices.get_mut(&device(2)).expect("heard").used = CAPACITY / 100 * 98;
+    world.soft_state.devices.get_mut(&device(2)).expect("heard").used = CAPACITY / 100 * 98;
     let hosted = world.state.copysets_on(device(2)).map(|(id, _)| id).collect();
     assert_eq!(full(&world), hosted);
 }
@@ -1062,7 +1062,7 @@ proptest! {
                 Event::Wipe(n) if world.alive.len() == hosts.len() => {
                     let at = usize::from(n) % hosts.len();
                     // Only a cluster that is whole can afford it.
-                    if world.conditions().iter().all(|c| *c == Condition::Whole) {
+                    if world.conditions().iter().all(|c| *c == Condition::Healthy) {
                         world.alive.remove(&device(current[at]));
                         next += 1;
                         current[at] = next;
@@ -1087,7 +1087,7 @@ proptest! {
             world.set_duty(&[&format!("cs-{at}")], Duty::Serve);
         }
         world.settle(200);
-        prop_assert!(world.conditions().iter().all(|c| *c == Condition::Whole));
+        prop_assert!(world.conditions().iter().all(|c| *c == Condition::Healthy));
         prop_assert_eq!(world.tick(), 0);
     }
 }

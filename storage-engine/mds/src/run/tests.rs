@@ -22,7 +22,7 @@ use crate::options::Peer;
 use crate::testing::{channel, request_id};
 
 /// Elections take up to three seconds here, on a busy machine more.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Running {
     stop: oneshot::Sender<()>,
@@ -34,7 +34,7 @@ struct Cluster {
     authority: Authority,
     peers: Vec<Peer>,
     /// Where the MDS find each other's gRPC port, if not at `peers`.
-    detours: Vec<Detour>,
+    proxies: Vec<Proxy>,
     running: Vec<Option<Running>>,
 }
 
@@ -54,7 +54,7 @@ impl Cluster {
             peers.push(Peer { name, grpc, raft });
         }
         let running = (0..count).map(|_| None).collect();
-        Self { dir, authority, peers, detours: Vec::new(), running }
+        Self { dir, authority, peers, proxies: Vec::new(), running }
     }
 
     async fn start_all(count: usize) -> Self {
@@ -72,8 +72,8 @@ impl Cluster {
     fn options(&self, n: usize) -> MdsOptions {
         let Peer { name, grpc, raft } = self.peers[n].clone();
         let mut peers = self.peers.clone();
-        for (peer, detour) in peers.iter_mut().zip(&self.detours) {
-            peer.grpc.clone_from(&detour.address);
+        for (peer, proxy) in peers.iter_mut().zip(&self.proxies) {
+            peer.grpc.clone_from(&proxy.address);
         }
         MdsOptions {
             feature_level: None,
@@ -116,7 +116,7 @@ impl Cluster {
         // The store's threads let go of the file a moment later.
         let started = Instant::now();
         while FileDisk::open(&self.data_dir(n).join(DEVICE_FILE)).is_err() {
-            assert!(started.elapsed() < PATIENCE, "the device file stays locked");
+            assert!(started.elapsed() < TIMEOUT, "the device file stays locked");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -162,7 +162,7 @@ impl Cluster {
                     other => last = Some(other),
                 }
             }
-            assert!(started.elapsed() < PATIENCE, "last: {last:?}");
+            assert!(started.elapsed() < TIMEOUT, "last: {last:?}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
@@ -185,12 +185,12 @@ impl Cluster {
 }
 
 /// Passes connections on, and can leave those it has hanging, as a node that was cut off does.
-struct Detour {
+struct Proxy {
     address: String,
     freeze: watch::Sender<()>,
 }
 
-impl Detour {
+impl Proxy {
     async fn start(to: String) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("listen");
         let address = listener.local_addr().expect("address").to_string();
@@ -281,13 +281,13 @@ async fn three_mds_survive_the_loss_of_their_leader_and_take_a_wiped_one_back() 
 async fn peers_that_were_cut_off_are_heard_again_over_new_connections() {
     let mut cluster = Cluster::prepare(3).await;
     for n in 0..3 {
-        cluster.detours.push(Detour::start(cluster.peers[n].grpc.clone()).await);
+        cluster.proxies.push(Proxy::start(cluster.peers[n].grpc.clone()).await);
     }
     for n in 0..3 {
         cluster.start(n).await;
     }
     cluster.wait(|status| up(status) == 3).await;
-    cluster.detours.iter().for_each(|detour| detour.freeze.send_replace(()));
+    cluster.proxies.iter().for_each(|proxy| proxy.freeze.send_replace(()));
     tokio::time::sleep(crate::peers::PEER_DOWN_AFTER + Duration::from_secs(1)).await;
     cluster.wait(|status| up(status) == 3).await;
     cluster.stop_all().await;
@@ -334,7 +334,7 @@ async fn a_stranger_is_refused_on_the_raft_and_the_metrics_port() {
         let mut stream = tokio::net::TcpStream::connect(address).await.expect("connect");
         stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n").await.expect("write");
         let mut answer = Vec::new();
-        let read = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut answer)).await;
+        let read = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut answer)).await;
         let _ = read.expect("the connection is closed");
         assert!(!answer.starts_with(b"HTTP"), "{address}: {}", String::from_utf8_lossy(&answer));
     }
@@ -361,7 +361,7 @@ async fn a_file_that_is_not_ours_is_left_alone() {
     let started = Instant::now();
     let error = loop {
         let error = run(cluster.options(0), std::future::pending()).await.expect_err("refused");
-        if !matches!(error, RunError::OpenDevice { .. }) || started.elapsed() > PATIENCE {
+        if !matches!(error, RunError::OpenDevice { .. }) || started.elapsed() > TIMEOUT {
             break error.to_string();
         }
         tokio::time::sleep(Duration::from_millis(20)).await;

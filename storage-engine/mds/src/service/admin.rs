@@ -16,16 +16,16 @@ use tonic::{Request, Response, Status};
 
 use super::Service;
 use super::caller::Caller;
-use crate::copies::plan_restoration;
 use crate::copysets::copyset_statuses;
-use crate::health::{cluster_status, pool_message, pool_statuses};
+use crate::health::{cluster_status, pool_statuses, pool_to_proto};
 use crate::log::{self, WireId, answer, command::Kind};
 use crate::plan::plan_recovery;
 use crate::scrubs::scrubs;
-use crate::view::Scene;
+use crate::state_copy::plan_restoration;
+use crate::view::ClusterView;
 
 const READERS: [Role; 3] = [Role::Admin, Role::Operator, Role::Csi];
-const CHANGERS: [Role; 2] = [Role::Admin, Role::Operator];
+const WRITERS: [Role; 2] = [Role::Admin, Role::Operator];
 
 #[tonic::async_trait]
 impl MdsAdmin for Service {
@@ -34,25 +34,25 @@ impl MdsAdmin for Service {
         request: Request<GetStatusRequest>,
     ) -> Result<Response<ClusterStatus>, Status> {
         Caller::require(&request, &READERS)?;
-        self.0.leading_now().await?;
+        self.0.confirm_leadership().await?;
         let members = self.0.members();
-        Ok(Response::new(self.0.look(|scene| cluster_status(scene, &members))))
+        Ok(Response::new(self.0.with_view(|view| cluster_status(view, &members))))
     }
 
     async fn create_pool(
         &self,
         request: Request<CreatePoolRequest>,
     ) -> Result<Response<Pool>, Status> {
-        Caller::require(&request, &CHANGERS)?;
-        let asked = request.into_inner();
+        Caller::require(&request, &WRITERS)?;
+        let request = request.into_inner();
         let create = log::CreatePool {
-            name: asked.name,
-            replicas: asked.replicas,
-            failure_domain: u32::try_from(asked.failure_domain).unwrap_or(u32::MAX),
-            device_class: asked.device_class,
-            overcommit_percent: asked.overcommit_percent,
+            name: request.name,
+            replicas: request.replicas,
+            failure_domain: u32::try_from(request.failure_domain).unwrap_or(u32::MAX),
+            device_class: request.device_class,
+            overcommit_percent: request.overcommit_percent,
         };
-        let answer = self.0.mutate(&asked.request_id, Kind::CreatePool(create)).await?;
+        let answer = self.0.mutate(&request.request_id, Kind::CreatePool(create)).await?;
         let answer::Kind::Pool(id) = answer else {
             return Err(Status::internal("unexpected reply from the MDS state machine"));
         };
@@ -60,7 +60,7 @@ impl MdsAdmin for Service {
         if !state.pools.contains_key(&PoolId(id)) {
             return Err(Status::aborted("the pool was deleted concurrently"));
         }
-        Ok(Response::new(pool_message(&state, PoolId(id))))
+        Ok(Response::new(pool_to_proto(&state, PoolId(id))))
     }
 
     async fn list_pools(
@@ -68,8 +68,8 @@ impl MdsAdmin for Service {
         request: Request<ListPoolsRequest>,
     ) -> Result<Response<ListPoolsResponse>, Status> {
         Caller::require(&request, &READERS)?;
-        self.0.leading_now().await?;
-        let pools = self.0.look(pool_statuses);
+        self.0.confirm_leadership().await?;
+        let pools = self.0.with_view(pool_statuses);
         Ok(Response::new(ListPoolsResponse { pools }))
     }
 
@@ -77,9 +77,9 @@ impl MdsAdmin for Service {
         &self,
         request: Request<DeletePoolRequest>,
     ) -> Result<Response<DeletePoolResponse>, Status> {
-        Caller::require(&request, &CHANGERS)?;
-        let asked = request.into_inner();
-        self.0.mutate(&asked.request_id, Kind::DeletePool(asked.name)).await?;
+        Caller::require(&request, &WRITERS)?;
+        let request = request.into_inner();
+        self.0.mutate(&request.request_id, Kind::DeletePool(request.name)).await?;
         Ok(Response::new(DeletePoolResponse {}))
     }
 
@@ -87,7 +87,7 @@ impl MdsAdmin for Service {
         &self,
         request: Request<PauseSchedulersRequest>,
     ) -> Result<Response<PauseSchedulersResponse>, Status> {
-        Caller::require(&request, &CHANGERS)?;
+        Caller::require(&request, &WRITERS)?;
         let PauseSchedulersRequest { schedulers, paused, request_id } = request.into_inner();
         let pause = log::PauseSchedulers { schedulers, paused };
         self.0.mutate(&request_id, Kind::PauseSchedulers(pause)).await?;
@@ -98,7 +98,7 @@ impl MdsAdmin for Service {
         &self,
         request: Request<StartScrubRequest>,
     ) -> Result<Response<StartScrubResponse>, Status> {
-        Caller::require(&request, &CHANGERS)?;
+        Caller::require(&request, &WRITERS)?;
         let StartScrubRequest { volume, request_id } = request.into_inner();
         let volume_id = match volume {
             Some(volume) => self.volume(Some(&volume), |id, _| id.to_wire())?,
@@ -117,19 +117,19 @@ impl MdsAdmin for Service {
         request: Request<GetScrubsRequest>,
     ) -> Result<Response<Scrubs>, Status> {
         Caller::require(&request, &READERS)?;
-        self.0.leading_now().await?;
+        self.0.confirm_leadership().await?;
         let volume = request.into_inner().volume;
         let volume =
             volume.map(|volume| self.volume(Some(&volume), |id, volume| (id, volume.pool)));
         let volume = volume.transpose()?;
-        Ok(Response::new(self.0.look(|scene| scrubs(scene, volume))))
+        Ok(Response::new(self.0.with_view(|view| scrubs(view, volume))))
     }
 
     async fn set_scrub_schedule(
         &self,
         request: Request<SetScrubScheduleRequest>,
     ) -> Result<Response<SetScrubScheduleResponse>, Status> {
-        Caller::require(&request, &CHANGERS)?;
+        Caller::require(&request, &WRITERS)?;
         let SetScrubScheduleRequest { schedule, window_secs, request_id } = request.into_inner();
         let set = log::SetScrubSchedule { schedule, window_secs };
         self.0.mutate(&request_id, Kind::SetScrubSchedule(set)).await?;
@@ -141,8 +141,8 @@ impl MdsAdmin for Service {
         request: Request<ListCopysetsRequest>,
     ) -> Result<Response<ListCopysetsResponse>, Status> {
         Caller::require(&request, &READERS)?;
-        self.0.leading_now().await?;
-        let copysets = self.0.look(copyset_statuses);
+        self.0.confirm_leadership().await?;
+        let copysets = self.0.with_view(copyset_statuses);
         Ok(Response::new(ListCopysetsResponse { copysets }))
     }
 
@@ -151,22 +151,22 @@ impl MdsAdmin for Service {
         request: Request<RecoverCopysetsRequest>,
     ) -> Result<Response<RecoverCopysetsResponse>, Status> {
         Caller::require(&request, &[Role::Admin])?;
-        self.0.leading_now().await?;
+        self.0.confirm_leadership().await?;
         let copysets = request.into_inner().copysets;
-        let plan = |scene: Scene<'_>| -> Result<Vec<log::RecoverCopyset>, String> {
+        let plan = |view: ClusterView<'_>| -> Result<Vec<log::RecoverCopyset>, String> {
             // One that is being recovered is not given up a second time: requests are repeated.
             let is_under_way = |id: &&u32| {
-                let copyset = scene.state.copysets.get(&CopysetId(**id));
+                let copyset = view.state.copysets.get(&CopysetId(**id));
                 copyset.is_some_and(|copyset| {
                     copyset.recovering.is_some()
-                        && copyset.voters.first().is_some_and(|survivor| scene.is_up(*survivor))
+                        && copyset.voters.first().is_some_and(|survivor| view.is_up(*survivor))
                 })
             };
             let due = copysets.iter().filter(|id| !is_under_way(id));
-            due.map(|id| plan_recovery(scene, CopysetId(*id))).collect()
+            due.map(|id| plan_recovery(view, CopysetId(*id))).collect()
         };
         // All or none, as far as that can be known before.
-        for recover in self.0.look(plan).map_err(Status::failed_precondition)? {
+        for recover in self.0.with_view(plan).map_err(Status::failed_precondition)? {
             let survivor = DeviceId::from_wire(&recover.survivor).unwrap_or_default();
             let copyset = recover.copyset;
             tracing::warn!(copyset, %survivor, "forcing copyset recovery from one replica; discarding the others");
@@ -180,9 +180,9 @@ impl MdsAdmin for Service {
         request: Request<RestoreClusterRequest>,
     ) -> Result<Response<RestoreClusterResponse>, Status> {
         Caller::require(&request, &[Role::Admin])?;
-        let term = self.0.leading_now().await?;
+        let term = self.0.confirm_leadership().await?;
         let (state, warning) =
-            self.0.look(plan_restoration).map_err(Status::failed_precondition)?;
+            self.0.with_view(plan_restoration).map_err(Status::failed_precondition)?;
         if !request.into_inner().accept_data_loss {
             return Err(Status::failed_precondition(warning));
         }
@@ -197,7 +197,7 @@ impl MdsAdmin for Service {
         &self,
         request: Request<HoldFeatureLevelRequest>,
     ) -> Result<Response<HoldFeatureLevelResponse>, Status> {
-        Caller::require(&request, &CHANGERS)?;
+        Caller::require(&request, &WRITERS)?;
         let (level, node) = (request.into_inner().level, self.0.clone());
         let stored = curve_raft::in_thread(move || node.hold.store(level)).await;
         stored.map_err(|error| {
@@ -219,7 +219,7 @@ impl MdsAdmin for Service {
         &self,
         request: Request<SetDutyRequest>,
     ) -> Result<Response<SetDutyResponse>, Status> {
-        Caller::require(&request, &CHANGERS)?;
+        Caller::require(&request, &WRITERS)?;
         let SetDutyRequest { chunkservers, duty, request_id } = request.into_inner();
         let duty = u32::try_from(duty).unwrap_or(u32::MAX);
         let set = log::SetDuty { chunkservers, duty };

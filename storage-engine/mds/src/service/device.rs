@@ -15,13 +15,13 @@ use tonic::{Code, Request, Response, Status};
 
 use super::caller::Caller;
 use super::{Service, bad_id};
-use crate::copies::{copy_for, fits};
 use crate::feature_level;
 use crate::log::{self, WireId, answer, command::Kind, ids_from_wire};
 use crate::node::{check_cluster, cluster_id, not_found};
 use crate::plan::{heartbeat_response, may_give_up};
 use crate::state::{Copyset, Device};
-use crate::view::{DOWN_AFTER, Heard, LogEnd, Report};
+use crate::state_copy::{copy_for, fits};
+use crate::view::{DOWN_AFTER, Heartbeat, LogEnd, Report};
 
 /// Replicas that one heartbeat may report: all copysets of several pools.
 const REPLICAS_MAX: usize = 16_384;
@@ -38,7 +38,7 @@ impl MdsDevice for Service {
         caller.require_name("name", &asked.name)?;
         validate_address(&asked.address)?;
         let build = Build::reported(asked.build);
-        self.0.leading()?;
+        self.0.leader_term()?;
         feature_level::admit(&self.0.state.read(), &asked.name, &build)?;
         let blank = asked.device_id.is_empty();
         let id = match DeviceId::from_wire(&asked.device_id) {
@@ -47,7 +47,7 @@ impl MdsDevice for Service {
             None => return Err(bad_id("device_id", &asked.device_id)),
         };
         // At once: the last heartbeat of this device may have come from a newer build.
-        self.0.view().device_builds.insert(id, build);
+        self.0.soft_state().device_builds.insert(id, build);
         let known = self.0.state.read().devices.contains_key(&id);
         let facts = log::DeviceFacts {
             device_id: id.to_wire(),
@@ -65,13 +65,13 @@ impl MdsDevice for Service {
         let answer = self.0.mutate(&asked.request_id, Kind::RegisterDevice(register)).await;
         if let Some(claimed) = claimed.filter(|_| is_refused(&answer)) {
             let now = self.0.now();
-            self.0.view().strangers.on_refused(asked.name.clone(), claimed, copy, now);
+            self.0.soft_state().foreign_servers.on_refused(asked.name.clone(), claimed, copy, now);
         }
         let answer = answer?;
         let answer::Kind::DeviceId(granted) = answer else { return Err(unexpected()) };
         if !known {
-            let mut view = self.0.view();
-            view.devices_changed = self.0.now();
+            let mut soft_state = self.0.soft_state();
+            soft_state.devices_changed = self.0.now();
             tracing::info!(name = asked.name, device = %id, blank, "registered a device");
         }
         let cluster: ClusterId = cluster_id_of(self)?;
@@ -93,11 +93,11 @@ impl MdsDevice for Service {
         let caller = Caller::require(&request, &[Role::Chunkserver])?;
         // One that was replaced without noticing would order what its successor does not want, and
         // keep from it what is reported here.
-        let term = self.0.leading_now().await?;
+        let term = self.0.confirm_leadership().await?;
         let beat = request.into_inner();
         let raw = &beat.device_id;
         let id = DeviceId::from_wire(raw).ok_or_else(|| bad_id("device_id", raw))?;
-        let heard = Heard {
+        let heartbeat = Heartbeat {
             capacity: beat.capacity,
             used: beat.used,
             commit: (beat.commit_us > 0).then(|| Duration::from_micros(beat.commit_us)),
@@ -121,15 +121,15 @@ impl MdsDevice for Service {
         if facts != known {
             self.0.command(Kind::ObserveDevice(facts_to_wire(id, facts))).await?;
         }
-        self.0.view().device_builds.insert(id, build);
-        self.hear(id, heard);
+        self.0.soft_state().device_builds.insert(id, build);
+        self.record_heartbeat(id, heartbeat);
         let term = self.0.state.read().term_of_cluster(term);
-        let (mut response, copy) = self.0.look(|scene| {
-            let copy = copy_for(scene, id, beat.copy_version);
-            (heartbeat_response(scene, id, beat.known_topology, term), copy)
+        let (mut response, copy) = self.0.with_view(|view| {
+            let copy = copy_for(view, id, beat.copy_version);
+            (heartbeat_response(view, id, beat.known_topology, term), copy)
         });
         if let Some((made, copy)) = copy {
-            self.0.view().copy = Some((made, copy.clone()));
+            self.0.soft_state().copy = Some((made, copy.clone()));
             response.copy = Some(copy).filter(fits);
         }
         Ok(Response::new(response))
@@ -140,7 +140,7 @@ impl MdsDevice for Service {
         request: Request<GiveUpRequest>,
     ) -> Result<Response<GiveUpResponse>, Status> {
         let caller = Caller::require(&request, &[Role::Chunkserver])?;
-        self.0.leading_now().await?;
+        self.0.confirm_leadership().await?;
         let GiveUpRequest { device_id: raw, cluster_id } = request.into_inner();
         let id = DeviceId::from_wire(&raw).ok_or_else(|| bad_id("device_id", &raw))?;
         let name = {
@@ -153,7 +153,7 @@ impl MdsDevice for Service {
         caller.require_name("name of the device", &name)?;
         // Whoever is up then was heard after the question: no other that has just failed counts.
         tokio::time::sleep(DOWN_AFTER).await;
-        self.0.look(|scene| may_give_up(scene, id)).map_err(Status::failed_precondition)?;
+        self.0.with_view(|view| may_give_up(view, id)).map_err(Status::failed_precondition)?;
         self.0.command(Kind::GiveUpDevice(id.to_wire())).await?;
         tracing::warn!(name, device = %id, "approved wiping a corrupt device; its replicas will be rebuilt");
         Ok(Response::new(GiveUpResponse {}))
@@ -163,23 +163,23 @@ impl MdsDevice for Service {
 impl Service {
     /// Puts a heartbeat into the view; wakes the leader's loop if leadership or members moved,
     /// or a scrub came to its end.
-    fn hear(&self, id: DeviceId, heard: Heard) {
+    fn record_heartbeat(&self, id: DeviceId, heartbeat: Heartbeat) {
         let now = self.0.now();
         let state = self.0.state.read();
-        let mut view = self.0.view();
-        let before = view.devices.get(&id);
+        let mut soft_state = self.0.soft_state();
+        let before = soft_state.devices.get(&id);
         let moved = before.is_none_or(|before| {
-            let essence = |report: &Report| {
+            let summary = |report: &Report| {
                 let scrub = report.scrub.map(|scrub| (scrub.number, scrub.ended, scrub.digest));
                 (report.leader, report.config_index, scrub)
             };
-            let essences = |replicas: &BTreeMap<CopysetId, Report>| -> Vec<_> {
-                replicas.iter().map(|(id, report)| (*id, essence(report))).collect()
+            let summaries = |replicas: &BTreeMap<CopysetId, Report>| -> Vec<_> {
+                replicas.iter().map(|(id, report)| (*id, summary(report))).collect()
             };
-            essences(&before.replicas) != essences(&heard.replicas)
+            summaries(&before.replicas) != summaries(&heartbeat.replicas)
         });
-        view.on_heartbeat(&state, id, now, heard);
-        drop((view, state));
+        soft_state.on_heartbeat(&state, id, now, heartbeat);
+        drop((soft_state, state));
         if moved {
             self.0.wake.notify_one();
         }

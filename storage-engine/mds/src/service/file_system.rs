@@ -15,12 +15,12 @@ use tonic::{Request, Response, Status};
 
 use super::Service;
 use super::caller::Caller;
-use super::volume::{message, page_limit};
-use crate::fill::Fill;
+use super::volume::{page_limit, volume_to_proto};
 use crate::log::{self, WireId, answer, command::Kind};
 use crate::node::{not_found, status};
+use crate::pool_usage::PoolUsage;
 use crate::state::{Copyset, DEFAULT_POOL, Volume, validate_name};
-use crate::view::Scene;
+use crate::view::ClusterView;
 
 const OWNERS: [Role; 3] = [Role::Csi, Role::Admin, Role::Operator];
 const READERS: [Role; 5] = [Role::Csi, Role::Admin, Role::Operator, Role::Agent, Role::Chunkserver];
@@ -44,7 +44,7 @@ impl MdsFileSystem for Service {
                 return Err(Status::invalid_argument(message));
             }
             validate_name("name of the file system", &name).map_err(status)?;
-            self.0.leading_now().await?;
+            self.0.confirm_leadership().await?;
             Bucket::check(bucket, &name).await.map_err(unusable)?;
         }
         let create = log::CreateFileSystem {
@@ -65,7 +65,7 @@ impl MdsFileSystem for Service {
         request: Request<FileSystemRef>,
     ) -> Result<Response<proto::FileSystem>, Status> {
         Caller::require(&request, &READERS)?;
-        self.0.leading_now().await?;
+        self.0.confirm_leadership().await?;
         let FileSystemRef { name, id } = request.into_inner();
         if !id.is_empty() {
             return self.file_system(super::volume_id(&id)?);
@@ -78,14 +78,14 @@ impl MdsFileSystem for Service {
         request: Request<ListFileSystemsRequest>,
     ) -> Result<Response<ListFileSystemsResponse>, Status> {
         Caller::require(&request, &OWNERS)?;
-        self.0.leading_now().await?;
+        self.0.confirm_leadership().await?;
         let ListFileSystemsRequest { after_name, limit } = request.into_inner();
-        let (file_systems, more) = self.0.look(|scene| {
-            let fills = Fill::of_pools(scene);
-            let mut after = scene.state.file_systems_after(&after_name);
+        let (file_systems, more) = self.0.with_view(|view| {
+            let usages = PoolUsage::of_pools(view);
+            let mut after = view.state.file_systems_after(&after_name);
             let page = after.by_ref().take(page_limit(limit));
             let found = page.map(|(id, volume)| {
-                let mut found = describe(scene, &fills, id, volume);
+                let mut found = describe(view, &usages, id, volume);
                 if let Some(bucket) = &mut found.bucket {
                     (bucket.access_key, bucket.secret_key) = Default::default();
                 }
@@ -102,7 +102,7 @@ impl MdsFileSystem for Service {
         request: Request<ChangeKeysRequest>,
     ) -> Result<Response<proto::FileSystem>, Status> {
         Caller::require(&request, &OWNERS)?;
-        self.0.leading_now().await?;
+        self.0.confirm_leadership().await?;
         let ChangeKeysRequest { name, request_id, access_key, secret_key } = request.into_inner();
         let found = self.find_bucket(&name);
         let (id, bucket) =
@@ -125,7 +125,7 @@ impl MdsFileSystem for Service {
         request: Request<SetMountDefaultsRequest>,
     ) -> Result<Response<proto::FileSystem>, Status> {
         Caller::require(&request, &OWNERS)?;
-        self.0.leading_now().await?;
+        self.0.confirm_leadership().await?;
         let SetMountDefaultsRequest { name, request_id, defaults } = request.into_inner();
         let id = self.id_of_file_system(&name)?;
         let MountDefaults { memory, options } = defaults.unwrap_or_default();
@@ -140,7 +140,7 @@ impl MdsFileSystem for Service {
         request: Request<DeleteFileSystemRequest>,
     ) -> Result<Response<DeleteFileSystemResponse>, Status> {
         Caller::require(&request, &OWNERS)?;
-        self.0.leading_now().await?;
+        self.0.confirm_leadership().await?;
         let DeleteFileSystemRequest { name, request_id } = request.into_inner();
         if let Some((id, bucket)) = self.find_bucket(&name) {
             if let Some(bucket) = bucket
@@ -169,9 +169,9 @@ impl Service {
     }
 
     fn file_system(&self, id: VolumeId) -> Result<Response<proto::FileSystem>, Status> {
-        let found = self.0.look(|scene| {
-            let volume = scene.state.volumes.get(&id).filter(|volume| volume.is_file_system())?;
-            Some(describe(scene, &Fill::of_pools(scene), id, volume))
+        let found = self.0.with_view(|view| {
+            let volume = view.state.volumes.get(&id).filter(|volume| volume.is_file_system())?;
+            Some(describe(view, &PoolUsage::of_pools(view), id, volume))
         });
         found.map(Response::new).ok_or_else(|| not_found("file system", id))
     }
@@ -183,35 +183,36 @@ fn unusable(error: BucketError) -> Status {
 
 /// Those that take new directories: all but those that have lost their quorum. One that only elects a leader is back
 /// long before mounts ask again.
-fn open_partitions(scene: Scene<'_>, id: VolumeId, volume: &Volume) -> Vec<u32> {
+fn open_partitions(view: ClusterView<'_>, id: VolumeId, volume: &Volume) -> Vec<u32> {
     let has_quorum = |copyset: &Copyset| {
-        let is_there = |voter: &&DeviceId| !scene.view.is_down(**voter, scene.now);
+        let is_there = |voter: &&DeviceId| !view.soft_state.is_down(**voter, view.now);
         copyset.voters.iter().filter(is_there).count() >= copyset.quorum()
     };
-    let copysets = scene.state.copysets_of_partitions(id, volume.pool);
+    let copysets = view.state.copysets_of_partitions(id, volume.pool);
     let all = (0..(volume.size / CHUNK_SIZE) as u32).zip(copysets);
-    all.filter(|(_, id)| has_quorum(&scene.state.copysets[id])).map(|(number, _)| number).collect()
+    all.filter(|(_, id)| has_quorum(&view.state.copysets[id])).map(|(number, _)| number).collect()
 }
 
 fn describe(
-    scene: Scene<'_>,
-    fills: &BTreeMap<PoolId, Fill>,
+    view: ClusterView<'_>,
+    usages: &BTreeMap<PoolId, PoolUsage>,
     id: VolumeId,
     volume: &Volume,
 ) -> proto::FileSystem {
-    let open_partitions = open_partitions(scene, id, volume);
+    let open_partitions = open_partitions(view, id, volume);
     let log::MountDefaults { memory, options } = volume.mount_defaults.clone().unwrap_or_default();
-    let proto::Volume { id, size, created_unix_ms, mut sessions, .. } = message(scene, id, volume);
+    let proto::Volume { id, size, created_unix_ms, mut sessions, .. } =
+        volume_to_proto(view, id, volume);
     let is_background = |id: u64| volume.sessions.get(&SessionId(id)).is_some_and(|s| s.background);
     sessions.retain(|session| !is_background(session.id));
-    let data_volume = scene.state.data_volume(volume);
-    let pool = data_volume.and_then(|id| Some(scene.state.volumes.get(&id)?.pool));
-    let fill = pool.and_then(|id| fills.get(&id));
-    let data_pool = pool.and_then(|id| scene.state.pools.get(&id));
+    let data_volume = view.state.data_volume(volume);
+    let pool = data_volume.and_then(|id| Some(view.state.volumes.get(&id)?.pool));
+    let fill = pool.and_then(|id| usages.get(&id));
+    let data_pool = pool.and_then(|id| view.state.pools.get(&id));
     let unknown = if volume.bucket.is_some() { BUCKET_CAPACITY } else { 0 };
     proto::FileSystem {
         id,
-        name: volume.shown_name().to_owned(),
+        name: volume.display_name().to_owned(),
         partitions: (size / CHUNK_SIZE) as u32,
         created_unix_ms,
         mounts: sessions,

@@ -14,9 +14,9 @@ use super::bad_id;
 use super::caller::Caller;
 use crate::feature_level;
 use crate::log::{WireId, ids_to_wire};
-use crate::machine::SharedState;
 use crate::membership;
 use crate::node::Node;
+use crate::state_machine::SharedState;
 
 pub struct PeerService {
     pub name: String,
@@ -44,7 +44,7 @@ impl MdsPeer for PeerService {
             name: self.name.clone(),
             device_id: self.device.to_wire(),
             cluster_id: cluster.map(WireId::to_wire).unwrap_or_default(),
-            leader: self.node.get().is_some_and(|node| node.leading().is_ok()),
+            leader: self.node.get().is_some_and(|node| node.leader_term().is_ok()),
             member: !voters.is_empty(),
             voters: ids_to_wire(&voters),
             build: Some(Build::own()),
@@ -58,10 +58,10 @@ impl MdsPeer for PeerService {
         caller.require_name("name", &name)?;
         let id = DeviceId::from_wire(&device_id).ok_or_else(|| bad_id("device_id", &device_id))?;
         let node = self.node.get().ok_or_else(|| Status::unavailable("not the leader"))?;
-        node.leading()?;
+        node.leader_term()?;
         feature_level::admit(&node.state.read(), &name, &Build::reported(build))?;
         let _one_at_a_time = self.joining.lock().await;
-        let cluster = membership::take_in(node, &name, id).await?;
+        let cluster = membership::admit_member(node, &name, id).await?;
         Ok(Response::new(JoinResponse { cluster_id: cluster.to_wire() }))
     }
 }

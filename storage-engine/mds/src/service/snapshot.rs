@@ -7,7 +7,7 @@ use curve_wire::proto::{
 };
 use tonic::Status;
 
-use super::volume::{message, page_limit};
+use super::volume::{page_limit, volume_to_proto};
 use super::{Service, volume_id};
 use crate::log::{self, WireId, command::Kind};
 use crate::node::{not_found, validate_request_id};
@@ -18,9 +18,9 @@ impl Service {
     /// The names say which request it is: the same one again finds what the first has made.
     pub(super) async fn take_snapshots(
         &self,
-        asked: CreateSnapshotsRequest,
+        request: CreateSnapshotsRequest,
     ) -> Result<CreateSnapshotsResponse, Status> {
-        let CreateSnapshotsRequest { snapshots, request_id } = asked;
+        let CreateSnapshotsRequest { snapshots, request_id } = request;
         validate_request_id(&request_id)?;
         let mut wanted = Vec::new();
         for NewSnapshot { volume, name } in snapshots {
@@ -33,15 +33,15 @@ impl Service {
 
     pub(super) fn snapshots_page(
         &self,
-        asked: ListSnapshotsRequest,
+        request: ListSnapshotsRequest,
     ) -> Result<ListVolumesResponse, Status> {
-        let ListSnapshotsRequest { volume, after_name, limit } = asked;
+        let ListSnapshotsRequest { volume, after_name, limit } = request;
         let origin = self.origin(volume.as_ref())?;
-        Ok(self.0.look(|scene| {
-            let all = scene.state.snapshots_after(&after_name);
+        Ok(self.0.with_view(|view| {
+            let all = view.state.snapshots_after(&after_name);
             let mut after = all.filter(|(.., snapshot)| origin.matches(snapshot));
             let page = after.by_ref().take(page_limit(limit));
-            let volumes = page.map(|(id, volume, _)| message(scene, id, volume)).collect();
+            let volumes = page.map(|(id, volume, _)| volume_to_proto(view, id, volume)).collect();
             ListVolumesResponse { volumes, more: after.next().is_some() }
         }))
     }
@@ -66,9 +66,9 @@ impl Service {
     }
 
     /// The command of a rollback.
-    pub(super) fn rollback_command(&self, asked: &RollbackRequest) -> Result<Kind, Status> {
-        let id = self.volume(asked.volume.as_ref(), |id, _| id)?;
-        let snapshot = self.volume(asked.snapshot.as_ref(), |id, _| id)?;
+    pub(super) fn rollback_command(&self, request: &RollbackRequest) -> Result<Kind, Status> {
+        let id = self.volume(request.volume.as_ref(), |id, _| id)?;
+        let snapshot = self.volume(request.snapshot.as_ref(), |id, _| id)?;
         let live_sessions = self.live_sessions(id).into_iter().map(|live| live.id).collect();
         let (volume_id, snapshot_id) = (id.to_wire(), snapshot.to_wire());
         Ok(Kind::Rollback(log::Rollback { volume_id, snapshot_id, live_sessions }))

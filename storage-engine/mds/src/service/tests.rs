@@ -495,17 +495,17 @@ async fn status_says_what_is_wrong_with_numbers() {
     for server in &mut servers {
         server.heartbeat().await;
     }
-    let whole = status(&mut admin).await;
-    assert_eq!((whole.health(), whole.messages.len()), (proto::Health::Ok, 0));
-    assert_eq!((whole.copysets_whole, whole.devices.len(), whole.mds.len()), (8, 3, 1));
-    assert_eq!(whole.pools[0].logical_capacity, (10u64 << 30) * 95 / 100);
+    let healthy = status(&mut admin).await;
+    assert_eq!((healthy.health(), healthy.messages.len()), (proto::Health::Ok, 0));
+    assert_eq!((healthy.copysets_whole, healthy.devices.len(), healthy.mds.len()), (8, 3, 1));
+    assert_eq!(healthy.pools[0].logical_capacity, (10u64 << 30) * 95 / 100);
 
     // Time passes without a word from the first.
     {
-        let mut view = mds.node.view();
-        let lost = view.devices.get_mut(&servers[0].device).expect("known");
+        let mut soft_state = mds.node.soft_state();
+        let lost = soft_state.devices.get_mut(&servers[0].device).expect("known");
         lost.at = Duration::ZERO;
-        view.since = Duration::ZERO;
+        soft_state.since = Duration::ZERO;
     }
     let early = mds.node.now() <= crate::view::DOWN_AFTER;
     if early {
@@ -608,6 +608,6 @@ async fn a_leader_that_is_cut_off_takes_no_heartbeat_and_orders_nothing() {
     };
     let mut client = MdsDeviceClient::new(mds.channel(Role::Chunkserver, "cs-0"));
     expect_refusal(client.heartbeat(beat).await, Code::Unavailable, "no quorum");
-    let view = mds.node.view();
-    assert!(!view.devices[&servers[0].device].replicas.contains_key(&CopysetId(99)));
+    let soft_state = mds.node.soft_state();
+    assert!(!soft_state.devices[&servers[0].device].replicas.contains_key(&CopysetId(99)));
 }

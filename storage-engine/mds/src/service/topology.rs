@@ -25,7 +25,7 @@ impl MdsTopology for Service {
         request: Request<WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         Caller::require(&request, &WATCHERS)?;
-        self.0.leading_now().await?;
+        self.0.confirm_leadership().await?;
         let mut over = false;
         let stream = WatchStream::new(self.0.topology.subscribe())
             .map(|topology| match topology {

@@ -18,11 +18,11 @@ use tonic::{Code, Request, Response, Status};
 use super::caller::Caller;
 use super::{Service, volume_id};
 use crate::chunkservers;
-use crate::lead::{finish_fence, finish_restoration};
+use crate::leader::{finish_fence, finish_restoration};
 use crate::log::{self, WireId, answer, command::Kind};
 use crate::node::{check_cluster, cluster_id, not_found};
 use crate::state::{DEFAULT_POOL, Session, Volume};
-use crate::view::{SESSION_LEASE, Scene};
+use crate::view::{ClusterView, SESSION_LEASE};
 
 /// Volumes in one answer to List.
 const LIST_MAX: u32 = 1000;
@@ -42,28 +42,28 @@ impl MdsVolume for Service {
         request: Request<CreateVolumeRequest>,
     ) -> Result<Response<proto::Volume>, Status> {
         Caller::require(&request, &OWNERS)?;
-        let asked = request.into_inner();
-        let source = self.source_id(asked.source.as_ref()).await?;
+        let request = request.into_inner();
+        let source = self.source_id(request.source.as_ref()).await?;
         let pool = match source {
-            None if asked.pool.is_empty() => DEFAULT_POOL.to_owned(),
-            _ => asked.pool,
+            None if request.pool.is_empty() => DEFAULT_POOL.to_owned(),
+            _ => request.pool,
         };
         let id = source.map_or_else(VolumeId::random, VolumeId::random_beside);
         let create = log::CreateVolume {
             volume_id: id.to_wire(),
-            name: asked.name,
+            name: request.name,
             pool,
-            stripe_unit: asked.stripe_unit,
-            size: asked.size,
-            limits: asked.limits.map(|limits| LimitsChange::from(limits).into()),
+            stripe_unit: request.stripe_unit,
+            size: request.size,
+            limits: request.limits.map(|limits| LimitsChange::from(limits).into()),
             source_id: source.map(VolumeId::to_wire).unwrap_or_default(),
         };
-        self.restored_answer(&asked.request_id, Kind::CreateVolume(create)).await
+        self.restored_answer(&request.request_id, Kind::CreateVolume(create)).await
     }
 
     async fn get(&self, request: Request<VolumeRef>) -> Result<Response<proto::Volume>, Status> {
         let caller = Caller::require(&request, &READERS)?;
-        self.0.leading_now().await?;
+        self.0.confirm_leadership().await?;
         let id = self.volume(Some(request.get_ref()), |id, volume| {
             let own = volume.publications.contains_key(&caller.name)
                 || volume.sessions.values().any(|session| session.node == caller.name);
@@ -82,12 +82,12 @@ impl MdsVolume for Service {
         request: Request<ListVolumesRequest>,
     ) -> Result<Response<ListVolumesResponse>, Status> {
         Caller::require(&request, &LISTERS)?;
-        self.0.leading_now().await?;
+        self.0.confirm_leadership().await?;
         let ListVolumesRequest { after_name, limit } = request.into_inner();
-        let (volumes, more) = self.0.look(|scene| {
-            let mut after = scene.state.volumes_after(&after_name);
+        let (volumes, more) = self.0.with_view(|view| {
+            let mut after = view.state.volumes_after(&after_name);
             let page = after.by_ref().take(page_limit(limit));
-            let volumes = page.map(|(id, volume)| message(scene, id, volume)).collect();
+            let volumes = page.map(|(id, volume)| volume_to_proto(view, id, volume)).collect();
             (volumes, after.next().is_some())
         });
         Ok(Response::new(ListVolumesResponse { volumes, more }))
@@ -98,7 +98,7 @@ impl MdsVolume for Service {
         request: Request<GetUsageRequest>,
     ) -> Result<Response<GetUsageResponse>, Status> {
         Caller::require(&request, &LISTERS)?;
-        self.0.leading_now().await?;
+        self.0.confirm_leadership().await?;
         let used = chunkservers::usage(&self.0).await.into_iter();
         let volumes = used.map(|(id, used)| VolumeUsage { id: id.to_wire(), used }).collect();
         Ok(Response::new(GetUsageResponse { volumes }))
@@ -109,11 +109,11 @@ impl MdsVolume for Service {
         request: Request<ResizeVolumeRequest>,
     ) -> Result<Response<proto::Volume>, Status> {
         Caller::require(&request, &OWNERS)?;
-        self.0.leading_now().await?;
-        let asked = request.into_inner();
-        let id = self.volume(asked.volume.as_ref(), |id, _| id)?;
-        let resize = log::ResizeVolume { volume_id: id.to_wire(), size: asked.size };
-        self.volume_answer(&asked.request_id, Kind::ResizeVolume(resize)).await
+        self.0.confirm_leadership().await?;
+        let request = request.into_inner();
+        let id = self.volume(request.volume.as_ref(), |id, _| id)?;
+        let resize = log::ResizeVolume { volume_id: id.to_wire(), size: request.size };
+        self.volume_answer(&request.request_id, Kind::ResizeVolume(resize)).await
     }
 
     async fn set_limits(
@@ -121,7 +121,7 @@ impl MdsVolume for Service {
         request: Request<SetLimitsRequest>,
     ) -> Result<Response<proto::Volume>, Status> {
         Caller::require(&request, &OWNERS)?;
-        self.0.leading_now().await?;
+        self.0.confirm_leadership().await?;
         let SetLimitsRequest { volume, limits, request_id } = request.into_inner();
         let volume_id = self.volume(volume.as_ref(), |id, _| id)?.to_wire();
         let change = limits.map(|limits| LimitsChange::from(limits).into());
@@ -134,10 +134,10 @@ impl MdsVolume for Service {
         request: Request<DeleteVolumeRequest>,
     ) -> Result<Response<DeleteVolumeResponse>, Status> {
         Caller::require(&request, &OWNERS)?;
-        self.0.leading_now().await?;
-        let asked = request.into_inner();
-        if let Some(id) = self.volume_if_any(asked.volume.as_ref())? {
-            self.delete_volume(id, &asked.request_id).await?;
+        self.0.confirm_leadership().await?;
+        let request = request.into_inner();
+        if let Some(id) = self.volume_if_any(request.volume.as_ref())? {
+            self.delete_volume(id, &request.request_id).await?;
         }
         Ok(Response::new(DeleteVolumeResponse {}))
     }
@@ -147,7 +147,7 @@ impl MdsVolume for Service {
         request: Request<PublishRequest>,
     ) -> Result<Response<PublishResponse>, Status> {
         Caller::require(&request, &OWNERS)?;
-        self.0.leading_now().await?;
+        self.0.confirm_leadership().await?;
         let PublishRequest { volume, node, read_only, shared, request_id } = request.into_inner();
         let volume_id = self.volume(volume.as_ref(), |id, _| id)?.to_wire();
         let publish = log::Publish { volume_id, node, read_only, shared };
@@ -161,7 +161,7 @@ impl MdsVolume for Service {
         request: Request<UnpublishRequest>,
     ) -> Result<Response<UnpublishResponse>, Status> {
         Caller::require(&request, &OWNERS)?;
-        self.0.leading_now().await?;
+        self.0.confirm_leadership().await?;
         let UnpublishRequest { volume, node, request_id } = request.into_inner();
         if let Some(id) = self.volume_if_any(volume.as_ref())? {
             let unpublish = log::Unpublish { volume_id: id.to_wire(), node };
@@ -176,43 +176,43 @@ impl MdsVolume for Service {
         request: Request<AttachRequest>,
     ) -> Result<Response<proto::Session>, Status> {
         let caller = Caller::require(&request, &ATTACHERS)?;
-        self.0.leading_now().await?;
-        let asked = request.into_inner();
+        self.0.confirm_leadership().await?;
+        let request = request.into_inner();
         if caller.role == Role::Agent {
-            caller.require_name("node", &asked.node)?;
+            caller.require_name("node", &request.node)?;
         }
-        let (volume, is_of_file_system, stripe_unit) = self
-            .volume(asked.volume.as_ref(), |id, volume| {
-                (id, volume.is_of_file_system(), volume.stripe_unit)
+        let (volume, belongs_to_file_system, stripe_unit) = self
+            .volume(request.volume.as_ref(), |id, volume| {
+                (id, volume.belongs_to_file_system(), volume.stripe_unit)
             })?;
-        if stripe_unit.is_striped() && !asked.knows_stripes {
-            let message = format!("the volume is striped: upgrade Curve on {}", asked.node);
+        if stripe_unit.is_striped() && !request.knows_stripes {
+            let message = format!("the volume is striped: upgrade Curve on {}", request.node);
             return Err(Status::failed_precondition(message));
         }
         let background = [Role::Csi, Role::Operator, Role::Chunkserver].contains(&caller.role);
-        if background && !is_of_file_system {
+        if background && !belongs_to_file_system {
             let message = format!("role {} may attach only file systems", caller.role.as_str());
             return Err(Status::permission_denied(message));
         }
         let open = log::OpenSession {
             volume_id: volume.to_wire(),
-            node: asked.node,
-            read_only: asked.read_only,
-            shared: asked.shared,
-            force: asked.force,
+            node: request.node,
+            read_only: request.read_only,
+            shared: request.shared,
+            force: request.force,
             // Those who share a file system are not published to one by one.
-            unpublished_allowed: caller.role == Role::Admin || is_of_file_system,
+            unpublished_allowed: caller.role == Role::Admin || belongs_to_file_system,
             live: self.live_sessions(volume),
             background,
         };
-        let answer = self.0.mutate(&asked.request_id, Kind::OpenSession(open)).await?;
+        let answer = self.0.mutate(&request.request_id, Kind::OpenSession(open)).await?;
         let answer::Kind::Session(opened) = answer else {
             return Err(Status::internal("unexpected reply from the MDS state machine"));
         };
         let session = SessionId(opened.id);
         let now = self.0.now();
-        self.0.view().on_renewal(session, now, None);
-        self.0.view().session_builds.insert(session, proto::Build::reported(asked.build));
+        self.0.soft_state().on_renewal(session, now, None);
+        self.0.soft_state().session_builds.insert(session, proto::Build::reported(request.build));
         finish_fence(&self.0, volume).await?;
         self.session_message(volume, session)
     }
@@ -222,23 +222,23 @@ impl MdsVolume for Service {
         request: Request<RenewSessionRequest>,
     ) -> Result<Response<RenewSessionResponse>, Status> {
         let caller = Caller::require(&request, &ATTACHERS)?;
-        self.0.leading_now().await?;
-        let asked = request.into_inner();
-        let (id, session) = (volume_id(&asked.volume_id)?, SessionId(asked.session));
+        self.0.confirm_leadership().await?;
+        let request = request.into_inner();
+        let (id, session) = (volume_id(&request.volume_id)?, SessionId(request.session));
         let (size, limits) = {
             let state = self.0.state.read();
-            check_cluster(&state, &asked.cluster_id)?;
+            check_cluster(&state, &request.cluster_id)?;
             let volume = state.volumes.get(&id).ok_or_else(|| fenced(session, None))?;
             let open = volume.sessions.get(&session);
             let open = open.ok_or_else(|| fenced(session, Some(volume)))?;
             if caller.role == Role::Agent {
                 caller.require_name("node of the session", &open.node)?;
             }
-            (volume.size, Some(self.part_of_limits(volume, session)))
+            (volume.size, Some(self.share_of_limits(volume, session)))
         };
         let now = self.0.now();
-        self.0.view().on_renewal(session, now, asked.rates);
-        self.0.view().session_builds.insert(session, proto::Build::reported(asked.build));
+        self.0.soft_state().on_renewal(session, now, request.rates);
+        self.0.soft_state().session_builds.insert(session, proto::Build::reported(request.build));
         let lease_ms = SESSION_LEASE.as_millis() as u64;
         Ok(Response::new(RenewSessionResponse { size, lease_ms, limits }))
     }
@@ -248,9 +248,9 @@ impl MdsVolume for Service {
         request: Request<DetachRequest>,
     ) -> Result<Response<DetachResponse>, Status> {
         let caller = Caller::require(&request, &ATTACHERS)?;
-        self.0.leading_now().await?;
-        let asked = request.into_inner();
-        let (id, session) = (volume_id(&asked.volume_id)?, SessionId(asked.session));
+        self.0.confirm_leadership().await?;
+        let request = request.into_inner();
+        let (id, session) = (volume_id(&request.volume_id)?, SessionId(request.session));
         if caller.role == Role::Agent {
             let state = self.0.state.read();
             let open = state.volumes.get(&id).and_then(|volume| volume.sessions.get(&session));
@@ -259,7 +259,7 @@ impl MdsVolume for Service {
             }
         }
         let close = log::CloseSession { volume_id: id.to_wire(), session: session.0 };
-        self.0.mutate(&asked.request_id, Kind::CloseSession(close)).await?;
+        self.0.mutate(&request.request_id, Kind::CloseSession(close)).await?;
         Ok(Response::new(DetachResponse {}))
     }
 
@@ -268,7 +268,7 @@ impl MdsVolume for Service {
         request: Request<CreateSnapshotsRequest>,
     ) -> Result<Response<CreateSnapshotsResponse>, Status> {
         Caller::require(&request, &OWNERS)?;
-        self.0.leading_now().await?;
+        self.0.confirm_leadership().await?;
         self.take_snapshots(request.into_inner()).await.map(Response::new)
     }
 
@@ -277,7 +277,7 @@ impl MdsVolume for Service {
         request: Request<ListSnapshotsRequest>,
     ) -> Result<Response<ListVolumesResponse>, Status> {
         Caller::require(&request, &LISTERS)?;
-        self.0.leading_now().await?;
+        self.0.confirm_leadership().await?;
         self.snapshots_page(request.into_inner()).map(Response::new)
     }
 
@@ -286,10 +286,10 @@ impl MdsVolume for Service {
         request: Request<RollbackRequest>,
     ) -> Result<Response<proto::Volume>, Status> {
         Caller::require(&request, &OWNERS)?;
-        self.0.leading_now().await?;
-        let asked = request.into_inner();
-        let command = self.rollback_command(&asked)?;
-        self.restored_answer(&asked.request_id, command).await
+        self.0.confirm_leadership().await?;
+        let request = request.into_inner();
+        let command = self.rollback_command(&request)?;
+        self.restored_answer(&request.request_id, command).await
     }
 }
 
@@ -334,7 +334,7 @@ impl Service {
     /// a repetition.
     async fn source_id(&self, source: Option<&VolumeRef>) -> Result<Option<VolumeId>, Status> {
         let Some(reference) = source else { return Ok(None) };
-        self.0.leading_now().await?;
+        self.0.confirm_leadership().await?;
         match &reference.by {
             Some(volume_ref::By::Id(raw)) => volume_id(raw).map(Some),
             _ => self.volume(source, |id, _| Some(id)),
@@ -342,9 +342,9 @@ impl Service {
     }
 
     pub(super) fn volume_message(&self, id: VolumeId) -> Result<Response<proto::Volume>, Status> {
-        let found = self.0.look(|scene| {
-            let volume = scene.state.volumes.get(&id)?;
-            Some(message(scene, id, volume))
+        let found = self.0.with_view(|view| {
+            let volume = view.state.volumes.get(&id)?;
+            Some(volume_to_proto(view, id, volume))
         });
         found.map(Response::new).ok_or_else(|| not_found("volume", id))
     }
@@ -359,22 +359,22 @@ impl Service {
     }
 
     pub(super) fn live_sessions(&self, volume: VolumeId) -> Vec<log::LiveSession> {
-        self.0.look(|scene| {
-            let sessions = scene.state.volumes.get(&volume).into_iter().flat_map(|v| &v.sessions);
+        self.0.with_view(|view| {
+            let sessions = view.state.volumes.get(&volume).into_iter().flat_map(|v| &v.sessions);
             sessions
-                .filter(|(id, _)| scene.view.is_live(**id, scene.now))
+                .filter(|(id, _)| view.soft_state.is_live(**id, view.now))
                 .map(|(id, _)| log::LiveSession {
                     id: id.0,
-                    age_ms: scene.view.session_age(*id, scene.now).as_millis() as u64,
+                    age_ms: view.soft_state.session_age(*id, view.now).as_millis() as u64,
                 })
                 .collect()
         })
     }
 
     /// What an attachment may do: all that there are share the volume's limits.
-    fn part_of_limits(&self, volume: &Volume, own: SessionId) -> proto::VolumeLimits {
-        let (view, now) = (self.0.view(), self.0.now());
-        let is_other = |id: &&SessionId| **id != own && view.is_live(**id, now);
+    fn share_of_limits(&self, volume: &Volume, own: SessionId) -> proto::VolumeLimits {
+        let (soft_state, now) = (self.0.soft_state(), self.0.now());
+        let is_other = |id: &&SessionId| **id != own && soft_state.is_live(**id, now);
         let others = volume.sessions.keys().filter(is_other).count();
         volume.limits.shared_by(1 + others as u64).into()
     }
@@ -401,7 +401,7 @@ impl Service {
         let key = session_key(&self.0.chunkserver_key, &principal);
         Ok(Response::new(proto::Session {
             key: Bytes::copy_from_slice(&key.0),
-            limits: Some(self.part_of_limits(volume, id)),
+            limits: Some(self.share_of_limits(volume, id)),
             cluster_id: cluster_id(&state)?.to_wire(),
             ..session_without_key(volume_id, volume, id, session, 0)
         }))
@@ -445,21 +445,25 @@ fn session_without_key(
 }
 
 /// How many volumes a page has at most.
-pub(super) fn page_limit(asked: u32) -> usize {
-    if asked == 0 { LIST_MAX as usize } else { asked.min(LIST_MAX) as usize }
+pub(super) fn page_limit(request: u32) -> usize {
+    if request == 0 { LIST_MAX as usize } else { request.min(LIST_MAX) as usize }
 }
 
-pub(super) fn message(scene: Scene<'_>, id: VolumeId, volume: &Volume) -> proto::Volume {
+pub(super) fn volume_to_proto(
+    view: ClusterView<'_>,
+    id: VolumeId,
+    volume: &Volume,
+) -> proto::Volume {
     let session = |(session, open): (&SessionId, &Session)| {
-        let age_ms = scene.view.session_age(*session, scene.now).as_millis() as u64;
-        let rates = scene.view.rates(*session, scene.now);
+        let age_ms = view.soft_state.session_age(*session, view.now).as_millis() as u64;
+        let rates = view.soft_state.rates(*session, view.now);
         proto::Session { rates, ..session_without_key(id, volume, *session, open, age_ms) }
     };
     proto::Volume {
         id: id.to_wire(),
         name: volume.name.clone(),
         pool: volume.pool.0,
-        pool_name: scene.state.pools[&volume.pool].name.clone(),
+        pool_name: view.state.pools[&volume.pool].name.clone(),
         size: volume.size,
         epoch: volume.epoch.0,
         sessions: volume.sessions.iter().map(session).collect(),

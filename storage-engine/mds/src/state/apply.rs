@@ -21,19 +21,19 @@ impl State {
             return refused(Refusal::new(Reason::Invalid, "the command is empty"));
         };
         let tag = kind_tag(&kind);
-        if let Some((known, answer)) = self.answered.get(&request_id) {
+        if let Some((known, answer)) = self.replies.get(&request_id) {
             if *known == tag {
                 return answer.clone();
             }
             let message = "request_id was already used for a different kind of request";
             return refused(Refusal::new(Reason::Invalid, message));
         }
-        match self.carry_out(kind, now_unix_ms) {
+        match self.execute(kind, now_unix_ms) {
             Ok(kind) => {
                 self.version = self.version.saturating_add(1);
                 let answer = Answer { kind: Some(kind) };
                 if !request_id.is_empty() {
-                    self.answered.insert(request_id, tag, answer.clone());
+                    self.replies.insert(request_id, tag, answer.clone());
                 }
                 answer
             }
@@ -41,7 +41,7 @@ impl State {
         }
     }
 
-    fn carry_out(&mut self, kind: Kind, now_unix_ms: u64) -> Applied {
+    fn execute(&mut self, kind: Kind, now_unix_ms: u64) -> Applied {
         match kind {
             Kind::FormCluster(form) => self.form_cluster(form),
             Kind::ReplaceMds(member) => self.replace_mds(member),

@@ -10,8 +10,8 @@ use super::limits::{load_limits, store_limits};
 use super::pools::load_overcommit;
 use super::scrubs::{load_findings, store_findings};
 use super::{
-    Answered, Cluster, Copyset, Device, Duty, EndedScrub, FailureDomain, Joining, Pool,
-    Publication, RunningScrub, Schedule, Scheduler, Scrub, Session, Snapshot, State, Volume,
+    Cluster, Copyset, Device, Duty, EndedScrub, FailureDomain, Joining, Pool, Publication,
+    ReplyCache, RunningScrub, Schedule, Scheduler, Scrub, Session, Snapshot, State, Volume,
 };
 use crate::log::{self, StoredState, WireId, ids_from_wire, ids_to_wire};
 
@@ -51,7 +51,7 @@ impl State {
             next_pool: self.next_pool,
             next_copyset: self.next_copyset,
             next_session: self.next_session,
-            answered: self.answered.iter().map(store_answered).collect(),
+            answered: self.replies.iter().map(store_answered).collect(),
             paused_schedulers: self.paused.iter().map(ToString::to_string).collect(),
             scrub_schedule: self.scrubs.schedule.as_ref().map(store_schedule),
             next_scrub: self.scrubs.next_number,
@@ -123,11 +123,11 @@ impl State {
             let (id, scrub) = load_scrub(scrub)?;
             state.scrubs.copysets.insert(id, scrub);
         }
-        let mut answered = Answered::default();
+        let mut replies = ReplyCache::default();
         for log::Answered { request_id, kind, answer } in stored.answered {
-            answered.insert(request_id, kind, answer.ok_or(field("answered"))?);
+            replies.insert(request_id, kind, answer.ok_or(field("answered"))?);
         }
-        state.answered = answered;
+        state.replies = replies;
         state.validate_references()?;
         Ok(state)
     }

@@ -33,7 +33,7 @@ impl State {
     }
 
     fn metadata_pool(&self) -> Option<PoolId> {
-        self.pools.iter().find(|(_, pool)| !pool.holds_volumes()).map(|(id, _)| *id)
+        self.pools.iter().find(|(_, pool)| !pool.stores_volumes()).map(|(id, _)| *id)
     }
 
     /// Those of a file system's first partitions, as far as each has one of its own: mounts have a lease, and number
@@ -71,7 +71,7 @@ impl State {
 
     /// Pools that volumes may be in.
     pub(super) fn volume_pools(&self) -> impl Iterator<Item = (PoolId, &Pool)> {
-        let pools = self.pools.iter().filter(|(_, pool)| pool.holds_volumes());
+        let pools = self.pools.iter().filter(|(_, pool)| pool.stores_volumes());
         pools.map(|(id, pool)| (*id, pool))
     }
 
@@ -82,7 +82,7 @@ impl State {
 
     /// The volume that a file system's blocks are in.
     pub fn data_volume(&self, file_system: &Volume) -> Option<VolumeId> {
-        let name = format!("{DATA_PREFIX}{}", file_system.shown_name());
+        let name = format!("{DATA_PREFIX}{}", file_system.display_name());
         self.volume_by_name(&name).map(|(id, _)| id)
     }
 
@@ -131,7 +131,8 @@ impl State {
         let log::ChangeKeys { volume_id: id, access_key, secret_key } = change;
         let volume = self.live_volume(volume_id(&id)?)?;
         let Some(bucket) = &mut volume.bucket else {
-            let message = format!("{:?} does not store its data in a bucket", volume.shown_name());
+            let message =
+                format!("{:?} does not store its data in a bucket", volume.display_name());
             return Err(Refusal::new(Reason::Precondition, message));
         };
         (bucket.access_key, bucket.secret_key) = (access_key, secret_key);
@@ -165,15 +166,15 @@ impl State {
 
 impl Pool {
     /// Whether its copysets hold blocks, not directory trees: only those are split and scrubbed.
-    pub fn holds_volumes(&self) -> bool {
+    pub fn stores_volumes(&self) -> bool {
         self.class != METADATA_CLASS
     }
 }
 
 impl Volume {
     /// What only a volume of blocks can.
-    pub(super) fn check_has_blocks(&self) -> Result<(), Refusal> {
-        let message = || format!("{:?} is a file system, not a volume", self.shown_name());
+    pub(super) fn check_not_file_system(&self) -> Result<(), Refusal> {
+        let message = || format!("{:?} is a file system, not a volume", self.display_name());
         match self.is_file_system() {
             true => Err(Refusal::new(Reason::Invalid, message())),
             false => Ok(()),
@@ -181,7 +182,7 @@ impl Volume {
     }
 
     /// Whether it takes only what is stored in it of its pool's promises.
-    pub fn is_of_file_system(&self) -> bool {
+    pub fn belongs_to_file_system(&self) -> bool {
         self.is_file_system() || self.name.starts_with(DATA_PREFIX)
     }
 
@@ -190,7 +191,7 @@ impl Volume {
     }
 
     /// The name that a person gave it.
-    pub fn shown_name(&self) -> &str {
+    pub fn display_name(&self) -> &str {
         self.name.strip_prefix(PREFIX).unwrap_or(&self.name)
     }
 }

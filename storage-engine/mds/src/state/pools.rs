@@ -166,7 +166,7 @@ impl State {
         let clash = kept().any(|voter| {
             self.devices.get(voter).is_some_and(|device| device.domain(kind) == domain)
         });
-        let refusal = if !copyset.is_at_rest() {
+        let refusal = if !copyset.is_stable() {
             Some(format!("copyset {id} is being formed, moved, split or recovered"))
         } else if !copyset.voters.contains(&remove) || copyset.voters.contains(&add) {
             Some(format!("copyset {id} has no replica on {remove} or has one on {add}"))
@@ -221,15 +221,15 @@ impl State {
     /// Whether a copyset of the pool may be split now. What is told to all copysets of a volume must
     /// not miss one that is not known yet: it goes first, and none of it begins meanwhile.
     pub fn may_split(&self, pool: PoolId) -> Result<(), Refusal> {
-        let owes = |volume: &Volume| {
+        let has_pending_work = |volume: &Volume| {
             let is_unready = volume.snapshot.as_ref().is_some_and(|snapshot| !snapshot.ready);
-            volume.owes_fence() || volume.restoring.is_some() || volume.deleting || is_unready
+            volume.needs_fence() || volume.restoring.is_some() || volume.deleting || is_unready
         };
         let refusal = |message: String| Err(Refusal::new(Reason::NotReady, message));
         if self.is_splitting(pool) {
             return refusal(format!("a copyset of pool {pool} is being split"));
         }
-        match self.volumes.values().find(|volume| volume.pool == pool && owes(volume)) {
+        match self.volumes.values().find(|volume| volume.pool == pool && has_pending_work(volume)) {
             Some(volume) => refusal(format!(
                 "volume {:?} has a pending fence, restore, deletion or snapshot",
                 volume.name
@@ -245,7 +245,7 @@ impl State {
     /// Gives a name to the copyset that is to have the upper half of another's shards.
     pub(super) fn begin_split(&mut self, id: u32) -> Applied {
         let copyset = self.copyset_mut(id)?.clone();
-        if !copyset.is_at_rest() || copyset.shards.halves().is_none() {
+        if !copyset.is_stable() || copyset.shards.halves().is_none() {
             let message = format!(
                 "copyset {id} is being formed, moved, split or recovered, or has only one shard"
             );
@@ -334,7 +334,7 @@ impl Pool {
 
 impl Copyset {
     /// Formed, and neither its members nor its shards are being changed.
-    pub fn is_at_rest(&self) -> bool {
+    pub fn is_stable(&self) -> bool {
         let changing = self.joining.is_some() || self.splitting.is_some();
         self.active && !changing && self.recovering.is_none()
     }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use curve_types::{CopysetId, Epoch};
 
 use super::apply::{Applied, done};
-use super::{Answered, Reason, Refusal, State};
+use super::{Reason, Refusal, ReplyCache, State};
 use crate::log;
 
 /// How far everything that counts jumps: beyond all that can have been given out after the copy was
@@ -16,7 +16,7 @@ const TERM_BITS: u32 = 24;
 impl State {
     /// For chunkservers to keep. Nobody repeats a request across a restoration.
     pub fn to_copy(&self) -> Bytes {
-        Self { answered: Answered::default(), ..self.clone() }.encode()
+        Self { replies: ReplyCache::default(), ..self.clone() }.encode()
     }
 
     /// A term of the MDS group, for those who remember the highest that they have seen: the group
@@ -63,7 +63,7 @@ impl State {
         let mut restored = restored.ok_or_else(unreadable)?;
         restored.leave_gaps();
         restored.members = std::mem::take(&mut self.members);
-        restored.answered = std::mem::take(&mut self.answered);
+        restored.replies = std::mem::take(&mut self.replies);
         *self = restored;
         done()
     }

@@ -127,7 +127,7 @@ impl State {
         };
         ids.retain(|id| {
             let copyset = self.copysets.get(id).filter(|copyset| copyset.active);
-            copyset.is_some_and(|copyset| self.pools[&copyset.pool].holds_volumes())
+            copyset.is_some_and(|copyset| self.pools[&copyset.pool].stores_volumes())
         });
         for id in &ids {
             let scrub = self.scrubs.copysets.entry(*id).or_default();

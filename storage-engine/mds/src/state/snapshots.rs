@@ -28,7 +28,7 @@ impl State {
         if !existing.is_empty() {
             return self.answer_existing(&wanted, &existing);
         }
-        wanted.iter().try_for_each(|(_, snapshot)| self.check_number(snapshot))?;
+        wanted.iter().try_for_each(|(_, snapshot)| self.check_snapshot_count(snapshot))?;
         let ids = wanted.iter().map(|(id, _)| id.to_wire()).collect();
         for (id, snapshot) in wanted {
             self.names.insert(snapshot.name.clone(), id);
@@ -38,7 +38,7 @@ impl State {
     }
 
     /// Whether its volume may have one more.
-    fn check_number(&self, snapshot: &Volume) -> Result<(), Refusal> {
+    fn check_snapshot_count(&self, snapshot: &Volume) -> Result<(), Refusal> {
         let origin = snapshot.origin();
         let is_sibling = |volume: &&Volume| volume.origin() == origin && !volume.deleting;
         let siblings = self.volumes.values().filter(is_sibling).count();
@@ -69,7 +69,7 @@ impl State {
             validate_name("snapshot name", &name)?;
             let (id, origin) = (volume_id(&snapshot_id)?, volume_id(&origin)?);
             let volume = self.found(origin)?;
-            volume.check_has_blocks()?;
+            volume.check_not_file_system()?;
             if !seen.insert(origin) {
                 let message =
                     format!("volume {:?} is listed twice: expected each once", volume.name);

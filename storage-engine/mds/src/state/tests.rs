@@ -372,7 +372,7 @@ fn a_recovered_copyset_is_told_again_what_it_may_have_lost() {
     let copyset = &state.copysets[&id];
     assert_eq!((copyset.voters.len(), copyset.void.len()), (1, 2));
     assert!(state.volumes[&volume].epoch == epoch && epoch > Epoch(0));
-    assert!(state.volumes[&volume].owes_fence());
+    assert!(state.volumes[&volume].needs_fence());
     assert_eq!(State::decode(&state.encode()).expect("valid"), state);
     let given_up = *copyset.void.first().expect("two");
     assert_eq!(refusal(&mut state, recover(given_up)).0, Reason::Precondition);
@@ -426,7 +426,7 @@ fn a_replacement_ends_when_an_earlier_one_is_done_after_all() {
     apply(&mut state, Kind::AbandonReplacement(exchange(1, 4))).expect("given up");
     apply(&mut state, Kind::BeginReplacement(exchange(1, 5))).expect("begin another");
     apply(&mut state, observed(40, [2, 3, 4])).expect("observe");
-    assert!(state.copysets[&CopysetId(1)].is_at_rest());
+    assert!(state.copysets[&CopysetId(1)].is_stable());
 }
 
 #[test]
@@ -538,9 +538,9 @@ fn shared_sessions_live_side_by_side_and_end_one_by_one() {
     };
     apply(&mut state, fenced(vec![first.id, 99])).expect("record");
     assert_eq!(revoking(&state), [again.id]);
-    assert!(state.volumes[&volume(7)].owes_fence());
+    assert!(state.volumes[&volume(7)].needs_fence());
     apply(&mut state, fenced(vec![again.id])).expect("record");
-    assert!(!state.volumes[&volume(7)].owes_fence());
+    assert!(!state.volumes[&volume(7)].needs_fence());
 }
 
 #[test]

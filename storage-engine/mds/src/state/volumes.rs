@@ -1,7 +1,7 @@
 //! Commands about volumes, who may attach them, and who has.
 //!
 //! Whatever raises a volume's epoch or revokes a session of it answers with the epoch; the caller
-//! must see every copyset enforce both (`Volume::owes_fence`) before it lets anyone act on the
+//! must see every copyset enforce both (`Volume::needs_fence`) before it lets anyone act on the
 //! answer.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,7 +69,7 @@ impl State {
             return Err(Refusal::new(Reason::AlreadyExists, message));
         }
         self.check_ready(pool)?;
-        self.check_room(pool, size)?;
+        self.check_capacity(pool, size)?;
         let volume = Volume {
             // Taking the data over is done at an epoch, as an attachment is.
             epoch: source.map_or(Epoch(0), |_| Epoch(0).next_attachment()),
@@ -92,7 +92,7 @@ impl State {
         validate_size(resize.size)?;
         let id = volume_id(&resize.volume_id)?;
         let volume = self.live_volume(id)?;
-        volume.check_has_blocks()?;
+        volume.check_not_file_system()?;
         if volume.snapshot.is_some() {
             let name = &volume.name;
             let message = format!(
@@ -111,7 +111,7 @@ impl State {
         }
         let (pool, more) = (volume.pool, resize.size - volume.size);
         if more > 0 {
-            self.check_room(pool, more)?;
+            self.check_capacity(pool, more)?;
         }
         self.live_volume(id)?.size = resize.size;
         Ok(answer::Kind::VolumeId(id.to_wire()))
@@ -166,11 +166,12 @@ impl State {
             );
             return Err(Refusal::new(Reason::AlreadyExists, message));
         }
-        let tolerant = |publication: &Publication| publication.read_only || publication.shared;
+        let allows_sharing =
+            |publication: &Publication| publication.read_only || publication.shared;
         if let Some((other, existing)) = volume.publications.iter().next()
-            && !(tolerant(&wanted) && volume.publications.values().all(tolerant))
+            && !(allows_sharing(&wanted) && volume.publications.values().all(allows_sharing))
         {
-            let how = if tolerant(existing) { "already" } else { "exclusively" };
+            let how = if allows_sharing(existing) { "already" } else { "exclusively" };
             let message = format!(
                 "volume {:?} is published {how} to {other}: unpublish it there first, or publish \
                  it everywhere as shared or read-only",
@@ -203,9 +204,10 @@ impl State {
         self.check_usable(volume, open.read_only)?;
         let volume = self.live_volume(volume)?;
         let log::OpenSession { node, read_only, shared, background, .. } = open.clone();
-        let tolerant = read_only || shared;
+        let allows_sharing = read_only || shared;
         let elsewhere = |session: &&Session| session.node != node;
-        let joins = tolerant && volume.sessions.values().filter(elsewhere).all(Session::tolerant);
+        let joins = allows_sharing
+            && volume.sessions.values().filter(elsewhere).all(Session::allows_sharing);
         if !joins {
             volume.check_displaceable(&open)?;
         }
@@ -298,7 +300,7 @@ impl Volume {
         if let Some((session, Session { node, .. })) = self.sessions.iter().find(live) {
             let message = match self.is_file_system() {
                 true => {
-                    let name = self.shown_name();
+                    let name = self.display_name();
                     format!("file system {name:?} is mounted on {node}: unmount it there first")
                 }
                 false => format!(

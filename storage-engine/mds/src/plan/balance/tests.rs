@@ -7,11 +7,11 @@ use curve_types::ClusterId;
 
 use super::*;
 use crate::log::{self, WireId, ids_to_wire};
-use crate::pace::Pace;
 use crate::plan::{Plan, plan};
+use crate::slow_disk::CommitLatency;
 use crate::state::State;
-use crate::testing::{Dice, clusters};
-use crate::view::{Report, Seen, View};
+use crate::testing::{Rng, clusters};
+use crate::view::{ObservedDevice, Report, SoftState};
 
 const OUT_AFTER: Duration = Duration::from_secs(60);
 /// Time that passes between two looks; a replica's way takes one or more of them.
@@ -20,9 +20,9 @@ const GIB: u64 = 1 << 30;
 
 struct Sim {
     state: State,
-    view: View,
+    soft_state: SoftState,
     now: Duration,
-    dice: Dice,
+    rng: Rng,
     /// Since when each device that is there has been there.
     alive: BTreeMap<DeviceId, Duration>,
     replica_bytes: u64,
@@ -35,9 +35,9 @@ impl Sim {
     fn new(seed: u64) -> Self {
         let mut sim = Self {
             state: State::default(),
-            view: View::begin(Duration::ZERO),
+            soft_state: SoftState::begin(Duration::ZERO),
             now: Duration::ZERO,
-            dice: Dice(seed),
+            rng: Rng(seed),
             alive: BTreeMap::new(),
             replica_bytes: 64 << 20,
             next: 1,
@@ -78,14 +78,14 @@ impl Sim {
         self.alive.insert(id, self.now);
     }
 
-    fn scene(&self) -> Scene<'_> {
-        let (state, view, now) = (&self.state, &self.view, self.now);
-        Scene { state, view, now, now_unix_ms: 0, out_after: OUT_AFTER }
+    fn view(&self) -> ClusterView<'_> {
+        let (state, soft_state, now) = (&self.state, &self.soft_state, self.now);
+        ClusterView { state, soft_state, now, now_unix_ms: 0, out_after: OUT_AFTER }
     }
 
     /// Everyone alive reports; leaders are where they are wanted, if they can be.
-    fn hear(&mut self) {
-        self.view.devices.retain(|id, _| self.alive.contains_key(id));
+    fn record_heartbeat(&mut self) {
+        self.soft_state.devices.retain(|id, _| self.alive.contains_key(id));
         for (id, since) in &self.alive {
             let mut replicas = BTreeMap::new();
             for (copyset_id, copyset) in self.state.copysets_on(*id) {
@@ -100,17 +100,24 @@ impl Sim {
             }
             let used = replicas.len() as u64 * self.replica_bytes;
             let capacity = self.state.devices[id].capacity;
-            let pace = Pace::default();
-            let seen = Seen { at: self.now, up_since: *since, capacity, used, pace, replicas };
-            self.view.devices.insert(*id, seen);
+            let latency = CommitLatency::default();
+            let seen = ObservedDevice {
+                at: self.now,
+                up_since: *since,
+                capacity,
+                used,
+                latency,
+                replicas,
+            };
+            self.soft_state.devices.insert(*id, seen);
         }
     }
 
     /// One look of the MDS, then some of the replicas under way arrive. Whether all is done.
     fn step(&mut self) -> bool {
         self.now += STEP;
-        self.hear();
-        let Plan { commands, splits, .. } = plan(self.scene());
+        self.record_heartbeat();
+        let Plan { commands, splits, .. } = plan(self.view());
         let idle = commands.is_empty() && splits.is_empty();
         for command in commands {
             self.check_command(&command);
@@ -124,7 +131,7 @@ impl Sim {
         let joining = |(id, copyset): (&CopysetId, &Copyset)| Some((*id, copyset.joining?));
         let under_way: Vec<_> = self.state.copysets.iter().filter_map(joining).collect();
         for (id, joining) in &under_way {
-            if self.dice.below(3) > 0 {
+            if self.rng.below(3) > 0 {
                 self.arrive(*id, *joining);
             }
         }
@@ -155,7 +162,7 @@ impl Sim {
         };
         let add = DeviceId::from_wire(add).expect("an id");
         let remove = DeviceId::from_wire(remove).expect("an id");
-        let (seen, replica) = (&self.view.devices[&add], self.replica_bytes);
+        let (seen, replica) = (&self.soft_state.devices[&add], self.replica_bytes);
         assert!(seen.used + replica <= seen.capacity / 10 * 9, "{add} is overfilled");
         if !self.alive.contains_key(&remove) {
             return;
@@ -165,8 +172,8 @@ impl Sim {
             let replicas = self.replicas(id).saturating_add_signed(change);
             replicas as f64 / self.state.devices[&id].capacity as f64
         };
-        let (giver, taker) = (per_byte(remove, -1), per_byte(add, 1));
-        assert!(giver >= taker * 0.999_999, "a move overshoots: {giver} {taker}");
+        let (source, target) = (per_byte(remove, -1), per_byte(add, 1));
+        assert!(source >= target * 0.999_999, "a move overshoots: {source} {target}");
         let pool = self.state.copysets[&CopysetId(*copyset)].pool;
         for (_, copyset) in self.state.copysets_of(pool) {
             assert!(copyset.voters.iter().all(|voter| self.alive.contains_key(voter)));
@@ -189,7 +196,7 @@ impl Sim {
             assert_eq!(domains(&after), pool.replicas as usize);
         }
         let joining = self.state.copysets.values().filter_map(|copyset| copyset.joining);
-        let moves: Vec<_> = joining.filter(|j| self.scene().is_move(*j)).collect();
+        let moves: Vec<_> = joining.filter(|j| self.view().is_move(*j)).collect();
         let ends: BTreeSet<_> = moves.iter().flat_map(|j| [j.add, j.remove]).collect();
         assert!(moves.len() <= MOVES_MAX);
         assert_eq!(ends.len(), moves.len() * 2, "a device takes part in one move at a time");
@@ -220,7 +227,7 @@ impl Sim {
     /// No copyset is led by a device that leads too many where another voter leads too few.
     fn check_leaders(&self, seed: u64) {
         for (id, copyset) in &self.state.copysets {
-            if !is_calm(self.scene(), copyset.pool) {
+            if !is_pool_healthy(self.view(), copyset.pool) {
                 continue;
             }
             let excess = |device: DeviceId, change: i64| {
@@ -241,7 +248,7 @@ impl Sim {
     }
 
     fn lose_one(&mut self) {
-        let nth = self.dice.below(self.alive.len() as u64) as usize;
+        let nth = self.rng.below(self.alive.len() as u64) as usize;
         let id = *self.alive.keys().nth(nth).expect("there are that many");
         self.alive.remove(&id);
     }
@@ -250,28 +257,28 @@ impl Sim {
     fn check_even(&self, seed: u64) {
         for (id, copyset) in &self.state.copysets {
             let pool = &self.state.pools[&copyset.pool];
-            if !is_calm(self.scene(), copyset.pool) {
+            if !is_pool_healthy(self.view(), copyset.pool) {
                 continue;
             }
-            for giver in &copyset.voters {
-                for taker in self.alive.keys().filter(|taker| !copyset.is_on(**taker)) {
-                    let (from, to) = (&self.state.devices[giver], &self.state.devices[taker]);
+            for source in &copyset.voters {
+                for target in self.alive.keys().filter(|target| !copyset.is_on(**target)) {
+                    let (from, to) = (&self.state.devices[source], &self.state.devices[target]);
                     let per_byte = |replicas: u64, device: &Device| {
                         replicas as f64 / (device.capacity >> 20) as f64
                     };
-                    let (given, taken) = (self.replicas(*giver) - 1, self.replicas(*taker) + 1);
+                    let (given, taken) = (self.replicas(*source) - 1, self.replicas(*target) + 1);
                     let gains = per_byte(given, from) > per_byte(taken, to) * 1.000_001;
-                    let kept = copyset.voters.iter().filter(|voter| *voter != giver);
+                    let kept = copyset.voters.iter().filter(|voter| *voter != source);
                     let domain = |id: &DeviceId| self.state.devices[id].domain(pool.failure_domain);
-                    let clash = kept.map(domain).any(|other| other == domain(taker));
+                    let clash = kept.map(domain).any(|other| other == domain(target));
                     let own = |device: &DeviceId| {
                         let on = self.state.copysets_on(*device);
                         on.filter(|(_, other)| other.pool == copyset.pool).count() as u64
                     };
-                    let gains =
-                        gains && per_byte(own(giver), from) > per_byte(own(taker), to) * 1.000_001;
+                    let gains = gains
+                        && per_byte(own(source), from) > per_byte(own(target), to) * 1.000_001;
                     let room = taken * self.replica_bytes <= to.capacity / 100 * 90;
-                    assert!(!gains || clash || !room, "seed {seed}: {id} is left on {giver}");
+                    assert!(!gains || clash || !room, "seed {seed}: {id} is left on {source}");
                 }
             }
         }
@@ -282,31 +289,31 @@ impl Sim {
 fn random_clusters_come_to_rest_evenly() {
     for seed in 0..clusters(400) {
         let mut sim = Sim::new(seed);
-        if sim.dice.below(3) == 0 {
-            let replicas = 3 + 2 * sim.dice.below(2) as u32;
-            let failure_domain = 1 + sim.dice.below(2) as u32;
+        if sim.rng.below(3) == 0 {
+            let replicas = 3 + 2 * sim.rng.below(2) as u32;
+            let failure_domain = 1 + sim.rng.below(2) as u32;
             let name = "second".to_owned();
             let pool = log::CreatePool { name, replicas, failure_domain, ..Default::default() };
             sim.apply(Kind::CreatePool(pool));
         }
-        if sim.dice.below(4) == 0 {
+        if sim.rng.below(4) == 0 {
             // Two replicas more or less decide whether a device is full.
             sim.replica_bytes = GIB;
         }
-        let hosts = 3 + sim.dice.below(5);
+        let hosts = 3 + sim.rng.below(5);
         for host in 0..hosts {
-            for _ in 0..1 + sim.dice.below(2) {
-                let capacity = (20 * GIB) << sim.dice.below(3);
+            for _ in 0..1 + sim.rng.below(2) {
+                let capacity = (20 * GIB) << sim.rng.below(3);
                 sim.join(host, capacity);
             }
         }
         sim.converge(seed);
         for _ in 0..2 {
-            match sim.dice.below(3) {
+            match sim.rng.below(3) {
                 0 => sim.lose_one(),
                 _ => {
-                    let host = sim.dice.below(hosts + 2);
-                    let capacity = (20 * GIB) << sim.dice.below(3);
+                    let host = sim.rng.below(hosts + 2);
+                    let capacity = (20 * GIB) << sim.rng.below(3);
                     sim.join(host, capacity);
                 }
             }
@@ -327,12 +334,12 @@ fn random_clusters_come_to_rest_evenly() {
 fn equal_devices_end_with_equal_shares() {
     for seed in 0..clusters(200) {
         let mut sim = Sim::new(seed);
-        let first = 3 + sim.dice.below(3);
+        let first = 3 + sim.rng.below(3);
         for host in 0..first {
             sim.join(host, 20 * GIB);
         }
         sim.converge(seed);
-        let added = 1 + sim.dice.below(5);
+        let added = 1 + sim.rng.below(5);
         for host in first..first + added {
             sim.join(host, 20 * GIB);
         }
@@ -378,9 +385,9 @@ fn a_repair_ends_the_moves_of_its_copysets() {
     }
     sim.converge(1);
     sim.join(4, 20 * GIB);
-    sim.now += STEADY;
-    sim.hear();
-    let mut commands = plan_moves(sim.scene());
+    sim.now += UPTIME_MIN;
+    sim.record_heartbeat();
+    let mut commands = plan_moves(sim.view());
     assert_eq!(commands.len(), 1);
     let Kind::BeginReplacement(begun) = commands.remove(0) else { panic!("a move") };
     sim.apply(Kind::BeginReplacement(begun.clone()));
@@ -389,8 +396,8 @@ fn a_repair_ends_the_moves_of_its_copysets() {
     let lost = *lost.expect("more voters");
     sim.alive.remove(&lost);
     sim.now += OUT_AFTER + STEP;
-    sim.hear();
-    let due = plan(sim.scene()).commands;
+    sim.record_heartbeat();
+    let due = plan(sim.view()).commands;
     assert!(due.contains(&Kind::AbandonReplacement(begun)), "{due:?}");
-    assert!(plan_moves(sim.scene()).is_empty(), "a repair is due");
+    assert!(plan_moves(sim.view()).is_empty(), "a repair is due");
 }

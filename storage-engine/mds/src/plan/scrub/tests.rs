@@ -10,8 +10,8 @@ use curve_wire::proto::TableDigest;
 use super::*;
 use crate::log::ids_to_wire;
 use crate::state::{Comparison, State};
-use crate::testing::{Dice, clusters};
-use crate::view::{Heard, Report, View};
+use crate::testing::{Rng, clusters};
+use crate::view::{Heartbeat, Report, SoftState};
 
 const STEP: Duration = Duration::from_secs(1800);
 const DAY_MS: u64 = 24 * 3600 * 1000;
@@ -25,9 +25,9 @@ struct Server {
 
 struct World {
     state: State,
-    view: View,
+    soft_state: SoftState,
     now: Duration,
-    dice: Dice,
+    rng: Rng,
     servers: BTreeMap<DeviceId, Server>,
     /// Of the copysets whose replicas differ.
     differing: BTreeSet<CopysetId>,
@@ -38,9 +38,9 @@ impl World {
     fn new(seed: u64) -> Self {
         let mut world = Self {
             state: State::default(),
-            view: View::begin(Duration::ZERO),
+            soft_state: SoftState::begin(Duration::ZERO),
             now: Duration::from_millis(DAY_MS),
-            dice: Dice(seed),
+            rng: Rng(seed),
             servers: BTreeMap::new(),
             differing: BTreeSet::new(),
             ends: BTreeMap::new(),
@@ -50,19 +50,19 @@ impl World {
             name: "demo".to_owned(),
             members: Vec::new(),
         }));
-        let servers = 3 + world.dice.below(10) as u8;
+        let servers = 3 + world.rng.below(10) as u8;
         for n in 1..=servers {
             world.register(n);
         }
         // Pools of one shard range per copyset, on any three of the chunkservers.
-        let copysets = 1 + world.dice.below(24) as u32;
+        let copysets = 1 + world.rng.below(24) as u32;
         let shards = curve_types::ShardRange::divide(copysets);
-        let dice = &mut world.dice;
+        let rng = &mut world.rng;
         let placements = shards.map(|range| {
             let mut all: Vec<DeviceId> =
                 (1..=servers).map(|n| DeviceId::from_bytes([n; 16])).collect();
             while all.len() > 3 {
-                let out = dice.below(all.len() as u64) as usize;
+                let out = rng.below(all.len() as u64) as usize;
                 all.swap_remove(out);
             }
             let voters = ids_to_wire(&all);
@@ -103,14 +103,14 @@ impl World {
         assert!(!refused, "refused: {kind:?}: {answer:?}");
     }
 
-    fn scene(&self) -> Scene<'_> {
-        let (state, view, now) = (&self.state, &self.view, self.now);
+    fn view(&self) -> ClusterView<'_> {
+        let (state, soft_state, now) = (&self.state, &self.soft_state, self.now);
         let out_after = Duration::from_secs(1 << 30);
-        Scene { state, view, now, now_unix_ms: self.unix_ms(), out_after }
+        ClusterView { state, soft_state, now, now_unix_ms: self.unix_ms(), out_after }
     }
 
     /// All that are alive report what they have.
-    fn hear(&mut self) {
+    fn record_heartbeat(&mut self) {
         for (id, server) in self.servers.iter().filter(|(_, server)| server.alive) {
             let mut replicas = BTreeMap::new();
             for (copyset_id, copyset) in self.state.copysets_on(*id) {
@@ -123,8 +123,8 @@ impl World {
                 }
                 replicas.insert(copyset_id, report);
             }
-            let heard = Heard { capacity: 1 << 40, used: 0, commit: None, replicas };
-            self.view.on_heartbeat(&self.state, *id, self.now, heard);
+            let heard = Heartbeat { capacity: 1 << 40, used: 0, commit: None, replicas };
+            self.soft_state.on_heartbeat(&self.state, *id, self.now, heard);
         }
     }
 
@@ -134,7 +134,7 @@ impl World {
         let alive = self.servers.iter().filter(|(_, server)| server.alive);
         let alive: Vec<DeviceId> = alive.map(|(id, _)| *id).collect();
         for id in alive {
-            let orders = scrub_orders(self.scene(), id);
+            let orders = scrub_orders(self.view(), id);
             self.check_orders(id, &orders);
             let mut reports = BTreeMap::new();
             for order in orders {
@@ -143,7 +143,7 @@ impl World {
                 let begun = ScrubReport { number: order.number, ..ScrubReport::default() };
                 let before = before.filter(|report| report.number == order.number);
                 let mut report = before.unwrap_or(begun);
-                report.ended |= order.walk && self.dice.below(3) == 0;
+                report.ended |= order.walk && self.rng.below(3) == 0;
                 reports.insert(copyset, report);
                 if order.digest {
                     digests.push(copyset);
@@ -161,7 +161,7 @@ impl World {
         let index = self.unix_ms();
         let differs = self.differing.contains(&copyset);
         for (n, voter) in self.state.copysets[&copyset].voters.clone().into_iter().enumerate() {
-            let slow = self.dice.below(8) == 0;
+            let slow = self.rng.below(8) == 0;
             let server = self.servers.get_mut(&voter).expect("known");
             let report = server.reports.get_mut(&copyset).filter(|_| !slow && server.alive);
             if let Some(report) = report {
@@ -177,16 +177,16 @@ impl World {
         for order in walks {
             let scrub = &self.state.scrubs.copysets[&CopysetId(order.copyset)];
             let run = scrub.running.expect("it runs");
-            let allowed = run.requested || is_open(self.scene());
-            assert!(allowed && !is_paused(self.scene()), "outside of windows: {order:?}");
+            let allowed = run.requested || is_open(self.view());
+            assert!(allowed && !is_paused(self.view()), "outside of windows: {order:?}");
         }
     }
 
     fn step(&mut self) {
         self.now += STEP;
-        self.view.since = self.view.since.max(self.now.saturating_sub(STEP));
-        self.hear();
-        let commands = plan_scrubs(self.scene());
+        self.soft_state.since = self.soft_state.since.max(self.now.saturating_sub(STEP));
+        self.record_heartbeat();
+        let commands = plan_scrubs(self.view());
         self.check_begins(&commands);
         for command in commands {
             if let Kind::EndScrub(end) = &command {
@@ -194,7 +194,7 @@ impl World {
             }
             self.apply(command);
         }
-        let again: Vec<_> = plan_scrubs(self.scene())
+        let again: Vec<_> = plan_scrubs(self.view())
             .into_iter()
             .filter(|c| matches!(c, Kind::BeginScrub(_)))
             .collect();
@@ -206,9 +206,9 @@ impl World {
     /// can begin does.
     fn check_begins(&self, commands: &[Kind]) {
         let mut taken = BTreeSet::new();
-        for (id, copyset, run) in running(self.scene()) {
-            let reads = |voter: &&DeviceId| owes_walk(self.scene(), **voter, id, run);
-            if goes_on(self.scene(), run) {
+        for (id, copyset, run) in running(self.view()) {
+            let reads = |voter: &&DeviceId| has_pending_read(self.view(), **voter, id, run);
+            if may_run(self.view(), run) {
                 taken.extend(copyset.voters.iter().filter(reads));
             }
         }
@@ -217,11 +217,11 @@ impl World {
             let copyset = &self.state.copysets[&CopysetId(*id)];
             assert!(copyset.voters.iter().all(|voter| taken.insert(voter)), "{id} shares one");
         }
-        if is_paused(self.scene()) {
+        if is_paused(self.view()) {
             assert!(commands.is_empty(), "paused: {commands:?}");
             return;
         }
-        let first = candidates(self.scene()).first().map(|(id, _)| id.0);
+        let first = candidates(self.view()).first().map(|(id, _)| id.0);
         let begun = |id: u32| commands.iter().any(|command| *command == Kind::BeginScrub(id));
         if let Some(first) = first.filter(|id| !begun(*id)) {
             let voters = &self.state.copysets[&CopysetId(first)].voters;
@@ -231,15 +231,15 @@ impl World {
 
     fn disturb(&mut self) {
         let servers: Vec<DeviceId> = self.servers.keys().copied().collect();
-        let any = servers[self.dice.below(servers.len() as u64) as usize];
-        match self.dice.below(12) {
+        let any = servers[self.rng.below(servers.len() as u64) as usize];
+        match self.rng.below(12) {
             0 => self.servers.get_mut(&any).expect("known").alive = false,
             // What it had read, it has forgotten.
             1 | 2 => {
                 let server = self.servers.get_mut(&any).expect("known");
                 *server = Server { alive: true, ..Server::default() };
             }
-            3 => self.view = View::begin(self.now),
+            3 => self.soft_state = SoftState::begin(self.now),
             4 => self.apply(Kind::RequestScrub(log::RequestScrub::default())),
             _ => {}
         }
@@ -278,7 +278,7 @@ fn everything_is_scrubbed_once_a_week_and_limits_hold() {
 fn whatever_happens_meanwhile_the_limits_hold_and_in_the_end_all_is_scrubbed() {
     for seed in 1000..1000 + clusters(150) {
         let mut world = World::new(seed);
-        if world.dice.below(2) == 0 {
+        if world.rng.below(2) == 0 {
             world.set_schedule("0 1 * * *", 5 * 3600);
         }
         for _ in 0..200 {

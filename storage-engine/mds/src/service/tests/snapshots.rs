@@ -14,7 +14,7 @@ fn about(command: &Command) -> Option<(&'static str, VolumeId, VolumeId)> {
 }
 
 /// Copysets that carried out such a command, each once.
-fn carried_out(servers: &[FakeChunkserver], wanted: (&'static str, VolumeId, VolumeId)) -> usize {
+fn executed(servers: &[FakeChunkserver], wanted: (&'static str, VolumeId, VolumeId)) -> usize {
     let mut copysets = std::collections::BTreeSet::new();
     for server in servers {
         for (copyset, commands) in server.told.commands.lock().iter() {
@@ -95,10 +95,10 @@ async fn snapshots_are_ready_once_every_copyset_was_frozen_and_then_all_thaw() {
         assert!(info.ready && info.volume_id == origin.id && info.volume_name == origin.name);
         for step in ["snapshot", "thaw"] {
             let step = (step, id_of(origin), id_of(snapshot));
-            assert_eq!(carried_out(&servers, step), 8, "{step:?}");
+            assert_eq!(executed(&servers, step), 8, "{step:?}");
         }
     }
-    assert!(mds.node.view().taking.is_empty());
+    assert!(mds.node.soft_state().snapshots_in_progress.is_empty());
     // The same again freezes nothing.
     let again = admin.create_snapshots(wanted()).await.expect("again").into_inner().snapshots;
     assert_eq!(again, taken);
@@ -178,7 +178,7 @@ async fn a_copyset_that_does_not_freeze_in_time_costs_all_snapshots_and_thaws_th
     });
     assert_eq!(thawed.count(), 8);
     for id in left {
-        assert_eq!(carried_out(&servers, ("delete", id, id)), 8);
+        assert_eq!(executed(&servers, ("delete", id, id)), 8);
     }
     // Nothing is in the way of the next attempt.
     refuse(&servers, None);
@@ -260,7 +260,7 @@ async fn a_caller_that_goes_away_leaves_nothing_behind() {
     let call = admin.create_snapshots(snapshots_of(&[("db", "n")]));
     assert!(tokio::time::timeout(Duration::from_millis(500), call).await.is_err(), "it waits");
     until("it is dropped", || mds.node.state.read().volumes.len() == 1).await;
-    assert!(mds.node.view().taking.is_empty());
+    assert!(mds.node.soft_state().snapshots_in_progress.is_empty());
 }
 
 #[tokio::test]
@@ -294,7 +294,7 @@ async fn a_clone_is_attached_only_once_every_copyset_has_its_data() {
     refuse(&servers, None);
     let copy = admin.create(request).await.expect("retry").into_inner();
     assert_eq!((copy.size, &copy.source_id), (64 * MIB, &snapshot.id));
-    assert_eq!(carried_out(&servers, ("restore", id_of(&copy), id_of(&snapshot))), 8);
+    assert_eq!(executed(&servers, ("restore", id_of(&copy), id_of(&snapshot))), 8);
     let session = admin.attach(attach("copy", "node1")).await.expect("attach").into_inner();
     assert_eq!(session.epoch, Epoch::of_attachment(2).0);
     admin.delete(delete).await.expect("the clone needs it no more");
@@ -362,7 +362,7 @@ async fn a_volume_is_rolled_back_while_it_is_not_attached() {
     };
     let refused = admin.rollback(rollback()).await;
     expect_refusal(refused, Code::FailedPrecondition, "volume \"db\" is attached on node1");
-    assert_eq!(carried_out(&servers, ("restore", id_of(&db), id_of(&snapshot))), 0);
+    assert_eq!(executed(&servers, ("restore", id_of(&db), id_of(&snapshot))), 0);
     let detach = proto::DetachRequest {
         session: session.id,
         volume_id: session.volume_id,
@@ -372,7 +372,7 @@ async fn a_volume_is_rolled_back_while_it_is_not_attached() {
     let request = rollback();
     let back = admin.rollback(request.clone()).await.expect("roll back").into_inner();
     assert_eq!((&back.id, back.epoch), (&db.id, Epoch::of_attachment(2).0));
-    assert_eq!(carried_out(&servers, ("restore", id_of(&db), id_of(&snapshot))), 8);
+    assert_eq!(executed(&servers, ("restore", id_of(&db), id_of(&snapshot))), 8);
     // A retry of the same request does not do it again.
     let again = admin.rollback(request).await.expect("retry").into_inner();
     assert_eq!(again.epoch, back.epoch);

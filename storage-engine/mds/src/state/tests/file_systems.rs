@@ -68,7 +68,7 @@ fn file_systems_and_volumes_have_names_and_pools_of_their_own() {
     apply(&mut state, volume_in("a", "default")).expect("another kind of name");
     apply(&mut state, create("b", 4)).expect("created");
     let names = |found: Vec<(VolumeId, &Volume)>| -> Vec<String> {
-        found.iter().map(|(_, volume)| volume.shown_name().to_owned()).collect()
+        found.iter().map(|(_, volume)| volume.display_name().to_owned()).collect()
     };
     assert_eq!(names(state.volumes_after("").collect()), ["a"]);
     assert_eq!(names(state.file_systems_after("").collect()), ["a", "b"]);

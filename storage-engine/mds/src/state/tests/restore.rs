@@ -36,7 +36,7 @@ fn nothing_that_was_given_out_after_the_copy_is_given_out_again() {
     lost.copysets.values_mut().for_each(|copyset| copyset.first_members = false);
     assert_eq!((&state.devices, &state.copysets), (&lost.devices, &lost.copysets));
     let found = &state.volumes[&volume(7)];
-    assert!(found.sessions.is_empty() && found.owes_fence());
+    assert!(found.sessions.is_empty() && found.needs_fence());
     assert!(found.epoch > Epoch(last.epoch));
     let attach = open(&state, "node3");
     let first = opened(&mut state, attach);
@@ -77,7 +77,7 @@ fn data_that_may_have_been_taken_over_is_not_taken_over_at_another_epoch() {
     apply(&mut state, restored(begun)).expect("restored");
     let found = &state.volumes[&volume(7)];
     assert_eq!((found.restoring, found.restoring_at, found.fenced_epoch), (None, None, begun));
-    assert!(found.owes_fence(), "of those who attached it since");
+    assert!(found.needs_fence(), "of those who attached it since");
 }
 
 #[test]

@@ -204,7 +204,7 @@ fn a_clone_is_usable_once_it_has_its_data() {
     let first = Epoch::of_attachment(1);
     assert_eq!((found.size, found.epoch, found.fenced_epoch), (GIB, first, Epoch(0)));
     assert_eq!((found.restoring, found.source), (Some(volume(20)), Some(volume(20))));
-    assert!(!found.owes_fence(), "taking the data over is its fence");
+    assert!(!found.needs_fence(), "taking the data over is its fence");
     assert_eq!(state.provisioned(POOL), 2 * GIB);
     let sentence =
         "volume \"copy\" cannot be used yet: it is still being restored from \"data@one\"";

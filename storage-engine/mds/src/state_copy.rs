@@ -9,13 +9,13 @@ use curve_raft::device::LogEntry;
 use curve_types::{ByteSize, ClusterId, DeviceId};
 use curve_wire::proto::MdsCopy;
 
-use crate::health::clock;
+use crate::health::format_hms;
 use crate::state::State;
-use crate::view::{Moment, Scene};
+use crate::view::{ClusterView, Moment};
 
 /// Chunkservers that keep a copy, each on another host: who loses as many hosts, with every MDS, has
 /// lost most copysets too.
-const KEEPERS: usize = 5;
+const COPY_HOSTS: usize = 5;
 /// A state that changes all the time is copied this often. A restoration may lack what happened in
 /// that time, and in the second or two until the copy is on a disk.
 const COPY_INTERVAL: Duration = Duration::from_secs(5);
@@ -23,30 +23,30 @@ const COPY_INTERVAL: Duration = Duration::from_secs(5);
 /// around it. Enough for some 10,000 volumes.
 const COPY_BYTES_MAX: usize = LogEntry::BYTES_MAX - 4096;
 /// Chunkservers that were refused ask every few seconds.
-const ASKS_WITHIN: Duration = Duration::from_secs(20);
+const REGISTRATION_TTL: Duration = Duration::from_secs(20);
 
 /// The copy that the device is to get, if it is to keep one and has an older one; with the moment at
 /// which it was made, as it serves for a while.
-pub fn copy_for(scene: Scene<'_>, device: DeviceId, known: u64) -> Option<(Moment, MdsCopy)> {
-    let version = scene.state.version;
-    if version <= known || !is_keeper(scene, device) {
+pub fn copy_for(view: ClusterView<'_>, device: DeviceId, known: u64) -> Option<(Moment, MdsCopy)> {
+    let version = view.state.version;
+    if version <= known || !stores_copy(view, device) {
         return None;
     }
-    let serves = |(made, copy): &&(Moment, MdsCopy)| {
-        copy.version == version || scene.now.saturating_sub(*made) < COPY_INTERVAL
+    let is_reusable = |(made, copy): &&(Moment, MdsCopy)| {
+        copy.version == version || view.now.saturating_sub(*made) < COPY_INTERVAL
     };
-    if let Some(last) = scene.view.copy.as_ref().filter(serves) {
+    if let Some(last) = view.soft_state.copy.as_ref().filter(is_reusable) {
         return (last.1.version > known).then(|| last.clone());
     }
-    let (made_unix_ms, state) = (scene.now_unix_ms, scene.state.to_copy());
-    Some((scene.now, MdsCopy { version, made_unix_ms, state }))
+    let (made_unix_ms, state) = (view.now_unix_ms, view.state.to_copy());
+    Some((view.now, MdsCopy { version, made_unix_ms, state }))
 }
 
-fn is_keeper(scene: Scene<'_>, device: DeviceId) -> bool {
+fn stores_copy(view: ClusterView<'_>, device: DeviceId) -> bool {
     let mut hosts = BTreeSet::new();
-    let up = scene.state.devices.iter().filter(|(id, _)| scene.is_up(**id));
+    let up = view.state.devices.iter().filter(|(id, _)| view.is_up(**id));
     let apart = up.filter(|(_, facts)| hosts.insert(&facts.host));
-    apart.take(KEEPERS).any(|(id, _)| *id == device)
+    apart.take(COPY_HOSTS).any(|(id, _)| *id == device)
 }
 
 /// Whether chunkservers can keep it.
@@ -55,8 +55,8 @@ pub fn fits(copy: &MdsCopy) -> bool {
 }
 
 /// For status.
-pub fn size_message(scene: Scene<'_>) -> Option<String> {
-    let (_, copy) = scene.view.copy.as_ref().filter(|(_, copy)| !fits(copy))?;
+pub fn size_message(view: ClusterView<'_>) -> Option<String> {
+    let (_, copy) = view.soft_state.copy.as_ref().filter(|(_, copy)| !fits(copy))?;
     let (size, max) = (ByteSize(copy.state.len() as u64), ByteSize(COPY_BYTES_MAX as u64));
     Some(format!(
         "the MDS state is {size}, above the {max} limit for its backup copy on chunkservers: the \
@@ -67,12 +67,12 @@ pub fn size_message(scene: Scene<'_>) -> Option<String> {
 /// Chunkservers whose devices belong to another cluster, and the newest copy of its state that they
 /// have.
 #[derive(Clone, Debug, Default)]
-pub struct Strangers {
-    heard: BTreeMap<String, (ClusterId, Moment)>,
+pub struct ForeignServers {
+    last_attempt: BTreeMap<String, (ClusterId, Moment)>,
     newest: Option<(ClusterId, MdsCopy)>,
 }
 
-impl Strangers {
+impl ForeignServers {
     /// Takes note of a registration that was refused.
     pub fn on_refused(
         &mut self,
@@ -81,8 +81,8 @@ impl Strangers {
         copy: Option<MdsCopy>,
         now: Moment,
     ) {
-        self.heard.retain(|_, (_, at)| now.saturating_sub(*at) <= ASKS_WITHIN);
-        self.heard.insert(name, (cluster, now));
+        self.last_attempt.retain(|_, (_, at)| now.saturating_sub(*at) <= REGISTRATION_TTL);
+        self.last_attempt.insert(name, (cluster, now));
         let known = self.newest.as_ref().filter(|(of, _)| *of == cluster);
         let known = known.map_or(0, |(_, copy)| copy.version);
         if let Some(copy) = copy.filter(|copy| copy.version > known && fits(copy)) {
@@ -94,8 +94,8 @@ impl Strangers {
     /// belong to.
     fn waiting(&self, now: Moment) -> Option<(ClusterId, Vec<&str>)> {
         let mut clusters: BTreeMap<ClusterId, Vec<&str>> = BTreeMap::new();
-        for (name, (cluster, at)) in &self.heard {
-            if now.saturating_sub(*at) <= ASKS_WITHIN {
+        for (name, (cluster, at)) in &self.last_attempt {
+            if now.saturating_sub(*at) <= REGISTRATION_TTL {
                 clusters.entry(*cluster).or_default().push(name);
             }
         }
@@ -104,9 +104,9 @@ impl Strangers {
 }
 
 /// For status.
-pub fn strangers_message(scene: Scene<'_>) -> Option<String> {
-    let (cluster, names) = scene.view.strangers.waiting(scene.now)?;
-    let advice = match scene.state.check_replaceable() {
+pub fn foreign_servers_message(view: ClusterView<'_>) -> Option<String> {
+    let (cluster, names) = view.soft_state.foreign_servers.waiting(view.now)?;
+    let advice = match view.state.check_replaceable() {
         Ok(()) => "if every MDS lost its data directory, run `curve cluster restore`",
         Err(_) => "return their devices to that cluster, or wipe them to use them here",
     };
@@ -117,13 +117,14 @@ pub fn strangers_message(scene: Scene<'_>) -> Option<String> {
 }
 
 /// The state that would be restored, and what a person must know before; or why there is none.
-pub fn plan_restoration(scene: Scene<'_>) -> Result<(Bytes, String), String> {
-    scene.state.check_replaceable().map_err(|refusal| refusal.message)?;
-    let strangers = &scene.view.strangers;
-    let (cluster, names) = strangers.waiting(scene.now).ok_or(
+pub fn plan_restoration(view: ClusterView<'_>) -> Result<(Bytes, String), String> {
+    view.state.check_replaceable().map_err(|refusal| refusal.message)?;
+    let foreign_servers = &view.soft_state.foreign_servers;
+    let (cluster, names) = foreign_servers.waiting(view.now).ok_or(
         "no chunkserver of another cluster is trying to register: there is nothing to restore",
     )?;
-    let copy = strangers.newest.as_ref().filter(|(of, _)| *of == cluster).map(|(_, copy)| copy);
+    let copy =
+        foreign_servers.newest.as_ref().filter(|(of, _)| *of == cluster).map(|(_, copy)| copy);
     let copy = copy.ok_or_else(|| {
         let names = names.join(", ");
         format!(
@@ -133,14 +134,14 @@ pub fn plan_restoration(scene: Scene<'_>) -> Result<(Bytes, String), String> {
     })?;
     let old = State::decode(&copy.state)
         .map_err(|error| format!("the copy of the MDS state is corrupt: {error}"))?;
-    let age = Duration::from_millis(scene.now_unix_ms.saturating_sub(copy.made_unix_ms));
+    let age = Duration::from_millis(view.now_unix_ms.saturating_sub(copy.made_unix_ms));
     let warning = format!(
         "cluster {:?} ({cluster}) would be restored to its state of {} ago, with {} volumes; {} \
          of its {} chunkservers are present. Later changes to its metadata, such as new or \
          resized volumes, are lost, and all attachments are fenced. Pass --accept-data-loss to \
          proceed",
         old.cluster.as_ref().map(|cluster| cluster.name.as_str()).unwrap_or_default(),
-        clock(age),
+        format_hms(age),
         old.volumes.values().filter(|volume| !volume.deleting).count(),
         names.len(),
         old.devices.values().filter(|device| !device.superseded).count(),

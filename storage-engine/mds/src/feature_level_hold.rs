@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 const FILE: &str = "feature-level-hold";
 
 #[derive(Default)]
-pub struct Hold {
+pub struct FeatureLevelHold {
     dir: PathBuf,
     /// From `--feature-level`.
     pub configured: Option<u32>,
@@ -21,7 +21,7 @@ pub struct Hold {
     stored: Mutex<Option<u32>>,
 }
 
-impl Hold {
+impl FeatureLevelHold {
     pub fn load(dir: &Path, configured: Option<u32>) -> io::Result<Self> {
         let stored = match fs::read_to_string(dir.join(FILE)) {
             Ok(text) => Some(text.trim().parse().map_err(|_| {
@@ -66,7 +66,7 @@ mod tests {
     #[test]
     fn a_hold_survives_a_restart_and_the_lower_one_counts() -> io::Result<()> {
         let dir = tempfile::tempdir()?;
-        let load = |configured| Hold::load(dir.path(), configured);
+        let load = |configured| FeatureLevelHold::load(dir.path(), configured);
         assert_eq!(load(None)?.level(), None);
         load(None)?.store(Some(1))?;
         assert_eq!(

@@ -8,7 +8,7 @@ use super::*;
 use crate::health::cluster_status;
 use crate::log::{self, WireId, command::Kind};
 use crate::state::{Copyset, Device, State};
-use crate::view::{Heard, Report, View};
+use crate::view::{Heartbeat, Report, SoftState};
 
 const GIB: u64 = 1 << 30;
 const POOL: PoolId = PoolId(1);
@@ -24,7 +24,7 @@ fn volume(n: u8) -> VolumeId {
 /// Three devices that hold every shard: the pool can store 19 GiB.
 struct Cluster {
     state: State,
-    view: View,
+    soft_state: SoftState,
 }
 
 impl Cluster {
@@ -56,7 +56,7 @@ impl Cluster {
             void: [].into(),
         };
         state.copysets.insert(CopysetId(1), copyset);
-        Self { state, view: View::begin(Duration::ZERO) }
+        Self { state, soft_state: SoftState::begin(Duration::ZERO) }
     }
 
     fn with_volume(mut self, n: u8, size: u64) -> Self {
@@ -80,19 +80,25 @@ impl Cluster {
         for n in 1..=3 {
             let report = Report { leader: n == 1, term: 1, ..Report::default() };
             let replicas = [(CopysetId(1), report)].into();
-            let heard = Heard { capacity: 20 * GIB, used, commit: None, replicas };
-            self.view.on_heartbeat(&self.state, device(n), Duration::from_secs(1), heard);
+            let heard = Heartbeat { capacity: 20 * GIB, used, commit: None, replicas };
+            self.soft_state.on_heartbeat(&self.state, device(n), Duration::from_secs(1), heard);
         }
         self
     }
 
-    fn scene(&self) -> Scene<'_> {
+    fn view(&self) -> ClusterView<'_> {
         let (now, out_after) = (Duration::from_secs(1), Duration::from_secs(60));
-        Scene { state: &self.state, view: &self.view, now, now_unix_ms: 0, out_after }
+        ClusterView {
+            state: &self.state,
+            soft_state: &self.soft_state,
+            now,
+            now_unix_ms: 0,
+            out_after,
+        }
     }
 
     fn health(&self) -> (Health, Vec<String>) {
-        let status = cluster_status(self.scene(), &[]);
+        let status = cluster_status(self.view(), &[]);
         (status.health(), status.messages)
     }
 }
@@ -130,17 +136,17 @@ fn a_pool_whose_volumes_all_fit_may_be_as_full_as_they_are() {
 #[test]
 fn what_a_pool_stores_is_its_part_of_its_devices() {
     let mut cluster = Cluster::new(100).storing(6 * GIB);
-    let fill = Fill::of_pools(cluster.scene())[&POOL];
+    let fill = PoolUsage::of_pools(cluster.view())[&POOL];
     assert_eq!((fill.used, fill.capacity), (6 * GIB, 19 * GIB));
     let other = Copyset { pool: PoolId(2), ..cluster.state.copysets[&CopysetId(1)].clone() };
     cluster.state.copysets.insert(CopysetId(2), other);
-    assert_eq!(Fill::of_pools(cluster.scene())[&POOL].used, 3 * GIB);
+    assert_eq!(PoolUsage::of_pools(cluster.view())[&POOL].used, 3 * GIB);
 }
 
 #[test]
 fn a_status_carries_limit_and_fill_of_each_pool() {
     let cluster = Cluster::new(200).with_volume(7, 30 * GIB).storing(15 * GIB);
-    let pools = cluster_status(cluster.scene(), &[]).pools;
+    let pools = cluster_status(cluster.view(), &[]).pools;
     assert_eq!(pools[0].pool.as_ref().expect("a pool").overcommit_percent, 200);
     assert_eq!((pools[0].provisioned_limit, pools[0].fill()), (38 * GIB, Health::Warn));
 }
@@ -151,7 +157,7 @@ fn metrics_show_each_pool_for_as_long_as_this_process_leads() {
     let metrics = crate::metrics::Metrics::default();
     let mut registry = curve_wire::telemetry::Registry::default();
     metrics.register(&mut registry);
-    metrics.on_leader(7, cluster.scene());
+    metrics.on_leader(7, cluster.view());
     let text = || {
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &registry).expect("text");

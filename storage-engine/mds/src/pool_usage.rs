@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use curve_types::{ByteSize, PoolId};
 use curve_wire::proto::Health;
 
-use crate::view::Scene;
+use crate::view::ClusterView;
 
 /// Time enough to order and add devices.
 const FILLING_PERCENT: u128 = 75;
@@ -16,7 +16,7 @@ const NEARLY_FULL_PERCENT: u128 = 90;
 
 /// Bytes of one pool.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Fill {
+pub struct PoolUsage {
     /// What is stored, each byte counted once. Of devices that pools share, each has the part that
     /// its replicas there are of all.
     pub used: u64,
@@ -26,12 +26,12 @@ pub struct Fill {
     pub possible: u64,
 }
 
-impl Fill {
+impl PoolUsage {
     /// That of each pool.
-    pub fn of_pools(scene: Scene<'_>) -> BTreeMap<PoolId, Self> {
-        let state = scene.state;
+    pub fn of_pools(view: ClusterView<'_>) -> BTreeMap<PoolId, Self> {
+        let state = view.state;
         let mut stored = BTreeMap::<PoolId, u128>::new();
-        for (device, seen) in &scene.view.devices {
+        for (device, seen) in &view.soft_state.devices {
             let mut replicas = BTreeMap::<PoolId, u128>::new();
             for (_, copyset) in state.copysets_on(*device) {
                 *replicas.entry(copyset.pool).or_default() += 1;

@@ -22,7 +22,7 @@ use crate::metrics::Metrics;
 use crate::node::{Node, not_found};
 use crate::plan::{device_map, plan};
 use crate::state::{Copyset, Volume};
-use crate::view::Scene;
+use crate::view::ClusterView;
 
 /// Between two looks when nothing wakes the loop.
 const TICK: Duration = Duration::from_millis(500);
@@ -36,9 +36,9 @@ const VOLUMES_IN_FLIGHT_MAX: usize = 8;
 /// hold up those of other pools.
 const RETRIES_IN_FLIGHT_MAX: usize = 4;
 /// How long a volume that is to be told something waits for a split of a copyset of its pool.
-const SPLIT_PATIENCE: Duration = Duration::from_secs(20);
+const SPLIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Between two looks at that.
-const SPLIT_LOOK: Duration = Duration::from_millis(50);
+const SPLIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs until dropped.
 pub async fn lead(node: Arc<Node>, metrics: Arc<Metrics>) {
@@ -83,14 +83,14 @@ async fn serve_as_leader(node: &Arc<Node>, term: u64, metrics: &Metrics) {
         node.peers.learn(*id, name);
     }
     node.begin_serving(term);
-    let errands = Errands::default();
+    let tasks = Tasks::default();
     let mut versions = 0u64;
     loop {
-        step(node, &errands).await;
+        step(node, &tasks).await;
         versions += 1;
         let term_of_cluster = node.state.read().term_of_cluster(term);
         publish_topology(node, term_of_cluster << 32 | versions);
-        node.look(|scene| metrics.on_leader(term, scene));
+        node.with_view(|view| metrics.on_leader(term, view));
         tokio::select! {
             () = node.wake.notified() => {}
             () = tokio::time::sleep(TICK) => {}
@@ -98,38 +98,38 @@ async fn serve_as_leader(node: &Arc<Node>, term: u64, metrics: &Metrics) {
     }
 }
 
-async fn step(node: &Arc<Node>, errands: &Errands) {
-    let mut due = node.look(plan);
+async fn step(node: &Arc<Node>, tasks: &Tasks) {
+    let mut due = node.with_view(plan);
     let members = node.members();
-    let raise = node.look(|scene| feature_level::plan_raise(scene, &members));
+    let raise = node.with_view(|view| feature_level::plan_raise(view, &members));
     // First, while the reports that it rests on are fresh.
     due.commands.splice(0..0, raise.map(Kind::RaiseFeatureLevel));
     {
         let state = node.state.read();
-        node.view().retain_known(&state);
+        node.soft_state().retain_known(&state);
     }
     for command in due.commands {
-        announce(&command);
+        log_command(&command);
         if let Err(status) = node.command(command).await {
             tracing::warn!(error = status.message(), "failed to commit a scheduler command");
         }
     }
-    if let Err(status) = membership::record_newcomers(node).await {
+    if let Err(status) = membership::record_new_voters(node).await {
         tracing::warn!(error = status.message(), "failed to record a new MDS voter");
     }
     // The others wait for these.
-    let splits = due.splits.into_iter().map(Errand::Split);
-    let fences = due.fences.into_iter().map(Errand::Fence);
+    let splits = due.splits.into_iter().map(Task::Split);
+    let fences = due.fences.into_iter().map(Task::Fence);
     // They make room for what follows.
-    let deletions = due.deletions.into_iter().map(Errand::Delete);
-    let restorations = due.restorations.into_iter().map(Errand::Restore);
-    let buckets = due.buckets.into_iter().map(Errand::EmptyBucket);
+    let deletions = due.deletions.into_iter().map(Task::Delete);
+    let restorations = due.restorations.into_iter().map(Task::Restore);
+    let buckets = due.buckets.into_iter().map(Task::EmptyBucket);
     let all = splits.chain(fences).chain(deletions).chain(restorations).chain(buckets);
-    errands.start(node, all.collect());
+    tasks.start(node, all.collect());
 }
 
 /// A person who reads the log later wants to know why data moved.
-fn announce(command: &Kind) {
+fn log_command(command: &Kind) {
     let id = |raw: &[u8]| DeviceId::from_wire(raw).unwrap_or_default();
     match command {
         Kind::AddCopysets(add) => {
@@ -170,13 +170,13 @@ fn announce(command: &Kind) {
         }
         Kind::RaiseFeatureLevel(level) => tracing::info!(to = level, "raising the feature level"),
         Kind::BeginScrub(copyset) => tracing::info!(copyset, "scrubbing a copyset"),
-        Kind::EndScrub(end) => announce_scrub(end),
+        Kind::EndScrub(end) => log_scrub_result(end),
         _ => {}
     }
 }
 
 /// Replicas that differ are the one finding that nobody repairs.
-fn announce_scrub(end: &log::EndScrub) {
+fn log_scrub_result(end: &log::EndScrub) {
     let log::EndScrub { copyset, number, index, replicas } = end;
     let total = |of: fn(&log::ReplicaFindings) -> u64| replicas.iter().map(of).sum::<u64>();
     let (repaired, lost) = (total(|found| found.repaired), total(|found| found.lost));
@@ -202,7 +202,7 @@ fn announce_scrub(end: &log::EndScrub) {
 }
 
 #[derive(Clone, Copy)]
-enum Errand {
+enum Task {
     Fence(VolumeId),
     Restore(VolumeId),
     Delete(VolumeId),
@@ -224,7 +224,7 @@ impl Subject {
     }
 }
 
-impl Errand {
+impl Task {
     fn span(self) -> Span {
         match self {
             Self::Fence(volume) => info_span!("task", kind = "fence", %volume),
@@ -250,20 +250,20 @@ impl Errand {
 
 /// Work that nobody waits for. What fails is planned again.
 #[derive(Default)]
-struct Errands {
-    status: Arc<Mutex<ErrandStatus>>,
+struct Tasks {
+    status: Arc<Mutex<TaskStatus>>,
     /// Stops them when the term ends.
     tasks: Mutex<JoinSet<()>>,
 }
 
 #[derive(Default)]
-struct ErrandStatus {
+struct TaskStatus {
     running: BTreeSet<Subject>,
     /// When those that are due failed last.
     failed: BTreeMap<Subject, Instant>,
 }
 
-impl ErrandStatus {
+impl TaskStatus {
     /// Takes the subject's place among those that run, if there is one.
     fn admit(&mut self, subject: Subject) -> bool {
         let is_volume = |subject: &&Subject| subject.is_volume();
@@ -277,32 +277,32 @@ impl ErrandStatus {
     }
 }
 
-impl Errands {
+impl Tasks {
     /// Starts those that there is a place for; what failed waits for all others, and for what failed
     /// before it.
-    fn start(&self, node: &Arc<Node>, mut due: Vec<Errand>) {
+    fn start(&self, node: &Arc<Node>, mut due: Vec<Task>) {
         {
             let mut status = self.status.lock();
-            let subjects: BTreeSet<Subject> = due.iter().map(|errand| errand.subject()).collect();
+            let subjects: BTreeSet<Subject> = due.iter().map(|task| task.subject()).collect();
             status.failed.retain(|subject, _| subjects.contains(subject));
-            due.sort_by_key(|errand| status.failed.get(&errand.subject()).copied());
-            due.retain(|errand| status.admit(errand.subject()));
+            due.sort_by_key(|task| status.failed.get(&task.subject()).copied());
+            due.retain(|task| status.admit(task.subject()));
         }
-        due.into_iter().for_each(|errand| self.run(node, errand));
+        due.into_iter().for_each(|task| self.run(node, task));
     }
 
-    fn run(&self, node: &Arc<Node>, errand: Errand) {
-        let subject = errand.subject();
+    fn run(&self, node: &Arc<Node>, task: Task) {
+        let subject = task.subject();
         let (node, status) = (node.clone(), self.status.clone());
         let mut tasks = self.tasks.lock();
         while tasks.try_join_next().is_some() {}
         let work = async move {
-            let done = match errand {
-                Errand::Fence(volume) => finish_fence(&node, volume).await,
-                Errand::Restore(volume) => finish_restoration(&node, volume).await,
-                Errand::Delete(volume) => finish_deletion(&node, volume).await,
-                Errand::EmptyBucket(volume) => empty_bucket(&node, volume).await,
-                Errand::Split(copyset) => finish_split(&node, copyset).await,
+            let done = match task {
+                Task::Fence(volume) => finish_fence(&node, volume).await,
+                Task::Restore(volume) => finish_restoration(&node, volume).await,
+                Task::Delete(volume) => finish_deletion(&node, volume).await,
+                Task::EmptyBucket(volume) => empty_bucket(&node, volume).await,
+                Task::Split(copyset) => finish_split(&node, copyset).await,
             };
             let has_failed = done.is_err();
             if let Err(status) = done {
@@ -323,26 +323,26 @@ impl Errands {
             drop(status);
             node.wake.notify_one();
         };
-        tasks.spawn(work.instrument(errand.span()));
+        tasks.spawn(work.instrument(task.span()));
     }
 }
 
 /// The volume while no copyset of its pool is being split. As long as it owes something none will be.
-async fn at_rest(node: &Node, volume: VolumeId) -> Result<Volume, Status> {
-    let look = || -> Result<Option<Volume>, Status> {
+async fn wait_for_splits(node: &Node, volume: VolumeId) -> Result<Volume, Status> {
+    let poll = || -> Result<Option<Volume>, Status> {
         let state = node.state.read();
         let found = state.volumes.get(&volume).ok_or_else(|| not_found("volume", volume))?;
         Ok((!state.is_splitting(found.pool)).then(|| found.clone()))
     };
-    let deadline = Instant::now() + SPLIT_PATIENCE;
+    let deadline = Instant::now() + SPLIT_TIMEOUT;
     loop {
-        match look()? {
+        match poll()? {
             Some(found) => return Ok(found),
             None if Instant::now() >= deadline => {
                 let message = format!("a copyset of volume {volume} is still being split");
                 return Err(Status::unavailable(message));
             }
-            None => tokio::time::sleep(SPLIT_LOOK).await,
+            None => tokio::time::sleep(SPLIT_POLL_INTERVAL).await,
         }
     }
 }
@@ -354,7 +354,7 @@ async fn finish_split(node: &Arc<Node>, id: CopysetId) -> Result<(), Status> {
     let Some((to, (_, shards))) = found.splitting.zip(found.shards.halves()) else { return Ok(()) };
     chunkservers::split(node, id, to, shards).await.map_err(commit_status)?;
     node.command(Kind::FinishSplit(log::FinishSplit { copyset: id.0, left: to.0 })).await?;
-    node.view().split.insert(to, node.now());
+    node.soft_state().split.insert(to, node.now());
     tracing::info!(copyset = %id, %to, first = shards.first, end = shards.end, "copyset split finished");
     Ok(())
 }
@@ -362,9 +362,9 @@ async fn finish_split(node: &Arc<Node>, id: CopysetId) -> Result<(), Status> {
 /// Sees to it that every copyset of the volume enforces the newest epoch and every revocation, and
 /// records that.
 pub async fn finish_fence(node: &Arc<Node>, volume: VolumeId) -> Result<(), Status> {
-    let _turn = node.fencing(volume).await;
-    let found = at_rest(node, volume).await?;
-    if !found.owes_fence() {
+    let _lock = node.lock_volume(volume).await;
+    let found = wait_for_splits(node, volume).await?;
+    if !found.needs_fence() {
         return Ok(());
     }
     if found.fenced_epoch < found.epoch {
@@ -384,8 +384,8 @@ pub async fn finish_fence(node: &Arc<Node>, volume: VolumeId) -> Result<(), Stat
 /// Sees to it that every copyset of the volume has taken over the data of the snapshot that it is
 /// being restored from, and refuses older epochs, and records that.
 pub async fn finish_restoration(node: &Arc<Node>, volume: VolumeId) -> Result<(), Status> {
-    let _turn = node.fencing(volume).await;
-    let found = at_rest(node, volume).await?;
+    let _lock = node.lock_volume(volume).await;
+    let found = wait_for_splits(node, volume).await?;
     let Some(snapshot) = found.restoring else { return Ok(()) };
     let epoch = found.restoring_at.unwrap_or(found.epoch);
     chunkservers::restore(node, volume, snapshot, epoch).await.map_err(commit_status)?;
@@ -396,7 +396,7 @@ pub async fn finish_restoration(node: &Arc<Node>, volume: VolumeId) -> Result<()
 }
 
 async fn finish_deletion(node: &Arc<Node>, volume: VolumeId) -> Result<(), Status> {
-    at_rest(node, volume).await?;
+    wait_for_splits(node, volume).await?;
     chunkservers::delete(node, volume).await.map_err(commit_status)?;
     node.command(Kind::ForgetVolume(volume.to_wire())).await?;
     tracing::info!(%volume, "freed the chunks of a deleted volume");
@@ -425,7 +425,7 @@ fn commit_status(error: CommitError) -> Status {
 
 /// Sends the topology to those who watch, if it is another than they have.
 fn publish_topology(node: &Node, version: u64) {
-    let new = node.look(|scene| topology(scene, version));
+    let new = node.with_view(|view| topology(view, version));
     node.topology.send_if_modified(|current| {
         let known = current.as_ref().map_or(0, |current| current.version);
         let same = current.as_deref() == Some(&proto::Topology { version: known, ..new.clone() });
@@ -436,8 +436,8 @@ fn publish_topology(node: &Node, version: u64) {
     });
 }
 
-fn topology(scene: Scene<'_>, version: u64) -> proto::Topology {
-    let state = scene.state;
+fn topology(view: ClusterView<'_>, version: u64) -> proto::Topology {
+    let state = view.state;
     let copysets = state.copysets.iter().filter(|(_, copyset)| copyset.active);
     let info = |(id, copyset): (&CopysetId, &Copyset)| proto::CopysetInfo {
         id: id.0,
@@ -445,8 +445,8 @@ fn topology(scene: Scene<'_>, version: u64) -> proto::Topology {
         shard_first: copyset.shards.first,
         shard_end: copyset.shards.end,
         voters: ids_to_wire(&copyset.voters),
-        leader: scene
-            .rightful_leader_of(*id, copyset)
+        leader: view
+            .valid_leader_of(*id, copyset)
             .map(|(leader, _)| leader.to_wire())
             .unwrap_or_default(),
     };
@@ -466,7 +466,7 @@ mod tests {
     fn what_fails_again_and_again_leaves_places_to_others() {
         let volume = |n| Subject::Volume(VolumeId::from_bytes([n; 16]));
         let failed = (0..8).map(|n| (volume(n), Instant::now())).collect();
-        let mut status = ErrandStatus { failed, ..ErrandStatus::default() };
+        let mut status = TaskStatus { failed, ..TaskStatus::default() };
         let admitted = (0..16).filter(|n| status.admit(volume(*n))).collect::<Vec<u8>>();
         assert_eq!(admitted, [0, 1, 2, 3, 8, 9, 10, 11]);
         assert!(!status.admit(volume(0)), "one at a time");

@@ -8,18 +8,18 @@ use crate::log::Answer;
 
 /// Requests remembered. A client retries for minutes at most; at a hundred mutations per second
 /// this covers 80 s, at the rate of a Kubernetes cluster hours. Costs about 100 bytes each.
-const ANSWERED_MAX: usize = 8192;
+const REPLIES_MAX: usize = 8192;
 
 /// Only what took effect is remembered: a refused request may be tried again.
 #[derive(Clone, PartialEq, Debug, Default)]
-pub struct Answered {
+pub struct ReplyCache {
     order: VecDeque<Bytes>,
     by_request: BTreeMap<Bytes, (u32, Answer)>,
 }
 
-impl Eq for Answered {}
+impl Eq for ReplyCache {}
 
-impl Answered {
+impl ReplyCache {
     /// The kind of command and the answer given to the request before.
     pub fn get(&self, request_id: &Bytes) -> Option<&(u32, Answer)> {
         self.by_request.get(request_id)
@@ -32,7 +32,7 @@ impl Answered {
         if self.by_request.insert(request_id.clone(), (kind, answer)).is_none() {
             self.order.push_back(request_id);
         }
-        if self.order.len() > ANSWERED_MAX
+        if self.order.len() > REPLIES_MAX
             && let Some(oldest) = self.order.pop_front()
         {
             self.by_request.remove(&oldest);
@@ -55,12 +55,12 @@ mod tests {
     #[test]
     fn the_oldest_answer_is_forgotten_first() {
         let id = |n: usize| Bytes::copy_from_slice(&(n as u128).to_le_bytes());
-        let mut answered = Answered::default();
-        for n in 0..=ANSWERED_MAX {
-            answered.insert(id(n), 1, Answer { kind: None });
+        let mut replies = ReplyCache::default();
+        for n in 0..=REPLIES_MAX {
+            replies.insert(id(n), 1, Answer { kind: None });
         }
-        assert!(answered.get(&id(0)).is_none());
-        assert!(answered.get(&id(1)).is_some());
-        assert_eq!(answered.iter().count(), ANSWERED_MAX);
+        assert!(replies.get(&id(0)).is_none());
+        assert!(replies.get(&id(1)).is_some());
+        assert_eq!(replies.iter().count(), REPLIES_MAX);
     }
 }
