@@ -1,14 +1,13 @@
-//! How much a pool can hold. Pure arithmetic over the state.
+//! Pool capacity, computed from the state alone.
 //!
-//! Data spreads evenly over a pool's shards, so a device that hosts replicas of `s` of the 1,024
-//! shards receives `s / 1024` of every volume's bytes. A pool is full when the first of its
-//! devices is: its logical capacity is the smallest `usable / share` over its devices, less what
-//! other pools claim on them. 95 % of a device are usable; the rest absorbs uneven chunks and the
-//! blocks that a copy on write holds twice.
+//! Data spreads evenly over a pool's shards, so a device with replicas of `s` of the 1,024 shards
+//! receives `s / 1024` of every volume's bytes. A pool is full when its first device is: the
+//! logical capacity is the smallest `usable / share` over its devices, less what other pools claim
+//! on them. 95 % of a device is usable; the rest absorbs uneven chunk placement and blocks that
+//! exist twice during a copy-on-write.
 //!
-//! Volumes take up what is written to them, so a pool may promise more than it can hold: its
-//! overcommit says how much. A pool claims of shared devices what it has provisioned, divided by
-//! its overcommit.
+//! Volumes are thin-provisioned, so a pool may provision more than its capacity, up to its
+//! overcommit ratio. On shared devices a pool claims its provisioned bytes divided by that ratio.
 
 use std::collections::BTreeMap;
 
@@ -19,8 +18,8 @@ use crate::state::{Pool, Reason, Refusal, State, Volume};
 const USABLE_PERCENT: u128 = 95;
 
 impl State {
-    /// Sum of the sizes of a pool's volumes, those being deleted included. Snapshots share what
-    /// they show with their volumes.
+    /// Sum of the sizes of a pool's volumes, including those being deleted. Snapshots share blocks
+    /// with their volumes and are not counted; neither are file systems.
     pub fn provisioned(&self, pool: PoolId) -> u64 {
         let counts = |volume: &&Volume| {
             volume.pool == pool && volume.snapshot.is_none() && !volume.belongs_to_file_system()
@@ -28,14 +27,14 @@ impl State {
         self.volumes.values().filter(counts).map(|volume| volume.size).sum()
     }
 
-    /// Bytes that the volumes of a pool may have in all.
+    /// Limit on the total size of a pool's volumes.
     pub fn provisioned_limit(&self, pool: PoolId) -> u64 {
         let percent = self.pools.get(&pool).map_or(0, |pool| pool.overcommit_percent);
         let limit = u128::from(self.logical_capacity(pool)) * u128::from(percent) / 100;
         u64::try_from(limit).unwrap_or(u64::MAX)
     }
 
-    /// Bytes that can be stored in a pool, each counted once; 0 while it has no copysets.
+    /// Bytes that a pool can store, before replication; 0 while it has no copysets.
     pub fn logical_capacity(&self, pool: PoolId) -> u64 {
         let mut elsewhere: BTreeMap<DeviceId, u128> = BTreeMap::new();
         for (other, Pool { overcommit_percent, .. }) in
@@ -58,12 +57,12 @@ impl State {
         u64::try_from(smallest).unwrap_or(u64::MAX)
     }
 
-    /// Replicated shards of the pool, by the device that hosts them.
+    /// Number of the pool's shards that have a replica on each device.
     fn shards_on_devices(&self, pool: PoolId) -> BTreeMap<DeviceId, u32> {
         let mut shards = BTreeMap::new();
         for (_, copyset) in self.copysets_of(pool) {
             for voter in &copyset.voters {
-                // What a lost device held is about to move to another: it limits nothing.
+                // A superseded device does not limit capacity: its replicas will be rebuilt.
                 if self.devices.get(voter).is_some_and(|device| !device.superseded) {
                     *shards.entry(*voter).or_default() += copyset.shards.end - copyset.shards.first;
                 }
@@ -91,7 +90,7 @@ impl State {
         Err(Refusal::new(Reason::Exhausted, message))
     }
 
-    /// Volumes are made only once every copyset of their pool has been formed.
+    /// Volumes can be created only after every copyset of their pool has formed.
     pub(crate) fn check_ready(&self, pool: PoolId) -> Result<(), Refusal> {
         let total = self.copysets_of(pool).count();
         let active = self.copysets_of(pool).filter(|(_, copyset)| copyset.active).count();

@@ -1,4 +1,4 @@
-//! Commits commands of the MDS in copysets: finds the leader, retries, gives up at a deadline.
+//! Commits MDS commands in copysets: finds each leader and retries until a deadline.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,25 +19,25 @@ use tokio::time::Instant;
 
 use crate::node::Node;
 
-/// A fence is tried for so long: longer than the election of a leader for every copyset after a
-/// node was lost, shorter than what callers wait.
+/// Retry budget of a fence: longer than it takes every copyset to elect a leader after a node
+/// failure, shorter than the callers' timeouts.
 const FENCE_DEADLINE: Duration = Duration::from_secs(40);
-/// All copysets of a snapshot must have frozen their volumes by then, from before the first is
-/// told. Each stays frozen for at least ten seconds unless it is thawed, so that all are then, and
-/// would be if clocks ran at half their speed.
+/// All copysets of a snapshot must freeze within this time, measured from before the first request.
+/// A freeze lasts at least ten seconds unless thawed, so all copysets are then frozen at once, even
+/// with a factor of two between clock rates.
 const FREEZE_WINDOW: Duration = Duration::from_secs(5);
-/// A thaw that takes longer is left to the end of the freeze.
+/// After this time a thaw is abandoned and the freeze expires by itself.
 const THAW_DEADLINE: Duration = Duration::from_secs(5);
-/// Between two rounds over a copyset's replicas.
+/// Pause between two rounds over a copyset's replicas.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// A copyset that takes longer to say how much it has is not waited for: somebody looks at a list.
+/// Timeout of a copyset's usage query. Short, because a user is waiting for a listing.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(3);
-/// A replica that takes longer is passed over: the next one may know a leader.
+/// Timeout for one replica; the next one may know the leader.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same within `FREEZE_WINDOW`, which leaves less time.
+/// Timeout for one replica during a freeze, which must fit into `FREEZE_WINDOW`.
 const FREEZE_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Why a volume's copysets could not all be told.
+/// Why a command could not be committed in all copysets of a volume.
 #[derive(Debug, Error)]
 pub enum CommitError {
     #[error("volume {0} no longer exists")]
@@ -52,7 +52,7 @@ pub enum CommitError {
     Refused { copyset: CopysetId, error: ChunkError },
 }
 
-/// Connections to chunkservers, as the MDS.
+/// Connections to chunkservers, authenticated as the MDS.
 pub struct Chunkservers {
     credentials: Credentials,
     connections: Mutex<BTreeMap<DeviceId, Arc<Connection>>>,
@@ -85,7 +85,7 @@ impl Chunkservers {
         if let Some(connection) = known.filter(|connection| !connection.is_closed()) {
             return Ok(connection);
         }
-        // Not under the lock: a device that does not answer must not hold up the others.
+        // Connect outside the lock, so that an unresponsive device does not block the others.
         let opened = Connection::open(address, &self.credentials, device).await;
         let connection = Arc::new(opened.map_err(|error| with_causes(&error))?);
         let mut connections = self.connections.lock().await;
@@ -95,7 +95,7 @@ impl Chunkservers {
     }
 }
 
-/// Makes every copyset of the volume refuse what is below `epoch`.
+/// Makes every copyset of the volume reject epochs below `epoch`.
 pub async fn fence(node: &Arc<Node>, volume: VolumeId, epoch: Epoch) -> Result<(), CommitError> {
     commit_to_all_copysets(
         node,
@@ -105,7 +105,7 @@ pub async fn fence(node: &Arc<Node>, volume: VolumeId, epoch: Epoch) -> Result<(
     .await
 }
 
-/// Makes every copyset of the volume refuse what `session` sends below `epoch`.
+/// Makes every copyset of the volume reject requests of `session` below `epoch`.
 pub async fn revoke(
     node: &Arc<Node>,
     volume: VolumeId,
@@ -125,8 +125,7 @@ pub async fn delete(node: &Arc<Node>, volume: VolumeId) -> Result<(), CommitErro
     commit_to_all_copysets(node, [Command::DeleteVolume { volume }], RetryBudget::standard()).await
 }
 
-/// Makes every copyset of the volume give it the chunks of `snapshot`, and refuse what is below
-/// `epoch`.
+/// Makes every copyset of the volume restore it from `snapshot` and reject epochs below `epoch`.
 pub async fn restore(
     node: &Arc<Node>,
     volume: VolumeId,
@@ -141,7 +140,7 @@ pub async fn restore(
     .await
 }
 
-/// Makes a copyset give the chunks of these shards to another.
+/// Makes `copyset` hand the chunks of `shards` to the new copyset `to`.
 pub async fn split(
     node: &Node,
     copyset: CopysetId,
@@ -151,8 +150,8 @@ pub async fn split(
     commit(node, copyset, &Command::Split { to, shards }, RetryBudget::standard()).await
 }
 
-/// Makes every copyset of each volume keep what it has as the snapshot beside it. Done means that
-/// at one moment all of them refused writes: what they keep is what was there then.
+/// Freezes each volume in all of its copysets and takes the paired snapshot. On success there was
+/// an instant at which all of them rejected writes, so the snapshots are crash-consistent.
 pub async fn freeze(node: &Arc<Node>, pairs: &[(VolumeId, VolumeId)]) -> Result<(), CommitError> {
     let freeze = |(volume, snapshot): &(VolumeId, VolumeId)| {
         let (volume, snapshot) = (*volume, *snapshot);
@@ -163,14 +162,14 @@ pub async fn freeze(node: &Arc<Node>, pairs: &[(VolumeId, VolumeId)]) -> Result<
     }
     let budget = RetryBudget::begin(FREEZE_WINDOW, FREEZE_CALL_TIMEOUT);
     commit_to_all_copysets(node, pairs.iter().map(freeze), budget).await?;
-    // An answer that was there in time may have been looked at too late.
+    // `timeout_at` accepts a reply that is ready, even when it is polled after the deadline.
     if Instant::now() > budget.deadline {
         return Err(CommitError::Late);
     }
     Ok(())
 }
 
-/// A copyset that is known not to answer: to freeze the others would only hold up writes.
+/// Finds a copyset without a known leader. Freezing the others would only stall writes.
 fn leaderless(node: &Node, pairs: &[(VolumeId, VolumeId)]) -> Option<CopysetId> {
     node.with_view(|view| {
         let volumes = pairs.iter().filter_map(|(id, _)| Some((*id, view.state.volumes.get(id)?)));
@@ -180,13 +179,13 @@ fn leaderless(node: &Node, pairs: &[(VolumeId, VolumeId)]) -> Option<CopysetId> 
     })
 }
 
-/// Lets writes go on after a freeze, wherever that succeeds in time.
+/// Resumes writes after a freeze, best effort.
 pub async fn thaw(node: &Arc<Node>, pairs: &[(VolumeId, VolumeId)]) {
     let budget = RetryBudget::begin(THAW_DEADLINE, FREEZE_CALL_TIMEOUT);
     let mut commits = JoinSet::new();
     for (volume, snapshot) in pairs {
         let (volume, snapshot) = (*volume, *snapshot);
-        // A volume that is gone has no writes that wait.
+        // A deleted volume has no blocked writes.
         let _ = spawn_commits(node, &mut commits, &Command::Thaw { volume, snapshot }, budget);
     }
     while let Some(committed) = commits.join_next().await {
@@ -196,8 +195,8 @@ pub async fn thaw(node: &Arc<Node>, pairs: &[(VolumeId, VolumeId)]) {
     }
 }
 
-/// Bytes that each volume has in one replica of its copysets. Not of volumes in a pool of which a copyset
-/// does not answer, or is being split: what leaves it is not asked yet.
+/// Used bytes of each volume, before replication. Omits the volumes of a pool in which a copyset
+/// does not reply or is being split, since the new half cannot be queried yet.
 pub async fn usage(node: &Arc<Node>) -> BTreeMap<VolumeId, u64> {
     let mut queries = JoinSet::new();
     let mut volumes: BTreeMap<VolumeId, PoolId> = {
@@ -226,7 +225,7 @@ pub async fn usage(node: &Arc<Node>) -> BTreeMap<VolumeId, u64> {
     volumes.into_keys().map(|id| (id, used.0.get(&id).copied().unwrap_or_default())).collect()
 }
 
-/// None if no replica that leads answers.
+/// `None` if no leader replies.
 async fn usage_in(node: &Node, copyset: CopysetId) -> Option<Usage> {
     for (device, address) in targets(node, copyset) {
         let request = (KIND_USAGE, Bytes::new(), Bytes::new());
@@ -238,13 +237,13 @@ async fn usage_in(node: &Node, copyset: CopysetId) -> Option<Usage> {
     None
 }
 
-/// How long a command is tried.
+/// How long a command is retried.
 #[derive(Clone, Copy)]
 struct RetryBudget {
     deadline: Instant,
-    /// From the beginning to the deadline.
+    /// Total time allowed, for error messages.
     within: Duration,
-    /// What one replica has to answer.
+    /// Timeout of a call to one replica.
     call: Duration,
 }
 
@@ -253,13 +252,13 @@ impl RetryBudget {
         Self { deadline: Instant::now() + within, within, call }
     }
 
-    /// For what a caller waits for, and what may take an election.
+    /// Long enough to outlast an election.
     fn standard() -> Self {
         Self::begin(FENCE_DEADLINE, CALL_TIMEOUT)
     }
 }
 
-/// Commits each command in every copyset of its volume, all at once.
+/// Commits each command in every copyset of its volume, concurrently.
 async fn commit_to_all_copysets(
     node: &Arc<Node>,
     commands: impl IntoIterator<Item = Command>,
@@ -306,8 +305,8 @@ async fn commit(
     loop {
         let mut targets = targets(node, copyset);
         targets.reverse();
-        // At most one detour by hint per round, so that two replicas that name each other do not
-        // keep this from asking the third.
+        // Follow at most one leader hint per round, so that two replicas that point at each other
+        // cannot keep the third from being asked.
         let mut redirects = 1;
         while let Some((device, address)) = targets.pop() {
             let (head, payload) = command.encode();
@@ -346,18 +345,18 @@ enum Outcome {
 fn classify(node: &Node, command: &Command, reply: ChunkReply) -> Outcome {
     let Err(error) = reply else { return Outcome::Done };
     match (command, error) {
-        // What was to be reached is surpassed.
+        // The copyset already enforces this epoch or a later one.
         (Command::Fence { min_epoch: wanted, .. }, ChunkError::Fenced { min_epoch })
             if min_epoch >= *wanted =>
         {
             Outcome::Done
         }
-        // This one cannot become whole any more.
+        // This snapshot can no longer complete.
         (
             Command::Snapshot { .. },
             error @ (ChunkError::Deleted | ChunkError::Thawed | ChunkError::NoSpace),
         ) => Outcome::Fail(error),
-        // What is gone may be the snapshot, and the volume still without data.
+        // `Deleted` may refer to the snapshot, in which case the volume still has no data.
         (Command::Restore { volume, .. }, ChunkError::Deleted) if !is_deleting(node, *volume) => {
             Outcome::Fail(ChunkError::Deleted)
         }
@@ -374,7 +373,7 @@ fn is_deleting(node: &Node, volume: VolumeId) -> bool {
     node.state.read().volumes.get(&volume).is_none_or(|volume| volume.deleting)
 }
 
-/// Replicas to ask, the most promising first.
+/// Replicas to try, the likely leader first.
 fn targets(node: &Node, copyset: CopysetId) -> Vec<(DeviceId, String)> {
     let order = node.with_view(|view| {
         let Some(found) = view.state.copysets.get(&copyset) else { return Vec::new() };

@@ -1,4 +1,4 @@
-//! What `curve copyset list` says. Pure.
+//! Builds the reply to `curve copyset list`. Pure.
 
 use curve_types::{CopysetId, DeviceId};
 use curve_wire::proto::{CopysetStatus, Health, ReplicaStatus};

@@ -14,7 +14,7 @@ use crate::health::Member;
 use crate::state::State;
 use crate::view::ClusterView;
 
-/// Members that a message names.
+/// Most members named in one message.
 const NAMED_MAX: usize = 3;
 
 pub fn status(view: ClusterView<'_>, mds: &[Member]) -> FeatureStatus {
@@ -49,7 +49,7 @@ pub fn admit(state: &State, name: &str, build: &Build) -> Result<(), Status> {
     )))
 }
 
-/// Why the next level cannot be used yet.
+/// The reason why the level cannot be raised yet.
 fn blocker(state: &State, status: &FeatureStatus) -> Option<String> {
     if let Some(hold) = status.hold.filter(|hold| *hold <= status.level) {
         return Some(format!("held at level {hold}"));

@@ -1,7 +1,8 @@
-//! The administrator's hold on the feature level, as one MDS process has it.
+//! The administrator's hold on the feature level, stored locally by each MDS.
 //!
-//! It is not in the Raft log: at level 0 the log may contain only what version 0.1.0 can apply.
-//! Each MDS reports its own hold, and the leader raises nothing unless every MDS has reported.
+//! It is not in the Raft log, because at level 0 the log may contain only commands that version
+//! 0.1.0 can apply. Each MDS reports its own hold, and the leader raises the level only after every
+//! MDS has reported.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -9,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 
-/// In the data directory: the level in decimal. Absent if no command has set a hold.
+/// File in the data directory with the level in decimal. Absent if no command has set a hold.
 const FILE: &str = "feature-level-hold";
 
 #[derive(Default)]
@@ -34,7 +35,7 @@ impl FeatureLevelHold {
         Ok(Self { dir: dir.to_owned(), configured, stored: Mutex::new(stored) })
     }
 
-    /// The cluster must not be raised above it.
+    /// The highest level that the cluster may be raised to.
     pub fn level(&self) -> Option<u32> {
         self.configured.into_iter().chain(*self.stored.lock()).min()
     }

@@ -1,5 +1,5 @@
-//! What `curve status` and the CurveCluster's conditions say. Pure: sentences with numbers, made
-//! from the state and what the leader heard.
+//! Builds the cluster status shown by `curve status` and the CurveCluster's conditions, from the
+//! replicated state and the leader's soft state. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::state::{Copyset, Device, State};
 use crate::state_copy::{foreign_servers_message, size_message};
 use crate::view::{ClusterView, Condition, DOWN_AFTER};
 
-/// A device fuller than this is worth a warning: repair needs room.
+/// A device this full causes a warning, because rebuilds need free space.
 const NEARLY_FULL_PERCENT: u64 = 85;
 
 /// One MDS as its leader sees it.
@@ -25,9 +25,9 @@ pub struct Member {
     pub device: DeviceId,
     pub up: bool,
     pub leader: bool,
-    /// None while it is down.
+    /// `None` while the MDS is down.
     pub build: Option<proto::Build>,
-    /// Its hold on the feature level.
+    /// Its feature level hold.
     pub hold: Option<u32>,
 }
 
@@ -89,18 +89,18 @@ fn paused(state: &State) -> Vec<String> {
     state.paused.iter().map(ToString::to_string).collect()
 }
 
-/// Whoever paused them may have forgotten it.
+/// Reminds the administrator of paused schedulers.
 fn paused_message(state: &State) -> Option<String> {
     (!state.paused.is_empty()).then(|| format!("{} paused by command", paused(state).join(", ")))
 }
 
-/// Devices whose process still runs on them.
+/// Devices that have not been superseded.
 fn current(state: &State) -> impl Iterator<Item = (DeviceId, &Device)> {
     let all = state.devices.iter().filter(|(_, device)| !device.superseded);
     all.map(|(id, device)| (*id, device))
 }
 
-/// Right after a change of leaders, until every device had the time to report.
+/// True right after a leader change, until every device has had time to report.
 fn is_awaiting_heartbeats(view: ClusterView<'_>) -> bool {
     let has_reported = |id: DeviceId| view.soft_state.devices.contains_key(&id);
     let mut known = current(view.state);
@@ -108,11 +108,11 @@ fn is_awaiting_heartbeats(view: ClusterView<'_>) -> bool {
         && known.any(|(id, _)| !has_reported(id))
 }
 
-/// Who uses the cluster, and how much.
+/// Attachment counts and total IO rates.
 #[derive(Default)]
 struct Clients {
     volumes: u32,
-    /// Those of one file system that share a node's attachment are one.
+    /// Mounts of one file system that share a node's attachment count once.
     mounts: u32,
     rates: proto::IoRates,
 }
@@ -125,7 +125,7 @@ impl Clients {
             let live: Vec<_> = volume.sessions.iter().filter(|(id, _)| is_live(id)).collect();
             if volume.is_file_system() {
                 all.mounts += live.iter().filter(|(_, session)| !session.background).count() as u32;
-                // What files hold is in another volume, or in a bucket, which is not counted.
+                // File IO is counted on the data volume; IO to a bucket is not counted.
                 continue;
             }
             all.volumes += u32::from(!live.is_empty() && !volume.belongs_to_file_system());
@@ -185,7 +185,7 @@ impl Counts {
     }
 }
 
-/// Replicas of the copyset that has lost most, and how many it should have.
+/// Live and wanted replicas of the most degraded copyset.
 fn fewest_replicas(view: ClusterView<'_>) -> (usize, usize) {
     let missing = |(id, copyset): (&CopysetId, &Copyset)| match view.condition(*id, copyset) {
         Condition::Degraded { replicas } => {
@@ -203,7 +203,7 @@ fn mds_message(members: &[Member]) -> Option<String> {
         .then(|| format!("{} of {} mds down ({})", down.len(), members.len(), down.join(", ")))
 }
 
-/// A device that is down matters until everything it held has been re-created elsewhere.
+/// Reports a down device until all of its replicas have been rebuilt elsewhere.
 fn down_message(view: ClusterView<'_>) -> Option<String> {
     let matters = |id: DeviceId| !view.is_out(id) || view.state.copysets_on(id).next().is_some();
     let down: Vec<_> = current(view.state)
@@ -235,7 +235,7 @@ fn down_message(view: ClusterView<'_>) -> Option<String> {
     Some(message)
 }
 
-/// The loss of one host, or zone, would take more of them than it may.
+/// Reports copysets with two replicas in one failure domain.
 fn colocation_message(view: ClusterView<'_>) -> Option<String> {
     let (mut copysets, mut names) = (0, BTreeSet::new());
     for copyset in view.state.copysets.values() {
@@ -258,12 +258,12 @@ fn colocation_message(view: ClusterView<'_>) -> Option<String> {
     })
 }
 
-/// Whether other devices cannot take all replicas that a person wants off this one.
+/// Whether the device is draining and other devices cannot take all of its replicas.
 fn is_stuck(view: ClusterView<'_>, id: DeviceId) -> bool {
     view.is_drained(id) && !can_evacuate(view, id)
 }
 
-/// Those that are down are named by `down_message`.
+/// Reports stuck drains. `down_message` covers devices that are down.
 fn stuck_messages(view: ClusterView<'_>) -> impl Iterator<Item = String> {
     let stuck = current(view.state).filter(move |(id, _)| view.is_up(*id) && is_stuck(view, *id));
     stuck.map(move |(id, device)| {
@@ -276,7 +276,7 @@ fn stuck_messages(view: ClusterView<'_>) -> impl Iterator<Item = String> {
     })
 }
 
-/// `00:02:13`
+/// Formats a duration as `00:02:13`.
 pub fn format_hms(silence: Duration) -> String {
     let seconds = silence.as_secs();
     format!("{:02}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60)

@@ -1,5 +1,5 @@
-//! The leader's loop: forms the cluster, runs the planners, carries out what they return, and
-//! tells those who watch. Runs in every MDS and rests while another leads.
+//! The leader loop: forms the cluster, runs the schedulers, executes their plan and publishes the
+//! topology. Runs in every MDS and idles on followers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,20 +24,19 @@ use crate::plan::{device_map, plan};
 use crate::state::{Copyset, Volume};
 use crate::view::ClusterView;
 
-/// Between two looks when nothing wakes the loop.
+/// Interval between scheduler runs when nothing wakes the loop.
 const TICK: Duration = Duration::from_millis(500);
-/// After a step that failed, so that a group without a quorum is not asked in a circle.
+/// Back-off after a failed step, so that a group without a quorum is not retried in a busy loop.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// The same for a server that is not ours, and that may need a person.
+/// Back-off after a failed S3 request: the server is external and may need manual repair.
 const BUCKET_RETRY_PAUSE: Duration = Duration::from_secs(60);
-/// Volumes whose copysets are told something at a time, beside attachments that wait for it.
+/// Limit on concurrent volume tasks. Fences that an attach request runs itself do not count.
 const VOLUMES_IN_FLIGHT_MAX: usize = 8;
-/// Of these, such as failed before: a copyset without a quorum may fail them for days, and must not
-/// hold up those of other pools.
+/// How many of those may be retries. A copyset without a quorum can fail its tasks for days, which
+/// must not starve other pools.
 const RETRIES_IN_FLIGHT_MAX: usize = 4;
-/// How long a volume that is to be told something waits for a split of a copyset of its pool.
+/// How long an operation on a volume waits for a copyset split in its pool.
 const SPLIT_TIMEOUT: Duration = Duration::from_secs(20);
-/// Between two looks at that.
 const SPLIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs until dropped.
@@ -102,7 +101,7 @@ async fn step(node: &Arc<Node>, tasks: &Tasks) {
     let mut due = node.with_view(plan);
     let members = node.members();
     let raise = node.with_view(|view| feature_level::plan_raise(view, &members));
-    // First, while the reports that it rests on are fresh.
+    // Raise the level first, while the reports that justify it are fresh.
     due.commands.splice(0..0, raise.map(Kind::RaiseFeatureLevel));
     {
         let state = node.state.read();
@@ -117,10 +116,10 @@ async fn step(node: &Arc<Node>, tasks: &Tasks) {
     if let Err(status) = membership::record_new_voters(node).await {
         tracing::warn!(error = status.message(), "failed to record a new MDS voter");
     }
-    // The others wait for these.
+    // Splits go first: the other tasks wait for them.
     let splits = due.splits.into_iter().map(Task::Split);
     let fences = due.fences.into_iter().map(Task::Fence);
-    // They make room for what follows.
+    // Deletions free space for the tasks that follow.
     let deletions = due.deletions.into_iter().map(Task::Delete);
     let restorations = due.restorations.into_iter().map(Task::Restore);
     let buckets = due.buckets.into_iter().map(Task::EmptyBucket);
@@ -128,7 +127,7 @@ async fn step(node: &Arc<Node>, tasks: &Tasks) {
     tasks.start(node, all.collect());
 }
 
-/// A person who reads the log later wants to know why data moved.
+/// Logs a scheduler decision, so that an operator can tell later why data moved.
 fn log_command(command: &Kind) {
     let id = |raw: &[u8]| DeviceId::from_wire(raw).unwrap_or_default();
     match command {
@@ -175,7 +174,7 @@ fn log_command(command: &Kind) {
     }
 }
 
-/// Replicas that differ are the one finding that nobody repairs.
+/// Differing replicas are logged as an error: nothing repairs them automatically.
 fn log_scrub_result(end: &log::EndScrub) {
     let log::EndScrub { copyset, number, index, replicas } = end;
     let total = |of: fn(&log::ReplicaFindings) -> u64| replicas.iter().map(of).sum::<u64>();
@@ -210,7 +209,7 @@ enum Task {
     Split(CopysetId),
 }
 
-/// What there is at most one errand for.
+/// The object that a task works on. At most one task runs per subject.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Subject {
     Volume(VolumeId),
@@ -248,29 +247,30 @@ impl Task {
     }
 }
 
-/// Work that nobody waits for. What fails is planned again.
+/// Background tasks of the leader. A failed task is planned again.
 #[derive(Default)]
 struct Tasks {
     status: Arc<Mutex<TaskStatus>>,
-    /// Stops them when the term ends.
+    /// Dropped at the end of the term, which aborts the tasks.
     tasks: Mutex<JoinSet<()>>,
 }
 
 #[derive(Default)]
 struct TaskStatus {
     running: BTreeSet<Subject>,
-    /// When those that are due failed last.
+    /// Time of the last failure, for subjects that still have a task due.
     failed: BTreeMap<Subject, Instant>,
 }
 
 impl TaskStatus {
-    /// Takes the subject's place among those that run, if there is one.
+    /// Marks the subject as running, unless it already is or a concurrency limit is reached.
     fn admit(&mut self, subject: Subject) -> bool {
         let is_volume = |subject: &&Subject| subject.is_volume();
         let volumes = self.running.iter().filter(is_volume).count();
         let has_failed = |subject: &Subject| self.failed.contains_key(subject);
         let retries = self.running.iter().filter(is_volume).filter(|s| has_failed(s)).count();
-        // Splits are few, and the others may wait for them. No volume waits for a server of others.
+        // Only volume tasks are limited. Splits are few and other tasks wait for them; a slow S3
+        // server must not occupy the slots of volumes.
         let is_full = volumes >= VOLUMES_IN_FLIGHT_MAX
             || retries >= RETRIES_IN_FLIGHT_MAX && has_failed(&subject);
         !(is_full && subject.is_volume()) && self.running.insert(subject)
@@ -278,8 +278,8 @@ impl TaskStatus {
 }
 
 impl Tasks {
-    /// Starts those that there is a place for; what failed waits for all others, and for what failed
-    /// before it.
+    /// Starts as many tasks as the limits allow: new ones first, then retries in order of their
+    /// last failure.
     fn start(&self, node: &Arc<Node>, mut due: Vec<Task>) {
         {
             let mut status = self.status.lock();
@@ -327,7 +327,8 @@ impl Tasks {
     }
 }
 
-/// The volume while no copyset of its pool is being split. As long as it owes something none will be.
+/// Waits until no copyset of the volume's pool is being split, and returns the volume. No new split
+/// begins while the volume has pending work (`State::may_split`).
 async fn wait_for_splits(node: &Node, volume: VolumeId) -> Result<Volume, Status> {
     let poll = || -> Result<Option<Volume>, Status> {
         let state = node.state.read();
@@ -347,7 +348,7 @@ async fn wait_for_splits(node: &Node, volume: VolumeId) -> Result<Volume, Status
     }
 }
 
-/// Has the copyset divide, and makes what left it known.
+/// Commits the split in the copyset, then records the new copyset in the MDS log.
 async fn finish_split(node: &Arc<Node>, id: CopysetId) -> Result<(), Status> {
     let found = node.state.read().copysets.get(&id).cloned();
     let found = found.ok_or_else(|| not_found("copyset", id))?;
@@ -359,8 +360,8 @@ async fn finish_split(node: &Arc<Node>, id: CopysetId) -> Result<(), Status> {
     Ok(())
 }
 
-/// Sees to it that every copyset of the volume enforces the newest epoch and every revocation, and
-/// records that.
+/// Makes every copyset of the volume enforce its current epoch and all revocations, then records
+/// that in the MDS log.
 pub async fn finish_fence(node: &Arc<Node>, volume: VolumeId) -> Result<(), Status> {
     let _lock = node.lock_volume(volume).await;
     let found = wait_for_splits(node, volume).await?;
@@ -370,7 +371,7 @@ pub async fn finish_fence(node: &Arc<Node>, volume: VolumeId) -> Result<(), Stat
     if found.fenced_epoch < found.epoch {
         chunkservers::fence(node, volume, found.epoch).await.map_err(commit_status)?;
     }
-    // An epoch that the session's key is not good for.
+    // Revoke up to an epoch that the session's key is not valid for.
     let beyond = found.epoch.next_attachment();
     for session in &found.revoking {
         chunkservers::revoke(node, volume, *session, beyond).await.map_err(commit_status)?;
@@ -381,8 +382,8 @@ pub async fn finish_fence(node: &Arc<Node>, volume: VolumeId) -> Result<(), Stat
     Ok(())
 }
 
-/// Sees to it that every copyset of the volume has taken over the data of the snapshot that it is
-/// being restored from, and refuses older epochs, and records that.
+/// Makes every copyset of the volume restore it from its snapshot and reject older epochs, then
+/// records that in the MDS log.
 pub async fn finish_restoration(node: &Arc<Node>, volume: VolumeId) -> Result<(), Status> {
     let _lock = node.lock_volume(volume).await;
     let found = wait_for_splits(node, volume).await?;
@@ -423,7 +424,7 @@ fn commit_status(error: CommitError) -> Status {
     }
 }
 
-/// Sends the topology to those who watch, if it is another than they have.
+/// Sends the topology to watchers if it has changed.
 fn publish_topology(node: &Node, version: u64) {
     let new = node.with_view(|view| topology(view, version));
     node.topology.send_if_modified(|current| {
@@ -463,7 +464,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_fails_again_and_again_leaves_places_to_others() {
+    fn failing_tasks_do_not_starve_others() {
         let volume = |n| Subject::Volume(VolumeId::from_bytes([n; 16]));
         let failed = (0..8).map(|n| (volume(n), Instant::now())).collect();
         let mut status = TaskStatus { failed, ..TaskStatus::default() };

@@ -1,9 +1,9 @@
-//! The metadata service: what the cluster consists of, where copysets lie, which volumes there are
-//! and who may use them. One Raft group; the leader answers.
+//! The metadata service (MDS): devices, pools, copyset placement, volumes and their sessions. It is
+//! one Raft group whose leader serves all requests, and it is never on the data path.
 //!
-//! `state` is what the group agrees on (pure `apply`), `view` what its leader hears, `plan` the
-//! schedulers (pure), `lead` the loop that carries plans out, `service` the gRPC edge,
-//! `membership` how the group itself is formed. Never on the data path.
+//! `state` is the replicated state with its pure `apply`, `view` the leader's soft state from
+//! heartbeats, `plan` the pure schedulers, `leader` the loop that executes their plans, `service`
+//! the gRPC services, and `membership` the bootstrap of the group itself.
 
 mod capacity;
 mod chunkservers;

@@ -1,5 +1,5 @@
-//! What the MDS writes into its Raft log, generated from `proto/log.proto`, and the conversions
-//! between ids and bytes.
+//! The MDS's Raft log format, generated from `proto/log.proto`, and conversions between ids and
+//! bytes.
 
 use bytes::Bytes;
 use curve_types::{ClusterId, DeviceId, VolumeId};
@@ -7,7 +7,7 @@ use curve_wire::proto;
 
 tonic::include_proto!("curve.mds.v0");
 
-/// An id as 16 bytes of a message.
+/// An id that protobuf messages carry as 16 bytes.
 pub trait WireId: Sized {
     fn to_wire(self) -> Bytes;
     /// None unless there are exactly 16 bytes that are not all zero.
@@ -50,7 +50,6 @@ pub fn ids_from_wire<I: WireId>(raw: &[Bytes]) -> Option<Vec<I>> {
     raw.iter().map(|id| I::from_wire(id)).collect()
 }
 
-/// The list as messages carry it.
 pub fn ids_to_wire<I: WireId + Copy>(ids: &[I]) -> Vec<Bytes> {
     ids.iter().map(|id| id.to_wire()).collect()
 }

@@ -1,10 +1,10 @@
-//! How an MDS group is formed, and how a wiped member comes back.
+//! Bootstrap of the MDS group, and replacement of a wiped member.
 //!
-//! An empty directory gets a fresh Raft node id, so that it can never vote for what it forgot. The
-//! group is formed only while every configured peer says that it is blank: the first by name
-//! then initializes a configuration of all their ids, and the others, on seeing their own id in
-//! it, do the same. In every other case a blank process asks the leader to let it take its
-//! namesake's place: as a learner, then as a voter once it has caught up.
+//! An empty data directory gets a new Raft node id, so that it never votes as a node whose log it
+//! has lost. The group is formed only while every configured peer reports that it is blank: the
+//! first peer by name initializes a configuration with all their ids, and the others do the same
+//! when they see their own id in it. In every other case a blank process asks the leader to replace
+//! the member of the same name. It joins as a learner and is promoted once it has caught up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,23 +19,24 @@ use crate::log::{self, WireId, command::Kind, ids_from_wire};
 use crate::node::{Node, cluster_id, not_found};
 use crate::peers::{POLL_INTERVAL, Peers};
 
-/// Between two looks at the peers while this process belongs to no group.
+/// Interval between polls of the peers while this process belongs to no group.
 const FORM_INTERVAL: Duration = Duration::from_millis(200);
-/// A newcomer that needs longer asks again; what it received stays.
+/// A learner that needs longer retries its join, and keeps the entries it has received.
 const CATCH_UP_DEADLINE: Duration = Duration::from_secs(45);
 
-/// What a blank process does next, given what the others say.
+/// The next bootstrap step of a blank process.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Step {
-    /// Form the group of these voters.
+    /// Form the group with these voters.
     Initialize(BTreeSet<DeviceId>),
-    /// Ask these peers, one of which may lead, to be taken in.
+    /// Send a join request to these peers, one of which may be the leader.
     Join(Vec<String>),
-    /// For peers that are silent, or for another to form the group.
+    /// Wait for unreachable peers, or for another peer to form the group.
     Wait,
 }
 
-/// Pure. `others` are the descriptions of all other configured peers, `None` for silent ones.
+/// Pure. `others` has the description of every other configured peer, or `None` if it is
+/// unreachable.
 fn next_step<'a>(
     own: (&str, DeviceId),
     others: impl IntoIterator<Item = (&'a str, Option<PeerDescription>)>,
@@ -51,8 +52,8 @@ fn next_step<'a>(
         return Step::Join(of_cluster.into_iter().map(|(name, _)| name.to_owned()).collect());
     }
     if let Some((_, description)) = responsive().find(|(_, description)| description.member) {
-        // A group that is just being formed. With this process: help. Without: somebody began
-        // before this directory was emptied; once that group has a leader it can be joined.
+        // A group is being formed. If it includes this process, initialize the same configuration.
+        // Otherwise it predates the wipe of this directory, and can be joined once it has a leader.
         return match ids_from_wire(&description.voters) {
             Some(voters) if voters.contains(&own_id) => {
                 Step::Initialize(voters.into_iter().collect())
@@ -95,7 +96,7 @@ pub async fn form_or_join(
             Step::Initialize(voters) => {
                 tracing::info!(?voters, "forming the MDS group");
                 match host.initialize(CopysetId::MDS, voters).await {
-                    // The log that a leader sent meanwhile decides whether we belong to it.
+                    // If a leader sent its log in the meantime, that log decides our membership.
                     Ok(_) | Err(HostError::Initialized(_)) => {}
                     Err(error) => return Err(error),
                 }
@@ -118,7 +119,7 @@ pub async fn form_or_join(
                 }
             }
             Step::Wait => {
-                // Once at first, then every ten seconds or so.
+                // Log once at first, then about every ten seconds.
                 if waited.is_multiple_of(50) {
                     let silent: Vec<_> = peers
                         .others()
@@ -135,7 +136,7 @@ pub async fn form_or_join(
     }
 }
 
-/// The first command of a group: gives the cluster its id and name.
+/// Commits the group's first command, which gives the cluster its id and name.
 pub async fn form_cluster(node: &Node) -> Result<(), Status> {
     let report = node
         .group
@@ -153,8 +154,7 @@ pub async fn form_cluster(node: &Node) -> Result<(), Status> {
     Ok(())
 }
 
-/// Pairs voters with names. One that cannot be asked (it was wiped meanwhile) has the name that is
-/// left over.
+/// Pairs voters with names. A single unknown voter, wiped in the meantime, gets the remaining name.
 fn name_voters(
     peers: &Peers,
     own: DeviceId,
@@ -182,8 +182,7 @@ fn name_voters(
     Some(members)
 }
 
-/// At the leader: lets `id` take the place of the member of that name. Callers see to it that only
-/// one runs at a time.
+/// On the leader: replaces the member `name` with `id`. Callers must serialize calls.
 #[tracing::instrument(skip_all, fields(mds = name, device = %id))]
 pub async fn admit_member(node: &Node, name: &str, id: DeviceId) -> Result<ClusterId, Status> {
     node.confirm_leadership().await?;
@@ -215,10 +214,12 @@ pub async fn admit_member(node: &Node, name: &str, id: DeviceId) -> Result<Clust
     Ok(cluster)
 }
 
-/// The voters once `id` has the place of `name`. Of the present ones only those of other names
-/// stay, as recorded or, before `ReplaceMds` is, as the process said itself. That leaves out more
-/// than the recorded member of the name if a leader made an earlier newcomer a voter and was lost
-/// before it recorded that: dead, it would count against every quorum for good.
+/// The voter set after `id` replaces the member `name`. A present voter stays only if it has
+/// another name, either in the state or, before `ReplaceMds` commits, by its own report.
+///
+/// This can remove a voter other than the recorded member: an earlier leader may have promoted a
+/// replacement and failed before recording it. That dead voter would otherwise count against every
+/// quorum forever.
 fn voters_with(
     present: &BTreeSet<DeviceId>,
     (name, id): (&str, DeviceId),
@@ -231,8 +232,8 @@ fn voters_with(
     present.iter().copied().filter(stays).chain([id]).collect()
 }
 
-/// At the leader: records newcomers that were made voters by one that was lost, or gave up, before it
-/// could say so.
+/// On the leader: records voters that were promoted but not recorded, because the leader failed or
+/// the request was cancelled in between.
 pub async fn record_new_voters(node: &Node) -> Result<(), Status> {
     let report = own_report(node)?;
     if report.changing {
@@ -251,7 +252,7 @@ pub async fn record_new_voters(node: &Node) -> Result<(), Status> {
     Ok(())
 }
 
-/// Members that are no voters, with the voters that go by their names now.
+/// Recorded members that are no longer voters, each with the voter that now reports its name.
 fn unrecorded(
     members: &BTreeMap<String, DeviceId>,
     voters: &BTreeSet<DeviceId>,

@@ -1,5 +1,5 @@
-//! The MDS's metrics. Set by the leader's loop; a follower shows that it follows and nothing else,
-//! so that sums over processes are right.
+//! MDS metrics, set by the leader loop. A follower reports only that it is a follower, so that sums
+//! over all processes are correct.
 
 use std::sync::atomic::AtomicU64;
 

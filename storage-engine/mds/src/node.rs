@@ -1,5 +1,5 @@
-//! What the parts of an MDS process share: log, applied state, view, peers, and the rule that only
-//! a leader that has caught up with its own log answers.
+//! Shared context of an MDS process: Raft group, applied state, soft state and peers. Enforces that
+//! only a leader that has applied its log serves requests.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,7 +30,7 @@ pub struct Node {
     pub cluster_name: String,
     pub out_after: Duration,
     pub hold: FeatureLevelHold,
-    /// Of chunkservers among themselves; session keys derive from it.
+    /// Authenticates chunkservers to each other; session keys are derived from it.
     pub chunkserver_key: Key,
     pub state: SharedState,
     pub peers: Arc<Peers>,
@@ -40,15 +40,16 @@ pub struct Node {
     /// Wakes the leader's loop before its next tick.
     pub wake: Notify,
     soft_state: Mutex<SoftState>,
-    /// Whoever fences, restores or freezes a volume holds its lock, so that an attach and the
-    /// leader's own rounds do not commit the same epoch twice, and no snapshot shows half of that.
+    /// Per-volume locks, taken to fence, restore or freeze a volume. They keep an attach request
+    /// and the leader loop from committing the same epoch twice, and a snapshot from capturing a
+    /// half-finished fence or restore.
     volume_locks: Mutex<BTreeMap<VolumeId, Weak<AsyncMutex<()>>>>,
     /// The term for which this process serves as the leader; 0 while it does not.
     serving: AtomicU64,
     started: Instant,
 }
 
-/// What a node is made of.
+/// Arguments of `Node::new`.
 pub struct Parts {
     pub device: DeviceId,
     pub cluster_name: String,
@@ -92,7 +93,7 @@ impl Node {
         self.soft_state.lock()
     }
 
-    /// Waits for its turn to tell a volume's copysets something.
+    /// Takes the volume's lock, which serializes commands to its copysets.
     pub async fn lock_volume(&self, volume: VolumeId) -> OwnedMutexGuard<()> {
         let lock = {
             let mut locks = self.volume_locks.lock();
@@ -104,7 +105,7 @@ impl Node {
         lock.lock_owned().await
     }
 
-    /// Runs a pure function over everything that is known now.
+    /// Runs a pure function on the current `ClusterView`.
     pub fn with_view<T>(&self, inspect: impl FnOnce(ClusterView<'_>) -> T) -> T {
         let (state, soft_state) = (self.state.read(), self.soft_state());
         let (now, out_after, now_unix_ms) = (self.now(), self.out_after, unix_ms());
@@ -133,7 +134,7 @@ impl Node {
         members.into_iter().map(member).collect()
     }
 
-    /// From now on this process answers as the leader of `term`, with an empty view.
+    /// Starts serving as the leader of `term`, with empty soft state.
     pub fn begin_serving(&self, term: u64) {
         *self.soft_state() = SoftState::begin(self.now());
         self.serving.store(term, Ordering::Release);
@@ -144,7 +145,7 @@ impl Node {
         self.topology.send_replace(None);
     }
 
-    /// The term of this leader, or the refusal of a follower.
+    /// The current term if this process serves as the leader. A local check only.
     pub fn leader_term(&self) -> Result<u64, Status> {
         let leadership = *self.group.leadership().borrow();
         let serving = self.serving.load(Ordering::Acquire);
@@ -154,7 +155,8 @@ impl Node {
         Err(not_leader())
     }
 
-    /// Leads, and its applied state contains everything that was acknowledged before.
+    /// Like `leader_term`, followed by a read barrier: the applied state then contains every
+    /// command acknowledged before the call.
     pub async fn confirm_leadership(&self) -> Result<u64, Status> {
         let term = self.leader_term()?;
         match self.group.read_barrier().await {
@@ -164,14 +166,14 @@ impl Node {
         }
     }
 
-    /// Carries out a mutation, once per request id.
+    /// Executes a client's mutation, deduplicated by request id.
     pub async fn mutate(&self, request_id: &Bytes, kind: Kind) -> Result<answer::Kind, Status> {
         validate_request_id(request_id)?;
         self.leader_term()?;
         self.propose(request_id.clone(), kind).await
     }
 
-    /// Carries out a command of the leader's own.
+    /// Executes an internal command, which has no request id.
     pub async fn command(&self, kind: Kind) -> Result<answer::Kind, Status> {
         self.propose(Bytes::new(), kind).await
     }
@@ -218,12 +220,12 @@ pub fn validate_request_id(request_id: &Bytes) -> Result<(), Status> {
     Err(Status::invalid_argument(message))
 }
 
-/// A follower's answer: the caller asks the next member.
+/// A follower's reply, on which the client tries the next member.
 fn not_leader() -> Status {
     Status::unavailable("not the leader")
 }
 
-/// A refusal at the edge.
+/// Converts a refusal to a gRPC status.
 pub fn status(refusal: Refusal) -> Status {
     let code = match refusal.reason {
         Reason::Invalid => Code::InvalidArgument,
@@ -237,14 +239,12 @@ pub fn status(refusal: Refusal) -> Status {
     Status::new(code, refusal.message)
 }
 
-/// The sentence for something that is not there.
 pub fn not_found(what: &str, name: impl std::fmt::Display) -> Status {
     Status::not_found(format!("{what} {name} does not exist"))
 }
 
-/// The cluster of a state that serves; there is one, since a leader forms it before it serves.
-/// Refuses who belongs to another cluster, for now: these MDS may have lost all that they knew, and
-/// what the other one has may be what restores it.
+/// Rejects a caller from another cluster with a retryable error: this MDS group may have lost its
+/// state, and the caller's data may be needed to restore it.
 pub fn check_cluster(state: &State, theirs: &[u8]) -> Result<(), Status> {
     let ours = cluster_id(state)?;
     match theirs == ours.to_bytes() {
@@ -253,6 +253,7 @@ pub fn check_cluster(state: &State, theirs: &[u8]) -> Result<(), Status> {
     }
 }
 
+/// The cluster's id. A leader always has one, since it forms the cluster before it serves.
 pub fn cluster_id(state: &State) -> Result<curve_types::ClusterId, Status> {
     let cluster = state.cluster.as_ref();
     cluster

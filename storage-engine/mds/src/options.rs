@@ -9,16 +9,17 @@ use curve_raft::ReadPolicy;
 use curve_types::ByteSize;
 use thiserror::Error;
 
-/// Default size of the device file: some hundred thousand volumes' metadata, twice, and a log.
+/// Default size of the device file: enough for two copies of the metadata of some hundred thousand
+/// volumes, and a log.
 pub const DEVICE_SIZE_DEFAULT: ByteSize = ByteSize(256 << 20);
-/// Default silence after which a chunkserver's replicas are re-created elsewhere.
+/// Default time without heartbeats after which a chunkserver's replicas are rebuilt elsewhere.
 pub const OUT_AFTER_DEFAULT: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Debug)]
 pub struct MdsOptions {
-    /// Of this process; one of `peers`.
+    /// Name of this process; one of `peers`.
     pub name: String,
-    /// Holds `mds.device`.
+    /// Contains `mds.device`.
     pub data_dir: PathBuf,
     pub device_size: ByteSize,
     /// All members, this one included.
@@ -30,7 +31,7 @@ pub struct MdsOptions {
     pub cluster_name: String,
     pub out_after: Duration,
     pub read_policy: ReadPolicy,
-    /// The cluster is not raised above it.
+    /// The cluster's feature level is not raised above this.
     pub feature_level: Option<u32>,
 }
 
@@ -67,7 +68,7 @@ impl FromStr for Peer {
     }
 }
 
-/// Why the settings make no sense together.
+/// An invalid combination of settings.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum OptionsError {
     #[error("name is {name:?}: expected one of the peers: {peers}")]

@@ -1,4 +1,4 @@
-//! The other MDS processes: who they say they are, asked over and over; where a Raft node id lives.
+//! The other MDS processes: polls their descriptions and resolves Raft node ids to addresses.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -16,14 +16,14 @@ use tonic::transport::{Channel, Endpoint};
 use crate::log::WireId;
 use crate::options::Peer;
 
-/// Interval between two rounds of questions once the group is formed: how fast a member's new
-/// identity and its absence are noticed.
+/// Polling interval once the group is formed. Bounds how soon a member's failure or new identity is
+/// noticed.
 pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A peer that takes longer counts as silent.
+/// A peer that takes longer counts as unreachable.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A join waits for the newcomer to catch up.
+/// A join includes the time that the learner needs to catch up.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
-/// A peer that was silent for so long is down.
+/// A peer that has not replied for this long is down.
 pub const PEER_DOWN_AFTER: Duration = Duration::from_secs(4);
 
 pub struct Peers {
@@ -44,7 +44,7 @@ struct Known {
     last_description: BTreeMap<String, (Instant, PeerDescription)>,
 }
 
-/// Why peers cannot be asked.
+/// A peer's address is not a valid endpoint.
 #[derive(Debug, thiserror::Error)]
 #[error("invalid address {address:?} for peer {name}")]
 pub struct PeerAddressError {
@@ -54,7 +54,7 @@ pub struct PeerAddressError {
 }
 
 impl Peers {
-    /// Nobody is asked yet.
+    /// Connections are opened lazily.
     pub fn new(own: &str, peers: &[Peer], identity: &Identity) -> Result<Self, PeerAddressError> {
         tls::install_crypto_provider();
         let mut members = BTreeMap::new();
@@ -68,8 +68,8 @@ impl Peers {
                 .and_then(|endpoint| endpoint.tls_config(tls::client_config(identity, Role::Mds)))
                 .map_err(error)?
                 .connect_timeout(DESCRIBE_TIMEOUT)
-                // A peer that was cut off may be back at another address while the connection to
-                // the former one stays open, with nobody at its end.
+                // After a partition a peer may be back at another address, while the connection to
+                // the old one stays half-open.
                 .http2_keep_alive_interval(POLL_INTERVAL)
                 .keep_alive_timeout(DESCRIBE_TIMEOUT)
                 .keep_alive_while_idle(true);
@@ -97,20 +97,20 @@ impl Peers {
         self.known.lock().names.get(&id).cloned()
     }
 
-    /// What a peer said lately.
+    /// The peer's last description, unless it is older than `PEER_DOWN_AFTER`.
     pub fn last_description(&self, name: &str) -> Option<PeerDescription> {
         let known = self.known.lock();
         let (at, description) = known.last_description.get(name)?;
         (at.elapsed() <= PEER_DOWN_AFTER).then(|| description.clone())
     }
 
-    /// What every other peer said lately; `None` for the silent ones.
+    /// The last description of every other peer; `None` for those that are down.
     pub fn others(&self) -> BTreeMap<&str, Option<PeerDescription>> {
         let others = self.names().filter(|name| *name != self.own);
         others.map(|name| (name, self.last_description(name))).collect()
     }
 
-    /// Asks all others at once.
+    /// Polls all other peers concurrently.
     pub async fn poll(&self) {
         let mut polls = tokio::task::JoinSet::new();
         for (name, member) in self.members.iter().filter(|(name, _)| **name != self.own) {
@@ -152,7 +152,7 @@ impl Peers {
         self.known.lock().last_description.insert(name.to_owned(), (Instant::now(), description));
     }
 
-    /// Asks `name`, which should lead, to take this process in.
+    /// Asks `name`, the presumed leader, to admit this process to the group.
     pub async fn join(&self, name: &str, id: DeviceId) -> Result<JoinResponse, Status> {
         let unknown = || Status::not_found(format!("{name} is not a configured MDS peer"));
         let mut client = self.members.get(name).ok_or_else(unknown)?.client.clone();

@@ -1,5 +1,5 @@
-//! Schedulers: pure functions from what is known to what should be done. The leader's loop (`lead`)
-//! runs them and carries out what they return; nothing here waits, writes or reads a clock.
+//! Schedulers: pure functions from a `ClusterView` to a `Plan`, which the leader loop (`leader`)
+//! executes. Nothing here blocks, writes or reads a clock.
 
 mod balance;
 mod drain;
@@ -27,21 +27,22 @@ pub use scrub::{is_due, is_open, report as scrub_report};
 /// What the leader should do now.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Plan {
-    /// To be written into the log, in order.
+    /// Commands to propose, in order.
     pub commands: Vec<Kind>,
-    /// Copysets that must still be split.
+    /// Copysets with an unfinished split.
     pub splits: Vec<CopysetId>,
-    /// Volumes whose copysets must still be told to refuse older epochs.
+    /// Volumes with a pending fence.
     pub fences: Vec<VolumeId>,
-    /// Volumes whose copysets must still take over the data of a snapshot.
+    /// Volumes with a pending restore from a snapshot.
     pub restorations: Vec<VolumeId>,
-    /// Volumes whose chunks must still be dropped.
+    /// Deleted volumes whose chunks must still be freed.
     pub deletions: Vec<VolumeId>,
-    /// Deleted file systems that still have objects in their bucket. Their chunks are dropped later.
+    /// Deleted file systems that still have objects in their bucket. Their chunks are freed
+    /// afterwards.
     pub buckets: Vec<VolumeId>,
 }
 
-/// Everything that is due.
+/// Runs all schedulers.
 pub fn plan(view: ClusterView<'_>) -> Plan {
     let mut commands = Vec::new();
     commands.extend(repair::plan_observations(view));
@@ -56,11 +57,11 @@ pub fn plan(view: ClusterView<'_>) -> Plan {
     let begins = |command: &Kind| matches!(command, Kind::BeginReplacement(_));
     let is_paused_repair = |command: &Kind| paused(Scheduler::Repair) && begins(command);
     commands.extend(replacements.into_iter().filter(|command| !is_paused_repair(command)));
-    // A repair goes first: it needs the room, and a copyset that it is about to mend is not moved.
+    // Repair has priority: it needs the space, and a copyset about to be repaired must not move.
     if commands.is_empty() && !paused(Scheduler::Drain) {
         commands.extend(drain::plan_drains(view));
     }
-    // What else is due changes what is even.
+    // Balance only when nothing else is planned, since other commands change the load.
     let mut even = commands.is_empty();
     let splitting = view.state.copysets.iter().filter(|(_, copyset)| copyset.splitting.is_some());
     let splits: Vec<CopysetId> = splitting.map(|(id, _)| *id).collect();
@@ -97,7 +98,7 @@ pub fn plan(view: ClusterView<'_>) -> Plan {
     }
 }
 
-/// A snapshot that an earlier leader was taking, or whose caller has gone, will never be whole.
+/// Aborts unfinished snapshots that a previous leader or a cancelled request left behind.
 fn plan_abandoned_snapshots(view: ClusterView<'_>) -> Option<Kind> {
     let left = |(id, volume): &(&VolumeId, &Volume)| {
         let unready = volume.snapshot.as_ref().is_some_and(|snapshot| !snapshot.ready);
@@ -108,8 +109,8 @@ fn plan_abandoned_snapshots(view: ClusterView<'_>) -> Option<Kind> {
     (!ids.is_empty()).then_some(Kind::AbandonSnapshots(log::VolumeIds { ids }))
 }
 
-/// A device has served its purpose once no copyset names it, if it was wiped or is to leave. One that
-/// is up is first told to drop what it has.
+/// Removes superseded and leaving devices once no copyset refers to them. A device that is up must
+/// first drop its replicas.
 fn plan_forgotten_devices(view: ClusterView<'_>) -> impl Iterator<Item = Kind> {
     let idle = move |(id, device): &(&DeviceId, &Device)| {
         let is_empty = || {

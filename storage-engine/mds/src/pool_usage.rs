@@ -1,6 +1,6 @@
-//! How full of data pools are, and when that is worth an alarm. Pure.
+//! Space used in each pool, and the thresholds of its health alerts. Pure.
 //!
-//! What volumes were promised counts when they are made (`capacity`); here it is what was written.
+//! `capacity` accounts for provisioned sizes; this module accounts for bytes written.
 
 use std::collections::BTreeMap;
 
@@ -9,25 +9,24 @@ use curve_wire::proto::Health;
 
 use crate::view::ClusterView;
 
-/// Time enough to order and add devices.
+/// Warning threshold: leaves time to order and add devices.
 const FILLING_PERCENT: u128 = 75;
-/// Whoever fills it must be stopped now.
+/// Error threshold: the pool needs immediate attention.
 const NEARLY_FULL_PERCENT: u128 = 90;
 
-/// Bytes of one pool.
+/// Space accounting of one pool, in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PoolUsage {
-    /// What is stored, each byte counted once. Of devices that pools share, each has the part that
-    /// its replicas there are of all.
+    /// Bytes stored, before replication. The usage of a shared device is divided among pools in
+    /// proportion to their replicas on it.
     pub used: u64,
     pub capacity: u64,
     pub provisioned: u64,
-    /// What volumes and snapshots would take if they shared nothing.
+    /// Worst-case usage: all volumes and snapshots fully written, with no shared blocks.
     pub possible: u64,
 }
 
 impl PoolUsage {
-    /// That of each pool.
     pub fn of_pools(view: ClusterView<'_>) -> BTreeMap<PoolId, Self> {
         let state = view.state;
         let mut stored = BTreeMap::<PoolId, u128>::new();
@@ -54,7 +53,7 @@ impl PoolUsage {
         state.pools.iter().map(|(id, pool)| (*id, fill(*id, pool.replicas))).collect()
     }
 
-    /// A pool whose volumes and snapshots all fit cannot run out of room, however full it is.
+    /// A pool whose volumes and snapshots all fit cannot run out of space, however full it is.
     pub fn health(&self) -> Health {
         let reached = |percent| {
             u128::from(self.used) * 100 >= u128::from(self.capacity) * percent && self.used > 0
@@ -68,7 +67,7 @@ impl PoolUsage {
         }
     }
 
-    /// What is wrong with the pool of that name, and what to do.
+    /// Health message for the pool `name`, if it needs attention.
     pub fn message(&self, name: &str) -> Option<String> {
         let how = match self.health() {
             Health::Error => "is nearly full",

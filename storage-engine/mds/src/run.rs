@@ -1,4 +1,4 @@
-//! Starts an MDS process: device file, Raft host, services; stops it in the opposite order.
+//! Starts an MDS process (device file, Raft host, services) and stops it in reverse order.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -40,9 +40,9 @@ use crate::state_machine::{Machine, RaftGroup, SharedState};
 
 /// The device file in the data directory.
 const DEVICE_FILE: &str = "mds.device";
-/// The Raft host gets so long to hand over leadership and to close its device.
+/// Time allowed for the Raft host to transfer leadership and close its device.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(6);
-/// Requests that one connection has in flight.
+/// Limit on concurrent requests per connection.
 const REQUESTS_MAX: usize = 256;
 /// A peer that vanished without closing its connection is noticed after two of these.
 const KEEPALIVE: Duration = Duration::from_secs(10);
@@ -159,7 +159,7 @@ pub async fn serve(
         () = shutdown => Ok(()),
     };
     mds.end_serving();
-    // Followers notice the end of a leader that hands over, or closes, at once.
+    // A clean shutdown lets followers notice at once that the leader is gone.
     if tokio::time::timeout(DRAIN_TIMEOUT, host.shutdown()).await.is_err() {
         tracing::warn!("timed out waiting for the Raft host to stop");
     }
@@ -167,7 +167,7 @@ pub async fn serve(
     outcome
 }
 
-/// Everything that runs side by side. Returns only when one part fails.
+/// Runs all servers and loops concurrently. Returns only when one of them fails.
 async fn serve_all(
     node: &Arc<Node>,
     host: &RaftHost,
@@ -201,7 +201,7 @@ async fn serve_all(
     }
 }
 
-/// What only the leader answers.
+/// The services that only the leader serves.
 pub(crate) fn leader_routes(node: &Arc<Node>) -> Routes {
     let service = Service(node.clone());
     Routes::new(MdsDeviceServer::new(service.clone()))
@@ -226,7 +226,7 @@ pub(crate) async fn serve_grpc(
         .await
 }
 
-/// Resolves when the replica has stopped for good: the process must not go on without it.
+/// Resolves when the Raft replica has failed permanently; the process must then exit.
 async fn replica_failure(node: &Node) -> String {
     loop {
         if let Some(failure) = node.group.report().and_then(|report| report.failure) {
@@ -236,7 +236,7 @@ async fn replica_failure(node: &Node) -> String {
     }
 }
 
-/// Frames of peers go to the Raft host; there are no others on this port.
+/// Passes frames to the Raft host, the only service on this port.
 struct Frames(RaftHost);
 
 impl rpc::Service for Frames {
@@ -275,7 +275,7 @@ async fn start_host(
 
 type Opened = (Store, Vec<curve_raft::device::RecoveredGroup>, DeviceId);
 
-/// Opens the device file; formats it, under a fresh identity, if it is not there or blank.
+/// Opens the device file. A missing or blank one is formatted with a new device id.
 fn open_device(dir: &Path, size: ByteSize, name: &str) -> Result<Opened, RunError> {
     let path = dir.join(DEVICE_FILE);
     std::fs::create_dir_all(dir)

@@ -1,4 +1,4 @@
-//! What `curve scrub status` and the health of the cluster say about scrubs. Pure.
+//! Builds the reply to `curve scrub status` and the health messages about scrubs. Pure.
 
 use curve_types::{CopysetId, DeviceId, PoolId, VolumeId};
 use curve_wire::proto;
@@ -8,7 +8,7 @@ use crate::plan::{is_due, is_open, scrub_report};
 use crate::state::{Comparison, Copyset, EndedScrub, Findings, RunningScrub, Scheduler, State};
 use crate::view::ClusterView;
 
-/// Of the copysets that hold a volume, or of all that have formed.
+/// Scrub status of a volume's copysets, or of all formed copysets.
 pub fn scrubs(view: ClusterView<'_>, volume: Option<(VolumeId, PoolId)>) -> proto::Scrubs {
     let state = view.state;
     let of_volume = volume.map(|(id, pool)| state.copysets_of_volume(id, pool));
@@ -81,7 +81,7 @@ fn replica(
     proto::ReplicaScrub { device_id: device.to_wire(), name: name.unwrap_or_default(), report }
 }
 
-/// What a last scrub found and did not repair; it stands until another one finds nothing.
+/// Health messages for unrepaired findings. They remain until a later scrub is clean.
 pub fn finding_messages(state: &State) -> Vec<String> {
     let last = || {
         let all = state.scrubs.copysets.iter();

@@ -1,4 +1,4 @@
-//! The gRPC services: who may ask, what is asked, how a refusal looks. A file per service.
+//! The gRPC services, one per file: authorization, request validation and replies.
 
 mod admin;
 mod caller;
@@ -22,12 +22,12 @@ use crate::state::Volume;
 
 pub use peer::PeerService;
 
-/// Everything that a leader answers.
+/// Implements all services that only the leader serves.
 #[derive(Clone)]
 pub struct Service(pub Arc<Node>);
 
 impl Service {
-    /// Finds a volume that is not being deleted, and takes from it what the caller wants.
+    /// Looks up a volume that is not being deleted and applies `take` to it.
     fn volume<T>(
         &self,
         reference: Option<&VolumeRef>,

@@ -1,52 +1,53 @@
-//! Which devices are slow: a disk that is about to fail, or shares its machine with something
-//! greedy, often answers for weeks, and each write that it leads waits for it.
+//! Slow-disk detection. A failing disk, or one with a noisy neighbour, often keeps responding for
+//! weeks, and delays every write of the copysets that it leads.
 
 use std::time::Duration;
 
 use crate::view::Moment;
 
-/// A commit (a write with its sync) may take so long on any disk.
+/// Commit latency (a write and its sync) up to this is normal on any disk.
 const FLOOR: Duration = Duration::from_millis(50);
-/// Times the median of the other devices.
+/// A latency is an outlier above this multiple of the other devices' median.
 const FACTOR: u32 = 5;
-/// Before a device is called slow: compactions of a disk's own and bursts are shorter.
+/// How long a device must be an outlier to be marked slow. Bursts and a disk's internal garbage
+/// collection are shorter.
 const SLOW_AFTER: Duration = Duration::from_secs(15);
-/// Before it is called sound again.
+/// How long a slow device must be normal to be marked healthy again.
 const HEALTHY_AFTER: Duration = Duration::from_secs(60);
-/// Weight of the last report in the mean, as a divisor.
+/// Inverse weight of a new sample in the moving average.
 const SMOOTHING: u32 = 4;
-/// One report counts as at most so many times what is too long: a stall of seconds is a burst.
+/// Samples are capped at this multiple of the threshold, so that a stall of seconds counts only as
+/// a burst.
 const REPORT_MAX: u32 = 4;
-/// Reports of commits that are further apart than this say nothing of the time between them.
+/// A longer gap between samples restarts the `SLOW_AFTER` or `HEALTHY_AFTER` timer.
 const GAP: Duration = Duration::from_secs(5);
 
-/// How fast one device commits.
+/// Commit latency of one device, and whether it is marked slow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct CommitLatency {
-    /// A moving mean; None until the device has committed something.
+    /// Exponential moving average; `None` before the first sample.
     mean: Option<Duration>,
-    /// Of the last report of a commit.
     last_sample_at: Moment,
-    /// Since when it has not been what it is called.
+    /// Since when the latency has contradicted `is_slow`.
     deviates_since: Option<Moment>,
     is_slow: bool,
 }
 
 impl CommitLatency {
-    /// What the other devices' commits take.
+    /// Median of the devices' average latencies.
     pub fn median(latencies: impl Iterator<Item = Self>) -> Option<Duration> {
         let mut means: Vec<Duration> = latencies.filter_map(|latency| latency.mean).collect();
         means.sort_unstable();
-        // The lower of two: one slow device is not to make another one look sound.
+        // Take the lower median, so that one slow device cannot mask another.
         means.get(means.len().checked_sub(1)? / 2).copied()
     }
 
-    /// After one more report. `commit` is what a commit took on average, None if there was none;
-    /// `others` the median of the others.
+    /// Adds one heartbeat's sample. `commit` is the average commit latency since the last
+    /// heartbeat, `None` without commits; `others` is the median of the other devices.
     pub fn after(self, commit: Option<Duration>, others: Option<Duration>, now: Moment) -> Self {
         let idle = now.saturating_sub(self.last_sample_at);
         let Some(commit) = commit else {
-            // Nobody knows how fast it is, and nobody waits for it.
+            // Reset an idle device: its latency is unknown, and it delays no writes.
             return if idle >= HEALTHY_AFTER { Self::default() } else { self };
         };
         let too_long = others.map(|others| FLOOR.max(others.saturating_mul(FACTOR)));
@@ -67,7 +68,7 @@ impl CommitLatency {
         next
     }
 
-    /// What a commit takes, if that is too long.
+    /// The average latency, if the device is marked slow.
     pub fn slow(self) -> Option<Duration> {
         self.mean.filter(|_| self.is_slow)
     }
@@ -80,7 +81,7 @@ mod tests {
     const FAST: Duration = Duration::from_millis(2);
     const SLOW: Duration = Duration::from_millis(120);
 
-    /// A report each second.
+    /// Adds one sample per second.
     fn run(mut latency: CommitLatency, from: u64, reports: u64, commit: Duration) -> CommitLatency {
         for second in from..from + reports {
             latency = latency.after(Some(commit), Some(FAST), Duration::from_secs(second));
@@ -89,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_is_slow_after_a_while_and_sound_after_a_longer_one() {
+    fn a_device_is_marked_slow_after_a_while_and_healthy_after_longer() {
         let latency = run(CommitLatency::default(), 0, 100, FAST);
         assert_eq!(latency.slow(), None);
         let latency = run(latency, 100, 14, SLOW);
@@ -125,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_is_relative_and_says_nothing_where_nobody_writes() {
+    fn slowness_is_relative_and_resets_on_an_idle_device() {
         let slow = run(CommitLatency::default(), 0, 30, SLOW);
         let mut latency = CommitLatency::default();
         for second in 0..100 {
@@ -134,7 +135,7 @@ mod tests {
         assert_eq!(latency.slow(), None, "all are");
         assert!(slow.after(None, Some(FAST), Duration::from_secs(40)).slow().is_some());
         let idle = slow.after(None, Some(FAST), Duration::from_secs(100));
-        assert_eq!(idle, CommitLatency::default(), "nobody waits for it");
+        assert_eq!(idle, CommitLatency::default(), "an idle device is reset");
         let alone = CommitLatency::default().after(Some(SLOW), None, Duration::ZERO);
         assert_eq!(alone.deviates_since, None, "there is nothing to compare with");
     }

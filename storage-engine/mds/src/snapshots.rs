@@ -1,8 +1,8 @@
-//! Takes snapshots: of several volumes at one point in time, or none of them.
+//! Takes crash-consistent snapshots of one or more volumes, all or none.
 //!
-//! Entered in the log first, so that any leader finds what was left unfinished and drops it. Then
-//! every copyset of every volume is told to keep what it has and to refuse writes from there on;
-//! once all of them do, what they keep is of one moment. Writers wait from the first answer to the
+//! The snapshots are first recorded in the MDS log, so that any later leader can abort them if they
+//! are unfinished. Then every copyset of every volume takes its part and freezes writes. Once all
+//! are frozen, the parts belong to one point in time. Writes block from the first freeze to the
 //! thaw: one round of commits.
 
 use std::sync::Arc;
@@ -17,18 +17,18 @@ use crate::chunkservers::{self, CommitError};
 use crate::log::{self, WireId, answer, command::Kind, ids_to_wire};
 use crate::node::Node;
 
-/// What keeps one of the volumes busy for longer must not hold up attachments of the others.
+/// Limit on the wait for the volume locks, so that one busy volume does not block attachments of
+/// the others.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Takes a snapshot of each volume under the name beside it. Answers with their ids, or with those
-/// of the same snapshots if they were taken before. May be dropped at any time: what it began is
-/// then given up.
+/// Takes a snapshot of each volume under the paired name. Returns their ids, or the existing ids if
+/// the same snapshots were taken before. Cancel-safe: the leader loop aborts unfinished snapshots.
 #[tracing::instrument(name = "take_snapshots", skip_all, fields(snapshots = ?wanted))]
 pub async fn take(
     node: &Arc<Node>,
     wanted: Vec<(VolumeId, String)>,
 ) -> Result<Vec<VolumeId>, Status> {
-    // In one order for all, so that no two wait for each other, and each once.
+    // Lock each volume once and in id order, which rules out deadlock.
     let volumes: std::collections::BTreeSet<_> = wanted.iter().map(|(id, _)| *id).collect();
     let mut locks = Vec::new();
     let deadline = Instant::now() + LOCK_TIMEOUT;
@@ -63,7 +63,7 @@ pub async fn take(
         Ok(()) => Kind::SnapshotsReady(ids_on_wire()),
         Err(_) => Kind::AbandonSnapshots(ids_on_wire()),
     };
-    // What is kept changes no more: writes need not wait for the log.
+    // The snapshots are immutable now, so the thaw need not wait for the log.
     let (logged, ()) = tokio::join!(node.command(next), chunkservers::thaw(node, &pairs));
     if let Err(error) = frozen {
         let message = format!("no snapshot was taken: {error}");
@@ -72,7 +72,7 @@ pub async fn take(
                 Status::resource_exhausted(message)
             }
             CommitError::Leaderless { .. } => Status::unavailable(message),
-            // Writes were held up for as long as was tried: no client tries again by itself.
+            // Every attempt stalls writes, so use a code that clients do not retry.
             _ => Status::deadline_exceeded(message),
         });
     }
@@ -80,7 +80,7 @@ pub async fn take(
     Ok(ids)
 }
 
-/// Keeps the leader's own planner from giving up what is being taken.
+/// Keeps the scheduler from aborting snapshots while this request is taking them.
 struct InProgressGuard {
     node: Arc<Node>,
     ids: Vec<VolumeId>,

@@ -1,5 +1,5 @@
-//! The cluster as the MDS group agrees on it. Changed only by `apply`, which is pure: no clock, no
-//! randomness, no I/O; every replica that applies the same commands holds the same state.
+//! The replicated state of the MDS. Only `apply` changes it, and `apply` is deterministic (no
+//! clock, randomness or IO), so replicas that apply the same commands have the same state.
 
 mod apply;
 mod codec;
@@ -32,7 +32,7 @@ pub use schedule::Schedule;
 pub use schedulers::Scheduler;
 pub use scrubs::{Comparison, EndedScrub, Findings, RunningScrub, Scrub, Scrubs};
 
-/// Longest name of anything, in bytes.
+/// Maximum length of any name, in bytes.
 pub const NAME_LEN_MAX: usize = 128;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -41,7 +41,7 @@ pub struct Cluster {
     pub name: String,
 }
 
-/// A chunkserver's device, as it was last registered or heard of.
+/// A chunkserver's device, as of its last registration or heartbeat.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Device {
     pub name: String,
@@ -53,20 +53,19 @@ pub struct Device {
     /// Bytes usable for chunk data; 0 until the first heartbeat.
     pub capacity: u64,
     pub address: String,
-    /// Another device registered under the same name since, or is about to: this one was wiped or
-    /// taken out.
+    /// The device was wiped or removed: another one has registered under its name, or is about to.
     pub superseded: bool,
     pub duty: Duty,
 }
 
-/// What a person wants of a device.
+/// A device's administrative state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Duty {
     #[default]
     Serve,
-    /// Its replicas are to move to other devices, and none come.
+    /// Move its replicas to other devices and place no new ones on it.
     Drain,
-    /// The same; then it is to be forgotten.
+    /// Drain it, then remove it from the cluster.
     Leave,
 }
 
@@ -81,9 +80,9 @@ pub struct Pool {
     pub name: String,
     pub replicas: u32,
     pub failure_domain: FailureDomain,
-    /// Empty: any.
+    /// Required device class; empty means any except the metadata class.
     pub class: String,
-    /// What its volumes may have in all, of its logical capacity. The only property that changes.
+    /// Provisioning limit, in percent of the logical capacity. The only mutable property.
     pub overcommit_percent: u32,
 }
 
@@ -91,29 +90,30 @@ pub struct Pool {
 pub struct Copyset {
     pub pool: PoolId,
     pub shards: ShardRange,
-    /// Of the committed configuration as last observed; while not active, as planned, and the
-    /// first one forms the group.
+    /// Voters of the last observed committed configuration, the preferred leader first. While the
+    /// copyset is not active these are the planned voters, and the first one forms the group.
     pub voters: Vec<DeviceId>,
-    /// It has had no others: a replica of it that is blank never had a log.
+    /// The membership has never changed, so a blank replica cannot have lost a log and may vote.
     pub first_members: bool,
-    /// Set once its leader has been heard of. Never unset.
+    /// Set once a leader has reported. Never cleared.
     pub active: bool,
     /// Log index of the configuration that `voters` was observed in.
     pub config_index: u64,
     /// A replica being moved.
     pub joining: Option<Joining>,
-    /// The copyset that is leaving this one, with the upper half of its shards.
+    /// The new copyset that a running split creates from the upper half of the shards.
     pub splitting: Option<CopysetId>,
-    /// The copyset that this one left.
+    /// The copyset that this one was split from.
     pub split_from: Option<CopysetId>,
-    /// Its quorum was given up: the first of `voters` goes on alone, from the configuration of this
-    /// log index; the others are to join it, all at once when there are enough.
+    /// Set during a forced recovery, to the log index of the survivor's configuration. The
+    /// survivor, `voters[0]`, continues alone; the others are promoted together once there are
+    /// enough.
     pub recovering: Option<u64>,
-    /// Devices whose replicas were given up, and may still be there.
+    /// Devices whose replicas were discarded by a recovery but may still exist on disk.
     pub void: BTreeSet<DeviceId>,
 }
 
-/// `add` catches up as a learner, then takes the place of `remove`.
+/// A replica move or rebuild: `add` catches up as a learner, then replaces `remove`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Joining {
     pub add: DeviceId,
@@ -125,50 +125,51 @@ pub struct Volume {
     pub name: String,
     pub pool: PoolId,
     pub size: u64,
-    /// Of the newest attachment. Copysets must refuse what is below.
+    /// Epoch of the newest attachment. Copysets must reject lower epochs.
     pub epoch: Epoch,
-    /// The epoch that all copysets are known to enforce. Below `epoch` a fence is owed.
+    /// The epoch that all copysets are known to enforce. A fence is pending while it is below
+    /// `epoch`.
     pub fenced_epoch: Epoch,
-    /// Its chunks are being dropped; the name is free again.
+    /// Its chunks are being freed; the name can already be reused.
     pub deleting: bool,
     pub created_unix_ms: u64,
     pub sessions: BTreeMap<SessionId, Session>,
-    /// Sessions that ended while others go on at the same epoch: copysets must refuse them too.
-    /// Each stays here until all are known to.
+    /// Sessions that ended while others continue at the same epoch, so that copysets must reject
+    /// them individually. Each stays here until all copysets are known to do so.
     pub revoking: BTreeSet<SessionId>,
-    /// How many sessions were ended so since the epoch was raised.
+    /// Number of sessions revoked since the epoch was last raised.
     pub revoked: u32,
     /// By node.
     pub publications: BTreeMap<String, Publication>,
     pub limits: VolumeLimits,
     /// Never changes; snapshots and clones inherit it with the chunks.
     pub stripe_unit: StripeUnit,
-    /// Set for a snapshot, whose `name` is then `VOLUME@SNAPSHOT`. Never unset.
+    /// Set for a snapshot, whose `name` is then `VOLUME@SNAPSHOT`. Never cleared.
     pub snapshot: Option<Snapshot>,
-    /// The snapshot whose data its copysets must still take over, at `epoch`; nobody may use it
-    /// before. Doing that is also the fence that the epoch owes.
+    /// The snapshot that the copysets must still restore this volume from, at `epoch`. The volume
+    /// is unusable until then. The restore also serves as the fence for that epoch.
     pub restoring: Option<VolumeId>,
-    /// At which epoch instead, if the cluster was restored meanwhile: copysets that have done it know
-    /// it by that one.
+    /// The epoch of that restore, if a cluster restore has raised `epoch` since. Copysets use it to
+    /// recognize a restore that they have already done.
     pub restoring_at: Option<Epoch>,
-    /// The snapshot that it was made from, which may be gone.
+    /// The snapshot that it was cloned from, which may have been deleted.
     pub source: Option<VolumeId>,
-    /// What has the blocks of a file system that has no data volume.
+    /// Stores the blocks of a file system that has no data volume.
     pub bucket: Option<log::Bucket>,
-    /// Of a file system.
+    /// Set only for a file system.
     pub mount_defaults: Option<log::MountDefaults>,
 }
 
-/// What one volume was at one moment. Its chunks lie where that volume's do.
+/// A point-in-time image of a volume. Its chunks are in the same copysets as the volume's.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Snapshot {
-    /// May be deleted by now.
+    /// The origin, which may have been deleted.
     pub volume: VolumeId,
-    /// As it was then.
+    /// The origin's name when the snapshot was taken.
     pub volume_name: String,
-    /// Behind the @.
+    /// The part of the name after `@`.
     pub name: String,
-    /// Every copyset has taken it; it is not to be used before.
+    /// Every copyset has taken it. It is unusable until then.
     pub ready: bool,
 }
 
@@ -178,12 +179,13 @@ pub struct Session {
     pub node: String,
     pub read_only: bool,
     pub shared: bool,
-    /// Of a process of the cluster, and not in the way of a deletion.
+    /// Belongs to one of the cluster's own processes, and does not block deletion.
     pub background: bool,
 }
 
 impl Volume {
-    /// Whether a copyset may still accept what it must refuse, and a fence is to change that.
+    /// Whether a fence is pending: some copyset may still accept a stale epoch or a revoked
+    /// session.
     pub fn needs_fence(&self) -> bool {
         let owed = self.fenced_epoch < self.epoch || !self.revoking.is_empty();
         owed && self.restoring.is_none()
@@ -191,7 +193,7 @@ impl Volume {
 }
 
 impl Session {
-    /// Whether sessions of several nodes may exist beside this one.
+    /// Whether the session can coexist with sessions of other nodes.
     pub fn allows_sharing(&self) -> bool {
         self.read_only || self.shared
     }
@@ -203,7 +205,7 @@ pub struct Publication {
     pub shared: bool,
 }
 
-/// Why a command changed nothing. The message is for a person.
+/// Why a command was rejected, leaving the state unchanged. The message is shown to users.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Refusal {
     pub reason: Reason,
@@ -218,7 +220,7 @@ pub enum Reason {
     Precondition = 4,
     Exhausted = 5,
     Forbidden = 6,
-    /// It will be possible later, without anyone changing the request.
+    /// The same request may succeed later.
     NotReady = 7,
 }
 
@@ -234,20 +236,19 @@ pub struct State {
     /// The MDS group itself: process name to Raft node id.
     pub members: BTreeMap<String, DeviceId>,
     pub devices: BTreeMap<DeviceId, Device>,
-    /// Raised by every change of what a device map shows.
+    /// Incremented whenever the device map changes.
     pub device_map_version: u64,
     pub pools: BTreeMap<PoolId, Pool>,
     pub copysets: BTreeMap<CopysetId, Copyset>,
     pub volumes: BTreeMap<VolumeId, Volume>,
-    /// They begin nothing more.
+    /// Paused schedulers start no new work.
     pub paused: BTreeSet<Scheduler>,
     pub scrubs: Scrubs,
-    /// Commands that took effect: of two copies, the one with more is the newer.
+    /// Counts successful commands, which orders copies of the state.
     pub version: u64,
     /// Every server supports it. Never lowered.
     pub feature_level: u32,
-    /// For each time that the state was restored from a copy, the first copyset that this did not
-    /// know.
+    /// For each restore from a copy, the first copyset id that the copy had not allocated.
     restorations: Vec<u32>,
     next_pool: u32,
     next_copyset: u32,
@@ -293,8 +294,7 @@ impl State {
         Some((id, self.volumes.get(&id)?))
     }
 
-    /// Volumes that are not being deleted, without snapshots and file systems, in order of their
-    /// names, after `name`.
+    /// Live block volumes (no snapshots or file systems) in name order, starting after `name`.
     pub fn volumes_after<'a>(
         &'a self,
         name: &str,
@@ -304,7 +304,7 @@ impl State {
         self.records_after(name).filter(move |(_, volume)| is_volume(volume))
     }
 
-    /// Snapshots that are not being deleted, in order of their names, after `name`.
+    /// Live snapshots in name order, starting after `name`.
     pub fn snapshots_after<'a>(
         &'a self,
         name: &str,
@@ -326,7 +326,7 @@ impl State {
         self.copysets.iter().filter(of_pool).map(|(id, copyset)| (*id, copyset))
     }
 
-    /// Every copyset that may hold a chunk of the volume, whatever its size.
+    /// Every copyset that may store a chunk of the volume, regardless of its size.
     pub fn copysets_of_volume(&self, volume: VolumeId, pool: PoolId) -> BTreeSet<CopysetId> {
         let shards: Vec<_> = (0..SHARDS_PER_VOLUME)
             .map(|index| chunk_shard(ChunkKey { volume, index: ChunkIndex(index) }))
@@ -337,7 +337,7 @@ impl State {
             .collect()
     }
 
-    /// Copysets of which the device has, or is to get, a replica.
+    /// Copysets with a present or joining replica on the device.
     pub fn copysets_on(&self, device: DeviceId) -> impl Iterator<Item = (CopysetId, &Copyset)> {
         let here = move |(_, copyset): &(&CopysetId, &Copyset)| copyset.is_on(device);
         self.copysets.iter().filter(here).map(|(id, copyset)| (*id, copyset))
@@ -353,7 +353,7 @@ impl State {
 }
 
 impl Copyset {
-    /// Whether the device has, or is to get, a replica.
+    /// Whether the device has a present or joining replica.
     pub fn is_on(&self, device: DeviceId) -> bool {
         self.voters.contains(&device) || self.joining.is_some_and(|joining| joining.add == device)
     }
@@ -363,7 +363,7 @@ impl Copyset {
         voters.len() == self.voters.len() && voters.iter().all(|id| self.voters.contains(id))
     }
 
-    /// Whether the device has a vote, or may have got one that no leader has told of yet.
+    /// Whether the device is a voter, or may have been promoted without a leader reporting it yet.
     pub fn may_vote(&self, device: DeviceId) -> bool {
         self.voters.contains(&device) || self.joining.is_some_and(|joining| joining.add == device)
     }
@@ -381,7 +381,7 @@ impl Device {
         }
     }
 
-    /// Whether a person wants its replicas elsewhere.
+    /// Whether the device is draining or leaving.
     pub fn is_drained(&self) -> bool {
         self.duty != Duty::Serve
     }

@@ -1,5 +1,5 @@
-//! Copies of the state, which chunkservers keep for the day on which every MDS has lost its directory:
-//! who gets one, and what can be made of those that come back. Pure.
+//! Backup copies of the MDS state, stored on chunkservers in case every MDS loses its data
+//! directory. Decides which chunkservers store a copy and which copy to restore. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,20 +13,20 @@ use crate::health::format_hms;
 use crate::state::State;
 use crate::view::{ClusterView, Moment};
 
-/// Chunkservers that keep a copy, each on another host: who loses as many hosts, with every MDS, has
-/// lost most copysets too.
+/// Number of chunkservers that store a copy, each on a different host. A cluster that loses this
+/// many hosts and every MDS has lost most copysets too.
 const COPY_HOSTS: usize = 5;
-/// A state that changes all the time is copied this often. A restoration may lack what happened in
-/// that time, and in the second or two until the copy is on a disk.
+/// Minimum interval between copies. A restore may lose the changes of this interval, plus the
+/// second or two until the copy is on disk.
 const COPY_INTERVAL: Duration = Duration::from_secs(5);
-/// A chunkserver logs a copy as one entry, and so does an MDS that is restored by it, with a few bytes
-/// around it. Enough for some 10,000 volumes.
+/// A copy must fit into one log entry, with a small header, both on the chunkserver and on the MDS
+/// that is restored from it. Enough for about 10,000 volumes.
 const COPY_BYTES_MAX: usize = LogEntry::BYTES_MAX - 4096;
-/// Chunkservers that were refused ask every few seconds.
+/// How long a rejected registration is remembered. Chunkservers retry every few seconds.
 const REGISTRATION_TTL: Duration = Duration::from_secs(20);
 
-/// The copy that the device is to get, if it is to keep one and has an older one; with the moment at
-/// which it was made, as it serves for a while.
+/// The copy to send to `device`, if it stores copies and its version `known` is older. Also returns
+/// when the copy was made, since it is reused for `COPY_INTERVAL`.
 pub fn copy_for(view: ClusterView<'_>, device: DeviceId, known: u64) -> Option<(Moment, MdsCopy)> {
     let version = view.state.version;
     if version <= known || !stores_copy(view, device) {
@@ -49,12 +49,12 @@ fn stores_copy(view: ClusterView<'_>, device: DeviceId) -> bool {
     apart.take(COPY_HOSTS).any(|(id, _)| *id == device)
 }
 
-/// Whether chunkservers can keep it.
+/// Whether the copy is small enough for chunkservers to store.
 pub fn fits(copy: &MdsCopy) -> bool {
     copy.state.len() <= COPY_BYTES_MAX
 }
 
-/// For status.
+/// Health warning for a state that is too large to copy.
 pub fn size_message(view: ClusterView<'_>) -> Option<String> {
     let (_, copy) = view.soft_state.copy.as_ref().filter(|(_, copy)| !fits(copy))?;
     let (size, max) = (ByteSize(copy.state.len() as u64), ByteSize(COPY_BYTES_MAX as u64));
@@ -64,8 +64,8 @@ pub fn size_message(view: ClusterView<'_>) -> Option<String> {
     ))
 }
 
-/// Chunkservers whose devices belong to another cluster, and the newest copy of its state that they
-/// have.
+/// Chunkservers whose devices belong to another cluster, and the newest copy of that cluster's
+/// state among them.
 #[derive(Clone, Debug, Default)]
 pub struct ForeignServers {
     last_attempt: BTreeMap<String, (ClusterId, Moment)>,
@@ -73,7 +73,7 @@ pub struct ForeignServers {
 }
 
 impl ForeignServers {
-    /// Takes note of a registration that was refused.
+    /// Records a rejected registration.
     pub fn on_refused(
         &mut self,
         name: String,
@@ -90,8 +90,8 @@ impl ForeignServers {
         }
     }
 
-    /// The cluster of those that still ask, and their names. Of several clusters the one that most
-    /// belong to.
+    /// The cluster and names of the chunkservers that are still retrying. If they belong to several
+    /// clusters, the one with the most chunkservers.
     fn waiting(&self, now: Moment) -> Option<(ClusterId, Vec<&str>)> {
         let mut clusters: BTreeMap<ClusterId, Vec<&str>> = BTreeMap::new();
         for (name, (cluster, at)) in &self.last_attempt {
@@ -103,7 +103,7 @@ impl ForeignServers {
     }
 }
 
-/// For status.
+/// Health warning for chunkservers of another cluster.
 pub fn foreign_servers_message(view: ClusterView<'_>) -> Option<String> {
     let (cluster, names) = view.soft_state.foreign_servers.waiting(view.now)?;
     let advice = match view.state.check_replaceable() {
@@ -116,7 +116,8 @@ pub fn foreign_servers_message(view: ClusterView<'_>) -> Option<String> {
     ))
 }
 
-/// The state that would be restored, and what a person must know before; or why there is none.
+/// The state to restore and the warning to show the administrator first, or the reason why a
+/// restore is impossible.
 pub fn plan_restoration(view: ClusterView<'_>) -> Result<(Bytes, String), String> {
     view.state.check_replaceable().map_err(|refusal| refusal.message)?;
     let foreign_servers = &view.soft_state.foreign_servers;

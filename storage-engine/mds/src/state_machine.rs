@@ -1,4 +1,4 @@
-//! The bridge between the MDS's state and its Raft group.
+//! Adapts `State` to the MDS's Raft group.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use crate::log::{Command, command::Kind};
 use crate::state::{DecodeError, State};
 
-/// The state that the group has applied, readable by every service of this process.
+/// The applied state, shared by all services of this process.
 #[derive(Clone, Default)]
 pub struct SharedState(Arc<RwLock<State>>);
 
@@ -46,7 +46,7 @@ impl SharedState {
 fn decode_command(raw: Bytes) -> Result<Command, String> {
     let len = raw.len();
     let command = Command::decode(raw).map_err(|error| error.to_string())?;
-    // prost drops unknown fields, and an unknown kind is one.
+    // prost silently drops unknown fields, which include unknown command kinds.
     if command.encoded_len() != len {
         return Err("it has unknown fields".to_owned());
     }
@@ -96,11 +96,11 @@ impl StateMachine for Machine {
     }
 }
 
-/// The MDS's own Raft group as the rest of the process uses it. In tests, one without replicas.
+/// The MDS's own Raft group. Tests substitute an in-memory group of one.
 #[async_trait]
 pub trait Replication: Send + Sync + 'static {
     async fn propose(&self, command: Bytes) -> Result<Bytes, ProposeError>;
-    /// After Ok the applied state contains everything acknowledged before the call.
+    /// After `Ok`, the applied state contains every command acknowledged before the call.
     async fn read_barrier(&self) -> Result<(), ReadError>;
     fn leadership(&self) -> watch::Receiver<Leadership>;
     /// None once the host has stopped.
@@ -114,7 +114,7 @@ pub trait Replication: Send + Sync + 'static {
     ) -> Result<u64, ChangeError>;
 }
 
-/// The group on its host.
+/// `Replication` backed by a `RaftHost`.
 pub struct RaftGroup {
     pub host: RaftHost,
     pub group: GroupHandle,

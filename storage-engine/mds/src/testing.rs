@@ -1,4 +1,4 @@
-//! What tests of several modules need: an MDS without replicas, chunkservers that only remember.
+//! Shared test fixtures: an unreplicated MDS, and fake chunkservers that record commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -42,20 +42,20 @@ impl Rng {
     }
 }
 
-/// How many random clusters a test tries: as many as those that proptest makes, if `PROPTEST_CASES`
-/// says so.
+/// Number of random clusters to test. `PROPTEST_CASES` overrides the default, as it does for
+/// proptest.
 pub fn clusters(usual: u64) -> u64 {
     std::env::var("PROPTEST_CASES").map_or(usual, |cases| cases.parse().expect("a number"))
 }
 
-/// A group of one that needs no disk.
+/// An in-memory Raft group of one.
 pub struct SingleNodeGroup {
     device: DeviceId,
     state: SharedState,
     leadership: watch::Sender<Leadership>,
-    /// Leads as far as it knows, but no quorum confirms it.
+    /// Simulates a partitioned leader that no quorum confirms.
     cut_off: AtomicBool,
-    /// One command after the other, as a log would have them.
+    /// Serializes commands, as a log would.
     order: Mutex<()>,
 }
 
@@ -177,7 +177,7 @@ impl TestMds {
         }
     }
 
-    /// Loses leadership and, after `meanwhile`, wins it again with an empty view.
+    /// Loses leadership and wins the next term, with empty soft state.
     pub async fn fail_over(&self) {
         self.group.leadership.send_modify(|now| now.is_leader = false);
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -188,7 +188,7 @@ impl TestMds {
         self.wait_leading().await;
     }
 
-    /// From now on no quorum confirms that it leads.
+    /// Makes all later read barriers fail for lack of a quorum.
     pub fn cut_off(&self) {
         self.group.cut_off.store(true, Ordering::Relaxed);
     }
@@ -209,17 +209,17 @@ pub fn request_id() -> Bytes {
     curve_types::VolumeId::random().to_wire()
 }
 
-/// Which commands to a copyset a fake chunkserver answers with an error.
+/// Selects the commands that a fake chunkserver rejects.
 pub type Refusing = fn(u32, &Command) -> Option<ChunkError>;
 
-/// What a fake chunkserver was told and did, by copyset.
+/// The commands that a fake chunkserver accepted, by copyset.
 #[derive(Default)]
 pub struct CommandLog {
     pub commands: Mutex<BTreeMap<u32, Vec<Command>>>,
     pub refuse: Mutex<Option<Refusing>>,
 }
 
-/// Remembers commands of the MDS as if they were committed.
+/// Records MDS commands and acknowledges them as committed.
 struct RecordingService(Arc<CommandLog>);
 
 impl rpc::Service for RecordingService {
@@ -244,7 +244,7 @@ impl rpc::Service for RecordingService {
     }
 }
 
-/// Registers, heartbeats and remembers; leads every copyset whose first voter it is.
+/// Registers, sends heartbeats and records commands. Leads every copyset whose first voter it is.
 pub struct FakeChunkserver {
     pub name: String,
     pub device: DeviceId,
@@ -252,9 +252,9 @@ pub struct FakeChunkserver {
     pub address: String,
     client: proto::mds_device_client::MdsDeviceClient<Channel>,
     hosted: BTreeMap<u32, Vec<Bytes>>,
-    /// What it says of the scrubs that it is told to do, which it has done at once.
+    /// Reports on ordered scrubs, which finish at once.
     scrubs: BTreeMap<u32, proto::ScrubReport>,
-    /// What it says that its tables are.
+    /// The digest that it reports.
     pub digest: u64,
     server: tokio::task::JoinHandle<()>,
 }
@@ -343,7 +343,7 @@ impl FakeChunkserver {
     }
 }
 
-/// Three of them, with the default pool's copysets formed.
+/// Starts three fake chunkservers and waits for the default pool's copysets to form.
 pub async fn formed_pool(mds: &TestMds) -> Vec<FakeChunkserver> {
     let mut servers = Vec::new();
     for name in ["cs-0", "cs-1", "cs-2"] {

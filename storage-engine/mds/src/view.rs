@@ -1,5 +1,6 @@
-//! What the leader hears and nobody stores: heartbeats and renewals. A new leader starts with an
-//! empty view and holds nothing against anyone who has not had the time to report.
+//! The leader's soft state, built from heartbeats and session renewals and never stored, and the
+//! `ClusterView` that combines it with the replicated state. A new leader starts with empty soft
+//! state and gives every device and session a full timeout to report.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,17 +12,17 @@ use crate::slow_disk::CommitLatency;
 use crate::state::{Copyset, Device, Joining, Pool, Scheduler, State};
 use crate::state_copy::ForeignServers;
 
-/// Silence after which a device counts as down: devices report every second, so three reports are
-/// missing and a fourth is late.
+/// Time without a heartbeat after which a device is down. Devices report every second, so three
+/// heartbeats are missing and a fourth is late.
 pub const DOWN_AFTER: Duration = Duration::from_secs(5);
-/// A session that was not renewed for so long no longer stands in the way of others. Agents renew
-/// at a third of it.
+/// A session that is not renewed for this long no longer blocks other attachments. Agents renew
+/// after a third of it.
 pub const SESSION_LEASE: Duration = Duration::from_secs(30);
 
-/// What left another copyset so recently need not have a leader yet, nor have been reported.
+/// Grace period in which a copyset created by a split needs neither a leader nor reports.
 const SPLIT_GRACE: Duration = Duration::from_secs(5);
 
-/// A moment, as the time since the process started.
+/// A monotonic timestamp: the time since the process started.
 pub type Moment = Duration;
 
 /// One replica, as its device last reported it.
@@ -30,29 +31,29 @@ pub struct Report {
     pub leader: bool,
     pub term: u64,
     pub applied: u64,
-    /// Of a leader only, as are the next four.
+    /// Reported only by a leader, as are the next four fields.
     pub voters: Vec<DeviceId>,
     pub learners: BTreeSet<DeviceId>,
     pub caught_up: BTreeSet<DeviceId>,
     pub config_index: u64,
-    /// Copysets that have left this one, oldest first.
+    /// Copysets that were split from this one, oldest first.
     pub left: Vec<CopysetId>,
-    /// Whom the replica believes to lead.
+    /// The leader according to this replica.
     pub leader_id: Option<DeviceId>,
-    /// Of the last order to scrub that it knows.
+    /// Progress of the latest scrub order that it received.
     pub scrub: Option<ScrubReport>,
-    /// None of a blank replica.
+    /// `None` for a blank replica.
     pub log_end: Option<LogEnd>,
 }
 
-/// The last entry of a replica's log. Of two, the greater has all that the other has and that can be
-/// committed.
+/// The last entry of a replica's log. Of two logs, the one with the greater `LogEnd` contains every
+/// entry of the other that can be committed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct LogEnd {
     pub term: u64,
     pub leader: DeviceId,
     pub index: u64,
-    /// Damage has cut off entries after it which the replica had acknowledged.
+    /// Acknowledged entries after this one were truncated because of corruption.
     pub incomplete: bool,
     /// Index of the newest configuration in the log.
     pub config_index: u64,
@@ -62,7 +63,7 @@ pub struct LogEnd {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ObservedDevice {
     pub at: Moment,
-    /// Since when it has been heard without a gap.
+    /// Start of the current uninterrupted run of heartbeats.
     pub up_since: Moment,
     pub capacity: u64,
     pub used: u64,
@@ -71,12 +72,12 @@ pub struct ObservedDevice {
 }
 
 impl ObservedDevice {
-    /// Whoever looks may have looked at the clock before a heartbeat that it sees.
+    /// `now` may predate `at` if the caller read the clock before the heartbeat arrived.
     fn is_fresh(&self, now: Moment) -> bool {
         now.saturating_sub(self.at) <= DOWN_AFTER
     }
 
-    /// Whether so many percent of its capacity are used. One without any is not full but unknown.
+    /// Whether at least `percent` of the capacity is used. A capacity of 0 means unknown, not full.
     pub fn is_filled(&self, percent: u64) -> bool {
         self.capacity > 0 && self.used >= self.share_of_capacity(percent)
     }
@@ -86,7 +87,7 @@ impl ObservedDevice {
     }
 }
 
-/// The last of a session, and what its client does with the volume.
+/// A session's last renewal, with the IO rates that its client reported.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Renewal {
     pub at: Moment,
@@ -99,29 +100,29 @@ pub struct SoftState {
     pub since: Moment,
     pub devices: BTreeMap<DeviceId, ObservedDevice>,
     pub sessions: BTreeMap<SessionId, Renewal>,
-    /// What each server and client last reported to run.
+    /// The build that each server and client last reported.
     pub device_builds: BTreeMap<DeviceId, Build>,
     pub session_builds: BTreeMap<SessionId, Build>,
-    /// When a device was last registered that had not been there.
+    /// When a new device last registered.
     pub devices_changed: Moment,
-    /// Snapshots that this leader is taking; others that are not ready were left behind.
+    /// Snapshots that this leader is taking. Any other unready snapshot is abandoned.
     pub snapshots_in_progress: BTreeSet<VolumeId>,
-    /// When copysets left others.
+    /// When each copyset was created by a split.
     pub split: BTreeMap<CopysetId, Moment>,
-    /// What chunkservers are given to keep, and when it was made.
+    /// The latest state copy for chunkservers, and when it was made.
     pub copy: Option<(Moment, MdsCopy)>,
     pub foreign_servers: ForeignServers,
 }
 
 impl SoftState {
-    /// The view of a leader that has just begun.
+    /// The soft state of a newly elected leader.
     pub fn begin(now: Moment) -> Self {
         Self { since: now, devices_changed: now, ..Self::default() }
     }
 
     pub fn on_heartbeat(&mut self, state: &State, id: DeviceId, now: Moment, heartbeat: Heartbeat) {
         let Heartbeat { capacity, used, commit, replicas } = heartbeat;
-        // A disk is compared with others of its kind.
+        // Compare latency only with disks of the same class.
         let class = |id: &DeviceId| state.devices.get(id).map(|device| &device.class);
         let same_class = |other: &DeviceId| *other != id && class(other) == class(&id);
         let others = self.devices.iter();
@@ -139,13 +140,12 @@ impl SoftState {
         now.saturating_sub(self.devices.get(&device).map_or(self.since, |seen| seen.at))
     }
 
-    /// Heard of recently, by this leader.
+    /// Whether this leader has received a recent heartbeat.
     pub fn is_up(&self, device: DeviceId, now: Moment) -> bool {
         self.devices.get(&device).is_some_and(|seen| seen.is_fresh(now))
     }
 
-    /// Not heard of for long enough to say so. Right after a change of leaders a device is for a
-    /// while neither up nor down.
+    /// Whether heartbeats are overdue. Right after a leader change a device is neither up nor down.
     pub fn is_down(&self, device: DeviceId, now: Moment) -> bool {
         self.silence(device, now) > DOWN_AFTER
     }
@@ -159,7 +159,7 @@ impl SoftState {
         now.saturating_sub(self.sessions.get(&session).map_or(self.since, |renewal| renewal.at))
     }
 
-    /// What the client of a session does, as long as that is alive.
+    /// The IO rates of a live session.
     pub fn rates(&self, session: SessionId, now: Moment) -> Option<IoRates> {
         let renewal = self.sessions.get(&session).filter(|_| self.is_live(session, now));
         renewal.map(|renewal| renewal.rates)
@@ -169,7 +169,8 @@ impl SoftState {
         self.session_age(session, now) <= SESSION_LEASE
     }
 
-    /// The report of whoever leads the copyset: of those that say so, the one of the highest term.
+    /// The copyset's leader and its report: of the replicas that claim leadership, the one with the
+    /// highest term.
     pub fn leader_of(&self, id: CopysetId, now: Moment) -> Option<(DeviceId, &Report)> {
         self.leaders_of(id, now).max_by_key(|(_, report)| report.term)
     }
@@ -182,7 +183,7 @@ impl SoftState {
             .filter(|(_, report)| report.leader)
     }
 
-    /// Drops what belongs to nothing any more.
+    /// Drops entries of devices, sessions and copysets that no longer exist.
     pub fn retain_known(&mut self, state: &State) {
         self.devices.retain(|id, _| state.devices.contains_key(id));
         let open: BTreeSet<SessionId> =
@@ -194,12 +195,12 @@ impl SoftState {
     }
 }
 
-/// What a heartbeat carries for the view.
+/// The part of a heartbeat that goes into the soft state.
 #[derive(Clone, Debug, Default)]
 pub struct Heartbeat {
     pub capacity: u64,
     pub used: u64,
-    /// What a commit of the device took since the last report, on average.
+    /// Average commit latency since the last heartbeat.
     pub commit: Option<Duration>,
     pub replicas: BTreeMap<CopysetId, Report>,
 }
@@ -214,15 +215,15 @@ pub enum Condition {
     Unavailable,
 }
 
-/// State and view at one moment, with the setting that planners need: all that they may look at.
+/// The input of all schedulers: replicated state, soft state, time and settings.
 #[derive(Clone, Copy)]
 pub struct ClusterView<'a> {
     pub state: &'a State,
     pub soft_state: &'a SoftState,
     pub now: Moment,
-    /// The same by the calendar.
+    /// `now` as wall-clock time.
     pub now_unix_ms: u64,
-    /// Silence after which a device's replicas are re-created elsewhere.
+    /// Time without a heartbeat after which a device's replicas are rebuilt elsewhere.
     pub out_after: Duration,
 }
 
@@ -231,8 +232,8 @@ impl<'a> ClusterView<'a> {
         self.soft_state.is_up(device, self.now)
     }
 
-    /// Whether it has been up for so long, or for as long as it may be silent before it is replaced:
-    /// a cluster that gives devices up early trusts them early too.
+    /// Whether the device has been up for `time`, capped at the out timeout: a cluster that
+    /// replaces devices early also trusts them early.
     pub fn is_up_for(&self, device: DeviceId, time: Duration) -> bool {
         let time = time.min(self.timeout());
         let seen = self.soft_state.devices.get(&device);
@@ -240,18 +241,19 @@ impl<'a> ClusterView<'a> {
             && seen.is_some_and(|seen| self.now.saturating_sub(seen.up_since) >= time)
     }
 
-    /// Silence after which a device is given up, unless it is to go anyway.
+    /// Time without a heartbeat after which a device that is not draining is out.
     fn timeout(&self) -> Duration {
         self.out_after.max(DOWN_AFTER)
     }
 
-    /// What a commit takes on a device that is called slow, see `pace`.
+    /// The commit latency of a device that is marked slow (`slow_disk`).
     pub fn slow(&self, device: DeviceId) -> Option<Duration> {
         self.soft_state.devices.get(&device)?.latency.slow()
     }
 
-    /// Its replicas are to be re-created elsewhere: it was wiped, or silent for too long. One that is
-    /// drained is not waited for: they are to go anyway.
+    /// Whether the device's replicas are to be rebuilt elsewhere: it was wiped, or has been down
+    /// too long. A draining device is out as soon as it is down, since its replicas must move
+    /// anyway.
     pub fn is_out(&self, id: DeviceId) -> bool {
         let is_draining = self.is_drained(id) && !self.state.paused.contains(&Scheduler::Drain);
         let timeout = if is_draining { DOWN_AFTER } else { self.timeout() };
@@ -262,8 +264,8 @@ impl<'a> ClusterView<'a> {
         self.state.devices.get(&id).is_some_and(Device::is_drained)
     }
 
-    /// Whether the replica is to leave the device as an earlier voter is in the same failure domain: a
-    /// chunkserver may start on another host, or be given another zone.
+    /// Whether an earlier voter is in the same failure domain, so that this replica must move. This
+    /// happens when a chunkserver starts on another host or gets another zone.
     pub fn shares_failure_domain(&self, copyset: &Copyset, voter: DeviceId) -> bool {
         let domain_of = |id: &DeviceId| {
             let domain = self.state.pools[&copyset.pool].failure_domain;
@@ -273,7 +275,8 @@ impl<'a> ClusterView<'a> {
         domain_of(&voter).is_some_and(|own| earlier.any(|id| domain_of(id) == Some(own)))
     }
 
-    /// As `SoftState::leader_of`, but for those that a person has given up: they may not have heard of it.
+    /// Like `SoftState::leader_of`, but ignores replicas discarded by a recovery, which may still
+    /// claim leadership.
     pub fn valid_leader_of(
         &self,
         id: CopysetId,
@@ -284,13 +287,12 @@ impl<'a> ClusterView<'a> {
         valid.max_by_key(|(_, report)| report.term)
     }
 
-    /// Whether a replica is leaving a device that is there; otherwise it is lost and being
-    /// re-created.
+    /// Whether the source device is live, which makes this a move rather than a rebuild.
     pub fn is_move(&self, joining: Joining) -> bool {
         self.is_up(joining.remove) && !self.is_out(joining.remove)
     }
 
-    /// How a copyset fares. A replica on its way to another device is still where it was.
+    /// The health of a copyset. A moving replica counts on its source device.
     pub fn condition(&self, id: CopysetId, copyset: &Copyset) -> Condition {
         let split = self.soft_state.split.get(&id);
         let forms = split.is_some_and(|at| self.now.saturating_sub(*at) <= SPLIT_GRACE);
@@ -298,7 +300,7 @@ impl<'a> ClusterView<'a> {
         let healthy = copyset.voters.iter().filter(|voter| hosts(**voter)).count();
         let led = forms || self.soft_state.leader_of(id, self.now).is_some();
         if copyset.recovering.is_some() {
-            // Others have a part at best.
+            // Only the survivor is known to be complete.
             return if led { Condition::Degraded { replicas: 1 } } else { Condition::Unavailable };
         }
         if healthy == copyset.voters.len() && led {
@@ -310,7 +312,7 @@ impl<'a> ClusterView<'a> {
         }
     }
 
-    /// A wiped device has nothing, however short ago it reported under its old identity.
+    /// A wiped device has no replicas, even if it recently reported under its old id.
     fn hosts(&self, id: DeviceId, copyset: CopysetId) -> bool {
         let reported = || self.soft_state.devices[&id].replicas.contains_key(&copyset);
         !self.is_wiped(id) && self.is_up(id) && reported()
@@ -336,7 +338,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_heartbeat_that_is_overtaken_by_another_is_as_good() {
+    fn reordered_heartbeats_are_tolerated() {
         let (early, late) = (Duration::from_secs(1), Duration::from_millis(1001));
         let device = |n| DeviceId::from_bytes([n; 16]);
         let (mut soft_state, state) = (SoftState::begin(Duration::ZERO), State::default());
@@ -364,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_is_steady_after_the_silence_that_would_have_it_replaced() {
+    fn the_required_uptime_is_capped_at_the_out_timeout() {
         let (device, state) = (DeviceId::from_bytes([1; 16]), State::default());
         let mut soft_state = SoftState::begin(Duration::ZERO);
         let mut is_up_for = |now: u64, out_after: u64| {

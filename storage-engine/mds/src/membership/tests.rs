@@ -1,4 +1,4 @@
-//! What a blank process does, by what the others say.
+//! Bootstrap decisions of a blank process, and member replacement.
 
 use super::*;
 
@@ -32,18 +32,18 @@ fn a_group_is_formed_only_when_every_peer_is_blank() {
         // The first by name begins; the others wait for it.
         ("b", [("a", blank(2)), ("c", blank(3))], Step::Wait),
         ("c", [("a", blank(2)), ("b", blank(3))], Step::Wait),
-        // A silent peer may belong to a cluster.
+        // An unreachable peer may belong to a cluster.
         ("a", [("b", blank(2)), ("c", None)], Step::Wait),
         ("a", [("b", None), ("c", None)], Step::Wait),
-        // Somebody began, with this process: help, with the same voters.
+        // A group that includes this process is forming: initialize the same voters.
         ("b", [("a", forming(2, &[1, 2, 3])), ("c", None)], initialize(&[1, 2, 3])),
-        // Somebody began with what this directory held before it was emptied.
+        // A group is forming with this directory's id from before it was wiped.
         ("a", [("b", forming(2, &[9, 2, 3])), ("c", blank(3))], Step::Wait),
         // There is a cluster: join it, the leader first.
         ("a", [("b", formed(2, false)), ("c", None)], join(&["b"])),
         ("a", [("b", formed(2, false)), ("c", formed(3, true))], join(&["c", "b"])),
         ("a", [("b", blank(2)), ("c", formed(3, false))], join(&["c"])),
-        // Two peers with one identity: a copied directory. Nothing can be formed of that.
+        // Two peers with one id, from a copied directory: no group can be formed.
         ("a", [("b", blank(2)), ("c", blank(2))], Step::Wait),
     ];
     for (own, others, expected) in cases {
@@ -57,10 +57,10 @@ fn a_single_mds_forms_its_group_alone() {
 }
 
 #[test]
-fn a_newcomer_takes_the_place_of_everyone_of_its_name() {
+fn a_new_member_replaces_every_voter_of_its_name() {
     let members = [("a", id(1)), ("b", id(2)), ("c", id(3))];
     let members = members.map(|(name, id)| (name.to_owned(), id)).into();
-    // 13 became a voter in the place of 3 and 12 in that of 2; neither is recorded.
+    // 13 replaced voter 3 and 12 replaced voter 2; neither is recorded.
     let said = |voter| (voter == id(12)).then(|| "b".to_owned());
     let set = |ids: &[u8]| -> BTreeSet<_> { ids.iter().map(|n| id(*n)).collect() };
     let cases: [(&[u8], &[u8]); 3] =
@@ -72,7 +72,7 @@ fn a_newcomer_takes_the_place_of_everyone_of_its_name() {
 }
 
 #[test]
-fn a_voter_that_nobody_recorded_is_recorded_once_it_says_who_it_is() {
+fn an_unrecorded_voter_is_recorded_once_it_reports_its_name() {
     let members = [("a", id(1)), ("b", id(2)), ("c", id(3))];
     let members = members.map(|(name, id)| (name.to_owned(), id)).into();
     let found = |voters: &[u8], c: Option<u8>| {

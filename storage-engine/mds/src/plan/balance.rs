@@ -1,8 +1,8 @@
-//! Evens replicas out over devices: one at a time from the fullest to the emptiest device that may
-//! take it, where full means replicas per byte, as in `placement`.
+//! Balances replicas over devices, moving one at a time from the most loaded device to the least
+//! loaded eligible one. Load is replicas per byte of capacity, as in `placement`.
 //!
-//! A move must leave the device that gave at least as full as the one that took. The sum of
-//! `replicas² / bytes` then falls with every move, so that moves end and none is ever taken back.
+//! A move must leave its source at least as loaded as its target. The sum of `replicas² / bytes`
+//! then falls with every move, so balancing terminates and never oscillates.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,14 +15,14 @@ use crate::log::command::Kind;
 use crate::state::{Copyset, Device, Joining, Pool};
 use crate::view::{ClusterView, Condition};
 
-/// Replicas on their way in the whole cluster that nobody waits for: each reads from one disk and
-/// writes to another.
+/// Cluster-wide limit on concurrent background moves. Each reads from one disk and writes to
+/// another.
 pub const MOVES_MAX: usize = 8;
-/// A device must have been up for so long before it is given replicas: one that has just come may
-/// go again, and several that come together are all there when the first replica moves.
+/// Uptime before a device receives replicas. A new device may fail again, and devices added
+/// together should all be present before the first move.
 const UPTIME_MIN: Duration = Duration::from_secs(30);
 
-/// Begins moves, as far as the limits allow: a device gives or takes one replica at a time.
+/// Starts moves within the limits. A device takes part in one move at a time.
 pub fn plan_moves(view: ClusterView<'_>) -> Vec<Kind> {
     let mut load = Load::of(view);
     let joining = || view.state.copysets.values().filter_map(|copyset| copyset.joining);
@@ -47,7 +47,7 @@ pub fn plan_moves(view: ClusterView<'_>) -> Vec<Kind> {
             let targets = targets.filter(|(target, _)| {
                 !busy.contains(target) && view.is_up_for(*target, UPTIME_MIN)
             });
-            // Pools that share devices are to share each of them.
+            // Also balance within the pool, so that pools share each of their devices.
             let targets = targets
                 .filter(|(target, facts)| own.is_fuller((*source, device), (*target, facts), 0));
             let found = targets.filter_map(|target| {
@@ -65,7 +65,8 @@ pub fn plan_moves(view: ClusterView<'_>) -> Vec<Kind> {
     commands
 }
 
-/// Whether every replica of the pool is where it belongs and up: only then is there time for more.
+/// Whether every copyset of the pool is healthy and has its recorded voters. Optional work waits
+/// for this.
 pub fn is_pool_healthy(view: ClusterView<'_>, pool: PoolId) -> bool {
     let in_order = |(id, copyset): (CopysetId, &Copyset)| {
         let leader = view.soft_state.leader_of(id, view.now);
@@ -76,15 +77,16 @@ pub fn is_pool_healthy(view: ClusterView<'_>, pool: PoolId) -> bool {
     view.state.copysets_of(pool).all(in_order)
 }
 
-/// Whether a move that has begun, from a device that is up, should go on. Loads may have changed
-/// since; less is asked of it than of one that is yet to begin.
+/// Whether a running move from a live device is still worthwhile. Loads may have changed since it
+/// began, so the criterion is weaker than for starting one.
 pub fn still_improves_balance(view: ClusterView<'_>, load: &Load, joining: Joining) -> bool {
     let device = |id| view.state.devices.get(&id).map(|device| (id, device));
     let ends = device(joining.remove).zip(device(joining.add));
     ends.is_some_and(|(source, target)| load.is_fuller(source, target, 1))
 }
 
-/// The copyset of the pool whose replica moves; replicas that are not to lead go first.
+/// Picks the copyset whose replica moves, preferring one that `source` is not the preferred leader
+/// of.
 fn choose(
     view: ClusterView<'_>,
     begun: &BTreeSet<CopysetId>,

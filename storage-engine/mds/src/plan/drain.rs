@@ -1,8 +1,8 @@
-//! Moves the replicas of devices that a person wants empty to others, one at a time per device, and
-//! so those that have come to share a failure domain with another of their copyset.
+//! Moves replicas off draining devices, one at a time per device, and moves replicas that have come
+//! to share a failure domain with another replica of their copyset.
 //!
-//! A copyset keeps all its replicas meanwhile: the new one is whole before it takes the old one's
-//! place (`orders`), and none that lacks one is touched. What the device leads it hands over first.
+//! Redundancy never drops: the new replica catches up before it replaces the old one (`orders`),
+//! and degraded copysets are skipped. A draining device transfers its leaderships first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::log::command::Kind;
 use crate::state::{Copyset, Joining};
 use crate::view::{ClusterView, Condition};
 
-/// Begins moves, as far as the limits allow, which are those of `balance`.
+/// Starts moves within the limits of `balance`.
 pub fn plan_drains(view: ClusterView<'_>) -> Vec<Kind> {
     let mut load = Load::of(view);
     let joining = || view.state.copysets.values().filter_map(|copyset| copyset.joining);
@@ -26,7 +26,7 @@ pub fn plan_drains(view: ClusterView<'_>) -> Vec<Kind> {
     let mut commands = Vec::new();
     let mut leaving: BTreeMap<DeviceId, Vec<(CopysetId, &Copyset)>> = BTreeMap::new();
     for (id, copyset) in &view.state.copysets {
-        // A chunkserver that has just moved may move on, as nodes are restarted one by one.
+        // A rescheduled chunkserver may move again during a rolling restart of the nodes.
         let stays = |voter| view.is_up_for(voter, Duration::MAX);
         let leaves = |voter: &&DeviceId| {
             view.is_drained(**voter)

@@ -1,12 +1,12 @@
-//! Whether a device that is damaged may be wiped, so that it joins anew and is filled by the others.
+//! Decides whether a corrupt device may be wiped, to rejoin as a blank one and be rebuilt.
 
 use curve_types::{CopysetId, DeviceId};
 
 use crate::state::Copyset;
 use crate::view::ClusterView;
 
-/// Yes, if each copyset that has a voter there, or is about to, has a quorum without it; otherwise
-/// which has not, and why.
+/// Succeeds if every copyset with a present or joining voter on the device has a quorum without it.
+/// The error names the first copyset that does not, and the reason.
 pub fn may_give_up(view: ClusterView<'_>, device: DeviceId) -> Result<(), String> {
     for (id, copyset) in &view.state.copysets {
         if copyset.may_vote(device) {
@@ -37,7 +37,7 @@ fn check(
         let seen = view.soft_state.devices.get(*voter);
         let end = seen.and_then(|seen| seen.replicas.get(&id)?.log_end);
         let is_there = view.is_up(**voter) && !view.is_out(**voter);
-        // One that was away and still lacks writes is no copy of them.
+        // A replica that is still catching up does not protect the latest writes.
         let is_current =
             end.is_some_and(|end| !end.incomplete) && report.caught_up.contains(*voter);
         **voter != device && is_there && is_current
@@ -74,7 +74,7 @@ mod tests {
         seen.replicas.get_mut(&COPYSET).expect("reported")
     }
 
-    /// One copyset on devices 1 to `voters`, led by the last, of which the first is silent; device 9
+    /// One copyset on devices 1 to `voters`. The last is the leader and the first is down; device 9
     /// has no replica.
     fn cluster(voters: u8) -> (State, SoftState) {
         let (mut state, mut soft_state) = (State::default(), SoftState::begin(Duration::ZERO));
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_is_given_up_only_if_a_quorum_of_others_is_whole() {
+    fn a_device_is_given_up_only_if_a_quorum_of_others_is_up_to_date() {
         type Change = fn(&mut State, &mut SoftState);
         let cases: [(&str, Change); 9] = [
             ("", |_, _| ()),
@@ -155,9 +155,9 @@ mod tests {
         }
     }
 
-    /// Its group may have made it a voter already, and what the others had may be gone since.
+    /// Its group may already have promoted it, and other replicas may have been lost since.
     #[test]
-    fn who_is_joining_counts_as_a_voter() {
+    fn a_joining_replica_counts_as_a_voter() {
         let (mut state, mut soft_state) = cluster(3);
         let copyset = state.copysets.get_mut(&COPYSET).expect("it is there");
         copyset.joining = Some(Joining { add: device(9), remove: device(1) });
@@ -172,13 +172,13 @@ mod tests {
         assert!(!matches!(answer, Some(answer::Kind::Done(_))), "{answer:?}");
     }
 
-    /// Whoever looked may have done so before the other was given up.
+    /// The leader's check may have run before another device was given up.
     #[test]
-    fn what_was_given_up_counts_for_nobody_else() {
+    fn a_device_that_was_given_up_counts_for_no_quorum() {
         for (voters, let_go) in [(3, 1), (4, 1), (5, 2)] {
             let (mut state, _) = cluster(voters);
             for n in 1..=voters {
-                // Asked again, the answer is the same.
+                // A retry gets the same reply.
                 for _ in 0..2 {
                     let kind = Some(Kind::GiveUpDevice(device(n).to_wire()));
                     let answer = state.apply(Command { kind, ..Command::default() }).kind;

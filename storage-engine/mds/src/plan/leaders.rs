@@ -1,8 +1,8 @@
-//! Evens planned leaders (`voters[0]`) out over the devices of each pool: each device should lead
-//! in proportion to its replicas. The order is what is changed; `orders` then carries it out.
+//! Balances preferred leaders (`voters[0]`) over the devices of each pool, in proportion to their
+//! replicas. This only reorders voters; `orders` performs the leadership transfers.
 //!
-//! As with replicas, who gives must still lead at least as much of what it has as who takes: the
-//! sum of `leaders² / replicas` falls with every step.
+//! As in `balance`, the source must remain at least as loaded as the target, so the sum of
+//! `leaders² / replicas` falls with every step.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,24 +14,24 @@ use crate::log::{self, WireId, command::Kind};
 use crate::state::Copyset;
 use crate::view::ClusterView;
 
-/// What a device has of one pool.
+/// A device's replicas and preferred leaderships in one pool.
 #[derive(Clone, Copy, Default)]
 struct Share {
     replicas: u64,
     leaders: u64,
 }
 
-/// New first voters; a device gives or takes the lead of one copyset at a time.
+/// Picks new preferred leaders. A device takes part in one transfer at a time.
 pub fn plan_first_voters(view: ClusterView<'_>) -> Vec<Kind> {
     let mut busy = BTreeSet::new();
     for (id, copyset) in &view.state.copysets {
         let leader = view.soft_state.leader_of(*id, view.now).map(|(leader, _)| leader);
         let first = copyset.voters.first().copied();
-        // One that leads nothing, being slow or drained, is not waited for.
+        // Do not wait for a slow or draining device, which gets no leadership.
         let leads = |id: DeviceId| view.slow(id).is_none() && !view.is_drained(id);
         let first = first.filter(|first| view.is_up(*first) && leads(*first));
         if first.is_some() && leader != first {
-            // Not carried out yet.
+            // The transfer is still pending.
             busy.extend(first);
             busy.extend(leader);
         }
@@ -68,7 +68,7 @@ fn shares(view: ClusterView<'_>, pool: PoolId) -> BTreeMap<DeviceId, Share> {
     shares
 }
 
-/// The voter that leads least, if it should lead this copyset rather than the first one.
+/// The voter with the lowest leader load, if making it the preferred leader improves the balance.
 fn choose(
     view: ClusterView<'_>,
     copyset: &Copyset,

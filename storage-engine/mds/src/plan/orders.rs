@@ -1,5 +1,5 @@
-//! What a device is told in answer to its heartbeat. Computed afresh each time from what is known,
-//! so that an order that was lost or refused comes again.
+//! Builds the orders in a heartbeat response. They are recomputed for every heartbeat, so a lost or
+//! rejected order is sent again.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,15 +13,15 @@ use crate::log::{WireId, ids_to_wire};
 use crate::state::{Copyset, Joining, Scheduler, State};
 use crate::view::{ClusterView, Condition, Report};
 
-/// A device must have been up for so long before leadership is moved to it: one that keeps falling
-/// over should not take its copysets along.
+/// Uptime before a device receives leadership, so that a flapping device does not cause repeated
+/// elections.
 const UPTIME_MIN: Duration = Duration::from_secs(20);
 
-/// A device this full takes no more writes. Pools promise 95 % (`capacity`); the last two are for
-/// what is written until its report has reached the leaders of its copysets.
+/// A device this full accepts no more writes. Pools use up to 95 % (`capacity`); the last 2 %
+/// absorb writes until the device's report has reached the leaders of its copysets.
 const FULL_PERCENT: u64 = 98;
 
-/// `term` is that of this MDS leader; replicas refuse orders of an older one.
+/// `term` is this MDS leader's term; replicas reject orders from an older one.
 pub fn heartbeat_response(
     view: ClusterView<'_>,
     device: DeviceId,
@@ -34,7 +34,7 @@ pub fn heartbeat_response(
         scrubs: scrub_orders(view, device),
         ..Default::default()
     };
-    // Their replicas follow leaders that see only how full their own devices are.
+    // A copyset's leader knows only its own device's usage, so tell it about full followers.
     let full = view.soft_state.devices.iter().filter(|(_, seen)| seen.is_filled(FULL_PERCENT));
     let full: BTreeSet<DeviceId> = full.map(|(id, _)| *id).collect();
     for (id, copyset) in state.copysets_on(device) {
@@ -64,45 +64,45 @@ pub fn heartbeat_response(
             continue;
         }
         if leaves(view, *id, copyset, device, report) {
-            // A leader does not take itself out: the next one will.
+            // A leader does not remove itself; its successor does.
             if response.transfers.is_empty() {
                 response.transfers.extend(plan_step_down(view, *id, copyset, device, report));
             }
         } else if let Some(change) = plan_change(view, *id, copyset, report, term) {
             response.changes.push(change);
         } else if response.transfers.is_empty() {
-            // One at a time: each costs its copyset a moment without a leader.
+            // One transfer at a time: each leaves its copyset briefly without a leader.
             response.transfers.extend(plan_transfer(view, *id, copyset, device, report));
         }
     }
     response
 }
 
-/// Whether a replica that the state does not want on the device may be dropped. Unless the copyset
-/// is gone its group decides: a move that was given up may have been carried out all the same, so
-/// that the replica is a voter whose log the group counts on.
+/// Whether to drop a replica that the state does not place on this device. If the copyset exists,
+/// its Raft configuration decides: an aborted move may have completed anyway, making the replica a
+/// voter that the group depends on.
 fn may_drop_replica(view: ClusterView<'_>, device: DeviceId, id: CopysetId, own: &Report) -> bool {
     let Some(copyset) = view.state.copysets.get(&id) else {
-        // One that is just leaving another is not known by itself yet.
+        // The new half of an unfinished split is not in the state yet.
         return !view.state.may_have_missed(id)
             && view.state.copysets.values().all(|copyset| copyset.splitting != Some(id));
     };
     if copyset.void.contains(&device) {
-        // Not before the survivor has gone on without it: until then nothing is lost that a person
-        // might still want.
+        // Keep a discarded replica until the survivor has taken over, since the administrator may
+        // still need its data.
         return copyset.recovering.is_none_or(|from| {
             let leads = view.valid_leader_of(id, copyset);
             leads.is_some_and(|(_, report)| report.config_index > from)
         });
     }
     let Some((_, leads)) = view.soft_state.leader_of(id, view.now) else { return false };
-    // A leader that was replaced without noticing knows less than the state or the replica.
+    // A deposed leader that has not noticed is behind the state or the replica.
     let outdated = leads.config_index < copyset.config_index
         || own.leader_id.is_some() && own.term > leads.term;
     !outdated && !leads.voters.contains(&device) && !leads.learners.contains(&device)
 }
 
-/// The next step towards the wanted members, given what the leader reports.
+/// The next membership change towards the wanted voters, given the leader's report.
 fn plan_change(
     view: ClusterView<'_>,
     id: CopysetId,
@@ -111,7 +111,7 @@ fn plan_change(
     term: u64,
 ) -> Option<proto::ChangeMembership> {
     if copyset.recovering.is_none() && !copyset.has_voters(&report.voters) {
-        // A change is on its way or not yet taken over.
+        // A change is in progress, or not yet recorded in the state.
         return None;
     }
     let order = |voters: Vec<DeviceId>, learners: Vec<DeviceId>| {
@@ -139,14 +139,14 @@ fn plan_change(
             order(copyset.voters.iter().map(exchange).collect(), Vec::new())
         }
         Some(_) => None,
-        // A move was given up: its learner must go.
+        // Remove the learner of an aborted move.
         None if !report.learners.is_empty() => order(copyset.voters.clone(), Vec::new()),
         None => None,
     }
 }
 
-/// Whether the new replica may take the old one's place. One that leaves for balance alone stays
-/// while another is away: three copies are better than two.
+/// Whether the new replica may replace the old one. A move from a live device waits while another
+/// replica is down, so that no copy is dropped from a degraded copyset.
 fn may_promote(
     view: ClusterView<'_>,
     id: CopysetId,
@@ -158,7 +158,7 @@ fn may_promote(
     report.caught_up.contains(&joining.add) && (!view.is_move(joining) || healthy())
 }
 
-/// Whether the leader is to be taken out of the group now.
+/// Whether the leader is the replica to be removed now.
 fn leaves(
     view: ClusterView<'_>,
     id: CopysetId,
@@ -172,7 +172,7 @@ fn leaves(
     copyset.has_voters(&report.voters) && copyset.joining.is_some_and(due)
 }
 
-/// Leadership of a device that is to be taken out goes to a voter that stays.
+/// Transfers leadership from a replica that is being removed to a remaining voter.
 fn plan_step_down(
     view: ClusterView<'_>,
     id: CopysetId,
@@ -188,8 +188,8 @@ fn plan_step_down(
     Some(proto::TransferLeader { copyset: id.0, to: to.to_wire() })
 }
 
-/// Leadership goes back to where it was planned once that device is steady, and away from a device
-/// that is slow or drained.
+/// Transfers leadership to the preferred leader once it is eligible, and away from a slow or
+/// draining device.
 fn plan_transfer(
     view: ClusterView<'_>,
     id: CopysetId,
@@ -200,7 +200,7 @@ fn plan_transfer(
     if view.state.paused.contains(&Scheduler::Leaders) || copyset.joining.is_some() {
         return None;
     }
-    // The first voter is where it was planned; one that is not to lead hands over to any.
+    // Normally only the first voter is a target; an unfit leader hands over to any voter.
     let unfit = view.slow(leader).is_some() || view.is_drained(leader);
     let asked = if unfit { copyset.voters.len() } else { 1 };
     let may_take =

@@ -1,9 +1,8 @@
-//! Where the replicas of new copysets go.
+//! Replica placement for new copysets.
 //!
-//! Greedy and deterministic: each copyset takes, from the least loaded failure domains, the least
-//! loaded device of each, where load is replicas per byte of device. Ties are broken by a hash, so
-//! that equal devices are combined in many different sets: when two devices fail, few copysets
-//! lose two replicas.
+//! Greedy and deterministic: each copyset takes the least loaded devices in distinct failure
+//! domains, where load is replicas per byte of capacity. A hash breaks ties, so that equal devices
+//! are combined in many different sets and few copysets lose two replicas when two devices fail.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,14 +16,14 @@ use crate::view::ClusterView;
 /// Fewest copysets of a pool: enough to spread leaders over three disks, few enough that a shallow
 /// queue still batches.
 const COPYSETS_MIN: u32 = 8;
-/// A pool is divided once no device has been added for so long, so that a cluster that is just
-/// starting is divided over all of its devices.
+/// A pool's copysets are created once no device has been added for this long, so that a starting
+/// cluster uses all of its devices.
 const SETTLE: Duration = Duration::from_secs(2);
-/// A device that should form a group and is silent for so long is replaced: nothing is lost, the
-/// group holds nothing yet.
+/// A device of an unformed copyset is replaced after this long without a heartbeat. The group has
+/// no data yet, so nothing is lost.
 const FORM_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Divides pools that have no copysets and enough failure domains.
+/// Creates copysets for pools that have none and have enough failure domains.
 pub fn plan_new_copysets(view: ClusterView<'_>) -> Vec<Kind> {
     if view.now.saturating_sub(view.soft_state.devices_changed) < SETTLE {
         return Vec::new();
@@ -54,7 +53,7 @@ pub fn plan_new_copysets(view: ClusterView<'_>) -> Vec<Kind> {
     commands
 }
 
-/// Starts over with copysets that cannot be formed, because too few of their devices are left.
+/// Re-creates unformed copysets that have too few devices left for a quorum.
 pub fn plan_recreations(view: ClusterView<'_>) -> Vec<Kind> {
     let mut load = Load::of(view);
     let lost =
@@ -80,13 +79,13 @@ fn seed_of(id: CopysetId) -> u64 {
     u64::from(id.0)
 }
 
-/// Copysets of a pool over so many disks: 8/3 per disk, a power of two so that they can be split
-/// evenly later.
+/// Number of copysets in a pool of `disks` disks: 8/3 per disk, rounded up to a power of two so
+/// that they split evenly later.
 pub fn copyset_count(disks: u32) -> u32 {
     (disks * 8 / 3).next_power_of_two().clamp(COPYSETS_MIN, SHARDS_PER_POOL)
 }
 
-/// Replicas and planned leaders of every device, kept up to date while planning.
+/// Replica and preferred-leader counts of every device, updated during planning.
 pub struct Load {
     replicas: BTreeMap<DeviceId, u64>,
     leaders: BTreeMap<DeviceId, u64>,
@@ -119,7 +118,7 @@ impl Load {
         *self.replicas.entry(device).or_default() += 1;
     }
 
-    /// Orders devices from the emptiest to the fullest, as it would be with one replica more.
+    /// Sort key: the device's load with one more replica, then a hash to break ties.
     pub fn rank(&self, id: DeviceId, device: &Device, seed: u64) -> (u128, u64) {
         let replicas = self.replicas_on(id) + 1;
         ((replicas << 64) / mebibytes(device), mix(seed, id))
@@ -132,7 +131,7 @@ impl Load {
         }
     }
 
-    /// Whether the giver, without one of its replicas, is still as full as the taker with it.
+    /// Whether the source would still be at least as loaded as the target after moving one replica.
     pub fn improves_balance(
         &self,
         source: (DeviceId, &Device),
@@ -142,7 +141,8 @@ impl Load {
         given > 0 && (given - 1) * mebibytes(target.1) >= taken * mebibytes(source.1)
     }
 
-    /// Whether the giver is fuller than the taker without so many replicas that are on their way.
+    /// Whether the source is more loaded than the target, not counting the target's `arriving`
+    /// replicas.
     pub fn is_fuller(
         &self,
         source: (DeviceId, &Device),
@@ -157,7 +157,7 @@ impl Load {
         u128::from(self.replicas.get(&device).copied().unwrap_or(0))
     }
 
-    /// Voters of one new copyset, the one that should lead first; None if there are too few
+    /// Picks the voters of a new copyset, the preferred leader first. `None` if there are too few
     /// failure domains.
     fn place(
         &mut self,
@@ -193,7 +193,7 @@ fn mebibytes(device: &Device) -> u128 {
     u128::from((device.capacity >> 20).max(1))
 }
 
-/// A hash of both, to break ties evenly (finalizer of SplitMix64).
+/// Tie-breaking hash (the finalizer of SplitMix64).
 fn mix(seed: u64, id: DeviceId) -> u64 {
     let id = id.0.as_u128();
     let mut z = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ (id as u64) ^ ((id >> 64) as u64);

@@ -1,6 +1,6 @@
-//! Copysets that have lost their quorum for good. A person gives up what is missing; then the replica
-//! that has most goes on alone, and the others are filled by it before they vote: all at once, so
-//! that it never needs one that may go too.
+//! Forced recovery of copysets that have permanently lost their quorum, on an administrator's
+//! command. The replica with the most recent log, the survivor, continues alone. New replicas catch
+//! up as learners and are promoted together, which avoids a two-voter group that depends on both.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,8 @@ use crate::log::{self, WireId, command::Kind, ids_to_wire};
 use crate::state::Copyset;
 use crate::view::{ClusterView, LogEnd, ObservedDevice, Report};
 
-/// What to give up, and with whom to go on, if the copyset is lost otherwise; or why not.
+/// Picks the survivor of a copyset without a quorum, or explains why recovery is unnecessary or
+/// impossible.
 pub fn plan_recovery(view: ClusterView<'_>, id: CopysetId) -> Result<log::RecoverCopyset, String> {
     let Some(copyset) = view.state.copysets.get(&id).filter(|copyset| copyset.active) else {
         return Err(format!("copyset {id} does not exist or is not formed yet"));
@@ -32,7 +33,7 @@ pub fn plan_recovery(view: ClusterView<'_>, id: CopysetId) -> Result<log::Recove
     };
     let reports = || copyset.voters.iter().filter_map(usable);
     let is_complete = |report: &&Report| report.log_end.is_some_and(|end| !end.incomplete);
-    // One that never had a log votes for whoever has one.
+    // A replica that never had a log votes for any candidate that has one.
     let is_new = |report: &&Report| copyset.first_members && report.log_end.is_none();
     let votes = reports().filter(|report| is_complete(report) || is_new(report)).count();
     if votes >= copyset.quorum() && reports().any(|report| is_complete(&report)) {
@@ -46,7 +47,7 @@ pub fn plan_recovery(view: ClusterView<'_>, id: CopysetId) -> Result<log::Recove
     Ok(log::RecoverCopyset { copyset: id.0, survivor: survivor.to_wire(), config_index })
 }
 
-/// Chooses who joins survivors, and replaces those that are gone again before they have.
+/// Picks new replicas for recovering copysets, and replaces any that fail before promotion.
 pub fn plan_refills(view: ClusterView<'_>) -> Vec<Kind> {
     let recovering =
         |copyset: &Copyset| copyset.recovering.is_some() && copyset.splitting.is_none();
@@ -60,7 +61,7 @@ pub fn plan_refills(view: ClusterView<'_>) -> Vec<Kind> {
         let bytes = replica_bytes(view, copyset);
         while planned.voters.len() < replicas {
             let has_space = |device| has_space_for(view, device, bytes);
-            // Nobody leaves for it.
+            // No replica is being replaced.
             let no_device = DeviceId::default();
             let new = choose(view, &load, (*id, &planned), no_device, has_space, |_| false);
             let Some(new) = new else { break };
@@ -75,7 +76,8 @@ pub fn plan_refills(view: ClusterView<'_>) -> Vec<Kind> {
     commands
 }
 
-/// Devices that have dropped the replicas that were given up may have new ones.
+/// Clears the void mark of devices that have dropped their discarded replica, which makes them
+/// eligible for a new one.
 pub fn plan_settlements(view: ClusterView<'_>) -> Vec<Kind> {
     let mut commands = Vec::new();
     for (id, copyset) in &view.state.copysets {
@@ -93,7 +95,8 @@ pub fn plan_settlements(view: ClusterView<'_>) -> Vec<Kind> {
     commands
 }
 
-/// Tells survivors to go on alone. They do so once: the configuration is another one then.
+/// Orders survivors to continue alone. An order takes effect once, because it changes the
+/// configuration index.
 pub fn recovery_orders(
     view: ClusterView<'_>,
     device: DeviceId,
@@ -111,7 +114,7 @@ pub fn recovery_orders(
     view.state.copysets_on(device).filter_map(order).collect()
 }
 
-/// Voters and learners that a survivor is to have next, if not those that it has.
+/// The survivor's next voters and learners, or `None` if no change is due.
 pub fn next_members(
     view: ClusterView<'_>,
     copyset: &Copyset,

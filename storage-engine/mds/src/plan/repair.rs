@@ -1,5 +1,5 @@
-//! Keeps every copyset at its number of replicas: takes over what leaders report, moves replicas
-//! off devices that are gone, one replica of a copyset at a time.
+//! Keeps every copyset at its replica count: records the membership that leaders report, and
+//! rebuilds the replicas of devices that are out, one replica per copyset at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,18 +11,18 @@ use crate::log::{self, WireId, command::Kind, ids_to_wire};
 use crate::state::{Copyset, Joining};
 use crate::view::ClusterView;
 
-/// Replicas that one device receives at a time. Repair must leave room for clients.
+/// Limit on concurrent rebuilds to one device, which leaves bandwidth for clients.
 const INCOMING_MAX: usize = 2;
-/// Repair fills a device no further: above what status warns of, below what volumes may be given
-/// (`capacity`), so that a device that took in replicas goes on taking writes.
+/// Rebuilds fill a device up to this. It is above the health warning and below the usable share
+/// (`capacity`), so that the device still accepts writes.
 const REPAIR_FULL_PERCENT: u64 = 90;
 
-/// What one device is receiving.
+/// Replicas being copied to one device.
 #[derive(Clone, Copy, Default)]
 struct Incoming {
     replicas: usize,
-    /// When they are whole. What has arrived already is also among the used bytes of the device:
-    /// near its limit that makes one replica wait for another, no more.
+    /// Their full size. Bytes already copied also count in the device's usage; near the limit this
+    /// only makes one rebuild wait for another.
     bytes: u64,
 }
 
@@ -33,7 +33,7 @@ impl Incoming {
     }
 }
 
-/// What leaders report and the state does not know yet.
+/// Records changes that copyset leaders report and the state lacks.
 pub fn plan_observations(view: ClusterView<'_>) -> Vec<Kind> {
     let mut formed = Vec::new();
     let mut commands = Vec::new();
@@ -42,7 +42,7 @@ pub fn plan_observations(view: ClusterView<'_>) -> Vec<Kind> {
         if !copyset.active {
             formed.push(id.0);
         }
-        // As a restored state may not know it. They leave one after the other.
+        // A restored state may lack splits. They are resumed one at a time.
         let is_missed = |left: &&CopysetId| {
             view.state.may_have_missed(**left) && !view.state.copysets.contains_key(left)
         };
@@ -53,14 +53,13 @@ pub fn plan_observations(view: ClusterView<'_>) -> Vec<Kind> {
             commands.push(Kind::ResumeSplit(split));
             continue;
         }
-        // Between the two steps of a change the old and the new voters are needed: one too many,
-        // and soon over.
+        // Skip a joint configuration: it lists both old and new voters, and is transient.
         let replicas = view.state.pools[&copyset.pool].replicas as usize;
         if report.voters.len() != replicas || copyset.splitting.is_some() {
             continue;
         }
         if copyset.recovering.is_some_and(|from| report.config_index <= from) {
-            // The survivor does not know yet that it is to go on alone.
+            // The survivor has not executed the recovery order yet.
             continue;
         }
         let has_changed = !copyset.has_voters(&report.voters) || copyset.recovering.is_some();
@@ -78,7 +77,7 @@ pub fn plan_observations(view: ClusterView<'_>) -> Vec<Kind> {
     commands
 }
 
-/// Begins moving replicas off devices that are out, and gives up moves that have no point any more.
+/// Starts rebuilding the replicas of devices that are out, and aborts obsolete moves.
 pub fn plan_replacements(view: ClusterView<'_>) -> Vec<Kind> {
     let mut commands = Vec::new();
     let mut incoming: BTreeMap<DeviceId, Incoming> = BTreeMap::new();
@@ -93,12 +92,12 @@ pub fn plan_replacements(view: ClusterView<'_>) -> Vec<Kind> {
     }
     let stable = view.state.copysets.iter().filter(|(_, copyset)| copyset.is_stable());
     let mut due: Vec<_> = stable.collect();
-    // There is not room for all at once, and whoever waits may lose another replica.
+    // Rebuild slots are limited, so start with the copysets closest to losing their quorum.
     due.sort_by_key(|(_, copyset)| failures_tolerated(view, copyset));
     for (id, copyset) in due {
-        // Without a leader nothing can be moved; planning it would only hold up other copysets.
+        // A move needs a leader; planning one without would only take a slot from other copysets.
         let Some((_, report)) = view.soft_state.leader_of(*id, view.now) else { continue };
-        // A change is on its way or not yet taken over: who is to be replaced is not known.
+        // A change is in progress or not yet recorded, so the replica to replace is unknown.
         if !copyset.has_voters(&report.voters) {
             continue;
         }
@@ -129,8 +128,8 @@ fn failures_tolerated(view: ClusterView<'_>, copyset: &Copyset) -> usize {
     up.count().saturating_sub(copyset.quorum())
 }
 
-/// The new replica's device is gone as well, or is to be emptied; or the old one is there, be it back
-/// or never gone, and the move does not even out the load or is in the way of a repair.
+/// Whether to abort a move: its target is down, out or draining; or its source is up and the move
+/// is no longer wanted or blocks a repair.
 fn should_abort(view: ClusterView<'_>, load: &Load, copyset: &Copyset, joining: Joining) -> bool {
     let gone = view.soft_state.is_down(joining.add, view.now)
         || view.is_out(joining.add)
@@ -149,8 +148,8 @@ pub fn replacement(id: CopysetId, joining: Joining) -> log::Replacement {
     log::Replacement { copyset: id.0, remove, add }
 }
 
-/// Bytes of one replica of the copyset. Nobody counts them; taken is what a replica has on average
-/// on a device that is up and holds one, on the fullest such device, to be on the safe side.
+/// Estimated size of one replica of the copyset. Sizes are not reported per replica, so this takes
+/// the largest average replica size among the copyset's live devices.
 pub fn replica_bytes(view: ClusterView<'_>, copyset: &Copyset) -> u64 {
     let average = |voter: &DeviceId| {
         let seen = view.soft_state.devices.get(voter)?;
@@ -161,16 +160,15 @@ pub fn replica_bytes(view: ClusterView<'_>, copyset: &Copyset) -> u64 {
     up.filter_map(average).max().unwrap_or(0)
 }
 
-/// Whether the device has room for so many bytes more.
 pub fn has_space_for(view: ClusterView<'_>, device: DeviceId, bytes: u64) -> bool {
     view.soft_state.devices.get(&device).is_some_and(|seen| {
         seen.used.saturating_add(bytes) <= seen.share_of_capacity(REPAIR_FULL_PERCENT)
     })
 }
 
-/// The device that takes over the replica: the successor of a wiped device if it can, else the
-/// emptiest one whose failure domain has no other replica of the copyset. `busy` devices can take
-/// it later.
+/// Picks the target of a replica: the successor of a wiped device if eligible, otherwise the least
+/// loaded device in a failure domain that the copyset does not use. `busy` devices are eligible,
+/// but only later.
 pub fn choose(
     view: ClusterView<'_>,
     load: &Load,
@@ -200,7 +198,7 @@ pub fn choose(
     let successor =
         removed.filter(|device| device.superseded).and_then(|d| view.state.successor(d));
     if let Some(successor) = successor.filter(|id| fits.iter().any(|(device, _)| device == id)) {
-        // Wait for it rather than copy everything to somewhere else as well.
+        // Wait for the successor, or the data would be copied twice.
         return (!busy(successor)).then_some(successor);
     }
     let free = fits.into_iter().filter(|(device, _)| !busy(*device));
@@ -208,8 +206,8 @@ pub fn choose(
         .map(|(device, _)| device)
 }
 
-/// For status: whether other devices could take over all that this one holds and that is not on
-/// its way to them.
+/// Whether other devices could take all replicas of `remove` that are not already moving. Used for
+/// health messages.
 pub fn can_evacuate(view: ClusterView<'_>, remove: DeviceId) -> bool {
     let mut load = Load::of(view);
     let mut given: BTreeMap<DeviceId, u64> = BTreeMap::new();

@@ -1,6 +1,6 @@
-//! Scrubs: which copysets are to be scrubbed next, what their chunkservers are told, and when one
-//! has ended. A chunkserver reads the replica of one copyset at a time; the copyset whose last
-//! scrub is the longest ago comes first, and what a person asked for before everything else.
+//! Scrub scheduling: which copysets to scrub next, the orders for their chunkservers, and when a
+//! scrub is complete. A chunkserver reads one replica at a time. Requested scrubs go first, then
+//! the copyset whose last scrub is oldest.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,15 +12,15 @@ use crate::log::{self, WireId, command::Kind};
 use crate::state::{Copyset, RunningScrub, Scheduler};
 use crate::view::{ClusterView, Condition};
 
-/// A copyset is due so long after its last scrub began: short against the time in which other
-/// copies of a block go bad.
+/// A copyset is due this long after its last scrub began: short compared with the time in which the
+/// other copies of a block become corrupt.
 const PERIOD: Duration = Duration::from_secs(7 * DAY);
-/// Where scrubs may run at any time a chunkserver reads all that it stores in so long: little load
-/// (3.4 MiB/s for a TiB), and time left in which it waits for others.
+/// Without a schedule, a chunkserver spreads reading all of its data over this time. The load is
+/// low (3.4 MiB/s per TiB), and half of `PERIOD` remains for waiting on other chunkservers.
 const READ_PERIOD: Duration = Duration::from_secs(7 * DAY / 2);
 const DAY: u64 = 24 * 3600;
 
-/// Scrubs that end, and those that begin.
+/// Finishes completed scrubs and starts new ones.
 pub fn plan_scrubs(view: ClusterView<'_>) -> Vec<Kind> {
     if is_paused(view) {
         return Vec::new();
@@ -35,24 +35,24 @@ pub fn is_paused(view: ClusterView<'_>) -> bool {
     view.state.paused.contains(&Scheduler::Scrub)
 }
 
-/// Whether scrubs that nobody asked for may run now.
+/// Whether periodic scrubs may run now.
 pub fn is_open(view: ClusterView<'_>) -> bool {
     let schedule = view.state.scrubs.schedule.as_ref();
     schedule.is_none_or(|schedule| schedule.is_open(view.now_unix_ms / 1000))
 }
 
-/// Whether nobody has asked for a scrub of the copyset, but it is time for one.
+/// Whether a periodic scrub of the copyset is due.
 pub fn is_due(view: ClusterView<'_>, id: CopysetId) -> bool {
     let scrubs = &view.state.scrubs;
-    // Where a window opens once a week: what its end cut off last week is not to slip out of it.
-    // A window that is longer than a day leaves time to catch up.
+    // Shorten the period by the window, so that a scrub begun late in a weekly window is due when
+    // the next one opens. A window longer than a day leaves time to catch up.
     let window = scrubs.schedule.as_ref().map_or(0, |schedule| schedule.window_secs.min(DAY));
     let period = PERIOD.as_secs().saturating_sub(window) * 1000;
     let last = scrubs.copysets.get(&id).and_then(|scrub| scrub.last.as_ref());
     last.is_none_or(|last| view.now_unix_ms.saturating_sub(last.began_unix_ms) >= period)
 }
 
-/// What a voter last said of this scrub.
+/// The voter's latest report on scrub `number`.
 pub fn report(
     view: ClusterView<'_>,
     voter: DeviceId,
@@ -70,12 +70,12 @@ fn running(view: ClusterView<'_>) -> Vec<(CopysetId, &Copyset, RunningScrub)> {
     running.collect()
 }
 
-/// Whether a scrub that has begun is to go on at this moment.
+/// Whether a started scrub may make progress now.
 fn may_run(view: ClusterView<'_>, run: RunningScrub) -> bool {
     !is_paused(view) && (run.requested || is_open(view))
 }
 
-/// Whether a voter has still to read its replica, or to say that it has.
+/// Whether the voter has not yet reported reading its whole replica.
 fn has_pending_read(
     view: ClusterView<'_>,
     voter: DeviceId,
@@ -85,7 +85,8 @@ fn has_pending_read(
     !report(view, voter, id, run.number).is_some_and(|report| report.ended)
 }
 
-/// The end, once every voter has read its replica and all have digests at one index.
+/// Ends the scrub once every voter has read its replica and all have a digest at the same log
+/// index.
 fn plan_end(
     view: ClusterView<'_>,
     id: CopysetId,
@@ -116,7 +117,7 @@ fn plan_end(
 fn plan_begins(view: ClusterView<'_>) -> Vec<Kind> {
     let (requested, due): (Vec<_>, Vec<_>) =
         candidates(view).into_iter().partition(|(id, _)| is_requested(view, *id));
-    // What a person wants does not wait for what takes its time: that one is put off.
+    // Requested scrubs preempt periodic ones.
     let mut begins = begin(taken(view, |run| run.requested), requested);
     if begins.is_empty() {
         begins = begin(taken(view, |_| true), due);
@@ -128,7 +129,7 @@ fn is_requested(view: ClusterView<'_>, id: CopysetId) -> bool {
     view.state.scrubs.copysets.get(&id).is_some_and(|scrub| scrub.requested)
 }
 
-/// Chunkservers that read for one of these scrubs.
+/// Chunkservers that are reading for a scrub selected by `counts`.
 fn taken(view: ClusterView<'_>, counts: impl Fn(RunningScrub) -> bool) -> BTreeSet<DeviceId> {
     let mut taken = BTreeSet::new();
     let counted = running(view).into_iter().filter(|(.., run)| counts(*run));
@@ -139,7 +140,8 @@ fn taken(view: ClusterView<'_>, counts: impl Fn(RunningScrub) -> bool) -> BTreeS
     taken
 }
 
-/// Begins what it can without chunkservers that are taken, or that the oldest copyset waits for.
+/// Starts each candidate whose chunkservers are neither busy nor reserved by the first blocked
+/// candidate.
 fn begin(mut taken: BTreeSet<DeviceId>, candidates: Vec<(CopysetId, &Copyset)>) -> Vec<Kind> {
     let mut waits = false;
     let mut begins = Vec::new();
@@ -147,8 +149,8 @@ fn begin(mut taken: BTreeSet<DeviceId>, candidates: Vec<(CopysetId, &Copyset)>) 
         if !copyset.voters.iter().any(|voter| taken.contains(voter)) {
             begins.push(Kind::BeginScrub(id.0));
         } else if std::mem::replace(&mut waits, true) {
-            // Only the first one that waits: it begins when those that read have ended, and
-            // then another one is the first.
+            // Only the first blocked candidate reserves its chunkservers. It starts when they
+            // finish, and then the next one reserves.
             continue;
         }
         taken.extend(&copyset.voters);
@@ -156,7 +158,7 @@ fn begin(mut taken: BTreeSet<DeviceId>, candidates: Vec<(CopysetId, &Copyset)>) 
     begins
 }
 
-/// Copysets that could begin now, in the order in which they should.
+/// Copysets eligible for a scrub now, oldest scrub first.
 fn candidates(view: ClusterView<'_>) -> Vec<(CopysetId, &Copyset)> {
     let (state, open) = (view.state, is_open(view));
     let mut found = Vec::new();
@@ -177,14 +179,14 @@ fn candidates(view: ClusterView<'_>) -> Vec<(CopysetId, &Copyset)> {
     found.into_iter().map(|((_, id), copyset)| (id, copyset)).collect()
 }
 
-/// What a device is told of the scrubs of its replicas.
+/// Scrub orders for the replicas on a device.
 pub fn scrub_orders(view: ClusterView<'_>, device: DeviceId) -> Vec<ScrubOrder> {
     let own = running(view).into_iter().filter(|(_, copyset, _)| copyset.voters.contains(&device));
     let own: Vec<_> = own.collect();
     let walks = own
         .iter()
         .filter(|(id, _, run)| may_run(view, *run) && has_pending_read(view, device, *id, *run));
-    // Where a window has opened there may be several.
+    // Several scrubs may be runnable when a window opens.
     let walk = walks.min_by_key(|(.., run)| (!run.requested, run.number)).map(|(id, ..)| *id);
     let is_throttled = |run: RunningScrub| !run.requested && view.state.scrubs.schedule.is_none();
     let order = |(id, copyset, run): (CopysetId, &Copyset, RunningScrub)| ScrubOrder {
@@ -197,8 +199,8 @@ pub fn scrub_orders(view: ClusterView<'_>, device: DeviceId) -> Vec<ScrubOrder> 
     own.into_iter().map(order).collect()
 }
 
-/// Once all have read their replicas, so that what was damaged is repaired. Not before the end is
-/// noted: digests that are there already are then at one index.
+/// Whether to order a digest: only after all voters have read their replicas, so that corrupt
+/// blocks are repaired, and only until all have a digest at the same index.
 fn wants_digest(
     view: ClusterView<'_>,
     device: DeviceId,
@@ -208,7 +210,7 @@ fn wants_digest(
 ) -> bool {
     let leads = view.soft_state.leader_of(id, view.now).is_some_and(|(leader, _)| leader == device);
     let owed = copyset.voters.iter().any(|voter| has_pending_read(view, *voter, id, run));
-    // A digest of which one voter does not hear is of no use.
+    // A digest is useless if one voter misses it.
     let healthy = view.condition(id, copyset) == Condition::Healthy;
     leads && healthy && !owed && plan_end(view, id, copyset, run).is_none()
 }

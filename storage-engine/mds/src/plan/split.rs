@@ -1,5 +1,5 @@
-//! Splits copysets as disks are added, so that there are enough replicas for each disk to have its
-//! share. One at a time per pool; `balance` then moves replicas.
+//! Splits copysets as disks are added, so that there are enough replicas to balance over all disks.
+//! One split runs at a time per pool; `balance` then moves replicas.
 
 use std::time::Duration;
 
@@ -11,12 +11,12 @@ use crate::log::command::Kind;
 use crate::state::{Copyset, Pool};
 use crate::view::ClusterView;
 
-/// A device must have been up for so long before copysets are split for it: that is not undone if
-/// it goes.
+/// Uptime before a device counts towards splits, which are not undone if it leaves.
 const UPTIME_MIN: Duration = Duration::from_secs(30);
 
-/// One for each pool in which a split is due: of the largest copysets first, in order. None while
-/// those are being moved: smaller ones in their place would leave them large for good.
+/// One entry per pool that needs a split, for the first of its largest copysets. The entry is
+/// `None` while all of those are moving: splitting smaller ones instead would leave them large
+/// forever.
 pub fn plan_splits(view: ClusterView<'_>) -> Vec<Option<Kind>> {
     let wants = |(id, pool): &(&PoolId, &Pool)| {
         let candidates = view.candidates(pool);

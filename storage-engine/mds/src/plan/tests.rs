@@ -1,6 +1,5 @@
-//! Planners against random clusters that run: devices come, die, are wiped and return, leaders do
-//! what they are told. Whatever happens, failure domains stay apart, and in the end there is
-//! nothing left to do.
+//! Schedulers against simulated clusters whose devices join, fail, are wiped and return. Replicas
+//! must stay in distinct failure domains, and the plan must eventually be empty.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,35 +17,35 @@ const OUT_AFTER: Duration = Duration::from_secs(60);
 const TERM: u64 = 7;
 const CAPACITY: u64 = 10 << 30;
 
-/// One copyset's group, as its members have it.
+/// The actual state of one copyset's Raft group.
 #[derive(Clone, Debug, Default)]
 struct Group {
     voters: Vec<DeviceId>,
     learners: BTreeSet<DeviceId>,
     config_index: u64,
-    /// Of its last leader, which is of no other.
+    /// Incremented whenever the leader changes.
     term: u64,
     last_leader: Option<DeviceId>,
-    /// To whom leadership was last transferred.
+    /// Target of the last leadership transfer.
     chosen: Option<DeviceId>,
-    /// Copysets that have left it.
+    /// Copysets that were split from it.
     left: Vec<CopysetId>,
 }
 
-/// A cluster in which every order is carried out at once.
+/// A cluster that executes every order at once.
 struct World {
     state: State,
     soft_state: SoftState,
     now: Duration,
     alive: BTreeMap<DeviceId, String>,
-    /// What each device has on its disk.
+    /// The replicas on each device.
     hosted: BTreeMap<DeviceId, BTreeSet<CopysetId>>,
-    /// What each has had, and forgotten.
+    /// Replicas that were dropped.
     dropped: BTreeSet<(DeviceId, CopysetId)>,
     groups: BTreeMap<CopysetId, Group>,
     /// Bytes of every replica.
     replica_bytes: u64,
-    /// What a commit takes, where it is not a millisecond.
+    /// Commit latencies that differ from the default of 1 ms.
     commits: BTreeMap<DeviceId, Duration>,
 }
 
@@ -115,7 +114,7 @@ impl World {
         ClusterView { state, soft_state, now, now_unix_ms: 0, out_after: OUT_AFTER }
     }
 
-    /// The leader that the group's members that are alive would elect.
+    /// The leader that the group's live members would elect.
     fn leader(&self, id: CopysetId) -> Option<DeviceId> {
         let group = self.groups.get(&id)?;
         let ready =
@@ -131,7 +130,7 @@ impl World {
         self.obey(id, response);
     }
 
-    /// The MDS hears a heartbeat whose answer is lost.
+    /// Sends a heartbeat whose response is lost.
     fn report(&mut self, id: DeviceId) {
         let mut replicas = BTreeMap::new();
         let hosted = self.hosted[&id].clone();
@@ -177,7 +176,7 @@ impl World {
         heartbeat_response(self.view(), id, 0, TERM).drop
     }
 
-    /// A copyset that works, its leader, another of its voters, and a device that has no replica.
+    /// A healthy copyset, its leader, another voter, and a device without a replica of it.
     fn any_copyset(&self) -> (CopysetId, DeviceId, DeviceId, DeviceId) {
         let (id, group) = self.groups.iter().next().expect("a group");
         let leader = self.leader(*id).expect("a leader");
@@ -255,7 +254,7 @@ impl World {
         group.learners = add.into_iter().collect();
     }
 
-    /// Its chunkserver has been started on another host.
+    /// Restarts a chunkserver on another host.
     fn move_to(&mut self, n: u8, host: u8) {
         let found = &self.state.devices[&device(n)];
         let facts = log::DeviceFacts {
@@ -269,7 +268,7 @@ impl World {
         self.apply(Kind::ObserveDevice(facts));
     }
 
-    /// One second passes: everyone alive reports, the leader of the MDS plans.
+    /// Advances one second: live devices report, and the schedulers run.
     fn tick(&mut self) -> usize {
         let planned = self.pass();
         self.check();
@@ -292,7 +291,7 @@ impl World {
         count
     }
 
-    /// What a copyset's leader and the MDS make of the order to split.
+    /// Executes a split in both the copyset and the MDS.
     fn split(&mut self, id: CopysetId) {
         if self.leader(id).is_none() {
             return;
@@ -310,7 +309,7 @@ impl World {
             }
         }
         self.groups.insert(left, group);
-        // Whatever reports it before the MDS has heard keeps it.
+        // A device that reports the new copyset before the MDS records it must keep it.
         for device in self.alive.keys().copied().collect::<Vec<_>>() {
             self.report(device);
             assert!(!self.drops(device).contains(&left.0));
@@ -385,7 +384,7 @@ fn three_devices_get_eight_copysets_with_leaders_spread() {
 }
 
 #[test]
-fn replicas_that_come_to_lie_on_one_host_move_apart() {
+fn replicas_that_end_up_on_one_host_move_apart() {
     let mut world = World::new(&[1, 2, 3, 4]);
     world.settle(60);
     world.move_to(1, 2);
@@ -401,7 +400,7 @@ fn replicas_that_come_to_lie_on_one_host_move_apart() {
     world.check();
     assert_eq!(colocated(&world), None);
     assert_eq!(world.tick(), 0);
-    // With nowhere to go they stay, and status goes on saying so.
+    // Without an eligible target the replicas stay, and so does the warning.
     world.move_to(3, 2);
     (0..200).for_each(|_| {
         world.pass();
@@ -426,7 +425,7 @@ fn a_blank_replica_may_vote_until_its_copyset_has_had_other_members() {
     world.apply(Kind::BeginReplacement(replacement.clone()));
     world.apply(Kind::AbandonReplacement(replacement));
     assert_eq!(may_vote(&world, 1), [2, 3, 4, 5, 6, 7, 8]);
-    // What leaves it is another copyset.
+    // A copyset created by a split starts with its first members.
     world.apply(Kind::BeginSplit(1));
     world.split(CopysetId(1));
     assert_eq!(may_vote(&world, 1), [2, 3, 4, 5, 6, 7, 8, 9]);
@@ -440,7 +439,7 @@ fn copysets_are_split_and_spread_as_devices_come() {
     for n in 4..=6 {
         world.register(n, &format!("cs-{n}"), n);
     }
-    // Not at once: they may go again.
+    // No split yet: the new devices may fail again.
     world.settle(20);
     assert_eq!(world.conditions().len(), 8);
     world.settle(200);
@@ -456,14 +455,14 @@ fn copysets_are_split_and_spread_as_devices_come() {
 }
 
 #[test]
-fn copysets_that_left_others_after_the_copy_was_made_are_found_again() {
+fn splits_missing_from_a_restored_copy_are_rediscovered() {
     let is_splitting =
         |world: &World| world.state.copysets.values().any(|copyset| copyset.splitting.is_some());
     find_again(|_| true);
     find_again(is_splitting);
 }
 
-/// With a copy that is made as soon as it is due.
+/// Restores from a copy that is made as soon as `is_due` returns true.
 fn find_again(is_due: impl Fn(&World) -> bool) {
     let mut world = World::new(&[1, 2, 3]);
     world.settle(8);
@@ -492,7 +491,7 @@ fn find_again(is_due: impl Fn(&World) -> bool) {
 }
 
 #[test]
-fn a_split_waits_for_what_all_copysets_must_hear_and_that_for_the_split() {
+fn splits_and_volume_wide_commands_wait_for_each_other() {
     let mut world = World::new(&[1, 2, 3, 4, 5, 6]);
     world.settle(40);
     let volume_id = VolumeId::from_bytes([7; 16]).to_wire();
@@ -584,7 +583,7 @@ fn a_pool_of_a_class_stays_on_devices_of_it() {
     world.settle(150);
     assert_eq!(used(&world), [2, 3, 4]);
     assert!(world.conditions().iter().all(|condition| *condition == Condition::Healthy));
-    // Better two replicas than one in the wrong place.
+    // The copysets stay degraded rather than use a device of the wrong class.
     world.alive.remove(&device(2));
     world.settle(150);
     assert_eq!(used(&world), [2, 3, 4]);
@@ -627,7 +626,7 @@ fn a_slow_device_does_not_keep_a_new_one_from_leading() {
 }
 
 #[test]
-fn a_slow_device_leads_nothing_until_it_is_sound_again() {
+fn a_slow_device_leads_nothing_until_it_is_healthy_again() {
     let mut world = World::new(&[1, 2, 3]);
     world.settle(60);
     let led = |world: &World| world.led(device(2));
@@ -676,7 +675,7 @@ fn a_paused_balance_moves_nothing_to_a_new_device() {
 }
 
 #[test]
-fn a_drained_device_is_emptied_while_all_copysets_stay_whole() {
+fn a_drained_device_is_emptied_while_all_copysets_stay_healthy() {
     let mut world = World::new(&[1, 2, 3, 4]);
     world.settle(60);
     let (copysets, held) = (world.state.copysets.len(), world.replicas_on(1));
@@ -777,7 +776,7 @@ fn a_device_that_is_to_leave_is_forgotten_once_it_is_empty() {
 }
 
 #[test]
-fn a_copyset_without_a_quorum_goes_on_with_what_is_left_once_that_is_ordered() {
+fn a_copyset_without_a_quorum_is_recovered_on_command() {
     let mut world = World::new(&[1, 2, 3, 4, 5, 6]);
     world.settle(60);
     let copysets = world.state.copysets.len();
@@ -790,14 +789,14 @@ fn a_copyset_without_a_quorum_goes_on_with_what_is_left_once_that_is_ordered() {
     let available = world.groups.keys().find(|id| !lost.contains(id)).expect("one");
     assert!(plan_recovery(world.view(), *available).is_err());
     for id in &lost {
-        // The survivor may not have heard of the last configurations.
+        // The survivor may not have seen the latest configurations.
         world.state.copysets.get_mut(id).expect("known").config_index += 1000;
         let recover = plan_recovery(world.view(), *id).expect("one replica is left");
         world.apply(Kind::RecoverCopyset(recover));
     }
     world.settle(60);
     assert_eq!(world.conditions(), vec![Condition::Healthy; copysets]);
-    // They come back with what they had.
+    // The failed devices return with their old replicas.
     for (n, name) in names.into_iter().enumerate() {
         let id = device(n as u8 + 1);
         assert!(world.hosted[&id].contains(&first));
@@ -812,7 +811,7 @@ fn a_copyset_without_a_quorum_goes_on_with_what_is_left_once_that_is_ordered() {
 }
 
 #[test]
-fn a_wiped_device_that_was_just_heard_stands_in_the_way_of_no_recovery() {
+fn a_recently_wiped_device_does_not_block_recovery() {
     let mut world = World::new(&[1, 2, 3]);
     world.settle(30);
     for n in [1, 2] {
@@ -824,7 +823,7 @@ fn a_wiped_device_that_was_just_heard_stands_in_the_way_of_no_recovery() {
 }
 
 #[test]
-fn the_replica_with_the_longest_log_is_the_one_that_goes_on() {
+fn the_replica_with_the_most_recent_log_survives() {
     let mut world = World::new(&[1, 2, 3]);
     world.settle(30);
     let (id, group) = world.groups.iter().next().map(|(id, g)| (*id, g.clone())).expect("some");
@@ -839,7 +838,7 @@ fn the_replica_with_the_longest_log_is_the_one_that_goes_on() {
     say(&mut world, a, end(3, 90, true));
     say(&mut world, b, end(4, 80, true));
     say(&mut world, c, None);
-    let recover = plan_recovery(world.view(), id).expect("nobody has what was lost");
+    let recover = plan_recovery(world.view(), id).expect("no log is complete");
     assert_eq!(DeviceId::from_wire(&recover.survivor), Some(b));
     say(&mut world, a, end(3, 90, false));
     say(&mut world, c, end(3, 70, false));
@@ -851,7 +850,7 @@ fn the_replica_with_the_longest_log_is_the_one_that_goes_on() {
 }
 
 #[test]
-fn a_wiped_device_is_filled_again_under_its_new_identity() {
+fn a_wiped_device_is_rebuilt_under_its_new_identity() {
     let mut world = World::new(&[1, 2, 3]);
     world.settle(8);
     world.alive.remove(&device(2));
@@ -904,7 +903,7 @@ fn copysets_that_can_never_be_formed_are_started_over() {
 fn orders_come_from_what_the_leader_reports() {
     let mut world = World::new(&[1, 2, 3]);
     world.settle(8);
-    // A learner nobody wants is removed.
+    // An unplanned learner is removed.
     let id = *world.groups.keys().next().expect("a group");
     world.groups.get_mut(&id).expect("group").learners.insert(device(9));
     world.settle(2);
@@ -916,7 +915,7 @@ fn a_replica_is_dropped_only_once_its_group_does_without_it() {
     let mut world = World::new(&[1, 2, 3, 4]);
     world.settle(8);
     let (id, leader, old, new) = world.any_copyset();
-    // The leader was told to promote a learner; then the move was given up.
+    // The leader was ordered to promote a learner; then the move was aborted.
     world.hosted.get_mut(&new).expect("known").insert(id);
     world.groups.get_mut(&id).expect("a group").learners.insert(new);
     world.report(leader);
@@ -932,7 +931,7 @@ fn a_replica_is_dropped_only_once_its_group_does_without_it() {
         world.apply(command);
     }
     assert_eq!(world.drops(old), [id.0]);
-    // It follows a leader of whom nothing was heard yet.
+    // It follows a leader that has not reported yet.
     let follows = Report { term: 4, leader_id: Some(new), ..Report::default() };
     world.soft_state.devices.get_mut(&old).expect("seen").replicas.insert(id, follows);
     assert!(world.drops(old).is_empty());
@@ -940,11 +939,11 @@ fn a_replica_is_dropped_only_once_its_group_does_without_it() {
     assert_eq!(world.drops(old), [id.0]);
     world.now += crate::view::DOWN_AFTER + Duration::from_secs(1);
     world.report(old);
-    assert!(world.drops(old).is_empty(), "nobody speaks for the group");
+    assert!(world.drops(old).is_empty(), "the group has no known leader");
 }
 
 #[test]
-fn the_first_step_of_a_change_is_not_taken_over() {
+fn a_joint_configuration_is_not_recorded() {
     let mut world = World::new(&[1, 2, 3, 4]);
     world.settle(8);
     let (id, _, old, new) = world.any_copyset();
@@ -972,7 +971,7 @@ fn a_replica_that_has_left_its_device_is_not_moved_again() {
     world.hosted.get_mut(&new).expect("known").insert(id);
     let name = world.alive.remove(&old).expect("alive");
     world.register(22, &name, world.host_of(old));
-    // `apply` panics if what is planned beside taking over the new voters is refused.
+    // `apply` panics if any command planned along with the new voters is refused.
     world.tick();
     let copyset = &world.state.copysets[&id];
     assert!(copyset.voters.contains(&new) && copyset.joining.is_none());
@@ -1045,12 +1044,12 @@ proptest! {
     ) {
         let mut world = World::new(&hosts);
         world.settle(8);
-        // The device that a process runs on, by process.
+        // The current device of each process.
         let mut current: Vec<u8> = (1..=hosts.len() as u8).collect();
         let mut next = 100u8;
         for event in events {
             match event {
-                // One at a time: the second loss of a quorum is not repaired by anyone.
+                // One failure at a time: a lost quorum is not repaired automatically.
                 Event::Kill(n) if world.alive.len() == hosts.len() => {
                     let id = device(current[usize::from(n) % hosts.len()]);
                     world.alive.remove(&id);
@@ -1061,7 +1060,7 @@ proptest! {
                 }
                 Event::Wipe(n) if world.alive.len() == hosts.len() => {
                     let at = usize::from(n) % hosts.len();
-                    // Only a cluster that is whole can afford it.
+                    // Only a healthy cluster tolerates a wipe.
                     if world.conditions().iter().all(|c| *c == Condition::Healthy) {
                         world.alive.remove(&device(current[at]));
                         next += 1;

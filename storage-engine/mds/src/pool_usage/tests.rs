@@ -1,4 +1,4 @@
-//! Pools that fill up, with and without promises that they could not keep.
+//! Usage alerts of pools with and without overcommit.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ fn volume(n: u8) -> VolumeId {
     VolumeId::from_bytes([n; 16])
 }
 
-/// Three devices that hold every shard: the pool can store 19 GiB.
+/// Three devices with a replica of every shard; the pool's capacity is 19 GiB.
 struct Cluster {
     state: State,
     soft_state: SoftState,
@@ -75,7 +75,7 @@ impl Cluster {
         self
     }
 
-    /// Each device says that it stores so much.
+    /// Makes each device report `used` bytes.
     fn storing(mut self, used: u64) -> Self {
         for n in 1..=3 {
             let report = Report { leader: n == 1, term: 1, ..Report::default() };
@@ -109,7 +109,7 @@ fn apply(state: &mut State, kind: Kind) {
 }
 
 #[test]
-fn an_overcommitted_pool_that_fills_up_is_told_once_with_its_numbers() {
+fn an_overcommitted_pool_that_fills_up_raises_one_alert() {
     let thin = || Cluster::new(200).with_volume(7, 30 * GIB);
     assert_eq!(thin().storing(14 * GIB).health(), (Health::Ok, Vec::new()));
     let filling = "pool \"default\" is filling up: 15 GiB of 19 GiB are used and 30 GiB are \
@@ -124,17 +124,17 @@ fn an_overcommitted_pool_that_fills_up_is_told_once_with_its_numbers() {
 }
 
 #[test]
-fn a_pool_whose_volumes_all_fit_may_be_as_full_as_they_are() {
+fn a_pool_whose_volumes_all_fit_raises_no_alert() {
     let thick = || Cluster::new(200).with_volume(7, 18 * GIB);
     assert_eq!(thick().storing(16 * GIB).health(), (Health::Ok, Vec::new()));
-    // What the volume overwrites stays, for its snapshot.
+    // A snapshot retains the blocks that its volume overwrites.
     let (health, messages) = thick().with_snapshot(7, 20).storing(16 * GIB).health();
     assert_eq!(health, Health::Warn);
     assert!(messages[0].contains("is filling up"), "{messages:?}");
 }
 
 #[test]
-fn what_a_pool_stores_is_its_part_of_its_devices() {
+fn device_usage_is_divided_among_pools() {
     let mut cluster = Cluster::new(100).storing(6 * GIB);
     let fill = PoolUsage::of_pools(cluster.view())[&POOL];
     assert_eq!((fill.used, fill.capacity), (6 * GIB, 19 * GIB));

@@ -33,7 +33,7 @@ struct Cluster {
     dir: tempfile::TempDir,
     authority: Authority,
     peers: Vec<Peer>,
-    /// Where the MDS find each other's gRPC port, if not at `peers`.
+    /// Proxies in front of the gRPC ports; empty if the MDS connect directly.
     proxies: Vec<Proxy>,
     running: Vec<Option<Running>>,
 }
@@ -96,7 +96,7 @@ impl Cluster {
         let options = self.options(n);
         let listeners = Listeners::bind(&options).await.expect("listen");
         let task = tokio::task::spawn_blocking(move || {
-            // A runtime of its own, as a process has: what still runs ends with it.
+            // Its own runtime, like a process, so that stopping it ends all of its tasks.
             let runtime = tokio::runtime::Builder::new_multi_thread()
                 .worker_threads(1)
                 .enable_all()
@@ -113,7 +113,7 @@ impl Cluster {
         let Running { stop, task } = self.running[n].take().expect("running");
         let _ = stop.send(());
         task.await.expect("no panic").expect("clean");
-        // The store's threads let go of the file a moment later.
+        // The store's threads release the file lock slightly later.
         let started = Instant::now();
         while FileDisk::open(&self.data_dir(n).join(DEVICE_FILE)).is_err() {
             assert!(started.elapsed() < TIMEOUT, "the device file stays locked");
@@ -151,7 +151,7 @@ impl Cluster {
         }
     }
 
-    /// Whoever leads, once somebody does and the status is as wanted.
+    /// Waits for a leader whose status satisfies `wanted`.
     async fn wait(&self, wanted: impl Fn(&ClusterStatus) -> bool) -> (usize, ClusterStatus) {
         let started = Instant::now();
         let mut last = None;
@@ -184,7 +184,7 @@ impl Cluster {
     }
 }
 
-/// Passes connections on, and can leave those it has hanging, as a node that was cut off does.
+/// A TCP proxy that can stall its open connections, as a network partition does.
 struct Proxy {
     address: String,
     freeze: watch::Sender<()>,
@@ -212,8 +212,8 @@ impl Proxy {
     }
 }
 
-/// An address of this process alone, on a loopback network of its own: a port of 127.0.0.1 may go to
-/// somebody's outgoing connection while the MDS that had it is stopped.
+/// An address on a loopback network unique to this process. A port of 127.0.0.1 could be taken by
+/// an outgoing connection while its MDS is stopped.
 fn own_address() -> String {
     static NEXT: AtomicU8 = AtomicU8::new(1);
     let [.., high, low] = std::process::id().to_be_bytes();
@@ -276,7 +276,7 @@ async fn three_mds_survive_the_loss_of_their_leader_and_take_a_wiped_one_back() 
     cluster.stop_all().await;
 }
 
-/// Its old connections stay open for many minutes, and nothing comes over them.
+/// The old connections stay half-open for many minutes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn peers_that_were_cut_off_are_heard_again_over_new_connections() {
     let mut cluster = Cluster::prepare(3).await;
@@ -304,7 +304,7 @@ async fn a_wiped_majority_forms_no_second_cluster() {
     for n in 0..3 {
         cluster.start(n).await;
     }
-    // Longer than two election timeouts: nobody leads, nobody begins anew.
+    // For more than two election timeouts, no leader is elected and no new group forms.
     let started = Instant::now();
     while started.elapsed() < Duration::from_secs(7) {
         for n in 0..3 {
@@ -317,7 +317,7 @@ async fn a_wiped_majority_forms_no_second_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stranger_is_refused_on_the_raft_and_the_metrics_port() {
+async fn an_unauthenticated_client_is_refused_on_the_raft_and_metrics_ports() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let mut cluster = Cluster::prepare(1).await;
     let options = cluster.options(0);

@@ -1,4 +1,4 @@
-//! Status, pools, schedulers, scrubs, and what chunkservers are for.
+//! The `MdsAdmin` service: status, pools, schedulers, scrubs, recovery and drains.
 
 use bytes::Bytes;
 use curve_types::{CopysetId, DeviceId, PoolId};
@@ -154,7 +154,7 @@ impl MdsAdmin for Service {
         self.0.confirm_leadership().await?;
         let copysets = request.into_inner().copysets;
         let plan = |view: ClusterView<'_>| -> Result<Vec<log::RecoverCopyset>, String> {
-            // One that is being recovered is not given up a second time: requests are repeated.
+            // Requests are retried, so skip copysets whose recovery is already running.
             let is_under_way = |id: &&u32| {
                 let copyset = view.state.copysets.get(&CopysetId(**id));
                 copyset.is_some_and(|copyset| {
@@ -165,7 +165,7 @@ impl MdsAdmin for Service {
             let due = copysets.iter().filter(|id| !is_under_way(id));
             due.map(|id| plan_recovery(view, CopysetId(*id))).collect()
         };
-        // All or none, as far as that can be known before.
+        // Plan all recoveries first, so that none starts if one is impossible.
         for recover in self.0.with_view(plan).map_err(Status::failed_precondition)? {
             let survivor = DeviceId::from_wire(&recover.survivor).unwrap_or_default();
             let copyset = recover.copyset;
@@ -186,7 +186,7 @@ impl MdsAdmin for Service {
         if !request.into_inner().accept_data_loss {
             return Err(Status::failed_precondition(warning));
         }
-        // Nobody of those who come back has been silent.
+        // Reset the soft state, so that the restored devices do not count as down.
         self.0.begin_serving(term);
         self.0.command(Kind::RestoreCluster(state)).await?;
         tracing::warn!("restored the MDS state from a chunkserver's copy");

@@ -1,9 +1,9 @@
-//! Who calls, by their certificate, and what each role may ask for.
+//! Authenticates callers by their client certificate and checks their role.
 
 use curve_wire::pki::{Role, peer_identity};
 use tonic::{Request, Status};
 
-/// Name in certificates that stand for every process of a role.
+/// Wildcard name in a certificate that is shared by all processes of a role.
 const ANY_NAME: &str = "*";
 
 pub struct Caller {
@@ -12,7 +12,7 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// Of a request that came over mutual TLS.
+    /// The caller of a request made over mutual TLS.
     pub fn of<T>(request: &Request<T>) -> Result<Self, Status> {
         let certificates = request.peer_certs();
         let first = certificates.as_ref().and_then(|certificates| certificates.first());
@@ -23,7 +23,7 @@ impl Caller {
         Ok(Self { role, name })
     }
 
-    /// Of a request that only these roles may make.
+    /// Like `of`, but fails unless the caller has one of `roles`.
     pub fn require<T>(request: &Request<T>, roles: &[Role]) -> Result<Self, Status> {
         let caller = Self::of(request)?;
         if roles.contains(&caller.role) {
@@ -38,7 +38,7 @@ impl Caller {
         Err(Status::permission_denied(message))
     }
 
-    /// A process may speak for itself only, a node's agent for its node.
+    /// A process may act only under its own name, and an agent only for its own node.
     pub fn require_name(&self, field: &str, name: &str) -> Result<(), Status> {
         if self.name == name || self.name == ANY_NAME {
             return Ok(());

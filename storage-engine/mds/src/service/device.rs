@@ -1,4 +1,5 @@
-//! Chunkservers: identity for their devices, heartbeats, orders.
+//! The `MdsDevice` service for chunkservers and metaservers: registration, heartbeats, and approval
+//! to wipe a corrupt device.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -46,7 +47,7 @@ impl MdsDevice for Service {
             None if blank => DeviceId::random(),
             None => return Err(bad_id("device_id", &asked.device_id)),
         };
-        // At once: the last heartbeat of this device may have come from a newer build.
+        // Update now: the device's last heartbeat may have come from a newer build.
         self.0.soft_state().device_builds.insert(id, build);
         let known = self.0.state.read().devices.contains_key(&id);
         let facts = log::DeviceFacts {
@@ -91,8 +92,8 @@ impl MdsDevice for Service {
         request: Request<HeartbeatRequest>,
     ) -> Result<Response<HeartbeatResponse>, Status> {
         let caller = Caller::require(&request, &[Role::Chunkserver])?;
-        // One that was replaced without noticing would order what its successor does not want, and
-        // keep from it what is reported here.
+        // Confirm leadership: a deposed leader would issue stale orders, and keep this report from
+        // its successor.
         let term = self.0.confirm_leadership().await?;
         let beat = request.into_inner();
         let raw = &beat.device_id;
@@ -107,7 +108,7 @@ impl MdsDevice for Service {
         let known = known.ok_or_else(|| not_found("device", id))?;
         caller.require_name("name of the device", &known.name)?;
         validate_address(&beat.address)?;
-        // A server that was cut off while the level rose comes back without registering.
+        // A server that was partitioned while the level rose returns without registering.
         let build = Build::reported(beat.build);
         feature_level::admit(&self.0.state.read(), &known.name, &build)?;
         let zone = if beat.zone.is_empty() { beat.host.clone() } else { beat.zone };
@@ -148,10 +149,11 @@ impl MdsDevice for Service {
             check_cluster(&state, &cluster_id)?;
             state.devices.get(&id).map(|device| device.name.clone())
         };
-        // One that is forgotten has no replica that counts.
+        // A device that was removed from the state has no replica that counts.
         let Some(name) = name else { return Ok(Response::new(GiveUpResponse {})) };
         caller.require_name("name of the device", &name)?;
-        // Whoever is up then was heard after the question: no other that has just failed counts.
+        // After this wait, every device that counts as up has reported since the request, so one
+        // that failed at the same time is not counted.
         tokio::time::sleep(DOWN_AFTER).await;
         self.0.with_view(|view| may_give_up(view, id)).map_err(Status::failed_precondition)?;
         self.0.command(Kind::GiveUpDevice(id.to_wire())).await?;
@@ -161,8 +163,8 @@ impl MdsDevice for Service {
 }
 
 impl Service {
-    /// Puts a heartbeat into the view; wakes the leader's loop if leadership or members moved,
-    /// or a scrub came to its end.
+    /// Records a heartbeat in the soft state. Wakes the leader loop if leadership or membership
+    /// changed, or a scrub finished.
     fn record_heartbeat(&self, id: DeviceId, heartbeat: Heartbeat) {
         let now = self.0.now();
         let state = self.0.state.read();
@@ -186,7 +188,7 @@ impl Service {
     }
 }
 
-/// Whether a device was refused that belongs to another cluster.
+/// Whether registration failed because the device belongs to another cluster.
 fn is_refused(answer: &Result<answer::Kind, Status>) -> bool {
     answer.as_ref().is_err_and(|status| status.code() == Code::FailedPrecondition)
 }

@@ -1,4 +1,4 @@
-//! File systems.
+//! The `MdsFileSystem` service.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ use crate::view::ClusterView;
 const OWNERS: [Role; 3] = [Role::Csi, Role::Admin, Role::Operator];
 const READERS: [Role; 5] = [Role::Csi, Role::Admin, Role::Operator, Role::Agent, Role::Chunkserver];
 
-/// Nobody says how much a bucket can hold; `df` wants a number.
+/// Nominal capacity of a bucket: S3 reports none, but `df` needs a number.
 const BUCKET_CAPACITY: u64 = 1 << 50;
 
 #[tonic::async_trait]
@@ -147,7 +147,7 @@ impl MdsFileSystem for Service {
                 && let Err(error) = Bucket::check(&bucket.into(), &name).await
                 && error.is_denied()
             {
-                // Its objects could not be deleted, and nobody can give other keys to what is gone.
+                // Its objects could not be deleted, and keys cannot be changed after deletion.
                 return Err(Status::failed_precondition(error.to_string()));
             }
             self.delete_volume(id, &request_id).await?;
@@ -162,7 +162,7 @@ impl Service {
         found.ok_or_else(|| not_found("file system", format_args!("{name:?}")))
     }
 
-    /// A file system, and its bucket if it has one.
+    /// A file system's id, and its bucket if it has one.
     fn find_bucket(&self, name: &str) -> Option<(VolumeId, Option<log::Bucket>)> {
         let state = self.0.state.read();
         state.file_system_by_name(name).map(|(id, volume)| (id, volume.bucket.clone()))
@@ -181,8 +181,8 @@ fn unusable(error: BucketError) -> Status {
     Status::invalid_argument(error.to_string())
 }
 
-/// Those that take new directories: all but those that have lost their quorum. One that only elects a leader is back
-/// long before mounts ask again.
+/// Partitions that accept new directories: all that have a quorum. An election does not close one,
+/// since it ends long before mounts refresh this list.
 fn open_partitions(view: ClusterView<'_>, id: VolumeId, volume: &Volume) -> Vec<u32> {
     let has_quorum = |copyset: &Copyset| {
         let is_there = |voter: &&DeviceId| !view.soft_state.is_down(**voter, view.now);

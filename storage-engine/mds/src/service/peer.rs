@@ -1,4 +1,4 @@
-//! Between MDS processes. Served from the first moment on, before there is a group.
+//! The `MdsPeer` service between MDS processes. Available from startup, before the group is formed.
 
 use std::sync::{Arc, OnceLock};
 
@@ -25,7 +25,7 @@ pub struct PeerService {
     pub state: SharedState,
     /// Set once this process belongs to a group.
     pub node: Arc<OnceLock<Arc<Node>>>,
-    /// One newcomer at a time.
+    /// Serializes join requests.
     pub joining: Mutex<()>,
 }
 

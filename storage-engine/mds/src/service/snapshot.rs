@@ -1,4 +1,4 @@
-//! Snapshots: what the calls of `MdsVolume` about them do.
+//! The snapshot calls of the `MdsVolume` service.
 
 use curve_types::VolumeId;
 use curve_wire::proto::{
@@ -15,7 +15,7 @@ use crate::snapshots;
 use crate::state::Snapshot;
 
 impl Service {
-    /// The names say which request it is: the same one again finds what the first has made.
+    /// Idempotent by snapshot name: a retry returns the snapshots of the first attempt.
     pub(super) async fn take_snapshots(
         &self,
         request: CreateSnapshotsRequest,
@@ -46,8 +46,8 @@ impl Service {
         }))
     }
 
-    /// Snapshots outlive their volume, which may then be asked for all the same. A name that
-    /// neither has is a mistake.
+    /// Snapshots outlive their volume, so the filter may name a deleted one. A name that matches
+    /// neither a volume nor a snapshot's origin is an error.
     fn origin(&self, volume: Option<&VolumeRef>) -> Result<Origin, Status> {
         let Some(reference) = volume else { return Ok(Origin::Any) };
         match &reference.by {
@@ -65,7 +65,6 @@ impl Service {
         }
     }
 
-    /// The command of a rollback.
     pub(super) fn rollback_command(&self, request: &RollbackRequest) -> Result<Kind, Status> {
         let id = self.volume(request.volume.as_ref(), |id, _| id)?;
         let snapshot = self.volume(request.snapshot.as_ref(), |id, _| id)?;
@@ -75,7 +74,7 @@ impl Service {
     }
 }
 
-/// Whose snapshots are listed.
+/// Filter on the volume that snapshots were taken of.
 enum Origin {
     Any,
     Id(VolumeId),

@@ -1,4 +1,4 @@
-//! The services behind mutual TLS, with chunkservers that only remember what they are told.
+//! The gRPC services over mutual TLS, with fake chunkservers that record commands.
 
 use std::time::{Duration, Instant};
 
@@ -138,10 +138,10 @@ async fn a_volume_is_attached_only_once_every_copyset_refuses_older_epochs() {
         request_id: request_id(),
     };
     admin.detach(detach).await.expect("detach");
-    admin.attach(attach("data", "node3")).await.expect("nobody is in the way");
+    admin.attach(attach("data", "node3")).await.expect("no session blocks it");
 }
 
-/// An attach that no copyset answers, so that it waits until the leader is gone; then its retry.
+/// Starts an attach that no copyset acknowledges, fails the leader over, and retries it.
 async fn attach_over_a_change_of_leader(
     mds: &TestMds,
     servers: &mut [FakeChunkserver],
@@ -296,7 +296,7 @@ async fn an_attachment_learns_of_changed_limits_with_its_renewal() {
 }
 
 #[tokio::test]
-async fn what_clients_do_is_shown_by_volume_and_in_all() {
+async fn io_rates_are_shown_per_volume_and_in_total() {
     let mds = TestMds::start(OUT_AFTER).await;
     let _servers = formed_pool(&mds).await;
     let mut admin = volumes(&mds, Role::Admin, "me");
@@ -402,7 +402,7 @@ async fn roles_are_kept_apart() {
 }
 
 #[tokio::test]
-async fn a_stranger_gets_no_connection() {
+async fn an_unauthenticated_client_gets_no_connection() {
     let mds = TestMds::start(OUT_AFTER).await;
     let stranger = Authority::generate("demo").expect("another authority of that name");
     let forged = stranger.issue(Role::Admin, "me").expect("identity");
@@ -415,7 +415,7 @@ async fn a_stranger_gets_no_connection() {
     let mut client = MdsAdminClient::new(channel(mds.address, &mixed));
     let refused = client.get_status(proto::GetStatusRequest {}).await.expect_err("refused");
     assert_ne!(refused.code(), Code::PermissionDenied, "refused before any request is read");
-    // Without TLS there is nobody to talk to.
+    // A connection without TLS fails.
     let plain = tonic::transport::Endpoint::from_shared(format!("http://{}", mds.address));
     let mut client = MdsAdminClient::new(plain.expect("endpoint").connect_lazy());
     client.get_status(proto::GetStatusRequest {}).await.expect_err("refused");
@@ -456,7 +456,7 @@ async fn malformed_requests_are_refused_by_field() {
 }
 
 #[tokio::test]
-async fn a_watcher_hears_of_every_change_until_the_leader_is_another() {
+async fn a_watcher_receives_every_change_until_the_leader_changes() {
     let mds = TestMds::start(OUT_AFTER).await;
     let mut client = MdsTopologyClient::new(mds.channel(Role::Agent, "node1"));
     let mut stream = client.watch(proto::WatchRequest {}).await.expect("watch").into_inner();
@@ -500,7 +500,7 @@ async fn status_says_what_is_wrong_with_numbers() {
     assert_eq!((healthy.copysets_whole, healthy.devices.len(), healthy.mds.len()), (8, 3, 1));
     assert_eq!(healthy.pools[0].logical_capacity, (10u64 << 30) * 95 / 100);
 
-    // Time passes without a word from the first.
+    // The first chunkserver stops sending heartbeats.
     {
         let mut soft_state = mds.node.soft_state();
         let lost = soft_state.devices.get_mut(&servers[0].device).expect("known");
@@ -519,7 +519,7 @@ async fn status_says_what_is_wrong_with_numbers() {
     let sentence = "1 of 3 chunkservers down (cs-0, since 00:00:0";
     assert!(degraded.messages[0].starts_with(sentence), "{:?}", degraded.messages);
     assert!(degraded.messages[0].contains("no other chunkserver can take the replicas of cs-0"));
-    // Copysets that the lost one led wait for their replicas' new leaders.
+    // The copysets that it led have no leader yet.
     assert!(degraded.copysets_degraded > 0 && degraded.copysets_whole == 0);
 }
 
@@ -578,7 +578,7 @@ async fn a_server_below_the_feature_level_is_refused_also_by_heartbeat() {
 }
 
 #[tokio::test]
-async fn replicas_that_nobody_wants_are_dropped() {
+async fn replicas_of_a_deleted_pool_are_dropped() {
     let mds = TestMds::start(OUT_AFTER).await;
     let mut servers = formed_pool(&mds).await;
     assert!(servers[0].heartbeat().await.drop.is_empty());

@@ -1,4 +1,4 @@
-//! Where copysets are, pushed to whoever watches.
+//! The `MdsTopology` service, which streams copyset locations to watchers.
 
 use std::pin::Pin;
 
@@ -19,7 +19,8 @@ const WATCHERS: [Role; 5] =
 impl MdsTopology for Service {
     type WatchStream = Pin<Box<dyn Stream<Item = Result<Topology, Status>> + Send>>;
 
-    /// Ends with UNAVAILABLE when this process no longer leads: the watcher asks another.
+    /// Ends with UNAVAILABLE when this process loses leadership; the watcher then tries another
+    /// MDS.
     async fn watch(
         &self,
         request: Request<WatchRequest>,

@@ -1,4 +1,4 @@
-//! Volumes, publications and sessions.
+//! The `MdsVolume` service: volumes, publications and sessions.
 
 use bytes::Bytes;
 use curve_types::{Epoch, LimitsChange, SessionId, VolumeId};
@@ -24,13 +24,13 @@ use crate::node::{check_cluster, cluster_id, not_found};
 use crate::state::{DEFAULT_POOL, Session, Volume};
 use crate::view::{ClusterView, SESSION_LEASE};
 
-/// Volumes in one answer to List.
+/// Largest page of a list reply.
 const LIST_MAX: u32 = 1000;
 
 const OWNERS: [Role; 2] = [Role::Csi, Role::Admin];
 const LISTERS: [Role; 3] = [Role::Csi, Role::Admin, Role::Operator];
-/// The last three attach file systems, not volumes: to make directories, to set quotas, and to delete what
-/// is removed.
+/// The last three roles attach only file systems: to create directories, set quotas and collect
+/// garbage.
 const ATTACHERS: [Role; 5] =
     [Role::Agent, Role::Admin, Role::Csi, Role::Operator, Role::Chunkserver];
 const READERS: [Role; 4] = [Role::Csi, Role::Admin, Role::Operator, Role::Agent];
@@ -155,7 +155,7 @@ impl MdsVolume for Service {
         Ok(Response::new(PublishResponse {}))
     }
 
-    /// Answers once the node's sessions, if it had any, can change nothing any more.
+    /// Replies once the node's sessions, if any, are fenced.
     async fn unpublish(
         &self,
         request: Request<UnpublishRequest>,
@@ -200,7 +200,7 @@ impl MdsVolume for Service {
             read_only: request.read_only,
             shared: request.shared,
             force: request.force,
-            // Those who share a file system are not published to one by one.
+            // File systems are shared and need no publication per node.
             unpublished_allowed: caller.role == Role::Admin || belongs_to_file_system,
             live: self.live_sessions(volume),
             background,
@@ -315,7 +315,7 @@ impl Service {
         }
     }
 
-    /// As `volume_answer`, once the volume has the data that it is to begin with.
+    /// Like `volume_answer`, but waits until a pending restore from a snapshot has finished.
     async fn restored_answer(
         &self,
         request_id: &Bytes,
@@ -330,8 +330,8 @@ impl Service {
         self.volume_message(id)
     }
 
-    /// What a volume is to be made from. By id it need not exist: then the volume does, if this is
-    /// a repetition.
+    /// The snapshot to clone. A source given by id need not exist: on a retry the clone may already
+    /// exist and its source be deleted.
     async fn source_id(&self, source: Option<&VolumeRef>) -> Result<Option<VolumeId>, Status> {
         let Some(reference) = source else { return Ok(None) };
         self.0.confirm_leadership().await?;
@@ -349,7 +349,7 @@ impl Service {
         found.map(Response::new).ok_or_else(|| not_found("volume", id))
     }
 
-    /// None for a volume that is not there, which for some requests means that they are done.
+    /// `None` if the volume does not exist, which idempotent requests treat as success.
     fn volume_if_any(&self, reference: Option<&VolumeRef>) -> Result<Option<VolumeId>, Status> {
         match self.volume(reference, |id, _| id) {
             Ok(id) => Ok(Some(id)),
@@ -371,7 +371,7 @@ impl Service {
         })
     }
 
-    /// What an attachment may do: all that there are share the volume's limits.
+    /// One session's rate limits: live sessions share the volume's limits equally.
     fn share_of_limits(&self, volume: &Volume, own: SessionId) -> proto::VolumeLimits {
         let (soft_state, now) = (self.0.soft_state(), self.0.now());
         let is_other = |id: &&SessionId| **id != own && soft_state.is_live(**id, now);
@@ -379,7 +379,8 @@ impl Service {
         volume.limits.shared_by(1 + others as u64).into()
     }
 
-    /// The session with its key, if nobody has fenced it while its fence was committed.
+    /// The session with its key, unless a newer attachment fenced it while its own fence was being
+    /// committed.
     fn session_message(
         &self,
         volume_id: VolumeId,
@@ -444,7 +445,7 @@ fn session_without_key(
     }
 }
 
-/// How many volumes a page has at most.
+/// Page size for a requested limit; 0 means the maximum.
 pub(super) fn page_limit(request: u32) -> usize {
     if request == 0 { LIST_MAX as usize } else { request.min(LIST_MAX) as usize }
 }

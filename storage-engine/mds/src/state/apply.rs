@@ -1,4 +1,4 @@
-//! Dispatches a command, remembers its answer, and forms the cluster.
+//! Command dispatch and deduplication, and the commands about the MDS group itself.
 
 use bytes::Bytes;
 use curve_types::{ClusterId, DeviceId, VolumeId};
@@ -6,15 +6,14 @@ use curve_types::{ClusterId, DeviceId, VolumeId};
 use super::{Cluster, NAME_LEN_MAX, Pool, Reason, Refusal, State};
 use crate::log::{self, Answer, Command, Empty, WireId, answer, command::Kind};
 
-/// What a command that took effect answers.
+/// The result of applying a command.
 pub(super) type Applied = Result<answer::Kind, Refusal>;
 
 /// Name of the pool that a new cluster has.
 pub const DEFAULT_POOL: &str = "default";
 
 impl State {
-    /// Applies one command of the log. One that the state does not allow is refused, the same way on
-    /// every replica.
+    /// Applies one log command. An invalid one is refused identically on every replica.
     pub fn apply(&mut self, command: Command) -> Answer {
         let Command { request_id, now_unix_ms, kind } = command;
         let Some(kind) = kind else {
@@ -182,7 +181,7 @@ impl Reason {
     }
 }
 
-/// Tells commands apart in the table of answers: the field's number in `log.proto`.
+/// Identifies a command kind in the reply cache: its field number in `log.proto`.
 fn kind_tag(kind: &Kind) -> u32 {
     match kind {
         Kind::FormCluster(_) => 10,

@@ -1,4 +1,4 @@
-//! The state as bytes, for checkpoints and snapshots. Equal states give equal bytes.
+//! Serializes the state for checkpoints and Raft snapshots. Equal states give equal bytes.
 
 use bytes::Bytes;
 use curve_types::{ClusterId, CopysetId, DeviceId, Epoch, PoolId, SessionId, ShardRange, VolumeId};
@@ -19,7 +19,7 @@ use crate::log::{self, StoredState, WireId, ids_from_wire, ids_to_wire};
 const FORMAT_WITHOUT_LEVEL: u32 = 1;
 const FORMAT: u32 = 2;
 
-/// Why stored bytes are not a state.
+/// Why a stored state cannot be decoded.
 #[derive(Debug, Error)]
 pub enum DecodeError {
     #[error("decode the stored state")]
@@ -62,7 +62,7 @@ impl State {
         stored.encode_to_vec().into()
     }
 
-    /// Inverse of `encode`; no bytes at all are the state of a group that has applied nothing.
+    /// Inverse of `encode`. Empty input is the state of a group that has applied nothing.
     pub fn decode(raw: &[u8]) -> Result<Self, DecodeError> {
         if raw.is_empty() {
             return Ok(Self::default());
@@ -132,7 +132,7 @@ impl State {
         Ok(state)
     }
 
-    /// What `apply` indexes without looking must be there.
+    /// Checks the references that `apply` follows by unchecked indexing.
     fn validate_references(&self) -> Result<(), DecodeError> {
         let pools = self.copysets.values().map(|copyset| copyset.pool);
         let pools = pools.chain(self.volumes.values().map(|volume| volume.pool));
@@ -269,7 +269,7 @@ fn load_copyset(stored: log::StoredCopyset) -> Result<(CopysetId, Copyset), Deco
     Ok((CopysetId(stored.id), copyset))
 }
 
-/// 0 is the MDS's own group.
+/// 0 means none: it is the id of the MDS's own group.
 fn some_copyset(id: u32) -> Option<CopysetId> {
     (id != 0).then_some(CopysetId(id))
 }
@@ -318,7 +318,7 @@ fn load_snapshot(stored: log::StoredSnapshot) -> Result<Snapshot, DecodeError> {
     Ok(Snapshot { volume, volume_name, name, ready })
 }
 
-/// None for no bytes.
+/// Empty input means `None`.
 fn load_volume_id(name: &'static str, raw: &[u8]) -> Result<Option<VolumeId>, DecodeError> {
     let id = || VolumeId::from_wire(raw).ok_or(field(name));
     (!raw.is_empty()).then(id).transpose()

@@ -7,8 +7,8 @@ use super::{Device, Duty, Reason, Refusal, State};
 use crate::log::{DeviceFacts, RegisterDevice, SetDuty, WireId, answer};
 
 impl State {
-    /// Grants an id to a blank device or re-admits a known one. Either way, any other device of
-    /// that name is superseded: its process now runs on this one.
+    /// Grants an id to a blank device or readmits a known one. Either way, any other device of that
+    /// name is superseded, since its process now runs on this one.
     pub(super) fn register_device(&mut self, register: RegisterDevice) -> Applied {
         let facts = register.facts.unwrap_or_default();
         validate_name("name", &facts.name)?;
@@ -37,7 +37,8 @@ impl State {
                 return Err(Refusal::new(Reason::NotFound, message));
             }
         }
-        // A drain is of the chunkserver, whatever disk it has; also if it has given up the last one.
+        // A drain applies to the chunkserver, so a new disk inherits it, even if the previous disk
+        // was already given up.
         let mut duty = Duty::Serve;
         let is_current = |device: &Device| !device.superseded && device.name == facts.name;
         let has_current = self.devices.values().any(is_current);
@@ -62,8 +63,8 @@ impl State {
         Ok(answer::Kind::DeviceId(id.to_wire()))
     }
 
-    /// Counts a damaged device as wiped, which it is about to be. The leader has looked whether the
-    /// other replicas are there; here it matters that they were not given up since.
+    /// Marks a corrupt device as superseded before it is wiped. The leader has checked that the
+    /// other replicas are up; this rechecks that they have not been given up since.
     pub(super) fn give_up_device(&mut self, id: DeviceId) -> Applied {
         let stays = |other: &&DeviceId| {
             **other != id && self.devices.get(*other).is_some_and(|device| !device.superseded)
@@ -83,7 +84,7 @@ impl State {
         done()
     }
 
-    /// Takes over what a heartbeat said.
+    /// Records device properties that changed in a heartbeat.
     pub(super) fn observe_device(&mut self, facts: DeviceFacts) -> Applied {
         let id = device_id(&facts.device_id)?;
         let Some(device) = self.devices.get_mut(&id) else {
@@ -96,7 +97,7 @@ impl State {
         done()
     }
 
-    /// Says what the devices are for on which these chunkservers run: all of them, or none.
+    /// Sets the duty of the named chunkservers' current devices, all or none.
     pub(super) fn set_duty(&mut self, set: SetDuty) -> Applied {
         let duty = Duty::from_code(set.duty)?;
         let device = |name: &String| {
@@ -114,7 +115,7 @@ impl State {
         done()
     }
 
-    /// Drops a device that is not to be used again and has no replica any more.
+    /// Removes a superseded or leaving device that has no replicas left.
     pub(super) fn forget_device(&mut self, id: DeviceId) -> Applied {
         let device = self.devices.get(&id).ok_or_else(|| unknown_device(id))?;
         let leaves = device.superseded || device.duty == Duty::Leave;
@@ -143,7 +144,7 @@ fn device_of(facts: DeviceFacts) -> Device {
 }
 
 impl Duty {
-    /// The number that both protocols use.
+    /// The value in both `log.proto` and `mds.proto`.
     pub fn code(self) -> u32 {
         match self {
             Self::Serve => 0,

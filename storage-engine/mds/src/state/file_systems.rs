@@ -1,6 +1,7 @@
-//! File systems. Each is two volumes. One is in the pool of the metaservers, and each of its chunks a
-//! partition of the directory tree; each chunk of the other is a block of files, unless these are in a
-//! bucket. Sessions, fences and deletion are those of volumes.
+//! File systems. Each is stored as two volumes. The first is in the metadata pool, and each of its
+//! chunks is a partition of the directory tree. Each chunk of the second, the data volume, is a
+//! file block; a file system in a bucket has no data volume. Sessions, fencing and deletion work as
+//! for any volume.
 
 use curve_types::{
     ByteSize, CHUNK_SIZE, ChunkIndex, ChunkKey, CopysetId, METADATA_CLASS, PoolId, VolumeId,
@@ -12,20 +13,20 @@ use super::apply::{Applied, done, validate_name, volume_id};
 use super::{Pool, Reason, Refusal, State, Volume};
 use crate::log::{self, answer};
 
-/// Of the volume that has the blocks of files: no block's number is used twice, so it has all chunks that
-/// a volume can have.
+/// Size of a data volume. Block numbers are never reused, so it spans the whole chunk index range.
 const DATA_SIZE: u64 = CHUNK_SIZE << u32::BITS;
-/// The metaservers' pool, which comes with the first of them.
+/// The metaservers' pool, created when the first one registers.
 pub(super) const METADATA_POOL: &str = "metadata";
 /// Begins a file system's name among those of volumes, which have no slash.
 const PREFIX: &str = "fs/";
 /// The same for the volume that its blocks are in.
 const DATA_PREFIX: &str = "data/";
-/// Bytes of all default options of mounts: several times as many as there are.
+/// Limit on the total length of the default mount options: several times that of all existing
+/// options.
 const OPTIONS_LEN_MAX: usize = 1024;
 
 impl State {
-    /// To be called with the class of every device that registers.
+    /// Must be called with the class of every device that registers.
     pub(super) fn ensure_metadata_pool(&mut self, class: &str) {
         if class == METADATA_CLASS && self.metadata_pool().is_none() {
             self.insert_pool(Pool::of_class(METADATA_POOL, METADATA_CLASS));
@@ -36,8 +37,9 @@ impl State {
         self.pools.iter().find(|(_, pool)| !pool.stores_volumes()).map(|(id, _)| *id)
     }
 
-    /// Those of a file system's first partitions, as far as each has one of its own: mounts have a lease, and number
-    /// their changes, by partition, and metaservers keep both by copyset.
+    /// The copysets of a file system's partitions, up to the first that would repeat. Partitions
+    /// must not share a copyset: mounts keep leases and sequence numbers per partition, while
+    /// metaservers keep both per copyset.
     pub fn copysets_of_partitions(&self, volume: VolumeId, pool: PoolId) -> Vec<CopysetId> {
         let mut found = Vec::new();
         for partition in 0..PARTITIONS_MAX {
@@ -50,14 +52,15 @@ impl State {
         found
     }
 
-    /// Enough for each metaserver to lead one. More would only make more changes cross them.
+    /// Enough partitions for each metaserver to lead one. More would only increase cross-partition
+    /// operations.
     fn partitions_wanted(&self, file_system: VolumeId, pool: PoolId) -> u64 {
         let servers = self.devices.values().filter(|device| device.suits(&self.pools[&pool]));
         let possible = self.copysets_of_partitions(file_system, pool).len().max(1);
         servers.count().next_power_of_two().min(possible) as u64
     }
 
-    /// To be called once a device has registered. No partition ever goes.
+    /// Must be called after a device registers. Partitions are never removed.
     pub(super) fn add_partitions(&mut self) {
         let all = self.file_systems_after("");
         let wanted: Vec<_> =
@@ -69,7 +72,7 @@ impl State {
         }
     }
 
-    /// Pools that volumes may be in.
+    /// Pools that can contain block volumes.
     pub(super) fn volume_pools(&self) -> impl Iterator<Item = (PoolId, &Pool)> {
         let pools = self.pools.iter().filter(|(_, pool)| pool.stores_volumes());
         pools.map(|(id, pool)| (*id, pool))
@@ -80,13 +83,13 @@ impl State {
         self.volume_by_name(&format!("{PREFIX}{name}"))
     }
 
-    /// The volume that a file system's blocks are in.
+    /// The volume that stores a file system's blocks.
     pub fn data_volume(&self, file_system: &Volume) -> Option<VolumeId> {
         let name = format!("{DATA_PREFIX}{}", file_system.display_name());
         self.volume_by_name(&name).map(|(id, _)| id)
     }
 
-    /// File systems that are not being deleted, in order of their names, after `name`.
+    /// Live file systems in name order, starting after `name`.
     pub fn file_systems_after<'a>(
         &'a self,
         name: &str,
@@ -155,7 +158,7 @@ impl State {
         Ok(answer::Kind::VolumeId(set.volume_id))
     }
 
-    /// Once nothing of a deleted file system is in it.
+    /// Records that all objects of a deleted file system are gone from its bucket.
     pub(super) fn forget_bucket(&mut self, id: VolumeId) -> Applied {
         if let Some(volume) = self.volumes.get_mut(&id).filter(|volume| volume.deleting) {
             volume.bucket = None;
@@ -165,14 +168,15 @@ impl State {
 }
 
 impl Pool {
-    /// Whether its copysets hold blocks, not directory trees: only those are split and scrubbed.
+    /// Whether its copysets store blocks rather than metadata. Only such pools are split and
+    /// scrubbed.
     pub fn stores_volumes(&self) -> bool {
         self.class != METADATA_CLASS
     }
 }
 
 impl Volume {
-    /// What only a volume of blocks can.
+    /// Refuses an operation that only block volumes support.
     pub(super) fn check_not_file_system(&self) -> Result<(), Refusal> {
         let message = || format!("{:?} is a file system, not a volume", self.display_name());
         match self.is_file_system() {
@@ -181,7 +185,7 @@ impl Volume {
         }
     }
 
-    /// Whether it takes only what is stored in it of its pool's promises.
+    /// Whether this is a file system or its data volume. These do not count as provisioned space.
     pub fn belongs_to_file_system(&self) -> bool {
         self.is_file_system() || self.name.starts_with(DATA_PREFIX)
     }
@@ -190,7 +194,7 @@ impl Volume {
         self.name.starts_with(PREFIX)
     }
 
-    /// The name that a person gave it.
+    /// The name without the `fs/` prefix of a file system.
     pub fn display_name(&self) -> &str {
         self.name.strip_prefix(PREFIX).unwrap_or(&self.name)
     }

@@ -1,4 +1,4 @@
-//! Limits of a volume's IO. Kept and handed out here; each attachment keeps itself to them.
+//! Per-volume IO rate limits. The MDS stores and distributes them; clients enforce them.
 
 use curve_types::{LimitsChange, VolumeLimits};
 
@@ -28,7 +28,7 @@ pub(super) fn validate_limits(limits: VolumeLimits) -> Result<(), Refusal> {
 
 curve_types::convert_limits!(log::VolumeLimits);
 
-/// None for a volume without limits, as most are.
+/// `None` for a volume without limits, the common case.
 pub(super) fn store_limits(limits: VolumeLimits) -> Option<log::VolumeLimits> {
     (limits != VolumeLimits::default()).then(|| LimitsChange::from(limits).into())
 }

@@ -14,14 +14,14 @@ use crate::log::{self, answer, ids_from_wire};
 
 /// Most replicas a pool may have: seven survive three losses.
 const REPLICAS_MAX: u32 = 7;
-/// Volumes may have what the pool can store, and no more.
+/// Provisioning is limited to the pool's capacity.
 pub(super) const NO_OVERCOMMIT: u32 = 100;
-/// Twenty times the capacity, as much as LINSTOR allows unless told otherwise: whoever asks for
-/// more has mistyped.
+/// Twenty times the capacity, which is LINSTOR's default limit. A larger value is probably a typo.
 const OVERCOMMIT_PERCENT_MAX: u32 = 2000;
 
 impl State {
-    /// Changes the overcommit of a pool that exists. What its volumes have by then is left alone.
+    /// Creates a pool, or changes the overcommit of an existing one. Existing volumes are
+    /// unaffected.
     pub(super) fn create_pool(&mut self, create: log::CreatePool) -> Applied {
         validate_name("pool name", &create.name)?;
         if !create.device_class.is_empty() {
@@ -70,7 +70,7 @@ impl State {
         id
     }
 
-    /// Done if absent. Its devices drop the replicas at their next heartbeat.
+    /// Succeeds if the pool does not exist. Devices drop its replicas at their next heartbeat.
     pub(super) fn delete_pool(&mut self, name: &str) -> Applied {
         let Some((id, _)) = self.pool_by_name(name) else {
             return done();
@@ -79,7 +79,8 @@ impl State {
             let message = format!("pool {name:?} belongs to the metaservers and cannot be deleted");
             return Err(Refusal::new(Reason::Precondition, message));
         }
-        // The chunks of deleted ones go with the copysets, which may never answer any more.
+        // Volumes being deleted do not block: their chunks go away with the copysets, which may
+        // never be reachable again.
         let is_left = |volume: &&Volume| volume.pool == id && !volume.deleting;
         let volumes = self.volumes.values().filter(is_left).count();
         if volumes > 0 {
@@ -95,7 +96,7 @@ impl State {
         done()
     }
 
-    /// Gives a pool its copysets, all at once.
+    /// Creates all copysets of a pool at once.
     pub(super) fn add_copysets(&mut self, add: log::AddCopysets) -> Applied {
         let id = PoolId(add.pool);
         let Some(pool) = self.pools.get(&id) else {
@@ -138,8 +139,8 @@ impl State {
         done()
     }
 
-    /// Starts over with a copyset whose group was never formed. It gets a new id, so that the
-    /// device that was to form it cannot do so later.
+    /// Re-creates a copyset whose group never formed. It gets a new id, so that the old devices
+    /// cannot form it later.
     pub(super) fn recreate_copyset(&mut self, recreate: log::RecreateCopyset) -> Applied {
         let id = CopysetId(recreate.copyset);
         let old = self.copyset_mut(recreate.copyset)?.clone();
@@ -194,13 +195,13 @@ impl State {
         done()
     }
 
-    /// Takes over the voters of a committed configuration, as the copyset's leader reported them.
+    /// Records the voters of a committed configuration, as reported by the copyset's leader.
     pub(super) fn observe_membership(&mut self, observed: log::ObservedMembership) -> Applied {
         let voters: Vec<DeviceId> =
             ids_from_wire(&observed.voters).ok_or_else(|| malformed("voters"))?;
         let copyset = self.copyset_mut(observed.copyset)?;
         if copyset.splitting.is_some() {
-            // What leaves it has the members that are known now, and no later ones.
+            // The new copyset must inherit the currently recorded members, not later ones.
             return Err(Refusal::new(Reason::NotReady, "the copyset is being split"));
         }
         let is_given_up = copyset.recovering.is_some_and(|from| observed.config_index <= from);
@@ -218,8 +219,8 @@ impl State {
         done()
     }
 
-    /// Whether a copyset of the pool may be split now. What is told to all copysets of a volume must
-    /// not miss one that is not known yet: it goes first, and none of it begins meanwhile.
+    /// Whether a split may start in the pool. A command for all copysets of a volume would miss the
+    /// new copyset, so pending ones finish before the split and new ones wait for it.
     pub fn may_split(&self, pool: PoolId) -> Result<(), Refusal> {
         let has_pending_work = |volume: &Volume| {
             let is_unready = volume.snapshot.as_ref().is_some_and(|snapshot| !snapshot.ready);
@@ -242,7 +243,7 @@ impl State {
         self.copysets_of(pool).any(|(_, copyset)| copyset.splitting.is_some())
     }
 
-    /// Gives a name to the copyset that is to have the upper half of another's shards.
+    /// Allocates the id of the copyset that takes the upper half of the shards.
     pub(super) fn begin_split(&mut self, id: u32) -> Applied {
         let copyset = self.copyset_mut(id)?.clone();
         if !copyset.is_stable() || copyset.shards.halves().is_none() {
@@ -258,8 +259,9 @@ impl State {
         done()
     }
 
-    /// Its replicas have divided, or will as they come to that place of their log. An order to finish
-    /// an earlier split may come late, from a leader that was replaced: it means no other.
+    /// Records a split that the copyset has committed; lagging replicas split when they reach that
+    /// entry. The command names the new copyset, so that a late one from a deposed leader cannot
+    /// finish a later split.
     pub(super) fn finish_split(&mut self, finish: log::FinishSplit) -> Applied {
         let log::FinishSplit { copyset: id, left: new } = finish;
         let copyset = self.copyset_mut(id)?;
@@ -271,15 +273,15 @@ impl State {
         (copyset.shards, copyset.splitting) = (kept, None);
         let mut other =
             Copyset { shards: left, split_from: Some(CopysetId(id)), ..copyset.clone() };
-        // The new one may have formed long ago, if the old one was recovered or the state restored since.
+        // After a recovery or a cluster restore, the new copyset may have formed long ago.
         other.first_members = other.recovering.is_none() && !self.is_restored_since(new);
-        // Another one is to lead it.
+        // Give the new copyset a different preferred leader.
         other.voters.rotate_left(1);
         self.copysets.insert(new, other);
         done()
     }
 
-    /// Makes a voter the first one: the one that is to lead.
+    /// Makes a voter the preferred leader by moving it to the front.
     pub(super) fn prefer_leader(&mut self, prefer: log::PreferLeader) -> Applied {
         let device = device_id(&prefer.device)?;
         let copyset = self.copyset_mut(prefer.copyset)?;
@@ -298,7 +300,7 @@ impl State {
         self.copysets.get_mut(&CopysetId(id)).ok_or_else(missing)
     }
 
-    /// As many known devices as the pool has replicas, no two in one failure domain.
+    /// Requires one known device per replica, each in a different failure domain.
     fn validate_voters(&self, pool: &Pool, raw: &[bytes::Bytes]) -> Result<Vec<DeviceId>, Refusal> {
         let voters: Vec<DeviceId> = ids_from_wire(raw).ok_or_else(|| malformed("voters"))?;
         let mut domains = BTreeSet::new();
@@ -333,7 +335,7 @@ impl Pool {
 }
 
 impl Copyset {
-    /// Formed, and neither its members nor its shards are being changed.
+    /// Whether the copyset is formed and no move, split or recovery is in progress.
     pub fn is_stable(&self) -> bool {
         let changing = self.joining.is_some() || self.splitting.is_some();
         self.active && !changing && self.recovering.is_none()
@@ -355,7 +357,8 @@ impl Copyset {
         }
     }
 
-    /// A new voter takes the place of one that left, so that the planned leader stays the first.
+    /// Replaces the voters. A new voter takes the position of a removed one, which preserves the
+    /// preferred leader.
     fn take_voters(&mut self, voters: Vec<DeviceId>) {
         let mut new = voters.iter().filter(|voter| !self.voters.contains(voter));
         let kept_or_new = self.voters.iter().filter_map(|voter| match voters.contains(voter) {
@@ -376,7 +379,7 @@ impl FailureDomain {
         }
     }
 
-    /// The number that both protocols use.
+    /// The value in both `log.proto` and `mds.proto`.
     pub fn code(self) -> u32 {
         match self {
             Self::Host => 1,
@@ -409,7 +412,8 @@ fn validate_replicas(replicas: u32) -> Result<u32, Refusal> {
     Err(Refusal::new(Reason::Invalid, message))
 }
 
-/// Of a command or of stored bytes: 0, as earlier versions wrote it, means no overcommit.
+/// Validates an overcommit from a command or a stored state. Earlier versions wrote 0, which means
+/// no overcommit.
 pub(super) fn load_overcommit(percent: u32) -> Result<u32, Refusal> {
     match percent {
         0 => Ok(NO_OVERCOMMIT),

@@ -1,4 +1,4 @@
-//! Commands about copysets whose quorum is gone for good.
+//! Commands for the forced recovery of copysets that have permanently lost their quorum.
 
 use std::collections::BTreeSet;
 
@@ -9,10 +9,11 @@ use super::{Reason, Refusal, State};
 use crate::log::{self, ids_from_wire};
 
 impl State {
-    /// Gives up every replica but the survivor's.
+    /// Discards every replica except the survivor's.
     ///
-    /// What else all copysets of a volume have once been told may be among what is lost: fences are
-    /// put up again, and the sessions of volumes of which some were revoked end.
+    /// The survivor may lack committed fences and revocations. So every volume of the pool is
+    /// fenced again, and a volume with revoked sessions gets a new epoch, which ends all of its
+    /// sessions.
     pub(super) fn recover_copyset(&mut self, recover: log::RecoverCopyset) -> Applied {
         let survivor = device_id(&recover.survivor)?;
         let copyset = self.copyset_mut(recover.copyset)?;
@@ -27,7 +28,7 @@ impl State {
         copyset.void.extend(members.filter(|member| *member != survivor));
         copyset.voters = vec![survivor];
         copyset.recovering = Some(recover.config_index);
-        // The survivor may not have heard of later configurations.
+        // The survivor may not have seen later configurations.
         copyset.config_index = recover.config_index;
         copyset.first_members = false;
         let pool = copyset.pool;
@@ -40,7 +41,7 @@ impl State {
         done()
     }
 
-    /// Says who is to join the survivor.
+    /// Sets the replicas that are to join the survivor.
     pub(super) fn refill_copyset(&mut self, refill: log::RecreateCopyset) -> Applied {
         let voters: Vec<DeviceId> =
             ids_from_wire(&refill.voters).ok_or_else(|| malformed("voters"))?;
@@ -63,7 +64,7 @@ impl State {
         done()
     }
 
-    /// These devices have dropped what was given up, or are gone themselves.
+    /// Records that these devices have dropped their discarded replica or left the cluster.
     pub(super) fn settle_void(&mut self, settle: log::SettleVoid) -> Applied {
         let devices: Vec<DeviceId> =
             ids_from_wire(&settle.devices).ok_or_else(|| malformed("devices"))?;

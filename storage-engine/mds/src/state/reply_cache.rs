@@ -1,4 +1,4 @@
-//! Answers of recent mutations by request id, so that a retry has the effect of one call.
+//! Replies to recent mutations by request id, which make retries idempotent.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -6,11 +6,11 @@ use bytes::Bytes;
 
 use crate::log::Answer;
 
-/// Requests remembered. A client retries for minutes at most; at a hundred mutations per second
-/// this covers 80 s, at the rate of a Kubernetes cluster hours. Costs about 100 bytes each.
+/// Cache size. A client retries for minutes at most; this covers 80 s at a hundred mutations per
+/// second, and hours at the rate of a Kubernetes cluster. An entry takes about 100 bytes.
 const REPLIES_MAX: usize = 8192;
 
-/// Only what took effect is remembered: a refused request may be tried again.
+/// Only successful replies are cached, so a refused request can be retried.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct ReplyCache {
     order: VecDeque<Bytes>,
@@ -20,14 +20,14 @@ pub struct ReplyCache {
 impl Eq for ReplyCache {}
 
 impl ReplyCache {
-    /// The kind of command and the answer given to the request before.
+    /// The command kind and the reply of an earlier request with this id.
     pub fn get(&self, request_id: &Bytes) -> Option<&(u32, Answer)> {
         self.by_request.get(request_id)
     }
 
-    /// Remembers an answer; the oldest one is forgotten in exchange.
+    /// Caches a reply, evicting the oldest one if the cache is full.
     pub fn insert(&mut self, request_id: Bytes, kind: u32, answer: Answer) {
-        // A decoded command shares its buffer with the whole entry: keep only the id.
+        // A decoded id is a slice of the whole log entry; copy it to release that buffer.
         let request_id = Bytes::copy_from_slice(&request_id);
         if self.by_request.insert(request_id.clone(), (kind, answer)).is_none() {
             self.order.push_back(request_id);
@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_answer_is_forgotten_first() {
+    fn the_oldest_reply_is_evicted_first() {
         let id = |n: usize| Bytes::copy_from_slice(&(n as u128).to_le_bytes());
         let mut replies = ReplyCache::default();
         for n in 0..=REPLIES_MAX {

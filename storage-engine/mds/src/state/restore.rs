@@ -1,4 +1,4 @@
-//! The state after every MDS has lost it: made from the copy that a chunkserver kept.
+//! Restores the state from a chunkserver's copy after every MDS has lost it.
 
 use bytes::Bytes;
 use curve_types::{CopysetId, Epoch};
@@ -7,35 +7,37 @@ use super::apply::{Applied, done};
 use super::{Reason, Refusal, ReplyCache, State};
 use crate::log;
 
-/// How far everything that counts jumps: beyond all that can have been given out after the copy was
-/// made. The narrowest numbers, of 32 bits, have room for 4,096 restorations.
+/// A restore advances every counter by this, beyond any value that can have been allocated after
+/// the copy was made. The 32-bit counters allow 4,096 restores.
 const GAP: u32 = 1 << 20;
-/// Bits for the terms of one MDS group, elections included that nobody won.
+/// Bits reserved for the terms of one MDS group, including failed elections.
 const TERM_BITS: u32 = 24;
 
 impl State {
-    /// For chunkservers to keep. Nobody repeats a request across a restoration.
+    /// Encodes the copy that chunkservers store. It omits the reply cache, since requests are not
+    /// retried across a restore.
     pub fn to_copy(&self) -> Bytes {
         Self { replies: ReplyCache::default(), ..self.clone() }.encode()
     }
 
-    /// A term of the MDS group, for those who remember the highest that they have seen: the group
-    /// after a restoration counts from 1 again.
+    /// Maps a Raft term to one that keeps increasing across restores, for servers that remember the
+    /// highest term they have seen. The Raft term itself restarts at 1.
     pub fn term_of_cluster(&self, term: u64) -> u64 {
         (self.restorations.len() as u64) << TERM_BITS | term
     }
 
-    /// Whether the copyset may be one that a copy did not know. It may hold what nobody else has.
+    /// Whether the copyset may have been created after a restored copy was made. If so, it may have
+    /// the only copy of its data.
     pub fn may_have_missed(&self, id: CopysetId) -> bool {
         self.restorations.iter().any(|first| (*first..first.saturating_add(GAP)).contains(&id.0))
     }
 
-    /// Whether the state was restored after this copyset was given its name.
+    /// Whether the state was restored after this copyset id was allocated.
     pub(super) fn is_restored_since(&self, id: CopysetId) -> bool {
         self.restorations.last().is_some_and(|first| id.0 < first.saturating_add(GAP))
     }
 
-    /// Whether nothing is lost if another state takes the place of this one.
+    /// Checks that the cluster is empty, so that a restore loses nothing.
     pub fn check_replaceable(&self) -> Result<(), Refusal> {
         let Some(cluster) = &self.cluster else {
             return Err(Refusal::new(Reason::Precondition, "the cluster is not formed yet"));
@@ -54,7 +56,7 @@ impl State {
         Err(Refusal::new(Reason::Precondition, message))
     }
 
-    /// Becomes what the copy says, but for the MDS group itself.
+    /// Replaces the state with the copy, keeping the current MDS members and reply cache.
     pub(super) fn restore_cluster(&mut self, copy: &Bytes) -> Applied {
         self.check_replaceable()?;
         let restored = Self::decode(copy).ok().filter(|state| state.cluster.is_some());
@@ -68,8 +70,8 @@ impl State {
         done()
     }
 
-    /// A copyset has left this one after the copy was made. What the volumes' copysets were told since
-    /// the restoration did not reach it.
+    /// Resumes a split that happened after the copy was made. The new copyset missed the fences
+    /// sent since the restore, so they are sent again.
     pub(super) fn resume_split(&mut self, split: log::FinishSplit) -> Applied {
         let left = CopysetId(split.left);
         let is_known = self.copysets.contains_key(&left)
@@ -81,7 +83,7 @@ impl State {
                 format!("copyset {left} is already known, or another split is in progress");
             return Err(Refusal::new(Reason::Precondition, message));
         }
-        // Only one at rest is split: a move that the copy knew of was over.
+        // Only a stable copyset is split, so any move recorded in the copy had ended.
         (copyset.splitting, copyset.joining) = (Some(left), None);
         let pool = copyset.pool;
         for volume in self.volumes.values_mut().filter(|volume| volume.pool == pool) {
@@ -90,8 +92,8 @@ impl State {
         done()
     }
 
-    /// What was given out after the copy was made must not be given out again. All attachments end:
-    /// which of them were fenced since is not known.
+    /// Advances all counters, so that no value allocated after the copy was made is reused. Ends
+    /// all sessions, because it is unknown which were fenced since.
     fn leave_gaps(&mut self) {
         self.restorations.push(self.next_copyset);
         self.next_copyset = self.next_copyset.saturating_add(GAP);
@@ -106,7 +108,8 @@ impl State {
         }
         for volume in self.volumes.values_mut() {
             if volume.restoring.is_some() {
-                // It may be done, and the volume written since: at a new epoch it would be done again.
+                // The restore may have finished and the volume been written since; at a new epoch
+                // the copysets would repeat it.
                 volume.restoring_at.get_or_insert(volume.epoch);
             }
             volume.raise_epoch();

@@ -1,25 +1,25 @@
-//! When scrubs may run: a cron expression for the beginnings of windows, in UTC, and their length.
-//! Our own, since every replica of the log must judge an expression alike, whatever its version.
+//! Scrub windows: a cron expression for their start, in UTC, and their length. The parser is our
+//! own, because every replica must validate an expression identically, whatever its version.
 
 use std::fmt;
 
 use super::{Reason, Refusal};
 
-/// Accepted lengths of a window: what is shorter than a minute would be missed, what is longer than
-/// a week never closes.
+/// Accepted window lengths. A window under a minute would be missed, and one over a week never
+/// closes.
 const WINDOW_SECS: std::ops::RangeInclusive<u64> = 60..=7 * 24 * 3600;
 const DAY_MINUTES: u64 = 24 * 60;
 
 /// Windows in which scrubs run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Schedule {
-    /// As a person wrote it.
+    /// The cron expression as entered.
     pub text: String,
     pub window_secs: u64,
     cron: Cron,
 }
 
-/// Minutes of the calendar: a bit for every value of a field that matches.
+/// A parsed cron expression: one bit per matching value of each field.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Cron {
     minutes: u64,
@@ -27,7 +27,7 @@ struct Cron {
     days: u64,
     months: u64,
     weekdays: u64,
-    /// Both fields of days are given: either suffices.
+    /// Day of month and weekday are both restricted, so either may match.
     either_day: bool,
 }
 
@@ -77,7 +77,7 @@ impl Cron {
         })
     }
 
-    /// The latest minute of the epoch that matches, `now` and no more than `back` minutes before.
+    /// The latest matching minute since the Unix epoch in `now - back..=now`.
     fn last_match(&self, now: u64, back: u64) -> Option<u64> {
         let first = now.saturating_sub(back);
         for day in (first / DAY_MINUTES..=now / DAY_MINUTES).rev() {
@@ -110,7 +110,7 @@ fn has(bits: u64, value: u64) -> bool {
     bits >> value & 1 == 1
 }
 
-/// `*`, `4`, `1-5`, each with an optional `/STEP`, or several of them with commas between.
+/// Parses a comma-separated list of `*`, `4` or `1-5`, each with an optional `/STEP`.
 fn field(text: &str, min: u64, max: u64) -> Option<u64> {
     let mut bits = 0;
     for part in text.split(',') {
@@ -119,7 +119,7 @@ fn field(text: &str, min: u64, max: u64) -> Option<u64> {
         let (first, last) = match range.split_once('-') {
             _ if range == "*" => (min, max),
             Some((first, last)) => (number(first)?, number(last)?),
-            // As cron has it: a step goes on to the end.
+            // As in cron, `N/STEP` runs to the end of the range.
             None if part.contains('/') => (number(range)?, max),
             None => (number(range)?, number(range)?),
         };
@@ -137,8 +137,8 @@ fn number(text: &str) -> Option<u64> {
     digits.then(|| text.parse().ok()).flatten()
 }
 
-/// Of the proleptic Gregorian calendar, both from 1 on. The algorithm is Howard Hinnant's
-/// `civil_from_days`.
+/// Month and day, both 1-based, in the proleptic Gregorian calendar. The algorithm is Howard
+/// Hinnant's `civil_from_days`.
 fn month_and_day(days_since_epoch: u64) -> (u64, u64) {
     let of_era = (days_since_epoch + 719_468) % 146_097;
     let year = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
@@ -167,7 +167,7 @@ mod tests {
         assert_eq!(month_and_day(LEAP / 86_400), (2, 29));
         assert_eq!(month_and_day(LEAP / 86_400 + 1), (3, 1));
         assert_eq!(month_and_day(LEAP / 86_400 + 306), (12, 31));
-        // 2100 is no leap year.
+        // 2100 is not a leap year.
         assert_eq!(month_and_day(4_102_444_800 / 86_400 + 31 + 28), (3, 1));
     }
 
@@ -180,7 +180,7 @@ mod tests {
         // Across midnight, and across a month's end.
         assert!(is_open("30 23 29 2 *", 2 * HOUR, LEAP + 25 * HOUR));
         assert!(!is_open("30 23 29 2 *", 2 * HOUR, LEAP + 26 * HOUR));
-        // A week long, from Friday on; the day before its end, and the one before its beginning.
+        // Windows that open on Friday: one of almost a week, and one of a day.
         assert!(is_open("0 0 * * 5", 7 * 24 * HOUR - 60, LEAP + 3 * HOUR));
         assert!(!is_open("0 0 * * 5", 24 * HOUR, LEAP + 3 * HOUR));
         assert!(is_open("0 0 * * 5", 24 * HOUR, LEAP + 27 * HOUR));
@@ -196,13 +196,13 @@ mod tests {
         // Sunday has two numbers.
         let sunday = 3 * 24 * HOUR;
         assert!(open("0 0 * * 0", sunday) && open("0 0 * * 7", sunday));
-        // Two kinds of days: either.
+        // With both day fields restricted, either matches.
         assert!(open("0 0 1 * 4", 0) && open("0 0 1 * 4", 24 * HOUR));
         assert!(!open("0 0 1 * 4", 2 * 24 * HOUR));
     }
 
     #[test]
-    fn what_is_no_schedule_is_refused_with_what_is() {
+    fn an_invalid_schedule_is_refused_with_the_expected_format() {
         let bad =
             ["", "0 1 * *", "0 1 * * * *", "60 1 * * *", "0 24 * * *", "0 1 0 * *", "0 1 * 13 *"];
         let more =

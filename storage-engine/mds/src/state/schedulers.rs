@@ -1,4 +1,4 @@
-//! Which schedulers are paused: by a person, who does not want data moved at this moment.
+//! The command that pauses and resumes schedulers.
 
 use std::fmt;
 
@@ -6,18 +6,18 @@ use super::apply::{Applied, done};
 use super::{Reason, Refusal, State};
 use crate::log;
 
-/// What the MDS does by itself with data that is there.
+/// A background activity of the MDS that an administrator can pause.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Scheduler {
-    /// Re-creates the replicas of devices that are out.
+    /// Rebuilds the replicas of devices that are out.
     Repair,
-    /// Moves replicas off devices that a person wants empty.
+    /// Moves replicas off draining devices.
     Drain,
     /// Moves replicas until all devices are about equally full.
     Balance,
-    /// Chooses which replicas lead, and hands leadership over.
+    /// Balances and transfers leadership.
     Leaders,
-    /// Lets replicas read their blocks and compare their tables.
+    /// Verifies checksums and compares replicas.
     Scrub,
 }
 

@@ -1,4 +1,4 @@
-//! Scrubs: when they may run, which copysets are being scrubbed, and what the last one found.
+//! Scrub state: the schedule, running scrubs, and the findings of each copyset's last scrub.
 
 use std::collections::BTreeMap;
 
@@ -10,16 +10,16 @@ use crate::log::{self, answer};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Scrubs {
-    /// None: at any time.
+    /// `None` allows scrubs at any time.
     pub schedule: Option<Schedule>,
-    /// Copysets that something is known of.
+    /// Copysets with a requested, running or finished scrub.
     pub copysets: BTreeMap<CopysetId, Scrub>,
     pub(super) next_number: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Scrub {
-    /// A person wants one, and it has not begun.
+    /// An administrator requested a scrub that has not started yet.
     pub requested: bool,
     pub running: Option<RunningScrub>,
     pub last: Option<EndedScrub>,
@@ -27,10 +27,10 @@ pub struct Scrub {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RunningScrub {
-    /// Tells it from all others, of whatever copyset.
+    /// Unique across all copysets.
     pub number: u64,
     pub began_unix_ms: u64,
-    /// By a person: it does not wait for a window.
+    /// Requested by an administrator, so it ignores the schedule.
     pub requested: bool,
 }
 
@@ -43,26 +43,26 @@ pub struct EndedScrub {
     pub replicas: BTreeMap<DeviceId, Findings>,
 }
 
-/// What the scrub of one replica found. Blocks are those that were damaged.
+/// Result of scrubbing one replica. `repaired`, `lost` and `unrepaired` count corrupt blocks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Findings {
     pub bytes_read: u64,
     pub repaired: u64,
-    /// No replica has their bytes.
+    /// No replica has an intact copy.
     pub lost: u64,
-    /// A replica may have their bytes, but gave none in time.
+    /// A replica may have an intact copy, but none supplied it in time.
     pub unrepaired: u64,
-    /// None if a block was lost, so that there is nothing to compare.
+    /// `None` if a block was lost, which makes a comparison meaningless.
     pub digest: Option<u64>,
 }
 
-/// What the digests of all replicas at one index say.
+/// Result of comparing the replicas' digests at one log index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Comparison {
     Alike,
-    /// All copies are valid, and not the same: nobody can say which is right.
+    /// The replicas have valid checksums but different data; the correct one is unknown.
     Differ,
-    /// A replica could not make its digest.
+    /// A replica could not compute its digest.
     Unknown,
 }
 
@@ -82,7 +82,7 @@ impl Scrubs {
 
 impl EndedScrub {
     pub fn comparison(&self) -> Comparison {
-        // Those that have one may differ although another has none.
+        // The known digests can differ even if one is missing.
         let digests = self.replicas.values().filter_map(|findings| findings.digest);
         let known: Vec<u64> = digests.collect();
         if known.windows(2).any(|pair| pair[0] != pair[1]) {
@@ -110,8 +110,8 @@ impl State {
         done()
     }
 
-    /// Asks for a scrub of the copysets of a volume, or of all. One that runs because somebody
-    /// asked serves this request too; any other begins anew, as it may have passed what matters.
+    /// Requests a scrub of a volume's copysets, or of all. A running requested scrub also serves
+    /// this request. A periodic one restarts, since it may already have passed the suspect blocks.
     pub(super) fn request_scrub(&mut self, request: log::RequestScrub) -> Applied {
         if self.paused.contains(&Scheduler::Scrub) {
             let message =
@@ -172,7 +172,7 @@ impl State {
         done()
     }
 
-    /// Drops what is known of copysets that are gone.
+    /// Drops the scrub state of deleted copysets.
     pub(super) fn forget_scrubs(&mut self) {
         let Self { scrubs, copysets, .. } = self;
         scrubs.copysets.retain(|id, _| copysets.contains_key(id));

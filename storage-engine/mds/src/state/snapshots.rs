@@ -1,8 +1,7 @@
-//! Commands about snapshots: how they are taken, what may be made from them, and what they refuse.
+//! Commands about snapshots, clones and rollback.
 //!
-//! A snapshot is a volume with an origin, made in two steps: `begin_snapshots` enters it so that
-//! whoever leads knows to drop it again, `snapshots_ready` makes it usable once every copyset has
-//! taken it.
+//! A snapshot is a volume with an origin, created in two steps. `begin_snapshots` records it, so
+//! that any leader can abort it; `snapshots_ready` makes it usable once every copyset has taken it.
 
 use std::collections::BTreeSet;
 
@@ -12,15 +11,15 @@ use super::apply::{Applied, done, malformed, validate_name, volume_id};
 use super::{Reason, Refusal, Snapshot, State, Volume};
 use crate::log::{self, WireId, answer, ids_from_wire};
 
-/// Snapshots of one request: each holds up the writes of its volume until all are taken.
+/// Limit on snapshots per request: each blocks writes to its volume until all are taken.
 const SNAPSHOTS_MAX: usize = 64;
-/// Snapshots of one volume: an hourly one for ten days. Each takes room in the tables of every
-/// chunk of the volume, in the memory of its chunkservers too.
+/// Limit on snapshots per volume: hourly ones for ten days. Each takes space in the tables of every
+/// chunk of the volume, also in the chunkservers' memory.
 const SNAPSHOTS_PER_VOLUME_MAX: usize = 256;
 
 impl State {
-    /// Enters all of them or none. Answers with their ids, or with those of the same snapshots if
-    /// they were taken before.
+    /// Records all snapshots or none. Returns their ids, or the existing ids if the same snapshots
+    /// were taken before.
     pub(super) fn begin_snapshots(&mut self, begin: log::BeginSnapshots, now_ms: u64) -> Applied {
         let wanted = self.validate_snapshots(begin)?;
         let existing: Vec<(VolumeId, &Volume)> =
@@ -37,7 +36,6 @@ impl State {
         Ok(answer::Kind::Volumes(log::VolumeIds { ids }))
     }
 
-    /// Whether its volume may have one more.
     fn check_snapshot_count(&self, snapshot: &Volume) -> Result<(), Refusal> {
         let origin = snapshot.origin();
         let is_sibling = |volume: &&Volume| volume.origin() == origin && !volume.deleting;
@@ -53,7 +51,7 @@ impl State {
         Err(Refusal::new(Reason::Exhausted, message))
     }
 
-    /// The records that a request asks for.
+    /// Validates a request and builds its snapshot records.
     fn validate_snapshots(
         &self,
         begin: log::BeginSnapshots,
@@ -93,7 +91,8 @@ impl State {
         Ok(wanted)
     }
 
-    /// They are the answer if they are of these volumes, all there, and of one moment.
+    /// Treats the request as a retry if all its snapshots exist, belong to these volumes and were
+    /// taken together.
     fn answer_existing(
         &self,
         wanted: &[(VolumeId, Volume)],
@@ -127,7 +126,7 @@ impl State {
         Ok(answer::Kind::Volumes(log::VolumeIds { ids }))
     }
 
-    /// Every copyset of their volumes has taken them, all at one moment.
+    /// Marks snapshots as usable after all their copysets have taken them.
     pub(super) fn snapshots_ready(&mut self, ids: log::VolumeIds) -> Applied {
         let ids: Vec<VolumeId> = ids_from_wire(&ids.ids).ok_or_else(|| malformed("volume id"))?;
         for id in &ids {
@@ -137,7 +136,7 @@ impl State {
             }
         }
         for id in ids {
-            // The volume may have been grown, and written there, since this one was entered.
+            // The volume may have been expanded and written since `begin_snapshots`.
             let origin = self.volumes[&id].origin().and_then(|origin| self.found(origin).ok());
             let size = origin.map(|origin| origin.size);
             let volume = self.live_volume(id)?;
@@ -150,7 +149,7 @@ impl State {
         done()
     }
 
-    /// Drops those that are not ready. Done if absent.
+    /// Deletes the listed snapshots that are not ready, and ignores the others.
     pub(super) fn abandon_snapshots(&mut self, ids: log::VolumeIds) -> Applied {
         let ids: Vec<VolumeId> = ids_from_wire(&ids.ids).ok_or_else(|| malformed("volume id"))?;
         for id in ids {
@@ -162,7 +161,8 @@ impl State {
         done()
     }
 
-    /// The volume is to have the data of one of its snapshots; nobody may use it before it has.
+    /// Starts restoring a volume from one of its snapshots. The volume is unusable until that
+    /// finishes.
     pub(super) fn roll_back(&mut self, rollback: log::Rollback) -> Applied {
         let id = volume_id(&rollback.volume_id)?;
         let from = volume_id(&rollback.snapshot_id)?;
@@ -186,12 +186,12 @@ impl State {
         volume.check_unused(&rollback.live_sessions)?;
         let volume = self.live_volume(id)?;
         volume.raise_epoch();
-        // In the place of one that is under way: a copyset that was recovered may lack that snapshot.
+        // This replaces a running restore, whose snapshot a recovered copyset may lack.
         (volume.restoring, volume.restoring_at) = (Some(from), None);
         Ok(answer::Kind::VolumeId(id.to_wire()))
     }
 
-    /// Every copyset of the volume has taken the snapshot's data over and refuses what is older.
+    /// Records that every copyset has restored the volume and rejects older epochs.
     pub(super) fn restored(&mut self, restored: log::Restored) -> Applied {
         let volume = self.live_volume(volume_id(&restored.volume_id)?)?;
         let at = volume.restoring_at.unwrap_or(volume.epoch);
@@ -202,7 +202,7 @@ impl State {
         done()
     }
 
-    /// Pool and size of a volume that is to be made from the snapshot.
+    /// Validates a clone request and returns the clone's pool and size.
     pub(super) fn validate_source(
         &self,
         source: VolumeId,
@@ -245,7 +245,7 @@ impl State {
         Ok((name, snapshot))
     }
 
-    /// Whether the volume may be attached or published in that way now.
+    /// Checks that the volume can be attached or published in this mode now.
     pub(super) fn check_usable(&self, id: VolumeId, read_only: bool) -> Result<(), Refusal> {
         let volume = self.found(id)?;
         if volume.snapshot.is_some() && !read_only {
@@ -270,7 +270,7 @@ impl State {
         Err(Refusal::new(Reason::NotReady, message))
     }
 
-    /// A snapshot must stay for as long as a volume takes its data over.
+    /// A snapshot cannot be deleted while a volume is being restored from it.
     pub(super) fn check_not_restored_from(&self, id: VolumeId) -> Result<(), Refusal> {
         let mut live = self.volumes.values().filter(|volume| !volume.deleting);
         let Some(volume) = live.find(|volume| volume.restoring == Some(id)) else { return Ok(()) };
@@ -282,7 +282,7 @@ impl State {
         Err(Refusal::new(Reason::Precondition, message))
     }
 
-    /// For messages: the name in quotes, or the id of what is gone.
+    /// For messages: the quoted name, or the id if the volume no longer exists.
     pub(super) fn name_of(&self, id: VolumeId) -> String {
         let found = self.volumes.get(&id);
         found.map_or_else(|| id.to_string(), |volume| format!("{:?}", volume.name))
@@ -295,7 +295,7 @@ impl State {
 }
 
 impl Volume {
-    /// What it is a snapshot of.
+    /// The volume that this is a snapshot of.
     fn origin(&self) -> Option<VolumeId> {
         self.snapshot.as_ref().map(|snapshot| snapshot.volume)
     }

@@ -1,4 +1,4 @@
-//! Tables of commands and what they answer and leave behind.
+//! Commands, their replies and their effects on the state.
 
 use bytes::Bytes;
 use curve_types::{
@@ -31,7 +31,7 @@ fn cluster() -> ClusterId {
     ClusterId::from_bytes([9; 16])
 }
 
-/// Applies a command nobody retries.
+/// Applies a command without a request id.
 fn apply(state: &mut State, kind: Kind) -> Result<answer::Kind, Refusal> {
     apply_as(state, Bytes::new(), kind)
 }
@@ -163,7 +163,7 @@ fn publish(node: &str, shared: bool) -> Kind {
     Kind::Publish(log::Publish { volume_id, node, read_only: false, shared })
 }
 
-/// By an administrator, with every known session live.
+/// An administrator's attach request that lists every known session as live.
 fn open(state: &State, node: &str) -> log::OpenSession {
     let live = |id: &SessionId| log::LiveSession { id: id.0, age_ms: 300 };
     log::OpenSession {
@@ -341,7 +341,7 @@ fn a_drain_outlasts_restarts_and_is_all_or_nothing() {
 }
 
 #[test]
-fn a_late_end_of_an_earlier_split_ends_no_other() {
+fn a_stale_finish_command_does_not_end_a_later_split() {
     let (mut state, id) = with_copyset();
     let active = Kind::ActivateCopysets(log::CopysetIds { ids: vec![id.0] });
     apply(&mut state, active).expect("active");
@@ -355,7 +355,7 @@ fn a_late_end_of_an_earlier_split_ends_no_other() {
 }
 
 #[test]
-fn a_recovered_copyset_is_told_again_what_it_may_have_lost() {
+fn a_recovered_copyset_is_fenced_again() {
     let mut state = with_volume();
     let id = *state.copysets.keys().next().expect("one");
     let (volume, found) = state.volumes.iter_mut().next().expect("one");
@@ -376,7 +376,7 @@ fn a_recovered_copyset_is_told_again_what_it_may_have_lost() {
     assert_eq!(State::decode(&state.encode()).expect("valid"), state);
     let given_up = *copyset.void.first().expect("two");
     assert_eq!(refusal(&mut state, recover(given_up)).0, Reason::Precondition);
-    // A session that was revoked alone would be free to write again.
+    // Without a new epoch, a revoked session could write again.
     state.volumes.get_mut(&volume).expect("there").revoked = 1;
     apply(&mut state, recover(survivor)).expect("again");
     assert!(state.volumes[&volume].epoch > epoch);
@@ -410,12 +410,13 @@ fn a_replacement_keeps_failure_domains_apart() {
     apply(&mut state, observed(40, [2, 3, 4])).expect("observe");
     let copyset = &state.copysets[&CopysetId(1)];
     assert_eq!(copyset.joining, None);
-    // In the place of the one that left, so that leaders stay where they were planned.
+    // The new voter takes the old one's position, which preserves the preferred leader.
     assert_eq!(copyset.voters, [device(4), device(2), device(3)]);
     refusal(&mut state, observed(39, [1, 2, 3]));
 }
 
-/// Else the copyset would wait for ever to lose what it has lost, and no other replica be replaced.
+/// Otherwise the copyset would wait forever to remove a voter that is already gone, blocking other
+/// replacements.
 #[test]
 fn a_replacement_ends_when_an_earlier_one_is_done_after_all() {
     let mut state = ready();
@@ -443,7 +444,7 @@ fn a_formed_copyset_is_never_started_over() {
 }
 
 #[test]
-fn a_live_attachment_elsewhere_stands_in_the_way() {
+fn a_live_attachment_on_another_node_blocks_an_attach() {
     let mut state = with_volume();
     let attach = open(&state, "node2");
     let first = opened(&mut state, attach);
@@ -459,7 +460,7 @@ fn a_live_attachment_elsewhere_stands_in_the_way() {
     assert_eq!(forced.epoch, Epoch::of_attachment(2).0);
     let sessions: Vec<_> = state.volumes[&volume(7)].sessions.keys().map(|id| id.0).collect();
     assert_eq!(sessions, [forced.id]);
-    // An expired session and one of the same node stand in nobody's way, and are fenced.
+    // Neither an expired session nor one of the same node blocks an attach; both are fenced.
     let again = open(&state, "node1");
     assert_eq!(opened(&mut state, again).epoch, Epoch::of_attachment(3).0);
     let expired = log::OpenSession { live: Vec::new(), ..open(&state, "node3") };
@@ -484,7 +485,7 @@ fn an_agent_attaches_only_what_is_published_to_its_node() {
     assert!(refusal(&mut state, publish("node2", false)).1.contains("exclusively to node1"));
     assert!(refusal(&mut state, publish("node1", true)).1.contains("shared false"));
 
-    // Taking the publication back ends the session and owes a fence.
+    // Unpublishing ends the session and requires a fence.
     let unpublish = log::Unpublish { volume_id: volume(7).to_wire(), node: "node1".to_owned() };
     let answer = apply(&mut state, Kind::Unpublish(unpublish.clone())).expect("unpublish");
     assert_eq!(answer, answer::Kind::Epoch(Epoch(session.epoch).next_attachment().0));
@@ -514,7 +515,7 @@ fn shared_sessions_live_side_by_side_and_end_one_by_one() {
     };
     let lone = attach(&mut state, "node1");
     let first = attach(&mut state, "node1");
-    assert!(first.epoch > lone.epoch, "the only holder fences its own earlier session");
+    assert!(first.epoch > lone.epoch, "the only node fences its own earlier session");
     let second = attach(&mut state, "node2");
     assert_eq!((first.epoch, sessions(&state)), (second.epoch, vec![first.id, second.id]));
     let exclusive = open(&state, "node3");
@@ -531,7 +532,7 @@ fn shared_sessions_live_side_by_side_and_end_one_by_one() {
     assert!(found.epoch.0 == second.epoch && found.publications.contains_key("node2"));
     assert_eq!(State::decode(&state.encode()).expect("its own bytes"), state);
 
-    // What was recorded is what was owed then, not what is owed since.
+    // Recording a fence clears only the revocations that it covered.
     let fenced = |revoked| {
         let volume_id = volume(7).to_wire();
         Kind::Fenced(log::Fenced { volume_id, epoch: second.epoch, revoked })
@@ -576,7 +577,7 @@ fn a_recorded_fence_never_goes_back_nor_beyond_the_epoch() {
     }
 }
 
-/// Its devices may be gone for good, and its deleted volumes with them.
+/// The pool's devices may be gone permanently, so the deletions would never finish.
 #[test]
 fn deleted_volumes_do_not_keep_their_pool() {
     let mut state = with_volume();
@@ -587,7 +588,7 @@ fn deleted_volumes_do_not_keep_their_pool() {
     apply(&mut state, Kind::DeleteVolume(delete)).expect("delete");
     apply(&mut state, delete_pool()).expect("delete");
     assert!(state.volumes.is_empty() && state.copysets.is_empty());
-    apply(&mut state, Kind::ForgetVolume(volume(7).to_wire())).expect("an errand that ends late");
+    apply(&mut state, Kind::ForgetVolume(volume(7).to_wire())).expect("a task that ends late");
 }
 
 #[test]

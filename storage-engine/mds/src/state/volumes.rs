@@ -1,8 +1,7 @@
-//! Commands about volumes, who may attach them, and who has.
+//! Commands about volumes, publications and sessions.
 //!
-//! Whatever raises a volume's epoch or revokes a session of it answers with the epoch; the caller
-//! must see every copyset enforce both (`Volume::needs_fence`) before it lets anyone act on the
-//! answer.
+//! A command that raises a volume's epoch or revokes a session returns the epoch. The caller must
+//! wait until every copyset enforces both (`Volume::needs_fence`) before it replies to the client.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,8 +18,8 @@ use crate::log::{self, WireId, answer};
 const VOLUME_SIZE_MIN: u64 = 1 << 20;
 /// Volumes are addressed in sectors of this size.
 const SECTOR: u64 = 512;
-/// Sessions that may be revoked at one epoch: of nodes that died with a volume that others have, too.
-/// Copysets remember each, in a table of 4096 sessions.
+/// Limit on sessions revoked within one epoch, as happens when a node that shares a volume fails.
+/// Copysets keep each in a table of 4096 sessions.
 pub(super) const REVOKED_MAX: u32 = 2000;
 
 impl State {
@@ -33,7 +32,7 @@ impl State {
             true => None,
             false => Some(volume_id(&create.source_id)?),
         };
-        // Of a volume that was cloned before and whose source is gone by now, what it has counts.
+        // On a retried clone the source may be gone, so take defaults from the existing volume.
         let cloned = self
             .volume_by_name(&create.name)
             .filter(|(_, volume)| source.is_some() && volume.source == source);
@@ -71,7 +70,7 @@ impl State {
         self.check_ready(pool)?;
         self.check_capacity(pool, size)?;
         let volume = Volume {
-            // Taking the data over is done at an epoch, as an attachment is.
+            // Like an attachment, a restore has its own epoch.
             epoch: source.map_or(Epoch(0), |_| Epoch(0).next_attachment()),
             limits,
             stripe_unit,
@@ -117,7 +116,8 @@ impl State {
         Ok(answer::Kind::VolumeId(id.to_wire()))
     }
 
-    /// Done if absent. The name is free at once; the space once every copyset has dropped it.
+    /// Succeeds if the volume does not exist. The name is free at once, the space once every
+    /// copyset has dropped the chunks.
     pub(super) fn delete_volume(&mut self, delete: log::DeleteVolume) -> Applied {
         let id = volume_id(&delete.volume_id)?;
         let Ok(volume) = self.live_volume(id) else { return done() };
@@ -131,7 +131,7 @@ impl State {
         done()
     }
 
-    /// From now on it is only there for its chunks to be dropped.
+    /// Frees the name and ends all sessions. The record remains until the chunks are dropped.
     pub(super) fn begin_deletion(&mut self, id: VolumeId) {
         if let Ok(volume) = self.live_volume(id) {
             volume.deleting = true;
@@ -141,7 +141,7 @@ impl State {
         }
     }
 
-    /// After every copyset dropped its chunks.
+    /// Removes the record after every copyset has dropped the chunks.
     pub(super) fn forget_volume(&mut self, id: VolumeId) -> Applied {
         if self.volumes.get(&id).is_some_and(|volume| volume.deleting) {
             self.volumes.remove(&id);
@@ -183,8 +183,8 @@ impl State {
         done()
     }
 
-    /// Answers with the epoch that must be enforced before the caller may go on. A session that the
-    /// node still had ends; those of other nodes go on.
+    /// Ends the node's sessions; those of other nodes continue. Returns the epoch that must be
+    /// enforced before the caller proceeds.
     pub(super) fn unpublish(&mut self, unpublish: log::Unpublish) -> Applied {
         let volume = self.live_volume(volume_id(&unpublish.volume_id)?)?;
         let node = unpublish.node;
@@ -220,7 +220,7 @@ impl State {
         Ok(answer::Kind::Session(log::OpenedSession { id: id.0, epoch: epoch.0 }))
     }
 
-    /// Done if absent.
+    /// Succeeds if the session does not exist.
     pub(super) fn close_session(&mut self, close: log::CloseSession) -> Applied {
         if let Ok(volume) = self.live_volume(volume_id(&close.volume_id)?) {
             volume.sessions.remove(&SessionId(close.session));
@@ -228,7 +228,7 @@ impl State {
         done()
     }
 
-    /// Every copyset of the volume refuses epochs below this one.
+    /// Records that every copyset enforces this epoch and these revocations.
     pub(super) fn fenced(&mut self, fenced: log::Fenced) -> Applied {
         let volume = self.live_volume(volume_id(&fenced.volume_id)?)?;
         volume.fenced_epoch = volume.fenced_epoch.max(Epoch(fenced.epoch).min(volume.epoch));
@@ -249,7 +249,7 @@ impl State {
             .ok_or_else(missing)
     }
 
-    /// The pool of that name; `default` if it is empty.
+    /// The pool named `name`, or `default` if the name is empty.
     pub(super) fn pool_or(&self, name: &str, default: PoolId) -> Result<PoolId, Refusal> {
         if name.is_empty() { Ok(default) } else { self.pool_named(name) }
     }
@@ -261,7 +261,7 @@ impl State {
 }
 
 impl Volume {
-    /// Nobody has attached it, and nothing is in it.
+    /// A new volume without data or sessions.
     pub(crate) fn empty(name: String, pool: PoolId, size: u64, created_unix_ms: u64) -> Self {
         Self {
             name,
@@ -286,7 +286,7 @@ impl Volume {
         }
     }
 
-    /// That no node has it or may have it.
+    /// Checks that the volume is neither published nor attached.
     pub(super) fn check_unused(&self, live_sessions: &[u64]) -> Result<(), Refusal> {
         let name = &self.name;
         if let Some(node) = self.publications.keys().next() {
@@ -312,7 +312,7 @@ impl Volume {
         Ok(())
     }
 
-    /// Ends every session: from now on only attachments that come later count.
+    /// Ends every session by moving to the next epoch.
     pub(super) fn raise_epoch(&mut self) {
         self.sessions.clear();
         self.revoking.clear();
@@ -320,8 +320,8 @@ impl Volume {
         self.epoch = self.epoch.next_attachment();
     }
 
-    /// Ends the sessions of one node alone. False, and nothing is done, if no other node has one,
-    /// or if too many were ended so: then the epoch has to be raised.
+    /// Revokes the sessions of one node. Returns false and changes nothing if no other node has a
+    /// session or `REVOKED_MAX` would be exceeded; the caller must then raise the epoch.
     fn revoke(&mut self, node: &str) -> bool {
         let ends = |(_, session): &(&SessionId, &Session)| session.node == node;
         let ending: Vec<SessionId> = self.sessions.iter().filter(ends).map(|(id, _)| *id).collect();
@@ -353,8 +353,8 @@ impl Volume {
         Err(Refusal::new(Reason::Forbidden, message))
     }
 
-    /// A live session on another node stands in the way, unless fencing it was asked for, or its
-    /// node may not have the volume and the caller's may.
+    /// A live session on another node blocks the attach, unless it is forced, or the caller needs a
+    /// publication and that node has none.
     fn check_displaceable(&self, open: &log::OpenSession) -> Result<(), Refusal> {
         if open.force {
             return Ok(());

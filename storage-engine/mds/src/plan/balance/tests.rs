@@ -1,5 +1,5 @@
-//! Hundreds of seeded random clusters whose devices come and go, with everything that is planned
-//! carried out sooner or later: it ends, soon and evenly, and breaks no rule on the way.
+//! Balancing in hundreds of seeded random clusters whose devices join and fail. It must converge
+//! quickly to an even distribution without violating a limit on the way.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::testing::{Rng, clusters};
 use crate::view::{ObservedDevice, Report, SoftState};
 
 const OUT_AFTER: Duration = Duration::from_secs(60);
-/// Time that passes between two looks; a replica's way takes one or more of them.
+/// Time between scheduler runs. A move takes one or more steps.
 const STEP: Duration = Duration::from_secs(35);
 const GIB: u64 = 1 << 30;
 
@@ -23,7 +23,7 @@ struct Sim {
     soft_state: SoftState,
     now: Duration,
     rng: Rng,
-    /// Since when each device that is there has been there.
+    /// Join time of each live device.
     alive: BTreeMap<DeviceId, Duration>,
     replica_bytes: u64,
     next: u8,
@@ -83,7 +83,7 @@ impl Sim {
         ClusterView { state, soft_state, now, now_unix_ms: 0, out_after: OUT_AFTER }
     }
 
-    /// Everyone alive reports; leaders are where they are wanted, if they can be.
+    /// Every live device reports. The first live voter of each copyset is its leader.
     fn record_heartbeat(&mut self) {
         self.soft_state.devices.retain(|id, _| self.alive.contains_key(id));
         for (id, since) in &self.alive {
@@ -113,7 +113,7 @@ impl Sim {
         }
     }
 
-    /// One look of the MDS, then some of the replicas under way arrive. Whether all is done.
+    /// Runs the schedulers once, then completes some moves. Returns whether the cluster is idle.
     fn step(&mut self) -> bool {
         self.now += STEP;
         self.record_heartbeat();
@@ -142,7 +142,7 @@ impl Sim {
         let copyset = &self.state.copysets[&id];
         let mut voters = copyset.voters.clone();
         voters.retain(|voter| *voter != joining.remove);
-        // Groups list their members in an order of their own.
+        // Raft groups report their members in their own order.
         voters.insert(0, joining.add);
         let config_index = copyset.config_index + 2;
         let voters = ids_to_wire(&voters);
@@ -154,7 +154,8 @@ impl Sim {
         self.state.copysets_on(id).count() as u64
     }
 
-    /// A move, as opposed to a repair, is worth it, and no copyset waits for a repair.
+    /// Checks that a move, unlike a rebuild, improves the balance and starts only when no repair is
+    /// pending.
     fn check_command(&mut self, command: &Kind) {
         self.leader_changes += usize::from(matches!(command, Kind::PreferLeader(_)));
         let Kind::BeginReplacement(log::Replacement { copyset, remove, add }) = command else {
@@ -202,13 +203,13 @@ impl Sim {
         assert_eq!(ends.len(), moves.len() * 2, "a device takes part in one move at a time");
     }
 
-    /// Runs until nothing is left to do; how many replicas were moved for balance.
+    /// Runs until idle and returns the number of balancing moves.
     fn converge(&mut self, seed: u64) -> usize {
         let before = self.moves;
         let mut idle = 0;
         for _ in 0..400 {
             idle = if self.step() { idle + 1 } else { 0 };
-            // Longer than a device must be up, and longer than it may be silent.
+            // Longer than both the minimum uptime and the out timeout.
             if idle == 3 {
                 return self.moves - before;
             }
@@ -216,7 +217,7 @@ impl Sim {
         panic!("seed {seed} does not come to rest");
     }
 
-    /// How many copysets of a pool a device should lead, and how many it does.
+    /// A device's fair share of a pool's leaderships, and its actual number.
     fn leads(&self, pool: PoolId, id: DeviceId) -> (f64, u64) {
         let on: Vec<_> = self.state.copysets_on(id).filter(|(_, c)| c.pool == pool).collect();
         let leads = on.iter().filter(|(_, copyset)| copyset.voters[0] == id).count();
@@ -241,7 +242,7 @@ impl Sim {
         }
     }
 
-    /// Of the devices that are there: most replicas less fewest.
+    /// Difference between the highest and lowest replica count of live devices.
     fn spread(&self) -> u64 {
         let replicas = || self.alive.keys().map(|id| self.replicas(*id));
         replicas().max().unwrap_or(0) - replicas().min().unwrap_or(0)
@@ -253,7 +254,7 @@ impl Sim {
         self.alive.remove(&id);
     }
 
-    /// No replica could still be moved to where there is clearly more room.
+    /// Checks that no remaining move would clearly improve the balance.
     fn check_even(&self, seed: u64) {
         for (id, copyset) in &self.state.copysets {
             let pool = &self.state.pools[&copyset.pool];
@@ -286,7 +287,7 @@ impl Sim {
 }
 
 #[test]
-fn random_clusters_come_to_rest_evenly() {
+fn random_clusters_converge_to_an_even_balance() {
     for seed in 0..clusters(400) {
         let mut sim = Sim::new(seed);
         if sim.rng.below(3) == 0 {
@@ -319,7 +320,7 @@ fn random_clusters_come_to_rest_evenly() {
             }
             let before = sim.leader_changes;
             let moves = sim.converge(seed);
-            // With those of copysets that were split meanwhile.
+            // Includes the replicas of copysets that were split in the meantime.
             let replicas: usize = sim.state.copysets.values().map(|c| c.voters.len()).sum();
             let changes = sim.leader_changes - before;
             assert!(changes <= replicas, "seed {seed}: {changes} changes of leaders");
@@ -352,14 +353,14 @@ fn equal_devices_end_with_equal_shares() {
         }
         let copysets = sim.state.copysets.len() as u64;
         let share = (copysets * 3).div_ceil(first + added);
-        // Two copysets that were one have their replicas on the same devices: a few go a detour.
+        // The halves of a split start on the same devices, so a few replicas move twice.
         let most = (share + 1) * added;
         assert!(moves <= most, "seed {seed}: {moves} moves, no more than are needed");
     }
 }
 
 #[test]
-fn a_device_that_has_just_come_is_given_nothing_yet() {
+fn a_new_device_gets_no_replicas_before_its_minimum_uptime() {
     let mut sim = Sim::new(1);
     for host in 0..3 {
         sim.join(host, 20 * GIB);

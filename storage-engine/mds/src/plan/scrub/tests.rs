@@ -1,6 +1,6 @@
-//! Hundreds of seeded random clusters whose chunkservers read at random speeds and restart, whose
-//! MDS changes leaders, and whose operators ask, pause and set windows: the limits hold at every
-//! moment, and everything is scrubbed in time.
+//! Scrubs in hundreds of seeded random clusters, with varying read speeds, restarts, MDS leader
+//! changes, requests, pauses and windows. The limits must always hold, and every copyset must be
+//! scrubbed in time.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use crate::view::{Heartbeat, Report, SoftState};
 const STEP: Duration = Duration::from_secs(1800);
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
-/// A chunkserver's side of the orders.
+/// A simulated chunkserver.
 #[derive(Default)]
 struct Server {
     reports: BTreeMap<CopysetId, ScrubReport>,
@@ -29,7 +29,7 @@ struct World {
     now: Duration,
     rng: Rng,
     servers: BTreeMap<DeviceId, Server>,
-    /// Of the copysets whose replicas differ.
+    /// Copysets whose replicas differ.
     differing: BTreeSet<CopysetId>,
     ends: BTreeMap<CopysetId, usize>,
 }
@@ -109,7 +109,7 @@ impl World {
         ClusterView { state, soft_state, now, now_unix_ms: self.unix_ms(), out_after }
     }
 
-    /// All that are alive report what they have.
+    /// Every live chunkserver sends a heartbeat.
     fn record_heartbeat(&mut self) {
         for (id, server) in self.servers.iter().filter(|(_, server)| server.alive) {
             let mut replicas = BTreeMap::new();
@@ -128,7 +128,7 @@ impl World {
         }
     }
 
-    /// Orders are obeyed; those that walk may end.
+    /// Executes the scrub orders; each running read may finish.
     fn obey(&mut self) {
         let mut digests = Vec::new();
         let alive = self.servers.iter().filter(|(_, server)| server.alive);
@@ -156,7 +156,7 @@ impl World {
         }
     }
 
-    /// One replica may be away or slow, and has no digest then, or an older one.
+    /// A replica that is down or slow keeps its older digest, or has none.
     fn commit_digest(&mut self, copyset: CopysetId) {
         let index = self.unix_ms();
         let differs = self.differing.contains(&copyset);
@@ -202,8 +202,8 @@ impl World {
         self.obey();
     }
 
-    /// No two begin that share a chunkserver, nor beside one that reads; the first in order that
-    /// can begin does.
+    /// Checks that no chunkserver reads for two scrubs, and that the first candidate starts unless
+    /// it is blocked.
     fn check_begins(&self, commands: &[Kind]) {
         let mut taken = BTreeSet::new();
         for (id, copyset, run) in running(self.view()) {
@@ -234,7 +234,7 @@ impl World {
         let any = servers[self.rng.below(servers.len() as u64) as usize];
         match self.rng.below(12) {
             0 => self.servers.get_mut(&any).expect("known").alive = false,
-            // What it had read, it has forgotten.
+            // A restart loses the scrub's progress.
             1 | 2 => {
                 let server = self.servers.get_mut(&any).expect("known");
                 *server = Server { alive: true, ..Server::default() };
@@ -275,7 +275,7 @@ fn everything_is_scrubbed_once_a_week_and_limits_hold() {
 }
 
 #[test]
-fn whatever_happens_meanwhile_the_limits_hold_and_in_the_end_all_is_scrubbed() {
+fn limits_hold_under_faults_and_everything_is_eventually_scrubbed() {
     for seed in 1000..1000 + clusters(150) {
         let mut world = World::new(seed);
         if world.rng.below(2) == 0 {
@@ -289,7 +289,7 @@ fn whatever_happens_meanwhile_the_limits_hold_and_in_the_end_all_is_scrubbed() {
             server.alive = true;
         }
         world.ends.clear();
-        // Two weeks: what began before counts for the week in which it began.
+        // Two weeks, because a scrub counts for the week in which it began.
         world.run_days(14);
         let missed: Vec<_> =
             world.state.copysets.keys().filter(|id| !world.ends.contains_key(id)).collect();
@@ -346,7 +346,7 @@ fn a_scrub_ends_with_what_its_replicas_found_and_says_which_differ() {
         assert_eq!(last.comparison(), expected);
         assert_eq!(last.replicas.len(), 3);
     }
-    // A lost block is no digest: the others may be alike, and nobody knows.
+    // A replica with a lost block has no digest, so the result is unknown if the others match.
     let mut last = world.state.scrubs.copysets[&id].last.clone().expect("scrubbed");
     for findings in last.replicas.values_mut() {
         findings.digest = Some(7);

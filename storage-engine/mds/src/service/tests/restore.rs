@@ -1,4 +1,4 @@
-//! MDS that know nothing become those of the cluster whose chunkservers ask to be admitted.
+//! Restoring an empty MDS group from the copy that a chunkserver registers with.
 
 use super::*;
 
@@ -9,7 +9,7 @@ async fn a_copy_that_a_chunkserver_kept_brings_the_cluster_back() {
     create(&mut volumes(&lost, Role::Admin, "me"), "data").await;
     let attached = volumes(&lost, Role::Admin, "me").attach(attach("data", "node1")).await;
     let session = attached.expect("attach").into_inner();
-    // Each answer has it until the chunkserver says that it has that version.
+    // Every response carries the copy until the chunkserver reports that version.
     let mut copy = servers[0].heartbeat().await.copy.expect("a copy");
     while copy.version < lost.node.state.read().version {
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -41,7 +41,7 @@ async fn a_copy_that_a_chunkserver_kept_brings_the_cluster_back() {
     assert!(status.messages[0].contains("`curve cluster restore`"), "{:?}", status.messages);
     let warned = admin.restore_cluster(restore(false)).await;
     expect_refusal(warned, Code::FailedPrecondition, "with 1 volumes; 1 of its 3 chunkservers");
-    // Nothing of the other cluster ends or is wiped meanwhile.
+    // Until the restore, no session of the old cluster is fenced and no device is wiped.
     let mut client = volumes(&mds, Role::Admin, "me");
     let unknown = client.renew_session(renewal(&session)).await;
     expect_refusal(unknown, Code::Unavailable, "serves another cluster");

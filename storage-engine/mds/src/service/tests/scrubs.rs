@@ -1,4 +1,4 @@
-//! Scrubs as an administrator sees them: asked for, carried out by heartbeats, and what they found.
+//! Scrubs through the admin API: requests, execution by heartbeats, and findings.
 
 use super::*;
 
@@ -46,7 +46,7 @@ async fn a_scrub_says_what_it_repaired_and_which_replica_differs() {
     let mds = TestMds::start(OUT_AFTER).await;
     let mut servers = formed_pool(&mds).await;
     let mut admin = MdsAdminClient::new(mds.channel(Role::Admin, "admin"));
-    // Nobody asks: each copyset has never been scrubbed, and is due.
+    // No request is needed: a copyset that was never scrubbed is due.
     let first = scrubbed(&mut admin, &mut servers, 0).await;
     assert!(first.open && !first.paused && first.schedule.is_empty());
     let ended = |scrubs: &proto::Scrubs| -> Vec<proto::EndedScrub> {
@@ -84,13 +84,13 @@ async fn a_scrub_says_what_it_repaired_and_which_replica_differs() {
     }
     let messages = status(&mut admin).await.messages;
     assert!(messages[0].contains("have valid checksums but different data"), "{messages:?}");
-    // Another leader knows it too.
+    // The findings survive a leader change.
     mds.fail_over().await;
     assert_eq!(ended(&scrubs(&mut admin, None).await.expect("scrubs")), ended(&second));
 }
 
 #[tokio::test]
-async fn who_may_scrub_when_and_what_is_refused() {
+async fn scrub_requests_are_checked_for_role_schedule_and_pause() {
     let mds = TestMds::start(OUT_AFTER).await;
     let mut servers = formed_pool(&mds).await;
     let mut admin = MdsAdminClient::new(mds.channel(Role::Admin, "admin"));

@@ -1,8 +1,8 @@
-//! Snapshots, clones and rollback, with chunkservers that say what they are told to say.
+//! Snapshots, clones and rollback, with fault injection in fake chunkservers.
 
 use super::*;
 
-/// What a command about a snapshot is called, and of which volume and snapshot it is.
+/// The kind, volume and snapshot of a snapshot-related command.
 fn about(command: &Command) -> Option<(&'static str, VolumeId, VolumeId)> {
     match command {
         Command::Snapshot { volume, snapshot } => Some(("snapshot", *volume, *snapshot)),
@@ -13,7 +13,7 @@ fn about(command: &Command) -> Option<(&'static str, VolumeId, VolumeId)> {
     }
 }
 
-/// Copysets that carried out such a command, each once.
+/// Number of copysets that executed the command.
 fn executed(servers: &[FakeChunkserver], wanted: (&'static str, VolumeId, VolumeId)) -> usize {
     let mut copysets = std::collections::BTreeSet::new();
     for server in servers {
@@ -32,7 +32,7 @@ fn refuse(servers: &[FakeChunkserver], refuse: Option<crate::testing::Refusing>)
     }
 }
 
-/// Copysets of silent chunkservers have no leader that is known.
+/// Sends heartbeats, without which the MDS knows no copyset leaders.
 async fn beat(servers: &mut [FakeChunkserver]) {
     for server in servers {
         server.heartbeat().await;
@@ -72,7 +72,7 @@ async fn list(client: &mut MdsVolumeClient<Channel>, of: Option<VolumeRef>) -> V
     listed.volumes.into_iter().map(|volume| volume.name).collect()
 }
 
-/// Waits for what the leader does by itself.
+/// Waits for the leader's background work.
 async fn until(what: &str, done: impl Fn() -> bool) {
     let started = Instant::now();
     while !done() {
@@ -99,7 +99,7 @@ async fn snapshots_are_ready_once_every_copyset_was_frozen_and_then_all_thaw() {
         }
     }
     assert!(mds.node.soft_state().snapshots_in_progress.is_empty());
-    // The same again freezes nothing.
+    // A retry freezes nothing.
     let again = admin.create_snapshots(wanted()).await.expect("again").into_inner().snapshots;
     assert_eq!(again, taken);
 
@@ -148,7 +148,7 @@ async fn a_page_of_snapshots_ends_where_the_next_begins() {
 }
 
 #[tokio::test]
-async fn a_copyset_that_does_not_freeze_in_time_costs_all_snapshots_and_thaws_the_others() {
+async fn a_freeze_timeout_aborts_all_snapshots_and_thaws_the_copysets() {
     let mds = TestMds::start(OUT_AFTER).await;
     let mut servers = formed_pool(&mds).await;
     let mut admin = volumes(&mds, Role::Admin, "me");
@@ -180,7 +180,7 @@ async fn a_copyset_that_does_not_freeze_in_time_costs_all_snapshots_and_thaws_th
     for id in left {
         assert_eq!(executed(&servers, ("delete", id, id)), 8);
     }
-    // Nothing is in the way of the next attempt.
+    // The failed attempt does not block the next one.
     refuse(&servers, None);
     beat(&mut servers).await;
     take(&mut admin, "db", "n").await;
@@ -231,7 +231,7 @@ async fn snapshots_that_a_leader_leaves_unfinished_are_removed_by_the_next() {
     let call =
         tokio::spawn(async move { other.create_snapshots(snapshots_of(&[("db", "n")])).await });
     until("it is begun", || mds.node.state.read().volumes.len() == 2).await;
-    // While it is under way its own leader leaves it alone.
+    // The leader does not abort a snapshot that it is still taking.
     tokio::time::sleep(Duration::from_millis(700)).await;
     assert_eq!(mds.node.state.read().snapshots_after("").count(), 1);
 

@@ -169,7 +169,7 @@ fn a_file_system_gets_partitions_with_its_metaservers_as_far_as_there_are_copyse
 }
 
 #[test]
-fn mounts_are_given_no_less_memory_than_they_can_keep_to() {
+fn default_mount_memory_has_a_minimum() {
     let mut state = with_file_system();
     let defaults = |memory| Some(log::MountDefaults { memory, options: vec!["noatime".into()] });
     let set = |defaults| {

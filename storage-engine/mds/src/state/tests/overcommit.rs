@@ -1,4 +1,4 @@
-//! How much more than it can store a pool may promise, and how that is changed.
+//! Provisioning limits, and changes to a pool's overcommit.
 
 use curve_types::PoolId;
 use prost::Message;
@@ -105,7 +105,7 @@ fn a_pool_asked_for_again_changes_its_overcommit_and_nothing_else() {
 }
 
 #[test]
-fn a_pool_claims_of_shared_devices_what_it_promised_by_its_overcommit() {
+fn a_pool_claims_its_provisioned_size_divided_by_its_overcommit() {
     let mut state = ready();
     apply(&mut state, pool("second", 0)).expect("pool");
     let voters = [device(1), device(2), device(3)];

@@ -1,4 +1,4 @@
-//! What a copy of the state becomes in MDS that have lost everything.
+//! Restoring the state from a copy.
 
 use super::*;
 
@@ -19,7 +19,7 @@ fn restore(copy: Bytes) -> State {
 }
 
 #[test]
-fn nothing_that_was_given_out_after_the_copy_is_given_out_again() {
+fn ids_and_epochs_allocated_after_the_copy_are_not_reused() {
     let mut lost = with_volume();
     let attach = open(&lost, "node1");
     opened(&mut lost, attach);
@@ -53,7 +53,7 @@ fn nothing_that_was_given_out_after_the_copy_is_given_out_again() {
 }
 
 #[test]
-fn data_that_may_have_been_taken_over_is_not_taken_over_at_another_epoch() {
+fn a_pending_rollback_keeps_its_epoch_across_a_restore() {
     let mut lost = with_volume();
     let ids = || log::VolumeIds { ids: vec![volume(20).to_wire()] };
     let (volume_id, snapshot_id) = (volume(7).to_wire(), volume(20).to_wire());
@@ -81,7 +81,7 @@ fn data_that_may_have_been_taken_over_is_not_taken_over_at_another_epoch() {
 }
 
 #[test]
-fn only_a_cluster_that_has_nothing_becomes_another() {
+fn only_an_empty_cluster_can_be_restored() {
     let copy = ready().to_copy();
     let mut state = blank_mds();
     let (reason, _) = refusal(&mut state, Kind::RestoreCluster(copy.slice(1..)));

@@ -1,4 +1,4 @@
-//! Snapshots, what is made from them, and rollback.
+//! Snapshots, clones and rollback.
 
 use proptest::prelude::*;
 
@@ -99,7 +99,7 @@ fn snapshots_of_one_request_are_begun_together_or_not_at_all() {
     let (reason, message) = refusal(&mut state, both);
     assert_eq!((reason, &*message), (Reason::NotReady, "snapshot \"data@n\" is being taken"));
     apply(&mut state, taken(&[20, 21])).expect("ready");
-    // The same again: they are the answer, under whatever ids it comes.
+    // A retry returns the existing ids, whatever ids it proposes.
     let again = begin(&[(8, "n", 31), (7, "n", 30)]);
     assert_eq!(apply(&mut state, again), Ok(answer::Kind::Volumes(ids(&[21, 20]))));
 
@@ -108,7 +108,7 @@ fn snapshots_of_one_request_are_begun_together_or_not_at_all() {
     let (reason, message) = refusal(&mut state, begin(&[(7, "x", 41), (8, "x", 42)]));
     assert_eq!(reason, Reason::AlreadyExists);
     assert!(message.contains("\"data@x\" exists but was not taken together"), "{message}");
-    // Each exists, but not of one moment.
+    // Both exist, but were not taken together.
     apply(&mut state, begin(&[(8, "x", 43)])).expect("begin");
     apply(&mut state, taken(&[43])).expect("ready");
     state.volumes.get_mut(&volume(43)).expect("known").created_unix_ms += 1;
@@ -148,7 +148,7 @@ fn unusable_requests_for_snapshots_are_refused_by_name_and_value() {
 }
 
 #[test]
-fn a_snapshot_that_is_not_ready_is_of_no_use_and_can_be_given_up() {
+fn an_unready_snapshot_is_unusable_and_can_be_aborted() {
     let mut state = with_volume();
     apply(&mut state, begin(&[(7, "one", 20)])).expect("begin");
     let clone = Kind::CreateVolume(clone_of(20, "copy", 8));
@@ -162,7 +162,7 @@ fn a_snapshot_that_is_not_ready_is_of_no_use_and_can_be_given_up() {
     let (reason, message) = refusal(&mut state, taken(&[20]));
     assert_eq!(reason, Reason::NotReady);
     assert!(message.contains("was aborted"), "{message}");
-    // The name is free at once; what is ready is never given up.
+    // The name is free at once, and a ready snapshot is never aborted.
     apply(&mut state, begin(&[(7, "one", 21)])).expect("begin");
     apply(&mut state, taken(&[21])).expect("ready");
     apply(&mut state, abandon(&[21])).expect("nothing to give up");
@@ -204,7 +204,7 @@ fn a_clone_is_usable_once_it_has_its_data() {
     let first = Epoch::of_attachment(1);
     assert_eq!((found.size, found.epoch, found.fenced_epoch), (GIB, first, Epoch(0)));
     assert_eq!((found.restoring, found.source), (Some(volume(20)), Some(volume(20))));
-    assert!(!found.needs_fence(), "taking the data over is its fence");
+    assert!(!found.needs_fence(), "the restore is its fence");
     assert_eq!(state.provisioned(POOL), 2 * GIB);
     let sentence =
         "volume \"copy\" cannot be used yet: it is still being restored from \"data@one\"";
@@ -224,8 +224,8 @@ fn a_clone_is_usable_once_it_has_its_data() {
     let found = &state.volumes[&volume(8)];
     assert_eq!((found.restoring, found.fenced_epoch), (None, first));
     apply(&mut state, open_as(8, false)).expect("attach");
-    apply(&mut state, delete(20)).expect("nobody needs it");
-    // The same clone again is there, though its source is not.
+    apply(&mut state, delete(20)).expect("no volume needs it");
+    // Retrying the clone succeeds although its source is deleted.
     apply(&mut state, clone).expect("again");
     let (_, message) = refusal(&mut state, Kind::CreateVolume(clone_of(20, "other", 9)));
     assert!(message.contains("does not exist"), "{message}");
@@ -270,7 +270,7 @@ fn a_clone_may_be_larger_and_lies_in_its_snapshots_pool() {
 }
 
 #[test]
-fn a_volume_is_rolled_back_while_nobody_uses_it() {
+fn only_an_unused_volume_is_rolled_back() {
     let mut state = with_snapshot();
     let attach = open(&state, "node1");
     let session = opened(&mut state, attach);
@@ -294,18 +294,18 @@ fn a_volume_is_rolled_back_while_nobody_uses_it() {
     let found = &state.volumes[&volume(7)];
     assert_eq!((found.epoch, found.restoring, found.size), (epoch, Some(volume(20)), 2 * GIB));
     assert!(found.sessions.is_empty() && found.source.is_none());
-    // A retry changes nothing; another one has to wait.
+    // A retry changes nothing; a new rollback has to wait.
     apply_as(&mut state, request(1), rollback(7, 20)).expect("retry");
     assert_eq!(state.volumes[&volume(7)].epoch, epoch);
     assert_eq!(refusal(&mut state, rollback(7, 20)).0, Reason::NotReady);
     apply(&mut state, restored(7, epoch)).expect("restored");
     apply(&mut state, rollback(7, 20)).expect("again");
-    // A volume that nobody wants needs the snapshot no more.
+    // A deleted volume no longer pins the snapshot.
     apply(&mut state, delete(7)).expect("delete");
     apply(&mut state, delete(20)).expect("delete");
 }
 
-/// A copyset that was recovered may lack the first one, and then never says that it is done.
+/// A recovered copyset may lack the first snapshot, and would never finish that restore.
 #[test]
 fn a_rollback_may_take_the_place_of_another() {
     let mut state = with_snapshot();
@@ -319,7 +319,7 @@ fn a_rollback_may_take_the_place_of_another() {
     assert_eq!((found.epoch, found.restoring), (first.next_attachment(), Some(volume(20))));
     apply(&mut state, restored(7, first)).expect("too late");
     assert_eq!(state.volumes[&volume(7)].restoring, Some(volume(20)));
-    apply(&mut state, delete(21)).expect("nobody needs it");
+    apply(&mut state, delete(21)).expect("no volume needs it");
     apply(&mut state, restored(7, first.next_attachment())).expect("restored");
     apply(&mut state, open_as(7, false)).expect("attach");
 }
@@ -347,7 +347,7 @@ fn any_command() -> impl Strategy<Value = Kind> {
     ]
 }
 
-/// Whether an id that the command brings is in use: the service makes up fresh ones.
+/// Whether the command reuses a volume id, which the service never does.
 fn reuses_an_id(state: &State, command: &Kind) -> bool {
     let used =
         |raw: &Bytes| VolumeId::from_wire(raw).is_some_and(|id| state.volumes.contains_key(&id));
@@ -360,7 +360,7 @@ fn reuses_an_id(state: &State, command: &Kind) -> bool {
 
 proptest! {
     #[test]
-    fn whatever_is_commanded_the_state_reads_back_and_keeps_its_promises(
+    fn any_commands_keep_the_invariants_and_the_state_round_trips(
         commands in prop::collection::vec(any_command(), 1..80)
     ) {
         let mut state = ready();
@@ -400,7 +400,7 @@ fn a_volume_has_a_bounded_number_of_snapshots() {
     let (reason, message) = refusal(&mut state, begin(256));
     assert_eq!(reason, Reason::Exhausted);
     assert!(message.contains("snapshot \"data@n256\": its volume has 256 snapshots"), "{message}");
-    // What was taken before is still there.
+    // Retrying an existing snapshot still succeeds at the limit.
     let last = VolumeId::from_bytes(1255u128.to_be_bytes()).to_wire();
     apply(&mut state, Kind::SnapshotsReady(log::VolumeIds { ids: vec![last] })).expect("ready");
     apply(&mut state, begin(255)).expect("done");
