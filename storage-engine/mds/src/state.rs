@@ -14,6 +14,7 @@ mod schedule;
 mod schedulers;
 mod scrubs;
 mod snapshots;
+mod volume_kind;
 mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,6 +32,7 @@ pub use reply_cache::ReplyCache;
 pub use schedule::Schedule;
 pub use schedulers::Scheduler;
 pub use scrubs::{Comparison, EndedScrub, Findings, RunningScrub, Scrub, Scrubs};
+pub use volume_kind::VolumeKind;
 
 /// Maximum length of any name, in bytes.
 pub const NAME_LEN_MAX: usize = 128;

@@ -10,17 +10,13 @@ use curve_types::{
 use curve_wire::file::{MOUNT_MEMORY_MIN, PARTITIONS_MAX};
 
 use super::apply::{Applied, done, validate_name, volume_id};
-use super::{Pool, Reason, Refusal, State, Volume};
+use super::{Pool, Reason, Refusal, State, Volume, VolumeKind};
 use crate::log::{self, answer};
 
 /// Size of a data volume. Block numbers are never reused, so it spans the whole chunk index range.
 const DATA_SIZE: u64 = CHUNK_SIZE << u32::BITS;
 /// The metaservers' pool, created when the first one registers.
 pub(super) const METADATA_POOL: &str = "metadata";
-/// Begins a file system's name among those of volumes, which have no slash.
-const PREFIX: &str = "fs/";
-/// The same for the volume that its blocks are in.
-const DATA_PREFIX: &str = "data/";
 /// Limit on the total length of the default mount options: several times that of all existing
 /// options.
 const OPTIONS_LEN_MAX: usize = 1024;
@@ -80,12 +76,12 @@ impl State {
 
     /// A file system that is not being deleted.
     pub fn file_system_by_name(&self, name: &str) -> Option<(VolumeId, &Volume)> {
-        self.volume_by_name(&format!("{PREFIX}{name}"))
+        self.volume_by_name(&VolumeKind::FileSystem.stored_name(name))
     }
 
     /// The volume that stores a file system's blocks.
     pub fn data_volume(&self, file_system: &Volume) -> Option<VolumeId> {
-        let name = format!("{DATA_PREFIX}{}", file_system.display_name());
+        let name = VolumeKind::FileData.stored_name(file_system.display_name());
         self.volume_by_name(&name).map(|(id, _)| id)
     }
 
@@ -94,7 +90,7 @@ impl State {
         &'a self,
         name: &str,
     ) -> impl Iterator<Item = (VolumeId, &'a Volume)> + use<'a> {
-        let records = self.records_after(&format!("{PREFIX}{name}"));
+        let records = self.records_after(&VolumeKind::FileSystem.stored_name(name));
         records.take_while(|(_, volume)| volume.is_file_system())
     }
 
@@ -121,12 +117,13 @@ impl State {
             let data_id = volume_id(&data_volume_id)?;
             let data_pool = self.pool_named(&data_pool)?;
             self.check_ready(data_pool)?;
-            let data_name = format!("{DATA_PREFIX}{name}");
+            let data_name = VolumeKind::FileData.stored_name(&name);
             let data = Volume::empty(data_name, data_pool, DATA_SIZE, now_unix_ms);
             self.insert_volume(data_id, data);
         }
         let size = self.partitions_wanted(id, pool) * CHUNK_SIZE;
-        let volume = Volume::empty(format!("{PREFIX}{name}"), pool, size, now_unix_ms);
+        let volume =
+            Volume::empty(VolumeKind::FileSystem.stored_name(&name), pool, size, now_unix_ms);
         Ok(self.insert_volume(id, Volume { bucket, ..volume }))
     }
 
@@ -185,17 +182,24 @@ impl Volume {
         }
     }
 
+    pub fn kind(&self) -> VolumeKind {
+        VolumeKind::parse(&self.name).0
+    }
+
     /// Whether this is a file system or its data volume. These do not count as provisioned space.
     pub fn belongs_to_file_system(&self) -> bool {
-        self.is_file_system() || self.name.starts_with(DATA_PREFIX)
+        self.kind() != VolumeKind::Block
     }
 
     pub fn is_file_system(&self) -> bool {
-        self.name.starts_with(PREFIX)
+        self.kind() == VolumeKind::FileSystem
     }
 
-    /// The name without the `fs/` prefix of a file system.
+    /// The name for messages. A data volume keeps its prefix, to tell it from its file system.
     pub fn display_name(&self) -> &str {
-        self.name.strip_prefix(PREFIX).unwrap_or(&self.name)
+        match VolumeKind::parse(&self.name) {
+            (VolumeKind::FileSystem, name) => name,
+            (VolumeKind::Block | VolumeKind::FileData, _) => &self.name,
+        }
     }
 }
