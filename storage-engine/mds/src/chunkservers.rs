@@ -190,7 +190,7 @@ pub async fn thaw(node: &Arc<Node>, pairs: &[(VolumeId, VolumeId)]) {
     }
     while let Some(committed) = commits.join_next().await {
         if let Err(error) = committed.expect("a commit does not panic and is not cancelled") {
-            tracing::warn!(%error, "failed to thaw a copyset; writes are blocked until the snapshot freeze expires");
+            tracing::warn!(%error, "thaw failed; writes block until the snapshot freeze expires");
         }
     }
 }

@@ -356,7 +356,8 @@ async fn finish_split(node: &Arc<Node>, id: CopysetId) -> Result<(), Status> {
     chunkservers::split(node, id, to, shards).await.map_err(commit_status)?;
     node.command(Kind::FinishSplit(log::FinishSplit { copyset: id.0, left: to.0 })).await?;
     node.soft_state().split.insert(to, node.now());
-    tracing::info!(copyset = %id, %to, first = shards.first, end = shards.end, "copyset split finished");
+    let (first, end) = (shards.first, shards.end);
+    tracing::info!(copyset = %id, %to, first, end, "copyset split finished");
     Ok(())
 }
 

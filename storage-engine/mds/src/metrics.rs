@@ -78,8 +78,8 @@ impl Metrics {
             "Copysets with a requested or running scrub, by state",
             self.scrubs.clone(),
         );
-        let help = "Findings of each copyset's last scrub: corrupt blocks by outcome, and copysets whose \
-             replicas differ";
+        let help = "Findings of each copyset's last scrub: corrupt blocks by outcome, and \
+                    copysets whose replicas differ";
         registry.register("scrub_findings", help, self.scrub_findings.clone());
         let help = "Age of the oldest last scrub among all copysets, measured from its start";
         let oldest = self.oldest_scrub.clone();

@@ -169,7 +169,7 @@ impl MdsAdmin for Service {
         for recover in self.0.with_view(plan).map_err(Status::failed_precondition)? {
             let survivor = DeviceId::from_wire(&recover.survivor).unwrap_or_default();
             let copyset = recover.copyset;
-            tracing::warn!(copyset, %survivor, "forcing copyset recovery from one replica; discarding the others");
+            tracing::warn!(copyset, %survivor, "forcing copyset recovery from a single replica");
             self.0.command(Kind::RecoverCopyset(recover)).await?;
         }
         Ok(Response::new(RecoverCopysetsResponse {}))

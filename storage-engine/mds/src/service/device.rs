@@ -157,7 +157,7 @@ impl MdsDevice for Service {
         tokio::time::sleep(DOWN_AFTER).await;
         self.0.with_view(|view| may_give_up(view, id)).map_err(Status::failed_precondition)?;
         self.0.command(Kind::GiveUpDevice(id.to_wire())).await?;
-        tracing::warn!(name, device = %id, "approved wiping a corrupt device; its replicas will be rebuilt");
+        tracing::warn!(name, device = %id, "approved wiping and rebuilding a corrupt device");
         Ok(Response::new(GiveUpResponse {}))
     }
 }

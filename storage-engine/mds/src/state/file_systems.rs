@@ -108,8 +108,8 @@ impl State {
             return Err(Refusal::new(Reason::AlreadyExists, message));
         }
         let Some(pool) = self.metadata_pool() else {
-            let message = "the cluster has no metaservers, which store file system metadata: start three of \
-                 them";
+            let message = "the cluster has no metaservers, which store file system metadata: \
+                           start three of them";
             return Err(Refusal::new(Reason::Precondition, message));
         };
         self.check_ready(pool)?;

@@ -29,8 +29,9 @@ fn without_overcommit_volumes_have_no_more_than_the_capacity() {
     apply(&mut state, create("data", 7, 9 * GIB)).expect("fits");
     let (reason, message) = refusal(&mut state, create("more", 8, GIB));
     assert_eq!(reason, Reason::Exhausted);
-    let sentence = "pool \"default\" is full: 1 GiB requested, but 9 GiB of 9.5 GiB are already provisioned; \
-         the limit is 100 % (overcommit_percent) of its capacity of 9.5 GiB";
+    let sentence = "pool \"default\" is full: 1 GiB requested, but 9 GiB of 9.5 GiB are \
+                    already provisioned; the limit is 100 % (overcommit_percent) of its \
+                    capacity of 9.5 GiB";
     assert_eq!(message, sentence);
 }
 
