@@ -8,8 +8,10 @@ use std::time::Duration;
 use curve_raft::RaftHost;
 use curve_types::{CopysetId, VolumeId};
 use curve_wire::chunk::Command;
+use curve_wire::with_causes;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+use tracing::Instrument;
 
 use crate::service::Replicas;
 
@@ -49,14 +51,16 @@ pub(crate) async fn expire(host: RaftHost, replicas: Replicas) {
         // Together: a copyset that cannot commit now must not hold up the others.
         let mut thaws = JoinSet::new();
         for (copyset, volume, snapshot) in freezes.on_look(Instant::now(), led) {
-            tracing::warn!(%copyset, %volume, %snapshot, "ending a freeze that nobody ended");
+            let span = tracing::warn_span!("thaw", %copyset, %volume, %snapshot);
+            tracing::warn!(parent: &span, "snapshot freeze expired; thawing the volume");
             let Some(group) = host.group(copyset) else { continue };
             let (header, payload) = Command::Thaw { volume, snapshot }.encode();
-            thaws.spawn(async move {
+            let thaw = async move {
                 if let Err(error) = group.propose(header, payload).await {
-                    tracing::warn!(%copyset, %volume, %error, "the freeze goes on");
+                    tracing::warn!(error = with_causes(&error), "failed to thaw the volume");
                 }
-            });
+            };
+            thaws.spawn(thaw.instrument(span));
         }
         let all = async { while thaws.join_next().await.is_some() {} };
         let _ = tokio::time::timeout(THAW_WAIT, all).await;

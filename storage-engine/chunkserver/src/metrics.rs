@@ -123,37 +123,41 @@ impl Metrics {
         let bytes = |registry: &mut Registry, name, help, gauge: &Gauge| {
             registry.register_with_unit(name, help, Unit::Bytes, gauge.clone());
         };
-        registry.register("requests", "Requests answered", self.requests.clone());
+        registry.register("requests", "Requests completed", self.requests.clone());
         let help = "Bytes of commands received and of data sent";
         registry.register_with_unit("transferred", help, Unit::Bytes, self.bytes.clone());
-        let help = "Time from a request to its answer";
+        let help = "Request latency";
         registry.register_with_unit("latency", help, Unit::Seconds, self.latency.clone());
         bytes(registry, "capacity", "Bytes usable for chunk data", &self.capacity);
         bytes(registry, "used", "Bytes of chunk data stored", &self.used);
-        bytes(registry, "wal_size", "Bytes of the write-ahead log", &self.wal_size);
+        bytes(registry, "wal_size", "Size of the write-ahead log", &self.wal_size);
         bytes(registry, "wal_used", "Bytes of the write-ahead log in use", &self.wal_used);
-        let help = "Bytes of data blocks that log entries refer to";
+        let help = "Bytes of data blocks referenced by log entries";
         bytes(registry, "log_payload", help, &self.log_payload);
-        let help = "Bytes of tables in memory that could be read from the device";
+        let help = "Bytes of evictable chunk tables cached in memory";
         bytes(registry, "tables", help, &self.tables);
-        registry.register("table_hits", "Tables found in memory", self.table_hits.clone());
-        let help = "Tables read from the device";
+        registry.register("table_hits", "Chunk table cache hits", self.table_hits.clone());
+        let help = "Chunk table cache misses";
         registry.register("table_misses", help, self.table_misses.clone());
         let help = "Bytes written by checkpoints";
         registry.register_with_unit("checkpointed", help, Unit::Bytes, self.checkpointed.clone());
-        registry.register("copysets", "Replicas here", self.copysets.clone());
-        registry.register("leaders", "Replicas here that lead", self.leaders.clone());
-        registry.register("stopped", "Replicas here that failed", self.stopped.clone());
-        registry.register("serving", "1 while requests are taken", self.serving.clone());
-        let help = "Damaged blocks, by who found them and what became of them";
+        registry.register("copysets", "Replicas on this chunkserver", self.copysets.clone());
+        registry.register("leaders", "Leader replicas on this chunkserver", self.leaders.clone());
+        registry.register("stopped", "Replicas stopped by an error", self.stopped.clone());
+        registry.register(
+            "serving",
+            "1 while the chunkserver accepts requests",
+            self.serving.clone(),
+        );
+        let help = "Repairs of corrupt blocks, by detecting operation and outcome";
         registry.register("block_repairs", help, self.repairs.clone());
-        let help = "Bytes of stored blocks that the scrub has read";
+        let help = "Bytes read by scrubs";
         registry.register_with_unit("scrubbed", help, Unit::Bytes, self.scrubbed.clone());
-        let help = "Replicas here of which the scrub has read all blocks";
+        let help = "Completed scrub passes over a replica";
         registry.register("scrub_walks", help, self.scrub_walks.clone());
-        let help = "Requests of greedy volumes that waited because of modest ones";
+        let help = "Requests of heavily loaded volumes delayed for fairness to other volumes";
         registry.register("requests_held_back", help, self.held_back.clone());
-        let help = "Blocks of which replicas hold copies that are valid and differ";
+        let help = "Blocks whose valid copy on a peer does not match the local checksum";
         registry.register("differing_blocks", help, self.differing.clone());
     }
 

@@ -30,7 +30,7 @@ impl ReadReaper {
                 Some(Self { reads, task })
             }
             Err(error) => {
-                tracing::warn!(%error, "cannot poll for reads: reading with threads");
+                tracing::warn!(%error, "cannot poll io_uring; falling back to threaded reads");
                 reads.close();
                 None
             }

@@ -123,8 +123,8 @@ impl Repairer {
         self.metrics.repair(finder, &outcome);
         let PeerRead { key, block } = damaged;
         tracing::warn!(
-            copyset = %group.id(), chunk = %key, block, ?finder, outcome = outcome.as_str(),
-            "damaged block"
+            copyset = %group.id(), chunk = %key, block, found_by = finder.as_str(),
+            outcome = outcome.as_str(), "corrupt block detected"
         );
         Ok(outcome)
     }
@@ -169,7 +169,7 @@ impl Repairer {
                         self.metrics.replicas_differ();
                         tracing::error!(
                             copyset = %group.id(), chunk = %key, block, %peer, applied,
-                            "a peer's valid copy is not what this replica's checksum was made of"
+                            "replicas diverge: the peer's block does not match the local checksum"
                         );
                         peers.remove(&peer);
                     }
@@ -249,7 +249,10 @@ async fn ask(handle: &GroupHandle, peer: DeviceId, wanted: PeerRead) -> Answer {
     let frame = match tokio::time::timeout(ASK_TIMEOUT, asked).await {
         Ok(Ok(frame)) => frame,
         Ok(Err(error)) => {
-            tracing::debug!(%peer, error, "cannot ask for a block");
+            let (copyset, PeerRead { key, block }) = (handle.id(), wanted);
+            tracing::debug!(
+                %copyset, chunk = %key, block, %peer, error, "failed to fetch a block from a peer"
+            );
             return Answer::NotNow;
         }
         Err(_) => return Answer::NotNow,
@@ -295,5 +298,5 @@ pub(crate) async fn blocking<T: Send + 'static>(
 }
 
 pub(crate) fn stopping() -> StoreError {
-    StoreError::Failed { reason: "the server is stopping".into() }
+    StoreError::Failed { reason: "the chunkserver is shutting down".into() }
 }

@@ -13,8 +13,10 @@ use curve_store::{Store, StoreError};
 use curve_types::{BLOCK_SIZE, CopysetId};
 use curve_wire::chunk::{Command, PeerRead};
 use curve_wire::proto::{ScrubOrder, ScrubReport};
+use curve_wire::with_causes;
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use tracing::Instrument;
 
 use self::book::{Book, Found, Step, Visit};
 use crate::metrics::Metrics;
@@ -86,16 +88,17 @@ impl Scrubber {
                 self.scrubs.changed().await;
                 continue;
             };
-            match self.take(step).await {
+            let span = tracing::info_span!("scrub", copyset = %step.copyset, number = step.number);
+            match self.take(step).instrument(span.clone()).await {
                 Ok(true) => {
                     self.metrics.scrub_walked();
-                    let Step { copyset, number, .. } = step;
-                    tracing::info!(%copyset, number, "all blocks of the replica are read");
+                    tracing::info!(parent: &span, "scrub finished reading the replica");
                 }
                 Ok(false) => {}
                 Err(error) => {
                     // It was dropped, or the device has failed, which ends the process.
-                    tracing::info!(copyset = %step.copyset, %error, "not scrubbed to its end");
+                    let error = with_causes(&error);
+                    tracing::info!(parent: &span, error, "scrub of the replica failed; will retry");
                     self.scrubs.with(|book| book.on_failed(step));
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
@@ -219,8 +222,11 @@ impl Scrubber {
         let (header, payload) = Command::Digest { scrub }.encode();
         match tokio::time::timeout(PROPOSE_WAIT, handle.propose(header, payload)).await {
             Ok(Ok(_)) => {}
-            Ok(Err(error)) => tracing::info!(%copyset, %error, "no digest now"),
-            Err(_) => tracing::info!(%copyset, "no digest now: it was not committed in time"),
+            Ok(Err(error)) => {
+                let error = with_causes(&error);
+                tracing::info!(%copyset, scrub, error, "failed to propose a scrub digest");
+            }
+            Err(_) => tracing::info!(%copyset, scrub, "scrub digest proposal timed out"),
         }
     }
 }

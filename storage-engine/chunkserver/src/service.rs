@@ -17,6 +17,7 @@ use curve_wire::chunk::{
 };
 use curve_wire::frame::Frame;
 use curve_wire::rpc::{Replier, Request, Service};
+use curve_wire::with_causes;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 
@@ -162,7 +163,7 @@ impl Inner {
                 (Operation::Usage, usage.map(|data| encode_reply(&Ok(data))), bytes)
             }
             kind => {
-                tracing::warn!(?principal, kind, "refused a frame of unknown kind");
+                tracing::warn!(?principal, %copyset, kind, "rejected a frame of unknown kind");
                 (Operation::Unknown, Err(ChunkError::BadRequest), 0)
             }
         };
@@ -185,7 +186,7 @@ impl Inner {
         asker: &Replier,
     ) -> Result<(Bytes, Bytes), ChunkError> {
         let malformed = |error: ChunkMessageError| {
-            tracing::warn!(?principal, %copyset, %error, "refused a malformed command");
+            tracing::warn!(?principal, %copyset, %error, "rejected a malformed command");
             ChunkError::BadRequest
         };
         let (header, payload) = Command::split(&frame.body).map_err(malformed)?;
@@ -246,7 +247,7 @@ impl Inner {
         body: &[u8],
     ) -> Result<Bytes, ChunkError> {
         let read = Read::decode(body).map_err(|error| {
-            tracing::warn!(?principal, %copyset, %error, "refused a malformed read");
+            tracing::warn!(?principal, %copyset, %error, "rejected a malformed read");
             ChunkError::BadRequest
         })?;
         authorize::read(&principal, &read)?;
@@ -267,7 +268,8 @@ impl Inner {
                 }
                 Err(error) => error,
             };
-            tracing::error!(%copyset, chunk = %read.range.key, %error, "read failed");
+            let chunk = read.range.key;
+            tracing::error!(%copyset, %chunk, error = with_causes(&error), "chunk read failed");
             let Some((key, block)) = error.unreadable_block() else {
                 return Err(chunk_error(&error));
             };
@@ -312,7 +314,7 @@ impl Inner {
         body: &[u8],
     ) -> Result<Bytes, ChunkError> {
         let asked = Changes::decode(body).map_err(|error| {
-            tracing::warn!(?principal, %copyset, %error, "refused a malformed request for changes");
+            tracing::warn!(?principal, %copyset, %error, "rejected a malformed changes request");
             ChunkError::BadRequest
         })?;
         authorize::changes(&principal, &asked)?;
@@ -356,7 +358,7 @@ impl Inner {
         body: &[u8],
     ) -> Result<Bytes, ChunkError> {
         let wanted = PeerRead::decode(body).map_err(|error| {
-            tracing::warn!(?principal, %copyset, %error, "refused a malformed peer read");
+            tracing::warn!(?principal, %copyset, %error, "rejected a malformed peer read");
             ChunkError::BadRequest
         })?;
         let (group, replica) = self.group(copyset)?;
@@ -365,7 +367,10 @@ impl Inner {
             _ => return Err(ChunkError::Forbidden),
         }
         peer_block(&replica.group, wanted).await.map(|block| block.encode()).map_err(|error| {
-            tracing::warn!(%copyset, ?wanted, %error, "no block for a peer");
+            tracing::warn!(
+                %copyset, chunk = %wanted.key, block = wanted.block, error = with_causes(&error),
+                "failed to read a block for a peer"
+            );
             chunk_error(&error)
         })
     }

@@ -51,7 +51,7 @@ pub enum ConfigError {
     NoMds { path: PathBuf },
     #[error("{path}: `mds` has {endpoint:?}, expected \"host:port\"")]
     Endpoint { path: PathBuf, endpoint: String },
-    #[error("load the certificates of {tls_dir}")]
+    #[error("load TLS certificates from {tls_dir}")]
     Identity { tls_dir: PathBuf, source: PkiError },
 }
 

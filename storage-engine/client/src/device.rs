@@ -15,19 +15,19 @@ pub enum BlockError {
     Deleted,
     #[error("the pool's devices are full")]
     NoSpace,
-    #[error("bytes {offset}+{len} leave the device of {size} bytes")]
+    #[error("range {offset}+{len} exceeds the device size of {size} bytes")]
     OutOfRange { offset: u64, len: u64, size: u64 },
     #[error("the volume is attached read-only")]
     ReadOnly,
     /// Stored bytes do not match their checksum.
-    #[error("stored data is damaged")]
+    #[error("stored data is corrupt")]
     Damaged,
     /// The copyset did not answer before the IO deadline. A write may still take effect, but no
     /// later than a following write to the same place.
     #[error("the volume's copysets did not answer in time: {last}")]
     Unavailable { last: String },
     /// The engine refused what it should have accepted: versions or configuration differ.
-    #[error("the chunkserver refused the request: {why}")]
+    #[error("the server refused the request: {why}")]
     Refused { why: String },
     /// The device was closed.
     #[error("the device is closed")]

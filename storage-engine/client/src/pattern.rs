@@ -27,9 +27,9 @@ pub struct Stamp {
 /// Why a block is not what it should be.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum PatternError {
-    #[error("block {block} is torn or foreign")]
+    #[error("block {block} is torn or has no valid stamp")]
     Torn { block: u64 },
-    #[error("block {block} holds what belongs into block {found}")]
+    #[error("block {block} contains the data of block {found}")]
     Misplaced { block: u64, found: u64 },
     #[error("block {block} holds write {found}, but write {acknowledged} was acknowledged")]
     Lost { block: u64, found: u64, acknowledged: u64 },

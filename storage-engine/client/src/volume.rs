@@ -35,6 +35,7 @@ use futures::{StreamExt, stream};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
+use tracing::Instrument;
 
 use self::fate::Fate;
 use self::metrics::{OneVolume, OpMetrics};
@@ -177,7 +178,9 @@ impl Volume {
             metrics,
         });
         shared.submitter.ready(Instant::now() + shared.opening_max()).await?;
-        let task = tokio::spawn(lease::keep(Arc::downgrade(&shared)));
+        let Session { volume, id, .. } = shared.session;
+        let span = tracing::warn_span!(parent: None, "session", %volume, session = %id);
+        let task = tokio::spawn(lease::keep(Arc::downgrade(&shared)).instrument(span));
         Ok(Self { shared, _lease: Arc::new(LeaseTask(task)) })
     }
 
@@ -304,7 +307,10 @@ impl Shared {
         if self.fate.seal(error.clone()) {
             self.metrics.fenced.set(i64::from(error == BlockError::Fenced));
             if error != BlockError::Closed {
-                tracing::error!(session = ?self.session, %error, "the volume ends here");
+                tracing::error!(
+                    volume = %self.session.volume, session = ?self.session, %error,
+                    "attachment failed permanently; all further IO will fail"
+                );
             }
         }
     }
@@ -412,7 +418,7 @@ impl Shared {
         let request = Outgoing { kind: KIND_CHANGES, key, head, payload: Bytes::new() };
         let bitmap = self.submitter.submit(&request, self.deadline(), &self.fate).await.answer?;
         if bitmap.len() != Changes::BITMAP_LEN {
-            let why = format!("it sent {} bytes for the changes of a chunk", bitmap.len());
+            let why = format!("changed-block bitmap has invalid length {}", bitmap.len());
             return Err(BlockError::Refused { why });
         }
         let size = self.size.load(Ordering::Relaxed);
@@ -432,7 +438,7 @@ impl Shared {
         let request = Outgoing { kind: KIND_READ, key, head, payload: Bytes::new() };
         let data = self.submitter.submit(&request, deadline, &self.fate).await.answer?;
         if data.len() != piece.range.len as usize {
-            let why = format!("it sent {} bytes, {} were asked for", data.len(), piece.range.len);
+            let why = format!("read returned {} bytes, expected {}", data.len(), piece.range.len);
             return Err(BlockError::Refused { why });
         }
         Ok(data)

@@ -234,7 +234,7 @@ impl SnapshotSource for Sender {
         let mut runs: Vec<(ChunkKey, Range<u32>)> = Vec::new();
         for record in decode(missing)? {
             let Record::Named { key, first, sums } = record else {
-                return Err(invalid("more than names is missing of a snapshot".to_owned()));
+                return Err(invalid("missing-block list has a non-reference record".to_owned()));
             };
             let end = first + sums.len() as u32;
             match runs.last_mut() {
@@ -310,7 +310,7 @@ impl SnapshotSink for Receiver {
     fn put(&mut self, install: &Install, part: Bytes) -> io::Result<()> {
         match put_records(install, decode(part)?)?.is_empty() {
             true => Ok(()),
-            false => Err(invalid("a part of a snapshot only names blocks".to_owned())),
+            false => Err(invalid("unexpected block reference in a full snapshot part".to_owned())),
         }
     }
 
@@ -388,7 +388,10 @@ pub(super) fn decode(mut part: Bytes) -> io::Result<Vec<Record>> {
 fn take(part: &mut Bytes, len: usize, what: &str) -> io::Result<Bytes> {
     match len <= part.len() {
         true => Ok(part.split_to(len)),
-        false => Err(invalid(format!("{what} of a snapshot: {len} bytes, {} left", part.len()))),
+        false => Err(invalid(format!(
+            "truncated snapshot {what}: need {len} bytes, {} left",
+            part.len()
+        ))),
     }
 }
 
@@ -413,9 +416,11 @@ fn decode_record(part: &mut Bytes) -> io::Result<Record> {
         let (first, count) = (fixed.get_u32_le(), fixed.get_u32_le());
         let end = u64::from(first) + u64::from(count);
         if count == 0 || end > BLOCKS_PER_CHUNK {
-            return Err(invalid(format!("{count} blocks from {first} on of a chunk of 1024")));
+            return Err(invalid(format!(
+                "invalid snapshot block range {first}+{count}: a chunk has 1024 blocks"
+            )));
         }
-        let mut each = take(part, count as usize * 4, "list of blocks")?;
+        let mut each = take(part, count as usize * 4, "block list")?;
         let each = (0..count).map(|_| each.get_u32_le());
         if kind == NAMED {
             return Ok(Record::Named { key, first, sums: each.collect() });
@@ -433,12 +438,12 @@ fn decode_record(part: &mut Bytes) -> io::Result<Record> {
         KEEP_NOTHING => Keep::Nothing,
         KEEP_ALL => Keep::All,
         KEEP_BLOCKS => Keep::Blocks(take_bitmap(part)?),
-        _ => return Err(invalid(format!("record of kind {kind} in a snapshot"))),
+        _ => return Err(invalid(format!("unknown snapshot record kind {kind}"))),
     };
     let copy = match kind & COPY {
         0 => None,
         _ => {
-            let mut copy = take(part, 24, "copy")?;
+            let mut copy = take(part, 24, "copy header")?;
             Some(CopyOf { base: take_volume(&mut copy), born: copy.get_u64_le() })
         }
     };

@@ -73,7 +73,7 @@ impl MdsClient {
             access_key: access_key.to_owned(),
             secret_key: secret_key.to_owned(),
         };
-        self.call("change the keys of a bucket", request, |channel, request| async move {
+        self.call("change bucket credentials", request, |channel, request| async move {
             MdsFileSystemClient::new(channel).change_keys(request).await
         })
         .await
@@ -87,7 +87,7 @@ impl MdsClient {
     ) -> Result<FileSystem, MdsError> {
         let (name, request_id) = (name.to_owned(), request_id());
         let request = SetMountDefaultsRequest { name, request_id, defaults: Some(defaults) };
-        self.call("set the defaults of mounts", request, |channel, request| async move {
+        self.call("set mount defaults", request, |channel, request| async move {
             MdsFileSystemClient::new(channel).set_mount_defaults(request).await
         })
         .await

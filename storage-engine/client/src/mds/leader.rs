@@ -159,7 +159,7 @@ impl MdsClient {
             let pause = if round { backoff.pause() } else { Duration::ZERO };
             if Instant::now() + pause >= deadline {
                 let waited = whole.as_secs_f32();
-                let message = format!("no leading MDS answered within {waited} s (last: {last})");
+                let message = format!("no MDS leader answered within {waited} s (last: {last})");
                 return Err(MdsError::unavailable(step, message));
             }
             tokio::time::sleep(pause).await;
@@ -181,7 +181,7 @@ impl MdsClient {
             let answer = answer.unwrap_or_else(|_| Err(Status::unavailable("no answer")));
             results.push(answer.map(drop).map_err(|status| {
                 let cause = match status.code() {
-                    Code::Unimplemented => "its version does not support this".to_owned(),
+                    Code::Unimplemented => "this MDS version does not support the call".to_owned(),
                     _ => describe(&status),
                 };
                 let message = format!("{address}: {cause}");
@@ -212,7 +212,7 @@ fn channel(address: &str, identity: &Identity) -> Result<Channel, MdsError> {
     let endpoint = Endpoint::from_shared(format!("https://{address}"))
         .map_err(|error| MdsError::config(format!("endpoint {address:?}: {error}")))?
         .tls_config(tls::client_config(identity, Role::Mds))
-        .map_err(|error| MdsError::config(format!("use the certificates: {error}")))?
+        .map_err(|error| MdsError::config(format!("configure TLS: {error}")))?
         .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)

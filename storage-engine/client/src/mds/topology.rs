@@ -130,7 +130,7 @@ async fn follow(mds: MdsClient, sender: watch::Sender<Arc<TopologyMap>>) {
                 backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
                 accept(&sender, topology);
             }
-            tracing::debug!("the topology stream ended");
+            tracing::debug!("MDS topology stream ended; reconnecting");
         }
         tokio::time::sleep(backoff.pause()).await;
     }

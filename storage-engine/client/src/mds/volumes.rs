@@ -120,11 +120,10 @@ impl MdsClient {
     /// How much data volumes and snapshots have; those of which a copyset does not answer are missing.
     pub async fn volume_usage(&self) -> Result<Vec<VolumeUsage>, MdsError> {
         let request = GetUsageRequest {};
-        let answer =
-            self.call("get the usage of volumes", request, |channel, request| async move {
-                let client = MdsVolumeClient::new(channel);
-                client.max_decoding_message_size(ANSWER_BYTES_MAX).get_usage(request).await
-            });
+        let answer = self.call("get volume usage", request, |channel, request| async move {
+            let client = MdsVolumeClient::new(channel);
+            client.max_decoding_message_size(ANSWER_BYTES_MAX).get_usage(request).await
+        });
         Ok(answer.await?.volumes)
     }
 
@@ -198,7 +197,7 @@ impl MdsClient {
     ) -> Result<Volume, MdsError> {
         let (volume, limits) = (Some(volume.into().into()), Some(change.into()));
         let request = SetLimitsRequest { volume, limits, request_id: request_id() };
-        self.call("set limits of volume", request, |channel, request| async move {
+        self.call("set volume limits", request, |channel, request| async move {
             MdsVolumeClient::new(channel).set_limits(request).await
         })
         .await

@@ -68,7 +68,7 @@ impl Connections {
                 return Ok(connection);
             }
             Ok(Err(error)) => (Instant::now(), with_causes(&error)),
-            Err(_) => (Instant::now() + SILENT_FOR, format!("{address} is silent")),
+            Err(_) => (Instant::now() + SILENT_FOR, format!("connection to {address} timed out")),
         };
         let address = address.to_owned();
         state.failed = Some(Failure { address, until, why: why.clone() });

@@ -69,7 +69,7 @@ impl Files {
         let (all, mut answered) = (try_join_all((0..partitions).map(ask)).await?, Vec::new());
         for (facts, sequence) in all.into_iter().zip(&*files.sequences) {
             if facts.errno != 0 {
-                let why = "its metaserver is too old to go on with a mount".to_owned();
+                let why = "the metaserver version is too old to resume a mount".to_owned();
                 return Err(BlockError::Refused { why });
             }
             // Each answer stays until so many later changes have come.
@@ -148,7 +148,7 @@ impl Files {
         let answer = self.change(partition, Mutation { lease, ..all.into() }).await?;
         let MutationReply { index, answers, .. } = answer;
         if answers.len() != count {
-            let why = format!("it has answered {} of {count} changes", answers.len());
+            let why = format!("got {} replies to a batch of {count} mutations", answers.len());
             return Err(BlockError::Refused { why });
         }
         Ok(answers.into_iter().map(|answer| MutationReply { index, ..answer }).collect())
@@ -192,5 +192,5 @@ fn write(key: ChunkKey, writer: Writer, change: Mutation) -> Command {
 }
 
 fn malformed(error: prost::DecodeError) -> BlockError {
-    BlockError::Refused { why: format!("its answer is malformed: {error}") }
+    BlockError::Refused { why: format!("malformed metaserver reply: {error}") }
 }

@@ -54,7 +54,8 @@ pub(super) async fn renew(shared: &Shared, deadline: Duration) -> Option<Duratio
         }
         Err(error) => {
             let waited = asked.elapsed();
-            tracing::warn!(session = %shared.session.id, %error, ?waited, "session not renewed");
+            let (volume, session) = (shared.session.volume, shared.session.id);
+            tracing::warn!(%volume, %session, %error, ?waited, "failed to renew the session lease");
             None
         }
     }

@@ -89,7 +89,11 @@ impl VolumeMetrics {
             throttled,
             throttled_seconds,
         } = &metrics;
-        registry.register("curve_volume_operations", "Block operations ended", operations.clone());
+        registry.register(
+            "curve_volume_operations",
+            "Block operations completed",
+            operations.clone(),
+        );
         registry.register("curve_volume_errors", "Block operations that failed", errors.clone());
         registry.register_with_unit(
             "curve_volume_transferred",
@@ -99,26 +103,26 @@ impl VolumeMetrics {
         );
         registry.register_with_unit(
             "curve_volume_latency",
-            "Time of a block operation",
+            "Block operation latency",
             Unit::Seconds,
             latency.clone(),
         );
-        registry.register("curve_volume_retries", "Requests sent again", retries.clone());
+        registry.register("curve_volume_retries", "Request retries", retries.clone());
         registry.register_with_unit(
             "curve_volume_in_flight",
-            "Bytes of operations under way",
+            "Bytes of in-flight operations",
             Unit::Bytes,
             in_flight_bytes.clone(),
         );
         registry.register("curve_volume_fenced", "1 once the attachment is fenced", fenced.clone());
         registry.register(
             "curve_volume_throttled_operations",
-            "Block operations that waited for the volume's limits",
+            "Block operations delayed by the volume's rate limits",
             throttled.clone(),
         );
         registry.register_with_unit(
             "curve_volume_throttled",
-            "Time that block operations waited for the volume's limits",
+            "Time that block operations waited for the volume's rate limits",
             Unit::Seconds,
             throttled_seconds.clone(),
         );
@@ -179,7 +183,7 @@ const TOOK_US_MAX: u64 = 60_000_000;
 
 impl Recent {
     fn begin() -> Self {
-        let took = Percentiles::new_with_max(TOOK_US_MAX, 2).expect("it can count so far");
+        let took = Percentiles::new_with_max(TOOK_US_MAX, 2).expect("valid histogram bounds");
         Self { since: Instant::now(), bytes: 0, took }
     }
 

@@ -80,7 +80,7 @@ impl Drop for RangeGuard {
             let (earlier, rest) = state.entries.split_at_mut(at);
             let entry = &mut rest[0];
             if entry.waiter.is_some() && !earlier.iter().any(|e| overlap(&e.range, &entry.range)) {
-                let waiter = entry.waiter.take().expect("just looked");
+                let waiter = entry.waiter.take().expect("checked above");
                 // A waiter that gave up drops its guard, which releases the range again.
                 let _ = waiter.send(());
             }

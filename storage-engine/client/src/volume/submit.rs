@@ -84,7 +84,8 @@ impl Submitter {
         match tokio::time::timeout_at(deadline, covered).await {
             Ok(Ok(_)) => Ok(()),
             _ => {
-                let last = format!("no MDS sent the copysets of pool {}", self.pool);
+                let last =
+                    format!("no complete topology received from the MDS for pool {}", self.pool);
                 Err(BlockError::Unavailable { last })
             }
         }
@@ -130,7 +131,7 @@ impl Submitter {
         loop {
             let verdict = match self.target(request.key) {
                 Some((route, device)) => self.attempt(request, &route, device, deadline).await,
-                None => Verdict::Again("the copyset's place is unknown".into()),
+                None => Verdict::Again("no route to the copyset".into()),
             };
             let why = match verdict {
                 Verdict::Settled(answer) => return Outcome { answer, is_settled },
@@ -139,7 +140,9 @@ impl Submitter {
                     self.retries.inc();
                     continue;
                 }
-                Verdict::Follow(device) => format!("device {device} is said to lead"),
+                Verdict::Follow(device) => {
+                    format!("too many leader redirects, last to device {device}")
+                }
                 Verdict::Again(why) => why,
                 Verdict::Lost(why) => {
                     is_settled = false;
@@ -152,7 +155,7 @@ impl Submitter {
             if Instant::now() + pause >= deadline {
                 return Outcome { answer: Err(BlockError::Unavailable { last: why }), is_settled };
             }
-            tracing::debug!(chunk = %request.key, why, "asking again");
+            tracing::debug!(chunk = %request.key, error = why, "request failed; retrying");
             tokio::time::sleep(pause).await;
         }
     }
@@ -232,7 +235,7 @@ impl Submitter {
         let lost =
             |error: &dyn std::fmt::Display| Verdict::Lost(format!("device {device}: {error}"));
         let map = self.topology.current();
-        let address = map.address(device).ok_or_else(|| unsent("no address".into()))?;
+        let address = map.address(device).ok_or_else(|| unsent("address unknown".into()))?;
         let connection = match self.connections.get(device, address).await {
             Ok(connection) => connection,
             Err(why) => {
