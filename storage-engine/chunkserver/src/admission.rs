@@ -5,12 +5,13 @@
 //! ask: what frees space is always let through.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 
 use curve_store::{Store, Usage};
 use curve_types::{BLOCK_SIZE, CopysetId};
 use curve_wire::chunk::ChunkRange;
+use parking_lot::RwLock;
 
 #[derive(Clone)]
 pub(crate) struct Admission {
@@ -47,7 +48,7 @@ impl Admission {
 
     /// Takes over which copysets have a voter whose device is full.
     pub fn set_full(&self, copysets: BTreeSet<CopysetId>) {
-        *self.full.write().unwrap_or_else(PoisonError::into_inner) = copysets;
+        *self.full.write() = copysets;
     }
 
     /// Whether there is room for the tables of a snapshot. Its blocks are there already.
@@ -58,7 +59,7 @@ impl Admission {
     /// None if this device or that of another voter is full. Every block counts as new: a write over
     /// existing data needs a fresh block too, until the old one is released.
     pub fn admit(&self, copyset: CopysetId, range: &ChunkRange) -> Option<Promise> {
-        if self.full.read().unwrap_or_else(PoisonError::into_inner).contains(&copyset) {
+        if self.full.read().contains(&copyset) {
             return None;
         }
         let first = u64::from(range.offset) / BLOCK_SIZE;

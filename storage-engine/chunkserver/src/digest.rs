@@ -1,12 +1,13 @@
 //! The digest of a replica at the log index of the last `Digest` command: the state machine holds
 //! the tables still there, and the scrub makes the digest of them without holding up the log.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use curve_store::HeldTables;
 use curve_wire::proto::TableDigest;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// What the state machine left at a `Digest` command.
@@ -34,7 +35,7 @@ struct Slot {
 
 impl DigestSlot {
     fn with<T>(&self, work: impl FnOnce(&mut Slot) -> T) -> T {
-        work(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        work(&mut self.0.lock())
     }
 
     pub fn put(&self, taken: Taken) {

@@ -11,10 +11,11 @@ mod beside;
 
 use std::collections::hash_map::{Entry, HashMap};
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use curve_types::VolumeId;
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -111,7 +112,7 @@ impl Turn {
     /// The request, or a piece of it, is done: a greedy volume may have to rest now. What it took is
     /// what such a request takes; refusals are faster.
     pub async fn succeed(&mut self) {
-        let until = self.fairness.lock().on_success(self.request, self.began, Instant::now());
+        let until = self.fairness.state.lock().on_success(self.request, self.began, Instant::now());
         if let Some(until) = until {
             sleep_until(until).await;
         }
@@ -122,7 +123,7 @@ impl Turn {
 impl Drop for Turn {
     fn drop(&mut self) {
         let now = Instant::now();
-        let next = self.fairness.lock().end(self.request, self.number, now);
+        let next = self.fairness.state.lock().end(self.request, self.number, now);
         for (request, number, waiting) in next {
             // Whoever stopped waiting just now gives it back.
             drop(waiting.send(self.fairness.turn_of(request, number, now)));
@@ -136,17 +137,13 @@ impl Fairness {
         Self { state: Arc::new(Mutex::new(State::new(Instant::now()))), held_back }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn turn_of(&self, request: Request, number: u64, began: Instant) -> Turn {
         Turn { fairness: self.clone(), request, number, began }
     }
 
     /// Whether the volume is greedy beside a modest one.
     pub fn holds_back(&self, volume: VolumeId) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         state.limit < u64::MAX && state.volumes.get(&volume).is_some_and(|volume| volume.greedy)
     }
 
@@ -162,7 +159,7 @@ impl Fairness {
 
     async fn turn(&self, request: Request) -> Turn {
         let now = Instant::now();
-        let asked = self.lock().ask(request, now);
+        let asked = self.state.lock().ask(request, now);
         let waiting = match asked {
             Ok(number) => return self.turn_of(request, number, now),
             Err(waiting) => waiting,
@@ -172,7 +169,7 @@ impl Fairness {
             Ok(Ok(turn)) => turn,
             Ok(Err(_)) | Err(_) => {
                 let now = Instant::now();
-                let number = self.lock().begin(request, now);
+                let number = self.state.lock().begin(request, now);
                 self.turn_of(request, number, now)
             }
         }

@@ -2,7 +2,6 @@
 //! go away meanwhile, the volume must not stay frozen.
 
 use std::collections::BTreeMap;
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use curve_raft::RaftHost;
@@ -72,7 +71,7 @@ fn led(host: &RaftHost, replicas: &Replicas) -> Vec<Freeze> {
     for copyset in replicas.ids() {
         let leads = host.group(copyset).is_some_and(|group| group.is_leader());
         let Some(replica) = replicas.get(copyset).filter(|_| leads) else { continue };
-        let state = replica.state.read().unwrap_or_else(PoisonError::into_inner);
+        let state = replica.state.read();
         led.extend(state.frozen().map(|(volume, snapshot)| (copyset, volume, snapshot)));
     }
     led

@@ -6,7 +6,7 @@ mod snapshot;
 mod tests;
 
 use std::io;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use curve_diskserver::CopysetState;
@@ -16,6 +16,7 @@ use curve_types::planted::{self, Bug};
 use curve_types::{ChunkKey, CopysetId, ShardRange, chunk_shard};
 use curve_wire::chunk::{ChunkRange, ChunkReply, Command, encode_reply};
 use curve_wire::feature_level::unknown_command;
+use parking_lot::RwLock;
 
 use self::snapshot::{Receiver, Sender};
 use crate::digest::{DigestSlot, Taken};
@@ -49,12 +50,12 @@ impl BlockMachine {
     fn replace(&self, blob: &[u8]) -> io::Result<()> {
         let decoded = CopysetState::decode(blob)
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
-        *self.state.write().unwrap_or_else(PoisonError::into_inner) = decoded;
+        *self.state.write() = decoded;
         Ok(())
     }
 
     fn change_state<T>(&self, change: impl FnOnce(&mut CopysetState) -> T) -> T {
-        change(&mut self.state.write().unwrap_or_else(PoisonError::into_inner))
+        change(&mut self.state.write())
     }
 
     /// An error is the disk's and stops the replica; one that is the command's is its answer.
@@ -197,7 +198,7 @@ impl StateMachine for BlockMachine {
     }
 
     fn state(&self) -> Bytes {
-        self.state.read().unwrap_or_else(PoisonError::into_inner).encode()
+        self.state.read().encode()
     }
 
     fn restore(&mut self, state: Bytes) -> io::Result<()> {

@@ -5,7 +5,7 @@
 mod book;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use curve_raft::{GroupHandle, RaftHost, in_thread};
@@ -14,6 +14,7 @@ use curve_types::{BLOCK_SIZE, CopysetId};
 use curve_wire::chunk::{Command, PeerRead};
 use curve_wire::proto::{ScrubOrder, ScrubReport};
 use curve_wire::with_causes;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing::Instrument;
@@ -47,7 +48,7 @@ pub(crate) struct Scrubs(Arc<(Mutex<Book>, Notify)>);
 
 impl Scrubs {
     fn with<T>(&self, work: impl FnOnce(&mut Book) -> T) -> T {
-        work(&mut self.0.0.lock().unwrap_or_else(PoisonError::into_inner))
+        work(&mut self.0.0.lock())
     }
 
     /// Takes over all orders that there are.

@@ -1,7 +1,7 @@
 //! Puts a chunkserver together: device, Raft host, data plane, scrub.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, OnceLock, RwLock};
+use std::sync::{Arc, OnceLock};
 
 use curve_diskserver::{
     AddressBook, CopysetState, DiskServer, DiskServerError, DiskServerOptions, Listeners,
@@ -18,6 +18,7 @@ use curve_wire::net::Listener;
 use curve_wire::proto::{ScrubOrder, ScrubReport};
 use curve_wire::rpc;
 use curve_wire::telemetry::Registry;
+use parking_lot::RwLock;
 
 use crate::admission::Admission;
 use crate::digest::DigestSlot;

@@ -2,7 +2,7 @@
 //! leads. Raft's own frames go to the host.
 
 use std::collections::HashMap;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,6 +18,7 @@ use curve_wire::chunk::{
 use curve_wire::frame::Frame;
 use curve_wire::rpc::{Replier, Request, Service};
 use curve_wire::with_causes;
+use parking_lot::RwLock;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 
@@ -51,40 +52,40 @@ pub(crate) struct Replica {
 
 impl Replica {
     fn check_moved(&self, key: ChunkKey) -> Result<(), ChunkError> {
-        self.state.read().unwrap_or_else(PoisonError::into_inner).check_moved(key)
+        self.state.read().check_moved(key)
     }
 
     /// Copysets that have left this one, oldest first, as far as it is applied here.
     pub fn left(&self) -> Vec<u32> {
-        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.read();
         state.left().map(|left| left.0).collect()
     }
 
     /// Whether a copyset has left this one, as far as it is applied here.
     pub fn has_left(&self, copyset: CopysetId) -> bool {
-        self.state.read().unwrap_or_else(PoisonError::into_inner).has_left(copyset)
+        self.state.read().has_left(copyset)
     }
 }
 
 impl Replicas {
     pub fn insert(&self, id: CopysetId, replica: Replica) {
-        self.0.write().unwrap_or_else(PoisonError::into_inner).insert(id, replica);
+        self.0.write().insert(id, replica);
     }
 
     pub fn remove(&self, id: CopysetId) {
-        self.0.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
+        self.0.write().remove(&id);
     }
 
     pub fn clear(&self) {
-        self.0.write().unwrap_or_else(PoisonError::into_inner).clear();
+        self.0.write().clear();
     }
 
     pub fn ids(&self) -> Vec<CopysetId> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).keys().copied().collect()
+        self.0.read().keys().copied().collect()
     }
 
     pub fn get(&self, id: CopysetId) -> Option<Replica> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).get(&id).cloned()
+        self.0.read().get(&id).cloned()
     }
 }
 
@@ -196,7 +197,7 @@ impl Inner {
         // What the log would refuse anyway need not be logged: fences only ever rise. Not so a
         // freeze, which a leader that was cut off would never see end.
         if let Some((chunk, writer)) = authorize::writer(&command) {
-            let state = replica.state.read().unwrap_or_else(PoisonError::into_inner);
+            let state = replica.state.read();
             state.check_read(chunk.volume, writer.session, writer.epoch)?;
             state.check_moved(chunk)?;
         }
@@ -296,7 +297,7 @@ impl Inner {
         leader::barrier(group).await?;
         let Read { range, session, epoch } = read;
         {
-            let state = replica.state.read().unwrap_or_else(PoisonError::into_inner);
+            let state = replica.state.read();
             state.check_read(range.key.volume, session, epoch)?;
         }
         let _slot = self.reads.acquire().await.expect("never closed");
@@ -322,7 +323,7 @@ impl Inner {
         leader::barrier(&group).await?;
         let Changes { key, base, session, epoch } = asked;
         {
-            let state = replica.state.read().unwrap_or_else(PoisonError::into_inner);
+            let state = replica.state.read();
             state.check_read(key.volume, session, epoch)?;
             if base.is_some_and(|base| !state.are_of_one_volume(key.volume, base)) {
                 return Err(ChunkError::BadRequest);
@@ -331,7 +332,7 @@ impl Inner {
         let changes = blocking(&replica.group, move |group| group.changes(key, base)).await;
         let changes = changes.map_err(|error| chunk_error(&error))?;
         replica.check_moved(key)?;
-        let state = replica.state.read().unwrap_or_else(PoisonError::into_inner);
+        let state = replica.state.read();
         if base.is_some_and(|base| !state.are_of_one_volume(key.volume, base)) {
             // Deleted meanwhile, and its chunks may have been gone when they were compared.
             return Err(ChunkError::BadRequest);

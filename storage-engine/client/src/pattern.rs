@@ -5,11 +5,11 @@
 //! torn, misplaced or from a write that never was.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
 use bytes::{Bytes, BytesMut};
 use curve_types::BLOCK_SIZE;
 use curve_wire::frame::crc32c;
+use parking_lot::Mutex;
 use thiserror::Error;
 
 const MAGIC: [u8; 8] = *b"CURVEPAT";
@@ -91,7 +91,7 @@ struct Entry {
 impl Ledger {
     /// To be called before a write is sent. Returns its version.
     pub fn sending(&self, first: u64, blocks: u64) -> u64 {
-        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.0.lock();
         let range = first..first + blocks;
         let last = entries.range(range.clone()).map(|(_, entry)| entry.sent).max().unwrap_or(0);
         range.for_each(|block| entries.entry(block).or_default().sent = last + 1);
@@ -100,7 +100,7 @@ impl Ledger {
 
     /// To be called when a write was acknowledged.
     pub fn acknowledged(&self, first: u64, blocks: u64, version: u64) {
-        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.0.lock();
         for block in first..first + blocks {
             let entry = entries.entry(block).or_default();
             entry.acknowledged = entry.acknowledged.max(version);
@@ -110,7 +110,7 @@ impl Ledger {
     /// Checks what was read from block `first` on: at least what was acknowledged, at most what
     /// was sent.
     pub fn check(&self, first: u64, data: &[u8]) -> Result<(), PatternError> {
-        let entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let entries = self.0.lock();
         for (block, bytes) in (first..).zip(data.chunks(BLOCK)) {
             let Entry { sent, acknowledged } = entries.get(&block).copied().unwrap_or_default();
             let found = examine(block, bytes)?.version;
@@ -126,7 +126,7 @@ impl Ledger {
 
     /// Blocks that were ever sent, in order.
     pub fn blocks(&self) -> Vec<u64> {
-        let entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let entries = self.0.lock();
         entries.keys().copied().collect()
     }
 }

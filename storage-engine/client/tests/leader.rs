@@ -1,6 +1,6 @@
 //! The MDS client against servers that follow, lead, refuse or are not there.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,6 +9,7 @@ use curve_wire::pki::{Authority, Role};
 use curve_wire::proto::mds_admin_server::{MdsAdmin, MdsAdminServer};
 use curve_wire::proto::*;
 use curve_wire::tls;
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status};
@@ -27,8 +28,8 @@ impl MdsAdmin for Script {
         request: Request<CreatePoolRequest>,
     ) -> Result<Response<Pool>, Status> {
         let request = request.into_inner();
-        self.request_ids.lock().expect("unpoisoned").push(request.request_id);
-        match self.statuses.lock().expect("unpoisoned").pop() {
+        self.request_ids.lock().push(request.request_id);
+        match self.statuses.lock().pop() {
             Some(status) => Err(status),
             None => Ok(Response::new(Pool { name: request.name, ..Pool::default() })),
         }
@@ -156,8 +157,8 @@ async fn the_leader_is_found_and_remembered_and_a_retry_repeats_the_request_id()
     let authority = Authority::generate("test").expect("an authority");
     let (follower, leader) = (Script::default(), Script::default());
     let not_leader = || Status::unavailable("not the leader");
-    *follower.statuses.lock().expect("unpoisoned") = vec![not_leader(), not_leader(), not_leader()];
-    *leader.statuses.lock().expect("unpoisoned") = vec![not_leader()];
+    *follower.statuses.lock() = vec![not_leader(), not_leader(), not_leader()];
+    *leader.statuses.lock() = vec![not_leader()];
     let endpoints = [
         nobody().await,
         serve(&authority, follower.clone()).await,
@@ -166,14 +167,13 @@ async fn the_leader_is_found_and_remembered_and_a_retry_repeats_the_request_id()
     let client = client(&authority, &endpoints);
     assert_eq!(client.create_pool(pool()).await.expect("found").name, "p");
     let ids = [follower.request_ids.clone(), leader.request_ids.clone()];
-    let ids: Vec<Bytes> =
-        ids.iter().flat_map(|ids| ids.lock().expect("unpoisoned").clone()).collect();
+    let ids: Vec<Bytes> = ids.iter().flat_map(|ids| ids.lock().clone()).collect();
     assert_eq!(ids.len(), 4, "two rounds");
     assert!(ids.iter().all(|id| id.len() == 16 && *id == ids[0]), "{ids:?}");
 
     client.create_pool(pool()).await.expect("remembered");
-    assert_eq!(follower.request_ids.lock().expect("unpoisoned").len(), 2);
-    assert_ne!(leader.request_ids.lock().expect("unpoisoned")[2], ids[0], "another call");
+    assert_eq!(follower.request_ids.lock().len(), 2);
+    assert_ne!(leader.request_ids.lock()[2], ids[0], "another call");
 }
 
 #[tokio::test]
@@ -181,7 +181,7 @@ async fn a_refusal_is_an_answer() {
     let authority = Authority::generate("test").expect("an authority");
     let script = Script::default();
     let status = Status::resource_exhausted("pool \"p\" is full: 3 of 3 GiB");
-    *script.statuses.lock().expect("unpoisoned") = vec![status];
+    *script.statuses.lock() = vec![status];
     let client = client(&authority, &[serve(&authority, script.clone()).await]);
     let error = client.create_pool(pool()).await.expect_err("full");
     assert_eq!(error.kind, MdsErrorKind::Exhausted);
@@ -197,11 +197,11 @@ async fn a_request_that_was_overtaken_is_not_repeated() {
     let authority = Authority::generate("test").expect("an authority");
     let script = Script::default();
     let overtaken = Status::aborted("fenced by a newer attachment: attach again");
-    *script.statuses.lock().expect("unpoisoned") = vec![overtaken];
+    *script.statuses.lock() = vec![overtaken];
     let client = client(&authority, &[serve(&authority, script.clone()).await]);
     let error = client.create_pool(pool()).await.expect_err("overtaken");
     assert_eq!(error.kind, MdsErrorKind::Unavailable);
-    assert_eq!(script.request_ids.lock().expect("unpoisoned").len(), 1);
+    assert_eq!(script.request_ids.lock().len(), 1);
 }
 
 #[tokio::test]

@@ -155,7 +155,7 @@ async fn requests_that_are_gone_keep_no_turn() {
     greedy.waiting.drain(..).for_each(|waiting| waiting.abort());
     tokio::task::yield_now().await;
     greedy.turns.clear();
-    let state = fairness.lock();
+    let state = fairness.state.lock();
     let volume = &state.volumes[&volume(1)];
     let left = (volume.under_way.len(), volume.under_way_cost, volume.queued);
     assert_eq!((left, volume.waiting.len()), ((0, 0, 0), 0));
@@ -171,7 +171,7 @@ async fn nobody_waits_for_long() {
     greedy.settle().await;
     assert_eq!(greedy.counts(), (150, 0));
     greedy.end().await;
-    assert_eq!(fairness.lock().volumes[&volume(1)].queued, 0);
+    assert_eq!(fairness.state.lock().volumes[&volume(1)].queued, 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -194,12 +194,12 @@ async fn refusals_say_nothing_of_what_requests_take() {
     let _greedy = Load::of(&fairness, 1, SMALL, 100).await;
     for _ in 0..100 {
         drop(fairness.write(volume(2), SMALL).await);
-        assert!(fairness.lock().beside.has_seen_nothing());
+        assert!(fairness.state.lock().beside.has_seen_nothing());
     }
     let mut turn = fairness.write(volume(2), SMALL).await;
     turn.succeed().await;
     drop(turn);
-    assert!(!fairness.lock().beside.has_seen_nothing());
+    assert!(!fairness.state.lock().beside.has_seen_nothing());
 }
 
 /// For how long a greedy volume rests after a request of 2 ms, when a modest one has just had so many of 1 ms.
@@ -237,6 +237,10 @@ async fn a_volume_that_was_at_other_devices_for_a_while_is_still_greedy() {
         modest.end().await;
         modest.ask(SMALL, 1).await;
         assert_eq!(fairness.holds_back(volume(1)), LOOK_INTERVAL * look < GREEDY_FOR, "{look}");
-        assert_eq!(fairness.lock().beside.limit(), beside::LEAST, "nothing is tried without it");
+        assert_eq!(
+            fairness.state.lock().beside.limit(),
+            beside::LEAST,
+            "nothing is tried without it"
+        );
     }
 }

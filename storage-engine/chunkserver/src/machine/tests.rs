@@ -270,7 +270,7 @@ fn a_fence_refuses_lower_epochs_for_good() {
     let fenced = Err(ChunkError::Fenced { min_epoch: Epoch(7) });
     assert_eq!(rig.run(&write(writer(6, 2, 2), 2)), fenced);
     assert_eq!(rig.read(key(1, 0))[0], 1);
-    let state = rig.machine.state.read().expect("unpoisoned").clone();
+    let state = rig.machine.state.read().clone();
     assert!(state.check_read(volume(1), SessionId(1), Epoch(6)).is_err());
     assert!(state.check_read(volume(1), SessionId(1), Epoch(7)).is_ok());
     assert_eq!(rig.run(&write(writer(7, 1, 1), 3)), Ok(Bytes::new()));
@@ -288,7 +288,7 @@ fn a_revoked_session_ends_alone_and_stays_ended() {
     assert_eq!(rig.run(&write(of(1, 7), 2)), fenced);
     assert_eq!(rig.run(&write(of(2, 7), 3)), Ok(Bytes::new()), "the other goes on");
     // As a replica has it that learned all this from a snapshot.
-    let state = rig.machine.state.read().expect("unpoisoned").encode();
+    let state = rig.machine.state.read().encode();
     let mut state = CopysetState::decode(&state).expect("valid");
     assert!(state.check_read(volume(1), SessionId(1), Epoch(7)).is_err());
     assert!(state.check_read(volume(1), SessionId(2), Epoch(7)).is_ok());

@@ -2,11 +2,12 @@
 
 use std::future::Future;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use curve_wire::pki::{Identity, Role};
 use curve_wire::{net, tls, with_causes};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status};
@@ -83,7 +84,7 @@ impl MdsClient {
 
     /// The process's watch of the topology, started if nobody uses one yet.
     pub(crate) fn topology(&self) -> Arc<TopologyWatch> {
-        let mut slot = self.inner.topology.lock().unwrap_or_else(|e| e.into_inner());
+        let mut slot = self.inner.topology.lock();
         if let Some(watch) = slot.upgrade() {
             return watch;
         }

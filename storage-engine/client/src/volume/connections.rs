@@ -1,13 +1,14 @@
 //! Data-plane connections of one session, one per device, made when first needed.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use curve_types::DeviceId;
 use curve_wire::auth::Credentials;
 use curve_wire::rpc::Connection;
 use curve_wire::with_causes;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 pub(super) struct Connections {
@@ -41,7 +42,7 @@ impl Connections {
     }
 
     fn slot(&self, device: DeviceId) -> Arc<Slot> {
-        let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slots = self.slots.lock();
         slots.entry(device).or_default().clone()
     }
 
@@ -77,7 +78,7 @@ impl Connections {
 
     /// Forgets devices that the topology no longer names.
     pub fn retain(&self, known: impl Fn(DeviceId) -> bool) {
-        let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slots = self.slots.lock();
         slots.retain(|device, _| known(*device));
     }
 }

@@ -1,11 +1,11 @@
 //! What a process exports about its open volumes.
 
 use std::sync::atomic::AtomicU64;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use curve_wire::proto::IoRates;
 use hdrhistogram::Histogram as Percentiles;
+use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -194,10 +194,6 @@ impl Recent {
 }
 
 impl OpMetrics {
-    fn recent(&self) -> MutexGuard<'_, Recent> {
-        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub fn record(&self, ok: bool, bytes: u64, took: Duration) {
         self.operations.inc();
         match ok {
@@ -205,7 +201,7 @@ impl OpMetrics {
             false => self.errors.inc(),
         };
         self.latency.observe(took.as_secs_f64());
-        let mut recent = self.recent();
+        let mut recent = self.recent.lock();
         recent.bytes += if ok { bytes } else { 0 };
         recent.took.saturating_record(took.as_micros() as u64);
     }
@@ -229,7 +225,7 @@ impl OneVolume {
     /// What was done since the last call; None if that was a moment ago.
     pub fn take_rates(&self) -> Option<IoRates> {
         let [mut read, mut write, mut discard, mut zero] =
-            [&self.read, &self.write, &self.discard, &self.write_zeroes].map(OpMetrics::recent);
+            [&self.read, &self.write, &self.discard, &self.write_zeroes].map(|op| op.recent.lock());
         if write.since.elapsed() < RATED_MIN {
             return None;
         }

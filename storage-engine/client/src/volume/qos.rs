@@ -9,9 +9,9 @@ mod buckets;
 pub(super) use buckets::Direction;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use curve_types::VolumeLimits;
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -72,7 +72,7 @@ impl Throttle {
 
     /// Takes effect at once, for those who wait too.
     pub fn set(&self, limits: VolumeLimits) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if !state.buckets.set(limits, self.began.elapsed()) {
             return;
         }
@@ -101,7 +101,7 @@ impl Throttle {
         };
         let place = Place::step_up(self, direction, bytes);
         loop {
-            let verdict = self.state().buckets.ask(direction, self.began.elapsed());
+            let verdict = self.state.lock().buckets.ask(direction, self.began.elapsed());
             waited |= verdict != Verdict::Passes;
             match verdict {
                 Verdict::Passes => break,
@@ -119,10 +119,6 @@ impl Throttle {
         Admission { _held: Some((head, inside)) }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Not while someone waits: a later request must not pass by.
     fn disengage_if_empty(&self, state: &State) {
         if state.inside == 0 && state.buckets.is_unlimited() {
@@ -136,14 +132,14 @@ struct Inside<'a>(&'a Throttle);
 
 impl<'a> Inside<'a> {
     fn enter(throttle: &'a Throttle) -> Self {
-        throttle.state().inside += 1;
+        throttle.state.lock().inside += 1;
         Self(throttle)
     }
 }
 
 impl Drop for Inside<'_> {
     fn drop(&mut self) {
-        let mut state = self.0.state();
+        let mut state = self.0.state.lock();
         state.inside -= 1;
         self.0.disengage_if_empty(&state);
     }
@@ -157,14 +153,14 @@ struct Place<'a> {
 
 impl<'a> Place<'a> {
     fn step_up(throttle: &'a Throttle, direction: Direction, bytes: u64) -> Self {
-        throttle.state().buckets.step_up(direction, bytes);
+        throttle.state.lock().buckets.step_up(direction, bytes);
         Self { throttle, direction }
     }
 }
 
 impl Drop for Place<'_> {
     fn drop(&mut self) {
-        let mut state = self.throttle.state();
+        let mut state = self.throttle.state.lock();
         state.buckets.step_down(self.direction);
         let other = self.direction.other();
         if state.buckets.is_behind(other) {

@@ -2,8 +2,9 @@
 //! later ranges that overlap it, so that none starves and writes take effect in call order.
 
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 /// Locks over byte ranges.
@@ -33,10 +34,6 @@ pub(super) struct RangeGuard {
     id: u64,
 }
 
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 fn overlap(a: &Range<u64>, b: &Range<u64>) -> bool {
     a.start < b.end && b.start < a.end
 }
@@ -55,7 +52,7 @@ impl RangeLock {
     }
 
     fn enqueue(&self, range: Range<u64>) -> (RangeGuard, Option<oneshot::Receiver<()>>) {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         let id = state.next_id;
         state.next_id += 1;
         let blocked = state.entries.iter().any(|entry| overlap(&entry.range, &range));
@@ -73,7 +70,7 @@ impl RangeLock {
 
 impl Drop for RangeGuard {
     fn drop(&mut self) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let Some(at) = state.entries.iter().position(|entry| entry.id == self.id) else { return };
         state.entries.remove(at);
         for at in at..state.entries.len() {
@@ -107,7 +104,7 @@ mod tests {
         assert!(third.as_mut().now_or_never().is_none());
         drop(second);
         drop((third.await, apart));
-        assert!(lock.0.lock().expect("unpoisoned").entries.is_empty());
+        assert!(lock.0.lock().entries.is_empty());
     }
 
     #[tokio::test]
@@ -118,7 +115,7 @@ mod tests {
         assert!(second.as_mut().now_or_never().is_none(), "the first was called earlier");
         drop(first);
         drop(second.now_or_never().expect("nothing overlaps any more"));
-        assert!(lock.0.lock().expect("unpoisoned").entries.is_empty());
+        assert!(lock.0.lock().entries.is_empty());
     }
 
     #[tokio::test]
@@ -132,6 +129,6 @@ mod tests {
         drop(second);
         let third = third.now_or_never().expect("nothing overlaps any more");
         drop((first, third));
-        assert!(lock.0.lock().expect("unpoisoned").entries.is_empty());
+        assert!(lock.0.lock().entries.is_empty());
     }
 }

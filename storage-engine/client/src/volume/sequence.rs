@@ -6,9 +6,10 @@
 //! the floor has passed it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use curve_types::{ShardId, ShardRange};
+use parking_lot::Mutex;
 
 use super::range_lock::RangeGuard;
 
@@ -68,24 +69,20 @@ impl Ticket<'_> {
 impl Sequence {
     /// For a write to `shard`; `shards` are all of its copyset, or more. A copyset only ever loses some.
     pub fn begin(&self, shard: ShardId, shards: ShardRange) -> Ticket<'_> {
-        self.next(&mut self.lock(), shard, shards)
+        self.next(&mut self.0.lock(), shard, shards)
     }
 
     /// Goes on after `last`, which an earlier incarnation came to.
     pub fn skip_to(&self, last: u64) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         state.last = state.last.max(last);
     }
 
     /// None while the oldest write under way is so far behind.
     pub fn begin_within(&self, distance: u64, shard: ShardId) -> Option<Ticket<'_>> {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let is_near = state.last + 1 - state.floor(ShardRange::ALL) < distance;
         is_near.then(|| self.next(&mut state, shard, ShardRange::ALL))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn next(&self, state: &mut State, shard: ShardId, shards: ShardRange) -> Ticket<'_> {
@@ -98,7 +95,7 @@ impl Sequence {
 
 impl Drop for Ticket<'_> {
     fn drop(&mut self) {
-        let mut state = self.sequence.lock();
+        let mut state = self.sequence.0.lock();
         state.unresolved.remove(&self.seq);
         let held = self.range.take();
         state.held.extend(held.map(|range| Held {

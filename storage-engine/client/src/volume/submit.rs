@@ -4,13 +4,14 @@
 //! settles it, the volume ends, or its deadline passes.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use curve_types::{ChunkKey, CopysetId, DeviceId, PoolId, ShardRange, chunk_shard};
 use curve_wire::auth::Credentials;
 use curve_wire::chunk::{ChunkError, decode_reply};
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use tokio::time::Instant;
 
@@ -164,13 +165,9 @@ impl Submitter {
     fn target(&self, key: ChunkKey) -> Option<(Arc<Route>, DeviceId)> {
         let map = self.topology.current();
         let route = map.route(self.pool, chunk_shard(key))?;
-        let believed = self.leaders().believed(route.copyset);
+        let believed = self.leaders.lock().believed(route.copyset);
         let device = believed.or(route.leader).or(route.voters.first().copied())?;
         Some((route.clone(), device))
-    }
-
-    fn leaders(&self) -> std::sync::MutexGuard<'_, Leaders> {
-        self.leaders.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn attempt(
@@ -186,17 +183,17 @@ impl Submitter {
         let reply = match asked.unwrap_or_else(lost) {
             Ok(reply) => reply,
             Err(verdict) => {
-                self.leaders().doubt(route.copyset, &route.voters, device);
+                self.leaders.lock().doubt(route.copyset, &route.voters, device);
                 return verdict;
             }
         };
         match reply {
             Ok(data) => {
-                self.leaders().believe(route.copyset, device);
+                self.leaders.lock().believe(route.copyset, device);
                 Verdict::Settled(Ok(data))
             }
             Err(ChunkError::NotLeader { leader: Some(leader) }) if leader != device => {
-                self.leaders().believe(route.copyset, leader);
+                self.leaders.lock().believe(route.copyset, leader);
                 Verdict::Follow(leader)
             }
             Err(
@@ -204,7 +201,7 @@ impl Submitter {
                 | ChunkError::NoSuchCopyset
                 | ChunkError::Unavailable),
             ) => {
-                self.leaders().doubt(route.copyset, &route.voters, device);
+                self.leaders.lock().doubt(route.copyset, &route.voters, device);
                 Verdict::Again(format!("device {device}: {error}"))
             }
             // Its leader is the right one, and says so for as long as a snapshot takes.

@@ -1,7 +1,7 @@
 //! What a volume sends after a write that had to be sent twice, to a server that answers when told.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -12,6 +12,7 @@ use curve_wire::auth::Key;
 use curve_wire::chunk::{Command, Writer, encode_reply};
 use curve_wire::pki::{Authority, Role};
 use curve_wire::rpc::{Replier, Request, Service, serve};
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 
 use crate::copysets::mds::FakeMds;
@@ -30,11 +31,11 @@ struct Script {
 
 impl Script {
     fn seen(&self, offset: u32) -> Vec<Writer> {
-        self.seen.lock().expect("unpoisoned").get(&offset).cloned().unwrap_or_default()
+        self.seen.lock().get(&offset).cloned().unwrap_or_default()
     }
 
     async fn answer_held(&self) {
-        let held = std::mem::take(&mut *self.held.lock().expect("unpoisoned"));
+        let held = std::mem::take(&mut *self.held.lock());
         for replier in held {
             accept(replier).await;
         }
@@ -51,11 +52,11 @@ impl Service for Script {
         let (header, payload) = Command::split(&request.frame.body).expect("a header");
         let command = Command::decode_parts(&header, payload);
         let Ok(Command::Write { range, writer, .. }) = command else { return };
-        let mut seen = self.seen.lock().expect("unpoisoned");
+        let mut seen = self.seen.lock();
         let writers = seen.entry(range.offset).or_default();
         writers.push(writer);
         match (range.offset, writers.len()) {
-            (HELD, _) => self.held.lock().expect("unpoisoned").push(replier),
+            (HELD, _) => self.held.lock().push(replier),
             (FORGOTTEN, 1) => {}
             _ => drop(tokio::spawn(accept(replier))),
         }

@@ -2,7 +2,7 @@
 //! where they are and nothing else.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -23,6 +23,7 @@ use curve_wire::chunk::{
 use curve_wire::pki::{Authority, Role};
 use curve_wire::proto;
 use curve_wire::rpc::Connection;
+use parking_lot::Mutex;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
@@ -153,7 +154,7 @@ impl Rig {
 
     /// A session of `volume` as the MDS would open it; older ones are not fenced.
     pub fn session(&self, volume: VolumeId, size: u64) -> Result<Session> {
-        let mut attachments = self.attachments.lock().expect("unpoisoned");
+        let mut attachments = self.attachments.lock();
         *attachments += 1;
         self.fake.set_size(size);
         session(&self.peer_key, *attachments, volume, size)

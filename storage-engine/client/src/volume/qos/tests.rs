@@ -43,7 +43,7 @@ async fn all(mut receiver: mpsc::Receiver<u32>) -> Vec<u32> {
 #[tokio::test(start_paused = true)]
 async fn an_unlimited_volume_never_waits_and_takes_no_lock() {
     let throttle = throttle(VolumeLimits { burst_seconds: 9, ..Default::default() });
-    let locked = throttle.state();
+    let locked = throttle.state.lock();
     for _ in 0..10_000 {
         let admission = throttle.admit(Direction::Read, 1 << 20).now_or_never();
         assert!(admission.expect("at once")._held.is_none());
@@ -101,7 +101,7 @@ async fn a_request_that_gives_up_leaves_its_place_to_the_next() {
     let began = Instant::now();
     drop(second.await);
     assert!(began.elapsed() <= Duration::from_millis(1002), "{:?}", began.elapsed());
-    assert_eq!(throttle.state().inside, 0);
+    assert_eq!(throttle.state.lock().inside, 0);
 }
 
 #[tokio::test(start_paused = true)]
