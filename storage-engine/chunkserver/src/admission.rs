@@ -17,21 +17,21 @@ use parking_lot::RwLock;
 pub(crate) struct Admission {
     store: Store,
     /// Blocks of writes that were admitted and are not yet settled.
-    promised: Arc<AtomicU64>,
+    reserved: Arc<AtomicU64>,
     /// Copysets with a voter whose device is full. Kept while the MDS is silent.
     full: Arc<RwLock<BTreeSet<CopysetId>>>,
 }
 
 /// Room for one write, until its outcome is known. A write that takes effect after its outcome was
 /// given up is covered by the store's reserve.
-pub(crate) struct Promise {
-    promised: Arc<AtomicU64>,
+pub(crate) struct Reservation {
+    reserved: Arc<AtomicU64>,
     blocks: u64,
 }
 
-impl Drop for Promise {
+impl Drop for Reservation {
     fn drop(&mut self) {
-        self.promised.fetch_sub(self.blocks, Ordering::Relaxed);
+        self.reserved.fetch_sub(self.blocks, Ordering::Relaxed);
     }
 }
 
@@ -43,7 +43,7 @@ const WRITE_SIXTEENTHS: u64 = 14;
 
 impl Admission {
     pub fn new(store: Store) -> Self {
-        Self { store, promised: Arc::default(), full: Arc::default() }
+        Self { store, reserved: Arc::default(), full: Arc::default() }
     }
 
     /// Takes over which copysets have a voter whose device is full.
@@ -53,27 +53,27 @@ impl Admission {
 
     /// Whether there is room for the tables of a snapshot. Its blocks are there already.
     pub fn admit_snapshot(&self) -> bool {
-        has_tables(&self.store.usage(), SNAPSHOT_SIXTEENTHS)
+        has_table_space(&self.store.usage(), SNAPSHOT_SIXTEENTHS)
     }
 
     /// None if this device or that of another voter is full. Every block counts as new: a write over
     /// existing data needs a fresh block too, until the old one is released.
-    pub fn admit(&self, copyset: CopysetId, range: &ChunkRange) -> Option<Promise> {
+    pub fn admit(&self, copyset: CopysetId, range: &ChunkRange) -> Option<Reservation> {
         if self.full.read().contains(&copyset) {
             return None;
         }
         let first = u64::from(range.offset) / BLOCK_SIZE;
         let end = (u64::from(range.offset) + u64::from(range.len)).div_ceil(BLOCK_SIZE);
         let blocks = end - first;
-        let before = self.promised.fetch_add(blocks, Ordering::Relaxed);
-        let promise = Promise { promised: self.promised.clone(), blocks };
+        let before = self.reserved.fetch_add(blocks, Ordering::Relaxed);
+        let reservation = Reservation { reserved: self.reserved.clone(), blocks };
         let usage = self.store.usage();
-        let admitted =
-            before + blocks <= usage.admissible_blocks() && has_tables(&usage, WRITE_SIXTEENTHS);
-        admitted.then_some(promise)
+        let admitted = before + blocks <= usage.admissible_blocks()
+            && has_table_space(&usage, WRITE_SIXTEENTHS);
+        admitted.then_some(reservation)
     }
 }
 
-fn has_tables(usage: &Usage, sixteenths: u64) -> bool {
+fn has_table_space(usage: &Usage, sixteenths: u64) -> bool {
     usage.checkpoint_bytes * 16 <= usage.checkpoint_bytes_max * sixteenths
 }

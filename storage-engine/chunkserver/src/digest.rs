@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// What the state machine left at a `Digest` command.
-pub(crate) struct Taken {
+pub(crate) struct PendingDigest {
     pub scrub: u64,
     pub index: u64,
     pub tables: HeldTables,
@@ -26,9 +26,9 @@ pub(crate) struct DigestSlot(Arc<Mutex<Slot>>);
 #[derive(Default)]
 struct Slot {
     /// Of which no digest is made yet.
-    taken: Option<Taken>,
+    pending: Option<PendingDigest>,
     /// The last one, with the number of its scrub.
-    made: Option<(u64, TableDigest)>,
+    computed: Option<(u64, TableDigest)>,
     /// Of the last command that this process has applied: its scrub, and when.
     last: Option<(u64, Instant)>,
 }
@@ -38,30 +38,30 @@ impl DigestSlot {
         work(&mut self.0.lock())
     }
 
-    pub fn put(&self, taken: Taken) {
-        let last = Some((taken.scrub, Instant::now()));
+    pub fn put(&self, pending: PendingDigest) {
+        let last = Some((pending.scrub, Instant::now()));
         // The older tables, if any, end outside of the lock: they may be large.
         let _older = self.with(|slot| {
             slot.last = last;
-            slot.taken.replace(taken)
+            slot.pending.replace(pending)
         });
     }
 
     /// Makes the digest that is due. May take as long as reading all tables from memory.
-    pub fn make(&self) {
-        let Some(taken) = self.with(|slot| slot.taken.take()) else { return };
-        let value = taken.tables.digest(&taken.state);
-        let made = TableDigest { index: taken.index, value };
-        self.with(|slot| slot.made = Some((taken.scrub, made)));
+    pub fn compute(&self) {
+        let Some(pending) = self.with(|slot| slot.pending.take()) else { return };
+        let value = pending.tables.digest(&pending.state);
+        let computed = TableDigest { index: pending.index, value };
+        self.with(|slot| slot.computed = Some((pending.scrub, computed)));
     }
 
-    pub fn is_due(&self) -> bool {
-        self.with(|slot| slot.taken.is_some())
+    pub fn is_pending(&self) -> bool {
+        self.with(|slot| slot.pending.is_some())
     }
 
     /// The last digest for this scrub.
-    pub fn of(&self, scrub: u64) -> Option<TableDigest> {
-        self.with(|slot| slot.made.filter(|(of, _)| *of == scrub).map(|(_, made)| made))
+    pub fn get(&self, scrub: u64) -> Option<TableDigest> {
+        self.with(|slot| slot.computed.filter(|(of, _)| *of == scrub).map(|(_, computed)| computed))
     }
 
     /// How long ago the last command for this scrub was applied.

@@ -7,7 +7,7 @@
 //! that are equally greedy are not held back: each gets what the others get, and depth is what makes
 //! commits cheap. Less than one request at a time is one with a rest after it.
 
-mod beside;
+mod adaptive_limit;
 
 use std::collections::hash_map::{Entry, HashMap};
 use std::collections::{BTreeMap, VecDeque};
@@ -20,7 +20,7 @@ use prometheus_client::metrics::counter::Counter;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use self::beside::{Beside, Kind};
+use self::adaptive_limit::{AdaptiveLimit, Kind};
 
 /// What a request costs besides its bytes: one of 4 KiB takes about as long as a quarter of one of
 /// 64 KiB.
@@ -28,29 +28,29 @@ const REQUEST_COST: u64 = 16 << 10;
 /// That of a request of 4 KiB.
 const SMALL_COST: u64 = REQUEST_COST + (4 << 10);
 /// Whoever has no more than this under way and waiting is modest.
-const MODEST: u64 = 8 * SMALL_COST;
+const LIGHT_COST_MAX: u64 = 8 * SMALL_COST;
 /// And whoever has no more than this part of what the greediest has.
-const MODEST_PART: u64 = 4;
+const LIGHT_DIVISOR: u64 = 4;
 /// How often it is looked who is modest. Long enough to see a few requests of each.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+const UPDATE_INTERVAL: Duration = Duration::from_millis(100);
 /// A volume that asked for nothing for so long does not count any more: one that commits five times
 /// in a second does in between.
 const ACTIVE_FOR: Duration = Duration::from_millis(200);
 /// The same of a greedy one: what it writes in sequence comes back to this device after some chunks.
-const GREEDY_FOR: Duration = Duration::from_secs(2);
+const HEAVY_FOR: Duration = Duration::from_secs(2);
 /// A request that has waited for so long begins, whatever is under way: clients give up after
 /// seconds and ask again, which only makes more of it.
 const WAIT_MAX: Duration = Duration::from_millis(500);
 /// A request under way for so long counts no more: it may be stuck in a copyset without a quorum,
 /// which is no reason to hold back those to others.
-const COUNT_MAX: Duration = Duration::from_millis(500);
+const STUCK_AFTER: Duration = Duration::from_millis(500);
 /// A longer rest would be for a stall, not for what a request has cost. The eight pieces of a long write
 /// rest for less than `COUNT_MAX` together.
-const REST_MAX: Duration = Duration::from_millis(40);
+const IDLE_MAX: Duration = Duration::from_millis(40);
 /// By so much a timer is late at most, which is made up for.
 const TIMER_SLACK: Duration = Duration::from_millis(2);
 /// Of `State::modest_requests`, some twenty a second: for fewer nobody rests.
-const RESTS_FROM: u64 = 4;
+const IDLE_MIN_REQUESTS: u64 = 4;
 
 #[derive(Clone)]
 pub(crate) struct Fairness {
@@ -60,36 +60,36 @@ pub(crate) struct Fairness {
 
 struct State {
     volumes: HashMap<VolumeId, Volume>,
-    beside: Beside,
+    adaptive_limit: AdaptiveLimit,
     /// What a greedy volume may have under way; `u64::MAX` if nobody needs that.
     limit: u64,
     /// Of all modest volumes lately: each look forgets a quarter.
-    modest_requests: u64,
+    light_requests: u64,
     /// How many requests the busiest of them had under way on average, between the last two looks.
-    modest_depth: f64,
-    looked: Instant,
+    light_depth: f64,
+    updated: Instant,
     /// Of the next request that begins.
     number: u64,
 }
 
 #[derive(Default)]
 struct Volume {
-    greedy: bool,
+    heavy: bool,
     /// When they began and what they cost, by number.
-    under_way: BTreeMap<u64, (Instant, u64)>,
+    in_flight: BTreeMap<u64, (Instant, u64)>,
     /// The cost of all of those, and of those that wait.
-    under_way_cost: u64,
-    queued: u64,
+    in_flight_cost: u64,
+    queued_cost: u64,
     /// The most that both were together since the last look, and between the two before.
     peak: u64,
     last_peak: u64,
     /// What its requests took together since the last look, while it is modest.
     busy: Duration,
     /// By then a greedy one has rested enough for all that it has done.
-    rested: Option<Instant>,
+    idle_until: Option<Instant>,
     /// When it last asked for something.
-    asked: Option<Instant>,
-    waiting: VecDeque<(Request, oneshot::Sender<Turn>)>,
+    last_request: Option<Instant>,
+    waiting: VecDeque<(Request, oneshot::Sender<Permit>)>,
 }
 
 #[derive(Clone, Copy)]
@@ -101,17 +101,17 @@ struct Request {
 
 /// A request under way, until dropped.
 #[must_use]
-pub(crate) struct Turn {
+pub(crate) struct Permit {
     fairness: Fairness,
     request: Request,
     number: u64,
     began: Instant,
 }
 
-impl Turn {
+impl Permit {
     /// The request, or a piece of it, is done: a greedy volume may have to rest now. What it took is
     /// what such a request takes; refusals are faster.
-    pub async fn succeed(&mut self) {
+    pub async fn complete(&mut self) {
         let until = self.fairness.state.lock().on_success(self.request, self.began, Instant::now());
         if let Some(until) = until {
             sleep_until(until).await;
@@ -120,13 +120,13 @@ impl Turn {
     }
 }
 
-impl Drop for Turn {
+impl Drop for Permit {
     fn drop(&mut self) {
         let now = Instant::now();
         let next = self.fairness.state.lock().end(self.request, self.number, now);
         for (request, number, waiting) in next {
             // Whoever stopped waiting just now gives it back.
-            drop(waiting.send(self.fairness.turn_of(request, number, now)));
+            drop(waiting.send(self.fairness.permit(request, number, now)));
         }
     }
 }
@@ -137,40 +137,40 @@ impl Fairness {
         Self { state: Arc::new(Mutex::new(State::new(Instant::now()))), held_back }
     }
 
-    fn turn_of(&self, request: Request, number: u64, began: Instant) -> Turn {
-        Turn { fairness: self.clone(), request, number, began }
+    fn permit(&self, request: Request, number: u64, began: Instant) -> Permit {
+        Permit { fairness: self.clone(), request, number, began }
     }
 
     /// Whether the volume is greedy beside a modest one.
-    pub fn holds_back(&self, volume: VolumeId) -> bool {
+    pub fn is_throttled(&self, volume: VolumeId) -> bool {
         let state = self.state.lock();
-        state.limit < u64::MAX && state.volumes.get(&volume).is_some_and(|volume| volume.greedy)
+        state.limit < u64::MAX && state.volumes.get(&volume).is_some_and(|volume| volume.heavy)
     }
 
     /// Waits until the volume may begin to read so many bytes.
-    pub async fn read(&self, volume: VolumeId, bytes: u64) -> Turn {
-        self.turn(Request { volume, kind: Kind::Read, cost: bytes + REQUEST_COST }).await
+    pub async fn read(&self, volume: VolumeId, bytes: u64) -> Permit {
+        self.acquire(Request { volume, kind: Kind::Read, cost: bytes + REQUEST_COST }).await
     }
 
     /// The same for a write. One of zeroes or of a hole has no bytes.
-    pub async fn write(&self, volume: VolumeId, bytes: u64) -> Turn {
-        self.turn(Request { volume, kind: Kind::Write, cost: bytes + REQUEST_COST }).await
+    pub async fn write(&self, volume: VolumeId, bytes: u64) -> Permit {
+        self.acquire(Request { volume, kind: Kind::Write, cost: bytes + REQUEST_COST }).await
     }
 
-    async fn turn(&self, request: Request) -> Turn {
+    async fn acquire(&self, request: Request) -> Permit {
         let now = Instant::now();
-        let asked = self.state.lock().ask(request, now);
-        let waiting = match asked {
-            Ok(number) => return self.turn_of(request, number, now),
+        let begun = self.state.lock().try_begin(request, now);
+        let waiting = match begun {
+            Ok(number) => return self.permit(request, number, now),
             Err(waiting) => waiting,
         };
         self.held_back.inc();
         match timeout(WAIT_MAX, waiting).await {
-            Ok(Ok(turn)) => turn,
+            Ok(Ok(permit)) => permit,
             Ok(Err(_)) | Err(_) => {
                 let now = Instant::now();
                 let number = self.state.lock().begin(request, now);
-                self.turn_of(request, number, now)
+                self.permit(request, number, now)
             }
         }
     }
@@ -178,38 +178,42 @@ impl Fairness {
 
 impl State {
     fn new(now: Instant) -> Self {
-        let (volumes, beside) = (HashMap::new(), Beside::new(now));
+        let (volumes, adaptive_limit) = (HashMap::new(), AdaptiveLimit::new(now));
         Self {
             volumes,
-            beside,
+            adaptive_limit,
             limit: u64::MAX,
-            modest_requests: 0,
-            modest_depth: 0.0,
-            looked: now,
+            light_requests: 0,
+            light_depth: 0.0,
+            updated: now,
             number: 0,
         }
     }
 
     /// The number of the request if it begins now.
-    fn ask(&mut self, request: Request, now: Instant) -> Result<u64, oneshot::Receiver<Turn>> {
-        self.look(now);
+    fn try_begin(
+        &mut self,
+        request: Request,
+        now: Instant,
+    ) -> Result<u64, oneshot::Receiver<Permit>> {
+        self.update(now);
         let limit = self.limit;
         let volume = match self.volumes.entry(request.volume) {
             Entry::Occupied(volume) => volume.into_mut(),
             Entry::Vacant(place) => {
                 let volume = place.insert(Volume::default());
                 // Whoever is greedy makes room for it at once.
-                self.limit = self.limit.min(self.beside.limit().max(request.cost));
+                self.limit = self.limit.min(self.adaptive_limit.limit().max(request.cost));
                 volume
             }
         };
-        volume.asked = Some(now);
+        volume.last_request = Some(now);
         if volume.first_waiting().is_none() && volume.has_room(request.cost, limit, now) {
             return Ok(self.begin(request, now));
         }
-        let (turn, waiting) = oneshot::channel();
-        volume.waiting.push_back((request, turn));
-        volume.queued += request.cost;
+        let (permit, waiting) = oneshot::channel();
+        volume.waiting.push_back((request, permit));
+        volume.queued_cost += request.cost;
         volume.note_peak();
         Err(waiting)
     }
@@ -225,19 +229,22 @@ impl State {
     fn on_success(&mut self, request: Request, began: Instant, now: Instant) -> Option<Instant> {
         let volume = self.volumes.get_mut(&request.volume)?;
         let took = now.saturating_duration_since(began);
-        if !volume.greedy {
+        if !volume.heavy {
             volume.busy += took;
-            self.modest_requests += 1;
-            self.beside.on_end(request.kind, took);
+            self.light_requests += 1;
+            self.adaptive_limit.record(request.kind, took);
             return None;
         }
-        let depth = self.modest_depth.max(self.beside.limit() as f64 / SMALL_COST as f64);
-        if self.limit == u64::MAX || self.modest_requests < RESTS_FROM || depth >= 1.0 {
+        let depth = self.light_depth.max(self.adaptive_limit.limit() as f64 / SMALL_COST as f64);
+        if self.limit == u64::MAX || self.light_requests < IDLE_MIN_REQUESTS || depth >= 1.0 {
             return None;
         }
-        let from = volume.rested.filter(|rested| *rested + TIMER_SLACK >= began).unwrap_or(began);
-        volume.rested = Some((from + took.div_f64(depth)).min(now + REST_MAX));
-        volume.rested.filter(|rested| *rested > now)
+        let from = volume
+            .idle_until
+            .filter(|idle_until| *idle_until + TIMER_SLACK >= began)
+            .unwrap_or(began);
+        volume.idle_until = Some((from + took.div_f64(depth)).min(now + IDLE_MAX));
+        volume.idle_until.filter(|idle_until| *idle_until > now)
     }
 
     /// Those of the volume that may begin now that a request has ended.
@@ -246,64 +253,64 @@ impl State {
         request: Request,
         number: u64,
         now: Instant,
-    ) -> Vec<(Request, u64, oneshot::Sender<Turn>)> {
-        self.look(now);
+    ) -> Vec<(Request, u64, oneshot::Sender<Permit>)> {
+        self.update(now);
         let Some(volume) = self.volumes.get_mut(&request.volume) else { return Vec::new() };
         volume.forget(number);
         let mut next = Vec::new();
         while let Some(request) = volume.first_waiting()
             && volume.has_room(request.cost, self.limit, now)
         {
-            let turn = volume.take_waiting();
+            let permit = volume.take_waiting();
             volume.begin(self.number, request.cost, now);
-            next.extend(turn.map(|turn| (request, self.number, turn)));
+            next.extend(permit.map(|permit| (request, self.number, permit)));
             self.number += 1;
         }
         next
     }
 
     /// Now and then, as it looks at every volume: who is greedy, and what those may have.
-    fn look(&mut self, now: Instant) {
+    fn update(&mut self, now: Instant) {
         let ago = |then: Instant| now.saturating_duration_since(then);
-        let interval = ago(self.looked);
-        if interval < LOOK_INTERVAL {
+        let interval = ago(self.updated);
+        if interval < UPDATE_INTERVAL {
             return;
         }
-        self.looked = now;
-        (self.modest_requests, self.modest_depth) = (self.modest_requests * 3 / 4, 0.0);
+        self.updated = now;
+        (self.light_requests, self.light_depth) = (self.light_requests * 3 / 4, 0.0);
         let is_active = |volume: &Volume| {
-            let active_for = if volume.greedy { GREEDY_FOR } else { ACTIVE_FOR };
-            !volume.under_way.is_empty()
+            let active_for = if volume.heavy { HEAVY_FOR } else { ACTIVE_FOR };
+            !volume.in_flight.is_empty()
                 || !volume.waiting.is_empty()
-                || volume.asked.is_some_and(|at| ago(at) < active_for)
+                || volume.last_request.is_some_and(|at| ago(at) < active_for)
         };
         self.volumes.retain(|_, volume| is_active(volume));
-        let greediest = self.volumes.values().map(|volume| volume.peak).max().unwrap_or(0);
-        let (mut modest, mut is_greed_here) = (None, false);
+        let heaviest = self.volumes.values().map(|volume| volume.peak).max().unwrap_or(0);
+        let (mut light, mut has_heavy_load) = (None, false);
         for volume in self.volumes.values_mut() {
             if volume.peak > 0 {
-                volume.greedy = volume.peak > MODEST.max(greediest / MODEST_PART);
-                is_greed_here |= volume.greedy;
+                volume.heavy = volume.peak > LIGHT_COST_MAX.max(heaviest / LIGHT_DIVISOR);
+                has_heavy_load |= volume.heavy;
             }
             let depth = std::mem::take(&mut volume.busy).div_duration_f64(interval);
-            if !volume.greedy {
-                self.modest_depth = self.modest_depth.max(depth);
-                modest = modest.max(Some(volume.peak.max(volume.last_peak)));
+            if !volume.heavy {
+                self.light_depth = self.light_depth.max(depth);
+                light = light.max(Some(volume.peak.max(volume.last_peak)));
             }
             volume.last_peak = std::mem::take(&mut volume.peak);
             volume.note_peak();
         }
-        self.limit = match modest {
-            Some(modest) if self.volumes.values().any(|volume| volume.greedy) => {
-                if is_greed_here {
-                    self.beside.look(now)
+        self.limit = match light {
+            Some(light) if self.volumes.values().any(|volume| volume.heavy) => {
+                if has_heavy_load {
+                    self.adaptive_limit.update(now)
                 } else {
-                    self.beside.skip(interval)
+                    self.adaptive_limit.skip(interval)
                 }
-                self.beside.limit().max(modest)
+                self.adaptive_limit.limit().max(light)
             }
             _ => {
-                self.beside.pause(now);
+                self.adaptive_limit.pause(now);
                 u64::MAX
             }
         };
@@ -312,31 +319,31 @@ impl State {
 
 impl Volume {
     fn note_peak(&mut self) {
-        self.peak = self.peak.max(self.under_way_cost + self.queued);
+        self.peak = self.peak.max(self.in_flight_cost + self.queued_cost);
     }
 
     fn begin(&mut self, number: u64, cost: u64, now: Instant) {
-        self.under_way.insert(number, (now, cost));
-        self.under_way_cost += cost;
+        self.in_flight.insert(number, (now, cost));
+        self.in_flight_cost += cost;
         self.note_peak();
     }
 
     fn forget(&mut self, number: u64) {
-        if let Some((_, cost)) = self.under_way.remove(&number) {
-            self.under_way_cost -= cost;
+        if let Some((_, cost)) = self.in_flight.remove(&number) {
+            self.in_flight_cost -= cost;
         }
     }
 
-    fn take_waiting(&mut self) -> Option<oneshot::Sender<Turn>> {
-        let (request, turn) = self.waiting.pop_front()?;
-        self.queued -= request.cost;
-        Some(turn)
+    fn take_waiting(&mut self) -> Option<oneshot::Sender<Permit>> {
+        let (request, permit) = self.waiting.pop_front()?;
+        self.queued_cost -= request.cost;
+        Some(permit)
     }
 
     /// Without those that wait no more.
     fn first_waiting(&mut self) -> Option<Request> {
-        while let Some((request, turn)) = self.waiting.front() {
-            if !turn.is_closed() {
+        while let Some((request, permit)) = self.waiting.front() {
+            if !permit.is_closed() {
                 return Some(*request);
             }
             drop(self.take_waiting());
@@ -346,13 +353,13 @@ impl Volume {
 
     /// One request may always be under way, however large.
     fn has_room(&mut self, cost: u64, limit: u64, now: Instant) -> bool {
-        while let Some((number, (began, _))) = self.under_way.first_key_value()
-            && now.saturating_duration_since(*began) >= COUNT_MAX
+        while let Some((number, (began, _))) = self.in_flight.first_key_value()
+            && now.saturating_duration_since(*began) >= STUCK_AFTER
         {
             let number = *number;
             self.forget(number);
         }
-        !self.greedy || self.under_way.is_empty() || self.under_way_cost + cost <= limit
+        !self.heavy || self.in_flight.is_empty() || self.in_flight_cost + cost <= limit
     }
 }
 

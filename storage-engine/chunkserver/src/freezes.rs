@@ -17,10 +17,10 @@ use crate::service::Replicas;
 /// A freeze holds at least for so long, whoever leads: the MDS counts on half of it.
 const FREEZE_MAX: Duration = Duration::from_secs(10);
 /// Between two looks at the volumes.
-const LOOK_PAUSE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What is not thawed by then is tried again.
-const THAW_WAIT: Duration = Duration::from_secs(3);
+const THAW_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A volume of a copyset that is frozen for a snapshot.
 type Freeze = (CopysetId, VolumeId, VolumeId);
@@ -33,7 +33,7 @@ struct Freezes {
 
 impl Freezes {
     /// Takes note of all freezes that this process leads, and gives those that have lasted too long.
-    fn on_look(&mut self, now: Instant, led: Vec<Freeze>) -> Vec<Freeze> {
+    fn on_poll(&mut self, now: Instant, led: Vec<Freeze>) -> Vec<Freeze> {
         let since = |freeze: Freeze| (freeze, self.since.get(&freeze).copied().unwrap_or(now));
         self.since = led.into_iter().map(since).collect();
         let expired = self.since.iter().filter(|(_, since)| now - **since >= FREEZE_MAX);
@@ -45,11 +45,11 @@ impl Freezes {
 pub(crate) async fn expire(host: RaftHost, replicas: Replicas) {
     let mut freezes = Freezes::default();
     loop {
-        tokio::time::sleep(LOOK_PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let led = led(&host, &replicas);
         // Together: a copyset that cannot commit now must not hold up the others.
         let mut thaws = JoinSet::new();
-        for (copyset, volume, snapshot) in freezes.on_look(Instant::now(), led) {
+        for (copyset, volume, snapshot) in freezes.on_poll(Instant::now(), led) {
             let span = tracing::warn_span!("thaw", %copyset, %volume, %snapshot);
             tracing::warn!(parent: &span, "snapshot freeze expired; thawing the volume");
             let Some(group) = host.group(copyset) else { continue };
@@ -62,7 +62,7 @@ pub(crate) async fn expire(host: RaftHost, replicas: Replicas) {
             thaws.spawn(thaw.instrument(span));
         }
         let all = async { while thaws.join_next().await.is_some() {} };
-        let _ = tokio::time::timeout(THAW_WAIT, all).await;
+        let _ = tokio::time::timeout(THAW_TIMEOUT, all).await;
     }
 }
 
@@ -86,7 +86,7 @@ mod tests {
         let freeze = |n: u8| (CopysetId(1), VolumeId::from_bytes([n; 16]), VolumeId::default());
         let (mut freezes, start) = (Freezes::default(), Instant::now());
         let mut at = |secs: u64, led: &[Freeze]| {
-            freezes.on_look(start + Duration::from_secs(secs), led.to_vec())
+            freezes.on_poll(start + Duration::from_secs(secs), led.to_vec())
         };
         assert!(at(0, &[freeze(1)]).is_empty());
         assert!(at(9, &[freeze(1), freeze(2)]).is_empty());

@@ -19,8 +19,8 @@ use curve_wire::feature_level::unknown_command;
 use parking_lot::RwLock;
 
 use self::snapshot::{Receiver, Sender};
-use crate::digest::{DigestSlot, Taken};
-use crate::repair::Mender;
+use crate::digest::{DigestSlot, PendingDigest};
+use crate::repair::SnapshotRepairer;
 
 /// Read by the service, changed by the machine. Held for moments only, never across store calls.
 pub(crate) type SharedState = Arc<RwLock<CopysetState>>;
@@ -29,7 +29,7 @@ pub(crate) type SharedState = Arc<RwLock<CopysetState>>;
 pub(crate) struct BlockMachine {
     state: SharedState,
     digest: DigestSlot,
-    mender: Mender,
+    repairer: SnapshotRepairer,
 }
 
 impl BlockMachine {
@@ -37,10 +37,10 @@ impl BlockMachine {
     pub fn open(
         state: SharedState,
         digest: DigestSlot,
-        mender: Mender,
+        repairer: SnapshotRepairer,
         blob: Option<Bytes>,
     ) -> io::Result<Self> {
-        let machine = Self { state, digest, mender };
+        let machine = Self { state, digest, repairer };
         if let Some(blob) = blob.filter(|blob| !blob.is_empty()) {
             machine.replace(&blob)?;
         }
@@ -59,7 +59,7 @@ impl BlockMachine {
     }
 
     /// An error is the disk's and stops the replica; one that is the command's is its answer.
-    fn carry_out(
+    fn execute(
         &self,
         chunks: &Apply<'_>,
         position: LogPosition,
@@ -108,14 +108,14 @@ impl BlockMachine {
             Err(error) => return Ok(answer(&Err(error))),
         }
         // Tables that are not in memory are read from the disk: other tasks go on meanwhile.
-        let is_quick = match &command {
+        let is_cached = match &command {
             Command::Write { range, .. }
             | Command::WriteZeroes { range, .. }
             | Command::Discard { range, .. } => chunks.has_at_hand(range.key),
             _ => false,
         };
         let change = || self.change_chunks(chunks, position, command);
-        if is_quick {
+        if is_cached {
             change()?
         } else {
             patiently(change)?
@@ -152,7 +152,7 @@ impl BlockMachine {
             }
             Command::Digest { scrub } => {
                 let (tables, state) = (chunks.hold_tables(), self.state());
-                self.digest.put(Taken { scrub, index: position.index, tables, state });
+                self.digest.put(PendingDigest { scrub, index: position.index, tables, state });
             }
         }
         Ok(())
@@ -189,7 +189,7 @@ impl StateMachine for BlockMachine {
     ) -> io::Result<Answer> {
         let command = Command::decode_parts(&header, payload)
             .map_err(|error| unknown_command(position.index, error))?;
-        self.carry_out(apply, position, command).map_err(io::Error::other)
+        self.execute(apply, position, command).map_err(io::Error::other)
     }
 
     /// Commands other than writes have none that is as long as a block.
@@ -206,7 +206,7 @@ impl StateMachine for BlockMachine {
     }
 
     fn snapshot(&self, view: ChunkView) -> Box<dyn SnapshotSource> {
-        Box::new(Sender::new(view, self.mender.clone()))
+        Box::new(Sender::new(view, self.repairer.clone()))
     }
 
     fn begin_install(&self) -> Box<dyn SnapshotSink> {

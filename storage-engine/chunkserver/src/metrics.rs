@@ -13,7 +13,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 
-use crate::repair::{Finder, Outcome};
+use crate::repair::{FoundBy, Outcome};
 
 /// Kinds of requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -193,8 +193,8 @@ impl Metrics {
         set(&self.stopped, reports.iter().filter(|report| report.failure.is_some()).count() as u64);
     }
 
-    pub fn repair(&self, finder: Finder, outcome: &Outcome) {
-        let labels = RepairLabels { found_by: finder.as_str(), outcome: outcome.as_str() };
+    pub fn repair(&self, found_by: FoundBy, outcome: &Outcome) {
+        let labels = RepairLabels { found_by: found_by.as_str(), outcome: outcome.as_str() };
         self.repairs.get_or_create(&labels).inc();
     }
 

@@ -19,10 +19,10 @@ use crate::metrics::Metrics;
 /// read before they ask again.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// A peer that takes longer is asked again after the others.
-const ASK_TIMEOUT: Duration = Duration::from_millis(500);
+const PEER_TIMEOUT: Duration = Duration::from_millis(500);
 /// A peer that is behind, or that does not answer, is asked again after this; what it gave is
 /// offered again after as long while this replica is behind.
-const ASK_AGAIN: Duration = Duration::from_millis(50);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// A block of a snapshot that is under way is tried so often before it is sent as lost: a peer may
 /// just be behind. With `TIMEOUT` this stays below the 30 s that the receiver waits.
 const SNAPSHOT_TRIES: usize = 5;
@@ -32,19 +32,19 @@ pub(crate) struct Repairer {
     device: DeviceId,
     metrics: Metrics,
     /// One repair at a time: many readers may find the same block.
-    turn: Mutex<()>,
+    serial: Mutex<()>,
 }
 
 /// Who found a block damaged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Finder {
+pub(crate) enum FoundBy {
     Read,
     Scrub,
     /// The sender of a snapshot.
     Snapshot,
 }
 
-impl Finder {
+impl FoundBy {
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Read => "read",
@@ -79,51 +79,51 @@ impl Outcome {
 }
 
 /// What a peer said.
-enum Answer {
+enum PeerReply {
     Block(PeerBlock),
     /// It will not have the block later either.
-    Never,
-    NotNow,
+    Refused,
+    Retry,
 }
 
 impl Repairer {
     pub fn new(device: DeviceId, metrics: Metrics) -> Self {
-        Self { device, metrics, turn: Mutex::default() }
+        Self { device, metrics, serial: Mutex::default() }
     }
 
     pub async fn repair(
         &self,
         handle: &GroupHandle,
         group: &Group,
-        damaged: PeerRead,
-        finder: Finder,
+        corrupt: PeerRead,
+        found_by: FoundBy,
     ) -> Result<Outcome, StoreError> {
-        self.in_turn(group, damaged, finder, async {
-            match blocking(group, move |group| damaged_view(group, damaged)).await? {
-                Some(view) => self.repair_in(&view, handle, group, damaged, handle.members()).await,
+        self.run_serialized(group, corrupt, found_by, async {
+            match blocking(group, move |group| corrupt_view(group, corrupt)).await? {
+                Some(view) => self.repair_in(&view, handle, group, corrupt, handle.members()).await,
                 None => Ok(Outcome::Superseded),
             }
         })
         .await
     }
 
-    async fn in_turn(
+    async fn run_serialized(
         &self,
         group: &Group,
-        damaged: PeerRead,
-        finder: Finder,
+        corrupt: PeerRead,
+        found_by: FoundBy,
         repair: impl Future<Output = Result<Outcome, StoreError>>,
     ) -> Result<Outcome, StoreError> {
-        let outcome = match tokio::time::timeout(TIMEOUT, self.turn.lock()).await {
-            Ok(_turn) => {
+        let outcome = match tokio::time::timeout(TIMEOUT, self.serial.lock()).await {
+            Ok(_serial) => {
                 tokio::time::timeout(TIMEOUT, repair).await.unwrap_or(Ok(Outcome::Unfinished))?
             }
             Err(_) => Outcome::Unfinished,
         };
-        self.metrics.repair(finder, &outcome);
-        let PeerRead { key, block } = damaged;
+        self.metrics.repair(found_by, &outcome);
+        let PeerRead { key, block } = corrupt;
         tracing::warn!(
-            copyset = %group.id(), chunk = %key, block, found_by = finder.as_str(),
+            copyset = %group.id(), chunk = %key, block, found_by = found_by.as_str(),
             outcome = outcome.as_str(), "corrupt block detected"
         );
         Ok(outcome)
@@ -136,17 +136,18 @@ impl Repairer {
         view: &ChunkView,
         handle: &GroupHandle,
         group: &Group,
-        damaged: PeerRead,
+        corrupt: PeerRead,
         mut peers: BTreeSet<DeviceId>,
     ) -> Result<Outcome, StoreError> {
-        let PeerRead { key, block } = damaged;
+        let PeerRead { key, block } = corrupt;
         peers.remove(&self.device);
         while !peers.is_empty() {
             for peer in peers.clone() {
-                let PeerBlock { applied, data } = match ask(handle, peer, damaged).await {
-                    Answer::Block(block) => block,
-                    Answer::NotNow => continue,
-                    Answer::Never => {
+                let PeerBlock { applied, data } = match fetch_from_peer(handle, peer, corrupt).await
+                {
+                    PeerReply::Block(block) => block,
+                    PeerReply::Retry => continue,
+                    PeerReply::Refused => {
                         peers.remove(&peer);
                         continue;
                     }
@@ -158,7 +159,7 @@ impl Repairer {
                 let mut repair = offer().await?;
                 // A leader that is written to stays ahead: what it gave next would be as new.
                 while repair == Repair::TooNew {
-                    tokio::time::sleep(ASK_AGAIN).await;
+                    tokio::time::sleep(RETRY_PAUSE).await;
                     repair = offer().await?;
                 }
                 match repair {
@@ -175,7 +176,7 @@ impl Repairer {
                     }
                 }
             }
-            tokio::time::sleep(ASK_AGAIN).await;
+            tokio::time::sleep(RETRY_PAUSE).await;
         }
         Ok(Outcome::Lost)
     }
@@ -183,20 +184,20 @@ impl Repairer {
 
 /// Gets for the sender of a snapshot what it cannot read.
 #[derive(Clone)]
-pub(crate) struct Mender {
+pub(crate) struct SnapshotRepairer {
     pub repairer: Arc<Repairer>,
     pub group: Group,
     /// Set once it runs, which nobody leads before.
     pub host: Arc<OnceLock<WeakHost>>,
 }
 
-impl Mender {
+impl SnapshotRepairer {
     /// A block that is damaged in `view`, as it is there, repaired on the way. None if nobody but
     /// `receiver` has it in time, or if it has changed since: then the log brings what it is now.
     pub async fn fetch(
         &self,
         view: &ChunkView,
-        damaged: PeerRead,
+        corrupt: PeerRead,
         receiver: DeviceId,
     ) -> Result<Option<Bytes>, StoreError> {
         let (repairer, group) = (&self.repairer, &self.group);
@@ -205,12 +206,12 @@ impl Mender {
         for _ in 0..SNAPSHOT_TRIES {
             let mut others = handle.members();
             others.remove(&receiver);
-            let repair = repairer.repair_in(view, &handle, group, damaged, others);
-            match repairer.in_turn(group, damaged, Finder::Snapshot, repair).await? {
+            let repair = repairer.repair_in(view, &handle, group, corrupt, others);
+            match repairer.run_serialized(group, corrupt, FoundBy::Snapshot, repair).await? {
                 Outcome::Repaired(data) => return Ok(Some(data)),
                 Outcome::Superseded => {
                     let view = view.clone();
-                    return blocking(group, move |group| repaired_since(group, &view, damaged))
+                    return blocking(group, move |group| repaired_since(group, &view, corrupt))
                         .await;
                 }
                 Outcome::Lost => return Ok(None),
@@ -239,39 +240,39 @@ fn repaired_since(
     }
 }
 
-async fn ask(handle: &GroupHandle, peer: DeviceId, wanted: PeerRead) -> Answer {
+async fn fetch_from_peer(handle: &GroupHandle, peer: DeviceId, wanted: PeerRead) -> PeerReply {
     let asked = async {
         let connection = handle.dial(peer).await.map_err(|error| with_causes(&error))?;
         let request = wanted.encode();
         let answer = connection.call(KIND_PEER_READ, handle.id().0, request, Bytes::new());
         answer.await.map_err(|error| with_causes(&error))
     };
-    let frame = match tokio::time::timeout(ASK_TIMEOUT, asked).await {
+    let frame = match tokio::time::timeout(PEER_TIMEOUT, asked).await {
         Ok(Ok(frame)) => frame,
         Ok(Err(error)) => {
             let (copyset, PeerRead { key, block }) = (handle.id(), wanted);
             tracing::debug!(
                 %copyset, chunk = %key, block, %peer, error, "failed to fetch a block from a peer"
             );
-            return Answer::NotNow;
+            return PeerReply::Retry;
         }
-        Err(_) => return Answer::NotNow,
+        Err(_) => return PeerReply::Retry,
     };
     match decode_reply(&frame.body) {
-        Ok(Ok(body)) => PeerBlock::decode(&body).map_or(Answer::Never, Answer::Block),
+        Ok(Ok(body)) => PeerBlock::decode(&body).map_or(PeerReply::Refused, PeerReply::Block),
         // Forbidden: one of us does not know yet whether this replica is a member. Were it taken
         // for a no, a replica that is about to be dropped would call its blocks lost.
         Ok(Err(ChunkError::Unavailable | ChunkError::NoSuchCopyset | ChunkError::Forbidden)) => {
-            Answer::NotNow
+            PeerReply::Retry
         }
-        Ok(Err(_)) | Err(_) => Answer::Never,
+        Ok(Err(_)) | Err(_) => PeerReply::Refused,
     }
 }
 
 /// The group's state now, if the block is damaged in it.
-fn damaged_view(group: &Group, damaged: PeerRead) -> Result<Option<ChunkView>, StoreError> {
+fn corrupt_view(group: &Group, corrupt: PeerRead) -> Result<Option<ChunkView>, StoreError> {
     let view = group.view()?;
-    match view.read(damaged.key, damaged.block..damaged.block + 1) {
+    match view.read(corrupt.key, corrupt.block..corrupt.block + 1) {
         Ok(_) => Ok(None),
         Err(error) if error.unreadable_block().is_some() => Ok(Some(view)),
         Err(error) => Err(error),
@@ -280,12 +281,12 @@ fn damaged_view(group: &Group, damaged: PeerRead) -> Result<Option<ChunkView>, S
 
 /// A peer's question answered.
 pub(crate) async fn peer_block(group: &Group, wanted: PeerRead) -> Result<PeerBlock, StoreError> {
-    let look = move |group: &Group| {
+    let read = move |group: &Group| {
         let view = group.view()?;
         let data = view.read(wanted.key, wanted.block..wanted.block + 1)?;
         Ok(PeerBlock { applied: view.applied().map_or(0, |applied| applied.index), data })
     };
-    blocking(group, look).await
+    blocking(group, read).await
 }
 
 /// Work that may wait for the disk.

@@ -2,7 +2,7 @@
 //! other replicas still have the bytes; then lets all replicas make a digest, to see that they are
 //! alike.
 
-mod book;
+mod progress;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,9 +19,9 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use self::book::{Book, Found, Step, Visit};
+use self::progress::{Found, Progress, Step, Visit};
 use crate::metrics::Metrics;
-use crate::repair::{Finder, Outcome, Repairer, blocking};
+use crate::repair::{FoundBy, Outcome, Repairer, blocking};
 use crate::service::{Replica, Replicas};
 
 /// Blocks of one read, 256 KiB: a client's read waits no longer for the disk than for these, and
@@ -31,35 +31,35 @@ const WINDOW: u16 = 64;
 const PAUSE_MAX: Duration = Duration::from_secs(600);
 /// After a read, repairs included, the disk is left alone this many times as long as it took: at
 /// most a quarter of a slow or busy disk's time is the scrub's.
-const REST: u32 = 3;
+const IDLE_FACTOR: u32 = 3;
 
 /// After a step that failed, or that asks again what no peer answered.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// Between two looks for digests to be made.
-const LOOK_PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// All replicas have so long to make and report a digest before the leader asks for another.
-const DIGEST_AGAIN: Duration = Duration::from_secs(10);
+const DIGEST_RETRY_AFTER: Duration = Duration::from_secs(10);
 /// What is not committed by then is tried again.
-const PROPOSE_WAIT: Duration = Duration::from_secs(3);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Orders and how far they are, shared by heartbeats and the scrubber.
 #[derive(Clone, Default)]
-pub(crate) struct Scrubs(Arc<(Mutex<Book>, Notify)>);
+pub(crate) struct Scrubs(Arc<(Mutex<Progress>, Notify)>);
 
 impl Scrubs {
-    fn with<T>(&self, work: impl FnOnce(&mut Book) -> T) -> T {
+    fn with<T>(&self, work: impl FnOnce(&mut Progress) -> T) -> T {
         work(&mut self.0.0.lock())
     }
 
     /// Takes over all orders that there are.
     pub fn order(&self, orders: Vec<ScrubOrder>) {
-        self.with(|book| book.on_orders(orders));
+        self.with(|progress| progress.on_orders(orders));
         self.0.1.notify_one();
     }
 
     /// By copyset; without digests.
     pub fn reports(&self) -> BTreeMap<CopysetId, ScrubReport> {
-        self.with(|book| book.reports())
+        self.with(|progress| progress.reports())
     }
 
     async fn changed(&self) {
@@ -80,17 +80,17 @@ pub(crate) struct Scrubber {
 impl Scrubber {
     /// Scrubs until dropped.
     pub async fn run(&self) {
-        tokio::join!(self.walk(), self.make_digests());
+        tokio::join!(self.walk(), self.compute_digests());
     }
 
     async fn walk(&self) {
         loop {
-            let Some(step) = self.scrubs.with(|book| book.next()) else {
+            let Some(step) = self.scrubs.with(|progress| progress.next()) else {
                 self.scrubs.changed().await;
                 continue;
             };
             let span = tracing::info_span!("scrub", copyset = %step.copyset, number = step.number);
-            match self.take(step).instrument(span.clone()).await {
+            match self.execute(step).instrument(span.clone()).await {
                 Ok(true) => {
                     self.metrics.scrub_walked();
                     tracing::info!(parent: &span, "scrub finished reading the replica");
@@ -100,7 +100,7 @@ impl Scrubber {
                     // It was dropped, or the device has failed, which ends the process.
                     let error = with_causes(&error);
                     tracing::info!(parent: &span, error, "scrub of the replica failed; will retry");
-                    self.scrubs.with(|book| book.on_failed(step));
+                    self.scrubs.with(|progress| progress.on_failed(step));
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
             }
@@ -108,24 +108,24 @@ impl Scrubber {
     }
 
     /// Whether it was the last one of its copyset.
-    async fn take(&self, step: Step) -> Result<bool, StoreError> {
+    async fn execute(&self, step: Step) -> Result<bool, StoreError> {
         let id = step.copyset;
         let (Some(handle), Some(replica)) = (self.host.group(id), self.replicas.get(id)) else {
             return Err(StoreError::NoGroup(id));
         };
         let Some(visit) = step.visit else {
-            let keys = from_anywhere(replica.group.chunk_keys()?);
-            return Ok(self.scrubs.with(|book| book.on_listed(step, keys)));
+            let keys = rotate_randomly(replica.group.chunk_keys()?);
+            return Ok(self.scrubs.with(|progress| progress.on_listed(step, keys)));
         };
         let mut all = Found::default();
-        let mut rest = if visit.tries > 0 { RETRY_PAUSE } else { Duration::ZERO };
+        let mut idle = if visit.tries > 0 { RETRY_PAUSE } else { Duration::ZERO };
         // Of a chunk that shares all its blocks nothing is read: many such are not to keep others
         // from running.
         tokio::task::yield_now().await;
         let blocks = blocking(&replica.group, move |group| group.table_blocks(visit.key)).await?;
         for window in blocks.chunk_by(|a, b| a / WINDOW == b / WINDOW) {
             let stored = self.store.usage().data_blocks_used;
-            if !self.pause(step, pause(step.period, window.len(), stored).max(rest)).await {
+            if !self.pause(step, pause(step.period, window.len(), stored).max(idle)).await {
                 return Ok(false);
             }
             let began = Instant::now();
@@ -136,16 +136,16 @@ impl Scrubber {
                 // Clients whose reads want a repair are not to queue for what no peer answers.
                 break;
             }
-            rest = began.elapsed() * REST;
+            idle = began.elapsed() * IDLE_FACTOR;
         }
-        Ok(self.scrubs.with(|book| book.on_visited(step, all)))
+        Ok(self.scrubs.with(|progress| progress.on_visited(step, all)))
     }
 
     /// False if the step is not what is to be done any more.
     async fn pause(&self, step: Step, pause: Duration) -> bool {
         let deadline = Instant::now() + pause;
         loop {
-            let wanted = self.scrubs.with(|book| book.next()) == Some(step);
+            let wanted = self.scrubs.with(|progress| progress.next()) == Some(step);
             if !wanted || Instant::now() >= deadline {
                 return wanted;
             }
@@ -175,8 +175,8 @@ impl Scrubber {
             let Some((key, block)) = error.unreadable_block() else { return Err(error) };
             // Those before it were whole.
             from = block + 1;
-            let damaged = PeerRead { key, block };
-            match self.repairer.repair(handle, &replica.group, damaged, Finder::Scrub).await? {
+            let corrupt = PeerRead { key, block };
+            match self.repairer.repair(handle, &replica.group, corrupt, FoundBy::Scrub).await? {
                 Outcome::Repaired(_) => found.repaired += 1,
                 Outcome::Superseded => {}
                 Outcome::Lost => found.lost += 1,
@@ -191,22 +191,22 @@ impl Scrubber {
         let read = window.iter().take_while(|index| u32::from(**index) < from).count();
         let bytes = read as u64 * BLOCK_SIZE;
         self.metrics.scrubbed(bytes);
-        self.scrubs.with(|book| book.on_read(step, bytes, found.repaired));
+        self.scrubs.with(|progress| progress.on_read(step, bytes, found.repaired));
         Ok(found)
     }
 
     /// Makes the digests that are due here, and asks for those that are wanted of all replicas.
-    async fn make_digests(&self) {
+    async fn compute_digests(&self) {
         loop {
-            tokio::time::sleep(LOOK_PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             for id in self.replicas.ids() {
                 let Some(Replica { digest, .. }) = self.replicas.get(id) else { continue };
-                if digest.is_due() {
+                if digest.is_pending() {
                     // Every replica makes it of the same state: a panic must not end them all.
-                    let _ = tokio::spawn(in_thread(move || digest.make())).await;
+                    let _ = tokio::spawn(in_thread(move || digest.compute())).await;
                 }
             }
-            for (copyset, scrub) in self.scrubs.with(|book| book.digests_wanted()) {
+            for (copyset, scrub) in self.scrubs.with(|progress| progress.digests_wanted()) {
                 self.propose_digest(copyset, scrub).await;
             }
         }
@@ -217,11 +217,13 @@ impl Scrubber {
         else {
             return;
         };
-        if !handle.is_leader() || replica.digest.age(scrub).is_some_and(|age| age < DIGEST_AGAIN) {
+        if !handle.is_leader()
+            || replica.digest.age(scrub).is_some_and(|age| age < DIGEST_RETRY_AFTER)
+        {
             return;
         }
         let (header, payload) = Command::Digest { scrub }.encode();
-        match tokio::time::timeout(PROPOSE_WAIT, handle.propose(header, payload)).await {
+        match tokio::time::timeout(PROPOSE_TIMEOUT, handle.propose(header, payload)).await {
             Ok(Ok(_)) => {}
             Ok(Err(error)) => {
                 let error = with_causes(&error);
@@ -234,7 +236,7 @@ impl Scrubber {
 
 /// The same list, begun at a random place: of a process that restarts often, no part is always the
 /// one that is not reached.
-fn from_anywhere<T>(mut list: Vec<T>) -> Vec<T> {
+fn rotate_randomly<T>(mut list: Vec<T>) -> Vec<T> {
     if !list.is_empty() {
         let first = rand::random_range(0..list.len());
         list.rotate_left(first);
@@ -266,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn no_pause_is_longer_than_the_longest() {
+    fn pauses_are_capped() {
         assert_eq!(pause(WEEK, 1, 0), PAUSE_MAX);
         assert_eq!(pause(WEEK, 64, 100), PAUSE_MAX);
         // Blocks that were freed since they were counted.
@@ -274,12 +276,12 @@ mod tests {
     }
 
     #[test]
-    fn a_walk_that_begins_anywhere_misses_nothing() {
+    fn a_random_start_skips_no_chunk() {
         for _ in 0..20 {
-            let mut list = from_anywhere((0..7).collect());
+            let mut list = rotate_randomly((0..7).collect());
             list.sort_unstable();
             assert_eq!(list, (0..7).collect::<Vec<_>>());
         }
-        assert!(from_anywhere(Vec::<u8>::new()).is_empty());
+        assert!(rotate_randomly(Vec::<u8>::new()).is_empty());
     }
 }

@@ -26,7 +26,7 @@ use crate::freezes::expire;
 use crate::machine::BlockMachine;
 use crate::metrics::Metrics;
 use crate::reads::ReadReaper;
-use crate::repair::{Mender, Repairer};
+use crate::repair::{Repairer, SnapshotRepairer};
 use crate::scrub::{Scrubber, Scrubs};
 use crate::service::{BlockService, Replica, Replicas};
 
@@ -172,7 +172,7 @@ impl DiskServer for BlockServer {
         let mut reports = self.scrubs.reports();
         for (copyset, report) in &mut reports {
             let replica = self.replicas.get(*copyset);
-            report.digest = replica.and_then(|replica| replica.digest.of(report.number));
+            report.digest = replica.and_then(|replica| replica.digest.get(report.number));
         }
         reports
     }
@@ -183,8 +183,8 @@ fn factory(replicas: Replicas, repairer: Arc<Repairer>, host: Arc<OnceLock<WeakH
         let state = Arc::new(RwLock::new(CopysetState::default()));
         let digest = DigestSlot::default();
         let (repairer, host) = (repairer.clone(), host.clone());
-        let mender = Mender { repairer, group: group.clone(), host };
-        let machine = BlockMachine::open(state.clone(), digest.clone(), mender, blob)?;
+        let repairer = SnapshotRepairer { repairer, group: group.clone(), host };
+        let machine = BlockMachine::open(state.clone(), digest.clone(), repairer, blob)?;
         replicas.insert(copyset, Replica { group: group.clone(), state, digest });
         Ok(Box::new(machine) as Box<dyn StateMachine>)
     })

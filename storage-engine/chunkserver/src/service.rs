@@ -24,10 +24,10 @@ use tokio::time::Instant;
 
 use crate::admission::Admission;
 use crate::digest::DigestSlot;
-use crate::fairness::{Fairness, Turn};
+use crate::fairness::{Fairness, Permit};
 use crate::machine::SharedState;
 use crate::metrics::{Metrics, Operation};
-use crate::repair::{Finder, Outcome, Repairer, blocking, peer_block, stopping};
+use crate::repair::{FoundBy, Outcome, Repairer, blocking, peer_block, stopping};
 
 /// Reads at the disk at a time: as deep as one disk makes use of. Those that do not lie in one piece
 /// take a thread each.
@@ -135,13 +135,18 @@ impl Service for BlockService {
 }
 
 impl Inner {
-    async fn answer(&self, principal: Principal, frame: Frame, asker: &Replier) -> (Bytes, Bytes) {
+    async fn answer(
+        &self,
+        principal: Principal,
+        frame: Frame,
+        replier: &Replier,
+    ) -> (Bytes, Bytes) {
         let began = Instant::now();
         let copyset = CopysetId(frame.header.group);
         let (operation, answer, bytes) = match frame.header.kind {
             KIND_PROPOSE => {
                 let bytes = frame.body.len();
-                (Operation::Propose, self.propose(principal, copyset, frame, asker).await, bytes)
+                (Operation::Propose, self.propose(principal, copyset, frame, replier).await, bytes)
             }
             KIND_READ => {
                 let read = self.read(principal, copyset, &frame.body).await;
@@ -184,7 +189,7 @@ impl Inner {
         principal: Principal,
         copyset: CopysetId,
         frame: Frame,
-        asker: &Replier,
+        replier: &Replier,
     ) -> Result<(Bytes, Bytes), ChunkError> {
         let malformed = |error: ChunkMessageError| {
             tracing::warn!(?principal, %copyset, %error, "rejected a malformed command");
@@ -201,13 +206,13 @@ impl Inner {
             state.check_read(chunk.volume, writer.session, writer.epoch)?;
             state.check_moved(chunk)?;
         }
-        let mut turn = match authorize::writer(&command) {
+        let mut permit = match authorize::writer(&command) {
             Some((chunk, _)) if group.is_leader() => {
                 Some(self.fairness.write(chunk.volume, payload.len() as u64).await)
             }
             _ => None,
         };
-        let _promise = match &command {
+        let _reservation = match &command {
             Command::Write { range, .. } if group.is_leader() => {
                 Some(self.admission.admit(copyset, range).ok_or(ChunkError::NoSpace)?)
             }
@@ -224,16 +229,16 @@ impl Inner {
             _ => None,
         };
         let payload = Payload::at_end(payload, &frame.sums);
-        let answer = match (command, &mut turn) {
-            (Command::Write { range, writer, .. }, Some(turn))
-                if range.has_whole_blocks() && self.fairness.holds_back(range.key.volume) =>
+        let answer = match (command, &mut permit) {
+            (Command::Write { range, writer, .. }, Some(permit))
+                if range.has_whole_blocks() && self.fairness.is_throttled(range.key.volume) =>
             {
-                propose_in_pieces(&group, (range, writer), payload, turn, asker).await?
+                propose_in_pieces(&group, (range, writer), payload, permit, replier).await?
             }
-            (_, turn) => {
+            (_, permit) => {
                 let answer = leader::propose(&group, header, payload).await?;
-                if let Some(turn) = turn {
-                    turn.succeed().await;
+                if let Some(permit) = permit {
+                    permit.complete().await;
                 }
                 answer
             }
@@ -254,7 +259,7 @@ impl Inner {
         authorize::read(&principal, &read)?;
         let (group, replica) = self.group(copyset)?;
         let (volume, len) = (read.range.key.volume, u64::from(read.range.len));
-        let mut turn = match group.is_leader() {
+        let mut permit = match group.is_leader() {
             true => Some(self.fairness.read(volume, len).await),
             false => None,
         };
@@ -262,8 +267,8 @@ impl Inner {
         for _ in 0..=u64::from(read.range.len).div_ceil(BLOCK_SIZE) + 1 {
             let error = match self.read_once(&group, &replica, read).await? {
                 Ok(bytes) => {
-                    if let Some(turn) = &mut turn {
-                        turn.succeed().await;
+                    if let Some(permit) = &mut permit {
+                        permit.complete().await;
                     }
                     return Ok(bytes);
                 }
@@ -274,8 +279,8 @@ impl Inner {
             let Some((key, block)) = error.unreadable_block() else {
                 return Err(chunk_error(&error));
             };
-            let damaged = PeerRead { key, block };
-            let repair = self.repairer.repair(&group, &replica.group, damaged, Finder::Read);
+            let corrupt = PeerRead { key, block };
+            let repair = self.repairer.repair(&group, &replica.group, corrupt, FoundBy::Read);
             // On the heap: it is rare, and every request would have room for it.
             match Box::pin(repair).await {
                 Ok(Outcome::Repaired(_) | Outcome::Superseded) => {}
@@ -384,14 +389,14 @@ async fn propose_in_pieces(
     group: &GroupHandle,
     (range, writer): (ChunkRange, Writer),
     payload: Payload,
-    turn: &mut Turn,
-    asker: &Replier,
+    permit: &mut Permit,
+    replier: &Replier,
 ) -> Result<Bytes, ChunkError> {
     let (began, blocks) = (Instant::now(), payload.len() / BLOCK_SIZE as usize);
     let (mut first, mut answer) = (0, Bytes::new());
     while first < blocks {
         let elapsed = began.elapsed();
-        if elapsed > LAST_PIECE_AFTER || !asker.is_connected() {
+        if elapsed > LAST_PIECE_AFTER || !replier.is_connected() {
             return Err(ChunkError::Unavailable);
         }
         let end = if elapsed > PIECES_FOR { blocks } else { blocks.min(first + PIECE_BLOCKS) };
@@ -403,7 +408,7 @@ async fn propose_in_pieces(
         if !matches!(decode_reply(&answer), Ok(Ok(_))) {
             break;
         }
-        turn.succeed().await;
+        permit.complete().await;
         first = end;
     }
     Ok(answer)

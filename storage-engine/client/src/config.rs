@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_in_the_file_is_named() {
+    fn errors_name_the_invalid_setting() {
         let cases = [
             ("mds = []\ntls_dir = \"/t\"", "`mds` is empty"),
             ("mds = [\"nohost\"]\ntls_dir = \"/t\"", "\"nohost\""),

@@ -2,15 +2,15 @@
 //! keeps overlapping writes apart, and sends each piece to the leader of its copyset (`submit`).
 
 mod connections;
-mod fate;
 mod files;
-mod leaders;
+mod leader_cache;
 mod lease;
 mod metrics;
 mod qos;
 mod range_lock;
 mod sequence;
 mod submit;
+mod termination;
 
 pub use files::Files;
 pub use metrics::VolumeMetrics;
@@ -37,12 +37,12 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use self::fate::Fate;
 use self::metrics::{OneVolume, OpMetrics};
 use self::qos::{Admission, Direction, Throttle};
 use self::range_lock::{RangeGuard, RangeLock};
 use self::sequence::{Sequence, Ticket};
 use self::submit::{Outcome, Outgoing, Submitter};
+use self::termination::Termination;
 use crate::{BlockDevice, BlockError, MdsClient, Session};
 
 /// Data of one request: half of what a log entry may hold, so that its header fits too, and small
@@ -52,7 +52,7 @@ const PIECE_LEN_MAX: u64 = 1 << 20;
 /// bounds how many a request of terabytes makes.
 const PIECES_IN_FLIGHT: usize = 64;
 /// Nobody waits for longer until a volume is open, however patient its IO is.
-const OPENING_MAX: Duration = Duration::from_secs(60);
+const OPEN_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// Length of the discard that fences earlier incarnations.
 const BARRIER_LEN: u32 = 512;
 
@@ -99,7 +99,7 @@ struct Shared {
     options: VolumeOptions,
     /// Bytes; only grows.
     size: AtomicU64,
-    fate: Fate,
+    termination: Termination,
     throttle: Throttle,
     sequence: Sequence,
     writes: RangeLock,
@@ -165,7 +165,7 @@ impl Volume {
         let blocks = (options.in_flight_bytes_max / BLOCK_SIZE).clamp(1, u64::from(u32::MAX) >> 4);
         let shared = Arc::new(Shared {
             size: AtomicU64::new(session.size),
-            fate: Fate::new(),
+            termination: Termination::new(),
             throttle: Throttle::new(session.limits, metrics.throttled.clone()),
             sequence: Sequence::default(),
             writes: RangeLock::default(),
@@ -177,10 +177,10 @@ impl Volume {
             submitter,
             metrics,
         });
-        shared.submitter.ready(Instant::now() + shared.opening_max()).await?;
+        shared.submitter.ready(Instant::now() + shared.open_timeout()).await?;
         let Session { volume, id, .. } = shared.session;
         let span = tracing::warn_span!(parent: None, "session", %volume, session = %id);
-        let task = tokio::spawn(lease::keep(Arc::downgrade(&shared)).instrument(span));
+        let task = tokio::spawn(lease::keep_alive(Arc::downgrade(&shared)).instrument(span));
         Ok(Self { shared, _lease: Arc::new(LeaseTask(task)) })
     }
 
@@ -191,8 +191,8 @@ impl Volume {
     /// Asks the MDS for size and limits at once instead of with the next renewal, and returns the
     /// size.
     pub async fn refresh_size(&self) -> Result<u64, BlockError> {
-        let renewed = lease::renew(&self.shared, self.shared.opening_max()).await;
-        self.shared.fate.check()?;
+        let renewed = lease::renew(&self.shared, self.shared.open_timeout()).await;
+        self.shared.termination.check()?;
         match renewed {
             Some(_) => Ok(self.size()),
             None => Err(BlockError::Unavailable { last: "the MDS did not answer".into() }),
@@ -201,12 +201,12 @@ impl Volume {
 
     /// True once all IO fails for good.
     pub fn is_ended(&self) -> bool {
-        self.shared.fate.check().is_err()
+        self.shared.termination.check().is_err()
     }
 
     /// Resolves with the reason once all IO fails for good.
     pub async fn ended(&self) -> BlockError {
-        self.shared.fate.ended().await
+        self.shared.termination.ended().await
     }
 
     /// Ends the device: operations under way and later ones fail. The session itself stays open
@@ -240,7 +240,7 @@ impl BlockDevice for Volume {
 
     async fn flush(&self) -> Result<(), BlockError> {
         // Every write that was acknowledged is on a majority of disks.
-        self.shared.fate.check()
+        self.shared.termination.check()
     }
 
     async fn discard(&self, offset: u64, len: u64) -> Result<(), BlockError> {
@@ -298,13 +298,13 @@ impl Shared {
         Instant::now() + self.options.io_deadline
     }
 
-    fn opening_max(&self) -> Duration {
-        self.options.io_deadline.min(OPENING_MAX)
+    fn open_timeout(&self) -> Duration {
+        self.options.io_deadline.min(OPEN_TIMEOUT_MAX)
     }
 
     /// Ends all IO for good.
     fn end(&self, error: BlockError) {
-        if self.fate.seal(error.clone()) {
+        if self.termination.set(error.clone()) {
             self.metrics.fenced.set(i64::from(error == BlockError::Fenced));
             if error != BlockError::Closed {
                 tracing::error!(
@@ -335,7 +335,7 @@ impl Shared {
     }
 
     fn check_range(&self, offset: u64, len: u64) -> Result<Range<u64>, BlockError> {
-        self.fate.check()?;
+        self.termination.check()?;
         let size = self.size.load(Ordering::Relaxed);
         match offset.checked_add(len) {
             Some(end) if end <= size => Ok(offset..end),
@@ -374,7 +374,7 @@ impl Shared {
         tokio::select! {
             biased;
             admission = self.throttle.admit(direction, bytes) => Ok(admission),
-            error = self.fate.ended() => Err(error),
+            error = self.termination.ended() => Err(error),
         }
     }
 
@@ -411,12 +411,13 @@ impl Shared {
         index: ChunkIndex,
         base: Option<VolumeId>,
     ) -> Result<Vec<Range<u64>>, BlockError> {
-        self.fate.check()?;
+        self.termination.check()?;
         let Session { id: session, epoch, volume, .. } = self.session;
         let key = ChunkKey { volume, index };
         let head = Changes { key, base, session, epoch }.encode();
         let request = Outgoing { kind: KIND_CHANGES, key, head, payload: Bytes::new() };
-        let bitmap = self.submitter.submit(&request, self.deadline(), &self.fate).await.answer?;
+        let bitmap =
+            self.submitter.submit(&request, self.deadline(), &self.termination).await.answer?;
         if bitmap.len() != Changes::BITMAP_LEN {
             let why = format!("changed-block bitmap has invalid length {}", bitmap.len());
             return Err(BlockError::Refused { why });
@@ -436,7 +437,7 @@ impl Shared {
         let head = Read { range: piece.range, session, epoch }.encode();
         let key = piece.range.key;
         let request = Outgoing { kind: KIND_READ, key, head, payload: Bytes::new() };
-        let data = self.submitter.submit(&request, deadline, &self.fate).await.answer?;
+        let data = self.submitter.submit(&request, deadline, &self.termination).await.answer?;
         if data.len() != piece.range.len as usize {
             let why = format!("read returned {} bytes, expected {}", data.len(), piece.range.len);
             return Err(BlockError::Refused { why });
@@ -481,8 +482,8 @@ impl Shared {
         locked: &Arc<RangeGuard>,
     ) -> Result<(), BlockError> {
         let key = piece.range.key;
-        let mut ticket = self.sequence.begin(chunk_shard(key), self.submitter.shards_beside(key));
-        ticket.hold(locked.clone());
+        let mut ticket = self.sequence.begin(chunk_shard(key), self.submitter.copyset_shards(key));
+        ticket.keep_locked(locked.clone());
         let command = change.command(piece.range, piece.at, self.writer(&ticket));
         let outcome = self.propose(&command, key, self.deadline()).await;
         if outcome.is_settled {
@@ -499,7 +500,7 @@ impl Shared {
     async fn propose(&self, command: &Command, key: ChunkKey, deadline: Instant) -> Outcome {
         let (head, payload) = command.encode();
         let request = Outgoing { kind: KIND_PROPOSE, key, head, payload };
-        self.submitter.submit(&request, deadline, &self.fate).await
+        self.submitter.submit(&request, deadline, &self.termination).await
     }
 
     /// Makes every copyset of the volume know this incarnation, so that it refuses earlier ones.
@@ -514,7 +515,7 @@ impl Shared {
         let volume = self.session.volume;
         let chunks = (0..curve_types::SHARDS_PER_VOLUME).map(ChunkIndex);
         let keys = chunks.map(|index| ChunkKey { volume, index });
-        let deadline = Instant::now() + self.opening_max();
+        let deadline = Instant::now() + self.open_timeout();
         let barrier = &barrier;
         let fence = |key| async move {
             let ticket = self.sequence.begin(chunk_shard(key), ShardRange::ALL);

@@ -132,7 +132,7 @@ async fn serve(authority: &Authority, script: Script) -> String {
 }
 
 /// An address that refuses connections.
-async fn nobody() -> String {
+async fn closed_port() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     listener.local_addr().expect("bound").to_string()
 }
@@ -160,7 +160,7 @@ async fn the_leader_is_found_and_remembered_and_a_retry_repeats_the_request_id()
     *follower.statuses.lock() = vec![not_leader(), not_leader(), not_leader()];
     *leader.statuses.lock() = vec![not_leader()];
     let endpoints = [
-        nobody().await,
+        closed_port().await,
         serve(&authority, follower.clone()).await,
         serve(&authority, leader.clone()).await,
     ];
@@ -177,7 +177,7 @@ async fn the_leader_is_found_and_remembered_and_a_retry_repeats_the_request_id()
 }
 
 #[tokio::test]
-async fn a_refusal_is_an_answer() {
+async fn a_server_error_is_returned_to_the_caller() {
     let authority = Authority::generate("test").expect("an authority");
     let script = Script::default();
     let status = Status::resource_exhausted("pool \"p\" is full: 3 of 3 GiB");
@@ -193,7 +193,7 @@ async fn a_refusal_is_an_answer() {
 /// As an attachment that a newer one has fenced before its answer arrived: to ask for it again, by
 /// the same request, can only be answered the same.
 #[tokio::test]
-async fn a_request_that_was_overtaken_is_not_repeated() {
+async fn an_aborted_request_is_not_retried() {
     let authority = Authority::generate("test").expect("an authority");
     let script = Script::default();
     let overtaken = Status::aborted("fenced by a newer attachment: attach again");
@@ -207,9 +207,9 @@ async fn a_request_that_was_overtaken_is_not_repeated() {
 #[tokio::test]
 async fn without_a_leader_a_call_ends_at_its_deadline_and_says_why() {
     let authority = Authority::generate("test").expect("an authority");
-    let endpoints = [nobody().await, nobody().await];
+    let endpoints = [closed_port().await, closed_port().await];
     let client = client(&authority, &endpoints).with_deadline(Duration::from_millis(300));
-    let error = client.list_pools().await.expect_err("nobody is there");
+    let error = client.list_pools().await.expect_err("no server listens");
     assert_eq!(error.kind, MdsErrorKind::Unavailable);
     assert!(error.message.contains("0.3 s") && error.message.contains("refused"), "{error}");
     let silent = [serve(&authority, Script::default()).await];

@@ -14,14 +14,14 @@ fn volume(n: u8) -> VolumeId {
 struct Load {
     fairness: Fairness,
     id: u8,
-    turns: Vec<Turn>,
-    waiting: Vec<JoinHandle<Turn>>,
+    permits: Vec<Permit>,
+    waiting: Vec<JoinHandle<Permit>>,
 }
 
 impl Load {
     async fn of(fairness: &Fairness, id: u8, bytes: u64, count: usize) -> Self {
-        let (turns, waiting) = (Vec::new(), Vec::new());
-        let mut load = Self { fairness: fairness.clone(), id, turns, waiting };
+        let (permits, waiting) = (Vec::new(), Vec::new());
+        let mut load = Self { fairness: fairness.clone(), id, permits, waiting };
         load.ask(bytes, count).await;
         load
     }
@@ -40,38 +40,38 @@ impl Load {
         }
         for at in (0..self.waiting.len()).rev() {
             if self.waiting[at].is_finished() {
-                self.turns.push(self.waiting.remove(at).await.expect("no panic"));
+                self.permits.push(self.waiting.remove(at).await.expect("no panic"));
             }
         }
     }
 
     /// All that are under way end, and those that take their place begin.
     async fn end(&mut self) {
-        self.turns.clear();
+        self.permits.clear();
         self.settle().await;
     }
 
     fn counts(&self) -> (usize, usize) {
-        (self.turns.len(), self.waiting.len())
+        (self.permits.len(), self.waiting.len())
     }
 }
 
 /// A volume that was seen to be greedy with a hundred requests, and one with a single request.
-async fn greedy_and_modest() -> (Fairness, Load, Load) {
+async fn heavy_and_light() -> (Fairness, Load, Load) {
     let fairness = Fairness::new(Counter::default());
-    let greedy = Load::of(&fairness, 1, SMALL, 100).await;
+    let heavy = Load::of(&fairness, 1, SMALL, 100).await;
     later().await;
-    let modest = Load::of(&fairness, 2, SMALL, 1).await;
-    (fairness, greedy, modest)
+    let light = Load::of(&fairness, 2, SMALL, 1).await;
+    (fairness, heavy, light)
 }
 
 /// A look at all volumes is due.
 async fn later() {
-    tokio::time::advance(LOOK_INTERVAL).await;
+    tokio::time::advance(UPDATE_INTERVAL).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lone_volume_is_not_held_back() {
+async fn a_lone_volume_is_not_throttled() {
     let fairness = Fairness::new(Counter::default());
     let mut load = Load::of(&fairness, 1, SMALL, 500).await;
     later().await;
@@ -80,7 +80,7 @@ async fn a_lone_volume_is_not_held_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn volumes_that_are_equally_greedy_are_not_held_back() {
+async fn equally_heavy_volumes_are_not_throttled() {
     let fairness = Fairness::new(Counter::default());
     let mut loads = [
         Load::of(&fairness, 1, SMALL, 100).await,
@@ -95,152 +95,156 @@ async fn volumes_that_are_equally_greedy_are_not_held_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_greedy_volume_has_one_request_at_a_time_beside_a_modest_one_at_first() {
-    let (_, mut greedy, mut modest) = greedy_and_modest().await;
-    greedy.ask(SMALL, 3).await;
-    assert_eq!((modest.counts(), greedy.counts()), ((1, 0), (100, 3)));
+async fn a_heavy_volume_starts_at_queue_depth_one_next_to_a_light_one() {
+    let (_, mut heavy, mut light) = heavy_and_light().await;
+    heavy.ask(SMALL, 3).await;
+    assert_eq!((light.counts(), heavy.counts()), ((1, 0), (100, 3)));
     for waiting in [2, 1, 0] {
-        greedy.end().await;
-        assert_eq!(greedy.counts(), (1, waiting));
+        heavy.end().await;
+        assert_eq!(heavy.counts(), (1, waiting));
     }
-    modest.ask(SMALL, 1).await;
-    assert_eq!(modest.counts(), (2, 0));
+    light.ask(SMALL, 1).await;
+    assert_eq!(light.counts(), (2, 0));
 }
 
 #[tokio::test(start_paused = true)]
 async fn requests_too_large_for_the_limit_go_alone_and_in_order() {
     let fairness = Fairness::new(Counter::default());
-    let mut greedy = Load::of(&fairness, 1, 1 << 20, 3).await;
+    let mut heavy = Load::of(&fairness, 1, 1 << 20, 3).await;
     later().await;
-    let _modest = Load::of(&fairness, 2, SMALL, 1).await;
-    greedy.ask(1 << 20, 2).await;
-    greedy.ask(0, 1).await;
+    let _light = Load::of(&fairness, 2, SMALL, 1).await;
+    heavy.ask(1 << 20, 2).await;
+    heavy.ask(0, 1).await;
     for (cost, waiting) in
         [((1 << 20) + REQUEST_COST, 2), ((1 << 20) + REQUEST_COST, 1), (REQUEST_COST, 0)]
     {
-        greedy.end().await;
-        assert_eq!(greedy.counts(), (1, waiting));
-        assert_eq!(greedy.turns[0].request.cost, cost);
+        heavy.end().await;
+        assert_eq!(heavy.counts(), (1, waiting));
+        assert_eq!(heavy.permits[0].request.cost, cost);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_greediest_still_gets_as_much_as_who_is_modest_beside_it() {
+async fn a_heavy_volume_gets_at_least_the_depth_of_a_light_one() {
     let fairness = Fairness::new(Counter::default());
-    let mut greedy = Load::of(&fairness, 1, SMALL, 100).await;
-    let _modest = Load::of(&fairness, 2, SMALL, 20).await;
+    let mut heavy = Load::of(&fairness, 1, SMALL, 100).await;
+    let _light = Load::of(&fairness, 2, SMALL, 20).await;
     later().await;
-    greedy.ask(SMALL, 100).await;
-    greedy.end().await;
-    assert_eq!(greedy.counts(), (20, 80));
+    heavy.ask(SMALL, 100).await;
+    heavy.end().await;
+    assert_eq!(heavy.counts(), (20, 80));
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_asks_no_more_holds_nobody_back() {
+async fn an_idle_light_volume_causes_no_throttling() {
     let fairness = Fairness::new(Counter::default());
-    let mut greedy = Load::of(&fairness, 1, SMALL, 100).await;
+    let mut heavy = Load::of(&fairness, 1, SMALL, 100).await;
     later().await;
     drop(Load::of(&fairness, 2, SMALL, 1).await);
-    greedy.ask(SMALL, 100).await;
+    heavy.ask(SMALL, 100).await;
     tokio::time::advance(ACTIVE_FOR).await;
-    greedy.turns.truncate(99);
-    greedy.settle().await;
-    assert_eq!(greedy.waiting.len(), 0);
+    heavy.permits.truncate(99);
+    heavy.settle().await;
+    assert_eq!(heavy.waiting.len(), 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_that_are_gone_keep_no_turn() {
-    let (fairness, mut greedy, _modest) = greedy_and_modest().await;
-    greedy.ask(SMALL, 5).await;
-    greedy.waiting.drain(..).for_each(|waiting| waiting.abort());
+async fn cancelled_requests_release_their_permits() {
+    let (fairness, mut heavy, _light) = heavy_and_light().await;
+    heavy.ask(SMALL, 5).await;
+    heavy.waiting.drain(..).for_each(|waiting| waiting.abort());
     tokio::task::yield_now().await;
-    greedy.turns.clear();
+    heavy.permits.clear();
     let state = fairness.state.lock();
     let volume = &state.volumes[&volume(1)];
-    let left = (volume.under_way.len(), volume.under_way_cost, volume.queued);
+    let left = (volume.in_flight.len(), volume.in_flight_cost, volume.queued_cost);
     assert_eq!((left, volume.waiting.len()), ((0, 0, 0), 0));
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_waits_for_long() {
-    let (fairness, mut greedy, mut modest) = greedy_and_modest().await;
-    greedy.ask(SMALL, 50).await;
-    assert_eq!((greedy.counts(), fairness.held_back.get()), ((100, 50), 50));
+async fn queueing_time_is_bounded() {
+    let (fairness, mut heavy, mut light) = heavy_and_light().await;
+    heavy.ask(SMALL, 50).await;
+    assert_eq!((heavy.counts(), fairness.held_back.get()), ((100, 50), 50));
     tokio::time::advance(WAIT_MAX).await;
-    modest.ask(SMALL, 1).await;
-    greedy.settle().await;
-    assert_eq!(greedy.counts(), (150, 0));
-    greedy.end().await;
-    assert_eq!(fairness.state.lock().volumes[&volume(1)].queued, 0);
+    light.ask(SMALL, 1).await;
+    heavy.settle().await;
+    assert_eq!(heavy.counts(), (150, 0));
+    heavy.end().await;
+    assert_eq!(fairness.state.lock().volumes[&volume(1)].queued_cost, 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_that_are_stuck_hold_no_others_back() {
-    let (_, mut greedy, mut modest) = greedy_and_modest().await;
-    greedy.ask(SMALL, 3).await;
-    let stuck = greedy.turns.split_off(97);
-    tokio::time::advance(COUNT_MAX - LOOK_INTERVAL).await;
-    modest.ask(SMALL, 1).await;
-    greedy.end().await;
-    assert_eq!(greedy.counts(), (1, 2), "those that are stuck count no more");
+async fn stuck_requests_do_not_block_others() {
+    let (_, mut heavy, mut light) = heavy_and_light().await;
+    heavy.ask(SMALL, 3).await;
+    let stuck = heavy.permits.split_off(97);
+    tokio::time::advance(STUCK_AFTER - UPDATE_INTERVAL).await;
+    light.ask(SMALL, 1).await;
+    heavy.end().await;
+    assert_eq!(heavy.counts(), (1, 2), "those that are stuck count no more");
     drop(stuck);
-    greedy.settle().await;
-    assert_eq!(greedy.counts(), (1, 2));
+    heavy.settle().await;
+    assert_eq!(heavy.counts(), (1, 2));
 }
 
 #[tokio::test(start_paused = true)]
-async fn refusals_say_nothing_of_what_requests_take() {
+async fn rejected_requests_are_not_latency_samples() {
     let fairness = Fairness::new(Counter::default());
-    let _greedy = Load::of(&fairness, 1, SMALL, 100).await;
+    let _heavy = Load::of(&fairness, 1, SMALL, 100).await;
     for _ in 0..100 {
         drop(fairness.write(volume(2), SMALL).await);
-        assert!(fairness.state.lock().beside.has_seen_nothing());
+        assert!(fairness.state.lock().adaptive_limit.has_no_samples());
     }
-    let mut turn = fairness.write(volume(2), SMALL).await;
-    turn.succeed().await;
-    drop(turn);
-    assert!(!fairness.state.lock().beside.has_seen_nothing());
+    let mut permit = fairness.write(volume(2), SMALL).await;
+    permit.complete().await;
+    drop(permit);
+    assert!(!fairness.state.lock().adaptive_limit.has_no_samples());
 }
 
 /// For how long a greedy volume rests after a request of 2 ms, when a modest one has just had so many of 1 ms.
-async fn rest_beside(requests: u32) -> Duration {
+async fn idle_time(requests: u32) -> Duration {
     const MS: Duration = Duration::from_millis(1);
     let fairness = Fairness::new(Counter::default());
-    let mut greedy = Load::of(&fairness, 1, SMALL, 100).await;
+    let mut heavy = Load::of(&fairness, 1, SMALL, 100).await;
     for _ in 0..requests {
-        let mut turn = fairness.write(volume(2), SMALL).await;
+        let mut permit = fairness.write(volume(2), SMALL).await;
         tokio::time::advance(MS).await;
-        turn.succeed().await;
+        permit.complete().await;
     }
-    tokio::time::advance(LOOK_INTERVAL - MS * requests).await;
-    greedy.end().await;
-    let mut turn = fairness.write(volume(1), SMALL).await;
+    tokio::time::advance(UPDATE_INTERVAL - MS * requests).await;
+    heavy.end().await;
+    let mut permit = fairness.write(volume(1), SMALL).await;
     tokio::time::advance(MS * 2).await;
     let done = Instant::now();
-    turn.succeed().await;
+    permit.complete().await;
     done.elapsed()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_greedy_volume_rests_beside_a_busy_modest_one_but_gets_as_much_time() {
-    for (requests, rest_ms) in [(0, 0), (1, 0), (10, 14), (50, 2)] {
-        assert_eq!(rest_beside(requests).await.as_millis(), rest_ms, "beside {requests}");
+async fn a_heavy_volume_idles_next_to_a_busy_light_one_but_gets_equal_time() {
+    for (requests, idle_ms) in [(0, 0), (1, 0), (10, 14), (50, 2)] {
+        assert_eq!(idle_time(requests).await.as_millis(), idle_ms, "beside {requests}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_volume_that_was_at_other_devices_for_a_while_is_still_greedy() {
-    let (fairness, mut greedy, mut modest) = greedy_and_modest().await;
-    greedy.end().await;
-    for look in 2..25 {
+async fn a_volume_stays_heavy_while_it_briefly_uses_other_devices() {
+    let (fairness, mut heavy, mut light) = heavy_and_light().await;
+    heavy.end().await;
+    for round in 2..25 {
         later().await;
-        modest.end().await;
-        modest.ask(SMALL, 1).await;
-        assert_eq!(fairness.holds_back(volume(1)), LOOK_INTERVAL * look < GREEDY_FOR, "{look}");
+        light.end().await;
+        light.ask(SMALL, 1).await;
         assert_eq!(
-            fairness.state.lock().beside.limit(),
-            beside::LEAST,
-            "nothing is tried without it"
+            fairness.is_throttled(volume(1)),
+            UPDATE_INTERVAL * round < HEAVY_FOR,
+            "{round}"
+        );
+        assert_eq!(
+            fairness.state.lock().adaptive_limit.limit(),
+            adaptive_limit::LIMIT_MIN,
+            "no probe while it is idle"
         );
     }
 }

@@ -25,7 +25,7 @@ use curve_store::{
 use curve_types::{BLOCK_SIZE, BLOCKS_PER_CHUNK, ChunkIndex, ChunkKey, DeviceId, VolumeId, crc32c};
 use curve_wire::chunk::PeerRead;
 
-use crate::repair::Mender;
+use crate::repair::SnapshotRepairer;
 
 const PART_LEN_MAX: usize = 1 << 20;
 /// Longest record without data.
@@ -38,7 +38,7 @@ const KEEP_ALL: u8 = 1;
 const KEEP_BLOCKS: u8 = 2;
 const BLOCKS: u8 = 3;
 const LOST: u8 = 4;
-const NAMED: u8 = 5;
+const REFERENCE: u8 = 5;
 const COPY: u8 = 128;
 const SHARED: u8 = 64;
 
@@ -52,32 +52,33 @@ pub(super) struct Sender {
     runs: VecDeque<(ChunkKey, Range<u32>)>,
     /// The part under way, and how much longer it gets once its outline is filled in.
     part: BytesMut,
-    promised: usize,
-    mender: Mender,
+    referenced_len: usize,
+    repairer: SnapshotRepairer,
     /// A block that cannot be read, and what a peer had of it.
-    mended: Option<(PeerRead, Option<Bytes>)>,
+    repaired: Option<(PeerRead, Option<Bytes>)>,
 }
 
 impl Sender {
-    pub fn new(view: ChunkView, mender: Mender) -> Self {
+    pub fn new(view: ChunkView, repairer: SnapshotRepairer) -> Self {
         let chunks = view.chunks().into();
         let (runs, part) = (VecDeque::new(), BytesMut::new());
-        Self { view, since: None, chunks, runs, part, promised: 0, mender, mended: None }
+        Self { view, since: None, chunks, runs, part, referenced_len: 0, repairer, repaired: None }
     }
 
     /// Puts as many of the next run's blocks as there is room for, or only names them; false if that is
     /// none. An error leaves all as it was.
-    fn put_run(&mut self, is_outline: bool) -> Result<bool, StoreError> {
+    fn put_run(&mut self, as_manifest: bool) -> Result<bool, StoreError> {
         let Some((key, run)) = self.runs.front().cloned() else { return Ok(true) };
-        let room = PART_LEN_MAX.saturating_sub(self.part.len() + self.promised + BLOCKS_HEAD_LEN);
+        let room =
+            PART_LEN_MAX.saturating_sub(self.part.len() + self.referenced_len + BLOCKS_HEAD_LEN);
         let end = run.end.min(run.start + (room / (BLOCK + 4)) as u32);
         if end == run.start {
             return Ok(false);
         }
-        let end = if is_outline {
+        let end = if as_manifest {
             let sums = self.view.checksums(key, run.start..end)?;
-            put_named(&mut self.part, key, run.start, &sums);
-            self.promised += sums.len() * (BLOCK + 4);
+            put_reference(&mut self.part, key, run.start, &sums);
+            self.referenced_len += sums.len() * (BLOCK + 4);
             end
         } else {
             self.put_bytes(key, run.start..end)?
@@ -91,14 +92,14 @@ impl Sender {
 
     /// Puts blocks up to one that cannot be read, or that one alone as a peer had it. Returns where they end.
     fn put_bytes(&mut self, key: ChunkKey, blocks: Range<u32>) -> Result<u32, StoreError> {
-        let is_among = |damaged: &PeerRead| damaged.key == key && blocks.contains(&damaged.block);
-        let mended = self.mended.as_ref().filter(|(damaged, _)| is_among(damaged));
-        let (end, data) = match mended {
-            Some((damaged, data)) if damaged.block == blocks.start => {
-                (damaged.block + 1, data.clone())
+        let is_among = |corrupt: &PeerRead| corrupt.key == key && blocks.contains(&corrupt.block);
+        let repaired = self.repaired.as_ref().filter(|(corrupt, _)| is_among(corrupt));
+        let (end, data) = match repaired {
+            Some((corrupt, data)) if corrupt.block == blocks.start => {
+                (corrupt.block + 1, data.clone())
             }
-            mended => {
-                let end = mended.map_or(blocks.end, |(damaged, _)| damaged.block);
+            repaired => {
+                let end = repaired.map_or(blocks.end, |(corrupt, _)| corrupt.block);
                 (end, Some(self.view.read(key, blocks.start..end)?))
             }
         };
@@ -115,10 +116,10 @@ impl Sender {
         Ok(end)
     }
 
-    fn next_part(&mut self, is_outline: bool) -> io::Result<Option<Part>> {
+    fn next_part(&mut self, as_manifest: bool) -> io::Result<Option<Part>> {
         loop {
             if !self.runs.is_empty() {
-                match self.put_run(is_outline) {
+                match self.put_run(as_manifest) {
                     Ok(true) => {}
                     Ok(false) => break,
                     // It comes again with the next part. The receiver would give up if it heard
@@ -126,7 +127,7 @@ impl Sender {
                     Err(_) if !self.part.is_empty() => break,
                     Err(error) => return Err(io::Error::other(error)),
                 }
-            } else if self.part.len() + self.promised + HEAD_LEN_MAX > PART_LEN_MAX {
+            } else if self.part.len() + self.referenced_len + HEAD_LEN_MAX > PART_LEN_MAX {
                 break;
             } else if let Some(key) = self.chunks.pop_front() {
                 self.begin_chunk(key).map_err(io::Error::other)?;
@@ -134,11 +135,11 @@ impl Sender {
                 break;
             }
         }
-        let names_blocks = std::mem::take(&mut self.promised) > 0;
+        let has_references = std::mem::take(&mut self.referenced_len) > 0;
         let part = std::mem::take(&mut self.part).freeze();
         Ok(match part.is_empty() {
             true => None,
-            false if names_blocks => Some(Part::Outline(part)),
+            false if has_references => Some(Part::Outline(part)),
             false => Some(Part::Whole(part)),
         })
     }
@@ -196,8 +197,8 @@ fn put_blocks(
     Ok(())
 }
 
-fn put_named(part: &mut BytesMut, key: ChunkKey, first: u32, sums: &[u32]) {
-    put_key(part, NAMED, key);
+fn put_reference(part: &mut BytesMut, key: ChunkKey, first: u32, sums: &[u32]) {
+    put_key(part, REFERENCE, key);
     part.put_u32_le(first);
     part.put_u32_le(sums.len() as u32);
     sums.iter().for_each(|sum| part.put_u32_le(*sum));
@@ -220,12 +221,12 @@ impl SnapshotSource for Sender {
     /// no peer has is lost there as it is here.
     fn mend(&mut self, error: io::Error, receiver: DeviceId) -> Mending<'_> {
         Box::pin(async move {
-            let damaged = error.get_ref().and_then(|error| error.downcast_ref::<StoreError>());
-            let damaged = damaged.and_then(StoreError::unreadable_block);
-            let Some((key, block)) = damaged else { return Err(error) };
-            let damaged = PeerRead { key, block };
-            let fetched = self.mender.fetch(&self.view, damaged, receiver).await;
-            self.mended = Some((damaged, fetched.map_err(io::Error::other)?));
+            let corrupt = error.get_ref().and_then(|error| error.downcast_ref::<StoreError>());
+            let corrupt = corrupt.and_then(StoreError::unreadable_block);
+            let Some((key, block)) = corrupt else { return Err(error) };
+            let corrupt = PeerRead { key, block };
+            let fetched = self.repairer.fetch(&self.view, corrupt, receiver).await;
+            self.repaired = Some((corrupt, fetched.map_err(io::Error::other)?));
             Ok(())
         })
     }
@@ -233,7 +234,7 @@ impl SnapshotSource for Sender {
     fn again(&mut self, missing: Bytes) -> io::Result<()> {
         let mut runs: Vec<(ChunkKey, Range<u32>)> = Vec::new();
         for record in decode(missing)? {
-            let Record::Named { key, first, sums } = record else {
+            let Record::Reference { key, first, sums } = record else {
                 return Err(invalid("missing-block list has a non-reference record".to_owned()));
             };
             let end = first + sums.len() as u32;
@@ -249,7 +250,7 @@ impl SnapshotSource for Sender {
     fn fill(&mut self, outline: Bytes, index: u64) -> io::Result<Bytes> {
         let (mut part, mut kept) = (BytesMut::new(), None);
         for record in decode(outline)? {
-            let Record::Named { key, first, sums } = record else { continue };
+            let Record::Reference { key, first, sums } = record else { continue };
             let keep = match kept.take() {
                 Some((known, keep)) if known == key => keep,
                 _ => self.view.delta(key, Some(index)).map_err(io::Error::other)?.head.keep,
@@ -267,7 +268,7 @@ impl SnapshotSource for Sender {
                         put_blocks(&mut part, &self.view, key, run.clone(), &data).is_ok()
                     });
                 if !filled {
-                    put_named(&mut part, key, run.start, &sums[at..at + alike]);
+                    put_reference(&mut part, key, run.start, &sums[at..at + alike]);
                 }
                 at += alike;
             }
@@ -299,7 +300,7 @@ pub(super) enum Record {
         written: Written,
     },
     /// With the checksum of each.
-    Named {
+    Reference {
         key: ChunkKey,
         first: u32,
         sums: Vec<u32>,
@@ -335,7 +336,7 @@ impl SnapshotSink for Receiver {
         }
         let mut names = BytesMut::new();
         for ((key, block), sum) in missing {
-            put_named(&mut names, key, block, &[sum]);
+            put_reference(&mut names, key, block, &[sum]);
         }
         Ok(names.freeze())
     }
@@ -346,7 +347,7 @@ fn put_records(
     install: &Install,
     records: Vec<Record>,
 ) -> io::Result<BTreeMap<(ChunkKey, u32), u32>> {
-    let mut named = BTreeMap::new();
+    let mut referenced = BTreeMap::new();
     for record in records {
         match record {
             Record::Chunk { key, head } => install.begin_chunk(key, head),
@@ -354,14 +355,14 @@ fn put_records(
                 install.put(key, offset, &data, &written)
             }
             Record::Lost { key, block, written } => install.lose(key, block, written),
-            Record::Named { key, first, sums } => {
-                named.extend((first..).map(|block| (key, block)).zip(sums));
+            Record::Reference { key, first, sums } => {
+                referenced.extend((first..).map(|block| (key, block)).zip(sums));
                 Ok(())
             }
         }
         .map_err(put_error)?;
     }
-    Ok(named)
+    Ok(referenced)
 }
 
 fn put_error(error: StoreError) -> io::Error {
@@ -412,7 +413,7 @@ fn decode_record(part: &mut Bytes) -> io::Result<Record> {
     let kind = fixed.get_u8();
     let volume = take_volume(&mut fixed);
     let key = ChunkKey { volume, index: ChunkIndex(fixed.get_u32_le()) };
-    if kind == BLOCKS || kind == NAMED {
+    if kind == BLOCKS || kind == REFERENCE {
         let (first, count) = (fixed.get_u32_le(), fixed.get_u32_le());
         let end = u64::from(first) + u64::from(count);
         if count == 0 || end > BLOCKS_PER_CHUNK {
@@ -422,8 +423,8 @@ fn decode_record(part: &mut Bytes) -> io::Result<Record> {
         }
         let mut each = take(part, count as usize * 4, "block list")?;
         let each = (0..count).map(|_| each.get_u32_le());
-        if kind == NAMED {
-            return Ok(Record::Named { key, first, sums: each.collect() });
+        if kind == REFERENCE {
+            return Ok(Record::Reference { key, first, sums: each.collect() });
         }
         let written = each.map(Written).collect();
         let data = take(part, count as usize * BLOCK, "data")?;

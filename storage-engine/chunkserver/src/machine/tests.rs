@@ -37,8 +37,9 @@ struct Rig {
 /// A machine without peers.
 fn open(group: &Group, state: Option<Bytes>) -> BlockMachine {
     let repairer = Arc::new(Repairer::new(DeviceId::random(), Metrics::default()));
-    let mender = Mender { repairer, group: group.clone(), host: Arc::default() };
-    BlockMachine::open(SharedState::default(), DigestSlot::default(), mender, state).expect("valid")
+    let repairer = SnapshotRepairer { repairer, group: group.clone(), host: Arc::default() };
+    BlockMachine::open(SharedState::default(), DigestSlot::default(), repairer, state)
+        .expect("valid")
 }
 
 /// Of a chunk: when it was changed last, what it is a copy of, and when its blocks were written.
@@ -96,8 +97,8 @@ impl Rig {
     fn digest(&mut self) -> Option<u64> {
         assert_eq!(self.run(&Command::Digest { scrub: self.index }), Ok(Bytes::new()));
         let digest = &self.machine.digest;
-        digest.make();
-        digest.of(self.index - STEP).expect("made").value
+        digest.compute();
+        digest.get(self.index - STEP).expect("made").value
     }
 
     fn read(&self, key: ChunkKey) -> Bytes {
@@ -323,7 +324,7 @@ fn a_new_incarnation_fences_the_last_one_and_counts_afresh() {
 }
 
 #[test]
-fn a_split_moves_chunks_and_both_parts_know_what_was_known() {
+fn a_split_moves_chunks_and_both_copysets_keep_the_fences() {
     let mut rig = Rig::new();
     let moved = key(1, 0);
     let shard = chunk_shard(moved).0;
@@ -382,7 +383,7 @@ fn a_snapshot_freezes_until_it_is_thawed_and_is_taken_once() {
     assert_eq!((rig.read(key(1, 0))[0], rig.read(key(9, 0))[0]), (2, 1));
     let range = ChunkRange { key: key(9, 0), offset: 0, len: 1 };
     let into = Command::Discard { range, writer: writer(9, 9, 9) };
-    assert_eq!(rig.run(&into), Err(ChunkError::Forbidden), "nobody writes a snapshot");
+    assert_eq!(rig.run(&into), Err(ChunkError::Forbidden), "a snapshot is read-only");
 
     // The second freeze ends with its snapshot's deletion.
     assert_eq!(rig.run(&other), Ok(Bytes::new()));
@@ -428,7 +429,7 @@ fn an_unknown_command_in_the_log_stops_the_replica() {
 }
 
 #[test]
-fn nonsense_is_no_snapshot_part() {
+fn malformed_snapshot_parts_are_rejected() {
     let record = |kind: u8, first: u32, count: u32, rest: usize| {
         let key = [&[kind][..], &[1; 16], &[0; 4]].concat();
         let blocks = [&first.to_le_bytes()[..], &count.to_le_bytes()].concat();
@@ -581,7 +582,7 @@ fn write_block(seq: u64, index: u32, block: u32) -> Command {
 }
 
 #[test]
-fn a_replica_that_was_away_is_sent_what_changed() {
+fn a_lagging_replica_gets_an_incremental_snapshot() {
     let (mut rig, mut away) = (Rig::new(), Rig::new());
     for seq in 0..600 {
         let command = write_block(seq, seq as u32 % 3, seq as u32 / 3);
@@ -612,7 +613,7 @@ fn a_replica_that_was_away_is_sent_what_changed() {
 }
 
 #[test]
-fn replicas_share_the_work_of_filling_another() {
+fn replicas_share_the_work_of_a_rebuild() {
     let (mut rig, mut third) = (Rig::new(), Rig::new());
     for seq in 0..1500 {
         let command = write_block(seq, seq as u32 % 3, seq as u32 / 3);
@@ -655,7 +656,7 @@ fn replicas_share_the_work_of_filling_another() {
 
 /// A receiver that hears nothing for 30 s gives up, and each damaged block may take ten.
 #[test]
-fn what_was_read_does_not_wait_for_a_damaged_block() {
+fn a_partial_snapshot_part_is_sent_before_a_corrupt_block_is_repaired() {
     let mut rig = Rig::new();
     for (seq, index) in [(7, 0), (8, 1)] {
         rig.run(&write_block(seq, index, 0)).expect("accepted");

@@ -93,16 +93,16 @@ fn entries(rig: &Rig) -> Result<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn long_writes_go_in_pieces_beside_a_volume_that_writes_little() -> Result<()> {
+async fn large_writes_are_split_next_to_a_light_volume() -> Result<()> {
     const LONG: usize = 1 << 20;
     const ROUNDS: u8 = 6;
     let rig = Rig::start(ByteSize(512 << 20)).await?;
     let open = async || rig.open(&rig.session(VolumeId::random(), SIZE)?).await;
-    let (greedy, modest) = (open().await?, open().await?);
+    let (heavy, light) = (open().await?, open().await?);
     let write_all = async |round: u8| {
         let starts = (0..SIZE)
             .step_by(LONG)
-            .map(|at| greedy.write(at, Bytes::from(vec![round + (at >> 20) as u8; LONG])));
+            .map(|at| heavy.write(at, Bytes::from(vec![round + (at >> 20) as u8; LONG])));
         futures::future::try_join_all(starts).await.map(|written| written.len())
     };
     let before = entries(&rig)?;
@@ -114,7 +114,7 @@ async fn long_writes_go_in_pieces_beside_a_volume_that_writes_little() -> Result
     let little = async {
         let mut count = 0;
         while !stop.load(Ordering::Relaxed) {
-            modest.write(count % 64 * BLOCK_SIZE, Bytes::from(vec![7; BLOCK])).await?;
+            light.write(count % 64 * BLOCK_SIZE, Bytes::from(vec![7; BLOCK])).await?;
             count += 1;
         }
         anyhow::Ok(count)
@@ -132,7 +132,7 @@ async fn long_writes_go_in_pieces_beside_a_volume_that_writes_little() -> Result
     let requests = requests * u64::from(ROUNDS);
     ensure!(beside > 2 * requests, "{beside} entries for {requests} writes beside {count}");
     for at in (0..SIZE).step_by(LONG) {
-        let found = greedy.read(at, LONG as u32).await?;
+        let found = heavy.read(at, LONG as u32).await?;
         let fill = ROUNDS + (at >> 20) as u8;
         ensure!(found.iter().all(|byte| *byte == fill), "at {at}");
     }
@@ -373,7 +373,7 @@ async fn a_copyset_with_a_full_device_takes_no_writes_until_there_is_room_again(
 async fn io_without_a_quorum_waits_and_then_fails_by_its_deadline() -> Result<()> {
     let mut rig = Rig::start(DEVICE).await?;
     let session = rig.session(VolumeId::random(), SIZE)?;
-    let volume = rig.open_impatient(&session, Duration::from_secs(2)).await?;
+    let volume = rig.open_with_deadline(&session, Duration::from_secs(2)).await?;
     volume.write(0, Bytes::from(vec![1; BLOCK])).await?;
     rig.power_off(0).await?;
     rig.power_off(1).await?;
@@ -422,7 +422,7 @@ async fn stored(rig: &Rig, volume: &Volume, blocks: usize) -> Result<Vec<Vec<u8>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_read_repairs_what_it_finds_damaged_from_whoever_has_it() -> Result<()> {
+async fn a_read_repairs_corrupt_blocks_from_any_intact_replica() -> Result<()> {
     let rig = Rig::start(DEVICE).await?;
     let volume = rig.open(&rig.session(VolumeId::random(), SIZE)?).await?;
     let blocks = stored(&rig, &volume, 8).await?;
@@ -472,7 +472,7 @@ async fn a_follower_is_repaired_by_a_leader_that_is_written_to() -> Result<()> {
 
 /// On a replica that does not lead, so that no client's read finds it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_scrub_repairs_what_nobody_reads() -> Result<()> {
+async fn the_scrub_repairs_blocks_that_no_client_reads() -> Result<()> {
     let mut rig = Rig::start(DEVICE).await?;
     let volume = rig.open(&rig.session(VolumeId::random(), SIZE)?).await?;
     let blocks = stored(&rig, &volume, 200).await?;
@@ -527,7 +527,7 @@ async fn digests(rig: &Rig, copyset: CopysetId, number: u64) -> Result<Vec<Scrub
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn digests_are_alike_on_all_replicas_until_one_has_another_copy() -> Result<()> {
+async fn digests_match_until_a_replica_diverges() -> Result<()> {
     let mut rig = Rig::start(DEVICE).await?;
     let volume = rig.open(&rig.session(VolumeId::random(), SIZE)?).await?;
     stored(&rig, &volume, 40).await?;
@@ -614,7 +614,7 @@ async fn a_replica_that_missed_purged_entries_is_sent_what_changed() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_is_filled_beside_clients_that_hardly_notice() -> Result<()> {
+async fn a_rebuild_has_little_effect_on_client_latency() -> Result<()> {
     const FILLED: u64 = 48 << 20;
     let rig = Rig::start(ByteSize(512 << 20)).await?;
     let volume = rig.open(&rig.session(VolumeId::random(), 2 * FILLED)?).await?;
@@ -675,7 +675,7 @@ async fn a_replica_is_filled_beside_clients_that_hardly_notice() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_is_filled_though_one_that_helps_dies() -> Result<()> {
+async fn a_rebuild_survives_the_loss_of_an_assisting_follower() -> Result<()> {
     const FILLED: usize = 32 << 20;
     let mut rig = Rig::start(DEVICE).await?;
     let volume = rig.open(&rig.session(VolumeId::random(), SIZE)?).await?;
@@ -731,14 +731,14 @@ async fn a_silent_peer_does_not_keep_a_block_from_being_repaired() -> Result<()>
     let peers = [(leader + 1) % 3, (leader + 2) % 3];
     let asked_first = if rig.device(peers[0]) < rig.device(peers[1]) { peers[0] } else { peers[1] };
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
-    rig.mislead(leader, asked_first, &silent)?;
+    rig.blackhole_peer(leader, asked_first, &silent)?;
     ensure!(rig.damage(leader, &blocks[0]) > 0);
     ensure!(volume.read(0, BLOCK as u32).await? == blocks[0]);
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn part_of_a_damaged_block_is_written_and_the_rest_comes_from_a_peer() -> Result<()> {
+async fn a_partial_write_to_a_corrupt_block_gets_the_rest_from_a_peer() -> Result<()> {
     let rig = Rig::start(DEVICE).await?;
     let volume = rig.open(&rig.session(VolumeId::random(), SIZE)?).await?;
     let mut blocks = stored(&rig, &volume, 3).await?;
@@ -757,7 +757,7 @@ async fn part_of_a_damaged_block_is_written_and_the_rest_comes_from_a_peer() -> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_block_that_nobody_has_is_an_error_until_it_is_written() -> Result<()> {
+async fn a_block_corrupt_on_all_replicas_fails_reads_until_overwritten() -> Result<()> {
     let rig = Rig::start(DEVICE).await?;
     let volume = rig.open(&rig.session(VolumeId::random(), SIZE)?).await?;
     let blocks = stored(&rig, &volume, 2).await?;

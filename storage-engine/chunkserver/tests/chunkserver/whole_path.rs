@@ -291,7 +291,7 @@ async fn a_volume_lives_through_restarts_fences_and_deletion() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wiped_device_comes_back_as_another_and_a_foreign_one_does_not() -> Result<()> {
+async fn a_wiped_device_gets_a_new_identity_and_a_foreign_one_is_rejected() -> Result<()> {
     let mut cluster = Cluster::start().await?;
     cluster.start_three().await?;
     let ids = |status: &ClusterStatus| {
@@ -418,7 +418,7 @@ async fn check_refilled(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_log_is_kept_while_it_may_be_needed_and_then_filled_anew() -> Result<()> {
+async fn a_device_with_a_corrupt_wal_is_kept_while_needed_and_then_rebuilt() -> Result<()> {
     let (mut cluster, volume, before) = with_damaged_log(None).await?;
     cluster.stop_chunkserver("cs-2").await?;
     let device = cluster.dir.path().join("cs-1.device");
@@ -433,7 +433,7 @@ async fn a_damaged_log_is_kept_while_it_may_be_needed_and_then_filled_anew() -> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_device_whose_log_elsewhere_is_damaged_is_filled_anew_with_it() -> Result<()> {
+async fn a_device_with_a_corrupt_external_wal_is_rebuilt() -> Result<()> {
     let (mut cluster, volume, before) = with_damaged_log(Some(ByteSize(16 << 20))).await?;
     cluster.start_chunkserver("cs-1").await?;
     check_refilled(&mut cluster, &volume, before).await
@@ -487,7 +487,7 @@ async fn one_of_two_nodes_that_share_a_volume_is_fenced_alone() -> Result<()> {
 }
 
 /// Four writers of 4 KiB each, until the volume ends. Counts what they have written.
-fn write_on_and_on(volume: &Volume) -> Arc<AtomicU64> {
+fn spawn_writers(volume: &Volume) -> Arc<AtomicU64> {
     let written = Arc::new(AtomicU64::new(0));
     for writer in 0..4 {
         let (volume, written) = (volume.clone(), written.clone());
@@ -522,7 +522,7 @@ async fn a_volume_keeps_to_its_limits_and_to_changed_ones_while_it_is_written() 
     mds.set_volume_limits("v", limit).await?;
     // Set before it is attached: from the first write on.
     let volume = cluster.attach(false).await?;
-    let written = write_on_and_on(&volume);
+    let written = spawn_writers(&volume);
     let rate = rate_of(&written).await;
     ensure!(keeps_to(rate, 60.0), "{rate} writes/s of 60");
 
@@ -575,7 +575,7 @@ async fn an_attachment_learns_its_limits_by_its_renewal_alone() -> Result<()> {
     let volume = cluster.attach(false).await?;
     let limit = LimitsChange { iops: Some(20), ..Default::default() };
     cluster.client.set_volume_limits("v", limit).await?;
-    let written = write_on_and_on(&volume);
+    let written = spawn_writers(&volume);
     // A third of the lease, and a second for a busy machine.
     let renewal = Duration::from_millis(volume.session().lease_ms / 3);
     tokio::time::sleep(renewal + Duration::from_secs(1)).await;

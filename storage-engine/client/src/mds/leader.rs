@@ -41,7 +41,7 @@ pub struct MdsClient {
 struct Inner {
     members: Vec<Member>,
     /// Index of the member that last answered as the leader.
-    believed: AtomicUsize,
+    leader: AtomicUsize,
     /// One watch for all volumes of the process; gone with its last user.
     topology: Mutex<Weak<TopologyWatch>>,
 }
@@ -72,8 +72,8 @@ impl MdsClient {
                 Ok(Member { address: address.clone(), channel: channel(address, identity)? })
             })
             .collect::<Result<_, MdsError>>()?;
-        let believed = AtomicUsize::new(0);
-        let inner = Arc::new(Inner { members, believed, topology: Mutex::new(Weak::new()) });
+        let leader = AtomicUsize::new(0);
+        let inner = Arc::new(Inner { members, leader, topology: Mutex::new(Weak::new()) });
         Ok(Self { inner, deadline: DEADLINE })
     }
 
@@ -141,13 +141,13 @@ impl MdsClient {
         let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
         let mut tried = 0;
         loop {
-            let at = self.inner.believed.load(Ordering::Relaxed) % self.inner.members.len();
+            let at = self.inner.leader.load(Ordering::Relaxed) % self.inner.members.len();
             let member = &self.inner.members[at];
             let left = deadline.saturating_duration_since(Instant::now());
             let attempt = send(member.channel.clone(), Request::new(request.clone()));
             let last = match tokio::time::timeout(left.min(attempt_max), attempt).await {
                 Ok(Ok(answer)) => return Ok(answer.into_inner()),
-                Ok(Err(status)) if !worth_another(&status) => {
+                Ok(Err(status)) if !is_retryable(&status) => {
                     return Err(MdsError::of_status(step, &status));
                 }
                 Ok(Err(status)) => format!("{}: {}", member.address, describe(&status)),
@@ -195,7 +195,7 @@ impl MdsClient {
     /// Channels of all members, the believed leader first, for calls that any may answer.
     pub(super) fn channels(&self) -> Vec<Channel> {
         let count = self.inner.members.len();
-        let first = self.inner.believed.load(Ordering::Relaxed);
+        let first = self.inner.leader.load(Ordering::Relaxed);
         (0..count).map(|i| self.inner.members[(first + i) % count].channel.clone()).collect()
     }
 }
@@ -205,7 +205,7 @@ impl Inner {
     /// already found a better one.
     fn move_on_from(&self, at: usize) {
         let next = (at + 1) % self.members.len();
-        let _ = self.believed.compare_exchange(at, next, Ordering::Relaxed, Ordering::Relaxed);
+        let _ = self.leader.compare_exchange(at, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 }
 
@@ -225,7 +225,7 @@ fn channel(address: &str, identity: &Identity) -> Result<Channel, MdsError> {
 /// Whether another member, or the same one later, may answer differently: it does not lead, or
 /// the connection failed (such a status has a source; one that a server sent has none). `Aborted`
 /// is what became of this very request, as of an attachment that a newer one has fenced since.
-fn worth_another(status: &Status) -> bool {
+fn is_retryable(status: &Status) -> bool {
     let transport = std::error::Error::source(status).is_some();
     matches!(status.code(), Code::Unavailable | Code::Cancelled) || transport
 }

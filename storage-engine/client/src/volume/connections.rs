@@ -33,8 +33,8 @@ struct Failure {
 }
 
 /// Shorter than an attempt may take: else nobody would learn that it was silence.
-const DIAL_MAX: Duration = Duration::from_secs(2);
-const SILENT_FOR: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const TIMEOUT_BACKOFF: Duration = Duration::from_secs(2);
 
 impl Connections {
     pub fn new(credentials: Credentials) -> Self {
@@ -61,7 +61,7 @@ impl Connections {
         }
         // On the heap, as it is rare: every request has room for what it may have to wait for.
         let dial = Box::pin(Connection::open(address, &self.credentials, device));
-        let (until, why) = match tokio::time::timeout(DIAL_MAX, dial).await {
+        let (until, why) = match tokio::time::timeout(CONNECT_TIMEOUT, dial).await {
             Ok(Ok(connection)) => {
                 let connection = Arc::new(connection);
                 state.open = Some(connection.clone());
@@ -69,7 +69,9 @@ impl Connections {
                 return Ok(connection);
             }
             Ok(Err(error)) => (Instant::now(), with_causes(&error)),
-            Err(_) => (Instant::now() + SILENT_FOR, format!("connection to {address} timed out")),
+            Err(_) => {
+                (Instant::now() + TIMEOUT_BACKOFF, format!("connection to {address} timed out"))
+            }
         };
         let address = address.to_owned();
         state.failed = Some(Failure { address, until, why: why.clone() });

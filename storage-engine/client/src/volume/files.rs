@@ -67,14 +67,14 @@ impl Files {
         let files = Self::open(mds, session, options).await?;
         let ask = |partition| files.ask(partition, query::Kind::Answered(true));
         let (all, mut answered) = (try_join_all((0..partitions).map(ask)).await?, Vec::new());
-        for (facts, sequence) in all.into_iter().zip(&*files.sequences) {
-            if facts.errno != 0 {
+        for (reply, sequence) in all.into_iter().zip(&*files.sequences) {
+            if reply.errno != 0 {
                 let why = "the metaserver version is too old to resume a mount".to_owned();
                 return Err(BlockError::Refused { why });
             }
             // Each answer stays until so many later changes have come.
-            sequence.skip_to(facts.last_change);
-            answered.extend(facts.answered);
+            sequence.skip_to(reply.last_change);
+            answered.extend(reply.answered);
         }
         Ok((files, answered))
     }
@@ -105,12 +105,13 @@ impl Files {
         question: impl Into<Query>,
     ) -> Result<QueryReply, BlockError> {
         let shared = &self.volume.shared;
-        shared.fate.check()?;
+        shared.termination.check()?;
         let (session, epoch) = (shared.session.id, shared.session.epoch);
         let (key, question) = (self.key(partition), question.into());
         let head = Ask { partition: key, session, epoch, question }.encode();
         let request = Outgoing { kind: KIND_ASK, key, head, payload: Bytes::new() };
-        let outcome = shared.submitter.submit(&request, shared.deadline(), &shared.fate).await;
+        let outcome =
+            shared.submitter.submit(&request, shared.deadline(), &shared.termination).await;
         QueryReply::decode(outcome.answer?).map_err(malformed)
     }
 
@@ -121,7 +122,7 @@ impl Files {
         change: impl Into<Mutation>,
     ) -> Result<MutationReply, BlockError> {
         let shared = &self.volume.shared;
-        shared.fate.check()?;
+        shared.termination.check()?;
         if shared.session.read_only {
             return Err(BlockError::ReadOnly);
         }

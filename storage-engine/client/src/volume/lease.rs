@@ -15,7 +15,7 @@ const RENEWALS_PER_LEASE: u32 = 3;
 const PERIOD_MIN: Duration = Duration::from_millis(100);
 
 /// Renews until the volume ends or is dropped.
-pub(super) async fn keep(volume: Weak<Shared>) {
+pub(super) async fn keep_alive(volume: Weak<Shared>) {
     let mut period = PERIOD_MIN;
     if let Some(shared) = volume.upgrade() {
         period = renewal_period(shared.session.lease());
@@ -23,7 +23,7 @@ pub(super) async fn keep(volume: Weak<Shared>) {
     loop {
         tokio::time::sleep(period).await;
         let Some(shared) = volume.upgrade() else { return };
-        if shared.fate.check().is_err() {
+        if shared.termination.check().is_err() {
             return;
         }
         if let Some(lease) = renew(&shared, period).await {

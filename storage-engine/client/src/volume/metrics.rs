@@ -177,13 +177,13 @@ struct Recent {
 }
 
 /// Of less time than this, a rate says little.
-const RATED_MIN: Duration = Duration::from_secs(1);
+const RATE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// What took longer counts as this.
-const TOOK_US_MAX: u64 = 60_000_000;
+const LATENCY_US_MAX: u64 = 60_000_000;
 
 impl Recent {
     fn begin() -> Self {
-        let took = Percentiles::new_with_max(TOOK_US_MAX, 2).expect("valid histogram bounds");
+        let took = Percentiles::new_with_max(LATENCY_US_MAX, 2).expect("valid histogram bounds");
         Self { since: Instant::now(), bytes: 0, took }
     }
 
@@ -226,7 +226,7 @@ impl OneVolume {
     pub fn take_rates(&self) -> Option<IoRates> {
         let [mut read, mut write, mut discard, mut zero] =
             [&self.read, &self.write, &self.discard, &self.write_zeroes].map(|op| op.recent.lock());
-        if write.since.elapsed() < RATED_MIN {
+        if write.since.elapsed() < RATE_INTERVAL_MIN {
             return None;
         }
         let rates = IoRates {
@@ -279,7 +279,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn rates_are_of_the_time_since_the_last_ones() {
+    async fn rates_cover_the_interval_since_the_last_report() {
         let volume = VolumeMetrics::default().of(VolumeId::default());
         for ms in 1..=100 {
             volume.write.record(true, 4096, Duration::from_millis(ms));

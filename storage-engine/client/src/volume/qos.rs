@@ -32,7 +32,7 @@ pub(super) struct Throttle {
     began: Instant,
     state: Mutex<State>,
     /// By direction.
-    lines: [Line; 2],
+    queues: [Queue; 2],
     metrics: ThrottleMetrics,
 }
 
@@ -40,11 +40,11 @@ pub(super) struct Throttle {
 struct State {
     buckets: Buckets,
     /// Requests that have come and not yet gone on.
-    inside: usize,
+    waiters: usize,
 }
 
 #[derive(Default)]
-struct Line {
+struct Queue {
     /// First come, first served; held by the request at the head.
     head: tokio::sync::Mutex<()>,
     /// Something changed that the head may wait for.
@@ -54,7 +54,7 @@ struct Line {
 /// A request that may go on. While it is held no later one of its direction passes, so that who
 /// holds it can keep the order.
 pub(super) struct Admission<'a> {
-    _held: Option<(tokio::sync::MutexGuard<'a, ()>, Inside<'a>)>,
+    _held: Option<(tokio::sync::MutexGuard<'a, ()>, Waiter<'a>)>,
 }
 
 impl Throttle {
@@ -63,7 +63,7 @@ impl Throttle {
             engaged: AtomicBool::new(false),
             began: Instant::now(),
             state: Mutex::default(),
-            lines: Default::default(),
+            queues: Default::default(),
             metrics,
         };
         throttle.set(limits);
@@ -80,7 +80,7 @@ impl Throttle {
             true => self.disengage_if_empty(&state),
             false => self.engaged.store(true, Ordering::Release),
         }
-        self.lines.iter().for_each(|line| line.changed.notify_one());
+        self.queues.iter().for_each(|queue| queue.changed.notify_one());
     }
 
     /// Waits until a request that transfers `bytes` may go on. Its place is taken at the first
@@ -89,82 +89,82 @@ impl Throttle {
         if !self.engaged.load(Ordering::Acquire) {
             return Admission { _held: None };
         }
-        let inside = Inside::enter(self);
-        let (line, came) = (&self.lines[direction as usize], Instant::now());
+        let waiter = Waiter::enter(self);
+        let (queue, arrived) = (&self.queues[direction as usize], Instant::now());
         let mut waited = false;
-        let head = match line.head.try_lock() {
+        let head = match queue.head.try_lock() {
             Ok(head) => head,
             Err(_) => {
                 waited = true;
-                line.head.lock().await
+                queue.head.lock().await
             }
         };
-        let place = Place::step_up(self, direction, bytes);
+        let queue_head = QueueHead::enter(self, direction, bytes);
         loop {
             let verdict = self.state.lock().buckets.ask(direction, self.began.elapsed());
             waited |= verdict != Verdict::Passes;
             match verdict {
                 Verdict::Passes => break,
-                Verdict::Behind => line.changed.notified().await,
+                Verdict::Behind => queue.changed.notified().await,
                 Verdict::Wait(time) => {
-                    let _ = tokio::time::timeout(time, line.changed.notified()).await;
+                    let _ = tokio::time::timeout(time, queue.changed.notified()).await;
                 }
             }
         }
-        drop(place);
+        drop(queue_head);
         if waited {
             self.metrics.operations.inc();
-            self.metrics.seconds.inc_by(came.elapsed().as_secs_f64());
+            self.metrics.seconds.inc_by(arrived.elapsed().as_secs_f64());
         }
-        Admission { _held: Some((head, inside)) }
+        Admission { _held: Some((head, waiter)) }
     }
 
     /// Not while someone waits: a later request must not pass by.
     fn disengage_if_empty(&self, state: &State) {
-        if state.inside == 0 && state.buckets.is_unlimited() {
+        if state.waiters == 0 && state.buckets.is_unlimited() {
             self.engaged.store(false, Ordering::Release);
         }
     }
 }
 
 /// Counts a request, from when it comes until it goes on or is given up.
-struct Inside<'a>(&'a Throttle);
+struct Waiter<'a>(&'a Throttle);
 
-impl<'a> Inside<'a> {
+impl<'a> Waiter<'a> {
     fn enter(throttle: &'a Throttle) -> Self {
-        throttle.state.lock().inside += 1;
+        throttle.state.lock().waiters += 1;
         Self(throttle)
     }
 }
 
-impl Drop for Inside<'_> {
+impl Drop for Waiter<'_> {
     fn drop(&mut self) {
         let mut state = self.0.state.lock();
-        state.inside -= 1;
+        state.waiters -= 1;
         self.0.disengage_if_empty(&state);
     }
 }
 
 /// The head of a line, until it has passed or is given up.
-struct Place<'a> {
+struct QueueHead<'a> {
     throttle: &'a Throttle,
     direction: Direction,
 }
 
-impl<'a> Place<'a> {
-    fn step_up(throttle: &'a Throttle, direction: Direction, bytes: u64) -> Self {
-        throttle.state.lock().buckets.step_up(direction, bytes);
+impl<'a> QueueHead<'a> {
+    fn enter(throttle: &'a Throttle, direction: Direction, bytes: u64) -> Self {
+        throttle.state.lock().buckets.set_head(direction, bytes);
         Self { throttle, direction }
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for QueueHead<'_> {
     fn drop(&mut self) {
         let mut state = self.throttle.state.lock();
-        state.buckets.step_down(self.direction);
+        state.buckets.clear_head(self.direction);
         let other = self.direction.other();
         if state.buckets.is_behind(other) {
-            self.throttle.lines[other as usize].changed.notify_one();
+            self.throttle.queues[other as usize].changed.notify_one();
         }
     }
 }

@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_range_has_its_place_from_the_call_on() {
+    async fn a_range_is_queued_at_the_call_not_at_the_first_poll() {
         let lock = RangeLock::default();
         let first = lock.lock(0..10);
         let mut second = Box::pin(lock.lock(5..15));

@@ -23,11 +23,11 @@ struct State {
     /// By number, and where each goes.
     unresolved: BTreeMap<u64, ShardId>,
     /// Ranges of resolved writes that may have copies under way.
-    held: Vec<Held>,
+    locked: Vec<LockedRange>,
 }
 
 #[derive(Debug)]
-struct Held {
+struct LockedRange {
     seq: u64,
     shards: ShardRange,
     _range: Arc<RangeGuard>,
@@ -56,7 +56,7 @@ pub(super) struct Ticket<'a> {
 impl Ticket<'_> {
     /// Keeps the range locked until no copy of this write can take effect any more, unless it is
     /// `settled`.
-    pub fn hold(&mut self, range: Arc<RangeGuard>) {
+    pub fn keep_locked(&mut self, range: Arc<RangeGuard>) {
         self.range = Some(range);
     }
 
@@ -97,19 +97,19 @@ impl Drop for Ticket<'_> {
     fn drop(&mut self) {
         let mut state = self.sequence.0.lock();
         state.unresolved.remove(&self.seq);
-        let held = self.range.take();
-        state.held.extend(held.map(|range| Held {
+        let locked = self.range.take();
+        state.locked.extend(locked.map(|range| LockedRange {
             seq: self.seq,
             shards: self.shards,
             _range: range,
         }));
-        if state.held.is_empty() {
+        if state.locked.is_empty() {
             return;
         }
-        let held = std::mem::take(&mut state.held);
-        let (passed, left): (Vec<Held>, Vec<Held>) =
-            held.into_iter().partition(|held| held.seq < state.floor(held.shards));
-        state.held = left;
+        let locked = std::mem::take(&mut state.locked);
+        let (passed, left): (Vec<LockedRange>, Vec<LockedRange>) =
+            locked.into_iter().partition(|locked| locked.seq < state.floor(locked.shards));
+        state.locked = left;
         drop(state);
         // Wakes who waits for these ranges, whose floors are higher.
         drop(passed);
@@ -162,8 +162,8 @@ mod tests {
         let lost = |at| {
             let mut ticket = sequence.begin(HERE, halves.0);
             assert_eq!(ticket.floor, older.seq);
-            let range = ranges.lock(at..at + 1).now_or_never().expect("nobody has it");
-            ticket.hold(Arc::new(range));
+            let range = ranges.lock(at..at + 1).now_or_never().expect("the range is unlocked");
+            ticket.keep_locked(Arc::new(range));
             ticket
         };
         let (answered, unanswered) = (lost(0), lost(1));

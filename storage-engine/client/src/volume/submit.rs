@@ -16,8 +16,8 @@ use prometheus_client::metrics::counter::Counter;
 use tokio::time::Instant;
 
 use super::connections::Connections;
-use super::fate::Fate;
-use super::leaders::Leaders;
+use super::leader_cache::LeaderCache;
+use super::termination::Termination;
 use crate::BlockError;
 use crate::backoff::Backoff;
 use crate::mds::{Route, TopologyWatch};
@@ -45,7 +45,7 @@ pub(super) struct Submitter {
     pool: PoolId,
     topology: Arc<TopologyWatch>,
     connections: Connections,
-    leaders: Mutex<Leaders>,
+    leaders: Mutex<LeaderCache>,
     retries: Counter,
 }
 
@@ -60,9 +60,9 @@ pub(super) struct Outcome {
 enum Verdict {
     Settled(Result<Bytes, BlockError>),
     /// Somebody else leads: ask there at once.
-    Follow(DeviceId),
+    Redirect(DeviceId),
     /// Nobody useful answered: ask the next voter after a pause.
-    Again(String),
+    Retry(String),
     /// As `Again`, but there was no answer at all.
     Lost(String),
 }
@@ -93,7 +93,7 @@ impl Submitter {
     }
 
     /// The shards of the copyset that has the chunk, as far as is known.
-    pub fn shards_beside(&self, key: ChunkKey) -> ShardRange {
+    pub fn copyset_shards(&self, key: ChunkKey) -> ShardRange {
         let map = self.topology.current();
         map.route(self.pool, chunk_shard(key)).map_or(ShardRange::ALL, |route| route.shards)
     }
@@ -118,10 +118,15 @@ impl Submitter {
     }
 
     /// The answer to `request`, or why there is none.
-    pub async fn submit(&self, request: &Outgoing, deadline: Instant, fate: &Fate) -> Outcome {
+    pub async fn submit(
+        &self,
+        request: &Outgoing,
+        deadline: Instant,
+        termination: &Termination,
+    ) -> Outcome {
         tokio::select! {
             biased;
-            ended = fate.ended() => Outcome { answer: Err(ended), is_settled: false },
+            ended = termination.ended() => Outcome { answer: Err(ended), is_settled: false },
             outcome = self.attempts(request, deadline) => outcome,
         }
     }
@@ -132,19 +137,19 @@ impl Submitter {
         loop {
             let verdict = match self.target(request.key) {
                 Some((route, device)) => self.attempt(request, &route, device, deadline).await,
-                None => Verdict::Again("no route to the copyset".into()),
+                None => Verdict::Retry("no route to the copyset".into()),
             };
             let why = match verdict {
                 Verdict::Settled(answer) => return Outcome { answer, is_settled },
-                Verdict::Follow(_) if hops < HOPS_MAX => {
+                Verdict::Redirect(_) if hops < HOPS_MAX => {
                     hops += 1;
                     self.retries.inc();
                     continue;
                 }
-                Verdict::Follow(device) => {
+                Verdict::Redirect(device) => {
                     format!("too many leader redirects, last to device {device}")
                 }
-                Verdict::Again(why) => why,
+                Verdict::Retry(why) => why,
                 Verdict::Lost(why) => {
                     is_settled = false;
                     why
@@ -165,8 +170,8 @@ impl Submitter {
     fn target(&self, key: ChunkKey) -> Option<(Arc<Route>, DeviceId)> {
         let map = self.topology.current();
         let route = map.route(self.pool, chunk_shard(key))?;
-        let believed = self.leaders.lock().believed(route.copyset);
-        let device = believed.or(route.leader).or(route.voters.first().copied())?;
+        let cached = self.leaders.lock().get(route.copyset);
+        let device = cached.or(route.leader).or(route.voters.first().copied())?;
         Some((route.clone(), device))
     }
 
@@ -183,31 +188,31 @@ impl Submitter {
         let reply = match asked.unwrap_or_else(lost) {
             Ok(reply) => reply,
             Err(verdict) => {
-                self.leaders.lock().doubt(route.copyset, &route.voters, device);
+                self.leaders.lock().invalidate(route.copyset, &route.voters, device);
                 return verdict;
             }
         };
         match reply {
             Ok(data) => {
-                self.leaders.lock().believe(route.copyset, device);
+                self.leaders.lock().set(route.copyset, device);
                 Verdict::Settled(Ok(data))
             }
             Err(ChunkError::NotLeader { leader: Some(leader) }) if leader != device => {
-                self.leaders.lock().believe(route.copyset, leader);
-                Verdict::Follow(leader)
+                self.leaders.lock().set(route.copyset, leader);
+                Verdict::Redirect(leader)
             }
             Err(
                 error @ (ChunkError::NotLeader { .. }
                 | ChunkError::NoSuchCopyset
                 | ChunkError::Unavailable),
             ) => {
-                self.leaders.lock().doubt(route.copyset, &route.voters, device);
-                Verdict::Again(format!("device {device}: {error}"))
+                self.leaders.lock().invalidate(route.copyset, &route.voters, device);
+                Verdict::Retry(format!("device {device}: {error}"))
             }
             // Its leader is the right one, and says so for as long as a snapshot takes.
             // So it is of what the copyset still has; the map will tell of the rest.
             Err(error @ (ChunkError::Frozen | ChunkError::Moved)) => {
-                Verdict::Again(format!("device {device}: {error}"))
+                Verdict::Retry(format!("device {device}: {error}"))
             }
             Err(ChunkError::Fenced { .. }) => Verdict::Settled(Err(BlockError::Fenced)),
             Err(ChunkError::Deleted) => Verdict::Settled(Err(BlockError::Deleted)),
@@ -228,7 +233,7 @@ impl Submitter {
         route: &Route,
         device: DeviceId,
     ) -> Result<Result<Bytes, ChunkError>, Verdict> {
-        let unsent = |why: String| Verdict::Again(format!("device {device}: {why}"));
+        let unsent = |why: String| Verdict::Retry(format!("device {device}: {why}"));
         let lost =
             |error: &dyn std::fmt::Display| Verdict::Lost(format!("device {device}: {error}"));
         let map = self.topology.current();

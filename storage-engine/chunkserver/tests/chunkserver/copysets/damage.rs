@@ -51,7 +51,7 @@ async fn a_new_replica_gets_from_others_what_the_leader_cannot_read() -> Result<
 
     // The new replica does not reach the other one: the leader does, and is repaired on the way.
     let silent = TcpListener::bind("127.0.0.1:0").await?;
-    rig.mislead(fresh, other, &silent)?;
+    rig.blackhole_peer(fresh, other, &silent)?;
     refill(&rig, fresh, key, &blocks[0]).await?;
     for node in [fresh, leader] {
         ensure!(rig.stored(node, key, blocks.len() * BLOCK)? == blocks.concat(), "node {node}");
@@ -63,7 +63,7 @@ async fn a_new_replica_gets_from_others_what_the_leader_cannot_read() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_block_that_nobody_has_is_lost_to_a_new_replica_too_and_no_other_is() -> Result<()> {
+async fn a_rebuild_loses_only_the_block_that_is_corrupt_on_all_replicas() -> Result<()> {
     let rig = Rig::start(DEVICE).await?;
     let volume = rig.open(&rig.session(VolumeId::random(), SIZE)?).await?;
     let mut blocks = stored_long_ago(&rig, &volume).await?;
@@ -95,7 +95,7 @@ async fn a_block_that_nobody_has_is_lost_to_a_new_replica_too_and_no_other_is() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sector_that_a_disk_cannot_read_costs_neither_the_data_nor_the_disk() -> Result<()> {
+async fn an_unreadable_sector_is_repaired_without_failing_the_disk() -> Result<()> {
     let rig = Rig::start(DEVICE).await?;
     let volume = rig.open(&rig.session(VolumeId::random(), SIZE)?).await?;
     let blocks = stored(&rig, &volume, 8).await?;

@@ -66,7 +66,7 @@ impl Service for Script {
 /// A copy of a write that was sent twice may arrive when the write has long been answered. A copyset
 /// refuses it once it knows a floor above its number; until then nothing may be written over it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_overtakes_the_other_copy_of_a_write() -> Result<()> {
+async fn an_overlapping_write_waits_until_a_duplicate_cannot_apply() -> Result<()> {
     let (peer_key, device, script) = (Key::random(), DeviceId::random(), Arc::<Script>::default());
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?.to_string();

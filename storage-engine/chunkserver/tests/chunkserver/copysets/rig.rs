@@ -164,7 +164,11 @@ impl Rig {
         Ok(Volume::open(self.mds.clone(), session.clone()).await?)
     }
 
-    pub async fn open_impatient(&self, session: &Session, deadline: Duration) -> Result<Volume> {
+    pub async fn open_with_deadline(
+        &self,
+        session: &Session,
+        deadline: Duration,
+    ) -> Result<Volume> {
         let options = VolumeOptions { io_deadline: deadline, ..VolumeOptions::default() };
         Ok(Volume::open_with(self.mds.clone(), session.clone(), options).await?)
     }
@@ -299,7 +303,7 @@ impl Rig {
     }
 
     /// Makes the node look for a peer's blocks where something listens and never answers.
-    pub fn mislead(&self, number: usize, peer: usize, silent: &TcpListener) -> Result<()> {
+    pub fn blackhole_peer(&self, number: usize, peer: usize, silent: &TcpListener) -> Result<()> {
         let silent = silent.local_addr()?.to_string();
         let address = |(at, node): (usize, &Node)| {
             (node.device, if at == peer { silent.clone() } else { node.address.clone() })

@@ -5,7 +5,7 @@ use std::time::Duration;
 use curve_types::VolumeLimits;
 
 /// What a bucket keeps at least: enough that a timer that fires late costs no throughput.
-const KEPT_MIN: Duration = Duration::from_millis(100);
+const BURST_MIN: Duration = Duration::from_millis(100);
 /// Levels are kept in billionths, so that a rate times nanoseconds is a whole number of them.
 const NANO: i128 = 1_000_000_000;
 
@@ -40,15 +40,15 @@ pub struct Bucket {
 
 impl Bucket {
     /// A full one.
-    fn new(rate: u64, kept: Duration, now: Duration) -> Self {
-        let depth = i128::from(rate) * kept.as_nanos() as i128;
+    fn new(rate: u64, burst: Duration, now: Duration) -> Self {
+        let depth = i128::from(rate) * burst.as_nanos() as i128;
         Self { rate, depth, level: depth, at: now }
     }
 
     /// What has collected stays, as far as it has room; so does a debt.
-    fn change(&mut self, rate: u64, kept: Duration, now: Duration) {
+    fn change(&mut self, rate: u64, burst: Duration, now: Duration) {
         self.fill(now);
-        let Self { depth, .. } = Self::new(rate, kept, now);
+        let Self { depth, .. } = Self::new(rate, burst, now);
         (self.rate, self.depth, self.level) = (rate, depth, self.level.min(depth));
     }
 
@@ -110,12 +110,12 @@ impl Pair {
         }
     }
 
-    fn change(&mut self, operations: u64, bytes: u64, kept: Duration, now: Duration) {
+    fn change(&mut self, operations: u64, bytes: u64, burst: Duration, now: Duration) {
         for (bucket, rate) in [(&mut self.operations, operations), (&mut self.bytes, bytes)] {
             match bucket {
                 _ if rate == 0 => *bucket = None,
-                Some(bucket) => bucket.change(rate, kept, now),
-                None => *bucket = Some(Bucket::new(rate, kept, now)),
+                Some(bucket) => bucket.change(rate, burst, now),
+                None => *bucket = Some(Bucket::new(rate, burst, now)),
             }
         }
     }
@@ -146,7 +146,7 @@ pub enum Verdict {
 #[derive(Debug, Default)]
 pub struct Buckets {
     limits: VolumeLimits,
-    common: Pair,
+    shared: Pair,
     own: [Pair; 2],
     heads: [Option<Head>; 2],
     turns: u64,
@@ -159,11 +159,11 @@ impl Buckets {
             return false;
         }
         self.limits = limits;
-        let kept = Duration::from_secs(limits.burst_seconds).max(KEPT_MIN);
-        self.common.change(limits.iops, limits.bytes_per_second, kept, now);
+        let burst = Duration::from_secs(limits.burst_seconds).max(BURST_MIN);
+        self.shared.change(limits.iops, limits.bytes_per_second, burst, now);
         let [read, write] = &mut self.own;
-        read.change(limits.read_iops, limits.read_bytes_per_second, kept, now);
-        write.change(limits.write_iops, limits.write_bytes_per_second, kept, now);
+        read.change(limits.read_iops, limits.read_bytes_per_second, burst, now);
+        write.change(limits.write_iops, limits.write_bytes_per_second, burst, now);
         true
     }
 
@@ -172,13 +172,13 @@ impl Buckets {
     }
 
     /// A request comes to the head of its line. `bytes` is what it transfers.
-    pub fn step_up(&mut self, direction: Direction, bytes: u64) {
+    pub fn set_head(&mut self, direction: Direction, bytes: u64) {
         self.turns += 1;
         self.heads[direction as usize] = Some(Head { turn: self.turns, bytes, behind: false });
     }
 
     /// The head leaves without having passed.
-    pub fn step_down(&mut self, direction: Direction) {
+    pub fn clear_head(&mut self, direction: Direction) {
         self.heads[direction as usize] = None;
     }
 
@@ -186,7 +186,7 @@ impl Buckets {
     pub fn ask(&mut self, direction: Direction, now: Duration) -> Verdict {
         let Some(head) = self.heads[direction as usize] else { return Verdict::Passes };
         let own = self.own[direction as usize].wait(head.bytes, now);
-        let wait = own.max(self.common.wait(head.bytes, now));
+        let wait = own.max(self.shared.wait(head.bytes, now));
         let behind = own.is_zero() && self.goes_first(direction.other(), head, now);
         self.heads[direction as usize] = Some(Head { behind, ..head });
         if behind {
@@ -195,7 +195,7 @@ impl Buckets {
         if !wait.is_zero() {
             return Verdict::Wait(wait);
         }
-        self.common.take(head.bytes);
+        self.shared.take(head.bytes);
         self.own[direction as usize].take(head.bytes);
         self.heads[direction as usize] = None;
         Verdict::Passes
@@ -213,7 +213,7 @@ impl Buckets {
             return false;
         };
         let held_up = !self.own[other as usize].wait(older.bytes, now).is_zero();
-        !held_up && !self.common.suffices(head.bytes, older.bytes, now)
+        !held_up && !self.shared.suffices(head.bytes, older.bytes, now)
     }
 }
 

@@ -19,7 +19,7 @@ fn write_iops(write_iops: u64) -> VolumeLimits {
 }
 
 /// Sends requests one after the other; each answers with its number once it is admitted.
-async fn line_up(throttle: &Arc<Throttle>, numbers: std::ops::Range<u32>) -> mpsc::Receiver<u32> {
+async fn enqueue(throttle: &Arc<Throttle>, numbers: std::ops::Range<u32>) -> mpsc::Receiver<u32> {
     let (admitted, receiver) = mpsc::channel(1000);
     for number in numbers {
         let (throttle, admitted) = (throttle.clone(), admitted.clone());
@@ -55,7 +55,7 @@ async fn an_unlimited_volume_never_waits_and_takes_no_lock() {
 async fn waiting_requests_pass_in_order_at_the_rate() {
     let throttle = throttle(write_iops(100));
     let began = Instant::now();
-    let admitted = all(line_up(&throttle, 0..210).await).await;
+    let admitted = all(enqueue(&throttle, 0..210).await).await;
     assert!(admitted.is_sorted());
     // Ten are in the bucket.
     let (took, expected) = (began.elapsed(), Duration::from_secs(2));
@@ -65,11 +65,11 @@ async fn waiting_requests_pass_in_order_at_the_rate() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_change_reaches_those_who_wait_already() {
+async fn new_limits_apply_to_queued_requests() {
     let throttle = throttle(VolumeLimits { bytes_per_second: 1 << 18, ..Default::default() });
     drop(throttle.admit(Direction::Write, 32 << 20).await);
     let began = Instant::now();
-    let waiting = line_up(&throttle, 0..5).await;
+    let waiting = enqueue(&throttle, 0..5).await;
     tokio::time::sleep(Duration::from_secs(10)).await;
     assert_eq!(waiting.len(), 0, "two minutes of debt");
     throttle.set(VolumeLimits { bytes_per_second: 32 << 20, ..Default::default() });
@@ -78,9 +78,9 @@ async fn a_change_reaches_those_who_wait_already() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_passes_those_who_wait_when_the_limits_are_lifted() {
+async fn lifting_the_limits_preserves_queue_order() {
     let throttle = throttle(write_iops(1));
-    let waiting = line_up(&throttle, 0..20).await;
+    let waiting = enqueue(&throttle, 0..20).await;
     throttle.set(VolumeLimits::default());
     drop(throttle.admit(Direction::Write, 4096).await);
     assert_eq!(waiting.len(), 20, "all of them came first");
@@ -101,14 +101,14 @@ async fn a_request_that_gives_up_leaves_its_place_to_the_next() {
     let began = Instant::now();
     drop(second.await);
     assert!(began.elapsed() <= Duration::from_millis(1002), "{:?}", began.elapsed());
-    assert_eq!(throttle.state.lock().inside, 0);
+    assert_eq!(throttle.state.lock().waiters, 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn limited_writes_do_not_hold_up_reads() {
     let limits = VolumeLimits { write_iops: 1, iops: 1000, ..Default::default() };
     let throttle = throttle(limits);
-    let writes = line_up(&throttle, 0..10).await;
+    let writes = enqueue(&throttle, 0..10).await;
     let began = Instant::now();
     for _ in 0..1000 {
         drop(throttle.admit(Direction::Read, 4096).await);

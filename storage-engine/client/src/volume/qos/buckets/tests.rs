@@ -12,9 +12,9 @@ const MS: u64 = 1_000_000;
 type Passed = Vec<(Duration, u64)>;
 
 /// In no window did more pass than the bucket holds, or the largest cost, and what came in since.
-fn assert_within(passed: &Passed, rate: u64, kept: Duration, what: &str) {
+fn assert_within(passed: &Passed, rate: u64, burst: Duration, what: &str) {
     let largest = passed.iter().map(|(_, cost)| *cost).max().unwrap_or(0);
-    let depth = (f64::from(u32::try_from(kept.as_millis()).expect("short")) / 1e3) * rate as f64;
+    let depth = (f64::from(u32::try_from(burst.as_millis()).expect("short")) / 1e3) * rate as f64;
     for (first, (from, _)) in passed.iter().enumerate() {
         let mut sum = 0;
         for (until, cost) in &passed[first..] {
@@ -31,9 +31,9 @@ fn over_any_window_no_more_passes_than_the_burst_and_the_rate() {
     for seed in 0..SCHEDULES {
         let mut random = StdRng::seed_from_u64(seed);
         let rate = random.random_range(1..1_000_000u64);
-        let kept = Duration::from_millis(random.random_range(100..20_000));
+        let burst = Duration::from_millis(random.random_range(100..20_000));
         let cost_max = random.random_range(1..=rate.saturating_mul(4));
-        let mut bucket = Bucket::new(rate, kept, Duration::ZERO);
+        let mut bucket = Bucket::new(rate, burst, Duration::ZERO);
         let (mut now, mut passed, mut idle, mut sum) = (Duration::ZERO, Vec::new(), 0.0, 0);
         for _ in 0..60 {
             let pause = Duration::from_nanos(random.random_range(0..2000 * MS));
@@ -48,7 +48,7 @@ fn over_any_window_no_more_passes_than_the_burst_and_the_rate() {
             sum += cost;
             passed.push((now, cost));
         }
-        assert_within(&passed, rate, kept, &format!("seed {seed}"));
+        assert_within(&passed, rate, burst, &format!("seed {seed}"));
         let most = idle + (sum + cost_max) as f64 / rate as f64 + 1e-3;
         assert!(now.as_secs_f64() <= most, "seed {seed}: nothing waits without need");
     }
@@ -56,21 +56,21 @@ fn over_any_window_no_more_passes_than_the_burst_and_the_rate() {
 
 #[test]
 fn a_cost_above_the_burst_passes_late_and_is_paid_off() {
-    let mut bucket = Bucket::new(1 << 20, KEPT_MIN, Duration::ZERO);
+    let mut bucket = Bucket::new(1 << 20, BURST_MIN, Duration::ZERO);
     assert_eq!(bucket.wait(32 << 20, Duration::ZERO), Duration::ZERO, "it is full");
     bucket.take(32 << 20);
     let next = bucket.wait(1, Duration::ZERO);
     assert!(next > Duration::from_secs(31) && next < Duration::from_secs(32), "{next:?}");
     assert_eq!(bucket.wait(32 << 20, Duration::from_secs(32)), Duration::ZERO);
     // A higher rate pays the debt off faster.
-    bucket.change(32 << 20, KEPT_MIN, Duration::ZERO);
+    bucket.change(32 << 20, BURST_MIN, Duration::ZERO);
     assert!(bucket.wait(1, Duration::ZERO) < Duration::from_secs(1));
 }
 
 #[test]
-fn what_was_not_used_is_kept_for_the_burst_and_no_longer() {
-    let kept = Duration::from_secs(10);
-    let mut bucket = Bucket::new(100, kept, Duration::ZERO);
+fn unused_tokens_accumulate_only_up_to_the_burst() {
+    let burst = Duration::from_secs(10);
+    let mut bucket = Bucket::new(100, burst, Duration::ZERO);
     (0..1000).for_each(|_| bucket.take(1));
     assert!(!bucket.wait(1, Duration::ZERO).is_zero());
     let hour = Duration::from_secs(3600);
@@ -78,7 +78,7 @@ fn what_was_not_used_is_kept_for_the_burst_and_no_longer() {
     (0..1000).for_each(|_| bucket.take(1));
     assert_eq!(bucket.wait(1, hour), Duration::from_millis(10));
     // A shallower bucket forgets what it has no room for.
-    bucket.change(100, KEPT_MIN, hour * 2);
+    bucket.change(100, BURST_MIN, hour * 2);
     (0..10).for_each(|_| bucket.take(1));
     assert!(!bucket.wait(1, hour * 2).is_zero());
 }
@@ -100,11 +100,11 @@ struct Simulated {
 
 /// Drives both lines until all of them have passed; answers with what passed and when.
 fn run(buckets: &mut Buckets, requests: &[Simulated], what: &str) -> Vec<(usize, Duration)> {
-    let line = |direction| {
+    let queue = |direction| {
         let of = move |(_, request): &(usize, &Simulated)| request.direction == direction;
         requests.iter().enumerate().filter(of).map(|(at, _)| at).collect::<Vec<_>>()
     };
-    let lines = [line(Direction::Read), line(Direction::Write)];
+    let queues = [queue(Direction::Read), queue(Direction::Write)];
     let (mut next, mut standing) = ([0; 2], [false; 2]);
     let (mut now, mut passed) = (Duration::ZERO, Vec::new());
     for _ in 0..100 * requests.len() {
@@ -112,14 +112,14 @@ fn run(buckets: &mut Buckets, requests: &[Simulated], what: &str) -> Vec<(usize,
         let mut moved = false;
         for direction in [Direction::Write, Direction::Read] {
             let side = direction as usize;
-            let Some(at) = lines[side].get(next[side]) else { continue };
+            let Some(at) = queues[side].get(next[side]) else { continue };
             let request = &requests[*at];
             if request.at > now {
                 due = Some(due.map_or(request.at, |due| due.min(request.at)));
                 continue;
             }
             if !standing[side] {
-                buckets.step_up(direction, request.bytes);
+                buckets.set_head(direction, request.bytes);
                 standing[side] = true;
             }
             match buckets.ask(direction, now) {
@@ -178,7 +178,7 @@ fn every_limit_holds_and_every_request_passes() {
         buckets.set(limits, Duration::ZERO);
         let what = format!("seed {seed}, {limits}");
         let passed = run(&mut buckets, &requests, &what);
-        let kept = Duration::from_secs(limits.burst_seconds).max(KEPT_MIN);
+        let burst = Duration::from_secs(limits.burst_seconds).max(BURST_MIN);
         for (name, kind, rate) in limits.named() {
             if rate == 0 || kind == curve_types::LimitKind::BurstSeconds {
                 continue;
@@ -191,7 +191,7 @@ fn every_limit_holds_and_every_request_passes() {
             let cost = |bytes| if kind == curve_types::LimitKind::Iops { 1 } else { bytes };
             let counted = passed.iter().filter(|(at, _)| counts(requests[*at].direction));
             let counted = counted.map(|(at, when)| (*when, cost(requests[*at].bytes))).collect();
-            assert_within(&counted, rate, kept, &format!("{what}: {name}"));
+            assert_within(&counted, rate, burst, &format!("{what}: {name}"));
         }
     }
 }
@@ -201,30 +201,30 @@ fn a_small_request_does_not_pass_an_older_large_one_at_a_common_limit() {
     let limits = VolumeLimits { bytes_per_second: 1 << 20, ..Default::default() };
     let mut buckets = Buckets::default();
     buckets.set(limits, Duration::ZERO);
-    buckets.step_up(Direction::Read, 64 << 10);
+    buckets.set_head(Direction::Read, 64 << 10);
     assert_eq!(buckets.ask(Direction::Read, Duration::ZERO), Verdict::Passes);
-    buckets.step_up(Direction::Write, 32 << 20);
+    buckets.set_head(Direction::Write, 32 << 20);
     assert!(matches!(buckets.ask(Direction::Write, Duration::ZERO), Verdict::Wait(_)));
-    buckets.step_up(Direction::Read, 512);
+    buckets.set_head(Direction::Read, 512);
     assert_eq!(buckets.ask(Direction::Read, Duration::ZERO), Verdict::Behind);
-    buckets.step_down(Direction::Write);
+    buckets.clear_head(Direction::Write);
     assert_eq!(buckets.ask(Direction::Read, Duration::ZERO), Verdict::Passes);
 }
 
 #[test]
-fn a_late_timer_costs_nobody_its_turn() {
+fn a_late_timer_does_not_cost_a_request_its_turn() {
     let limits = VolumeLimits { bytes_per_second: 1 << 20, ..Default::default() };
     let mut buckets = Buckets::default();
     buckets.set(limits, Duration::ZERO);
     let mut now = Duration::ZERO;
-    buckets.step_up(Direction::Read, 512);
+    buckets.set_head(Direction::Read, 512);
     assert_eq!(buckets.ask(Direction::Read, now), Verdict::Passes);
-    buckets.step_up(Direction::Write, 32 << 20);
+    buckets.set_head(Direction::Write, 32 << 20);
     let Verdict::Wait(wait) = buckets.ask(Direction::Write, now) else { panic!("full already") };
     // The bucket is full, and reads come just before the write asks again, and again.
     for _ in 0..10 {
         now += wait;
-        buckets.step_up(Direction::Read, 512);
+        buckets.set_head(Direction::Read, 512);
         assert_eq!(buckets.ask(Direction::Read, now), Verdict::Behind);
     }
     assert_eq!(buckets.ask(Direction::Write, now), Verdict::Passes);

@@ -5,33 +5,33 @@ use std::collections::HashMap;
 use curve_types::{CopysetId, DeviceId};
 
 #[derive(Default)]
-pub(super) struct Leaders(HashMap<CopysetId, Belief>);
+pub(super) struct LeaderCache(HashMap<CopysetId, Entry>);
 
-struct Belief {
+struct Entry {
     leader: DeviceId,
     /// The voter whose turn it was last. Hints do not change that: one that is cut off goes on naming a former
     /// leader, and the turn of the others must come all the same.
     guessed: Option<DeviceId>,
 }
 
-impl Leaders {
-    pub fn believed(&self, copyset: CopysetId) -> Option<DeviceId> {
-        self.0.get(&copyset).map(|belief| belief.leader)
+impl LeaderCache {
+    pub fn get(&self, copyset: CopysetId) -> Option<DeviceId> {
+        self.0.get(&copyset).map(|entry| entry.leader)
     }
 
-    pub fn believe(&mut self, copyset: CopysetId, leader: DeviceId) {
-        self.0.entry(copyset).or_insert(Belief { leader, guessed: None }).leader = leader;
+    pub fn set(&mut self, copyset: CopysetId, leader: DeviceId) {
+        self.0.entry(copyset).or_insert(Entry { leader, guessed: None }).leader = leader;
     }
 
     /// `failed` does not lead: the next voter is asked, unless another request already learned better.
-    pub fn doubt(&mut self, copyset: CopysetId, voters: &[DeviceId], failed: DeviceId) {
+    pub fn invalidate(&mut self, copyset: CopysetId, voters: &[DeviceId], failed: DeviceId) {
         let last = match self.0.get(&copyset) {
-            Some(belief) if belief.leader != failed => return,
-            belief => belief.and_then(|belief| belief.guessed).unwrap_or(failed),
+            Some(entry) if entry.leader != failed => return,
+            entry => entry.and_then(|entry| entry.guessed).unwrap_or(failed),
         };
         let next = voters.iter().position(|voter| *voter == last).map_or(0, |at| at + 1);
         match voters[next..].iter().chain(voters).find(|voter| **voter != failed) {
-            Some(&leader) => self.0.insert(copyset, Belief { leader, guessed: Some(leader) }),
+            Some(&leader) => self.0.insert(copyset, Entry { leader, guessed: Some(leader) }),
             None => self.0.remove(&copyset),
         };
     }
@@ -48,18 +48,18 @@ mod tests {
     }
 
     #[test]
-    fn the_leader_is_found_whomever_a_voter_names_that_is_cut_off() {
+    fn the_leader_is_found_despite_stale_hints_from_a_partitioned_voter() {
         let (voters, removed) = ([1, 2, 3].map(device), device(4));
         let [cut_off, leader, silent] = voters;
         for former in [silent, removed] {
-            let mut leaders = Leaders::default();
-            leaders.believe(COPYSET, former);
+            let mut leaders = LeaderCache::default();
+            leaders.set(COPYSET, former);
             let is_found = (0..6).any(|_| {
-                let asked = leaders.believed(COPYSET).expect("somebody");
+                let asked = leaders.get(COPYSET).expect("a cached leader");
                 if asked == cut_off {
-                    leaders.believe(COPYSET, former);
+                    leaders.set(COPYSET, former);
                 } else {
-                    leaders.doubt(COPYSET, &voters, asked);
+                    leaders.invalidate(COPYSET, &voters, asked);
                 }
                 asked == leader
             });
@@ -69,9 +69,9 @@ mod tests {
 
     #[test]
     fn a_late_failure_changes_nothing() {
-        let (voters, mut leaders) = ([1, 2, 3].map(device), Leaders::default());
-        leaders.believe(COPYSET, voters[2]);
-        leaders.doubt(COPYSET, &voters, voters[0]);
-        assert_eq!(leaders.believed(COPYSET), Some(voters[2]));
+        let (voters, mut leaders) = ([1, 2, 3].map(device), LeaderCache::default());
+        leaders.set(COPYSET, voters[2]);
+        leaders.invalidate(COPYSET, &voters, voters[0]);
+        assert_eq!(leaders.get(COPYSET), Some(voters[2]));
     }
 }

@@ -6,12 +6,12 @@ use tokio::sync::watch;
 
 use crate::BlockError;
 
-pub(super) struct Fate {
+pub(super) struct Termination {
     end: OnceLock<BlockError>,
     signal: watch::Sender<bool>,
 }
 
-impl Fate {
+impl Termination {
     pub fn new() -> Self {
         Self { end: OnceLock::new(), signal: watch::channel(false).0 }
     }
@@ -22,7 +22,7 @@ impl Fate {
     }
 
     /// Ends the volume, unless something else already did; true for the first.
-    pub fn seal(&self, error: BlockError) -> bool {
+    pub fn set(&self, error: BlockError) -> bool {
         let first = self.end.set(error).is_ok();
         if first {
             self.signal.send_replace(true);

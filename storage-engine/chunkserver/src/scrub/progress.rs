@@ -12,7 +12,7 @@ const TRIES: u32 = 3;
 
 /// All that is ordered now, by copyset.
 #[derive(Default)]
-pub(super) struct Book {
+pub(super) struct Progress {
     scrubs: BTreeMap<CopysetId, Scrub>,
 }
 
@@ -20,7 +20,7 @@ struct Scrub {
     order: ScrubOrder,
     report: ScrubReport,
     /// None until the chunks are listed.
-    left: Option<VecDeque<Visit>>,
+    remaining: Option<VecDeque<Visit>>,
 }
 
 /// A chunk to be read.
@@ -60,16 +60,16 @@ pub(super) struct Found {
 impl Scrub {
     fn begin(order: ScrubOrder) -> Self {
         let report = ScrubReport { number: order.number, ..ScrubReport::default() };
-        Self { order, report, left: None }
+        Self { order, report, remaining: None }
     }
 
     fn end_if_done(&mut self) -> bool {
-        self.report.ended = self.left.as_ref().is_some_and(VecDeque::is_empty);
+        self.report.ended = self.remaining.as_ref().is_some_and(VecDeque::is_empty);
         self.report.ended
     }
 }
 
-impl Book {
+impl Progress {
     /// Takes over the orders of a heartbeat's answer: they are all that there are.
     pub fn on_orders(&mut self, orders: Vec<ScrubOrder>) {
         let mut known = std::mem::take(&mut self.scrubs);
@@ -85,14 +85,14 @@ impl Book {
 
     /// The oldest of those that are to go on.
     pub fn next(&self) -> Option<Step> {
-        let goes_on = |(_, scrub): &(&CopysetId, &Scrub)| scrub.order.walk && !scrub.report.ended;
-        let oldest = self.scrubs.iter().filter(goes_on);
+        let is_active = |(_, scrub): &(&CopysetId, &Scrub)| scrub.order.walk && !scrub.report.ended;
+        let oldest = self.scrubs.iter().filter(is_active);
         let (copyset, scrub) = oldest.min_by_key(|(_, scrub)| scrub.order.number)?;
         Some(Step {
             copyset: *copyset,
             number: scrub.order.number,
             period: Duration::from_secs(scrub.order.period_secs),
-            visit: scrub.left.as_ref().and_then(|left| left.front().copied()),
+            visit: scrub.remaining.as_ref().and_then(|remaining| remaining.front().copied()),
         })
     }
 
@@ -104,7 +104,7 @@ impl Book {
     pub fn on_listed(&mut self, step: Step, keys: Vec<ChunkKey>) -> bool {
         let Some(scrub) = self.of(step) else { return false };
         scrub.report.chunks = keys.len() as u64;
-        scrub.left = Some(keys.into_iter().map(|key| Visit { key, tries: 0 }).collect());
+        scrub.remaining = Some(keys.into_iter().map(|key| Visit { key, tries: 0 }).collect());
         scrub.end_if_done()
     }
 
@@ -118,10 +118,12 @@ impl Book {
     /// A visit is over, in which all this was found. True if it was the last of the copyset.
     pub fn on_visited(&mut self, step: Step, found: Found) -> bool {
         let Some(scrub) = self.of(step) else { return false };
-        let Some(visit) = scrub.left.as_mut().and_then(VecDeque::pop_front) else { return false };
+        let Some(visit) = scrub.remaining.as_mut().and_then(VecDeque::pop_front) else {
+            return false;
+        };
         if found.unrepaired > 0 && !visit.is_last() {
             let again = Visit { tries: visit.tries + 1, ..visit };
-            scrub.left.get_or_insert_default().push_back(again);
+            scrub.remaining.get_or_insert_default().push_back(again);
         } else {
             // What is not repaired is found by every visit of the chunk, and counts once.
             scrub.report.lost += found.lost;
@@ -165,65 +167,68 @@ mod tests {
         ChunkKey { volume: VolumeId::default(), index: ChunkIndex(n) }
     }
 
-    fn visit(book: &mut Book, found: Found) -> bool {
-        let step = book.next().expect("something to read");
-        book.on_read(step, 10, found.repaired);
-        book.on_visited(step, found)
+    fn visit(progress: &mut Progress, found: Found) -> bool {
+        let step = progress.next().expect("something to read");
+        progress.on_read(step, 10, found.repaired);
+        progress.on_visited(step, found)
     }
 
     #[test]
-    fn the_oldest_order_goes_first_and_keeps_its_place_while_it_is_held() {
-        let mut book = Book::default();
-        assert_eq!(book.next(), None);
-        book.on_orders(vec![order(1, 8), order(2, 7)]);
-        let step = book.next().expect("ordered");
+    fn the_oldest_order_goes_first_and_keeps_its_progress_while_paused() {
+        let mut progress = Progress::default();
+        assert_eq!(progress.next(), None);
+        progress.on_orders(vec![order(1, 8), order(2, 7)]);
+        let step = progress.next().expect("ordered");
         assert_eq!((step.copyset, step.visit), (CopysetId(2), None));
-        assert!(!book.on_listed(step, vec![key(1), key(2)]));
-        assert!(!visit(&mut book, Found::default()));
+        assert!(!progress.on_listed(step, vec![key(1), key(2)]));
+        assert!(!visit(&mut progress, Found::default()));
         // The window has closed, and somebody wants the other one now.
-        book.on_orders(vec![order(1, 8), ScrubOrder { walk: false, ..order(2, 7) }]);
-        assert_eq!(book.next().map(|step| step.copyset), Some(CopysetId(1)));
-        let step = book.next().expect("ordered");
-        assert!(book.on_listed(step, Vec::new()), "nothing to read is read at once");
-        assert_eq!(book.next(), None);
-        book.on_orders(vec![order(2, 7)]);
-        assert_eq!(book.next().and_then(|step| step.visit).map(|visit| visit.key), Some(key(2)));
-        assert!(visit(&mut book, Found::default()));
-        let report = book.reports()[&CopysetId(2)];
+        progress.on_orders(vec![order(1, 8), ScrubOrder { walk: false, ..order(2, 7) }]);
+        assert_eq!(progress.next().map(|step| step.copyset), Some(CopysetId(1)));
+        let step = progress.next().expect("ordered");
+        assert!(progress.on_listed(step, Vec::new()), "nothing to read is read at once");
+        assert_eq!(progress.next(), None);
+        progress.on_orders(vec![order(2, 7)]);
+        assert_eq!(
+            progress.next().and_then(|step| step.visit).map(|visit| visit.key),
+            Some(key(2))
+        );
+        assert!(visit(&mut progress, Found::default()));
+        let report = progress.reports()[&CopysetId(2)];
         assert_eq!((report.chunks_read, report.chunks, report.bytes_read), (2, 2, 20));
         assert!(report.ended);
-        book.on_orders(Vec::new());
-        assert!(book.reports().is_empty());
+        progress.on_orders(Vec::new());
+        assert!(progress.reports().is_empty());
     }
 
     #[test]
-    fn a_higher_number_begins_anew_and_a_late_step_of_the_old_one_does_nothing() {
-        let mut book = Book::default();
-        book.on_orders(vec![order(1, 1)]);
-        let old = book.next().expect("ordered");
-        book.on_listed(old, vec![key(1)]);
-        let old = book.next().expect("ordered");
-        book.on_orders(vec![order(1, 2)]);
-        book.on_read(old, 10, 0);
-        assert!(!book.on_visited(old, Found::default()));
-        let report = book.reports()[&CopysetId(1)];
+    fn a_new_scrub_number_restarts_and_stale_steps_are_ignored() {
+        let mut progress = Progress::default();
+        progress.on_orders(vec![order(1, 1)]);
+        let old = progress.next().expect("ordered");
+        progress.on_listed(old, vec![key(1)]);
+        let old = progress.next().expect("ordered");
+        progress.on_orders(vec![order(1, 2)]);
+        progress.on_read(old, 10, 0);
+        assert!(!progress.on_visited(old, Found::default()));
+        let report = progress.reports()[&CopysetId(1)];
         assert_eq!((report.number, report.bytes_read, report.ended), (2, 0, false));
-        assert_eq!(book.next().expect("ordered").visit, None);
+        assert_eq!(progress.next().expect("ordered").visit, None);
     }
 
     #[test]
     fn a_chunk_whose_repair_gets_no_answer_is_visited_again_after_the_others() {
-        let mut book = Book::default();
-        book.on_orders(vec![order(1, 1)]);
-        let step = book.next().expect("ordered");
-        book.on_listed(step, vec![key(1), key(2)]);
+        let mut progress = Progress::default();
+        progress.on_orders(vec![order(1, 1)]);
+        let step = progress.next().expect("ordered");
+        progress.on_listed(step, vec![key(1), key(2)]);
         let unrepaired = Found { repaired: 1, lost: 1, unrepaired: 1 };
-        assert!(!visit(&mut book, unrepaired));
-        assert!(!visit(&mut book, Found::default()));
-        assert!(!visit(&mut book, unrepaired));
-        assert_eq!(book.reports()[&CopysetId(1)].unrepaired, 0);
-        assert!(visit(&mut book, unrepaired), "the last try");
-        let report = book.reports()[&CopysetId(1)];
+        assert!(!visit(&mut progress, unrepaired));
+        assert!(!visit(&mut progress, Found::default()));
+        assert!(!visit(&mut progress, unrepaired));
+        assert_eq!(progress.reports()[&CopysetId(1)].unrepaired, 0);
+        assert!(visit(&mut progress, unrepaired), "the last try");
+        let report = progress.reports()[&CopysetId(1)];
         assert_eq!((report.repaired, report.unrepaired, report.chunks_read), (3, 1, 2));
         assert_eq!(report.lost, 1);
     }
