@@ -1,8 +1,8 @@
-//! Whether the devices of a copyset have room for a write that is about to be proposed.
+//! Space admission for writes that are about to be proposed.
 //!
-//! A replica that cannot store a committed write fails for good, so room is promised before the
-//! proposal: on this device exactly, on those of the other voters as the MDS last said. Only writes
-//! ask: what frees space is always let through.
+//! A replica that cannot store a committed write fails permanently, so space is reserved before the
+//! proposal: exactly on this device, and going by the latest MDS report for the other voters.
+//! Commands that free space are always admitted.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,14 +16,14 @@ use parking_lot::RwLock;
 #[derive(Clone)]
 pub(crate) struct Admission {
     store: Store,
-    /// Blocks of writes that were admitted and are not yet settled.
+    /// Blocks reserved by admitted writes whose outcome is not known yet.
     reserved: Arc<AtomicU64>,
-    /// Copysets with a voter whose device is full. Kept while the MDS is silent.
+    /// Copysets with a voter whose device is full. Stays in effect while the MDS is unreachable.
     full: Arc<RwLock<BTreeSet<CopysetId>>>,
 }
 
-/// Room for one write, until its outcome is known. A write that takes effect after its outcome was
-/// given up is covered by the store's reserve.
+/// Space for one write, released on drop. A write that commits after its proposer gave up is
+/// covered by the store's reserve.
 pub(crate) struct Reservation {
     reserved: Arc<AtomicU64>,
     blocks: u64,
@@ -35,10 +35,11 @@ impl Drop for Reservation {
     }
 }
 
-/// Of 16 parts of the room for tables, those that may be full when a snapshot is taken. What is
-/// written afterwards makes the tables of copies differ, which takes room as well: up to the next.
+/// Maximum usage of the checkpoint space for chunk tables, in sixteenths, at which a snapshot is
+/// admitted. Later writes make the copied tables diverge, which uses more, up to
+/// `WRITE_SIXTEENTHS`.
 const SNAPSHOT_SIXTEENTHS: u64 = 10;
-/// The same for writes. Without copies tables never get so full.
+/// The same limit for writes. It can only be reached with snapshots or clones.
 const WRITE_SIXTEENTHS: u64 = 14;
 
 impl Admission {
@@ -46,18 +47,18 @@ impl Admission {
         Self { store, reserved: Arc::default(), full: Arc::default() }
     }
 
-    /// Takes over which copysets have a voter whose device is full.
+    /// Replaces the set of copysets that have a voter with a full device.
     pub fn set_full(&self, copysets: BTreeSet<CopysetId>) {
         *self.full.write() = copysets;
     }
 
-    /// Whether there is room for the tables of a snapshot. Its blocks are there already.
+    /// Whether there is space for a snapshot's chunk tables. It needs no new data blocks.
     pub fn admit_snapshot(&self) -> bool {
         has_table_space(&self.store.usage(), SNAPSHOT_SIXTEENTHS)
     }
 
-    /// None if this device or that of another voter is full. Every block counts as new: a write over
-    /// existing data needs a fresh block too, until the old one is released.
+    /// Returns `None` if this device or another voter's is full. Every block counts as new, because
+    /// an overwrite also needs a fresh block until the old one is freed.
     pub fn admit(&self, copyset: CopysetId, range: &ChunkRange) -> Option<Reservation> {
         if self.full.read().contains(&copyset) {
             return None;

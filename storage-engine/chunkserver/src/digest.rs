@@ -1,5 +1,5 @@
-//! The digest of a replica at the log index of the last `Digest` command: the state machine holds
-//! the tables still there, and the scrub makes the digest of them without holding up the log.
+//! A replica's digest at the log index of the last `Digest` command. The state machine pins the
+//! chunk tables at that index, and the scrubber hashes them without blocking log apply.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,26 +10,25 @@ use curve_wire::proto::TableDigest;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// What the state machine left at a `Digest` command.
+/// State captured by a `Digest` command, not hashed yet.
 pub(crate) struct PendingDigest {
     pub scrub: u64,
     pub index: u64,
     pub tables: HeldTables,
-    /// The copyset's state besides its chunks, encoded.
+    /// The encoded copyset state other than chunks.
     pub state: Bytes,
 }
 
-/// Of one replica, shared by its state machine and the scrub.
+/// Digest state of one replica, shared by its state machine and the scrubber.
 #[derive(Clone, Default)]
 pub(crate) struct DigestSlot(Arc<Mutex<Slot>>);
 
 #[derive(Default)]
 struct Slot {
-    /// Of which no digest is made yet.
     pending: Option<PendingDigest>,
-    /// The last one, with the number of its scrub.
+    /// The latest digest and its scrub number.
     computed: Option<(u64, TableDigest)>,
-    /// Of the last command that this process has applied: its scrub, and when.
+    /// Scrub number and apply time of the last `Digest` command that this process applied.
     last: Option<(u64, Instant)>,
 }
 
@@ -40,14 +39,14 @@ impl DigestSlot {
 
     pub fn put(&self, pending: PendingDigest) {
         let last = Some((pending.scrub, Instant::now()));
-        // The older tables, if any, end outside of the lock: they may be large.
+        // Drop the previous tables outside the lock: they may be large.
         let _older = self.with(|slot| {
             slot.last = last;
             slot.pending.replace(pending)
         });
     }
 
-    /// Makes the digest that is due. May take as long as reading all tables from memory.
+    /// Computes the pending digest, if any. May scan all chunk tables in memory.
     pub fn compute(&self) {
         let Some(pending) = self.with(|slot| slot.pending.take()) else { return };
         let value = pending.tables.digest(&pending.state);
@@ -59,12 +58,12 @@ impl DigestSlot {
         self.with(|slot| slot.pending.is_some())
     }
 
-    /// The last digest for this scrub.
+    /// The latest digest, if it belongs to this scrub.
     pub fn get(&self, scrub: u64) -> Option<TableDigest> {
         self.with(|slot| slot.computed.filter(|(of, _)| *of == scrub).map(|(_, computed)| computed))
     }
 
-    /// How long ago the last command for this scrub was applied.
+    /// Time since the last `Digest` command of this scrub was applied.
     pub fn age(&self, scrub: u64) -> Option<Duration> {
         self.with(|slot| slot.last.filter(|(of, _)| *of == scrub).map(|(_, at)| at.elapsed()))
     }

@@ -1,11 +1,12 @@
-//! Shares a device fairly among the volumes that use it: a greedy one must not make the requests of
-//! a modest one wait behind all of its own.
+//! Fair sharing of a device between volumes: the requests of a lightly loaded volume must not queue
+//! behind those of a heavily loaded one.
 //!
-//! A volume is modest if it has few requests at a time, or a fraction of what the greediest has.
-//! While there are both, each greedy one may have only so much under way (`beside`), but never less
-//! than the modest ones have; what else it asks for waits here, in order, but not for long. Volumes
-//! that are equally greedy are not held back: each gets what the others get, and depth is what makes
-//! commits cheap. Less than one request at a time is one with a rest after it.
+//! A volume is *light* if it has few outstanding requests, or a fraction of the busiest volume's;
+//! otherwise it is *heavy*. While both kinds are active, each heavy volume has an in-flight limit
+//! (`adaptive_limit`), never lower than the load of the light ones. Its excess requests wait in
+//! FIFO order for a bounded time. A limit below one request is enforced by idling after each
+//! request. Equally heavy volumes are not throttled: they get equal shares anyway, and queue depth
+//! is what makes commits cheap.
 
 mod adaptive_limit;
 
@@ -22,34 +23,35 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use self::adaptive_limit::{AdaptiveLimit, Kind};
 
-/// What a request costs besides its bytes: one of 4 KiB takes about as long as a quarter of one of
-/// 64 KiB.
+/// Fixed cost of a request, in bytes, added to its length. A 4 KiB request takes about a quarter of
+/// the time of a 64 KiB one.
 const REQUEST_COST: u64 = 16 << 10;
-/// That of a request of 4 KiB.
+/// Cost of a 4 KiB request.
 const SMALL_COST: u64 = REQUEST_COST + (4 << 10);
-/// Whoever has no more than this under way and waiting is modest.
+/// A volume is light if its in-flight and queued cost is at most this.
 const LIGHT_COST_MAX: u64 = 8 * SMALL_COST;
-/// And whoever has no more than this part of what the greediest has.
+/// A volume is also light if its cost is at most the heaviest volume's divided by this.
 const LIGHT_DIVISOR: u64 = 4;
-/// How often it is looked who is modest. Long enough to see a few requests of each.
+/// How often volumes are reclassified. Long enough to see a few requests of each.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(100);
-/// A volume that asked for nothing for so long does not count any more: one that commits five times
-/// in a second does in between.
+/// A light volume is forgotten after this long without a request. One that commits five times per
+/// second stays active.
 const ACTIVE_FOR: Duration = Duration::from_millis(200);
-/// The same of a greedy one: what it writes in sequence comes back to this device after some chunks.
+/// The same for a heavy volume, whose sequential writes return to this device after a few chunks.
 const HEAVY_FOR: Duration = Duration::from_secs(2);
-/// A request that has waited for so long begins, whatever is under way: clients give up after
-/// seconds and ask again, which only makes more of it.
+/// Maximum queueing time, after which a request starts regardless of the limit. Clients time out
+/// after a few seconds and retry, which would only add load.
 const WAIT_MAX: Duration = Duration::from_millis(500);
-/// A request under way for so long counts no more: it may be stuck in a copyset without a quorum,
-/// which is no reason to hold back those to others.
+/// A request in flight for this long stops counting towards the limit. It may be stuck in a copyset
+/// without a quorum, which must not delay requests to other copysets.
 const STUCK_AFTER: Duration = Duration::from_millis(500);
-/// A longer rest would be for a stall, not for what a request has cost. The eight pieces of a long write
-/// rest for less than `COUNT_MAX` together.
+/// Maximum idle time after a request. A longer one would reflect a stall, not the request's cost.
+/// The eight pieces of a large write together idle for less than `STUCK_AFTER`.
 const IDLE_MAX: Duration = Duration::from_millis(40);
-/// By so much a timer is late at most, which is made up for.
+/// Timer lateness up to this much is compensated for.
 const TIMER_SLACK: Duration = Duration::from_millis(2);
-/// Of `State::modest_requests`, some twenty a second: for fewer nobody rests.
+/// Heavy volumes idle only if `State::light_requests` is at least this: about 20 requests per
+/// second.
 const IDLE_MIN_REQUESTS: u64 = 4;
 
 #[derive(Clone)]
@@ -61,33 +63,31 @@ pub(crate) struct Fairness {
 struct State {
     volumes: HashMap<VolumeId, Volume>,
     adaptive_limit: AdaptiveLimit,
-    /// What a greedy volume may have under way; `u64::MAX` if nobody needs that.
+    /// In-flight cost limit of each heavy volume; `u64::MAX` when no throttling is needed.
     limit: u64,
-    /// Of all modest volumes lately: each look forgets a quarter.
+    /// Decaying count of the requests of all light volumes; each update drops a quarter.
     light_requests: u64,
-    /// How many requests the busiest of them had under way on average, between the last two looks.
+    /// Average queue depth of the busiest light volume over the last update interval.
     light_depth: f64,
     updated: Instant,
-    /// Of the next request that begins.
+    /// Number of the next request to start.
     number: u64,
 }
 
 #[derive(Default)]
 struct Volume {
     heavy: bool,
-    /// When they began and what they cost, by number.
+    /// Start time and cost, by request number.
     in_flight: BTreeMap<u64, (Instant, u64)>,
-    /// The cost of all of those, and of those that wait.
     in_flight_cost: u64,
     queued_cost: u64,
-    /// The most that both were together since the last look, and between the two before.
+    /// Peak of in-flight plus queued cost in the current update interval, and in the previous one.
     peak: u64,
     last_peak: u64,
-    /// What its requests took together since the last look, while it is modest.
+    /// Sum of request latencies since the last update. Only tracked while the volume is light.
     busy: Duration,
-    /// By then a greedy one has rested enough for all that it has done.
+    /// End of the idle time that a heavy volume owes for its completed requests.
     idle_until: Option<Instant>,
-    /// When it last asked for something.
     last_request: Option<Instant>,
     waiting: VecDeque<(Request, oneshot::Sender<Permit>)>,
 }
@@ -99,7 +99,7 @@ struct Request {
     cost: u64,
 }
 
-/// A request under way, until dropped.
+/// Counts a request as in flight until dropped.
 #[must_use]
 pub(crate) struct Permit {
     fairness: Fairness,
@@ -109,8 +109,9 @@ pub(crate) struct Permit {
 }
 
 impl Permit {
-    /// The request, or a piece of it, is done: a greedy volume may have to rest now. What it took is
-    /// what such a request takes; refusals are faster.
+    /// Records the latency of a successful request, or of one piece of it, and idles if the volume
+    /// is throttled. Rejected requests are not recorded: they are faster and would skew the
+    /// samples.
     pub async fn complete(&mut self) {
         let until = self.fairness.state.lock().on_success(self.request, self.began, Instant::now());
         if let Some(until) = until {
@@ -125,7 +126,7 @@ impl Drop for Permit {
         let now = Instant::now();
         let next = self.fairness.state.lock().end(self.request, self.number, now);
         for (request, number, waiting) in next {
-            // Whoever stopped waiting just now gives it back.
+            // If the waiter was just cancelled, dropping the permit releases it.
             drop(waiting.send(self.fairness.permit(request, number, now)));
         }
     }
@@ -141,18 +142,18 @@ impl Fairness {
         Permit { fairness: self.clone(), request, number, began }
     }
 
-    /// Whether the volume is greedy beside a modest one.
+    /// Whether the volume is heavy while a light one is active.
     pub fn is_throttled(&self, volume: VolumeId) -> bool {
         let state = self.state.lock();
         state.limit < u64::MAX && state.volumes.get(&volume).is_some_and(|volume| volume.heavy)
     }
 
-    /// Waits until the volume may begin to read so many bytes.
+    /// Waits until the volume may start a read of `bytes`.
     pub async fn read(&self, volume: VolumeId, bytes: u64) -> Permit {
         self.acquire(Request { volume, kind: Kind::Read, cost: bytes + REQUEST_COST }).await
     }
 
-    /// The same for a write. One of zeroes or of a hole has no bytes.
+    /// Waits until the volume may start a write. `bytes` is 0 for write-zeroes and discard.
     pub async fn write(&self, volume: VolumeId, bytes: u64) -> Permit {
         self.acquire(Request { volume, kind: Kind::Write, cost: bytes + REQUEST_COST }).await
     }
@@ -190,7 +191,7 @@ impl State {
         }
     }
 
-    /// The number of the request if it begins now.
+    /// Starts the request and returns its number, or queues it.
     fn try_begin(
         &mut self,
         request: Request,
@@ -202,7 +203,7 @@ impl State {
             Entry::Occupied(volume) => volume.into_mut(),
             Entry::Vacant(place) => {
                 let volume = place.insert(Volume::default());
-                // Whoever is greedy makes room for it at once.
+                // Throttle heavy volumes for a new volume now, not at the next update.
                 self.limit = self.limit.min(self.adaptive_limit.limit().max(request.cost));
                 volume
             }
@@ -225,7 +226,7 @@ impl State {
         number
     }
 
-    /// Until when the volume has to rest, if at all.
+    /// Returns the time until which the volume must idle, if any.
     fn on_success(&mut self, request: Request, began: Instant, now: Instant) -> Option<Instant> {
         let volume = self.volumes.get_mut(&request.volume)?;
         let took = now.saturating_duration_since(began);
@@ -247,7 +248,7 @@ impl State {
         volume.idle_until.filter(|idle_until| *idle_until > now)
     }
 
-    /// Those of the volume that may begin now that a request has ended.
+    /// Ends a request, and starts and returns the volume's queued requests that now fit.
     fn end(
         &mut self,
         request: Request,
@@ -269,7 +270,8 @@ impl State {
         next
     }
 
-    /// Now and then, as it looks at every volume: who is greedy, and what those may have.
+    /// Reclassifies volumes and recomputes the limit. Scans all volumes, so it runs at most once
+    /// per `UPDATE_INTERVAL`.
     fn update(&mut self, now: Instant) {
         let ago = |then: Instant| now.saturating_duration_since(then);
         let interval = ago(self.updated);
@@ -340,7 +342,7 @@ impl Volume {
         Some(permit)
     }
 
-    /// Without those that wait no more.
+    /// The head of the queue, after removing cancelled requests.
     fn first_waiting(&mut self) -> Option<Request> {
         while let Some((request, permit)) = self.waiting.front() {
             if !permit.is_closed() {
@@ -351,7 +353,7 @@ impl Volume {
         None
     }
 
-    /// One request may always be under way, however large.
+    /// One request is always allowed in flight, however large.
     fn has_room(&mut self, cost: u64, limit: u64, now: Instant) -> bool {
         while let Some((number, (began, _))) = self.in_flight.first_key_value()
             && now.saturating_duration_since(*began) >= STUCK_AFTER

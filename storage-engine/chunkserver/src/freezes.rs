@@ -1,5 +1,5 @@
-//! Ends freezes that nobody else ended. A snapshot freezes its volume for moments; should the MDS
-//! go away meanwhile, the volume must not stay frozen.
+//! Expires snapshot freezes. A snapshot freezes its volume briefly; if the MDS fails meanwhile, the
+//! volume must not stay frozen.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,25 +14,25 @@ use tracing::Instrument;
 
 use crate::service::Replicas;
 
-/// A freeze holds at least for so long, whoever leads: the MDS counts on half of it.
+/// A freeze never expires sooner than this, even across leader changes. The MDS relies on half of
+/// it.
 const FREEZE_MAX: Duration = Duration::from_secs(10);
-/// Between two looks at the volumes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What is not thawed by then is tried again.
+/// A thaw that has not committed by then is retried.
 const THAW_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A volume of a copyset that is frozen for a snapshot.
+/// Copyset, frozen volume and snapshot.
 type Freeze = (CopysetId, VolumeId, VolumeId);
 
-/// Since when this process has known each freeze, as leader without a break.
+/// When this process first saw each freeze during its current, uninterrupted leadership.
 #[derive(Default)]
 struct Freezes {
     since: BTreeMap<Freeze, Instant>,
 }
 
 impl Freezes {
-    /// Takes note of all freezes that this process leads, and gives those that have lasted too long.
+    /// Records the freezes in the copysets that this process leads, and returns the expired ones.
     fn on_poll(&mut self, now: Instant, led: Vec<Freeze>) -> Vec<Freeze> {
         let since = |freeze: Freeze| (freeze, self.since.get(&freeze).copied().unwrap_or(now));
         self.since = led.into_iter().map(since).collect();
@@ -41,13 +41,13 @@ impl Freezes {
     }
 }
 
-/// Looks for freezes to end, until dropped.
+/// Thaws expired freezes until dropped.
 pub(crate) async fn expire(host: RaftHost, replicas: Replicas) {
     let mut freezes = Freezes::default();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let led = led(&host, &replicas);
-        // Together: a copyset that cannot commit now must not hold up the others.
+        // Thaw concurrently: a copyset that cannot commit must not delay the others.
         let mut thaws = JoinSet::new();
         for (copyset, volume, snapshot) in freezes.on_poll(Instant::now(), led) {
             let span = tracing::warn_span!("thaw", %copyset, %volume, %snapshot);
@@ -91,7 +91,7 @@ mod tests {
         assert!(at(0, &[freeze(1)]).is_empty());
         assert!(at(9, &[freeze(1), freeze(2)]).is_empty());
         assert_eq!(at(10, &[freeze(1), freeze(2)]), [freeze(1)]);
-        // Another led for a moment: its own time begins anew, here and there.
+        // Losing leadership, even briefly, restarts the timer.
         assert!(at(18, &[]).is_empty());
         assert!(at(20, &[freeze(2)]).is_empty());
         assert_eq!(at(30, &[freeze(2)]), [freeze(2)]);

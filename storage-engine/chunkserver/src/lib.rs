@@ -1,8 +1,9 @@
-//! Serves one disk: replicas of many copysets, and the data plane in front of them.
+//! The chunkserver: serves the replicas of many copysets on one disk.
 //!
-//! `machine` is what a copyset replicates, `service` what callers may ask, `fairness` how much of
-//! that each volume may have under way, `scrub` and `repair` find and mend damage, `server` puts it
-//! together. The device and the talk with the MDS are `curve_diskserver`'s.
+//! `machine` is a copyset's replicated state machine, `service` handles data-plane requests,
+//! `fairness` limits each volume's in-flight requests, `scrub` and `repair` detect and repair
+//! corruption, and `server` wires them together. Device setup and communication with the MDS are in
+//! `curve_diskserver`.
 
 mod admission;
 mod digest;

@@ -1,5 +1,5 @@
-//! The state machine of a copyset: who may still write, chunks in the store, and the parts of a
-//! snapshot (`snapshot`). Deterministic: every replica gives the same answer.
+//! A copyset's state machine: applies commands to the fencing state and to the chunks in the store.
+//! It is deterministic, so every replica returns the same reply. `snapshot` encodes Raft snapshots.
 
 mod snapshot;
 #[cfg(test)]
@@ -22,7 +22,7 @@ use self::snapshot::{Receiver, Sender};
 use crate::digest::{DigestSlot, PendingDigest};
 use crate::repair::SnapshotRepairer;
 
-/// Read by the service, changed by the machine. Held for moments only, never across store calls.
+/// Read by the service and written by the state machine. Never locked across store calls.
 pub(crate) type SharedState = Arc<RwLock<CopysetState>>;
 
 /// One copyset's replica.
@@ -58,7 +58,8 @@ impl BlockMachine {
         change(&mut self.state.write())
     }
 
-    /// An error is the disk's and stops the replica; one that is the command's is its answer.
+    /// `Err` is a store failure and stops the replica. A rejected command is `Ok` with an error
+    /// reply.
     fn execute(
         &self,
         chunks: &Apply<'_>,
@@ -71,7 +72,7 @@ impl BlockMachine {
                 state.admit(range.key.volume, writer)
             })
         };
-        // Whether it may be carried out, and whether there is anything to do to the chunks.
+        // `Err` rejects the command; `Ok(true)` means that it also operates on the chunks.
         let decided = match &command {
             Command::Write { range, writer, .. }
             | Command::WriteZeroes { range, writer }
@@ -107,7 +108,7 @@ impl BlockMachine {
             Ok(false) => return Ok(answer(&Ok(Bytes::new()))),
             Err(error) => return Ok(answer(&Err(error))),
         }
-        // Tables that are not in memory are read from the disk: other tasks go on meanwhile.
+        // Uncached chunk tables are read from disk, which must not block other tasks.
         let is_cached = match &command {
             Command::Write { range, .. }
             | Command::WriteZeroes { range, .. }
@@ -123,7 +124,7 @@ impl BlockMachine {
         Ok(answer(&Ok(Bytes::new())))
     }
 
-    /// What an admitted command does to the chunks.
+    /// Applies an admitted command to the chunks.
     fn change_chunks(
         &self,
         chunks: &Apply<'_>,
@@ -173,7 +174,7 @@ fn answer(reply: &ChunkReply) -> Answer {
     encode_reply(reply).0.into()
 }
 
-/// What leaves with these shards, for a copyset that begins with `state`.
+/// Describes the new copyset of a split, which takes `shards` and starts with `state`.
 fn divide(to: CopysetId, shards: ShardRange, state: &CopysetState) -> Division {
     let moves = Box::new(move |key: &ChunkKey| shards.contains(chunk_shard(*key)));
     Division { id: to, state: state.encode(), moves }
@@ -192,7 +193,8 @@ impl StateMachine for BlockMachine {
         self.execute(apply, position, command).map_err(io::Error::other)
     }
 
-    /// Commands other than writes have none that is as long as a block.
+    /// Writes pass their payload straight to the store, and no other command has a payload as large
+    /// as a block.
     fn reads_payloads(&self) -> bool {
         false
     }

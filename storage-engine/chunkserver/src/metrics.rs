@@ -1,4 +1,4 @@
-//! What a chunkserver exports.
+//! Prometheus metrics of a chunkserver.
 
 use std::time::Duration;
 
@@ -81,7 +81,7 @@ pub(crate) struct Metrics {
     held_back: Counter,
 }
 
-/// From a write on a fast disk to one that waited for an election.
+/// Seconds, from a write on a fast disk to one that waited for an election.
 const LATENCY_BOUNDS: [f64; 13] =
     [0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.5, 1.0, 5.0];
 

@@ -1,4 +1,4 @@
-//! Drives the store's reads that no thread waits for.
+//! Reaps completions of the store's asynchronous (io_uring) reads.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -12,20 +12,20 @@ use tokio::task::JoinHandle;
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Ends reads as the disk completes them, until it is dropped: then it waits for those under way,
-/// and later ones use threads.
+/// Completes reads as the disk finishes them. Dropping it waits for the reads in flight; later
+/// reads use threads.
 pub(crate) struct ReadReaper {
     reads: Arc<AsyncReads>,
     task: JoinHandle<()>,
 }
 
 impl ReadReaper {
-    /// None where reads use threads anyway.
+    /// `None` if asynchronous reads are unavailable.
     pub fn start(store: &Store) -> Option<Self> {
         let reads = store.async_reads()?.clone();
         match poll(&reads) {
             Ok(event) => {
-                // Weak: the device's file is closed with the store, not when the task has ended.
+                // Weak, so that the device file closes with the store, not when this task exits.
                 let task = tokio::spawn(reap(Arc::downgrade(&reads), event));
                 Some(Self { reads, task })
             }
@@ -47,9 +47,10 @@ fn poll(reads: &AsyncReads) -> io::Result<AsyncFd<OwnedFd>> {
 }
 
 async fn reap(reads: Weak<AsyncReads>, event: AsyncFd<OwnedFd>) {
-    // The event counts up and is never read: each completion is an edge of its own.
+    // The eventfd is never read: its counter keeps rising, and each completion is a new edge.
     loop {
-        // Cleared before the look, so that what ends during it makes us look again.
+        // Clear readiness before reaping, so that a completion during the reap wakes the task
+        // again.
         let Ok(mut ready) = event.readable().await else { return };
         ready.clear_ready();
         let Some(reads) = reads.upgrade() else { return };
@@ -67,7 +68,7 @@ impl Drop for ReadReaper {
             drop(closing);
         };
         if std::thread::Builder::new().name("curve-reads".into()).spawn(close).is_ok() {
-            // A disk that hangs must not keep the process: the thread ends with it.
+            // A hung disk must not block process exit, which also ends the thread.
             let _ = closed.recv_timeout(CLOSE_TIMEOUT);
         }
     }

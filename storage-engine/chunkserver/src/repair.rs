@@ -1,5 +1,5 @@
-//! Damaged blocks get their bytes back from a peer: asks for them, and lets the store judge whether
-//! they are the right ones.
+//! Repairs corrupt blocks: fetches them from a peer and lets the store verify that they are the
+//! right version.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
@@ -15,32 +15,32 @@ use tokio::sync::Mutex;
 
 use crate::metrics::Metrics;
 
-/// A reader waits so long for its turn, and then so long for the repair. Clients wait 4 s for a
-/// read before they ask again.
+/// Applies first to waiting for the repair lock, then to the repair. Clients retry a read after 4
+/// s.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// A peer that takes longer is asked again after the others.
+/// A peer that takes longer is retried after the others.
 const PEER_TIMEOUT: Duration = Duration::from_millis(500);
-/// A peer that is behind, or that does not answer, is asked again after this; what it gave is
-/// offered again after as long while this replica is behind.
+/// Delay before retrying a lagging or unresponsive peer, and before offering a peer's block to the
+/// store again while this replica lags.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// A block of a snapshot that is under way is tried so often before it is sent as lost: a peer may
-/// just be behind. With `TIMEOUT` this stays below the 30 s that the receiver waits.
+/// Repair attempts for a block of an outgoing snapshot before it is sent as lost; a peer may just
+/// be lagging. Together with `TIMEOUT` this stays below the receiver's 30 s timeout.
 const SNAPSHOT_TRIES: usize = 5;
 
-/// Repairs what reads, the scrub and snapshots find damaged.
+/// Repairs the corrupt blocks found by reads, scrubs and snapshot transfers.
 pub(crate) struct Repairer {
     device: DeviceId,
     metrics: Metrics,
-    /// One repair at a time: many readers may find the same block.
+    /// Serializes repairs, since many readers may hit the same block.
     serial: Mutex<()>,
 }
 
-/// Who found a block damaged.
+/// The operation that detected a corrupt block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum FoundBy {
     Read,
     Scrub,
-    /// The sender of a snapshot.
+    /// Sending a Raft snapshot.
     Snapshot,
 }
 
@@ -57,13 +57,13 @@ impl FoundBy {
 /// How a repair ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Outcome {
-    /// With these bytes.
+    /// Contains the block's data.
     Repaired(Bytes),
-    /// The block was read again, overwritten or dropped before its bytes came.
+    /// The block became readable, or was overwritten or deleted, before the repair finished.
     Superseded,
-    /// No peer has the bytes.
+    /// No peer has a valid copy.
     Lost,
-    /// A peer may have them, but none has given them in time.
+    /// Timed out; a peer may still have a valid copy.
     Unfinished,
 }
 
@@ -78,10 +78,9 @@ impl Outcome {
     }
 }
 
-/// What a peer said.
 enum PeerReply {
     Block(PeerBlock),
-    /// It will not have the block later either.
+    /// Permanent: a retry would not return the block either.
     Refused,
     Retry,
 }
@@ -129,8 +128,7 @@ impl Repairer {
         Ok(outcome)
     }
 
-    /// Repairs a block that is damaged in `view`, unless it has changed since, with what one of these
-    /// members has.
+    /// Repairs a block that is corrupt in `view` from one of `peers`, unless it has changed since.
     async fn repair_in(
         &self,
         view: &ChunkView,
@@ -157,7 +155,8 @@ impl Repairer {
                     blocking(group, move |group| group.repair(&view, key, block, applied, data))
                 };
                 let mut repair = offer().await?;
-                // A leader that is written to stays ahead: what it gave next would be as new.
+                // Wait for this replica to catch up. Fetching again would not help: a leader under
+                // write load is always ahead.
                 while repair == Repair::TooNew {
                     tokio::time::sleep(RETRY_PAUSE).await;
                     repair = offer().await?;
@@ -182,18 +181,19 @@ impl Repairer {
     }
 }
 
-/// Gets for the sender of a snapshot what it cannot read.
+/// Repairs the blocks that a snapshot sender cannot read.
 #[derive(Clone)]
 pub(crate) struct SnapshotRepairer {
     pub repairer: Arc<Repairer>,
     pub group: Group,
-    /// Set once it runs, which nobody leads before.
+    /// Set once the host has started; no replica leads before then.
     pub host: Arc<OnceLock<WeakHost>>,
 }
 
 impl SnapshotRepairer {
-    /// A block that is damaged in `view`, as it is there, repaired on the way. None if nobody but
-    /// `receiver` has it in time, or if it has changed since: then the log brings what it is now.
+    /// Repairs a block that is corrupt in `view` and returns its data as of `view`. Returns `None`
+    /// if no peer other than `receiver` supplies it in time, or if it has been overwritten since;
+    /// in that case log replay gives the receiver the new data.
     pub async fn fetch(
         &self,
         view: &ChunkView,
@@ -222,7 +222,7 @@ impl SnapshotRepairer {
     }
 }
 
-/// The block as it was to be in `view`, if only a repair has changed it since.
+/// The block's data as of `view`, if only a repair has changed it since.
 fn repaired_since(
     group: &Group,
     view: &ChunkView,
@@ -260,8 +260,8 @@ async fn fetch_from_peer(handle: &GroupHandle, peer: DeviceId, wanted: PeerRead)
     };
     match decode_reply(&frame.body) {
         Ok(Ok(body)) => PeerBlock::decode(&body).map_or(PeerReply::Refused, PeerReply::Block),
-        // Forbidden: one of us does not know yet whether this replica is a member. Were it taken
-        // for a no, a replica that is about to be dropped would call its blocks lost.
+        // `Forbidden` can mean that one side's membership is stale. If it were treated as
+        // permanent, a replica that is about to be removed would report its blocks as lost.
         Ok(Err(ChunkError::Unavailable | ChunkError::NoSuchCopyset | ChunkError::Forbidden)) => {
             PeerReply::Retry
         }
@@ -269,7 +269,7 @@ async fn fetch_from_peer(handle: &GroupHandle, peer: DeviceId, wanted: PeerRead)
     }
 }
 
-/// The group's state now, if the block is damaged in it.
+/// A view of the group's current state, if the block is still corrupt in it.
 fn corrupt_view(group: &Group, corrupt: PeerRead) -> Result<Option<ChunkView>, StoreError> {
     let view = group.view()?;
     match view.read(corrupt.key, corrupt.block..corrupt.block + 1) {
@@ -279,7 +279,7 @@ fn corrupt_view(group: &Group, corrupt: PeerRead) -> Result<Option<ChunkView>, S
     }
 }
 
-/// A peer's question answered.
+/// Reads a block on behalf of a peer, along with the applied index.
 pub(crate) async fn peer_block(group: &Group, wanted: PeerRead) -> Result<PeerBlock, StoreError> {
     let read = move |group: &Group| {
         let view = group.view()?;
@@ -289,7 +289,7 @@ pub(crate) async fn peer_block(group: &Group, wanted: PeerRead) -> Result<PeerBl
     blocking(group, read).await
 }
 
-/// Work that may wait for the disk.
+/// Runs `work`, which may wait for the disk, on a blocking thread.
 pub(crate) async fn blocking<T: Send + 'static>(
     group: &Group,
     work: impl FnOnce(&Group) -> Result<T, StoreError> + Send + 'static,

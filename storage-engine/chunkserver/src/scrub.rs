@@ -1,6 +1,6 @@
-//! Reads the blocks of all chunks when the MDS says so, so that damage is found and repaired while
-//! other replicas still have the bytes; then lets all replicas make a digest, to see that they are
-//! alike.
+//! Scrubs replicas as ordered by the MDS. Reads every block, so that corruption is found and
+//! repaired while other replicas still have the data, then has all replicas compute a digest for
+//! comparison.
 
 mod progress;
 
@@ -24,25 +24,25 @@ use crate::metrics::Metrics;
 use crate::repair::{FoundBy, Outcome, Repairer, blocking};
 use crate::service::{Replica, Replicas};
 
-/// Blocks of one read, 256 KiB: a client's read waits no longer for the disk than for these, and
-/// a disk reads them not much slower than it would read more.
+/// Blocks per read (256 KiB). Bounds the delay for a client's read, and is large enough for nearly
+/// full disk throughput.
 const WINDOW: u16 = 64;
-/// Longest pause between two reads, so that a device that was nearly empty is read before long.
+/// Maximum pause between reads, so that the scrub of a nearly empty device finishes soon.
 const PAUSE_MAX: Duration = Duration::from_secs(600);
-/// After a read, repairs included, the disk is left alone this many times as long as it took: at
-/// most a quarter of a slow or busy disk's time is the scrub's.
+/// After each read and its repairs, the scrubber idles for this multiple of the time they took. It
+/// thus uses at most a quarter of the time of a slow or busy disk.
 const IDLE_FACTOR: u32 = 3;
 
-/// After a step that failed, or that asks again what no peer answered.
+/// Pause after a failed step, and before retrying a repair that no peer answered.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
-/// Between two looks for digests to be made.
+/// How often to check for pending digests.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// All replicas have so long to make and report a digest before the leader asks for another.
+/// Time for all replicas to compute and report a digest before the leader proposes another.
 const DIGEST_RETRY_AFTER: Duration = Duration::from_secs(10);
-/// What is not committed by then is tried again.
+/// A proposal that has not committed by then is retried.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Orders and how far they are, shared by heartbeats and the scrubber.
+/// Scrub orders and their progress, shared by the heartbeat task and the scrubber.
 #[derive(Clone, Default)]
 pub(crate) struct Scrubs(Arc<(Mutex<Progress>, Notify)>);
 
@@ -51,13 +51,13 @@ impl Scrubs {
         work(&mut self.0.0.lock())
     }
 
-    /// Takes over all orders that there are.
+    /// Replaces the current orders.
     pub fn order(&self, orders: Vec<ScrubOrder>) {
         self.with(|progress| progress.on_orders(orders));
         self.0.1.notify_one();
     }
 
-    /// By copyset; without digests.
+    /// Progress by copyset. The caller fills in the digests.
     pub fn reports(&self) -> BTreeMap<CopysetId, ScrubReport> {
         self.with(|progress| progress.reports())
     }
@@ -97,7 +97,7 @@ impl Scrubber {
                 }
                 Ok(false) => {}
                 Err(error) => {
-                    // It was dropped, or the device has failed, which ends the process.
+                    // The replica was removed, or the device has failed, which ends the process.
                     let error = with_causes(&error);
                     tracing::info!(parent: &span, error, "scrub of the replica failed; will retry");
                     self.scrubs.with(|progress| progress.on_failed(step));
@@ -107,7 +107,7 @@ impl Scrubber {
         }
     }
 
-    /// Whether it was the last one of its copyset.
+    /// Executes a step. Returns true if it completed the copyset.
     async fn execute(&self, step: Step) -> Result<bool, StoreError> {
         let id = step.copyset;
         let (Some(handle), Some(replica)) = (self.host.group(id), self.replicas.get(id)) else {
@@ -119,8 +119,8 @@ impl Scrubber {
         };
         let mut all = Found::default();
         let mut idle = if visit.tries > 0 { RETRY_PAUSE } else { Duration::ZERO };
-        // Of a chunk that shares all its blocks nothing is read: many such are not to keep others
-        // from running.
+        // A chunk that shares all its blocks needs no reads; a long run of such chunks must not
+        // starve other tasks.
         tokio::task::yield_now().await;
         let blocks = blocking(&replica.group, move |group| group.table_blocks(visit.key)).await?;
         for window in blocks.chunk_by(|a, b| a / WINDOW == b / WINDOW) {
@@ -133,7 +133,7 @@ impl Scrubber {
             all.lost += found.lost;
             all.unrepaired += found.unrepaired;
             if found.unrepaired > 0 && !visit.is_last() {
-                // Clients whose reads want a repair are not to queue for what no peer answers.
+                // Do not make client read repairs queue behind repairs that no peer answers.
                 break;
             }
             idle = began.elapsed() * IDLE_FACTOR;
@@ -141,7 +141,7 @@ impl Scrubber {
         Ok(self.scrubs.with(|progress| progress.on_visited(step, all)))
     }
 
-    /// False if the step is not what is to be done any more.
+    /// Sleeps for `pause`. Returns false, possibly early, if `step` is no longer the next step.
     async fn pause(&self, step: Step, pause: Duration) -> bool {
         let deadline = Instant::now() + pause;
         loop {
@@ -153,7 +153,7 @@ impl Scrubber {
         }
     }
 
-    /// Reads these blocks of a chunk, and repairs those that cannot be read.
+    /// Reads the blocks in `window` and repairs the unreadable ones.
     async fn scrub_window(
         &self,
         handle: &GroupHandle,
@@ -173,7 +173,7 @@ impl Scrubber {
                 break;
             };
             let Some((key, block)) = error.unreadable_block() else { return Err(error) };
-            // Those before it were whole.
+            // The blocks before it were intact.
             from = block + 1;
             let corrupt = PeerRead { key, block };
             match self.repairer.repair(handle, &replica.group, corrupt, FoundBy::Scrub).await? {
@@ -195,14 +195,15 @@ impl Scrubber {
         Ok(found)
     }
 
-    /// Makes the digests that are due here, and asks for those that are wanted of all replicas.
+    /// Computes pending digests, and proposes `Digest` commands where the MDS has ordered them.
     async fn compute_digests(&self) {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             for id in self.replicas.ids() {
                 let Some(Replica { digest, .. }) = self.replicas.get(id) else { continue };
                 if digest.is_pending() {
-                    // Every replica makes it of the same state: a panic must not end them all.
+                    // Isolate panics: all replicas hash the same state, so one would crash them
+                    // all.
                     let _ = tokio::spawn(in_thread(move || digest.compute())).await;
                 }
             }
@@ -234,8 +235,8 @@ impl Scrubber {
     }
 }
 
-/// The same list, begun at a random place: of a process that restarts often, no part is always the
-/// one that is not reached.
+/// Rotates the list to a random start, so that a process that restarts often does not always miss
+/// the same chunks.
 fn rotate_randomly<T>(mut list: Vec<T>) -> Vec<T> {
     if !list.is_empty() {
         let first = rand::random_range(0..list.len());
@@ -244,7 +245,7 @@ fn rotate_randomly<T>(mut list: Vec<T>) -> Vec<T> {
     list
 }
 
-/// The part of the period that `blocks` are of all that is stored.
+/// The share of `period` that corresponds to `blocks` out of `stored` blocks.
 fn pause(period: Duration, blocks: usize, stored: u64) -> Duration {
     let part = blocks as f64 / stored.max(1) as f64;
     period.mul_f64(part.min(1.0)).min(PAUSE_MAX)
@@ -258,7 +259,7 @@ mod tests {
 
     #[test]
     fn the_pauses_of_a_walk_add_up_to_the_period() {
-        // 1 TiB in whole windows, and in windows of one block.
+        // 1 TiB, in full windows and in single-block windows.
         let stored = 1u64 << 28;
         for blocks in [64, 1] {
             let walk = pause(WEEK, blocks, stored).mul_f64((stored / blocks as u64) as f64);
@@ -271,7 +272,7 @@ mod tests {
     fn pauses_are_capped() {
         assert_eq!(pause(WEEK, 1, 0), PAUSE_MAX);
         assert_eq!(pause(WEEK, 64, 100), PAUSE_MAX);
-        // Blocks that were freed since they were counted.
+        // Blocks were freed after they were listed.
         assert_eq!(pause(Duration::from_secs(8), 64, 1), Duration::from_secs(8));
     }
 

@@ -1,4 +1,4 @@
-//! Puts a chunkserver together: device, Raft host, data plane, scrub.
+//! Assembles a chunkserver from the device, Raft host, data-plane service and scrubber.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -30,7 +30,7 @@ use crate::repair::{Repairer, SnapshotRepairer};
 use crate::scrub::{Scrubber, Scrubs};
 use crate::service::{BlockService, Replica, Replicas};
 
-/// An open device with its copysets; serves whatever sockets it is given.
+/// An open device with its running copysets. The caller supplies the listener.
 pub struct BlockServer {
     device: DeviceId,
     peer_key: Key,
@@ -110,7 +110,7 @@ impl DiskServer for BlockServer {
         self.metrics.observe(&self.store.usage(), reports);
     }
 
-    /// Scrubs the device and ends forgotten freezes meanwhile.
+    /// Also runs the scrubber and expires snapshot freezes.
     async fn serve(&self, listener: Listener) {
         let scrubber = Scrubber {
             host: self.host.clone(),
@@ -154,7 +154,7 @@ impl DiskServer for BlockServer {
         let Some(replica) = self.replicas.get(from) else { return false };
         let has_left = replica.has_left(copyset);
         if has_left {
-            // It says so while it is about to make the other one.
+            // The state shows the split before the new group exists: wait for the apply to finish.
             replica.group.settle();
         }
         !has_left

@@ -1,5 +1,5 @@
-//! The data plane: decides whether a caller may do what it asks, and does it where this replica
-//! leads. Raft's own frames go to the host.
+//! The data plane: authorizes requests and executes them on the leader replica. Raft frames are
+//! passed to the host.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -29,17 +29,19 @@ use crate::machine::SharedState;
 use crate::metrics::{Metrics, Operation};
 use crate::repair::{FoundBy, Outcome, Repairer, blocking, peer_block, stopping};
 
-/// Reads at the disk at a time: as deep as one disk makes use of. Those that do not lie in one piece
-/// take a thread each.
+/// Maximum concurrent disk reads: the queue depth that one disk can use. Each non-contiguous read
+/// takes a thread.
 const READS_MAX: usize = 64;
 
-/// Blocks that a volume writes at once while it is held back. 128 KiB take a disk 1 ms or less.
+/// Blocks per piece when a throttled volume's write is split. A disk writes 128 KiB in 1 ms or
+/// less.
 const PIECE_BLOCKS: usize = 32;
-/// What is left by then goes at once, and after the other not at all: clients ask again after 4 s.
+/// After `PIECES_FOR` the remainder is proposed in one piece. After `LAST_PIECE_AFTER` it is
+/// abandoned, because clients retry after 4 s.
 const PIECES_FOR: Duration = Duration::from_millis(500);
 const LAST_PIECE_AFTER: Duration = Duration::from_secs(3);
 
-/// What reads and the scrub need of a replica, by copyset.
+/// The replica state that reads and the scrubber need, by copyset.
 #[derive(Clone, Default)]
 pub(crate) struct Replicas(Arc<RwLock<HashMap<CopysetId, Replica>>>);
 
@@ -55,13 +57,13 @@ impl Replica {
         self.state.read().check_moved(key)
     }
 
-    /// Copysets that have left this one, oldest first, as far as it is applied here.
+    /// Copysets split off from this one, oldest first, as of the applied index.
     pub fn left(&self) -> Vec<u32> {
         let state = self.state.read();
         state.left().map(|left| left.0).collect()
     }
 
-    /// Whether a copyset has left this one, as far as it is applied here.
+    /// Whether `copyset` was split off from this one, as of the applied index.
     pub fn has_left(&self, copyset: CopysetId) -> bool {
         self.state.read().has_left(copyset)
     }
@@ -125,7 +127,7 @@ impl Service for BlockService {
             return self.inner.host.on_request(request, replier);
         }
         let inner = self.inner.clone();
-        // Bounded by the connection's in-flight limit, which the replier holds a share of.
+        // Bounded by the connection's in-flight limit: the replier holds a permit.
         tokio::spawn(async move {
             let Request { principal, frame } = request;
             let (head, payload) = inner.answer(principal, frame, &replier).await;
@@ -183,7 +185,7 @@ impl Inner {
         Ok((group, replica))
     }
 
-    /// The machine's answer, encoded.
+    /// Proposes a command and returns the state machine's encoded reply.
     async fn propose(
         &self,
         principal: Principal,
@@ -199,8 +201,8 @@ impl Inner {
         let command = Command::decode_parts(&header, payload.clone()).map_err(malformed)?;
         authorize::command(&principal, &command)?;
         let (group, replica) = self.group(copyset)?;
-        // What the log would refuse anyway need not be logged: fences only ever rise. Not so a
-        // freeze, which a leader that was cut off would never see end.
+        // Reject fenced writes without logging them, which is safe because fences only rise.
+        // Freezes are not checked here: a partitioned leader would never see the thaw.
         if let Some((chunk, writer)) = authorize::writer(&command) {
             let state = replica.state.read();
             state.check_read(chunk.volume, writer.session, writer.epoch)?;
@@ -216,7 +218,7 @@ impl Inner {
             Command::Write { range, .. } if group.is_leader() => {
                 Some(self.admission.admit(copyset, range).ok_or(ChunkError::NoSpace)?)
             }
-            // Where it begins or ends within a block, that gets another place, as by a write.
+            // Zeroing part of a block allocates a new block, as a write does.
             Command::WriteZeroes { range, .. }
                 if group.is_leader() && !range.has_whole_blocks() =>
             {
@@ -263,7 +265,7 @@ impl Inner {
             true => Some(self.fairness.read(volume, len).await),
             false => None,
         };
-        // Each time at least one block more is whole, unless the device damages them as fast.
+        // Each iteration repairs at least one block, unless the device corrupts them just as fast.
         for _ in 0..=u64::from(read.range.len).div_ceil(BLOCK_SIZE) + 1 {
             let error = match self.read_once(&group, &replica, read).await? {
                 Ok(bytes) => {
@@ -281,7 +283,7 @@ impl Inner {
             };
             let corrupt = PeerRead { key, block };
             let repair = self.repairer.repair(&group, &replica.group, corrupt, FoundBy::Read);
-            // On the heap: it is rare, and every request would have room for it.
+            // Boxed: repairs are rare, and this future would enlarge that of every request.
             match Box::pin(repair).await {
                 Ok(Outcome::Repaired(_) | Outcome::Superseded) => {}
                 Ok(Outcome::Lost) => return Err(ChunkError::Damaged),
@@ -292,7 +294,7 @@ impl Inner {
         Err(ChunkError::Unavailable)
     }
 
-    /// The inner error is the store's.
+    /// The inner error comes from the store and may be repairable.
     async fn read_once(
         &self,
         group: &GroupHandle,
@@ -307,12 +309,12 @@ impl Inner {
         }
         let _slot = self.reads.acquire().await.expect("never closed");
         let stored = read_stored(replica.group.clone(), range).await;
-        // Only now: without its chunk, a replica reads a hole.
+        // Check after the read: a chunk that a split has just moved reads as a hole.
         replica.check_moved(range.key)?;
         Ok(stored)
     }
 
-    /// The blocks of a snapshot that differ from another's, as a bitmap.
+    /// Returns a bitmap of the blocks in a snapshot's chunk that differ from the base snapshot.
     async fn changes(
         &self,
         principal: Principal,
@@ -339,13 +341,13 @@ impl Inner {
         replica.check_moved(key)?;
         let state = replica.state.read();
         if base.is_some_and(|base| !state.are_of_one_volume(key.volume, base)) {
-            // Deleted meanwhile, and its chunks may have been gone when they were compared.
+            // A snapshot was deleted meanwhile, so the comparison may have missed its chunks.
             return Err(ChunkError::BadRequest);
         }
         Ok(Bytes::copy_from_slice(changes.as_bytes()))
     }
 
-    /// What each volume has here.
+    /// Returns the bytes used by each volume in this copyset.
     async fn usage(&self, principal: Principal, copyset: CopysetId) -> Result<Bytes, ChunkError> {
         authorize::usage(&principal)?;
         let (group, replica) = self.group(copyset)?;
@@ -356,7 +358,7 @@ impl Inner {
         Ok(Usage(bytes.collect()).encode())
     }
 
-    /// A member of the copyset asks for a block as it is here, whoever leads.
+    /// Serves a block to another member of the copyset. This replica need not be the leader.
     async fn peer_read(
         &self,
         principal: Principal,
@@ -382,9 +384,9 @@ impl Inner {
     }
 }
 
-/// Writes of others go in between, which would wait for all of a long one. As replicas see it, each
-/// piece is a repetition of the write that changes only a part. None may follow once the client may have
-/// asked another time: by then somebody else may have written there.
+/// Proposes a large write in pieces, so that other volumes' writes can interleave. To the replicas,
+/// each piece is a retry of the same write that covers part of its range. No piece may be proposed
+/// once the client may have retried, because a later write could already have changed the range.
 async fn propose_in_pieces(
     group: &GroupHandle,
     (range, writer): (ChunkRange, Writer),
@@ -421,7 +423,7 @@ async fn read_stored(group: Group, range: ChunkRange) -> Result<Bytes, StoreErro
     match group.begin_read(key, offset, len, fetched)? {
         BegunRead::Ready(bytes) => return Ok(bytes),
         BegunRead::Pending(reads) => {
-            // Tasks that are ready to read come first: one system call then sends them all.
+            // Let other ready tasks queue their reads, so that one system call submits all.
             if reads.are_several() {
                 tokio::task::yield_now().await;
             }

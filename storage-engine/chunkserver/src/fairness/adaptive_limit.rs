@@ -1,10 +1,12 @@
-//! What a greedy volume may have under way beside a modest one. Learned by trying: for a while the
-//! least, which is as well as the modest one can be served beside it, then for a while more. If that
-//! makes its requests slower it is too much, else still more is tried the next time.
+//! Adaptive in-flight limit for heavy volumes that share a device with light ones.
 //!
-//! So a disk that takes much at a time without getting slower is made use of, and where each
-//! request delays the others a greedy volume is down to one now and then. Each try is compared with
-//! what was seen just before it: what else makes requests slow does so to both.
+//! Two phases alternate. The baseline phase applies the minimum limit, which gives light volumes
+//! their best latency. The probe phase applies a higher one. If their latency rises, the next probe
+//! uses a lower limit, otherwise a higher one.
+//!
+//! A disk that handles deep queues without slowing down is thus fully used, while on a disk where
+//! every request delays the others a heavy volume drops below one request in flight. Each probe is
+//! compared with the baseline just before it, so that unrelated slowdowns affect both.
 
 use std::time::Duration;
 
@@ -12,21 +14,20 @@ use tokio::time::Instant;
 
 use super::SMALL_COST;
 
-/// What a greedy volume may have at least: one request, for an eighth of the time. Where three replicas share
-/// two cores, more doubles the p99 of others.
+/// One request in flight for an eighth of the time. With three replicas on two cores, a higher
+/// minimum doubles the p99 latency of other volumes.
 pub(super) const LIMIT_MIN: u64 = SMALL_COST / 8;
-/// And at most, of which several of the largest requests are a part.
+/// Allows several requests of the maximum size.
 const LIMIT_MAX: u64 = 16 << 20;
-/// Requests that say something of their median.
+/// Samples needed for a meaningful median.
 const SAMPLES_MIN: usize = 32;
-/// More say nothing new.
+/// More samples add no information.
 const SAMPLES_MAX: usize = 512;
-/// How long the least is given if too few requests are seen, and how long each try lasts, at least
-/// and at most.
+/// Length of the baseline phase if it gets too few samples, and the bounds on a probe's length.
 const BASELINE_MAX: Duration = Duration::from_secs(1);
 const PROBE_MIN: Duration = Duration::from_secs(1);
 const PROBE_MAX: Duration = Duration::from_secs(4);
-/// How long after a try of little more than the least failed the next one is made.
+/// Delay before the next probe after the smallest probe has failed.
 const PROBE_BACKOFF: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -36,14 +37,14 @@ pub(super) enum Kind {
 }
 
 pub(super) struct AdaptiveLimit {
-    /// What is tried next, or now.
+    /// Limit of the current or next probe.
     probe_limit: u64,
     phase: Phase,
     began: Instant,
     backoff_until: Instant,
-    /// What requests of modest volumes took in this phase, by kind.
+    /// Latencies of light volumes' requests in this phase, by `Kind`.
     samples: [Vec<Duration>; 2],
-    /// The same when greedy volumes had the least, as far as they were known.
+    /// Latencies of the last baseline phase, by `Kind`; `None` if it had too few samples.
     baseline: [Option<Latency>; 2],
 }
 
@@ -72,7 +73,7 @@ impl AdaptiveLimit {
         }
     }
 
-    /// A request of a modest volume took so long.
+    /// Records the latency of a light volume's request.
     pub fn record(&mut self, kind: Kind, took: Duration) {
         let samples = &mut self.samples[kind as usize];
         if samples.len() < SAMPLES_MAX {
@@ -90,17 +91,18 @@ impl AdaptiveLimit {
         self.samples.iter_mut().for_each(Vec::clear);
     }
 
-    /// There are no greedy volumes beside modest ones: what was seen says nothing of them.
+    /// Discards the samples and returns to the baseline phase. Called while heavy and light volumes
+    /// are not both active.
     pub fn pause(&mut self, now: Instant) {
         self.begin(Phase::Baseline, now);
     }
 
-    /// Greedy volumes were at other devices for so long, which does not count for a try.
+    /// Excludes `time` from the current phase, because the heavy volumes were using other devices.
     pub fn skip(&mut self, time: Duration) {
         self.began += time;
     }
 
-    /// Looks at what was seen so far.
+    /// Evaluates the samples and switches phase when due.
     pub fn update(&mut self, now: Instant) {
         let lasted = now.saturating_duration_since(self.began);
         let has_samples = self.samples.iter().any(|samples| samples.len() >= SAMPLES_MIN);
@@ -109,7 +111,7 @@ impl AdaptiveLimit {
                 if has_samples || lasted >= BASELINE_MAX {
                     self.baseline = [0, 1].map(|kind| Latency::of(&mut self.samples[kind]));
                     if !has_samples {
-                        // Nothing could show that less is needed.
+                        // Without samples there is no evidence that a lower limit is needed.
                         self.probe_limit = self.probe_limit.max(2 * SMALL_COST);
                     }
                     let backs_off = now < self.backoff_until;
@@ -138,9 +140,9 @@ impl AdaptiveLimit {
         self.begin(Phase::Baseline, now);
     }
 
-    /// Whether requests take more than `times / parts` of what they took at the least. A little is too
-    /// much: a volume is on several devices, of which each tries for itself, so that a try on this one
-    /// changes only a part of what delays its requests. The tail, which tells first, varies more by chance.
+    /// Whether the median latency exceeds `times / parts` of the baseline, or the p90 1.5 times.
+    /// The threshold is tight because a volume spans several devices that probe independently, so a
+    /// probe here changes only part of its latency. The tail reacts first, but is noisier.
     fn is_slower(&mut self, times: u32, parts: u32) -> bool {
         let of_kind = |(samples, baseline): (&mut Vec<Duration>, Option<Latency>)| {
             let (samples, baseline) = (Latency::of(samples)?, baseline?);
@@ -160,7 +162,7 @@ struct Latency {
 }
 
 impl Latency {
-    /// None of too few.
+    /// `None` if there are too few samples.
     fn of(samples: &mut [Duration]) -> Option<Self> {
         samples.sort_unstable();
         let count = samples.len();
@@ -175,8 +177,8 @@ mod tests {
 
     const INTERVAL: Duration = Duration::from_millis(100);
 
-    /// A modest volume with so many requests in each look, of which each takes what `cost` says for
-    /// the limit at that moment.
+    /// A light volume that issues `requests` requests per interval. `cost` maps the current limit
+    /// to their latency.
     struct Rig {
         adaptive_limit: AdaptiveLimit,
         now: Instant,
@@ -189,14 +191,14 @@ mod tests {
             Self { adaptive_limit: AdaptiveLimit::new(now), now, requests }
         }
 
-        /// The limit in each look.
+        /// Returns the limit in each interval.
         fn run(&mut self, time: Duration, cost: impl Fn(u64) -> u64) -> Vec<u64> {
             let intervals = time.as_millis() / INTERVAL.as_millis();
             let mut limits = Vec::new();
             for _ in 0..intervals {
                 let limit = self.adaptive_limit.limit();
                 for n in 0..self.requests {
-                    // Every fourth is slow: the median does not mind.
+                    // Every fourth request is slow, which does not affect the median.
                     let micros = cost(limit) * if n % 4 == 0 { 5 } else { 1 };
                     self.adaptive_limit.record(Kind::Write, Duration::from_micros(micros));
                 }

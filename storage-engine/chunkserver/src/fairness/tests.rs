@@ -1,4 +1,4 @@
-//! Volumes beside each other on one device.
+//! Tests of several volumes that share a device.
 
 use tokio::task::JoinHandle;
 
@@ -45,7 +45,7 @@ impl Load {
         }
     }
 
-    /// All that are under way end, and those that take their place begin.
+    /// Ends all in-flight requests and lets queued ones start.
     async fn end(&mut self) {
         self.permits.clear();
         self.settle().await;
@@ -56,7 +56,7 @@ impl Load {
     }
 }
 
-/// A volume that was seen to be greedy with a hundred requests, and one with a single request.
+/// A volume classified as heavy with 100 requests, and a light one with a single request.
 async fn heavy_and_light() -> (Fairness, Load, Load) {
     let fairness = Fairness::new(Counter::default());
     let heavy = Load::of(&fairness, 1, SMALL, 100).await;
@@ -65,7 +65,7 @@ async fn heavy_and_light() -> (Fairness, Load, Load) {
     (fairness, heavy, light)
 }
 
-/// A look at all volumes is due.
+/// Advances time until the next update is due.
 async fn later() {
     tokio::time::advance(UPDATE_INTERVAL).await;
 }
@@ -202,7 +202,8 @@ async fn rejected_requests_are_not_latency_samples() {
     assert!(!fairness.state.lock().adaptive_limit.has_no_samples());
 }
 
-/// For how long a greedy volume rests after a request of 2 ms, when a modest one has just had so many of 1 ms.
+/// The idle time of a heavy volume after a 2 ms request, when a light volume has just completed
+/// `requests` requests of 1 ms.
 async fn idle_time(requests: u32) -> Duration {
     const MS: Duration = Duration::from_millis(1);
     let fairness = Fairness::new(Counter::default());

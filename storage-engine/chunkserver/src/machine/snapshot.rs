@@ -1,17 +1,17 @@
-//! The chunks of a snapshot as parts of at most 1 MiB, and back.
+//! Encodes and decodes the chunks of a Raft snapshot as parts of at most 1 MiB.
 //!
-//! A part is a sequence of records, each with one byte of kind, then volume (16 bytes) and chunk
-//! index (4):
-//! * 0, 1, 2: the chunk begins. Index of the last entry that changed it (8); of what the receiver
-//!   has it keeps nothing (0), all (1), or the blocks of a bitmap (2; 128 bytes follow). Plus 128 if
-//!   it is a copy: its base (16) and the index of the entry that made it (8) follow. Plus 64 if it
-//!   shares blocks with its base as that is in the snapshot: their bitmap (128) follows.
-//! * 3: blocks of it. Number of the first (4), how many (4), for each when it was written (4), data.
-//! * 4: a block of it that is lost to the sender. Its number (4), when it was written (4).
-//! * 5: blocks of it that another replica is to put in; only in outlines. Number of the first (4), how
-//!   many (4), for each its CRC32C (4).
+//! A part is a sequence of records. Each starts with a kind (1 byte), a volume id (16) and a chunk
+//! index (4), followed by:
+//! * 0, 1, 2: chunk header. Log index of the last change (8). The receiver keeps none (0) or all
+//!   (1) of its blocks, or those in a bitmap (2; 128 bytes follow). Flag 128 marks a copy: its base
+//!   volume (16) and the log index that created it (8) follow. Flag 64 marks blocks shared with the
+//!   base as it is in this snapshot: their bitmap (128) follows.
+//! * 3: data blocks. First block (4), count (4), a `Written` stamp per block (4), data.
+//! * 4: a block that the sender has lost. Block number (4), `Written` stamp (4).
+//! * 5: references to blocks that another replica is to supply; only in part manifests. First block
+//!   (4), count (4), a CRC32C per block (4).
 //!
-//! Holes are left out. A chunk that is not named is not there any more.
+//! Holes are omitted. A chunk without a header no longer exists.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -42,19 +42,19 @@ const REFERENCE: u8 = 5;
 const COPY: u8 = 128;
 const SHARED: u8 = 64;
 
-/// Reads a pinned view.
+/// Produces snapshot parts from a pinned view.
 pub(super) struct Sender {
     view: ChunkView,
-    /// What the receiver has applied already.
+    /// The receiver's applied index, for an incremental snapshot.
     since: Option<u64>,
     chunks: VecDeque<ChunkKey>,
-    /// Runs of blocks of the chunk under way.
+    /// Runs of blocks that remain to be sent.
     runs: VecDeque<(ChunkKey, Range<u32>)>,
-    /// The part under way, and how much longer it gets once its outline is filled in.
+    /// The part being built, and the bytes that its block references will expand to.
     part: BytesMut,
     referenced_len: usize,
     repairer: SnapshotRepairer,
-    /// A block that cannot be read, and what a peer had of it.
+    /// The last unreadable block, and its data if a peer supplied it.
     repaired: Option<(PeerRead, Option<Bytes>)>,
 }
 
@@ -65,8 +65,8 @@ impl Sender {
         Self { view, since: None, chunks, runs, part, referenced_len: 0, repairer, repaired: None }
     }
 
-    /// Puts as many of the next run's blocks as there is room for, or only names them; false if that is
-    /// none. An error leaves all as it was.
+    /// Appends as many blocks of the next run as fit, as references if `as_manifest`. Returns false
+    /// if none fits. An error leaves the state unchanged.
     fn put_run(&mut self, as_manifest: bool) -> Result<bool, StoreError> {
         let Some((key, run)) = self.runs.front().cloned() else { return Ok(true) };
         let room =
@@ -90,7 +90,8 @@ impl Sender {
         Ok(true)
     }
 
-    /// Puts blocks up to one that cannot be read, or that one alone as a peer had it. Returns where they end.
+    /// Appends the blocks before the unreadable one, or, if that comes first, only its repaired
+    /// data or a `LOST` record. Returns the end of the appended range.
     fn put_bytes(&mut self, key: ChunkKey, blocks: Range<u32>) -> Result<u32, StoreError> {
         let is_among = |corrupt: &PeerRead| corrupt.key == key && blocks.contains(&corrupt.block);
         let repaired = self.repaired.as_ref().filter(|(corrupt, _)| is_among(corrupt));
@@ -122,8 +123,8 @@ impl Sender {
                 match self.put_run(as_manifest) {
                     Ok(true) => {}
                     Ok(false) => break,
-                    // It comes again with the next part. The receiver would give up if it heard
-                    // nothing while several blocks are asked for.
+                    // Send the part now; the error recurs in the next one. The receiver would time
+                    // out if a part waited for several block repairs.
                     Err(_) if !self.part.is_empty() => break,
                     Err(error) => return Err(io::Error::other(error)),
                 }
@@ -144,7 +145,7 @@ impl Sender {
         })
     }
 
-    /// Puts the head of the next chunk, and notes which of its blocks must follow.
+    /// Appends a chunk's header and queues the runs of blocks that must follow it.
     fn begin_chunk(&mut self, key: ChunkKey) -> Result<(), StoreError> {
         let delta = self.view.delta(key, self.since)?;
         let part = &mut self.part;
@@ -179,7 +180,7 @@ fn put_key(part: &mut BytesMut, kind: u8, key: ChunkKey) {
     part.put_u32_le(key.index.0);
 }
 
-/// Blocks of a view that were read from it, or from a peer.
+/// Appends a `BLOCKS` record. `data` comes from `view` or from a peer.
 fn put_blocks(
     part: &mut BytesMut,
     view: &ChunkView,
@@ -217,8 +218,8 @@ impl SnapshotSource for Sender {
         self.next_part(true)
     }
 
-    /// One damaged block does not keep the others from a new replica: it comes from a peer, and what
-    /// no peer has is lost there as it is here.
+    /// A corrupt block must not prevent a rebuild: it is fetched from a peer, or sent as lost if no
+    /// peer has it.
     fn mend(&mut self, error: io::Error, receiver: DeviceId) -> Mending<'_> {
         Box::pin(async move {
             let corrupt = error.get_ref().and_then(|error| error.downcast_ref::<StoreError>());
@@ -278,10 +279,10 @@ impl SnapshotSource for Sender {
     }
 }
 
-/// Puts parts into shadow tables.
+/// Installs parts into shadow tables.
 pub(super) struct Receiver;
 
-/// One piece of a part.
+/// One record of a part.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Record {
     Chunk {
@@ -299,7 +300,7 @@ pub(super) enum Record {
         block: u32,
         written: Written,
     },
-    /// With the checksum of each.
+    /// Blocks sent by reference, with the checksum of each.
     Reference {
         key: ChunkKey,
         first: u32,
@@ -322,7 +323,7 @@ impl SnapshotSink for Receiver {
         filled: Option<Bytes>,
     ) -> io::Result<Bytes> {
         let mut missing = put_records(install, decode(outline)?)?;
-        // What has another checksum than the sender's is not what it should be: it stays missing.
+        // Blocks whose checksum differs from the sender's are ignored and stay missing.
         for record in filled.and_then(|filled| decode(filled).ok()).unwrap_or_default() {
             let Record::Blocks { key, offset, written, data } = record else { continue };
             let first = offset / BLOCK_SIZE as u32;
@@ -342,7 +343,7 @@ impl SnapshotSink for Receiver {
     }
 }
 
-/// Returns the blocks that are only named, with their checksums.
+/// Installs the records, and returns the referenced blocks with their checksums.
 fn put_records(
     install: &Install,
     records: Vec<Record>,
@@ -376,7 +377,7 @@ fn invalid(what: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
-/// All records of a part, or an error that names what is wrong with it.
+/// Decodes and validates all records of a part.
 pub(super) fn decode(mut part: Bytes) -> io::Result<Vec<Record>> {
     let mut records = Vec::new();
     while !part.is_empty() {
@@ -385,7 +386,7 @@ pub(super) fn decode(mut part: Bytes) -> io::Result<Vec<Record>> {
     Ok(records)
 }
 
-/// The next `len` bytes.
+/// Splits off the next `len` bytes; `what` names them in the error.
 fn take(part: &mut Bytes, len: usize, what: &str) -> io::Result<Bytes> {
     match len <= part.len() {
         true => Ok(part.split_to(len)),

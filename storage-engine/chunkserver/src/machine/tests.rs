@@ -1,4 +1,4 @@
-//! The state machine over a real store, against a model that is too simple to be wrong.
+//! Tests the state machine on a real store against a simple reference model.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -30,7 +30,7 @@ struct Rig {
     store: Store,
     group: Group,
     machine: BlockMachine,
-    /// Of the last command.
+    /// Log index of the last command.
     index: u64,
 }
 
@@ -42,11 +42,11 @@ fn open(group: &Group, state: Option<Bytes>) -> BlockMachine {
         .expect("valid")
 }
 
-/// Of a chunk: when it was changed last, what it is a copy of, and when its blocks were written.
+/// A chunk's key, last change, copy origin, and the `Written` stamps of its blocks.
 type ChunkHistory = (ChunkKey, u64, Option<CopyOf>, Vec<(Range<u32>, Vec<Written>)>);
 
-/// From one command's index to the next: several share the unit in which the store remembers when
-/// a block was written, and some do not.
+/// Index distance between commands, chosen so that some commands share a `Written` stamp and others
+/// do not.
 const STEP: u64 = 25;
 
 impl Rig {
@@ -66,7 +66,7 @@ impl Rig {
         Self { disk, store, group, machine, index: 0 }
     }
 
-    /// As it is after a restart.
+    /// Checkpoints and restarts the replica.
     fn reopened(self) -> Self {
         let Self { disk, store, group, machine, index } = self;
         let (sender, done) = mpsc::channel();
@@ -105,11 +105,11 @@ impl Rig {
         self.group.read(key, 0, SPAN).expect("read")
     }
 
-    /// All that is known of when chunks and their blocks were written.
+    /// The change history of all chunks and their blocks.
     fn history(&self) -> Vec<ChunkHistory> {
         let view = self.group.view().expect("view");
         let of = |key: ChunkKey| {
-            // What two chunks share is not part of it: a replica may have got it as bytes.
+            // Ignore block sharing: a replica may have received shared blocks as data.
             let ChunkHead { changed, copy, .. } = view.delta(key, None).expect("delta").head;
             let runs = view.block_ranges(key).expect("ranges").into_iter();
             let written = runs.map(|run| (run.clone(), view.written(key, run).expect("written")));
@@ -119,16 +119,16 @@ impl Rig {
     }
 }
 
-/// What the commands should have done.
+/// The reference model.
 #[derive(Default)]
 struct Model {
     min_epoch: BTreeMap<VolumeId, u64>,
     seen: BTreeMap<(VolumeId, SessionId), (u64, u64)>,
     deleted: BTreeSet<VolumeId>,
     bytes: BTreeMap<ChunkKey, Vec<u8>>,
-    /// With what each is of.
+    /// Snapshot to source volume.
     snapshots: BTreeMap<VolumeId, VolumeId>,
-    /// With what each is frozen for.
+    /// Frozen volume to the snapshot being taken.
     frozen: BTreeMap<VolumeId, VolumeId>,
     restored: BTreeMap<VolumeId, u64>,
 }
@@ -288,12 +288,12 @@ fn a_revoked_session_ends_alone_and_stays_ended() {
     let fenced = Err(ChunkError::Fenced { min_epoch: Epoch(8) });
     assert_eq!(rig.run(&write(of(1, 7), 2)), fenced);
     assert_eq!(rig.run(&write(of(2, 7), 3)), Ok(Bytes::new()), "the other goes on");
-    // As a replica has it that learned all this from a snapshot.
+    // As on a replica that got this state from a Raft snapshot.
     let state = rig.machine.state.read().encode();
     let mut state = CopysetState::decode(&state).expect("valid");
     assert!(state.check_read(volume(1), SessionId(1), Epoch(7)).is_err());
     assert!(state.check_read(volume(1), SessionId(2), Epoch(7)).is_ok());
-    // However many sessions come and go at that epoch.
+    // The revocation survives any number of other sessions at that epoch.
     for session in 3..5000 {
         assert_eq!(state.admit(volume(1), &of(session, 7)), Ok(()), "session {session}");
     }
@@ -466,7 +466,7 @@ fn malformed_snapshot_parts_are_rejected() {
     assert!(snapshot::decode(Bytes::from_static(b"short")).is_err());
 }
 
-/// Few values everywhere, so that commands meet.
+/// Uses small value ranges, so that commands collide.
 fn any_command() -> impl Strategy<Value = Command> {
     let range = (1..3u8, 0..2u32, 0..SPAN - 1).prop_flat_map(|(volume, index, offset)| {
         (1..=SPAN - offset).prop_map(move |len| ChunkRange { key: key(volume, index), offset, len })
@@ -505,13 +505,14 @@ fn any_command() -> impl Strategy<Value = Command> {
     ]
 }
 
-/// Brings another replica up to date, as a Raft snapshot does; `since` is what it says it has. The
-/// answer is how many bytes that took.
+/// Transfers a Raft snapshot; `since` is the receiver's claimed applied index. Returns the bytes
+/// sent.
 fn transfer(from: &Rig, to: &mut Rig, since: Option<u64>) -> io::Result<usize> {
     transfer_with(from, to, since, None).map(|(sent, _)| sent)
 }
 
-/// The same with the help of a third replica that may be further. The answer is what each sent.
+/// As `transfer`, with a third replica, possibly further ahead, that fills in part manifests.
+/// Returns the bytes sent by `from` and by `third`.
 fn transfer_with(
     from: &Rig,
     to: &mut Rig,
@@ -528,7 +529,7 @@ fn transfer_with(
     let mut sent = (0, 0);
     let mut filler = third.map(|third| third.machine.snapshot(third.group.view().expect("view")));
     loop {
-        // The first answer is missing, as if the third was not there yet.
+        // Drop the first reply, as if the third replica were not reachable yet.
         let is_first = sent == (0, 0);
         let mut is_over = true;
         let next = if filler.is_some() { source.next_outline()? } else { None };
@@ -596,7 +597,7 @@ fn a_lagging_replica_gets_an_incremental_snapshot() {
 
     let all = transfer(&rig, &mut Rig::new(), None).expect("whole");
     assert!(all > 600 * 4096, "{all} bytes");
-    // One block is new, and three share the unit of the last that the replica has.
+    // One block is new, and three share their `Written` stamp with the replica's last write.
     let sent = transfer(&rig, &mut away, Some(since)).expect("fits");
     assert!((4096..5 * 4100 + 600).contains(&sent), "{sent} bytes");
     assert_eq!(away.history(), rig.history());
@@ -605,7 +606,7 @@ fn a_lagging_replica_gets_an_incremental_snapshot() {
         assert_eq!(read(&away), read(&rig), "chunk {index}");
     }
 
-    // One that does not have what it says is told so, and stays what it is.
+    // A receiver that lacks the data it claims gets an error and stays unchanged.
     let mut blank = Rig::new();
     let error = transfer(&rig, &mut blank, Some(since)).expect_err("nothing is there");
     assert_eq!(error.kind(), io::ErrorKind::InvalidData);
@@ -621,7 +622,7 @@ fn replicas_share_the_work_of_a_rebuild() {
             replica.run(&command).expect("accepted");
         }
     }
-    // What was written since, the third does not have any more as it was.
+    // The third replica has overwritten these blocks, so it cannot supply them.
     for block in 300..310 {
         third.run(&write_block(9999, 2, block)).expect("accepted");
     }
@@ -634,7 +635,7 @@ fn replicas_share_the_work_of_a_rebuild() {
     }
     assert!(sent.0 < 4 << 20 && sent.1 > 2 << 20, "{sent:?} bytes of 6 MB");
 
-    // What another replica has otherwise, and what it was not asked for, is not taken.
+    // Blocks with a wrong checksum and malformed data are not installed.
     let mut source = rig.machine.snapshot(rig.group.view().expect("view"));
     let outline = source.next_outline().expect("read");
     let Some(Part::Outline(outline)) = outline else { panic!("{outline:?}") };
@@ -654,7 +655,7 @@ fn replicas_share_the_work_of_a_rebuild() {
     assert_eq!(put(b"nonsense".to_vec()), all);
 }
 
-/// A receiver that hears nothing for 30 s gives up, and each damaged block may take ten.
+/// The receiver times out after 30 s of silence, and each corrupt block can take 10 s to repair.
 #[test]
 fn a_partial_snapshot_part_is_sent_before_a_corrupt_block_is_repaired() {
     let mut rig = Rig::new();
@@ -721,7 +722,7 @@ proptest! {
             prop_assert_eq!(&rig.read(key)[..], &expected[..]);
             prop_assert_eq!(&other.read(key)[..], &expected[..]);
         }
-        // Bytes that no command writes, under checksums that are right.
+        // Diverge: data that no command wrote, with valid checksums.
         let apply = other.group.begin_apply(other.index).expect("apply");
         let bytes: Bytes = (0..BLOCK_SIZE).map(|at| at as u8).collect();
         apply.write(key(1, 0), 0, bytes).expect("fits");

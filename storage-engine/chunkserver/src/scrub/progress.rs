@@ -1,5 +1,5 @@
-//! What the MDS has ordered to be scrubbed here, and how far that is. Pure memory: what is under
-//! way when the process ends begins anew.
+//! The scrubs that the MDS has ordered on this device, and their progress. Not persisted: after a
+//! restart, unfinished scrubs start over.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -7,10 +7,10 @@ use std::time::Duration;
 use curve_types::{ChunkKey, CopysetId};
 use curve_wire::proto::{ScrubOrder, ScrubReport};
 
-/// A chunk with a block that no peer gives is read so often, after all others.
+/// Maximum visits to a chunk whose repair times out. Each retry goes to the back of the queue.
 const TRIES: u32 = 3;
 
-/// All that is ordered now, by copyset.
+/// All current scrubs, by copyset.
 #[derive(Default)]
 pub(super) struct Progress {
     scrubs: BTreeMap<CopysetId, Scrub>,
@@ -19,7 +19,7 @@ pub(super) struct Progress {
 struct Scrub {
     order: ScrubOrder,
     report: ScrubReport,
-    /// None until the chunks are listed.
+    /// Chunks still to be read; `None` until they are listed.
     remaining: Option<VecDeque<Visit>>,
 }
 
@@ -27,7 +27,7 @@ struct Scrub {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Visit {
     pub key: ChunkKey,
-    /// Visits before it that ended without a repair.
+    /// Earlier visits that left a block unrepaired.
     pub tries: u32,
 }
 
@@ -37,23 +37,23 @@ impl Visit {
     }
 }
 
-/// What is to be done next.
+/// The scrubber's next unit of work.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Step {
     pub copyset: CopysetId,
     pub number: u64,
-    /// In which all that the device stores would be read.
+    /// Target time for reading all data on the device.
     pub period: Duration,
-    /// None: list the chunks.
+    /// `None` means that the chunks must be listed first.
     pub visit: Option<Visit>,
 }
 
-/// What became of damaged blocks.
+/// Corrupt blocks, counted by outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Found {
     pub repaired: u64,
     pub lost: u64,
-    /// A peer may have their bytes.
+    /// The repair timed out; a peer may still have a valid copy.
     pub unrepaired: u64,
 }
 
@@ -70,7 +70,8 @@ impl Scrub {
 }
 
 impl Progress {
-    /// Takes over the orders of a heartbeat's answer: they are all that there are.
+    /// Replaces the orders with the complete list from a heartbeat response. Scrubs whose number is
+    /// unchanged keep their progress.
     pub fn on_orders(&mut self, orders: Vec<ScrubOrder>) {
         let mut known = std::mem::take(&mut self.scrubs);
         for order in orders {
@@ -83,7 +84,7 @@ impl Progress {
         }
     }
 
-    /// The oldest of those that are to go on.
+    /// The next step of the oldest scrub that is neither paused nor finished.
     pub fn next(&self) -> Option<Step> {
         let is_active = |(_, scrub): &(&CopysetId, &Scrub)| scrub.order.walk && !scrub.report.ended;
         let oldest = self.scrubs.iter().filter(is_active);
@@ -100,7 +101,7 @@ impl Progress {
         self.scrubs.get_mut(&step.copyset).filter(|scrub| scrub.order.number == step.number)
     }
 
-    /// True if there is nothing to read.
+    /// Records the chunks to be read. Returns true if there are none.
     pub fn on_listed(&mut self, step: Step, keys: Vec<ChunkKey>) -> bool {
         let Some(scrub) = self.of(step) else { return false };
         scrub.report.chunks = keys.len() as u64;
@@ -108,14 +109,13 @@ impl Progress {
         scrub.end_if_done()
     }
 
-    /// So much of a visit was read, and so many blocks repaired.
     pub fn on_read(&mut self, step: Step, bytes: u64, repaired: u64) {
         let Some(scrub) = self.of(step) else { return };
         scrub.report.bytes_read += bytes;
         scrub.report.repaired += repaired;
     }
 
-    /// A visit is over, in which all this was found. True if it was the last of the copyset.
+    /// Records the result of a visit. Returns true if it completed the copyset.
     pub fn on_visited(&mut self, step: Step, found: Found) -> bool {
         let Some(scrub) = self.of(step) else { return false };
         let Some(visit) = scrub.remaining.as_mut().and_then(VecDeque::pop_front) else {
@@ -125,7 +125,7 @@ impl Progress {
             let again = Visit { tries: visit.tries + 1, ..visit };
             scrub.remaining.get_or_insert_default().push_back(again);
         } else {
-            // What is not repaired is found by every visit of the chunk, and counts once.
+            // Every visit finds the same unrepaired blocks, so count them only on the last.
             scrub.report.lost += found.lost;
             scrub.report.unrepaired += found.unrepaired;
             scrub.report.chunks_read += 1;
@@ -133,7 +133,7 @@ impl Progress {
         scrub.end_if_done()
     }
 
-    /// The copyset could not be read: it is begun anew.
+    /// Restarts the scrub of a copyset that could not be read.
     pub fn on_failed(&mut self, step: Step) {
         if let Some(scrub) = self.of(step) {
             let repaired = scrub.report.repaired;
@@ -142,13 +142,13 @@ impl Progress {
         }
     }
 
-    /// Copysets whose leader is to let all replicas make a digest, with the numbers of the scrubs.
+    /// Copysets whose leader should propose a `Digest` command, with their scrub numbers.
     pub fn digests_wanted(&self) -> Vec<(CopysetId, u64)> {
         let wanted = self.scrubs.iter().filter(|(_, scrub)| scrub.order.digest);
         wanted.map(|(id, scrub)| (*id, scrub.order.number)).collect()
     }
 
-    /// Without digests.
+    /// The reports, without digests.
     pub fn reports(&self) -> BTreeMap<CopysetId, ScrubReport> {
         self.scrubs.iter().map(|(id, scrub)| (*id, scrub.report)).collect()
     }
@@ -182,7 +182,7 @@ mod tests {
         assert_eq!((step.copyset, step.visit), (CopysetId(2), None));
         assert!(!progress.on_listed(step, vec![key(1), key(2)]));
         assert!(!visit(&mut progress, Found::default()));
-        // The window has closed, and somebody wants the other one now.
+        // The scrub window has closed, and the other copyset is scrubbed on demand.
         progress.on_orders(vec![order(1, 8), ScrubOrder { walk: false, ..order(2, 7) }]);
         assert_eq!(progress.next().map(|step| step.copyset), Some(CopysetId(1)));
         let step = progress.next().expect("ordered");

@@ -1,5 +1,5 @@
-//! Clients against copysets of three replicas: what is acknowledged stays, what is fenced cannot
-//! touch anything, strangers get nothing.
+//! Clients against three-replica copysets: durability of acknowledged writes, fencing,
+//! authorization, repair, scrub and rebuild.
 
 mod damage;
 mod mds;
@@ -219,7 +219,7 @@ async fn a_fenced_session_can_neither_write_nor_read() -> Result<()> {
     ensure!(old.read(0, 512).await == Err(BlockError::Fenced));
     ensure!(old.flush().await == Err(BlockError::Fenced));
     ensure!(new.read(0, BLOCK as u32).await? == vec![2; BLOCK]);
-    // Straight to the leader, without a client that remembers that it is fenced.
+    // Bypass the client, which remembers that it is fenced.
     let key = ChunkKey { volume: id, index: ChunkIndex(0) };
     let copyset = copyset_of(key);
     let (session, epoch) = (old.session().id, old.session().epoch);
@@ -274,7 +274,7 @@ async fn strangers_and_other_sessions_are_refused() -> Result<()> {
     let stranger = Credentials::peer(Principal::Mds { device: DeviceId::random() }, &Key::random());
     let refused = Connection::open(rig.address(0), &stranger, rig.device(0)).await;
     ensure!(refused.is_err(), "a stranger got a connection");
-    // A session's key is good for its own claim only.
+    // A session key is only valid for its own principal.
     let key = session_key(&Key::random(), &principal(own));
     let forged = Credentials::session(principal(other), key);
     ensure!(Connection::open(rig.address(0), &forged, rig.device(0)).await.is_err());
@@ -402,14 +402,14 @@ async fn a_failed_sync_is_reported_and_the_others_go_on() -> Result<()> {
     Ok(())
 }
 
-/// Blocks of one chunk, each with bytes of its own, that every node reads from its device.
+/// Writes distinct blocks to one chunk and checkpoints, so that every node reads them from disk.
 async fn stored(rig: &Rig, volume: &Volume, blocks: usize) -> Result<Vec<Vec<u8>>> {
     let block = |n: usize| (0..BLOCK).map(|i| (i * 5 + i / 256 + n * 11) as u8).collect();
     let blocks: Vec<Vec<u8>> = (1..=blocks).map(block).collect();
     volume.write(0, Bytes::from(blocks.concat())).await?;
     let key = ChunkKey { volume: volume.session().volume, index: ChunkIndex(0) };
     for number in 0..3 {
-        // Two nodes have acknowledged it; the third comes after.
+        // A quorum has acknowledged the write; the third node may lag.
         let mut tries = 0;
         while rig.stored(number, key, blocks.len() * BLOCK)? != blocks.concat() {
             tries += 1;
@@ -428,7 +428,7 @@ async fn a_read_repairs_corrupt_blocks_from_any_intact_replica() -> Result<()> {
     let blocks = stored(&rig, &volume, 8).await?;
     let key = ChunkKey { volume: volume.session().volume, index: ChunkIndex(0) };
     let leader = rig.leader(copyset_of(key)).await?;
-    // Two of the blocks here, and one of them at one of the two others as well.
+    // Corrupt two blocks on the leader, and one of them on a follower too.
     for (number, block) in [(leader, 2), (leader, 5), ((leader + 1) % 3, 5)] {
         ensure!(rig.damage(number, &blocks[block]) > 0, "node {number} has no block {block}");
     }
@@ -470,7 +470,7 @@ async fn a_follower_is_repaired_by_a_leader_that_is_written_to() -> Result<()> {
     Ok(())
 }
 
-/// On a replica that does not lead, so that no client's read finds it.
+/// Corrupts a follower, so that no client read finds the corruption.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_scrub_repairs_blocks_that_no_client_reads() -> Result<()> {
     let mut rig = Rig::start(DEVICE).await?;
@@ -479,7 +479,7 @@ async fn the_scrub_repairs_blocks_that_no_client_reads() -> Result<()> {
     let key = ChunkKey { volume: volume.session().volume, index: ChunkIndex(0) };
     let copyset = copyset_of(key);
     let follower = (rig.leader(copyset).await? + 1) % 3;
-    // Two in one read of the scrub, and one in another.
+    // Two blocks in one scrub window, and one in another.
     for block in [3, 5, 150] {
         ensure!(rig.damage(follower, &blocks[block]) > 0, "no block {block}");
     }
@@ -490,7 +490,7 @@ async fn the_scrub_repairs_blocks_that_no_client_reads() -> Result<()> {
     let repaired = "block_repairs_total{found_by=\"scrub\",outcome=\"repaired\"} 3\n";
     ensure!(rig.metrics(follower)?.contains(repaired));
 
-    // On the device, and whole: a walk that reads it there finds nothing more.
+    // The repair is on disk: a second scrub finds nothing.
     rig.checkpoint(follower).await?;
     rig.scrub(follower, vec![order(copyset, 2)])?;
     let again = |report: &ScrubReport| report.number == 2 && report.ended;
@@ -531,7 +531,7 @@ async fn digests_match_until_a_replica_diverges() -> Result<()> {
     let mut rig = Rig::start(DEVICE).await?;
     let volume = rig.open(&rig.session(VolumeId::random(), SIZE)?).await?;
     stored(&rig, &volume, 40).await?;
-    // Some in memory and some on the device, which differs from node to node.
+    // Vary between nodes which data is in memory and which is on disk.
     rig.checkpoint(0).await?;
     volume.write(700, Bytes::from(vec![9; 3 * BLOCK])).await?;
     volume.discard(16 * BLOCK as u64, 8 * BLOCK as u64).await?;
@@ -550,7 +550,7 @@ async fn digests_match_until_a_replica_diverges() -> Result<()> {
     let second = digests(&rig, copyset, 2).await?;
     ensure!(second.iter().all(|report| value(report) == value(&first[0])), "{second:?}");
 
-    // Its checksum holds, so that no read and no walk finds it.
+    // The checksum is valid, so neither a read nor the scrub's read pass detects this.
     rig.diverge(away, key, Bytes::from(vec![7; BLOCK]))?;
     let third = digests(&rig, copyset, 3).await?;
     let found: u64 = third.iter().map(|report| report.repaired + report.lost).sum();
@@ -571,7 +571,7 @@ async fn a_replica_that_missed_purged_entries_is_sent_what_changed() -> Result<(
     let away = (rig.leader(copyset_of(key)).await? + 1) % 3;
     let holds =
         |rig: &Rig, expected: &[u8]| anyhow::Ok(rig.stored(away, key, expected.len())? == expected);
-    // More than the unit in which the store remembers when a block was written.
+    // More writes than the granularity of the store's `Written` stamps.
     for fill in 0..130 {
         volume.write(0, Bytes::from(vec![fill; BLOCK])).await?;
     }
@@ -579,10 +579,10 @@ async fn a_replica_that_missed_purged_entries_is_sent_what_changed() -> Result<(
     while !holds(&rig, &expected)? {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    // What it has applied is where it starts from.
+    // The incremental snapshot starts from the checkpointed index.
     rig.checkpoint(away).await?;
     rig.power_off(away).await?;
-    // Several times what the log holds.
+    // Several times the log's capacity.
     let rewritten = 8 * BLOCK..24 * BLOCK;
     for fill in 0..800u32 {
         let data = Bytes::from(vec![fill as u8; rewritten.len()]);
@@ -606,7 +606,7 @@ async fn a_replica_that_missed_purged_entries_is_sent_what_changed() -> Result<(
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 
-    // In a checkpoint, not only in memory.
+    // The snapshot is checkpointed, so it survives a restart.
     rig.power_off(away).await?;
     rig.power_on(away).await?;
     ensure!(holds(&rig, &expected)?);
@@ -648,7 +648,7 @@ async fn a_rebuild_has_little_effect_on_client_latency() -> Result<()> {
     let beside = client(&|| Ok(value("snapshots_installed")? > 0)).await?;
     let (took, received) = (began.elapsed(), value("snapshot_received_bytes")?);
     println!("median and 99 %: {alone:?} alone, {beside:?} beside {received} bytes in {took:?}");
-    // Half of the volume's chunks or so; at 100 MiB/s from each of the others at most, and it goes on.
+    // About half of the volume's chunks, at a steady rate of at most 100 MiB/s per sender.
     ensure!(received > FILLED / 2, "{received} bytes");
     let rate = received as f64 / took.as_secs_f64() / (1 << 20) as f64;
     ensure!((4.0..280.0).contains(&rate), "{rate} MiB/s");
@@ -659,7 +659,7 @@ async fn a_rebuild_has_little_effect_on_client_latency() -> Result<()> {
     let bound = (alone.0 * 8).max(Duration::from_millis(25));
     ensure!(beside.0 < bound, "{beside:?} instead of {alone:?}");
 
-    // Nobody else asks for anything now, but there is a limit.
+    // No client load now, but a recovery rate limit.
     rig.limit_recovery(32 << 20)?;
     let (installed, received) = (value("snapshots_installed")?, value("snapshot_received_bytes")?);
     let began = Instant::now();
@@ -668,7 +668,7 @@ async fn a_rebuild_has_little_effect_on_client_latency() -> Result<()> {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     let (took, received) = (began.elapsed(), value("snapshot_received_bytes")? - received);
-    // The first part of each of the two that send goes at once.
+    // Each of the two senders sends its first part without delay.
     let least = Duration::from_secs_f64((received - (2 << 20)) as f64 / f64::from(64 << 20));
     ensure!(received > FILLED / 2 && took > least, "{received} bytes in {took:?}");
     Ok(())
@@ -710,7 +710,7 @@ async fn a_rebuild_survives_the_loss_of_an_assisting_follower() -> Result<()> {
     bail!("the new replica is not filled")
 }
 
-/// Waits until a node exports what is wanted.
+/// Waits until a node's metrics satisfy `wanted`.
 async fn until(rig: &Rig, number: usize, wanted: impl Fn(&str) -> bool) -> Result<()> {
     for _ in 0..1000 {
         if wanted(&rig.metrics(number)?) {

@@ -1,5 +1,5 @@
-//! How long a chunkserver with a full device takes until all its copysets serve after it was killed
-//! under load, when its log is as long as it gets.
+//! Restart time and memory of a chunkserver with a full device that was killed under load, with its
+//! WAL at maximum length.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -23,27 +23,27 @@ use curve_types::{
 use curve_wire::auth::Key;
 use curve_wire::chunk::{ChunkRange, Command, Writer};
 
-/// As in `curve`.
+/// The same allocator as the `curve` binary.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 const COPYSETS: u32 = 8;
-/// With so many chunks of each: 100 GiB.
+/// Per copyset; 100 GiB in total.
 const CHUNKS: u32 = 3200;
-/// Room for all that, the log, and what is written.
+/// Room for the chunks, the WAL and new writes.
 const DEVICE_LEN: u64 = 112 << 30;
-/// The longest ring, all tables, and those again that memory has no room for.
+/// The largest WAL, all chunk tables, and a second read of those that do not fit in memory.
 const READ_MAX: u64 = 2 << 30;
-/// Two processors have that in the five seconds that a start may take.
+/// Two cores for the five seconds that startup may take.
 const PROCESSOR_MAX: Duration = Duration::from_secs(10);
-/// The allocator has given back by then what starting took for a while.
+/// By then the allocator has released the memory used during startup.
 const AT_REST: Duration = Duration::from_secs(15);
 /// 150 MiB, and 2 GiB for each TiB.
 const RESIDENT_MAX: u64 = 350 << 20;
-/// Writes under way to each copyset.
+/// In-flight writes per copyset.
 const DEPTH: u64 = 32;
 
-/// Of groups that have one member, which is elected at once.
+/// Timing for single-member groups, which elect a leader immediately.
 fn timing() -> Timing {
     let ms = Duration::from_millis;
     Timing {
@@ -75,7 +75,7 @@ async fn serving(server: &BlockServer) -> Result<Vec<GroupHandle>> {
     Ok(groups)
 }
 
-/// A sparse file with copysets, whose chunks are all there but for their bytes.
+/// Creates a sparse device file whose chunks have tables but no data.
 async fn make_device(path: &Path) -> Result<()> {
     File::create(path)?.set_len(DEVICE_LEN)?;
     let disk = Arc::new(FileDisk::open(path)?);
@@ -95,7 +95,7 @@ async fn make_device(path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Writes blocks all over the device until the process is killed; says when that is due.
+/// Writes random blocks until killed, and prints `FULL` when it is time for the kill.
 async fn write(path: &Path) -> Result<()> {
     let server = start(Arc::new(FileDisk::open(path)?)).await?;
     let written = Arc::new(AtomicU64::new(0));
@@ -104,7 +104,7 @@ async fn write(path: &Path) -> Result<()> {
             tokio::spawn(write_blocks(group.clone(), SessionId(session), written.clone()));
         }
     }
-    // Just before the store writes a checkpoint for that many.
+    // Stop just short of the entry count that triggers a checkpoint.
     let most = StoreOptions::default().log_entries_pressed;
     while written.load(Ordering::Relaxed) < most - most / 64 {
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -128,7 +128,7 @@ async fn write_blocks(group: GroupHandle, session: SessionId, written: Arc<Atomi
     }
 }
 
-/// What this process has used of processors so far.
+/// CPU time used by this process.
 fn processor_time() -> Result<Duration> {
     let stat = std::fs::read_to_string("/proc/self/stat")?;
     let (_, fields) = stat.rsplit_once(')').context("a name")?;
@@ -137,14 +137,14 @@ fn processor_time() -> Result<Duration> {
     Ok(Duration::from_millis(ticks.iter().sum::<u64>() * 10))
 }
 
-/// What it has read from disks.
+/// Bytes that this process has read from storage.
 fn bytes_read() -> Result<u64> {
     let io = std::fs::read_to_string("/proc/self/io")?;
     let line = io.lines().find_map(|line| line.strip_prefix("read_bytes: "));
     Ok(line.context("a line for it")?.parse()?)
 }
 
-/// What this process has in memory now.
+/// Resident set size in bytes.
 fn resident() -> Result<u64> {
     let status = std::fs::read_to_string("/proc/self/status")?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
@@ -166,13 +166,13 @@ async fn serve(path: &Path) -> Result<()> {
     let resident = resident()?;
     println!("{} in memory, for 100 GiB of data", ByteSize(resident));
     ensure!(entries > StoreOptions::default().log_entries_pressed * 9 / 10, "the log was short");
-    // What the time is made of, on any machine: beside other work it may take longer.
+    // Check resource use, not wall time, which depends on other load on the machine.
     ensure!(read < READ_MAX && processor < PROCESSOR_MAX && resident < RESIDENT_MAX);
     Ok(())
 }
 
 const FULL: &str = "the log is full:";
-/// Names the device and what to do with it to the processes that this test starts.
+/// Environment variables that pass the device path and the role to child processes.
 const DEVICE: &str = "CURVE_TEST_DEVICE";
 const ROLE: &str = "CURVE_TEST_ROLE";
 

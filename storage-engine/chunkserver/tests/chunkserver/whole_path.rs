@@ -31,7 +31,7 @@ struct Process<E> {
 }
 
 impl<E: std::error::Error + Send + Sync + 'static> Process<E> {
-    /// Fails with the process's own words if it ended as soon as it was started.
+    /// Returns the process's error if it exited right after starting.
     async fn check(self) -> Result<Self> {
         tokio::time::sleep(Duration::from_millis(300)).await;
         match self.task.is_finished() {
@@ -54,7 +54,7 @@ struct Cluster {
     authority: Authority,
     loopback: SocketAddr,
     endpoint: String,
-    /// Of the device that the log of each new chunkserver gets, if it does.
+    /// Size of the separate WAL device of new chunkservers, if they get one.
     log_size: Option<ByteSize>,
     _mds: Process<curve_mds::RunError>,
     chunkservers: HashMap<String, Process<DiskServerError>>,
@@ -75,7 +75,7 @@ impl Cluster {
         Self::start_at(LOOPBACK).await
     }
 
-    /// Everything listens there.
+    /// All servers listen on `loopback`.
     async fn start_at(loopback: SocketAddr) -> Result<Self> {
         curve_wire::telemetry::init_logging();
         let dir = tempfile::tempdir()?;
@@ -271,7 +271,7 @@ async fn a_volume_lives_through_restarts_fences_and_deletion() -> Result<()> {
     ensure!(second.refresh_size().await? == 48 << 20);
     second.write((48 << 20) - 512, fill(4, 512)).await?;
 
-    // All at once, with everything on disk.
+    // Restart all chunkservers at once; the data must come from disk.
     for name in ["cs-0", "cs-1", "cs-2"] {
         cluster.stop_chunkserver(name).await?;
     }
@@ -361,14 +361,14 @@ async fn swapped_devices_keep_their_identities_and_their_data() -> Result<()> {
         .await?;
     cluster.wait_whole().await?;
     volume.write(2 << 20, fill(6, 1 << 20)).await?;
-    // Both have what the third has: either alone is a quorum with the one that is left.
+    // Without `cs-0`, the two swapped devices form the quorum.
     cluster.stop_chunkserver("cs-0").await?;
     ensure!(volume.read(1 << 20, 1 << 20).await? == fill(5, 1 << 20));
     ensure!(volume.read(2 << 20, 1 << 20).await? == fill(6, 1 << 20));
     Ok(())
 }
 
-/// Flips a bit in the middle of a log, wherever it lies.
+/// Flips a bit in the middle of the WAL, on a data device or a separate one.
 fn damage_log(path: &Path) -> Result<()> {
     let mut bytes = std::fs::read(path)?;
     let batches = (64 << 10..8 << 20).step_by(4096);
@@ -384,7 +384,7 @@ fn id_of(status: &ClusterStatus, name: &str) -> Option<Bytes> {
     device.map(|device| device.device_id.clone())
 }
 
-/// A cluster with a volume, where the log of `cs-1` was damaged while that was down.
+/// A cluster with a volume, in which `cs-1` is stopped and its WAL is corrupt.
 async fn with_damaged_log(log_size: Option<ByteSize>) -> Result<(Cluster, Volume, Option<Bytes>)> {
     let mut cluster = Cluster::start().await?;
     cluster.log_size = log_size;
@@ -424,7 +424,7 @@ async fn a_device_with_a_corrupt_wal_is_kept_while_needed_and_then_rebuilt() -> 
     let device = cluster.dir.path().join("cs-1.device");
     let bytes = std::fs::read(&device)?;
     cluster.start_chunkserver("cs-1").await?;
-    // The MDS takes 5 s to look, and is asked again after as long.
+    // The MDS takes 5 s to decide, and the chunkserver asks again after another 5 s.
     tokio::time::sleep(Duration::from_secs(17)).await;
     ensure!(!cluster.chunkservers["cs-1"].task.is_finished(), "it waits");
     ensure!(std::fs::read(&device)? == bytes, "nothing on it has changed");
@@ -449,7 +449,7 @@ async fn one_of_two_nodes_that_share_a_volume_is_fenced_alone() -> Result<()> {
         let options = AttachOptions { node: node.into(), shared: true, ..Default::default() };
         Ok(Volume::open(mds.clone(), mds.attach("v", &options).await?).await?)
     };
-    // Ends only by what copysets answer: a volume that was just opened has not asked the MDS yet.
+    // A freshly opened volume has not renewed its lease yet, so only the copysets can fence it.
     let reopen = async |volume: &Volume| -> Result<Volume> {
         Ok(Volume::open(mds.clone(), volume.session().clone()).await?)
     };
@@ -465,7 +465,7 @@ async fn one_of_two_nodes_that_share_a_volume_is_fenced_alone() -> Result<()> {
     ensure!(second.session().epoch == other.session().epoch);
     ensure!(reopen(&first).await?.read(0, 4096).await == Err(BlockError::Fenced));
     ensure!(reopen(&first).await?.write(0, fill(9, 4096)).await == Err(BlockError::Fenced));
-    // Where the session never wrote, and as whoever resumes it.
+    // The fence also covers chunks that the session never wrote, and its next incarnation.
     ensure!(first.write(16 << 20, fill(9, 4096)).await == Err(BlockError::Fenced));
     let resumed = Volume::open(mds.clone(), first.session().clone().next_incarnation()).await;
     ensure!(resumed.is_err_and(|error| error == BlockError::Fenced));
@@ -500,7 +500,7 @@ fn spawn_writers(volume: &Volume) -> Arc<AtomicU64> {
     written
 }
 
-/// Whether a rate keeps to its limit, and does not stay far below: a busy machine may.
+/// Whether a rate respects its limit. The lower bound is loose for busy machines.
 fn keeps_to(rate: f64, limit: f64) -> bool {
     (0.5..1.15).contains(&(rate / limit))
 }
@@ -526,7 +526,7 @@ async fn a_volume_keeps_to_its_limits_and_to_changed_ones_while_it_is_written() 
     let rate = rate_of(&written).await;
     ensure!(keeps_to(rate, 60.0), "{rate} writes/s of 60");
 
-    // While writes wait; the renewal that would tell the client by itself is due every ten seconds.
+    // Change the limit while writes are queued. Refresh, since renewals are ten seconds apart.
     for iops in [20, 80] {
         let limit = LimitsChange { write_iops: Some(iops), ..Default::default() };
         mds.set_volume_limits("v", limit).await?;
@@ -549,10 +549,10 @@ async fn a_volume_keeps_to_its_limits_and_to_changed_ones_while_it_is_written() 
         volume.read(0, 1 << 20).await?;
     }
     let rate = f64::from(16 << 20) / began.elapsed().as_secs_f64();
-    // The first passes at once, on credit, and the last need not be paid for.
+    // The first read passes immediately, so only 15 of the 16 wait for tokens.
     ensure!(keeps_to(rate / 16.0 * 15.0, f64::from(4 << 20)), "{rate} bytes/s of 4 MiB/s");
 
-    // A volume that ends does not keep those who wait.
+    // Closing the volume fails queued requests.
     let slow = LimitsChange { write_iops: Some(1), ..Default::default() };
     mds.set_volume_limits("v", slow).await?;
     volume.refresh_size().await?;

@@ -1,4 +1,4 @@
-//! What a device has lost comes from the others, to clients and to new replicas.
+//! Corrupt and unreadable blocks are fetched from peers, for client reads and for rebuilds.
 
 use std::time::Duration;
 
@@ -13,17 +13,17 @@ use tokio::net::TcpListener;
 use crate::copysets::rig::{Rig, peer_read};
 use crate::copysets::{BLOCK, DEVICE, SIZE, copyset_of, stored};
 
-/// Blocks of one chunk, on the devices of all nodes and in no log any more.
+/// Writes blocks of one chunk that end up on all devices and are purged from all logs.
 async fn stored_long_ago(rig: &Rig, volume: &Volume) -> Result<Vec<Vec<u8>>> {
     let blocks = stored(rig, volume, 64).await?;
-    // Several times what the log holds, into other blocks of the chunk.
+    // Write several times the log's capacity to other blocks of the chunk.
     for fill in 0..48 {
         volume.write(1 << 20, Bytes::from(vec![fill; 1 << 20])).await?;
     }
     Ok(blocks)
 }
 
-/// Takes a replica from a node and waits until it has a new one, which begins with this block.
+/// Removes a node's replica and waits until it is rebuilt and the chunk starts with `first`.
 async fn refill(rig: &Rig, node: usize, key: ChunkKey, first: &[u8]) -> Result<()> {
     rig.refill(node, copyset_of(key)).await?;
     for _ in 0..1500 {
@@ -49,7 +49,7 @@ async fn a_new_replica_gets_from_others_what_the_leader_cannot_read() -> Result<
     refill(&rig, fresh, key, &blocks[0]).await?;
     ensure!(rig.stored(fresh, key, blocks.len() * BLOCK)? == blocks.concat());
 
-    // The new replica does not reach the other one: the leader does, and is repaired on the way.
+    // The new replica cannot reach the other follower, so the leader repairs itself and sends.
     let silent = TcpListener::bind("127.0.0.1:0").await?;
     rig.blackhole_peer(fresh, other, &silent)?;
     refill(&rig, fresh, key, &blocks[0]).await?;
@@ -85,7 +85,7 @@ async fn a_rebuild_loses_only_the_block_that_is_corrupt_on_all_replicas() -> Res
     }
     ensure!(volume.read(5 * BLOCK_SIZE, BLOCK as u32).await == Err(BlockError::Damaged));
 
-    // It is in the checkpoint as well.
+    // The loss is recorded in the checkpoint too.
     rig.checkpoint(fresh).await?;
     ensure!(rig.stored(fresh, key, 6 * BLOCK).is_err());
     blocks[5].fill(9);

@@ -1,4 +1,4 @@
-//! The part of an MDS that an open volume needs.
+//! A fake MDS with only the calls that an open volume needs.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ pub struct FakeMds {
     size: AtomicU64,
 }
 
-/// Serves an `Arc` of it, which is foreign to both traits' crates.
+/// Newtype for implementing the service traits, which the orphan rule forbids on `Arc`.
 struct Served(Arc<FakeMds>);
 
 impl FakeMds {

@@ -1,4 +1,4 @@
-//! What a volume sends after a write that had to be sent twice, to a server that answers when told.
+//! Write ordering after a retried write, against a scripted server.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::copysets::mds::FakeMds;
 use crate::copysets::rig::{session, topology};
 use crate::copysets::{BLOCK, SIZE};
 
-/// Keeps the first request for each of these offsets without an answer, and all of `HELD`.
+/// The server never answers the first request to `FORGOTTEN`, and defers all requests to `HELD`.
 const FORGOTTEN: u32 = 0;
 const HELD: u32 = 64 * BLOCK as u32;
 
@@ -63,8 +63,8 @@ impl Service for Script {
     }
 }
 
-/// A copy of a write that was sent twice may arrive when the write has long been answered. A copyset
-/// refuses it once it knows a floor above its number; until then nothing may be written over it.
+/// A duplicate of a retried write may arrive long after the write was acknowledged. The copyset
+/// rejects it once it has seen a higher floor; until then the range must not be overwritten.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_overlapping_write_waits_until_a_duplicate_cannot_apply() -> Result<()> {
     let (peer_key, device, script) = (Key::random(), DeviceId::random(), Arc::<Script>::default());

@@ -1,5 +1,4 @@
-//! Three block servers in one process on disks that can lose their power, and an MDS that knows
-//! where they are and nothing else.
+//! Three block servers in one process on simulated disks that can lose power, and a fake MDS.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -134,7 +133,7 @@ impl Rig {
         anyhow::bail!("copyset {copyset} has no leader")
     }
 
-    /// The power of one node goes; what it had not synced is torn or lost.
+    /// Simulates a power failure: unsynced writes are torn or lost.
     pub async fn power_off(&mut self, number: usize) -> Result<()> {
         let node = &mut self.nodes[number];
         let running = node.running.take().context("the node runs")?;
@@ -184,7 +183,7 @@ impl Rig {
         Ok(Connection::open(&node.address, &credentials, node.device).await?)
     }
 
-    /// Commits a command of the MDS in every copyset. As that does, it asks again where a leader was replaced.
+    /// Commits an MDS command in every copyset, retrying after leader changes as the MDS does.
     pub async fn command_everywhere(&self, command: &Command) -> Result<()> {
         for copyset in (1..=COPYSETS).map(CopysetId) {
             let mds = Principal::Mds { device: DeviceId::random() };
@@ -227,19 +226,19 @@ impl Rig {
         copies.len()
     }
 
-    /// Says of these copysets, and of no others, that a device of theirs is full.
+    /// Marks exactly these copysets as having a full device.
     pub fn set_full(&self, copysets: &[CopysetId]) {
         let running = self.nodes.iter().filter_map(|node| node.running.as_ref());
         running.for_each(|node| node.server.set_full(copysets.iter().copied().collect()));
     }
 
-    /// Gives the node these orders to scrub, and no others.
+    /// Replaces the node's scrub orders.
     pub fn scrub(&self, number: usize, orders: Vec<proto::ScrubOrder>) -> Result<()> {
         self.nodes[number].running.as_ref().context("the node runs")?.server.scrub(orders);
         Ok(())
     }
 
-    /// What the node says of a scrub once `is_done` of it.
+    /// Waits for a scrub report that satisfies `is_done`.
     pub async fn scrubbed(
         &self,
         number: usize,
@@ -258,7 +257,7 @@ impl Rig {
         anyhow::bail!("the scrub of {copyset} on node {number} is at {report:?}")
     }
 
-    /// Makes the node's own copy another one than its log says, with a checksum that matches.
+    /// Writes to the node's replica outside the log, so that it diverges but has valid checksums.
     pub fn diverge(&self, number: usize, key: ChunkKey, data: Bytes) -> Result<()> {
         let running = self.nodes[number].running.as_ref().context("the node runs")?;
         let reports = running.server.host().reports();
@@ -272,7 +271,7 @@ impl Rig {
         Ok(self.nodes[number].host()?.reports())
     }
 
-    /// Takes a replica from a node and has it filled anew.
+    /// Replaces the node's replica with an empty one, which triggers a rebuild.
     pub async fn refill(&self, number: usize, copyset: CopysetId) -> Result<()> {
         let running = self.nodes[number].running.as_ref().context("the node runs")?;
         running.server.drop_replica(copyset).await?;
@@ -287,14 +286,14 @@ impl Rig {
         Ok(())
     }
 
-    /// The beginning of a chunk as the node has it, whoever leads.
+    /// Reads the start of a chunk from the node's store, whether or not it leads.
     pub fn stored(&self, number: usize, key: ChunkKey, len: usize) -> Result<Bytes> {
         let running = self.nodes[number].running.as_ref().context("the node runs")?;
         let group = running.server.store().group(copyset_of(key)).context("a replica")?;
         Ok(group.read(key, 0, len as u32)?)
     }
 
-    /// From then on the node reads from its device what it has applied.
+    /// Writes a checkpoint, after which the node reads applied data from its device.
     pub async fn checkpoint(&self, number: usize) -> Result<()> {
         let running = self.nodes[number].running.as_ref().context("the node runs")?;
         let (answer, answered) = oneshot::channel();
@@ -302,7 +301,7 @@ impl Rig {
         Ok(answered.await??)
     }
 
-    /// Makes the node look for a peer's blocks where something listens and never answers.
+    /// Points the node's address for `peer` at a listener that never answers.
     pub fn blackhole_peer(&self, number: usize, peer: usize, silent: &TcpListener) -> Result<()> {
         let silent = silent.local_addr()?.to_string();
         let address = |(at, node): (usize, &Node)| {
@@ -314,7 +313,7 @@ impl Rig {
         Ok(())
     }
 
-    /// What the node exports, as Prometheus sees it.
+    /// The node's metrics in Prometheus text format.
     pub fn metrics(&self, number: usize) -> Result<String> {
         let mut registry = Registry::default();
         let running = self.nodes[number].running.as_ref().context("the node runs")?;
@@ -329,7 +328,7 @@ impl Rig {
         Ok(running.server.store().failure().is_some())
     }
 
-    /// The first failure of the node's device.
+    /// Makes the node's next disk operation fail, and returns the reported failure.
     pub async fn device_failure(&self, number: usize) -> Result<String> {
         let running = self.nodes[number].running.as_ref().context("the node runs")?;
         self.nodes[number].disk.fail_at(self.nodes[number].disk.operations());
