@@ -1,4 +1,4 @@
-//! Pauses between attempts: doubling, bounded, with jitter so that clients do not retry in step.
+//! Bounded exponential backoff, with jitter so that clients do not retry in lockstep.
 
 use std::time::Duration;
 

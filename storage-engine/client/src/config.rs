@@ -1,4 +1,4 @@
-//! `client.toml`: where a cluster's MDS processes are and how to prove oneself to them.
+//! `client.toml`: the MDS endpoints of a cluster and the client's TLS credentials.
 
 use std::path::{Path, PathBuf};
 
@@ -13,14 +13,14 @@ use thiserror::Error;
 pub struct ClientConfig {
     /// `HOST:PORT` of every MDS, in any order.
     pub mds: Vec<String>,
-    /// Directory with `ca.crt`, `tls.crt`, `tls.key`. Absolute once loaded: in the file it may be
-    /// relative to the file.
+    /// Directory with `ca.crt`, `tls.crt` and `tls.key`. A relative path is resolved against the
+    /// configuration file's directory on load.
     pub tls_dir: PathBuf,
-    /// Where new file systems have their files, unless they are made with another place.
+    /// Default bucket for the data of new file systems.
     pub bucket: Option<BucketConfig>,
 }
 
-/// A bucket of an S3 server, with the keys to it.
+/// An S3 bucket and its credentials.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BucketConfig {
@@ -32,7 +32,7 @@ pub struct BucketConfig {
 }
 
 impl BucketConfig {
-    /// For objects whose names begin with `prefix`.
+    /// The bucket restricted to the key prefix `prefix`.
     pub fn at(&self, prefix: &str) -> proto::Bucket {
         let Self { name, endpoint, access_key, secret_key } = self.clone();
         let (region, prefix) = (String::new(), prefix.to_owned());
@@ -79,7 +79,7 @@ impl ClientConfig {
         Ok(config)
     }
 
-    /// The certificates of `tls_dir`.
+    /// Loads the certificates from `tls_dir`.
     pub fn identity(&self) -> Result<Identity, ConfigError> {
         Identity::load(&self.tls_dir)
             .map_err(|source| ConfigError::Identity { tls_dir: self.tls_dir.clone(), source })

@@ -7,10 +7,10 @@ use thiserror::Error;
 /// Why block IO failed.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum BlockError {
-    /// For good: a newer attachment owns the volume. All IO of this device fails from here on.
+    /// Permanent: a newer attachment owns the volume, and all further IO on this device fails.
     #[error("the volume is attached elsewhere: this attachment is fenced")]
     Fenced,
-    /// For good: the volume was deleted.
+    /// Permanent: the volume was deleted.
     #[error("the volume was deleted")]
     Deleted,
     #[error("the pool's devices are full")]
@@ -22,14 +22,13 @@ pub enum BlockError {
     /// Stored bytes do not match their checksum.
     #[error("stored data is corrupt")]
     Damaged,
-    /// The copyset did not answer before the IO deadline. A write may still take effect, but no
-    /// later than a following write to the same place.
+    /// The copyset did not answer before the IO deadline. A write may still take effect, but not
+    /// after a subsequent write to the same range.
     #[error("the volume's copysets did not answer in time: {last}")]
     Unavailable { last: String },
-    /// The engine refused what it should have accepted: versions or configuration differ.
+    /// The server rejected a valid request, which indicates a version or configuration mismatch.
     #[error("the server refused the request: {why}")]
     Refused { why: String },
-    /// The device was closed.
     #[error("the device is closed")]
     Closed,
 }
@@ -38,13 +37,13 @@ pub enum BlockError {
 /// overlapping writes in flight take effect in the order in which they were called.
 #[async_trait]
 pub trait BlockDevice: Send + Sync {
-    /// Bytes. May grow while the device is open.
+    /// Size in bytes. May grow while the device is open.
     fn size(&self) -> u64;
     /// True if every write is refused.
     fn read_only(&self) -> bool;
-    /// Reads exactly `len` bytes; what was never written reads as zeroes.
+    /// Reads exactly `len` bytes. Unwritten ranges read as zeroes.
     async fn read(&self, offset: u64, len: u32) -> Result<Bytes, BlockError>;
-    /// Writes `data`. Each aligned 4 KiB is written whole or not at all.
+    /// Writes `data`. Each aligned 4 KiB block is written atomically.
     async fn write(&self, offset: u64, data: Bytes) -> Result<(), BlockError>;
     /// Returns once every write that has returned is durable.
     async fn flush(&self) -> Result<(), BlockError>;

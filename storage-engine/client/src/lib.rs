@@ -1,8 +1,7 @@
-//! What the outside of the engine uses: the MDS client and the volume client.
+//! Clients of the storage engine: the MDS client and the volume client.
 //!
-//! `mds` finds the leader and retries with one request id; `volume` turns block IO into chunk
-//! commands for copyset leaders. No front end (NBD, FUSE), no placement decision and no storage
-//! lives here.
+//! `mds` finds the leader and retries idempotently; `volume` turns block IO into chunk commands for
+//! copyset leaders. Front ends (NBD, FUSE), placement decisions and storage live elsewhere.
 
 mod backoff;
 mod config;

@@ -1,8 +1,8 @@
-//! Calls to the MDS: one method per RPC, answered by whoever leads.
+//! The MDS client: one method per RPC, sent to the current leader.
 //!
-//! `leader` finds the leader and retries; `admin`, `volumes`, `file_systems`, `devices` hold the
-//! calls by service.
-//! A mutation's request id is made once per call, so that a retry has the effect of one call.
+//! `leader` finds the leader and retries; `admin`, `volumes`, `file_systems` and `devices` group
+//! the calls by service. A mutation's request id is generated once per call, so retries are
+//! idempotent.
 
 mod admin;
 mod devices;
@@ -21,7 +21,6 @@ pub use volumes::{AttachOptions, CreateVolume, VolumeBy};
 
 use bytes::Bytes;
 
-/// A fresh request id.
 fn request_id() -> Bytes {
     Bytes::copy_from_slice(uuid::Uuid::new_v4().as_bytes())
 }

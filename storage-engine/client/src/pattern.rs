@@ -1,8 +1,8 @@
-//! Self-describing blocks, for tests that kill things and then ask what is really there.
+//! Self-describing blocks for verifying data in crash tests.
 //!
-//! Every 4 KiB block says where it belongs, which write put it there, and carries a checksum. A
-//! ledger remembers what was acknowledged, so that a block read back is either right, or lost,
-//! torn, misplaced or from a write that never was.
+//! Every 4 KiB block contains its index, the version of its write and a checksum. A ledger records
+//! sent and acknowledged writes, so a block that is read back can be classified as correct, lost,
+//! torn, misplaced or never written.
 
 use std::collections::BTreeMap;
 
@@ -15,16 +15,16 @@ use thiserror::Error;
 const MAGIC: [u8; 8] = *b"CURVEPAT";
 const BLOCK: usize = BLOCK_SIZE as usize;
 
-/// What a block says about itself.
+/// The identity stored in a block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Stamp {
     /// Index of the block in the device.
     pub block: u64,
-    /// Number of the write that put it there; 0 for a block that was never written.
+    /// Version of the write; 0 for a block that was never written.
     pub version: u64,
 }
 
-/// Why a block is not what it should be.
+/// Why a block failed verification.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum PatternError {
     #[error("block {block} is torn or has no valid stamp")]
@@ -37,7 +37,7 @@ pub enum PatternError {
     Invented { block: u64, found: u64, sent: u64 },
 }
 
-/// The bytes of `blocks` blocks from `first` on, all of write `version`.
+/// Generates `blocks` blocks starting at index `first`, stamped with `version`.
 pub fn fill(first: u64, blocks: u64, version: u64) -> Bytes {
     let mut data = BytesMut::with_capacity(blocks as usize * BLOCK);
     for block in first..first + blocks {
@@ -78,7 +78,7 @@ pub fn examine(block: u64, bytes: &[u8]) -> Result<Stamp, PatternError> {
     Ok(Stamp { block, version })
 }
 
-/// What was sent and what was acknowledged, per block. Versions of one block must rise.
+/// The latest sent and acknowledged version of each block. A block's versions must increase.
 #[derive(Debug, Default)]
 pub struct Ledger(Mutex<BTreeMap<u64, Entry>>);
 
@@ -107,8 +107,8 @@ impl Ledger {
         }
     }
 
-    /// Checks what was read from block `first` on: at least what was acknowledged, at most what
-    /// was sent.
+    /// Verifies data read from block `first` onwards: each version must lie between the last
+    /// acknowledged and the last sent.
     pub fn check(&self, first: u64, data: &[u8]) -> Result<(), PatternError> {
         let entries = self.0.lock();
         for (block, bytes) in (first..).zip(data.chunks(BLOCK)) {

@@ -1,4 +1,4 @@
-//! One attachment of a volume as its holder keeps it: identity, epoch and key.
+//! The client's record of one volume attachment: identity, epoch and key.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,8 +9,8 @@ use curve_wire::proto;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// A session opened by `MdsClient::attach`. Whoever holds it can write the volume until a newer
-/// session fences it: store it like a key.
+/// A session opened by `MdsClient::attach`. It grants access to the volume until a newer session
+/// fences it, so store it as a secret.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
     pub cluster: ClusterId,
@@ -18,13 +18,12 @@ pub struct Session {
     pub volume: VolumeId,
     pub epoch: Epoch,
     pub pool: PoolId,
-    /// Bytes of the volume when the session was opened.
+    /// Volume size in bytes when the session was opened.
     pub size: u64,
     pub node: String,
     pub lease_ms: u64,
     pub read_only: bool,
-    /// Of the volume when the session was opened. Absent where an agent stored it before there
-    /// were limits.
+    /// Rate limits when the session was opened. Missing in sessions stored by older agents.
     #[serde(default)]
     pub limits: VolumeLimits,
     #[serde(default)]
@@ -33,7 +32,7 @@ pub struct Session {
     key: String,
 }
 
-/// Why what the MDS sent is not a session.
+/// The MDS sent a malformed session.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 #[error("the MDS sent a session whose {field} is malformed")]
 pub struct SessionError {
@@ -76,8 +75,8 @@ impl TryFrom<proto::Session> for Session {
 }
 
 impl Session {
-    /// The session for a holder that restarts: everything that the previous holder still has in
-    /// flight is fenced when a volume is opened with it. Required before a session is opened again.
+    /// The session for a restarted client. Opening a volume with it fences all IO that the previous
+    /// incarnation left in flight. Required before a session is reopened.
     pub fn next_incarnation(mut self) -> Self {
         self.epoch = self.epoch.next_incarnation();
         self
@@ -87,7 +86,7 @@ impl Session {
         Duration::from_millis(self.lease_ms)
     }
 
-    /// What proves this session to a chunkserver.
+    /// Credentials that authenticate this session to a chunkserver.
     pub(crate) fn credentials(&self) -> Result<Credentials, SessionError> {
         let key = Key::from_hex(&self.key).ok_or(SessionError { field: "key" })?;
         let principal = Principal::Session {

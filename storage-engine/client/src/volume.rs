@@ -1,5 +1,5 @@
-//! A volume as a block device: keeps IO to its limits, cuts it at chunk boundaries, numbers writes,
-//! keeps overlapping writes apart, and sends each piece to the leader of its copyset (`submit`).
+//! A volume as a block device. Rate-limits IO, splits it at chunk boundaries, numbers writes,
+//! serializes overlapping writes, and sends each piece to its copyset's leader (`submit`).
 
 mod connections;
 mod files;
@@ -45,13 +45,13 @@ use self::submit::{Outcome, Outgoing, Submitter};
 use self::termination::Termination;
 use crate::{BlockDevice, BlockError, MdsClient, Session};
 
-/// Data of one request: half of what a log entry may hold, so that its header fits too, and small
-/// enough that a large IO keeps several replication streams busy.
+/// Maximum data per request: half of the largest log entry, which leaves room for the header, and
+/// small enough that a large IO keeps several replication streams busy.
 const PIECE_LEN_MAX: u64 = 1 << 20;
-/// Pieces of one request that are under way together: discards carry no data, so nothing else
-/// bounds how many a request of terabytes makes.
+/// Concurrent pieces per operation. Discards carry no data, so nothing else bounds the requests of
+/// a multi-terabyte one.
 const PIECES_IN_FLIGHT: usize = 64;
-/// Nobody waits for longer until a volume is open, however patient its IO is.
+/// Upper bound on the timeout for opening a volume, however long its IO deadline is.
 const OPEN_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// Length of the discard that fences earlier incarnations.
 const BARRIER_LEN: u32 = 512;
@@ -62,7 +62,7 @@ pub struct VolumeOptions {
     /// How long an operation may wait for its copyset before it fails. Long enough that a restart
     /// of every process pauses IO instead of failing it.
     pub io_deadline: Duration,
-    /// Data of operations under way; more waits.
+    /// Limit on the data of in-flight operations; further operations wait.
     pub in_flight_bytes_max: u64,
     pub metrics: VolumeMetrics,
 }
@@ -81,7 +81,7 @@ impl Default for VolumeOptions {
 #[derive(Clone)]
 pub struct Volume {
     shared: Arc<Shared>,
-    /// Held by every clone; ends with the last.
+    /// Shared by all clones; dropping the last one stops lease renewal.
     _lease: Arc<LeaseTask>,
 }
 
@@ -111,9 +111,9 @@ struct Shared {
 }
 
 impl Volume {
-    /// Of an open snapshot: the byte ranges, in order, that may hold other data than `base`, another
-    /// snapshot of the same volume; without one, those that hold data. Whole blocks, and never too
-    /// few.
+    /// For an open snapshot, returns the sorted byte ranges that may differ from `base`, another
+    /// snapshot of the same volume. Without `base`, returns the ranges that contain data. Ranges
+    /// consist of whole blocks and may over-report, but never miss a change.
     pub async fn changes(&self, base: Option<VolumeId>) -> Result<Vec<Range<u64>>, BlockError> {
         let size = self.shared.size.load(Ordering::Relaxed);
         let chunks = self.shared.session.stripe_unit.split(0..size);
@@ -133,8 +133,8 @@ impl Volume {
         Self::open_with(mds, session, VolumeOptions::default()).await
     }
 
-    /// Opens a volume. A session may be opened once; a holder that restarts opens
-    /// `session.next_incarnation()`, which fences what the previous holder left in flight.
+    /// Opens a volume. A session may be opened only once; a restarted client opens
+    /// `session.next_incarnation()`, which fences the previous incarnation's in-flight IO.
     pub async fn open_with(
         mds: MdsClient,
         session: Session,
@@ -188,8 +188,7 @@ impl Volume {
         &self.shared.session
     }
 
-    /// Asks the MDS for size and limits at once instead of with the next renewal, and returns the
-    /// size.
+    /// Renews the lease now to refresh size and rate limits, and returns the size.
     pub async fn refresh_size(&self) -> Result<u64, BlockError> {
         let renewed = lease::renew(&self.shared, self.shared.open_timeout()).await;
         self.shared.termination.check()?;
@@ -199,18 +198,18 @@ impl Volume {
         }
     }
 
-    /// True once all IO fails for good.
+    /// Whether the volume is fenced, deleted or closed, so that all IO fails permanently.
     pub fn is_ended(&self) -> bool {
         self.shared.termination.check().is_err()
     }
 
-    /// Resolves with the reason once all IO fails for good.
+    /// Resolves with the reason once all IO fails permanently.
     pub async fn ended(&self) -> BlockError {
         self.shared.termination.ended().await
     }
 
-    /// Ends the device: operations under way and later ones fail. The session itself stays open
-    /// at the MDS until it is detached.
+    /// Closes the device: in-flight and later operations fail. The session stays open at the MDS
+    /// until it is detached.
     pub fn close(&self) {
         self.shared.end(BlockError::Closed);
     }
@@ -256,7 +255,7 @@ impl BlockDevice for Volume {
     }
 }
 
-/// What a changing operation does to its range.
+/// The effect of a modifying operation on its range.
 enum Change {
     Write(Bytes),
     Zero,
@@ -277,7 +276,7 @@ impl Change {
     }
 }
 
-/// Adds a range behind all others.
+/// Appends a range, merging it with the last one if they are adjacent.
 fn join_range(ranges: &mut Vec<Range<u64>>, next: Range<u64>) {
     match ranges.last_mut() {
         _ if next.is_empty() => {}
@@ -289,7 +288,7 @@ fn join_range(ranges: &mut Vec<Range<u64>>, next: Range<u64>) {
 /// The part of an operation that one request carries.
 struct Piece {
     range: ChunkRange,
-    /// Bytes before it in the operation.
+    /// Byte offset within the operation.
     at: usize,
 }
 
@@ -302,7 +301,7 @@ impl Shared {
         self.options.io_deadline.min(OPEN_TIMEOUT_MAX)
     }
 
-    /// Ends all IO for good.
+    /// Fails all IO permanently.
     fn end(&self, error: BlockError) {
         if self.termination.set(error.clone()) {
             self.metrics.fenced.set(i64::from(error == BlockError::Fenced));
@@ -343,8 +342,8 @@ impl Shared {
         }
     }
 
-    /// Requests for `range`, in order. One that has data lies in one stripe unit, others take all
-    /// that a chunk has of the range.
+    /// Splits `range` into requests, in order. A request with data stays within one stripe unit;
+    /// one without covers a chunk's whole share of the range.
     fn pieces(&self, range: &Range<u64>, has_data: bool) -> Vec<Piece> {
         let Session { volume, stripe_unit, .. } = self.session;
         let piece_len_max =
@@ -368,8 +367,8 @@ impl Shared {
         pieces
     }
 
-    /// Waits for the volume's limits, first of all: what waits here keeps no memory, range or number
-    /// from others.
+    /// Waits for the volume's rate limits. This comes first, so that a throttled request holds no
+    /// memory, range lock or sequence number.
     async fn admit(&self, direction: Direction, bytes: u64) -> Result<Admission<'_>, BlockError> {
         tokio::select! {
             biased;
@@ -458,7 +457,7 @@ impl Shared {
         // Whole blocks: two writes to halves of one block are each a read-modify-write of it.
         let locked = range.start / BLOCK_SIZE * BLOCK_SIZE..range.end.next_multiple_of(BLOCK_SIZE);
         let locking = self.writes.lock(locked);
-        // Not before this write has its place: the next must not come before it.
+        // Admit the next write only after this one is queued for its range, to preserve order.
         drop(admission);
         let locked = &Arc::new(locking.await);
         let _reservation = self.reserve(data.unwrap_or(BLOCK_SIZE)).await;
@@ -470,7 +469,8 @@ impl Shared {
             failed.fetch_or(outcome.is_err(), Ordering::Relaxed);
             outcome
         });
-        // Those under way are waited for even if one fails: whoever waits for this range wants it whole.
+        // Wait for in-flight pieces even if one fails, so that the next writer of this range does
+        // not race with them.
         let outcomes: Vec<_> = sent.buffer_unordered(PIECES_IN_FLIGHT).collect().await;
         outcomes.into_iter().collect()
     }
@@ -503,8 +503,8 @@ impl Shared {
         self.submitter.submit(&request, deadline, &self.termination).await
     }
 
-    /// Makes every copyset of the volume know this incarnation, so that it refuses earlier ones.
-    /// `barrier` changes nothing.
+    /// Sends `barrier`, a no-op write, to every copyset of the volume, so that each learns this
+    /// incarnation and rejects earlier ones.
     async fn fence_earlier_incarnations(
         &self,
         barrier: impl Fn(ChunkKey, Writer) -> Command,
@@ -529,7 +529,7 @@ impl Shared {
             }
             let fences = join_all(copysets.values().map(|key| fence(*key))).await;
             fences.into_iter().collect::<Result<Vec<_>, BlockError>>()?;
-            // A copyset that was split meanwhile may have sent its barrier to the other part.
+            // Repeat if a copyset was split meanwhile: the barrier may have reached only one half.
             fenced = copysets;
         }
     }

@@ -1,4 +1,4 @@
-//! The MDS client against servers that follow, lead, refuse or are not there.
+//! The MDS client against scripted followers, leaders, errors and unreachable servers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -190,8 +190,8 @@ async fn a_server_error_is_returned_to_the_caller() {
     assert_eq!(error.kind, MdsErrorKind::NotFound);
 }
 
-/// As an attachment that a newer one has fenced before its answer arrived: to ask for it again, by
-/// the same request, can only be answered the same.
+/// For example an attach that a newer attachment fenced before the response arrived. A retry with
+/// the same request id could only get the same error.
 #[tokio::test]
 async fn an_aborted_request_is_not_retried() {
     let authority = Authority::generate("test").expect("an authority");

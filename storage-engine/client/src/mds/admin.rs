@@ -1,4 +1,4 @@
-//! Status, pools, schedulers, scrubs, and what chunkservers are for.
+//! Administrative calls: status, pools, schedulers, scrubs, recovery and chunkserver duties.
 
 use curve_wire::proto::mds_admin_client::MdsAdminClient;
 use curve_wire::proto::{
@@ -12,16 +12,16 @@ use curve_wire::proto::{
 use super::leader::ANSWER_BYTES_MAX;
 use super::{MdsClient, MdsError, VolumeBy, request_id};
 
-/// A pool to be made.
+/// Parameters of a new pool.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CreatePool {
     pub name: String,
     pub replicas: u32,
     pub failure_domain: FailureDomain,
-    /// Empty: any.
+    /// Empty matches any class.
     pub device_class: String,
-    /// What its volumes may have in all, of its capacity. None: 100, or, of a pool that exists, as
-    /// it was.
+    /// Limit on the total size of the pool's volumes, as a percentage of its capacity. `None` means
+    /// 100 for a new pool and no change for an existing one.
     pub overcommit_percent: Option<u32>,
 }
 
@@ -34,7 +34,8 @@ impl MdsClient {
         .await
     }
 
-    /// The existing pool if it has the same properties; it takes over another overcommit.
+    /// Creates a pool. If one with the same properties exists, updates its overcommit and returns
+    /// it.
     pub async fn create_pool(&self, pool: CreatePool) -> Result<Pool, MdsError> {
         let request = CreatePoolRequest {
             name: pool.name,
@@ -59,7 +60,7 @@ impl MdsClient {
         Ok(answer.pools)
     }
 
-    /// Pauses schedulers (none named: all), or lets them go on.
+    /// Pauses or resumes the named schedulers, or all of them if the list is empty.
     pub async fn pause_schedulers(
         &self,
         schedulers: Vec<String>,
@@ -73,7 +74,7 @@ impl MdsClient {
         Ok(())
     }
 
-    /// Says what the devices of these chunkservers are for: all of them, or none.
+    /// Sets the duty of these chunkservers' devices, atomically.
     pub async fn set_duty(&self, chunkservers: Vec<String>, duty: Duty) -> Result<(), MdsError> {
         let (duty, request_id) = (duty.into(), request_id());
         let request = SetDutyRequest { chunkservers, duty, request_id };
@@ -94,8 +95,8 @@ impl MdsClient {
         Ok(answer.copysets)
     }
 
-    /// Lets copysets without a quorum go on with one of their replicas; what only others have is
-    /// lost.
+    /// Restarts copysets that have lost their quorum from one surviving replica. Writes that only
+    /// the other replicas had are lost.
     pub async fn recover_copysets(&self, copysets: Vec<u32>) -> Result<(), MdsError> {
         let request = RecoverCopysetsRequest { copysets };
         self.call("recover copysets", request, |channel, request| async move {
@@ -105,7 +106,8 @@ impl MdsClient {
         Ok(())
     }
 
-    /// Makes MDS that know nothing those of the cluster whose chunkservers ask to be admitted.
+    /// Restores the state of an empty MDS group from the copies on the chunkservers that are
+    /// waiting to be admitted.
     pub async fn restore_cluster(&self, accept_data_loss: bool) -> Result<(), MdsError> {
         let request = RestoreClusterRequest { accept_data_loss };
         self.call("restore the cluster", request, |channel, request| async move {
@@ -115,7 +117,7 @@ impl MdsClient {
         Ok(())
     }
 
-    /// Asks for a scrub of the copysets that hold a volume, or of all; answers which they are.
+    /// Requests a scrub of a volume's copysets, or of all copysets, and returns their ids.
     pub async fn start_scrub(&self, volume: Option<&str>) -> Result<Vec<u32>, MdsError> {
         let request = StartScrubRequest { volume: volume.map(by_name), request_id: request_id() };
         let answer = self
@@ -126,7 +128,7 @@ impl MdsClient {
         Ok(answer.copysets)
     }
 
-    /// Of the copysets that hold a volume, or of all.
+    /// Scrub status of a volume's copysets, or of all copysets.
     pub async fn scrubs(&self, volume: Option<&str>) -> Result<Scrubs, MdsError> {
         let request = GetScrubsRequest { volume: volume.map(by_name) };
         self.call("get scrubs", request, |channel, request| async move {
@@ -136,8 +138,8 @@ impl MdsClient {
         .await
     }
 
-    /// Lets scrubs run in windows of `window_secs` from each minute of a cron expression on; in
-    /// none in particular if it is empty.
+    /// Restricts scrubs to windows of `window_secs` that start at the times of the cron expression
+    /// `schedule`. An empty schedule removes the restriction.
     pub async fn set_scrub_schedule(
         &self,
         schedule: &str,

@@ -1,4 +1,4 @@
-//! What a chunkserver asks of the MDS.
+//! Calls that chunkservers and metaservers make to the MDS.
 
 use bytes::Bytes;
 use curve_types::{ClusterId, DeviceId};
@@ -11,8 +11,8 @@ use super::leader::ANSWER_BYTES_MAX;
 use super::{MdsClient, MdsError};
 
 impl MdsClient {
-    /// Asks for an identity, or to be admitted again. `request.request_id` is the caller's, since
-    /// a process that restarts before it formatted must ask for the same grant again.
+    /// Requests a new device identity or readmission. The caller supplies `request.request_id`,
+    /// because a process that restarts before formatting must get the same grant again.
     pub async fn register(&self, request: RegisterRequest) -> Result<RegisterResponse, MdsError> {
         self.call("register the device", request, |channel, request| async move {
             MdsDeviceClient::new(channel).register(request).await
@@ -20,8 +20,8 @@ impl MdsClient {
         .await
     }
 
-    /// Asks whether a damaged device may be wiped. `FailedPrecondition` as long as what it has may be
-    /// needed.
+    /// Asks for permission to wipe a corrupt device. Fails with `FailedPrecondition` while its data
+    /// may still be needed.
     pub async fn give_up_device(
         &self,
         device: DeviceId,
@@ -38,7 +38,7 @@ impl MdsClient {
         Ok(())
     }
 
-    /// Reports and takes orders.
+    /// Reports the device's state and receives the MDS's orders.
     pub async fn heartbeat(
         &self,
         request: HeartbeatRequest,

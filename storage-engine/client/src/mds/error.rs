@@ -1,16 +1,16 @@
-//! Why the MDS did not do what was asked.
+//! Errors of MDS calls.
 
 use thiserror::Error;
 use tonic::{Code, Status};
 
-/// An answer that is an error, or no answer at all.
+/// An error returned by the MDS, or a failure to reach it.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 #[error("{step}: {message}")]
 pub struct MdsError {
-    /// What was asked, e.g. "create volume".
+    /// The operation, e.g. "create volume".
     pub step: &'static str,
     pub kind: MdsErrorKind,
-    /// The server's words, or what kept it from being reached.
+    /// The server's message or the transport error.
     pub message: String,
 }
 
@@ -19,13 +19,13 @@ pub enum MdsErrorKind {
     NotFound,
     AlreadyExists,
     FailedPrecondition,
-    /// A pool or a limit is full.
+    /// A pool is full or a limit is reached.
     Exhausted,
     InvalidArgument,
     PermissionDenied,
-    /// No MDS with a leader answered in time. The call may or may not have taken effect.
+    /// No MDS leader answered in time. The call may or may not have taken effect.
     Unavailable,
-    /// The MDS failed, or answered what this version does not understand.
+    /// The MDS failed, or sent a response that this version does not understand.
     Internal,
 }
 

@@ -1,4 +1,4 @@
-//! File systems.
+//! MDS calls for file systems.
 
 use std::fmt;
 
@@ -13,7 +13,7 @@ use super::leader::ANSWER_BYTES_MAX;
 use super::volumes::{VolumeBy, id_bytes};
 use super::{MdsClient, MdsError, request_id};
 
-/// What has the bytes of a file system's files.
+/// The backend that stores a file system's file data.
 #[derive(Clone, PartialEq)]
 pub enum FileStore {
     Pool(String),
@@ -27,7 +27,7 @@ impl FileStore {
     }
 }
 
-/// `pool default`, or `s3://BUCKET/PREFIX at ENDPOINT in REGION`: all but the keys.
+/// `pool default`, or `s3://BUCKET/PREFIX at ENDPOINT in REGION`. Omits the credentials.
 impl fmt::Display for FileStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -60,7 +60,7 @@ impl MdsClient {
         .await
     }
 
-    /// Mounts take the new keys as soon as the server refuses the old ones.
+    /// Changes the bucket credentials. Mounts switch as soon as the S3 server rejects the old ones.
     pub async fn change_keys(
         &self,
         name: &str,
@@ -79,7 +79,7 @@ impl MdsClient {
         .await
     }
 
-    /// For mounts that are made from now on.
+    /// Sets the default options for future mounts.
     pub async fn set_mount_defaults(
         &self,
         name: &str,
@@ -119,7 +119,7 @@ impl MdsClient {
         .await
     }
 
-    /// Done if absent.
+    /// Succeeds if the file system does not exist.
     pub async fn delete_file_system(&self, name: &str) -> Result<(), MdsError> {
         let request = DeleteFileSystemRequest { name: name.to_owned(), request_id: request_id() };
         self.call("delete file system", request, |channel, request| async move {

@@ -1,4 +1,4 @@
-//! Finds the leading MDS and repeats a call until it has an answer or runs out of time.
+//! Finds the MDS leader and retries a call until it gets a response or reaches its deadline.
 
 use std::future::Future;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,20 +15,20 @@ use tonic::{Code, Request, Response, Status};
 use super::{MdsError, TopologyWatch};
 use crate::backoff::Backoff;
 
-/// How long a call may take in all, unless `with_deadline` says otherwise: several elections.
+/// Default deadline of a call, long enough for several elections. See `with_deadline`.
 const DEADLINE: Duration = Duration::from_secs(30);
-/// One attempt: a leader that is cut off from its followers must not use up the whole deadline.
+/// Timeout of one attempt: a partitioned leader must not use up the whole deadline.
 const ATTEMPT_MAX: Duration = Duration::from_secs(10);
-/// A call that fences waits in the MDS for an answer of every copyset, elections included: the MDS
-/// gives up after 40 s, and a caller that gave up earlier would only make it start again.
+/// A fencing call waits in the MDS for every copyset, elections included. The MDS gives up after 40
+/// s; timing out earlier would only make it start over.
 const FENCE_ATTEMPT_MAX: Duration = Duration::from_secs(45);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A peer that vanished without a word is noticed after interval plus timeout.
+/// A dead peer is detected after the interval plus the timeout.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 const PAUSE_FIRST: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Largest answer: the topology or status of a cluster with thousands of copysets.
+/// Largest response: the topology or status of a cluster with thousands of copysets.
 pub(super) const ANSWER_BYTES_MAX: usize = 64 << 20;
 
 /// Client of one cluster's MDS group. Cheap to clone; connections are made when first needed.
@@ -40,9 +40,9 @@ pub struct MdsClient {
 
 struct Inner {
     members: Vec<Member>,
-    /// Index of the member that last answered as the leader.
+    /// Index of the presumed leader in `members`.
     leader: AtomicUsize,
-    /// One watch for all volumes of the process; gone with its last user.
+    /// One watch shared by all volumes of the process; dropped with its last user.
     topology: Mutex<Weak<TopologyWatch>>,
 }
 
@@ -82,7 +82,7 @@ impl MdsClient {
         Self { inner: self.inner.clone(), deadline }
     }
 
-    /// The process's watch of the topology, started if nobody uses one yet.
+    /// Returns the shared topology watch, starting it if necessary.
     pub(crate) fn topology(&self) -> Arc<TopologyWatch> {
         let mut slot = self.inner.topology.lock();
         if let Some(watch) = slot.upgrade() {
@@ -93,7 +93,7 @@ impl MdsClient {
         watch
     }
 
-    /// Sends `request` to the leader, wherever it is.
+    /// Sends `request` to the leader, with retries.
     pub(super) async fn call<Q, A, F, Fut>(
         &self,
         step: &'static str,
@@ -155,7 +155,7 @@ impl MdsClient {
             };
             self.inner.move_on_from(at);
             tried += 1;
-            // A full round without an answer: there is no leader at this moment.
+            // Back off only after trying every member, which means that there is no leader now.
             let round = tried % self.inner.members.len() == 0;
             let pause = if round { backoff.pause() } else { Duration::ZERO };
             if Instant::now() + pause >= deadline {
@@ -192,7 +192,7 @@ impl MdsClient {
         results
     }
 
-    /// Channels of all members, the believed leader first, for calls that any may answer.
+    /// Channels of all members, the presumed leader first, for calls that any member can serve.
     pub(super) fn channels(&self) -> Vec<Channel> {
         let count = self.inner.members.len();
         let first = self.inner.leader.load(Ordering::Relaxed);
@@ -201,8 +201,8 @@ impl MdsClient {
 }
 
 impl Inner {
-    /// The member at `at` did not answer as leader: believe in the next, unless another caller
-    /// already found a better one.
+    /// Tries the next member after the one at `at` failed, unless another caller has already moved
+    /// on.
     fn move_on_from(&self, at: usize) {
         let next = (at + 1) % self.members.len();
         let _ = self.leader.compare_exchange(at, next, Ordering::Relaxed, Ordering::Relaxed);
@@ -217,20 +217,20 @@ fn channel(address: &str, identity: &Identity) -> Result<Channel, MdsError> {
         .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
-        // Calls are often given up sooner than a connection without a peer would be noticed.
+        // Calls often time out before keep-alive would detect a dead connection.
         .keep_alive_while_idle(true);
     Ok(net::channel(&endpoint))
 }
 
-/// Whether another member, or the same one later, may answer differently: it does not lead, or
-/// the connection failed (such a status has a source; one that a server sent has none). `Aborted`
-/// is what became of this very request, as of an attachment that a newer one has fenced since.
+/// Whether a retry may succeed: the member is not the leader, or the connection failed (only a
+/// transport status has a source). `Aborted` is final for this request, for example an attach that
+/// a newer attachment has since fenced.
 fn is_retryable(status: &Status) -> bool {
     let transport = std::error::Error::source(status).is_some();
     matches!(status.code(), Code::Unavailable | Code::Cancelled) || transport
 }
 
-/// What a server said, or why the connection failed: then tonic's message is one of the causes.
+/// The server's message, or the cause chain of a transport error, which includes tonic's message.
 fn describe(status: &Status) -> String {
     let cause = std::error::Error::source(status);
     cause.map_or_else(|| status.message().to_owned(), with_causes)

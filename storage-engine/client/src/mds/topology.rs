@@ -1,5 +1,5 @@
-//! Where copysets and devices are, followed through the MDS's stream. While no MDS answers, the
-//! last map stays in use: it is a hint that chunkservers correct.
+//! Follows the MDS's topology stream: copyset members and device addresses. While the MDS is
+//! unreachable the last map stays in use; it is only a hint, which chunkservers correct.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,13 +19,13 @@ use crate::backoff::Backoff;
 const PAUSE_FIRST: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// Who replicates a range of shards.
+/// The copyset that owns a range of shards.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Route {
     pub copyset: CopysetId,
     pub shards: ShardRange,
     pub voters: Vec<DeviceId>,
-    /// As last reported.
+    /// As last reported to the MDS; may be stale.
     pub leader: Option<DeviceId>,
 }
 
@@ -84,7 +84,7 @@ impl Route {
     }
 }
 
-/// None if it is not 16 bytes, or nil.
+/// `None` if the id is nil or not 16 bytes long.
 fn device_id(bytes: &Bytes) -> Option<DeviceId> {
     let raw: [u8; 16] = bytes[..].try_into().ok()?;
     Some(DeviceId::from_bytes(raw)).filter(|id| !id.is_nil())
@@ -136,8 +136,8 @@ async fn follow(mds: MdsClient, sender: watch::Sender<Arc<TopologyMap>>) {
     }
 }
 
-/// A map older than the one we have comes from a leader that was replaced, one without any device
-/// from MDS that have lost all they knew.
+/// Publishes a map unless it is stale. An older version comes from a deposed leader, and a map
+/// without devices from an MDS group that has lost its state.
 fn accept(sender: &watch::Sender<Arc<TopologyMap>>, topology: Topology) {
     let map = TopologyMap::of(topology);
     sender.send_if_modified(|current| {

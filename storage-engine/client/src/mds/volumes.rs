@@ -15,7 +15,7 @@ use super::leader::ANSWER_BYTES_MAX;
 use super::{MdsClient, MdsError, request_id};
 use crate::Session;
 
-/// A volume, by its lasting id or its present name.
+/// Identifies a volume by its permanent id or its current name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum VolumeBy {
     Id(VolumeId),
@@ -48,7 +48,7 @@ pub(super) fn id_bytes(id: VolumeId) -> Bytes {
     Bytes::copy_from_slice(&id.to_bytes())
 }
 
-/// A volume to be made.
+/// Parameters of a new volume.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CreateVolume {
     pub name: String,
@@ -56,9 +56,9 @@ pub struct CreateVolume {
     /// Bytes; 0 for the size of the source.
     pub size: u64,
     pub limits: VolumeLimits,
-    /// Ignored if there is a source: it has that one's.
+    /// Ignored for a clone, which inherits the stripe unit of `source`.
     pub stripe_unit: StripeUnit,
-    /// A snapshot whose data it begins with.
+    /// The snapshot to clone.
     pub source: Option<VolumeBy>,
 }
 
@@ -67,14 +67,14 @@ pub struct CreateVolume {
 pub struct AttachOptions {
     pub node: String,
     pub read_only: bool,
-    /// Beside other shared attachments.
+    /// Allow other shared attachments at the same time.
     pub shared: bool,
     /// Fence an existing session instead of being refused.
     pub force: bool,
 }
 
 impl MdsClient {
-    /// Makes a volume; the existing one if it has the same name and properties.
+    /// Creates a volume, or returns the existing one if name and properties match.
     pub async fn create_volume(&self, volume: CreateVolume) -> Result<Volume, MdsError> {
         let CreateVolume { name, pool, size, limits, stripe_unit, source } = volume;
         let (limits, source) = (Some(limits.into()), source.map(VolumeRef::from));
@@ -117,7 +117,7 @@ impl MdsClient {
         .await
     }
 
-    /// How much data volumes and snapshots have; those of which a copyset does not answer are missing.
+    /// Space used by volumes and snapshots. Omits those with a copyset that does not answer.
     pub async fn volume_usage(&self) -> Result<Vec<VolumeUsage>, MdsError> {
         let request = GetUsageRequest {};
         let answer = self.call("get volume usage", request, |channel, request| async move {
@@ -161,7 +161,7 @@ impl MdsClient {
         .await
     }
 
-    /// Gives a volume that nobody uses the data of one of its snapshots.
+    /// Rolls a volume back to one of its snapshots. The volume must not be in use.
     pub async fn rollback_volume(
         &self,
         volume: impl Into<VolumeBy>,
@@ -189,7 +189,7 @@ impl MdsClient {
         .await
     }
 
-    /// Changes limits of a volume. Whoever has it attached keeps them from its next renewal on.
+    /// Changes a volume's rate limits. Attached clients apply them at their next lease renewal.
     pub async fn set_volume_limits(
         &self,
         volume: impl Into<VolumeBy>,
@@ -203,7 +203,7 @@ impl MdsClient {
         .await
     }
 
-    /// Deletes a volume; done if there is none.
+    /// Deletes a volume. Succeeds if it does not exist.
     pub async fn delete_volume(&self, volume: impl Into<VolumeBy>) -> Result<(), MdsError> {
         let volume = Some(volume.into().into());
         let request = DeleteVolumeRequest { volume, request_id: request_id() };
@@ -236,7 +236,7 @@ impl MdsClient {
         Ok(())
     }
 
-    /// Takes the permission back and fences what `node` (empty: any node) still has open.
+    /// Revokes the publication for `node` (empty: all nodes) and fences its open sessions.
     pub async fn unpublish_volume(
         &self,
         volume: impl Into<VolumeBy>,
@@ -278,7 +278,7 @@ impl MdsClient {
         session.try_into().map_err(|error| MdsError::malformed("attach volume", error))
     }
 
-    /// Keeps a session alive, and says what is done with it. `NotFound`: it is fenced.
+    /// Renews a session's lease and reports its IO rates. `NotFound` means that it is fenced.
     pub async fn renew_session(
         &self,
         session: &Session,

@@ -21,8 +21,9 @@ type Slot = tokio::sync::Mutex<State>;
 #[derive(Default)]
 struct State {
     open: Option<Arc<Connection>>,
-    /// Why the last dial failed, and until when whoever asks is told so: who queued meanwhile, and after
-    /// silence also who comes soon. So a device that does not answer costs one timeout, not one per request.
+    /// The last connection failure. It is returned to callers that queued during the attempt, and
+    /// after a timeout also to those within `TIMEOUT_BACKOFF`. An unresponsive device thus costs
+    /// one timeout, not one per request.
     failed: Option<Failure>,
 }
 
@@ -32,7 +33,7 @@ struct Failure {
     why: String,
 }
 
-/// Shorter than an attempt may take: else nobody would learn that it was silence.
+/// Shorter than a request attempt, which would otherwise be cancelled before the timeout is cached.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const TIMEOUT_BACKOFF: Duration = Duration::from_secs(2);
 
@@ -46,7 +47,8 @@ impl Connections {
         slots.entry(device).or_default().clone()
     }
 
-    /// The open connection to `device`, or a new one to `address`. The error is for people.
+    /// Returns the open connection to `device`, or connects to `address`. The error is a display
+    /// message.
     pub async fn get(&self, device: DeviceId, address: &str) -> Result<Arc<Connection>, String> {
         let asked = Instant::now();
         let slot = self.slot(device);
@@ -59,7 +61,7 @@ impl Connections {
         if let Some(failed) = known.filter(|failed| failed.until >= asked) {
             return Err(failed.why.clone());
         }
-        // On the heap, as it is rare: every request has room for what it may have to wait for.
+        // Boxed: connecting is rare, and this future would enlarge that of every request.
         let dial = Box::pin(Connection::open(address, &self.credentials, device));
         let (until, why) = match tokio::time::timeout(CONNECT_TIMEOUT, dial).await {
             Ok(Ok(connection)) => {
@@ -78,7 +80,7 @@ impl Connections {
         Err(why)
     }
 
-    /// Forgets devices that the topology no longer names.
+    /// Drops the connections to devices that have left the topology.
     pub fn retain(&self, known: impl Fn(DeviceId) -> bool) {
         let mut slots = self.slots.lock();
         slots.retain(|device, _| known(*device));

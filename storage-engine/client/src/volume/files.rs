@@ -1,5 +1,4 @@
-//! The directory trees of a file system, as its mounts see them: what its partitions are asked, and
-//! what changes in them.
+//! Client of a file system's metadata partitions: sends queries and mutations to their leaders.
 
 use std::sync::Arc;
 
@@ -17,22 +16,22 @@ use super::submit::Outgoing;
 use super::{Volume, VolumeOptions};
 use crate::{BlockError, MdsClient, Session};
 
-/// Permissions of a new file system's root, which belongs to root.
+/// Mode of a new file system's root directory, which is owned by root.
 const ROOT_PERMISSIONS: u32 = 0o755;
 
 /// An attached file system. Clones share it.
 #[derive(Clone)]
 pub struct Files {
-    /// Whose chunks the partitions are.
+    /// Partitions are addressed as the chunks of this volume.
     volume: Volume,
-    /// Each partition has a copyset of its own, so one that does not answer holds up no other.
+    /// One per partition, so that an unresponsive partition does not block the others.
     sequences: Arc<[Sequence]>,
-    /// A change has ended.
+    /// Notified when a mutation finishes.
     ended: Arc<Notify>,
 }
 
 impl Files {
-    /// Opens a file system, and makes its root if nobody has. See `Volume::open_with`.
+    /// Opens a file system and creates its root directory if necessary. See `Volume::open_with`.
     pub async fn open(
         mds: MdsClient,
         session: Session,
@@ -49,15 +48,15 @@ impl Files {
         let files = Self { volume, sequences, ended: Arc::default() };
         let root = files.ask(Ino::ROOT.partition(), query::Kind::Attributes(Ino::ROOT.0));
         if root.await?.errno != 0 && !files.volume.shared.session.read_only {
-            // Another mount may be quicker: then the answer is that there is one.
+            // Another mount may win the race; the reply then reports that the root exists.
             let make = mutation::Kind::MakeRoot(ROOT_PERMISSIONS);
             files.change(Ino::ROOT.partition(), make).await?;
         }
         Ok(files)
     }
 
-    /// Goes on with the session of a mount that has died, and says what that was told last. `session` is
-    /// its next incarnation.
+    /// Resumes the session of a crashed mount and returns the replies to its last mutations.
+    /// `session` must be the next incarnation.
     pub async fn resume(
         mds: MdsClient,
         session: Session,
@@ -72,7 +71,7 @@ impl Files {
                 let why = "the metaserver version is too old to resume a mount".to_owned();
                 return Err(BlockError::Refused { why });
             }
-            // Each answer stays until so many later changes have come.
+            // Continue the numbering: a reply is kept until `CHANGES_MAX` later mutations arrive.
             sequence.skip_to(reply.last_change);
             answered.extend(reply.answered);
         }
@@ -83,22 +82,22 @@ impl Files {
         self.volume.session()
     }
 
-    /// Whether everything fails for good.
+    /// Whether all operations fail permanently.
     pub fn is_ended(&self) -> bool {
         self.volume.is_ended()
     }
 
-    /// Resolves with the reason once everything fails for good.
+    /// Resolves with the reason once all operations fail permanently.
     pub async fn ended(&self) -> BlockError {
         self.volume.ended().await
     }
 
-    /// Has everything fail from now on: the partitions take nothing from this session any more.
+    /// Fails all further operations. Called when the partitions no longer accept this session.
     pub fn fence(&self) {
         self.volume.shared.end(BlockError::Fenced);
     }
 
-    /// What a partition knows, after all that was changed before.
+    /// Queries a partition. The reply reflects all mutations that completed earlier.
     pub async fn ask(
         &self,
         partition: u16,
@@ -115,7 +114,7 @@ impl Files {
         QueryReply::decode(outcome.answer?).map_err(malformed)
     }
 
-    /// Changes a partition, once, however often that must be asked for.
+    /// Applies a mutation exactly once, however often the request is retried.
     pub async fn change(
         &self,
         partition: u16,
@@ -131,13 +130,13 @@ impl Files {
         let _ended = Ended(&self.ended);
         let ticket = self.ticket(key).await?;
         let command = write(key, shared.writer(&ticket), change.into());
-        // A partition knows what it has answered, so that no copy takes effect again.
+        // The partition caches its replies, so a duplicate never takes effect again.
         let outcome = shared.propose(&command, key, shared.deadline()).await;
         MutationReply::decode(outcome.answer?).map_err(malformed)
     }
 
-    /// Makes several changes as one command, and answers with what became of each. `lease` is that under which the
-    /// mount would remember the answers.
+    /// Applies several mutations as one command and returns a reply for each. `lease` is the lease
+    /// under which the mount would cache the replies.
     pub async fn change_all(
         &self,
         partition: u16,
@@ -159,7 +158,8 @@ impl Files {
         ChunkKey { volume: self.session().volume, index: ChunkIndex(u32::from(partition)) }
     }
 
-    /// Waits while the oldest change under way is too far behind.
+    /// Allocates a sequence number, waiting while the oldest in-flight mutation is `CHANGES_MAX`
+    /// behind.
     async fn ticket(&self, key: ChunkKey) -> Result<Ticket<'_>, BlockError> {
         let sequence = self.sequences.get(key.index.0 as usize).ok_or_else(|| {
             let why = format!("partition is {}: expected one below {PARTITIONS_MAX}", key.index.0);
@@ -175,7 +175,7 @@ impl Files {
     }
 }
 
-/// Tells those who wait for an older change that one has ended, also if it was given up.
+/// Wakes the callers waiting in `Files::ticket` when a mutation finishes or is cancelled.
 struct Ended<'a>(&'a Notify);
 
 impl Drop for Ended<'_> {
@@ -184,9 +184,9 @@ impl Drop for Ended<'_> {
     }
 }
 
-/// A change as a partition's log has it; without a kind it does nothing.
+/// Wraps a mutation in a log command. A mutation without a kind is a no-op.
 fn write(key: ChunkKey, writer: Writer, change: Mutation) -> Command {
-    // Whoever leads the partition sets the time; it is not 0, as a write has to have data.
+    // The leader overwrites the time. A nonzero value keeps the payload from being empty.
     let data = Bytes::from(Mutation { now_ns: 1, ..change }.encode_to_vec());
     let range = ChunkRange { key, offset: 0, len: data.len() as u32 };
     Command::Write { range, writer, data }

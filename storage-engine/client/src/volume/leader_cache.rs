@@ -1,4 +1,5 @@
-//! Who is believed to lead each copyset: the last one that answered or was named, else each voter in turn.
+//! The presumed leader of each copyset: the last device that answered or was named in a redirect.
+//! After a failure the voters are tried round-robin.
 
 use std::collections::HashMap;
 
@@ -9,8 +10,8 @@ pub(super) struct LeaderCache(HashMap<CopysetId, Entry>);
 
 struct Entry {
     leader: DeviceId,
-    /// The voter whose turn it was last. Hints do not change that: one that is cut off goes on naming a former
-    /// leader, and the turn of the others must come all the same.
+    /// Round-robin position. Redirects do not change it: a partitioned voter keeps naming a former
+    /// leader, and the other voters must still get their turn.
     guessed: Option<DeviceId>,
 }
 
@@ -23,7 +24,7 @@ impl LeaderCache {
         self.0.entry(copyset).or_insert(Entry { leader, guessed: None }).leader = leader;
     }
 
-    /// `failed` does not lead: the next voter is asked, unless another request already learned better.
+    /// Replaces `failed` with the next voter, unless another request has already updated the entry.
     pub fn invalidate(&mut self, copyset: CopysetId, voters: &[DeviceId], failed: DeviceId) {
         let last = match self.0.get(&copyset) {
             Some(entry) if entry.leader != failed => return,

@@ -1,6 +1,6 @@
-//! Keeps a session alive at the MDS and learns from it: a new size, other limits, or the end.
+//! Renews a session's lease at the MDS, which also reports a new size, new rate limits or fencing.
 //!
-//! An MDS that does not answer stops nothing: fences are kept by the copysets, not by a clock.
+//! An unreachable MDS does not stop IO: copysets enforce fencing, which does not depend on time.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -36,7 +36,7 @@ fn renewal_period(lease: Duration) -> Duration {
     (lease / RENEWALS_PER_LEASE).max(PERIOD_MIN)
 }
 
-/// One renewal; the lease's length if the MDS answered.
+/// Renews the lease once and returns its duration, or `None` on failure.
 pub(super) async fn renew(shared: &Shared, deadline: Duration) -> Option<Duration> {
     let mds = shared.mds.with_deadline(deadline);
     let asked = Instant::now();

@@ -1,4 +1,4 @@
-//! What a process exports about its open volumes.
+//! Prometheus metrics of open volumes, and the IO rates reported to the MDS.
 
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -49,7 +49,7 @@ impl std::fmt::Debug for VolumeMetrics {
     }
 }
 
-/// From a cached read to an IO that waited for an election.
+/// Seconds, from a cached read to an IO that waited for an election.
 const LATENCY_BOUNDS: [f64; 14] = [
     0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.5, 1.0, 5.0, 30.0,
 ];
@@ -59,7 +59,7 @@ fn latency_histogram() -> Histogram {
 }
 
 impl Default for VolumeMetrics {
-    /// Metrics that nobody exports.
+    /// Metrics that are not registered anywhere.
     fn default() -> Self {
         Self {
             operations: Family::default(),
@@ -168,17 +168,17 @@ pub(super) struct OpMetrics {
     recent: Mutex<Recent>,
 }
 
-/// What was done since it was last asked for.
+/// Statistics since the last `take_rates`.
 struct Recent {
     since: Instant,
     bytes: u64,
-    /// Microseconds of each operation.
+    /// Latency of each operation, in microseconds.
     took: Percentiles<u32>,
 }
 
-/// Of less time than this, a rate says little.
+/// Rates over a shorter interval are too noisy.
 const RATE_INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// What took longer counts as this.
+/// Longer latencies are clamped to this.
 const LATENCY_US_MAX: u64 = 60_000_000;
 
 impl Recent {
@@ -187,7 +187,7 @@ impl Recent {
         Self { since: Instant::now(), bytes: 0, took }
     }
 
-    /// So many in a second.
+    /// Converts `count` to a per-second rate.
     fn rate(&self, count: u64) -> u64 {
         (count as f64 / self.since.elapsed().as_secs_f64()).round() as u64
     }
@@ -207,7 +207,7 @@ impl OpMetrics {
     }
 }
 
-/// The series of one volume; they end with it.
+/// The time series of one volume; removed on drop.
 pub(super) struct OneVolume {
     pub read: OpMetrics,
     pub write: OpMetrics,
@@ -222,7 +222,7 @@ pub(super) struct OneVolume {
 }
 
 impl OneVolume {
-    /// What was done since the last call; None if that was a moment ago.
+    /// Returns and resets the rates since the last call; `None` if that was too recent.
     pub fn take_rates(&self) -> Option<IoRates> {
         let [mut read, mut write, mut discard, mut zero] =
             [&self.read, &self.write, &self.discard, &self.write_zeroes].map(|op| op.recent.lock());
@@ -232,7 +232,7 @@ impl OneVolume {
         let rates = IoRates {
             reads: read.rate(read.took.len()),
             read_bytes: read.rate(read.bytes),
-            // As the volume's limits count them.
+            // Discards and write-zeroes count as writes, as in the rate limits.
             writes: write.rate(write.took.len() + discard.took.len() + zero.took.len()),
             written_bytes: write.rate(write.bytes),
             write_us_p99: write.took.value_at_quantile(0.99),

@@ -1,8 +1,8 @@
-//! Keeps a volume's requests to its limits: they wait here, in the order in which they came, before
-//! they take memory, a range or a number that others wait for.
+//! Enforces a volume's rate limits. Requests wait here in FIFO order, before they take memory, a
+//! range lock or a sequence number.
 //!
-//! Not `governor`, which refuses what costs more than a bucket holds and keeps no order, nor
-//! `leaky-bucket`, whose rate is fixed; neither takes from several buckets at once.
+//! `governor` does not fit because it rejects requests larger than the bucket and is not FIFO, and
+//! `leaky-bucket` because its rate is fixed. Neither can take from several buckets at once.
 
 mod buckets;
 
@@ -18,20 +18,20 @@ use tokio::time::Instant;
 
 use self::buckets::{Buckets, Verdict};
 
-/// How often requests had to wait for limits, and how long in all.
+/// Number of throttled requests and their total wait time.
 #[derive(Clone, Default)]
 pub(super) struct ThrottleMetrics {
     pub operations: Counter,
     pub seconds: Counter<f64, AtomicU64>,
 }
 
-/// Who waits is bounded by what front ends accept: nothing is stored here but their places.
+/// Stores only queue positions. The front ends bound the number of waiters.
 pub(super) struct Throttle {
-    /// False while there are no limits and nobody is inside: then a request costs one load.
+    /// False while there are no limits and no waiters; a request then costs one atomic load.
     engaged: AtomicBool,
     began: Instant,
     state: Mutex<State>,
-    /// By direction.
+    /// Indexed by `Direction`.
     queues: [Queue; 2],
     metrics: ThrottleMetrics,
 }
@@ -39,20 +39,20 @@ pub(super) struct Throttle {
 #[derive(Default)]
 struct State {
     buckets: Buckets,
-    /// Requests that have come and not yet gone on.
+    /// Requests that are queued or still hold their `Admission`.
     waiters: usize,
 }
 
 #[derive(Default)]
 struct Queue {
-    /// First come, first served; held by the request at the head.
+    /// A FIFO lock, held by the request at the head of the queue.
     head: tokio::sync::Mutex<()>,
-    /// Something changed that the head may wait for.
+    /// Wakes the head when the limits change or the other direction's head leaves.
     changed: Notify,
 }
 
-/// A request that may go on. While it is held no later one of its direction passes, so that who
-/// holds it can keep the order.
+/// Permission for a request to proceed. Later requests of the same direction wait until it is
+/// dropped, so that the caller can preserve their order.
 pub(super) struct Admission<'a> {
     _held: Option<(tokio::sync::MutexGuard<'a, ()>, Waiter<'a>)>,
 }
@@ -70,7 +70,7 @@ impl Throttle {
         throttle
     }
 
-    /// Takes effect at once, for those who wait too.
+    /// Takes effect immediately, also for queued requests.
     pub fn set(&self, limits: VolumeLimits) {
         let mut state = self.state.lock();
         if !state.buckets.set(limits, self.began.elapsed()) {
@@ -83,7 +83,7 @@ impl Throttle {
         self.queues.iter().for_each(|queue| queue.changed.notify_one());
     }
 
-    /// Waits until a request that transfers `bytes` may go on. Its place is taken at the first
+    /// Waits until a request that transfers `bytes` may proceed. It joins the queue at the first
     /// poll.
     pub async fn admit(&self, direction: Direction, bytes: u64) -> Admission<'_> {
         if !self.engaged.load(Ordering::Acquire) {
@@ -119,7 +119,7 @@ impl Throttle {
         Admission { _held: Some((head, waiter)) }
     }
 
-    /// Not while someone waits: a later request must not pass by.
+    /// Enables the fast path only when there are no waiters, which later requests would overtake.
     fn disengage_if_empty(&self, state: &State) {
         if state.waiters == 0 && state.buckets.is_unlimited() {
             self.engaged.store(false, Ordering::Release);
@@ -127,7 +127,7 @@ impl Throttle {
     }
 }
 
-/// Counts a request, from when it comes until it goes on or is given up.
+/// Counts a request from its arrival until it proceeds or is cancelled.
 struct Waiter<'a>(&'a Throttle);
 
 impl<'a> Waiter<'a> {
@@ -145,7 +145,7 @@ impl Drop for Waiter<'_> {
     }
 }
 
-/// The head of a line, until it has passed or is given up.
+/// Registers a request as the head of its queue until it passes or is cancelled.
 struct QueueHead<'a> {
     throttle: &'a Throttle,
     direction: Direction,

@@ -1,5 +1,5 @@
-//! Keeps overlapping writes apart. First come, first served: a waiting range also holds back
-//! later ranges that overlap it, so that none starves and writes take effect in call order.
+//! Serializes overlapping writes in FIFO order. A waiting range also blocks later ranges that
+//! overlap it, so none starves and writes take effect in call order.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use tokio::sync::oneshot;
 #[derive(Debug, Default)]
 pub(super) struct RangeLock(Arc<Mutex<State>>);
 
-/// In order of arrival. In-flight bytes are bounded by the volume, and few ranges are held for longer
-/// (see `sequence`), so the list stays short and a linear scan is the cheapest structure.
+/// Entries are in order of arrival. The volume bounds in-flight bytes and few ranges stay locked
+/// longer (see `sequence`), so the list is short and a linear scan is cheapest.
 #[derive(Debug, Default)]
 struct State {
     next_id: u64,
@@ -27,7 +27,7 @@ struct Entry {
     waiter: Option<oneshot::Sender<()>>,
 }
 
-/// A held range, released on drop.
+/// A locked range, released on drop.
 #[derive(Debug)]
 pub(super) struct RangeGuard {
     state: Arc<Mutex<State>>,
@@ -39,12 +39,13 @@ fn overlap(a: &Range<u64>, b: &Range<u64>) -> bool {
 }
 
 impl RangeLock {
-    /// Waits until no earlier range overlaps this one. The place in the queue is taken by the call.
+    /// Waits until no earlier range overlaps this one. The range is queued at the call, not at the
+    /// first poll.
     pub fn lock(&self, range: Range<u64>) -> impl Future<Output = RangeGuard> + use<> {
         let (guard, granted) = self.enqueue(range);
         async move {
             if let Some(granted) = granted {
-                // An error would mean that the entry vanished, which only the guard's drop does.
+                // The sender is only dropped with its entry, which the guard keeps alive.
                 let _ = granted.await;
             }
             guard
@@ -78,7 +79,7 @@ impl Drop for RangeGuard {
             let entry = &mut rest[0];
             if entry.waiter.is_some() && !earlier.iter().any(|e| overlap(&e.range, &entry.range)) {
                 let waiter = entry.waiter.take().expect("checked above");
-                // A waiter that gave up drops its guard, which releases the range again.
+                // A cancelled waiter drops its guard, which releases the range again.
                 let _ = waiter.send(());
             }
         }

@@ -1,9 +1,9 @@
-//! Numbers the writes of a session. Pure memory.
+//! Assigns sequence numbers to the writes of a session. In memory only.
 //!
-//! Each write has a floor: the oldest one under way in its copyset, which refuses lower numbers from then
-//! on. A write that was sent twice and answered once may be above the floor of those that follow it: its
-//! other copy could undo what they write to the same blocks. Hence a ticket can hold on to its range until
-//! the floor has passed it.
+//! Each write carries a *floor*: the number of the oldest write in flight to its copyset. The
+//! copyset rejects lower numbers from then on. A write that was sent twice and answered once may
+//! still be above the floor of later writes, so its duplicate could overwrite their data. A ticket
+//! therefore keeps its range locked until the floor has passed it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,16 +13,16 @@ use parking_lot::Mutex;
 
 use super::range_lock::RangeGuard;
 
-/// Hands out sequence numbers and knows the lowest ones still unresolved.
+/// Allocates sequence numbers and tracks the unresolved ones.
 #[derive(Debug, Default)]
 pub(super) struct Sequence(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
     last: u64,
-    /// By number, and where each goes.
+    /// Target shard by sequence number.
     unresolved: BTreeMap<u64, ShardId>,
-    /// Ranges of resolved writes that may have copies under way.
+    /// Ranges of resolved writes that may still have a duplicate in flight.
     locked: Vec<LockedRange>,
 }
 
@@ -34,51 +34,53 @@ struct LockedRange {
 }
 
 impl State {
-    /// The lowest number unresolved in these shards, or the next.
+    /// The lowest unresolved number in these shards, or the next number if there is none.
     fn floor(&self, shards: ShardRange) -> u64 {
         let first = self.unresolved.iter().find(|(_, shard)| shards.contains(**shard));
         first.map_or(self.last + 1, |(seq, _)| *seq)
     }
 }
 
-/// One write under way. Dropping it resolves the number: whatever of the write has not taken
-/// effect by then is refused by the copyset once it has seen a later write with a higher floor.
+/// One in-flight write. Dropping it resolves the number: the copyset rejects any late duplicate
+/// once it has seen a write with a higher floor.
 #[derive(Debug)]
 pub(super) struct Ticket<'a> {
     sequence: &'a Sequence,
     pub seq: u64,
-    /// Lowest unresolved number when this one was given out, itself included.
+    /// Lowest unresolved number at allocation, including `seq` itself.
     pub floor: u64,
     shards: ShardRange,
     range: Option<Arc<RangeGuard>>,
 }
 
 impl Ticket<'_> {
-    /// Keeps the range locked until no copy of this write can take effect any more, unless it is
-    /// `settled`.
+    /// Keeps the range locked until no duplicate of this write can take effect, unless `settled` is
+    /// called.
     pub fn keep_locked(&mut self, range: Arc<RangeGuard>) {
         self.range = Some(range);
     }
 
-    /// Each copy was answered.
+    /// Every attempt was answered, so no duplicate is in flight.
     pub fn settled(mut self) {
         self.range = None;
     }
 }
 
 impl Sequence {
-    /// For a write to `shard`; `shards` are all of its copyset, or more. A copyset only ever loses some.
+    /// Begins a write to `shard`. `shards` must include all shards of its copyset. A stale range is
+    /// safe, because a copyset only ever loses shards.
     pub fn begin(&self, shard: ShardId, shards: ShardRange) -> Ticket<'_> {
         self.next(&mut self.0.lock(), shard, shards)
     }
 
-    /// Goes on after `last`, which an earlier incarnation came to.
+    /// Continues after `last`, the number that an earlier incarnation reached.
     pub fn skip_to(&self, last: u64) {
         let mut state = self.0.lock();
         state.last = state.last.max(last);
     }
 
-    /// None while the oldest write under way is so far behind.
+    /// As `begin`, but returns `None` while the oldest in-flight write is `distance` or more
+    /// behind.
     pub fn begin_within(&self, distance: u64, shard: ShardId) -> Option<Ticket<'_>> {
         let mut state = self.0.lock();
         let is_near = state.last + 1 - state.floor(ShardRange::ALL) < distance;
@@ -111,7 +113,7 @@ impl Drop for Ticket<'_> {
             locked.into_iter().partition(|locked| locked.seq < state.floor(locked.shards));
         state.locked = left;
         drop(state);
-        // Wakes who waits for these ranges, whose floors are higher.
+        // Wakes the writers waiting for these ranges; they will get higher floors.
         drop(passed);
     }
 }

@@ -1,7 +1,7 @@
-//! Brings one request to the leader of its copyset, however long that takes.
+//! Sends a request to the leader of its copyset, with retries.
 //!
-//! A request is repeated unchanged, with the same sequence number, until there is an answer that
-//! settles it, the volume ends, or its deadline passes.
+//! A request is retried unchanged, with the same sequence number, until it gets a final reply, the
+//! volume ends, or its deadline passes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,14 +22,16 @@ use crate::BlockError;
 use crate::backoff::Backoff;
 use crate::mds::{Route, TopologyWatch};
 
-/// How long one attempt may wait for its answer before another voter is asked. Longer than a slow
-/// disk's sync, about an election: a leader that died silently has a successor by then.
+/// Timeout of one attempt before another voter is tried. Longer than a slow disk's sync and about
+/// as long as an election, so a leader that died silently has a successor by then.
 const ATTEMPT_MAX: Duration = Duration::from_secs(4);
-/// A lost connection or a refused leader is worth an immediate look elsewhere; an election takes
-/// about a second, and what waits for it should not wait much longer. Each try sends the payload again.
+/// Backoff bounds. After a lost connection or a leader change another voter is tried almost at
+/// once. An election takes about a second, and requests should resume soon after it. Each attempt
+/// resends the payload.
 const PAUSE_FIRST: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(200);
-/// Leader hints followed without a pause; two replicas that each name the other must not spin.
+/// Redirects followed without backoff. Two replicas that name each other must not cause a busy
+/// loop.
 const HOPS_MAX: u32 = 3;
 
 /// One request as it goes on the wire.
@@ -52,18 +54,18 @@ pub(super) struct Submitter {
 /// How a request ended.
 pub(super) struct Outcome {
     pub answer: Result<Bytes, BlockError>,
-    /// Every copy that was sent has been answered. One that was not may still take effect.
+    /// Every attempt that was sent has been answered. An unanswered one may still take effect.
     pub is_settled: bool,
 }
 
 /// What to do after an attempt.
 enum Verdict {
     Settled(Result<Bytes, BlockError>),
-    /// Somebody else leads: ask there at once.
+    /// Another device leads: retry there immediately.
     Redirect(DeviceId),
-    /// Nobody useful answered: ask the next voter after a pause.
+    /// Not sent, or rejected with a transient error: retry after a backoff.
     Retry(String),
-    /// As `Again`, but there was no answer at all.
+    /// As `Retry`, but the request got no reply and may still take effect.
     Lost(String),
 }
 
@@ -92,14 +94,14 @@ impl Submitter {
         }
     }
 
-    /// The shards of the copyset that has the chunk, as far as is known.
+    /// The shards of the chunk's copyset according to the current map; all shards if unknown.
     pub fn copyset_shards(&self, key: ChunkKey) -> ShardRange {
         let map = self.topology.current();
         map.route(self.pool, chunk_shard(key)).map_or(ShardRange::ALL, |route| route.shards)
     }
 
-    /// One chunk per copyset that `keys` touch: that of its last shard. What leaves a copyset are its
-    /// last shards, so that one which still has this chunk has all of its others.
+    /// For each copyset that `keys` touch, the chunk in the highest shard. A split moves the
+    /// highest shards, so a copyset that still owns this chunk also owns all the others.
     pub fn one_per_copyset(
         &self,
         keys: impl Iterator<Item = ChunkKey>,
@@ -117,7 +119,7 @@ impl Submitter {
         found
     }
 
-    /// The answer to `request`, or why there is none.
+    /// Retries `request` until it has a final reply, the deadline passes or the volume ends.
     pub async fn submit(
         &self,
         request: &Outgoing,
@@ -166,7 +168,7 @@ impl Submitter {
         }
     }
 
-    /// Whom to ask.
+    /// The chunk's route and the device to try next.
     fn target(&self, key: ChunkKey) -> Option<(Arc<Route>, DeviceId)> {
         let map = self.topology.current();
         let route = map.route(self.pool, chunk_shard(key))?;
@@ -209,8 +211,8 @@ impl Submitter {
                 self.leaders.lock().invalidate(route.copyset, &route.voters, device);
                 Verdict::Retry(format!("device {device}: {error}"))
             }
-            // Its leader is the right one, and says so for as long as a snapshot takes.
-            // So it is of what the copyset still has; the map will tell of the rest.
+            // Keep the cached leader: `Frozen` lasts only while a snapshot is taken, and after
+            // `Moved` it still leads the remaining shards. A topology update brings the new route.
             Err(error @ (ChunkError::Frozen | ChunkError::Moved)) => {
                 Verdict::Retry(format!("device {device}: {error}"))
             }

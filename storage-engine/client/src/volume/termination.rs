@@ -1,4 +1,4 @@
-//! Whether a volume still works. Set once, for good.
+//! The terminal error of an open volume: fenced, deleted or closed. Set at most once.
 
 use std::sync::OnceLock;
 
@@ -21,7 +21,7 @@ impl Termination {
         self.end.get().map_or(Ok(()), |error| Err(error.clone()))
     }
 
-    /// Ends the volume, unless something else already did; true for the first.
+    /// Ends the volume with `error`. Returns false if it had already ended.
     pub fn set(&self, error: BlockError) -> bool {
         let first = self.end.set(error).is_ok();
         if first {

@@ -1,15 +1,15 @@
-//! The arithmetic of limits: token buckets, and which request may pass. Time is passed in.
+//! Token buckets, and the choice of the next request to pass. The caller supplies the time.
 
 use std::time::Duration;
 
 use curve_types::VolumeLimits;
 
-/// What a bucket keeps at least: enough that a timer that fires late costs no throughput.
+/// Minimum burst, so that a late timer costs no throughput.
 const BURST_MIN: Duration = Duration::from_millis(100);
-/// Levels are kept in billionths, so that a rate times nanoseconds is a whole number of them.
+/// Levels are in billionths of a token, so that rate times nanoseconds is an integer.
 const NANO: i128 = 1_000_000_000;
 
-/// Reads, or all that changes the volume. Each has its line of waiting requests.
+/// Reads, or all modifying operations. Each direction has its own queue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Direction {
     Read = 0,
@@ -25,12 +25,12 @@ impl Direction {
     }
 }
 
-/// Fills at a rate up to its depth. A request that costs more than the depth passes when the
-/// bucket is full and leaves a debt, so that in any time `t` at most `max(depth, largest cost) +
-/// rate * t` passes, and nothing is refused for its size.
+/// A token bucket. A request that costs more than the depth passes when the bucket is full and
+/// leaves a debt. So at most `max(depth, largest cost) + rate * t` passes in any interval `t`, and
+/// no request is rejected for its size.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Bucket {
-    /// Per second, at least 1.
+    /// Tokens per second, at least 1.
     rate: u64,
     depth: i128,
     /// As of `at`.
@@ -39,13 +39,13 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    /// A full one.
+    /// Creates a full bucket.
     fn new(rate: u64, burst: Duration, now: Duration) -> Self {
         let depth = i128::from(rate) * burst.as_nanos() as i128;
         Self { rate, depth, level: depth, at: now }
     }
 
-    /// What has collected stays, as far as it has room; so does a debt.
+    /// Changes rate and depth. Keeps a debt, and the accumulated tokens up to the new depth.
     fn change(&mut self, rate: u64, burst: Duration, now: Duration) {
         self.fill(now);
         let Self { depth, .. } = Self::new(rate, burst, now);
@@ -58,7 +58,7 @@ impl Bucket {
         self.at = self.at.max(now);
     }
 
-    /// How long until `cost` may be taken, if nobody else takes anything.
+    /// Time until `cost` can be taken, assuming no other consumer.
     fn wait(&mut self, cost: u64, now: Duration) -> Duration {
         self.fill(now);
         let needed = (i128::from(cost) * NANO).min(self.depth);
@@ -70,7 +70,7 @@ impl Bucket {
         Duration::from_nanos(((missing + rate - 1) / rate) as u64)
     }
 
-    /// Whether `next` need not wait although `first` is taken.
+    /// Whether `next` could still pass immediately after `first` is taken.
     fn suffices(&mut self, first: u64, next: u64, now: Duration) -> bool {
         self.fill(now);
         let (first, next) = (i128::from(first) * NANO, i128::from(next) * NANO);
@@ -121,28 +121,28 @@ impl Pair {
     }
 }
 
-/// The request at the head of a direction's line.
+/// The request at the head of a direction's queue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Head {
-    /// Lower: it came to the head of its line earlier.
+    /// Order of arrival at the head, across both queues.
     turn: u64,
     bytes: u64,
-    /// Told to let the other direction go first.
+    /// Waiting for the other direction's head to go first.
     behind: bool,
 }
 
-/// What becomes of the request at the head of a line.
+/// The decision for the request at the head of a queue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
     Passes,
-    /// Worth asking again after this time.
+    /// Try again after this time.
     Wait(Duration),
-    /// The other direction's head has waited longer for the common limits, and goes first.
+    /// The other direction's head has waited longer for the shared limits and goes first.
     Behind,
 }
 
-/// All limits of one volume, and the two requests that are next. The heads of the lines take turns
-/// where both wait for a common limit; one that waits for its own direction's holds up nobody.
+/// All limits of one volume, and the heads of both queues. The heads take turns when both wait for
+/// a shared limit. A head that waits for its own direction's limit does not block the other.
 #[derive(Debug, Default)]
 pub struct Buckets {
     limits: VolumeLimits,
@@ -153,7 +153,7 @@ pub struct Buckets {
 }
 
 impl Buckets {
-    /// False if these were the limits already.
+    /// Returns false if the limits are unchanged.
     pub fn set(&mut self, limits: VolumeLimits, now: Duration) -> bool {
         if limits == self.limits {
             return false;
@@ -171,18 +171,18 @@ impl Buckets {
         self.limits.is_unlimited()
     }
 
-    /// A request comes to the head of its line. `bytes` is what it transfers.
+    /// Registers a request that transfers `bytes` as the head of its queue.
     pub fn set_head(&mut self, direction: Direction, bytes: u64) {
         self.turns += 1;
         self.heads[direction as usize] = Some(Head { turn: self.turns, bytes, behind: false });
     }
 
-    /// The head leaves without having passed.
+    /// Removes the head without charging it.
     pub fn clear_head(&mut self, direction: Direction) {
         self.heads[direction as usize] = None;
     }
 
-    /// Lets the head of a line pass, or says what it waits for.
+    /// Charges the head of a queue and lets it pass, or returns why it must wait.
     pub fn ask(&mut self, direction: Direction, now: Duration) -> Verdict {
         let Some(head) = self.heads[direction as usize] else { return Verdict::Passes };
         let own = self.own[direction as usize].wait(head.bytes, now);
@@ -201,13 +201,13 @@ impl Buckets {
         Verdict::Passes
     }
 
-    /// Whether the head of a line waits for the other's to go.
+    /// Whether the head of this queue is waiting for the other head.
     pub fn is_behind(&self, direction: Direction) -> bool {
         self.heads[direction as usize].is_some_and(|head| head.behind)
     }
 
-    /// Whether the other line's head is older, held up by nothing of its own, and would have to wait
-    /// longer if this one passed now. It need not have noticed yet that its time has come.
+    /// Whether the other queue's head is older, is not blocked by its own limits, and would be
+    /// delayed if `head` passed now. This also holds if its timer is due but has not fired yet.
     fn goes_first(&mut self, other: Direction, head: Head, now: Duration) -> bool {
         let Some(older) = self.heads[other as usize].filter(|older| older.turn < head.turn) else {
             return false;

@@ -1,4 +1,4 @@
-//! The throttle on a paused clock: nothing here takes time.
+//! Tests of the throttle on a paused clock.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ fn write_iops(write_iops: u64) -> VolumeLimits {
     VolumeLimits { write_iops, ..Default::default() }
 }
 
-/// Sends requests one after the other; each answers with its number once it is admitted.
+/// Queues requests in order; each sends its number once it is admitted.
 async fn enqueue(throttle: &Arc<Throttle>, numbers: std::ops::Range<u32>) -> mpsc::Receiver<u32> {
     let (admitted, receiver) = mpsc::channel(1000);
     for number in numbers {
@@ -120,7 +120,7 @@ async fn limited_writes_do_not_hold_up_reads() {
 #[tokio::test(start_paused = true)]
 async fn reads_and_writes_take_turns_at_a_common_limit() {
     let throttle = throttle(VolumeLimits { bytes_per_second: 1 << 20, ..Default::default() });
-    // What the bucket holds, so that from here on both have to wait.
+    // Drain the bucket, so that both directions have to wait from here on.
     drop(throttle.admit(Direction::Write, 104_857).await);
     let other = throttle.clone();
     let reader = tokio::spawn(async move {

@@ -1,4 +1,4 @@
-//! Random schedules on a clock that is a number.
+//! Random request schedules on a simulated clock.
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -8,10 +8,10 @@ use super::*;
 const SCHEDULES: u64 = 3000;
 const MS: u64 = 1_000_000;
 
-/// What passed: when, and at which cost.
+/// Time and cost of each request that passed.
 type Passed = Vec<(Duration, u64)>;
 
-/// In no window did more pass than the bucket holds, or the largest cost, and what came in since.
+/// Asserts that no window passed more than the depth (or the largest cost) plus the refill.
 fn assert_within(passed: &Passed, rate: u64, burst: Duration, what: &str) {
     let largest = passed.iter().map(|(_, cost)| *cost).max().unwrap_or(0);
     let depth = (f64::from(u32::try_from(burst.as_millis()).expect("short")) / 1e3) * rate as f64;
@@ -77,7 +77,7 @@ fn unused_tokens_accumulate_only_up_to_the_burst() {
     assert!(bucket.wait(1000, hour).is_zero());
     (0..1000).for_each(|_| bucket.take(1));
     assert_eq!(bucket.wait(1, hour), Duration::from_millis(10));
-    // A shallower bucket forgets what it has no room for.
+    // Reducing the depth drops the excess tokens.
     bucket.change(100, BURST_MIN, hour * 2);
     (0..10).for_each(|_| bucket.take(1));
     assert!(!bucket.wait(1, hour * 2).is_zero());
@@ -98,7 +98,7 @@ struct Simulated {
     at: Duration,
 }
 
-/// Drives both lines until all of them have passed; answers with what passed and when.
+/// Drives both queues until every request has passed; returns their indices and times.
 fn run(buckets: &mut Buckets, requests: &[Simulated], what: &str) -> Vec<(usize, Duration)> {
     let queue = |direction| {
         let of = move |(_, request): &(usize, &Simulated)| request.direction == direction;
@@ -221,7 +221,7 @@ fn a_late_timer_does_not_cost_a_request_its_turn() {
     assert_eq!(buckets.ask(Direction::Read, now), Verdict::Passes);
     buckets.set_head(Direction::Write, 32 << 20);
     let Verdict::Wait(wait) = buckets.ask(Direction::Write, now) else { panic!("full already") };
-    // The bucket is full, and reads come just before the write asks again, and again.
+    // The bucket is full, but reads keep arriving just before the write's timer fires.
     for _ in 0..10 {
         now += wait;
         buckets.set_head(Direction::Read, 512);
