@@ -46,7 +46,7 @@ async fn a_cluster_whose_mds_have_lost_everything_comes_back_from_its_chunkserve
 
     let warned = playground.curve(&["cluster", "restore"]);
     let warning = warned.err().context("it does so unasked")?.to_string();
-    ensure!(warning.contains("with 2 volumes; 3 of its 3 chunkservers are here"), "{warning}");
+    ensure!(warning.contains("with 2 volumes; 3 of its 3 chunkservers are present"), "{warning}");
     playground.curve(&["cluster", "restore", "--accept-data-loss"])?;
     tokio::task::block_in_place(|| playground.wait_healthy(WITHIN))?;
     ensure!(playground.status()?["cluster_id"] == cluster, "it is another cluster");

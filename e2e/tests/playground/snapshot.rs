@@ -182,10 +182,10 @@ fn the_command_line_says_what_can_be_done_with_a_snapshot() -> Result<()> {
 
     let socket = format!("unix:{}", scene.socket("db@n").display());
     let export = ["volume", "export", "db@n", "--nbd", &socket];
-    scene.refused(&export, "use it read-only, or make a volume from it")?;
+    scene.refused(&export, "use it read-only, or create a volume from it")?;
     scene.refused(&["volume", "delete", "db@n"], "curve volume snapshot delete db@n")?;
     scene.refused(&["volume", "snapshot", "delete", "db"], "expected VOLUME@SNAPSHOT")?;
-    scene.refused(&["volume", "resize", "db@n", "--size", "32Mi"], "keeps its size")?;
+    scene.refused(&["volume", "resize", "db@n", "--size", "32Mi"], "cannot be resized")?;
     scene.refused(
         &["volume", "create", "x", "--from", "db@n", "--size", "1Mi"],
         "at least 16 MiB",

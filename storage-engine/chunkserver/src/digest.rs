@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use curve_store::HeldTables;
+use curve_store::CapturedTables;
 use curve_wire::proto::TableDigest;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -14,7 +14,7 @@ use tokio::time::Instant;
 pub(crate) struct PendingDigest {
     pub scrub: u64,
     pub index: u64,
-    pub tables: HeldTables,
+    pub tables: CapturedTables,
     /// The encoded copyset state other than chunks.
     pub state: Bytes,
 }

@@ -112,7 +112,7 @@ impl BlockMachine {
         let is_cached = match &command {
             Command::Write { range, .. }
             | Command::WriteZeroes { range, .. }
-            | Command::Discard { range, .. } => chunks.has_at_hand(range.key),
+            | Command::Discard { range, .. } => chunks.is_table_cached(range.key),
             _ => false,
         };
         let change = || self.change_chunks(chunks, position, command);
@@ -152,7 +152,7 @@ impl BlockMachine {
                 chunks.copy_volume(snapshot, volume, CopyKind::Clone)?;
             }
             Command::Digest { scrub } => {
-                let (tables, state) = (chunks.hold_tables(), self.state());
+                let (tables, state) = (chunks.capture_tables(), self.state());
                 self.digest.put(PendingDigest { scrub, index: position.index, tables, state });
             }
         }
