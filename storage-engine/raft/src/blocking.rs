@@ -1,18 +1,18 @@
-//! Calls that may wait for the disk, made from asynchronous tasks.
+//! Runs blocking disk IO from async tasks.
 
 use curve_store::simulate;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
-/// Runs `work`, which probably waits, so that other tasks of this worker thread go on meanwhile.
-pub fn patiently<T>(work: impl FnOnce() -> T) -> T {
+/// Runs `work`, which may block, without stalling the other tasks of this worker thread.
+pub fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|handle| handle.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
         _ => work(),
     }
 }
 
-/// Runs `work`, which certainly waits, on a thread of its own; where a simulation owns time nothing
-/// waits, and it runs here.
+/// Runs blocking `work` on tokio's blocking pool. In a simulation nothing blocks, so it runs
+/// inline.
 pub async fn in_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     if simulate::is_simulated() {
         return work();

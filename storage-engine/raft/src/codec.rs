@@ -1,6 +1,6 @@
-//! Our own encoding of everything Raft stores or sends. Little-endian. Decoding trusts nothing:
-//! lengths are bounded before anything is allocated, and whatever openraft would assert is checked
-//! here first.
+//! Little-endian encoding of everything Raft stores or sends. Decoders treat their input as
+//! untrusted: they bound lengths before allocating, and check every condition that openraft would
+//! otherwise assert.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use curve_store::LogPosition;
@@ -12,12 +12,12 @@ use crate::types::{LeaderId, LogId, NodeId, Vote, log_id, position};
 pub(crate) mod entry;
 pub(crate) mod message;
 
-/// Why bytes from a peer or from the log are refused.
+/// Error decoding a peer's message or a log entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub(crate) enum Malformed {
-    #[error("ends before {0}")]
+    #[error("truncated at {0}")]
     Short(&'static str),
-    #[error("{0} bytes are left over")]
+    #[error("{0} trailing bytes")]
     Trailing(usize),
     #[error("{what} is {found}, expected {expected}")]
     Value { what: &'static str, found: u64, expected: &'static str },
@@ -31,7 +31,7 @@ impl From<Malformed> for std::io::Error {
     }
 }
 
-/// Takes values off the front of a message.
+/// Cursor that decodes values from the front of a message.
 pub(crate) struct Reader {
     rest: Bytes,
 }

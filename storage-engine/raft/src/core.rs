@@ -1,8 +1,8 @@
-//! What the parts of one running group share.
+//! State shared by the tasks and handles of one running group.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use curve_store::{Group, Install, LogPosition, LogState, Store};
@@ -11,34 +11,35 @@ use futures::future::BoxFuture;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use openraft::type_config::alias::WatchReceiverOf;
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use crate::gate::Gate;
 use crate::handle::Raft;
-use crate::heard::Heard;
 use crate::host::children::Children;
 use crate::inbox::Delivery;
 use crate::lease::LeaseClock;
 use crate::log::InstallGate;
 use crate::metrics::Metrics;
-use crate::pace::Paces;
 use crate::peers::Peers;
+use crate::quorum_ack::QuorumAcks;
+use crate::rate_limit::RateLimiters;
 use crate::replica::{Replica, SnapshotData};
-use crate::room::LogRoom;
 use crate::snapshot::{Destination, Filling, Receiver, Target};
 use crate::types::{LeaderId, Membership, NodeId, SnapshotMeta, StoredMembership, Types, Vote};
+use crate::vote_guard::VoteGuard;
+use crate::wal_admission::WalAdmission;
 use crate::{GroupReport, Leadership, ReadPolicy, Timing};
 
 pub(crate) type RaftMetrics = openraft::RaftMetrics<Types>;
 pub(crate) type MetricsReceiver = WatchReceiverOf<Types, RaftMetrics>;
 
-/// A member whose log ends at most this many entries before the leader's is caught up: at full
-/// load that is a tenth of a second.
+/// A member is caught up if it lags the leader by at most this many entries, about 100 ms at full
+/// load.
 pub(crate) const CAUGHT_UP_LAG: u64 = 1024;
 
-/// What all groups of a host share.
+/// State shared by all groups of a host.
 #[derive(Clone)]
 pub(crate) struct Shared {
     pub device: DeviceId,
@@ -48,19 +49,17 @@ pub(crate) struct Shared {
     pub peers: Arc<Peers>,
     pub metrics: Metrics,
     pub clock: Arc<LeaseClock>,
-    pub room: Arc<LogRoom>,
-    pub paces: Arc<Paces>,
+    pub wal_admission: Arc<WalAdmission>,
+    pub rate_limiters: Arc<RateLimiters>,
     pub children: Children,
-    /// Bytes of proposals under way, in KiB.
+    /// Limits the size of in-flight proposals; one permit is one KiB.
     pub proposal_kib: Arc<Semaphore>,
 }
 
-/// Puts a future on the heap, for functions that are not `async` to return. The body of one that is
-/// async is compiled where it is awaited, with all that it calls: that would be openraft, in each
-/// crate and each test above this one.
-pub(crate) fn compiled_here<'a, T>(
-    future: impl Future<Output = T> + Send + 'a,
-) -> BoxFuture<'a, T> {
+/// Boxes a future so that a non-`async` function can return it. The body of an `async fn`, with
+/// everything it calls, is compiled where it is awaited, which would instantiate openraft again in
+/// every dependent crate and test.
+pub(crate) fn boxed<'a, T>(future: impl Future<Output = T> + Send + 'a) -> BoxFuture<'a, T> {
     Box::pin(future)
 }
 
@@ -71,20 +70,20 @@ pub(crate) struct GroupCore {
     pub metrics: MetricsReceiver,
     pub group: Group,
     pub replica: Arc<Replica>,
-    pub gate: Gate,
-    pub heard: Arc<Heard>,
+    pub vote_guard: VoteGuard,
+    pub acks: Arc<QuorumAcks>,
     pub installs: Arc<InstallGate>,
     pub inbox: mpsc::Sender<Delivery>,
     pub snapshots: Receiver,
-    /// For whom it fills in outlines.
+    /// The pinned state from which this replica fills in snapshot manifests for its peers.
     pub filling: tokio::sync::Mutex<Option<Filling>>,
     pub leadership: watch::Sender<Leadership>,
-    /// Somebody knows that it began without having had a log before: as long as it is blank, it has
-    /// forgotten nothing.
-    pub is_vouched_for: AtomicBool,
-    /// Term plus one of the last leadership that this replica began to hand over.
-    pub handing_over: AtomicU64,
-    /// Changes of members that this replica drives, one at a time.
+    /// Set if the replica is known never to have had a log. It has then forgotten no acknowledged
+    /// entry, and may vote while blank.
+    pub may_vote_blank: AtomicBool,
+    /// One more than the last term in which this replica started a leadership transfer; 0 if none.
+    pub transfer_term: AtomicU64,
+    /// Serializes the membership changes that this replica drives.
     pub changing: tokio::sync::Mutex<()>,
     pub tasks: Mutex<Vec<AbortHandle>>,
 }
@@ -99,12 +98,12 @@ impl GroupCore {
     }
 
     /// Reads a few fields of Raft's metrics without cloning all of them.
-    pub fn look<T>(&self, read: impl FnOnce(&RaftMetrics) -> T) -> T {
+    pub fn with_metrics<T>(&self, read: impl FnOnce(&RaftMetrics) -> T) -> T {
         read(&self.metrics.borrow_watched())
     }
 
     pub fn vote(&self) -> Vote {
-        self.look(|m| m.vote)
+        self.with_metrics(|m| m.vote)
     }
 
     /// The elected leader that this replica follows, if it follows one.
@@ -113,67 +112,69 @@ impl GroupCore {
         (vote.committed && vote.leader_id.term > 0).then_some(vote.leader_id)
     }
 
-    /// Without a log; it may have had one, and been dropped.
+    /// Whether the replica has no log. It may have had one before it was dropped and recreated.
     pub fn is_blank(&self) -> bool {
         self.group.log_state().last.is_none()
     }
 
-    /// The entry that its group left another with, as long as this replica has applied none of its own.
-    /// With that, a majority has the part that left.
-    pub fn unsettled_since(&self) -> Option<LogPosition> {
+    /// If this group was split off another and this replica has applied no entry since, returns the
+    /// position of the split. Once a later entry is applied, a majority has the new group.
+    pub fn unconfirmed_split(&self) -> Option<LogPosition> {
         let LogState { last_purged, last } = self.group.log_state();
-        // A log that was purged to its end looks the same, but for its last entry: that is of whoever leads.
+        // A fully purged log looks the same, except that its last entry is from the current
+        // leader's term.
         let vote = self.vote();
         let is_led = vote.committed && last.is_some_and(|last| last.term == vote.leader_id.term);
         let is_at_rest = last == last_purged && is_led;
         last_purged.filter(|purged| self.replica.applied() == Some(*purged) && !is_at_rest)
     }
 
-    /// Whether it has all that it ever acknowledged, as who stands for election must.
-    pub fn is_whole(&self) -> bool {
+    /// Whether the log has every entry that this replica ever acknowledged, as a candidate's must.
+    pub fn has_complete_log(&self) -> bool {
         !self.is_blank() && self.group.owes().is_none()
     }
 
     pub fn membership(&self) -> Membership {
-        self.look(|m| m.membership_config.membership().clone())
+        self.with_metrics(|m| m.membership_config.membership().clone())
     }
 
-    /// Nobody else may while this is the only voter of the newest configuration that it knows, for
-    /// any later one needs its vote: who tries was given up.
+    /// Whether to accept `leader` as a leader or candidate. While this replica is the only voter in
+    /// its newest configuration, any later configuration needs its vote, so any other contender was
+    /// removed by a forced recovery.
     pub fn may_lead(&self, leader: DeviceId) -> bool {
-        let is_alone = self.look(|m| {
+        let is_alone = self.with_metrics(|m| {
             let mut voters = m.membership_config.membership().voter_ids();
             voters.next() == Some(self.node()) && voters.next().is_none()
         });
         leader == self.device() || !is_alone
     }
 
-    pub fn begin_hand_over(&self, term: u64) {
-        self.handing_over.store(term + 1, Ordering::Release);
+    pub fn begin_transfer(&self, term: u64) {
+        self.transfer_term.store(term + 1, Ordering::Release);
     }
 
-    pub fn hands_over(&self, term: u64) -> bool {
-        self.handing_over.load(Ordering::Acquire) == term + 1
+    pub fn is_transferring(&self, term: u64) -> bool {
+        self.transfer_term.load(Ordering::Acquire) == term + 1
     }
 
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let handle = tokio::spawn(task).abort_handle();
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner).push(handle);
+        self.tasks.lock().push(handle);
     }
 
-    /// Stops Raft and everything that serves it. Idempotent.
+    /// Stops Raft and the group's tasks. Idempotent.
     pub async fn stop(&self) {
         self.snapshots.abort();
-        let tasks = std::mem::take(&mut *self.tasks.lock().unwrap_or_else(PoisonError::into_inner));
+        let tasks = std::mem::take(&mut *self.tasks.lock());
         tasks.iter().for_each(AbortHandle::abort);
         if let Err(error) = self.raft.call(|raft| async move { raft.shutdown().await }).await {
-            tracing::warn!(group = %self.id, %error, "Raft did not stop cleanly");
+            tracing::warn!(group = %self.id, %error, "failed to shut down the Raft group");
         }
         self.leadership.send_modify(|now| (now.leader, now.is_leader) = (None, false));
     }
 
     pub fn report(&self) -> GroupReport {
-        let m = self.look(RaftMetrics::clone);
+        let m = self.with_metrics(RaftMetrics::clone);
         let is_leader = leads(&m);
         let committed = &m.committed_membership_config;
         let effective = &m.membership_config;
@@ -216,20 +217,22 @@ impl GroupCore {
     }
 
     pub fn members(&self) -> BTreeSet<DeviceId> {
-        self.look(|m| m.membership_config.membership().nodes().map(|(id, _)| id.0).collect())
+        self.with_metrics(|m| {
+            m.membership_config.membership().nodes().map(|(id, _)| id.0).collect()
+        })
     }
 }
 
-/// Whether this replica leads and has applied the first entry of its term. Before that it may not
-/// know yet that a change of its predecessor's is committed.
+/// Whether this replica is the leader and has applied the first entry of its term. Until then it
+/// may not know that its predecessor's membership change is committed.
 fn leads(m: &RaftMetrics) -> bool {
     let leader = m.vote.leader_id;
     m.state == ServerState::Leader && m.last_applied.is_some_and(|id| id.leader_id == leader)
 }
 
-/// The members to report: those of the committed configuration, as its index says. One that is not
-/// committed may be taken back, and until it is committed the one before is what counts. A group
-/// that is just being formed shows its first, which has none before it.
+/// The configuration to report: the committed one, matching the reported index. An uncommitted
+/// configuration may be rolled back, so its predecessor still counts. A group that is being
+/// initialized has none committed and reports its first.
 fn shown_config(m: &RaftMetrics) -> &StoredMembership {
     match m.committed_membership_config.log_id() {
         Some(_) => &m.committed_membership_config,
@@ -237,7 +240,7 @@ fn shown_config(m: &RaftMetrics) -> &StoredMembership {
     }
 }
 
-/// How long ago an instant of openraft's was.
+/// Time elapsed since an openraft instant.
 pub(crate) fn elapsed(
     instant: openraft::type_config::alias::InstantOf<Types>,
 ) -> std::time::Duration {
@@ -254,12 +257,12 @@ impl Target for GroupCore {
     }
 
     fn begin_install(&self) -> Result<Destination, String> {
-        self.replica.begin_install().map_err(|error| error.to_string())
+        self.replica.begin_install().map_err(|error| curve_wire::with_causes(&error))
     }
 
     fn admit(&self, leader: &Vote) -> Option<Vote> {
         let may = self.may_lead(leader.leader_id.node_id.0)
-            && self.gate.admit_leader(&leader.leader_id, Instant::now());
+            && self.vote_guard.admit_leader(&leader.leader_id, Instant::now());
         may.then(|| self.vote())
     }
 
@@ -305,7 +308,7 @@ mod tests {
             |numbers: &[u64]| -> Vec<_> { numbers.iter().map(|n| NodeId::from(*n)).collect() };
         metrics.membership_config = config(0, &[&[1, 2, 3]]);
         assert_eq!(voters(&metrics), nodes(&[1, 2, 3]), "the group is being formed");
-        // 3 is about to leave, yet a quorum may still need it.
+        // Node 3 is being removed, but a quorum may still need it.
         metrics.committed_membership_config = config(5, &[&[1, 2, 3], &[1, 2, 4]]);
         metrics.membership_config = config(6, &[&[1, 2, 4]]);
         assert_eq!(voters(&metrics), nodes(&[1, 2, 3, 4]));

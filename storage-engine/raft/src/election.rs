@@ -1,6 +1,6 @@
-//! One task per group follows who leads, and decides when to stand for election. When the leader's
-//! connection closed, that is at once: it asks the other voters whether they lost it too, and stands
-//! if a majority did. When the leader is merely silent, it is after a random time.
+//! Election timing. One task per group tracks leadership and decides when to campaign. If the
+//! leader's connection closes, the task probes the other voters and campaigns at once if a majority
+//! has lost the leader too. If the leader is only silent, it waits for a random election timeout.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,20 +20,20 @@ use crate::codec::message::{self, Probe, read_reply};
 use crate::core::GroupCore;
 use crate::peers::{LOST_AFTER, Lane};
 use crate::types::{LeaderId, Membership, NodeId, Vote, log_id};
-use crate::witness::{ReplicaId, tell};
+use crate::witness::{ReplicaId, notify};
 use crate::{Leadership, Timing};
 
-/// Voters stand one after the other, this far apart: two that stand at once can take the votes from
-/// each other, and the next try comes up to a second later. A vote takes a sync of the disk and a round trip.
+/// Delay between the campaigns of successive voters. Simultaneous candidates can split the vote,
+/// and the retry comes up to a second later. A vote takes one disk sync and one round trip.
 const TURN: Duration = Duration::from_millis(150);
-/// Before asking again those who had not noticed yet.
+/// Delay before probing again voters that had not yet noticed the loss.
 const RETRY: Duration = Duration::from_millis(100);
-/// A voter that does not answer within this is counted as a no.
+/// A voter that does not reply within this time counts as a no.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
-/// An election is decided within this, or nobody won it.
-const DECIDED_WITHIN: Duration = Duration::from_secs(1);
+/// An election that is undecided after this time has failed.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Runs for as long as the group does.
+/// Publishes leadership changes and starts elections until the group stops.
 pub(crate) async fn follow_leadership(core: Arc<GroupCore>) {
     let mut server = core.raft.server_metrics();
     let mut data = core.raft.data_metrics();
@@ -45,11 +45,11 @@ pub(crate) async fn follow_leadership(core: Arc<GroupCore>) {
         };
         if leads {
             let replica = ReplicaId { device: core.device(), group: core.id };
-            tell(|witness| witness.leads(replica, vote.leader_id.into()));
+            notify(|witness| witness.leads(replica, vote.leader_id.into()));
         }
         let term = vote.leader_id.term;
         let applied = data.borrow_watched().last_applied;
-        // The first entry of a term is the leader's own; with it, all earlier ones are applied.
+        // Once the leader has applied its own first entry, all earlier entries are applied too.
         let ready = leads && applied.is_some_and(|id| id.leader_id == vote.leader_id);
         let now = Leadership { term, leader: leader.map(|id| id.0), is_leader: ready };
         core.leadership.send_if_modified(|before| {
@@ -59,12 +59,13 @@ pub(crate) async fn follow_leadership(core: Arc<GroupCore>) {
         });
         let replace = async {
             if leads {
-                // Until something changes.
+                // The `select!` below cancels this when the state changes.
                 return std::future::pending().await;
             }
             let other = leader.filter(|id| *id != core.node());
-            let lost = OptionFuture::from(other.map(|_| replace_when_lost(&core, vote.leader_id)));
-            tokio::join!(lost, replace_when_silent(&core, &vote, &members));
+            let lost =
+                OptionFuture::from(other.map(|_| campaign_on_disconnect(&core, vote.leader_id)));
+            tokio::join!(lost, campaign_on_timeout(&core, &vote, &members));
         };
         tokio::select! {
             changed = server.changed() => if changed.is_err() { return },
@@ -74,63 +75,69 @@ pub(crate) async fn follow_leadership(core: Arc<GroupCore>) {
     }
 }
 
-/// Watches the connection to the leader; the caller drops this when leadership changes.
-async fn replace_when_lost(core: &GroupCore, leader: LeaderId) {
+/// Campaigns when the connection to the leader is lost. The caller cancels this when leadership
+/// changes.
+async fn campaign_on_disconnect(core: &GroupCore, leader: LeaderId) {
     let link = core.shared.peers.link(leader.node_id.0, Lane::Control);
-    // A leader that was never reached from here may well reach us: only its silence counts.
+    // A leader that we never reached may still reach us, so only the election timeout applies until
+    // the link is up.
     link.up().await;
     loop {
         link.down().await;
         let turn = turn(&core.membership(), core.node(), Some(leader.node_id), core.id);
-        // The others may have heard it a little later, and are not free to vote before.
-        let wait = core.gate.hold_left(Instant::now()) + LOST_AFTER + TURN * turn;
+        // The other voters may have heard from the leader slightly later, and cannot vote until
+        // their own delay expires.
+        let wait = core.vote_guard.delay_left(Instant::now()) + LOST_AFTER + TURN * turn;
         tokio::time::sleep(wait).await;
         while core.has_lost(leader.node_id.0) {
-            if may_stand(core)
-                && core.gate.may_replace(Instant::now())
+            if may_campaign(core)
+                && core.vote_guard.may_replace(Instant::now())
                 && majority_lost_it(core, leader).await
             {
-                stand(core, leader).await;
+                campaign(core, leader).await;
             }
-            tokio::time::sleep(core.gate.hold_left(Instant::now()) + RETRY).await;
+            tokio::time::sleep(core.vote_guard.delay_left(Instant::now()) + RETRY).await;
         }
     }
 }
 
-/// The caller drops this when a leader is elected or stands for it. openraft asks the others first
-/// whether they would vote for this replica: one that is merely cut off changes nothing.
-async fn replace_when_silent(core: &GroupCore, vote: &Vote, members: &Membership) {
+/// Campaigns when the election timeout expires. The caller cancels this when the vote or the leader
+/// changes. openraft runs a pre-vote first, so a partitioned replica does not disrupt the group.
+async fn campaign_on_timeout(core: &GroupCore, vote: &Vote, members: &Membership) {
     let Timing { election_min, election_max, .. } = core.shared.timing;
     let random = || match vote.committed {
         true => rand::rng().random_range(election_min..=election_max),
-        // Somebody stood and has not won: no leader is to be spared.
+        // An election has failed and there is no leader to protect, so retry sooner.
         false => rand::rng().random_range(election_min / 3..=election_min * 2 / 3),
     };
     let mut since = Instant::now();
-    // Nobody leads a new group, or one whose processes were all started again; and unless this
-    // replica has voted, nobody stands yet.
-    let vacant = core.gate.heard().is_none() && (vote.committed || vote.leader_id.term == 0);
+    // A new group has no leader, nor has one whose processes have all restarted. Unless this
+    // replica has voted, there is no candidate yet either.
+    let vacant =
+        core.vote_guard.last_heard().is_none() && (vote.committed || vote.leader_id.term == 0);
     let alone = members.voter_ids().all(|id| id == core.node());
-    let mut patience = match vacant || alone {
-        true => core.gate.hold_left(since) + TURN * turn(members, core.node(), None, core.id),
+    let mut timeout = match vacant || alone {
+        true => {
+            core.vote_guard.delay_left(since) + TURN * turn(members, core.node(), None, core.id)
+        }
         false => random(),
     };
     loop {
-        let due = core.gate.heard().map_or(since, |heard| heard.max(since)) + patience;
+        let due = core.vote_guard.last_heard().map_or(since, |heard| heard.max(since)) + timeout;
         if Instant::now() < due {
             tokio::time::sleep_until(due).await;
             continue;
         }
-        // openraft sees to it that only a voter stands, of the committed configuration or a later one.
-        if core.is_whole() && core.raft.elect(true).await.is_err() {
+        // openraft ensures that only a voter of the committed or a later configuration campaigns.
+        if core.has_complete_log() && core.raft.elect(true).await.is_err() {
             return;
         }
-        (since, patience) = (Instant::now(), random());
+        (since, timeout) = (Instant::now(), random());
     }
 }
 
-/// How many other voters stand before `me` once the leader is gone. Who is the first differs between
-/// groups, so that not one replica takes over all that a device has led.
+/// Number of voters that campaign before `me` when the leader is lost. The order rotates with the
+/// group id, which spreads a failed device's leaderships over the other replicas.
 fn turn(membership: &Membership, me: NodeId, leader: Option<NodeId>, group: CopysetId) -> u32 {
     let others: BTreeSet<_> = membership.voter_ids().filter(|id| Some(*id) != leader).collect();
     let place = others.iter().position(|id| *id == me).unwrap_or(0);
@@ -138,12 +145,12 @@ fn turn(membership: &Membership, me: NodeId, leader: Option<NodeId>, group: Copy
     ((place + group.0 as usize) % count) as u32
 }
 
-fn may_stand(core: &GroupCore) -> bool {
+fn may_campaign(core: &GroupCore) -> bool {
     let me = core.node();
-    core.is_whole() && core.membership().get_joint_config().iter().any(|c| c.contains(&me))
+    core.has_complete_log() && core.membership().get_joint_config().iter().any(|c| c.contains(&me))
 }
 
-/// A majority of each part of the configuration, this replica included.
+/// Whether `yes` is a majority of every voter set of the configuration.
 fn is_quorum(membership: &Membership, yes: &BTreeSet<NodeId>) -> bool {
     let configs = membership.get_joint_config();
     let majority = |config: &BTreeSet<NodeId>| config.intersection(yes).count() * 2 > config.len();
@@ -187,15 +194,18 @@ async fn ask(core: &GroupCore, peer: DeviceId, probe: Bytes) -> bool {
     matches!(tokio::time::timeout(PROBE_TIMEOUT, exchange).await, Ok(Some(true)))
 }
 
-/// Stands for election in the next term; the others' gates let it through.
-async fn stand(core: &GroupCore, leader: LeaderId) {
-    if !core.gate.depose(leader, Instant::now()) {
+/// Campaigns in the next term without a pre-vote; the other voters' `VoteGuard`s allow it.
+async fn campaign(core: &GroupCore, leader: LeaderId) {
+    if !core.vote_guard.depose(leader, Instant::now()) {
         return;
     }
-    // Dropped when leadership changes while this waits: the gate must open again then too.
+    // A drop guard, because a leadership change cancels this future.
     let _reinstate = Reinstate(core, leader);
     core.shared.metrics.early_elections.inc();
-    tracing::info!(group = %core.id, leader = %leader.node_id, "the leader's connection closed; standing for election");
+    tracing::info!(
+    group = %core.id, leader = %leader.node_id,
+    "lost the connection to the leader; starting an election"
+    );
     if core.raft.elect(false).await.is_err() {
         return;
     }
@@ -207,14 +217,14 @@ async fn stand(core: &GroupCore, leader: LeaderId) {
             }
         }
     };
-    let _ = tokio::time::timeout(DECIDED_WITHIN, decided).await;
+    let _ = tokio::time::timeout(ELECTION_TIMEOUT, decided).await;
 }
 
 struct Reinstate<'a>(&'a GroupCore, LeaderId);
 
 impl Drop for Reinstate<'_> {
     fn drop(&mut self) {
-        self.0.gate.reinstate(self.1);
+        self.0.vote_guard.reinstate(self.1);
     }
 }
 

@@ -1,5 +1,5 @@
-//! For fuzzers: message bodies as a peer may send them. What was understood encodes to something
-//! that is understood alike.
+//! Fuzzing entry point for peer messages. Checks that any body that decodes also survives an
+//! encode/decode round trip.
 
 use bytes::Bytes;
 use curve_types::BlockSums;
@@ -12,7 +12,7 @@ use crate::codec::message::{
 use crate::codec::{Malformed, Reader};
 use crate::types::AppendRequest;
 
-/// Decodes a body as a message of one kind.
+/// Decodes `body` as the message type that `kind` selects.
 pub fn message(kind: u8, body: Bytes) {
     match kind {
         0 => stable(body, append, |append| {
@@ -36,7 +36,7 @@ fn append(body: Bytes) -> Result<AppendRequest, Malformed> {
     decode_append(body, &BlockSums::default())
 }
 
-/// Decodes an answer's content; a refusal is none.
+/// Wraps `decode` to read a reply; a refusal counts as an error.
 fn reply<T>(
     decode: impl Fn(Reader) -> Result<T, Malformed>,
 ) -> impl Fn(Bytes) -> Result<T, Malformed> {

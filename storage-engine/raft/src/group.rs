@@ -1,4 +1,4 @@
-//! The handle of one group: propose, read, change members, follow leadership.
+//! Public handle of one group: proposals, read barriers, membership changes and leadership.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -19,50 +19,52 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::ReadPolicy;
-use crate::core::{CAUGHT_UP_LAG, GroupCore, compiled_here};
+use crate::core::{CAUGHT_UP_LAG, GroupCore, boxed};
 use crate::handle::OpenRaft;
 use crate::peers::{DialError, LOST_AFTER, Lane};
 use crate::types::{NodeId, Proposal, Types};
-use crate::witness::{ReplicaId, tell};
+use crate::witness::{ReplicaId, notify};
 
 pub(crate) mod change;
 
-/// A proposal without an answer for this long has an unknown outcome.
+/// A proposal that is not answered within this time has an unknown outcome.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(15);
-/// While the leader cannot tell whether it still leads, proposals are tried again at this pace.
+/// Retry interval for proposals while the leader's lease has expired.
 const LEASE_RETRY: Duration = Duration::from_millis(20);
-/// A voter that has caught up needs a sync of its disk and a round trip to lead.
-const TAKES_OVER_WITHIN: Duration = Duration::from_secs(1);
-/// After that a proposal no longer counts towards them: a group without a quorum must not keep others waiting.
+/// Time allowed for a leadership transfer; a caught-up voter needs one disk sync and one round
+/// trip.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(1);
+/// A proposal releases its in-flight permit after this time, so that a group without a quorum
+/// cannot block the others.
 const PERMIT_MAX: Duration = Duration::from_millis(500);
-/// Bytes of proposals that one host has under way; further ones wait.
+/// Maximum size of a host's in-flight proposals; further proposals wait.
 pub(crate) const PROPOSALS_KIB_MAX: usize = 64 << 10;
 
-/// Who leads, as far as this replica knows.
+/// This replica's view of the group's leadership.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Leadership {
     pub term: u64,
     pub leader: Option<DeviceId>,
-    /// This replica leads and has applied the first entry of its term.
+    /// This replica is the leader and has applied the first entry of its term.
     pub is_leader: bool,
 }
 
-/// Why a proposal got no answer.
+/// Why a proposal failed.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum ProposeError {
     /// Nothing was written.
-    #[error("this replica does not lead")]
+    #[error("this replica is not the leader")]
     NotLeader { leader: Option<DeviceId> },
     /// Nothing was written; trying again later may help.
-    #[error("the group cannot take writes now: {reason}")]
+    #[error("the Raft group cannot accept writes now: {reason}")]
     Busy { reason: &'static str },
     /// Nothing was written.
-    #[error("command of {0} bytes is longer than a log entry may be")]
+    #[error("command of {0} bytes exceeds the maximum log entry size")]
     TooLong(usize),
     /// The entry may or may not take effect: leadership was lost, or no quorum answered in time.
     #[error("the outcome is unknown: {reason}")]
     Unknown { reason: &'static str },
-    /// This replica stopped for good; what was under way has an unknown outcome.
+    /// The replica has stopped permanently; in-flight proposals have an unknown outcome.
     #[error("the replica has stopped")]
     Stopped,
 }
@@ -79,10 +81,10 @@ impl ProposeError {
     }
 }
 
-/// Why a linearizable read is not possible here.
+/// Why a linearizable read failed on this replica.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum ReadError {
-    #[error("this replica does not lead")]
+    #[error("this replica is not the leader")]
     NotLeader { leader: Option<DeviceId> },
     #[error("no quorum confirmed the leader in time")]
     NoQuorum,
@@ -90,18 +92,18 @@ pub enum ReadError {
     Stopped,
 }
 
-/// Why the members were not changed.
+/// Why a membership change failed.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum ChangeError {
-    #[error("this replica does not lead")]
+    #[error("this replica is not the leader")]
     NotLeader { leader: Option<DeviceId> },
     #[error("the configuration is at log index {found:?}, the change expects {expected}")]
     Unexpected { expected: u64, found: Option<u64> },
-    #[error("another change of members is under way")]
+    #[error("another membership change is in progress")]
     InProgress,
     #[error("{0} must first be a learner that has caught up")]
     NotCaughtUp(DeviceId),
-    #[error("refused: {0}")]
+    #[error("invalid membership change: {0}")]
     Invalid(String),
     #[error("the outcome is unknown: {reason}")]
     Unknown { reason: &'static str },
@@ -109,20 +111,20 @@ pub enum ChangeError {
     Stopped,
 }
 
-/// Why leadership was not handed over.
+/// Why a leadership transfer failed.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum TransferError {
-    #[error("this replica does not lead")]
+    #[error("this replica is not the leader")]
     NotLeader { leader: Option<DeviceId> },
     #[error("{0} is not a voter that has caught up")]
     NotEligible(DeviceId),
-    #[error("{0} did not take over in time")]
+    #[error("leadership transfer to {0} timed out")]
     Timeout(DeviceId),
     #[error("the replica has stopped")]
     Stopped,
 }
 
-/// Cheap to clone.
+/// Handle to the local replica of one group. Cheap to clone.
 #[derive(Clone)]
 pub struct GroupHandle {
     pub(crate) core: Arc<GroupCore>,
@@ -139,18 +141,18 @@ impl GroupHandle {
         self.core.id
     }
 
-    /// Lets the replica vote while it is blank. The caller knows that it never had a log, and so has
-    /// acknowledged nothing that it could have forgotten.
-    pub fn vouch(&self) {
-        self.core.is_vouched_for.store(true, Ordering::Release);
+    /// Allows the replica to vote while it is blank. The caller must know that it never had a log,
+    /// and so cannot have forgotten an acknowledged entry.
+    pub fn allow_blank_vote(&self) {
+        self.core.may_vote_blank.store(true, Ordering::Release);
     }
 
-    /// Replicates a command and returns the state machine's answer.
+    /// Replicates a command and returns the state machine's reply.
     pub async fn propose(&self, header: Bytes, payload: Bytes) -> Result<Bytes, ProposeError> {
         self.propose_payload(header, payload.into()).await
     }
 
-    /// As `propose`, for who may know the payload's checksums.
+    /// Like `propose`, for a payload that may carry precomputed checksums.
     pub async fn propose_payload(
         &self,
         header: Bytes,
@@ -176,11 +178,11 @@ impl GroupHandle {
         let permit = match tokio::time::timeout_at(deadline, permit).await {
             Ok(permit) => permit.map_err(|_| ProposeError::Stopped)?,
             Err(_) => {
-                return Err(ProposeError::Busy { reason: "too many proposals are under way" });
+                return Err(ProposeError::Busy { reason: "too many proposals in flight" });
             }
         };
-        let Some(_room) = core.shared.room.admit_proposal(len) else {
-            return Err(ProposeError::Busy { reason: "the log is nearly full" });
+        let Some(_reservation) = core.shared.wal_admission.admit_proposal(len) else {
+            return Err(ProposeError::Busy { reason: "the WAL is nearly full" });
         };
         let mut write = pin!(self.write(&proposal, deadline));
         match tokio::time::timeout(PERMIT_MAX, &mut write).await {
@@ -201,30 +203,31 @@ impl GroupHandle {
             let error = match tokio::time::timeout_at(deadline, write).await {
                 Ok(Ok(written)) => {
                     let (Proposal { header, payload }, answer) = (proposal, &written.data);
-                    tell(|witness| witness.answered(header, payload, answer));
+                    notify(|witness| witness.answered(header, payload, answer));
                     return Ok(written.data);
                 }
                 Ok(Err(error)) => error,
                 Err(_) => {
-                    return Err(ProposeError::Unknown { reason: "no quorum answered in time" });
+                    return Err(ProposeError::Unknown { reason: "timed out waiting for a quorum" });
                 }
             };
             match propose_error(error) {
                 Refused::Final(error) => return Err(error),
                 Refused::NoLease if Instant::now() >= lease_deadline => {
-                    return Err(ProposeError::Busy { reason: "no quorum answers the leader" });
+                    return Err(ProposeError::Busy { reason: "the leader cannot reach a quorum" });
                 }
                 Refused::NoLease => tokio::time::sleep(LEASE_RETRY).await,
             }
         }
     }
 
-    /// After Ok, this replica's applied state contains everything acknowledged before the call.
+    /// Linearizable read barrier. After `Ok`, this replica's applied state includes every write
+    /// acknowledged before the call.
     ///
-    /// By lease: within `Timing::lease` of sending what a quorum answered, no member of that quorum
-    /// helps another leader (see `gate`), so every write that was acknowledged went through this
-    /// replica and was applied here first, once the term's own first entry is applied. Without a
-    /// lease, the same holds once a quorum answered what was sent after the call.
+    /// With a lease: for `Timing::lease` after the leader sends a message that a quorum
+    /// acknowledges, no member of that quorum votes for another leader (see `vote_guard`). Once the
+    /// term's first entry is applied, every acknowledged write has therefore been applied here.
+    /// Without a lease, the same holds once a quorum acknowledges a message sent after the call.
     pub async fn read_barrier(&self) -> Result<(), ReadError> {
         if self.core.shared.read_policy == ReadPolicy::Lease && self.holds_lease() {
             self.core.shared.metrics.lease_reads.inc();
@@ -236,9 +239,9 @@ impl GroupHandle {
         confirmed.await.unwrap_or(Err(ReadError::NoQuorum))
     }
 
-    /// Asks all members whether they still follow, and waits for a quorum that does after `asked`.
+    /// Runs a ReadIndex round and waits until a quorum acknowledges a message sent after `asked`.
     fn confirm(&self, asked: Instant) -> BoxFuture<'_, Result<(), ReadError>> {
-        compiled_here(self.ask_members(asked))
+        boxed(self.ask_members(asked))
     }
 
     async fn ask_members(&self, asked: Instant) -> Result<(), ReadError> {
@@ -254,16 +257,16 @@ impl GroupHandle {
             Err(RaftError::APIError(_)) => return Err(ReadError::NoQuorum),
             Err(RaftError::Fatal(_)) => return Err(ReadError::Stopped),
         }
-        let (mut heard, mut metrics) = (core.heard.watch(), core.metrics.clone());
+        let (mut acks, mut metrics) = (core.acks.watch(), core.metrics.clone());
         loop {
-            if self.heard_by_quorum().is_some_and(|(_, sent)| sent >= asked) {
+            if self.quorum_ack_time().is_some_and(|(_, sent)| sent >= asked) {
                 return Ok(());
             }
-            if core.look(|m| m.state != ServerState::Leader) {
+            if core.with_metrics(|m| m.state != ServerState::Leader) {
                 return Err(ReadError::NotLeader { leader: self.leader() });
             }
             tokio::select! {
-                answered = heard.changed() => answered.map_err(|_| ReadError::Stopped)?,
+                answered = acks.changed() => answered.map_err(|_| ReadError::Stopped)?,
                 changed = metrics.changed() => changed.map_err(|_| ReadError::Stopped)?,
             }
         }
@@ -271,20 +274,20 @@ impl GroupHandle {
 
     fn holds_lease(&self) -> bool {
         let core = &self.core;
-        self.heard_by_quorum().is_some_and(|(term, sent)| {
+        self.quorum_ack_time().is_some_and(|(term, sent)| {
             let age = sent.elapsed();
             age < core.shared.timing.lease
-                && !core.hands_over(term)
+                && !core.is_transferring(term)
                 && core.shared.clock.trusts(age)
         })
     }
 
-    /// The term in which this replica leads, and a time after which a quorum heard it do so; None
-    /// as long as it has not applied an entry of that term.
-    fn heard_by_quorum(&self) -> Option<(u64, Instant)> {
+    /// Returns this leader's term and the latest send time that a quorum has acknowledged in it.
+    /// `None` unless this replica is the leader and has applied an entry of that term.
+    fn quorum_ack_time(&self) -> Option<(u64, Instant)> {
         let core = &self.core;
         let me = core.node();
-        core.look(|m| {
+        core.with_metrics(|m| {
             let leader = m.vote.leader_id;
             let leads = m.state == ServerState::Leader && m.vote.committed && leader.node_id == me;
             let ready = m.last_applied.is_some_and(|id| id.leader_id == leader);
@@ -292,7 +295,7 @@ impl GroupHandle {
                 return None;
             }
             let members = m.membership_config.membership();
-            let sent = core.heard.by_quorum((leader.term, me), members, Instant::now())?;
+            let sent = core.acks.by_quorum((leader.term, me), members, Instant::now())?;
             Some((leader.term, sent))
         })
     }
@@ -302,33 +305,35 @@ impl GroupHandle {
         self.core.members()
     }
 
-    /// A connection of one's own to another member.
+    /// Opens a dedicated connection to another member.
     pub async fn dial(&self, peer: DeviceId) -> Result<Connection, DialError> {
         self.core.shared.peers.dial(peer).await
     }
 
     pub fn leader(&self) -> Option<DeviceId> {
-        self.core.look(|m| m.current_leader.map(|id| id.0))
+        self.core.with_metrics(|m| m.current_leader.map(|id| id.0))
     }
 
-    /// Whether this replica leads and has applied the first entry of its term.
+    /// Whether this replica is the leader and has applied the first entry of its term.
     pub fn is_leader(&self) -> bool {
         self.core.leadership.borrow().is_leader
     }
 
     pub fn term(&self) -> u64 {
-        self.core.look(|m| m.current_term)
+        self.core.with_metrics(|m| m.current_term)
     }
 
-    /// Changes of leadership and term.
+    /// Subscribes to changes of leader and term.
     pub fn watch(&self) -> watch::Receiver<Leadership> {
         self.core.leadership.subscribe()
     }
 
-    /// Makes `voters` and `learners` the whole configuration, if the committed one is still that
-    /// of log index `expected_config_index`. A new voter must already be a caught-up learner.
-    /// Returns the log index of the new configuration. What an error or a caller that did not wait
-    /// leaves half done, the leader finishes by itself; until then the answer is `InProgress`.
+    /// Replaces the configuration with `voters` and `learners`, provided that the committed
+    /// configuration is still the one at `expected_config_index`. A new voter must already be a
+    /// caught-up learner. Returns the log index of the new configuration.
+    ///
+    /// If an error or a cancellation leaves a joint configuration, the leader completes the change
+    /// in the background; until then this returns `InProgress`.
     pub async fn change_membership(
         &self,
         expected_config_index: u64,
@@ -339,10 +344,10 @@ impl GroupHandle {
         change::change(&self.core, expected_config_index, set(voters), set(learners)).await
     }
 
-    /// Hands leadership to a voter that has caught up; returns once another leader is known.
+    /// Transfers leadership to a caught-up voter. Returns once another leader is known.
     pub async fn transfer_leader(&self, to: DeviceId) -> Result<(), TransferError> {
         let core = &self.core;
-        let (leads, term, leader, eligible) = core.look(|m| {
+        let (leads, term, leader, eligible) = core.with_metrics(|m| {
             let matched =
                 m.replication.as_ref().and_then(|all| all.get(&NodeId(to)).copied().flatten());
             let close =
@@ -359,8 +364,8 @@ impl GroupHandle {
         if !eligible {
             return Err(TransferError::NotEligible(to));
         }
-        // From here on this term serves no read by lease, whatever becomes of the transfer.
-        core.begin_hand_over(term);
+        // No more lease reads in this term, whether or not the transfer succeeds.
+        core.begin_transfer(term);
         let me = core.device();
         let mut watch = self.watch();
         let taken = watch.wait_for(|now| now.leader.is_some_and(|leader| leader != me));
@@ -371,26 +376,28 @@ impl GroupHandle {
                 return Err(TransferError::Timeout(to));
             }
         }
-        tell(|witness| witness.handed_over(ReplicaId { device: me, group: core.id }));
+        notify(|witness| witness.handed_over(ReplicaId { device: me, group: core.id }));
         Ok(())
     }
 
-    /// Offers it to one voter after the other: openraft takes no proposal any more in this term, so
-    /// that another must lead if the first dies. Ends only with Raft.
+    /// Offers leadership to each voter in turn, starting with `to`. openraft accepts no more
+    /// proposals in this term, so another voter must take over if `to` dies. Returns only when Raft
+    /// stops.
     async fn offer_leadership(&self, to: DeviceId) -> TransferError {
         let core = &self.core;
         let voters: Vec<_> = core.membership().voter_ids().map(|id| id.0).collect();
         let others = voters.into_iter().filter(|id| ![to, core.device()].contains(id));
-        let heirs: Vec<_> = [to].into_iter().chain(others).collect();
-        for heir in heirs.into_iter().cycle() {
-            let offer =
-                |raft: OpenRaft| async move { raft.trigger().transfer_leader(NodeId(heir)).await };
+        let successors: Vec<_> = [to].into_iter().chain(others).collect();
+        for successor in successors.into_iter().cycle() {
+            let offer = |raft: OpenRaft| async move {
+                raft.trigger().transfer_leader(NodeId(successor)).await
+            };
             if core.raft.call(offer).await.is_err() {
                 break;
             }
-            let link = core.shared.peers.link(heir, Lane::Control);
+            let link = core.shared.peers.link(successor, Lane::Control);
             tokio::time::sleep(LOST_AFTER).await;
-            let _ = tokio::time::timeout(TAKES_OVER_WITHIN, link.down()).await;
+            let _ = tokio::time::timeout(TAKEOVER_TIMEOUT, link.down()).await;
         }
         TransferError::Stopped
     }
@@ -398,7 +405,7 @@ impl GroupHandle {
 
 enum Refused {
     Final(ProposeError),
-    /// The leader has not heard a quorum lately; nothing was written.
+    /// No quorum has acknowledged the leader recently; nothing was written.
     NoLease,
 }
 
@@ -414,12 +421,12 @@ fn propose_error(error: WriteError) -> Refused {
             ProposeError::NotLeader { leader: forward.leader_id.map(|id| id.0) }
         }
         RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => {
-            ProposeError::Unknown { reason: "leadership was lost meanwhile" }
+            ProposeError::Unknown { reason: "leadership was lost" }
         }
-        // Neither is asked for by a plain write.
+        // A plain write causes neither of these.
         RaftError::APIError(
             ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_),
-        ) => ProposeError::Busy { reason: "refused by Raft" },
+        ) => ProposeError::Busy { reason: "rejected by Raft" },
     };
     Refused::Final(error)
 }

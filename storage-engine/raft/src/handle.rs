@@ -1,4 +1,4 @@
-//! openraft's handle, for callers that may be cancelled.
+//! Cancellation-safe wrapper around openraft's handle.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -17,8 +17,9 @@ use crate::types::Types;
 
 pub(crate) type OpenRaft = openraft::Raft<Types, Machine>;
 
-/// With openraft 0.10.0-alpha.37, a call that finds its core stopped waits for the core's task to
-/// say why; if it is dropped meanwhile, every later one panics. Hence all go through `call`.
+/// In openraft 0.10.0-alpha.37, a call that finds the core stopped waits for the core's task to
+/// report the cause. If that call is dropped while waiting, every later call panics. All calls
+/// therefore go through `call`.
 #[derive(Clone)]
 pub(crate) struct Raft(OpenRaft);
 
@@ -39,9 +40,9 @@ impl Raft {
         self.0.data_metrics()
     }
 
-    /// Stands for election, with `ask_first` only if a quorum would vote for this replica.
-    pub fn elect(&self, ask_first: bool) -> Call<Result<(), Fatal<Types>>> {
-        self.call(move |raft| async move { raft.trigger().elect(ask_first).await })
+    /// Starts an election; with `pre_vote`, only if a quorum would vote for this replica.
+    pub fn elect(&self, pre_vote: bool) -> Call<Result<(), Fatal<Types>>> {
+        self.call(move |raft| async move { raft.trigger().elect(pre_vote).await })
     }
 
     pub fn call<T, F>(&self, call: impl FnOnce(OpenRaft) -> F) -> Call<T>
@@ -53,8 +54,8 @@ impl Raft {
     }
 }
 
-/// If it is dropped after the core has stopped, it goes on in a task of its own. On the heap, since
-/// openraft's futures have 2 to 3 KiB, which whoever awaits them would have to copy.
+/// A call into openraft. If it is dropped after the core has stopped, it finishes in a spawned
+/// task. Boxed, because openraft's futures are 2 to 3 KiB, which every caller would have to copy.
 pub(crate) struct Call<T: Send + 'static> {
     metrics: MetricsReceiver,
     left: Option<BoxFuture<'static, T>>,

@@ -2,76 +2,78 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use curve_store::{Done, RecoveredGroup, StoreError};
 use curve_types::{CopysetId, DeviceId};
 use curve_wire::auth::{Credentials, Principal};
 use curve_wire::rpc::{Replier, Request};
+use curve_wire::with_causes;
 use futures::future::BoxFuture;
 use openraft::errors::{Fatal, InitializeError, RaftError};
+use parking_lot::{Mutex, RwLock};
 use prometheus_client::registry::Registry;
 use thiserror::Error;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use crate::blocking::patiently;
+use crate::blocking::block_in_place;
 use crate::codec::message::Refusal;
-use crate::core::{GroupCore, Shared, compiled_here};
+use crate::core::{GroupCore, Shared, boxed};
 use crate::election::follow_leadership;
-use crate::gate::Gate;
 use crate::group::PROPOSALS_KIB_MAX;
 use crate::handle::{OpenRaft, Raft};
-use crate::heard::Heard;
 use crate::host::children::Children;
 use crate::inbox::{INBOX_MAX, serve_appends};
 use crate::lease::LeaseClock;
 use crate::log::{InstallGate, LogStore};
 use crate::metrics::Metrics;
 use crate::network::NetworkFactory;
-use crate::pace::Paces;
 use crate::peers::Peers;
+use crate::quorum_ack::QuorumAcks;
+use crate::rate_limit::RateLimiters;
 use crate::replica::{Machine, Replica};
-use crate::room::LogRoom;
 use crate::snapshot::{Receiver, Sender, refuse};
 use crate::types::NodeId;
-use crate::witness::{ReplicaId, tell};
+use crate::vote_guard::VoteGuard;
+use crate::wal_admission::WalAdmission;
+use crate::witness::{ReplicaId, notify};
 use crate::{Factory, GroupHandle, GroupReport, HostOptions, Leadership, Timing};
 
 pub(crate) mod children;
-mod damage;
+mod corruption;
+mod maintenance;
 mod recover;
-mod upkeep;
 
-/// Entries in one append, besides the limit on bytes.
+/// Maximum entries per append; a byte limit also applies.
 const APPEND_ENTRIES_MAX: u64 = 256;
-/// Leaders hand over for at most this long when the host shuts down.
-const HAND_OVER_MAX: Duration = Duration::from_secs(3);
+/// Time allowed for leadership transfers when the host shuts down.
+const SHUTDOWN_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Why a group could not be started, created or dropped.
 #[derive(Debug, Error)]
 pub enum HostError {
-    #[error("copyset {0} exists here")]
+    #[error("copyset {0} already exists on this device")]
     Exists(CopysetId),
-    #[error("no copyset {0} here")]
+    #[error("copyset {0} does not exist on this device")]
     NoGroup(CopysetId),
     #[error("copyset {0} already has another log and cannot be initialized")]
     Initialized(CopysetId),
     #[error("this device is not among the voters of copyset {0}")]
     NotAVoter(CopysetId),
-    #[error("copyset {0} has other members by now, or nothing to recover")]
+    #[error("cannot recover copyset {0}: its membership has changed or this replica has no log")]
     Outdated(CopysetId),
     #[error("open the state machine of copyset {id}")]
     StateMachine { id: CopysetId, source: std::io::Error },
     #[error("start Raft for copyset {id}: {reason}")]
     Raft { id: CopysetId, reason: String },
-    #[error("records")]
+    #[error("access the metadata records")]
     Records(#[source] std::io::Error),
-    #[error("store")]
+    #[error("access the store")]
     Store(#[from] StoreError),
-    #[error("timing: {0}")]
+    #[error("invalid Raft timing: {0}")]
     Timing(String),
     #[error("the host is shutting down")]
     ShuttingDown,
@@ -84,7 +86,7 @@ struct Host {
     snapshots: Arc<Sender>,
     started: Instant,
     groups: RwLock<BTreeMap<CopysetId, Arc<GroupCore>>>,
-    /// Creating, initializing and dropping happen one at a time.
+    /// Serializes the creation, initialization and removal of groups.
     changing: tokio::sync::Mutex<()>,
     tasks: Mutex<Vec<AbortHandle>>,
     closing: AtomicBool,
@@ -98,7 +100,7 @@ pub struct RaftHost {
     host: Arc<Host>,
 }
 
-/// For what the host itself keeps alive.
+/// A weak `RaftHost`, for objects that the host owns.
 #[derive(Clone)]
 pub struct WeakHost(Weak<Host>);
 
@@ -109,38 +111,38 @@ impl WeakHost {
 }
 
 fn raft_config(timing: &Timing) -> Result<Arc<openraft::Config>, HostError> {
-    // openraft votes against no leader that it heard within `election_timeout_max`.
+    // openraft refuses to vote against a leader that it heard from within `election_timeout_max`.
     let lease = timing.election_max / 2;
-    let patience = timing.election_min.saturating_sub(lease);
+    let timeout_min = timing.election_min.saturating_sub(lease);
     let rule = |holds: bool, text: &str| match holds {
         true => Ok(()),
         false => Err(HostError::Timing(text.to_owned())),
     };
     rule(
-        timing.lease * 21 / 20 <= timing.lease_hold,
-        "lease_hold must exceed lease by a twentieth",
+        timing.lease * 21 / 20 <= timing.vote_delay,
+        "vote_delay must exceed lease by at least 5%",
     )?;
-    rule(timing.lease_hold <= lease, "lease_hold must be at most half of election_max")?;
+    rule(timing.vote_delay <= lease, "vote_delay must be at most half of election_max")?;
     rule(timing.heartbeat < timing.lease, "heartbeat must be shorter than lease")?;
     let millis = |duration: Duration| duration.as_millis() as u64;
     let config = openraft::Config {
         cluster_name: "curve".to_owned(),
-        // `upkeep` sends heartbeats, and `election` decides when to stand. openraft's timers would
-        // wake up each group ten times a second.
+        // `maintenance` sends heartbeats and `election` starts elections. openraft's timers would
+        // wake each group ten times a second.
         enable_tick: false,
-        // How long one may take; with the next it must fit into `election_timeout_min`.
+        // Acts as the heartbeat timeout. Two heartbeats must fit in `election_timeout_min`.
         heartbeat_interval: millis(timing.heartbeat * 9 / 10),
-        election_timeout_min: millis(patience),
+        election_timeout_min: millis(timeout_min),
         election_timeout_max: millis(lease),
         max_payload_entries: APPEND_ENTRIES_MAX,
-        // Purging follows the store's needs, see `upkeep`.
+        // `maintenance` purges logs when the store needs WAL space.
         snapshot_policy: openraft::SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
-        // A leader that restarts does not know what it had acknowledged; it must be elected anew.
+        // A restarted leader does not know what it had acknowledged, so it must be re-elected.
         enable_leader_restore: Some(false),
-        // A replica that was dropped and made again is sent everything instead of a panic of its
-        // leader; being blank it has no vote meanwhile.
+        // Without this, the leader panics when a replica is dropped and recreated. With it, the
+        // leader sends everything again; the replica cannot vote while it is blank.
         allow_log_reversion: Some(true),
         ..openraft::Config::default()
     };
@@ -149,7 +151,7 @@ fn raft_config(timing: &Timing) -> Result<Arc<openraft::Config>, HostError> {
 }
 
 impl RaftHost {
-    /// Frame kinds that `on_request` takes.
+    /// Frame kinds that `on_request` handles.
     pub const KINDS: std::ops::RangeInclusive<u16> = 0x0100..=0x01ff;
 
     /// Starts every recovered group.
@@ -159,9 +161,9 @@ impl RaftHost {
         let principal = Principal::Peer { device: options.device };
         let credentials = Credentials::peer(principal, &options.peer_key);
         let peers = Peers::new(credentials, options.resolver, metrics.clone());
-        let paces = Arc::new(Paces::new(&options.store, &metrics));
-        let snapshots = Sender::new(peers.clone(), metrics.clone(), paces.clone());
-        let room = LogRoom::new(options.store.clone());
+        let rate_limiters = Arc::new(RateLimiters::new(&options.store, &metrics));
+        let snapshots = Sender::new(peers.clone(), metrics.clone(), rate_limiters.clone());
+        let wal_admission = WalAdmission::new(options.store.clone());
         let shared = Shared {
             device: options.device,
             store: options.store,
@@ -170,8 +172,8 @@ impl RaftHost {
             peers,
             metrics,
             clock: Arc::new(LeaseClock::new()),
-            room,
-            paces,
+            wal_admission,
+            rate_limiters,
             children: Children::default(),
             proposal_kib: Arc::new(Semaphore::new(PROPOSALS_KIB_MAX)),
         };
@@ -191,12 +193,12 @@ impl RaftHost {
             let core = host.start_group(group).await?;
             host.insert(core);
         }
-        upkeep::start(&host);
+        maintenance::start(&host);
         Ok(Self { host })
     }
 
-    /// Creates an empty replica that waits for a leader to find it. It has no vote until it has
-    /// received a log, or `GroupHandle::vouch` was called.
+    /// Creates a blank replica that waits for a leader to contact it. It cannot vote until it has
+    /// received a log or `GroupHandle::allow_blank_vote` is called.
     pub async fn create_group(&self, id: CopysetId) -> Result<GroupHandle, HostError> {
         let _one_at_a_time = self.host.changing.lock().await;
         if self.host.get(id).is_some() {
@@ -205,9 +207,9 @@ impl RaftHost {
         Ok(GroupHandle { core: self.host.create(id).await? })
     }
 
-    /// Forms a new group of `voters`. Must be called, with the same voters, at each of them, and
-    /// only once in the life of a group. Creates the replica if it is not there; a replica that
-    /// already has these voters' log is left as it is.
+    /// Bootstraps a new group of `voters`. Must be called on each voter with the same set, and only
+    /// once in the life of a group. Creates the replica if necessary; a replica that already has a
+    /// log with these voters is left unchanged.
     pub async fn initialize(
         &self,
         id: CopysetId,
@@ -227,7 +229,7 @@ impl RaftHost {
         match core.raft.call(|raft| async move { raft.initialize(first).await }).await {
             Ok(()) => Ok(handle),
             Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {
-                // The first leader may have been quicker, with the same voters.
+                // The first leader may already have replicated the same configuration.
                 let same = core.membership().voter_ids().collect::<BTreeSet<_>>() == ids;
                 if same { Ok(handle) } else { Err(HostError::Initialized(id)) }
             }
@@ -238,16 +240,17 @@ impl RaftHost {
         }
     }
 
-    /// Stops a replica and forgets its data. The device must be out of the configuration first.
+    /// Stops a replica and deletes its data. The device must first be removed from the
+    /// configuration.
     pub async fn drop_group(&self, id: CopysetId) -> Result<(), HostError> {
         let _one_at_a_time = self.host.changing.lock().await;
         let core = {
-            let mut groups = self.host.groups.write().unwrap_or_else(PoisonError::into_inner);
+            let mut groups = self.host.groups.write();
             groups.remove(&id).ok_or(HostError::NoGroup(id))?
         };
         self.host.shared.metrics.groups.dec();
         core.stop().await;
-        self.host.forget(id).await
+        self.host.remove_from_store(id).await
     }
 
     pub fn group(&self, id: CopysetId) -> Option<GroupHandle> {
@@ -258,12 +261,12 @@ impl RaftHost {
         WeakHost(Arc::downgrade(&self.host))
     }
 
-    /// Takes a frame of `KINDS`. Answers strangers with a refusal.
+    /// Handles a frame whose kind is in `KINDS`. Rejects callers that are not peers.
     pub fn on_request(&self, request: Request, replier: Replier) {
         let Principal::Peer { device } = request.principal else {
             self.host.shared.metrics.refused_frames.inc();
-            tracing::warn!(principal = ?request.principal, "refused a Raft frame of a stranger");
-            return refuse(replier, Refusal::Stranger);
+            tracing::warn!(principal = ?request.principal, "rejected a Raft frame from a non-peer");
+            return refuse(replier, Refusal::Unauthorized);
         };
         match self.host.get(CopysetId(request.frame.header.group)) {
             Some(core) => core.on_frame(device, request.frame, replier),
@@ -271,9 +274,9 @@ impl RaftHost {
         }
     }
 
-    /// Resolves when a replica has stopped for good without having been asked to: which, and why.
-    /// Its process should end: entries that are never applied are never purged, and in the end
-    /// they fill the log that all replicas of the device share.
+    /// Resolves with the group and the cause when a replica fails permanently. The process should
+    /// then exit: unapplied entries are never purged, and eventually fill the WAL that all replicas
+    /// on the device share.
     pub async fn failure(&self) -> (CopysetId, String) {
         let mut failed = self.host.failed.subscribe();
         loop {
@@ -289,39 +292,41 @@ impl RaftHost {
         self.host.all().iter().map(|core| core.report()).collect()
     }
 
-    /// Bytes per second that it sends at most to make replicas anew; none: as fast as it goes, and
-    /// slower beside clients.
+    /// Limits full snapshots, which rebuild replicas, to `rate` bytes per second. With `None` they
+    /// are throttled only while the host serves clients.
     pub fn limit_recovery(&self, rate: Option<u64>) {
-        self.host.shared.paces.limit(rate);
+        self.host.shared.rate_limiters.limit(rate);
     }
 
     pub fn register_metrics(&self, registry: &mut Registry) {
         self.host.shared.metrics.register(registry);
     }
 
-    /// Hands over what can be handed over, stops every group and closes connections.
+    /// Transfers leadership where possible, stops every group and closes all connections.
     pub async fn shutdown(&self) {
         if self.host.closing.swap(true, Ordering::AcqRel) {
             return;
         }
         let _one_at_a_time = self.host.changing.lock().await;
         let groups = self.host.all();
-        let hand_over =
-            groups.iter().map(|core| upkeep::hand_over(GroupHandle { core: core.clone() }));
-        let _ = tokio::time::timeout(HAND_OVER_MAX, futures::future::join_all(hand_over)).await;
+        let transfers = groups
+            .iter()
+            .map(|core| maintenance::transfer_leadership(GroupHandle { core: core.clone() }));
+        let _ =
+            tokio::time::timeout(SHUTDOWN_TRANSFER_TIMEOUT, futures::future::join_all(transfers))
+                .await;
         self.stop(groups).await;
     }
 
     async fn stop(&self, groups: Vec<Arc<GroupCore>>) {
-        let tasks =
-            std::mem::take(&mut *self.host.tasks.lock().unwrap_or_else(PoisonError::into_inner));
+        let tasks = std::mem::take(&mut *self.host.tasks.lock());
         tasks.iter().for_each(AbortHandle::abort);
         futures::future::join_all(groups.iter().map(|core| core.stop())).await;
-        self.host.groups.write().unwrap_or_else(PoisonError::into_inner).clear();
+        self.host.groups.write().clear();
         self.host.shared.peers.close();
     }
 
-    /// As if the process died: nothing is handed over.
+    /// Simulates a crash: stops without transferring leadership.
     #[cfg(test)]
     pub(crate) async fn kill(&self) {
         self.host.closing.store(true, Ordering::Release);
@@ -331,16 +336,16 @@ impl RaftHost {
 
 impl Host {
     fn get(&self, id: CopysetId) -> Option<Arc<GroupCore>> {
-        self.groups.read().unwrap_or_else(PoisonError::into_inner).get(&id).cloned()
+        self.groups.read().get(&id).cloned()
     }
 
     fn all(&self) -> Vec<Arc<GroupCore>> {
-        self.groups.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+        self.groups.read().values().cloned().collect()
     }
 
     fn insert(&self, core: Arc<GroupCore>) {
         self.shared.metrics.groups.inc();
-        self.groups.write().unwrap_or_else(PoisonError::into_inner).insert(core.id, core);
+        self.groups.write().insert(core.id, core);
     }
 
     async fn create(self: &Arc<Self>, id: CopysetId) -> Result<Arc<GroupCore>, HostError> {
@@ -351,9 +356,9 @@ impl Host {
             if self.shared.children.is_waiting(id) {
                 return Err(HostError::Exists(id));
             }
-            // Left by a call that was cancelled, or a removal that failed: its log and data are
-            // not those of an empty replica.
-            self.forget(id).await?;
+            // A cancelled call or a failed removal left this group in the store. Its log and data
+            // must not survive into a blank replica.
+            self.remove_from_store(id).await?;
         }
         let group = durable(|done| self.shared.store.create_group(id, done)).await?;
         let recovered = RecoveredGroup {
@@ -368,9 +373,9 @@ impl Host {
         Ok(core)
     }
 
-    /// Removes what the store has of a replica that is not running.
-    async fn forget(&self, id: CopysetId) -> Result<(), HostError> {
-        tell(|witness| witness.dropped(ReplicaId { device: self.shared.device, group: id }));
+    /// Removes a stopped replica from the store.
+    async fn remove_from_store(&self, id: CopysetId) -> Result<(), HostError> {
+        notify(|witness| witness.dropped(ReplicaId { device: self.shared.device, group: id }));
         durable(|done| self.shared.store.remove_group(id, done)).await
     }
 
@@ -378,7 +383,7 @@ impl Host {
         &self,
         found: RecoveredGroup,
     ) -> BoxFuture<'_, Result<Arc<GroupCore>, HostError>> {
-        compiled_here(self.start_replica(found))
+        boxed(self.start_replica(found))
     }
 
     async fn start_replica(&self, found: RecoveredGroup) -> Result<Arc<GroupCore>, HostError> {
@@ -389,7 +394,7 @@ impl Host {
         let replica = Replica::new(group.clone(), applied, state, shared.children.clone(), make)
             .map_err(|source| HostError::StateMachine { id, source })?;
         let installs = InstallGate::new();
-        let heard = Arc::<Heard>::default();
+        let acks = Arc::<QuorumAcks>::default();
         let start = || {
             let log = LogStore::new(
                 shared.store.clone(),
@@ -402,21 +407,23 @@ impl Host {
             let network = NetworkFactory {
                 group: id,
                 peers: shared.peers.clone(),
-                heard: heard.clone(),
+                acks: acks.clone(),
                 snapshots: self.snapshots.clone(),
             };
             OpenRaft::new(NodeId(shared.device), self.config.clone(), network, log, machine)
         };
         let mut started = start().await;
-        if started.is_err() && damage::mend(&shared.store, &group, applied).await? {
+        if started.is_err() && corruption::repair_log(&shared.store, &group, applied).await? {
             started = start().await;
         }
         let started = started.map_err(|error| HostError::Raft { id, reason: error.to_string() })?;
         let raft = Raft::new(started);
-        let who = ReplicaId { device: shared.device, group: id };
-        tell(|witness| witness.started(who, vote, group.owes().or(group.log_state().last)));
+        let replica_id = ReplicaId { device: shared.device, group: id };
+        notify(|witness| {
+            witness.started(replica_id, vote, group.owes().or(group.log_state().last))
+        });
         let (inbox, deliveries) = mpsc::channel(INBOX_MAX);
-        let gate = Gate::new(shared.timing.lease_hold, self.started);
+        let vote_guard = VoteGuard::new(shared.timing.vote_delay, self.started);
         let core = Arc::new(GroupCore {
             id,
             shared,
@@ -424,42 +431,44 @@ impl Host {
             raft: raft.clone(),
             group,
             replica,
-            gate,
-            heard,
+            vote_guard,
+            acks,
             installs,
             inbox,
             snapshots: Receiver::default(),
             filling: tokio::sync::Mutex::default(),
             leadership: watch::Sender::new(Leadership::default()),
-            is_vouched_for: AtomicBool::new(false),
-            handing_over: std::sync::atomic::AtomicU64::new(0),
+            may_vote_blank: AtomicBool::new(false),
+            transfer_term: std::sync::atomic::AtomicU64::new(0),
             changing: tokio::sync::Mutex::default(),
             tasks: Mutex::default(),
         });
-        core.spawn(serve_appends(who, raft, deliveries));
-        core.spawn(attend(core.clone(), self.failed.clone()));
+        core.spawn(serve_appends(replica_id, raft, deliveries));
+        core.spawn(supervise(core.clone(), self.failed.clone()));
         Ok(core)
     }
 }
 
-/// Starts something, and waits until it is on the device.
+/// Starts a store operation and waits until it is durable.
 async fn durable<T>(start: impl FnOnce(Done) -> Result<T, StoreError>) -> Result<T, HostError> {
     let (done, durable) = oneshot::channel();
-    let started = patiently(|| start(Box::new(|result| drop(done.send(result)))))?;
+    let started = block_in_place(|| start(Box::new(|result| drop(done.send(result)))))?;
     durable.await.map_err(|_| HostError::ShuttingDown)??;
     Ok(started)
 }
 
-/// Follows a group until its Raft ends. Who asks for that ends this task first (`GroupCore::stop`),
-/// so an end that is seen here is a failure.
-async fn attend(core: Arc<GroupCore>, failed: watch::Sender<Option<(CopysetId, String)>>) {
+/// Runs a group's election task until Raft stops. `GroupCore::stop` aborts this task before it
+/// stops Raft, so a stop seen here is a failure.
+async fn supervise(core: Arc<GroupCore>, failed: watch::Sender<Option<(CopysetId, String)>>) {
     follow_leadership(core.clone()).await;
-    let why = core.look(|m| m.running_state.clone()).err().unwrap_or(Fatal::Panicked);
+    let why = core.with_metrics(|m| m.running_state.clone()).err().unwrap_or(Fatal::Panicked);
     if matches!(why, Fatal::StorageError(_)) {
-        // If it met damage in its log, the next start shall not meet it again.
-        let mended = damage::mend(&core.shared.store, &core.group, core.replica.applied());
-        if let Err(error) = mended.await {
-            tracing::warn!(group = %core.id, %error, "the log was not mended");
+        // If the cause was a corrupt log entry, remove it so that the next start succeeds.
+        let repaired =
+            corruption::repair_log(&core.shared.store, &core.group, core.replica.applied());
+        if let Err(error) = repaired.await {
+            let error = with_causes(&error);
+            tracing::warn!(group = %core.id, error, "failed to repair the Raft log");
         }
     }
     failed.send_modify(|first| {

@@ -1,4 +1,4 @@
-//! Frames from peers, to the group they are for.
+//! Handles the frames that peers send to one group.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,16 +16,16 @@ use crate::codec::message::{self, Refusal};
 use crate::core::GroupCore;
 use crate::handle::Raft;
 use crate::peers::Lane;
-use crate::room::Admitted;
 use crate::snapshot::refuse;
 use crate::types::{AppendRequest, Vote, VoteRequest, VoteResponse, log_id, position};
-use crate::witness::{ReplicaId, tell};
+use crate::wal_admission::Admitted;
+use crate::witness::{ReplicaId, notify};
 
-/// Appends of one group that wait for its Raft core. Leaders keep four in flight, so this is full
-/// only when the core hangs.
+/// Maximum appends queued for a group's Raft core. A leader keeps four in flight, so the queue
+/// fills only if the core hangs.
 pub(crate) const INBOX_MAX: usize = 64;
 
-/// With the room that it takes in the log, until it is answered.
+/// A queued append, with the WAL space reserved for it until it is answered.
 pub(crate) type Delivery = (AppendRequest, Option<Admitted>, Replier);
 
 impl GroupCore {
@@ -45,7 +45,7 @@ impl GroupCore {
         };
         if let Err((replier, refusal)) = result {
             self.shared.metrics.refused_frames.inc();
-            tracing::debug!(group = %self.id, %from, ?refusal, "refused a frame");
+            tracing::debug!(group = %self.id, %from, ?refusal, "rejected a Raft frame");
             refuse(replier, refusal);
         }
     }
@@ -60,35 +60,34 @@ impl GroupCore {
         let request = match message::decode_append(frame.body, &frame.sums) {
             Ok(request) => request,
             Err(error) => {
-                tracing::warn!(group = %self.id, %from, %error, "malformed append");
+                tracing::warn!(group = %self.id, %from, %error, "rejected a malformed append");
                 return Err((replier, Refusal::Malformed));
             }
         };
-        if !self.may_speak(&request.vote, from) {
-            return Err((replier, Refusal::Stranger));
+        if !self.is_valid_sender(&request.vote, from) {
+            return Err((replier, Refusal::Unauthorized));
         }
-        // A heartbeat needs no room.
         let len = if request.entries.is_empty() { 0 } else { len };
-        let Some(room) = self.admit_bytes(len) else {
+        let Some(reservation) = self.admit_bytes(len) else {
             return Err((replier, Refusal::Busy));
         };
-        if !self.gate.admit_leader(&request.vote.leader_id, Instant::now()) {
+        if !self.vote_guard.admit_leader(&request.vote.leader_id, Instant::now()) {
             return Err((replier, Refusal::Deposed));
         }
-        self.inbox.try_send((request, room, replier)).map_err(|error| match error {
+        self.inbox.try_send((request, reservation, replier)).map_err(|error| match error {
             mpsc::error::TrySendError::Full((_, _, replier)) => (replier, Refusal::Busy),
             mpsc::error::TrySendError::Closed((_, _, replier)) => (replier, Refusal::Stopped),
         })
     }
 
-    /// Whether a peer speaks for itself, as one that leads or may be elected.
-    fn may_speak(&self, vote: &Vote, from: DeviceId) -> bool {
-        message::speaks_for(vote, from) && self.may_lead(from)
+    /// Whether the sender is the leader or candidate that `vote` names, and is allowed to lead.
+    fn is_valid_sender(&self, vote: &Vote, from: DeviceId) -> bool {
+        message::is_sender(vote, from) && self.may_lead(from)
     }
 
-    /// Room for an append; one without entries needs none, however full the log is.
+    /// Reserves WAL space for an append. A heartbeat (`len` 0) needs none and is always admitted.
     fn admit_bytes(&self, len: usize) -> Option<Option<Admitted>> {
-        if len == 0 { Some(None) } else { self.shared.room.admit_append(len).map(Some) }
+        if len == 0 { Some(None) } else { self.shared.wal_admission.admit_append(len).map(Some) }
     }
 
     fn on_vote(
@@ -102,8 +101,8 @@ impl GroupCore {
             Ok(request) => request,
             Err(_) => return Err((replier, Refusal::Malformed)),
         };
-        if !self.may_speak(&request.vote, from) {
-            return Err((replier, Refusal::Stranger));
+        if !self.is_valid_sender(&request.vote, from) {
+            return Err((replier, Refusal::Unauthorized));
         }
         let this = self.clone();
         tokio::spawn(async move {
@@ -123,23 +122,24 @@ impl GroupCore {
         VoteResponse::new(self.vote(), last, false)
     }
 
-    /// A blank replica has no vote unless somebody vouches for it; that of one which lost entries is what it would
-    /// be with them.
+    /// A blank replica votes only if it is known to be new. A replica that lost entries to
+    /// corruption votes as if it still had them.
     fn may_get_vote(&self, request: &VoteRequest) -> bool {
-        let owed = self.group.owes().map(log_id);
-        let knows = !self.is_blank() || self.is_vouched_for.load(Ordering::Acquire);
-        knows && owed.is_none_or(|owed| request.last_log_id >= Some(owed))
+        let lost_upto = self.group.owes().map(log_id);
+        let knows = !self.is_blank() || self.may_vote_blank.load(Ordering::Acquire);
+        knows && lost_upto.is_none_or(|lost_upto| request.last_log_id >= Some(lost_upto))
     }
 
     async fn pre_vote(&self, request: VoteRequest) -> Option<VoteResponse> {
-        if !self.may_get_vote(&request) || !self.gate.may_replace(Instant::now()) {
+        if !self.may_get_vote(&request) || !self.vote_guard.may_replace(Instant::now()) {
             return Some(self.denial());
         }
         self.raft.call(|raft| async move { raft.pre_vote(request).await }).await.ok()
     }
 
-    /// See `gate`. openraft's own lease is longer; when the leader's connection is gone, only ours
-    /// counts, and the request is passed on as one that the leader wished for.
+    /// Applies the rules of `vote_guard`. openraft's own lease is longer than our vote delay. When
+    /// the leader's connection is lost, only ours should apply, so the request is passed on as a
+    /// leadership transfer.
     async fn vote_for(&self, mut request: VoteRequest) -> Option<VoteResponse> {
         if !self.may_get_vote(&request) {
             return Some(self.denial());
@@ -147,15 +147,15 @@ impl GroupCore {
         if request.leadership_transfer {
             return self.vote_with_raft(request).await;
         }
-        if !self.gate.may_replace(Instant::now()) {
+        if !self.vote_guard.may_replace(Instant::now()) {
             return Some(self.denial());
         }
         let lost = self.followed().filter(|leader| self.has_lost(leader.node_id.0));
-        let deposed = lost.filter(|leader| self.gate.depose(*leader, Instant::now()));
+        let deposed = lost.filter(|leader| self.vote_guard.depose(*leader, Instant::now()));
         request.leadership_transfer = deposed.is_some();
         let response = self.vote_with_raft(request).await;
         if let Some(leader) = deposed {
-            self.gate.reinstate(leader);
+            self.vote_guard.reinstate(leader);
         }
         response
     }
@@ -164,10 +164,10 @@ impl GroupCore {
         self.raft.call(|raft| async move { raft.vote(request).await }).await.ok()
     }
 
-    /// Whether a leader's connection has gone, and it was not heard since.
+    /// Whether the connection to `leader` was lost and the leader has not been heard from since.
     pub(crate) fn has_lost(&self, leader: DeviceId) -> bool {
         let link = self.shared.peers.link(leader, Lane::Control);
-        leader != self.device() && link.has_lost_leader(self.gate.heard())
+        leader != self.device() && link.has_lost_leader(self.vote_guard.last_heard())
     }
 
     fn on_transfer(
@@ -180,16 +180,16 @@ impl GroupCore {
             Ok(request) => request,
             Err(_) => return Err((replier, Refusal::Malformed)),
         };
-        if !self.may_speak(request.from_leader(), from) {
-            return Err((replier, Refusal::Stranger));
+        if !self.is_valid_sender(request.from_leader(), from) {
+            return Err((replier, Refusal::Unauthorized));
         }
-        let raft = self.raft.clone();
+        let (raft, group) = (self.raft.clone(), self.id);
         tokio::spawn(async move {
-            // Waits until the log is complete; the answer need not.
+            // This waits for the log to catch up, which must not delay the reply.
             let taken_over =
                 raft.call(|raft| async move { raft.handle_transfer_leader(request).await });
             if let Err(error) = taken_over.await {
-                tracing::warn!(%error, "leadership was not taken over");
+                tracing::warn!(%group, %from, %error, "failed to take over leadership");
             }
         });
         tokio::spawn(replier.reply(message::encode_done(), Bytes::new()));
@@ -205,15 +205,16 @@ impl GroupCore {
         let granted = last.is_some()
             && probe.last >= last
             && self.followed() == Some(probe.leader)
-            && self.gate.may_replace(Instant::now())
+            && self.vote_guard.may_replace(Instant::now())
             && self.has_lost(probe.leader.node_id.0);
         tokio::spawn(replier.reply(message::encode_probe_reply(granted), Bytes::new()));
         Ok(())
     }
 }
 
-/// Hands appends to Raft in order and answers each when it is durable. The futures are polled
-/// first in the order they were pushed, and their first poll queues the append.
+/// Passes appends to Raft in order and replies to each once it is durable. Order is preserved
+/// because the futures are first polled in the order they were pushed, and the first poll queues
+/// the append.
 pub(crate) async fn serve_appends(
     replica: ReplicaId,
     raft: Raft,
@@ -224,7 +225,7 @@ pub(crate) async fn serve_appends(
         tokio::select! {
             biased;
             delivery = inbox.recv(), if pending.len() < INBOX_MAX => {
-                let Some((request, room, replier)) = delivery else { return };
+                let Some((request, reservation, replier)) = delivery else { return };
                 let raft = raft.clone();
                 let term = request.vote.leader_id.into();
                 let last = request.entries.last().map(|entry| position(&entry.log_id));
@@ -234,13 +235,13 @@ pub(crate) async fn serve_appends(
                     let body = match appended.await {
                         Ok(response) => {
                             if let Some(last) = last.filter(|_| response.is_success()) {
-                                tell(|witness| witness.acknowledged(replica, term, last));
+                                notify(|witness| witness.acknowledged(replica, term, last));
                             }
                             message::encode_append_reply(&response)
                         }
                         Err(_) => Refusal::Stopped.encode(),
                     };
-                    drop(room);
+                    drop(reservation);
                     replier.reply(body, Bytes::new()).await;
                 });
             }

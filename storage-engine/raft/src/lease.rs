@@ -1,21 +1,21 @@
-//! Whether time measured by the monotonic clock can be trusted for a lease.
+//! Detects system suspend, which invalidates leases measured with the monotonic clock.
 //!
-//! CLOCK_MONOTONIC stands still while the machine sleeps, CLOCK_BOOTTIME does not. When their
-//! distance has grown, the machine slept, and no lease that began before is worth anything. What
-//! remains is drift between running clocks: `Timing::lease_hold` tolerates a twentieth.
+//! CLOCK_MONOTONIC stops during suspend and CLOCK_BOOTTIME does not. If their difference grows, the
+//! machine was suspended and every earlier lease is invalid. Drift between running clocks is
+//! covered by `Timing::vote_delay`, which tolerates 5%.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use nix::time::{ClockId, clock_gettime};
+use parking_lot::Mutex;
 
-/// Less than this is the time between reading the two clocks.
+/// A smaller increase is attributed to the delay between reading the two clocks.
 const SLEEP_MIN: Duration = Duration::from_millis(5);
 
 struct Seen {
     /// Boot time minus monotonic time.
     distance: Duration,
-    /// No sleep is known after this.
+    /// When the last suspend was detected.
     awake_since: Option<Instant>,
 }
 
@@ -32,13 +32,13 @@ impl LeaseClock {
         Self(Mutex::new(Seen { distance: distance().unwrap_or_default(), awake_since: None }))
     }
 
-    /// Whether `age`, measured by the monotonic clock up to now, is the true one.
+    /// Whether `age`, measured with the monotonic clock and ending now, includes no suspend.
     pub fn trusts(&self, age: Duration) -> bool {
         distance().is_some_and(|distance| self.trusts_at(age, distance, Instant::now()))
     }
 
     fn trusts_at(&self, age: Duration, distance: Duration, now: Instant) -> bool {
-        let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = self.0.lock();
         if distance > seen.distance + SLEEP_MIN {
             *seen = Seen { distance, awake_since: Some(now) };
         }
@@ -51,9 +51,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lease_from_before_a_sleep_is_worth_nothing() {
+    fn a_suspend_invalidates_earlier_leases() {
         let clock = LeaseClock::new();
-        let before = clock.0.lock().expect("lock").distance;
+        let before = clock.0.lock().distance;
         let (now, age) = (Instant::now(), Duration::from_millis(100));
         assert!(clock.trusts_at(age, before, now));
         let slept = before + Duration::from_secs(3);

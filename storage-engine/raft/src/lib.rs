@@ -1,19 +1,19 @@
-//! Many Raft groups in one process, over one log and one set of connections.
+//! Multi-Raft: many groups in one process, sharing one write-ahead log (WAL) and one set of
+//! connections.
 //!
-//! `host` starts and stops groups and takes in frames, `group` is what callers hold, `machine` is
-//! what they implement. Nothing here knows what a command means, what a copyset stores, or where a
-//! peer lives (`Resolve` does).
+//! `host` starts and stops groups and routes frames to them, `group` is the callers' handle, and
+//! `machine` has the traits that they implement. This crate does not interpret commands or know
+//! what a copyset stores, and it looks up peer addresses through `Resolve`.
 
+mod append_batching;
 mod blocking;
 mod codec;
 mod core;
 mod election;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
-mod gate;
 mod group;
 mod handle;
-mod heard;
 mod host;
 mod inbox;
 mod lease;
@@ -22,27 +22,29 @@ mod machine;
 mod metrics;
 mod network;
 mod options;
-mod pace;
 mod peers;
+mod quorum_ack;
+mod rate_limit;
 mod replica;
-mod room;
 mod runtime;
 mod snapshot;
-mod thrift;
 mod types;
+mod vote_guard;
+mod wal_admission;
 pub mod witness;
 
-pub use blocking::{in_thread, patiently};
+pub use blocking::{block_in_place, in_thread};
 pub use group::{ChangeError, GroupHandle, Leadership, ProposeError, ReadError, TransferError};
 pub use host::{HostError, RaftHost, WeakHost};
 pub use machine::{
-    Answer, Division, Mending, NoParts, Part, SnapshotSink, SnapshotSource, StateMachine,
+    Answer, NoParts, Part, PartManifest, RepairFuture, SnapshotSink, SnapshotSource, Split,
+    StateMachine,
 };
 pub use options::{Factory, GroupReport, HostOptions, ReadPolicy, Resolve, Timing};
 pub use peers::DialError;
 
-/// What the owner of a host needs of the store to open its device and to implement a
-/// `StateMachine`, for crates that may not know the store itself.
+/// Re-exports the store types needed to open a device and implement a `StateMachine`, for crates
+/// that may not depend on the store.
 pub mod device {
     pub use curve_store::{
         Apply, DeviceState, Disk, FileDisk, FormatOptions, Group, LogEntry, LogPosition,

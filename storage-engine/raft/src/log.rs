@@ -1,7 +1,7 @@
-//! openraft's log storage on a group of the store.
+//! openraft's log storage, implemented on a store `Group`.
 //!
-//! The store fires completions of one device in log order, which is exactly the watermark that
-//! openraft expects; nothing is reordered or awaited here but votes.
+//! The store completes a device's writes in log order, which is the flush watermark that openraft
+//! expects. Nothing is reordered here, and only votes are awaited.
 
 use std::fmt::Debug;
 use std::io;
@@ -10,29 +10,30 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use curve_store::{Group, LogEntry, Store, StoreError};
+use curve_store::{Done, Group, LogEntry, Store, StoreError};
+use curve_types::CopysetId;
 use futures::Stream;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader};
 use tokio::sync::oneshot;
 
-use crate::blocking::patiently;
+use crate::blocking::block_in_place;
 use crate::codec::entry::{from_log, to_log};
 use crate::types::{Entry, LogId, Types, Vote, log_id, position, raft_vote, stored_vote};
-use crate::witness::{ReplicaId, tell};
+use crate::witness::{ReplicaId, notify};
 
-/// Bytes of entries in one append to a peer; a single longer entry goes alone.
+/// Maximum bytes per append to a peer; a larger entry is sent on its own.
 const APPEND_BYTES_MAX: usize = 1 << 20;
-/// Bytes of entries read at once to be applied.
+/// Maximum bytes read per batch of entries to apply.
 const APPLY_BYTES_MAX: usize = 2 << 20;
 
-/// Lets an append that continues a snapshot wait until that snapshot is installed: openraft takes
+/// Makes an append that follows a snapshot wait until the snapshot is installed. openraft handles
 /// the two on different tasks.
 pub(crate) struct InstallGate {
     exclusive: tokio::sync::Mutex<()>,
-    /// Snapshots that were handed to openraft and are not yet installed, refused or failed.
+    /// Number of snapshots passed to openraft that are not yet installed, rejected or failed.
     pending: AtomicUsize,
-    /// One of them failed; the replica is about to stop.
+    /// An install failed; the replica is about to stop.
     failed: AtomicBool,
 }
 
@@ -45,7 +46,7 @@ impl InstallGate {
         })
     }
 
-    /// A snapshot is on its way through openraft until the returned value is dropped.
+    /// Marks a snapshot as pending until the returned guard is dropped.
     pub fn announce(self: &Arc<Self>) -> Announced {
         self.pending.fetch_add(1, Ordering::AcqRel);
         Announced(self.clone())
@@ -55,7 +56,7 @@ impl InstallGate {
         self.failed.store(true, Ordering::Release);
     }
 
-    /// The right to change the log, or to install, alone.
+    /// Locks the log for a modification or a snapshot install.
     pub async fn exclusive(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.exclusive.lock().await
     }
@@ -88,9 +89,9 @@ impl LogStore {
         self.group.log_state().last.map_or(0, |last| last.index + 1)
     }
 
-    /// Waits while the log ends before `index` and a snapshot is on its way that will close the
-    /// gap, then gives the exclusive right to change the log. Looks from time to time: the
-    /// announcement ends only when Raft has answered, and Raft is what waits here.
+    /// Waits while the log ends before `index` and a pending snapshot will close the gap, then
+    /// locks the log. It polls, because a snapshot stays pending until Raft replies, and Raft is
+    /// the caller waiting here.
     async fn wait_for_base(&self, index: u64) -> io::Result<tokio::sync::MutexGuard<'_, ()>> {
         loop {
             let guard = self.gate.exclusive().await;
@@ -102,11 +103,12 @@ impl LogStore {
                 return Err(io::Error::other("the snapshot before this entry was not installed"));
             }
             drop(guard);
-            tokio::time::sleep(INSTALL_LOOK).await;
+            tokio::time::sleep(INSTALL_POLL).await;
         }
     }
 
-    /// For peers `with_payloads`, for ourselves with those that the state machine looks at.
+    /// Reads entries. Peers need `with_payloads`; local reads load payloads only if the state
+    /// machine uses them.
     fn read(
         &self,
         range: Range<u64>,
@@ -117,9 +119,9 @@ impl LogStore {
             true => self.group.entries(range.clone(), bytes_max),
             false => self.group.entries_to_apply(range.clone(), bytes_max),
         };
-        // Recent entries are in memory; older ones cost a read of the disk.
+        // Recent entries are cached; older ones need a disk read.
         let recent = range.start + RECENT_ENTRIES >= self.next_index();
-        let entries = if recent { read() } else { patiently(read) };
+        let entries = if recent { read() } else { block_in_place(read) };
         entries
             .map_err(io::Error::other)?
             .into_iter()
@@ -128,9 +130,9 @@ impl LogStore {
     }
 }
 
-/// Between looks at whether a snapshot has been installed.
-const INSTALL_LOOK: Duration = Duration::from_millis(5);
-/// Entries this close to the end are taken to be in the store's cache.
+/// Polling interval while waiting for a snapshot install.
+const INSTALL_POLL: Duration = Duration::from_millis(5);
+/// Entries this close to the end of the log are assumed to be in the store's cache.
 const RECENT_ENTRIES: u64 = 2048;
 
 fn to_range(range: &impl RangeBounds<u64>) -> Range<u64> {
@@ -148,7 +150,7 @@ fn to_range(range: &impl RangeBounds<u64>) -> Range<u64> {
 }
 
 impl RaftLogReader<Types> for LogStore {
-    /// Asked for positions and configurations, when a replica starts.
+    /// openraft calls this at startup, to find log ids and configurations.
     async fn try_get_log_entries<RB>(&mut self, range: RB) -> io::Result<Vec<Entry>>
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
@@ -219,7 +221,7 @@ impl RaftLogStorage<Types> for LogStore {
         self.group.save_vote(stored_vote(vote), Box::new(|result| drop(done.send(result))));
         durable.await.map_err(io::Error::other)?.map_err(io::Error::other)?;
         let (device, group) = (self.store.superblock().device, self.group.id());
-        tell(|witness| witness.voted(ReplicaId { device, group }, vote.leader_id.into()));
+        notify(|witness| witness.voted(ReplicaId { device, group }, vote.leader_id.into()));
         Ok(())
     }
 
@@ -239,14 +241,14 @@ impl RaftLogStorage<Types> for LogStore {
         });
         let append = || self.group.append(entries, done);
         let usage = self.store.usage();
-        let roomy = usage.wal_bytes_used < usage.wal_bytes_total / 2;
-        if roomy { append() } else { patiently(append) }.map_err(io::Error::other)
+        let has_space = usage.wal_bytes_used < usage.wal_bytes_total / 2;
+        if has_space { append() } else { block_in_place(append) }.map_err(io::Error::other)
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         let _exclusive = self.gate.exclusive().await;
         self.group
-            .truncate_after(last.map(|last| last.index), Box::new(log_failure))
+            .truncate_after(last.map(|last| last.index), log_failure(self.group.id(), "truncate"))
             .map_err(io::Error::other)
     }
 
@@ -256,14 +258,18 @@ impl RaftLogStorage<Types> for LogStore {
         if purged.is_some_and(|purged| purged.index >= upto.index) {
             return Ok(());
         }
-        self.group.purge(position(&upto), Box::new(log_failure)).map_err(io::Error::other)
+        let done = log_failure(self.group.id(), "purge");
+        self.group.purge(position(&upto), done).map_err(io::Error::other)
     }
 }
 
-/// Nobody waits for a truncation or a purge to be durable: both come before whatever is written
-/// next. If they failed, so has the store, and it has told its owner.
-fn log_failure(result: Result<(), StoreError>) {
-    if let Err(error) = result {
-        tracing::error!(%error, "log change was not written");
-    }
+/// Completion callback for a truncation or purge. Neither is awaited, because both are ordered
+/// before any later write. If one fails, the store has failed and has notified its owner.
+fn log_failure(group: CopysetId, operation: &'static str) -> Done {
+    Box::new(move |result| {
+        if let Err(error) = result {
+            let error = curve_wire::with_causes(&error);
+            tracing::error!(%group, operation, error, "failed to persist a Raft log change");
+        }
+    })
 }

@@ -1,4 +1,4 @@
-//! What a group replicates: the deterministic state machine that its owner implements.
+//! The deterministic state machine that a group replicates, and its snapshot interfaces.
 
 use std::io;
 use std::pin::Pin;
@@ -7,27 +7,27 @@ use bytes::Bytes;
 use curve_store::{Apply, ChunkView, Install, LogPosition};
 use curve_types::{ChunkKey, CopysetId, DeviceId};
 
-/// What became of a command.
+/// Result of applying a command.
 pub struct Answer {
-    /// For whoever proposed it.
+    /// Returned to the proposer.
     pub reply: Bytes,
-    /// Set if it divides the group.
-    pub division: Option<Division>,
+    /// Set if the command splits the group.
+    pub split: Option<Split>,
 }
 
 impl From<Bytes> for Answer {
     fn from(reply: Bytes) -> Self {
-        Self { reply, division: None }
+        Self { reply, split: None }
     }
 }
 
-/// Some of a group's chunks are another's from a command on. That has the same members, and its log
-/// goes on where the command was.
-pub struct Division {
+/// Moves some of a group's chunks to a new group. The new group has the same members, and its log
+/// continues from the position of the split command.
+pub struct Split {
     pub id: CopysetId,
-    /// The new group's own, as `StateMachine::state` would return it.
+    /// The new group's initial state, in the format of `StateMachine::state`.
     pub state: Bytes,
-    /// Which chunks it gets.
+    /// Selects the chunks that move to the new group.
     pub moves: Box<dyn Fn(&ChunkKey) -> bool + Send>,
 }
 
@@ -37,12 +37,12 @@ pub struct Division {
 /// Use the given `Apply` for every change of chunks; never call `Group::begin_apply`,
 /// `Group::view` or `Group::begin_install` from inside these methods.
 pub trait StateMachine: Send + 'static {
-    /// Carries out a committed command and returns the answer for whoever proposed it. Every
-    /// replica must come to the same state and answer: no clock, no randomness, no local settings.
-    /// `header` and `payload` are what `GroupHandle::propose` was given.
+    /// Applies a committed command and returns the reply for its proposer. Must be deterministic:
+    /// every replica has to reach the same state and reply, so no clocks, randomness or local
+    /// settings. `header` and `payload` are the arguments of `GroupHandle::propose`.
     ///
-    /// An error stops this replica for good (it would differ from its peers otherwise); a command
-    /// that is merely refused is an answer.
+    /// An error stops this replica permanently, since it would otherwise diverge from its peers.
+    /// Report a rejected command in the reply instead.
     fn apply(
         &mut self,
         apply: &Apply<'_>,
@@ -51,43 +51,44 @@ pub trait StateMachine: Send + 'static {
         payload: Bytes,
     ) -> io::Result<Answer>;
 
-    /// Called in the place of `apply`: the group goes on from one replica that was left alone. What only the others
-    /// had is lost, and what the log had from this index on, which may have been applied. The default does nothing.
+    /// Called instead of `apply` for the entry of a forced recovery (`RaftHost::recover_alone`).
+    /// Entries that only other replicas had are lost. So are the old log's entries from this index
+    /// on, which may already have been applied. The default does nothing.
     fn recovered(&mut self, position: LogPosition) -> io::Result<()> {
         let _ = position;
         Ok(())
     }
 
-    /// Whether `apply` looks at payloads. For one that only hands them to `Apply::write_payload`, those
-    /// which are on the device are not read back, and zeroes of the same length stand for them: after
-    /// a start that saves one read for each write that was under way.
+    /// Whether `apply` reads payloads. If it only passes them to `Apply::write_payload`, payloads
+    /// already on the device are not read back, and zeroes of the same length take their place.
+    /// After a restart this saves one read per replayed write.
     fn reads_payloads(&self) -> bool {
         true
     }
 
-    /// Everything but the chunks, as a blob: it goes into checkpoints and snapshots, and `restore`
-    /// of another replica (perhaps of a later version) reads it. At most 64 MiB.
+    /// Serializes all state except the chunks, for checkpoints and snapshots. `restore` reads it,
+    /// possibly on another replica with a later version. At most 64 MiB.
     fn state(&self) -> Bytes;
 
-    /// Replaces the state by one that `state` returned. The chunks are already switched.
+    /// Replaces the state with one returned by `state`. The chunks have already been replaced.
     fn restore(&mut self, state: Bytes) -> io::Result<()>;
 
-    /// The chunks of a snapshot, as parts. The default has none.
+    /// Returns the chunks of a snapshot as a sequence of parts. The default has none.
     fn snapshot(&self, view: ChunkView) -> Box<dyn SnapshotSource> {
         drop(view);
         Box::new(NoParts)
     }
 
-    /// Takes in what a peer's `snapshot` gave. The default expects no part.
+    /// Returns a sink for the parts of a peer's `snapshot`. The default accepts no parts.
     fn begin_install(&self) -> Box<dyn SnapshotSink> {
         Box::new(NoParts)
     }
 }
 
-/// Parts of a pinned state, in order. May block on the disk.
+/// Produces the parts of a pinned state, in order. May block on disk IO.
 pub trait SnapshotSource: Send + 'static {
-    /// Called before the first part, if the receiver has the state as the entry at `index` left it:
-    /// what has not changed since may be named instead of sent.
+    /// Makes the snapshot incremental. Called before the first part if the receiver has applied the
+    /// log up to `index`; data unchanged since then may be referenced instead of sent.
     fn since(&mut self, index: u64) {
         let _ = index;
     }
@@ -95,29 +96,29 @@ pub trait SnapshotSource: Send + 'static {
     /// The next part, at most 1 MiB; `None` after the last.
     fn next(&mut self) -> io::Result<Option<Bytes>>;
 
-    /// Called with the error of `next`; `Ok` if that is to be called again and gets further.
-    /// `receiver` waits 30 s for a part.
-    fn mend(&mut self, error: io::Error, receiver: DeviceId) -> Mending<'_> {
+    /// Tries to repair the cause of an error from `next`. After `Ok`, `next` is called again and
+    /// must make progress. `receiver` times out after 30 s without a part.
+    fn repair(&mut self, error: io::Error, receiver: DeviceId) -> RepairFuture<'_> {
         let _ = receiver;
         Box::pin(std::future::ready(Err(error)))
     }
 
-    /// Like `next`, but the part may leave blocks to another replica: filled in, it has 1 MiB at most.
-    /// The default leaves none.
-    fn next_outline(&mut self) -> io::Result<Option<Part>> {
+    /// Like `next`, but may return a manifest, whose blocks another replica supplies. The filled-in
+    /// part is at most 1 MiB. The default never returns a manifest.
+    fn next_manifest(&mut self) -> io::Result<Option<Part>> {
         Ok(self.next()?.map(Part::Whole))
     }
 
-    /// Has the next parts bring what `SnapshotSink::put_filled` missed.
-    fn again(&mut self, missing: Bytes) -> io::Result<()> {
+    /// Adds to the following parts the blocks that `SnapshotSink::put_filled` reported missing.
+    fn resend(&mut self, missing: Bytes) -> io::Result<()> {
         let _ = missing;
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Called at the other replica, of a state that is not before that of the snapshot, whose last
-    /// entry was at `index`: fills in an outline, but for what has changed since.
-    fn fill(&mut self, outline: Bytes, index: u64) -> io::Result<Bytes> {
-        let _ = (outline, index);
+    /// Fills in a manifest of a snapshot taken at `index`, omitting blocks that have changed since.
+    /// Called on another replica than the sender, whose state is at `index` or later.
+    fn fill(&mut self, manifest: PartManifest, index: u64) -> io::Result<Bytes> {
+        let _ = (manifest, index);
         Err(io::ErrorKind::Unsupported.into())
     }
 }
@@ -126,30 +127,35 @@ pub trait SnapshotSource: Send + 'static {
 #[derive(Debug)]
 pub enum Part {
     Whole(Bytes),
-    /// It only names some blocks, which another replica is to put in: so all replicas fill a new one
-    /// at once. What that one does not have any more as it was comes from the sender.
-    Outline(Bytes),
+    /// Sent by reference: the receiver fetches the blocks from another replica, so that all
+    /// replicas contribute to a rebuild in parallel. The sender supplies any block that has changed
+    /// on that replica.
+    Manifest(PartManifest),
 }
 
-/// What `SnapshotSource::mend` does.
-pub type Mending<'a> = Pin<Box<dyn Future<Output = io::Result<()>> + Send + 'a>>;
+/// A snapshot part that lists blocks instead of containing them. The state machine defines the
+/// encoding.
+pub type PartManifest = Bytes;
 
-/// Receives the parts in order. May block on the disk.
+/// Future returned by `SnapshotSource::repair`.
+pub type RepairFuture<'a> = Pin<Box<dyn Future<Output = io::Result<()>> + Send + 'a>>;
+
+/// Consumes the parts of a snapshot, in order. May block on disk IO.
 pub trait SnapshotSink: Send + 'static {
-    /// Validates a part and puts its chunks into `install`, whose switch the host makes. An error
-    /// of kind `InvalidData` makes the next snapshot a whole one.
+    /// Validates a part and writes its chunks to `install`, which the host later commits. After an
+    /// `InvalidData` error, the next snapshot is a full one.
     fn put(&mut self, install: &Install, part: Bytes) -> io::Result<()>;
 
-    /// The same of an outline and what another replica made of it, if it answered. Returns what is
-    /// still missing, for `SnapshotSource::again`.
+    /// Like `put`, for a manifest and the blocks that another replica supplied, if it responded.
+    /// Returns the blocks still missing, for `SnapshotSource::resend`.
     fn put_filled(
         &mut self,
         install: &Install,
-        outline: Bytes,
+        manifest: PartManifest,
         filled: Option<Bytes>,
     ) -> io::Result<Bytes> {
-        let _ = (install, outline, filled);
-        Err(io::Error::new(io::ErrorKind::InvalidData, "an outline where none is expected"))
+        let _ = (install, manifest, filled);
+        Err(io::Error::new(io::ErrorKind::InvalidData, "unexpected snapshot part manifest"))
     }
 }
 
@@ -165,6 +171,6 @@ impl SnapshotSource for NoParts {
 
 impl SnapshotSink for NoParts {
     fn put(&mut self, _install: &Install, _part: Bytes) -> io::Result<()> {
-        Err(io::Error::new(io::ErrorKind::InvalidData, "snapshot part where none is expected"))
+        Err(io::Error::new(io::ErrorKind::InvalidData, "unexpected snapshot part"))
     }
 }

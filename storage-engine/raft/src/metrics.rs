@@ -1,4 +1,4 @@
-//! What this crate counts. Cheap to clone; all clones count together.
+//! Prometheus metrics of a host. Clones are cheap and share their counters.
 
 use std::sync::atomic::AtomicU64;
 
@@ -9,7 +9,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
-/// How a proposal ended, or which lane a connection is for.
+/// A proposal's outcome, or a connection's lane.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, EncodeLabelSet)]
 pub(crate) struct Label {
     pub kind: &'static str,
@@ -59,10 +59,10 @@ impl Metrics {
     pub fn register(&self, registry: &mut Registry) {
         let registry = registry.sub_registry_with_prefix("curve_raft");
         registry.register("groups", "Replicas on this host", self.groups.clone());
-        registry.register("leaders", "Replicas that lead", self.leaders.clone());
+        registry.register("leaders", "Replicas that are leaders", self.leaders.clone());
         registry.register(
             "incomplete",
-            "Replicas that cannot lead until their leader has sent what damage took from their logs",
+            "Replicas that cannot lead until log entries lost to corruption are replicated again",
             self.incomplete.clone(),
         );
         registry.register("proposals", "Proposals by outcome", self.proposals.clone());
@@ -79,7 +79,7 @@ impl Metrics {
         );
         registry.register(
             "snapshots_installed",
-            "Snapshots installed here",
+            "Snapshots installed on this host",
             self.snapshots_installed.clone(),
         );
         registry.register(
@@ -89,7 +89,7 @@ impl Metrics {
         );
         registry.register(
             "refused_frames",
-            "Frames from peers or strangers that were refused",
+            "Raft frames rejected, from peers or unauthorized callers",
             self.refused_frames.clone(),
         );
         registry.register(

@@ -1,4 +1,4 @@
-//! openraft's way to a peer: one `Network` per group, peer and lane, all sharing the peer's
+//! openraft's network layer: one `Network` per group, peer and lane, all sharing the peer's
 //! connections.
 
 use std::sync::Arc;
@@ -19,27 +19,27 @@ use openraft::{EmptyNode, OptionalSend};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use crate::append_batching::{self, AppendBatcher};
 use crate::codec::message::{
     self, decode_append_reply, decode_vote_reply, encode_append, encode_transfer, encode_vote,
     read_reply,
 };
 use crate::codec::{Malformed, Reader};
-use crate::heard::Heard;
 use crate::peers::{Lane, Link, Peers};
+use crate::quorum_ack::QuorumAcks;
 use crate::replica::SnapshotData;
 use crate::snapshot::Sender;
-use crate::thrift::{self, Thrift};
 use crate::types::{
     AppendRequest, AppendResponse, LogId, NodeId, TransferRequest, Types, Vote, VoteRequest,
     VoteResponse,
 };
 
-/// Appends in flight per group and peer: more only makes batches smaller.
+/// Appends in flight per group and peer; more would only make batches smaller.
 const APPENDS_IN_FLIGHT: usize = 4;
-/// An append unanswered for this long is sent again. A disk may stall for seconds; a connection
-/// that breaks is noticed at once, without this.
+/// An append is retried after this time. It is long because a disk may stall for seconds; a broken
+/// connection is detected immediately without it.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(3);
-/// A first dial is waited for at most this long.
+/// Maximum wait for the first connection to a peer.
 const CONNECT_WAIT: Duration = Duration::from_millis(300);
 
 type Snapshot = openraft::type_config::alias::SnapshotOf<Types, SnapshotData>;
@@ -57,7 +57,7 @@ fn malformed(error: Malformed) -> Rpc {
     unreachable(format!("malformed reply: {error}"))
 }
 
-/// A refusal is no answer of Raft: back off and try again.
+/// Maps a refusal to `Unreachable`, so that openraft backs off and retries.
 fn accepted(frame: Frame) -> Result<Reader, Rpc> {
     match read_reply(frame.body).map_err(malformed)? {
         Ok(reader) => Ok(reader),
@@ -69,7 +69,7 @@ fn accepted(frame: Frame) -> Result<Reader, Rpc> {
 pub(crate) struct NetworkFactory {
     pub group: CopysetId,
     pub peers: Arc<Peers>,
-    pub heard: Arc<Heard>,
+    pub acks: Arc<QuorumAcks>,
     pub snapshots: Arc<Sender>,
 }
 
@@ -77,7 +77,7 @@ impl NetworkFactory {
     fn network(&self, target: NodeId, lane: Lane) -> Network {
         let target = target.0;
         let link = self.peers.link(target, lane);
-        Network { shared: self.clone(), target, link, thrift: Thrift::default() }
+        Network { shared: self.clone(), target, link, batcher: AppendBatcher::default() }
     }
 }
 
@@ -101,10 +101,10 @@ pub(crate) struct Network {
     shared: NetworkFactory,
     target: DeviceId,
     link: Arc<Link>,
-    thrift: Thrift,
+    batcher: AppendBatcher,
 }
 
-/// An append that was sent in this term, just after this time.
+/// An in-flight append, sent in `term` just after `at`.
 struct SentAppend {
     term: u64,
     at: Instant,
@@ -118,10 +118,10 @@ impl Network {
         connection.ok_or_else(|| unreachable(format!("{} is not connected", self.target)))
     }
 
-    /// Queues an append; the answer comes later.
+    /// Queues an append without waiting for the reply.
     async fn send_append(&self, request: AppendRequest) -> Result<SentAppend, Rpc> {
         let (term, at) = (request.vote.leader_id.term, Instant::now());
-        let awaited = thrift::awaited(&request);
+        let awaited = append_batching::awaited(&request);
         let (head, payload) = encode_append(request);
         let connection = self.connection().await?;
         let sent = connection.send(message::APPEND, self.shared.group.0, head, payload).await;
@@ -131,19 +131,19 @@ impl Network {
     async fn append_answer(&self, sent: SentAppend) -> Result<AppendResponse, Rpc> {
         let frame = match tokio::time::timeout(APPEND_TIMEOUT, sent.answer).await {
             Ok(answered) => answered.map_err(|_| broken(&RpcError::Closed))?,
-            Err(_) => return Err(unreachable("no answer in time")),
+            Err(_) => return Err(unreachable("append timed out")),
         };
         let response = decode_append_reply(accepted(frame)?).map_err(malformed)?;
         if !matches!(response, AppendResponse::HigherVote(_)) {
-            self.shared.heard.note(sent.term, NodeId(self.target), sent.at);
+            self.shared.acks.record(sent.term, NodeId(self.target), sent.at);
         }
         if let Some(awaited) = sent.awaited {
-            self.thrift.on_answer(awaited, sent.at);
+            self.batcher.on_answer(awaited, sent.at);
         }
         Ok(response)
     }
 
-    /// A small request on the control lane, whatever lane this network is for.
+    /// Sends a small request on the control lane, regardless of this network's own lane.
     async fn call(&self, kind: u16, body: Bytes, within: Duration) -> Result<Reader, Rpc> {
         let link = self.shared.peers.link(self.target, Lane::Control);
         let exchange = async {
@@ -155,7 +155,7 @@ impl Network {
         };
         match tokio::time::timeout(within, exchange).await {
             Ok(answered) => answered,
-            Err(_) => Err(unreachable("no answer in time")),
+            Err(_) => Err(unreachable("request timed out")),
         }
     }
 }
@@ -171,8 +171,8 @@ impl RaftNetworkV2<Types> for Network {
         self.append_answer(self.send_append(rpc).await?).await
     }
 
-    /// Sends one after the other, so that order on the connection is order in the log, and awaits
-    /// several answers at a time.
+    /// Sends appends sequentially, so that they arrive in log order, and awaits several replies
+    /// concurrently.
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
@@ -181,9 +181,9 @@ impl RaftNetworkV2<Types> for Network {
     where
         S: Stream<Item = AppendRequest> + OptionalSend + Unpin + 'static,
     {
-        self.thrift = Thrift::default();
+        self.batcher = AppendBatcher::default();
         let this: &'s Self = self;
-        let sent = this.thrift.clone().gather(input).then(move |request| async move {
+        let sent = this.batcher.clone().gather(input).then(move |request| async move {
             let prev = request.prev_log_id;
             let last = request.entries.last().map(|entry| entry.log_id).or(prev);
             (this.send_append(request).await, prev, last)
@@ -192,7 +192,9 @@ impl RaftNetworkV2<Types> for Network {
             match this.append_answer(sent?).await? {
                 AppendResponse::Conflict => match prev {
                     Some(prev) => Ok(Err(StreamAppendError::Conflict(prev))),
-                    None => Err(unreachable("the peer refuses the beginning of the log")),
+                    None => {
+                        Err(unreachable("the peer reported a conflict at the start of the log"))
+                    }
                 },
                 response => Ok(response.into_stream_result(prev, last)),
             }
@@ -219,7 +221,9 @@ impl RaftNetworkV2<Types> for Network {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let SnapshotData::Outgoing { state, parts } = snapshot.snapshot else {
-            return Err(ReplicationClosed::new("not a snapshot of this replica").into());
+            return Err(
+                ReplicationClosed::new("cannot send a snapshot received from a peer").into()
+            );
         };
         let send = self.shared.snapshots.send(
             (self.shared.group, self.target),
@@ -233,7 +237,10 @@ impl RaftNetworkV2<Types> for Network {
                 Ok(vote) => Ok(SnapshotResponse::new(vote)),
                 Err(error) => {
                     let error = curve_wire::with_causes(&error);
-                    tracing::warn!(group = %self.shared.group, target = %self.target, error, "snapshot not sent");
+                    tracing::warn!(
+                        group = %self.shared.group, target = %self.target, error,
+                        "failed to send a snapshot"
+                    );
                     Err(Unreachable::from_string(error).into())
                 }
             },

@@ -1,4 +1,4 @@
-//! Settings of a host and what it reports.
+//! Host options and group status reports.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -12,39 +12,40 @@ use curve_wire::auth::Key;
 
 use crate::StateMachine;
 
-/// Makes the state machine of a group: from the blob of its last checkpoint, or empty.
+/// Creates a group's state machine from its last checkpoint's blob, or empty if there is none.
 pub type Factory = Arc<
     dyn Fn(CopysetId, &Group, Option<Bytes>) -> io::Result<Box<dyn StateMachine>> + Send + Sync,
 >;
 
-/// Where devices are now. Asked at every dial: addresses change and are never stored.
+/// Resolves device addresses. Called on every dial, because addresses change and are never stored.
 pub trait Resolve: Send + Sync + 'static {
     /// `host:port` of the device's data plane, if known.
     fn address(&self, device: DeviceId) -> Option<String>;
 }
 
-/// How `read_barrier` makes sure that this replica still leads.
+/// How `read_barrier` verifies that this replica is still the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum ReadPolicy {
-    /// By the lease that a quorum's answers grant; without one, as `ReadIndex`.
+    /// Uses the leader lease, and falls back to `ReadIndex` when it has expired.
     #[default]
     Lease,
-    /// By asking a quorum for every batch of reads: no assumption about clocks.
+    /// Confirms every batch of reads with a quorum; makes no assumption about clocks.
     ReadIndex,
 }
 
-/// Raft's clocks. All members of a cluster must use the same.
+/// Raft timeouts. All members of a cluster must use the same values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Timing {
     pub heartbeat: Duration,
-    /// Silence after which a follower stands for election: random between the two.
+    /// The election timeout is random between `election_min` and `election_max`.
     pub election_min: Duration,
     pub election_max: Duration,
-    /// A leader serves reads alone for this long after it sent what a quorum answered.
+    /// A leader serves reads locally for this long after sending a message that a quorum
+    /// acknowledged.
     pub lease: Duration,
-    /// A follower helps nobody to replace a leader that it heard within this time; longer than
-    /// `lease` by the clock drift that is tolerated (a twentieth, far above what clocks do).
-    pub lease_hold: Duration,
+    /// A follower does not vote to replace a leader that it heard from within this time. Exceeds
+    /// `lease` by the tolerated clock drift (5%, far more than real clocks drift).
+    pub vote_delay: Duration,
 }
 
 impl Default for Timing {
@@ -54,27 +55,27 @@ impl Default for Timing {
             election_min: Duration::from_millis(1800),
             election_max: Duration::from_millis(2400),
             lease: Duration::from_millis(760),
-            lease_hold: Duration::from_millis(800),
+            vote_delay: Duration::from_millis(800),
         }
     }
 }
 
-/// What a host needs.
+/// Arguments of `RaftHost::start`.
 #[derive(Clone)]
 pub struct HostOptions {
-    /// This device: Raft node id and identity towards peers.
+    /// The local device, which is the Raft node id and the identity presented to peers.
     pub device: DeviceId,
     pub store: Store,
-    /// What `Store::open` found.
+    /// The groups returned by `Store::open`.
     pub recovered: Vec<RecoveredGroup>,
-    /// Key of this kind of process among its peers.
+    /// Shared key that authenticates peers.
     pub peer_key: Key,
     pub resolver: Arc<dyn Resolve>,
     pub timing: Timing,
     pub read_policy: ReadPolicy,
 }
 
-/// One group as this host sees it, for heartbeats to the MDS.
+/// Status of one local replica, for heartbeats to the MDS.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GroupReport {
     pub id: CopysetId,
@@ -85,28 +86,28 @@ pub struct GroupReport {
     pub applied: Option<u64>,
     /// The last entry in this replica's log.
     pub last: Option<LogPosition>,
-    /// Damage has cut off entries after that one which the replica had acknowledged.
+    /// Acknowledged entries after `last` were lost to corruption.
     pub incomplete: bool,
-    /// Log index of the committed configuration; what `change_membership` expects.
+    /// Log index of the committed configuration, as `change_membership` expects it.
     pub config_index: Option<u64>,
     /// Log index of the newest configuration in its log, committed or not.
     pub newest_config: Option<u64>,
-    /// A change of configuration is under way (joint, or not yet committed).
+    /// A membership change is in progress (joint, or not yet committed).
     pub changing: bool,
     pub voters: BTreeSet<DeviceId>,
     pub learners: BTreeSet<DeviceId>,
-    /// Members whose log is as good as complete. Known to the leader only, else empty.
+    /// Members that lag by at most `CAUGHT_UP_LAG` entries. Empty except on the leader.
     pub caught_up: BTreeSet<DeviceId>,
-    /// Members that answered within the election timeout. Known to the leader only, else empty.
+    /// Members that replied within the election timeout. Empty except on the leader.
     pub reachable: BTreeSet<DeviceId>,
-    /// Why this replica stopped for good, if it did.
+    /// The error that stopped this replica, if any.
     pub failure: Option<String>,
 }
 
 impl GroupReport {
-    /// Whether it leads and most members answer. A leader that has lost them goes on calling itself one,
-    /// and can commit nothing.
-    pub fn is_followed(&self) -> bool {
+    /// Whether this replica is the leader and can reach a majority of voters. A leader that has
+    /// lost its quorum still reports `is_leader`, but cannot commit.
+    pub fn has_quorum(&self) -> bool {
         let answering = self.voters.intersection(&self.reachable).count();
         self.is_leader && answering > self.voters.len() / 2
     }

@@ -1,15 +1,16 @@
-//! Connections to peers. Two are kept per peer, each by a task that redials: one for control
-//! (votes, heartbeats; its loss is how the death of a leader is noticed) and one for appends.
-//! Snapshots dial their own. Addresses are asked for at every dial.
+//! Connections to peers. Each peer has two persistent connections, each with a task that
+//! reconnects: a control lane (votes and heartbeats; its loss signals a dead leader) and an append
+//! lane. Snapshots use dedicated connections. Addresses are resolved on every dial.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use curve_types::DeviceId;
 use curve_wire::auth::Credentials;
 use curve_wire::rpc::{Connection, RpcError};
 use curve_wire::with_causes;
+use parking_lot::{Mutex, MutexGuard};
 use rand::Rng;
 use thiserror::Error;
 use tokio::sync::watch;
@@ -20,13 +21,13 @@ use crate::Resolve;
 use crate::metrics::{Label, Metrics};
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
-/// Redials wait this long, doubled at each failure up to the maximum, less a random part.
+/// Reconnect back-off: doubles with each failure up to the maximum, with jitter.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// A connection that ended sooner counts as a failure, or it would be redialled without pause.
-const LIVED_MIN: Duration = Duration::from_secs(1);
-/// A peer is taken for gone when its control connection stayed away this long: a live one is
-/// reached again in far less.
+/// A connection that closes sooner counts as a failure, which prevents a tight reconnect loop.
+const LIFETIME_MIN: Duration = Duration::from_secs(1);
+/// A peer is presumed dead once its control connection has been down this long; reconnecting to a
+/// live peer takes far less.
 pub(crate) const LOST_AFTER: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -44,36 +45,42 @@ impl Lane {
     }
 }
 
-/// Why a peer was not reached.
+/// Why connecting to a peer failed.
 #[derive(Debug, Error)]
 pub enum DialError {
     #[error("no address is known for {0}")]
     NoAddress(DeviceId),
-    #[error("{address} did not answer within {DIAL_TIMEOUT:?}")]
+    #[error("connecting to {address} timed out after {DIAL_TIMEOUT:?}")]
     Timeout { address: String },
-    #[error("connect")]
+    #[error("connect to the peer")]
     Rpc(#[from] RpcError),
 }
 
 #[derive(Clone)]
 struct LinkState {
     connection: Option<Arc<Connection>>,
-    /// When the connection went last, or the first dial began.
-    went: Instant,
-    /// Dials that failed since the last success.
+    /// When the connection was last lost, or the first dial began.
+    down_since: Instant,
+    /// Failed dials since the last success.
     failures: u32,
 }
 
-/// Whether a leader is gone whose connection `went` last, and which was `heard` last. One whose
-/// connection is back but which does not speak was started again, and leads no more.
-fn is_gone(is_connected: bool, went: Instant, heard: Option<Instant>, now: Instant) -> bool {
-    // What it had sent may be read a little after.
-    let noticed = went + LOST_AFTER;
+/// Whether a leader is presumed dead, given when its connection was last lost and when it was last
+/// heard from. A peer that has reconnected but stays silent has restarted and is no longer the
+/// leader.
+fn is_presumed_dead(
+    is_connected: bool,
+    down_since: Instant,
+    heard: Option<Instant>,
+    now: Instant,
+) -> bool {
+    // Messages sent before the disconnect may be read slightly after it.
+    let noticed = down_since + LOST_AFTER;
     let speaks = heard.is_some_and(|heard| heard > noticed);
     now >= noticed && !(is_connected && speaks)
 }
 
-/// A kept connection.
+/// A persistent connection that reconnects automatically.
 pub(crate) struct Link {
     state: watch::Receiver<LinkState>,
     keeper: AbortHandle,
@@ -86,7 +93,7 @@ impl Drop for Link {
 }
 
 impl Link {
-    /// The connection, waiting for a first dial that is under way but not for a peer that is down.
+    /// Returns the connection. Waits for a first dial in progress, but not for a peer that is down.
     pub async fn connection(&self, wait: Duration) -> Option<Arc<Connection>> {
         let mut state = self.state.clone();
         let settled = state.wait_for(|s| s.connection.is_some() || s.failures > 0);
@@ -98,13 +105,13 @@ impl Link {
         self.state.borrow().connection.is_some()
     }
 
-    /// Whether the peer, a leader that was last heard at `heard`, is taken for gone.
+    /// Whether the peer, a leader last heard from at `heard`, is presumed dead.
     pub fn has_lost_leader(&self, heard: Option<Instant>) -> bool {
         let state = self.state.borrow();
-        is_gone(state.connection.is_some(), state.went, heard, Instant::now())
+        is_presumed_dead(state.connection.is_some(), state.down_since, heard, Instant::now())
     }
 
-    /// Resolves when the connection goes, or if there is none.
+    /// Resolves when there is no connection.
     pub async fn down(&self) {
         let mut state = self.state.clone();
         let _ = state.wait_for(|s| s.connection.is_none()).await;
@@ -114,7 +121,7 @@ impl Link {
     pub async fn up(&self) {
         let mut state = self.state.clone();
         if state.wait_for(|s| s.connection.is_some()).await.is_err() {
-            // The host is going; nothing comes up any more.
+            // The host is shutting down, so the link will never come up.
             std::future::pending::<()>().await;
         }
     }
@@ -137,20 +144,21 @@ impl Peers {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<(DeviceId, Lane), Arc<Link>>> {
-        self.links.lock().unwrap_or_else(PoisonError::into_inner)
+        self.links.lock()
     }
 
     pub fn link(self: &Arc<Self>, device: DeviceId, lane: Lane) -> Arc<Link> {
         let start = || {
-            let went = Instant::now();
-            let (sender, state) = watch::channel(LinkState { connection: None, went, failures: 0 });
+            let down_since = Instant::now();
+            let (sender, state) =
+                watch::channel(LinkState { connection: None, down_since, failures: 0 });
             let keeper = tokio::spawn(keep(Arc::downgrade(self), device, lane, sender));
             Arc::new(Link { state, keeper: keeper.abort_handle() })
         };
         self.lock().entry((device, lane)).or_insert_with(start).clone()
     }
 
-    /// Closes connections to devices that are in no group any more.
+    /// Closes connections to devices that no longer share a group with this host.
     pub fn retain(&self, members: &BTreeSet<DeviceId>) {
         self.lock().retain(|(device, _), _| members.contains(device));
     }
@@ -159,7 +167,7 @@ impl Peers {
         self.lock().clear();
     }
 
-    /// A connection of one's own.
+    /// Opens a dedicated connection.
     pub async fn dial(&self, device: DeviceId) -> Result<Connection, DialError> {
         let address = self.resolver.address(device).ok_or(DialError::NoAddress(device))?;
         let open = Connection::open(&address, &self.credentials, device);
@@ -170,7 +178,7 @@ impl Peers {
     }
 }
 
-/// Keeps one connection until nobody holds the link.
+/// Reconnects until the link is dropped.
 async fn keep(
     peers: std::sync::Weak<Peers>,
     device: DeviceId,
@@ -190,17 +198,18 @@ async fn keep(
                 drop(peers);
                 connection.closed().await;
                 state.send_modify(|s| {
-                    (s.connection, s.went) = (None, Instant::now());
+                    (s.connection, s.down_since) = (None, Instant::now());
                 });
                 metrics.connection_errors.get_or_create(&kind).inc();
-                if since.elapsed() >= LIVED_MIN {
+                if since.elapsed() >= LIFETIME_MIN {
                     failures = 0;
                     continue;
                 }
             }
             Err(error) => {
                 peers.metrics.connection_errors.get_or_create(&kind).inc();
-                tracing::debug!(%device, lane = lane.name(), error = with_causes(&error), "no connection");
+                let error = with_causes(&error);
+                tracing::debug!(%device, lane = lane.name(), error, "failed to connect to a peer");
                 state.send_modify(|s| s.failures = s.failures.saturating_add(1));
             }
         }
@@ -219,12 +228,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leader_that_is_back_is_gone_until_it_speaks() {
-        let went = Instant::now();
-        let at = |ms| went + Duration::from_millis(ms);
-        assert!(!is_gone(false, went, None, at(10)), "it may be back in a moment");
-        assert!(is_gone(false, went, None, at(60)));
-        assert!(is_gone(true, went, Some(at(5)), at(800)), "it was started again");
-        assert!(!is_gone(true, went, Some(at(500)), at(800)), "only the connection was");
+    fn a_reconnected_leader_is_presumed_dead_until_it_sends() {
+        let down_since = Instant::now();
+        let at = |ms| down_since + Duration::from_millis(ms);
+        assert!(!is_presumed_dead(false, down_since, None, at(10)), "it may be back in a moment");
+        assert!(is_presumed_dead(false, down_since, None, at(60)));
+        assert!(is_presumed_dead(true, down_since, Some(at(5)), at(800)), "it was started again");
+        assert!(
+            !is_presumed_dead(true, down_since, Some(at(500)), at(800)),
+            "only the connection was"
+        );
     }
 }

@@ -1,10 +1,10 @@
-//! openraft's state machine on ours: applies, snapshots, installs.
+//! Adapts a `StateMachine` to openraft: applies entries, and creates and installs snapshots.
 //!
-//! Applied state is what the last checkpoint held plus the log since; openraft replays the
-//! difference. A snapshot is the store's view of now, so it needs no building and none is kept.
+//! The applied state is the last checkpoint plus the log after it, which openraft replays at
+//! startup. A snapshot is a point-in-time view of the store, so none is built or retained.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -14,9 +14,10 @@ use curve_store::{
 use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
-use crate::blocking::patiently;
+use crate::blocking::block_in_place;
 use crate::codec::entry::{decode_blob, encode_blob};
 use crate::host::children::Children;
 use crate::log::InstallGate;
@@ -25,12 +26,12 @@ use crate::snapshot::Destination;
 use crate::types::{
     Entry, LogId, Membership, SnapshotMeta, StoredMembership, Types, log_id, position,
 };
-use crate::witness::tell;
-use crate::{Answer, Division, NoParts, SnapshotSource, StateMachine};
+use crate::witness::notify;
+use crate::{Answer, NoParts, SnapshotSource, Split, StateMachine};
 
 type Snapshot = openraft::type_config::alias::SnapshotOf<Types, SnapshotData>;
 
-/// A snapshot on its way out of one replica or into another.
+/// A snapshot to send, or one that has been received.
 pub(crate) enum SnapshotData {
     Outgoing { state: Bytes, parts: Box<dyn SnapshotSource> },
     Received { state: Bytes, install: Install },
@@ -42,8 +43,8 @@ struct Applied {
     membership: StoredMembership,
 }
 
-/// What the apply task, the store's checkpoints and the snapshot receiver share. Its lock is taken
-/// inside the store's apply lock, never around it.
+/// Applied state, shared by the apply task, the store's checkpoints and the snapshot receiver. Lock
+/// order: the store's apply lock first, then `applied`.
 pub(crate) struct Replica {
     group: Group,
     applied: Mutex<Applied>,
@@ -54,7 +55,7 @@ impl StateProvider for Replica {
     fn state(&self) -> (Option<LogPosition>, Bytes) {
         let applied = self.lock();
         let blob = match applied.last {
-            // A replica that has applied nothing has no state to speak of.
+            // A replica that has applied nothing has no state.
             None => Bytes::new(),
             Some(_) => encode_blob(&applied.membership, &applied.machine.state()),
         };
@@ -70,7 +71,7 @@ impl Drop for Replica {
 }
 
 impl Replica {
-    /// `make` is given the machine's own blob of the last checkpoint, if there is one.
+    /// `make` receives the state machine's blob from the last checkpoint, if there is one.
     pub fn new(
         group: Group,
         last: Option<LogPosition>,
@@ -88,7 +89,7 @@ impl Replica {
     }
 
     fn lock(&self) -> MutexGuard<'_, Applied> {
-        self.applied.lock().unwrap_or_else(PoisonError::into_inner)
+        self.applied.lock()
     }
 
     pub fn applied(&self) -> Option<LogPosition> {
@@ -114,17 +115,17 @@ impl Replica {
         let answer = match entry.payload {
             EntryPayload::Blank => Bytes::new(),
             EntryPayload::Normal(command) => {
-                let Answer { reply, division } =
+                let Answer { reply, split } =
                     applied.machine.apply(&apply, at, command.header, command.payload.into())?;
-                if let Some(division) = division {
-                    self.divide(&apply, at, &applied.membership, division);
+                if let Some(split) = split {
+                    self.split(&apply, at, &applied.membership, split);
                 }
                 reply
             }
             EntryPayload::Membership(membership) => {
                 if let [voters] = &membership.get_joint_config()[..] {
                     let voters = || voters.iter().map(|id| id.0).collect();
-                    tell(|witness| witness.configured(self.group.id(), at.index, voters()));
+                    notify(|witness| witness.configured(self.group.id(), at.index, voters()));
                 }
                 if is_recovery(applied.membership.membership(), &membership) {
                     applied.machine.recovered(at)?;
@@ -134,20 +135,21 @@ impl Replica {
             }
         };
         applied.last = Some(at);
-        // The applied position has moved; only now may a checkpoint look.
+        // Checkpoints may see the change only now that the applied position has advanced.
         drop(applied);
         drop(apply);
         Ok(answer)
     }
 
-    /// The new group's first vote is for who led the old one, in that term: later terms follow it,
-    /// as the positions in its log do, and it is not elected by that.
-    fn divide(
+    /// Creates the child group of a split. Its initial vote is for the parent's leader in the
+    /// entry's term, so that later terms and log positions are higher. The vote is uncommitted, so
+    /// it elects no leader.
+    fn split(
         &self,
         apply: &Apply<'_>,
         at: LogPosition,
         membership: &StoredMembership,
-        Division { id, state, moves }: Division,
+        Split { id, state, moves }: Split,
     ) {
         let state = encode_blob(membership, &state);
         let vote = Vote { term: at.term, node: Some(at.node), committed: false };
@@ -165,13 +167,13 @@ impl Replica {
         Ok(Some(Snapshot { meta, snapshot }))
     }
 
-    /// The state of now, to fill in outlines of it.
+    /// Pins the current state, for filling in snapshot manifests.
     pub fn parts(&self) -> io::Result<Box<dyn SnapshotSource>> {
         let view = self.group.view().map_err(io::Error::other)?;
         Ok(self.lock().machine.snapshot(view))
     }
 
-    /// Called by the store right after its durable switch, before anyone can ask for the state.
+    /// Called by the store as soon as an install is durable, before the state can be read.
     fn switched(&self, meta: &SnapshotMeta, state: Bytes) -> io::Result<()> {
         let mut applied = self.lock();
         applied.machine.restore(state)?;
@@ -181,14 +183,15 @@ impl Replica {
     }
 }
 
-/// Whether a configuration is that of `RaftHost::recover_alone`: of all others, the one before says what comes.
+/// Whether `next` was written by `RaftHost::recover_alone`. In a normal change, the preceding
+/// configuration already contains the new voter set.
 fn is_recovery(last: &Membership, next: &Membership) -> bool {
     let planned = last.get_joint_config().last();
     matches!(&next.get_joint_config()[..], [alone] if alone.len() == 1
         && planned.is_some_and(|planned| planned != alone))
 }
 
-/// What openraft owns.
+/// The state machine that openraft owns.
 pub(crate) struct Machine {
     store: Store,
     replica: Arc<Replica>,
@@ -206,8 +209,8 @@ impl Machine {
         Self { store, replica, gate, metrics }
     }
 
-    /// A snapshot of a replica in the same process: there is nothing to receive.
-    fn take_in(&self, mut parts: Box<dyn SnapshotSource>) -> io::Result<Install> {
+    /// Copies a snapshot from a replica in the same process, without a network transfer.
+    fn copy_local(&self, mut parts: Box<dyn SnapshotSource>) -> io::Result<Install> {
         let destination = self.replica.begin_install().map_err(io::Error::other)?;
         let Destination { mut sink, install, .. } = destination;
         while let Some(part) = parts.next()? {
@@ -216,13 +219,14 @@ impl Machine {
         Ok(install)
     }
 
-    /// Applying waits when the overlay is full; then other tasks of this thread must go on.
+    /// Applying blocks when the store's overlay is full, which must not stall this thread's other
+    /// tasks.
     fn apply_one(&self, entry: Entry) -> io::Result<Bytes> {
         let usage = self.store.usage();
-        let roomy = usage.overlay_bytes < usage.overlay_bytes_max / 2;
+        let has_space = usage.overlay_bytes < usage.overlay_bytes_max / 2;
         let started = Instant::now();
         let apply = || self.replica.apply(entry);
-        let answer = if roomy { apply() } else { patiently(apply) };
+        let answer = if has_space { apply() } else { block_in_place(apply) };
         self.metrics.apply_seconds.observe(started.elapsed().as_secs_f64());
         answer
     }
@@ -262,7 +266,7 @@ impl RaftStateMachine<Types> for Machine {
     ) -> io::Result<()> {
         let (state, install) = match data {
             SnapshotData::Received { state, install } => (state, install),
-            SnapshotData::Outgoing { state, parts } => (state, self.take_in(parts)?),
+            SnapshotData::Outgoing { state, parts } => (state, self.copy_local(parts)?),
         };
         let Some(last) = meta.last_log_id.as_ref().map(position) else {
             return Err(io::Error::other("an empty snapshot cannot be installed"));
@@ -288,8 +292,8 @@ impl RaftStateMachine<Types> for Machine {
     }
 }
 
-/// Answers openraft's wish for a snapshot, which lets it purge the log: nothing is built, since a
-/// view can be taken at any time. The store keeps what was purged until a checkpoint covers it.
+/// openraft requires a snapshot before it purges the log. This builder does no work, since a view
+/// can be taken at any time. The store retains purged entries until a checkpoint covers them.
 pub(crate) struct Builder(Arc<Replica>);
 
 impl RaftSnapshotBuilder<Types> for Builder {

@@ -1,4 +1,4 @@
-//! The runtime of openraft's tasks: tokio's, but for how long they sleep.
+//! openraft's async runtime: tokio, except that sub-millisecond deadlines do not sleep.
 
 use std::time::Duration;
 
@@ -7,8 +7,8 @@ use openraft::{AsyncRuntime, OptionalSend};
 use openraft_rt_tokio::{TokioInstant, TokioRuntime};
 use tokio::time::{Sleep, sleep};
 
-/// What tokio's timers can tell apart. openraft gathers what the log's thread reports within one
-/// microsecond, and with a timer that became a millisecond whenever two reports came close together.
+/// Resolution of tokio's timers. openraft batches the log thread's completions for one microsecond;
+/// a timer would round that up to a millisecond whenever two completions arrive close together.
 const TIMER_MIN: Duration = Duration::from_millis(1);
 
 #[derive(Debug)]

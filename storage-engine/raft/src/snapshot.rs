@@ -1,10 +1,10 @@
-//! Snapshots on the wire: a head, the state blob in pieces, the parts of the chunks, a finish that
-//! is answered once the receiver has switched. On a connection of its own, a few parts in flight,
-//! paced on the sending side. A receiver that has some of the state says up to which index, and
-//! is sent what changed since. A transfer that breaks starts again from the beginning.
+//! Snapshot transfer: a head, the state blob in pieces, the chunk parts, and a finish that is
+//! acknowledged once the snapshot is installed. Each transfer has a dedicated connection, a few
+//! parts in flight and a sender-side rate limit. A receiver that has state reports its applied
+//! index and gets an incremental snapshot. A failed transfer restarts from the beginning.
 //!
-//! Some parts are only outlined: the receiver has another replica fill them in (`fill`), so that all
-//! replicas give blocks at once. What that one lacks is answered to the sender, which sends it then.
+//! Some parts are sent as manifests, whose blocks the receiver fetches from another replica
+//! (`fill`), so that all replicas supply data in parallel. The sender supplies any missing blocks.
 
 mod fill;
 mod receive;
@@ -22,11 +22,11 @@ use crate::codec::message::Refusal;
 
 /// Parts in flight: enough to keep a link and a disk busy at once, and 4 MiB at most in memory.
 const PARTS_IN_FLIGHT: usize = 4;
-/// A receiver gives up on a sender that is silent for this long, and the other way round: a part
-/// may have to wait for the receiver's flusher, a finish for its checkpoint.
+/// Either side aborts a transfer after this much silence. It is long because a part may wait for
+/// the receiver's flusher, and the finish for a checkpoint.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
-/// Answers a refusal without waiting for the connection.
+/// Sends a refusal in the background.
 pub(crate) fn refuse(replier: Replier, refusal: Refusal) {
     tokio::spawn(replier.reply(refusal.encode(), Bytes::new()));
 }

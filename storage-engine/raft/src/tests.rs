@@ -1,13 +1,13 @@
-//! Hosts in one process, on simulated disks, over real TCP.
+//! Cluster tests: several hosts in one process, with simulated disks and real TCP.
 
 mod cluster;
 mod conformance;
-mod damage;
-mod division;
+mod corruption;
 mod failure;
 mod measure;
 mod membership;
 mod reads;
 mod recovery;
 mod replication;
-mod strangers;
+mod split;
+mod unauthorized;

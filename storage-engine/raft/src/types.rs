@@ -1,4 +1,4 @@
-//! How openraft's types look for us, and their translation to the store's vocabulary.
+//! openraft's type configuration, and conversions to and from the store's types.
 
 use std::fmt;
 
@@ -22,7 +22,7 @@ impl fmt::Debug for NodeId {
     }
 }
 
-/// A command on its way through the log; its two parts are never joined, so never copied.
+/// A proposed command. Header and payload stay separate to avoid a copy.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Proposal {
     pub header: Bytes,

@@ -1,5 +1,5 @@
-//! What replicas promise each other and what becomes of their groups, told to a simulation that
-//! checks it.
+//! Hooks that report votes, acknowledgements and group events to the simulator, which checks
+//! invariants on them.
 
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
@@ -17,7 +17,7 @@ pub struct ReplicaId {
     pub group: CopysetId,
 }
 
-/// In openraft a term belongs to one candidate: within a number, a higher id wins over a lower one.
+/// An openraft term, which belongs to one candidate. For equal numbers, the higher id wins.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Term {
     pub number: u64,
@@ -31,36 +31,36 @@ impl From<LeaderId> for Term {
 }
 
 pub trait Witness: Send + Sync + 'static {
-    /// The replica starts with this vote, and knows that its log went as far as `last`, even if
-    /// damage was cut off since.
+    /// The replica started with this vote. Its log reached `last`, including any entries since lost
+    /// to corruption.
     fn started(&self, replica: ReplicaId, vote: Option<Vote>, last: Option<LogPosition>);
-    /// It has a vote on its device, of which it tells others next.
+    /// The replica persisted a vote and is about to announce it.
     fn voted(&self, replica: ReplicaId, term: Term);
-    /// It has acknowledged to the leader of `term` all entries up to `last`.
+    /// The replica acknowledged all entries up to `last` to the leader of `term`.
     fn acknowledged(&self, replica: ReplicaId, term: Term, last: LogPosition);
-    /// A replica has taken over a leader's state: all of it, or what it had missed.
-    fn installed(&self, is_whole: bool);
-    /// It is gone, and with it all that it promised.
+    /// A replica installed a full or incremental snapshot.
+    fn installed(&self, is_full: bool);
+    /// The replica was deleted, which voids its votes and acknowledgements.
     fn dropped(&self, replica: ReplicaId);
-    /// It leads in that term; told more than once.
+    /// The replica is the leader of `term`. May be reported more than once.
     fn leads(&self, replica: ReplicaId, term: Term);
-    /// It has handed the lead over, as it was ordered to.
+    /// The replica completed a requested leadership transfer.
     fn handed_over(&self, replica: ReplicaId);
-    /// From the entry at `index` on these are the group's voters; each replica tells.
+    /// The group has these voters from `index` on. Reported by every replica.
     fn configured(&self, group: CopysetId, index: u64, voters: BTreeSet<DeviceId>);
-    /// A group has carried a command out, and this is its answer.
+    /// A group applied a command and returned this reply.
     fn answered(&self, header: &Bytes, payload: &Bytes, answer: &Bytes);
 }
 
 static WITNESS: OnceLock<Box<dyn Witness>> = OnceLock::new();
 
-/// Tells `witness` of all replicas of this process, from now on and for good; false if another one
-/// is told already.
+/// Installs `witness` permanently for all replicas in this process. Returns false if one is already
+/// installed.
 pub fn observe(witness: Box<dyn Witness>) -> bool {
     WITNESS.set(witness).is_ok()
 }
 
-pub(crate) fn tell(what: impl FnOnce(&dyn Witness)) {
+pub(crate) fn notify(what: impl FnOnce(&dyn Witness)) {
     if let Some(witness) = WITNESS.get() {
         what(&**witness);
     }

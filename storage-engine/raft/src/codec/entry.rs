@@ -1,4 +1,4 @@
-//! Log entries as the store keeps them, configurations, and the blob that goes into checkpoints.
+//! Encoding of log entries, membership configurations and the checkpoint blob.
 
 use std::collections::BTreeSet;
 
@@ -12,9 +12,10 @@ use crate::types::{Entry, Membership, NodeId, Proposal, StoredMembership, log_id
 const KIND_BLANK: u8 = 0;
 const KIND_COMMAND: u8 = 1;
 const KIND_MEMBERSHIP: u8 = 2;
-/// Most members of one group. A copyset has a handful; the bound keeps a bad message small.
+/// Maximum members per group. A copyset has a handful; the bound limits what a malformed message
+/// can allocate.
 const MEMBERS_MAX: usize = 64;
-/// Old and new voters while a change is under way.
+/// A joint configuration has two voter sets, the old and the new.
 const CONFIGS_MAX: u8 = 2;
 /// First byte of the checkpoint blob.
 const BLOB_VERSION: u8 = 0;
@@ -74,7 +75,7 @@ fn put_membership(out: &mut BytesMut, membership: &Membership) {
     put_ids(out, learners.iter());
 }
 
-/// A configuration is empty (of a replica that has heard of none) or has voters in each part.
+/// A membership is either empty (the replica has not received one yet) or has voters in every set.
 fn read_membership(reader: &mut Reader) -> Result<Membership, Malformed> {
     let count = reader.u8("number of configurations")?;
     if count > CONFIGS_MAX {
@@ -99,7 +100,7 @@ pub(crate) fn read_stored_membership(reader: &mut Reader) -> Result<StoredMember
     Ok(StoredMembership::new(id, read_membership(reader)?))
 }
 
-/// What a checkpoint holds for us: the last applied configuration, then the state machine's own.
+/// Encodes a group's checkpoint blob: the last applied membership, then the state machine's state.
 pub(crate) fn encode_blob(membership: &StoredMembership, state: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(256 + state.len());
     out.put_u8(BLOB_VERSION);
@@ -108,7 +109,7 @@ pub(crate) fn encode_blob(membership: &StoredMembership, state: &[u8]) -> Bytes 
     out.freeze()
 }
 
-/// An empty blob is that of a new replica: no configuration, no state.
+/// A new replica has an empty blob, which decodes to no membership and no state.
 pub(crate) fn decode_blob(blob: Bytes) -> Result<(StoredMembership, Option<Bytes>), Malformed> {
     if blob.is_empty() {
         return Ok((StoredMembership::default(), None));
@@ -139,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_come_back_as_they_were() {
+    fn entries_round_trip() {
         let membership =
             Membership::new_with_defaults(vec![ids(&[1, 2, 3]), ids(&[2, 3, 4])], ids(&[5]));
         let proposal = Proposal {

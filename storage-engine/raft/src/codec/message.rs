@@ -1,5 +1,5 @@
-//! Frames between hosts. Requests carry their kind in the frame header; a reply begins with a
-//! status byte: 0 and the answer, or 1 and a `Refusal`.
+//! Raft messages between hosts. The frame header carries a request's kind. A reply starts with a
+//! status byte: 0 followed by the response, or 1 followed by a `Refusal`.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use curve_store::LogEntry;
@@ -22,33 +22,33 @@ pub(crate) const SNAPSHOT_PART: u16 = 0x0111;
 pub(crate) const SNAPSHOT_FINISH: u16 = 0x0112;
 pub(crate) const SNAPSHOT_FILL: u16 = 0x0113;
 
-/// Entries in one append; openraft is configured to send fewer.
+/// Maximum entries per append; openraft is configured to send fewer.
 const ENTRIES_MAX: u32 = 4096;
-/// Bytes before header and payload of each entry: position, kind and two lengths.
+/// Size of the fixed fields of an entry: position, kind and two lengths.
 const ENTRY_HEAD_LEN: usize = 32 + 1 + 4 + 4;
-/// Longest state blob that a snapshot may announce.
+/// Maximum size of a snapshot's state blob.
 const STATE_BYTES_MAX: u64 = 64 << 20;
 
-/// Why a peer did not carry out a request.
+/// Why a peer rejected a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Refusal {
-    /// The caller is not a peer, or speaks for another device.
-    Stranger,
+    /// The caller is not a peer, or claims to be another device.
+    Unauthorized,
     NoGroup,
-    /// Queues or the log are full; later.
+    /// A queue or the WAL is full; retry later.
     Busy,
-    /// The replica has stopped for good.
+    /// The replica has stopped permanently.
     Stopped,
     Malformed,
-    /// The replica is helping to replace this leader.
+    /// The replica is voting to replace this leader.
     Deposed,
-    /// The snapshot transfer is not (or no longer) the current one, or its content was refused.
+    /// The snapshot transfer is not the current one, or its content was rejected.
     Snapshot,
 }
 
 impl Refusal {
     const ALL: [Self; 7] = [
-        Self::Stranger,
+        Self::Unauthorized,
         Self::NoGroup,
         Self::Busy,
         Self::Stopped,
@@ -62,7 +62,7 @@ impl Refusal {
     }
 }
 
-/// Splits a reply into its answer or the refusal.
+/// Decodes the status of a reply: a reader for the response, or the refusal.
 pub(crate) fn read_reply(body: Bytes) -> Result<Result<Reader, Refusal>, Malformed> {
     let mut reader = Reader::new(body);
     if !reader.flag("reply status")? {
@@ -84,13 +84,13 @@ fn reply() -> BytesMut {
     out
 }
 
-/// An answer without content.
+/// Encodes an empty success reply.
 pub(crate) fn encode_done() -> Bytes {
     reply().freeze()
 }
 
-/// An append as head and payload of a frame: all lengths and headers first, then the payloads. A
-/// lone payload (and the last of several) is not copied.
+/// Encodes an append as a frame's head and payload: all lengths and headers first, then the
+/// payloads. The last entry's payload is not copied.
 pub(crate) fn encode_append(request: AppendRequest) -> (Bytes, Payload) {
     let entries: Vec<LogEntry> = request.entries.into_iter().map(to_log).collect();
     let bytes: usize = entries.iter().map(LogEntry::len).sum();
@@ -113,14 +113,13 @@ pub(crate) fn encode_append(request: AppendRequest) -> (Bytes, Payload) {
     (out.freeze(), last_payload)
 }
 
-/// Checks also what Raft takes for granted: entries follow `prev` without a gap, leaders never go
-/// back, and none is from beyond the sender's own term.
-/// `sums` are those of the body.
+/// Decodes an append and checks what Raft assumes: indexes follow `prev` without a gap, leader ids
+/// never decrease, and no entry is newer than the sender's term. `sums` are the body's checksums.
 pub(crate) fn decode_append(body: Bytes, sums: &BlockSums) -> Result<AppendRequest, Malformed> {
     let mut reader = Reader::new(body);
     let vote = reader.vote("leader")?;
     if !vote.committed {
-        return Err(Malformed::Rule("an append comes from a leader that nobody elected"));
+        return Err(Malformed::Rule("append from an unelected leader"));
     }
     let prev_log_id = reader.optional_log_id("previous position")?;
     let leader_commit = reader.optional_log_id("committed position")?;
@@ -138,18 +137,18 @@ pub(crate) fn decode_append(body: Bytes, sums: &BlockSums) -> Result<AppendReque
         let (header_len, payload_len) =
             (reader.u32("header length")? as usize, reader.u32("payload length")? as usize);
         if header_len.saturating_add(payload_len) > LogEntry::BYTES_MAX {
-            return Err(Malformed::Rule("an entry is longer than a log entry may be"));
+            return Err(Malformed::Rule("entry exceeds the maximum log entry size"));
         }
         if id.index != next_index(before.as_ref())
             || before.is_some_and(|b| b.leader_id > id.leader_id)
         {
-            return Err(Malformed::Rule("entries do not follow each other"));
+            return Err(Malformed::Rule("entries are not consecutive"));
         }
         before = Some(id);
         heads.push((position, kind, reader.bytes(header_len, "entry header")?, payload_len));
     }
     if before.is_some_and(|id| id.leader_id > vote.leader_id) {
-        return Err(Malformed::Rule("an entry is from beyond the leader's term"));
+        return Err(Malformed::Rule("entry is newer than the leader's term"));
     }
     let mut entries = Vec::with_capacity(heads.len());
     for (position, kind, header, payload_len) in heads {
@@ -208,7 +207,7 @@ pub(crate) fn decode_vote(body: Bytes) -> Result<VoteRequest, Malformed> {
     let mut reader = Reader::new(body);
     let vote = reader.vote("candidate")?;
     if vote.committed {
-        return Err(Malformed::Rule("a candidate claims to be elected"));
+        return Err(Malformed::Rule("vote request carries a committed vote"));
     }
     let mut request = VoteRequest::new(vote, reader.optional_log_id("last position")?);
     request.leadership_transfer = reader.flag("leadership transfer")?;
@@ -248,7 +247,7 @@ pub(crate) fn decode_transfer(body: Bytes) -> Result<TransferRequest, Malformed>
     Ok(request)
 }
 
-/// "Would you help to replace this leader, whose connection I lost, by me?"
+/// Asks a voter whether it has also lost its connection to `leader` and would vote for the sender.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Probe {
     pub leader: LeaderId,
@@ -278,13 +277,13 @@ pub(crate) fn encode_probe_reply(granted: bool) -> Bytes {
     out.freeze()
 }
 
-/// The transfer that a `SNAPSHOT_*` frame belongs to; all bodies begin with it. None if it is too
-/// short, which those who decode it say.
+/// Returns the transfer id that starts the body of a snapshot begin, part or finish frame. `None`
+/// if the body is too short, which the frame's decoder reports.
 pub(crate) fn transfer_of(body: &Bytes) -> Option<u64> {
     Some(u64::from_le_bytes(*body.first_chunk()?))
 }
 
-/// Opens a snapshot transfer. `transfer` names it in the frames that follow.
+/// Starts a snapshot transfer. Subsequent frames refer to it by the id `transfer`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct SnapshotHead {
     pub transfer: u64,
@@ -309,11 +308,11 @@ impl SnapshotHead {
         let transfer = reader.u64("transfer")?;
         let vote = reader.vote("leader")?;
         if !vote.committed {
-            return Err(Malformed::Rule("a snapshot comes from a leader that nobody elected"));
+            return Err(Malformed::Rule("snapshot from an unelected leader"));
         }
         let last = reader.optional_log_id("snapshot position")?;
         let Some(last) = last.filter(|last| last.leader_id <= vote.leader_id) else {
-            return Err(Malformed::Rule("a snapshot is empty or from beyond the leader's term"));
+            return Err(Malformed::Rule("snapshot is empty or newer than the leader's term"));
         };
         let last_membership = read_stored_membership(&mut reader)?;
         if last_membership.log_id().is_some_and(|id| id > last) {
@@ -330,7 +329,7 @@ impl SnapshotHead {
     }
 }
 
-/// Precedes the bytes of a part; of `SNAPSHOT_FINISH` it is the whole body, with `seq` one past
+/// Header of a snapshot part. It is also the whole body of `SNAPSHOT_FINISH`, with `seq` one past
 /// the last part.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct PartHead {
@@ -344,8 +343,8 @@ pub(crate) enum Content {
     Chunks,
     /// A piece of the state blob.
     State,
-    /// An outline of chunks, which this replica fills in.
-    Outline(DeviceId),
+    /// A `PartManifest`, whose blocks the receiver fetches from the given replica.
+    Manifest(DeviceId),
 }
 
 impl PartHead {
@@ -356,7 +355,7 @@ impl PartHead {
         match self.content {
             Content::Chunks => out.put_u8(0),
             Content::State => out.put_u8(1),
-            Content::Outline(filler) => {
+            Content::Manifest(filler) => {
                 out.put_u8(2);
                 out.put_slice(&filler.to_bytes());
             }
@@ -372,7 +371,7 @@ impl PartHead {
         let content = match reader.u8(what)? {
             0 => Content::Chunks,
             1 => Content::State,
-            2 => Content::Outline(reader.device("who fills in an outline")?),
+            2 => Content::Manifest(reader.device("manifest source device")?),
             found => {
                 return Err(Malformed::Value { what, found: found.into(), expected: "0 to 2" });
             }
@@ -381,12 +380,13 @@ impl PartHead {
     }
 }
 
-/// The answer to a part that is an outline.
+/// The receiver's reply to a manifest part.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Filled {
-    /// Whether who was to fill it in did so, as far as it could.
+    /// Whether the replica that was to fill in the manifest responded, even if only with some of
+    /// the blocks.
     pub answered: bool,
-    /// What is still to be sent, as `SnapshotSource::again` takes it.
+    /// The blocks still missing, as input for `SnapshotSource::resend`.
     pub missing: Bytes,
 }
 
@@ -399,37 +399,37 @@ impl Filled {
     }
 
     pub fn decode(mut reader: Reader) -> Result<Self, Malformed> {
-        Ok(Self { answered: reader.flag("outline answered")?, missing: reader.rest() })
+        Ok(Self { answered: reader.flag("manifest answered")?, missing: reader.rest() })
     }
 }
 
-/// Asks a replica to fill in the outline that follows.
+/// Asks a replica for the blocks of the manifest that follows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct FillHead {
-    /// Of the last entry that the snapshot has.
+    /// Log index of the snapshot's last entry.
     pub index: u64,
-    /// Whether the receiver is sent all, not only what it has missed.
-    pub is_whole: bool,
+    /// Whether the snapshot is full rather than incremental.
+    pub is_full: bool,
 }
 
 impl FillHead {
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(9);
         out.put_u64_le(self.index);
-        out.put_u8(u8::from(self.is_whole));
+        out.put_u8(u8::from(self.is_full));
         out.freeze()
     }
 
     pub fn decode(body: Bytes) -> Result<(Self, Bytes), Malformed> {
         let mut reader = Reader::new(body);
-        let index = reader.u64("index of the snapshot")?;
-        let is_whole = reader.flag("all or what was missed")?;
-        Ok((Self { index, is_whole }, reader.rest()))
+        let index = reader.u64("snapshot index")?;
+        let is_full = reader.flag("full snapshot flag")?;
+        Ok((Self { index, is_full }, reader.rest()))
     }
 }
 
-/// The answer to `SNAPSHOT_BEGIN`: the receiver's vote, and up to which index it has applied the
-/// log, if the sender may build on that.
+/// Reply to `SNAPSHOT_BEGIN`: the receiver's vote and, if it accepts an incremental snapshot, its
+/// applied index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct SnapshotBegun {
     pub vote: Vote,
@@ -453,15 +453,15 @@ impl SnapshotBegun {
     }
 }
 
-/// The answer to `SNAPSHOT_FINISH`: the receiver's vote.
+/// Encodes the reply to `SNAPSHOT_FINISH`: the receiver's vote.
 pub(crate) fn encode_snapshot_reply(vote: &Vote) -> Bytes {
     let mut out = reply();
     put_vote(&mut out, vote);
     out.freeze()
 }
 
-/// Whether the sender of a message is who it speaks for.
-pub(crate) fn speaks_for(vote: &Vote, device: DeviceId) -> bool {
+/// Whether the leader or candidate in `vote` is the authenticated sender, `device`.
+pub(crate) fn is_sender(vote: &Vote, device: DeviceId) -> bool {
     vote.leader_id.node_id.0 == device
 }
 

@@ -1,4 +1,4 @@
-//! Conditional changes of a group's members.
+//! Conditional (compare-and-swap) membership changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,11 +15,11 @@ use crate::types::{NodeId, Types};
 
 type Ids = BTreeSet<NodeId>;
 
-/// Two entries have to be committed, the second by a majority of the new voters.
+/// A change commits two entries, the second with a majority of the new voters.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What openraft is to be asked for; checked against the metrics of this moment, and by openraft
-/// against the configuration of the moment it is carried out.
+/// Builds the openraft request. It is validated here against the current metrics, and again by
+/// openraft against the configuration at the time it executes.
 fn plan(
     metrics: &RaftMetrics,
     expected: u64,
@@ -41,7 +41,7 @@ fn plan(
         return Err(ChangeError::InProgress);
     }
     if voters.is_empty() || !voters.is_disjoint(learners) {
-        let why = "voters must not be empty and nobody may be voter and learner at once";
+        let why = "voters must not be empty and must not overlap with learners";
         return Err(ChangeError::Invalid(why.to_owned()));
     }
     let (old_voters, old_learners): (Ids, Ids) =
@@ -77,8 +77,8 @@ fn plan(
     Ok(ChangeMembershipRequest::new(members, kept > 0).with_preconditions([condition]))
 }
 
-/// The second step of a change whose first is committed, for its leader, and the log index that
-/// the first step left the configuration at.
+/// If this replica leads a group whose joint configuration is committed, returns that
+/// configuration's log index and the request that leaves it.
 fn plan_finish(metrics: &RaftMetrics) -> Option<(u64, ChangeMembershipRequest<Types>)> {
     let committed = &metrics.committed_membership_config;
     let joint = (*committed.log_id())?;
@@ -88,27 +88,28 @@ fn plan_finish(metrics: &RaftMetrics) -> Option<(u64, ChangeMembershipRequest<Ty
     {
         return None;
     }
-    // For openraft any change of a joint configuration starts from its newer half, and leaves
-    // that alone. Nobody asks for removed voters to stay as learners, so they do not.
+    // openraft applies any change to the newer voter set of a joint configuration, so an empty
+    // change just completes the transition. No caller keeps removed voters as learners, so they are
+    // dropped.
     let members = ChangeMembers::AddVoterIds(Ids::new());
     let condition = Precondition::LastMembershipLogId { last_membership_log_id: Some(joint) };
     let request = ChangeMembershipRequest::new(members, false).with_preconditions([condition]);
     Some((joint.index, request))
 }
 
-/// At the leader, finishes in the background a change that was left between its two steps: by a
-/// leader that went, or by a caller that did not wait. Nothing else would, and the old voters
-/// would stay necessary.
-pub(crate) fn finish_half_done(core: &Arc<GroupCore>) {
-    let Some((expected, request)) = core.look(plan_finish) else { return };
+/// On the leader, completes in the background a membership change that was left in its joint
+/// configuration by a failed leader or a cancelled caller. Otherwise the old voters would remain
+/// necessary for a quorum indefinitely.
+pub(crate) fn finish_joint_change(core: &Arc<GroupCore>) {
+    let Some((expected, request)) = core.with_metrics(plan_finish) else { return };
     let core = core.clone();
     tokio::spawn(async move {
-        // Held by a change that is about to do its second step itself.
+        // If the lock is taken, that change is about to run its own second step.
         let Ok(_one_at_a_time) = core.changing.try_lock() else { return };
-        match carry_out(&core, expected, request).await {
-            Ok(index) => tracing::info!(group = %core.id, index, "finished a change of members"),
+        match execute(&core, expected, request).await {
+            Ok(index) => tracing::info!(group = %core.id, index, "completed a membership change"),
             Err(error) => {
-                tracing::warn!(group = %core.id, %error, "change of members not finished");
+                tracing::warn!(group = %core.id, %error, "failed to complete a membership change");
             }
         }
     });
@@ -123,11 +124,11 @@ pub(super) async fn change(
     let Ok(_one_at_a_time) = core.changing.try_lock() else {
         return Err(ChangeError::InProgress);
     };
-    let request = core.look(|metrics| plan(metrics, expected, &voters, &learners))?;
-    carry_out(core, expected, request).await
+    let request = core.with_metrics(|metrics| plan(metrics, expected, &voters, &learners))?;
+    execute(core, expected, request).await
 }
 
-async fn carry_out(
+async fn execute(
     core: &GroupCore,
     expected: u64,
     request: ChangeMembershipRequest<Types>,
@@ -137,7 +138,7 @@ async fn carry_out(
     match tokio::time::timeout(CHANGE_TIMEOUT, changed).await {
         Ok(Ok(outcome)) => {
             let index = outcome.uniform.log_id.index;
-            // The metrics follow a little later, and the next change is checked against them.
+            // Wait for the metrics, which lag slightly: the next change is validated against them.
             let mut metrics = core.metrics.clone();
             let told = metrics.wait_until(|m: &RaftMetrics| {
                 m.committed_membership_config.log_id().is_some_and(|id| id.index >= index)
@@ -146,7 +147,7 @@ async fn carry_out(
             Ok(index)
         }
         Ok(Err(error)) => Err(change_error(core, expected, error)),
-        Err(_) => Err(ChangeError::Unknown { reason: "no quorum answered in time" }),
+        Err(_) => Err(ChangeError::Unknown { reason: "timed out waiting for a quorum" }),
     }
 }
 
@@ -161,10 +162,11 @@ fn change_error(
             ChangeError::NotLeader { leader: forward.leader_id.map(|id| id.0) }
         }
         RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => {
-            ChangeError::Unknown { reason: "leadership was lost meanwhile" }
+            ChangeError::Unknown { reason: "leadership was lost" }
         }
         RaftError::APIError(ClientWriteError::PreconditionFailed(_)) => {
-            let found = core.look(|m| m.membership_config.log_id().as_ref().map(|id| id.index));
+            let found =
+                core.with_metrics(|m| m.membership_config.log_id().as_ref().map(|id| id.index));
             ChangeError::Unexpected { expected, found }
         }
         RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => match error {

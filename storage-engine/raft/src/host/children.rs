@@ -1,32 +1,35 @@
-//! Groups that leave others: each is started once the store has it for good.
+//! Child groups created by a split. Each is started once it is durable in the store.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use curve_store::{Done, LogPosition, RecoveredGroup};
 use curve_types::CopysetId;
+use curve_wire::with_causes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::Host;
 use crate::HostError;
 use crate::core::GroupCore;
 
-/// Who led the old group stands for election in the new one at this pace, so often: the other
-/// replicas have it as soon as they hear that the division is committed. Then it is left to timers.
-const STAND_EVERY: Duration = Duration::from_millis(100);
-const STAND_TIMES: u32 = 10;
+/// The parent's leader campaigns in the child group at this interval, up to `CAMPAIGN_ATTEMPTS`
+/// times; the other replicas create the child as soon as they learn that the split is committed.
+/// After that, the normal election timeout applies.
+const CAMPAIGN_INTERVAL: Duration = Duration::from_millis(100);
+const CAMPAIGN_ATTEMPTS: u32 = 10;
 
-/// A group that has left another and is not started yet.
+/// A child group that has not been started yet.
 struct Child {
     applied: LogPosition,
     state: Bytes,
-    /// The store has it.
+    /// The group is durable in the store.
     formed: bool,
 }
 
-/// All of them.
+/// The host's pending child groups.
 #[derive(Clone, Default)]
 pub(crate) struct Children {
     waiting: Arc<Mutex<BTreeMap<CopysetId, Child>>>,
@@ -35,10 +38,11 @@ pub(crate) struct Children {
 
 impl Children {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<CopysetId, Child>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiting.lock()
     }
 
-    /// To be called when the store has the group or never will.
+    /// Registers a pending child. The store calls the returned callback when the group is durable
+    /// or its creation has failed.
     pub fn expect(&self, id: CopysetId, applied: LogPosition, state: Bytes) -> Done {
         self.lock().insert(id, Child { applied, state, formed: false });
         let children = self.clone();
@@ -50,7 +54,8 @@ impl Children {
                     }
                 }
                 Err(error) => {
-                    tracing::warn!(group = %id, %error, "a divided group gets no part here");
+                    let error = with_causes(&error);
+                    tracing::warn!(group = %id, error, "failed to create a replica by split");
                     children.lock().remove(&id);
                 }
             }
@@ -62,12 +67,12 @@ impl Children {
         self.lock().contains_key(&id)
     }
 
-    /// The entries that they left with.
-    pub fn divisions(&self) -> Vec<LogPosition> {
+    /// Log positions of the splits that created the pending children.
+    pub fn splits(&self) -> Vec<LogPosition> {
         self.lock().values().map(|child| child.applied).collect()
     }
 
-    /// One that can be started.
+    /// Returns a child that is ready to start.
     fn next(&self) -> Option<(CopysetId, LogPosition, Bytes)> {
         let waiting = self.lock();
         let (id, child) = waiting.iter().find(|(_, child)| child.formed)?;
@@ -75,7 +80,7 @@ impl Children {
     }
 }
 
-/// Starts them as they come.
+/// Starts child groups as they become durable.
 pub(super) async fn start_children(host: Weak<Host>, children: Children) {
     loop {
         children.formed.notified().await;
@@ -83,7 +88,7 @@ pub(super) async fn start_children(host: Weak<Host>, children: Children) {
         while let Some((id, applied, state)) = children.next() {
             if let Err(error) = host.start_child(id, applied, state).await {
                 host.failed.send_modify(|first| {
-                    first.get_or_insert((id, error.to_string()));
+                    first.get_or_insert((id, with_causes(&error)));
                 });
             }
             children.lock().remove(&id);
@@ -104,20 +109,20 @@ impl Host {
         let found = RecoveredGroup { group, vote, log_state, applied: Some(applied), state };
         let core = self.start_group(found).await?;
         self.insert(core.clone());
-        tracing::info!(group = %id, "started a group that left another");
+        tracing::info!(group = %id, "started a replica created by a split");
         if applied.node == self.shared.device {
-            core.spawn(stand(core.clone()));
+            core.spawn(campaign(core.clone()));
         }
         Ok(())
     }
 }
 
-/// Nobody can hold a lease on a group that did not exist.
-async fn stand(core: Arc<GroupCore>) {
-    for _ in 0..STAND_TIMES {
-        let stood = core.raft.elect(true).await;
-        tokio::time::sleep(STAND_EVERY).await;
-        if stood.is_err() || core.look(|m| m.current_leader.is_some()) {
+/// Campaigns immediately, which is safe because no lease can exist on a new group.
+async fn campaign(core: Arc<GroupCore>) {
+    for _ in 0..CAMPAIGN_ATTEMPTS {
+        let campaigned = core.raft.elect(true).await;
+        tokio::time::sleep(CAMPAIGN_INTERVAL).await;
+        if campaigned.is_err() || core.with_metrics(|m| m.current_leader.is_some()) {
             return;
         }
     }

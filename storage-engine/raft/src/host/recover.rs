@@ -1,4 +1,4 @@
-//! A group whose quorum is lost for good goes on with one replica.
+//! Forced recovery from a single replica after a group has permanently lost its quorum.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,12 +13,12 @@ use crate::core::GroupCore;
 use crate::types::{Entry, LeaderId, LogId, Membership, Vote, log_id, stored_vote};
 
 impl RaftHost {
-    /// Makes this replica the only member of its group, if the newest configuration in its log is
-    /// that of index `expected`. All that its log holds counts as committed from then
-    /// on; what only others had is lost, and so is what damage has cut off its own log.
+    /// Makes this replica the only member of its group, provided that the newest configuration in
+    /// its log is at index `expected`. Its whole log then counts as committed. Entries that only
+    /// other replicas had are lost, as are entries truncated from this log because of corruption.
     ///
-    /// Whoever orders this sees to it that the other members never speak for the group again: they
-    /// could elect a leader among themselves. To be run to its end.
+    /// The caller must ensure that the other members never act for the group again, since they
+    /// could elect a leader among themselves. Not cancellation-safe.
     pub async fn recover_alone(&self, id: CopysetId, expected: u64) -> Result<(), HostError> {
         let _one_at_a_time = self.host.changing.lock().await;
         let core = self.host.get(id).ok_or(HostError::NoGroup(id))?;
@@ -32,9 +32,9 @@ impl RaftHost {
         core.stop().await;
         let restarted = self.host.restart_alone(&core).await;
         if let Err(error) = &restarted {
-            // The group has stopped: only a new process can look after it.
+            // The group is stopped, and only a process restart can start it again.
             self.host.failed.send_modify(|first| {
-                first.get_or_insert((id, error.to_string()));
+                first.get_or_insert((id, curve_wire::with_causes(error)));
             });
         }
         restarted
@@ -42,17 +42,19 @@ impl RaftHost {
 }
 
 impl Host {
-    /// Puts the new configuration into the log, as a leader of a later term would.
+    /// Appends the single-voter configuration, as a leader of a later term would, and restarts the
+    /// group.
     async fn restart_alone(self: &Arc<Self>, core: &GroupCore) -> Result<(), HostError> {
         let group = core.group.clone();
         if let Some(applied) = core.replica.applied() {
-            // What the machine has may be further than a log that damage has cut: others get that, not the log.
+            // The state machine may be ahead of a log that was truncated for corruption. Purge, so
+            // that new members receive a snapshot rather than the log.
             durable(|done| group.purge(applied, done)).await?;
         }
         let last = group.log_state().last.ok_or(HostError::NoGroup(core.id))?;
-        let owed = group.owes().unwrap_or(last);
+        let lost_upto = group.owes().unwrap_or(last);
         let voted = group.vote().map_or(0, |vote| vote.term);
-        let term = voted.max(last.term).max(owed.term) + 1;
+        let term = voted.max(last.term).max(lost_upto.term) + 1;
         let leader_id = LeaderId { term, node_id: core.node() };
         let vote = stored_vote(&Vote { leader_id, committed: false });
         durable(|done| {
@@ -68,11 +70,8 @@ impl Host {
         let (vote, log_state) = (group.vote(), group.log_state());
         let found = RecoveredGroup { group, vote, log_state, applied, state };
         let started = self.start_group(found).await?;
-        tracing::warn!(group = %core.id, ?last, "goes on with this replica alone");
-        self.groups
-            .write()
-            .unwrap_or_else(std::sync::PoisonError::into_inner)
-            .insert(core.id, started);
+        tracing::warn!(group = %core.id, ?last, "force-recovered as the only member");
+        self.groups.write().insert(core.id, started);
         Ok(())
     }
 }

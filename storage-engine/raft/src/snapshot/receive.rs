@@ -1,9 +1,9 @@
-//! The receiving side.
+//! Receives a snapshot from the leader and installs it.
 
 use std::io;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use curve_store::Install;
@@ -11,8 +11,10 @@ use curve_types::{CopysetId, DeviceId};
 use curve_wire::frame::Frame;
 use curve_wire::rpc::Replier;
 use futures::{StreamExt, stream};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
+use tracing::Instrument;
 
 use super::fill::Fillers;
 use super::{PARTS_IN_FLIGHT, SILENCE_MAX, refuse};
@@ -24,24 +26,24 @@ use crate::codec::message::{
 use crate::metrics::Metrics;
 use crate::peers::Peers;
 use crate::types::{SnapshotMeta, Vote};
-use crate::witness::tell;
+use crate::witness::notify;
 
-/// Where a snapshot goes.
+/// Where a received snapshot is written.
 pub(crate) struct Destination {
     pub sink: Box<dyn SnapshotSink>,
     pub install: Install,
-    /// Up to where the state that it replaces was applied; blocks of that may be kept.
+    /// Applied index of the state being replaced, whose blocks may be reused.
     pub base: Option<u64>,
 }
 
-/// What the receiving side asks of the replica.
+/// The replica, as the snapshot receiver sees it.
 pub(crate) trait Target: Send + Sync + 'static {
     fn id(&self) -> CopysetId;
     fn peers(&self) -> &Peers;
     fn begin_install(&self) -> Result<Destination, String>;
-    /// The replica's vote, and whether messages of this leader may be heard.
+    /// Returns the replica's vote, or `None` if messages from `leader` must be rejected.
     fn admit(&self, leader: &Vote) -> Option<Vote>;
-    /// Makes the switch; the answer is the replica's vote.
+    /// Installs the snapshot and returns the replica's vote.
     fn install(
         &self,
         vote: Vote,
@@ -55,15 +57,15 @@ type Delivery = (u16, Bytes, Replier);
 
 #[derive(Default)]
 pub(crate) struct Receiver {
-    /// The transfer that is coming in, if any; a new one replaces it. What still arrives of the old
-    /// one, over another connection, must not disturb it.
+    /// The current transfer, if any; a new one replaces it. Late frames of the old transfer, which
+    /// arrive on another connection, must not disturb the new one.
     current: Mutex<Option<(Option<u64>, mpsc::Sender<Delivery>)>>,
-    /// The last one did not fit the state here: the next is to bring everything.
-    wants_all: Arc<AtomicBool>,
+    /// The last snapshot did not match the local state, so the next must be a full one.
+    needs_full: Arc<AtomicBool>,
 }
 
 impl Receiver {
-    /// Takes a `SNAPSHOT_*` frame of a peer, in the order of arrival.
+    /// Handles a peer's `SNAPSHOT_*` frame. Called in arrival order.
     pub fn on_frame<T: Target>(
         &self,
         target: &Arc<T>,
@@ -73,19 +75,21 @@ impl Receiver {
         replier: Replier,
     ) {
         let transfer = message::transfer_of(&frame.body);
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current.lock();
         if frame.header.kind == message::SNAPSHOT_BEGIN {
             // One more than the sender has in flight, for the finish.
             let (sender, inbox) = mpsc::channel(PARTS_IN_FLIGHT + 1);
             *current = Some((transfer, sender));
             let (target, metrics) = (target.clone(), metrics.clone());
-            let wants_all = self.wants_all.clone();
-            tokio::spawn(async move {
+            let needs_full = self.needs_full.clone();
+            let span = tracing::info_span!("receive_snapshot", group = %target.id(), %from);
+            let task = async move {
                 let opening = Opening { from, head: frame.body, replier };
-                if let Err(error) = receive(&target, &metrics, &wants_all, opening, inbox).await {
-                    tracing::warn!(%from, error, "snapshot not received");
+                if let Err(error) = receive(&target, &metrics, &needs_full, opening, inbox).await {
+                    tracing::warn!(error, "failed to receive a snapshot");
                 }
-            });
+            };
+            tokio::spawn(task.instrument(span));
             return;
         }
         let delivery = (frame.header.kind, frame.body, replier);
@@ -102,13 +106,13 @@ impl Receiver {
         refuse(refused.0, refused.1);
     }
 
-    /// Forgets a transfer that is under way.
+    /// Aborts the current transfer, if any.
     pub fn abort(&self) {
-        *self.current.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.current.lock() = None;
     }
 }
 
-/// What a transfer begins with.
+/// The `SNAPSHOT_BEGIN` request of a transfer.
 struct Opening {
     from: DeviceId,
     head: Bytes,
@@ -116,7 +120,7 @@ struct Opening {
 }
 
 struct Incoming {
-    is_whole: bool,
+    is_full: bool,
     head: SnapshotHead,
     sink: Box<dyn SnapshotSink>,
     install: Install,
@@ -125,11 +129,12 @@ struct Incoming {
 }
 
 impl Incoming {
-    /// Returns the length of a part and the answer to it. If it is an outline, somebody may have `filled` it in.
+    /// Stores a part and returns its length and the reply. For a manifest, `filled` is the other
+    /// replica's response, if any.
     fn put(&mut self, body: Bytes, filled: Option<Bytes>) -> io::Result<(usize, Bytes)> {
         let (head, part) = PartHead::decode(body).map_err(io::Error::other)?;
         if head.transfer != self.head.transfer || head.seq != self.seq {
-            let what = format!("part {} of another transfer, or out of order", head.seq);
+            let what = format!("part {} is out of order or belongs to another transfer", head.seq);
             return Err(io::Error::other(what));
         }
         self.seq += 1;
@@ -140,7 +145,7 @@ impl Incoming {
             }
             Content::State => self.state.extend_from_slice(&part),
             Content::Chunks => self.sink.put(&self.install, part)?,
-            Content::Outline(_) => {
+            Content::Manifest(_) => {
                 let answered = filled.is_some();
                 let missing = self.sink.put_filled(&self.install, part, filled)?;
                 return Ok((len, Filled { answered, missing }.encode()));
@@ -155,19 +160,19 @@ impl Incoming {
             && head.seq == self.seq
             && rest.is_empty()
             && self.state.len() as u64 == self.head.state_len;
-        if whole { Ok(()) } else { Err("the finish does not match what was received".to_owned()) }
+        if whole { Ok(()) } else { Err("the finish does not match the received parts".to_owned()) }
     }
 }
 
-/// One transfer, from its head to the switch. Whatever goes wrong leaves no trace.
+/// Runs one transfer, from its head to the install. A failed transfer leaves the replica unchanged.
 async fn receive<T: Target>(
     target: &Arc<T>,
     metrics: &Metrics,
-    wants_all: &AtomicBool,
+    needs_full: &AtomicBool,
     Opening { from, head, replier }: Opening,
     inbox: mpsc::Receiver<Delivery>,
 ) -> Result<(), String> {
-    let (incoming, begun) = match begin(&**target, from, head, wants_all.load(Ordering::Relaxed)) {
+    let (incoming, begun) = match begin(&**target, from, head, needs_full.load(Ordering::Relaxed)) {
         Ok(begun) => begun,
         Err(error) => {
             refuse(replier, Refusal::Snapshot);
@@ -177,7 +182,7 @@ async fn receive<T: Target>(
     replier.reply(begun.encode(), Bytes::new()).await;
     let Some(mut incoming) = incoming else { return Ok(()) };
     let index = incoming.head.meta.last_log_id.map_or(0, |last| last.index);
-    let head = FillHead { index, is_whole: incoming.is_whole };
+    let head = FillHead { index, is_full: incoming.is_full };
     let fillers = Arc::new(Fillers::new(target.clone(), head));
     let deliveries = stream::unfold(inbox, async |mut inbox: mpsc::Receiver<Delivery>| {
         inbox.recv().await.map(|delivery| (delivery, inbox))
@@ -198,11 +203,11 @@ async fn receive<T: Target>(
         let (kind, body, filled, replier) = match delivered {
             Ok(Some(delivery)) => delivery,
             Ok(None) => return Err("replaced by another transfer".to_owned()),
-            Err(_) => return Err("the sender went silent".to_owned()),
+            Err(_) => return Err("timed out waiting for the sender".to_owned()),
         };
         let result = match kind {
             message::SNAPSHOT_PART => {
-                // Waits for the flusher when the overlay is full.
+                // Blocks on the flusher when the store's overlay is full.
                 let result;
                 (incoming, result) = in_thread(move || {
                     let result = incoming.put(body, filled);
@@ -211,14 +216,14 @@ async fn receive<T: Target>(
                 .await;
                 result.map_err(|error: io::Error| {
                     let unfit = error.kind() == io::ErrorKind::InvalidData;
-                    wants_all.fetch_or(unfit, Ordering::Relaxed);
-                    error.to_string()
+                    needs_full.fetch_or(unfit, Ordering::Relaxed);
+                    curve_wire::with_causes(&error)
                 })
             }
             _ => match incoming.check_finish(body) {
                 Ok(()) => {
                     finish(&**target, metrics, incoming, replier).await?;
-                    wants_all.store(false, Ordering::Relaxed);
+                    needs_full.store(false, Ordering::Relaxed);
                     return Ok(());
                 }
                 Err(error) => Err(error),
@@ -237,41 +242,41 @@ async fn receive<T: Target>(
     }
 }
 
-/// Has another replica fill in a part, if it is an outline, while those before it are stored.
+/// If the part is a manifest, starts fetching its blocks while earlier parts are being stored.
 fn fill<T: Target>(
     fillers: &Arc<Fillers<T>>,
     kind: u16,
     body: &Bytes,
 ) -> Option<JoinHandle<Option<Bytes>>> {
-    let (head, outline) = PartHead::decode(body.clone()).ok()?;
+    let (head, manifest) = PartHead::decode(body.clone()).ok()?;
     match head.content {
-        Content::Outline(filler) if kind == message::SNAPSHOT_PART => {
+        Content::Manifest(filler) if kind == message::SNAPSHOT_PART => {
             let fillers = fillers.clone();
-            Some(tokio::spawn(async move { fillers.fill(filler, outline).await }))
+            Some(tokio::spawn(async move { fillers.fill(filler, manifest).await }))
         }
         _ => None,
     }
 }
 
-/// Nothing is begun for a leader whose vote is out of date; it is told of the higher one.
+/// Starts a transfer. If the leader's vote is stale, starts none and replies with the higher vote.
 fn begin<T: Target>(
     target: &T,
     from: DeviceId,
     head: Bytes,
-    wants_all: bool,
+    needs_full: bool,
 ) -> Result<(Option<Incoming>, SnapshotBegun), String> {
     let head = SnapshotHead::decode(head).map_err(|error| error.to_string())?;
-    if !message::speaks_for(&head.vote, from) {
-        return Err("the sender is not the leader that it names".to_owned());
+    if !message::is_sender(&head.vote, from) {
+        return Err("the sender is not the leader named in the snapshot".to_owned());
     }
     let ours = target.admit(&head.vote).ok_or("the leader is being replaced")?;
     if ours > head.vote {
         return Ok((None, SnapshotBegun { vote: ours, base: None }));
     }
     let Destination { sink, install, base } = target.begin_install()?;
-    let base = base.filter(|_| !wants_all);
+    let base = base.filter(|_| !needs_full);
     let state = Vec::with_capacity(head.state_len as usize);
-    let incoming = Incoming { is_whole: base.is_none(), head, sink, install, state, seq: 0 };
+    let incoming = Incoming { is_full: base.is_none(), head, sink, install, state, seq: 0 };
     Ok((Some(incoming), SnapshotBegun { vote: ours, base }))
 }
 
@@ -281,7 +286,7 @@ async fn finish<T: Target>(
     incoming: Incoming,
     replier: Replier,
 ) -> Result<(), String> {
-    let Incoming { is_whole, head, install, state, sink, .. } = incoming;
+    let Incoming { is_full, head, install, state, sink, .. } = incoming;
     drop(sink);
     if target.admit(&head.vote).is_none() {
         refuse(replier, Refusal::Deposed);
@@ -290,7 +295,7 @@ async fn finish<T: Target>(
     match target.install(head.vote, head.meta, state.into(), install).await {
         Ok(vote) => {
             metrics.snapshots_installed.inc();
-            tell(|witness| witness.installed(is_whole));
+            notify(|witness| witness.installed(is_full));
             replier.reply(message::encode_snapshot_reply(&vote), Bytes::new()).await;
             Ok(())
         }

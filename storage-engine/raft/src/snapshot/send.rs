@@ -1,4 +1,4 @@
-//! The sending side.
+//! Sends a snapshot to a follower or learner.
 
 use std::collections::VecDeque;
 use std::io;
@@ -13,6 +13,7 @@ use thiserror::Error;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
+use tracing::Instrument;
 
 use super::{PARTS_IN_FLIGHT, SILENCE_MAX};
 use crate::blocking::in_thread;
@@ -21,34 +22,35 @@ use crate::codec::message::{
 };
 use crate::codec::{Malformed, Reader};
 use crate::metrics::Metrics;
-use crate::pace::{Pace, Paces};
 use crate::peers::{DialError, Lane, Peers};
+use crate::rate_limit::{RateLimiter, RateLimiters};
 use crate::types::{SnapshotMeta, Vote};
 use crate::{Part, SnapshotSource};
 
-/// Longest part, and length of the pieces that the state blob is cut into.
+/// Maximum size of a part, and of the pieces of the state blob.
 const PART_BYTES_MAX: usize = 1 << 20;
-/// Room for a part's own head beside 1 MiB of chunk bytes.
+/// Allowance for a part's own header on top of 1 MiB of chunk data.
 const PART_SLACK: usize = 4096;
 
 #[derive(Debug, Error)]
 pub(crate) enum SendError {
-    #[error("dial")]
+    #[error("connect to the receiver")]
     Dial(#[from] DialError),
-    #[error("connection")]
+    #[error("connection to the receiver failed")]
     Connection(#[from] RpcError),
-    #[error("no answer within {SILENCE_MAX:?}")]
+    #[error("the receiver did not reply within {SILENCE_MAX:?}")]
     Silent,
     #[error("read a part of the snapshot")]
     Source(#[source] io::Error),
-    /// The task that reads ended before its end: what it had not read must not count as all.
-    #[error("the reading of the snapshot was cut off")]
+    /// The reader task ended early, so the parts read so far must not be taken for the whole
+    /// snapshot.
+    #[error("the snapshot reader task was cancelled or panicked")]
     Lost,
     #[error("the snapshot part of {0} bytes is too long")]
     PartTooLong(usize),
-    #[error("the peer refused: {0:?}")]
+    #[error("the receiver rejected the snapshot: {0:?}")]
     Refused(Refusal),
-    #[error("malformed answer")]
+    #[error("malformed reply")]
     Malformed(#[from] Malformed),
 }
 
@@ -56,12 +58,12 @@ pub(crate) enum SendError {
 pub(crate) struct Sender {
     peers: Arc<Peers>,
     metrics: Metrics,
-    paces: Arc<Paces>,
+    rate_limiters: Arc<RateLimiters>,
 }
 
 impl Sender {
-    pub fn new(peers: Arc<Peers>, metrics: Metrics, paces: Arc<Paces>) -> Arc<Self> {
-        Arc::new(Self { peers, metrics, paces })
+    pub fn new(peers: Arc<Peers>, metrics: Metrics, rate_limiters: Arc<RateLimiters>) -> Arc<Self> {
+        Arc::new(Self { peers, metrics, rate_limiters })
     }
 
     /// Returns the receiver's vote: after a complete transfer, or early if it is higher.
@@ -85,7 +87,8 @@ impl Sender {
         if theirs > vote {
             return Ok(theirs);
         }
-        // One that is ahead of the snapshot has what the snapshot does not know.
+        // A receiver that is ahead of the snapshot has changes that an incremental snapshot would
+        // not cover.
         let base = base.filter(|base| last.is_some_and(|last| *base <= last));
         tracing::info!(%group, %target, ?base, ?last, "sending a snapshot");
         if let Some(base) = base {
@@ -97,7 +100,7 @@ impl Sender {
             group,
             connection,
             sender: self,
-            pace: self.paces.of(base.is_none()),
+            limiter: self.rate_limiters.select(base.is_none()),
             seq: 0,
             in_flight: VecDeque::new(),
             fillers: others.into_iter().map(|device| Filler::new(device, now)).collect(),
@@ -108,22 +111,22 @@ impl Sender {
             let piece = state.split_to(state.len().min(PART_BYTES_MAX));
             transfer.put(Content::State, piece).await?;
         }
-        let mut reading = read(parts, None, target);
+        let mut reading = read(parts, None, group, target);
         loop {
             let (mut parts, part) = reading.await.map_err(|_| SendError::Lost)?;
             let part = part?;
             if part.is_none() {
-                while transfer.settle().await? {}
+                while transfer.await_reply().await? {}
             }
             let missing = std::mem::take(&mut transfer.missing);
             if part.is_none() && missing.is_empty() {
                 return transfer.finish().await;
             }
-            // What another replica did not give comes from this one.
+            // Blocks that another replica did not supply are sent directly.
             let filler = if missing.is_empty() { transfer.next_filler() } else { None };
-            let mut again = missing.into_iter().map(|missing| parts.again(missing));
+            let mut again = missing.into_iter().map(|missing| parts.resend(missing));
             again.try_for_each(|noted| noted.map_err(SendError::Source))?;
-            reading = read(parts, filler, target);
+            reading = read(parts, filler, group, target);
             if let Some((content, part)) = part {
                 transfer.put(content, part).await?;
             }
@@ -131,50 +134,50 @@ impl Sender {
     }
 }
 
-/// Another replica that has what the receiver needs.
+/// Another voter, from which the receiver can fetch blocks.
 struct Filler {
     device: DeviceId,
-    rests_until: Instant,
-    /// Until it is asked again after the next failure.
-    rest: Duration,
+    retry_at: Instant,
+    /// Back-off to apply after the next failure.
+    backoff: Duration,
 }
 
-const REST_MIN: Duration = Duration::from_secs(5);
-const REST_MAX: Duration = Duration::from_secs(60);
+const BACKOFF_MIN: Duration = Duration::from_secs(5);
+const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 impl Filler {
     fn new(device: DeviceId, now: Instant) -> Self {
-        Self { device, rests_until: now, rest: REST_MIN }
+        Self { device, retry_at: now, backoff: BACKOFF_MIN }
     }
 
     fn fail(&mut self) {
-        self.rests_until = Instant::now() + self.rest;
-        self.rest = (self.rest * 2).min(REST_MAX);
+        self.retry_at = Instant::now() + self.backoff;
+        self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
     }
 }
 
-/// One transfer, after its head.
+/// Sender-side state of a transfer whose head has been accepted.
 struct Transfer<'a> {
     id: u64,
     group: CopysetId,
     connection: Connection,
     sender: &'a Sender,
-    pace: &'a Pace,
+    limiter: &'a RateLimiter,
     seq: u64,
     in_flight: VecDeque<(Content, oneshot::Receiver<Frame>)>,
     fillers: Vec<Filler>,
-    /// Whose turn it is; after the last it is this replica's.
+    /// Round-robin position in `fillers`; this replica's turn follows the last one.
     next_filler: usize,
-    /// Of outlines that were filled in only in part.
+    /// Missing blocks of manifests that were only partly filled in.
     missing: Vec<Bytes>,
 }
 
 impl Transfer<'_> {
-    /// Who is to fill in the next part; None if this replica sends all of it.
+    /// Picks the replica to fill in the next part; `None` if this replica sends the data itself.
     fn next_filler(&mut self) -> Option<DeviceId> {
         let is_there = |filler: &Filler| {
             let link = self.sender.peers.link(filler.device, Lane::Control);
-            filler.rests_until <= Instant::now() && link.is_up()
+            filler.retry_at <= Instant::now() && link.is_up()
         };
         let others = self.fillers.iter().enumerate().skip(self.next_filler);
         let next = others
@@ -192,22 +195,22 @@ impl Transfer<'_> {
     }
 
     async fn put(&mut self, content: Content, part: Bytes) -> Result<(), SendError> {
-        self.pace.pay(part.len()).await;
+        self.limiter.acquire(part.len()).await;
         self.sender.metrics.snapshot_sent_bytes.inc_by(part.len() as u64);
         let head = self.next_head(content);
         let sent = self.connection.send(message::SNAPSHOT_PART, self.group.0, head, part).await?;
         self.in_flight.push_back((content, sent));
         if self.in_flight.len() >= PARTS_IN_FLIGHT {
-            self.settle().await?;
+            self.await_reply().await?;
         }
         Ok(())
     }
 
-    /// Waits for the first answer that is outstanding; false if none is.
-    async fn settle(&mut self) -> Result<bool, SendError> {
+    /// Waits for the oldest outstanding reply. Returns false if there is none.
+    async fn await_reply(&mut self) -> Result<bool, SendError> {
         let Some((content, answered)) = self.in_flight.pop_front() else { return Ok(false) };
         let answer = answer(answered).await?;
-        let Content::Outline(device) = content else {
+        let Content::Manifest(device) = content else {
             answer.end()?;
             return Ok(true);
         };
@@ -241,18 +244,19 @@ async fn answer(answered: oneshot::Receiver<Frame>) -> Result<Reader, SendError>
 
 type Read = (Box<dyn SnapshotSource>, Result<Option<(Content, Bytes)>, SendError>);
 
-/// Reads the next part while the one before is on its way.
+/// Reads the next part in the background while the previous one is being sent.
 fn read(
     mut parts: Box<dyn SnapshotSource>,
     filler: Option<DeviceId>,
+    group: CopysetId,
     target: DeviceId,
 ) -> JoinHandle<Read> {
-    tokio::spawn(async move {
+    let task = async move {
         loop {
             let read;
             (parts, read) = in_thread(move || {
                 let read = match filler {
-                    Some(_) => parts.next_outline(),
+                    Some(_) => parts.next_manifest(),
                     None => parts.next().map(|part| part.map(Part::Whole)),
                 };
                 (parts, read)
@@ -260,13 +264,13 @@ fn read(
             .await;
             let part = match (read, filler) {
                 (Ok(None), _) => None,
-                (Ok(Some(Part::Outline(part))), Some(filler)) => {
-                    Some((Content::Outline(filler), part))
+                (Ok(Some(Part::Manifest(part))), Some(filler)) => {
+                    Some((Content::Manifest(filler), part))
                 }
-                (Ok(Some(Part::Whole(part) | Part::Outline(part))), _) => {
+                (Ok(Some(Part::Whole(part) | Part::Manifest(part))), _) => {
                     Some((Content::Chunks, part))
                 }
-                (Err(error), _) => match parts.mend(error, target).await {
+                (Err(error), _) => match parts.repair(error, target).await {
                     Ok(()) => continue,
                     Err(error) => return (parts, Err(SendError::Source(error))),
                 },
@@ -279,5 +283,6 @@ fn read(
             };
             return (parts, read);
         }
-    })
+    };
+    tokio::spawn(task.instrument(tracing::info_span!("send_snapshot", %group, %target)))
 }

@@ -1,8 +1,8 @@
-//! A small cluster with a key-value state machine, to start, kill and restart.
+//! Test cluster with a key-value state machine, whose nodes can be killed and restarted.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -13,6 +13,7 @@ use curve_store::{
 use curve_types::{ChunkIndex, ChunkKey, ClusterId, CopysetId, DeviceId, VolumeId};
 use curve_wire::auth::Key;
 use curve_wire::rpc::{Replier, Request, Service, serve};
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -20,13 +21,13 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
 
 use crate::{
-    Answer, Division, Factory, GroupHandle, HostOptions, ProposeError, RaftHost, ReadPolicy,
-    Resolve, SnapshotSink, SnapshotSource, StateMachine, Timing,
+    Answer, Factory, GroupHandle, HostOptions, ProposeError, RaftHost, ReadPolicy, Resolve,
+    SnapshotSink, SnapshotSource, Split, StateMachine, Timing,
 };
 
 pub const GROUP: CopysetId = CopysetId(7);
-/// Nothing in these tests takes longer unless it is broken.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+/// Timeout for every wait in these tests.
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Faster than in production, slow enough for a loaded machine.
 pub const QUICK: Timing = Timing {
@@ -34,23 +35,23 @@ pub const QUICK: Timing = Timing {
     election_min: Duration::from_millis(900),
     election_max: Duration::from_millis(1200),
     lease: Duration::from_millis(280),
-    lease_hold: Duration::from_millis(300),
+    vote_delay: Duration::from_millis(300),
 };
 
-/// The command with this key moves all that lies in chunk 1 to the group `PART`.
-pub const DIVIDE: &str = "divide";
-pub const PART: CopysetId = CopysetId(2);
+/// A command with this key splits chunk 1 off into the group `CHILD`.
+pub const SPLIT: &str = "divide";
+pub const CHILD: CopysetId = CopysetId(2);
 
-/// A group that was recovered has this key.
+/// A forced recovery inserts this key.
 pub const RECOVERED: &str = "recovered";
 
-/// No replica can apply this value, as if its disk were rotten.
+/// Applying this value fails on every replica, as if the disk were corrupt.
 pub const POISON: &str = "poison";
 
 pub type Map = BTreeMap<Bytes, Bytes>;
 
-/// Keys and values in memory, and each value once more at the start of a chunk block, so that
-/// checkpoints and snapshots have chunks to carry.
+/// An in-memory map. Each value is also written to the start of a chunk block, so that checkpoints
+/// and snapshots contain chunks.
 #[derive(Default)]
 pub struct KeyValue {
     map: Arc<Mutex<Map>>,
@@ -63,7 +64,7 @@ fn block_of(key: &[u8]) -> (ChunkKey, u32) {
     (ChunkKey { volume, index: ChunkIndex(hash % 3) }, hash % 64 * 4096)
 }
 
-/// Whether the key goes with `DIVIDE`.
+/// Whether `SPLIT` moves the key to the child group.
 pub fn moves(key: &[u8]) -> bool {
     block_of(key).0.index == ChunkIndex(1)
 }
@@ -90,28 +91,28 @@ impl StateMachine for KeyValue {
         if payload == POISON {
             return Err(io::Error::other("the value is poisoned"));
         }
-        if header == DIVIDE {
-            let mut map = self.map.lock().expect("lock");
+        if header == SPLIT {
+            let mut map = self.map.lock();
             let (part, rest) =
                 std::mem::take(&mut *map).into_iter().partition(|(key, _)| moves(key));
             *map = rest;
             let moves = Box::new(|key: &ChunkKey| key.index == ChunkIndex(1));
-            let division = Some(Division { id: PART, state: encode(&part), moves });
-            return Ok(Answer { reply: Bytes::new(), division });
+            let split = Some(Split { id: CHILD, state: encode(&part), moves });
+            return Ok(Answer { reply: Bytes::new(), split });
         }
         let (chunk, offset) = block_of(&header);
         apply.write(chunk, offset, payload.clone()).map_err(io::Error::other)?;
-        let before = self.map.lock().expect("lock").insert(header, payload);
+        let before = self.map.lock().insert(header, payload);
         Ok(before.unwrap_or_default().into())
     }
 
     fn recovered(&mut self, _position: LogPosition) -> io::Result<()> {
-        self.map.lock().expect("lock").insert(RECOVERED.into(), Bytes::new());
+        self.map.lock().insert(RECOVERED.into(), Bytes::new());
         Ok(())
     }
 
     fn state(&self) -> Bytes {
-        encode(&self.map.lock().expect("lock"))
+        encode(&self.map.lock())
     }
 
     fn restore(&mut self, mut state: Bytes) -> io::Result<()> {
@@ -120,7 +121,7 @@ impl StateMachine for KeyValue {
             let (key, value) = (state.get_u32_le() as usize, state.get_u32_le() as usize);
             map.insert(state.split_to(key), state.split_to(value));
         }
-        *self.map.lock().expect("lock") = map;
+        *self.map.lock() = map;
         Ok(())
     }
 
@@ -175,25 +176,25 @@ impl SnapshotSink for Blocks {
 #[derive(Clone, Default)]
 pub struct Addresses(pub Arc<Mutex<HashMap<DeviceId, String>>>);
 
-/// How one node reaches the others: by their addresses, unless a test put something between.
+/// A node's resolver: peers' real addresses, unless a test has inserted a proxy.
 struct Routes {
-    detours: Addresses,
+    proxies: Addresses,
     addresses: Addresses,
 }
 
 impl Resolve for Routes {
     fn address(&self, device: DeviceId) -> Option<String> {
-        self.detours.address(device).or_else(|| self.addresses.address(device))
+        self.proxies.address(device).or_else(|| self.addresses.address(device))
     }
 }
 
-/// A network between two nodes that can stop to deliver in one direction.
-pub struct Detour {
+/// A TCP proxy between two nodes that can pause delivery in one direction.
+pub struct Proxy {
     pub cut: watch::Sender<bool>,
     task: JoinHandle<()>,
 }
 
-impl Drop for Detour {
+impl Drop for Proxy {
     fn drop(&mut self) {
         self.task.abort();
     }
@@ -219,7 +220,7 @@ async fn relay(from: TcpStream, to: TcpStream, mut cut: watch::Receiver<bool>) -
 
 impl Resolve for Addresses {
     fn address(&self, device: DeviceId) -> Option<String> {
-        self.0.lock().expect("lock").get(&device).cloned()
+        self.0.lock().get(&device).cloned()
     }
 }
 
@@ -235,8 +236,8 @@ impl Service for Frames {
 pub struct Node {
     pub device: DeviceId,
     pub disk: Arc<SimDisk>,
-    detours: Addresses,
-    /// By group, what its state machine holds.
+    proxies: Addresses,
+    /// State machine contents, by group.
     pub maps: Arc<Mutex<HashMap<CopysetId, Arc<Mutex<Map>>>>>,
     pub running: Option<Running>,
 }
@@ -253,12 +254,12 @@ pub struct Cluster {
     pub key: Key,
     pub timing: Timing,
     pub read_policy: ReadPolicy,
-    /// Length of each device's log.
+    /// Size of each device's WAL.
     pub wal_len: u64,
 }
 
 impl Cluster {
-    /// Nodes with blank disks, started.
+    /// Starts `count` nodes with blank disks.
     pub async fn start(count: usize) -> Self {
         Self::with(count, QUICK, 8 << 20).await
     }
@@ -281,7 +282,7 @@ impl Cluster {
         cluster
     }
 
-    /// One more node with a blank disk; its number.
+    /// Starts another node with a blank disk and returns its number.
     pub async fn add(&mut self) -> usize {
         let device = DeviceId::random();
         let size = self.wal_len.max(8 << 20) * 16;
@@ -292,7 +293,7 @@ impl Cluster {
         self.nodes.push(Node {
             device,
             disk,
-            detours: Addresses::default(),
+            proxies: Addresses::default(),
             maps: Arc::default(),
             running: None,
         });
@@ -306,10 +307,10 @@ impl Cluster {
         let (store, recovered) =
             Store::open(node.disk.clone(), StoreOptions::default()).expect("open");
         let maps = node.maps.clone();
-        maps.lock().expect("lock").clear();
+        maps.lock().clear();
         let factory: Factory = Arc::new(move |id, _: &Group, state: Option<Bytes>| {
             let map = Arc::<Mutex<Map>>::default();
-            maps.lock().expect("lock").insert(id, map.clone());
+            maps.lock().insert(id, map.clone());
             let mut machine = KeyValue { map };
             machine.restore(state.unwrap_or_default())?;
             Ok(Box::new(machine) as Box<dyn StateMachine>)
@@ -320,7 +321,7 @@ impl Cluster {
             recovered,
             peer_key: self.key.clone(),
             resolver: Arc::new(Routes {
-                detours: node.detours.clone(),
+                proxies: node.proxies.clone(),
                 addresses: self.addresses.clone(),
             }),
             timing: self.timing,
@@ -329,19 +330,19 @@ impl Cluster {
         let host = RaftHost::start(options, factory).await.expect("start");
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let address = listener.local_addr().expect("address").to_string();
-        self.addresses.0.lock().expect("lock").insert(node.device, address);
+        self.addresses.0.lock().insert(node.device, address);
         let frames = Arc::new(Frames(host.clone()));
         let server = tokio::spawn(serve(listener.into(), node.device, self.key.clone(), frames));
         node.running = Some(Running { host, store, server });
     }
 
-    /// Puts something between two running nodes that have not dialled yet.
-    pub async fn detour(&self, from: usize, to: usize) -> Detour {
+    /// Inserts a proxy between two running nodes that have not connected yet.
+    pub async fn proxy(&self, from: usize, to: usize) -> Proxy {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let address = listener.local_addr().expect("address").to_string();
         let to = self.nodes[to].device;
         let target = self.addresses.address(to).expect("address");
-        self.nodes[from].detours.0.lock().expect("lock").insert(to, address);
+        self.nodes[from].proxies.0.lock().insert(to, address);
         let cut = watch::Sender::new(false);
         let watch = cut.subscribe();
         let task = tokio::spawn(async move {
@@ -351,10 +352,10 @@ impl Cluster {
                 relays.spawn(relay(from, to, watch.clone()));
             }
         });
-        Detour { cut, task }
+        Proxy { cut, task }
     }
 
-    /// Kills the process and the machine under it: connections break, what was not synced is gone.
+    /// Simulates a power loss: connections break and unsynced writes are lost.
     pub async fn kill(&mut self, number: usize) {
         let node = &mut self.nodes[number];
         let Running { host, store, server } = node.running.take().expect("running");
@@ -387,8 +388,8 @@ impl Cluster {
 
     /// Empty if it has no such group.
     pub fn map_of(&self, id: CopysetId, number: usize) -> Map {
-        let maps = self.nodes[number].maps.lock().expect("lock");
-        maps.get(&id).map(|map| map.lock().expect("lock").clone()).unwrap_or_default()
+        let maps = self.nodes[number].maps.lock();
+        maps.get(&id).map(|map| map.lock().clone()).unwrap_or_default()
     }
 
     /// Forms `GROUP` of the first `count` nodes.
@@ -418,8 +419,8 @@ impl Cluster {
         wait_for("a leader", || self.running().find(leads)).await
     }
 
-    /// The node that wins the first election, when no election comes by itself: each forms the
-    /// group with a first entry of its own, and the greatest counts as the newest.
+    /// The node that wins the first election when timeouts start none. Each node writes its own
+    /// first entry, and the one with the highest id counts as the newest.
     pub fn first_leader(&self) -> usize {
         (0..self.nodes.len()).max_by_key(|n| self.nodes[*n].device).expect("some")
     }
@@ -432,13 +433,13 @@ impl Cluster {
         }
     }
 
-    /// Proposes at whoever leads until it is acknowledged.
+    /// Proposes to the current leader, retrying until the write is acknowledged.
     pub async fn put(&self, key: &str, value: &str) {
         self.put_to(GROUP, key, value).await;
     }
 
     pub async fn put_to(&self, id: CopysetId, key: &str, value: &str) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let leader = self.leader_of(id).await;
             let (header, payload) = (key.to_owned().into(), value.to_owned().into());
@@ -452,7 +453,7 @@ impl Cluster {
         }
     }
 
-    /// Puts what `pairs` has.
+    /// Writes `pairs(range)`.
     pub async fn put_pairs(&self, range: std::ops::Range<usize>) {
         for n in range {
             self.put(&format!("key {n}"), &format!("value {n}")).await;
@@ -471,7 +472,7 @@ impl Cluster {
         }
     }
 
-    /// Checks the chunks that `KeyValue` wrote, for keys whose blocks nobody else wrote.
+    /// Checks the chunks that `KeyValue` wrote, skipping keys that share a block.
     pub fn check_chunks(&self, number: usize, expected: &Map) {
         self.check_chunks_of(GROUP, number, expected);
     }
@@ -493,7 +494,7 @@ impl Cluster {
 }
 
 pub async fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         if let Some(found) = look() {
             return found;

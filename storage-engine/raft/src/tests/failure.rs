@@ -1,4 +1,4 @@
-//! Loss of leaders, and who may vote.
+//! Leader failure, leadership transfer and voting rules.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use curve_wire::rpc::Connection;
 use futures::poll;
 use tokio::time::Instant;
 
-use super::cluster::{Cluster, GROUP, Map, PATIENCE, POISON, QUICK, pairs, wait_for};
+use super::cluster::{Cluster, GROUP, Map, POISON, QUICK, TIMEOUT, pairs, wait_for};
 use crate::codec::message::{self, decode_vote_reply, encode_vote, read_reply};
 use crate::types::{NodeId, Vote, VoteRequest};
 use crate::{ProposeError, Timing};
@@ -36,8 +36,8 @@ async fn nothing_acknowledged_is_lost_with_the_leader() {
     cluster.agree(&[0, 1, 2], &expected).await;
 }
 
-/// Silence alone would be noticed after half a minute.
-const PATIENT: Timing = Timing {
+/// The election timeout is at least 31 s, so any faster election was triggered another way.
+const SLOW_ELECTIONS: Timing = Timing {
     election_min: Duration::from_secs(31),
     election_max: Duration::from_secs(60),
     ..QUICK
@@ -45,9 +45,9 @@ const PATIENT: Timing = Timing {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_closed_connection_replaces_the_leader_at_once() {
-    let mut cluster = Cluster::with(3, PATIENT, 8 << 20).await;
+    let mut cluster = Cluster::with(3, SLOW_ELECTIONS, 8 << 20).await;
     cluster.form(3).await;
-    // The first election has nobody to lose.
+    // The first election has no lost leader to trigger it.
     cluster.elect_first_leader().await;
     let first = cluster.first_leader();
     cluster.put("key 0", "value 0").await;
@@ -73,13 +73,13 @@ async fn leadership_moves_on_request_and_before_a_shutdown() {
     cluster.form(3).await;
     cluster.put("key 0", "value 0").await;
     let leader = cluster.leader().await;
-    let heir = (leader + 1) % 3;
-    let to = cluster.nodes[heir].device;
+    let successor = (leader + 1) % 3;
+    let to = cluster.nodes[successor].device;
     let group = cluster.group(leader);
     wait_for("the heir to catch up", || group.core.report().caught_up.contains(&to).then_some(()))
         .await;
     group.transfer_leader(to).await.expect("transfer");
-    wait_for("the heir to lead", || cluster.group(heir).is_leader().then_some(())).await;
+    wait_for("the heir to lead", || cluster.group(successor).is_leader().then_some(())).await;
     cluster.put("key 1", "value 1").await;
 
     let next = cluster.leader().await;
@@ -91,17 +91,17 @@ async fn leadership_moves_on_request_and_before_a_shutdown() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_leads_when_the_heir_dies() {
-    let mut cluster = Cluster::with(3, PATIENT, 8 << 20).await;
+async fn another_voter_leads_when_the_transfer_target_dies() {
+    let mut cluster = Cluster::with(3, SLOW_ELECTIONS, 8 << 20).await;
     cluster.form(3).await;
     cluster.elect_first_leader().await;
     cluster.put("key 0", "value 0").await;
     cluster.agree(&[0, 1, 2], &pairs(0..1)).await;
     let leader = cluster.leader().await;
-    let heir = (leader + 1) % 3;
-    cluster.kill(heir).await;
+    let successor = (leader + 1) % 3;
+    cluster.kill(successor).await;
     let began = Instant::now();
-    let to = cluster.nodes[heir].device;
+    let to = cluster.nodes[successor].device;
     cluster.group(leader).transfer_leader(to).await.expect("another takes over");
     assert!(began.elapsed() < Duration::from_secs(10), "took {:?}", began.elapsed());
     cluster.put("key 1", "value 1").await;
@@ -112,7 +112,7 @@ async fn ask_for_vote(cluster: &Cluster, voter: usize, group: CopysetId) -> bool
     let principal = Principal::Peer { device: candidate };
     let credentials = Credentials::peer(principal, &cluster.key);
     let device = cluster.nodes[voter].device;
-    let address = cluster.addresses.0.lock().expect("lock")[&device].clone();
+    let address = cluster.addresses.0.lock()[&device].clone();
     let connection = Connection::open(&address, &credentials, device).await.expect("open");
     let request = VoteRequest::new(Vote::new(99, NodeId(candidate)), None);
     let mut granted = false;
@@ -129,8 +129,8 @@ async fn ask_for_vote(cluster: &Cluster, voter: usize, group: CopysetId) -> bool
 async fn a_blank_replica_does_not_vote() {
     let cluster = Cluster::start(2).await;
     cluster.host(1).create_group(GROUP).await.expect("create");
-    // Past the time in which no replica votes.
-    tokio::time::sleep(QUICK.lease_hold * 2).await;
+    // Wait out the vote delay after startup.
+    tokio::time::sleep(QUICK.vote_delay * 2).await;
     assert!(!ask_for_vote(&cluster, 1, GROUP).await);
     assert_eq!(cluster.group(1).term(), 0);
 }
@@ -149,7 +149,7 @@ async fn a_blank_replica_votes_when_it_is_known_to_be_new() {
     cluster.restart(0).await;
     tokio::time::sleep(QUICK.election_max * 2).await;
     assert!(!cluster.group(0).is_leader(), "elected by a replica that may have forgotten all");
-    new.vouch();
+    new.allow_blank_vote();
     cluster.put("key 2", "value 2").await;
     cluster.agree(&[0, 2], &pairs(1..3)).await;
 }
@@ -158,7 +158,7 @@ async fn a_blank_replica_votes_when_it_is_known_to_be_new() {
 async fn a_replica_that_just_started_does_not_vote() {
     let slow = Timing {
         lease: Duration::from_secs(20),
-        lease_hold: Duration::from_secs(21),
+        vote_delay: Duration::from_secs(21),
         election_min: Duration::from_secs(31),
         election_max: Duration::from_secs(60),
         ..QUICK
@@ -170,7 +170,7 @@ async fn a_replica_that_just_started_does_not_vote() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_cannot_go_on_is_told_of_and_a_dropped_one_is_not() {
+async fn a_failed_replica_is_reported_and_a_dropped_one_is_not() {
     let cluster = Cluster::start(1).await;
     let dropped = CopysetId(GROUP.0 + 1);
     cluster.form_group(dropped, 1).await;
@@ -180,7 +180,7 @@ async fn a_replica_that_cannot_go_on_is_told_of_and_a_dropped_one_is_not() {
     cluster.host(0).drop_group(dropped).await.expect("drop");
     let group = cluster.group(0);
     let poisoned = group.propose("key".into(), POISON.into());
-    let told = tokio::time::timeout(PATIENCE, cluster.host(0).failure());
+    let told = tokio::time::timeout(TIMEOUT, cluster.host(0).failure());
     let (answer, told) = tokio::join!(poisoned, told);
     answer.expect_err("it cannot be applied");
     let (id, why) = told.expect("told in time");
@@ -218,7 +218,7 @@ async fn a_group_without_a_quorum_keeps_no_other_waiting() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn calls_that_are_dropped_as_raft_ends_spoil_no_later_one() {
+async fn calls_dropped_while_raft_stops_do_not_break_later_calls() {
     let cluster = Cluster::start(1).await;
     cluster.form(1).await;
     cluster.leader().await;
@@ -226,9 +226,10 @@ async fn calls_that_are_dropped_as_raft_ends_spoil_no_later_one() {
     // Dropped before it is answered; on a busy machine it may be answered within the poll.
     let _ = poll!(pin!(group.propose("key".into(), POISON.into())));
     cluster.host(0).failure().await;
-    // tokio lets a task do so much before it has to yield; until then, nothing is ready for it.
+    // Exhaust tokio's cooperative budget, so that the next poll returns `Pending`.
     while poll!(pin!(tokio::task::consume_budget())).is_ready() {}
-    // Dropped while it waits for raft's end, unless the host's own upkeep has seen that first.
+    // Dropped while it waits for Raft to stop, unless the host's maintenance observed the stop
+    // first.
     let _ = poll!(group.core.raft.elect(false));
     let proposed = group.propose("key".into(), "value".into()).await;
     assert!(matches!(proposed, Err(ProposeError::Stopped)), "{proposed:?}");

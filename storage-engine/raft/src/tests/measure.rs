@@ -1,4 +1,4 @@
-//! How fast it is, on simulated disks: the cost of everything but the disk.
+//! Proposal benchmark on simulated disks, which measures everything except disk IO.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,7 +12,7 @@ use nix::sys::time::{TimeVal, TimeValLike};
 use super::cluster::Cluster;
 use crate::{ProposeError, Timing};
 
-/// Of this process, with all replicas and their simulated disks.
+/// CPU time of this process, including all replicas and their simulated disks.
 fn cpu_time() -> Duration {
     let usage = getrusage(UsageWho::RUSAGE_SELF).expect("getrusage");
     let of = |time: TimeVal| Duration::from_micros(time.num_microseconds() as u64);

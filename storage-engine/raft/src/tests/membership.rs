@@ -1,4 +1,4 @@
-//! Changes of members.
+//! Membership changes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -47,7 +47,7 @@ async fn a_dead_member_is_replaced_by_a_learner_that_caught_up() {
     );
     assert!(!now.changing);
 
-    // The newcomer counts: with it, one more may go.
+    // The new voter counts towards the quorum, so another node may fail.
     let other = (0..3).find(|n| *n != dead && *n != leader).expect("three");
     cluster.kill(other).await;
     cluster.put("key 20", "value 20").await;
@@ -80,7 +80,7 @@ async fn a_change_for_another_configuration_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dropped_replica_leaves_nothing_and_can_be_made_anew() {
+async fn a_dropped_replica_leaves_nothing_and_can_be_recreated() {
     let cluster = Cluster::start(4).await;
     cluster.form(3).await;
     cluster.put("key 0", "value 0").await;
@@ -88,8 +88,8 @@ async fn a_dropped_replica_leaves_nothing_and_can_be_made_anew() {
     let group = cluster.group(leader);
     let newcomer = BTreeSet::from([cluster.nodes[3].device]);
     let voters = cluster.devices(&[0, 1, 2]);
-    // The leader's upkeep may still look whether the last change has to be finished, and its report
-    // may still be of the time before that.
+    // The leader's maintenance may still be checking whether the last change needs completing, and
+    // its report may be stale.
     let change = async |learners: BTreeSet<_>| loop {
         let index = report(&cluster, leader).config_index.expect("configuration");
         match group.change_membership(index, voters.clone(), learners.clone()).await {
@@ -126,8 +126,8 @@ async fn a_change_that_a_leader_left_half_done_is_finished_by_the_next() {
     let wanted = cluster.devices(&[leader, stays, 3]);
     let ids = |set: &BTreeSet<DeviceId>| set.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
     let joint = Membership::new_with_defaults(vec![ids(&old), ids(&wanted)], []);
-    // As a change that is under way does, so that this leader does not finish it.
-    let under_way = group.core.changing.lock().await;
+    // Take the lock as a running change would, so that this leader does not complete the change.
+    let in_flight = group.core.changing.lock().await;
     let first_step = group
         .core
         .raft
@@ -135,7 +135,7 @@ async fn a_change_that_a_leader_left_half_done_is_finished_by_the_next() {
     first_step.await.expect("first step");
     assert!(report(&cluster, leader).changing);
     cluster.kill(leader).await;
-    drop(under_way);
+    drop(in_flight);
 
     let next = wait_for("the change to be finished", || {
         [stays, 3].into_iter().find(|number| {
@@ -151,7 +151,7 @@ async fn a_change_that_a_leader_left_half_done_is_finished_by_the_next() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_whose_drop_was_cut_short_is_made_anew_without_its_past() {
+async fn a_replica_whose_drop_was_cancelled_is_recreated_blank() {
     let cluster = Cluster::start(1).await;
     cluster.form(1).await;
     cluster.put("key", "value").await;

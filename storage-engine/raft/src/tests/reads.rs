@@ -1,26 +1,26 @@
-//! What a leader may read without asking.
+//! Safety of lease and ReadIndex reads.
 
 use std::time::Duration;
 
-use super::cluster::{Cluster, Detour, pairs, wait_for};
+use super::cluster::{Cluster, Proxy, pairs, wait_for};
 use crate::types::NodeId;
 use crate::{GroupHandle, ReadPolicy, Timing};
 
-/// No election comes by itself.
+/// Election timeouts do not expire during a test.
 const QUIET: Timing = Timing {
     heartbeat: Duration::from_millis(150),
     election_min: Duration::from_secs(31),
     election_max: Duration::from_secs(60),
     lease: Duration::from_millis(700),
-    lease_hold: Duration::from_millis(735),
+    vote_delay: Duration::from_millis(735),
 };
 
-/// Three replicas that hold one entry, and what lies between their leader and the other two.
+/// Three replicas with one entry, and proxies between the leader and its followers.
 struct Led {
     cluster: Cluster,
     leader: GroupHandle,
     others: [usize; 2],
-    detours: [Detour; 2],
+    proxies: [Proxy; 2],
 }
 
 impl Led {
@@ -32,31 +32,31 @@ impl Led {
         }
         let first = cluster.first_leader();
         let others = [(first + 1) % 3, (first + 2) % 3];
-        let detours =
-            [cluster.detour(first, others[0]).await, cluster.detour(first, others[1]).await];
+        let proxies =
+            [cluster.proxy(first, others[0]).await, cluster.proxy(first, others[1]).await];
         cluster.form(3).await;
         cluster.elect_first_leader().await;
         cluster.put("key 0", "value 0").await;
         cluster.agree(&[0, 1, 2], &pairs(0..1)).await;
         let leader = cluster.group(first);
-        Self { cluster, leader, others, detours }
+        Self { cluster, leader, others, proxies }
     }
 
-    /// Whether what the leader sends is kept from the others.
+    /// Blocks or unblocks the leader's messages to its followers.
     fn cut(&self, on: bool) {
-        self.detours.iter().for_each(|detour| detour.cut.send_modify(|cut| *cut = on));
+        self.proxies.iter().for_each(|proxy| proxy.cut.send_modify(|cut| *cut = on));
     }
 
-    /// Whether the leader serves a read while a lease would last.
+    /// Whether the leader serves a read within one lease period.
     async fn reads(&self) -> bool {
         let read = tokio::time::timeout(QUIET.lease, self.leader.read_barrier()).await;
         matches!(read, Ok(Ok(())))
     }
 }
 
-/// The other one may lead, and write, long before the lease is over.
+/// The new leader may accept writes long before the old lease expires.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_hands_over_reads_by_its_lease_no_more() {
+async fn a_leadership_transfer_ends_lease_reads() {
     let led = Led::start(ReadPolicy::Lease).await;
     led.cut(true);
     let to = led.cluster.nodes[led.others[0]].device;
@@ -68,17 +68,17 @@ async fn a_leader_that_hands_over_reads_by_its_lease_no_more() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_does_not_trust_clocks_reads_only_what_a_quorum_confirms() {
+async fn read_index_needs_a_quorum_for_every_read() {
     let led = Led::start(ReadPolicy::ReadIndex).await;
     assert_eq!(led.leader.read_barrier().await, Ok(()));
     led.cut(true);
-    assert!(!led.reads().await, "nobody has confirmed that it leads");
+    assert!(!led.reads().await, "no quorum has confirmed the leader");
     led.cut(false);
     assert_eq!(led.leader.read_barrier().await, Ok(()));
 }
 
-/// The peers answer an append late, because of their disks; by then it is committed, and what
-/// tells them so is lost on its way. Their answers must not count for that message.
+/// Slow disks delay the peers' replies to an append. Meanwhile the message with the new commit
+/// index is lost. The late replies must not count as acknowledgements of that message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_late_answer_does_not_renew_the_lease() {
     let led = Led::start(ReadPolicy::Lease).await;
@@ -94,12 +94,14 @@ async fn a_late_answer_does_not_renew_the_lease() {
     tokio::join!(written, loss).0.expect("a quorum has it");
     let slow = NodeId(cluster.nodes[*slow].device);
     wait_for("the last answer", || {
-        let matched = leader.core.look(|m| m.replication.as_ref()?.get(&slow)?.map(|id| id.index));
-        (matched.is_some() && matched == leader.core.look(|m| m.last_log_index)).then_some(())
+        let matched =
+            leader.core.with_metrics(|m| m.replication.as_ref()?.get(&slow)?.map(|id| id.index));
+        (matched.is_some() && matched == leader.core.with_metrics(|m| m.last_log_index))
+            .then_some(())
     })
     .await;
 
-    assert!(!led.reads().await, "read by a lease that nobody gave");
+    assert!(!led.reads().await, "read by a lease that no quorum granted");
     led.cut(false);
     leader.read_barrier().await.expect("the peers hear it again");
 }

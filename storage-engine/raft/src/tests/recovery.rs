@@ -1,9 +1,9 @@
-//! Groups whose quorum is gone for good.
+//! Forced recovery of groups that have permanently lost their quorum.
 
 use std::time::Duration;
 
 use super::cluster::{Cluster, GROUP, Map, RECOVERED, pairs, wait_for};
-use super::damage::{Scene, log_end, scene, value};
+use super::corruption::{Fixture, fixture, log_end, value};
 use crate::{GroupReport, HostError};
 
 fn report(cluster: &Cluster, node: usize) -> GroupReport {
@@ -11,13 +11,13 @@ fn report(cluster: &Cluster, node: usize) -> GroupReport {
     reports.into_iter().find(|report| report.id == GROUP).expect("its group")
 }
 
-/// What the replicas of a group have that was recovered once.
+/// Expected contents of a group after one forced recovery.
 fn recovered(mut pairs: Map) -> Map {
     pairs.insert(RECOVERED.into(), Default::default());
     pairs
 }
 
-/// The node goes on alone; then `others`, who have no part of the group, become voters beside it.
+/// Recovers the group from `node`, then adds `others`, which have no replica yet, as voters.
 async fn recover(cluster: &Cluster, node: usize, others: &[usize]) {
     let expected = report(cluster, node).newest_config.expect("a configuration");
     let host = cluster.host(node);
@@ -27,7 +27,7 @@ async fn recover(cluster: &Cluster, node: usize, others: &[usize]) {
     let alone = cluster.devices(&[node]);
     let leads = || report(cluster, node).is_leader && report(cluster, node).voters == alone;
     wait_for("it to lead alone", || leads().then_some(())).await;
-    // The order may come again.
+    // Recovery is idempotent.
     host.recover_alone(GROUP, expected).await.expect("it is alone");
     assert!(leads());
     for other in others {
@@ -46,7 +46,7 @@ async fn recover(cluster: &Cluster, node: usize, others: &[usize]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_replica_of_three_goes_on_and_fills_others() {
+async fn one_replica_of_three_is_recovered_and_rebuilds_others() {
     let mut cluster = Cluster::start(3).await;
     cluster.form(3).await;
     cluster.put_pairs(0..20).await;
@@ -54,7 +54,7 @@ async fn one_replica_of_three_goes_on_and_fills_others() {
     for lost in (0..3).filter(|n| *n != left) {
         cluster.kill(lost).await;
     }
-    // Nobody has acknowledged this one, and nobody may say that it is not there.
+    // This write is unacknowledged, but recovery commits it.
     let group = cluster.group(left);
     let late = group.propose("key 20".into(), "value 20".into());
     assert!(tokio::time::timeout(Duration::from_millis(300), late).await.is_err());
@@ -64,16 +64,16 @@ async fn one_replica_of_three_goes_on_and_fills_others() {
     let all = [left, others[0], others[1]];
     cluster.agree(&all, &recovered(pairs(0..30))).await;
     all.iter().for_each(|node| cluster.check_chunks(*node, &pairs(0..30)));
-    // It needs the old ones no more, nor this one.
+    // The group now survives without the recovered node too.
     cluster.kill(left).await;
     cluster.put_pairs(30..31).await;
     cluster.restart(left).await;
     cluster.agree(&all, &recovered(pairs(0..31))).await;
 }
 
-/// They run, and have not heard yet that the group went on without them.
+/// The removed members are running and do not know about the recovery.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn those_that_were_given_up_are_not_followed() {
+async fn a_recovered_replica_ignores_its_former_peers() {
     let mut cluster = Cluster::start(3).await;
     cluster.form(3).await;
     cluster.put_pairs(0..5).await;
@@ -99,8 +99,8 @@ async fn those_that_were_given_up_are_not_followed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_whose_lost_entries_nobody_has_leads_by_order() {
-    let Scene { mut cluster, leader, follower, behind, .. } = scene().await;
+async fn a_replica_with_unrecoverable_entries_leads_after_forced_recovery() {
+    let Fixture { mut cluster, leader, follower, behind, .. } = fixture().await;
     cluster.kill(follower).await;
     cluster.kill(leader).await;
     let disk = &cluster.nodes[follower].disk;

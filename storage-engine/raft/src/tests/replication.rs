@@ -1,4 +1,4 @@
-//! The ordinary course: replicate, read, restart, catch up.
+//! Normal operation: replication, reads, restarts and catch-up.
 
 use bytes::Bytes;
 
@@ -102,12 +102,12 @@ async fn a_follower_that_missed_purged_entries_gets_a_snapshot() {
     cluster.restart(late).await;
     cluster.agree(&[0, 1, 2], &expected).await;
     cluster.check_chunks(late, &expected);
-    // Counted a moment after its state can be seen.
+    // The counter is incremented just after the state becomes visible.
     let group = cluster.group(late);
     let installed = || group.core.shared.metrics.snapshots_installed.get();
     wait_for("a snapshot to be installed", || (installed() > 0).then_some(())).await;
 
-    // The installed state is durable, and the log goes on from it.
+    // The installed state is durable, and the log continues from it.
     cluster.put("key 20", "value 20").await;
     expected.extend(pairs(20..21));
     cluster.agree(&[late], &expected).await;
@@ -137,19 +137,19 @@ async fn reports_say_what_the_mds_needs() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_has_lost_the_others_is_not_followed() {
+async fn a_leader_without_followers_reports_no_quorum() {
     let mut cluster = Cluster::start(3).await;
     cluster.form(3).await;
     cluster.put("key", "value").await;
     let leader = cluster.leader().await;
-    let is_followed = |cluster: &Cluster| {
+    let has_quorum = |cluster: &Cluster| {
         let report = cluster.host(leader).reports().pop().expect("a group");
         assert!(report.is_leader, "it cannot know better");
-        report.is_followed()
+        report.has_quorum()
     };
-    wait_for("a leader with followers", || is_followed(&cluster).then_some(())).await;
+    wait_for("a leader with followers", || has_quorum(&cluster).then_some(())).await;
     for other in (0..3).filter(|node| *node != leader) {
         cluster.kill(other).await;
     }
-    wait_for("one without", || (!is_followed(&cluster)).then_some(())).await;
+    wait_for("one without", || (!has_quorum(&cluster)).then_some(())).await;
 }

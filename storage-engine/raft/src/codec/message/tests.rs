@@ -1,4 +1,4 @@
-//! Messages survive the way there and back; anything cut, grown or out of order is refused.
+//! Messages round-trip; truncated, extended or inconsistent input is rejected.
 
 use openraft::EntryPayload;
 
@@ -40,7 +40,7 @@ fn decode(body: Bytes) -> Result<AppendRequest, Malformed> {
 }
 
 #[test]
-fn an_append_comes_back_as_it_was() {
+fn an_append_round_trips() {
     let after = decode(body(append())).expect("decodes");
     let before = append();
     assert_eq!((after.vote, after.prev_log_id), (before.vote, before.prev_log_id));
@@ -52,7 +52,7 @@ fn an_append_comes_back_as_it_was() {
 }
 
 #[test]
-fn checksums_are_taken_over_for_the_payload_that_ends_the_body_alone() {
+fn frame_checksums_are_reused_only_for_the_final_payload() {
     let blocks = vec![7; 8192];
     for end in [&b""[..], b"short"] {
         let mut request = append();
@@ -123,7 +123,7 @@ fn entries_that_raft_would_choke_on_are_refused() {
 }
 
 #[test]
-fn replies_come_back_as_they_were() {
+fn replies_round_trip() {
     for before in [
         AppendResponse::Success,
         AppendResponse::PartialSuccess(Some(id(1, 2))),
@@ -140,7 +140,7 @@ fn replies_come_back_as_they_were() {
 }
 
 #[test]
-fn votes_and_snapshot_heads_come_back_as_they_were() {
+fn votes_and_snapshot_heads_round_trip() {
     let mut vote = VoteRequest::new(Vote::new(5, NodeId::from(3)), Some(id(4, 9)));
     vote.leadership_transfer = true;
     assert_eq!(decode_vote(encode_vote(&vote)), Ok(vote));
@@ -158,12 +158,12 @@ fn votes_and_snapshot_heads_come_back_as_they_were() {
     };
     assert_eq!(SnapshotHead::decode(head.encode()), Ok(head));
     let rest = Bytes::from_static(b"rest");
-    for content in [Content::Chunks, Content::State, Content::Outline(DeviceId::random())] {
+    for content in [Content::Chunks, Content::State, Content::Manifest(DeviceId::random())] {
         let head = PartHead { transfer: 3, seq: 4, content };
         let body = [head.encode(), rest.clone()].concat().into();
         assert_eq!(PartHead::decode(body), Ok((head, rest.clone())));
     }
-    let head = FillHead { index: 9, is_whole: true };
+    let head = FillHead { index: 9, is_full: true };
     let body = [head.encode(), rest.clone()].concat().into();
     assert_eq!(FillHead::decode(body), Ok((head, rest.clone())));
     let filled = Filled { answered: true, missing: rest };

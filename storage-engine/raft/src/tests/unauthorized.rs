@@ -1,4 +1,4 @@
-//! Frames that nobody should have sent.
+//! Unauthorized and malformed frames.
 
 use bytes::Bytes;
 use curve_types::{CopysetId, DeviceId, Epoch, SessionId, VolumeId};
@@ -24,7 +24,7 @@ const KINDS: [u16; 10] = [
 
 async fn open(cluster: &Cluster, credentials: Credentials) -> Connection {
     let device = cluster.nodes[0].device;
-    let address = cluster.addresses.0.lock().expect("lock")[&device].clone();
+    let address = cluster.addresses.0.lock()[&device].clone();
     Connection::open(&address, &credentials, device).await.expect("open")
 }
 
@@ -51,7 +51,10 @@ async fn only_peers_may_send_raft_frames() {
     for credentials in strangers {
         let connection = open(&cluster, credentials).await;
         for kind in KINDS {
-            assert_eq!(refusal(&connection, kind, GROUP, Bytes::new()).await, Refusal::Stranger);
+            assert_eq!(
+                refusal(&connection, kind, GROUP, Bytes::new()).await,
+                Refusal::Unauthorized
+            );
         }
     }
 }
@@ -67,7 +70,7 @@ async fn garbage_is_refused_and_disturbs_nothing() {
         for body in [Bytes::new(), Bytes::from(vec![0xa5; 300]), Bytes::from(vec![0; 3 << 20])] {
             let refused = refusal(&connection, kind, GROUP, body).await;
             assert!(
-                matches!(refused, Refusal::Malformed | Refusal::Snapshot | Refusal::Stranger),
+                matches!(refused, Refusal::Malformed | Refusal::Snapshot | Refusal::Unauthorized),
                 "{kind:#x}: {refused:?}"
             );
         }
@@ -86,12 +89,12 @@ async fn a_peer_cannot_speak_for_another() {
     let connection = open(&cluster, Credentials::peer(principal, &cluster.key)).await;
     let other = NodeId(DeviceId::random());
     let vote = encode_vote(&VoteRequest::new(Vote::new(9, other), None));
-    assert_eq!(refusal(&connection, message::VOTE, GROUP, vote).await, Refusal::Stranger);
+    assert_eq!(refusal(&connection, message::VOTE, GROUP, vote).await, Refusal::Unauthorized);
     let (append, _) = encode_append(AppendRequest {
         vote: Vote::new_committed(9, other),
         prev_log_id: None,
         entries: Vec::new(),
         leader_commit: None,
     });
-    assert_eq!(refusal(&connection, message::APPEND, GROUP, append).await, Refusal::Stranger);
+    assert_eq!(refusal(&connection, message::APPEND, GROUP, append).await, Refusal::Unauthorized);
 }

@@ -1,4 +1,4 @@
-//! A group of which a part becomes another.
+//! Group splits.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -6,24 +6,24 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use curve_types::CopysetId;
 
-use super::cluster::{Cluster, DIVIDE, GROUP, Map, PART, QUICK, moves, pairs, wait_for};
+use super::cluster::{CHILD, Cluster, GROUP, Map, QUICK, SPLIT, moves, pairs, wait_for};
 use crate::GroupHandle;
 
-/// What stays and what goes of `pairs(0..count)`.
+/// Partitions `pairs(0..count)` into the parent's and the child's keys.
 fn parts(count: usize) -> (Map, Map) {
     pairs(0..count).into_iter().partition(|(key, _)| !moves(key))
 }
 
-/// Puts each of these pairs to the group that its key is of, once that is divided.
+/// Writes each pair to the group that owns its key after the split.
 async fn put_to_owners(cluster: &Cluster, range: Range<usize>) {
     for n in range {
         let key = format!("key {n}");
-        let owner = if moves(key.as_bytes()) { PART } else { GROUP };
+        let owner = if moves(key.as_bytes()) { CHILD } else { GROUP };
         cluster.put_to(owner, &key, &format!("value {n}")).await;
     }
 }
 
-/// So many entries in a group's log.
+/// Appends `count` entries to a group's log.
 async fn fill(group: &GroupHandle, count: usize, value: Bytes) {
     let puts = (0..count).map(|_| group.propose("filler".into(), value.clone()));
     for put in futures::future::join_all(puts).await {
@@ -34,25 +34,25 @@ async fn fill(group: &GroupHandle, count: usize, value: Bytes) {
 async fn check(cluster: &Cluster, count: usize) {
     let (rest, part) = parts(count);
     cluster.agree(&[0, 1, 2], &rest).await;
-    cluster.agree_on(PART, &[0, 1, 2], &part).await;
+    cluster.agree_on(CHILD, &[0, 1, 2], &part).await;
     for n in 0..3 {
         cluster.check_chunks(n, &rest);
-        cluster.check_chunks_of(PART, n, &part);
+        cluster.check_chunks_of(CHILD, n, &part);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn both_parts_go_on_at_all_replicas() {
+async fn parent_and_child_work_on_all_replicas() {
     let mut cluster = Cluster::start(3).await;
     cluster.form(3).await;
     cluster.put_pairs(0..30).await;
-    cluster.put(DIVIDE, "").await;
+    cluster.put(SPLIT, "").await;
     let began = Instant::now();
-    cluster.leader_of(PART).await;
+    cluster.leader_of(CHILD).await;
     assert!(began.elapsed() < Duration::from_secs(2), "{:?}", began.elapsed());
     put_to_owners(&cluster, 30..60).await;
     check(&cluster, 60).await;
-    // And so they are after a loss of power.
+    // Both groups survive a power loss.
     for n in 0..3 {
         cluster.kill(n).await;
     }
@@ -64,21 +64,21 @@ async fn both_parts_go_on_at_all_replicas() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_was_away_divides_when_it_comes_to_that() {
+async fn a_replica_that_was_down_splits_when_it_catches_up() {
     let mut cluster = Cluster::start(3).await;
     cluster.form(3).await;
     cluster.put("key 0", "value 0").await;
     let late = (cluster.leader().await + 1) % 3;
     cluster.kill(late).await;
     cluster.put_pairs(1..20).await;
-    cluster.put(DIVIDE, "").await;
+    cluster.put(SPLIT, "").await;
     put_to_owners(&cluster, 20..40).await;
     cluster.restart(late).await;
     check(&cluster, 40).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_log_is_kept_until_a_majority_has_the_part() {
+async fn the_log_is_kept_until_a_majority_has_the_child() {
     let mut cluster = Cluster::start(3).await;
     cluster.form(3).await;
     let leader = cluster.leader().await;
@@ -88,8 +88,8 @@ async fn the_log_is_kept_until_a_majority_has_the_part() {
     let group = cluster.group(leader);
     fill(&group, 1100, Bytes::from_static(b"f")).await;
     cluster.put("key 0", "value 0").await;
-    cluster.put(DIVIDE, "").await;
-    // It does not know yet that this is committed, and has no part to elect a leader with.
+    cluster.put(SPLIT, "").await;
+    // `third` does not know yet that the split is committed, so the child cannot elect a leader.
     cluster.kill(third).await;
     let solo = CopysetId(9);
     let voters = cluster.devices(&[leader]);
@@ -102,27 +102,27 @@ async fn the_log_is_kept_until_a_majority_has_the_part() {
     }
     assert_eq!(purged(&group), None);
     cluster.restart(late).await;
-    cluster.leader_of(PART).await;
+    cluster.leader_of(CHILD).await;
     put_to_owners(&cluster, 1..10).await;
     let (mut rest, mut part) = parts(10);
     let owner = if moves(b"filler") { &mut part } else { &mut rest };
     owner.insert("filler".into(), "f".into());
     cluster.agree(&[leader, late], &rest).await;
-    cluster.agree_on(PART, &[leader, late], &part).await;
+    cluster.agree_on(CHILD, &[leader, late], &part).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_gets_a_snapshot_instead_gets_the_part_from_its_peers() {
+async fn a_replica_that_skips_the_split_gets_the_child_from_its_peers() {
     let mut cluster = Cluster::with(3, QUICK, 1 << 20).await;
     cluster.form(3).await;
     cluster.put_pairs(0..10).await;
     let late = (cluster.leader().await + 1) % 3;
     cluster.kill(late).await;
-    cluster.put(DIVIDE, "").await;
+    cluster.put(SPLIT, "").await;
     let others = [(late + 1) % 3, (late + 2) % 3];
     let log = |number: usize| cluster.group(number).core.group.log_state();
     let divided = others.iter().filter_map(|number| log(*number).last).map(|last| last.index).max();
-    // Until no log has that any more.
+    // Write until the split entry is purged from every log.
     let filler = "f".repeat(16 << 10);
     while others.iter().any(|number| log(*number).last_purged.map(|purged| purged.index) < divided)
     {
@@ -132,8 +132,8 @@ async fn a_replica_that_gets_a_snapshot_instead_gets_the_part_from_its_peers() {
     let (mut rest, part) = parts(10);
     rest.insert("filler".into(), filler.into());
     cluster.agree(&[0, 1, 2], &rest).await;
-    // Whoever owns the host sees to it.
-    cluster.host(late).create_group(PART).await.expect("create");
-    cluster.agree_on(PART, &[0, 1, 2], &part).await;
-    cluster.check_chunks_of(PART, late, &part);
+    // In production, the MDS orders this.
+    cluster.host(late).create_group(CHILD).await.expect("create");
+    cluster.agree_on(CHILD, &[0, 1, 2], &part).await;
+    cluster.check_chunks_of(CHILD, late, &part);
 }

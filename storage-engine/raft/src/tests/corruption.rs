@@ -1,4 +1,4 @@
-//! Logs whose entries are damaged on the device.
+//! Recovery from log entries that are corrupt on disk.
 
 use std::time::Duration;
 
@@ -6,13 +6,13 @@ use curve_store::LogPosition;
 
 use super::cluster::{Cluster, GROUP, Map, QUICK, wait_for};
 
-/// Of one block, so that it lies apart from its record, and like no other.
+/// A unique value of exactly one block, so that it is stored apart from its WAL record.
 pub fn value(n: usize) -> String {
     format!("{n:8}").repeat(512)
 }
 
 /// A leader and a follower that have acknowledged entries which `behind` has not seen.
-pub struct Scene {
+pub struct Fixture {
     pub cluster: Cluster,
     pub leader: usize,
     pub follower: usize,
@@ -20,7 +20,7 @@ pub struct Scene {
     pub expected: Map,
 }
 
-pub async fn scene() -> Scene {
+pub async fn fixture() -> Fixture {
     let mut cluster = Cluster::start(3).await;
     cluster.form(3).await;
     cluster.put("first", "value").await;
@@ -34,9 +34,9 @@ pub async fn scene() -> Scene {
         expected.insert(format!("key {n}").into(), value(n).into());
     }
     cluster.agree(&[leader, follower], &expected).await;
-    // Until the idle logs are marked: before, damage cannot be told from a torn write.
+    // Wait until the idle WALs are marked; before that, corruption looks like a torn write.
     tokio::time::sleep(Duration::from_millis(400)).await;
-    Scene { cluster, leader, follower, behind, expected }
+    Fixture { cluster, leader, follower, behind, expected }
 }
 
 pub fn log_end(cluster: &Cluster, node: usize) -> (Option<LogPosition>, Option<LogPosition>) {
@@ -46,8 +46,8 @@ pub fn log_end(cluster: &Cluster, node: usize) -> (Option<LogPosition>, Option<L
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_lost_what_it_acknowledged_votes_again_only_once_it_has_it() {
-    let Scene { mut cluster, leader, follower, behind, expected } = scene().await;
+async fn a_replica_that_lost_entries_elects_no_leader_without_them() {
+    let Fixture { mut cluster, leader, follower, behind, expected } = fixture().await;
     let (full, _) = log_end(&cluster, follower);
     cluster.kill(follower).await;
     cluster.kill(leader).await;
@@ -56,11 +56,11 @@ async fn who_lost_what_it_acknowledged_votes_again_only_once_it_has_it() {
     assert!(!copies.is_empty());
     copies.iter().for_each(|at| disk.flip_bit(at + 100, 1));
 
-    // The entries that it lost may be committed, and neither of these has them.
+    // The lost entries may be committed, and neither of these nodes has them.
     cluster.restart(follower).await;
     cluster.restart(behind).await;
-    let (last, owed) = log_end(&cluster, follower);
-    assert!(last < full && owed == full, "{last:?}, {owed:?}, {full:?}");
+    let (last, lost_upto) = log_end(&cluster, follower);
+    assert!(last < full && lost_upto == full, "{last:?}, {lost_upto:?}, {full:?}");
     tokio::time::sleep(QUICK.election_max * 3).await;
     for node in [follower, behind] {
         assert!(!cluster.group(node).is_leader(), "node {node}");
@@ -74,8 +74,8 @@ async fn who_lost_what_it_acknowledged_votes_again_only_once_it_has_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_has_everything_is_elected_by_who_lost_some_of_it() {
-    let Scene { mut cluster, leader, follower, behind, expected } = scene().await;
+async fn a_replica_that_lost_entries_votes_for_a_complete_log() {
+    let Fixture { mut cluster, leader, follower, behind, expected } = fixture().await;
     cluster.restart(behind).await;
     cluster.agree(&[behind], &expected).await;
     cluster.kill(follower).await;
@@ -88,8 +88,8 @@ async fn who_has_everything_is_elected_by_who_lost_some_of_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn damage_to_what_is_applied_costs_the_log_only() {
-    let Scene { mut cluster, leader, follower, behind, expected } = scene().await;
+async fn a_corrupt_applied_entry_only_purges_the_log() {
+    let Fixture { mut cluster, leader, follower, behind, expected } = fixture().await;
     for node in [leader, follower] {
         let store = &cluster.nodes[node].running.as_ref().expect("running").store;
         let (done, durable) = tokio::sync::oneshot::channel();
@@ -104,7 +104,7 @@ async fn damage_to_what_is_applied_costs_the_log_only() {
     for node in 0..3 {
         cluster.restart(node).await;
     }
-    // Who leads cannot send what `behind` lacks, and ends for its supervisor to start it again.
+    // The leader cannot read the entries that `behind` lacks, so it fails and must be restarted.
     let purged = |cluster: &Cluster, node: usize| {
         let store = &cluster.nodes[node].running.as_ref().expect("running").store;
         store.group(GROUP).expect("group").log_state().last_purged.is_some()

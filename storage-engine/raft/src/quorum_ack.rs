@@ -1,8 +1,8 @@
-//! What a leader knows of who heard it, and when.
+//! Tracks the send time of the latest message that each follower has acknowledged.
 //!
-//! openraft has such times too, but they say too much: its answer to one append also counts for
-//! appends without entries that were made after it and that the peer may never have received.
-//! Reads rest on these, so they are kept here, each by the answer to the very message.
+//! openraft keeps similar times, but they are too optimistic: it credits the reply to one append
+//! also to later empty appends that the peer may never have received. Linearizable reads depend on
+//! these times, so here each reply counts only for the message that it answers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,18 +13,18 @@ use crate::types::{Membership, NodeId};
 
 #[derive(Default)]
 pub(crate) struct Times {
-    /// The last term in which this replica led.
+    /// The last term in which this replica was the leader.
     term: u64,
-    /// When the latest message that each peer followed was sent, in that term.
+    /// For each peer, the send time of the latest message that it acknowledged in that term.
     sent: BTreeMap<NodeId, Instant>,
 }
 
 #[derive(Default)]
-pub(crate) struct Heard(watch::Sender<Times>);
+pub(crate) struct QuorumAcks(watch::Sender<Times>);
 
-impl Heard {
-    /// A message that was sent as the leader of `term`, at `sent` or later, was followed.
-    pub fn note(&self, term: u64, peer: NodeId, sent: Instant) {
+impl QuorumAcks {
+    /// Records that `peer` acknowledged a message sent in `term`, at `sent` or later.
+    pub fn record(&self, term: u64, peer: NodeId, sent: Instant) {
         self.0.send_modify(|times| {
             if term > times.term {
                 *times = Times { term, ..Times::default() };
@@ -36,12 +36,13 @@ impl Heard {
         });
     }
 
-    /// Changes with every answer.
+    /// Notifies on every acknowledgement.
     pub fn watch(&self) -> watch::Receiver<Times> {
         self.0.subscribe()
     }
 
-    /// A time after which a majority of every voter set heard this replica, `me`, lead `term`.
+    /// The latest time after which a majority of every voter set has acknowledged `me` as the
+    /// leader of `term`.
     pub fn by_quorum(
         &self,
         (term, me): (u64, NodeId),
@@ -51,9 +52,9 @@ impl Heard {
         let times = self.0.borrow();
         let none = BTreeMap::new();
         let sent = if term == times.term { &times.sent } else { &none };
-        let heard = |id: &NodeId| if *id == me { Some(now) } else { sent.get(id).copied() };
+        let acks = |id: &NodeId| if *id == me { Some(now) } else { sent.get(id).copied() };
         let by_majority = |voters: &BTreeSet<NodeId>| {
-            let mut sent: Vec<_> = voters.iter().map(heard).collect();
+            let mut sent: Vec<_> = voters.iter().map(acks).collect();
             sent.sort_unstable_by(|a, b| b.cmp(a));
             sent.get(voters.len() / 2).copied().flatten()
         };
@@ -74,17 +75,17 @@ mod tests {
 
     #[test]
     fn a_majority_of_every_voter_set_counts() {
-        let heard = Heard::default();
+        let acks = QuorumAcks::default();
         let me = (3, NodeId::from(1));
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
-        let by = |configs: &[&[u64]]| heard.by_quorum(me, &members(configs), at(100));
+        let by = |configs: &[&[u64]]| acks.by_quorum(me, &members(configs), at(100));
         assert_eq!(by(&[&[1]]), Some(at(100)), "alone");
         assert_eq!(by(&[&[1, 2, 3]]), None);
-        heard.note(3, NodeId::from(2), at(10));
+        acks.record(3, NodeId::from(2), at(10));
         assert_eq!(by(&[&[1, 2, 3]]), Some(at(10)));
         assert_eq!(by(&[&[1, 2, 3, 4]]), None, "two of four");
-        heard.note(3, NodeId::from(4), at(20));
+        acks.record(3, NodeId::from(4), at(20));
         assert_eq!(by(&[&[1, 2, 3, 4]]), Some(at(10)));
         assert_eq!(by(&[&[1, 2, 3], &[1, 3, 4]]), Some(at(10)));
         assert_eq!(by(&[&[1, 2, 3], &[1, 5, 6]]), None);
@@ -93,16 +94,16 @@ mod tests {
 
     #[test]
     fn only_the_latest_of_one_term_counts() {
-        let heard = Heard::default();
+        let acks = QuorumAcks::default();
         let (me, peer) = (NodeId::from(1), NodeId::from(2));
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
-        let by = |term| heard.by_quorum((term, me), &members(&[&[1, 2]]), at(100));
-        heard.note(3, peer, at(10));
-        heard.note(3, peer, at(5));
+        let by = |term| acks.by_quorum((term, me), &members(&[&[1, 2]]), at(100));
+        acks.record(3, peer, at(10));
+        acks.record(3, peer, at(5));
         assert_eq!((by(2), by(3), by(4)), (None, Some(at(10)), None));
-        heard.note(4, peer, at(30));
-        heard.note(3, peer, at(40));
+        acks.record(4, peer, at(30));
+        acks.record(3, peer, at(40));
         assert_eq!((by(3), by(4)), (None, Some(at(30))));
     }
 }

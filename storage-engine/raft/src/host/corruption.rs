@@ -1,4 +1,4 @@
-//! A log with damaged entries is rid of them before Raft reads it again.
+//! Removes corrupt entries from a group's log before Raft reads it again.
 
 use curve_store::{Group, LogPosition, Store};
 
@@ -6,24 +6,24 @@ use super::durable;
 use crate::HostError;
 use crate::blocking::in_thread;
 
-/// Whether there was damage. What is applied is dropped from the log, as it is needed no more;
-/// other entries are cut off with all that follow, for the leader to send again.
-pub(super) async fn mend(
+/// Returns whether the log was corrupt. Applied entries are no longer needed and are purged.
+/// Otherwise the log is truncated at the corrupt entry, and the leader sends the rest again.
+pub(super) async fn repair_log(
     store: &Store,
     group: &Group,
     applied: Option<LogPosition>,
 ) -> Result<bool, HostError> {
-    let mut mended = false;
+    let mut repaired = false;
     loop {
         let found = group.clone();
         let Some(damaged) = in_thread(move || found.find_damage()).await? else {
-            return Ok(mended);
+            return Ok(repaired);
         };
         let id = group.id();
         match applied.filter(|applied| damaged.index <= applied.index) {
             Some(applied) => {
-                tracing::error!(group = %id, %damaged, %applied, "purging a damaged log entry");
-                // First: what is purged stays in the log until a checkpoint contains it.
+                tracing::error!(group = %id, %damaged, %applied, "purging a corrupt log entry");
+                // Checkpoint first: purged entries stay in the WAL until a checkpoint covers them.
                 durable(|done| {
                     store.checkpoint(done);
                     Ok(())
@@ -34,12 +34,13 @@ pub(super) async fn mend(
             None => {
                 tracing::error!(
                     group = %id, %damaged, last = ?group.log_state().last,
-                    "cutting the log before a damaged entry; until the leader has sent it again \
-                     this replica votes only for who has it, and does not lead"
+                    "truncating the Raft log at a corrupt entry; until the lost entries are \
+                     replicated again, this replica cannot lead and votes only for candidates \
+                     that have them"
                 );
                 durable(|done| group.cut_damage(damaged, done)).await?;
             }
         }
-        mended = true;
+        repaired = true;
     }
 }

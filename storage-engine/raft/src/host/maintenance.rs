@@ -1,8 +1,8 @@
-//! What a host does on its own: heartbeats, room in the log, changes of members that were left half
-//! done, connections that nobody needs any more, gauges, handing over at the end.
+//! Background work of a host: heartbeats, log purging, completing interrupted membership changes,
+//! closing unused connections, updating gauges, and leadership transfer at shutdown.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -14,16 +14,17 @@ use super::Host;
 use super::children::start_children;
 use crate::GroupHandle;
 use crate::core::{GroupCore, RaftMetrics};
-use crate::group::change::finish_half_done;
+use crate::group::change::finish_joint_change;
 use crate::peers::Lane;
 
-/// Between two looks at members and leaders.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// Of the entries at which logs are purged, the part that each keeps for members that lag a little.
-const KEPT_PART: u64 = 128;
-/// How long openraft may take to note that a snapshot is possible.
-const SNAPSHOT_NOTED: Duration = Duration::from_secs(5);
-/// The store calls at most this often for room; calls in between are answered by one purge.
+/// Interval of `run_periodic`.
+const PERIODIC_INTERVAL: Duration = Duration::from_secs(1);
+/// A purge keeps `1 / KEPT_DIVISOR` of the store's purge threshold (in entries) in each log, for
+/// members that lag slightly.
+const KEPT_DIVISOR: u64 = 128;
+/// Time allowed for openraft to register a triggered snapshot.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Minimum interval between purges; the store's requests in between are coalesced.
 const PURGE_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) fn start(host: &Arc<Host>) {
@@ -31,43 +32,44 @@ pub(super) fn start(host: &Arc<Host>) {
     let pressed = pressure.clone();
     host.shared.store.on_wal_pressure(Box::new(move || pressed.notify_one()));
     let tasks = [
-        tokio::spawn(beat(Arc::downgrade(host))),
-        tokio::spawn(look_after(Arc::downgrade(host), pressure.clone())),
-        tokio::spawn(relieve(Arc::downgrade(host), pressure)),
+        tokio::spawn(send_heartbeats(Arc::downgrade(host))),
+        tokio::spawn(run_periodic(Arc::downgrade(host), pressure.clone())),
+        tokio::spawn(purge_on_pressure(Arc::downgrade(host), pressure)),
         tokio::spawn(start_children(Arc::downgrade(host), host.shared.children.clone())),
     ];
     let handles = tasks.iter().map(tokio::task::JoinHandle::abort_handle);
-    host.tasks.lock().unwrap_or_else(PoisonError::into_inner).extend(handles);
+    host.tasks.lock().extend(handles);
 }
 
-/// Sends the heartbeats of all groups that are led here at once: each on its own would wake up this
-/// process and its peers, which is most of what idle ones cost.
-async fn beat(host: Weak<Host>) {
+/// Sends the heartbeats of all groups led by this host together. Separate timers would each wake
+/// this process and its peers, and wake-ups are the main cost of an idle group.
+async fn send_heartbeats(host: Weak<Host>) {
     loop {
         let Some(host) = host.upgrade() else { return };
         let (interval, groups) = (host.shared.timing.heartbeat, host.all());
         drop(host);
         let next = Instant::now() + interval;
-        let led = groups.iter().filter(|core| core.look(|m| m.state == ServerState::Leader));
-        // It fails with the replica, which others report.
+        let led =
+            groups.iter().filter(|core| core.with_metrics(|m| m.state == ServerState::Leader));
+        // A heartbeat fails only if the replica has failed, which is reported elsewhere.
         let beats =
             led.map(|core| core.raft.call(|raft| async move { raft.trigger().heartbeat().await }));
-        // One that is stuck holds up no other.
+        // The timeout keeps a stuck group from delaying the others.
         let _ = timeout_at(next, join_all(beats)).await;
         sleep_until(next).await;
     }
 }
 
-async fn look_after(host: Weak<Host>, pressure: Arc<Notify>) {
+async fn run_periodic(host: Weak<Host>, pressure: Arc<Notify>) {
     loop {
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(PERIODIC_INTERVAL).await;
         let Some(host) = host.upgrade() else { return };
         let groups = host.all();
         let me = host.shared.device;
         let members: BTreeSet<_> =
             groups.iter().flat_map(|core| core.members()).filter(|id| *id != me).collect();
         host.shared.peers.retain(&members);
-        // Kept to every member, so that votes and probes need no dial.
+        // Keep a connection to every member, so that votes and probes need not dial.
         for device in members {
             host.shared.peers.link(device, Lane::Control);
         }
@@ -76,31 +78,31 @@ async fn look_after(host: Weak<Host>, pressure: Arc<Notify>) {
         let incomplete = groups.iter().filter(|core| core.group.owes().is_some()).count();
         host.shared.metrics.incomplete.set(incomplete as i64);
         host.shared.metrics.groups.set(groups.len() as i64);
-        // What a laggard held back at the last call may have become free to purge since.
+        // Entries retained for a lagging follower at the last purge may be purgeable by now.
         if host.shared.store.usage().log_sixteenths() >= 8 {
             pressure.notify_one();
         }
-        groups.iter().for_each(finish_half_done);
+        groups.iter().for_each(finish_joint_change);
         groups.iter().for_each(|core| core.end_filling());
     }
 }
 
-/// Purges what is applied from all logs when the store asks for room. Followers need none of it;
-/// a leader keeps a little, and openraft what it is just sending.
+/// Purges applied entries from all logs when the store needs WAL space. Followers need none of
+/// them; a leader keeps a few, and openraft keeps those that it is sending.
 ///
-/// A group that was divided keeps its log, as long as there is room, until a majority has what left
-/// it: a member that is sent a snapshot instead of the entry that divides has no part of the new group.
-async fn relieve(host: Weak<Host>, pressure: Arc<Notify>) {
+/// While space allows, a group that was split keeps its log until a majority has the child group: a
+/// member that receives a snapshot instead of the split entry does not create the child.
+async fn purge_on_pressure(host: Weak<Host>, pressure: Arc<Notify>) {
     loop {
         pressure.notified().await;
         let Some(host) = host.upgrade() else { return };
-        let urgent = host.shared.room.is_urgent();
-        let keep = if urgent { 0 } else { host.shared.store.log_entries_pressed() / KEPT_PART };
+        let urgent = host.shared.wal_admission.is_urgent();
+        let keep = if urgent { 0 } else { host.shared.store.log_entries_pressed() / KEPT_DIVISOR };
         let mut groups = host.all();
         if !urgent {
-            let unsettled = groups.iter().filter_map(|core| core.unsettled_since());
-            let divisions: Vec<_> = unsettled.chain(host.shared.children.divisions()).collect();
-            groups.retain(|core| !divisions.iter().any(|entry| core.group.holds(*entry)));
+            let unconfirmed = groups.iter().filter_map(|core| core.unconfirmed_split());
+            let splits: Vec<_> = unconfirmed.chain(host.shared.children.splits()).collect();
+            groups.retain(|core| !splits.iter().any(|entry| core.group.holds(*entry)));
         }
         let purged = join_all(groups.iter().map(|core| purge(core, keep))).await;
         if !purged.contains(&true) {
@@ -108,7 +110,8 @@ async fn relieve(host: Weak<Host>, pressure: Arc<Notify>) {
         }
         host.shared.store.checkpoint(Box::new(|result| {
             if let Err(error) = result {
-                tracing::error!(%error, "checkpoint for room in the log failed");
+                let error = curve_wire::with_causes(&error);
+                tracing::error!(error, "checkpoint to free WAL space failed");
             }
         }));
         drop(host);
@@ -116,7 +119,7 @@ async fn relieve(host: Weak<Host>, pressure: Arc<Notify>) {
     }
 }
 
-/// Whether anything was asked to be purged.
+/// Returns whether a purge was requested.
 async fn purge(core: &Arc<GroupCore>, keep: u64) -> bool {
     let Some(applied) = core.replica.applied() else { return false };
     let Some(upto) = applied.index.checked_sub(keep) else { return false };
@@ -126,7 +129,7 @@ async fn purge(core: &Arc<GroupCore>, keep: u64) -> bool {
     }
     let purged = core.raft.call(move |raft| async move {
         raft.trigger().snapshot().await?;
-        let noted = raft.wait(Some(SNAPSHOT_NOTED));
+        let noted = raft.wait(Some(SNAPSHOT_TIMEOUT));
         let at_least = |m: &RaftMetrics| m.snapshot.is_some_and(|snapshot| snapshot.index >= upto);
         if noted.metrics(at_least, "snapshot noted").await.is_err() {
             return Ok(());
@@ -134,25 +137,25 @@ async fn purge(core: &Arc<GroupCore>, keep: u64) -> bool {
         raft.trigger().purge_log(upto).await
     });
     if let Err(error) = purged.await {
-        tracing::warn!(group = %core.id, %error, "log not purged");
+        tracing::warn!(group = %core.id, %error, "failed to purge the Raft log");
         return false;
     }
     true
 }
 
-/// Hands leadership to a member that can take it.
-pub(super) async fn hand_over(group: GroupHandle) {
+/// If this replica is the leader, transfers leadership to a reachable, caught-up voter.
+pub(super) async fn transfer_leadership(group: GroupHandle) {
     let report = group.core.report();
     if !report.is_leader {
         return;
     }
-    let heir = report
+    let successor = report
         .voters
         .intersection(&report.caught_up)
         .find(|id| **id != group.core.device() && report.reachable.contains(id));
-    if let Some(heir) = heir
-        && let Err(error) = group.transfer_leader(*heir).await
+    if let Some(successor) = successor
+        && let Err(error) = group.transfer_leader(*successor).await
     {
-        tracing::info!(group = %group.id(), %error, "leadership not handed over");
+        tracing::info!(group = %group.id(), %error, "leadership transfer at shutdown failed");
     }
 }

@@ -1,0 +1,63 @@
+//! Admission control for the WAL. An append that waits for WAL space blocks its Raft core, which
+//! then cannot purge. Entries that would not fit are therefore rejected before Raft sees them.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use curve_store::Store;
+
+/// Proposals are rejected above this WAL usage, in sixteenths.
+const PROPOSE_LIMIT: u64 = 12;
+/// Appends from leaders are rejected above this usage. It is higher because other members have
+/// already accepted the entries, but below the last sixteenth, which the store reserves for votes
+/// and purges.
+const APPEND_LIMIT: u64 = 14;
+/// From this usage on, all applied entries are purged. Must be below `PROPOSE_LIMIT` to be
+/// reachable.
+const URGENT: u64 = 10;
+
+pub(crate) struct WalAdmission {
+    store: Store,
+    /// Bytes admitted and not yet answered. The store also counts some of them, which errs on the
+    /// safe side.
+    in_flight: Arc<AtomicU64>,
+}
+
+/// A reservation of WAL space, released on drop.
+pub(crate) struct Admitted {
+    in_flight: Arc<AtomicU64>,
+    bytes: u64,
+}
+
+impl Drop for Admitted {
+    fn drop(&mut self) {
+        self.in_flight.fetch_sub(self.bytes, Ordering::AcqRel);
+    }
+}
+
+impl WalAdmission {
+    pub fn new(store: Store) -> Arc<Self> {
+        Arc::new(Self { store, in_flight: Arc::default() })
+    }
+
+    pub fn admit_proposal(&self, bytes: usize) -> Option<Admitted> {
+        self.admit(bytes, PROPOSE_LIMIT)
+    }
+
+    pub fn admit_append(&self, bytes: usize) -> Option<Admitted> {
+        self.admit(bytes, APPEND_LIMIT)
+    }
+
+    pub fn is_urgent(&self) -> bool {
+        self.store.usage().log_sixteenths() >= URGENT
+    }
+
+    fn admit(&self, bytes: usize, sixteenths: u64) -> Option<Admitted> {
+        let bytes = bytes as u64;
+        let usage = self.store.usage();
+        let before = self.in_flight.fetch_add(bytes, Ordering::AcqRel);
+        let admitted = Admitted { in_flight: self.in_flight.clone(), bytes };
+        let limit = usage.wal_bytes_total / 16 * sixteenths;
+        (usage.wal_bytes_used + before + bytes <= limit).then_some(admitted)
+    }
+}
