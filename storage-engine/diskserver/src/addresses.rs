@@ -1,12 +1,12 @@
-//! Where other devices are, as the MDS last said.
+//! Addresses of the other devices, from the MDS's latest device map.
 
 use std::collections::HashMap;
-use std::sync::{PoisonError, RwLock};
 
 use curve_raft::Resolve;
 use curve_types::DeviceId;
+use parking_lot::RwLock;
 
-/// Replaced whole by each newer device map.
+/// Each newer device map replaces the entire contents.
 #[derive(Debug, Default)]
 pub struct AddressBook(RwLock<Book>);
 
@@ -19,12 +19,12 @@ struct Book {
 impl AddressBook {
     /// Version of the map in use; 0 before the first.
     pub fn version(&self) -> u64 {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).version
+        self.0.read().version
     }
 
-    /// Takes a map over, unless the one in use is newer.
+    /// Installs a device map, unless the current one is newer.
     pub fn replace(&self, version: u64, addresses: HashMap<DeviceId, String>) {
-        let mut book = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut book = self.0.write();
         if version >= book.version {
             *book = Book { version, addresses };
         }
@@ -33,7 +33,7 @@ impl AddressBook {
 
 impl Resolve for AddressBook {
     fn address(&self, device: DeviceId) -> Option<String> {
-        let book = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let book = self.0.read();
         book.addresses.get(&device).cloned()
     }
 }

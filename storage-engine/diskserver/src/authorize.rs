@@ -1,10 +1,10 @@
-//! What a principal may ask for. Pure.
+//! Authorization rules for data-plane requests. Pure functions.
 
 use curve_types::{ChunkKey, Epoch, SessionId, VolumeId};
 use curve_wire::auth::Principal;
 use curve_wire::chunk::{Changes, ChunkError, Command, Read, Writer};
 
-/// Which chunk a command writes and who does, if it does.
+/// Returns the target chunk and the writer of a command that modifies a chunk.
 pub fn writer(command: &Command) -> Option<(ChunkKey, &Writer)> {
     match command {
         Command::Write { range, writer, .. }
@@ -21,7 +21,8 @@ pub fn writer(command: &Command) -> Option<(ChunkKey, &Writer)> {
     }
 }
 
-/// Sessions change their own volume, the MDS decides about volumes as a whole, nobody does anything else.
+/// A session may modify only its own volume, and only the MDS may send volume-level commands.
+/// Everything else is forbidden.
 pub fn command(principal: &Principal, command: &Command) -> Result<(), ChunkError> {
     match (principal, writer(command)) {
         (Principal::Mds { .. }, None) => Ok(()),
@@ -33,18 +34,18 @@ pub fn command(principal: &Principal, command: &Command) -> Result<(), ChunkErro
     }
 }
 
-/// Sessions read their own volume.
+/// A session may read only its own volume.
 pub fn read(principal: &Principal, read: &Read) -> Result<(), ChunkError> {
     session(principal, read.range.key.volume, read.session, read.epoch)
 }
 
-/// Sessions compare what they may read with another snapshot of the same volume, which the replica
-/// must know both to be.
+/// A session may diff a snapshot that it can read against another snapshot. The replica must also
+/// check that both are snapshots of the same volume.
 pub fn changes(principal: &Principal, changes: &Changes) -> Result<(), ChunkError> {
     session(principal, changes.key.volume, changes.session, changes.epoch)
 }
 
-/// The MDS asks what volumes have.
+/// Only the MDS may query volume usage.
 pub fn usage(principal: &Principal) -> Result<(), ChunkError> {
     match principal {
         Principal::Mds { .. } => Ok(()),

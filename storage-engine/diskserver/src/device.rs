@@ -1,6 +1,7 @@
-//! How a disk gets its identity: looked at first, formatted only if blank and only with a grant of
-//! the MDS, opened only in its own cluster. One whose log or tables are damaged gets another, once the
-//! MDS says that nobody needs what it has.
+//! Device registration and opening. A device is formatted only if it is blank and the MDS has
+//! granted it an identity, and is opened only in its own cluster. A device with a corrupt WAL or
+//! corrupt tables is wiped and gets a new identity, once the MDS confirms that its data is not
+//! needed.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,13 +21,13 @@ use curve_wire::proto::{Build, RegisterRequest, RegisterResponse};
 use thiserror::Error;
 
 use crate::DiskServerOptions;
-use crate::copy::{CopyKeeper, ask_with_copy, durable};
+use crate::mds_copy::{MdsCopyStore, durable, register_with_copy};
 
-/// Between two tries while no MDS answers: it may be starting with us.
-const REGISTER_PAUSE: Duration = Duration::from_secs(1);
-/// Between two questions whether a damaged device may be given up: replicas elsewhere take longer to
-/// become whole.
-const GIVE_UP_PAUSE: Duration = Duration::from_secs(5);
+/// Retry interval while no MDS is reachable; it may be starting at the same time.
+const REGISTER_RETRY: Duration = Duration::from_secs(1);
+/// Retry interval for asking the MDS whether a corrupt device may be wiped. Longer, because other
+/// replicas may have to be rebuilt first.
+const WIPE_RETRY: Duration = Duration::from_secs(5);
 
 /// Why a device cannot be served.
 #[derive(Debug, Error)]
@@ -39,12 +40,12 @@ pub enum DeviceError {
     )]
     Foreign { path: PathBuf, what: String },
     #[error(
-        "device {path} is a Curve device but cannot be used: {what}; to give it up, overwrite it \
-         with zeroes: it then joins as a new device and its data comes from the other replicas"
+        "device {path} is a Curve device but cannot be used: {what}; to discard it, overwrite it \
+         with zeroes: it then joins as a new device and is rebuilt from the other replicas"
     )]
     Damaged { path: PathBuf, what: String },
     #[error(
-        "the log {path} cannot be used; a device and its log belong together: to give one up, \
+        "the log {path} cannot be used; a device and its log belong together: to discard them, \
          overwrite both with zeroes"
     )]
     Log { path: PathBuf, source: StoreError },
@@ -58,34 +59,34 @@ pub enum DeviceError {
     Store { path: PathBuf, source: StoreError },
 }
 
-/// A device in service, with what was found on it.
+/// An open device and the groups recovered from it.
 pub struct OpenDevice {
     pub device: DeviceId,
-    /// What connections between devices authenticate with.
+    /// Shared key that authenticates connections between devices.
     pub peer_key: Key,
     pub store: Store,
     pub recovered: Vec<RecoveredGroup>,
 }
 
-/// A device and, if it has one of its own, that of its log.
+/// The data device and the optional separate WAL device.
 #[derive(Clone)]
 pub(crate) struct Disks {
     pub data: Arc<dyn Disk>,
     pub log: Option<Arc<dyn Disk>>,
 }
 
-/// Makes the device file if there is none, gets it admitted, and opens it.
+/// Creates the device file if necessary, registers it with the MDS, and opens it.
 pub(crate) async fn open(
     options: &DiskServerOptions,
     mds: &MdsClient,
-) -> Result<(OpenDevice, CopyKeeper), DeviceError> {
+) -> Result<(OpenDevice, MdsCopyStore), DeviceError> {
     let (disks, found) = find(options).await?;
     let size = disks.data.len();
     if let Some(Superblock { device, cluster, .. }) = found {
         let admitted = register_again(options, mds, device, cluster, disks.clone()).await?;
         match open_admitted(options, disks.clone(), admitted, false).await {
             Err(DeviceError::Store { source: StoreError::Corrupt { what }, .. }) => {
-                give_up(options, mds, disks.clone(), (device, cluster), &what).await?;
+                wipe_corrupt(options, mds, disks.clone(), (device, cluster), &what).await?;
             }
             opened => return opened,
         }
@@ -94,7 +95,7 @@ pub(crate) async fn open(
     open_admitted(options, disks, admitted, true).await
 }
 
-/// The device as it is; None of a blank one.
+/// Opens and inspects the device without formatting it. The superblock is `None` if it is blank.
 async fn find(options: &DiskServerOptions) -> Result<(Disks, Option<Superblock>), DeviceError> {
     let path = options.device.clone();
     let size = options.device_size.0;
@@ -106,8 +107,8 @@ async fn find(options: &DiskServerOptions) -> Result<(Disks, Option<Superblock>)
                 .map_err(|source| DeviceError::Open { path: path.to_owned(), source })
         };
         let data = open(&path, size)?;
-        let found = look(&*data, &path)?;
-        // Before the MDS gives the device an identity: each start would take another one.
+        let found = read_superblock(&*data, &path)?;
+        // Check before registering, or every failed start would consume a new identity.
         if found.is_none() {
             check_format(&*data, data.len(), &name)
                 .map_err(|source| DeviceError::Store { path, source })?;
@@ -119,7 +120,7 @@ async fn find(options: &DiskServerOptions) -> Result<(Disks, Option<Superblock>)
                 Some(found) => check_log(&*log, found),
             };
             checked.map_err(|source| match source {
-                // Without the advice to overwrite it.
+                // `DeviceError::Log` would wrongly advise overwriting the device.
                 StoreError::NewerFormat { .. } => DeviceError::Store { path, source },
                 _ => DeviceError::Log { path, source },
             })?;
@@ -130,13 +131,13 @@ async fn find(options: &DiskServerOptions) -> Result<(Disks, Option<Superblock>)
     .await
 }
 
-/// Formats the device first if it is blank.
+/// Opens the store, after formatting the device if it is blank.
 async fn open_admitted(
     options: &DiskServerOptions,
     Disks { data, log }: Disks,
     admitted: Admitted,
     is_blank: bool,
-) -> Result<(OpenDevice, CopyKeeper), DeviceError> {
+) -> Result<(OpenDevice, MdsCopyStore), DeviceError> {
     let Admitted { device, cluster, peer_key, void } = admitted;
     let (name, path) = (options.name.clone(), options.device.clone());
     let shown = path.display();
@@ -158,17 +159,17 @@ async fn open_admitted(
     let (store, mut recovered) = opened.await.map_err(store_error)?;
     for group in recovered.extract_if(.., |found| void.contains(&found.group.id())) {
         let copyset = group.group.id();
-        tracing::warn!(%copyset, "forgetting a replica: its copyset went on without it");
-        forget(&store, copyset).await.map_err(store_error)?;
+        tracing::warn!(%copyset, "deleting a stale replica: its copyset was recovered without it");
+        remove_replica(&store, copyset).await.map_err(store_error)?;
     }
-    let copy = CopyKeeper::open(&store, &mut recovered).map_err(store_error)?;
-    tracing::info!(path = %shown, %device, copysets = recovered.len(), "opened");
+    let copy = MdsCopyStore::open(&store, &mut recovered).map_err(store_error)?;
+    tracing::info!(path = %shown, %device, copysets = recovered.len(), "opened the device");
     Ok((OpenDevice { device, peer_key, store, recovered }, copy))
 }
 
-/// Waits until the MDS lets go of a device whose log or tables are damaged, and makes it a blank one.
-/// Until then nothing on it changes.
-async fn give_up(
+/// Waits until the MDS releases a device with a corrupt WAL or corrupt tables, then wipes it. The
+/// device is not modified before that.
+async fn wipe_corrupt(
     options: &DiskServerOptions,
     mds: &MdsClient,
     disks: Disks,
@@ -177,14 +178,17 @@ async fn give_up(
 ) -> Result<(), DeviceError> {
     let path = options.device.clone();
     let shown = path.display();
-    tracing::error!(path = %shown, %device, damage, "the device is damaged");
+    tracing::error!(path = %shown, %device, damage, "the device is corrupt");
     while let Err(error) = mds.give_up_device(device, cluster).await {
-        tracing::error!(path = %shown, %device, %error, "the damaged device is left as it is");
-        tokio::time::sleep(GIVE_UP_PAUSE).await;
+        tracing::error!(
+            path = %shown, %device, %error,
+            "the MDS has not allowed wiping the corrupt device; retrying"
+        );
+        tokio::time::sleep(WIPE_RETRY).await;
     }
     tracing::error!(
         path = %shown, %device,
-        "wiping the damaged device: it joins as a new one, and gets its data from the others"
+        "wiping the corrupt device; it rejoins as a new device and is rebuilt from other replicas"
     );
     in_thread(move || {
         let erased = match &disks.log {
@@ -196,8 +200,8 @@ async fn give_up(
     .await
 }
 
-/// None of a blank device.
-fn look(disk: &dyn Disk, path: &Path) -> Result<Option<Superblock>, DeviceError> {
+/// Reads the superblock; `None` if the device is blank.
+fn read_superblock(disk: &dyn Disk, path: &Path) -> Result<Option<Superblock>, DeviceError> {
     let state =
         inspect(disk).map_err(|source| DeviceError::Store { path: path.to_owned(), source })?;
     match state {
@@ -208,8 +212,8 @@ fn look(disk: &dyn Disk, path: &Path) -> Result<Option<Superblock>, DeviceError>
     }
 }
 
-/// Returns when that is durable.
-async fn forget(store: &Store, copyset: CopysetId) -> Result<(), StoreError> {
+/// Removes a replica from the store and waits until the removal is durable.
+async fn remove_replica(store: &Store, copyset: CopysetId) -> Result<(), StoreError> {
     durable(|done| store.remove_group(copyset, done)).await
 }
 
@@ -217,7 +221,7 @@ struct Admitted {
     device: DeviceId,
     cluster: ClusterId,
     peer_key: Key,
-    /// Copysets that went on without this device.
+    /// Copysets that were force-recovered without this device; its replicas of them are stale.
     void: Vec<CopysetId>,
 }
 
@@ -231,7 +235,7 @@ pub(crate) fn request(options: &DiskServerOptions, size: u64) -> RegisterRequest
         device_id: Bytes::new(),
         cluster_id: Bytes::new(),
         address: options.advertise.clone(),
-        // One per start of the process: a retry is given the same grant.
+        // Retries reuse this id, so the MDS grants them the same identity.
         request_id: Bytes::copy_from_slice(uuid::Uuid::new_v4().as_bytes()),
         copy: None,
         build: Some(Build::own()),
@@ -265,18 +269,18 @@ async fn register_again(
         cluster_id: Bytes::copy_from_slice(&cluster.to_bytes()),
         ..request(options, disks.data.len())
     };
-    let answer = ask_with_copy(mds, request, disks).await.map_err(|source| {
+    let answer = register_with_copy(mds, request, disks).await.map_err(|source| {
         DeviceError::Refused { path: options.device.clone(), device, cluster, source }
     })?;
     let admitted = admitted(answer)?;
     if (admitted.device, admitted.cluster) != (device, cluster) {
-        // The MDS refuses a foreign device itself; it must never be taken for another.
+        // The MDS itself rejects a foreign device; never open one under another identity.
         return Err(DeviceError::Answer { field: "device_id or cluster_id (not the device's)" });
     }
     Ok(admitted)
 }
 
-/// Asks until an MDS answers.
+/// Retries until an MDS is reachable.
 pub(crate) async fn register(
     mds: &MdsClient,
     request: RegisterRequest,
@@ -284,8 +288,8 @@ pub(crate) async fn register(
     loop {
         match mds.register(request.clone()).await {
             Err(error) if error.kind == MdsErrorKind::Unavailable => {
-                tracing::warn!(%error, "waiting for an MDS");
-                tokio::time::sleep(REGISTER_PAUSE).await;
+                tracing::warn!(%error, "cannot reach an MDS to register the device; retrying");
+                tokio::time::sleep(REGISTER_RETRY).await;
             }
             answer => return answer,
         }

@@ -1,5 +1,5 @@
-//! Tells the MDS what is here and takes its orders, once a second. IO never waits for this: while
-//! no MDS answers, everything stays as it was last ordered.
+//! Reports to the MDS once a second and executes the orders in its reply. IO never waits for a
+//! heartbeat: while the MDS is unreachable, the last orders stay in effect.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,29 +14,29 @@ use curve_wire::proto::{
 };
 use tokio::time::{Instant, MissedTickBehavior};
 
-use crate::copy::{ADMISSION_PAUSE, CopyKeeper};
 use crate::device;
+use crate::mds_copy::{ADMISSION_RETRY, MdsCopyStore};
 use crate::orders::Orders;
 use crate::{DiskServer, DiskServerOptions};
 
-/// Often enough that the MDS tells a dead chunkserver from a slow one within seconds.
+/// Short enough for the MDS to tell a dead server from a slow one within seconds.
 const PERIOD: Duration = Duration::from_secs(1);
-/// A heartbeat that is older than this says nothing new.
+/// A heartbeat is stale after this time.
 const DEADLINE: Duration = Duration::from_secs(5);
 
-/// Beats until dropped.
-pub(crate) async fn beat(
+/// Sends heartbeats until cancelled.
+pub(crate) async fn send_heartbeats(
     server: Arc<impl DiskServer>,
     options: DiskServerOptions,
     mds: MdsClient,
-    copy: Arc<CopyKeeper>,
+    copy: Arc<MdsCopyStore>,
 ) {
     let mds = mds.with_deadline(DEADLINE);
     let mut orders = Orders::new(server.clone());
     let mut ticks = tokio::time::interval(PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut silent = false;
-    let mut shown: Option<Instant> = None;
+    let mut failing = false;
+    let mut last_registered: Option<Instant> = None;
     let speed = || [server.store().commits(), server.store().deferred_writes()];
     let mut speeds = speed();
     loop {
@@ -44,47 +44,49 @@ pub(crate) async fn beat(
         let reports = server.host().reports();
         server.observe(&reports);
         let before = std::mem::replace(&mut speeds, speed());
-        // Small writes wait for the log's device alone, until the other one has too many.
+        // Report the slower device. Small writes wait only for the WAL device, until the data
+        // device falls too far behind.
         let means = speeds.iter().zip(&before).map(|(now, before)| now.mean_since(before));
         let commit = means.max().flatten();
         let copy_version = copy.copy().map_or(0, |copy| copy.version);
         let request = request(&*server, &options, &reports, commit, copy_version);
         match mds.heartbeat(request).await {
             Ok(response) => {
-                if std::mem::take(&mut silent) {
-                    tracing::info!("the MDS answers again");
+                if std::mem::take(&mut failing) {
+                    tracing::info!("heartbeats to the MDS resumed");
                 }
                 if let Some(devices) = response.devices {
                     let version = devices.version;
                     server.addresses().replace(version, addresses(devices));
                 }
-                orders.carry_out(response.host, response.drop).await;
+                orders.execute(response.host, response.drop).await;
                 orders.recover(response.recover);
                 orders.lead(response.changes, response.transfers, &reports);
                 server.scrub(response.scrubs);
                 response.copy.into_iter().for_each(|newer| copy.replace(newer));
             }
             Err(error) if error.kind == MdsErrorKind::NotFound => {
-                if shown.is_none_or(|at| at.elapsed() >= ADMISSION_PAUSE) {
-                    shown = Some(Instant::now());
-                    show_copy(&*server, &options, &mds, &copy).await;
+                if last_registered.is_none_or(|at| at.elapsed() >= ADMISSION_RETRY) {
+                    last_registered = Some(Instant::now());
+                    reregister_with_copy(&*server, &options, &mds, &copy).await;
                 }
             }
-            Err(error) if silent => tracing::debug!(%error, "no answer to a heartbeat"),
+            Err(error) if failing => tracing::debug!(%error, "heartbeat to the MDS failed"),
             Err(error) => {
-                silent = true;
-                tracing::warn!(%error, "no answer to a heartbeat; IO goes on");
+                failing = true;
+                tracing::warn!(%error, "heartbeat to the MDS failed; still serving IO");
             }
         }
     }
 }
 
-/// MDS that do not know a device may have lost all they knew.
-async fn show_copy(
+/// Registers again with the stored MDS state copy: an MDS that does not know this device may have
+/// lost its state.
+async fn reregister_with_copy(
     server: &impl DiskServer,
     options: &DiskServerOptions,
     mds: &MdsClient,
-    copy: &CopyKeeper,
+    copy: &MdsCopyStore,
 ) {
     let superblock = server.store().superblock();
     let request = RegisterRequest {
@@ -94,7 +96,10 @@ async fn show_copy(
         ..device::request(options, superblock.size)
     };
     if let Err(error) = mds.register(request).await {
-        tracing::warn!(%error, "the MDS do not know this device; IO goes on");
+        tracing::warn!(
+            %error,
+            "the MDS does not know this device and re-registration failed; still serving IO"
+        );
     }
 }
 
@@ -130,7 +135,7 @@ fn request(
 }
 
 fn replica(report: &GroupReport, scrub: Option<ScrubReport>) -> ReplicaReport {
-    let leader = report.is_followed();
+    let leader = report.has_quorum();
     let ids = |ids: &std::collections::BTreeSet<DeviceId>| match leader {
         true => ids.iter().copied().map(id_bytes).collect(),
         false => Vec::new(),

@@ -1,11 +1,11 @@
-//! What only a copyset's leader does, refused as callers of the data plane are told.
+//! Leader-only operations of a copyset, with Raft errors mapped to data-plane errors.
 
 use bytes::Bytes;
 use curve_raft::{GroupHandle, ProposeError, ReadError};
 use curve_types::Payload;
 use curve_wire::chunk::ChunkError;
 
-/// Whatever was acknowledged before is applied here, and nobody else leads.
+/// Read barrier: confirms that this replica is the leader and has applied all acknowledged writes.
 pub async fn barrier(group: &GroupHandle) -> Result<(), ChunkError> {
     group.read_barrier().await.map_err(|error| match error {
         ReadError::NotLeader { leader } => ChunkError::NotLeader { leader },
@@ -13,7 +13,7 @@ pub async fn barrier(group: &GroupHandle) -> Result<(), ChunkError> {
     })
 }
 
-/// The machine's answer, encoded.
+/// Replicates a command and returns the state machine's encoded reply.
 pub async fn propose(
     group: &GroupHandle,
     header: Bytes,
@@ -25,7 +25,7 @@ pub async fn propose(
         error @ (ProposeError::Busy { .. }
         | ProposeError::Unknown { .. }
         | ProposeError::Stopped) => {
-            tracing::debug!(copyset = %group.id(), %error, "a proposal got no answer");
+            tracing::debug!(copyset = %group.id(), %error, "proposal failed");
             ChunkError::Unavailable
         }
     })

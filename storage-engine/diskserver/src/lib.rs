@@ -1,17 +1,17 @@
-//! What chunkservers and metaservers have in common: a device, replicas of copysets on it, and the
-//! talk with the MDS, which decides where copysets should be.
+//! Code shared by chunkservers and metaservers: a device, the copyset replicas on it, and the
+//! protocol with the MDS, which places copysets.
 //!
-//! `device` is how a disk gets its identity, `heartbeat` and `orders` the talk with the MDS, `copy`
-//! what is kept for it, `server` runs a process from its start to its end, `state` says who may still
-//! write, `authorize` who may ask for what, `leader` asks Raft. What the copysets hold is the business
-//! of whoever implements `DiskServer`.
+//! `device` registers and opens the disk, `heartbeat` and `orders` talk to the MDS, `mds_copy`
+//! stores a backup of its state, and `server` runs the process. `state` tracks fences and sessions,
+//! `authorize` checks permissions, and `leader` calls Raft. The `DiskServer` implementation defines
+//! what copysets store.
 
 mod addresses;
 pub mod authorize;
-mod copy;
 mod device;
 mod heartbeat;
 pub mod leader;
+mod mds_copy;
 mod options;
 mod orders;
 mod server;

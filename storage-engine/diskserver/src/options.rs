@@ -1,4 +1,4 @@
-//! Settings of a process that keeps a device.
+//! Options of a chunkserver or metaserver process.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -9,22 +9,22 @@ use curve_types::ByteSize;
 
 #[derive(Clone, Debug)]
 pub struct DiskServerOptions {
-    /// Of this process, unique in the cluster.
+    /// Process name, unique in the cluster.
     pub name: String,
     /// Failure domain `host`.
     pub host: String,
-    /// Failure domain `zone`; empty: the host.
+    /// Failure domain `zone`; if empty, the host is used.
     pub zone: String,
-    /// What pools may select devices by; empty: none.
+    /// Label by which pools select devices; empty for none.
     pub device_class: String,
-    /// File or block device that holds everything, but the log if that has a device of its own.
+    /// File or block device for the data, and for the WAL unless `log_device` is set.
     pub device: PathBuf,
-    /// Size of the file when it is created. An existing one is used as it is.
+    /// Size of the file if it has to be created. An existing file keeps its size.
     pub device_size: ByteSize,
-    /// File or block device that holds the log instead, and its size when it is created.
+    /// Separate file or block device for the WAL, and its size if it has to be created.
     pub log_device: Option<(PathBuf, ByteSize)>,
     pub store: StoreOptions,
-    /// Bytes per second that it sends at most to make replicas anew on others.
+    /// Rate limit for sending data to rebuild replicas, in bytes per second.
     pub recovery_rate_max: Option<ByteSize>,
     pub read_policy: ReadPolicy,
     pub listen: SocketAddr,

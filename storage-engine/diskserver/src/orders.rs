@@ -1,25 +1,27 @@
-//! Carries out what the MDS orders: host and drop replicas, change members, hand over leadership.
-//! Every order may come again; what cannot be done now is left for the next heartbeat.
+//! Executes the MDS's orders: create and drop replicas, change membership, transfer leadership.
+//! Orders are idempotent; one that cannot run now is retried with the next heartbeat.
 
 use std::collections::{BTreeSet, HashSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use curve_raft::{GroupReport, HostError};
 use curve_types::{CopysetId, DeviceId};
 use curve_wire::proto::{ChangeMembership, HostCopyset, RecoverReplica, TransferLeader};
+use curve_wire::with_causes;
+use parking_lot::Mutex;
 
 use crate::DiskServer;
 
 pub(crate) struct Orders<S> {
     server: Arc<S>,
-    /// Highest MDS term seen: an MDS leader that was replaced orders nothing any more.
+    /// Highest MDS term seen. Membership and recovery orders from an older term are ignored.
     mds_term: u64,
-    /// Copysets whose members or leader are being changed.
+    /// Copysets with a membership change, leadership transfer or recovery in progress.
     busy: Arc<Mutex<HashSet<CopysetId>>>,
 }
 
-/// Takes a copyset off the busy list.
+/// Removes a copyset from the busy set on drop.
 struct Busy {
     list: Arc<Mutex<HashSet<CopysetId>>>,
     copyset: CopysetId,
@@ -27,7 +29,7 @@ struct Busy {
 
 impl Drop for Busy {
     fn drop(&mut self) {
-        self.list.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.copyset);
+        self.list.lock().remove(&self.copyset);
     }
 }
 
@@ -36,46 +38,55 @@ impl<S: DiskServer> Orders<S> {
         Self { server, mds_term: 0, busy: Arc::default() }
     }
 
-    /// Creates and drops replicas, and takes over which must not be written to.
-    pub async fn carry_out(&mut self, host: Vec<HostCopyset>, drop: Vec<u32>) {
+    /// Creates and drops replicas, and updates the set of copysets that are too full for writes.
+    pub async fn execute(&mut self, host: Vec<HostCopyset>, drop: Vec<u32>) {
         let full = host.iter().filter(|order| order.full);
         self.server.set_full(full.map(|order| CopysetId(order.copyset)).collect());
         for order in host {
             let copyset = CopysetId(order.copyset);
             let Some(voters) = ids(&order.initialize) else {
-                tracing::error!(%copyset, "ordered to form a group of malformed device ids");
+                tracing::error!(%copyset, "cannot create the replica: malformed device id");
                 continue;
             };
             let raft = self.server.host();
             let is_hosted = raft.group(copyset).is_some() && voters.is_empty();
-            // One that is yet to leave another gets what it is to have from that, not from its peers.
-            let leaves = || self.server.may_divide(CopysetId(order.split_from), copyset);
-            if !is_hosted && !leaves() {
+            // A replica that a pending split will create gets its data from the local parent, not
+            // from its peers.
+            let awaits_split =
+                || self.server.is_split_pending(CopysetId(order.split_from), copyset);
+            if !is_hosted && !awaits_split() {
                 let done = match voters.is_empty() {
                     true => raft.create_group(copyset).await,
-                    // A replica that already has its log answers so and is left alone.
+                    // A replica that already has a log is left unchanged.
                     false => raft.initialize(copyset, voters).await,
                 };
                 match done {
-                    Ok(_) => tracing::debug!(%copyset, "hosted"),
+                    Ok(_) => tracing::debug!(%copyset, "created the replica"),
                     Err(HostError::Exists(_) | HostError::Initialized(_)) => {}
-                    Err(error) => tracing::error!(%copyset, %error, "cannot host the copyset"),
+                    Err(error) => {
+                        let error = with_causes(&error);
+                        tracing::error!(%copyset, error, "failed to create the replica");
+                    }
                 }
             }
             if let Some(group) = raft.group(copyset).filter(|_| order.first_members) {
-                group.vouch();
+                group.allow_blank_vote();
             }
         }
         for copyset in drop.into_iter().map(CopysetId) {
             match self.server.drop_replica(copyset).await {
-                Ok(()) => tracing::info!(%copyset, "dropped"),
+                Ok(()) => tracing::info!(%copyset, "dropped the replica"),
                 Err(HostError::NoGroup(_)) => {}
-                Err(error) => tracing::error!(%copyset, %error, "cannot drop the copyset"),
+                Err(error) => {
+                    let error = with_causes(&error);
+                    tracing::error!(%copyset, error, "failed to drop the replica");
+                }
             }
         }
     }
 
-    /// Starts what only a leader can do; each runs on its own, one per copyset at a time.
+    /// Starts membership changes and leadership transfers in the background, one per copyset at a
+    /// time.
     pub fn lead(
         &mut self,
         changes: Vec<ChangeMembership>,
@@ -86,14 +97,20 @@ impl<S: DiskServer> Orders<S> {
             let copyset = CopysetId(change.copyset);
             if change.mds_term < self.mds_term {
                 let known = self.mds_term;
-                tracing::warn!(%copyset, order = change.mds_term, known, "order of an older MDS");
+                tracing::warn!(
+                    %copyset, order = change.mds_term, known,
+                    "ignoring a membership change from a stale MDS term"
+                );
                 continue;
             }
             self.mds_term = change.mds_term;
             let report = reports.iter().find(|report| report.id == copyset);
             let Some((voters, learners)) = report.and_then(|report| members(&change, report))
             else {
-                tracing::error!(%copyset, "ordered to change members with malformed device ids");
+                tracing::error!(
+                    %copyset,
+                    "ignoring a membership change: malformed device id or no local replica"
+                );
                 continue;
             };
             self.change(copyset, change.expected_config_index, voters, learners);
@@ -106,29 +123,32 @@ impl<S: DiskServer> Orders<S> {
         }
     }
 
-    /// Lets replicas go on alone whose groups are lost otherwise.
+    /// Starts the forced recovery of copysets that have lost their quorum.
     pub fn recover(&mut self, orders: Vec<RecoverReplica>) {
         for RecoverReplica { copyset, mds_term, expected_config_index } in orders {
             let copyset = CopysetId(copyset);
             if mds_term < self.mds_term {
-                tracing::warn!(%copyset, order = mds_term, "order of an older MDS");
+                tracing::warn!(
+                    %copyset, order = mds_term,
+                    "ignoring a recovery order from a stale MDS term"
+                );
                 continue;
             }
             self.mds_term = mds_term;
-            let Some(busy) = self.occupy(copyset) else { continue };
+            let Some(busy) = self.mark_busy(copyset) else { continue };
             let server = self.server.clone();
             tokio::spawn(async move {
                 let _busy = busy;
                 let recovered = server.host().recover_alone(copyset, expected_config_index).await;
                 if let Err(error) = recovered {
-                    tracing::warn!(%copyset, %error, "not recovered");
+                    tracing::warn!(%copyset, error = with_causes(&error), "forced recovery failed");
                 }
             });
         }
     }
 
-    fn occupy(&self, copyset: CopysetId) -> Option<Busy> {
-        let mut busy = self.busy.lock().unwrap_or_else(PoisonError::into_inner);
+    fn mark_busy(&self, copyset: CopysetId) -> Option<Busy> {
+        let mut busy = self.busy.lock();
         busy.insert(copyset).then(|| Busy { list: self.busy.clone(), copyset })
     }
 
@@ -140,31 +160,31 @@ impl<S: DiskServer> Orders<S> {
         learners: BTreeSet<DeviceId>,
     ) {
         let Some(group) = self.server.host().group(copyset) else { return };
-        let Some(busy) = self.occupy(copyset) else { return };
+        let Some(busy) = self.mark_busy(copyset) else { return };
         tokio::spawn(async move {
             let _busy = busy;
-            tracing::info!(%copyset, ?voters, ?learners, "changing members");
+            tracing::info!(%copyset, ?voters, ?learners, "changing membership");
             match group.change_membership(expected, voters, learners).await {
-                Ok(index) => tracing::info!(%copyset, index, "members changed"),
-                Err(error) => tracing::warn!(%copyset, %error, "members not changed"),
+                Ok(index) => tracing::info!(%copyset, index, "membership changed"),
+                Err(error) => tracing::warn!(%copyset, %error, "membership change failed"),
             }
         });
     }
 
     fn transfer(&self, copyset: CopysetId, to: DeviceId) {
         let Some(group) = self.server.host().group(copyset) else { return };
-        let Some(busy) = self.occupy(copyset) else { return };
+        let Some(busy) = self.mark_busy(copyset) else { return };
         tokio::spawn(async move {
             let _busy = busy;
             match group.transfer_leader(to).await {
-                Ok(()) => tracing::info!(%copyset, %to, "leadership handed over"),
-                Err(error) => tracing::info!(%copyset, %to, %error, "leadership not handed over"),
+                Ok(()) => tracing::info!(%copyset, %to, "transferred leadership"),
+                Err(error) => tracing::info!(%copyset, %to, %error, "leadership transfer failed"),
             }
         });
     }
 }
 
-/// The configuration that an order asks for, given the present one.
+/// Computes the voters and learners that an order requests, given the current configuration.
 fn members(
     change: &ChangeMembership,
     report: &GroupReport,
@@ -176,7 +196,7 @@ fn members(
     }
 }
 
-/// None if one is not 16 bytes.
+/// Parses device ids; `None` if any is not 16 bytes long.
 fn ids(raw: &[Bytes]) -> Option<BTreeSet<DeviceId>> {
     raw.iter().map(|id| Some(DeviceId::from_bytes(id[..].try_into().ok()?))).collect()
 }
@@ -200,7 +220,7 @@ mod tests {
         Bytes::copy_from_slice(&id.to_bytes())
     }
 
-    /// Has replicas, and is asked for nothing else.
+    /// A server that implements only `host`.
     struct Replicas(RaftHost);
 
     impl DiskServer for Replicas {
@@ -241,7 +261,7 @@ mod tests {
         }
     }
 
-    /// Of a copyset that nobody writes to.
+    /// State machine of a copyset that receives no commands.
     struct Empty;
 
     impl StateMachine for Empty {
@@ -264,7 +284,7 @@ mod tests {
         }
     }
 
-    /// The only member of copyset 1.
+    /// Starts the only member of copyset 1.
     async fn start() -> Replicas {
         let (cluster, device, size) = (ClusterId::random(), DeviceId::random(), 64 << 20);
         let disk = SimDisk::new(size);
@@ -295,7 +315,7 @@ mod tests {
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        panic!("it never was");
+        panic!("timed out waiting for the condition");
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -313,7 +333,7 @@ mod tests {
                 ..Default::default()
             };
             orders.lead(vec![add], Vec::new(), &reports);
-            until(|| orders.busy.lock().expect("no panic while held").is_empty()).await;
+            until(|| orders.busy.lock().is_empty()).await;
             let found = server.host().reports().remove(0).learners;
             assert_eq!(found, learners.into_iter().collect(), "after an order of term {mds_term}");
         }

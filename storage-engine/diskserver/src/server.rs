@@ -1,4 +1,5 @@
-//! Runs a process from its start to its end: device, copysets, data plane, heartbeats, metrics.
+//! Process lifecycle: opens the device, starts the copysets, and runs the data plane, heartbeats
+//! and metrics.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -16,15 +17,16 @@ use curve_wire::telemetry::{Registry, serve_metrics};
 use curve_wire::tls::TlsError;
 use thiserror::Error;
 use tokio::sync::oneshot;
+use tracing::Instrument;
 
 use crate::device::{self, OpenDevice};
-use crate::heartbeat::beat;
+use crate::heartbeat::send_heartbeats;
 use crate::{AddressBook, DeviceError, DiskServerOptions};
 
-/// What leaders get to hand over before the process ends anyway.
+/// Time allowed for leadership transfers and shutdown before the process exits anyway.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Why a process did not start, or stopped.
+/// Why a server failed to start or stopped.
 #[derive(Debug, Error)]
 pub enum DiskServerError {
     #[error("load the certificates")]
@@ -39,7 +41,7 @@ pub enum DiskServerError {
     Host(#[from] HostError),
     #[error("serve metrics")]
     Metrics(#[from] TlsError),
-    /// Nothing that the device acknowledged after this can be trusted: the process must end.
+    /// The process must exit: later acknowledgements from the device cannot be trusted.
     #[error("the device failed")]
     DeviceFailed(#[source] StoreError),
     /// See `RaftHost::failure`.
@@ -51,47 +53,48 @@ pub enum DiskServerError {
 pub trait DiskServer: Send + Sync + 'static {
     fn store(&self) -> &Store;
     fn host(&self) -> &RaftHost;
-    /// Where its peers are; whoever runs it keeps that up to date.
+    /// Peer addresses, which the heartbeat loop keeps up to date.
     fn addresses(&self) -> &AddressBook;
     fn register_metrics(&self, registry: &mut Registry);
 
-    /// Is shown what is reported to the MDS, once a second.
+    /// Called once a second with the reports that are sent to the MDS.
     fn observe(&self, reports: &[GroupReport]);
 
     /// Serves a data-plane socket until dropped.
     fn serve(&self, listener: Listener) -> impl Future<Output = ()> + Send;
 
-    /// Hands over what can be handed over and stops every copyset.
+    /// Transfers leadership where possible and stops every copyset.
     fn stop(&self) -> impl Future<Output = ()> + Send;
 
-    /// Stops a replica and forgets its data.
+    /// Stops a replica and deletes its data.
     fn drop_replica(
         &self,
         copyset: CopysetId,
     ) -> impl Future<Output = Result<(), HostError>> + Send;
 
-    /// Refuses writes to copysets that have a voter whose device is full, and to no others.
+    /// Sets the copysets that reject writes because one of their voters has a full device.
     fn set_full(&self, copysets: BTreeSet<CopysetId>);
 
-    /// Whether the replica of `from` is yet to divide, or to learn that it has, so that `copyset`
-    /// leaves it. Were that made by order before, it would begin with nothing at all replicas.
-    fn may_divide(&self, from: CopysetId, copyset: CopysetId) -> bool {
+    /// Whether the local replica of `from` has yet to apply the split that creates `copyset`, or to
+    /// learn that it has happened. If `copyset` were created by order before then, it would start
+    /// empty on all replicas.
+    fn is_split_pending(&self, from: CopysetId, copyset: CopysetId) -> bool {
         let _ = (from, copyset);
         false
     }
 
-    /// Copysets that have left this one, oldest first.
+    /// Copysets that were split off `copyset`, oldest first.
     fn left(&self, copyset: CopysetId) -> Vec<u32> {
         let _ = copyset;
         Vec::new()
     }
 
-    /// Takes over the MDS's orders to scrub: those that are not among them are over.
+    /// Replaces the set of scrub orders; scrubs that are not listed have ended.
     fn scrub(&self, orders: Vec<ScrubOrder>) {
         let _ = orders;
     }
 
-    /// How far each ordered scrub is.
+    /// Progress of each ordered scrub.
     fn scrub_reports(&self) -> BTreeMap<CopysetId, ScrubReport> {
         BTreeMap::new()
     }
@@ -113,7 +116,7 @@ impl Listeners {
     }
 }
 
-/// Runs a process until `shutdown` resolves. `start` makes a server of the open device.
+/// Runs a server until `shutdown` resolves. `start` builds it from the open device.
 pub async fn run<S, F>(
     options: DiskServerOptions,
     listeners: Listeners,
@@ -127,20 +130,23 @@ where
     let identity = Identity::load(&options.tls_dir)?;
     let mds = MdsClient::connect(&options.mds, &identity)?;
     tokio::pin!(shutdown);
+    let span = tracing::info_span!("open_device", path = %options.device.display());
     let (opened, copy) = tokio::select! {
-        opened = device::open(&options, &mds) => opened?,
+        opened = device::open(&options, &mds).instrument(span) => opened?,
         () = &mut shutdown => return Ok(()),
     };
     let device = opened.device;
     let server = Arc::new(start(opened).await?);
     server.host().limit_recovery(options.recovery_rate_max.map(|rate| rate.0));
-    tracing::info!(name = options.name, %device, address = options.advertise, "started");
+    tracing::info!(name = options.name, %device, address = options.advertise, "server started");
 
     let mut registry = Registry::default();
     server.register_metrics(&mut registry);
+    let heartbeats = send_heartbeats(server.clone(), options.clone(), mds, Arc::new(copy))
+        .instrument(tracing::info_span!("heartbeat", %device));
     let outcome = tokio::select! {
         () = server.serve(listeners.data) => Ok(()),
-        () = beat(server.clone(), options.clone(), mds, Arc::new(copy)) => Ok(()),
+        () = heartbeats => Ok(()),
         served = serve_metrics(listeners.metrics, &identity, Arc::new(registry)) => {
             served.map_err(DiskServerError::from)
         }
@@ -151,10 +157,11 @@ where
         () = &mut shutdown => Ok(()),
     };
     if let Err(error) = &outcome {
-        tracing::error!(name = options.name, %error, "stopping");
+        let error = curve_wire::with_causes(error);
+        tracing::error!(name = options.name, %device, error, "stopping after a fatal error");
     }
     server.stop().await;
-    tracing::info!(name = options.name, "stopped");
+    tracing::info!(name = options.name, "server stopped");
     outcome
 }
 
@@ -166,14 +173,14 @@ pub async fn device_failure(store: &Store) -> StoreError {
     }));
     match receiver.await {
         Ok(error) => error,
-        // The store went without failing: nothing is left to wait for.
+        // The store was dropped without failing.
         Err(_) => std::future::pending().await,
     }
 }
 
-/// Hands over what can be handed over and stops every copyset, unless that takes too long.
+/// Transfers leadership where possible and stops every copyset, within `STOP_TIMEOUT`.
 pub async fn shut_down(host: &RaftHost) {
     if tokio::time::timeout(STOP_TIMEOUT, host.shutdown()).await.is_err() {
-        tracing::warn!("the copysets did not stop in time");
+        tracing::warn!(timeout = ?STOP_TIMEOUT, "timed out stopping the copysets");
     }
 }

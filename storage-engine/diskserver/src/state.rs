@@ -1,18 +1,19 @@
-//! Who may still write to which volume. Pure memory with an encoding of its own.
+//! Replicated fencing state of a copyset: which sessions may write to which volumes. No IO.
+//! Encoding:
 //!
 //! | bytes | meaning |
 //! |---|---|
 //! | 1 | version, 3; 2 ends before the copysets |
 //! | 4 | number of volumes and snapshots, then for each, in order of id: |
 //! | 16, 8 | volume, lowest epoch accepted |
-//! | 8 | epoch at which it got the chunks of a snapshot last; 0 if never |
+//! | 8 | epoch of the last restore from a snapshot; 0 if never |
 //! | 16 | the snapshot that it is frozen for; 0 if none |
-//! | 16 | of a snapshot: the volume that it was taken of; else 0 |
+//! | 16 | for a snapshot, its source volume; otherwise 0 |
 //! | 4 | number of sessions, then for each, in order: |
 //! | 8, 8, 8 | session, its epoch, its floor |
 //! | 4 | number of deleted volumes, oldest first |
 //! | 16 | volume |
-//! | 4 | number of copysets that have left this one, oldest first |
+//! | 4 | number of copysets split off this one, oldest first |
 //! | 4, 4, 4 | copyset, first and end of its shards |
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -27,59 +28,60 @@ use thiserror::Error;
 
 const VERSION: u8 = 3;
 const VERSION_WITHOUT_MOVED: u8 = 2;
-/// Sessions of one volume that are remembered: several times the nodes that share one. Beyond it
-/// the oldest is dropped. The MDS revokes fewer than half as many at one epoch, and those have a
-/// higher epoch than any session that can still write: no revocation is dropped while it matters.
+/// Maximum sessions tracked per volume, several times the number of nodes that share one. Beyond
+/// it, the oldest is evicted. The MDS revokes fewer than half as many at one epoch, and revoked
+/// sessions have a higher epoch than any session that can still write, so no revocation is evicted
+/// while it matters.
 const SESSIONS_MAX: usize = 4096;
-/// Deleted volumes that are remembered, so that a write that was delayed cannot bring a chunk
-/// back. A session that outlives so many deletions could only waste space under a dead id.
+/// Maximum tombstones of deleted volumes, which keep a delayed write from recreating a chunk. A
+/// session that outlives this many deletions could only waste space under an unused id.
 const DELETED_MAX: usize = 4096;
 
-/// What a copyset replicates besides chunks or records.
+/// The state that a copyset replicates in addition to its chunks or records.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct CopysetState {
     volumes: BTreeMap<VolumeId, Fence>,
     deleted: VecDeque<VolumeId>,
     /// The same volumes as `deleted`.
     deleted_set: BTreeSet<VolumeId>,
-    /// Shards that are other copysets' by now.
+    /// Shard ranges that were split off, with the copysets that own them now.
     moved: Vec<(CopysetId, ShardRange)>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct Fence {
     min_epoch: Epoch,
-    /// Of the last `Restore`.
+    /// Epoch of the last `Restore`.
     restored: Epoch,
     frozen_for: Option<VolumeId>,
     snapshot_of: Option<VolumeId>,
     sessions: BTreeMap<SessionId, Seen>,
 }
 
-/// The highest that a session's writes have shown.
+/// The highest epoch and sequence floor seen in a session's writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Seen {
     epoch: Epoch,
     floor: u64,
 }
 
-/// Why bytes are not a state.
+/// Error decoding a `CopysetState`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum StateError {
-    #[error("copyset state ends within {0}")]
+    #[error("copyset state is truncated at {0}")]
     Short(&'static str),
     #[error(
         "copyset state has version {0}, but this build reads up to {VERSION}: run a newer Curve"
     )]
     Version(u8),
-    #[error("copyset state: {0} are not in order or too many")]
+    #[error("copyset state: {0} are out of order or exceed the limit")]
     Order(&'static str),
-    #[error("copyset state is followed by {0} more bytes")]
+    #[error("copyset state has {0} trailing bytes")]
     Trailing(usize),
 }
 
 impl CopysetState {
-    /// Whether the chunk is still this copyset's.
+    /// Fails with `Moved` if the chunk's shard was split off this copyset.
     pub fn check_moved(&self, key: ChunkKey) -> Result<(), ChunkError> {
         let shard = chunk_shard(key);
         match self.moved.iter().any(|(_, shards)| shards.contains(shard)) {
@@ -88,25 +90,26 @@ impl CopysetState {
         }
     }
 
-    /// Copysets that have left this one, oldest first.
+    /// Copysets that were split off this one, oldest first.
     pub fn left(&self) -> impl Iterator<Item = CopysetId> + '_ {
         self.moved.iter().map(|(left, _)| *left)
     }
 
-    /// Whether a copyset has left this one.
+    /// Whether `copyset` was split off this one.
     pub fn has_left(&self, copyset: CopysetId) -> bool {
         self.left().any(|left| left == copyset)
     }
 
-    /// Gives shards to a new copyset, and answers with what that begins with; None if it has got
-    /// them. Refused during a freeze, which would have to end in both.
+    /// Moves `shards` to the new copyset `to` and returns its initial state, or `None` if this
+    /// split was already applied. Rejected during a freeze, which would have to be thawed in both
+    /// copysets.
     pub fn split(&mut self, to: CopysetId, shards: ShardRange) -> Result<Option<Self>, ChunkError> {
         if self.moved.contains(&(to, shards)) {
             return Ok(None);
         }
         let overlaps = |other: ShardRange| shards.first < other.end && other.first < shards.end;
-        let is_whole = shards.first < shards.end && shards.end <= SHARDS_PER_POOL;
-        if !is_whole || self.has_left(to) || self.moved.iter().any(|(_, left)| overlaps(*left)) {
+        let is_valid = shards.first < shards.end && shards.end <= SHARDS_PER_POOL;
+        if !is_valid || self.has_left(to) || self.moved.iter().any(|(_, left)| overlaps(*left)) {
             return Err(ChunkError::BadRequest);
         }
         if self.frozen().next().is_some() {
@@ -146,20 +149,20 @@ impl CopysetState {
         }
     }
 
-    /// Takes note of a write that is about to be carried out, or refuses it.
+    /// Records a write that is about to be applied, or rejects it.
     pub fn admit(&mut self, volume: VolumeId, writer: &Writer) -> Result<(), ChunkError> {
         self.check_write(volume, writer)?;
         let fence = self.volumes.entry(volume).or_default();
         let fresh = Seen { epoch: writer.epoch, floor: writer.floor };
         let seen = fence.sessions.entry(writer.session).or_insert(fresh);
         if writer.epoch > seen.epoch {
-            // A new incarnation numbers its writes afresh.
+            // A new epoch restarts the session's sequence numbers.
             *seen = fresh;
         }
         seen.floor = seen.floor.max(writer.floor);
         let stale = writer.seq < seen.floor;
         if fence.sessions.len() > SESSIONS_MAX {
-            fence.drop_oldest_but(writer.session);
+            fence.evict_oldest_except(writer.session);
         }
         if stale { Err(ChunkError::Stale) } else { Ok(()) }
     }
@@ -182,13 +185,14 @@ impl CopysetState {
         if own < min_epoch {
             fence.sessions.insert(session, Seen { epoch: min_epoch, floor: 0 });
             if fence.sessions.len() > SESSIONS_MAX {
-                fence.drop_oldest_but(session);
+                fence.evict_oldest_except(session);
             }
         }
         Ok(())
     }
 
-    /// Freezes the volume for a snapshot. True if its chunks are to be copied, false if they are.
+    /// Freezes the volume for a snapshot. Returns true if the caller must copy its chunks, false if
+    /// they are already copied.
     pub fn snapshot(&mut self, volume: VolumeId, snapshot: VolumeId) -> Result<bool, ChunkError> {
         if self.deleted_set.contains(&snapshot) {
             return Err(ChunkError::Deleted);
@@ -213,7 +217,7 @@ impl CopysetState {
         of(one).is_some() && of(one) == of(other)
     }
 
-    /// Ends the freeze for this snapshot, if it lasts.
+    /// Ends the freeze for this snapshot, if it is still in effect.
     pub fn thaw(&mut self, volume: VolumeId, snapshot: VolumeId) {
         let fence = self.volumes.get_mut(&volume);
         if let Some(fence) = fence.filter(|fence| fence.frozen_for == Some(snapshot)) {
@@ -226,8 +230,8 @@ impl CopysetState {
         self.volumes.iter().filter_map(|(volume, fence)| Some((*volume, fence.frozen_for?)))
     }
 
-    /// Takes note that a volume gets the chunks of a snapshot. False if it has got them, at that
-    /// epoch or a later one.
+    /// Records a restore of `volume` from `snapshot`. Returns false if it was already restored at
+    /// this epoch or a later one.
     pub fn restore(
         &mut self,
         volume: VolumeId,
@@ -256,7 +260,7 @@ impl CopysetState {
         Ok(self.volumes.entry(volume).or_default())
     }
 
-    /// Forgets a volume but for the fact that it is gone.
+    /// Removes a volume's state and leaves a tombstone.
     pub fn delete(&mut self, volume: VolumeId) {
         let of = self.volumes.remove(&volume).and_then(|fence| fence.snapshot_of);
         if let Some(of) = of {
@@ -323,9 +327,9 @@ impl CopysetState {
             }
             state.deleted.push_back(volume);
         }
-        let moved = if version == VERSION { input.u32("the copysets that left")? } else { 0 };
+        let moved = if version == VERSION { input.u32("the split copysets")? } else { 0 };
         for _ in 0..moved {
-            let mut field = || input.u32("a copyset that left");
+            let mut field = || input.u32("a split copyset");
             let (copyset, first, end) = (CopysetId(field()?), field()?, field()?);
             state.moved.push((copyset, ShardRange { first, end }));
         }
@@ -340,14 +344,14 @@ impl Fence {
     fn raise(&mut self, min_epoch: Epoch) {
         self.min_epoch = self.min_epoch.max(min_epoch);
         let min_epoch = self.min_epoch;
-        // Whatever lies below is refused by its epoch alone.
+        // Sessions below the fence are rejected by their epoch alone.
         self.sessions.retain(|_, seen| seen.epoch >= min_epoch);
     }
 
-    /// The oldest is the one with the lowest epoch, and is fenced, which is always safe. Of
-    /// several at that epoch it is the one that was opened first, and is only forgotten: a fence
-    /// would end all of them. Should it write again, it is remembered anew, without its floor.
-    fn drop_oldest_but(&mut self, keep: SessionId) {
+    /// Evicts the session with the lowest epoch by fencing it, which is always safe. If several
+    /// share that epoch, a fence would end them all, so the first one opened is only forgotten. If
+    /// it writes again, it is tracked again without its old floor.
+    fn evict_oldest_except(&mut self, keep: SessionId) {
         let others = self.sessions.iter().filter(|(session, _)| **session != keep);
         let Some((epoch, oldest)) = others.map(|(session, seen)| (seen.epoch, *session)).min()
         else {
@@ -416,7 +420,7 @@ mod tests {
         VolumeId::from_bytes([n; 16])
     }
 
-    /// More sessions than are remembered.
+    /// More than `SESSIONS_MAX`.
     const MANY: u64 = SESSIONS_MAX as u64 + 200;
 
     #[test]
@@ -437,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn too_many_sessions_at_one_epoch_fence_nobody() {
+    fn too_many_sessions_at_one_epoch_raise_no_fence() {
         let mut state = CopysetState::default();
         let writer =
             |n, epoch| Writer { session: SessionId(n), epoch: Epoch(epoch), seq: 2, floor: 2 };
@@ -448,7 +452,7 @@ mod tests {
             assert_eq!(state.check_read(volume(1), SessionId(n), Epoch(7)), Ok(()), "session {n}");
         }
         assert!(state.encode().len() < 100 << 10, "the oldest are forgotten");
-        // Those that are remembered keep their floors, and their incarnations fence no others.
+        // Tracked sessions keep their floors, and a session's new epoch fences no other session.
         let late = Writer { seq: 1, floor: 1, ..writer(MANY - 10, 7) };
         assert_eq!(state.admit(volume(1), &late), Err(ChunkError::Stale));
         assert_eq!(state.admit(volume(1), &writer(MANY, 8)), Ok(()));
@@ -457,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn every_cut_of_a_state_is_refused() {
+    fn every_truncation_of_a_state_is_refused() {
         let mut state = CopysetState::default();
         state.fence(volume(1), Epoch(4)).expect("not deleted");
         state
