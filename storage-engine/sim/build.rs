@@ -1,5 +1,5 @@
-//! Exports the clock and the source of randomness that `src/os.rs` puts in the place of libc's, so
-//! that what looks them up at run time finds these as well.
+//! Exports the clock and randomness functions that `src/os.rs` overrides, so that run-time symbol
+//! lookups also find them instead of libc's.
 
 fn main() {
     println!("cargo::rustc-link-arg-bins=-rdynamic");

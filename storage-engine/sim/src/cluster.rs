@@ -1,4 +1,5 @@
-//! The hosts: three MDS processes, chunkservers and clients, as they are.
+//! The simulated cluster: three MDS processes, chunkservers and clients, all running production
+//! code.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -17,7 +18,7 @@ use crate::workload::Shared;
 
 pub const MDS: [&str; 3] = ["mds-0", "mds-1", "mds-2"];
 pub const CHUNKSERVERS: [&str; 4] = ["cs-0", "cs-1", "cs-2", "cs-3"];
-/// Starts once the others are in use, so that copysets are split for it.
+/// Starts after the others are in use, which triggers copyset splits.
 pub const NEWCOMER: &str = CHUNKSERVERS[3];
 
 pub fn servers() -> impl Iterator<Item = &'static str> {
@@ -29,10 +30,10 @@ const RAFT: u16 = 9001;
 const DATA: u16 = 9002;
 const METRICS: u16 = 9003;
 
-/// So short that replicas move to other devices within a run.
+/// Short enough that replicas move to other devices within a run.
 const OUT_AFTER: Duration = Duration::from_secs(6);
 
-/// The certificates of one cluster, in real files, and how its processes are set.
+/// A cluster's certificates, stored in real files, and its processes' options.
 pub struct Files {
     dir: PathBuf,
     read_policy: ReadPolicy,
@@ -98,8 +99,8 @@ impl Files {
             device: self.device(name),
             device_size: ByteSize(128 << 20),
             log_device: None,
-            // Few tables fit, so that most are read back, and logs are so short that replicas which were
-            // away are sent what has changed.
+            // A small table cache forces most tables to be read from disk, and short logs force
+            // incremental snapshots for replicas that were down.
             store: StoreOptions {
                 table_bytes_max: 32 << 10,
                 log_entries_pressed: 256,
@@ -145,7 +146,7 @@ impl Files {
     }
 }
 
-/// May use the cluster.
+/// A client's credentials.
 pub struct Client(Identity);
 
 impl Client {
@@ -154,14 +155,15 @@ impl Client {
     }
 }
 
-/// What the faults of a disk come to.
+/// Fragments of the error messages that injected disk faults cause.
 const DISK_FAULTS: [&str; 2] = ["Input/output error", "does not match its checksum"];
 
-/// A process that ends by itself is started again later. It may do so for a fault of its disk only.
+/// Records a process exit, which is a violation unless a disk fault caused it. The process is
+/// restarted later.
 fn ended<E: std::error::Error>(shared: &Shared, name: &str, outcome: Result<(), E>) {
     let why = outcome.err().map(|error| curve_wire::with_causes(&error)).unwrap_or_default();
-    tracing::warn!(name, why, "a process has ended");
+    tracing::warn!(name, why, "process exited");
     if !DISK_FAULTS.iter().any(|fault| why.contains(fault)) {
-        shared.violate(format!("{name} ended without a fault of its disk: {why}"));
+        shared.violate(format!("{name} exited without a disk fault: {why}"));
     }
 }

@@ -1,4 +1,4 @@
-//! What goes wrong, when, and how it is mended again.
+//! Fault injection: which faults occur, when, and how they heal.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +25,7 @@ const WRITE_ERROR: &str = "write error";
 const BIT_ROT: &str = "bit rot";
 const READ_ERROR: &str = "read error";
 
-/// What is chosen from.
+/// Faults that are chosen at random.
 const DRAWN: [&str; 12] = [
     "process killed",
     "power lost",
@@ -41,16 +41,16 @@ const DRAWN: [&str; 12] = [
     "wall clock jumped",
 ];
 
-/// Every kind of fault, as it is counted.
+/// Counter names of all fault kinds.
 pub fn kinds() -> impl Iterator<Item = &'static str> {
     DRAWN.into_iter().chain([POWER_LOST_AT_A_VOTE, POWER_LOST_AT_A_SPLIT])
 }
 
 /// Ends a fault.
-enum Mend {
+enum Heal {
     Start(&'static str),
     Deliver(&'static str, Vec<&'static str>),
-    /// The connections end; the network between them stays as it is.
+    /// Times out the connections without changing the links.
     TimeOut(&'static str, Vec<&'static str>),
     Reconnect(&'static str, Vec<&'static str>),
     SpeedUp(&'static str),
@@ -63,15 +63,15 @@ pub struct Faults<'a> {
     shared: &'a Shared,
     witnesses: &'a Witnesses,
     next: Duration,
-    mends: Vec<(Duration, Mend)>,
-    /// Disks that are to fail at that of their operations, and whose they are.
+    heals: Vec<(Duration, Heal)>,
+    /// Pending write errors: server, disk, and the number of the operation that fails.
     failing: Vec<(&'static str, Arc<SimDisk>, u64)>,
-    /// Copysets that had been split at the last look.
+    /// Number of splits at the last tick.
     splits: u64,
-    /// When chunkservers are to lose their power because of one.
+    /// When to cut the power of chunkservers after a split.
     split_strikes: Option<Duration>,
-    /// The one device whose blocks rot or cannot be read: two bad copies of three are a loss that
-    /// nobody promised to survive.
+    /// The only device that gets bit rot and read errors: the system does not guarantee to survive
+    /// two bad copies out of three.
     rotten: &'static str,
 }
 
@@ -83,7 +83,7 @@ fn time_out(one: &'static str, others: &[&'static str]) {
     others.iter().for_each(|other| network::time_out(one, other));
 }
 
-/// In both directions.
+/// Sets the links in both directions.
 fn set_links(one: &'static str, others: &[&'static str], link: Link) {
     for other in others {
         network::set_link(one, other, link);
@@ -108,7 +108,7 @@ impl<'a> Faults<'a> {
             shared,
             witnesses,
             next: Duration::ZERO,
-            mends: Vec::new(),
+            heals: Vec::new(),
             failing: Vec::new(),
             splits: witnesses.splits(),
             split_strikes: None,
@@ -125,22 +125,22 @@ impl<'a> Faults<'a> {
         Duration::from_millis(self.rng.random_range(range_ms))
     }
 
-    /// Breaks something from time to time, and mends what is due.
+    /// Injects a fault from time to time, and heals those that are due.
     pub fn tick(&mut self, hosts: &mut Hosts) {
-        self.mend_due(hosts);
+        self.heal_due(hosts);
         self.count_write_errors();
         let now = hosts.now();
         if now >= self.next {
             self.next = now + self.after(200..1500);
             self.inject(hosts);
         }
-        self.surprise_voter(hosts);
-        self.surprise_split(hosts);
+        self.crash_voter(hosts);
+        self.crash_after_split(hosts);
     }
 
-    /// Now and then a voter loses its power before its device does anything else: votes are rare,
-    /// and a power loss at any moment would hardly ever meet one.
-    fn surprise_voter(&mut self, hosts: &mut Hosts) {
+    /// Occasionally cuts a voter's power right after it persists a vote. Votes are so rare that a
+    /// randomly timed power loss would almost never hit one.
+    fn crash_voter(&mut self, hosts: &mut Hosts) {
         let Some(voter) = self.witnesses.promises.take_voter() else { return };
         if self.rng.random_bool(0.97) {
             return;
@@ -153,9 +153,9 @@ impl<'a> Faults<'a> {
         }
     }
 
-    /// Now and then some chunkservers, whichever, lose their power when a copyset has just been split:
-    /// not all have heard of it, not all devices have it for good, or the new one elects its leader.
-    fn surprise_split(&mut self, hosts: &mut Hosts) {
+    /// Occasionally cuts the power of random chunkservers just after a split, while some replicas
+    /// have not seen it, it is not yet durable everywhere, or the new copyset is electing a leader.
+    fn crash_after_split(&mut self, hosts: &mut Hosts) {
         let now = hosts.now();
         let splits = self.witnesses.splits();
         if std::mem::replace(&mut self.splits, splits) < splits && self.rng.random_bool(0.2) {
@@ -173,7 +173,7 @@ impl<'a> Faults<'a> {
         }
     }
 
-    /// Those that have struck. One that was to strike a process which was killed before is none.
+    /// Counts the write errors that have fired. One whose process was killed first does not count.
     fn count_write_errors(&mut self) {
         let (files, devices, shared) = (self.files, self.devices, self.shared);
         self.failing.retain(|(name, disk, at)| {
@@ -195,73 +195,75 @@ impl<'a> Faults<'a> {
         }
     }
 
-    /// Mends everything.
+    /// Heals all faults.
     pub fn stop(&mut self, hosts: &mut Hosts) {
-        for (_, mend) in std::mem::take(&mut self.mends) {
-            self.mend(hosts, mend);
+        for (_, action) in std::mem::take(&mut self.heals) {
+            self.heal(hosts, action);
         }
     }
 
-    /// Mends what is due, and starts servers that ended by themselves a while later, as the kubelet
+    /// Heals the faults that are due, and restarts exited servers after a delay, as the kubelet
     /// does.
-    pub fn mend_due(&mut self, hosts: &mut Hosts) {
+    pub fn heal_due(&mut self, hosts: &mut Hosts) {
         let now = hosts.now();
-        while let Some(at) = self.mends.iter().position(|(due, _)| *due <= now) {
-            let (_, mend) = self.mends.remove(at);
-            self.mend(hosts, mend);
+        while let Some(at) = self.heals.iter().position(|(due, _)| *due <= now) {
+            let (_, action) = self.heals.remove(at);
+            self.heal(hosts, action);
         }
         for name in servers() {
-            let due = |(_, mend): &(Duration, Mend)| matches!(mend, Mend::Start(n) if *n == name);
-            if !hosts.is_running(name) && !self.mends.iter().any(due) {
+            let due =
+                |(_, action): &(Duration, Heal)| matches!(action, Heal::Start(n) if *n == name);
+            if !hosts.is_running(name) && !self.heals.iter().any(due) {
                 let pause = self.after(100..2000);
-                self.mends.push((now + pause, Mend::Start(name)));
+                self.heals.push((now + pause, Heal::Start(name)));
             }
         }
     }
 
-    fn mend(&mut self, hosts: &mut Hosts, mend: Mend) {
-        match mend {
-            Mend::Start(name) => {
-                // One that ended by itself leaves its faults behind.
+    fn heal(&mut self, hosts: &mut Hosts, action: Heal) {
+        match action {
+            Heal::Start(name) => {
+                // A restart clears the disk faults of a process that exited by itself.
                 if servers().any(|server| server == name) {
                     self.devices.lose_process(&self.files.device(name));
                 }
                 hosts.start(name);
             }
-            Mend::Deliver(one, others) => {
+            Heal::Deliver(one, others) => {
                 set_links(one, &others, Link::Open);
             }
-            Mend::TimeOut(one, others) => time_out(one, &others),
-            Mend::Reconnect(one, others) => {
+            Heal::TimeOut(one, others) => time_out(one, &others),
+            Heal::Reconnect(one, others) => {
                 time_out(one, &others);
                 set_links(one, &others, Link::Open);
             }
-            Mend::SpeedUp(name) => self.devices.restore_latency(&self.files.device(name)),
+            Heal::SpeedUp(name) => self.devices.restore_latency(&self.files.device(name)),
         }
     }
 
-    /// Its kernel lives on and ends its connections.
+    /// Kills a process. Its kernel survives and closes its connections.
     fn kill(&mut self, hosts: &mut Hosts, name: &'static str, start: Duration) {
         hosts.stop(name);
-        self.mends.push((start, Mend::Start(name)));
+        self.heals.push((start, Heal::Start(name)));
     }
 
-    /// Nobody ends its connections: those at their other ends have to notice, by the silence or by
-    /// what the host says once it is back.
+    /// Cuts a host's power. Its connections are not closed: peers notice through a timeout, or a
+    /// reset once the host is back.
     fn lose_power(&mut self, hosts: &mut Hosts, name: &'static str) {
-        // First: nothing of what its process still does on the way out reaches disk or network.
+        // Do this first, so that nothing the process does while being dropped reaches the disk or
+        // the network.
         let rng = &mut self.rng;
         self.devices.lose_power(&self.files.device(name), || rng.random());
         network::lose_power(name);
         let now = hosts.now();
         let start = now + self.after(200..6000);
         let others = everyone().filter(|other| *other != name).collect();
-        self.mends.push((start.min(now + SILENCE_MAX), Mend::TimeOut(name, others)));
+        self.heals.push((start.min(now + SILENCE_MAX), Heal::TimeOut(name, others)));
         self.kill(hosts, name, start);
     }
 
-    /// What `one` sends, and what it is sent unless `one_way`, is lost until `heal`. Connections of
-    /// which something was lost end, as the kernel has them end.
+    /// Drops messages from `one`, and to it unless `one_way`, until `heal`. The affected
+    /// connections time out, as they would in the kernel.
     fn lose_messages(
         &mut self,
         (one, others): (&'static str, Vec<&'static str>),
@@ -274,24 +276,25 @@ impl<'a> Faults<'a> {
             false => set_links(one, &others, Link::Lost),
         }
         if heal > now + SILENCE_MAX {
-            self.mends.push((now + SILENCE_MAX, Mend::TimeOut(one, others.clone())));
+            self.heals.push((now + SILENCE_MAX, Heal::TimeOut(one, others.clone())));
         }
-        self.mends.push((heal, Mend::Reconnect(one, others)));
+        self.heals.push((heal, Heal::Reconnect(one, others)));
     }
 
-    /// A short partition, as TCP has it: it sends again what was lost meanwhile.
+    /// A short partition, which TCP retransmission turns into a delay.
     fn delay_messages(&mut self, server: &'static str, now: Duration) {
         let others = self.some_others(server);
         let heal = now + self.after(100..SILENCE_MAX.as_millis() as u64);
         set_links(server, &others, Link::Held);
-        self.mends.push((heal, Mend::Deliver(server, others)));
+        self.heals.push((heal, Heal::Deliver(server, others)));
     }
 
-    /// What was asked arrives and is carried out, but whoever asked hears nothing until the
-    /// connection ends, and asks again over another one.
+    /// Requests arrive and are executed, but the replies are lost. The caller retries on a new
+    /// connection once the old one fails.
     fn lose_answers(&mut self, server: &'static str, now: Duration) {
         let heal = now + self.after(20..400);
-        // Mostly only those to clients: what is lost between replicas is not carried out.
+        // Mostly drop only replies to clients: a request cannot commit if messages between replicas
+        // are lost.
         let others = match self.rng.random_bool(0.7) {
             true => CLIENTS.to_vec(),
             false => self.some_others(server),
@@ -299,8 +302,9 @@ impl<'a> Faults<'a> {
         self.lose_messages((server, others), true, now, heal);
     }
 
-    /// Damages a block of the rotten device; false if it has no data. Nothing tells rot from a torn
-    /// write while no mark covers the batch: nobody promised to survive that.
+    /// Corrupts a block of the `rotten` device; returns false if it has no data. Bit rot skips
+    /// batches that no WAL mark covers yet, where it is indistinguishable from a torn write and
+    /// survival is not guaranteed.
     fn rot(&mut self, kind: &str) -> bool {
         let Some(disk) = self.devices.disk(&self.files.device(self.rotten)) else { return false };
         let mut data = disk.find_where(|block| block.starts_with(b"CURVEPAT"));
@@ -331,10 +335,11 @@ impl<'a> Faults<'a> {
                 self.kill(hosts, server, start);
             }
             "power lost" => self.lose_power(hosts, server),
-            // Rarely: it takes seconds until anything goes on.
+            // Rare, because the cluster takes seconds to recover.
             "power of all lost" if self.rng.random_bool(0.3) => {
                 for name in servers() {
-                    self.mends.retain(|(_, mend)| !matches!(mend, Mend::Start(n) if *n == name));
+                    self.heals
+                        .retain(|(_, action)| !matches!(action, Heal::Start(n) if *n == name));
                     self.lose_power(hosts, name);
                 }
             }
@@ -358,14 +363,14 @@ impl<'a> Faults<'a> {
                 let latency = self.after(20..400);
                 self.devices.set_latency(&self.files.device(server), latency);
                 let heal = now + self.after(500..5000);
-                self.mends.push((heal, Mend::SpeedUp(server)));
+                self.heals.push((heal, Heal::SpeedUp(server)));
             }
             WRITE_ERROR => {
                 let Some(disk) = self.devices.disk(&self.files.device(server)) else { return };
                 let at = disk.operations() + self.rng.random_range(0..4);
                 disk.fail_at(at);
                 self.failing.push((server, disk, at));
-                // Counted once it has struck.
+                // Counted when it fires.
                 tracing::info!(kind, server, at, "fault");
                 return;
             }

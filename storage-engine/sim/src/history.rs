@@ -1,4 +1,4 @@
-//! What the clients asked and what they were told, in one order.
+//! Totally ordered history of the clients' requests and results.
 
 use std::cell::{Cell, RefCell};
 use std::collections::hash_map::DefaultHasher;
@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{Hash, Hasher};
 use std::rc::Rc;
 
-/// Place in the one order of all that happened.
+/// Logical timestamp in the history.
 pub type Moment = u64;
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -22,7 +22,7 @@ pub enum Kind {
 pub struct Op {
     pub kind: Kind,
     pub block: u64,
-    /// Written or found; 0 is a block that was never written, or discarded.
+    /// The version written or read; 0 for a block that was never written or was discarded.
     pub version: u64,
     /// Epoch of the attachment that it used.
     pub epoch: u64,
@@ -31,30 +31,30 @@ pub struct Op {
     pub ended: Option<Moment>,
 }
 
-/// An attachment: from the moment at which it was told, no older one changes anything.
+/// An attachment. Once it is acknowledged (`since`), older attachments cannot write.
 #[derive(Clone, Copy, Hash, Debug)]
 pub struct Attachment {
-    /// Orders attachments; they need not be told in this order.
+    /// Orders attachments; they may be acknowledged in a different order.
     pub epoch: u64,
     pub since: Moment,
 }
 
-/// The volume has had this size, at one moment between the two.
+/// An observation that the volume had this size at some moment between `asked` and `told`.
 #[derive(Clone, Copy, Hash, Debug)]
-pub struct Sight {
+pub struct SizeObservation {
     pub asked: Moment,
     pub told: Moment,
     /// Bytes.
     pub size: u64,
 }
 
-/// A snapshot of the volume, of one moment between the two.
+/// A snapshot of the volume, taken at some moment between `begun` and `ended`.
 #[derive(Clone, Hash, Default, Debug)]
 pub struct Snapshot {
     pub begun: Moment,
     /// None if its outcome is unknown and it was not found yet.
     pub ended: Option<Moment>,
-    /// Blocks and their versions, as often as it was read.
+    /// Every (block, version) pair that a read of the snapshot returned.
     pub found: BTreeSet<(u64, u64)>,
 }
 
@@ -64,7 +64,7 @@ struct Inner {
     versions: Cell<u64>,
     attachments: RefCell<Vec<Attachment>>,
     ops: RefCell<Vec<Op>>,
-    sights: RefCell<Vec<Sight>>,
+    observations: RefCell<Vec<SizeObservation>>,
     /// By name.
     snapshots: RefCell<BTreeMap<String, Snapshot>>,
 }
@@ -73,7 +73,7 @@ struct Inner {
 #[derive(Clone, Default)]
 pub struct History(Rc<Inner>);
 
-/// An operation under way: unknown until it is ended.
+/// An in-flight operation, whose outcome is unknown until `History::end`.
 pub struct Pending(usize);
 
 impl History {
@@ -88,7 +88,7 @@ impl History {
         self.0.versions.get()
     }
 
-    /// A client was told that its session of `epoch` is open.
+    /// Records that a client's session of `epoch` was opened.
     pub fn attached(&self, epoch: u64) {
         let since = self.now();
         self.0.attachments.borrow_mut().push(Attachment { epoch, since });
@@ -101,26 +101,26 @@ impl History {
         Pending(ops.len() - 1)
     }
 
-    /// It was acknowledged; a read found `version`.
+    /// Records an acknowledgement. For a read, `version` is the result.
     pub fn end(&self, pending: &Pending, version: u64) {
         let ended = Some(self.now());
         let op = &mut self.0.ops.borrow_mut()[pending.0];
         (op.version, op.ended) = (version, ended);
     }
 
-    /// The volume was resized to this size, or found to have it, since `asked`.
+    /// Records that the volume was resized to `size`, or seen to have it, since `asked`.
     pub fn sized(&self, asked: Moment, size: u64) {
         let told = self.now();
-        self.0.sights.borrow_mut().push(Sight { asked, told, size });
+        self.0.observations.borrow_mut().push(SizeObservation { asked, told, size });
     }
 
-    /// Bytes that the volume is known to have.
+    /// Largest known size of the volume, in bytes.
     pub fn size(&self) -> u64 {
-        self.0.sights.borrow().iter().map(|sight| sight.size).max().unwrap_or(0)
+        self.0.observations.borrow().iter().map(|observation| observation.size).max().unwrap_or(0)
     }
 
-    pub fn sights(&self) -> Vec<Sight> {
-        self.0.sights.borrow().clone()
+    pub fn observations(&self) -> Vec<SizeObservation> {
+        self.0.observations.borrow().clone()
     }
 
     pub fn begin_snapshot(&self, name: &str) -> Moment {
@@ -130,7 +130,7 @@ impl History {
         begun
     }
 
-    /// The snapshot is there; false if nobody began it.
+    /// Records that the snapshot exists. Returns false if it was never begun.
     pub fn end_snapshot(&self, name: &str) -> bool {
         let now = self.now();
         let mut snapshots = self.0.snapshots.borrow_mut();
@@ -138,7 +138,7 @@ impl History {
         begun.map(|snapshot| snapshot.ended.get_or_insert(now)).is_some()
     }
 
-    /// What shows the snapshot has this version of a block.
+    /// Records a block version read from the snapshot or from a clone of it.
     pub fn found_in(&self, snapshot: &str, block: u64, version: u64) {
         if let Some(snapshot) = self.0.snapshots.borrow_mut().get_mut(snapshot) {
             snapshot.found.insert((block, version));
@@ -157,12 +157,12 @@ impl History {
         self.0.attachments.borrow().clone()
     }
 
-    /// The same for two runs in which the same happened.
+    /// Hash of the history, equal for identical runs.
     pub fn digest(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         self.0.ops.borrow().hash(&mut hasher);
         self.0.attachments.borrow().hash(&mut hasher);
-        self.0.sights.borrow().hash(&mut hasher);
+        self.0.observations.borrow().hash(&mut hasher);
         self.0.snapshots.borrow().hash(&mut hasher);
         hasher.finish()
     }

@@ -1,7 +1,7 @@
-//! Hosts that take turns on one thread, each with a runtime and a clock of its own.
+//! Simulated hosts, scheduled on one thread, each with its own runtime and clock.
 //!
-//! One runs only when a message arrives for it or a timer of its is due: most are idle most of the
-//! time, and to step them regardless took two thirds of a simulation.
+//! A host runs only when a message arrives or one of its timers is due. Most hosts are idle most of
+//! the time, and stepping them all took two thirds of a simulation's time.
 
 use std::time::Duration;
 
@@ -15,13 +15,13 @@ use tokio::task::JoinHandle;
 use crate::network::{self, Message, Name};
 use crate::os;
 
-/// Of simulated time, in which hosts do what they can do between two deliveries of messages.
+/// One step of simulated time. Hosts run until idle between two message deliveries.
 pub const TICK: Duration = Duration::from_millis(1);
 
-/// How fast clocks run: leases bear that one is a twentieth faster than another (`curve_raft::Timing`).
+/// Range of clock speeds. Leases tolerate a 5% difference (`curve_raft::Timing`).
 const CLOCK_RATES: std::ops::Range<f64> = 0.976..1.024;
 
-/// What a host runs, from its start on.
+/// Creates a host's main future, on every start.
 type Software = Box<dyn Fn() -> LocalBoxFuture<'static, ()>>;
 
 struct Host {
@@ -35,7 +35,7 @@ struct Host {
 struct Process {
     runtime: LocalRuntime,
     main: JoinHandle<()>,
-    /// When it has something to do even if nothing arrives.
+    /// When its next timer is due.
     wakes: Option<Duration>,
 }
 
@@ -47,7 +47,7 @@ pub struct Hosts {
 }
 
 impl Host {
-    /// What its clock says.
+    /// The host's local time.
     fn clock(&self, now: Duration) -> Duration {
         now.mul_f64(self.clock_rate)
     }
@@ -77,7 +77,7 @@ impl Host {
     fn run(&mut self, messages: Vec<Message>, now: Duration) {
         self.enter(now);
         let Some(process) = &mut self.process else {
-            // Its kernel says that nobody is there.
+            // No process is running, so the kernel refuses or resets the connections.
             return network::deliver(messages);
         };
         let _span = tracing::info_span!("host", name = self.name).entered();
@@ -97,7 +97,7 @@ impl Hosts {
         Self { hosts: Vec::new(), now: Duration::ZERO, rng: StdRng::seed_from_u64(seed) }
     }
 
-    /// Since the simulation began.
+    /// Time since the simulation began.
     pub fn now(&self) -> Duration {
         self.now
     }
@@ -122,30 +122,31 @@ impl Hosts {
         self.hosts.iter().any(|host| host.name == name && host.process.is_some())
     }
 
-    /// Its wall clock jumps; what measures durations does not.
+    /// Steps the host's wall clock; its monotonic clock is unaffected.
     pub fn jump_wall_clock(&mut self, name: Name, by_s: i64) {
         self.get(name).wall_offset_s += by_s;
     }
 
-    /// How many clocks have drifted by at least so much.
+    /// Number of clocks that have drifted by at least `by`.
     pub fn drifted(&self, by: Duration) -> usize {
         let error = |host: &&Host| host.clock(self.now).abs_diff(self.now);
         self.hosts.iter().filter(|host| error(host) >= by).count()
     }
 
-    /// Its process is gone at once.
+    /// Kills the host's process.
     pub fn stop(&mut self, name: Name) {
         let now = self.now;
         self.get(name).stop(now);
     }
 
-    /// Starts its process, anew if there is one.
+    /// Starts or restarts the host's process.
     pub fn start(&mut self, name: Name) {
         let now = self.now;
         self.get(name).start(now);
     }
 
-    /// Lets time pass until `done` or `at_most` has passed; whether it was done.
+    /// Advances time until `done` returns true or `at_most` has passed. Returns whether it was
+    /// done.
     pub fn run_until(
         &mut self,
         at_most: Duration,

@@ -1,4 +1,4 @@
-//! What must hold in every run, one file each.
+//! Invariants that every run must satisfy, one per file.
 
 mod discards;
 mod fencing;
@@ -18,7 +18,7 @@ pub use crate::invariants::replicas::violations as unequal;
 pub use crate::invariants::space::violations as unaccounted;
 use crate::witness::Witnesses;
 
-/// Everything that does not hold.
+/// Checks the history and the witnessed events, and returns all violations.
 pub fn violations(history: &History, witnesses: &Witnesses) -> Vec<String> {
     let (mut ops, attachments, snapshots) =
         (history.ops(), history.attachments(), history.snapshots());
@@ -27,7 +27,7 @@ pub fn violations(history: &History, witnesses: &Witnesses) -> Vec<String> {
     found.extend(discards::violations(&ops, &attachments));
     found.extend(fencing::violations(&ops, &attachments));
     found.extend(linearizability::violations(&ops, &attachments));
-    found.extend(size::violations(&history.sights()));
+    found.extend(size::violations(&history.observations()));
     found.extend(witnesses.promises.violations());
     found.extend(witnesses.leaders.violations());
     found

@@ -1,17 +1,18 @@
-//! Devices in memory, with the time that they take and the faults that they have.
+//! In-memory devices with simulated latency and faults.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use curve_store::simulate::{Machine, Steps, Waker};
 use curve_store::{Disk, SimDisk, Usage};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-/// How long a write with its sync takes on a sound disk.
+/// Latency of a write and its sync on a healthy disk.
 const LATENCY: Duration = Duration::from_millis(1);
 
 /// All devices of the simulation, by path.
@@ -25,32 +26,28 @@ pub struct Devices {
 struct Device {
     disk: Arc<SimDisk>,
     latency_ms: Arc<AtomicU64>,
-    /// As it was last settled.
+    /// Usage at the last checkpoint since `settle`.
     usage: Arc<Mutex<Option<Usage>>>,
-}
-
-fn unpoisoned<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Devices {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<PathBuf, Device>> {
-        unpoisoned(&self.by_path)
+        self.by_path.lock()
     }
 
     pub fn disk(&self, path: &Path) -> Option<Arc<SimDisk>> {
         self.lock().get(path).map(|device| device.disk.clone())
     }
 
-    /// The power goes, now: of what was not synced any part may survive.
+    /// Simulates a power loss: any subset of the unsynced writes may survive.
     pub fn lose_power(&self, path: &Path, survives: impl FnMut() -> bool) {
         if let Some(device) = self.lock().get_mut(path) {
             device.disk = Arc::new(device.disk.after_crash(survives));
         }
     }
 
-    /// The process dies, now: what it had written is there when it comes back, synced or not. What
-    /// it still does on the way out is not, and neither are the faults that it met.
+    /// Simulates a process crash: all writes so far survive, synced or not. Later writes of the
+    /// dying process and its injected faults do not.
     pub fn lose_process(&self, path: &Path) {
         if let Some(device) = self.lock().get_mut(path) {
             device.disk = Arc::new(device.disk.after_kill());
@@ -63,14 +60,14 @@ impl Devices {
         }
     }
 
-    /// From now on stores that are idle write checkpoints.
+    /// Makes idle stores write checkpoints from now on.
     pub fn settle(&self) {
         self.settling.store(true, Ordering::Relaxed);
     }
 
-    /// What the device's blocks were used for after its last checkpoint since `settle`.
+    /// The device's block usage at its last checkpoint since `settle`.
     pub fn usage(&self, path: &Path) -> Option<Usage> {
-        *unpoisoned(&self.lock().get(path)?.usage)
+        *self.lock().get(path)?.usage.lock()
     }
 
     pub fn restore_latency(&self, path: &Path) {
@@ -102,7 +99,7 @@ impl Machine for Devices {
                 let is_idle = tokio::time::timeout(idle, arrived.notified()).await.is_err();
                 tokio::time::sleep(Duration::from_millis(latency_ms.load(Ordering::Relaxed))).await;
                 if is_idle && settling.load(Ordering::Relaxed) {
-                    *unpoisoned(&usage) = steps.settle();
+                    *usage.lock() = steps.settle();
                 }
                 match steps.step(is_idle) {
                     Some(next) => idle = next,

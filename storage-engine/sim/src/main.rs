@@ -1,7 +1,7 @@
-//! Runs one simulation of a whole cluster: the same seed gives the same run.
+//! Deterministic simulation of a whole cluster: the same seed gives the same run.
 //!
-//! MDS, chunkservers and clients are the real ones; time, randomness, network and disks are
-//! simulated. One process runs one seed, since what it replaces is the process's own.
+//! The MDS, chunkservers and clients run production code; time, randomness, network and disks are
+//! simulated. The overrides are process-wide, so each process runs one seed.
 
 mod cluster;
 mod faults;
@@ -35,61 +35,61 @@ use crate::machine::Devices;
 use crate::witness::Witnesses;
 use crate::workload::Shared;
 
-/// The same as the real processes'. A seed that used glibc's spent a seventh of its time on zeroing
-/// the buffers that each start of a store takes.
+/// The production allocator. With glibc's, a seed spent a seventh of its time zeroing the buffers
+/// that a store allocates at startup.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Until when the cluster must have formed.
+/// Deadline for the cluster to form.
 const FORMED_WITHIN: Duration = Duration::from_secs(60);
-/// So long after the last chunkserver has joined faults begin to come: the MDS has waited `OUT_AFTER`
-/// and splits one copyset after the other.
+/// Delay between the last chunkserver joining and the first fault. By then the MDS has waited
+/// `OUT_AFTER` and is splitting copysets.
 const QUIET_FOR: Duration = Duration::from_millis(6500);
-/// How long faults come.
+/// Duration of fault injection.
 const FAULTS_FOR: Duration = Duration::from_secs(25);
-/// Once nothing is broken any more, everything must work after so long.
+/// Deadline for full recovery after the last fault has healed.
 const HEALED_WITHIN: Duration = Duration::from_secs(180);
-/// Of what was deleted then, nothing may be left after so long.
+/// Deadline for deleted data to be freed.
 const DRAINED_WITHIN: Duration = Duration::from_secs(30);
-/// In every so manieth seed leaders read by no lease.
+/// Every nth seed uses ReadIndex instead of lease reads.
 const READ_INDEX_EVERY: u64 = 5;
 const ACCOUNTED: &str = "devices accounted for";
 const OVERTAKEN: &str = "messages overtaken";
 const DRIFTED: &str = "clocks drifted";
-/// Until the last fault: clients are at work then.
+/// Counted only until the last fault, while clients are active.
 const SPLIT: &str = "copysets split";
-/// Of a clock that counts as drifted: more than a lease may be off.
+/// A clock counts as drifted from this offset on, which exceeds a lease's safety margin.
 const DRIFT_MIN: Duration = Duration::from_millis(100);
-/// Of CPU time: a seed takes a second or two, however long that is on a machine that is busy.
-const ENDLESS_AFTER: Duration = Duration::from_secs(60);
-/// Of real time, for one that waits for itself.
+/// CPU time limit. A seed needs one or two CPU seconds, however busy the machine is.
+const CPU_TIME_MAX: Duration = Duration::from_secs(60);
+/// Wall-clock limit, which catches deadlocks.
 const STUCK_AFTER: Duration = Duration::from_secs(3600);
 
-/// A task that panics takes nothing else with it, so it has to be counted.
+/// A panicking task does not stop the simulation, so panics are counted.
 static PANICS: AtomicU64 = AtomicU64::new(0);
 
-/// Simulates a cluster with everything that can go wrong.
+/// Runs a deterministic cluster simulation with fault injection.
 #[derive(Parser)]
 struct Arguments {
-    /// Run this one, and print what it came to as a line of JSON
+    /// Run a single seed and print its report as one line of JSON
     #[arg(long, conflicts_with_all = ["seeds", "first"])]
     seed: Option<u64>,
-    /// Run so many
+    /// Number of seeds to run
     #[arg(long, default_value_t = 200)]
     seeds: u64,
-    /// The first of them
+    /// First seed to run
     #[arg(long, default_value_t = 1)]
     first: u64,
-    /// Plant a bug, which every seed then has
+    /// Inject a known bug into every seed
     #[arg(long, value_parser = PossibleValuesParser::new(Bug::ALL.map(|(name, _)| name)))]
     bug: Option<String>,
 }
 
-/// What a run came to, as one line of JSON.
+/// Result of a run, printed as one line of JSON.
 #[derive(Serialize, Deserialize)]
 struct Report {
     seed: u64,
-    /// Of everything that clients did and were told.
+    /// Hash of the clients' history.
     digest: String,
     simulated_ms: u64,
     cpu_ms: u64,
@@ -118,7 +118,7 @@ fn main() -> Result<ExitCode> {
         PANICS.fetch_add(1, Ordering::Relaxed);
         report_panic(panic);
     }));
-    // On a thread that has not drawn the keys of its hash maps yet.
+    // Use a new thread, whose `HashMap` keys come from the seeded generator.
     let path = dir.path().to_owned();
     let simulation = std::thread::spawn(move || simulate(seed, &path));
     let report = simulation.join().map_err(|_| anyhow!("the simulation panicked"))??;
@@ -128,7 +128,7 @@ fn main() -> Result<ExitCode> {
 
 fn end_when_stuck() {
     let mut waited = Duration::ZERO;
-    while waited < STUCK_AFTER && os::cpu_time() < ENDLESS_AFTER {
+    while waited < STUCK_AFTER && os::cpu_time() < CPU_TIME_MAX {
         std::thread::sleep(Duration::from_secs(1));
         waited += Duration::from_secs(1);
     }
@@ -175,13 +175,13 @@ fn simulate(seed: u64, dir: &std::path::Path) -> Result<Report> {
         shared.add(SPLIT, witnesses.splits());
         shared.stop();
         let healed = hosts.run_until(HEALED_WITHIN, |hosts| {
-            faults.mend_due(hosts);
+            faults.heal_due(hosts);
             shared.is_finished()
         });
         if healed {
             violations.extend(account(&mut hosts, &devices, &files, &shared));
         } else {
-            violations.push(format!("the cluster was not whole within {HEALED_WITHIN:?}"));
+            violations.push(format!("the cluster did not recover within {HEALED_WITHIN:?}"));
         }
     } else {
         violations.push(format!("the cluster did not form within {FORMED_WITHIN:?}"));
@@ -205,8 +205,8 @@ fn simulate(seed: u64, dir: &std::path::Path) -> Result<Report> {
     })
 }
 
-/// Waits until what was deleted is gone. A chunkserver that does not start any more, as damage in
-/// its log has it, is left out.
+/// Waits until deleted data is freed and checks space accounting. Skips a chunkserver that cannot
+/// start because its WAL is corrupt.
 fn account(hosts: &mut Hosts, devices: &Devices, files: &Files, shared: &Shared) -> Vec<String> {
     let usages = |hosts: &Hosts| -> BTreeMap<_, _> {
         let running = servers().filter(|name| hosts.is_running(name));

@@ -1,18 +1,19 @@
-//! Connections between the hosts, and what becomes of them when messages are late or lost.
+//! Simulated network with delayed and lost messages.
 //!
-//! They are as TCP has them: what is sent arrives once and in order, or the connection ends.
+//! Connections behave like TCP: data arrives once and in order, or the connection fails.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, LazyLock, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use curve_wire::net::{Accept, Listener, Network, Stream};
+use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -23,14 +24,14 @@ use crate::hosts::TICK;
 /// A host, by its name.
 pub type Name = &'static str;
 
-/// After so long a kernel asks again for a connection.
+/// SYN retransmission interval.
 const CONNECT_AGAIN: Duration = Duration::from_secs(1);
 
-/// What becomes of messages from one host to another.
+/// State of the link from one host to another.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Link {
     Open,
-    /// They arrive once it is open again.
+    /// Messages are queued until the link opens again.
     Held,
     Lost,
 }
@@ -39,19 +40,19 @@ pub enum Link {
 #[derive(Default)]
 struct End {
     is_open: bool,
-    /// And not read yet.
+    /// Received and not yet read.
     arrived: VecDeque<Bytes>,
-    /// Nothing more comes after that.
+    /// EOF follows the data in `arrived`.
     is_finished: bool,
     failed: Option<io::ErrorKind>,
-    /// Something was lost on the way to it: what was sent after that cannot arrive either.
+    /// A message to this end was lost, so later ones cannot be delivered either.
     is_torn: bool,
-    /// Its host has lost power: it says nothing more, not even that it is gone.
+    /// The host lost power, so this end sends nothing more, not even a FIN.
     is_silent: bool,
-    /// Halves of it that a process has.
+    /// Number of open halves (read and write) that a process owns.
     halves: u8,
     reader: Option<Waker>,
-    /// When the last message to it arrives: none overtakes another.
+    /// Arrival time of the last message to this end, which keeps messages in order.
     last_arrival: Duration,
 }
 
@@ -61,7 +62,7 @@ struct Connection {
 }
 
 enum Event {
-    /// To whoever listens on that port.
+    /// A connection request to this port.
     Connect(u16),
     Accepted,
     Data(Bytes),
@@ -69,7 +70,7 @@ enum Event {
     Failed(io::ErrorKind),
 }
 
-/// To one end of a connection.
+/// A message to one end of a connection.
 pub struct Message {
     connection: Arc<Connection>,
     to: usize,
@@ -83,7 +84,7 @@ struct Backlog {
     arrived: Notify,
 }
 
-/// When a message arrives, and which it is of all messages.
+/// Arrival time and global sequence number of a message.
 type Arrival = (Duration, u64);
 
 struct Blocked {
@@ -94,16 +95,16 @@ struct Blocked {
 struct State {
     rng: StdRng,
     now: Duration,
-    /// Whose processes run now.
+    /// The host that is currently running.
     host: Name,
     sent: u64,
-    under_way: BTreeMap<Arrival, Message>,
-    /// Those that are not open.
+    in_flight: BTreeMap<Arrival, Message>,
+    /// Links that are not open.
     links: BTreeMap<(Name, Name), Blocked>,
     without_power: Vec<Name>,
     listening: BTreeMap<(Name, u16), Weak<Backlog>>,
     connections: Vec<Weak<Connection>>,
-    /// The last message that each host got of each other one, by the order in which they were sent.
+    /// Highest sequence number delivered for each (sender, receiver) pair.
     newest: BTreeMap<(Name, Name), u64>,
     overtaken: u64,
 }
@@ -114,7 +115,7 @@ static STATE: LazyLock<Mutex<State>> = LazyLock::new(|| {
         now: Duration::ZERO,
         host: "",
         sent: 0,
-        under_way: BTreeMap::new(),
+        in_flight: BTreeMap::new(),
         links: BTreeMap::new(),
         without_power: Vec::new(),
         listening: BTreeMap::new(),
@@ -123,10 +124,6 @@ static STATE: LazyLock<Mutex<State>> = LazyLock::new(|| {
         overtaken: 0,
     })
 });
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 impl State {
     /// Most messages take one step; now and then one is overtaken by those of other connections.
@@ -139,7 +136,7 @@ impl State {
 
     fn send(&mut self, message: Message) {
         let arrival = self.now + self.latency();
-        let mut end = lock(&message.connection.ends[message.to]);
+        let mut end = message.connection.ends[message.to].lock();
         end.last_arrival = end.last_arrival.max(arrival);
         let at = end.last_arrival;
         drop(end);
@@ -148,7 +145,7 @@ impl State {
 
     fn put(&mut self, at: Duration, message: Message) {
         self.sent += 1;
-        self.under_way.insert((at, self.sent), message);
+        self.in_flight.insert((at, self.sent), message);
     }
 
     fn connections(&mut self) -> Vec<Arc<Connection>> {
@@ -163,28 +160,28 @@ impl Message {
     }
 
     fn lose(&self) {
-        lock(&self.connection.ends[self.to]).is_torn = true;
+        self.connection.ends[self.to].lock().is_torn = true;
     }
 }
 
-/// From now on `host` runs.
+/// Sets the currently running host.
 pub fn enter(host: Name) {
-    lock(&STATE).host = host;
+    STATE.lock().host = host;
 }
 
-/// What arrives until `now`, by receiver.
+/// Removes and returns the messages due by `now`, grouped by receiver.
 pub fn arrivals(now: Duration) -> BTreeMap<Name, Vec<Message>> {
-    let state = &mut *lock(&STATE);
+    let state = &mut *STATE.lock();
     state.now = now;
     let mut arrived = BTreeMap::<_, Vec<_>>::new();
-    while let Some(next) = state.under_way.first_entry() {
+    while let Some(next) = state.in_flight.first_entry() {
         if next.key().0 > now {
             break;
         }
         let (arrival, message) = next.remove_entry();
         let to = message.receiver();
         let from = message.connection.hosts[1 - message.to];
-        // A host notices by itself that nothing comes any more.
+        // A timeout is generated locally and does not cross the link.
         let is_sent = !matches!(message.event, Event::Failed(io::ErrorKind::TimedOut));
         let is_off = state.without_power.contains(&to);
         match state.links.get_mut(&(from, to)).filter(|_| is_sent) {
@@ -202,39 +199,39 @@ pub fn arrivals(now: Duration) -> BTreeMap<Name, Vec<Message>> {
     arrived
 }
 
-/// Messages that arrived after a later one of the same host, over another connection.
+/// Number of messages that arrived after a later one from the same host on another connection.
 pub fn overtaken() -> u64 {
-    lock(&STATE).overtaken
+    STATE.lock().overtaken
 }
 
-/// What the receiver's kernel does with messages.
+/// Processes messages as the receiver's kernel would.
 pub fn deliver(messages: Vec<Message>) {
     for Message { connection, to, event } in messages {
         let answer = match event {
             Event::Connect(port) => Some(accept(&connection, port)),
-            event => lock(&connection.ends[to]).take_in(event),
+            event => connection.ends[to].lock().receive(event),
         };
         if let Some(event) = answer {
-            lock(&STATE).send(Message { connection, to: 1 - to, event });
+            STATE.lock().send(Message { connection, to: 1 - to, event });
         }
     }
 }
 
-/// The answer to who wants to connect.
+/// Handles a connection request and returns the reply.
 fn accept(connection: &Arc<Connection>, port: u16) -> Event {
     let [from, host] = connection.hosts;
-    let backlog = lock(&STATE).listening.get(&(host, port)).and_then(Weak::upgrade);
+    let backlog = STATE.lock().listening.get(&(host, port)).and_then(Weak::upgrade);
     let Some(backlog) = backlog else { return Event::Failed(io::ErrorKind::ConnectionRefused) };
     tracing::trace!(from, host, port, "connected");
     let accepted = (connection.stream(1), SocketAddr::from(([0, 0, 0, 0], 0)));
-    lock(&backlog.waiting).push_back(accepted);
+    backlog.waiting.lock().push_back(accepted);
     backlog.arrived.notify_one();
     Event::Accepted
 }
 
 impl End {
-    /// What is to be answered, if anything is.
-    fn take_in(&mut self, event: Event) -> Option<Event> {
+    /// Processes an event and returns the reply, if any.
+    fn receive(&mut self, event: Event) -> Option<Event> {
         match event {
             Event::Failed(kind) => {
                 self.failed.get_or_insert(kind);
@@ -252,12 +249,12 @@ impl End {
     }
 }
 
-/// What is sent from one host to another from now on, and what is under way.
+/// Sets the link state from one host to another, which also affects messages in flight.
 pub fn set_link(from: Name, to: Name, link: Link) {
-    let mut state = lock(&STATE);
+    let mut state = STATE.lock();
     let mut held = state.links.remove(&(from, to)).map_or(Vec::new(), |blocked| blocked.held);
     if link == Link::Open {
-        state.under_way.extend(held);
+        state.in_flight.extend(held);
         return;
     }
     if link == Link::Lost {
@@ -266,10 +263,9 @@ pub fn set_link(from: Name, to: Name, link: Link) {
     state.links.insert((from, to), Blocked { link, held });
 }
 
-/// Connections between the two hosts fail, as the kernel has them fail when nothing is acknowledged
-/// for long.
+/// Fails all connections between the two hosts, like a TCP retransmission timeout.
 pub fn time_out(one: Name, other: Name) {
-    let mut state = lock(&STATE);
+    let mut state = STATE.lock();
     for connection in state.connections() {
         if connection.hosts == [one, other] || connection.hosts == [other, one] {
             for to in [0, 1] {
@@ -282,34 +278,34 @@ pub fn time_out(one: Name, other: Name) {
     }
 }
 
-/// The host loses power: what it has sent arrives, but no connection of it is ended.
+/// Cuts a host's power: messages already sent still arrive, but its connections are not closed.
 pub fn lose_power(host: Name) {
-    let mut state = lock(&STATE);
+    let mut state = STATE.lock();
     for connection in state.connections() {
         for side in (0..2).filter(|side| connection.hosts[*side] == host) {
-            lock(&connection.ends[side]).is_silent = true;
+            connection.ends[side].lock().is_silent = true;
         }
     }
     state.without_power.push(host);
 }
 
 pub fn restore_power(host: Name) {
-    lock(&STATE).without_power.retain(|name| *name != host);
+    STATE.lock().without_power.retain(|name| *name != host);
 }
 
 impl Connection {
-    /// Asks `host` for a connection.
+    /// Sends a connection request to `host`.
     fn begin(host: Name, port: u16) -> Arc<Self> {
-        let mut state = lock(&STATE);
+        let mut state = STATE.lock();
         let begun = Arc::new(Self { hosts: [state.host, host], ends: Default::default() });
         state.connections.push(Arc::downgrade(&begun));
         state.send(Message { connection: begun.clone(), to: 1, event: Event::Connect(port) });
         begun
     }
 
-    /// Until it is accepted or refused.
+    /// Ready once the connection is accepted or refused.
     fn poll_open(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut end = lock(&self.ends[0]);
+        let mut end = self.ends[0].lock();
         match end.failed {
             Some(kind) => Poll::Ready(Err(kind.into())),
             None if end.is_open => Poll::Ready(Ok(())),
@@ -320,9 +316,9 @@ impl Connection {
         }
     }
 
-    /// Its end on that side, for a process.
+    /// Returns one end of the connection as a stream.
     fn stream(self: &Arc<Self>, side: usize) -> Stream {
-        lock(&self.ends[side]).halves = 2;
+        self.ends[side].lock().halves = 2;
         let half = || Half { connection: self.clone(), side };
         Stream::new(Box::new(Reader(half())), Box::new(Writer { half: half(), is_shut: false }))
     }
@@ -335,13 +331,13 @@ struct Half {
 
 impl Half {
     fn end(&self) -> MutexGuard<'_, End> {
-        lock(&self.connection.ends[self.side])
+        self.connection.ends[self.side].lock()
     }
 
     fn send(&self, event: Event) {
         if !self.end().is_silent {
             let (connection, to) = (self.connection.clone(), 1 - self.side);
-            lock(&STATE).send(Message { connection, to, event });
+            STATE.lock().send(Message { connection, to, event });
         }
     }
 }
@@ -387,7 +383,7 @@ impl AsyncRead for Reader {
 
 struct Writer {
     half: Half,
-    /// It has told the other end that nothing more comes.
+    /// The FIN has been sent.
     is_shut: bool,
 }
 
@@ -428,7 +424,7 @@ impl AsyncWrite for Writer {
     }
 }
 
-/// Of whichever host is running.
+/// The network of the currently running host.
 pub struct Simulated;
 
 #[async_trait]
@@ -449,7 +445,7 @@ impl Network for Simulated {
     }
 
     async fn bind(&self, address: SocketAddr) -> io::Result<Listener> {
-        let (mut state, backlog) = (lock(&STATE), Arc::new(Backlog::default()));
+        let (mut state, backlog) = (STATE.lock(), Arc::new(Backlog::default()));
         let key = (state.host, address.port());
         if state.listening.get(&key).is_some_and(|other| other.strong_count() > 0) {
             return Err(io::ErrorKind::AddrInUse.into());
@@ -465,7 +461,7 @@ struct Socket(Arc<Backlog>);
 impl Accept for Socket {
     async fn accept(&self) -> io::Result<(Stream, SocketAddr)> {
         loop {
-            let next = lock(&self.0.waiting).pop_front();
+            let next = self.0.waiting.lock().pop_front();
             match next {
                 Some(accepted) => return Ok(accepted),
                 None => self.0.arrived.notified().await,

@@ -1,15 +1,15 @@
-//! Time and randomness of the whole process: simulated once `begin` was called.
+//! Process-wide time and randomness, which are simulated after `begin`.
 //!
-//! Rust's standard library and every crate get both from the C library, whose functions are
-//! replaced here when the program is linked. So is the one in which a runtime sleeps.
+//! The standard library and all crates get both from libc, whose functions are overridden here at
+//! link time. So is `epoll_wait`, in which a runtime sleeps.
 #![expect(unsafe_code, reason = "the C library's functions are replaced")]
 
 use std::cell::{Cell, RefCell};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 
@@ -23,23 +23,23 @@ static NOW_NS: AtomicU64 = AtomicU64::new(BEGIN_NS);
 static WALL_OFFSET_S: AtomicI64 = AtomicI64::new(0);
 static RNG: Mutex<Option<StdRng>> = Mutex::new(None);
 
-/// From now on nothing in this process depends on anything but `seed`.
+/// Makes the process deterministic from now on, given `seed`.
 pub fn begin(seed: u64) {
-    *RNG.lock().unwrap_or_else(PoisonError::into_inner) = Some(StdRng::seed_from_u64(seed));
+    *RNG.lock() = Some(StdRng::seed_from_u64(seed));
     SIMULATED.store(true, Ordering::SeqCst);
 }
 
-/// Sets the clocks to those of the host that runs next: to a time since the simulation began, and
-/// how far its wall clock has jumped away from that.
+/// Sets the clocks for the host that runs next: its time since the simulation began, and the offset
+/// of its wall clock.
 pub fn set_clock(now: Duration, wall_offset_s: i64) {
     NOW_NS.store(BEGIN_NS + now.as_nanos() as u64, Ordering::SeqCst);
     WALL_OFFSET_S.store(wall_offset_s, Ordering::SeqCst);
 }
 
-/// That this process has used.
+/// CPU time used by this process.
 pub fn cpu_time() -> Duration {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: there is a place for the answer.
+    // SAFETY: `time` is valid for writes.
     unsafe { clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &mut time) };
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
@@ -60,20 +60,20 @@ unsafe extern "C" fn clock_gettime(
         seconds += WALL_BEGIN_S + WALL_OFFSET_S.load(Ordering::SeqCst);
     }
     let value = libc::timespec { tv_sec: seconds, tv_nsec: (now % 1_000_000_000) as i64 };
-    // SAFETY: the caller of `clock_gettime` passes a place for the answer.
+    // SAFETY: the caller of `clock_gettime` passes a pointer that is valid for writes.
     unsafe { time.write(value) };
     0
 }
 
 thread_local! {
-    /// Who waits until this thread's runtime has nothing to do.
+    /// The task waiting for this thread's runtime to become idle.
     static WAITS_FOR_IDLE: RefCell<Option<Waker>> = const { RefCell::new(None) };
-    /// The timeout with which it then called `epoll_wait`.
+    /// The timeout that the idle runtime passed to `epoll_wait`.
     static IDLE_MS: Cell<Option<libc::c_int>> = const { Cell::new(None) };
 }
 
-/// Ends when the runtime that runs it has nothing left to do, which is when it would sleep: says for
-/// how long, None for until something arrives.
+/// Resolves when the current runtime is idle and would sleep. Returns the time until its next
+/// timer, or `None` if it has none.
 pub async fn until_idle() -> Option<Duration> {
     let idle_ms = std::future::poll_fn(|cx| match IDLE_MS.take() {
         Some(idle_ms) => Poll::Ready(idle_ms),
@@ -109,7 +109,7 @@ unsafe extern "C" fn epoll_wait(
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn getrandom(buffer: *mut u8, len: usize, flags: u32) -> isize {
-    let mut rng = RNG.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut rng = RNG.lock();
     let Some(rng) = &mut *rng else {
         // SAFETY: the kernel checks the arguments.
         return unsafe { libc::syscall(libc::SYS_getrandom, buffer, len, flags) } as isize;

@@ -1,20 +1,21 @@
-//! What replicas tell, to the invariants that it is about; and how often that happened of which
-//! only they know that it did.
+//! Forwards Raft events to the invariant checkers, and counts events that only replicas can
+//! observe.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use curve_raft::witness::{ReplicaId, Term, Witness};
 use curve_store::{LogPosition, Vote};
 use curve_types::{CopysetId, DeviceId, Epoch, SessionId};
 use curve_wire::chunk::{Command, decode_reply};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::invariants::{Leaders, Promises};
 
 const MEMBERS_CHANGED: &str = "members changed";
 const LEADER_MOVED: &str = "leader moved by order";
-/// Its answer was lost or late, and it was asked again.
+/// The write was retried because its reply was lost or late.
 const WRITTEN_TWICE: &str = "write carried out twice";
 
 const SENT_WHOLE: &str = "replica sent whole";
@@ -33,25 +34,25 @@ pub struct Witnesses {
 #[derive(Default)]
 struct Events {
     counts: BTreeMap<&'static str, u64>,
-    /// The newest of each group, and the log index from which on they are its voters.
+    /// Each group's latest voters, and the log index of that configuration.
     voters: BTreeMap<CopysetId, (u64, BTreeSet<DeviceId>)>,
-    /// Each by its session, that one's epoch, and its number there.
+    /// Applied writes, by session, epoch and sequence number.
     writes: BTreeSet<(SessionId, Epoch, u64)>,
-    /// Copysets that have left others.
+    /// Copysets created by splits.
     left: BTreeSet<CopysetId>,
 }
 
 impl Witnesses {
     fn lock(&self) -> MutexGuard<'_, Events> {
-        self.events.lock().unwrap_or_else(PoisonError::into_inner)
+        self.events.lock()
     }
 
-    /// How often each of `KINDS` happened that did.
+    /// Counts of the `KINDS` that occurred.
     pub fn counts(&self) -> BTreeMap<&'static str, u64> {
         self.lock().counts.clone()
     }
 
-    /// How many copysets have been split, at their leaders at least.
+    /// Number of splits applied, at least on their leaders.
     pub fn splits(&self) -> u64 {
         self.lock().left.len() as u64
     }
@@ -77,8 +78,8 @@ impl Witness for Witnesses {
         self.promises.acknowledged(replica, term, last);
     }
 
-    fn installed(&self, is_whole: bool) {
-        self.lock().count(if is_whole { SENT_WHOLE } else { SENT_CHANGES });
+    fn installed(&self, is_full: bool) {
+        self.lock().count(if is_full { SENT_WHOLE } else { SENT_CHANGES });
     }
 
     fn dropped(&self, replica: ReplicaId) {
@@ -104,9 +105,9 @@ impl Witness for Witnesses {
     }
 
     fn answered(&self, header: &Bytes, payload: &Bytes, answer: &Bytes) {
-        // The MDS's own commands are none of these.
+        // The MDS's own commands do not match the cases below.
         let command = Command::decode_parts(header, payload.clone());
-        // One that was refused changed nothing.
+        // A rejected command changed nothing.
         if !matches!(decode_reply(answer), Ok(Ok(_))) {
             return;
         }

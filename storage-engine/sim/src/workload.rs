@@ -21,33 +21,34 @@ use rand::{Rng, SeedableRng};
 
 use crate::history::{History, Kind};
 
-/// The one that every cluster begins with.
+/// The pool that every cluster starts with.
 const POOL: &str = "default";
 const VOLUME: &str = "volume";
 const NODE: &str = "sim";
-/// Chunks of the volume, which lie in different copysets, at first and at most, and blocks used in
-/// each: few, so that operations meet.
+/// Initial and maximum chunks of the volume, which lie in different copysets, and blocks used per
+/// chunk. Small, so that operations conflict.
 const CHUNKS: u64 = 3;
 const CHUNKS_MAX: u64 = 5;
 const BLOCKS: u64 = 6;
-/// The last of them are also discarded.
+/// Blocks from this index on are also discarded.
 const DISCARDED_FROM: u64 = 4;
-/// Blocks of one write or read in so many: long payloads take another way to the disk.
+/// One in `LONG_ONE_IN` reads and writes spans `LONG` blocks, because large payloads take a
+/// different path to the disk.
 const LONG: u64 = 9;
 const LONG_ONE_IN: u32 = 25;
 /// Blocks of each chunk that may have been written.
 const BLOCKS_USED: u64 = BLOCKS + LONG;
-/// Operations of one client under way at once.
+/// Concurrent operations per client.
 const WORKERS: usize = 3;
 const DISCARDS: &str = "discards";
 const RETRY: Duration = Duration::from_millis(200);
 
-/// What clients do besides writes and reads, as it is counted.
+/// Counter names of client operations other than reads and writes.
 pub fn kinds() -> impl Iterator<Item = &'static str> {
     snapshots::KINDS.into_iter().chain(resizes::KINDS).chain([DISCARDS])
 }
 
-/// What all clients share.
+/// State shared by all clients.
 #[derive(Clone, Default)]
 pub struct Shared {
     pub history: History,
@@ -59,13 +60,13 @@ struct Inner {
     is_made: bool,
     stopping: bool,
     finished: bool,
-    /// Found by a client itself.
+    /// Violations that a client detected directly.
     violations: Vec<String>,
     counters: BTreeMap<&'static str, u64>,
 }
 
 impl Shared {
-    /// Counts of `kinds` are shown even if there is nothing to count.
+    /// The counters in `kinds` are reported even if they stay zero.
     pub fn new(kinds: impl Iterator<Item = &'static str>) -> Self {
         let shared = Self::default();
         shared.inner.borrow_mut().counters = kinds.map(|kind| (kind, 0)).collect();
@@ -107,7 +108,7 @@ impl Shared {
         self.inner.borrow().stopping
     }
 
-    /// Everything was read once more.
+    /// Whether the final checks have finished.
     pub fn is_finished(&self) -> bool {
         self.inner.borrow().finished
     }
@@ -121,10 +122,10 @@ impl Shared {
     }
 }
 
-/// Repeats what is given until it succeeds.
-async fn insist(step: &str, what: impl AsyncFn() -> Result<()>) {
+/// Retries `what` until it succeeds.
+async fn retry(step: &str, what: impl AsyncFn() -> Result<()>) {
     while let Err(error) = what().await {
-        tracing::debug!(%error, step, "not yet");
+        tracing::debug!(%error, step, "step failed; retrying");
         tokio::time::sleep(RETRY).await;
     }
 }
@@ -144,7 +145,7 @@ async fn make(mds: &MdsClient) -> Result<()> {
 
 /// Runs client `number` until it is asked to stop.
 pub async fn run(number: u64, seed: u64, mds: MdsClient, shared: Shared) {
-    // A client that starts again goes on with other choices.
+    // A restarted client makes different random choices.
     let mut rng = StdRng::seed_from_u64(seed ^ (number << 32) ^ shared.history.next_version());
     if number > 0 {
         while !shared.is_made() {
@@ -154,7 +155,7 @@ pub async fn run(number: u64, seed: u64, mds: MdsClient, shared: Shared) {
     }
     if !shared.is_made() {
         let asked = shared.history.now();
-        insist("make the volume", async || make(&mds).await).await;
+        retry("make the volume", async || make(&mds).await).await;
         shared.history.sized(asked, CHUNKS * CHUNK_SIZE);
         shared.inner.borrow_mut().is_made = true;
     }
@@ -175,7 +176,7 @@ async fn use_volume(mut rng: StdRng, mds: &MdsClient, shared: &Shared) {
                 let workers = seeds.into_iter().map(|seed| work(seed, &volume, epoch, shared));
                 let _ = tokio::time::timeout(time, futures::future::join_all(workers)).await;
             }
-            Err(error) => tracing::debug!(%error, "not attached"),
+            Err(error) => tracing::debug!(%error, "failed to attach the volume"),
         }
         tokio::time::sleep(Duration::from_millis(rng.random_range(0..1500))).await;
     }
@@ -278,7 +279,7 @@ async fn read(volume: &Volume, first: u64, count: u64, epoch: u64, shared: &Shar
     Ok(())
 }
 
-/// Reads blocks; none in the place of one that is torn or another's.
+/// Reads the versions of blocks; `None` for a torn or misplaced block.
 async fn versions(
     volume: &Volume,
     first: u64,

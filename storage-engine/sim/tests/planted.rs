@@ -1,12 +1,12 @@
-//! What the simulator would find: a few of its seeds fail once a bug is planted.
+//! Checks that the simulator detects each planted bug within a few seeds.
 
 use std::process::Command;
 
 use curve_types::planted::Bug;
 
 const SEEDS: u64 = 12;
-/// What a violation may say: an invariant, or that a device does not have what its own marks say
-/// was acknowledged. That a cluster is slow, or a task panics, finds nothing.
+/// Violations that count as a detection: a broken invariant, or a device missing data that its WAL
+/// marks show as acknowledged. A slow cluster or a panicking task does not count.
 const FINDINGS: [&str; 8] = [
     "linearizability: ",
     "fencing: ",
@@ -32,7 +32,7 @@ fn run(seed: u64, bug: Option<&str>) -> String {
 
 #[test]
 fn planted_bugs_are_found() {
-    // A run writes too little to come back to a block that it gave up. The store's crash tests do.
+    // A run writes too little to reuse a freed block; the store's crash tests cover that bug.
     let bugs = Bug::ALL.iter().filter(|(_, bug)| *bug != Bug::ReuseBlockBeforeCheckpoint);
     for (name, _) in bugs {
         let found = (1..=SEEDS).find_map(|seed| {

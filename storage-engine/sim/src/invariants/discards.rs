@@ -1,14 +1,14 @@
-//! What was discarded is empty until it is written again, and nothing else gets empty.
+//! A discarded block reads as empty until it is written again, and no other block becomes empty.
 //!
-//! Discards all leave the same, so that which of them a read has found is not known: here is what
-//! must hold for any. For writes, of which each is known, see `linearizability`.
+//! All discards leave the same content, so a read cannot be attributed to one of them; it is valid
+//! if any discard explains it. Writes have unique versions and are checked by `linearizability`.
 
 use std::collections::BTreeSet;
 
 use super::versions::{Write, writes};
 use crate::history::{Attachment, Kind, Op};
 
-/// Blocks that are not always empty before their first write only.
+/// Blocks with a discard, which may be empty even after their first write.
 pub fn discarded(ops: &[Op]) -> BTreeSet<u64> {
     ops.iter().filter(|op| op.kind == Kind::Discard).map(|op| op.block).collect()
 }

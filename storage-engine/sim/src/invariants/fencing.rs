@@ -1,5 +1,5 @@
-//! A fenced writer changes nothing: no write that began after a newer attachment was told is ever
-//! acknowledged, or found by a read.
+//! A fenced writer changes nothing: a write that began after a newer attachment was acknowledged is
+//! never acknowledged or read.
 
 use std::collections::BTreeSet;
 
@@ -36,7 +36,7 @@ mod tests {
         assert_eq!(count(&[op(Kind::Write, 1, 6, Some(7))]), 1);
         assert_eq!(count(&[op(Kind::Discard, 1, 6, Some(7))]), 1);
         assert_eq!(count(&[lost, op(Kind::Read, 2, 10, Some(11))]), 1);
-        // The older one was told later: the newer one is not fenced by it.
+        // The older attachment was acknowledged later, but does not fence the newer one.
         assert_eq!(count(&[op(Kind::Write, 2, 10, Some(11))]), 0);
     }
 }

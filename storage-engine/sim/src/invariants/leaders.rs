@@ -1,20 +1,21 @@
-//! A term has one leader at most. Terms are openraft's, of which each belongs to one candidate: two
-//! leaders of one would be the same device twice, which has started anew in between and has
-//! forgotten that it was elected. What it then writes stands where its own older entries stood.
+//! A term has at most one leader. An openraft term belongs to one candidate, so a second leader
+//! would be the same device after a restart in which it forgot its election. It would then
+//! overwrite its own earlier entries.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use curve_raft::witness::{ReplicaId, Term};
 use curve_types::{CopysetId, DeviceId};
+use parking_lot::{Mutex, MutexGuard};
 
-/// A device since it started for the so manieth time.
-type Life = (DeviceId, u64);
+/// A device and its restart count.
+type Incarnation = (DeviceId, u64);
 
 #[derive(Default)]
 struct State {
     starts: BTreeMap<ReplicaId, u64>,
-    led: BTreeMap<(CopysetId, Term), Life>,
+    led: BTreeMap<(CopysetId, Term), Incarnation>,
     violations: Vec<String>,
 }
 
@@ -23,7 +24,7 @@ pub struct Leaders(Arc<Mutex<State>>);
 
 impl Leaders {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub fn violations(&self) -> Vec<String> {
@@ -36,10 +37,10 @@ impl Leaders {
 
     pub fn leads(&self, replica: ReplicaId, term: Term) {
         let mut state = self.lock();
-        let life = (replica.device, state.starts.get(&replica).copied().unwrap_or(0));
-        let before = state.led.insert((replica.group, term), life);
-        if let Some(before) = before.filter(|before| *before != life) {
-            let why = format!("{before:?} led in {term:?}, and then {life:?}");
+        let incarnation = (replica.device, state.starts.get(&replica).copied().unwrap_or(0));
+        let before = state.led.insert((replica.group, term), incarnation);
+        if let Some(before) = before.filter(|before| *before != incarnation) {
+            let why = format!("{before:?} led in {term:?}, and then {incarnation:?}");
             state.violations.push(format!("leaders: {}: {why}", replica.group));
         }
     }

@@ -1,19 +1,20 @@
 //! Every block is a linearizable register; thereby no acknowledged write is lost.
 //!
 //! No two writes of a block have the same version, so that a history can be checked in
-//! O(n log n): Gibbons and Korach, "Testing Shared Memories", SIAM Journal on Computing 26(4), 1997.
+//! O(n log n): Gibbons and Korach, "Testing Shared Memories", SIAM Journal on Computing 26(4),
+//! 1997.
 
 use std::collections::BTreeMap;
 
 use super::versions::Write;
 use crate::history::{Attachment, Kind, Moment, Op};
 
-/// A write with all reads that found it.
+/// A write and all reads that returned its version.
 #[derive(Clone, Copy, Debug)]
 struct Cluster {
     version: u64,
     write_begun: Moment,
-    /// The first end and the last beginning of its operations.
+    /// The earliest end and the latest start of these operations.
     first_end: Moment,
     last_begin: Moment,
     is_read: bool,
@@ -48,7 +49,7 @@ fn of_block(block: u64, ops: &[&Op], attachments: &[Attachment]) -> Vec<String> 
         is_read: false,
         is_acknowledged: true,
     };
-    // Of the empty ones of a discarded block, see `discards`.
+    // Empty reads of a discarded block are checked by `discards`.
     let is_discarded = ops.iter().any(|op| op.kind == Kind::Discard);
     let mut clusters = BTreeMap::new();
     if !is_discarded {
@@ -121,11 +122,11 @@ mod tests {
     fn a_register_that_behaves_is_accepted() {
         let (write, read) = (Kind::Write, Kind::Read);
         assert_eq!(count(&[op(read, 0, 1, Some(2)), op(write, 1, 3, Some(4))]), 0);
-        // A write without an answer may have happened, at any time, or never.
+        // An unacknowledged write may take effect at any time, or never.
         let unknown = op(write, 1, 1, None);
         assert_eq!(count(&[unknown, op(read, 0, 2, Some(3)), op(read, 1, 4, Some(5))]), 0);
         assert_eq!(count(&[unknown, op(read, 0, 2, Some(3)), op(read, 0, 4, Some(5))]), 0);
-        // Two that overlap may take place either way.
+        // Overlapping writes may take effect in either order.
         let both = [op(write, 1, 1, Some(4)), op(write, 2, 2, Some(5))];
         for last in [1, 2] {
             let read = op(read, last, 6, Some(7));

@@ -1,26 +1,27 @@
-//! Replicas keep to what they told each other, whatever happens to them in between: a replica votes
-//! for nobody after it voted for a later term, and what it voted, and what it acknowledged to the
-//! leader that it still follows, is there when it starts again.
+//! Replicas keep their Raft promises across crashes. A replica's vote never goes back to an earlier
+//! term. Its vote, and the entries that it acknowledged to the leader it still follows, survive a
+//! restart.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use curve_raft::witness::{ReplicaId, Term};
 use curve_store::{LogPosition, Vote};
 use curve_types::DeviceId;
+use parking_lot::{Mutex, MutexGuard};
 
-/// What one replica told last.
+/// A replica's latest vote and acknowledgement.
 #[derive(Default)]
-struct Told {
+struct Promised {
     vote: Option<Term>,
-    /// To the leader of which term, and the last entry.
+    /// The leader's term and the last acknowledged entry.
     acknowledged: Option<(Term, LogPosition)>,
 }
 
 #[derive(Default)]
 struct State {
-    told: BTreeMap<ReplicaId, Told>,
-    /// Who voted last, until somebody asks.
+    promised: BTreeMap<ReplicaId, Promised>,
+    /// The last device that voted, until `take_voter` is called.
     voter: Option<DeviceId>,
     violations: Vec<String>,
 }
@@ -30,7 +31,7 @@ pub struct Promises(Arc<Mutex<State>>);
 
 impl Promises {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub fn violations(&self) -> Vec<String> {
@@ -45,15 +46,15 @@ impl Promises {
     pub fn started(&self, replica: ReplicaId, vote: Option<Vote>, last: Option<LogPosition>) {
         tracing::debug!(?replica, ?vote, ?last, "started");
         let mut state = self.lock();
-        let State { told, violations, .. } = &mut *state;
-        let Some(told) = told.get_mut(&replica) else { return };
+        let State { promised, violations, .. } = &mut *state;
+        let Some(promised) = promised.get_mut(&replica) else { return };
         let found = vote.and_then(|vote| Some(Term { number: vote.term, candidate: vote.node? }));
-        if told.vote > found {
-            let why = format!("it voted for {:?} and starts with {vote:?}", told.vote);
+        if promised.vote > found {
+            let why = format!("it voted for {:?} and starts with {vote:?}", promised.vote);
             violations.push(format!("promises: {replica:?}: {why}"));
         }
-        let Some((term, upto)) = told.acknowledged else { return };
-        // A later leader may have cut the log, but not before it was voted for.
+        let Some((term, upto)) = promised.acknowledged else { return };
+        // A later leader may have truncated the log, but only after the vote advanced.
         if found < Some(term) || found == Some(term) && last < Some(upto) {
             let why = format!("it acknowledged {upto} to {term:?} and starts with {last:?}");
             violations.push(format!("promises: {replica:?}: {why}, {vote:?}"));
@@ -63,7 +64,7 @@ impl Promises {
     pub fn voted(&self, replica: ReplicaId, term: Term) {
         let mut state = self.lock();
         state.voter = Some(replica.device);
-        let before = state.told.entry(replica).or_default().vote.replace(term);
+        let before = state.promised.entry(replica).or_default().vote.replace(term);
         if before > Some(term) {
             let why = format!("it voted for {before:?} and then for {term:?}");
             state.violations.push(format!("promises: {replica:?}: {why}"));
@@ -73,13 +74,13 @@ impl Promises {
     pub fn acknowledged(&self, replica: ReplicaId, term: Term, last: LogPosition) {
         tracing::debug!(?replica, ?term, %last, "acknowledged");
         let mut state = self.lock();
-        let told = state.told.entry(replica).or_default();
-        // Answers overtake each other.
-        told.acknowledged = told.acknowledged.max(Some((term, last)));
+        let promised = state.promised.entry(replica).or_default();
+        // Acknowledgements may be reported out of order.
+        promised.acknowledged = promised.acknowledged.max(Some((term, last)));
     }
 
     pub fn dropped(&self, replica: ReplicaId) {
-        self.lock().told.remove(&replica);
+        self.lock().promised.remove(&replica);
     }
 }
 

@@ -1,5 +1,5 @@
-//! Replicas are equal: the last scrub of each copyset found the same at one index of their log, and
-//! no block that is lost: the damaged ones have whole copies.
+//! Replicas are identical: each copyset's last scrub found equal digests at one log index, and
+//! every corrupt block was repaired from a good copy.
 
 use curve_wire::proto::{Comparison, CopysetScrub, EndedScrub};
 

@@ -1,15 +1,15 @@
-//! The volume never gets smaller: whoever asks after a resize was acknowledged, or after a size was
-//! seen, finds at least that.
+//! The volume never shrinks: once a size is acknowledged or observed, every later request sees at
+//! least that size.
 
-use crate::history::Sight;
+use crate::history::SizeObservation;
 
-pub fn violations(sights: &[Sight]) -> Vec<String> {
-    let smaller = |later: &Sight| {
-        let known = sights.iter().filter(|known| known.told < later.asked);
+pub fn violations(observations: &[SizeObservation]) -> Vec<String> {
+    let smaller = |later: &SizeObservation| {
+        let known = observations.iter().filter(|known| known.told < later.asked);
         let (size, since) = known.map(|known| (known.size, known.told)).max()?;
         (later.size < size).then(|| format!("size: it was {size} at {since}: {later:?}"))
     };
-    sights.iter().filter_map(smaller).collect()
+    observations.iter().filter_map(smaller).collect()
 }
 
 #[cfg(test)]
@@ -18,10 +18,10 @@ mod tests {
     use crate::history::Moment;
 
     #[test]
-    fn a_size_that_was_acknowledged_is_found_by_whoever_asks_later() {
-        let sight = |asked: Moment, told, size| Sight { asked, told, size };
-        let resize = sight(1, 4, 20);
-        assert_eq!(violations(&[resize, sight(3, 5, 10), sight(6, 7, 20)]).len(), 0);
-        assert_eq!(violations(&[resize, sight(5, 6, 10)]).len(), 1);
+    fn an_acknowledged_size_is_seen_by_later_requests() {
+        let observation = |asked: Moment, told, size| SizeObservation { asked, told, size };
+        let resize = observation(1, 4, 20);
+        assert_eq!(violations(&[resize, observation(3, 5, 10), observation(6, 7, 20)]).len(), 0);
+        assert_eq!(violations(&[resize, observation(5, 6, 10)]).len(), 1);
     }
 }

@@ -1,9 +1,8 @@
-//! A snapshot is what the volume was at one moment, between when it was asked for and when it was
-//! answered: it has no write that begun later, it lacks none that was acknowledged before, and none
-//! that came, on whichever block, before another that it has. It never changes.
+//! A snapshot is an immutable image of the volume at one moment between its request and its reply.
+//! It contains no write that began later, and every write that was acknowledged earlier or that
+//! precedes, on any block, another write that it contains.
 //!
-//! That each of its blocks is a version that this block had then is checked with the reads: see
-//! `Snapshot::reads`.
+//! Each block's version is also checked for linearizability: see `Snapshot::reads`.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +11,7 @@ use super::versions::{Writes, writes};
 use crate::history::{Attachment, Kind, Moment, Op, Snapshot};
 
 impl Snapshot {
-    /// It, as one read of each of its blocks.
+    /// The snapshot, expressed as one read per block.
     pub fn reads(&self) -> impl Iterator<Item = Op> + '_ {
         self.found.iter().map(|(block, version)| Op {
             kind: Kind::Read,
@@ -32,12 +31,12 @@ pub fn violations(
 ) -> Vec<String> {
     let (writes, discarded) = (writes(ops, attachments), discarded(ops));
     let found = snapshots.iter().filter_map(|(name, snapshot)| {
-        // Since when a discarded block is empty is not known.
+        // It is unknown when a discarded block became empty.
         let dated = snapshot
             .found
             .iter()
             .filter(|(block, version)| *version > 0 || !discarded.contains(block));
-        let why = changed(snapshot).or_else(|| of_no_moment(snapshot, dated, &writes))?;
+        let why = changed(snapshot).or_else(|| inconsistent_cut(snapshot, dated, &writes))?;
         Some(format!("snapshots: {name}: {why}: {snapshot:?}"))
     });
     found.collect()
@@ -49,7 +48,7 @@ fn changed(snapshot: &Snapshot) -> Option<String> {
     Some(format!("block {block} was {one} and {other}"))
 }
 
-fn of_no_moment<'a>(
+fn inconsistent_cut<'a>(
     snapshot: &Snapshot,
     found: impl Iterator<Item = &'a (u64, u64)>,
     writes: &Writes,
@@ -58,13 +57,14 @@ fn of_no_moment<'a>(
     for (block, version) in found {
         let none = BTreeMap::new();
         let versions = writes.get(block).unwrap_or(&none);
-        // Of a version that was never written the reads tell.
+        // The linearizability check reports versions that were never written.
         let (begun, settled) = versions.get(version).map_or((0, 0), |w| (w.begun, w.settled));
         let later = versions.values().filter(|other| other.has_effect && other.begun > settled);
         from = from.max(begun);
         upto = later.map(|later| later.settled).fold(upto, Moment::min);
     }
-    (upto < from).then(|| format!("it is of no moment: not before {from}, and not after {upto}"))
+    (upto < from)
+        .then(|| format!("matches no single moment: not before {from}, and not after {upto}"))
 }
 
 #[cfg(test)]
@@ -87,7 +87,7 @@ mod tests {
         let ops = [write(7, 1, 1, Some(2)), write(7, 2, 4, Some(6)), write(8, 3, 5, None)];
         assert_eq!(count(&ops, 3, 9, &[(7, 1), (8, 0)]), 0);
         assert_eq!(count(&ops, 3, 9, &[(7, 2), (8, 0)]), 0);
-        // Whether the one without an answer came first is not known.
+        // The unacknowledged write may have come first.
         assert_eq!(count(&ops, 3, 9, &[(7, 1), (8, 3)]), 0);
     }
 

@@ -1,12 +1,11 @@
-//! Space is accounted exactly: once all volumes and snapshots are deleted and each store has
-//! written a checkpoint, every block of a device is free, holds a payload of the log, or could not be
-//! read.
+//! No space leaks: once all volumes and snapshots are deleted and each store has checkpointed,
+//! every block is free, holds a WAL payload, or is withheld as unreadable.
 
 use std::collections::BTreeMap;
 
 use curve_store::Usage;
 
-/// None of a device is one that never wrote a checkpoint.
+/// A usage of `None` means that the device never wrote a checkpoint.
 pub fn violations(usages: &BTreeMap<&str, Option<Usage>>) -> Vec<String> {
     let leaks = |usage: &Usage| {
         let known = usage.data_blocks_free + usage.data_blocks_logged + usage.data_blocks_withheld;

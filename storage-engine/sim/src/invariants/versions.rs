@@ -1,4 +1,4 @@
-//! Since when each version of a block was there, from what clients were told of it.
+//! Derives from the history when each version of a block took effect.
 
 use std::collections::BTreeMap;
 
@@ -9,14 +9,13 @@ use crate::history::{Attachment, Kind, Moment, Op};
 #[derive(Clone, Copy, Debug)]
 pub struct Write {
     pub begun: Moment,
-    /// By then it was there, unless it has no effect at all.
+    /// The write took effect by this moment, if it ever did.
     pub settled: Moment,
     pub has_effect: bool,
 }
 
 impl Write {
-    /// Of an operation that writes or discards. What had no effect before its attachment was fenced
-    /// has none at all.
+    /// Bounds a write or discard. It takes effect before its attachment is fenced, or never.
     pub fn of(op: &Op, attachments: &[Attachment]) -> Self {
         let fenced = fenced_at(op, attachments).unwrap_or(Moment::MAX);
         let settled = op.ended.unwrap_or(Moment::MAX).min(fenced);

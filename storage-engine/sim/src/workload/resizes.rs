@@ -1,4 +1,4 @@
-//! Makes the volume larger while it is used.
+//! Expands the volume while it is in use.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ pub async fn run(mut rng: StdRng, mds: &MdsClient, shared: &Shared) {
             return;
         }
         while let Err(error) = mds.resize_volume(VOLUME, size).await {
-            tracing::debug!(%error, "not resized yet");
+            tracing::debug!(%error, "failed to resize the volume; retrying");
             if shared.is_stopping() {
                 return;
             }
@@ -33,7 +33,7 @@ pub async fn run(mut rng: StdRng, mds: &MdsClient, shared: &Shared) {
     }
 }
 
-/// Has a volume that was open before learn its size.
+/// Refreshes the size of a volume that was opened before a resize.
 pub async fn learn(volume: &Volume, shared: &Shared) -> anyhow::Result<()> {
     let asked = shared.history.now();
     volume.refresh_size().await?;

@@ -1,5 +1,5 @@
-//! Snapshots of the volume, taken while it is written; what they show is read from them and from
-//! volumes that are made of them.
+//! Takes snapshots of the volume while it is being written, and reads them directly and through
+//! clones.
 
 use std::time::Duration;
 
@@ -20,13 +20,13 @@ pub const KINDS: [&str; 5] = [
     "volumes rolled back",
 ];
 
-/// Takes one after the other until it is asked to stop. What fails stays as it is: the end reads
-/// and deletes it.
+/// Takes snapshots until asked to stop. The final phase reads and deletes whatever a failure leaves
+/// behind.
 pub async fn run(mut rng: StdRng, mds: &MdsClient, shared: &Shared) {
     while !shared.is_stopping() {
         tokio::time::sleep(Duration::from_millis(rng.random_range(300..3000))).await;
         if let Err(error) = one(&mut rng, mds, shared).await {
-            tracing::debug!(%error, "no more of this snapshot");
+            tracing::debug!(%error, "snapshot workload step failed");
         }
     }
 }
@@ -52,7 +52,7 @@ async fn one(rng: &mut StdRng, mds: &MdsClient, shared: &Shared) -> Result<()> {
     }
 }
 
-/// Makes a volume of a snapshot, writes it, rolls it back, and deletes it.
+/// Clones a snapshot, writes to the clone, rolls it back, and deletes it.
 async fn copy(name: &str, snapshot: &str, mds: &MdsClient, shared: &Shared) -> Result<()> {
     let volume = CreateVolume {
         name: name.to_owned(),
@@ -80,7 +80,7 @@ async fn copy(name: &str, snapshot: &str, mds: &MdsClient, shared: &Shared) -> R
     delete(mds, &before).await
 }
 
-/// Reads all of `volume`, which shows what `snapshot` is.
+/// Reads all of `volume`, which should have the contents of `snapshot`.
 async fn read(volume: &str, snapshot: &str, mds: &MdsClient, shared: &Shared) -> Result<()> {
     let options = AttachOptions { node: NODE.to_owned(), read_only: true, ..Default::default() };
     let session = mds.attach(volume, &options).await?;
@@ -99,7 +99,7 @@ async fn read(volume: &str, snapshot: &str, mds: &MdsClient, shared: &Shared) ->
     Ok(())
 }
 
-/// Reads every snapshot of the volume that there is.
+/// Reads every existing snapshot of the volume.
 pub async fn read_all(mds: &MdsClient, shared: &Shared) -> Result<()> {
     for snapshot in mds.list_snapshots(None, "", 0).await?.volumes {
         let is_ready = snapshot.snapshot.is_some_and(|snapshot| snapshot.ready);
@@ -111,7 +111,7 @@ pub async fn read_all(mds: &MdsClient, shared: &Shared) -> Result<()> {
     Ok(())
 }
 
-/// Deletes a volume or snapshot, whoever has it.
+/// Deletes a volume or snapshot, even if it is attached.
 pub async fn delete(mds: &MdsClient, name: &str) -> Result<()> {
     mds.unpublish_volume(name, "").await?;
     mds.delete_volume(name).await?;
