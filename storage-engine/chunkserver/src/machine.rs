@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use curve_diskserver::CopysetState;
-use curve_raft::{Answer, Division, SnapshotSink, SnapshotSource, StateMachine, patiently};
+use curve_raft::{Answer, SnapshotSink, SnapshotSource, Split, StateMachine, block_in_place};
 use curve_store::{Apply, ChunkView, CopyKind, LogPosition, StoreError};
 use curve_types::planted::{self, Bug};
 use curve_types::{ChunkKey, CopysetId, ShardRange, chunk_shard};
@@ -119,7 +119,7 @@ impl BlockMachine {
         if is_cached {
             change()?
         } else {
-            patiently(change)?
+            block_in_place(change)?
         }
         Ok(answer(&Ok(Bytes::new())))
     }
@@ -163,8 +163,8 @@ impl BlockMachine {
         match self.change_state(|state| state.split(to, shards)) {
             Err(error) => answer(&Err(error)),
             Ok(left) => {
-                let division = left.map(|state| divide(to, shards, &state));
-                Answer { division, ..answer(&Ok(Bytes::new())) }
+                let split = left.map(|state| divide(to, shards, &state));
+                Answer { split, ..answer(&Ok(Bytes::new())) }
             }
         }
     }
@@ -175,9 +175,9 @@ fn answer(reply: &ChunkReply) -> Answer {
 }
 
 /// Describes the new copyset of a split, which takes `shards` and starts with `state`.
-fn divide(to: CopysetId, shards: ShardRange, state: &CopysetState) -> Division {
+fn divide(to: CopysetId, shards: ShardRange, state: &CopysetState) -> Split {
     let moves = Box::new(move |key: &ChunkKey| shards.contains(chunk_shard(*key)));
-    Division { id: to, state: state.encode(), moves }
+    Split { id: to, state: state.encode(), moves }
 }
 
 impl StateMachine for BlockMachine {

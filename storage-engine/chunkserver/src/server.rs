@@ -150,7 +150,7 @@ impl DiskServer for BlockServer {
         self.admission.set_full(copysets);
     }
 
-    fn may_divide(&self, from: CopysetId, copyset: CopysetId) -> bool {
+    fn is_split_pending(&self, from: CopysetId, copyset: CopysetId) -> bool {
         let Some(replica) = self.replicas.get(from) else { return false };
         let has_left = replica.has_left(copyset);
         if has_left {

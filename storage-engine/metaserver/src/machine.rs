@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use curve_diskserver::CopysetState;
 use curve_raft::{
-    Answer, GroupHandle, Leadership, SnapshotSink, SnapshotSource, StateMachine, patiently,
+    Answer, GroupHandle, Leadership, SnapshotSink, SnapshotSource, StateMachine, block_in_place,
 };
 use curve_store::{Apply, ChunkView, Install, LogPosition};
 use curve_types::{ChunkKey, CopysetId, Epoch, SessionId, VolumeId};
@@ -118,7 +118,7 @@ impl MetadataMachine {
             Command::Revoke { volume, session, .. } => {
                 self.forget_sessions(&table, index, volume, Some(session))?;
             }
-            Command::DeleteVolume { volume } => patiently(|| table.delete(index, volume))?,
+            Command::DeleteVolume { volume } => block_in_place(|| table.delete(index, volume))?,
             _ => {}
         }
         Ok(Ok(Bytes::new()))

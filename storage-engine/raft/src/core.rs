@@ -131,7 +131,7 @@ impl GroupCore {
 
     /// Whether the log has every entry that this replica ever acknowledged, as a candidate's must.
     pub fn has_complete_log(&self) -> bool {
-        !self.is_blank() && self.group.owes().is_none()
+        !self.is_blank() && self.group.lost_tail().is_none()
     }
 
     pub fn membership(&self) -> Membership {
@@ -203,7 +203,7 @@ impl GroupCore {
             is_leader,
             applied: m.last_applied.map(|id| id.index),
             last: self.group.log_state().last,
-            incomplete: self.group.owes().is_some(),
+            incomplete: self.group.lost_tail().is_some(),
             config_index: committed.log_id().as_ref().map(|id| id.index),
             newest_config: effective.log_id().as_ref().map(|id| id.index),
             changing: shown.get_joint_config().len() > 1

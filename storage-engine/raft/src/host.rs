@@ -420,7 +420,7 @@ impl Host {
         let raft = Raft::new(started);
         let replica_id = ReplicaId { device: shared.device, group: id };
         notify(|witness| {
-            witness.started(replica_id, vote, group.owes().or(group.log_state().last))
+            witness.started(replica_id, vote, group.lost_tail().or(group.log_state().last))
         });
         let (inbox, deliveries) = mpsc::channel(INBOX_MAX);
         let vote_guard = VoteGuard::new(shared.timing.vote_delay, self.started);

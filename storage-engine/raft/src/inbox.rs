@@ -125,7 +125,7 @@ impl GroupCore {
     /// A blank replica votes only if it is known to be new. A replica that lost entries to
     /// corruption votes as if it still had them.
     fn may_get_vote(&self, request: &VoteRequest) -> bool {
-        let lost_upto = self.group.owes().map(log_id);
+        let lost_upto = self.group.lost_tail().map(log_id);
         let knows = !self.is_blank() || self.may_vote_blank.load(Ordering::Acquire);
         knows && lost_upto.is_none_or(|lost_upto| request.last_log_id >= Some(lost_upto))
     }
@@ -201,7 +201,7 @@ impl GroupCore {
             Ok(probe) => probe,
             Err(_) => return Err((replier, Refusal::Malformed)),
         };
-        let last = self.group.owes().or(self.group.log_state().last).map(log_id);
+        let last = self.group.lost_tail().or(self.group.log_state().last).map(log_id);
         let granted = last.is_some()
             && probe.last >= last
             && self.followed() == Some(probe.leader)

@@ -18,7 +18,7 @@ use std::io;
 use std::ops::Range;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use curve_raft::{Mending, Part, SnapshotSink, SnapshotSource};
+use curve_raft::{Part, RepairFuture, SnapshotSink, SnapshotSource};
 use curve_store::{
     BlockSet, ChunkDelta, ChunkHead, ChunkView, CopyOf, Install, Keep, StoreError, Written,
 };
@@ -140,7 +140,7 @@ impl Sender {
         let part = std::mem::take(&mut self.part).freeze();
         Ok(match part.is_empty() {
             true => None,
-            false if has_references => Some(Part::Outline(part)),
+            false if has_references => Some(Part::Manifest(part)),
             false => Some(Part::Whole(part)),
         })
     }
@@ -211,16 +211,16 @@ impl SnapshotSource for Sender {
     }
 
     fn next(&mut self) -> io::Result<Option<Bytes>> {
-        Ok(self.next_part(false)?.map(|(Part::Whole(part) | Part::Outline(part))| part))
+        Ok(self.next_part(false)?.map(|(Part::Whole(part) | Part::Manifest(part))| part))
     }
 
-    fn next_outline(&mut self) -> io::Result<Option<Part>> {
+    fn next_manifest(&mut self) -> io::Result<Option<Part>> {
         self.next_part(true)
     }
 
     /// A corrupt block must not prevent a rebuild: it is fetched from a peer, or sent as lost if no
     /// peer has it.
-    fn mend(&mut self, error: io::Error, receiver: DeviceId) -> Mending<'_> {
+    fn repair(&mut self, error: io::Error, receiver: DeviceId) -> RepairFuture<'_> {
         Box::pin(async move {
             let corrupt = error.get_ref().and_then(|error| error.downcast_ref::<StoreError>());
             let corrupt = corrupt.and_then(StoreError::unreadable_block);
@@ -232,7 +232,7 @@ impl SnapshotSource for Sender {
         })
     }
 
-    fn again(&mut self, missing: Bytes) -> io::Result<()> {
+    fn resend(&mut self, missing: Bytes) -> io::Result<()> {
         let mut runs: Vec<(ChunkKey, Range<u32>)> = Vec::new();
         for record in decode(missing)? {
             let Record::Reference { key, first, sums } = record else {
@@ -248,9 +248,9 @@ impl SnapshotSource for Sender {
         Ok(())
     }
 
-    fn fill(&mut self, outline: Bytes, index: u64) -> io::Result<Bytes> {
+    fn fill(&mut self, manifest: Bytes, index: u64) -> io::Result<Bytes> {
         let (mut part, mut kept) = (BytesMut::new(), None);
-        for record in decode(outline)? {
+        for record in decode(manifest)? {
             let Record::Reference { key, first, sums } = record else { continue };
             let keep = match kept.take() {
                 Some((known, keep)) if known == key => keep,
@@ -319,10 +319,10 @@ impl SnapshotSink for Receiver {
     fn put_filled(
         &mut self,
         install: &Install,
-        outline: Bytes,
+        manifest: Bytes,
         filled: Option<Bytes>,
     ) -> io::Result<Bytes> {
-        let mut missing = put_records(install, decode(outline)?)?;
+        let mut missing = put_records(install, decode(manifest)?)?;
         // Blocks whose checksum differs from the sender's are ignored and stay missing.
         for record in filled.and_then(|filled| decode(filled).ok()).unwrap_or_default() {
             let Record::Blocks { key, offset, written, data } = record else { continue };

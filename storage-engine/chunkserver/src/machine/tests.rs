@@ -82,7 +82,7 @@ impl Rig {
 
     fn run(&mut self, command: &Command) -> ChunkReply {
         let answer = self.answer(command);
-        assert!(answer.division.is_none(), "{command:?}");
+        assert!(answer.split.is_none(), "{command:?}");
         decode_reply(&answer.reply).expect("an answer")
     }
 
@@ -348,7 +348,7 @@ fn a_split_moves_chunks_and_both_copysets_keep_the_fences() {
 
     let answer = rig.answer(&split(shards));
     assert_eq!(decode_reply(&answer.reply), Ok(Ok(Bytes::new())));
-    let Division { id, state, moves } = answer.division.expect("it is divided");
+    let Split { id, state, moves } = answer.split.expect("it is divided");
     assert_eq!((id, moves(&moved), moves(&kept)), (CopysetId(2), true, false));
     assert_eq!(rig.run(&split(shards)), Ok(Bytes::new()), "once");
     let overlapping = Command::Split { to: CopysetId(3), shards };
@@ -532,18 +532,18 @@ fn transfer_with(
         // Drop the first reply, as if the third replica were not reachable yet.
         let is_first = sent == (0, 0);
         let mut is_over = true;
-        let next = if filler.is_some() { source.next_outline()? } else { None };
+        let next = if filler.is_some() { source.next_manifest()? } else { None };
         match (next, &mut filler) {
-            (Some(Part::Outline(outline)), Some(filler)) => {
+            (Some(Part::Manifest(manifest)), Some(filler)) => {
                 is_over = false;
-                sent.0 += outline.len();
-                let filled = filler.fill(outline.clone(), from.index)?;
+                sent.0 += manifest.len();
+                let filled = filler.fill(manifest.clone(), from.index)?;
                 assert!(filled.len() <= 1 << 20);
                 sent.1 += filled.len();
-                let missing = sink.put_filled(&install, outline, (!is_first).then_some(filled))?;
-                source.again(missing)?;
+                let missing = sink.put_filled(&install, manifest, (!is_first).then_some(filled))?;
+                source.resend(missing)?;
             }
-            (Some(Part::Whole(part) | Part::Outline(part)), _) => {
+            (Some(Part::Whole(part) | Part::Manifest(part)), _) => {
                 is_over = false;
                 sink.put(&install, part)?;
             }
@@ -637,16 +637,16 @@ fn replicas_share_the_work_of_a_rebuild() {
 
     // Blocks with a wrong checksum and malformed data are not installed.
     let mut source = rig.machine.snapshot(rig.group.view().expect("view"));
-    let outline = source.next_outline().expect("read");
-    let Some(Part::Outline(outline)) = outline else { panic!("{outline:?}") };
+    let manifest = source.next_manifest().expect("read");
+    let Some(Part::Manifest(manifest)) = manifest else { panic!("{manifest:?}") };
     let mut filler = third.machine.snapshot(third.group.view().expect("view"));
-    let filled = filler.fill(outline.clone(), rig.index).expect("read");
+    let filled = filler.fill(manifest.clone(), rig.index).expect("read");
     let mut flipped = filled.to_vec();
     *flipped.last_mut().expect("some bytes") ^= 1;
     let put = |filled: Vec<u8>| {
         let install = new.group.begin_install().expect("install");
         let put =
-            new.machine.begin_install().put_filled(&install, outline.clone(), Some(filled.into()));
+            new.machine.begin_install().put_filled(&install, manifest.clone(), Some(filled.into()));
         put.expect("the sender has it").len()
     };
     assert_eq!(put(filled.to_vec()), 0);

@@ -51,7 +51,7 @@ fn timing() -> Timing {
         election_min: ms(250),
         election_max: ms(300),
         lease: ms(60),
-        lease_hold: ms(100),
+        vote_delay: ms(100),
     }
 }
 

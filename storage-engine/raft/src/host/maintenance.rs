@@ -75,7 +75,7 @@ async fn run_periodic(host: Weak<Host>, pressure: Arc<Notify>) {
         }
         let leaders = groups.iter().filter(|core| core.leadership.borrow().is_leader).count();
         host.shared.metrics.leaders.set(leaders as i64);
-        let incomplete = groups.iter().filter(|core| core.group.owes().is_some()).count();
+        let incomplete = groups.iter().filter(|core| core.group.lost_tail().is_some()).count();
         host.shared.metrics.incomplete.set(incomplete as i64);
         host.shared.metrics.groups.set(groups.len() as i64);
         // Entries retained for a lagging follower at the last purge may be purgeable by now.

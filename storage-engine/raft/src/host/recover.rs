@@ -52,7 +52,7 @@ impl Host {
             durable(|done| group.purge(applied, done)).await?;
         }
         let last = group.log_state().last.ok_or(HostError::NoGroup(core.id))?;
-        let lost_upto = group.owes().unwrap_or(last);
+        let lost_upto = group.lost_tail().unwrap_or(last);
         let voted = group.vote().map_or(0, |vote| vote.term);
         let term = voted.max(last.term).max(lost_upto.term) + 1;
         let leader_id = LeaderId { term, node_id: core.node() };

@@ -42,7 +42,7 @@ pub async fn fixture() -> Fixture {
 pub fn log_end(cluster: &Cluster, node: usize) -> (Option<LogPosition>, Option<LogPosition>) {
     let store = &cluster.nodes[node].running.as_ref().expect("running").store;
     let group = store.group(GROUP).expect("group");
-    (group.log_state().last, group.owes())
+    (group.log_state().last, group.lost_tail())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

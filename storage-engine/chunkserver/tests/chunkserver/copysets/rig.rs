@@ -42,7 +42,7 @@ fn timing() -> Timing {
         election_min: ms(900),
         election_max: ms(1200),
         lease: ms(280),
-        lease_hold: ms(300),
+        vote_delay: ms(300),
     }
 }
 
