@@ -4,14 +4,12 @@
 //!
 //! How blocks are replicated is the client's business; nothing here knows copysets or Raft.
 
-pub mod agent;
 mod errno;
 pub mod fuse;
 pub mod fuse_fs;
 pub mod fuse_loop;
-pub mod holder;
 pub mod nbd;
 pub mod private_socket;
 
-#[cfg(test)]
-mod memory;
+#[cfg(any(test, feature = "testing"))]
+pub mod memory;

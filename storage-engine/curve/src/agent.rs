@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use curve_attach::agent::{
+use curve_agent::{
     Agent, AgentOptions, AgentService, ConnectionDir, ConnectionSource, serve_own_node,
 };
 use curve_attach::private_socket;

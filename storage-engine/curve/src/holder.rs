@@ -3,7 +3,8 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
-use curve_attach::{holder, private_socket};
+use curve_agent::holder;
+use curve_attach::private_socket;
 use curve_wire::telemetry;
 
 #[derive(clap::Args)]

@@ -4,7 +4,7 @@
 
 use anyhow::{Context, Result};
 use async_trait::async_trait;
-use curve_attach::agent::{ClusterName, Connection, ConnectionSource, SourceError};
+use curve_agent::{ClusterName, Connection, ConnectionSource, SourceError};
 use curve_client::ClientConfig;
 use curve_wire::pki::{CA_FILE, CERT_FILE, Identity, KEY_FILE};
 use k8s_openapi::api::core::v1::Secret;

@@ -8,6 +8,7 @@ mod connection;
 mod error;
 mod files;
 mod handle;
+pub mod holder;
 mod memory;
 mod record;
 mod registry;

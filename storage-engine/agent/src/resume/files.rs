@@ -11,10 +11,10 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::{RESUME_POLL, keep, let_go};
-use crate::agent::files::{Attached, KeptFiles, KeptMount, Mounted};
-use crate::agent::registry::Shared;
-use crate::agent::{AgentError, blocking};
+use crate::files::{Attached, KeptFiles, KeptMount, Mounted};
 use crate::holder::Holder;
+use crate::registry::Shared;
+use crate::{AgentError, blocking};
 
 /// Of one attempt to go on: twice what a request to the metaservers may wait.
 const RESUMED_WITHIN: Duration = Duration::from_secs(120);

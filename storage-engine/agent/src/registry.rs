@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
+use curve_attach::fuse_fs;
 use curve_client::{MdsClient, VolumeMetrics};
 use curve_fs::{DiskCache, DiskCacheOptions};
 use curve_wire::proto;
@@ -15,17 +16,16 @@ use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::attachment::{Attachment, Means, Wanted};
-use super::files::{FileMounts, WantedFiles};
-use super::record::StateDir;
-use super::resume::AllKept;
-use super::slots::{Slot, Slots};
-use super::{
+use crate::attachment::{Attachment, Means, Wanted};
+use crate::files::{FileMounts, WantedFiles};
+use crate::holder::Holder;
+use crate::record::StateDir;
+use crate::resume::AllKept;
+use crate::slots::{Slot, Slots};
+use crate::{
     AgentError, ClusterName, Connection, ConnectionSource, StateError, VolumeHandle, blocking,
     resume,
 };
-use crate::fuse_fs;
-use crate::holder::Holder;
 
 /// How often a new agent asks whether the old one has gone.
 const LOCK_POLL: Duration = Duration::from_millis(500);
@@ -65,23 +65,23 @@ async fn open_cache(cache: Arc<DiskCache>) {
 #[derive(Clone)]
 pub struct Agent(Arc<Shared>);
 
-pub(super) struct Shared {
+pub(crate) struct Shared {
     node: String,
-    pub(super) state: Arc<StateDir>,
+    pub(crate) state: Arc<StateDir>,
     source: Arc<dyn ConnectionSource>,
-    pub(super) holder: Option<Arc<Holder>>,
+    pub(crate) holder: Option<Arc<Holder>>,
     metrics: VolumeMetrics,
     /// Exported also while nothing is attached: that the agent is there.
     attachments: Gauge,
-    pub(super) volumes: Slots<VolumeHandle, Attachment>,
+    pub(crate) volumes: Slots<VolumeHandle, Attachment>,
     /// What waits to go on, by volume handles; cancelled by whoever detaches or unmounts it.
-    pub(super) resuming: Mutex<HashMap<String, CancellationToken>>,
-    pub(super) files: FileMounts,
+    pub(crate) resuming: Mutex<HashMap<String, CancellationToken>>,
+    pub(crate) files: FileMounts,
     /// Clients by the addresses and certificate they were made of, so that volumes of a cluster
     /// share connections and one watch of its topology.
     clients: Mutex<HashMap<String, MdsClient>>,
     attached: watch::Sender<usize>,
-    pub(super) stopping: watch::Sender<bool>,
+    pub(crate) stopping: watch::Sender<bool>,
 }
 
 impl Agent {
@@ -260,13 +260,13 @@ async fn run_to_end<T: Send + 'static>(call: impl Future<Output = T> + Send + 's
 
 impl Shared {
     /// Counts as attached from here on, so that an agent does not end as idle in between.
-    pub(super) fn slot(&self, handle: VolumeHandle) -> Slot<Attachment> {
+    pub(crate) fn slot(&self, handle: VolumeHandle) -> Slot<Attachment> {
         let slot = self.volumes.slot(&handle);
         self.count();
         slot
     }
 
-    pub(super) fn means(&self, mds: MdsClient) -> Means<'_> {
+    pub(crate) fn means(&self, mds: MdsClient) -> Means<'_> {
         let Self { node, state, metrics, holder, .. } = self;
         Means { node, mds, state, metrics, holder: holder.as_ref() }
     }
@@ -325,12 +325,12 @@ impl Shared {
         Ok(slot.insert(attachment).describe())
     }
 
-    pub(super) async fn connection(&self, cluster: &ClusterName) -> Result<Connection, AgentError> {
+    pub(crate) async fn connection(&self, cluster: &ClusterName) -> Result<Connection, AgentError> {
         let found = self.source.find(cluster).await?;
         found.ok_or_else(|| AgentError::UnknownCluster(cluster.clone()))
     }
 
-    pub(super) fn client(&self, connection: &Connection) -> Result<MdsClient, AgentError> {
+    pub(crate) fn client(&self, connection: &Connection) -> Result<MdsClient, AgentError> {
         let key = format!("{}\n{}", connection.mds.join(","), connection.identity.cert_pem);
         let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(client) = clients.get(&key) {

@@ -9,6 +9,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use curve_attach::fuse::Session;
+use curve_attach::fuse_fs::{Mount, Options};
 use curve_client::MdsClient;
 use curve_fs::{DiskCache, FileSystem, MOUNTS_MAX, Sessions};
 use curve_types::Ino;
@@ -16,14 +18,12 @@ use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
-use super::attachment::IO_DEADLINE;
-use super::record::StateDir;
-use super::resume::{LEAVE_TIMEOUT, keep, let_go};
-use super::slots::Slots;
-use super::{AgentError, ClusterName, blocking};
-use crate::fuse::Session;
-use crate::fuse_fs::{Mount, Options};
+use crate::attachment::IO_DEADLINE;
 use crate::holder::Holder;
+use crate::record::StateDir;
+use crate::resume::{LEAVE_TIMEOUT, keep, let_go};
+use crate::slots::Slots;
+use crate::{AgentError, ClusterName, blocking};
 
 /// For how long an agent that ends tells other nodes that they need not wait for its file systems.
 const REST_WITHIN: Duration = Duration::from_secs(2);
@@ -33,7 +33,7 @@ const TOLD_WITHIN: Duration = Duration::from_secs(10);
 
 /// What is to be mounted.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct WantedFiles {
+pub(crate) struct WantedFiles {
     pub cluster: ClusterName,
     pub file_system: String,
     /// In it, from its root on.
@@ -56,11 +56,11 @@ impl WantedFiles {
 }
 
 /// Of which cluster, and its name.
-pub(super) type FilesKey = (ClusterName, String);
+pub(crate) type FilesKey = (ClusterName, String);
 
 /// All that a successor of this agent needs in order to go on with an attached file system.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct KeptFiles {
+pub(crate) struct KeptFiles {
     pub key: FilesKey,
     pub sessions: Sessions,
     next_mount: u16,
@@ -80,7 +80,7 @@ impl KeptFiles {
 
 /// The same for a mount of it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct KeptMount {
+pub(crate) struct KeptMount {
     /// That of the node plugin.
     pub name: String,
     pub at: PathBuf,
@@ -93,7 +93,7 @@ pub(super) struct KeptMount {
     pub number: u16,
 }
 
-pub(super) struct Attached {
+pub(crate) struct Attached {
     key: FilesKey,
     file_system: FileSystem,
     numbers: Mutex<Numbers>,
@@ -151,7 +151,7 @@ impl Attached {
     }
 }
 
-pub(super) struct Mounted {
+pub(crate) struct Mounted {
     kept: KeptMount,
     session: Session,
     attached: Arc<Attached>,
@@ -189,7 +189,7 @@ impl KeptMount {
     }
 }
 
-pub(super) struct FileMounts {
+pub(crate) struct FileMounts {
     state: Arc<StateDir>,
     holder: Option<Arc<Holder>>,
     cache: Option<Arc<DiskCache>>,

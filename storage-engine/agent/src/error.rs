@@ -2,6 +2,7 @@
 
 use std::io;
 
+use curve_attach::fuse_loop::FuseLoopError;
 use curve_client::{BlockError, MdsError, MdsErrorKind};
 use curve_fs::FsError;
 use curve_types::ClusterId;
@@ -9,8 +10,7 @@ use curve_wire::with_causes;
 use thiserror::Error;
 use tonic::{Code, Status};
 
-use super::{ClusterName, ParseNameError, SourceError, StateError, VolumeHandle};
-use crate::fuse_loop::FuseLoopError;
+use crate::{ClusterName, ParseNameError, SourceError, StateError, VolumeHandle};
 
 #[derive(Debug, Error)]
 pub enum AgentError {

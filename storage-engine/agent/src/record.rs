@@ -6,13 +6,12 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use curve_attach::fuse;
+use curve_attach::fuse_loop::{self, FuseLoopError};
 use curve_types::VolumeId;
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
-
-use crate::fuse;
-use crate::fuse_loop::{self, FuseLoopError};
 
 const LOCK_FILE: &str = "lock";
 const RECORD_FILE: &str = "record.json";
@@ -37,7 +36,7 @@ pub enum StateError {
 /// What one attachment leaves behind if its agent dies. Written before the device is made, so it
 /// may name one that never became the volume's.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct Record {
+pub(crate) struct Record {
     pub cluster: String,
     pub volume_handle: String,
     pub device: PathBuf,
@@ -45,7 +44,7 @@ pub(super) struct Record {
 
 /// The directory, locked.
 #[derive(Debug)]
-pub(super) struct StateDir {
+pub(crate) struct StateDir {
     root: PathBuf,
     _lock: Flock<File>,
 }
@@ -178,9 +177,9 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use super::*;
-    use crate::agent::AgentError;
-    use crate::fuse_loop::FuseLoop;
-    use crate::memory::MemoryDevice;
+    use crate::AgentError;
+    use curve_attach::fuse_loop::FuseLoop;
+    use curve_attach::memory::MemoryDevice;
 
     fn record(device: &Path) -> Record {
         Record { cluster: "a/b".into(), volume_handle: "x".into(), device: device.to_owned() }
@@ -214,7 +213,7 @@ mod tests {
         let state = StateDir::open(dir.path()).expect("open");
         let volume = VolumeId::random();
         let remember = |device: &Path| -> Result<(), AgentError> {
-            let free = crate::fuse_loop::LoopDevice::at(device).expect("a loop device");
+            let free = curve_attach::fuse_loop::LoopDevice::at(device).expect("a loop device");
             assert!(!free.has(volume.to_string().as_ref()), "it is the volume's already");
             Ok(state.write(volume, &record(device))?)
         };

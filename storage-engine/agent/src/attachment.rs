@@ -5,29 +5,29 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use curve_attach::fuse_loop::FuseLoop;
 use curve_client::{AttachOptions, MdsClient, Session, Volume, VolumeMetrics, VolumeOptions};
 use curve_types::{SessionId, VolumeId};
 use curve_wire::proto;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
-use super::record::{Record, StateDir};
-use super::resume::{keep, let_go};
-use super::{AgentError, ClusterName, VolumeHandle, blocking};
-use crate::fuse_loop::FuseLoop;
 use crate::holder::Holder;
+use crate::record::{Record, StateDir};
+use crate::resume::{keep, let_go};
+use crate::{AgentError, ClusterName, VolumeHandle, blocking};
 
 /// How devices are made; reported to whoever asks.
 const TRANSPORT: &str = "fuse-loop";
 /// How long a device waits for its copysets. File systems and databases on it take an error for the loss
 /// of their disk, and somebody has to repair them; two nodes that restart at once come back in less.
-pub(super) const IO_DEADLINE: Duration = Duration::from_secs(600);
+pub(crate) const IO_DEADLINE: Duration = Duration::from_secs(600);
 /// A session that cannot be ended by then runs out by itself.
 const DETACH_DEADLINE: Duration = Duration::from_secs(5);
 
 /// What was asked for.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct Wanted {
+pub(crate) struct Wanted {
     pub cluster: ClusterName,
     pub handle: VolumeHandle,
     pub read_only: bool,
@@ -35,7 +35,7 @@ pub(super) struct Wanted {
 }
 
 /// What attaching needs besides the request.
-pub(super) struct Means<'a> {
+pub(crate) struct Means<'a> {
     pub node: &'a str,
     pub mds: MdsClient,
     pub state: &'a Arc<StateDir>,
@@ -45,7 +45,7 @@ pub(super) struct Means<'a> {
 
 /// All that a successor of this agent needs in order to go on with an attachment.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Kept {
+pub(crate) struct Kept {
     pub wanted: Wanted,
     session: Session,
     device: PathBuf,
@@ -64,7 +64,7 @@ impl Kept {
 }
 
 /// An attached volume. Ends by `detach`; merely dropped, its device fails all IO.
-pub(super) struct Attachment {
+pub(crate) struct Attachment {
     wanted: Wanted,
     mds: MdsClient,
     volume: Volume,

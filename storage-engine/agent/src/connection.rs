@@ -9,7 +9,7 @@ use curve_types::ClusterId;
 use curve_wire::pki::Identity;
 use thiserror::Error;
 
-use super::ClusterName;
+use crate::ClusterName;
 
 /// Where a cluster's MDS listens, and as whom to speak to it.
 #[derive(Clone, Debug)]

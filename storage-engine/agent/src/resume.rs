@@ -18,18 +18,18 @@ use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::attachment::{Attachment, IO_DEADLINE, Kept};
-use super::files::{KeptFiles, KeptMount};
-use super::registry::Shared;
-use super::{AgentError, ClusterName, StateError, blocking};
+use crate::attachment::{Attachment, IO_DEADLINE, Kept};
+use crate::files::{KeptFiles, KeptMount};
 use crate::holder::{Held, Holder};
+use crate::registry::Shared;
+use crate::{AgentError, ClusterName, StateError, blocking};
 
 /// How often a cluster that does not answer is asked anew for a device that has to go on.
 const RESUME_POLL: Duration = Duration::from_millis(500);
 /// To find out whether there are any.
 const MDS_DEADLINE: Duration = Duration::from_secs(5);
 /// Within this time nothing is done to a device any more while the agent ends.
-pub(super) const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// A holder and its agent seldom die within this time.
 const RESTORE_PERIOD: Duration = Duration::from_secs(10);
 
@@ -62,7 +62,7 @@ enum AnyKept {
 
 /// What an earlier agent has had kept, each with its descriptor.
 #[derive(Default)]
-pub(super) struct AllKept {
+pub(crate) struct AllKept {
     volumes: Vec<(Kept, File)>,
     files: Vec<(KeptFiles, File)>,
     mounts: Vec<(KeptMount, File)>,
@@ -97,7 +97,7 @@ impl AllKept {
 }
 
 /// Has a descriptor kept, with what is needed to go on with it.
-pub(super) async fn keep(
+pub(crate) async fn keep(
     holder: &Arc<Holder>,
     name: String,
     kept: &impl Serialize,
@@ -108,14 +108,14 @@ pub(super) async fn keep(
     blocking(move || holder.keep(&name, state, held)).await
 }
 
-pub(super) async fn let_go(holder: &Arc<Holder>, name: String) {
+pub(crate) async fn let_go(holder: &Arc<Holder>, name: String) {
     let holder = holder.clone();
     blocking(move || holder.forget(&name)).await;
 }
 
 /// Waits for a holder that is slow to answer, since the devices would be lost without it.
 /// Fails, with nothing changed, if any state is unreadable: IO stays paused for an agent that can read it.
-pub(super) async fn all_held(holder: &Arc<Holder>) -> Result<AllKept, StateError> {
+pub(crate) async fn all_held(holder: &Arc<Holder>) -> Result<AllKept, StateError> {
     let held = loop {
         let holder = holder.clone();
         match blocking(move || holder.all()).await {
@@ -132,7 +132,7 @@ pub(super) async fn all_held(holder: &Arc<Holder>) -> Result<AllKept, StateError
 }
 
 /// Sees to it that a holder that was replaced has what it should have.
-pub(super) async fn restore(holder: Weak<Holder>) {
+pub(crate) async fn restore(holder: Weak<Holder>) {
     while let Some(holder) = holder.upgrade() {
         blocking(move || holder.restore()).await;
         tokio::time::sleep(RESTORE_PERIOD).await;
@@ -166,12 +166,12 @@ impl Shared {
     }
 
     /// Has what waits to go on under this handle end instead.
-    pub(super) fn give_up(&self, handle: &str) {
+    pub(crate) fn give_up(&self, handle: &str) {
         self.resuming().get(handle).inspect(|resuming| resuming.cancel());
     }
 
     /// Goes on with everything in the background. Until then its IO waits, and so does whoever attaches it.
-    pub(super) fn resume(self: &Arc<Self>, kept: AllKept) {
+    pub(crate) fn resume(self: &Arc<Self>, kept: AllKept) {
         let AllKept { volumes, files, mounts } = kept;
         volumes.into_iter().for_each(|(kept, device)| self.resume_volume(kept, device));
         self.resume_files(files, mounts);
@@ -246,7 +246,7 @@ impl Shared {
     }
 
     /// Whether the holder has all that is attached.
-    pub(super) async fn is_kept(&self) -> bool {
+    pub(crate) async fn is_kept(&self) -> bool {
         match self.holder.clone() {
             Some(holder) => blocking(move || holder.restore()).await,
             None => false,
@@ -254,7 +254,7 @@ impl Shared {
     }
 
     /// Leaves a device to the next agent.
-    pub(super) async fn leave(&self, handle: super::VolumeHandle) {
+    pub(crate) async fn leave(&self, handle: crate::VolumeHandle) {
         let slot = self.volumes.slot(&handle);
         if let Ok(mut attachment) = tokio::time::timeout(LEAVE_TIMEOUT, slot.lock()).await
             && let Some(attachment) = attachment.take()
@@ -269,7 +269,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::agent::record::Record;
+    use crate::record::Record;
 
     /// Whether `read` has every value of `released`; it may have more keys.
     fn includes(read: &Value, released: &Value) -> bool {

@@ -12,7 +12,7 @@ use tokio::net::UnixListener;
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::{Request, Response, Status};
 
-use super::{Agent, AgentError};
+use crate::{Agent, AgentError};
 
 /// Calls of one connection at a time; the node plugin has one per volume.
 const CALLS_MAX: usize = 64;
