@@ -6,7 +6,7 @@ use std::fs::File;
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use curve_attach::fuse::Session;
@@ -15,6 +15,7 @@ use curve_client::MdsClient;
 use curve_fs::{DiskCache, FileSystem, MOUNTS_MAX, Sessions};
 use curve_types::Ino;
 use futures::future::join_all;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
@@ -130,10 +131,6 @@ impl Attached {
         Self::new(kept.key, file_system, numbers)
     }
 
-    fn numbers(&self) -> MutexGuard<'_, Numbers> {
-        self.numbers.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether a mount has buffered changes that cannot be committed now, but may be later.
     async fn has_unsaved_changes(&self, mount: u16) -> bool {
         if self.file_system.is_ended() {
@@ -146,7 +143,7 @@ impl Attached {
     }
 
     fn kept(&self) -> KeptFiles {
-        let next_mount = self.numbers().next;
+        let next_mount = self.numbers.lock().next;
         KeptFiles { key: self.key.clone(), sessions: self.file_system.sessions(), next_mount }
     }
 }
@@ -351,13 +348,13 @@ impl FileMounts {
         let root = root.map_err(|source| AgentError::Directory { source, path })?;
         let options = wanted.options.or(&fs.mount_options()).map_err(AgentError::MountOption)?;
         let (files, at) = (attached.kept().name(), self.state.make_files()?);
-        let number = attached.numbers().take();
+        let number = attached.numbers.lock().take();
         let kept = KeptMount { name, at, files, wanted, root, options: Some(options), number };
         let session = kept.served(attached).mount(&kept.wanted.source(), &kept.at);
         let session = match session {
             Ok(session) => session,
             Err(error) => {
-                attached.numbers().used.remove(&number);
+                attached.numbers.lock().used.remove(&number);
                 self.state.remove_files(&kept.at)?;
                 return Err(AgentError::Mount(error));
             }
@@ -401,7 +398,7 @@ impl FileMounts {
         let Mounted { kept, session, attached, ends_since } = mounted;
         if ends_since.is_none() {
             tracing::info!(name = kept.name, source = kept.wanted.source(), "unmounted");
-            attached.numbers().used.remove(&kept.number);
+            attached.numbers.lock().used.remove(&kept.number);
             if let Some(holder) = &self.holder {
                 let_go(holder, kept.held_as()).await;
             }

@@ -19,9 +19,10 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
@@ -151,10 +152,6 @@ impl Holder {
         Self { socket: socket.to_owned(), given: Mutex::default() }
     }
 
-    fn given(&self) -> MutexGuard<'_, BTreeMap<String, Option<Mount<Arc<File>>>>> {
-        self.given.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn ask(
         &self,
         kind: u8,
@@ -181,7 +178,7 @@ impl Holder {
     /// Has a mount kept, or its new state. After an error the holder may still have the old one; if it does
     /// not run, the next one is given the new one.
     pub fn keep(&self, name: &str, state: Vec<u8>, device: Arc<File>) -> io::Result<()> {
-        let mut given = self.given();
+        let mut given = self.given.lock();
         let asked = self.ask(KEEP, name, &state, Some(device.as_fd()));
         given.insert(name.to_owned(), Some((state, device)));
         match asked {
@@ -195,7 +192,7 @@ impl Holder {
 
     /// Has a mount kept no more. The holder is asked again if it does not answer.
     pub fn forget(&self, name: &str) {
-        let mut given = self.given();
+        let mut given = self.given.lock();
         match self.ask(FORGET, name, &[], None) {
             Err(error) if !is_away(&error) => {
                 tracing::warn!(name, %error, "the holder cannot be told that a mount is gone");
@@ -217,7 +214,7 @@ impl Holder {
     /// have that afterwards.
     pub fn restore(&self) -> bool {
         let mut is_whole = true;
-        self.given().retain(|name, mount| {
+        self.given.lock().retain(|name, mount| {
             let told = match mount {
                 Some((state, device)) => self.ask(KEEP, name, state, Some(device.as_fd())),
                 None => self.ask(FORGET, name, &[], None),

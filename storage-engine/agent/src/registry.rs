@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use curve_attach::fuse_fs;
@@ -12,6 +12,7 @@ use curve_fs::{DiskCache, DiskCacheOptions};
 use curve_wire::proto;
 use curve_wire::telemetry::Registry;
 use futures::future::join_all;
+use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -332,7 +333,7 @@ impl Shared {
 
     pub(crate) fn client(&self, connection: &Connection) -> Result<MdsClient, AgentError> {
         let key = format!("{}\n{}", connection.mds.join(","), connection.identity.cert_pem);
-        let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut clients = self.clients.lock();
         if let Some(client) = clients.get(&key) {
             return Ok(client.clone());
         }

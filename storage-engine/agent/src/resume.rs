@@ -3,11 +3,11 @@
 
 mod files;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use curve_client::MdsErrorKind;
@@ -140,10 +140,6 @@ pub(crate) async fn restore(holder: Weak<Holder>) {
 }
 
 impl Shared {
-    fn resuming(&self) -> MutexGuard<'_, HashMap<String, CancellationToken>> {
-        self.resuming.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether what waits to go on never will. Its users hang as long as that is open, and so does whoever takes it
     /// away: they wait for lost copysets no longer than those of an agent that has lived on. Without an MDS nobody
     /// knows what is lost.
@@ -167,7 +163,7 @@ impl Shared {
 
     /// Has what waits to go on under this handle end instead.
     pub(crate) fn give_up(&self, handle: &str) {
-        self.resuming().get(handle).inspect(|resuming| resuming.cancel());
+        self.resuming.lock().get(handle).inspect(|resuming| resuming.cancel());
     }
 
     /// Goes on with everything in the background. Until then its IO waits, and so does whoever attaches it.
@@ -181,11 +177,11 @@ impl Shared {
         let handle = kept.wanted.handle;
         let slot = self.slot(handle).try_lock_owned().expect("nobody knows it yet");
         let (name, given_up) = (handle.to_string(), CancellationToken::new());
-        self.resuming().insert(name.clone(), given_up.clone());
+        self.resuming.lock().insert(name.clone(), given_up.clone());
         let shared = self.clone();
         tokio::spawn(async move {
             shared.keep_resuming(kept, Arc::new(device), slot, given_up).await;
-            shared.resuming().remove(&name);
+            shared.resuming.lock().remove(&name);
         });
     }
 

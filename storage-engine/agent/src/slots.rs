@@ -2,7 +2,9 @@
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 /// Held locked by whoever changes the value, which holds up nobody who changes others.
 pub type Slot<V> = Arc<tokio::sync::Mutex<Option<V>>>;
@@ -16,30 +18,26 @@ impl<K, V> Default for Slots<K, V> {
 }
 
 impl<K: Clone + Eq + Hash, V> Slots<K, V> {
-    fn lock(&self) -> MutexGuard<'_, HashMap<K, Slot<V>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub fn slot(&self, key: &K) -> Slot<V> {
-        self.lock().entry(key.clone()).or_default().clone()
+        self.0.lock().entry(key.clone()).or_default().clone()
     }
 
     /// Forgets slots that hold nothing and that nobody waits for.
     pub fn tidy(&self) {
-        self.lock().retain(|_, slot| {
+        self.0.lock().retain(|_, slot| {
             Arc::strong_count(slot) > 1 || slot.try_lock().is_ok_and(|slot| slot.is_some())
         });
     }
 
     pub fn len(&self) -> usize {
-        self.lock().len()
+        self.0.lock().len()
     }
 
     pub fn keys(&self) -> Vec<K> {
-        self.lock().keys().cloned().collect()
+        self.0.lock().keys().cloned().collect()
     }
 
     pub fn all(&self) -> Vec<Slot<V>> {
-        self.lock().values().cloned().collect()
+        self.0.lock().values().cloned().collect()
     }
 }

@@ -14,7 +14,7 @@ use std::os::fd::{AsFd, AsRawFd};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::{Duration, Instant};
 
@@ -30,6 +30,7 @@ use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
@@ -367,8 +368,7 @@ impl<S: Server> Requests<'_, S> {
         let Self { device, server, runtime, memory, waiting } = self;
         let Some((header, body)) = request::split(&raw) else { return false };
         if let Some(unique) = request::interrupted(&header, body) {
-            let waiting = waiting.lock().unwrap_or_else(PoisonError::into_inner);
-            waiting.get(&unique).inspect(|interrupted| interrupted.cancel());
+            waiting.lock().get(&unique).inspect(|interrupted| interrupted.cancel());
             return false;
         }
         if !request::is_answered(header.opcode) {
@@ -399,8 +399,7 @@ impl<S: Server> Requests<'_, S> {
             _ => None,
         };
         let waits = waits.map(|interrupted| {
-            let mut all = waiting.lock().unwrap_or_else(PoisonError::into_inner);
-            all.insert(header.unique, interrupted);
+            waiting.lock().insert(header.unique, interrupted);
             waiting.clone()
         });
         let server = (*server).clone();
@@ -410,7 +409,7 @@ impl<S: Server> Requests<'_, S> {
             }
             let answer = server.answer(request).await;
             if let Some(waiting) = waits {
-                waiting.lock().unwrap_or_else(PoisonError::into_inner).remove(&header.unique);
+                waiting.lock().remove(&header.unique);
             }
             pending.answer(answer);
             drop(held);

@@ -1,12 +1,12 @@
 //! A block device in memory, for this crate's tests.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use curve_client::{BlockDevice, BlockError};
 use curve_types::BLOCK_SIZE;
+use parking_lot::Mutex;
 
 /// Keeps everything, counts flushes, and can be fenced.
 pub struct MemoryDevice {
@@ -32,12 +32,12 @@ impl MemoryDevice {
     }
 
     pub fn grow(&self, size: u64) {
-        self.bytes.lock().expect("lock").resize(size as usize, 0);
+        self.bytes.lock().resize(size as usize, 0);
         self.size.store(size, Ordering::SeqCst);
     }
 
     pub fn contents(&self) -> Vec<u8> {
-        self.bytes.lock().expect("lock").clone()
+        self.bytes.lock().clone()
     }
 
     fn with(
@@ -49,7 +49,7 @@ impl MemoryDevice {
         if self.fenced.load(Ordering::SeqCst) {
             return Err(BlockError::Fenced);
         }
-        let mut bytes = self.bytes.lock().expect("lock");
+        let mut bytes = self.bytes.lock();
         let size = bytes.len() as u64;
         let range = offset as usize..(offset + len) as usize;
         let part = bytes.get_mut(range).ok_or(BlockError::OutOfRange { offset, len, size })?;

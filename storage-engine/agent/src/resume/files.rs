@@ -54,7 +54,7 @@ impl Shared {
     fn wait(&self, (kept, device): (KeptMount, File)) -> Waiting {
         let slot = self.files.mounted.slot(&kept.name).try_lock_owned();
         let (slot, given_up) = (slot.expect("nobody knows it yet"), CancellationToken::new());
-        self.resuming().insert(kept.name.clone(), given_up.clone());
+        self.resuming.lock().insert(kept.name.clone(), given_up.clone());
         Waiting { kept, device, slot, given_up }
     }
 
@@ -108,7 +108,7 @@ impl Shared {
         }
         drop(slot);
         for Waiting { kept, device, mut slot, .. } in mounts {
-            self.resuming().remove(&kept.name);
+            self.resuming.lock().remove(&kept.name);
             // Left as it is if the agent has begun to end.
             if *stopping.borrow() {
                 continue;
@@ -150,7 +150,7 @@ impl Shared {
     async fn end_mounts(&self, mounts: Vec<Waiting>) {
         let Some(holder) = &self.holder else { return };
         for Waiting { kept, device, slot, .. } in mounts {
-            self.resuming().remove(&kept.name);
+            self.resuming.lock().remove(&kept.name);
             drop(device);
             self.end_mount(holder, kept).await;
             drop(slot);

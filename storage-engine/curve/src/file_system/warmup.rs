@@ -4,12 +4,12 @@ use std::fs::{self, File};
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context, Result, ensure};
 use curve_types::ByteSize;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use nix::sys::statfs::{FUSE_SUPER_MAGIC, statfs};
+use parking_lot::Mutex;
 
 /// What small files cost is the server's delay.
 const FILES_AT_ONCE: usize = 16;
@@ -62,7 +62,7 @@ fn walk(directory: &Path, found: &SyncSender<PathBuf>) -> Result<()> {
 fn read_each(files: &Mutex<Receiver<PathBuf>>) -> Result<(u64, u64)> {
     let (mut count, mut bytes, mut failed) = (0, 0, Ok(()));
     loop {
-        let next = files.lock().unwrap_or_else(PoisonError::into_inner).recv();
+        let next = files.lock().recv();
         let Ok(path) = next else { break };
         match read(&path) {
             Ok(len) => (count, bytes) = (count + 1, bytes + len),
