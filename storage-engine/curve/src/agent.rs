@@ -23,7 +23,7 @@ use crate::file_system::CacheArgs;
 use crate::lifetime;
 use kubernetes::Secrets;
 
-/// An idle agent of the command line ends after this.
+/// Idle time after which an agent started by `curve volume attach` exits.
 const IDLE_MAX: Duration = Duration::from_secs(10);
 
 #[derive(clap::Args)]
@@ -31,24 +31,26 @@ const IDLE_MAX: Duration = Duration::from_secs(10);
   curve agent --node node1 --socket /run/curve/agent.sock --state-dir /var/lib/curve/agent \\
     --connection-dir /etc/curve/clusters")]
 pub struct Args {
-    /// Name of this node, as volumes are published to it.
+    /// Name of this node, as used when volumes are published to it.
     #[arg(long)]
     node: String,
-    /// Socket to serve on.
+    /// Unix socket to listen on.
     #[arg(long, value_name = "PATH")]
     socket: PathBuf,
-    /// Directory for mount points and records of attachments.
+    /// Directory for mount points and attachment records.
     #[arg(long, value_name = "DIR")]
     state_dir: PathBuf,
-    /// Socket of this node's `curve holder`: devices then go on when the agent is started again.
+    /// Socket of this node's `curve holder`, which lets devices and mounts survive an agent
+    /// restart.
     #[arg(long, value_name = "PATH")]
     holder_socket: Option<PathBuf>,
     #[command(flatten)]
     cache: CacheArgs,
-    /// Read connections from DIR/NAMESPACE/NAME or DIR/NAMESPACE-NAME instead of from Kubernetes.
+    /// Read cluster connections from DIR/NAMESPACE/NAME or DIR/NAMESPACE-NAME instead of from
+    /// Kubernetes Secrets.
     #[arg(long, value_name = "DIR")]
     connection_dir: Option<PathBuf>,
-    /// Namespace with the Secrets of this node, one per cluster.
+    /// Namespace of this node's connection Secrets, one per cluster.
     #[arg(long, env = "POD_NAMESPACE", default_value = "curve-system")]
     namespace: String,
     /// Serve metrics over mutual TLS at this address.
@@ -57,7 +59,7 @@ pub struct Args {
     /// Directory with ca.crt, tls.crt and tls.key for the metrics port.
     #[arg(long, value_name = "DIR")]
     metrics_tls_dir: Option<PathBuf>,
-    /// End when nothing has been attached for a while: `curve volume attach` starts it so.
+    /// Exit once no volume has been attached for a while. Set by `curve volume attach`.
     #[arg(long, hide = true)]
     exit_when_idle: bool,
 }
@@ -66,7 +68,7 @@ pub fn run(args: Args) -> Result<()> {
     let failures = serve_own_node();
     lifetime::run_role(async {
         for (step, error) in failures {
-            tracing::warn!(%error, "cannot {step}: short memory on this node may stop its volumes");
+            tracing::warn!(%error, "failed to {step}; memory pressure may stall volume IO");
         }
         serve(args).await
     })
@@ -89,23 +91,23 @@ async fn serve(args: Args) -> Result<()> {
     };
     tokio::pin!(stop);
     let agent = tokio::select! {
-        started = Agent::start(options, &mut registry) => started.context("take over the state directory")?,
+        started = Agent::start(options, &mut registry) => started.context("open the state directory")?,
         () = &mut stop => return Ok(()),
     };
     let served = serve_node(&args, &agent, registry, stop).await;
-    // Also after a failure: what is attached is left as the next agent can take it.
+    // Stop even after a failure, so that the next agent can resume the attachments.
     let stopped = agent.stop().await;
     served.and(stopped.map_err(Into::into))
 }
 
-/// Until the process is asked to end.
+/// Serves the gRPC socket and metrics until the process is told to exit.
 async fn serve_node(
     args: &Args,
     agent: &Agent,
     registry: Registry,
     stop: impl Future<Output = ()>,
 ) -> Result<()> {
-    // Before the socket, at which volumes are attached as soon as it is there.
+    // Bind the metrics port first: attach requests can arrive as soon as the socket exists.
     let port = match args.listen_metrics.zip(args.metrics_tls_dir.as_deref()) {
         Some((address, dir)) => Some(MetricsPort::bind(address, Identity::load(dir)?).await?),
         None => None,
@@ -114,7 +116,7 @@ async fn serve_node(
         std::fs::create_dir_all(parent).with_context(|| format!("create {}", parent.display()))?;
     }
     let (listener, _socket) = private_socket::bind(&args.socket)?;
-    tracing::info!(node = args.node, socket = %args.socket.display(), "serves");
+    tracing::info!(node = args.node, socket = %args.socket.display(), "agent listening");
     let idle = async {
         if args.exit_when_idle { idle(agent).await } else { std::future::pending().await }
     };
@@ -139,7 +141,7 @@ async fn idle(agent: &Agent) {
     }
 }
 
-/// A client of the agent at that socket; the first call connects.
+/// Returns a client for the agent at `socket`. It connects on the first call.
 pub fn client(socket: &Path, timeout: Duration) -> AgentClient<Channel> {
     let socket = socket.to_owned();
     let connector = tower::service_fn(move |_| {

@@ -13,11 +13,11 @@ use crate::lifetime;
 pub struct Args {
     #[command(flatten)]
     disk: DiskServerArgs,
-    /// What pools may select devices by.
+    /// Device class, such as nvme, by which pools can select this disk.
     #[arg(long, value_name = "CLASS", default_value = "")]
     device_class: String,
-    /// Memory for tables of where blocks lie; those that do not fit are read from the device when
-    /// they are needed. All take some 3 GiB per TiB in use.
+    /// Memory for caching block maps; the rest are read from the device on demand. Caching all of
+    /// them takes about 3 GiB per TiB in use.
     #[arg(long, value_name = "SIZE", default_value = "192MiB")]
     table_memory: ByteSize,
 }
@@ -25,7 +25,7 @@ pub struct Args {
 pub fn run(args: Args) -> Result<()> {
     ensure!(
         args.device_class != METADATA_CLASS,
-        "--device-class is {METADATA_CLASS:?}: that is the class of metaservers, expected another"
+        "--device-class is {METADATA_CLASS:?}: this class is reserved for metaservers"
     );
     let options = args.disk.options(args.device_class, args.table_memory);
     lifetime::run_role(async {

@@ -1,26 +1,26 @@
-//! Which cluster a command is about: `--config client.toml` or CURVE_CONFIG.
+//! Cluster selection: `--config client.toml` or CURVE_CONFIG.
 
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use curve_client::{ClientConfig, MdsClient};
 
-/// The choice of a cluster, for commands that talk to one.
+/// Selects the cluster that a command talks to.
 #[derive(clap::Args, Debug)]
 pub struct ClusterArgs {
-    /// File that says where the cluster is (client.toml).
+    /// Client configuration (client.toml) with the MDS addresses and certificates.
     #[arg(long, env = "CURVE_CONFIG", value_name = "FILE", global = true)]
     pub config: Option<PathBuf>,
 }
 
-/// A command line without a cluster.
+/// Usage error: the command line does not select a cluster.
 #[derive(Debug)]
 pub struct NoCluster;
 
 impl std::fmt::Display for NoCluster {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(
-            "no cluster was named: pass --config FILE or set CURVE_CONFIG to a client.toml; \
+            "no cluster specified: pass --config FILE or set CURVE_CONFIG to a client.toml; \
              `curve playground start` writes one",
         )
     }
@@ -37,7 +37,7 @@ impl ClusterArgs {
         Ok(ClientConfig::load(self.path()?)?)
     }
 
-    /// Must be called inside the runtime. Dials nothing yet.
+    /// Must be called inside the runtime. Connects lazily.
     pub fn connect(&self) -> Result<MdsClient> {
         connect(&self.load()?)
     }
@@ -45,5 +45,5 @@ impl ClusterArgs {
 
 pub fn connect(config: &ClientConfig) -> Result<MdsClient> {
     let identity = config.identity()?;
-    MdsClient::connect(&config.mds, &identity).context("use the cluster's configuration")
+    MdsClient::connect(&config.mds, &identity).context("create the MDS client")
 }

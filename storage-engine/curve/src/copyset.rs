@@ -24,26 +24,26 @@ pub struct Args {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// List the copysets, where their replicas are, and how they fare.
+    /// List copysets with their replicas and health.
     #[command(after_help = "Example:
   curve copyset list -o json | jq '.[] | select(.health == \"error\")'")]
     List,
-    /// Let copysets go on with one replica whose majority is gone for good. What only the others had
-    /// is lost, acknowledged writes included.
+    /// Recover copysets that have permanently lost their quorum from one surviving replica. Data
+    /// that only the other replicas had is lost, including acknowledged writes.
     ///
-    /// Those others must never speak again, or be started only while the MDS is there: it has them
-    /// forget what they have.
+    /// The lost replicas must either never come back, or be started only while the MDS is
+    /// reachable, so that it can order them to discard their data.
     #[command(after_help = "Example:
-  curve copyset recover 3 7                           # says what would happen
+  curve copyset recover 3 7                           # dry run
   curve copyset recover --all --accept-data-loss")]
     Recover {
-        /// Ids, as `curve copyset list` shows them.
+        /// Copyset IDs, as shown by `curve copyset list`.
         #[arg(required_unless_present = "all", conflicts_with = "all")]
         copysets: Vec<u32>,
-        /// All that are unavailable and have a replica left.
+        /// Recover every unavailable copyset that has a surviving replica.
         #[arg(long)]
         all: bool,
-        /// Do it.
+        /// Confirm the recovery. Without this flag, only report what would be lost.
         #[arg(long)]
         accept_data_loss: bool,
     },
@@ -67,12 +67,13 @@ pub fn run(args: Args) -> Result<()> {
         let ids: Vec<u32> = chosen.iter().map(|copyset| copyset.id).collect();
         mds.recover_copysets(ids.clone()).await?;
         let json = || json!({"recovered": ids});
-        let text = || format!("{} copysets go on; `curve status` says how far\n", ids.len());
+        let text =
+            || format!("recovering {} copysets; see `curve status` for progress\n", ids.len());
         output::print(output.output, json, text)
     })
 }
 
-/// Those that can be recovered, of all or of what was asked for.
+/// Selects the copysets to recover: all recoverable ones, or those in `asked`.
 fn choose<'a>(
     known: &'a [CopysetStatus],
     asked: &[u32],
@@ -81,11 +82,11 @@ fn choose<'a>(
     if all {
         let left = known.iter().filter(|copyset| !copyset.survivor.is_empty());
         let left: Vec<_> = left.collect();
-        ensure!(!left.is_empty(), "there is no copyset to recover: `curve copyset list`");
+        ensure!(!left.is_empty(), "there is no copyset to recover: see `curve copyset list`");
         return Ok(left);
     }
     let find = |id: &u32| match known.iter().find(|copyset| copyset.id == *id) {
-        None => bail!("copyset {id} does not exist: `curve copyset list`"),
+        None => bail!("copyset {id} does not exist: see `curve copyset list`"),
         Some(copyset) if !copyset.irrecoverable.is_empty() => bail!("{}", copyset.irrecoverable),
         Some(copyset) if copyset.survivor.is_empty() => {
             bail!("copyset {id} is available: there is nothing to recover")
@@ -96,15 +97,14 @@ fn choose<'a>(
 }
 
 fn warning(chosen: &[&CopysetStatus]) -> String {
-    let mut text =
-        "this gives up data; pass --accept-data-loss if the other replicas are gone for \
-                    good:"
-            .to_owned();
+    let mut text = "recovery can lose data; pass --accept-data-loss if the other replicas are \
+                    permanently lost:"
+        .to_owned();
     for copyset in chosen {
         let others = copyset.replicas.iter().filter(|replica| replica.name != copyset.survivor);
         let others: Vec<&str> = others.map(|replica| replica.name.as_str()).collect();
         text += &format!(
-            "\n  copyset {} goes on with what {} has; what only {} had is lost",
+            "\n  copyset {} would be recovered from {}; data held only by {} is lost",
             copyset.id,
             copyset.survivor,
             others.join(" or ")
@@ -115,7 +115,7 @@ fn warning(chosen: &[&CopysetStatus]) -> String {
 
 fn replica_text(replica: &ReplicaStatus) -> String {
     let mark = match (replica.up, replica.leader) {
-        (_, true) => " (leads)",
+        (_, true) => " (leader)",
         (false, _) => " (down)",
         _ => "",
     };
@@ -126,7 +126,7 @@ fn list(copysets: &[CopysetStatus]) -> String {
     let row = |copyset: &CopysetStatus| {
         let replicas: Vec<String> = copyset.replicas.iter().map(replica_text).collect();
         let state = match copyset.health() {
-            Health::Ok => "whole",
+            Health::Ok => "healthy",
             Health::Warn => "degraded",
             Health::Error | Health::Unknown => "unavailable",
         };
@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_gives_up_data_without_having_read_whose() {
+    fn the_recovery_warning_names_the_survivor_and_the_lost_replicas() {
         let replica = |name: &str, up| ReplicaStatus { name: name.to_owned(), up, leader: false };
         let lost = CopysetStatus {
             id: 3,
@@ -169,9 +169,7 @@ mod tests {
         assert!(list(&known).contains("unavailable  a, b (down), c (down)"), "{}", list(&known));
         let chosen = choose(&known, &[], true).expect("one");
         assert_eq!(chosen, [&lost]);
-        assert!(
-            warning(&chosen).ends_with("goes on with what a has; what only b or c had is lost")
-        );
+        assert!(warning(&chosen).ends_with("recovered from a; data held only by b or c is lost"));
         assert!(choose(&known, &[3, 4], false).is_err());
         assert!(choose(&known, &[5], false).is_err());
     }

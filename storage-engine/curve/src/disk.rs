@@ -14,10 +14,10 @@ use crate::lifetime;
 use crate::output::{self, OutputArgs, table};
 use crate::status::device_json;
 
-/// Between two looks of `--wait`.
+/// Polling interval of `--wait`.
 const LOOK_PAUSE: Duration = Duration::from_millis(500);
-/// For which nobody can take a replica before that is the answer: an MDS that has just begun to lead
-/// knows of nobody, and a chunkserver may be starting again.
+/// How long a drain must stay stuck before `--wait` fails. A newly elected MDS leader has not heard
+/// from any chunkserver yet, and a chunkserver may be restarting.
 const STUCK_AFTER: Duration = Duration::from_secs(15);
 
 #[derive(clap::Args)]
@@ -35,38 +35,39 @@ pub struct Args {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// List the disks by the names of their chunkservers.
+    /// List disks by chunkserver name.
     #[command(after_help = "Example:
   curve disk list -o json | jq '.[] | select(.duty != \"serve\")'")]
     List,
-    /// Move all replicas to other disks, and give this one no more.
+    /// Move all replicas off the disks and place no new ones there.
     #[command(after_help = "Example:
   curve disk drain demo-default-1 demo-default-4 --wait")]
     Drain {
-        /// Names of chunkservers.
+        /// Chunkserver names.
         #[arg(required = true)]
         names: Vec<String>,
-        /// Wait until nothing is left.
+        /// Wait until the disks hold no replicas.
         #[arg(long)]
         wait: bool,
     },
-    /// Use a disk again. What has left it comes back as far as that evens out the cluster.
+    /// Return disks to service. Rebalancing moves replicas back as needed.
     #[command(after_help = "Example:
   curve disk undrain demo-default-1")]
     Undrain {
-        /// Names of chunkservers.
+        /// Chunkserver names.
         #[arg(required = true)]
         names: Vec<String>,
     },
-    /// Drain a disk, then forget it: the next blank one that starts under its name takes its place.
+    /// Drain disks, then remove them from the cluster. The next blank disk that starts under the
+    /// same name replaces the old one.
     #[command(visible_alias = "remove")]
     #[command(after_help = "Example:
   curve disk replace demo-default-1 --wait      # then stop it and change the disk")]
     Replace {
-        /// Names of chunkservers.
+        /// Chunkserver names.
         #[arg(required = true)]
         names: Vec<String>,
-        /// Wait until they are forgotten.
+        /// Wait until the disks are removed.
         #[arg(long)]
         wait: bool,
     },
@@ -92,8 +93,8 @@ pub fn run(args: Args) -> Result<()> {
     })
 }
 
-/// Returns once nothing is left on the disks, and, if they are to leave, they are forgotten; fails
-/// when that cannot be.
+/// Waits until the disks hold no replicas and, for `Duty::Leave`, are removed. Fails if the drain
+/// is stuck or its duty is changed.
 async fn wait_until_empty(mds: &MdsClient, names: &[String], duty: Duty) -> Result<()> {
     let terminal = std::io::stderr().is_terminal();
     let mut stuck_since = None;
@@ -102,7 +103,7 @@ async fn wait_until_empty(mds: &MdsClient, names: &[String], duty: Duty) -> Resu
         let own = status.devices.iter().filter(|disk| names.contains(&disk.name));
         let own: Vec<&DeviceStatus> = own.collect();
         if let Some(disk) = own.iter().find(|disk| disk.duty() != duty) {
-            bail!("{}: somebody else has decided otherwise meanwhile", disk.name);
+            bail!("{}: the drain was cancelled or changed by another client", disk.name);
         }
         let left: u32 = own.iter().map(|disk| disk.replicas).sum();
         if terminal {
@@ -120,9 +121,9 @@ async fn wait_until_empty(mds: &MdsClient, names: &[String], duty: Duty) -> Resu
             && stuck_since.is_some_and(|since| since.elapsed() > STUCK_AFTER)
         {
             bail!(
-                "no other disk can take all of the {} replicas that are left on {}, for lack of \
-                 room or of another failure domain: add a chunkserver and the drain goes on, or \
-                 end it with `curve disk undrain {}`",
+                "cannot move the remaining {} replicas off {}: no other disk has enough free space \
+                 in a suitable failure domain; add a chunkserver to continue the drain, or cancel \
+                 it with `curve disk undrain {}`",
                 disk.replicas,
                 disk.name,
                 disk.name
@@ -132,7 +133,7 @@ async fn wait_until_empty(mds: &MdsClient, names: &[String], duty: Duty) -> Resu
     }
 }
 
-/// As programs read it.
+/// The duty's name in JSON output.
 pub fn duty_name(duty: i32) -> &'static str {
     match Duty::try_from(duty) {
         Ok(Duty::Serve) => "serve",
@@ -142,7 +143,7 @@ pub fn duty_name(duty: i32) -> &'static str {
     }
 }
 
-/// What a disk is about.
+/// The disk's state in human-readable output.
 pub fn state(disk: &DeviceStatus) -> String {
     let left = disk.replicas;
     match disk.duty() {
@@ -169,7 +170,7 @@ fn list(disks: &[DeviceStatus]) -> String {
         ]
     };
     let rows: Vec<_> = disks.iter().map(row).collect();
-    table(&["NAME", "STATE", "HOST", "CLASS", "CAPACITY", "USED", "REPLICAS", "LEADS"], &rows)
+    table(&["NAME", "STATE", "HOST", "CLASS", "CAPACITY", "USED", "REPLICAS", "LEADERS"], &rows)
 }
 
 #[cfg(test)]
@@ -177,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_person_sees_how_far_a_drain_is_and_whether_it_can_end() {
+    fn the_list_shows_drain_progress_and_stuck_drains() {
         let disk = |name: &str, duty: Duty, replicas, stuck| DeviceStatus {
             name: name.to_owned(),
             up: true,

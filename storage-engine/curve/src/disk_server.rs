@@ -1,4 +1,4 @@
-//! What the command lines of `curve chunkserver` and `curve metaserver` have in common.
+//! Flags shared by `curve chunkserver` and `curve metaserver`.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use curve_diskserver::{DiskServerOptions, ReadPolicy, StoreOptions};
 use curve_types::{ByteSize, ParseSizeError};
 
-/// Per second. With less, each of many replicas could wait for its next part until its receiver gives up.
+/// Bytes per second. At a lower rate, with many rebuilds in parallel, a receiver could time out
+/// waiting for the next snapshot part.
 const RECOVERY_RATE_MIN: ByteSize = ByteSize(16 << 20);
 
 #[derive(clap::Args)]
@@ -14,42 +15,44 @@ pub struct DiskServerArgs {
     /// Name of this process, unique in the cluster.
     #[arg(long)]
     name: String,
-    /// Machine on which it runs: failure domain `host`.
+    /// Name of the machine, for the failure domain `host`.
     #[arg(long)]
     host: String,
-    /// Failure domain `zone`; the host if empty.
+    /// Name of the zone, for the failure domain `zone`. Defaults to the host.
     #[arg(long, default_value = "")]
     zone: String,
-    /// File or block device that holds everything, but the log if that has its own.
+    /// File or block device for the data and, without --log-device, the write-ahead log.
     #[arg(long, value_name = "FILE")]
     device: PathBuf,
-    /// Size of the file when it is created.
+    /// Size of the device file, if it has to be created.
     #[arg(long, value_name = "SIZE")]
     device_size: ByteSize,
-    /// File or block device for the log alone, on a faster disk. It is decided when the device is
-    /// formatted, and both are needed from then on.
+    /// Separate file or block device for the write-ahead log, typically on a faster disk. Fixed
+    /// when the device is formatted; both are required from then on.
     #[arg(long, value_name = "FILE")]
     log_device: Option<PathBuf>,
-    /// Size of that file when it is created.
+    /// Size of the log device file, if it has to be created.
     #[arg(long, value_name = "SIZE", default_value = "1GiB", requires = "log_device")]
     log_device_size: ByteSize,
-    /// Bytes per second that it sends at most to make replicas anew on others: 16MiB or more. Without
-    /// it, they are sent as fast as they go, and at 100 MiB/s beside clients. What a replica missed while
-    /// it was away is not limited, as clients may be writing more.
+    /// Rate limit for rebuild traffic that this server sends, in bytes per second: 16MiB or more.
+    /// By default rebuilds run at full speed, or at 100 MiB/s while there is client IO. Catch-up of
+    /// a returning replica is not limited, because clients may write faster than the limit.
     #[arg(long, value_name = "SIZE", value_parser = rate)]
     recovery_rate: Option<ByteSize>,
-    /// Have a quorum confirm at every read that this replica leads. Otherwise it reads alone for
-    /// 0.76 s after each confirmation, for which clocks must run alike to within a twentieth.
+    /// Disable lease reads and confirm leadership with a quorum on every read. A lease lasts 0.76 s
+    /// after each confirmation and assumes that clock rates differ by at most 5%.
     #[arg(long)]
     no_lease: bool,
+    /// Address to listen on for client and Raft traffic.
     #[arg(long, value_name = "ADDR", default_value = "0.0.0.0:7200")]
     listen: SocketAddr,
-    /// HOST:PORT at which others reach it.
+    /// Address at which clients and other servers reach this server.
     #[arg(long, value_name = "HOST:PORT")]
     advertise: String,
+    /// Address to serve metrics on, over mutual TLS.
     #[arg(long, value_name = "ADDR", default_value = "0.0.0.0:7209")]
     listen_metrics: SocketAddr,
-    /// HOST:PORT of every MDS.
+    /// Addresses of all MDS.
     #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', required = true)]
     mds: Vec<String>,
     /// Directory with ca.crt, tls.crt and tls.key.

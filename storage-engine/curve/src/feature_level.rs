@@ -25,18 +25,19 @@ pub struct Args {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Show the level, and the version of every server and client.
+    /// Show the feature level and the version of every server and client.
     #[command(after_help = "Example:
   curve feature-level show -o json | jq .level")]
     Show,
-    /// Keep the level from rising.
+    /// Prevent the feature level from rising.
     #[command(after_help = "Example:
   curve feature-level hold")]
     Hold {
         /// The highest level to allow. [default: the current one]
         level: Option<u32>,
     },
-    /// Let the level rise once every server and client supports the next one. That is final.
+    /// Let the level rise once every server and client supports the next one. A raised level cannot
+    /// be lowered.
     #[command(after_help = "Example:
   curve feature-level release")]
     Release,

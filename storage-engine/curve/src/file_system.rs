@@ -35,13 +35,13 @@ pub struct Args {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Make a file system.
+    /// Create a file system.
     #[command(after_help = "Example:
   curve fs create models
   export AWS_ACCESS_KEY_ID=… AWS_SECRET_ACCESS_KEY=…
   curve fs create archive --bucket curve --endpoint https://minio.example.com")]
     Create(CreateArgs),
-    /// Replace the keys of a file system's bucket, also while it is mounted.
+    /// Rotate the access keys of a file system's bucket. Works while it is mounted.
     #[command(after_help = "Example:
   export AWS_ACCESS_KEY_ID=… AWS_SECRET_ACCESS_KEY=…
   curve fs set-keys archive")]
@@ -54,7 +54,7 @@ enum Verb {
     #[command(after_help = "Example:
   curve fs show models")]
     Show { name: String },
-    /// Mount a file system, until SIGTERM.
+    /// Mount a file system and serve it in the foreground until SIGTERM.
     ///
     /// Waits until an earlier mount of the same directory has committed its changes. Exits 1 if
     /// this mount has lost a change that it had acknowledged.
@@ -63,10 +63,11 @@ enum Verb {
     Mount {
         name: String,
         directory: PathBuf,
-        /// As mount(8) has them: ro, nosuid, nodev, noexec, noatime, actimeo=SECONDS, …
+        /// Mount options, as in mount(8): ro, nosuid, nodev, noexec, noatime, actimeo=SECONDS, …
         #[arg(long, value_name = "OPTION,…", value_delimiter = ',')]
         options: Vec<String>,
-        /// For buffers, read-ahead, names and attributes together. [default: what the file system says, else 1GiB]
+        /// Total memory for write buffers, read-ahead and the metadata cache. [default: the file
+        /// system's setting, else 1GiB]
         #[arg(long, value_name = "SIZE")]
         memory: Option<ByteSize>,
         #[command(flatten)]
@@ -76,41 +77,42 @@ enum Verb {
     #[command(after_help = "Example:
   curve fs umount /mnt/models")]
     Umount { directory: PathBuf },
-    /// Read all files below directories, so that a mount with a cache has them there.
+    /// Prefetch all files under the directories into the mount's disk cache.
     #[command(after_help = "Example:
   curve fs warmup /mnt/archive/images")]
     Warmup {
         #[arg(required = true)]
         directories: Vec<PathBuf>,
     },
-    /// Show or set how much there may be in a directory, with all below it.
+    /// Show or set the quota of a directory tree.
     #[command(after_help = "Example:
   curve fs quota models /team-a --size 500Gi
   curve fs quota models /team-a")]
     Quota(QuotaArgs),
-    /// Compare all files and directories with their names, also while they are in use.
+    /// Check the consistency of inodes and directory entries. Works while the file system is in
+    /// use.
     #[command(after_help = "Example:
   curve fs check models
   curve fs check models --repair")]
     Check {
         name: String,
-        /// Mend what is wrong. What has lost its name gets one in /lost+found.
+        /// Repair inconsistencies. Disconnected files and directories are linked into /lost+found.
         #[arg(long)]
         repair: bool,
     },
-    /// Delete what no file needs any more, or list it.
+    /// Run garbage collection: delete or list orphan inodes and unreferenced blocks.
     ///
-    /// Metaservers delete most of it by themselves, but not what uploads have left in a bucket that were cut off.
-    /// To find that, all files are looked at.
+    /// Metaservers collect most garbage automatically, but not the objects that interrupted uploads
+    /// leave in a bucket. Finding those requires a scan of all files.
     #[command(after_help = "Example:
   curve fs gc archive --dry-run")]
     Gc {
         name: String,
-        /// Delete nothing.
+        /// List the garbage without deleting it.
         #[arg(long)]
         dry_run: bool,
     },
-    /// Delete a file system that nobody has mounted, with all that is in it.
+    /// Delete a file system and all its data. It must not be mounted.
     #[command(after_help = "Example:
   curve fs delete models")]
     Delete { name: String },
@@ -119,25 +121,25 @@ enum Verb {
 #[derive(clap::Args)]
 struct CreateArgs {
     name: String,
-    /// Pool that has the bytes of files. [default: the bucket that client.toml names, else `default`]
+    /// Pool that stores the file data. [default: the bucket in client.toml, else `default`]
     #[arg(long, conflicts_with = "bucket")]
     pool: Option<String>,
-    /// S3 bucket that has them instead. The MDS keep the keys that it is reached with.
+    /// S3 bucket that stores the file data instead of a pool. The MDS stores its access keys.
     #[arg(long)]
     bucket: Option<String>,
-    /// S3 server of the bucket; Amazon's where absent.
+    /// S3 endpoint. Defaults to Amazon S3.
     #[arg(long, value_name = "URL", requires = "bucket")]
     endpoint: Option<String>,
     /// Region of the bucket. [default: us-east-1]
     #[arg(long, requires = "bucket")]
     region: Option<String>,
-    /// Begins the names of all objects.
+    /// Prefix for all object keys.
     #[arg(long, requires = "bucket")]
     prefix: Option<String>,
 }
 
 impl CreateArgs {
-    /// `usual` is where files lie that nobody wants elsewhere.
+    /// `usual` is the bucket from client.toml, used when neither a pool nor a bucket is given.
     fn store(self, usual: Option<&BucketConfig>) -> Result<FileStore> {
         let Self { name: file_system, pool, bucket, endpoint, region, prefix } = self;
         let Some(name) = bucket else {
@@ -161,26 +163,27 @@ impl CreateArgs {
 #[derive(clap::Args)]
 struct QuotaArgs {
     name: String,
+    /// Path within the file system.
     #[arg(default_value = "/")]
     directory: String,
-    /// Sum of the sizes of all files; 0 for no limit.
+    /// Limit on the total size of all files; 0 for no limit.
     #[arg(long, value_name = "SIZE")]
     size: Option<ByteSize>,
-    /// Number of files and directories; 0 for no limit.
+    /// Limit on the number of files and directories; 0 for no limit.
     #[arg(long, value_name = "NUMBER")]
     files: Option<u64>,
 }
 
-/// Where and how much of what lies in buckets is kept.
+/// The local disk cache for file data stored in buckets.
 #[derive(clap::Args)]
 pub struct CacheArgs {
-    /// Keep what is read from a bucket in this directory, for the next time.
+    /// Cache data read from S3 buckets in this directory.
     #[arg(long, value_name = "DIR")]
     cache_dir: Option<PathBuf>,
-    /// Disk space for it.
+    /// Maximum size of the disk cache.
     #[arg(long, value_name = "SIZE", default_value = "10GiB", requires = "cache_dir")]
     cache_size: ByteSize,
-    /// What is written there in a second at most; 0 for no limit.
+    /// Rate limit for writes to the disk cache, in bytes per second; 0 for no limit.
     #[arg(long, value_name = "SIZE", default_value = "0", requires = "cache_dir")]
     cache_write_rate: ByteSize,
 }
@@ -197,7 +200,7 @@ impl CacheArgs {
 
 pub fn run(args: Args) -> Result<()> {
     let Args { cluster, output, verb } = args;
-    // These ask the mount, not the cluster.
+    // These commands act on a local mount and need no cluster configuration.
     match &verb {
         Verb::Warmup { directories } => return warmup::run(directories),
         Verb::Umount { directory } => {
@@ -240,14 +243,15 @@ pub fn run(args: Args) -> Result<()> {
     })
 }
 
-/// From where other tools of S3 take them, too: a command line is there for all to see.
+/// Reads the keys from the standard AWS variables. They are not flags, because other users can see
+/// a command line.
 pub fn bucket_keys() -> Result<[String; 2]> {
     let key =
         |name| std::env::var(name).with_context(|| format!("read {name} from the environment"));
     Ok([key("AWS_ACCESS_KEY_ID")?, key("AWS_SECRET_ACCESS_KEY")?])
 }
 
-/// Fails if anything is wrong, and stays so.
+/// Fails if any inconsistency remains.
 async fn check(mds: &MdsClient, name: &str, repair: bool, format: Format) -> Result<()> {
     let file_system = FileSystem::attach_briefly(mds, name, &node_name()?).await?;
     let work = async {
@@ -270,16 +274,16 @@ async fn check(mds: &MdsClient, name: &str, repair: bool, format: Format) -> Res
         || {
             let mut lines: Vec<_> = repairs.iter().chain(&faults).cloned().collect();
             if is_sound {
-                lines.push(format!("{inodes} files and directories: nothing is wrong"));
+                lines.push(format!("{inodes} files and directories: no errors found"));
             }
             lines.join("\n") + "\n"
         },
     )?;
-    ensure!(is_sound, "{} faults in {name}", faults.len());
+    ensure!(is_sound, "{} inconsistencies found in {name}", faults.len());
     Ok(())
 }
 
-/// Shows what there may be and is in a directory, once that is set if it is to be.
+/// Sets the directory's quota if a limit is given, then prints quota and usage.
 async fn quota(mds: &MdsClient, asked: QuotaArgs, format: Format) -> Result<()> {
     let QuotaArgs { name, directory, size, files } = asked;
     let file_system = FileSystem::attach_briefly(mds, &*name, &node_name()?).await?;
@@ -316,10 +320,13 @@ fn explain_quota(error: FsError, directory: &str, before: &FileQuota) -> anyhow:
     match error {
         FsError::Refused(libc::EDQUOT) => {
             let used = ByteSize(before.bytes);
-            anyhow!("{directory} has {used} in {} files: a quota cannot be less", before.inodes)
+            anyhow!(
+                "{directory} has {used} in {} files: the quota is below current usage",
+                before.inodes
+            )
         }
         FsError::Refused(libc::ENOTEMPTY) => anyhow!(
-            "{directory} is not empty and has no quota: make a directory, set its quota, and move \
+            "{directory} is not empty and has no quota: create a directory, set its quota, and move \
              the files there"
         ),
         error => error.into(),

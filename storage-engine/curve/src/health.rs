@@ -17,7 +17,7 @@ use tonic::transport::Endpoint;
 
 use crate::{agent, lifetime};
 
-/// Shorter than the period at which anyone probes.
+/// Shorter than any probe period.
 const TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(clap::Args)]
@@ -30,37 +30,44 @@ pub struct Args {
 
 #[derive(clap::Subcommand)]
 enum Process {
-    /// The MDS answers and belongs to a cluster.
+    /// Check that the MDS responds and belongs to a cluster.
     #[command(after_help = "Example:
   curve health mds --tls-dir /etc/curve/tls")]
     Mds {
+        /// Directory with ca.crt, tls.crt and tls.key.
         #[arg(long, value_name = "DIR")]
         tls_dir: PathBuf,
+        /// gRPC address of the MDS.
         #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:7100")]
         address: String,
     },
-    /// The chunkserver answers at its metrics port.
+    /// Check that the chunkserver responds on its metrics port.
     #[command(after_help = "Example:
   curve health chunkserver --tls-dir /etc/curve/tls")]
     Chunkserver {
+        /// Directory with ca.crt, tls.crt and tls.key.
         #[arg(long, value_name = "DIR")]
         tls_dir: PathBuf,
+        /// Metrics address of the chunkserver.
         #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:7209")]
         address: String,
     },
-    /// The metaserver answers at its metrics port.
+    /// Check that the metaserver responds on its metrics port.
     #[command(after_help = "Example:
   curve health metaserver --tls-dir /etc/curve/tls")]
     Metaserver {
+        /// Directory with ca.crt, tls.crt and tls.key.
         #[arg(long, value_name = "DIR")]
         tls_dir: PathBuf,
+        /// Metrics address of the metaserver.
         #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:7209")]
         address: String,
     },
-    /// The agent answers at its socket.
+    /// Check that the agent responds on its socket.
     #[command(after_help = "Example:
   curve health agent")]
     Agent {
+        /// Unix socket of the agent.
         #[arg(long, value_name = "PATH", default_value = "/run/curve/agent.sock")]
         socket: PathBuf,
     },
@@ -78,7 +85,7 @@ pub fn run(args: Args) -> Result<()> {
                 Process::Agent { socket } => agent(socket).await,
             }
         };
-        tokio::time::timeout(TIMEOUT, probe).await.context("no answer in time")?
+        tokio::time::timeout(TIMEOUT, probe).await.context("health check timed out")?
     })
 }
 
@@ -87,10 +94,10 @@ async fn mds(tls_dir: &Path, address: &str) -> Result<()> {
     let endpoint = Endpoint::from_shared(format!("https://{address}"))
         .with_context(|| format!("address {address}"))?
         .tls_config(tls::client_config(&identity, Role::Mds))
-        .context("use the certificates")?;
+        .context("configure TLS")?;
     let mut client = MdsPeerClient::new(endpoint.connect_lazy());
     let answer = client.describe(DescribeRequest {}).await;
-    let answer = answer.with_context(|| format!("ask the MDS at {address}"))?.into_inner();
+    let answer = answer.with_context(|| format!("query the MDS at {address}"))?.into_inner();
     ensure!(!answer.cluster_id.is_empty(), "the MDS does not belong to a cluster yet");
     Ok(())
 }
@@ -100,23 +107,23 @@ async fn agent(socket: &Path) -> Result<()> {
     client
         .list_attachments(ListAttachmentsRequest {})
         .await
-        .with_context(|| format!("ask the agent at {}", socket.display()))?;
+        .with_context(|| format!("query the agent at {}", socket.display()))?;
     Ok(())
 }
 
-/// Asks for metrics, which a process serves only once it runs.
+/// Requests /metrics, which a server only serves once it has started.
 async fn metrics(tls_dir: &Path, address: &str, role: Role) -> Result<()> {
     let identity = Identity::load(tls_dir)?;
     let connector = tokio_rustls::TlsConnector::from(Arc::new(client_tls(&identity)?));
     let stream = TcpStream::connect(address).await;
     let stream = stream.with_context(|| format!("connect to {address}"))?;
     let name = ServerName::try_from(role.server_name()).context("server name")?;
-    let mut stream = connector.connect(name, stream).await.context("authenticate")?;
+    let mut stream = connector.connect(name, stream).await.context("TLS handshake")?;
     stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: curve\r\nConnection: close\r\n\r\n").await?;
     let mut start = [0; 15];
-    stream.read_exact(&mut start).await.context("read the answer")?;
+    stream.read_exact(&mut start).await.context("read the HTTP response")?;
     if !start.starts_with(b"HTTP/1.1 200") {
-        bail!("the answer is {:?}", String::from_utf8_lossy(&start));
+        bail!("unexpected HTTP response {:?}", String::from_utf8_lossy(&start));
     }
     Ok(())
 }
@@ -131,5 +138,5 @@ fn client_tls(identity: &Identity) -> Result<rustls::ClientConfig> {
         .context("tls.crt")?;
     let key = PrivateKeyDer::from_pem_slice(identity.key_pem.as_bytes()).context("tls.key")?;
     let builder = rustls::ClientConfig::builder().with_root_certificates(roots);
-    builder.with_client_auth_cert(chain, key).context("use the certificates")
+    builder.with_client_auth_cert(chain, key).context("configure TLS")
 }

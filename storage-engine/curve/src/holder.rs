@@ -11,19 +11,19 @@ use curve_wire::telemetry;
 #[command(after_help = "Example:
   curve holder --socket /run/curve/holder.sock")]
 pub struct Args {
-    /// Socket to serve on.
+    /// Unix socket to listen on.
     #[arg(long, value_name = "PATH")]
     socket: PathBuf,
 }
 
-/// Without a runtime: it is to need as little as possible.
+/// Runs without an async runtime, to keep the process minimal.
 pub fn run(args: Args) -> Result<()> {
     telemetry::init_logging();
     if let Some(parent) = args.socket.parent() {
         std::fs::create_dir_all(parent).with_context(|| format!("create {}", parent.display()))?;
     }
     let (listener, _socket) = private_socket::bind_blocking(&args.socket)?;
-    tracing::info!(socket = %args.socket.display(), "keeps devices");
+    tracing::info!(socket = %args.socket.display(), "holder listening");
     holder::hold(&listener);
     Ok(())
 }

@@ -1,5 +1,4 @@
-//! When a process starts, stops and dies: logging and runtime of the long-running roles, signals,
-//! the parent's death.
+//! Process lifecycle: logging and runtime setup, stop signals, and exiting with the parent.
 
 use std::num::NonZero;
 
@@ -10,13 +9,13 @@ use nix::sys::signal::Signal;
 use nix::unistd::getppid;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// What tokio calls the setting that comes before ours.
+/// Tokio's own variable, which overrides our default.
 const WORKER_THREADS: &str = "TOKIO_WORKER_THREADS";
 
 /// Lets the kernel kill this process when its parent dies.
 pub fn end_with_parent(parent: i32) -> Result<()> {
-    set_pdeathsig(Signal::SIGKILL).context("ask to be killed with the parent")?;
-    // It may have died before the kernel was asked.
+    set_pdeathsig(Signal::SIGKILL).context("set the parent-death signal")?;
+    // The parent may have died before the signal was set.
     ensure!(getppid().as_raw() == parent, "the parent process {parent} is gone");
     Ok(())
 }
@@ -28,7 +27,7 @@ pub fn run_role(role: impl Future<Output = Result<()>>) -> Result<()> {
     block_on(role)
 }
 
-/// Runs one command of the command line.
+/// Runs a one-shot CLI command.
 pub fn run_command(command: impl Future<Output = Result<()>>) -> Result<()> {
     curve_wire::tls::install_crypto_provider();
     block_on(command)
@@ -37,19 +36,19 @@ pub fn run_command(command: impl Future<Output = Result<()>>) -> Result<()> {
 fn block_on(work: impl Future<Output = Result<()>>) -> Result<()> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     if std::env::var_os(WORKER_THREADS).is_none() {
-        // The others are for disks, neighbours and applications. On two cores a second thread of
-        // each process took the processor from the first one of another.
+        // Leave half of the cores to disk threads, other servers and applications. On two cores, a
+        // second worker per process preempted the first worker of another process.
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
         builder.worker_threads(cores.div_ceil(2));
     }
     let runtime = builder.enable_all().build().context("start the runtime")?;
     let result = runtime.block_on(work);
-    // Threads that still block, on a disk or a dead mount, end with the process.
+    // Do not wait for threads that are blocked on a disk or a dead mount.
     runtime.shutdown_background();
     result
 }
 
-/// Resolves at SIGTERM or SIGINT. Listens from the moment it is called, not first awaited.
+/// Resolves on SIGTERM or SIGINT. The handlers are installed by the call, not by the first poll.
 pub fn stop_signal() -> Result<impl Future<Output = ()> + Send + 'static> {
     let mut terminate = signal(SignalKind::terminate()).context("listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("listen for SIGINT")?;

@@ -1,5 +1,5 @@
-//! `curve`: every role of the storage engine and its command line. Wiring only: what a role does
-//! is in its crate.
+//! `curve`: the storage engine's server roles and its CLI. Wiring only: each role is implemented in
+//! its own crate.
 
 mod agent;
 mod chunkserver;
@@ -32,12 +32,12 @@ use crate::cluster::NoCluster;
 use crate::output::print_error;
 use crate::playground::BadPlan;
 
-/// Frames come and go from 4 KiB to a few MiB on every thread: the system's allocator spends more on
-/// that, and gives memory back to the kernel only to ask for it again (docs/performance.md).
+/// Frames of 4 KiB to a few MiB are allocated and freed on every thread. The system allocator is
+/// slower at this, and returns memory to the kernel only to request it again (docs/performance.md).
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Exit status of a command line that makes no sense; clap uses the same.
+/// Exit status for usage errors, the same as clap's.
 const USAGE: u8 = 2;
 
 /// Curve: replicated block storage and shared file systems.
@@ -50,7 +50,7 @@ const USAGE: u8 = 2;
   curve volume create data --size 1Gi
   curve volume export data --nbd unix:/tmp/data.sock")]
 struct Cli {
-    /// End when the process of this id does: set for the children of a playground.
+    /// Exit when the process with this ID exits. Set for a playground's child processes.
     #[arg(long, hide = true, global = true)]
     parent_pid: Option<i32>,
     #[command(subcommand)]
@@ -59,41 +59,41 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Serve cluster metadata.
+    /// Run a metadata service (MDS) replica, which manages the cluster.
     Mds(Box<mds::Args>),
-    /// Serve one disk.
+    /// Run a chunkserver, which stores block data on one disk.
     Chunkserver(Box<chunkserver::Args>),
-    /// Serve the directories of file systems.
+    /// Run a metaserver, which stores file system metadata.
     Metaserver(Box<metaserver::Args>),
-    /// Own the attachments of this node.
+    /// Run the node agent, which attaches volumes and mounts file systems.
     Agent(agent::Args),
-    /// Keep the devices of this node's agent while that is replaced.
+    /// Run the holder, which keeps this node's devices and mounts open across agent restarts.
     Holder(holder::Args),
-    /// Exit 0 if a process on this machine is serving: for probes.
+    /// Exit 0 if a local server is healthy; for readiness probes.
     Health(health::Args),
-    /// Run a whole cluster on loopback, for trying, testing and measuring.
+    /// Run a complete cluster on loopback, for evaluation, tests and benchmarks.
     Playground(playground::Args),
-    /// Create, list, grow, delete, export and attach volumes.
+    /// Create, list, resize, delete, export and attach volumes.
     Volume(volume::Args),
     /// Create, list, mount and delete file systems.
     Fs(file_system::Args),
     /// Create, list and delete pools.
     Pool(pool::Args),
-    /// Bring back a cluster whose MDS have lost everything.
+    /// Restore a cluster after all MDS have lost their data.
     Cluster(restore::Args),
-    /// List copysets, and recover those that have lost their quorum for good.
+    /// List copysets, and recover those that have permanently lost their quorum.
     Copyset(copyset::Args),
-    /// List disks, and move data off them.
+    /// List, drain and replace disks.
     Disk(disk::Args),
-    /// Pause and resume what the cluster does by itself with data that is there.
+    /// Pause and resume background repair, draining, balancing and scrubbing.
     Scheduler(scheduler::Args),
-    /// Read all blocks, repair what is damaged, and compare the replicas.
+    /// Verify checksums, repair corrupt blocks and compare replicas.
     Scrub(scrub::Args),
     /// Show the versions in use, and hold or release the cluster's feature level.
     FeatureLevel(feature_level::Args),
-    /// Say how the cluster is.
+    /// Show cluster health, capacity and IO rates.
     Status(status::Args),
-    /// Print the completion script of a shell.
+    /// Print a shell completion script.
     #[command(after_help = "Example:
   source <(curve completion bash)")]
     Completion { shell: Shell },

@@ -16,33 +16,38 @@ use crate::lifetime;
     --peer mds-0,10.0.0.1:7100,10.0.0.1:7101 --peer mds-1,10.0.0.2:7100,10.0.0.2:7101 \\
     --peer mds-2,10.0.0.3:7100,10.0.0.3:7101")]
 pub struct Args {
-    /// Name of this process; one of the peers.
+    /// Name of this MDS; must match one --peer.
     #[arg(long)]
     name: String,
-    /// Directory of the device file.
+    /// Directory for the device file.
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// Size of the device file when it is created.
+    /// Size of the device file, if it has to be created.
     #[arg(long, value_name = "SIZE", default_value_t = Plain(DEVICE_SIZE_DEFAULT))]
     device_size: Plain,
-    /// Every member of the group, this one included: NAME,GRPC_HOST:PORT,RAFT_HOST:PORT.
+    /// NAME,GRPC_HOST:PORT,RAFT_HOST:PORT of an MDS. Repeat for every member, including this one.
     #[arg(long = "peer", value_name = "PEER", required = true)]
     peers: Vec<Peer>,
+    /// Address to listen on for gRPC requests.
     #[arg(long, value_name = "ADDR", default_value = "0.0.0.0:7100")]
     listen_grpc: SocketAddr,
+    /// Address to listen on for Raft traffic.
     #[arg(long, value_name = "ADDR", default_value = "0.0.0.0:7101")]
     listen_raft: SocketAddr,
+    /// Address to serve metrics on, over mutual TLS.
     #[arg(long, value_name = "ADDR", default_value = "0.0.0.0:7109")]
     listen_metrics: SocketAddr,
     /// Directory with ca.crt, tls.crt, tls.key and cluster.key.
     #[arg(long, value_name = "DIR")]
     tls_dir: PathBuf,
+    /// Name of the cluster.
     #[arg(long, value_name = "NAME")]
     cluster_name: String,
-    /// Silence after which a chunkserver's replicas are re-created elsewhere.
+    /// Time without a heartbeat after which a chunkserver is marked out and its replicas are
+    /// rebuilt elsewhere.
     #[arg(long, value_name = "SECONDS", default_value_t = OUT_AFTER_DEFAULT.as_secs())]
     out_after_secs: u64,
-    /// Have a quorum confirm at every read that this replica leads, as `curve chunkserver` does.
+    /// Disable lease reads and confirm leadership with a quorum on every read.
     #[arg(long)]
     no_lease: bool,
     /// Do not raise the cluster's feature level above this, so that a rollback stays possible.
@@ -50,7 +55,7 @@ pub struct Args {
     feature_level: Option<u32>,
 }
 
-/// A size that prints as it is read.
+/// A size that is displayed without a space, as it is typed on a command line.
 #[derive(Clone, Copy, Debug)]
 pub struct Plain(pub ByteSize);
 

@@ -1,4 +1,4 @@
-//! What people and programs see: tables, JSON, errors.
+//! Output formatting: tables, JSON and errors.
 
 use anyhow::{Context, Result};
 use curve_wire::proto::IoRates;
@@ -7,17 +7,17 @@ use serde_json::{Value, json};
 /// How results are printed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, clap::ValueEnum)]
 pub enum Format {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Table,
-    /// For programs.
+    /// Machine-readable JSON.
     Json,
 }
 
-/// The choice of a format, for commands that print.
+/// Selects the output format.
 #[derive(clap::Args, Debug)]
 pub struct OutputArgs {
-    /// How to print the result.
+    /// Output format.
     #[arg(short, long, value_enum, default_value_t, global = true)]
     pub output: Format,
 }
@@ -40,7 +40,7 @@ pub fn table(head: &[&str], rows: &[Vec<String>]) -> String {
     text
 }
 
-/// How many, in few characters: 640, 1.1k, 12k.
+/// Formats a count compactly: 640, 1.1k, 12k.
 pub fn count_text(count: u64) -> String {
     match count {
         ..1000 => count.to_string(),
@@ -61,7 +61,7 @@ pub fn rates_json(rates: &IoRates) -> Value {
     })
 }
 
-/// Prints one or the other. A reader that has gone away is not an error.
+/// Prints `json` or `text`, depending on `format`. A broken pipe is not an error.
 pub fn print(
     format: Format,
     json: impl FnOnce() -> Value,
@@ -85,7 +85,7 @@ pub fn print_error(error: &anyhow::Error) {
     eprintln!("error: {error:#}");
 }
 
-/// Bytes of an id as people know it.
+/// Formats a binary UUID. Returns an empty string if it is nil or malformed.
 pub fn id_text(bytes: &[u8]) -> String {
     match uuid::Uuid::from_slice(bytes) {
         Ok(id) if !id.is_nil() => id.to_string(),

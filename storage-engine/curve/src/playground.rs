@@ -1,7 +1,8 @@
-//! `curve playground`: a whole cluster as child processes on loopback. `plan` says what runs and
-//! where, `pki` makes its certificates, `child` keeps a process running, `metrics` counts that,
-//! `ready` waits until IO would succeed. `s3` says in which bucket file systems have their files, and
-//! `s3_server` can be the server of it.
+//! `curve playground`: a complete cluster as child processes on loopback.
+//!
+//! `plan` assigns names and ports, `pki` issues certificates, `child` supervises one process,
+//! `metrics` exports the children's state, and `ready` waits until the cluster can serve IO. `s3`
+//! selects the bucket for file data, and `s3_server` is the embedded server for it.
 
 mod child;
 mod metrics;
@@ -38,7 +39,7 @@ use ready::Found;
 use s3::S3;
 use s3_server::S3Server;
 
-/// All children together get this long to end by themselves.
+/// Time that children get to exit after SIGTERM before they are killed.
 const GRACE: Duration = Duration::from_secs(10);
 
 #[derive(clap::Args)]
@@ -54,13 +55,13 @@ pub struct Args {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Run until SIGTERM; print one line of JSON when volumes can be used. Started again on the
-    /// same directory it has all data.
+    /// Run a cluster until SIGTERM, and print one line of JSON when it is ready. Data persists
+    /// across restarts in the same directory.
     #[command(after_help = "Example:
   curve playground start --dir /var/tmp/curve --chunkservers 4
   curve playground start --dir /var/tmp/curve --metaservers 3 --s3 embedded")]
     Start(StartArgs),
-    /// Be the S3 server of a playground that runs: its child.
+    /// Run the embedded S3 server as a child of a playground.
     #[command(hide = true)]
     #[command(after_help = "Example:
   curve playground serve-s3 --dir /var/tmp/curve")]
@@ -72,35 +73,37 @@ enum Verb {
 
 #[derive(clap::Args)]
 struct StartArgs {
-    /// Holds everything: devices, certificates, logs, client.toml.
+    /// Directory for devices, certificates, logs and client.toml.
     #[arg(long)]
     dir: PathBuf,
-    /// MDS processes: 1 or 3. Cannot change later. [default: 3]
+    /// Number of MDS: 1 or 3. Cannot be changed later. [default: 3]
     #[arg(long, value_name = "N")]
     mds: Option<u32>,
-    /// Chunkservers, at least 3; more later adds some. [default: 3]
+    /// Number of chunkservers: at least 3. Can be increased later. [default: 3]
     #[arg(long, value_name = "N")]
     chunkservers: Option<u32>,
-    /// Metaservers, for file systems: none or at least 3; more later adds some. [default: 0]
+    /// Number of metaservers, needed for file systems: 0 or at least 3. Can be increased later.
+    /// [default: 0]
     #[arg(long, value_name = "N")]
     metaservers: Option<u32>,
-    /// Have file systems put their files into an S3 bucket: `embedded`, or http://HOST:PORT[/BUCKET].
+    /// Store file data in an S3 bucket: `embedded`, or http://HOST:PORT[/BUCKET].
     ///
-    /// `embedded` is a server that the playground runs. Another one is reached with the keys in
-    /// AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and has to have the bucket: `playground` if none is
-    /// named. Needs metaservers, and cannot change later.
+    /// `embedded` starts a built-in S3 server. An external server is accessed with the keys in
+    /// AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and the bucket (`playground` by default) must
+    /// exist. Requires metaservers, and cannot be changed later.
     #[arg(long, value_name = "embedded|URL")]
     s3: Option<String>,
     /// Size of each new chunkserver's device file.
     #[arg(long, value_name = "SIZE", default_value = "4Gi")]
     device_size: ByteSize,
-    /// Give each new chunkserver's log a device file of its own, of this size.
+    /// Put each new chunkserver's write-ahead log in a separate device file of this size.
     #[arg(long, value_name = "SIZE")]
     log_device_size: Option<ByteSize>,
-    /// Silence after which a chunkserver's replicas are re-created elsewhere.
+    /// Time without a heartbeat after which a chunkserver is marked out and its replicas are
+    /// rebuilt elsewhere.
     #[arg(long, value_name = "SECONDS", default_value_t = 600)]
     out_after_secs: u64,
-    /// Have a quorum confirm every read instead of trusting that clocks run alike.
+    /// Disable lease reads, which assume bounded clock drift, and confirm every read with a quorum.
     #[arg(long)]
     no_lease: bool,
     /// Do not raise the feature level above this, so that an older version can still start here.
@@ -115,7 +118,7 @@ pub fn run(args: Args) -> Result<()> {
     };
     curve_wire::telemetry::init_logging();
     curve_wire::tls::install_crypto_provider();
-    // One thread: children are told to die with the thread that started them.
+    // Single-threaded, because the parent-death signal fires when the spawning thread exits.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.context("start the runtime")?;
     LocalSet::new().block_on(&runtime, start(args))
@@ -160,13 +163,13 @@ async fn start(args: StartArgs) -> Result<()> {
     let outcome = tokio::select! {
         () = stop => Ok(()),
         failed = run_until_failure(&dir, &plan, &pids) => failed,
-        Some(failed) = children.join_next() => failed.context("a child's task")?,
+        Some(failed) = children.join_next() => failed.context("join a child's supervisor task")?,
         failed = MetricsPort::serve(Some(port), Arc::new(registry)) => Ok(failed?),
     };
     ending.send_replace(true);
     let ended = async { while children.join_next().await.is_some() {} };
     if tokio::time::timeout(GRACE * 2, ended).await.is_err() {
-        bail!("children did not end");
+        bail!("timed out waiting for child processes to exit");
     }
     outcome
 }
@@ -176,9 +179,9 @@ async fn serve_s3(dir: PathBuf) -> Result<()> {
     let Some(S3 { port: Some(port), bucket }) = Plan::load(&dir)?.s3 else {
         bail!("the playground in {} has no S3 server", dir.display());
     };
-    let server = S3Server::open(&dir.join("s3"), bucket).context("open its directory")?;
+    let server = S3Server::open(&dir.join("s3"), bucket).context("open the S3 directory")?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
-    let listener = listener.with_context(|| format!("listen at port {port}"))?;
+    let listener = listener.with_context(|| format!("listen on port {port}"))?;
     tokio::select! {
         () = stop => {}
         () = server.serve(listener) => {}
@@ -241,7 +244,7 @@ fn running<'a>(server: &'a DiskServer, pids: &Pids, found: &Found) -> Running<'a
     Running { name, pid, device_id, address: plan::loopback(*data) }
 }
 
-/// The one line on stdout.
+/// The JSON line printed on stdout when the cluster is ready.
 #[derive(Serialize)]
 struct Ready<'a> {
     ready: bool,
@@ -258,7 +261,7 @@ struct Ready<'a> {
     s3: Option<Place<'a>>,
 }
 
-/// Where `curve fs create` puts files.
+/// The default bucket of `curve fs create`.
 #[derive(Serialize)]
 struct Place<'a> {
     endpoint: &'a str,
@@ -268,7 +271,7 @@ struct Place<'a> {
 #[derive(Serialize)]
 struct Running<'a> {
     name: &'a str,
-    /// At this moment; `DIR/pids.json` follows restarts.
+    /// The current PID; `DIR/pids.json` tracks restarts.
     pid: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     device_id: Option<String>,

@@ -26,40 +26,41 @@ pub struct Args {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Make a pool.
+    /// Create a pool.
     #[command(after_help = "Example:
   curve pool create fast --replicas 3 --failure-domain zone --device-class nvme")]
     Create {
         name: String,
-        /// Copies of each block; at least 3.
+        /// Number of replicas; at least 3.
         #[arg(long, default_value_t = REPLICAS_MIN)]
         replicas: u32,
-        /// What no two copies may share.
+        /// Failure domain; each replica is placed in a different one.
         #[arg(long, value_enum, default_value_t)]
         failure_domain: Domain,
         /// Use only devices of this class.
         #[arg(long, value_name = "CLASS", default_value = "")]
         device_class: String,
-        /// What the volumes may have in all, in percent of what the pool can store: 100 (no
+        /// Limit on the total size of all volumes, as a percentage of pool capacity: 100 (no
         /// overcommit, the default) to 2000.
         #[arg(long, value_name = "PERCENT")]
         overcommit_percent: Option<u32>,
     },
-    /// Change what the volumes of a pool may have in all.
+    /// Change a pool's overcommit limit.
     ///
-    /// Volumes that are there stay as they are: below what they have, none is made or grown.
+    /// Existing volumes are not affected. While they exceed the limit, no volume can be created or
+    /// expanded.
     #[command(after_help = "Example:
   curve pool set-overcommit fast 200")]
     SetOvercommit {
         name: String,
-        /// In percent of what the pool can store: 100 (no overcommit) to 2000.
+        /// Percentage of pool capacity: 100 (no overcommit) to 2000.
         percent: u32,
     },
     /// List all pools.
     #[command(after_help = "Example:
   curve pool list")]
     List,
-    /// Delete a pool without volumes.
+    /// Delete a pool. It must have no volumes.
     #[command(after_help = "Example:
   curve pool delete fast")]
     Delete { name: String },
@@ -81,7 +82,7 @@ impl From<Domain> for proto::FailureDomain {
     }
 }
 
-/// Name of a failure domain as people write it.
+/// The failure domain's name, as in `--failure-domain`.
 pub fn domain_name(domain: i32) -> &'static str {
     match proto::FailureDomain::try_from(domain) {
         Ok(proto::FailureDomain::Zone) => "zone",
@@ -116,7 +117,7 @@ pub fn run(args: Args) -> Result<()> {
     })
 }
 
-/// The pool of that name with another overcommit.
+/// Builds a request that changes only the overcommit of the named pool.
 fn with_overcommit(pools: &[proto::PoolStatus], name: &str, percent: u32) -> Result<CreatePool> {
     let known = || pools.iter().filter_map(|status| status.pool.as_ref());
     let Some(pool) = known().find(|pool| pool.name == name) else {
@@ -205,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_shows_what_is_stored_beside_what_was_promised() {
+    fn the_table_shows_used_and_provisioned_space() {
         let text = pool_table(&pools());
         let row: Vec<&str> = text.lines().nth(1).expect("a row").split_whitespace().collect();
         assert_eq!(row[5..].join(" "), "10 GiB 8 GiB 15 GiB 200 %", "{text}");

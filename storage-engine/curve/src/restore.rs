@@ -22,16 +22,16 @@ pub struct Args {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Bring a cluster back whose MDS have all lost their directories, with the copy of their state
-    /// that chunkservers keep.
+    /// Restore a cluster whose MDS have all lost their data, from the copy of the MDS state that
+    /// chunkservers keep.
     ///
-    /// What was created, grown or changed in the last seconds before is lost, and every volume must
-    /// be attached anew.
+    /// Metadata changes from the last seconds before the failure are lost, and every volume must be
+    /// reattached.
     #[command(after_help = "Example:
-  curve cluster restore                       # says what would happen
+  curve cluster restore                       # dry run
   curve cluster restore --accept-data-loss")]
     Restore {
-        /// Do it.
+        /// Confirm the restore. Without this flag, only report what would happen.
         #[arg(long)]
         accept_data_loss: bool,
     },
@@ -42,7 +42,7 @@ pub fn run(args: Args) -> Result<()> {
     cluster.path()?;
     lifetime::run_command(async move {
         cluster.connect()?.restore_cluster(accept_data_loss).await?;
-        let text = || "the cluster is back; `curve status` says how it is\n".to_owned();
+        let text = || "cluster restored; check its health with `curve status`\n".to_owned();
         output::print(output.output, || json!({"restored": true}), text)
     })
 }

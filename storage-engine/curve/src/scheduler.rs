@@ -24,34 +24,35 @@ pub struct Args {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Let schedulers begin nothing more; what they have begun is finished, but for a scrub.
+    /// Stop schedulers from starting new operations. Running operations finish, except scrubs,
+    /// which are suspended.
     #[command(after_help = "Example:
   curve scheduler pause repair balance
   curve scheduler pause                # all")]
     Pause { schedulers: Vec<Scheduler> },
-    /// Let them go on.
+    /// Resume paused schedulers.
     #[command(after_help = "Example:
   curve scheduler resume balance
   curve scheduler resume               # all")]
     Resume { schedulers: Vec<Scheduler> },
-    /// List the schedulers, what they do, and which are paused.
+    /// List the schedulers and whether they are paused.
     #[command(after_help = "Example:
   curve scheduler list -o json | jq '.[] | select(.paused)'")]
     List,
 }
 
-/// As the MDS names them.
+/// The names match those in the MDS.
 #[derive(Clone, Copy, ValueEnum)]
 enum Scheduler {
-    /// Re-creates the replicas of chunkservers that are out
+    /// Rebuilds the replicas of chunkservers that are marked out
     Repair,
-    /// Moves replicas off chunkservers that are drained
+    /// Moves replicas off draining chunkservers
     Drain,
-    /// Moves replicas until all chunkservers are about equally full
+    /// Moves replicas to even out disk usage
     Balance,
-    /// Spreads leadership, and hands it back after a restart
+    /// Balances Raft leaders, and moves them back after a restart
     Leaders,
-    /// Reads all blocks now and then and compares replicas; one that is under way stands still too
+    /// Periodically verifies all blocks and compares replicas; pausing suspends running scrubs
     Scrub,
 }
 
@@ -104,7 +105,7 @@ fn list(status: &ClusterStatus) -> String {
         vec![scheduler.name(), state.to_owned(), scheduler.what()]
     };
     let rows: Vec<_> = Scheduler::value_variants().iter().map(row).collect();
-    table(&["NAME", "STATE", "DOES"], &rows)
+    table(&["NAME", "STATE", "DESCRIPTION"], &rows)
 }
 
 #[cfg(test)]
@@ -112,12 +113,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_person_sees_which_are_paused() {
+    fn the_list_shows_which_schedulers_are_paused() {
         let status =
             ClusterStatus { paused_schedulers: vec!["balance".to_owned()], ..Default::default() };
         let text = list(&status);
         assert!(text.contains("balance  paused"), "{text}");
-        assert!(text.contains("repair   running  Re-creates"), "{text}");
+        assert!(text.contains("repair   running  Rebuilds"), "{text}");
         assert_eq!(text.lines().count(), 6);
     }
 }

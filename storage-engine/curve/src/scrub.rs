@@ -16,7 +16,7 @@ use crate::cluster::ClusterArgs;
 use crate::lifetime;
 use crate::output::{self, OutputArgs, id_text, table, time_text};
 
-/// Between two looks of `--wait`.
+/// Polling interval of `--wait`.
 const LOOK_PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(clap::Args)]
@@ -34,38 +34,38 @@ pub struct Args {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Scrub now, before what is due and whatever the schedule says.
+    /// Start a scrub now, ahead of periodic scrubs and regardless of the schedule.
     #[command(after_help = "Example:
   curve scrub start                  # everything
   curve scrub start --volume data --wait")]
     Start {
-        /// Only the copysets that hold this volume; others of its blocks are read with it.
+        /// Scrub only the copysets that store this volume, including their blocks of other volumes.
         #[arg(long, value_name = "NAME")]
         volume: Option<String>,
-        /// Wait for the end and print what was found.
+        /// Wait for the scrub to finish and print the results.
         #[arg(long)]
         wait: bool,
     },
-    /// Say when each copyset was scrubbed, how far it is now, and what was found.
+    /// Show each copyset's scrub progress and the results of its last scrub.
     #[command(after_help = "Example:
   curve scrub status -o json | jq '.copysets[] | select(.last.replicas == \"differ\")'")]
     Status {
-        /// Only the copysets that hold this volume.
+        /// Show only the copysets that store this volume.
         #[arg(long, value_name = "NAME")]
         volume: Option<String>,
     },
-    /// Let scrubs run in windows only. Without a schedule they run at any time, slowly.
+    /// Restrict scrubs to time windows. Without a schedule they run at any time, at a low rate.
     #[command(after_help = "Example:
-  curve scrub schedule '0 1 * * *' --window 5h     # every night from 1:00 UTC on
+  curve scrub schedule '0 1 * * *' --window 5h     # every night from 01:00 UTC
   curve scrub schedule --always")]
     Schedule {
-        /// MINUTE HOUR DAY MONTH WEEKDAY, as cron has it, in UTC: when windows open.
+        /// Start of each window as a cron expression in UTC: MINUTE HOUR DAY MONTH WEEKDAY.
         #[arg(required_unless_present = "always", requires = "window")]
         cron: Option<String>,
-        /// How long each window is open: 5h, 30m, 1d.
+        /// Length of each window, such as 30m, 5h or 1d.
         #[arg(long, value_name = "TIME", value_parser = parse_window)]
         window: Option<u64>,
-        /// No windows.
+        /// Remove the schedule and allow scrubs at any time.
         #[arg(long, conflicts_with_all = ["cron", "window"])]
         always: bool,
     },
@@ -97,7 +97,7 @@ pub fn run(args: Args) -> Result<()> {
     })
 }
 
-/// Seconds.
+/// Parses a window length into seconds.
 fn parse_window(text: &str) -> Result<u64, String> {
     let wrong = || format!("window is {text:?}: expected a number with s, m, h or d, such as 5h");
     let unit = text.chars().next_back().ok_or_else(wrong)?;
@@ -134,7 +134,7 @@ async fn wait_for_end(mds: &MdsClient, volume: Option<&str>) -> Result<Scrubs> {
     }
 }
 
-/// What a copyset's scrub is about.
+/// The scrub state of a copyset, as shown in tables and JSON.
 fn state(scrubs: &Scrubs, scrub: &CopysetScrub) -> &'static str {
     match &scrub.running {
         Some(running) if scrubs.paused || !(running.requested || scrubs.open) => "held",
@@ -145,7 +145,7 @@ fn state(scrubs: &Scrubs, scrub: &CopysetScrub) -> &'static str {
     }
 }
 
-/// Percent of the chunks that all replicas have read.
+/// Percentage of chunks read, averaged over the replicas.
 fn progress(running: &RunningScrub) -> u64 {
     let parts = running.replicas.iter().map(|replica| match replica.report {
         Some(report) if report.ended => 100,
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn a_person_sees_what_runs_and_what_was_found() {
+    fn the_status_shows_progress_and_results() {
         let half = ScrubReport { chunks: 10, chunks_read: 5, ..ScrubReport::default() };
         let whole = ScrubReport { ended: true, ..ScrubReport::default() };
         let replicas = vec![replica("a", half), replica("b", whole)];

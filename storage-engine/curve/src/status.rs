@@ -14,7 +14,7 @@ use crate::lifetime;
 use crate::output::{self, OutputArgs, count_text, id_text, rates_json};
 use crate::pool::{domain_name, pool_json};
 
-/// Somebody waits at the terminal.
+/// Short, because the command is interactive.
 const DEADLINE: Duration = Duration::from_secs(10);
 
 #[derive(clap::Args)]
@@ -35,7 +35,7 @@ pub fn run(args: Args) -> Result<()> {
     })
 }
 
-/// As programs read it.
+/// The health's name in JSON output.
 pub fn health_name(health: i32) -> &'static str {
     match Health::try_from(health) {
         Ok(Health::Ok) => "ok",
@@ -60,7 +60,7 @@ fn status_text(status: &proto::ClusterStatus) -> String {
     let (whole, degraded, unavailable) =
         (status.copysets_whole, status.copysets_degraded, status.copysets_unavailable);
     lines.push(format!(
-        "block      {up}/{} up   {} copysets: {whole} whole, {degraded} degraded, {unavailable} \
+        "block      {up}/{} up   {} copysets: {whole} healthy, {degraded} degraded, {unavailable} \
          unavailable",
         status.devices.len(),
         whole + degraded + unavailable
@@ -98,8 +98,8 @@ fn pool_line(status: &proto::PoolStatus) -> String {
     let pool = status.pool.clone().unwrap_or_default();
     let percent = |bytes: u64| (bytes * 100).checked_div(status.logical_capacity).unwrap_or(0);
     format!(
-        "pool       {}  replicas {} by {}   {} logical  {} used ({} %)  {} in volumes ({} %, at \
-         most {} %)",
+        "pool       {}  replicas {} by {}   {} logical  {} used ({} %)  {} provisioned ({} %, \
+         limit {} %)",
         pool.name,
         pool.replicas,
         domain_name(pool.failure_domain),
@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_person_sees_what_is_wrong_first() {
+    fn the_status_starts_with_health_and_its_reasons() {
         let status = proto::ClusterStatus {
             cluster_name: "demo".into(),
             version: "0.1.0".into(),
@@ -211,9 +211,9 @@ mod tests {
         let text = status_text(&status);
         assert!(text.starts_with("cluster demo  0.1.0  HEALTH_WARN: 1 of 3 chunkservers down\n"));
         assert!(text.contains("mds        1/1  leader mds-0\n"), "{text}");
-        assert!(text.contains("8 copysets: 0 whole, 8 degraded, 0 unavailable\n"), "{text}");
+        assert!(text.contains("8 copysets: 0 healthy, 8 degraded, 0 unavailable\n"), "{text}");
         assert!(text.contains("drain      cs-1 (draining, 5 replicas left)\n"), "{text}");
-        let pool = "10 GiB logical  8 GiB used (80 %)  15 GiB in volumes (150 %, at most 200 %)\n";
+        let pool = "10 GiB logical  8 GiB used (80 %)  15 GiB provisioned (150 %, limit 200 %)\n";
         assert!(text.contains(pool), "{text}");
         let clients = "clients    1 attached volume, 0 mounts   read 120 MiB/s 3.1k IOPS   write \
                        48 MiB/s 640 IOPS\n";

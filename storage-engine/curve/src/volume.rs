@@ -36,23 +36,24 @@ pub struct Args {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Make a volume; done if there is one of that name, pool, size and limits.
+    /// Create a volume. Succeeds if one with the same name, pool, size and limits exists.
     #[command(after_help = "Example:
   curve volume create data --size 10Gi
   curve volume create slow --size 10Gi --iops 500 --bytes-per-second 50Mi
   curve volume create copy --from data@nightly")]
     Create {
         name: String,
-        /// For example 512Mi or 10Gi; with --from that of the snapshot, if it is not given.
+        /// Size, such as 512Mi or 10Gi. With --from, defaults to the snapshot's size.
         #[arg(long, required_unless_present = "from")]
         size: Option<ByteSize>,
-        /// By default "default", or with --from that of the snapshot.
+        /// Pool. Defaults to "default", or with --from to the snapshot's pool.
         #[arg(long)]
         pool: Option<String>,
-        /// A snapshot whose data the volume begins with. It takes no longer for more data.
+        /// Clone this snapshot. The time this takes does not depend on the amount of data.
         #[arg(long, value_name = "VOLUME@SNAPSHOT")]
         from: Option<SnapshotName>,
-        /// Go on to another disk after so many bytes, a power of two from 64Ki to 4Mi (the default).
+        /// Consecutive bytes stored in one chunk before moving on to another disk: a power of two
+        /// from 64Ki to 4Mi (the default).
         #[arg(long, value_name = "SIZE", conflicts_with = "from")]
         stripe_unit: Option<StripeUnit>,
         #[command(flatten)]
@@ -66,19 +67,19 @@ enum Verb {
     #[command(after_help = "Example:
   curve volume show data")]
     Show { name: String },
-    /// Grow a volume. Its device on this machine grows, too.
+    /// Expand a volume, and its block device if it is attached on this machine.
     #[command(after_help = "Example:
   curve volume resize data --size 20Gi")]
     Resize {
         name: String,
-        /// The new size; not below the present one.
+        /// New size; volumes cannot shrink.
         #[arg(long)]
         size: ByteSize,
         #[command(flatten)]
         state: attach::StateArgs,
     },
-    /// Limit a volume's IO; limits that are not named stay. Who has it attached follows within ten
-    /// seconds.
+    /// Set a volume's IO rate limits; omitted limits are unchanged. Attached clients apply them
+    /// within ten seconds.
     #[command(
         group(ArgGroup::new("limit").required(true).multiple(true).args(limits::FLAGS)),
         after_help = "Example:
@@ -90,14 +91,14 @@ enum Verb {
         #[command(flatten)]
         limits: LimitArgs,
     },
-    /// Delete a volume and its data; done if there is none of that name. Its snapshots stay.
+    /// Delete a volume and its data, but not its snapshots. Succeeds if it does not exist.
     #[command(after_help = "Example:
   curve volume delete data")]
     Delete {
         #[arg(value_parser = no_snapshot)]
         name: String,
     },
-    /// Take, list and delete snapshots: what volumes were at one moment.
+    /// Create, list and delete point-in-time snapshots.
     #[command(after_help = "Example:
   curve volume snapshot create data@before-upgrade
   curve volume export data@before-upgrade --read-only --nbd unix:/tmp/old.sock")]
@@ -105,8 +106,8 @@ enum Verb {
         #[command(subcommand)]
         verb: snapshot::Verb,
     },
-    /// Make a volume what it was when a snapshot of it was taken. What was written since is lost,
-    /// unless another snapshot has it. Nobody may have the volume attached.
+    /// Roll a detached volume back to one of its snapshots. Later writes are lost unless another
+    /// snapshot contains them.
     #[command(after_help = "Example:
   curve volume snapshot create data@before-rollback
   curve volume rollback data@nightly")]
@@ -119,11 +120,11 @@ enum Verb {
   curve volume export data --nbd unix:/tmp/data.sock
   nbdcopy image.raw 'nbd+unix:///data?socket=/tmp/data.sock'")]
     Export(export::Args),
-    /// Make a block device of a volume on this machine, and print it. Needs root.
+    /// Attach a volume as a block device on this machine and print its path. Requires root.
     #[command(after_help = "Example:
   device=$(curve volume attach data) && mkfs.ext4 $device")]
     Attach(attach::Args),
-    /// Take the block device away.
+    /// Detach a volume's block device from this machine.
     #[command(after_help = "Example:
   curve volume detach data")]
     Detach {
@@ -136,9 +137,10 @@ enum Verb {
 /// How a volume is attached.
 #[derive(clap::Args, Clone, Copy)]
 struct Mode {
-    /// Fence whoever has the volume attached now.
+    /// Fence the volume's current attachments.
     #[arg(long)]
     force: bool,
+    /// Attach the volume read-only.
     #[arg(long)]
     read_only: bool,
 }
@@ -189,14 +191,14 @@ pub fn run(args: Args) -> Result<()> {
     })
 }
 
-/// What a volume has, where that was asked for.
+/// Details that only `list` and `show` fetch.
 struct Data {
     snapshots: Vec<proto::Volume>,
-    /// Bytes; unknown while a copyset does not answer.
+    /// Bytes in use; `None` while a copyset is unreachable.
     used: Option<u64>,
 }
 
-/// Bytes by volume id. A list without them is better than none.
+/// Used bytes by volume ID. Best effort: a listing without usage is better than an error.
 async fn usage(mds: &MdsClient) -> HashMap<Bytes, u64> {
     let usage = mds.volume_usage().await.unwrap_or_default().into_iter();
     usage.map(|volume| (volume.id, volume.used)).collect()
@@ -251,7 +253,7 @@ fn attached_to(volume: &proto::Volume) -> String {
     each.collect::<Vec<_>>().join(", ")
 }
 
-/// Reads and writes per second of all who have it attached, and the slowest one's 99th percentile.
+/// Formats the IOPS summed over all sessions, and the highest p99 write latency among them.
 fn rates_text(volume: &proto::Volume) -> [String; 2] {
     let rates: Vec<_> = volume.sessions.iter().filter_map(|session| session.rates).collect();
     if rates.is_empty() {
@@ -335,8 +337,8 @@ fn volume_json(volume: &proto::Volume, data: Option<&Data>) -> Value {
     json
 }
 
-/// Of a volume that is to be deleted: the command for snapshots is another, lest a typing error
-/// takes the volume in place of one of them.
+/// Rejects snapshot names in `volume delete`. Snapshots have their own delete command, so that a
+/// typo cannot delete the volume instead of a snapshot.
 fn no_snapshot(name: &str) -> Result<String, String> {
     match name.contains('@') {
         false => Ok(name.to_owned()),
@@ -346,8 +348,9 @@ fn no_snapshot(name: &str) -> Result<String, String> {
     }
 }
 
-/// The name under which this machine's command line attaches volumes: not the machine's own, which
-/// is that of a Kubernetes node's agent, whose volumes are not to be taken over without `--force`.
+/// The node name under which the CLI attaches volumes. It differs from the host name, which a
+/// Kubernetes node's agent uses, so that the CLI cannot take over that agent's volumes without
+/// `--force`.
 pub fn node_name() -> Result<String> {
     let name = nix::unistd::gethostname()?;
     Ok(format!("{}.cli", name.to_string_lossy()))

@@ -1,6 +1,6 @@
-//! Connections from Secrets that the operator writes into the agent's namespace, one per cluster
-//! and node: `curve-NAMESPACE-NAME-node-NODE`. A Role that the operator keeps lets the agent get
-//! those, and no other Secret.
+//! Reads cluster connections from the Secrets that the operator writes into the agent's namespace,
+//! one per cluster and node: `curve-NAMESPACE-NAME-node-NODE`. An operator-managed Role lets the
+//! agent read these Secrets and no others.
 
 use anyhow::{Context, Result};
 use async_trait::async_trait;
@@ -23,7 +23,7 @@ impl Secrets {
     pub async fn connect(namespace: &str, node: &str) -> Result<Self> {
         let client = kube::Client::try_default().await;
         let client = client
-            .context("reach the Kubernetes API: outside of a pod, pass --connection-dir instead")?;
+            .context("connect to the Kubernetes API (outside a pod, pass --connection-dir)")?;
         let (namespace, node) = (namespace.to_owned(), node.to_owned());
         Ok(Self { api: Api::namespaced(client, &namespace), namespace, node })
     }
@@ -36,7 +36,7 @@ impl ConnectionSource for Secrets {
         match self.api.get_opt(&name).await {
             Ok(Some(secret)) => load(cluster, &secret).map(Some),
             Ok(None) => Ok(None),
-            // No Role names it: there is no such cluster, or it has not started.
+            // No Role grants access to the Secret: the cluster does not exist or has not started.
             Err(kube::Error::Api(status)) if status.code == 403 => Ok(None),
             Err(error) => Err(SourceError::Fetch {
                 cluster: cluster.clone(),
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_of_the_operator_is_a_connection_and_what_it_lacks_is_named() {
+    fn a_connection_secret_is_parsed_and_a_missing_key_is_named() {
         let cluster: ClusterName = "curve/demo".parse().expect("name");
         let id = ClusterId::random();
         let entries = [

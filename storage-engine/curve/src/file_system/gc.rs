@@ -11,14 +11,14 @@ use serde_json::{Value, json};
 use crate::output::{self, Format, table};
 use crate::volume::node_name;
 
-/// One sort of what no file needs.
+/// One category of garbage.
 struct Sort {
-    /// In JSON.
+    /// Key in JSON output.
     key: &'static str,
-    /// Of one in the list, and of all in the sums.
+    /// Labels for one item in the list and for the category in the summary.
     singular: &'static str,
     plural: &'static str,
-    /// Numbers, with whether each is due.
+    /// Inode or block numbers, each with whether it is due for deletion.
     found: BTreeMap<u64, bool>,
     bytes: Option<u64>,
 }
@@ -28,9 +28,9 @@ impl Sort {
         let bytes = Some(left_over.values().sum());
         let left_over = left_over.into_keys().map(|block| (block, true)).collect();
         [
-            (["unnamed", "inode", "files and directories without a name"], unnamed, None),
-            (["blocks", "block", "blocks that no file has"], blocks, None),
-            (["left_over", "upload", "left-over uploads"], left_over, bytes),
+            (["unnamed", "inode", "orphan inodes"], unnamed, None),
+            (["blocks", "block", "unreferenced blocks"], blocks, None),
+            (["left_over", "upload", "interrupted uploads"], left_over, bytes),
         ]
         .map(|([key, singular, plural], found, bytes)| Self {
             key,
@@ -46,7 +46,8 @@ impl Sort {
     }
 }
 
-/// Says what no file needs. Lists it if `is_dry`, else deletes what is due of it.
+/// Finds garbage and prints a summary. Lists it if `is_dry`; otherwise deletes the items that are
+/// due.
 pub async fn run(mds: &MdsClient, name: &str, is_dry: bool, format: Format) -> Result<()> {
     let file_system = FileSystem::attach_briefly(mds, name, &node_name()?).await?;
     let work = async {
@@ -88,5 +89,5 @@ fn to_text(sorts: &[Sort], is_dry: bool) -> String {
         vec![sort.plural.to_owned(), sort.found.len().to_string(), sort.due().to_string(), size]
     };
     let rows: Vec<_> = sorts.iter().map(row).collect();
-    text + &table(&["NOT NEEDED", "FOUND", if is_dry { "DUE" } else { "DELETED" }, "SIZE"], &rows)
+    text + &table(&["GARBAGE", "FOUND", if is_dry { "DUE" } else { "DELETED" }, "SIZE"], &rows)
 }

@@ -33,7 +33,7 @@ pub async fn run(
     let mut claim = claim(directory)?;
     let cache = cache.map(|options| Arc::new(DiskCache::new(options)));
     if let Some(cache) = &cache {
-        cache.open().context("use the directory of --cache-dir")?;
+        cache.open().context("open the disk cache in --cache-dir")?;
     }
     let stop = lifetime::stop_signal()?;
     let mut found = mds.get_file_system(name).await?;
@@ -46,7 +46,7 @@ pub async fn run(
     let served = async {
         if let Some(cache) = &cache {
             let is_used = file_system.use_disk_cache(cache.clone());
-            ensure!(is_used, "{name} has its files in a pool: only those in a bucket are cached");
+            ensure!(is_used, "--cache-dir requires a bucket, but {name} stores its data in a pool");
         }
         let mount = Mount { fs: file_system.clone(), root: Ino::ROOT, number: 0, options };
         let mut session = mount

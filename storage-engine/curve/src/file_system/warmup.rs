@@ -1,4 +1,4 @@
-//! `curve fs warmup`: reads what is below some directories, several files at a time.
+//! `curve fs warmup`: reads all files under some directories, in parallel.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read};
@@ -11,7 +11,7 @@ use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use nix::sys::statfs::{FUSE_SUPER_MAGIC, statfs};
 use parking_lot::Mutex;
 
-/// What small files cost is the server's delay.
+/// Reading small files is bound by server latency, so several are read at once.
 const FILES_AT_ONCE: usize = 16;
 const READ_LEN: usize = 1 << 20;
 
@@ -20,7 +20,7 @@ pub fn run(directories: &[PathBuf]) -> Result<()> {
         let at = directory.display();
         let found = statfs(directory).with_context(|| at.to_string())?;
         let is_mounted = found.filesystem_type() == FUSE_SUPER_MAGIC;
-        ensure!(is_mounted, "{at} lies in no mounted file system of Curve");
+        ensure!(is_mounted, "{at} is not in a mounted Curve file system");
     }
     let (found, files) = sync_channel(FILES_AT_ONCE);
     let files = Mutex::new(files);
@@ -36,11 +36,11 @@ pub fn run(directories: &[PathBuf]) -> Result<()> {
         let read = read?;
         (files, bytes) = (files + read.0, bytes + read.1);
     }
-    println!("read {files} files with {}", ByteSize(bytes));
+    println!("read {files} files, {}", ByteSize(bytes));
     Ok(())
 }
 
-/// Sends all files on their way. What is removed meanwhile is left out.
+/// Sends every regular file under `directory` to `found`. Skips concurrently removed directories.
 fn walk(directory: &Path, found: &SyncSender<PathBuf>) -> Result<()> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
@@ -58,7 +58,7 @@ fn walk(directory: &Path, found: &SyncSender<PathBuf>) -> Result<()> {
     Ok(())
 }
 
-/// How many files, and their bytes. Goes on after an error, which is told in the end.
+/// Returns the number of files and bytes read. Continues after an error and returns the last one.
 fn read_each(files: &Mutex<Receiver<PathBuf>>) -> Result<(u64, u64)> {
     let (mut count, mut bytes, mut failed) = (0, 0, Ok(()));
     loop {
@@ -75,7 +75,7 @@ fn read_each(files: &Mutex<Receiver<PathBuf>>) -> Result<(u64, u64)> {
 
 fn read(path: &Path) -> std::io::Result<u64> {
     let (file, mut buffer, mut len) = (File::open(path)?, vec![0; READ_LEN], 0);
-    // It is to be in the cache, not in this machine's memory.
+    // The goal is to fill the disk cache, so bypass and do not pollute the page cache.
     let forget = || posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
     forget()?;
     loop {

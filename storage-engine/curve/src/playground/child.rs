@@ -1,4 +1,4 @@
-//! One child process, started again whenever it ends, until it is told to stay down.
+//! Supervises one child process: restarts it with back-off until the playground stops.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -17,20 +17,21 @@ use super::GRACE;
 use super::metrics::ChildMetrics;
 use super::plan::Command;
 
-/// First pause before a restart: a killed child is missed only briefly.
+/// Initial restart delay. Short, so that a killed child is back quickly.
 const PAUSE_FIRST: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// A child that lived this long started well: the next pause is short again.
+/// A child that ran this long started successfully, which resets the back-off.
 const LIVED: Duration = Duration::from_secs(5);
-/// Ends in a row, each soon after the start and by the child's own doing, after which it is given
-/// up: what keeps it from starting will not pass.
+/// Consecutive early exits (not counting deaths by signal) after which the failure is considered
+/// permanent.
 const FAILURES_MAX: u32 = 5;
-/// But not before: one that was killed in mid-sync keeps its device a while.
+/// Minimum time before giving up: a process killed during a sync keeps its device locked for a
+/// while.
 const GIVEN_UP_AFTER: Duration = Duration::from_secs(10);
-/// Bytes of its log that are shown when a child is given up.
+/// Bytes of the child's log included in the error when giving up.
 const LOG_TAIL: u64 = 2000;
 
-/// Who runs at this moment, also in `DIR/pids.json`.
+/// PIDs of the running children, mirrored in `DIR/pids.json`.
 pub struct Pids {
     path: PathBuf,
     pids: RefCell<BTreeMap<String, u32>>,
@@ -66,7 +67,7 @@ pub struct Child {
 }
 
 impl Child {
-    /// `end` becomes true when the child is to stop for good.
+    /// `end` becomes true when the playground shuts down.
     pub fn new(
         command: Command,
         pids: Rc<Pids>,
@@ -76,14 +77,14 @@ impl Child {
         Self { command, pids, metrics, end }
     }
 
-    /// Returns once the child has ended for good; an error if it cannot be kept running.
+    /// Returns after shutdown, or with an error if the child keeps failing.
     pub async fn run(mut self) -> Result<()> {
         let (mut pause, mut failures, mut failing_since) = (PAUSE_FIRST, 0, Instant::now());
         while !*self.end.borrow() {
             let started = Instant::now();
             let Some(status) = self.run_once().await? else { return Ok(()) };
             let name = &self.command.name;
-            tracing::warn!(name, %status, "a child ended: starting it again");
+            tracing::warn!(name, %status, "child process exited; restarting it");
             self.metrics.restarts.inc();
             if started.elapsed() > LIVED {
                 (pause, failures, failing_since) = (PAUSE_FIRST, 0, Instant::now());
@@ -91,7 +92,7 @@ impl Child {
                 failures += 1;
             }
             if failures >= FAILURES_MAX && failing_since.elapsed() > GIVEN_UP_AFTER {
-                bail!("{name} ends each time it is started ({status}):\n{}", self.log_tail());
+                bail!("{name} keeps exiting at startup ({status}):\n{}", self.log_tail());
             }
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
@@ -102,7 +103,7 @@ impl Child {
         Ok(())
     }
 
-    /// `None` if the child was told to end.
+    /// Returns `None` if the child was stopped by a shutdown.
     async fn run_once(&mut self) -> Result<Option<ExitStatus>> {
         let mut process = self.spawn()?;
         let pid = process.id();
@@ -119,7 +120,10 @@ impl Child {
                     let _ = kill(Pid::from_raw(pid as i32), Signal::SIGTERM);
                 }
                 if tokio::time::timeout(GRACE, process.wait()).await.is_err() {
-                    tracing::warn!(name = self.command.name, "does not end: killing it");
+                    tracing::warn!(
+                        name = self.command.name,
+                        "child process did not exit after SIGTERM; killing it"
+                    );
                     process.kill().await.context("kill a child")?;
                 }
                 None
@@ -140,7 +144,7 @@ impl Child {
             .stdin(Stdio::null())
             .stdout(log.try_clone().context("duplicate a log file")?)
             .stderr(log)
-            // Ctrl-C reaches the playground, which ends its children in order.
+            // Ctrl-C must reach only the playground, which then stops its children.
             .process_group(0)
             .kill_on_drop(true)
             .spawn()

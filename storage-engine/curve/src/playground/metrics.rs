@@ -1,4 +1,5 @@
-//! What a playground itself exports: how its children are. Their own metrics are at their ports.
+//! The playground's own metrics: the state of its children. Each child serves its other metrics on
+//! its own port.
 
 use curve_wire::telemetry::Registry;
 use prometheus_client::encoding::EncodeLabelSet;
@@ -26,8 +27,8 @@ impl Metrics {
     pub fn register(registry: &mut Registry) -> Self {
         let metrics = Self { up: Family::default(), restarts: Family::default() };
         let registry = registry.sub_registry_with_prefix("curve_playground");
-        registry.register("child_up", "1 while the child runs", metrics.up.clone());
-        let help = "Times the child ended by itself, each time to be started again";
+        registry.register("child_up", "1 while the child process is running", metrics.up.clone());
+        let help = "Restarts of the child process after an unexpected exit";
         registry.register("child_restarts", help, metrics.restarts.clone());
         metrics
     }

@@ -1,5 +1,5 @@
-//! Certificates of a playground, made once: `DIR/tls/NAME/` per process, `DIR/tls/admin/` for the
-//! command line and the playground itself, the authority's key beside them.
+//! A playground's certificates, issued once: `DIR/tls/NAME/` per process and `DIR/tls/admin/` for
+//! the CLI and the playground itself. The CA key is in `DIR/tls/`.
 
 use std::path::{Path, PathBuf};
 
@@ -10,14 +10,14 @@ use curve_wire::pki::{
 
 use super::plan::Plan;
 
-/// Name of the command line's certificate, and of the playground's own.
+/// Name of the certificate used by the CLI and the playground itself.
 pub const ADMIN: &str = "admin";
 
 pub fn tls_dir(dir: &Path, name: &str) -> PathBuf {
     dir.join("tls").join(name)
 }
 
-/// Makes what is missing and leaves what is there.
+/// Creates missing certificates and keeps existing ones.
 pub fn make_certificates(dir: &Path, plan: &Plan) -> Result<()> {
     let authority = authority(dir)?;
     let cluster_key = read_or_make(&dir.join("tls").join(CLUSTER_KEY_FILE), generate_cluster_key)?;

@@ -1,5 +1,5 @@
-//! What a playground consists of. Made once, kept in `DIR/playground.json`: ports and names stay
-//! the same for the life of the directory.
+//! A playground's processes and ports. Stored in `DIR/playground.json`, so names and ports are
+//! stable for the life of the directory.
 
 use std::collections::HashSet;
 use std::net::TcpListener;
@@ -16,14 +16,14 @@ use super::s3::{self, S3};
 
 const PLAN_FILE: &str = "playground.json";
 const CLUSTER_NAME: &str = "playground";
-/// Below the range from which the kernel takes ports of outgoing connections, so that none of
-/// those stands in the way of a restart.
+/// Below the kernel's ephemeral port range, so that an outgoing connection cannot take a port that
+/// a restarting child needs.
 const PORTS: std::ops::Range<u16> = 20_000..32_000;
 const MDS_DEFAULT: u32 = 3;
-/// For the log alone.
+/// A metaserver's device holds only the write-ahead log.
 const METASERVER_DEVICE_SIZE: ByteSize = ByteSize(1 << 30);
 
-/// What the command line asks for.
+/// The layout requested on the command line.
 pub struct Wanted {
     pub mds: Option<u32>,
     pub chunkservers: Option<u32>,
@@ -33,7 +33,7 @@ pub struct Wanted {
     pub s3: Option<s3::Wanted>,
 }
 
-/// A wish that cannot be fulfilled.
+/// Usage error: the requested layout is invalid or conflicts with the existing one.
 #[derive(Debug)]
 pub struct BadPlan(pub(super) String);
 
@@ -47,15 +47,15 @@ impl std::error::Error for BadPlan {}
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Plan {
-    /// The playground's own port. 0 until `extend` gives one: directories made before it had one
-    /// name none.
+    /// The playground's own metrics port. Absent in older directories, where it is 0 until `extend`
+    /// assigns one.
     #[serde(default)]
     pub metrics: u16,
     pub mds: Vec<Mds>,
     pub chunkservers: Vec<DiskServer>,
     #[serde(default)]
     pub metaservers: Vec<DiskServer>,
-    /// If file systems have their files there, unless they are made with another place.
+    /// The default bucket for new file systems.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub s3: Option<S3>,
 }
@@ -69,7 +69,7 @@ pub struct Mds {
     pub metrics: u16,
 }
 
-/// One chunkserver or metaserver, alone of its kind on its host and in its zone, and its ports.
+/// One chunkserver or metaserver and its ports. No two servers of one role share a host or zone.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DiskServer {
     pub name: String,
@@ -78,12 +78,12 @@ pub struct DiskServer {
     pub data: u16,
     pub metrics: u16,
     pub device_size: u64,
-    /// If its log has a device of its own.
+    /// Set if the write-ahead log has its own device.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_device_size: Option<u64>,
 }
 
-/// A child's name and its words after `curve`.
+/// A child's name, its arguments to `curve`, and its log file.
 pub struct Command {
     pub name: String,
     pub args: Vec<String>,
@@ -95,7 +95,7 @@ pub fn loopback(port: u16) -> String {
 }
 
 impl Plan {
-    /// Empty in a new directory.
+    /// Returns an empty plan for a new directory.
     pub fn load(dir: &Path) -> Result<Self> {
         let path = dir.join(PLAN_FILE);
         match std::fs::read(&path) {
@@ -107,7 +107,7 @@ impl Plan {
         }
     }
 
-    /// With what is wanted and not there yet.
+    /// Adds the requested servers that the plan does not have yet.
     pub fn with(self, wanted: &Wanted) -> Result<Self> {
         let mut port = free_port(self.ports());
         self.extend(wanted, &mut port)
@@ -118,7 +118,7 @@ impl Plan {
         Ok(write_private(&dir.join(PLAN_FILE), &text)?)
     }
 
-    /// `port` gives an unused port.
+    /// `port` allocates an unused port.
     fn extend(mut self, wanted: &Wanted, port: &mut impl FnMut() -> Result<u16>) -> Result<Self> {
         let has = (self.mds.len() as u32, self.chunkservers.len() as u32);
         let mds = wanted.mds.unwrap_or(if has.0 > 0 { has.0 } else { MDS_DEFAULT });
@@ -142,7 +142,7 @@ impl Plan {
         if chunkservers < has.1 {
             let has = has.1;
             return refused(format!(
-                "--chunkservers is {chunkservers}, but this directory has {has}: none can be taken away"
+                "--chunkservers is {chunkservers}, but this directory has {has}: the number cannot be reduced"
             ));
         }
         let had = self.metaservers.len() as u32;
@@ -181,7 +181,7 @@ impl Plan {
         }
         if let Some(wanted) = &wanted.s3 {
             if self.metaservers.is_empty() {
-                return refused("--s3 is for file systems: add --metaservers 3".to_owned());
+                return refused("--s3 requires metaservers: add --metaservers 3".to_owned());
             }
             self.s3 = Some(S3::plan(self.s3, wanted, port)?);
         }
@@ -210,7 +210,7 @@ impl Plan {
         Ok(write_private(&dir.join("client.toml"), &text)?)
     }
 
-    /// A server makes its device file, but not the directory that the file lies in.
+    /// A server creates its device file, but not the parent directory.
     pub fn make_device_dirs(&self, dir: &Path) -> Result<()> {
         for server in self.disk_servers() {
             let path = dir.join(&server.name);
@@ -291,11 +291,11 @@ fn command(dir: &Path, role: &str, name: &str, flags: Vec<(&str, String)>) -> Co
     }
 }
 
-/// Gives ports that nobody listens on, each once, and none of those that are `given` already:
-/// nobody listens on these while the playground is down.
+/// Returns an allocator of distinct free ports. It skips the `given` ports, which only look free
+/// because the playground is down.
 fn free_port(mut given: HashSet<u16>) -> impl FnMut() -> Result<u16> {
     move || {
-        // Starting anywhere keeps two playgrounds that start at once apart.
+        // A random start makes collisions between concurrently starting playgrounds unlikely.
         let start = rand::random_range(PORTS);
         let from_start = (start..PORTS.end).chain(PORTS.start..start);
         for port in from_start {
@@ -344,7 +344,7 @@ mod tests {
         assert_eq!(kept.chunkservers.len(), 4);
         for (plan, mds, chunkservers, expected) in [
             (more.clone(), Some(1), None, "cannot change"),
-            (more, None, Some(3), "none can be taken away"),
+            (more, None, Some(3), "cannot be reduced"),
             (Plan::default(), Some(2), None, "expected 1 or 3"),
             (Plan::default(), None, Some(2), "at least 3"),
         ] {
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn an_s3_server_is_for_metaservers_and_stays() {
+    fn the_s3_server_requires_metaservers_and_stays_in_the_plan() {
         let mut wanted = Wanted { s3: Some(s3::Wanted::Embedded), ..wanted(None, None) };
         let refused = extend_with(Plan::default(), &wanted).expect_err("refused").to_string();
         assert!(refused.contains("add --metaservers"), "{refused}");
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_from_before_the_playground_had_a_port_gets_one_and_keeps_the_others() {
+    fn an_old_plan_gains_a_metrics_port_and_keeps_its_other_ports() {
         let plan = extend(Plan::default(), None, None).expect("default");
         let mut old = serde_json::to_value(&plan).expect("encode");
         old.as_object_mut().expect("an object").remove("metrics").expect("the port");
@@ -381,7 +381,7 @@ mod tests {
 
     #[test]
     fn every_port_is_given_once() {
-        // Half of them are the plan's own, whose processes do not run.
+        // Half of the range belongs to the plan's stopped processes.
         let given: HashSet<u16> = PORTS.step_by(2).collect();
         let mut port = free_port(given.clone());
         let ports: HashSet<u16> = (0..50).map(|_| port().expect("free")).collect();

@@ -1,6 +1,6 @@
-//! Waits until a volume could be used: an MDS leads, every chunkserver reports, and all copysets of
-//! the pool `default`, which is made if it is missing, have a leader and all replicas. If the playground
-//! has an S3 server, that answers.
+//! Waits until the cluster can serve IO: the MDS has a leader, every chunkserver is up, the pool
+//! `default` exists (it is created if missing), every copyset has a leader and all its replicas,
+//! and the embedded S3 server, if any, responds.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,18 +18,18 @@ use crate::cluster;
 use crate::output::id_text;
 
 const POLL: Duration = Duration::from_millis(100);
-/// One question; the MDS group may still be electing.
+/// Deadline of one MDS request; an election may be in progress.
 const DEADLINE: Duration = Duration::from_secs(5);
-/// Elections, formatting and the first copysets take seconds, a long log to replay more.
+/// Elections, formatting and the first copysets take seconds; replaying a long log takes longer.
 const TIMEOUT: Duration = Duration::from_secs(300);
-/// Unready for this long, the reason is logged, and again each time.
+/// Interval at which the reason for not being ready is logged.
 const REPORT: Duration = Duration::from_secs(10);
 const POOL: &str = "default";
 
 /// A cluster that is ready.
 pub struct Found {
     pub cluster_id: String,
-    /// Chunkserver's name to device id.
+    /// Device IDs by server name.
     pub devices: BTreeMap<String, String>,
 }
 
@@ -46,26 +46,26 @@ pub async fn wait(dir: &Path, plan: &Plan) -> Result<Found> {
             bail!("not ready after {TIMEOUT:?}: {why}; see {}", dir.join("log").display());
         }
         if reported.elapsed() > REPORT {
-            tracing::info!(why, "not ready yet");
+            tracing::info!(why, "cluster is not ready yet");
             reported = Instant::now();
         }
         tokio::time::sleep(POLL).await;
     }
 }
 
-/// What is still missing.
+/// The error says why the cluster is not ready.
 async fn check(mds: &MdsClient, plan: &Plan) -> Result<Found, String> {
     let status = mds.status().await.map_err(|error| error.to_string())?;
     let devices = devices(&status, plan)?;
     let name = |pool: &curve_wire::proto::PoolStatus| pool.pool.clone().unwrap_or_default().name;
     let Some(pool) = status.pools.iter().find(|pool| name(pool) == POOL) else {
         create_pool(mds).await?;
-        return Err("the pool is being made".to_owned());
+        return Err("the default pool is being created".to_owned());
     };
     let copysets: u32 = status.pools.iter().map(|pool| pool.copysets).sum();
     if pool.copysets == 0 || status.copysets_whole != copysets {
         let whole = status.copysets_whole;
-        return Err(format!("{whole} of {copysets} copysets are whole"));
+        return Err(format!("{whole} of {copysets} copysets are healthy"));
     }
     if let Some(S3 { port: Some(_), bucket }) = &plan.s3 {
         Bucket::check(&bucket.at(""), POOL).await.map_err(|error| error.to_string())?;
@@ -78,7 +78,7 @@ fn devices(status: &ClusterStatus, plan: &Plan) -> Result<BTreeMap<String, Strin
     let up: BTreeMap<String, String> =
         up.map(|device| (device.name.clone(), id_text(&device.device_id))).collect();
     match plan.disk_servers().find(|server| !up.contains_key(&server.name)) {
-        Some(missing) => Err(format!("{} does not report", missing.name)),
+        Some(missing) => Err(format!("{} is not up", missing.name)),
         None => Ok(up),
     }
 }

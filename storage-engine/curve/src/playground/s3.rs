@@ -1,5 +1,4 @@
-//! `--s3`: the bucket in which file systems of a playground have their files, at a server of its own
-//! or at another.
+//! `--s3`: the bucket that stores a playground's file data, on the embedded or an external server.
 
 use anyhow::{Context, Result};
 use curve_bucket::Bucket;
@@ -13,7 +12,7 @@ use crate::file_system::bucket_keys;
 const EMBEDDED: &str = "embedded";
 const BUCKET: &str = "playground";
 
-/// What the command line asks for.
+/// The server requested on the command line.
 #[derive(Clone, Debug)]
 pub enum Wanted {
     Embedded,
@@ -21,7 +20,7 @@ pub enum Wanted {
 }
 
 impl Wanted {
-    /// The command line does not have the keys: it is there for all to see.
+    /// The keys come from the environment, because other users can see a command line.
     pub fn parse(text: &str) -> Result<Self> {
         if text == EMBEDDED {
             return Ok(Self::Embedded);
@@ -33,7 +32,7 @@ impl Wanted {
         Ok(Self::At(BucketConfig { name, endpoint, access_key, secret_key }))
     }
 
-    /// Fails unless a file system could be there. The playground's own server does not run yet.
+    /// Checks that an external bucket is usable. The embedded server is not running yet.
     pub async fn check(&self) -> Result<()> {
         let Self::At(bucket) = self else { return Ok(()) };
         let checked = Bucket::check(&bucket.at(""), BUCKET).await;
@@ -41,7 +40,7 @@ impl Wanted {
     }
 }
 
-/// An endpoint and the name of a bucket.
+/// Splits a URL into endpoint and bucket name.
 fn split(url: &str) -> Option<(String, String)> {
     let (scheme, rest) = url.split_once("://")?;
     let (host, name) = rest.split_once('/').unwrap_or((rest, ""));
@@ -52,15 +51,15 @@ fn split(url: &str) -> Option<(String, String)> {
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct S3 {
-    /// Of the playground's own server. Absent if the bucket is at another.
+    /// Port of the embedded server; `None` for an external server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
     pub bucket: BucketConfig,
 }
 
 impl S3 {
-    /// What a directory that `has` one has from now on. Only keys may change: the files of file
-    /// systems stay where they are. `port` gives an unused port.
+    /// Reconciles the directory's existing configuration (`has`) with the request. Only the keys
+    /// may change, because existing file data does not move. `port` allocates an unused port.
     pub fn plan(
         has: Option<Self>,
         wanted: &Wanted,
@@ -92,7 +91,7 @@ impl S3 {
         Self { port: Some(port), bucket }
     }
 
-    /// As `--s3` has it.
+    /// The location in `--s3` syntax.
     fn place(&self) -> String {
         match self.port {
             Some(_) => EMBEDDED.to_owned(),

@@ -1,8 +1,9 @@
-//! The S3 server of `--s3 embedded`: objects of one bucket as files. It knows what `curve-bucket` asks
-//! for, and nothing else: PutObject, GetObject of a range, DeleteObject and ListObjectsV2.
+//! The S3 server of `--s3 embedded`, which stores the objects of one bucket as files. It implements
+//! only the operations that `curve-bucket` uses: PutObject, ranged GetObject, DeleteObject and
+//! ListObjectsV2.
 //!
-//! `s3s` was the alternative: a minute more of each cold build. Its `s3s-fs` answers before anything is
-//! synced, and hashes a whole object for each range of it that is read.
+//! `s3s` was rejected: it adds a minute to each cold build, and `s3s-fs` replies before syncing and
+//! hashes the whole object for every ranged read.
 
 use std::convert::Infallible;
 use std::fmt::Write as _;
@@ -30,14 +31,14 @@ use tempfile::NamedTempFile;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::spawn_blocking;
 
-/// Blocks have at most 4 MiB, and checksums.
+/// A block is at most 4 MiB plus checksums.
 const OBJECT_LEN_MAX: usize = 8 << 20;
-/// Until a connection is taken again, after none could be: this process has too many files open.
+/// Delay after a failed accept, which usually means that file descriptors ran out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 type Answer = Response<Full<Bytes>>;
 
-/// Why a request is refused, as S3 says it.
+/// An S3 error response.
 struct Refusal {
     status: u16,
     code: &'static str,
@@ -53,7 +54,7 @@ impl From<io::Error> for Refusal {
         if error.kind() == ErrorKind::NotFound {
             return refusal(404, "NoSuchKey", "there is no such object");
         }
-        tracing::warn!(%error, "a request failed");
+        tracing::warn!(%error, "S3 request failed");
         refusal(500, "InternalError", error.to_string())
     }
 }
@@ -61,7 +62,7 @@ impl From<io::Error> for Refusal {
 pub struct S3Server {
     bucket: BucketConfig,
     objects: PathBuf,
-    /// What is not whole yet. Emptied at each start.
+    /// Uploads in progress. Cleared at startup.
     uploads: PathBuf,
 }
 
@@ -78,7 +79,7 @@ impl S3Server {
         Ok(Self { bucket, objects, uploads })
     }
 
-    /// Until dropped.
+    /// Serves until the future is dropped.
     pub async fn serve(self, listener: TcpListener) {
         let server = Arc::new(self);
         loop {
@@ -97,7 +98,7 @@ impl S3Server {
         });
         let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
         if let Err(error) = connection.await {
-            tracing::debug!(%error, "a connection ended");
+            tracing::debug!(%error, "S3 connection failed");
         }
     }
 
@@ -129,13 +130,13 @@ impl S3Server {
             Method::GET => get(&self.file(key)?, text(head, "range")),
             Method::PUT => self.put(&self.file(key)?, body),
             Method::DELETE => self.delete(&self.file(key)?),
-            _ => Err(refusal(501, "NotImplemented", "Curve never asks for this")),
+            _ => Err(refusal(501, "NotImplemented", "this method is not supported")),
         }
     }
 
-    /// Version 4 of Amazon's signatures. What is sent is canonical already, since names have only
-    /// characters that need no encoding. Not checked: the time, and the body's hash, as blocks have
-    /// checksums.
+    /// Verifies an AWS Signature Version 4. The request is already canonical, because keys contain
+    /// no characters that need encoding. The timestamp is not checked, and neither is the body
+    /// hash, because blocks carry their own checksums.
     fn check_signature(&self, head: &Parts) -> Result<(), Refusal> {
         let authorization = text(head, "authorization");
         let field = |name: &str| {
@@ -145,22 +146,22 @@ impl S3Server {
         let (access_key, scope) = field("Credential=").split_once('/').unwrap_or_default();
         let expected = signature(head, field("SignedHeaders="), scope, &self.bucket.secret_key);
         if access_key != self.bucket.access_key || field("Signature=") != expected {
-            return Err(refusal(403, "SignatureDoesNotMatch", "the keys are others"));
+            return Err(refusal(403, "SignatureDoesNotMatch", "wrong access key or secret key"));
         }
         Ok(())
     }
 
-    /// Objects lie side by side, and so none outside of the directory.
+    /// All objects are stored flat in one directory, so a key cannot escape it.
     fn file(&self, key: &str) -> Result<PathBuf, Refusal> {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '/' | '-' | '_' | '.');
         if key.is_empty() || !key.chars().all(is_plain) {
-            let expected = "names of objects here have letters, digits, '/', '-', '_' and '.'";
+            let expected = "keys may contain only letters, digits, '/', '-', '_' and '.'";
             return Err(refusal(400, "InvalidArgument", expected));
         }
         Ok(self.objects.join(key.replace('/', "+")))
     }
 
-    /// Whole and on the disk once it is answered, also after a crash.
+    /// Atomic, and durable before the response is sent.
     fn put(&self, file: &Path, body: &[u8]) -> Result<Answer, Refusal> {
         let mut new = NamedTempFile::new_in(&self.uploads)?;
         new.write_all(body)?;
@@ -179,7 +180,7 @@ impl S3Server {
         Ok(Response::builder().status(204).body(Full::default()).expect("a valid status"))
     }
 
-    /// All at once: nobody has to ask for more.
+    /// Returns all keys in one response, without pagination.
     fn list(&self, query: &str) -> Result<Answer, Refusal> {
         let prefix = query.split('&').find_map(|pair| pair.strip_prefix("prefix="));
         let prefix = prefix.unwrap_or_default().replace("%2F", "+");
@@ -202,7 +203,7 @@ impl S3Server {
     }
 }
 
-/// `range` is `bytes=FIRST-LAST`; the object may end before.
+/// `range` is `bytes=FIRST-LAST`; LAST may be past the end of the object.
 fn get(file: &Path, range: &str) -> Result<Answer, Refusal> {
     let file = File::open(file)?;
     let found = file.metadata()?;
@@ -211,7 +212,7 @@ fn get(file: &Path, range: &str) -> Result<Answer, Refusal> {
     let range = range.and_then(|(first, last)| Some((first.parse().ok()?, last.parse().ok()?)));
     let range = range.map(|(first, last): (u64, u64)| (first, last.min(len.saturating_sub(1))));
     let Some((first, last)) = range.filter(|(first, last)| first <= last && *first < len) else {
-        return Err(refusal(416, "InvalidRange", "the object has no such bytes"));
+        return Err(refusal(416, "InvalidRange", "the requested range is not satisfiable"));
     };
     let mut bytes = vec![0; (last - first + 1) as usize];
     file.read_exact_at(&mut bytes, first)?;
@@ -232,12 +233,12 @@ fn modified(found: &Metadata) -> io::Result<Timestamp> {
     Timestamp::try_from(found.modified()?).map_err(io::Error::other)
 }
 
-/// Another one for each upload.
+/// Differs for every upload.
 fn e_tag(found: &Metadata) -> String {
     format!("\"{:x}-{:x}-{:x}\"", found.ino(), found.mtime(), found.mtime_nsec())
 }
 
-/// A header, or nothing.
+/// Returns a header's value, or an empty string.
 fn text<'a>(head: &'a Parts, name: &str) -> &'a str {
     head.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
@@ -280,7 +281,7 @@ mod tests {
 
     use super::*;
 
-    /// Serves what is in `dir`.
+    /// Starts a server on `dir`.
     async fn serve(dir: &TempDir) -> BucketConfig {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("listen");
         let address = listener.local_addr().expect("its address");
@@ -324,7 +325,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_wrong_is_told_apart() {
+    async fn each_misconfiguration_has_its_own_error_code() {
         let dir = TempDir::new().expect("directory");
         let good = serve(&dir).await;
         Bucket::check(&good.at(""), "one").await.expect("usable");

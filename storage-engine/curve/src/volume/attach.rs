@@ -1,5 +1,5 @@
-//! `curve volume attach`: block devices on this machine. A small agent in the background, started
-//! when first needed, holds them; it ends when the last one is detached.
+//! `curve volume attach`: block devices on this machine. They are served by a background agent that
+//! is started on demand and exits after the last detach.
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -33,16 +33,16 @@ pub struct Args {
     mode: Mode,
     #[command(flatten)]
     state: StateArgs,
-    /// Let the background agent serve metrics over mutual TLS at this address, with the
-    /// configuration's certificate. Refused if an agent runs already and does not.
+    /// Have the background agent serve metrics over mutual TLS at this address, using the client
+    /// certificate. Fails if an agent is already running without this address.
     #[arg(long, value_name = "ADDR")]
     listen_metrics: Option<SocketAddr>,
 }
 
-/// Where the background agent of this machine lives.
+/// Locates this machine's background agent.
 #[derive(clap::Args)]
 pub struct StateArgs {
-    /// Directory of the background agent that holds this machine's devices.
+    /// State directory of the background agent that serves this machine's devices.
     #[arg(long, value_name = "DIR", default_value = "/run/curve-local")]
     state_dir: PathBuf,
 }
@@ -60,7 +60,10 @@ pub async fn attach(
     format: Format,
 ) -> Result<()> {
     let Args { name, mode, state, listen_metrics } = args;
-    ensure!(nix::unistd::geteuid().is_root(), "making block devices needs root: run it with sudo");
+    ensure!(
+        nix::unistd::geteuid().is_root(),
+        "attaching a block device needs root: run it with sudo"
+    );
     let volume = mds.get_volume(&*name).await?;
     let handle = handle(mds, &volume).await?;
     if mode.force {
@@ -111,7 +114,7 @@ async fn is_attached(state: &StateArgs, handle: &str) -> bool {
     listed.into_inner().attachments.iter().any(|found| found.volume_handle == handle)
 }
 
-/// The agent's words are about the volume already.
+/// The agent's messages already name the volume, so no context is added.
 fn refusal(status: tonic::Status) -> anyhow::Error {
     anyhow::anyhow!("{}", status.message())
 }
@@ -121,7 +124,7 @@ async fn handle(mds: &MdsClient, volume: &proto::Volume) -> Result<String> {
     Ok(format!("1/{}/{}", id_text(&cluster), id_text(&volume.id)))
 }
 
-/// Opens and ends a session by force: the agent's own, which follows, then finds nobody.
+/// Fences other sessions by force-opening and closing one, so that the agent's attach succeeds.
 async fn fence_others(mds: &MdsClient, volume: &proto::Volume, mode: Mode) -> Result<()> {
     let node = node_name()?;
     let Mode { force, read_only } = mode;
@@ -130,8 +133,8 @@ async fn fence_others(mds: &MdsClient, volume: &proto::Volume, mode: Mode) -> Re
     Ok(mds.detach(session.id, session.volume).await?)
 }
 
-/// Leaves the cluster's configuration where the agent looks, under a name made from its path.
-/// Gives that name, and the directory of the certificate.
+/// Writes the cluster's configuration into the agent's connection directory, under a name derived
+/// from its path. Returns that name and the TLS directory.
 fn remember_connection(state: &StateArgs, cluster: &ClusterArgs) -> Result<(String, PathBuf)> {
     let path = cluster.path()?;
     let path = path.canonicalize().with_context(|| format!("find {}", path.display()))?;
@@ -147,15 +150,15 @@ fn remember_connection(state: &StateArgs, cluster: &ClusterArgs) -> Result<(Stri
     Ok((format!("local/{name}"), tls_dir))
 }
 
-/// Fowler-Noll-Vo 1a: names need to differ, not to be secret.
+/// FNV-1a. The names only need to be distinct, so a non-cryptographic hash is enough.
 fn fnv(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
     })
 }
 
-/// Starts the background agent unless one answers already. `port` is where it is to serve metrics,
-/// and the directory of the certificate.
+/// Starts the background agent unless one is running. `port` is its metrics address and TLS
+/// directory.
 async fn start_agent(state: &StateArgs, port: Option<(SocketAddr, &Path)>) -> Result<()> {
     let socket = state.socket();
     if let Some(running) = ask(&socket).await {
@@ -181,7 +184,7 @@ async fn start_agent(state: &StateArgs, port: Option<(SocketAddr, &Path)>) -> Re
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(log)
-        // Ctrl-C at this terminal is not meant for the devices.
+        // Ctrl-C in this terminal must not stop the agent.
         .process_group(0)
         .spawn()
         .context("start the background agent")?;
@@ -191,7 +194,7 @@ async fn start_agent(state: &StateArgs, port: Option<(SocketAddr, &Path)>) -> Re
             break running;
         }
         let ended = child.try_wait().context("watch the background agent")?;
-        // Another one may have been started at the same moment and won.
+        // If our child exited, a concurrently started agent may have won the lock: wait for it.
         let alone = ended.is_some() && deadline < Instant::now() + START_TIMEOUT / 2;
         ensure!(
             !alone && Instant::now() < deadline,
@@ -203,7 +206,7 @@ async fn start_agent(state: &StateArgs, port: Option<(SocketAddr, &Path)>) -> Re
     check_metrics(state, &running, port)
 }
 
-/// `None` if no agent answers.
+/// Returns `None` if no agent responds.
 async fn ask(socket: &Path) -> Option<ListAttachmentsResponse> {
     let mut agent = agent::client(socket, Duration::from_secs(5));
     if !socket.exists() {
@@ -212,7 +215,7 @@ async fn ask(socket: &Path) -> Option<ListAttachmentsResponse> {
     Some(agent.list_attachments(ListAttachmentsRequest {}).await.ok()?.into_inner())
 }
 
-/// Whoever asks for metrics gets them where it asked, also from an agent that ran already.
+/// Fails if metrics were requested and the running agent does not serve them at that address.
 fn check_metrics(
     state: &StateArgs,
     running: &ListAttachmentsResponse,
@@ -225,8 +228,8 @@ fn check_metrics(
     };
     ensure!(
         running.listen_metrics == wanted.to_string(),
-        "--listen-metrics is {wanted}, but the agent of {} runs {has}: the option counts when the \
-         agent starts; it ends ten seconds after the last volume is detached",
+        "--listen-metrics is {wanted}, but the agent of {} runs {has}: the option only applies \
+         when the agent starts; the agent exits ten seconds after the last volume is detached",
         state.state_dir.display()
     );
     Ok(())

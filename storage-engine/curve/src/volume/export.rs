@@ -15,7 +15,7 @@ use super::{Mode, node_name};
 use crate::cluster::ClusterArgs;
 use crate::lifetime;
 
-/// A session that cannot be ended by then runs out by itself.
+/// If detaching takes longer, the session is left to expire.
 const DETACH_DEADLINE: Duration = Duration::from_secs(5);
 
 #[derive(clap::Args)]
@@ -26,12 +26,12 @@ pub struct Args {
     nbd: PathBuf,
     #[command(flatten)]
     mode: Mode,
-    /// Serve metrics over mutual TLS at this address, with the configuration's certificate.
+    /// Serve metrics over mutual TLS at this address, using the client certificate.
     #[arg(long, value_name = "ADDR")]
     listen_metrics: Option<SocketAddr>,
 }
 
-/// Path of an address written `unix:PATH`.
+/// Parses `unix:/PATH`.
 fn parse_address(text: &str) -> Result<PathBuf, String> {
     match text.strip_prefix("unix:") {
         Some(path) if path.starts_with('/') => Ok(path.into()),
@@ -54,7 +54,7 @@ pub async fn run(args: Args, cluster: &ClusterArgs, mds: &MdsClient) -> Result<(
     let (id, volume_id) = (session.id, session.volume);
     let served = serve(mds, &name, &nbd, session, port, stop).await;
     if let Err(error) = mds.with_deadline(DETACH_DEADLINE).detach(id, volume_id).await {
-        tracing::warn!(%error, "cannot end the session: it runs out by itself");
+        tracing::warn!(volume = name, %error, "failed to close the session; it will expire");
     }
     served
 }

@@ -1,10 +1,10 @@
-//! Limits of a volume's IO: the flags that set them, and how they are shown.
+//! Volume IO rate limits: their flags and their display.
 
 use anyhow::{Result, anyhow};
 use curve_types::{ByteSize, LimitKind, LimitsChange, VolumeLimits};
 use serde_json::{Map, Value, json};
 
-/// Names of the arguments below.
+/// IDs of the arguments in `LimitArgs`.
 pub const FLAGS: [&str; 7] = [
     "iops",
     "read_iops",
@@ -15,20 +15,20 @@ pub const FLAGS: [&str; 7] = [
     "burst_seconds",
 ];
 
-/// `0` and `unlimited` lift a limit.
+/// `0` and `unlimited` remove a limit.
 #[derive(clap::Args)]
 #[command(next_help_heading = "Limits (0 or \"unlimited\": none)")]
 pub struct LimitArgs {
-    /// Reads and writes per second, together.
+    /// Reads and writes per second, combined.
     #[arg(long, value_name = "N", value_parser = iops)]
     iops: Option<u64>,
     /// Reads per second.
     #[arg(long, value_name = "N", value_parser = iops)]
     read_iops: Option<u64>,
-    /// Writes per second; a discard or a write of zeroes is one of no bytes.
+    /// Writes per second. A discard or write-zeroes request counts as a write of zero bytes.
     #[arg(long, value_name = "N", value_parser = iops)]
     write_iops: Option<u64>,
-    /// Bytes read and written per second, together: for example 100Mi.
+    /// Bytes read and written per second, combined, such as 100Mi.
     #[arg(long, value_name = "SIZE", value_parser = bytes)]
     bytes_per_second: Option<u64>,
     /// Bytes read per second.
@@ -37,7 +37,7 @@ pub struct LimitArgs {
     /// Bytes written per second.
     #[arg(long, value_name = "SIZE", value_parser = bytes)]
     write_bytes_per_second: Option<u64>,
-    /// What an idle volume does not use is kept for so long; 0: for a tenth of a second.
+    /// Seconds of unused allowance that a volume can save up for bursts; 0 means 0.1 s.
     #[arg(long, value_name = "N", value_parser = seconds)]
     burst_seconds: Option<u64>,
 }
@@ -72,7 +72,7 @@ fn number(kind: LimitKind, text: &str) -> Result<u64> {
     kind.parse(text).map_err(|error| anyhow!("it {error}"))
 }
 
-/// Only those that there are.
+/// Formats the limits that are set.
 pub fn text(limits: VolumeLimits) -> String {
     let set = limits.named().into_iter().filter(|(_, _, value)| *value != 0);
     let each = set.map(|(name, kind, value)| {
@@ -85,7 +85,7 @@ pub fn text(limits: VolumeLimits) -> String {
     each.collect::<Vec<_>>().join(", ")
 }
 
-/// All of them, 0 where there is none.
+/// Includes every limit, with 0 for unlimited.
 pub fn json(limits: VolumeLimits) -> Value {
     let each = limits.named().into_iter().map(|(name, _, value)| (name.to_owned(), json!(value)));
     Value::Object(each.collect::<Map<_, _>>())
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_named_is_changed_and_unlimited_is_none() {
+    fn only_given_limits_change_and_unlimited_is_zero() {
         let change = parse("--write-iops 500 --bytes-per-second 100Mi --iops unlimited");
         let expected = LimitsChange {
             iops: Some(0),

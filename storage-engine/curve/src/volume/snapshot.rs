@@ -42,8 +42,8 @@ impl fmt::Display for SnapshotName {
 
 #[derive(Subcommand)]
 pub enum Verb {
-    /// Keep what volumes are now, all at one point in time; done if these snapshots exist. Writes
-    /// wait for a moment meanwhile.
+    /// Snapshot one or more volumes at the same point in time, briefly pausing their writes.
+    /// Succeeds if the snapshots already exist.
     #[command(after_help = "Example:
   curve volume snapshot create data@nightly
   curve volume snapshot create db@nightly wal@nightly")]
@@ -51,22 +51,23 @@ pub enum Verb {
         #[arg(required = true, value_name = "VOLUME@SNAPSHOT")]
         snapshots: Vec<SnapshotName>,
     },
-    /// List the snapshots of a volume, or all.
+    /// List the snapshots of one volume or of all volumes.
     #[command(after_help = "Example:
   curve volume snapshot list data
   curve volume snapshot list -o json | jq -r .[].name")]
     List { volume: Option<String> },
-    /// List the byte ranges of a snapshot that hold data, or those that differ from another one of
-    /// the same volume. Some may hold the same data all the same; none that differs is left out.
+    /// List a snapshot's allocated byte ranges, or the ranges changed since another snapshot of the
+    /// same volume. The list may include unchanged ranges, but never omits a changed one.
     #[command(after_help = "Example:
   curve volume snapshot changes data@tuesday --since data@monday")]
     Changes {
         #[arg(value_name = "VOLUME@SNAPSHOT")]
         snapshot: SnapshotName,
+        /// Base snapshot to compare with.
         #[arg(long, value_name = "VOLUME@SNAPSHOT")]
         since: Option<SnapshotName>,
     },
-    /// Delete a snapshot; done if there is none of that name. Volumes made from it stay.
+    /// Delete a snapshot, but not its clones. Succeeds if it does not exist.
     #[command(after_help = "Example:
   curve volume snapshot delete data@nightly")]
     Delete {
@@ -103,7 +104,9 @@ async fn changes(
             let base = mds.get_volume(&*since.to_string()).await?;
             let of = |found: &proto::Volume| found.snapshot.as_ref().map(|s| s.volume_id.clone());
             ensure!(of(&found) == of(&base), "{snapshot} and {since} are of different volumes");
-            Some(VolumeId::from_bytes(base.id[..].try_into().context("the MDS sent no id")?))
+            Some(VolumeId::from_bytes(
+                base.id[..].try_into().context("invalid volume ID from the MDS")?,
+            ))
         }
     };
     let options = AttachOptions { node: node_name()?, read_only: true, ..AttachOptions::default() };
@@ -129,7 +132,7 @@ fn len(range: &Range<u64>) -> u64 {
     range.end - range.start
 }
 
-/// All snapshots of a volume, or all that there are.
+/// Lists the snapshots of `volume`, or of all volumes.
 pub async fn of(mds: &MdsClient, volume: Option<VolumeBy>) -> Result<Vec<proto::Volume>> {
     let mut snapshots = Vec::new();
     loop {
@@ -142,7 +145,7 @@ pub async fn of(mds: &MdsClient, volume: Option<VolumeBy>) -> Result<Vec<proto::
     }
 }
 
-/// Whether it is one of this volume, not of an earlier one of the same name.
+/// Compares IDs, because a deleted volume may have had the same name.
 pub fn is_of(snapshot: &proto::Volume, volume: &proto::Volume) -> bool {
     snapshot.snapshot.as_ref().is_some_and(|info| info.volume_id == volume.id)
 }
