@@ -1,4 +1,4 @@
-//! One volume attached to this node: its session, its open volume, its device.
+//! One volume attached to this node: its MDS session, its volume client and its block device.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use std::time::Duration;
 use curve_attach::fuse_loop::FuseLoop;
 use curve_client::{AttachOptions, MdsClient, Session, Volume, VolumeMetrics, VolumeOptions};
 use curve_types::{SessionId, VolumeId};
-use curve_wire::proto;
+use curve_wire::{proto, with_causes};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
@@ -17,15 +17,15 @@ use crate::record::{Record, StateDir};
 use crate::resume::{keep, let_go};
 use crate::{AgentError, ClusterName, VolumeHandle, blocking};
 
-/// How devices are made; reported to whoever asks.
+/// The kind of block device, as reported to clients.
 const TRANSPORT: &str = "fuse-loop";
-/// How long a device waits for its copysets. File systems and databases on it take an error for the loss
-/// of their disk, and somebody has to repair them; two nodes that restart at once come back in less.
+/// How long IO waits for unavailable copysets. File systems and databases treat an IO error as a
+/// lost disk and then need manual repair, so this is longer than two nodes take to reboot at once.
 pub(crate) const IO_DEADLINE: Duration = Duration::from_secs(600);
-/// A session that cannot be ended by then runs out by itself.
+/// If detaching takes longer, the session is left to expire.
 const DETACH_DEADLINE: Duration = Duration::from_secs(5);
 
-/// What was asked for.
+/// The parameters of an attach request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Wanted {
     pub cluster: ClusterName,
@@ -34,7 +34,7 @@ pub(crate) struct Wanted {
     pub shared: bool,
 }
 
-/// What attaching needs besides the request.
+/// Agent resources that attaching needs.
 pub(crate) struct Means<'a> {
     pub node: &'a str,
     pub mds: MdsClient,
@@ -43,7 +43,7 @@ pub(crate) struct Means<'a> {
     pub holder: Option<&'a Arc<Holder>>,
 }
 
-/// All that a successor of this agent needs in order to go on with an attachment.
+/// The state stored in the holder, from which the next agent resumes an attachment.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Kept {
     pub wanted: Wanted,
@@ -52,8 +52,8 @@ pub(crate) struct Kept {
 }
 
 impl Kept {
-    /// For the successor of a successor: each has an incarnation of its own, so that what the one before
-    /// had in flight is refused.
+    /// The state for the following agent. Each agent uses a new session incarnation, so that
+    /// requests still in flight from its predecessor are rejected.
     pub fn next(&self) -> Self {
         Self { session: self.session.clone().next_incarnation(), ..self.clone() }
     }
@@ -63,14 +63,14 @@ impl Kept {
     }
 }
 
-/// An attached volume. Ends by `detach`; merely dropped, its device fails all IO.
+/// An attached volume. Call `detach` to end it; if it is just dropped, its device fails all IO.
 pub(crate) struct Attachment {
     wanted: Wanted,
     mds: MdsClient,
     volume: Volume,
     front: FuseLoop,
     state: Arc<StateDir>,
-    /// Has the device kept while an agent dies and another comes.
+    /// Keeps the device open across agent restarts.
     holder: Option<Arc<Holder>>,
 }
 
@@ -105,12 +105,12 @@ impl Attachment {
         let (state, holder) = (state.clone(), holder.cloned());
         let attachment = Self { wanted, mds, volume, front, state, holder };
         attachment.hand_over().await;
-        attachment.report("attached");
+        attachment.report("volume attached");
         Ok(attachment)
     }
 
-    /// Goes on where a dead agent has stopped: its device is open as `held`, and what it had in flight
-    /// is refused from now on.
+    /// Resumes a previous agent's attachment from its FUSE descriptor. That agent's in-flight
+    /// requests are rejected from now on.
     pub async fn resume(
         kept: &Kept,
         held: &Arc<File>,
@@ -121,7 +121,7 @@ impl Attachment {
         let options = volume_options(metrics);
         let volume = Volume::open_with(mds.clone(), kept.session.clone(), options).await;
         let volume = volume.map_err(AgentError::Open)?;
-        // It may have grown since it was attached.
+        // The volume may have been expanded since it was attached.
         volume.refresh_size().await.map_err(AgentError::Size)?;
         let name = kept.session.volume;
         let (served, mount_point) = (Arc::new(volume.clone()), state.mount_point(name));
@@ -133,11 +133,11 @@ impl Attachment {
         let front = front.await?;
         let (state, holder) = (state.clone(), holder.cloned());
         let attachment = Self { wanted, mds, volume, front, state, holder };
-        attachment.report("resumed");
+        attachment.report("volume resumed");
         Ok(attachment)
     }
 
-    /// Has the device kept for a successor of this agent.
+    /// Gives the FUSE descriptor and the resume state to the holder.
     async fn hand_over(&self) {
         let Some((holder, held)) = self.holder.as_ref().zip(self.front.held()) else { return };
         let kept = Kept {
@@ -146,39 +146,41 @@ impl Attachment {
             device: self.front.path().to_owned(),
         };
         if let Err(error) = keep(holder, kept.volume().to_string(), &kept, held).await {
-            tracing::warn!(handle = %self.wanted.handle, %error, "nobody may keep a device");
+            tracing::warn!(handle = %self.wanted.handle, %error, "failed to hand the device descriptor to the holder");
         }
     }
 
-    /// Leaves the device to a successor of this agent.
+    /// Stops serving the device and leaves it to the next agent.
     pub fn leave(self) {
         self.front.leave();
     }
 
-    fn report(&self, what: &'static str) {
+    fn report(&self, event: &'static str) {
         let device = self.front.path().display();
-        tracing::info!(handle = %self.wanted.handle, %device, what);
+        tracing::info!(handle = %self.wanted.handle, %device, "{event}");
     }
 
     pub fn wanted(&self) -> &Wanted {
         &self.wanted
     }
 
-    /// True once all IO fails for good: another attachment has taken over, or the volume is gone.
+    /// Whether all IO fails permanently, because another attachment took over or the volume was
+    /// deleted.
     pub fn is_fenced(&self) -> bool {
         self.volume.is_ended()
     }
 
-    /// Whether the device is still there and this volume's: others can end it too.
+    /// Whether the loop device still belongs to this volume. Other processes can detach it.
     pub fn has_device(&self) -> bool {
         self.front.serves()
     }
 
-    /// As `has_device`, after taking back an end that only waits for the device's last user.
+    /// Like `has_device`, but first cancels a pending lazy detach.
     pub async fn keep_device(self) -> (Self, bool) {
         blocking(move || {
             let kept = self.front.keep().unwrap_or_else(|error| {
-                tracing::warn!(handle = %self.wanted.handle, %error, "cannot keep a device");
+                let (handle, error) = (self.wanted.handle, with_causes(&error));
+                tracing::warn!(%handle, error, "failed to cancel the loop device's lazy detach");
                 false
             });
             (self, kept)
@@ -186,7 +188,7 @@ impl Attachment {
         .await
     }
 
-    /// Asks for the volume's size and makes the device as large.
+    /// Fetches the volume's size and resizes the device to match.
     pub async fn resize(self) -> (Self, Result<u64, AgentError>) {
         let size = match self.volume.refresh_size().await {
             Ok(size) => size,
@@ -199,7 +201,8 @@ impl Attachment {
         .await
     }
 
-    /// Takes the device away and ends the session. Gives itself back if the device is in use.
+    /// Removes the device and closes the session. Returns `self` with the error if the device is
+    /// busy.
     pub async fn detach(self) -> Result<(), Box<(Self, AgentError)>> {
         let (attachment, released) = blocking(move || {
             let mut attachment = self;
@@ -210,7 +213,7 @@ impl Attachment {
         if let Err(error) = released {
             return Err(Box::new((attachment, error.into())));
         }
-        attachment.report("detached");
+        attachment.report("volume detached");
         attachment.volume.close();
         let session = attachment.volume.session();
         if let Some(holder) = &attachment.holder {
@@ -246,7 +249,7 @@ async fn make_device(
     let (cluster, volume_handle) = (wanted.cluster.to_string(), wanted.handle.to_string());
     blocking(move || {
         let (name, runtime) = (id.to_string(), Handle::current());
-        // Written before there is a device, or nobody could clean up after a death in between.
+        // Write the record first, so that a crash cannot leave a device that no record names.
         let remember = |device: &Path| -> Result<(), AgentError> {
             let (cluster, volume_handle) = (cluster.clone(), volume_handle.clone());
             let record = Record { cluster, volume_handle, device: device.to_owned() };
@@ -257,16 +260,16 @@ async fn make_device(
     .await
 }
 
-/// What stays is cleaned up by the next agent, or overwritten by the next attachment.
+/// Best effort: a leftover record is removed by the next agent or overwritten by the next attach.
 fn forget(state: &StateDir, volume: VolumeId) {
     if let Err(error) = state.remove(volume) {
-        tracing::warn!(%volume, %error, "cannot remove an attachment's record");
+        tracing::warn!(%volume, error = with_causes(&error), "failed to remove the attachment record");
     }
 }
 
-/// Best effort: nobody renews the session any more, and unpublishing fences it.
+/// Best effort: the session is no longer renewed, and unpublishing the volume fences it.
 async fn end_session(mds: &MdsClient, session: SessionId, volume: VolumeId) {
     if let Err(error) = mds.with_deadline(DETACH_DEADLINE).detach(session, volume).await {
-        tracing::warn!(%session, %volume, %error, "cannot end a session");
+        tracing::warn!(%session, %volume, %error, "failed to close the session; it will expire");
     }
 }

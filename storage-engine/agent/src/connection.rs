@@ -1,5 +1,5 @@
-//! How the agent reaches a cluster: addresses of its MDS and a certificate of this node. Read anew
-//! for each attachment, since both may change.
+//! How the agent reaches a cluster: the MDS addresses and this node's certificate. Both can change,
+//! so they are reread for each attachment.
 
 use std::path::{Path, PathBuf};
 
@@ -11,10 +11,10 @@ use thiserror::Error;
 
 use crate::ClusterName;
 
-/// Where a cluster's MDS listens, and as whom to speak to it.
+/// A cluster's MDS addresses and the TLS identity to connect with.
 #[derive(Clone, Debug)]
 pub struct Connection {
-    /// As recorded beside the connection, so that a handle of another cluster is noticed.
+    /// The cluster ID stored with the connection, used to reject handles of another cluster.
     pub cluster: Option<ClusterId>,
     /// `HOST:PORT` of every MDS.
     pub mds: Vec<String>,
@@ -26,7 +26,7 @@ pub struct Connection {
 pub enum SourceError {
     #[error("read {path}")]
     Read { path: PathBuf, source: std::io::Error },
-    #[error("use the connection of {cluster}")]
+    #[error("load the connection of {cluster}")]
     Config { cluster: ClusterName, source: Box<ConfigError> },
     #[error("{what} of cluster {cluster} is missing or malformed")]
     Content { cluster: ClusterName, what: &'static str },
@@ -34,7 +34,7 @@ pub enum SourceError {
     Fetch { cluster: ClusterName, place: String, source: Box<dyn std::error::Error + Send + Sync> },
 }
 
-/// Where connections come from.
+/// Looks up connections by cluster name.
 #[async_trait]
 pub trait ConnectionSource: Send + Sync {
     /// `None` if there is no such cluster.
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn both_layouts_are_found_and_a_stranger_is_not() {
+    async fn both_layouts_are_found_and_an_unknown_cluster_is_not() {
         let root = tempfile::tempdir().expect("directory");
         let authority = Authority::generate("demo").expect("authority");
         let id = ClusterId::random();

@@ -1,4 +1,4 @@
-//! Why the agent did not do what was asked, and the gRPC code of each reason.
+//! The agent's errors and their gRPC status codes.
 
 use std::io;
 
@@ -16,7 +16,7 @@ use crate::{ClusterName, ParseNameError, SourceError, StateError, VolumeHandle};
 pub enum AgentError {
     #[error(transparent)]
     Name(#[from] ParseNameError),
-    #[error("connection of cluster {0} does not exist: is there such a CurveCluster?")]
+    #[error("connection of cluster {0} does not exist: check that the CurveCluster exists")]
     UnknownCluster(ClusterName),
     #[error("volume {handle} does not belong to cluster {name}, whose id is {id}")]
     OtherCluster { handle: VolumeHandle, name: ClusterName, id: ClusterId },
@@ -26,38 +26,40 @@ pub enum AgentError {
     Mds(#[from] MdsError),
     #[error("open the volume")]
     Open(#[source] BlockError),
-    #[error("ask for the volume's size")]
+    #[error("fetch the volume's size")]
     Size(#[source] BlockError),
-    #[error("volume {handle} is attached {existing}, which is not what was asked for now")]
+    #[error(
+        "volume {handle} is already attached {existing}, which conflicts with the requested mode"
+    )]
     OtherMode { handle: VolumeHandle, existing: &'static str },
-    #[error("volume {0} is not attached here")]
+    #[error("volume {0} is not attached on this node")]
     NotAttached(VolumeHandle),
-    #[error("make or remove the device")]
+    #[error("manage the loop device")]
     Device(#[from] FuseLoopError),
     #[error("attach the file system")]
     Files(#[from] FsError),
-    #[error("find {path}")]
+    #[error("look up {path}")]
     Directory { path: String, source: FsError },
     #[error("mount option: {0}")]
     MountOption(String),
-    #[error("{name} is mounted already, but another directory or otherwise")]
+    #[error("{name} is already mounted with a different directory or options")]
     OtherMount { name: String },
-    #[error("the servers do not answer, and changes to {path} are not committed yet")]
+    #[error("changes to {path} are not committed yet: the cluster is unavailable")]
     Unsaved { path: String },
     #[error("mount or unmount")]
     Mount(#[source] io::Error),
-    #[error("keep the attachment's record")]
+    #[error("update the state directory")]
     State(#[from] StateError),
-    #[error("have the device kept by the holder")]
+    #[error("hand the descriptor to the holder")]
     Holder(#[source] io::Error),
     #[error("the agent is stopping")]
     Stopping,
-    #[error("acknowledged changes to {0} file systems were lost: the log names them")]
+    #[error("acknowledged changes to {0} file systems were lost: see the agent's log")]
     Lost(usize),
 }
 
 impl AgentError {
-    /// Whether a device can never go on after this.
+    /// Whether retrying a resume cannot succeed.
     pub fn is_final(&self) -> bool {
         match self {
             Self::Open(error) | Self::Size(error) => {
@@ -66,7 +68,7 @@ impl AgentError {
             Self::Files(FsError::Block(error)) => {
                 matches!(error, BlockError::Fenced | BlockError::Deleted)
             }
-            // What the last agent has left cannot be read.
+            // The previous agent's state is unreadable.
             Self::Files(FsError::Refused(_)) => true,
             Self::Files(FsError::Mds(error)) => error.kind == MdsErrorKind::NotFound,
             Self::Device(_) => true,
@@ -74,7 +76,7 @@ impl AgentError {
         }
     }
 
-    /// Whether copysets are missing.
+    /// Whether the operation failed because copysets are unavailable.
     pub fn lacks_copysets(&self) -> bool {
         let (Self::Open(error) | Self::Size(error) | Self::Files(FsError::Block(error))) = self
         else {

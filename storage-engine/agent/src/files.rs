@@ -1,5 +1,5 @@
-//! Directories of file systems that are mounted on this node. Those of one file system share its
-//! attachment, and with it what that knows and has open.
+//! File system directories mounted on this node. All mounts of one file system share one
+//! attachment, and with it the caches and open files.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -14,6 +14,7 @@ use curve_attach::fuse_fs::{Mount, Options};
 use curve_client::MdsClient;
 use curve_fs::{DiskCache, FileSystem, MOUNTS_MAX, Sessions};
 use curve_types::Ino;
+use curve_wire::with_causes;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -26,40 +27,41 @@ use crate::resume::{LEAVE_TIMEOUT, keep, let_go};
 use crate::slots::Slots;
 use crate::{AgentError, ClusterName, blocking};
 
-/// For how long an agent that ends tells other nodes that they need not wait for its file systems.
+/// How long a stopping agent spends releasing its leases, so that other nodes need not wait for
+/// them to expire.
 const REST_WITHIN: Duration = Duration::from_secs(2);
 
 /// How long an unmount waits for buffered changes to be committed: longer than an election.
 const TOLD_WITHIN: Duration = Duration::from_secs(10);
 
-/// What is to be mounted.
+/// The parameters of a mount request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct WantedFiles {
     pub cluster: ClusterName,
     pub file_system: String,
-    /// In it, from its root on.
+    /// Path from the file system's root.
     pub directory: String,
     #[serde(flatten)]
     pub options: Options,
 }
 
 impl WantedFiles {
-    /// What of it shares an attachment.
+    /// Mounts with the same key share an attachment.
     fn attached_as(&self) -> FilesKey {
         (self.cluster.clone(), self.file_system.clone())
     }
 
-    /// As the mount table shows it.
+    /// The source shown in the mount table.
     fn source(&self) -> String {
         let Self { cluster, file_system, directory, .. } = self;
         format!("{cluster}/{file_system}/{}", directory.trim_matches('/'))
     }
 }
 
-/// Of which cluster, and its name.
+/// Cluster and file system name.
 pub(crate) type FilesKey = (ClusterName, String);
 
-/// All that a successor of this agent needs in order to go on with an attached file system.
+/// The state stored in the holder, from which the next agent resumes a file system attachment.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct KeptFiles {
     pub key: FilesKey,
@@ -68,28 +70,29 @@ pub(crate) struct KeptFiles {
 }
 
 impl KeptFiles {
-    /// For the successor of a successor.
+    /// The state for the following agent, with the next session incarnation.
     pub fn next(&self) -> Self {
         Self { sessions: self.sessions.next(), ..self.clone() }
     }
 
-    /// Under which the holder has it.
+    /// The entry's name in the holder.
     pub fn name(&self) -> String {
         format!("files {}", self.sessions.id())
     }
 }
 
-/// The same for a mount of it.
+/// The state stored in the holder, from which the next agent resumes one mount.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct KeptMount {
-    /// That of the node plugin.
+    /// The name given by the CSI node plugin.
     pub name: String,
     pub at: PathBuf,
-    /// `KeptFiles::name` of what it is a mount of.
+    /// `KeptFiles::name` of the attachment that the mount belongs to.
     pub files: String,
     wanted: WantedFiles,
     root: Ino,
-    /// With those of the file system. None of an earlier agent, which knew only those that were wanted.
+    /// The effective options, including the file system's defaults. `None` if written by an older
+    /// agent, which stored only the requested options.
     options: Option<Options>,
     pub number: u16,
 }
@@ -100,7 +103,7 @@ pub(crate) struct Attached {
     numbers: Mutex<Numbers>,
 }
 
-/// Of the mounts of an attachment: what a file system has open is told apart by them.
+/// Allocates mount numbers, by which an attachment tells the open files of its mounts apart.
 #[derive(Default)]
 struct Numbers {
     next: u16,
@@ -108,7 +111,7 @@ struct Numbers {
 }
 
 impl Numbers {
-    /// One that was not used for as long as possible.
+    /// Allocates round-robin, so that a number is reused as late as possible.
     fn take(&mut self) -> u16 {
         loop {
             let number = self.next % MOUNTS_MAX;
@@ -125,7 +128,8 @@ impl Attached {
         Self { key, file_system, numbers: Mutex::new(numbers) }
     }
 
-    /// As an agent had it that has died, with those of its mounts that go on.
+    /// Rebuilds a previous agent's attachment. `mounts` are the numbers of the mounts being
+    /// resumed.
     pub fn resumed(kept: KeptFiles, file_system: FileSystem, mounts: &[u16]) -> Self {
         let numbers = Numbers { next: kept.next_mount, used: mounts.iter().copied().collect() };
         Self::new(kept.key, file_system, numbers)
@@ -152,7 +156,7 @@ pub(crate) struct Mounted {
     kept: KeptMount,
     session: Session,
     attached: Arc<Attached>,
-    /// When it was first to be taken away.
+    /// When the mount was unmounted. Set while its buffered changes are still uncommitted.
     ends_since: Option<Instant>,
 }
 
@@ -161,10 +165,10 @@ impl Mounted {
         Self { kept, session, attached, ends_since: None }
     }
 
-    /// Goes on with a mount of an agent that has died.
+    /// Resumes a previous agent's mount from its FUSE descriptor.
     pub fn resume(kept: KeptMount, device: File, attached: Arc<Attached>) -> io::Result<Self> {
         let session = kept.served(&attached).resume(device, &kept.at)?;
-        tracing::info!(name = kept.name, source = kept.wanted.source(), "resumed");
+        tracing::info!(name = kept.name, source = kept.wanted.source(), "mount resumed");
         Ok(Self::new(kept, session, attached))
     }
 
@@ -180,7 +184,7 @@ impl KeptMount {
         Mount { fs, root: *root, number: *number, options: options.unwrap_or(self.wanted.options) }
     }
 
-    /// Under which the holder has it.
+    /// The entry's name in the holder.
     pub fn held_as(&self) -> String {
         format!("mount {}", self.name)
     }
@@ -190,9 +194,9 @@ pub(crate) struct FileMounts {
     state: Arc<StateDir>,
     holder: Option<Arc<Holder>>,
     cache: Option<Arc<DiskCache>>,
-    /// By the names that the node plugin gives them.
+    /// Keyed by the name that the CSI node plugin gives each mount.
     pub mounted: Slots<String, Mounted>,
-    /// Each ends with its last mount.
+    /// An attachment ends with its last mount.
     pub attached: Slots<FilesKey, Weak<Attached>>,
     /// Attachments that ended with acknowledged changes lost.
     lossy: AtomicUsize,
@@ -220,14 +224,14 @@ impl FileMounts {
         }
     }
 
-    /// Has what is read from its bucket kept, if it has one.
+    /// Enables the disk cache, if there is one and the file system stores its data in a bucket.
     pub fn use_cache(&self, file_system: &FileSystem) {
         if let Some(cache) = &self.cache {
             file_system.use_disk_cache(cache.clone());
         }
     }
 
-    /// Mounts a directory, or answers where it is mounted.
+    /// Mounts a directory and returns the mount point. Idempotent.
     pub async fn mount(
         &self,
         name: String,
@@ -243,7 +247,7 @@ impl FileMounts {
                 let at = is_same.then(|| existing.kept.at.clone());
                 return at.ok_or(AgentError::OtherMount { name });
             }
-            tracing::warn!(name, "mounts anew what was fenced or taken away");
+            tracing::warn!(name, "mount was fenced or unmounted; remounting");
             self.take_away(&mut mounted, IO_DEADLINE).await?;
         }
         let attached = self.attach(&wanted, mds, node).await?;
@@ -260,7 +264,7 @@ impl FileMounts {
         }
     }
 
-    /// Done if there is no such mount.
+    /// Succeeds if there is no such mount.
     pub async fn unmount(&self, name: &String) -> Result<(), AgentError> {
         let slot = self.mounted.slot(name);
         let result = self.take_away(&mut *slot.lock().await, IO_DEADLINE).await;
@@ -269,17 +273,18 @@ impl FileMounts {
         result
     }
 
-    /// Takes away all that is mounted.
+    /// Unmounts everything.
     pub async fn stop(&self) {
         let unmounted = self.mounted.all().into_iter().map(|slot| async move {
             if let Err(error) = self.take_away(&mut *slot.lock().await, Duration::ZERO).await {
-                tracing::error!(%error, "left mounted");
+                tracing::error!(error = with_causes(&error), "failed to unmount at shutdown");
             }
         });
         join_all(unmounted).await;
     }
 
-    /// Ends what was unmounted while metaservers were away. Whoever did that may not ask again.
+    /// Retries unmounts that could not commit their changes, because the original caller may not
+    /// retry.
     pub async fn end_unsaved(&self) {
         for name in self.mounted.keys() {
             let slot = self.mounted.slot(&name);
@@ -287,13 +292,13 @@ impl FileMounts {
                 && mounted.as_ref().is_some_and(|mounted| mounted.ends_since.is_some())
                 && let Err(error) = self.take_away(&mut mounted, IO_DEADLINE).await
             {
-                tracing::warn!(%error, "not ended yet");
+                tracing::warn!(name, error = with_causes(&error), "failed to finish an unmount");
             }
         }
         self.mounted.tidy();
     }
 
-    /// Leaves all that is mounted to the next agent.
+    /// Stops serving all mounts and leaves them to the next agent.
     pub async fn leave(&self) {
         let mut left = Vec::new();
         for slot in self.mounted.all() {
@@ -311,7 +316,7 @@ impl FileMounts {
         for attached in left {
             if let Err(error) = attached.file_system.check_losses() {
                 let (cluster, file_system) = &attached.key;
-                tracing::error!(%cluster, file_system, %error, "write-back had failed");
+                tracing::error!(%cluster, file_system, %error, "write-back failed: changes were lost");
                 self.count_loss();
             }
         }
@@ -359,12 +364,12 @@ impl FileMounts {
                 return Err(AgentError::Mount(error));
             }
         };
-        tracing::info!(name = kept.name, source = kept.wanted.source(), "mounted");
+        tracing::info!(name = kept.name, source = kept.wanted.source(), "file system mounted");
         self.hand_over(attached, &kept, &session).await;
         Ok((kept, session))
     }
 
-    /// Has a mount kept for a successor of this agent.
+    /// Gives the spool, the FUSE descriptor and their resume state to the holder.
     async fn hand_over(&self, attached: &Attached, kept: &KeptMount, session: &Session) {
         let (Some(holder), files) = (&self.holder, attached.kept()) else { return };
         let spool = attached.file_system.spool();
@@ -373,7 +378,7 @@ impl FileMounts {
             keep(holder, kept.held_as(), kept, session.descriptor()).await,
         ] {
             if let Err(error) = is_kept {
-                tracing::warn!(name = kept.name, %error, "nobody may keep a mount");
+                tracing::warn!(name = kept.name, %error, "failed to hand a mount descriptor to the holder");
             }
         }
     }
@@ -397,7 +402,11 @@ impl FileMounts {
         }
         let Mounted { kept, session, attached, ends_since } = mounted;
         if ends_since.is_none() {
-            tracing::info!(name = kept.name, source = kept.wanted.source(), "unmounted");
+            tracing::info!(
+                name = kept.name,
+                source = kept.wanted.source(),
+                "file system unmounted"
+            );
             attached.numbers.lock().used.remove(&kept.number);
             if let Some(holder) = &self.holder {
                 let_go(holder, kept.held_as()).await;
@@ -414,7 +423,7 @@ impl FileMounts {
         Ok(self.state.remove_files(&kept.at)?)
     }
 
-    /// Ends an attachment with the last mount that uses it.
+    /// Drops one reference to an attachment, and detaches the file system if it was the last.
     pub async fn release(&self, attached: Arc<Attached>) {
         let slot = self.attached.slot(&attached.key);
         let mut last = slot.lock().await;
@@ -441,7 +450,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_two_mounts_have_one_number_however_many_there_have_been() {
+    fn a_mount_number_in_use_is_skipped_after_wraparound() {
         let mut numbers = Numbers::default();
         let long_lived = numbers.take();
         for _ in 0..2 * u32::from(MOUNTS_MAX) {

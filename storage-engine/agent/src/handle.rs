@@ -1,4 +1,4 @@
-//! The names under which the node plugin speaks of volumes and clusters.
+//! The volume and cluster identifiers that the CSI node plugin sends.
 
 use std::fmt;
 use std::str::FromStr;
@@ -14,14 +14,14 @@ pub struct VolumeHandle {
     pub volume: VolumeId,
 }
 
-/// `NAMESPACE/NAME` of a CurveCluster. Both are DNS labels, and so safe as parts of file names.
+/// `NAMESPACE/NAME` of a CurveCluster. Both are DNS labels, so they are safe as path components.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct ClusterName {
     pub namespace: String,
     pub name: String,
 }
 
-/// Why a text names nothing.
+/// A malformed volume handle or cluster name.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 #[error("{field} is {text:?}: expected {expected}")]
 pub struct ParseNameError {
@@ -43,7 +43,7 @@ impl FromStr for VolumeHandle {
         let parse = || {
             let (cluster, volume) = text.strip_prefix("1/")?.split_once('/')?;
             let handle = Self { cluster: cluster.parse().ok()?, volume: volume.parse().ok()? };
-            // Another spelling of the same ids would be another attachment of the same volume.
+            // Only the canonical form: another spelling would attach the same volume twice.
             (handle.to_string() == text).then_some(handle)
         };
         parse().ok_or_else(|| ParseNameError {

@@ -1,15 +1,15 @@
-//! Keeps the descriptors of a node's FUSE mounts, so that they outlive the agent that serves them: the
-//! kernel ends a mount with its last descriptor. It understands nothing of what it keeps, and so hardly
-//! ever has to be replaced itself.
+//! The holder process and its client. The kernel aborts a FUSE mount when its last descriptor is
+//! closed, so the holder keeps a copy of each descriptor across agent restarts. It treats the
+//! accompanying state as opaque, and therefore rarely needs an upgrade itself.
 //!
-//! | bytes of a message | |
+//! | bytes | message field |
 //! |---|---|
-//! | 1 | what is wanted, or the answer; with the descriptor, where there is one |
-//! | 4, 4 | lengths of what follows |
+//! | 1 | request or reply kind; carries the descriptor, if any, as `SCM_RIGHTS` |
+//! | 4, 4 | lengths of name and state, little-endian |
 //! | | name |
-//! | | state: what the agent's successor needs to know |
+//! | | state from which the next agent resumes |
 //!
-//! Each connection is for one question and its answers.
+//! Each connection carries one request and its replies.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -30,7 +30,7 @@ use rustix::net::{
 
 /// Longest name or state.
 const PART_LEN_MAX: usize = 64 << 10;
-/// Neither side has anything to wait for but the other.
+/// Socket timeout. Neither side waits for anything but its peer.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -40,7 +40,7 @@ const LIST: u8 = 3;
 const HELD: u8 = 4;
 const DONE: u8 = 5;
 
-/// What is kept of one mount.
+/// One entry in the holder: a descriptor and its resume state.
 #[derive(Debug)]
 pub struct Held {
     pub name: String,
@@ -89,7 +89,7 @@ fn receive(mut stream: &UnixStream) -> io::Result<Message> {
     let mut part = |at: usize| -> io::Result<Vec<u8>> {
         let len = u32::from_le_bytes(head[at..at + 4].try_into().expect("four bytes")) as usize;
         if len > PART_LEN_MAX {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "a message is too long"));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "holder message is too long"));
         }
         let mut part = vec![0; len];
         stream.read_exact(&mut part)?;
@@ -100,15 +100,15 @@ fn receive(mut stream: &UnixStream) -> io::Result<Message> {
     Ok((head[0], name, state, device))
 }
 
-/// Serves until the process ends, and all that it keeps with it.
+/// Runs the holder. Never returns; the descriptors are closed when the process exits.
 pub fn hold(listener: &UnixListener) {
     let mut mounts = BTreeMap::new();
     for stream in listener.incoming() {
-        // One after the other: there is one agent, and no answer takes long.
+        // Sequential: there is only one agent, and every request is quick.
         let answered = stream.and_then(|stream| answer(&stream, &mut mounts));
         if let Err(error) = answered {
-            tracing::warn!(%error, "a question was not answered");
-            // Without free descriptors the next one fails at once.
+            tracing::warn!(%error, "failed to serve a request from the agent");
+            // If descriptors have run out, the next accept would fail immediately.
             std::thread::sleep(PAUSE);
         }
     }
@@ -126,12 +126,12 @@ fn answer(stream: &UnixStream, mounts: &mut BTreeMap<String, Mount<OwnedFd>>) ->
                 send(stream, HELD, name, state, Some(device.as_fd()))?;
             }
         }
-        _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "it asked for nothing known")),
+        _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "invalid holder request")),
     }
     send(stream, DONE, "", &[], None)
 }
 
-/// Whether nobody serves its socket, so that nothing is kept.
+/// Whether no holder listens on the socket, in which case no descriptors are held.
 fn is_away(error: &io::Error) -> bool {
     matches!(error.kind(), NotFound | ConnectionRefused)
 }
@@ -139,11 +139,11 @@ fn is_away(error: &io::Error) -> bool {
 /// A mount's state and descriptor.
 type Mount<D> = (Vec<u8>, D);
 
-/// The holder as an agent sees it. Every call blocks.
+/// The agent's client for the holder. Every call blocks.
 pub struct Holder {
     socket: PathBuf,
-    /// What it should have of mounts; None is to be forgotten. Locked while the holder is asked, so that
-    /// it has the same afterwards.
+    /// The entries that the holder should have; `None` marks a removal that it has not confirmed.
+    /// Locked during each request, so that the holder sees updates in the same order.
     given: Mutex<BTreeMap<String, Option<Mount<Arc<File>>>>>,
 }
 
@@ -170,39 +170,44 @@ impl Holder {
                     held.push(Held { name, state, device: device.into() });
                 }
                 (DONE, ..) => return Ok(held),
-                _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "the holder's answer")),
+                _ => {
+                    return Err(io::Error::new(io::ErrorKind::InvalidData, "invalid holder reply"));
+                }
             }
         }
     }
 
-    /// Has a mount kept, or its new state. After an error the holder may still have the old one; if it does
-    /// not run, the next one is given the new one.
+    /// Stores or updates an entry. After an error the holder may still have the old state. If no
+    /// holder is running, this succeeds and `restore` sends the entry to the next one.
     pub fn keep(&self, name: &str, state: Vec<u8>, device: Arc<File>) -> io::Result<()> {
         let mut given = self.given.lock();
         let asked = self.ask(KEEP, name, &state, Some(device.as_fd()));
         given.insert(name.to_owned(), Some((state, device)));
         match asked {
             Err(error) if is_away(&error) => {
-                tracing::warn!(name, "there is no holder: a mount would end with this agent");
+                tracing::warn!(
+                    name,
+                    "holder is not running; the mount cannot survive an agent restart"
+                );
                 Ok(())
             }
             asked => asked.map(|_| ()),
         }
     }
 
-    /// Has a mount kept no more. The holder is asked again if it does not answer.
+    /// Removes an entry. If the request fails, `restore` retries it.
     pub fn forget(&self, name: &str) {
         let mut given = self.given.lock();
         match self.ask(FORGET, name, &[], None) {
             Err(error) if !is_away(&error) => {
-                tracing::warn!(name, %error, "the holder cannot be told that a mount is gone");
+                tracing::warn!(name, %error, "failed to remove a descriptor from the holder");
                 given.insert(name.to_owned(), None);
             }
             _ => drop(given.remove(name)),
         }
     }
 
-    /// What it keeps of an earlier agent. A holder that does not run keeps nothing.
+    /// Lists the holder's entries. Returns none if no holder is running.
     pub fn all(&self) -> io::Result<Vec<Held>> {
         match self.ask(LIST, "", &[], None) {
             Err(error) if is_away(&error) => Ok(Vec::new()),
@@ -210,8 +215,8 @@ impl Holder {
         }
     }
 
-    /// Tells the holder again what it should have, since it may have been replaced. False if it does not
-    /// have that afterwards.
+    /// Resends all entries and pending removals, because the holder may have restarted. Returns
+    /// whether all requests succeeded.
     pub fn restore(&self) -> bool {
         let mut is_whole = true;
         self.given.lock().retain(|name, mount| {
@@ -233,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_given_is_there_for_the_next_agent_and_for_the_next_holder() {
+    fn entries_survive_a_restart_of_the_agent_or_the_holder() {
         let dir = tempfile::tempdir().expect("directory");
         let socket = dir.path().join("holder.sock");
         let start = || {

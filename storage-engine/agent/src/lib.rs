@@ -1,7 +1,10 @@
-//! The process that owns the attachments of a node: opens sessions, makes device nodes, and takes
-//! them away. `attachment` is one of them, `resume` has them outlive an agent, `files` mounts file systems,
-//! `record` is what the state directory remembers, `connection` how a cluster is reached, `service` the
-//! gRPC edge.
+//! The node agent, which attaches volumes and mounts file systems on one node, and the holder,
+//! which keeps their descriptors open across agent restarts. The protocols are in `curve-attach`.
+//!
+//! `service` is the gRPC interface and `registry` dispatches its calls. `attachment` is one
+//! attached volume and `files` has the file system mounts. `resume` takes both over from the
+//! previous agent through the `holder`. `record` is the state directory, and `connection` locates
+//! clusters.
 
 mod attachment;
 mod connection;
@@ -24,7 +27,7 @@ pub use record::StateError;
 pub use registry::{Agent, AgentOptions};
 pub use service::AgentService;
 
-/// Does what would hold up the runtime.
+/// Runs blocking work outside the runtime's worker threads.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     tokio::task::spawn_blocking(work).await.expect("does not panic and is not cancelled")
 }

@@ -1,5 +1,5 @@
-//! What the state directory remembers: a directory per attachment with its record and its mount
-//! point, so that the next agent can take away what a dead one left. One agent at a time owns it.
+//! The agent's state directory: one subdirectory per attachment, with its record and mount point,
+//! so that the next agent can clean up after a crash. A file lock admits one agent at a time.
 
 use std::collections::BTreeSet;
 use std::fs::{File, OpenOptions};
@@ -22,19 +22,19 @@ const MOUNT_DIR: &str = "mount";
 pub enum StateError {
     #[error("{step} {path}")]
     Io { step: &'static str, path: PathBuf, source: io::Error },
-    #[error("{path} belongs to another running agent")]
+    #[error("{path} is locked by another running agent")]
     Locked { path: PathBuf },
     #[error(
         "cannot resume {name:?} from the holder: {cause}. Nothing was changed, and IO stays paused: \
          run the agent version that attached it, or restart the holder to end this node's volumes"
     )]
     Unreadable { name: String, cause: String },
-    #[error("clean up after a dead agent")]
+    #[error("clean up after the previous agent")]
     CleanUp(#[source] FuseLoopError),
 }
 
-/// What one attachment leaves behind if its agent dies. Written before the device is made, so it
-/// may name one that never became the volume's.
+/// Identifies an attachment's device for cleanup after a crash. Written before the device is
+/// configured, so it may name a device that never belonged to the volume.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Record {
     pub cluster: String,
@@ -42,7 +42,7 @@ pub(crate) struct Record {
     pub device: PathBuf,
 }
 
-/// The directory, locked.
+/// The locked state directory.
 #[derive(Debug)]
 pub(crate) struct StateDir {
     root: PathBuf,
@@ -54,7 +54,7 @@ impl StateDir {
     pub fn open(root: &Path) -> Result<Self, StateError> {
         std::fs::create_dir_all(root).map_err(at("create", root))?;
         // A mount point's path must not depend on where the process was started.
-        let root = root.canonicalize().map_err(at("find", root))?;
+        let root = root.canonicalize().map_err(at("resolve", root))?;
         let path = root.join(LOCK_FILE);
         let opened = OpenOptions::new().create(true).truncate(false).write(true).open(&path);
         let file = opened.map_err(at("open", &path))?;
@@ -77,7 +77,8 @@ impl StateDir {
         self.dir(volume).join(MOUNT_DIR)
     }
 
-    /// Durable enough for a process crash: a crash of the machine takes the devices along.
+    /// Not synced: it only has to survive a process crash, because a reboot removes the devices
+    /// too.
     pub fn write(&self, volume: VolumeId, record: &Record) -> Result<(), StateError> {
         let path = self.dir(volume).join(RECORD_FILE);
         let temporary = path.with_extension("new");
@@ -86,10 +87,10 @@ impl StateDir {
         std::fs::rename(&temporary, &path).map_err(at("write", &path))
     }
 
-    /// Forgets an attachment whose device is gone.
+    /// Removes the record and mount point of an attachment whose device is gone.
     pub fn remove(&self, volume: VolumeId) -> Result<(), StateError> {
         let dir = self.dir(volume);
-        // Never recursive: whatever is mounted inside is somebody's data.
+        // Never remove recursively: anything still mounted inside is user data.
         for file in [RECORD_FILE, "record.new"] {
             ignore_missing(std::fs::remove_file(dir.join(file))).map_err(at("remove", &dir))?;
         }
@@ -101,20 +102,20 @@ impl StateDir {
         self.root.join("files")
     }
 
-    /// A new directory to mount one of a file system at.
+    /// Creates a mount point for a file system.
     pub fn make_files(&self) -> Result<PathBuf, StateError> {
         let path = self.files().join(VolumeId::random().to_string());
         std::fs::create_dir_all(&path).map_err(at("create", &path))?;
         Ok(path)
     }
 
-    /// Forgets one where nothing is mounted any more.
+    /// Removes a file system's mount point after it has been unmounted.
     pub fn remove_files(&self, path: &Path) -> Result<(), StateError> {
         ignore_missing(std::fs::remove_dir(path)).map_err(at("remove", path))
     }
 
-    /// Takes away what earlier agents left, but for the devices of some volumes, and some mounts of file
-    /// systems. Blocks.
+    /// Removes the devices and mounts of earlier agents, except those in `kept` and `kept_files`.
+    /// Returns how many it removed. Blocks.
     pub fn clean_up(
         &self,
         kept: &BTreeSet<VolumeId>,
@@ -143,7 +144,7 @@ impl StateDir {
         Ok(cleaned)
     }
 
-    /// Takes away what is left of a file system's mount that nobody serves.
+    /// Unmounts a stale file system mount and removes its mount point.
     pub fn clean_up_files(&self, path: &Path) -> Result<(), StateError> {
         fuse::take_away(path).map_err(at("unmount", path))?;
         self.remove_files(path)
@@ -195,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_recorded_is_cleaned_up() {
+    fn a_recorded_attachment_is_cleaned_up() {
         let dir = tempfile::tempdir().expect("directory");
         let state = StateDir::open(dir.path()).expect("open");
         let volume = VolumeId::random();
@@ -224,7 +225,7 @@ mod tests {
             runtime.handle().clone(),
             remember,
         );
-        // Here it dies: nothing was done since the device exists.
+        // Simulate a crash right after the device was configured.
         let mut front = front.expect("attach");
         assert!(front.serves());
         assert_eq!(state.clean_up(&BTreeSet::new(), &BTreeSet::new()).expect("clean"), 1);

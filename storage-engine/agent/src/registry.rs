@@ -1,5 +1,5 @@
-//! All attachments of the node. Calls for one volume queue behind each other, calls for different
-//! volumes do not. A call goes on when its caller leaves, so that none is left half done.
+//! All attachments of the node. Calls for one volume are serialized; calls for different volumes
+//! run concurrently. A call runs to completion even if its caller disconnects.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -9,13 +9,14 @@ use std::time::Duration;
 use curve_attach::fuse_fs;
 use curve_client::{MdsClient, VolumeMetrics};
 use curve_fs::{DiskCache, DiskCacheOptions};
-use curve_wire::proto;
 use curve_wire::telemetry::Registry;
+use curve_wire::{proto, with_causes};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+use tracing::{Instrument, Span};
 
 use crate::attachment::{Attachment, Means, Wanted};
 use crate::files::{FileMounts, WantedFiles};
@@ -28,35 +29,35 @@ use crate::{
     resume,
 };
 
-/// How often a new agent asks whether the old one has gone.
+/// How often a new agent retries locking the state directory.
 const LOCK_POLL: Duration = Duration::from_millis(500);
-/// How often mounts are ended that could not be while metaservers were away.
+/// How often unmounts with uncommitted changes are retried.
 const UNSAVED_PERIOD: Duration = Duration::from_secs(10);
-/// After the cache's directory could not be used.
+/// Delay before retrying to open the disk cache.
 const CACHE_RETRY: Duration = Duration::from_secs(60);
 
 /// Settings of an agent.
 pub struct AgentOptions<'a> {
-    /// Of the node, as sessions and certificates know it.
+    /// The node's name in sessions and certificates.
     pub node: String,
     pub state_dir: &'a Path,
     pub source: Arc<dyn ConnectionSource>,
-    /// Socket of the process that keeps devices while an agent dies and another comes. Without one they
-    /// end with this agent.
+    /// The holder's socket. Without a holder, devices and mounts end when this agent exits.
     pub holder: Option<&'a Path>,
-    /// For what file systems have in buckets.
+    /// Disk cache for file data stored in buckets.
     pub cache: Option<DiskCacheOptions>,
     /// Wait for another agent that still owns the state directory, instead of failing.
     pub wait_for_lock: bool,
 }
 
-/// In the background: its disk may be slow, or not there yet, and only files in buckets gain from it.
+/// Runs in the background: the cache disk may be slow or not mounted yet, and only file systems
+/// with a bucket use it.
 async fn open_cache(cache: Arc<DiskCache>) {
     loop {
         let opening = cache.clone();
         match blocking(move || opening.open()).await {
             Ok(()) => return,
-            Err(error) => tracing::error!(%error, "the cache for files in buckets cannot be used"),
+            Err(error) => tracing::error!(%error, "failed to open the disk cache; retrying"),
         }
         tokio::time::sleep(CACHE_RETRY).await;
     }
@@ -72,22 +73,22 @@ pub(crate) struct Shared {
     source: Arc<dyn ConnectionSource>,
     pub(crate) holder: Option<Arc<Holder>>,
     metrics: VolumeMetrics,
-    /// Exported also while nothing is attached: that the agent is there.
+    /// Exported even when zero, which shows that the agent is up.
     attachments: Gauge,
     pub(crate) volumes: Slots<VolumeHandle, Attachment>,
-    /// What waits to go on, by volume handles; cancelled by whoever detaches or unmounts it.
+    /// Resumes in progress, by volume handle. A detach or unmount cancels them.
     pub(crate) resuming: Mutex<HashMap<String, CancellationToken>>,
     pub(crate) files: FileMounts,
-    /// Clients by the addresses and certificate they were made of, so that volumes of a cluster
-    /// share connections and one watch of its topology.
+    /// MDS clients by addresses and certificate, so that the volumes of one cluster share
+    /// connections and one topology watch.
     clients: Mutex<HashMap<String, MdsClient>>,
     attached: watch::Sender<usize>,
     pub(crate) stopping: watch::Sender<bool>,
 }
 
 impl Agent {
-    /// Takes over the state directory and goes on where a dead agent has stopped. What nobody has kept of
-    /// that is cleaned up.
+    /// Locks the state directory, starts resuming the attachments that the holder has, and cleans
+    /// up the previous agent's other attachments.
     pub async fn start(
         options: AgentOptions<'_>,
         registry: &mut Registry,
@@ -95,7 +96,7 @@ impl Agent {
         let state = loop {
             match StateDir::open(options.state_dir) {
                 Err(StateError::Locked { path }) if options.wait_for_lock => {
-                    tracing::info!(path = %path.display(), "waiting for the old agent to end");
+                    tracing::info!(path = %path.display(), "waiting for the previous agent to exit");
                     tokio::time::sleep(LOCK_POLL).await;
                 }
                 opened => break Arc::new(opened?),
@@ -109,7 +110,7 @@ impl Agent {
         let (to_clean, volumes, mounts) = (state.clone(), held.volumes(), held.mount_points());
         let cleaned = blocking(move || to_clean.clean_up(&volumes, &mounts)).await?;
         if cleaned > 0 {
-            tracing::warn!(cleaned, "took away what a dead agent had attached");
+            tracing::warn!(cleaned, "cleaned up stale attachments of the previous agent");
         }
         let cache = options.cache.map(|options| Arc::new(DiskCache::new(options)));
         if let Some(cache) = &cache {
@@ -117,7 +118,7 @@ impl Agent {
             tokio::spawn(open_cache(cache.clone()));
         }
         let attachments = Gauge::default();
-        let help = "Volumes attached to this node, those under way included";
+        let help = "Volumes attached to this node, including attachments in progress";
         registry.register("curve_agent_attachments", help, attachments.clone());
         let agent = Self(Arc::new(Shared {
             node: options.node,
@@ -141,12 +142,12 @@ impl Agent {
         Ok(agent)
     }
 
-    /// Follows the number of attachments, those under way included.
+    /// Watches the number of attachments, including those in progress.
     pub fn watch_attached(&self) -> watch::Receiver<usize> {
         self.0.attached.subscribe()
     }
 
-    /// Attaches, or answers with the existing attachment.
+    /// Attaches a volume, or returns its existing attachment.
     pub async fn attach(
         &self,
         request: proto::AttachBlockRequest,
@@ -155,22 +156,22 @@ impl Agent {
         let (cluster, handle) = (cluster.parse()?, volume_handle.parse()?);
         let wanted = Wanted { cluster, handle, read_only, shared };
         let shared = self.0.clone();
-        run_to_end(async move { shared.attach(wanted).await }).await
+        run_to_end(volume_span(handle), async move { shared.attach(wanted).await }).await
     }
 
-    /// Done if the volume is not attached.
+    /// Succeeds if the volume is not attached.
     pub async fn detach(&self, handle: VolumeHandle) -> Result<(), AgentError> {
         let shared = self.0.clone();
-        run_to_end(async move { shared.detach(handle).await }).await
+        run_to_end(volume_span(handle), async move { shared.detach(handle).await }).await
     }
 
-    /// Makes the device as large as the volume is now.
+    /// Resizes the device to the volume's current size.
     pub async fn resize(&self, handle: VolumeHandle) -> Result<u64, AgentError> {
         let shared = self.0.clone();
-        run_to_end(async move { shared.resize(handle).await }).await
+        run_to_end(volume_span(handle), async move { shared.resize(handle).await }).await
     }
 
-    /// Mounts a directory of a file system, or answers where it is mounted.
+    /// Mounts a directory of a file system and returns the mount point. Idempotent.
     pub async fn mount_files(
         &self,
         request: proto::MountFilesRequest,
@@ -181,7 +182,7 @@ impl Agent {
         let cluster = cluster.parse()?;
         let wanted = WantedFiles { cluster, file_system, directory, options };
         let shared = self.0.clone();
-        run_to_end(async move {
+        run_to_end(mount_span(&volume_handle), async move {
             if *shared.stopping.borrow() {
                 return Err(AgentError::Stopping);
             }
@@ -191,19 +192,23 @@ impl Agent {
         .await
     }
 
-    /// Done if it is not mounted.
+    /// Succeeds if there is no such mount.
     pub async fn unmount_files(&self, volume_handle: String) -> Result<(), AgentError> {
         let shared = self.0.clone();
         shared.give_up(&volume_handle);
-        run_to_end(async move { shared.files.unmount(&volume_handle).await }).await
+        run_to_end(
+            mount_span(&volume_handle),
+            async move { shared.files.unmount(&volume_handle).await },
+        )
+        .await
     }
 
-    /// What is attached. A volume whose device somebody else has ended is not: the number of that
-    /// device may be another volume's by now.
+    /// Lists the attached volumes. Omits a volume whose loop device was detached externally,
+    /// because the device number may belong to another volume by now.
     pub async fn list(&self) -> Vec<proto::Attachment> {
         let mut found = Vec::new();
         for slot in self.0.volumes.all() {
-            // One that is being attached or detached right now is neither there nor gone.
+            // Skip volumes with an operation in progress.
             if let Ok(attachment) = slot.try_lock()
                 && let Some(attachment) = &*attachment
                 && attachment.has_device()
@@ -215,16 +220,18 @@ impl Agent {
         found
     }
 
-    /// Refuses new attachments. Volumes are left to the next agent if the holder keeps them for it. Else
-    /// those that nobody uses are taken away, and the others fail their IO when the process ends.
+    /// Rejects new attachments and shuts down. If the holder has all descriptors, devices and
+    /// mounts are left to the next agent. Otherwise unused volumes are detached, and the rest fail
+    /// their IO once the process exits.
+    ///
     /// Fails if this agent has lost acknowledged changes to a file system.
     pub async fn stop(&self) -> Result<(), AgentError> {
         let shared = &self.0;
         shared.stopping.send_replace(true);
         let is_kept = shared.is_kept().await;
         if is_kept {
-            // Until this process has ended it reads what the kernel asks, so nobody else may: the
-            // directory stays locked.
+            // This process reads FUSE requests until it exits. Keep the directory locked until
+            // then, so that the next agent does not read concurrently.
             std::mem::forget(shared.state.clone());
         }
         match is_kept {
@@ -235,7 +242,7 @@ impl Agent {
             if is_kept {
                 shared.leave(handle).await;
             } else if let Err(error) = self.detach(handle).await {
-                tracing::error!(%handle, %error, "left attached");
+                tracing::error!(%handle, error = with_causes(&error), "failed to detach at shutdown");
             }
         });
         join_all(ended).await;
@@ -251,16 +258,28 @@ async fn end_unsaved(shared: Weak<Shared>) {
     }
 }
 
-/// Runs in a task of its own, which a caller that gives up does not cancel.
-async fn run_to_end<T: Send + 'static>(call: impl Future<Output = T> + Send + 'static) -> T {
-    match tokio::spawn(call).await {
+pub(crate) fn volume_span(handle: VolumeHandle) -> Span {
+    tracing::info_span!("volume", %handle)
+}
+
+fn mount_span(handle: &str) -> Span {
+    tracing::info_span!("mount", handle)
+}
+
+/// Runs `call` in its own task, so that dropping the returned future does not cancel it.
+async fn run_to_end<T: Send + 'static>(
+    span: Span,
+    call: impl Future<Output = T> + Send + 'static,
+) -> T {
+    match tokio::spawn(call.instrument(span)).await {
         Ok(result) => result,
         Err(error) => std::panic::resume_unwind(error.into_panic()),
     }
 }
 
 impl Shared {
-    /// Counts as attached from here on, so that an agent does not end as idle in between.
+    /// The volume counts as attached from here on, so that the agent does not exit as idle
+    /// meanwhile.
     pub(crate) fn slot(&self, handle: VolumeHandle) -> Slot<Attachment> {
         let slot = self.volumes.slot(&handle);
         self.count();
@@ -305,9 +324,9 @@ impl Shared {
                 let existing = slot.insert(existing);
                 return check_same(existing, &wanted).map(|()| existing.describe());
             }
-            // The volume was elsewhere in the meantime, or somebody else has ended its device: what
-            // is left here can only fail.
-            tracing::warn!(handle = %wanted.handle, device = kept, "attaches anew");
+            // The volume was fenced or its device was detached externally, so the old attachment
+            // can only fail.
+            tracing::warn!(handle = %wanted.handle, has_device = kept, "stale attachment; reattaching");
             if let Err(failed) = existing.detach().await {
                 let (existing, error) = *failed;
                 *slot = Some(existing);

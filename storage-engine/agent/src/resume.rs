@@ -1,5 +1,5 @@
-//! Devices and mounts that outlive their agent: those that the holder keeps of an earlier one go on here, and
-//! those that are here are left to the next one. `files` is what mounts of file systems need for that.
+//! Agent restarts: resumes the devices and mounts that the holder kept from the previous agent, and
+//! leaves them to the next one at shutdown. `files` resumes file system mounts.
 
 mod files;
 
@@ -13,28 +13,31 @@ use std::time::Duration;
 use curve_client::MdsErrorKind;
 use curve_fs::FileSystem;
 use curve_types::VolumeId;
+use curve_wire::with_causes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument;
 
 use crate::attachment::{Attachment, IO_DEADLINE, Kept};
 use crate::files::{KeptFiles, KeptMount};
 use crate::holder::{Held, Holder};
-use crate::registry::Shared;
+use crate::registry::{Shared, volume_span};
 use crate::{AgentError, ClusterName, StateError, blocking};
 
-/// How often a cluster that does not answer is asked anew for a device that has to go on.
+/// Delay between attempts to resume.
 const RESUME_POLL: Duration = Duration::from_millis(500);
-/// To find out whether there are any.
+/// Deadline of the request that checks whether the MDS is reachable.
 const MDS_DEADLINE: Duration = Duration::from_secs(5);
-/// Within this time nothing is done to a device any more while the agent ends.
+/// How long a stopping agent waits for an operation in progress on a device or mount.
 pub(crate) const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
-/// A holder and its agent seldom die within this time.
+/// How often all entries are resent to the holder. Attachments are lost only if holder and agent
+/// both die within this period.
 const RESTORE_PERIOD: Duration = Duration::from_secs(10);
 
-/// Whether something has waited for so long that it never will go on. `lost_since` is since when its copysets
-/// alone have been missing.
+/// Whether copysets have been unavailable for `IO_DEADLINE` without interruption. `lost_since`
+/// tracks the start of the period in which only copysets, and not the MDS, were unavailable.
 fn is_in_vain(lost_since: &mut Option<Instant>, are_lost: bool) -> bool {
     if !are_lost {
         *lost_since = None;
@@ -51,7 +54,7 @@ struct Versioned {
     format: u64,
 }
 
-/// As the holder has it.
+/// Any state stored in the holder.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum AnyKept {
@@ -60,7 +63,7 @@ enum AnyKept {
     Mount(KeptMount),
 }
 
-/// What an earlier agent has had kept, each with its descriptor.
+/// The previous agent's states, each with its descriptor.
 #[derive(Default)]
 pub(crate) struct AllKept {
     volumes: Vec<(Kept, File)>,
@@ -96,7 +99,7 @@ impl AllKept {
     }
 }
 
-/// Has a descriptor kept, with what is needed to go on with it.
+/// Stores a descriptor and its resume state in the holder.
 pub(crate) async fn keep(
     holder: &Arc<Holder>,
     name: String,
@@ -113,14 +116,17 @@ pub(crate) async fn let_go(holder: &Arc<Holder>, name: String) {
     blocking(move || holder.forget(&name)).await;
 }
 
-/// Waits for a holder that is slow to answer, since the devices would be lost without it.
-/// Fails, with nothing changed, if any state is unreadable: IO stays paused for an agent that can read it.
+/// Lists the holder's entries, retrying until it replies, because the devices would be lost without
+/// them. Fails, with nothing changed, if any state is unreadable: IO stays paused for an agent that
+/// can read it.
 pub(crate) async fn all_held(holder: &Arc<Holder>) -> Result<AllKept, StateError> {
     let held = loop {
         let holder = holder.clone();
         match blocking(move || holder.all()).await {
             Ok(held) => break held,
-            Err(error) => tracing::warn!(%error, "the holder does not say what it keeps"),
+            Err(error) => {
+                tracing::warn!(%error, "failed to list the holder's descriptors; retrying")
+            }
         }
         tokio::time::sleep(RESUME_POLL).await;
     };
@@ -131,7 +137,7 @@ pub(crate) async fn all_held(holder: &Arc<Holder>) -> Result<AllKept, StateError
     Ok(found)
 }
 
-/// Sees to it that a holder that was replaced has what it should have.
+/// Periodically resends all entries, in case the holder has restarted.
 pub(crate) async fn restore(holder: Weak<Holder>) {
     while let Some(holder) = holder.upgrade() {
         blocking(move || holder.restore()).await;
@@ -140,9 +146,9 @@ pub(crate) async fn restore(holder: Weak<Holder>) {
 }
 
 impl Shared {
-    /// Whether what waits to go on never will. Its users hang as long as that is open, and so does whoever takes it
-    /// away: they wait for lost copysets no longer than those of an agent that has lived on. Without an MDS nobody
-    /// knows what is lost.
+    /// Whether to stop trying to resume. Applications, and any unmount, hang while the descriptor
+    /// is open, so they wait for unavailable copysets no longer than under a running agent. Time
+    /// without an MDS does not count, because the state of the copysets is then unknown.
     async fn is_over(
         &self,
         error: &AgentError,
@@ -153,7 +159,7 @@ impl Shared {
         error.is_final() || is_in_vain(lost_since, are_lost)
     }
 
-    /// Whether they answer to a question, with whatever.
+    /// Whether the MDS replies at all, even with an error.
     async fn has_mds(&self, cluster: &ClusterName, volume: VolumeId) -> bool {
         let Ok(connection) = self.connection(cluster).await else { return false };
         let Ok(mds) = self.client(&connection) else { return false };
@@ -161,12 +167,13 @@ impl Shared {
         answer.err().is_none_or(|error| error.kind != MdsErrorKind::Unavailable)
     }
 
-    /// Has what waits to go on under this handle end instead.
+    /// Cancels a resume in progress for this handle, which then tears the attachment down.
     pub(crate) fn give_up(&self, handle: &str) {
         self.resuming.lock().get(handle).inspect(|resuming| resuming.cancel());
     }
 
-    /// Goes on with everything in the background. Until then its IO waits, and so does whoever attaches it.
+    /// Resumes all attachments in the background. Until one is resumed, its IO and attach calls
+    /// wait.
     pub(crate) fn resume(self: &Arc<Self>, kept: AllKept) {
         let AllKept { volumes, files, mounts } = kept;
         volumes.into_iter().for_each(|(kept, device)| self.resume_volume(kept, device));
@@ -175,14 +182,15 @@ impl Shared {
 
     fn resume_volume(self: &Arc<Self>, kept: Kept, device: File) {
         let handle = kept.wanted.handle;
-        let slot = self.slot(handle).try_lock_owned().expect("nobody knows it yet");
+        let slot = self.slot(handle).try_lock_owned().expect("no calls are served yet");
         let (name, given_up) = (handle.to_string(), CancellationToken::new());
         self.resuming.lock().insert(name.clone(), given_up.clone());
         let shared = self.clone();
-        tokio::spawn(async move {
+        let resume = async move {
             shared.keep_resuming(kept, Arc::new(device), slot, given_up).await;
             shared.resuming.lock().remove(&name);
-        });
+        };
+        tokio::spawn(resume.instrument(volume_span(handle)));
     }
 
     async fn keep_resuming(
@@ -198,17 +206,19 @@ impl Shared {
         let (mut stopping, mut lost_since) = (self.stopping.subscribe(), None);
         loop {
             match self.try_resume(holder, &mut kept, &device).await {
-                // Left as it is if the agent has begun to end.
+                // A stopping agent leaves the device to the next one.
                 Ok(attachment) if *stopping.borrow() => return attachment.leave(),
                 Ok(attachment) => {
                     *slot = Some(attachment);
                     return;
                 }
                 Err(error) if self.is_over(&error, wanted, &mut lost_since).await => {
-                    tracing::error!(%volume, %error, "a device cannot go on");
+                    tracing::error!(%volume, error = with_causes(&error), "failed to resume a volume; giving up");
                     break;
                 }
-                Err(error) => tracing::warn!(%volume, %error, "a device waits to go on"),
+                Err(error) => {
+                    tracing::warn!(%volume, error = with_causes(&error), "failed to resume a volume; retrying")
+                }
             }
             tokio::select! {
                 () = tokio::time::sleep(RESUME_POLL) => {}
@@ -216,12 +226,12 @@ impl Shared {
                 _ = stopping.wait_for(|stopping| *stopping) => return,
             }
         }
-        // Its users would wait for ever while anybody has it.
+        // Close every copy of the descriptor, or IO on the device would hang forever.
         drop(device);
         let_go(holder, volume.to_string()).await;
         let state = self.state.clone();
         if let Err(error) = blocking(move || state.clean_up_one(volume)).await {
-            tracing::warn!(%volume, %error, "something of a device is left");
+            tracing::warn!(%volume, error = with_causes(&error), "failed to clean up a stale device");
         }
     }
 
@@ -231,8 +241,8 @@ impl Shared {
         kept: &mut Kept,
         device: &Arc<File>,
     ) -> Result<Attachment, AgentError> {
-        // Two agents with the same incarnation would number different writes alike, and the second's would
-        // be taken for the first's.
+        // Store the next incarnation before using this one. Two agents with the same incarnation
+        // would reuse sequence numbers, and the second agent's writes would be taken for retries.
         let next = kept.next();
         let kept_next = keep(holder, next.volume().to_string(), &next, device.clone());
         kept_next.await.map_err(AgentError::Holder)?;
@@ -241,7 +251,7 @@ impl Shared {
         Attachment::resume(&own, device, self.means(mds)).await
     }
 
-    /// Whether the holder has all that is attached.
+    /// Resends all entries to the holder and returns whether it has them all.
     pub(crate) async fn is_kept(&self) -> bool {
         match self.holder.clone() {
             Some(holder) => blocking(move || holder.restore()).await,
@@ -296,14 +306,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn lost_copysets_are_waited_for_only_for_so_long() {
+    async fn unavailable_copysets_time_out_only_while_the_mds_is_up() {
         let mut lost_since = None;
         assert!(!is_in_vain(&mut lost_since, true));
         tokio::time::advance(IO_DEADLINE - RESUME_POLL).await;
         assert!(!is_in_vain(&mut lost_since, true));
-        assert!(!is_in_vain(&mut lost_since, false), "the MDS are away, too");
+        assert!(!is_in_vain(&mut lost_since, false), "the MDS is down too");
         tokio::time::advance(IO_DEADLINE * 2).await;
-        assert!(!is_in_vain(&mut lost_since, true), "nobody knows since when");
+        assert!(!is_in_vain(&mut lost_since, true), "the timer restarts");
         tokio::time::advance(IO_DEADLINE).await;
         assert!(is_in_vain(&mut lost_since, true));
     }

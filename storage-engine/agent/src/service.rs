@@ -14,22 +14,22 @@ use tonic::{Request, Response, Status};
 
 use crate::{Agent, AgentError};
 
-/// Calls of one connection at a time; the node plugin has one per volume.
+/// Concurrent calls per connection. The node plugin makes at most one per volume.
 const CALLS_MAX: usize = 64;
 
-/// Translates calls and nothing else.
+/// Translates gRPC calls into `Agent` calls.
 pub struct AgentService {
     agent: Agent,
     listen_metrics: Option<SocketAddr>,
 }
 
 impl AgentService {
-    /// `listen_metrics` is what it says of the process: where that serves metrics.
+    /// `listen_metrics` is the process's metrics address, reported by `ListAttachments`.
     pub fn new(agent: Agent, listen_metrics: Option<SocketAddr>) -> Self {
         Self { agent, listen_metrics }
     }
 
-    /// Serves until `stop` resolves and the calls under way are answered.
+    /// Serves until `stop` resolves and the calls in flight have completed.
     pub async fn serve(
         self,
         listener: UnixListener,

@@ -1,4 +1,4 @@
-//! What an agent has of each kind: at most one value for each key.
+//! A map with one async lock per key, for the agent's volumes, mounts and file systems.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// Held locked by whoever changes the value, which holds up nobody who changes others.
+/// Locked while the value changes, without blocking operations on other keys.
 pub type Slot<V> = Arc<tokio::sync::Mutex<Option<V>>>;
 
 pub struct Slots<K, V>(Mutex<HashMap<K, Slot<V>>>);
@@ -22,7 +22,7 @@ impl<K: Clone + Eq + Hash, V> Slots<K, V> {
         self.0.lock().entry(key.clone()).or_default().clone()
     }
 
-    /// Forgets slots that hold nothing and that nobody waits for.
+    /// Removes empty slots that no task references.
     pub fn tidy(&self) {
         self.0.lock().retain(|_, slot| {
             Arc::strong_count(slot) > 1 || slot.try_lock().is_ok_and(|slot| slot.is_some())

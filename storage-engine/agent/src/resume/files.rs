@@ -1,4 +1,4 @@
-//! Mounts of file systems that go on. Those of one attachment do so together.
+//! Resumes file system mounts. All mounts of one attachment are resumed together.
 
 use std::fs::File;
 use std::sync::{Arc, Weak};
@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use curve_client::BlockError;
 use curve_fs::{FileSystem, FsError};
+use curve_wire::with_causes;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument;
 
 use super::{RESUME_POLL, keep, let_go};
 use crate::files::{Attached, KeptFiles, KeptMount, Mounted};
@@ -16,10 +18,10 @@ use crate::holder::Holder;
 use crate::registry::Shared;
 use crate::{AgentError, blocking};
 
-/// Of one attempt to go on: twice what a request to the metaservers may wait.
+/// Timeout of one resume attempt: twice the deadline of a metaserver request.
 const RESUMED_WITHIN: Duration = Duration::from_secs(120);
 
-/// A mount whose users wait.
+/// A mount that is not resumed yet. Its requests queue in the kernel.
 struct Waiting {
     kept: KeptMount,
     device: File,
@@ -27,7 +29,8 @@ struct Waiting {
     given_up: CancellationToken,
 }
 
-/// Held until others may attach the file system. None for an attachment that is not the latest: it was fenced.
+/// Blocks new attaches of the file system until it is resumed. `None` for an attachment that a
+/// newer one has fenced.
 type FilesSlot = Option<OwnedMutexGuard<Option<Weak<Attached>>>>;
 
 impl Shared {
@@ -43,9 +46,12 @@ impl Shared {
             let name = kept.name();
             let mounts = waiting.extract_if(.., |mount| mount.kept.files == name).collect();
             let shared = self.clone();
-            tokio::spawn(async move {
+            let span =
+                tracing::info_span!("file_system", cluster = %kept.key.0, file_system = kept.key.1);
+            let resume = async move {
                 shared.keep_resuming_files(kept, Arc::new(spool), slot, mounts).await;
-            });
+            };
+            tokio::spawn(resume.instrument(span));
         }
         let shared = self.clone();
         tokio::spawn(async move { shared.end_mounts(waiting).await });
@@ -53,7 +59,7 @@ impl Shared {
 
     fn wait(&self, (kept, device): (KeptMount, File)) -> Waiting {
         let slot = self.files.mounted.slot(&kept.name).try_lock_owned();
-        let (slot, given_up) = (slot.expect("nobody knows it yet"), CancellationToken::new());
+        let (slot, given_up) = (slot.expect("no calls are served yet"), CancellationToken::new());
         self.resuming.lock().insert(kept.name.clone(), given_up.clone());
         Waiting { kept, device, slot, given_up }
     }
@@ -67,11 +73,11 @@ impl Shared {
     ) {
         let (Some(holder), name) = (&self.holder, kept.name()) else { return };
         for Waiting { kept, device, .. } in &mounts {
-            // The holder has it, but another one that replaces it has not.
+            // The holder already has the entry. Register it so that it is resent to a new holder.
             let is_kept =
                 async { keep(holder, kept.held_as(), kept, Arc::new(device.try_clone()?)).await };
             if let Err(error) = is_kept.await {
-                tracing::warn!(name = kept.name, %error, "nobody may keep a mount");
+                tracing::warn!(name = kept.name, %error, "failed to hand a mount descriptor to the holder");
             }
         }
         let (mut stopping, mut lost_since) = (self.stopping.subscribe(), None);
@@ -82,14 +88,18 @@ impl Shared {
                 Ok(file_system) => break file_system,
                 Err(error) if self.is_over(&error, wanted, &mut lost_since).await => {
                     let lost = FileSystem::uncommitted_in(&spool).ok();
-                    tracing::error!(name, %error, lost, "cannot resume a file system");
+                    let error = with_causes(&error);
+                    tracing::error!(name, error, lost, "failed to resume a file system; giving up");
                     if lost != Some(0) {
                         self.files.count_loss();
                     }
                     self.end_mounts(mounts).await;
                     return let_go(holder, name).await;
                 }
-                Err(error) => tracing::warn!(name, %error, "a file system waits to go on"),
+                Err(error) => {
+                    let error = with_causes(&error);
+                    tracing::warn!(name, error, "failed to resume a file system; retrying");
+                }
             }
             tokio::select! {
                 () = tokio::time::sleep(RESUME_POLL) => {}
@@ -100,7 +110,7 @@ impl Shared {
         };
         let numbers: Vec<_> = mounts.iter().map(|mount| mount.kept.number).collect();
         if let Err(error) = file_system.close_all_but(&numbers).await {
-            tracing::warn!(name, %error, "what nobody uses is left open");
+            tracing::warn!(name, %error, "failed to close the files of removed mounts");
         }
         let attached = Arc::new(Attached::resumed(kept, file_system, &numbers));
         if let Some(slot) = &mut slot {
@@ -109,14 +119,14 @@ impl Shared {
         drop(slot);
         for Waiting { kept, device, mut slot, .. } in mounts {
             self.resuming.lock().remove(&kept.name);
-            // Left as it is if the agent has begun to end.
+            // A stopping agent leaves the mount to the next one.
             if *stopping.borrow() {
                 continue;
             }
             match Mounted::resume(kept.clone(), device, attached.clone()) {
                 Ok(mounted) => *slot = Some(mounted),
                 Err(error) => {
-                    tracing::error!(name = kept.name, %error, "a mount cannot go on");
+                    tracing::error!(name = kept.name, %error, "failed to resume a mount");
                     self.end_mount(holder, kept).await;
                 }
             }
@@ -132,7 +142,7 @@ impl Shared {
         kept: &mut KeptFiles,
         spool: &Arc<File>,
     ) -> Result<FileSystem, AgentError> {
-        // As for volumes: no two agents may have the same incarnation.
+        // As for volumes, no two agents may use the same incarnation.
         let next = kept.next();
         let kept_next = keep(holder, next.name(), &next, spool.clone());
         kept_next.await.map_err(AgentError::Holder)?;
@@ -140,7 +150,7 @@ impl Shared {
         let mds = self.client(&self.connection(&own.key.0).await?)?;
         let resuming = FileSystem::resume(&mds, &own.sessions, spool.clone());
         let resumed = timeout(RESUMED_WITHIN, resuming).await.map_err(|_| {
-            let last = "it does not take what an earlier agent has done".to_owned();
+            let last = "timed out replaying the previous agent's changes".to_owned();
             FsError::Block(BlockError::Unavailable { last })
         })??;
         self.files.use_cache(&resumed);
@@ -157,12 +167,13 @@ impl Shared {
         }
     }
 
-    /// Has the users of a mount get errors, who would wait for ever while anybody has the descriptor.
+    /// Tears down a mount so that applications get errors. They would hang for as long as any
+    /// process has the descriptor open.
     async fn end_mount(&self, holder: &Arc<Holder>, kept: KeptMount) {
         let_go(holder, kept.held_as()).await;
         let (state, KeptMount { name, at, .. }) = (self.state.clone(), kept);
         if let Err(error) = blocking(move || state.clean_up_files(&at)).await {
-            tracing::warn!(name, %error, "something of a mount is left");
+            tracing::warn!(name, error = with_causes(&error), "failed to clean up a stale mount");
         }
     }
 }
