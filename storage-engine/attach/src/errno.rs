@@ -1,4 +1,4 @@
-//! Block errors as the kernel and NBD peers know them, each in one exhaustive match.
+//! Maps block errors to FUSE and NBD error numbers, each in one exhaustive match.
 
 use curve_client::BlockError;
 use nix::errno::Errno;
@@ -20,8 +20,8 @@ pub fn to_nbd(error: &BlockError) -> NbdErrno {
     }
 }
 
-/// For FUSE replies. ENOSPC makes file systems go on where EIO would shut them down, so it is only
-/// for what more room can cure.
+/// For FUSE replies. File systems survive ENOSPC but shut down on EIO, so ENOSPC is used only for
+/// errors that free space can fix.
 pub fn to_fuse(error: &BlockError) -> Errno {
     match error {
         BlockError::NoSpace => Errno::ENOSPC,

@@ -1,7 +1,8 @@
-//! FUSE as the kernel speaks it, since no library lets another process go on with the mount of a server
-//! that was killed. All that it needs is the descriptor: the kernel sends again what is not answered.
+//! The FUSE kernel protocol. Implemented here because no library lets another process take over the
+//! mount of a killed server. Taking over needs only the `/dev/fuse` descriptor: the kernel resends
+//! unanswered requests.
 //!
-//! `request` is what the kernel asks, `answer` what it is told.
+//! `request` parses requests and `reply` encodes replies.
 
 mod answer;
 mod request;
@@ -42,82 +43,86 @@ pub use request::{Operation, Request};
 
 use answer::{Device, Pending};
 
-/// Longest write and read of one request; the kernel's own limit is 256 pages of 4 KiB.
+/// Largest read or write in one request; the kernel's own limit is 256 pages of 4 KiB.
 const IO_LEN_MAX: u32 = 1 << 20;
-/// A write with what comes before its data.
+/// The largest write plus its headers.
 const REQUEST_LEN_MAX: usize = IO_LEN_MAX as usize + 4096;
-/// Asynchronous requests that the kernel may have open. A loop device queues 128.
+/// Asynchronous requests that the kernel may have in flight. A loop device queues 128.
 const BACKGROUND_MAX: u16 = 256;
-/// Bytes of reads under way, and of writes: the same as a volume's client allows itself, so that no more wait
-/// in memory than can be worked on.
+/// Bytes in flight, for reads and for writes each. Equal to the volume client's limit, so that no
+/// more data is buffered than can be processed.
 const MEMORY_MAX: usize = 64 << 20;
-/// What makes requests fewer or lets several be under way. Without one of them IO is slower, not wrong.
+/// Capabilities for fewer or concurrent requests. They affect only performance.
 const WANTED: u32 = FUSE_ASYNC_READ
     | FUSE_BIG_WRITES
     | FUSE_MAX_PAGES
     | FUSE_PARALLEL_DIROPS
     | FUSE_DO_READDIRPLUS
     | FUSE_READDIRPLUS_AUTO;
-/// Pieces of one direct write beside each other: what is appended would get into disorder. And `O_TRUNC` as part of
-/// the opening: the kernel sees only afterwards whether the file may be truncated, which a running program may not.
+/// Unsafe on a shared file system. `FUSE_ASYNC_DIO` sends the pieces of a direct write
+/// concurrently, which reorders appends. `FUSE_ATOMIC_O_TRUNC` truncates during open, before the
+/// kernel has checked that the file is not a running executable.
 const WANTED_UNLESS_SHARED: u32 = FUSE_ASYNC_DIO | FUSE_ATOMIC_O_TRUNC;
-/// What files need that others change as well.
+/// Needed when other mounts can modify the same files.
 const WANTED_IF_SHARED: u32 =
     FUSE_POSIX_LOCKS | FUSE_FLOCK_LOCKS | FUSE_AUTO_INVAL_DATA | WANTED_FOR_ACLS;
-/// Has the kernel check access control lists, leave the umask to whoever knows the directory's, and say who
-/// may not keep set-group-ID. A mount of an earlier agent has none of these.
+/// The kernel enforces ACLs, leaves the umask to the server (which knows the directory's default
+/// ACL), and reports when set-group-ID must be cleared. Mounts created by older agents have none of
+/// these.
 const WANTED_FOR_ACLS: u32 = FUSE_POSIX_ACL | FUSE_DONT_MASK | FUSE_SETXATTR_EXT;
-/// Has the kernel ask again what was not answered (Linux 6.9).
+/// Makes the kernel resend unanswered requests (Linux 6.9).
 const NOTIFY_RESEND: i32 = 7;
-/// The first version whose structures have the length that they have now.
+/// The first protocol version whose structures have their current sizes.
 const MINOR_VERSION_MIN: u32 = 23;
-/// With the bytes that are to be read. To copy more takes a while.
+/// Largest request, including the data to be read, that is handled inline. Copying more takes too
+/// long.
 const SMALL_REQUEST: usize = 8 << 10;
-/// About what it takes to wake whoever was answered, and for that to ask again.
+/// Roughly the time for a caller to wake up after a reply and send its next request.
 const AWAKE_FOR: Duration = Duration::from_micros(50);
-/// How long users of a mount that is taken away get to go away.
+/// How long an unmount waits for a busy mount before detaching it lazily.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 const RELEASE_POLL: Duration = Duration::from_millis(20);
 
 /// A file system behind a mount.
 pub trait Server: Send + Sync + 'static {
-    /// Whether it mostly does. The thread that reads the requests answers them then, also while others wait.
+    /// Whether most requests complete from memory. If so, the reader thread handles them inline
+    /// even while more requests are queued.
     const ANSWERS_FROM_MEMORY: bool = false;
 
-    /// Requests are answered beside each other, in whatever order they end.
+    /// Requests run concurrently and may complete in any order.
     fn answer(&self, request: Request) -> impl Future<Output = Result<Answer, Errno>> + Send + '_;
 
-    /// For its requests. Unless it shares that with other mounts, it has its own.
+    /// The memory budget for requests in flight. By default it is not shared with other mounts.
     fn memory(&self) -> RequestMemory {
         RequestMemory::new(MEMORY_MAX)
     }
 }
 
-/// What a mount is called, and who may do what with it.
+/// A mount's name, flags and access mode.
 pub struct MountOptions<'a> {
-    /// What the mount table shows as its source.
+    /// The source shown in the mount table.
     pub source: &'a str,
-    /// After `fuse.` in the mount table.
+    /// The mount table shows the type as `fuse.SUBTYPE`.
     pub subtype: &'a str,
     pub flags: MsFlags,
-    /// Others than root may use it, and other mounts may change it. The kernel checks permissions by
-    /// the attributes it is given.
+    /// Whether users other than root may access the mount and other mounts may modify its files.
+    /// The kernel then checks permissions against the attributes that the server returns.
     pub is_shared: bool,
 }
 
-/// A mount that is being served. Dropping it takes the mount away at once, also from those who use it.
+/// A mount that is being served. Dropping it unmounts lazily, even if the mount is busy.
 pub struct Session {
-    /// None once it was taken away here.
+    /// `None` after `unmount` or `leave`.
     mount_point: Option<PathBuf>,
-    /// As `device_number` says it, of a mount that was made here.
+    /// The mount's `device_number`. `None` for a resumed mount.
     number: Option<(u32, u32)>,
     device: Arc<Device>,
-    /// Cancelled once the mount is gone, whoever has taken it away.
+    /// Cancelled once the mount is gone, no matter which process unmounted it.
     gone: CancellationToken,
 }
 
 impl Session {
-    /// Mounts at a directory. Requests are carried out on `runtime`.
+    /// Mounts at a directory. Requests run on `runtime`.
     pub fn mount(
         server: impl Server,
         mount_point: &Path,
@@ -136,7 +141,7 @@ impl Session {
         let mut session = Self::of(device, mount_point);
         session.number = device_number(mount_point).ok();
         let (more, background) = match is_shared {
-            // What is read ahead leaves memory for other requests.
+            // Read-ahead may use three quarters of the budget; the rest is for other requests.
             true => {
                 (WANTED_IF_SHARED, (server.memory().bytes / IO_LEN_MAX as usize * 3 / 4) as u16)
             }
@@ -146,8 +151,8 @@ impl Session {
         session.serve(server, runtime)
     }
 
-    /// Goes on with the mount of a server that has died, by its descriptor. What that had not answered
-    /// is asked again, whether it was done or not.
+    /// Takes over a dead server's mount from its descriptor. The kernel resends every unanswered
+    /// request, whether or not the old server executed it.
     pub fn resume(
         server: impl Server,
         device: File,
@@ -155,7 +160,7 @@ impl Session {
         runtime: Handle,
     ) -> io::Result<Self> {
         let session = Self::of(device, mount_point);
-        // Before anybody reads.
+        // Must happen before the reader thread starts.
         answer::write(&session.device.file, 0, -NOTIFY_RESEND, &[])?;
         session.serve(server, runtime)
     }
@@ -167,34 +172,39 @@ impl Session {
 
     fn serve(self, server: impl Server, runtime: Handle) -> io::Result<Self> {
         let (device, gone) = (self.device.clone(), self.gone.clone().drop_guard());
+        let span = tracing::info_span!(
+            "fuse",
+            mount_point = self.mount_point.as_deref().and_then(Path::to_str)
+        );
         std::thread::Builder::new().name("curve-fuse".into()).spawn(move || {
             let Err(errno) = read_requests(&device, &Arc::new(server), &runtime);
             if errno != Errno::ENODEV {
-                tracing::error!(%errno, "the kernel's requests cannot be read");
+                tracing::error!(parent: &span, %errno, "failed to read from /dev/fuse");
             }
             drop(gone);
         })?;
         Ok(self)
     }
 
-    /// What has the kernel ask again for the attributes of an inode. It says false once the mount is gone.
+    /// Returns a callback that invalidates the kernel's cached attributes of an inode. The callback
+    /// returns false once the mount is gone.
     pub fn forget(&self) -> impl Fn(u64) -> bool + use<> {
         let device = Arc::downgrade(&self.device);
         move |node| device.upgrade().inspect(|device| device.forget_attributes(node)).is_some()
     }
 
-    /// What the mount lives as long as, wherever it is open.
+    /// The `/dev/fuse` descriptor. The mount stays alive while any process has it open.
     pub fn descriptor(&self) -> Arc<File> {
         self.device.file.clone()
     }
 
-    /// Leaves the mount to a successor, which is asked what is not answered by now.
+    /// Stops replying and leaves the mount to a successor, which receives the unanswered requests.
     pub fn leave(mut self) {
         self.device.leave();
         self.mount_point = None;
     }
 
-    /// Whether nobody can use the mount any more.
+    /// Whether the reader thread has seen the connection close.
     pub fn is_gone(&self) -> bool {
         self.gone.is_cancelled()
     }
@@ -212,14 +222,15 @@ impl Session {
         self.gone.cancelled().await;
     }
 
-    /// Takes the mount away once nobody uses it, or after some time. Blocks. Does nothing the second time.
+    /// Unmounts, waiting up to `RELEASE_TIMEOUT` while the mount is busy. Blocks. Idempotent.
     pub fn unmount(&mut self) -> io::Result<()> {
         self.own_mount_point().map(release).transpose()?;
         self.mount_point = None;
         Ok(())
     }
 
-    /// None if what is mounted there by now is somebody else's. One that was unmounted lazily is not gone yet.
+    /// `None` if a different file system is mounted there by now. Checking `is_gone` is not enough,
+    /// because a lazily unmounted file system stays alive.
     fn own_mount_point(&self) -> Option<&Path> {
         let at = self.mount_point.as_deref().filter(|_| !self.is_gone())?;
         let is_other = |own| device_number(at).is_ok_and(|found| found != own);
@@ -232,18 +243,19 @@ impl Drop for Session {
         if let Some(mount_point) = self.own_mount_point()
             && let Err(error) = take_away(mount_point)
         {
-            tracing::warn!(mount_point = %mount_point.display(), %error, "cannot unmount");
+            tracing::warn!(mount_point = %mount_point.display(), %error, "failed to unmount");
         }
     }
 }
 
-/// Major and minor number of the file system at a place. That is not asked: it may need this thread for its answer.
+/// Major and minor device number of the file system at a path. Sends no FUSE request, because the
+/// reply might need this thread.
 pub fn device_number(at: &Path) -> io::Result<(u32, u32)> {
     let found = statx(CWD, at, AtFlags::STATX_DONT_SYNC, StatxFlags::empty())?;
     Ok((found.stx_dev_major, found.stx_dev_minor))
 }
 
-/// Unmounts once nobody uses the file system, or after some time.
+/// Unmounts as soon as the file system is idle, or lazily after `RELEASE_TIMEOUT`.
 fn release(mount_point: &Path) -> io::Result<()> {
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     while Instant::now() < deadline {
@@ -256,7 +268,7 @@ fn release(mount_point: &Path) -> io::Result<()> {
     take_away(mount_point)
 }
 
-/// Unmounts at once; whoever still uses the file system gets errors.
+/// Unmounts with `MNT_DETACH`. Remaining users get errors once the server is gone.
 pub fn take_away(mount_point: &Path) -> io::Result<()> {
     match umount2(mount_point, MntFlags::MNT_DETACH) {
         Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => Ok(()),
@@ -264,13 +276,13 @@ pub fn take_away(mount_point: &Path) -> io::Result<()> {
     }
 }
 
-/// The first request of a mount: which version of the protocol, and what of it.
+/// Handles `FUSE_INIT`, which negotiates the protocol version and capabilities.
 fn agree(device: &File, wanted: u32, max_background: u16) -> io::Result<()> {
     let mut buffer = vec![0; REQUEST_LEN_MAX];
     let len = nix::unistd::read(device, &mut buffer)?;
-    let malformed = || io::Error::new(io::ErrorKind::InvalidData, "the kernel's greeting");
+    let malformed = || io::Error::new(io::ErrorKind::InvalidData, "malformed FUSE_INIT request");
     let (header, body) = request::split(&buffer[..len]).ok_or_else(malformed)?;
-    // Older kernels send less.
+    // Older kernels send a shorter structure.
     let mut greeting = fuse_init_in::default();
     let known = body.len().min(size_of::<fuse_init_in>());
     greeting.as_mut_bytes()[..known].copy_from_slice(&body[..known]);
@@ -294,29 +306,29 @@ fn agree(device: &File, wanted: u32, max_background: u16) -> io::Result<()> {
     answer::write(device, header.unique, 0, &[agreed.as_bytes()])
 }
 
-/// Reads requests until that fails: with `ENODEV` once the mount is gone.
+/// Reads and dispatches requests until a read fails, with `ENODEV` once the mount is gone.
 fn read_requests<S: Server>(
     device: &Arc<Device>,
     server: &Arc<S>,
     runtime: &Handle,
 ) -> Result<Infallible, Errno> {
-    // Written to, so that it has pages: where it had none, a kill while the kernel copies a request
-    // would lose the request.
+    // Non-zero, so that the pages are faulted in. Otherwise a kill during the page fault, while the
+    // kernel copies a request, would lose that request.
     let mut buffer = vec![1; REQUEST_LEN_MAX];
-    // None if there is none to be read without waiting, where that was asked for.
+    // Returns `None` if the descriptor is non-blocking and no request is queued.
     let mut next = || loop {
         match nix::unistd::read(&*device.file, &mut buffer) {
             Ok(len) => return Ok(Some(Bytes::copy_from_slice(&buffer[..len]))),
             Err(Errno::EAGAIN) => return Ok(None),
-            // Whoever asked was interrupted.
+            // The request or the read was interrupted.
             Err(Errno::ENOENT | Errno::EINTR) => {}
             Err(errno) => return Err(errno),
         }
     };
     let memory = server.memory();
     let requests = Requests { device, server, runtime, memory, waiting: Arc::default() };
-    // What an earlier process was asked comes first, but in no order: a lock that is released and then taken would
-    // be free. It is no more than that process had memory for.
+    // Resent requests arrive first but unordered, so collect and sort them: an unlock followed by a
+    // lock must not be swapped. Their size is bounded by the previous server's memory budget.
     let mut again = Vec::new();
     fcntl(&*device.file, FcntlArg::F_SETFL(OFlag::O_RDWR | OFlag::O_NONBLOCK))?;
     while let Some(raw) = next()? {
@@ -333,7 +345,7 @@ fn read_requests<S: Server>(
     }
     loop {
         if let Some(raw) = next()? {
-            // To wake another thread would take longer than most requests.
+            // Waking another thread would take longer than most requests.
             let here = S::ANSWERS_FROM_MEMORY || !has_request(&device.file);
             if requests.start(raw, here) && S::ANSWERS_FROM_MEMORY {
                 expect_request(&device.file);
@@ -342,8 +354,8 @@ fn read_requests<S: Server>(
     }
 }
 
-/// Stays awake for a moment. Whoever was answered at once mostly asks again at once, as one system call is several
-/// requests, and to wake a processor that sleeps takes ten times as long as an answer.
+/// Spins briefly for the next request. One system call is often several FUSE requests in a row, and
+/// waking an idle CPU takes ten times as long as a reply.
 fn expect_request(device: &File) {
     let until = Instant::now() + AWAKE_FOR;
     while !has_request(device) && Instant::now() < until {
@@ -351,19 +363,20 @@ fn expect_request(device: &File) {
     }
 }
 
-/// Those under way.
+/// Dispatches requests and tracks those in flight.
 struct Requests<'a, S> {
     device: &'a Arc<Device>,
     server: &'a Arc<S>,
     runtime: &'a Handle,
     memory: RequestMemory,
-    /// For a lock, each until it is interrupted.
+    /// Blocking lock requests by request ID, so that `FUSE_INTERRUPT` can cancel them.
     waiting: Arc<Mutex<HashMap<u64, CancellationToken>>>,
 }
 
 impl<S: Server> Requests<'_, S> {
-    /// Holds the kernel back while those under way have all the memory there is for them. What need not wait for
-    /// anybody is answered `here`, if it is short. Returns whether it was.
+    /// Starts a request. Blocks on a large write while the memory budget is exhausted, which
+    /// applies back-pressure to the kernel. If `here` is set, a small request is first polled on
+    /// this thread. Returns whether the reply has been sent.
     fn start(&self, raw: Bytes, here: bool) -> bool {
         let Self { device, server, runtime, memory, waiting } = self;
         let Some((header, body)) = request::split(&raw) else { return false };
@@ -380,16 +393,17 @@ impl<S: Server> Requests<'_, S> {
             return true;
         };
         let size = request.memory(len);
-        // Small ones are no more than there are callers, and must not wait for reads and writes.
+        // Small requests are bounded by the number of callers and must not queue behind bulk IO.
         let bytes = if size <= SMALL_REQUEST { 0 } else { size as u32 };
-        // A write has its bytes already. A read takes memory only once it begins, and waits by itself.
+        // A write already holds its data. A read allocates only when it starts, so it can wait for
+        // memory in its own task.
         let has_bytes = len > SMALL_REQUEST;
         let memory = if has_bytes { &memory.writes } else { &memory.reads }.clone();
         let mut held = memory.clone().try_acquire_many_owned(bytes).ok();
         if held.is_none() && has_bytes {
             held = runtime.block_on(memory.clone().acquire_many_owned(bytes)).ok();
         }
-        // Each locks or unlocks: they take their turns when they begin.
+        // These lock or unlock, and are ordered by their first poll, so poll them here.
         let is_ordered = matches!(
             request.operation,
             Operation::Setlk { .. } | Operation::Flush(_) | Operation::Release(_)
@@ -420,18 +434,18 @@ impl<S: Server> Requests<'_, S> {
     }
 }
 
-/// Whether another request waits already.
+/// Whether another request is queued.
 fn has_request(device: &File) -> bool {
     let mut waiting = [PollFd::new(device.as_fd(), PollFlags::POLLIN)];
     poll(&mut waiting, PollTimeout::ZERO).is_ok_and(|ready| ready > 0)
 }
 
-/// Does what can be done without waiting, and returns what is left.
+/// Polls the future once on this thread, and returns it if it is still pending.
 fn begin<F: Future<Output = ()> + Unpin>(mut answering: F, runtime: &Handle) -> Option<F> {
     let _runtime = runtime.enter();
-    // Nobody needs to be woken: whatever is left is looked at once more as a task.
+    // No waker is needed: a pending future is polled again when it is spawned.
     let mut context = Context::from_waker(Waker::noop());
-    // As a task, it could not stop this thread either.
+    // A panic must not kill the reader thread, just as it would not in a task.
     let begun = catch_unwind(AssertUnwindSafe(|| Pin::new(&mut answering).poll(&mut context)));
     begun.is_ok_and(|begun| begun.is_pending()).then_some(answering)
 }

@@ -35,35 +35,36 @@ use crate::fuse::{
     take_away,
 };
 
-/// Of an S3 server that answers after 100 ms, one reader then gets 80 MiB/s. CephFS reads as far ahead.
+/// Gives one reader 80 MiB/s from an S3 server with 100 ms latency. CephFS uses the same value.
 const READ_AHEAD_KIB: u32 = 8 << 10;
-/// Bytes that one request copies: the kernel is told in 32 bits how many, and asks for the others.
+/// Bytes copied per request. The reply has a 32-bit count, and the kernel requests the rest.
 const COPIED_MAX: u64 = 1 << 31;
 
-/// Clears away the mount of a server that was killed. Refuses a directory where another one serves.
+/// Removes the stale mount of a killed server. Rejects a directory inside a live FUSE mount.
 pub fn check_mount_point(mount_point: &Path) -> io::Result<()> {
     let at = mount_point.display();
     match statfs(mount_point) {
         Err(Errno::ENOTCONN) => take_away(mount_point),
         Err(errno) => Err(io::Error::other(format!("{at}: {}", errno.desc()))),
         Ok(found) if found.filesystem_type() == FUSE_SUPER_MAGIC => {
-            let what =
-                format!("{at} lies in a FUSE file system: unmount it, or name another directory");
+            let what = format!(
+                "{at} is inside a FUSE file system: unmount it, or choose another directory"
+            );
             Err(io::Error::new(io::ErrorKind::AlreadyExists, what))
         }
         Ok(_) => Ok(()),
     }
 }
 
-/// Takes a file system away from where it is mounted, unless somebody uses it. Its server may be dead.
+/// Unmounts a Curve file system unless it is busy. Works even if its server is dead.
 pub fn unmount(mount_point: &Path) -> io::Result<()> {
     let mount_point = mount_point.canonicalize()?;
     let at = mount_point.display().to_string();
-    // As the mount table writes it.
+    // Escape the path as the mount table does.
     let path = at.replace('\\', "\\134").replace(' ', "\\040");
     let table = fs::read("/proc/self/mounts")?;
     let table = String::from_utf8_lossy(&table);
-    // The last one hides the others.
+    // The last mount on a path hides the earlier ones.
     let found = table.lines().rev().find_map(|line| {
         let (source, rest) = line.split_once(' ')?;
         let kind = rest.strip_prefix(&path)?.strip_prefix(' ')?.split(' ').next()?;
@@ -71,28 +72,30 @@ pub fn unmount(mount_point: &Path) -> io::Result<()> {
     });
     let wrong = match found {
         Some((_, "fuse.curve")) => match umount2(&mount_point, MntFlags::empty()) {
-            Err(Errno::EBUSY) => format!("it is in use: `fuser -vm '{at}'` shows by whom"),
+            Err(Errno::EBUSY) => format!("it is in use: `fuser -vm '{at}'` lists the processes"),
             done => return Ok(done?),
         },
-        Some((source, kind)) => format!("{source} ({kind}) is mounted there, which is not Curve's"),
+        Some((source, kind)) => {
+            format!("{source} ({kind}) is mounted there, which is not a Curve file system")
+        }
         None => "nothing is mounted there".to_owned(),
     };
     Err(io::Error::other(wrong))
 }
 
-/// A directory of a file system as a mount serves it. Requests are carried out on the current runtime.
+/// Serves one directory tree of a file system over FUSE. Requests run on the current runtime.
 #[derive(Clone)]
 pub struct Mount {
     pub fs: FileSystem,
     /// The directory that is the mount's root.
     pub root: Ino,
-    /// Among the mounts that share the file system's attachment.
+    /// Identifies this mount among those that share the attachment.
     pub number: u16,
     pub options: Options,
 }
 
 impl Mount {
-    /// The mount table calls it `name`.
+    /// `name` is the source shown in the mount table.
     pub fn mount(self, name: &str, mount_point: &Path) -> io::Result<Session> {
         let flags = self.options.flags();
         let options = MountOptions { source: name, subtype: "curve", flags, is_shared: true };
@@ -100,12 +103,12 @@ impl Mount {
         let session = Session::mount(self, mount_point, &options, Handle::current())?;
         mount.let_borrow(&session);
         if let Err(error) = read_ahead(mount_point) {
-            tracing::warn!(at = %mount_point.display(), %error, "files will be read slowly");
+            tracing::warn!(mount_point = %mount_point.display(), %error, "failed to raise read-ahead; sequential reads will be slow");
         }
         Ok(session)
     }
 
-    /// Goes on with the mount of a process that has died.
+    /// Takes over a dead process's mount from its descriptor.
     pub fn resume(self, device: File, mount_point: &Path) -> io::Result<Session> {
         let mount = self.clone();
         let session = Session::resume(self, device, mount_point, Handle::current())?;
@@ -113,7 +116,7 @@ impl Mount {
         Ok(session)
     }
 
-    /// From now on the kernel may be lent attributes, as it can be told to forget them.
+    /// Registers the invalidation callback, which allows the kernel to cache attributes.
     fn let_borrow(&self, session: &Session) {
         let (forget, root) = (session.forget(), self.root);
         let node = move |ino: Ino| if ino == root { FUSE_ROOT_ID } else { ino.0 };
@@ -121,25 +124,26 @@ impl Mount {
     }
 }
 
-/// Has the kernel ask for more at once than for a disk, of who reads a file from one end to the other.
+/// Raises the kernel's read-ahead for this mount above the default for disks.
 fn read_ahead(mount_point: &Path) -> io::Result<()> {
     let (major, minor) = device_number(mount_point)?;
     fs::write(format!("/sys/class/bdi/{major}:{minor}/read_ahead_kb"), READ_AHEAD_KIB.to_string())
 }
 
-fn to_errno(error: FsError) -> Errno {
+fn to_errno(fs: &FileSystem, inode: u64, error: FsError) -> Errno {
+    let id = || fs.sessions().file_system();
     match error {
         FsError::Refused(errno) => Errno::from_raw(errno),
         FsError::Block(error) => {
-            tracing::warn!(%error, "the file system's cluster failed");
+            tracing::warn!(file_system = %id(), inode, %error, "cluster request failed");
             errno::to_fuse(&error)
         }
         FsError::Bucket(error) => {
-            tracing::warn!(%error, "the file system's bucket failed");
+            tracing::warn!(file_system = %id(), inode, %error, "S3 request failed");
             Errno::EIO
         }
         FsError::Mds(error) => {
-            tracing::warn!(%error, "the MDS do not answer");
+            tracing::warn!(file_system = %id(), inode, %error, "MDS request failed");
             Errno::EIO
         }
         FsError::Lost { .. } => Errno::EIO,
@@ -150,7 +154,8 @@ impl Server for Mount {
     const ANSWERS_FROM_MEMORY: bool = true;
 
     async fn answer(&self, request: Request) -> Result<Answer, Errno> {
-        self.carry_out(request).await.map_err(to_errno)
+        let inode = self.ino(request.inode).0;
+        self.carry_out(request).await.map_err(|error| to_errno(&self.fs, inode, error))
     }
 
     fn memory(&self) -> RequestMemory {
@@ -163,7 +168,7 @@ fn done(_: ()) -> Answer {
 }
 
 impl Mount {
-    /// What the kernel calls so.
+    /// Maps a FUSE node ID to an inode number.
     fn ino(&self, node: u64) -> Ino {
         if node == FUSE_ROOT_ID { self.root } else { Ino(node) }
     }
@@ -176,7 +181,8 @@ impl Mount {
         }
     }
 
-    /// Whoever opens or locks a file sees what others have written, also with `actimeo`.
+    /// Invalidates cached attributes on open and lock, so that other mounts' writes are visible
+    /// even with `actimeo`.
     fn look_again(&self, fs: &FileSystem, ino: Ino) {
         if !self.options.cached_for().is_zero() {
             fs.recall(ino);
@@ -189,7 +195,7 @@ impl Mount {
         ino: Ino,
         asked: fuse_open_in,
     ) -> Result<Answer, FsError> {
-        // Only in a mount that an earlier agent has made, with `FUSE_ATOMIC_O_TRUNC`.
+        // Only set on mounts that an older agent created with `FUSE_ATOMIC_O_TRUNC`.
         if asked.flags as i32 & libc::O_TRUNC != 0 {
             let empty = SetAttributes {
                 ino: ino.0,
@@ -203,7 +209,7 @@ impl Mount {
         if !is_kept {
             self.look_again(fs, ino);
         } else if asked.flags as i32 & (libc::O_WRONLY | libc::O_NOATIME) == 0 {
-            // The kernel may not have to ask for any byte.
+            // Reads may be served entirely from the page cache, so update atime now.
             self.note_access(fs, ino, false).await;
         }
         let flags = if is_kept { FOPEN_KEEP_CACHE } else { 0 };
@@ -283,7 +289,7 @@ impl Mount {
         }
     }
 
-    /// What is about bytes, locks and extended attributes.
+    /// Handles file data, lock and extended attribute operations.
     async fn carry_out_on_content(
         &self,
         fs: &FileSystem,
@@ -293,7 +299,7 @@ impl Mount {
         match operation {
             Operation::Open(asked) => self.open(fs, ino, asked).await,
             Operation::Read(fuse_read_in { offset, size, flags, .. }) => {
-                // First: what is read ahead may end after the reader has set the time.
+                // Update atime first: a read-ahead may complete after the reader has set the time.
                 if flags as i32 & libc::O_NOATIME == 0 {
                     self.note_access(fs, ino, false).await;
                 }
@@ -350,8 +356,8 @@ async fn create(
     valid: Valid,
 ) -> Result<Answer, FsError> {
     let made = fs.make(asked).await.map_err(|error| match error {
-        // Another mount was quicker: the kernel looks the name up again, and whether it may be
-        // opened.
+        // Another mount created the file first. ESTALE makes the kernel repeat the lookup and the
+        // permission check.
         FsError::Refused(libc::EEXIST) if flags as i32 & libc::O_EXCL == 0 => {
             FsError::Refused(libc::ESTALE)
         }
@@ -377,11 +383,12 @@ async fn rename(
     fs.rename(asked).await
 }
 
-/// `flags` are those that the file was opened with.
+/// `flags` are the file's open flags.
 ///
-/// If a direct write beyond the file's end fails, the kernel cuts the file to the size that it remembers, and
-/// with that what others have appended since. Told that nothing was written, it asks again, by way of its
-/// cache, and gives the error of that to the caller.
+/// If a direct write past the end of the file fails, the kernel truncates the file to its cached
+/// size, discarding data that other mounts have appended since. So a failed direct write reports
+/// zero bytes written. The kernel then retries through the page cache and returns that attempt's
+/// error to the caller.
 async fn write(
     fs: &FileSystem,
     ino: Ino,
@@ -409,7 +416,7 @@ async fn write(
     }
 }
 
-/// What cannot be copied without its bytes, the kernel reads and writes.
+/// Copies by sharing blocks. If that is impossible, EOPNOTSUPP makes the kernel read and write.
 async fn copy(
     fs: &FileSystem,
     from: Ino,
@@ -424,7 +431,7 @@ async fn copy(
     }
 }
 
-/// Whoever opens the file after a close sees what was written.
+/// Provides close-to-open consistency: a later open sees everything written before this close.
 async fn flush(fs: &FileSystem, ino: Ino, asked: fuse_flush_in) -> Result<(), FsError> {
     let unlocked = fs.release_ranges(ino, asked.fh, asked.lock_owner).await;
     fs.flush(ino).await.and(unlocked)
@@ -437,7 +444,7 @@ async fn release_handle(fs: &FileSystem, ino: Ino, asked: fuse_release_in) -> Re
             _ => fs.release_whole(ino, asked.lock_owner).await,
         }
     };
-    // First, and both at once: the kernel may give the owner's number to another.
+    // Release both kinds of lock first and together: the kernel may reuse the lock owner ID.
     let (whole, ranges) = tokio::join!(whole, fs.release_description(asked.fh));
     // The kernel ignores the result, so a failure counts as unreported.
     fs.settle(ino).await;

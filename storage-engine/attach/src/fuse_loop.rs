@@ -1,6 +1,6 @@
-//! A block device node for a volume: one FUSE file (`file`) and a loop device over it (`device`),
-//! for kernels that have neither ublk nor NBD. Every call here blocks; none may run on a thread
-//! that the FUSE file needs to answer.
+//! Exposes a volume as a block device, using one FUSE file (`file`) and a loop device over it
+//! (`device`), for kernels that have neither ublk nor NBD. Every call blocks and must not run on a
+//! thread that serves the FUSE file.
 
 mod device;
 mod file;
@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use curve_client::BlockDevice;
+use curve_wire::with_causes;
 use thiserror::Error;
 use tokio::runtime::Handle;
 
@@ -21,11 +22,11 @@ use file::VolumeFile;
 
 use crate::fuse::{self, Session};
 
-/// How long users of a device that is being detached get to go away.
+/// How long a detach waits for a busy device.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 const RELEASE_POLL: Duration = Duration::from_millis(20);
 
-/// Why a device could not be made or taken away.
+/// Why a device could not be attached, resized or detached.
 #[derive(Debug, Error)]
 pub enum FuseLoopError {
     #[error("create {path}")]
@@ -40,7 +41,7 @@ pub enum FuseLoopError {
     Loop { step: &'static str, path: PathBuf, source: io::Error },
     #[error("{path} is in use: unmount or close it first")]
     Busy { path: PathBuf },
-    /// Ended by somebody else.
+    /// Another process detached the loop device.
     #[error("{path} is no longer the volume's device: attach the volume again")]
     Gone { path: PathBuf },
     #[error("unmount {path}")]
@@ -55,10 +56,11 @@ pub struct FuseLoop {
 }
 
 impl FuseLoop {
-    /// Serves `volume` as file `name` in `mount_point`, and makes a loop device of it. `name` must
-    /// be unique on this machine: it is how the loop device is recognized after a crash. `remember`
-    /// writes down for that crash which device is about to be made; it may be called several times,
-    /// and the last one counts.
+    /// Serves `volume` as the file `name` in `mount_point` and attaches a loop device to it.
+    ///
+    /// `name` must be unique on this machine, because it identifies the loop device after a crash.
+    /// `remember` persists the device's path for crash cleanup before the device is configured. It
+    /// may be called several times; the last call counts.
     pub fn attach<E: From<FuseLoopError>>(
         volume: Arc<dyn BlockDevice>,
         mount_point: &Path,
@@ -77,7 +79,7 @@ impl FuseLoop {
         Ok(Self { file, session: Some(session), device })
     }
 
-    /// Goes on with the device of a process that has died, whose FUSE mount is open as `held`.
+    /// Takes over a dead process's device, given the descriptor of its FUSE mount.
     pub fn resume(
         volume: Arc<dyn BlockDevice>,
         mount_point: &Path,
@@ -89,18 +91,18 @@ impl FuseLoop {
         let device = LoopDevice::at(node).filter(|device| device.has(name.as_ref()));
         let device = device.ok_or_else(|| FuseLoopError::Gone { path: node.to_owned() })?;
         let served = VolumeFile { volume, name: name.to_owned() };
-        // All that a volume's file can be asked twice has the same effect.
+        // Resending is safe: every operation on a volume file is idempotent.
         let session = Session::resume(served, held, mount_point, runtime)
             .map_err(|source| FuseLoopError::Mount { path: mount_point.to_owned(), source })?;
         Ok(Self { file: mount_point.join(name), session: Some(session), device })
     }
 
-    /// What the device lives as long as, wherever it is open; None once it is detached.
+    /// The FUSE descriptor, which keeps the device alive while open. `None` after a detach.
     pub fn held(&self) -> Option<Arc<File>> {
         self.session.as_ref().map(Session::descriptor)
     }
 
-    /// Leaves the device to a successor, with all that it is asked and has not answered.
+    /// Leaves the device and its unanswered requests to a successor.
     pub fn leave(mut self) {
         if let Some(session) = self.session.take() {
             session.leave();
@@ -114,18 +116,18 @@ impl FuseLoop {
 
     /// Makes the kernel notice that the volume has grown.
     pub fn resize(&self) -> Result<(), FuseLoopError> {
-        // A stat refreshes the size that the kernel remembers for the file.
+        // A stat refreshes the kernel's cached file size.
         std::fs::metadata(&self.file)
             .map_err(|source| FuseLoopError::OpenFile { path: self.file.clone(), source })?;
         self.device.set_capacity(self.name())
     }
 
-    /// Whether the device node still is this volume's, and will be.
+    /// Whether the loop device still belongs to this volume and has no lazy detach pending.
     pub fn serves(&self) -> bool {
         self.device.serves(self.name())
     }
 
-    /// As `serves`, after taking back an end that waits for the device's last user.
+    /// Like `serves`, but first cancels a pending lazy detach.
     pub fn keep(&self) -> Result<bool, FuseLoopError> {
         self.device.keep(self.name())
     }
@@ -134,12 +136,14 @@ impl FuseLoop {
         self.file.file_name().unwrap_or_default()
     }
 
-    /// Takes the device away once nobody uses it. If it is `Busy` it stays as it was.
+    /// Detaches the device once it is idle. On `Busy` it stays attached.
     pub fn detach(&mut self) -> Result<(), FuseLoopError> {
         if let Err(error) = release(&self.device, self.name()) {
-            // Its last user would end it later, unknown to whoever reads here that it is attached.
+            // Cancel the lazy detach, or the last close would remove a device that the caller
+            // believes to be attached.
             if let Err(error) = self.keep() {
-                tracing::warn!(%error, "cannot keep a device that is in use");
+                let (device, error) = (self.path().display(), with_causes(&error));
+                tracing::warn!(%device, error, "failed to cancel the loop device's lazy detach");
             }
             return Err(error);
         }
@@ -151,7 +155,7 @@ impl FuseLoop {
     }
 }
 
-/// Ends the loop device if it still has the file of that name, and waits until it is free.
+/// Detaches the loop device if its backing file is still `name`, and waits until it is free.
 fn release(device: &LoopDevice, name: &OsStr) -> Result<(), FuseLoopError> {
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     while device.has(name) {
@@ -169,8 +173,8 @@ fn release(device: &LoopDevice, name: &OsStr) -> Result<(), FuseLoopError> {
     Ok(())
 }
 
-/// Takes away what a dead process left: its loop device, if it still has that file, and the mount.
-/// Users of such a device get errors whatever is done.
+/// Removes a dead process's FUSE mount, and its loop device if the backing file is still `name`.
+/// Users of that device get IO errors in any case.
 pub fn clean_up(device: &Path, mount_point: &Path, name: &str) -> Result<(), FuseLoopError> {
     if let Some(device) = LoopDevice::at(device) {
         device.clear_lazily(name.as_ref())?;
@@ -179,7 +183,7 @@ pub fn clean_up(device: &Path, mount_point: &Path, name: &str) -> Result<(), Fus
         .map_err(|source| FuseLoopError::Unmount { path: mount_point.to_owned(), source })
 }
 
-/// A path for a system call; ours have no NUL inside.
+/// Converts a path for a system call.
 fn c_path(path: &Path) -> io::Result<CString> {
     use std::os::unix::ffi::OsStrExt;
     CString::new(path.as_os_str().as_bytes()).map_err(io::Error::from)

@@ -1,8 +1,8 @@
-//! Front ends that turn a `BlockDevice` into something that programs open: an NBD socket, a FUSE
-//! file with a loop device over it, and the agent that owns the attachments of a node; and the FUSE mount
-//! of a file system.
+//! The protocols through which applications reach Curve. A `BlockDevice` is served over an NBD
+//! socket (`nbd`) or as a loop device over a FUSE file (`fuse_loop`). A file system is served as a
+//! FUSE mount (`fuse_fs`). `fuse` implements the kernel protocol for both.
 //!
-//! How blocks are replicated is the client's business; nothing here knows copysets or Raft.
+//! Nothing here knows about copysets or Raft. `curve-agent` manages a node's attachments.
 
 mod errno;
 pub mod fuse;

@@ -1,4 +1,4 @@
-//! A block device in memory, for this crate's tests.
+//! An in-memory block device for tests.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
@@ -8,7 +8,7 @@ use curve_client::{BlockDevice, BlockError};
 use curve_types::BLOCK_SIZE;
 use parking_lot::Mutex;
 
-/// Keeps everything, counts flushes, and can be fenced.
+/// Stores all data in memory, counts flushes, and can be fenced.
 pub struct MemoryDevice {
     bytes: Mutex<Vec<u8>>,
     size: AtomicU64,

@@ -1,4 +1,4 @@
-//! A Unix socket that only its owner may connect to, gone when its server is.
+//! A Unix socket that only its owner can connect to, removed when the server stops.
 
 use std::io;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
@@ -30,8 +30,8 @@ impl Drop for SocketFile {
     }
 }
 
-/// Listens on `path`, replacing a socket that nobody serves any more. The socket appears at its
-/// path only when it accepts connections, and only its owner may open it.
+/// Listens on `path`, replacing a stale socket. The socket appears only once it accepts
+/// connections, and only its owner can open it.
 pub fn bind(path: &Path) -> Result<(UnixListener, SocketFile), BindError> {
     let at = |source| BindError::Listen { path: path.to_owned(), source };
     let (listener, file) = bind_blocking(path)?;
@@ -39,7 +39,7 @@ pub fn bind(path: &Path) -> Result<(UnixListener, SocketFile), BindError> {
     Ok((UnixListener::from_std(listener).map_err(at)?, file))
 }
 
-/// As `bind`, for threads that wait.
+/// Like `bind`, but returns a blocking listener.
 pub fn bind_blocking(path: &Path) -> Result<(net::UnixListener, SocketFile), BindError> {
     match std::fs::symlink_metadata(path) {
         Ok(found) if !found.file_type().is_socket() => {
@@ -55,8 +55,8 @@ pub fn bind_blocking(path: &Path) -> Result<(net::UnixListener, SocketFile), Bin
     Ok((listener, SocketFile(path.to_owned())))
 }
 
-/// Binds inside a directory that only we can enter, restricts the socket, then moves it to its
-/// path: at no moment can another user connect, and no process-wide umask is touched.
+/// Binds inside a private directory, restricts the socket's mode, then renames it into place. No
+/// other user can connect at any point, and the process-wide umask is left alone.
 fn listen(path: &Path) -> io::Result<net::UnixListener> {
     let parent = match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,

@@ -1,4 +1,4 @@
-//! What the kernel is told.
+//! Encodes FUSE replies and notifications.
 
 use std::fs::File;
 use std::io::{self, IoSlice, Write};
@@ -15,7 +15,7 @@ use fuse_abi::linux::{
 use nix::errno::Errno;
 use zerocopy::IntoBytes;
 
-/// For how long the kernel may use what it is told of a name without asking again.
+/// How long the kernel may cache a directory entry and its attributes.
 #[derive(Clone, Copy, Default)]
 pub struct Valid {
     pub name: Duration,
@@ -24,10 +24,10 @@ pub struct Valid {
 
 pub enum Answer {
     Done,
-    /// What a name stands for.
+    /// The result of a lookup.
     Entry(fuse_attr, Valid),
     Attributes(fuse_attr, Duration),
-    /// Flags are `FOPEN_…`; the kernel names the handle when it releases it.
+    /// Flags are `FOPEN_…`; the kernel passes the handle back on release.
     Opened {
         handle: u64,
         flags: u32,
@@ -40,7 +40,7 @@ pub enum Answer {
     Data(Bytes),
     Written(u32),
     Listed(Listing),
-    /// Of extended attributes that are asked for in order to know how long they are.
+    /// The length of an extended attribute or attribute list, in reply to a size probe.
     Size(u32),
     Space(fuse_kstatfs),
     Offset(u64),
@@ -71,7 +71,7 @@ fn opened(fh: u64, open_flags: u32) -> fuse_open_out {
     fuse_open_out { fh, open_flags, ..fuse_open_out::default() }
 }
 
-/// Where the kernel asks, and is answered.
+/// The `/dev/fuse` connection.
 pub struct Device {
     pub file: Arc<File>,
     is_left: AtomicBool,
@@ -82,23 +82,23 @@ impl Device {
         Self { file: Arc::new(file), is_left: AtomicBool::new(false) }
     }
 
-    /// Answers nothing any more: a successor will be asked again.
+    /// Suppresses all further replies, so that the kernel resends those requests to a successor.
     pub fn leave(&self) {
         self.is_left.store(true, Ordering::SeqCst);
     }
 
-    /// Has the kernel ask again for the attributes of an inode, if it has it.
+    /// Invalidates the kernel's cached attributes of an inode, if it has any.
     pub fn forget_attributes(&self, node: u64) {
-        // No bytes of a file: the kernel would wait for reads of them that are under way.
+        // Attributes only: invalidating pages would wait for reads in flight.
         let asked = fuse_notify_inval_inode_out { ino: node, off: -1, len: 0 };
         let code = fuse_notify_code::FUSE_NOTIFY_INVAL_INODE as i32;
         if let Err(error) = write(&self.file, 0, -code, &[asked.as_bytes()]) {
-            tracing::debug!(%error, node, "the kernel has no such inode");
+            tracing::debug!(%error, node, "failed to invalidate the kernel's attribute cache");
         }
     }
 }
 
-/// A request that somebody waits for, until it is answered.
+/// A request that still needs a reply.
 pub struct Pending {
     device: Arc<Device>,
     unique: u64,
@@ -147,13 +147,13 @@ impl Pending {
             return;
         }
         if let Err(error) = write(&self.device.file, self.unique, errno, body) {
-            // Whoever asked was killed, or the mount is gone.
-            tracing::debug!(%error, "nobody waits for an answer");
+            // The caller was killed, or the mount is gone.
+            tracing::debug!(request = self.unique, %error, "failed to send a FUSE reply");
         }
     }
 }
 
-/// Whoever asked would wait for ever.
+/// Replies EIO if the handler was dropped, because the caller would otherwise hang forever.
 impl Drop for Pending {
     fn drop(&mut self) {
         if !self.is_answered {
@@ -162,7 +162,7 @@ impl Drop for Pending {
     }
 }
 
-/// Answers a request in one write, as the kernel takes it.
+/// Sends a reply in a single write, as the kernel requires.
 pub fn write(mut device: &File, unique: u64, errno: i32, body: &[&[u8]]) -> io::Result<()> {
     let len = size_of::<fuse_out_header>() + body.iter().map(|part| part.len()).sum::<usize>();
     let header = fuse_out_header { len: len as u32, error: -errno, unique };
@@ -171,7 +171,7 @@ pub fn write(mut device: &File, unique: u64, errno: i32, body: &[&[u8]]) -> io::
     device.write_vectored(&parts).map(|_| ())
 }
 
-/// Entries of a directory, as many as were asked for.
+/// The reply buffer of a READDIR or READDIRPLUS request.
 pub struct Listing {
     bytes: Vec<u8>,
     size: usize,
@@ -180,29 +180,29 @@ pub struct Listing {
 
 pub struct Listed<'a> {
     pub inode: u64,
-    /// Where the listing goes on after this entry.
+    /// The position at which the listing continues after this entry.
     pub cookie: u64,
-    /// Only its type counts.
+    /// Only the file type bits are used.
     pub mode: u32,
     pub name: &'a [u8],
-    /// If they are known; else the kernel asks when it needs them.
+    /// If `None`, the kernel fetches the attributes when it needs them.
     pub attributes: Option<(fuse_attr, Valid)>,
 }
 
 impl Listing {
-    /// Of at most `size` bytes.
+    /// Creates a listing of at most `size` bytes.
     pub fn new(size: u32, with_attributes: bool) -> Self {
         let size = size.min(super::IO_LEN_MAX) as usize;
         Self { bytes: Vec::with_capacity(size), size, with_attributes }
     }
 
-    /// How many entries with the shortest of names there is room for.
+    /// Upper bound on the number of entries that fit in `size` bytes.
     pub fn entries_max(size: u32, with_attributes: bool) -> u32 {
         const SHORTEST: usize = 32;
         size / (SHORTEST + if with_attributes { size_of::<fuse_entry_out>() } else { 0 }) as u32
     }
 
-    /// Whether there was room.
+    /// Appends an entry. Returns false if it does not fit.
     pub fn add(&mut self, listed: &Listed<'_>) -> bool {
         let Listed { inode, cookie, mode, name, attributes } = *listed;
         let entry = |(attributes, valid)| entry(attributes, valid);

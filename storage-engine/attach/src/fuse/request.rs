@@ -1,4 +1,4 @@
-//! What the kernel asks. Structures are the kernel's own.
+//! Parses FUSE requests into the kernel's own structures.
 
 use bytes::Bytes;
 use fuse_abi::linux::{
@@ -11,13 +11,13 @@ use tokio_util::sync::CancellationToken;
 use zerocopy::FromBytes;
 
 pub struct Request {
-    /// No other request of the mount has it.
+    /// Unique within the mount, and unchanged when the request is resent.
     pub id: u64,
-    /// Another process has read it, but not answered.
+    /// A previous server read the request but did not reply.
     pub is_again: bool,
-    /// What it is about: the inode, or the directory that the name is in.
+    /// The target inode, or the parent directory for operations on a name.
     pub inode: u64,
-    /// Who asks.
+    /// The caller's credentials.
     pub uid: u32,
     pub gid: u32,
     pub operation: Operation,
@@ -54,12 +54,12 @@ pub enum Operation {
         new_name: Bytes,
         flags: u32,
     },
-    /// Another name for `existing`.
+    /// Creates a hard link to `existing`.
     Link {
         existing: u64,
         name: Bytes,
     },
-    /// Without a name if the file is to have none yet.
+    /// The name is empty for `O_TMPFILE`.
     Create {
         asked: fuse_create_in,
         name: Bytes,
@@ -68,27 +68,27 @@ pub enum Operation {
     Read(fuse_read_in),
     Write {
         offset: u64,
-        /// The file was opened with.
+        /// The file's open flags.
         flags: u32,
-        /// Not for the kernel's own cache.
+        /// The write bypasses the page cache.
         is_direct: bool,
         data: Bytes,
     },
-    /// Sent at every close, whose owner's locks of ranges end with it.
+    /// Sent on every close, which releases the owner's POSIX byte-range locks.
     Flush(fuse_flush_in),
     Fsync(fuse_fsync_in),
     Release(fuse_release_in),
-    /// Where data or a hole begins next.
+    /// `SEEK_DATA` or `SEEK_HOLE`.
     Lseek(fuse_lseek_in),
-    /// Which lock is in the way.
+    /// Finds a conflicting lock.
     Getlk(fuse_lk_in),
-    /// Waits if it may, until it is interrupted.
+    /// With `interrupted` set (`SETLKW`), waits for the lock until the token is cancelled.
     Setlk {
         asked: fuse_lk_in,
         interrupted: Option<CancellationToken>,
     },
     Fallocate(fuse_fallocate_in),
-    /// From the inode that it is about to another one.
+    /// Copies from the request's inode to another.
     CopyFileRange(fuse_copy_file_range_in),
     Opendir,
     /// Entries after a cookie.
@@ -104,10 +104,10 @@ pub enum Operation {
         name: Bytes,
         value: Bytes,
         flags: u32,
-        /// If it is the file's access control list: who asks may not keep that.
+        /// Set when an ACL is written by a caller that may not keep the set-group-ID bit.
         drop_set_group_id: bool,
     },
-    /// Of at most `size` bytes; 0 asks how many there are.
+    /// Returns at most `size` bytes; a size of 0 queries the length.
     Getxattr {
         name: Bytes,
         size: u32,
@@ -120,33 +120,33 @@ pub enum Operation {
     },
 }
 
-/// As `FUSE_COPY_FILE_RANGE`, but answered with 64 bits (Linux 6.18).
+/// Like `FUSE_COPY_FILE_RANGE`, but with a 64-bit count in the reply (Linux 6.18).
 const COPY_FILE_RANGE_64: u32 = 53;
-/// Set in the number of a request that was read before, which it keeps.
+/// Set in the ID of a resent request. The other bits are unchanged.
 const RESENT: u64 = 1 << 63;
 
-/// What comes before every request's own part.
+/// Splits a request into header and body.
 pub fn split(raw: &[u8]) -> Option<(fuse_in_header, &[u8])> {
     fuse_in_header::read_from_prefix(raw).ok()
 }
 
-/// By which the kernel knows a request: later ones have higher numbers.
+/// The request's ID, which increases with each new request.
 pub fn number(raw: &[u8]) -> u64 {
     split(raw).map_or(0, |(header, _)| header.unique & !RESENT)
 }
 
-/// Whether somebody waits for an answer, and nobody has read the request before.
+/// Whether the request expects a reply and is not a resend.
 pub fn is_new(raw: &[u8]) -> bool {
     split(raw).is_some_and(|(header, _)| is_answered(header.opcode) && header.unique & RESENT == 0)
 }
 
-/// Whether somebody waits for an answer. Inodes need nothing to be remembered.
+/// Whether the opcode expects a reply. FORGET is ignored, because no lookup counts are kept.
 pub fn is_answered(opcode: u32) -> bool {
     let silent = [fuse_opcode::FUSE_FORGET, fuse_opcode::FUSE_BATCH_FORGET];
     silent.into_iter().all(|silent| silent as u32 != opcode)
 }
 
-/// Which request is not waited for any more, if that is what this one says.
+/// For `FUSE_INTERRUPT`, returns the ID of the interrupted request.
 pub fn interrupted(header: &fuse_in_header, body: &[u8]) -> Option<u64> {
     let interrupts = header.opcode == fuse_opcode::FUSE_INTERRUPT as u32;
     let (fuse_interrupt_in { unique }, _) =
@@ -154,7 +154,7 @@ pub fn interrupted(header: &fuse_in_header, body: &[u8]) -> Option<u64> {
     Some(unique)
 }
 
-/// The part of a request that is not read yet.
+/// The unparsed remainder of a request.
 struct Body(Bytes);
 
 impl Body {
@@ -164,7 +164,7 @@ impl Body {
         Some(taken)
     }
 
-    /// What comes before the next NUL.
+    /// Takes a NUL-terminated name.
     fn name(&mut self) -> Option<Bytes> {
         let len = self.0.iter().position(|byte| *byte == 0)?;
         let name = self.0.split_to(len);
@@ -178,12 +178,13 @@ impl Body {
 }
 
 impl Request {
-    /// None of what is not served.
+    /// Returns `None` for an unsupported or malformed request.
     pub fn parse(raw: Bytes) -> Option<Self> {
         let mut body = Body(raw);
         let fuse_in_header { unique, opcode, nodeid, uid, gid, .. } = body.take()?;
         let opcode = match opcode {
-            // The answer has the same bytes there. Refused twice at once, some kernels ask for neither any more.
+            // The reply has the same bytes on little-endian machines. Do not reply ENOSYS: after
+            // two concurrent rejections, some kernels stop sending either opcode.
             COPY_FILE_RANGE_64 if cfg!(target_endian = "little") => {
                 fuse_opcode::FUSE_COPY_FILE_RANGE
             }
@@ -194,7 +195,7 @@ impl Request {
         Some(Self { id, is_again, inode: nodeid, uid, gid, operation })
     }
 
-    /// Bytes that it takes while it is under way; `len` came with it.
+    /// Bytes that the request occupies while in flight. `len` is its size as received.
     pub fn memory(&self, len: usize) -> usize {
         match &self.operation {
             Operation::Read(asked) => len + asked.size.min(super::IO_LEN_MAX) as usize,
@@ -268,9 +269,9 @@ impl Operation {
         })
     }
 
-    /// The structure is longer where that was agreed to, which an earlier agent has not done. A short one does not
-    /// say who may keep set-group-ID: then nobody does. After it comes the name, whose end is the only NUL before
-    /// the value.
+    /// The structure is longer with `FUSE_SETXATTR_EXT`, which older agents did not negotiate. The
+    /// short form does not say whether set-group-ID may be kept, so it is always cleared. The form
+    /// is detected by the name's terminator: in the short form it is the only NUL before the value.
     fn parse_setxattr(mut body: Body) -> Option<Self> {
         let [size, flags]: [u32; 2] = body.take()?;
         let value_at = body.0.len().checked_sub(size as usize)?;

@@ -1,4 +1,4 @@
-//! What the kernel says of files, and what metaservers do, made of each other.
+//! Conversions between FUSE structures and metaserver messages.
 
 use bytes::Bytes;
 use curve_fs::{FsError, Space};
@@ -15,7 +15,7 @@ use crate::fuse::{Answer, Listed, Listing, fuse_attr, fuse_file_lock, fuse_kstat
 
 pub const PERMISSIONS: u32 = 0o7777;
 
-/// Seconds, and what is left of them.
+/// Splits a timestamp into seconds and nanoseconds.
 fn time(ns: i64) -> (u64, u32) {
     const SECOND: i64 = 1_000_000_000;
     (ns.div_euclid(SECOND) as u64, ns.rem_euclid(SECOND) as u32)
@@ -49,7 +49,7 @@ pub fn to_attr(from: &FileAttributes) -> fuse_attr {
     }
 }
 
-/// `caller` is the user who asks.
+/// `caller` is the requesting user's ID.
 pub fn set_attributes(ino: u64, caller: u32, asked: &fuse_setattr_in) -> SetAttributes {
     let is_set = |flag: u32| asked.valid & flag != 0;
     let time = |given, now_instead, seconds, rest| match () {
@@ -68,7 +68,8 @@ pub fn set_attributes(ino: u64, caller: u32, asked: &fuse_setattr_in) -> SetAttr
         size,
         accessed_ns: time(FATTR_ATIME, FATTR_ATIME_NOW, asked.atime, asked.atimensec),
         modified_ns: time(FATTR_MTIME, FATTR_MTIME_NOW, asked.mtime, asked.mtimensec),
-        // The kernel sends a mode without them only if it knows of them: another mount may just have set them.
+        // The kernel clears set-user-ID and set-group-ID only if it has seen them, but another
+        // mount may have just set them.
         drop_privileges: permissions.is_none()
             && (uid.is_some() || gid.is_some() || (size.is_some() && caller != 0)),
     }
@@ -108,7 +109,7 @@ pub fn to_lock(found: Option<LockFile>) -> fuse_file_lock {
     fuse_file_lock { start: first, end: last, type_, pid }
 }
 
-/// Extended attributes are asked for twice: how long are they, and what.
+/// Replies to an xattr request: with the length if `size` is 0, otherwise with the value.
 pub fn value(value: Bytes, size: u32) -> Result<Answer, FsError> {
     match size {
         0 => Ok(Answer::Size(value.len() as u32)),

@@ -1,4 +1,4 @@
-//! What `mount -o` may say of a mount.
+//! Mount options, in `mount -o` syntax.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::fuse::Valid;
 
-/// As people write them.
+/// Option names and their flags.
 const FLAGS: [(&str, MsFlags); 8] = [
     ("ro", MsFlags::MS_RDONLY),
     ("nosuid", MsFlags::MS_NOSUID),
@@ -19,22 +19,23 @@ const FLAGS: [(&str, MsFlags); 8] = [
     ("strictatime", MsFlags::MS_STRICTATIME),
 ];
 
-/// Only one of these can hold.
+/// Mutually exclusive.
 const ATIME: MsFlags =
     MsFlags::MS_NOATIME.union(MsFlags::MS_RELATIME).union(MsFlags::MS_STRICTATIME);
-/// Well within the time for which a removed file is kept: a kernel that still has its name can open it.
+/// Seconds. Well below the grace period of orphan inodes, so that a kernel with a stale directory
+/// entry can still open the file.
 const ACTIMEO_MAX: u64 = 60;
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Options {
-    /// Those of `MsFlags`.
+    /// `MsFlags` bits.
     flags: u64,
-    /// Seconds for which the kernel uses names and attributes whatever other mounts do, as NFS has it.
+    /// Seconds for which the kernel caches entries and attributes without invalidation, as in NFS.
     actimeo: Option<u64>,
 }
 
 impl Options {
-    /// Fails with what is wrong and what would be right.
+    /// The error names the invalid option and lists the valid ones.
     pub fn parse<T: AsRef<str>>(words: &[T]) -> Result<Self, String> {
         let mut options = Self::default();
         for word in words.iter().map(AsRef::as_ref).filter(|word| *word != "rw") {
@@ -45,7 +46,7 @@ impl Options {
                 _ => {
                     let names = FLAGS.map(|(name, _)| name).join(", ");
                     return Err(format!(
-                        "{word:?} is no mount option of file systems: they are rw, {names}, \
+                        "{word:?} is not a supported mount option: expected rw, {names}, \
                          actimeo=SECONDS (0 to {ACTIMEO_MAX})"
                     ));
                 }
@@ -54,7 +55,7 @@ impl Options {
         Ok(options)
     }
 
-    /// With those that a file system has for all its mounts, where these say nothing else.
+    /// Fills in the file system's default options where `self` does not override them.
     pub fn or<T: AsRef<str>>(self, defaults: &[T]) -> Result<Self, String> {
         let defaults = Self::parse(defaults)?;
         let replaced = if self.flags().intersects(ATIME) { ATIME.bits() } else { 0 };
@@ -66,8 +67,8 @@ impl Options {
         MsFlags::from_bits_retain(self.flags)
     }
 
-    /// Of what has this type. Where files can be written their names are always asked for: whoever opened one by a
-    /// name that it has no more would overwrite the wrong file.
+    /// Cache timeouts for an inode of this type. On a writable mount only directories have their
+    /// entries cached, because opening a file by a stale name could overwrite the wrong file.
     pub(super) fn valid(self, mode: u32) -> Valid {
         let may_be_old =
             mode & libc::S_IFMT == libc::S_IFDIR || self.flags().contains(MsFlags::MS_RDONLY);

@@ -20,13 +20,13 @@ const LOOP_SET_CAPACITY: c_ulong = 0x4C07;
 const LOOP_CONFIGURE: c_ulong = 0x4C0A;
 const LOOP_CTL_GET_FREE: c_ulong = 0x4C82;
 const LO_FLAGS_READ_ONLY: u32 = 1;
-/// The device ends when its last user closes it. The kernel sets this where it is told to end a
-/// device that somebody has open.
+/// Lazy detach: the device is detached on its last close. The kernel sets this flag when asked to
+/// detach a device that is open.
 const LO_FLAGS_AUTOCLEAR: u32 = 4;
 const LO_FLAGS_DIRECT_IO: u32 = 16;
-/// Sector of the device: any file system can be mounted, whatever its block size.
+/// Logical sector size. 512 works with every file system block size.
 const SECTOR: u32 = 512;
-/// Free devices that another program may snatch before we give up.
+/// Attempts to configure a free device, which another process may take first.
 const ATTEMPTS: u32 = 32;
 
 #[repr(C)]
@@ -80,8 +80,8 @@ pub struct LoopDevice {
 }
 
 impl LoopDevice {
-    /// Makes a free loop device serve `file`, with direct IO so that no byte is cached twice.
-    /// `remember` is told which before it does, once for every device that is tried.
+    /// Attaches a free loop device to `file`, with direct IO to avoid double caching. Calls
+    /// `remember` with each candidate device before configuring it.
     pub fn configure<E: From<FuseLoopError>>(
         file: &Path,
         read_only: bool,
@@ -116,7 +116,7 @@ impl LoopDevice {
         &self.path
     }
 
-    /// A device that nobody uses; its node is made if /dev has none.
+    /// Finds a free device, and creates its node if /dev has none.
     fn free() -> io::Result<Self> {
         let control = OpenOptions::new().read(true).write(true).open(CONTROL)?;
         let number = ioctl(&control, LOOP_CTL_GET_FREE, 0)? as u32;
@@ -133,7 +133,7 @@ impl LoopDevice {
         let node = OpenOptions::new().read(true).write(!read_only).open(&self.path)?;
         let mut file_name = [0; 64];
         let name = c_path(file)?;
-        // Cut off where it is too long; sysfs has the whole path.
+        // Truncated if too long; sysfs has the full path.
         let len = name.as_bytes().len().min(file_name.len() - 1);
         file_name[..len].copy_from_slice(&name.as_bytes()[..len]);
         let flags = LO_FLAGS_DIRECT_IO | if read_only { LO_FLAGS_READ_ONLY } else { 0 };
@@ -147,7 +147,7 @@ impl LoopDevice {
         Ok(())
     }
 
-    /// Takes over the file's new size; `Gone` unless the device serves a file of that name.
+    /// Rereads the backing file's size. Fails with `Gone` unless the device serves the file `name`.
     pub fn set_capacity(&self, name: &OsStr) -> Result<(), FuseLoopError> {
         let node = self.open_of(name, 0)?.filter(|_| self.serves(name));
         let node = node.ok_or_else(|| FuseLoopError::Gone { path: self.path.clone() })?;
@@ -155,7 +155,7 @@ impl LoopDevice {
         Ok(())
     }
 
-    /// Base name of the file that the device serves; `None` if it serves none.
+    /// Base name of the backing file; `None` if the device is free.
     pub fn backing_name(&self) -> Option<OsString> {
         let path = format!("/sys/block/loop{}/loop/backing_file", self.number);
         let text = std::fs::read_to_string(path).ok()?;
@@ -164,21 +164,21 @@ impl LoopDevice {
         Path::new(text).file_name().map(ToOwned::to_owned)
     }
 
-    /// Whether the device has a file of that name, be it only until its last user closes it.
+    /// Whether the backing file is `name`, even if a lazy detach is pending.
     pub fn has(&self, name: &OsStr) -> bool {
         self.backing_name().as_deref() == Some(name)
     }
 
-    /// Whether the device has a file of that name and goes on having it. One that ends with its
-    /// last user does not count: a moment later its number may be another volume's.
+    /// Whether the backing file is `name` and no lazy detach is pending. After a lazy detach the
+    /// device number could belong to another volume at any moment.
     pub fn serves(&self, name: &OsStr) -> bool {
         let autoclear = format!("/sys/block/loop{}/loop/autoclear", self.number);
         let stays = std::fs::read_to_string(autoclear).is_ok_and(|flag| flag.trim() == "0");
-        // Last, since a device that has just ended and begun anew has another file.
+        // Check the name last, in case the device was detached and reused in between.
         stays && self.has(name)
     }
 
-    /// Takes back an end that waits for the last user. False if the device has no such file.
+    /// Cancels a pending lazy detach. Returns false if the backing file is not `name`.
     pub fn keep(&self, name: &OsStr) -> Result<bool, FuseLoopError> {
         if self.serves(name) {
             return Ok(true);
@@ -186,50 +186,49 @@ impl LoopDevice {
         let Some(node) = self.open_of(name, 0)? else { return Ok(false) };
         let mut info = LoopInfo64::ZERO;
         ioctl(&node, LOOP_GET_STATUS64, &raw mut info as usize)
-            .map_err(|source| self.error("look at", source))?;
+            .map_err(|source| self.error("get the status of", source))?;
         info.flags &= !LO_FLAGS_AUTOCLEAR;
         ioctl(&node, LOOP_SET_STATUS64, &raw const info as usize)
-            .map_err(|source| self.error("keep", source))?;
+            .map_err(|source| self.error("clear autoclear on", source))?;
         Ok(self.serves(name))
     }
 
-    /// Writes back what is cached and ends the device if it has a file of that name, unless
-    /// something holds it: a mount, or a device over it. Where somebody merely has it open, the
-    /// kernel ends it when they close it.
+    /// Syncs and detaches the device if its backing file is `name`. Fails with `Busy` if a mount or
+    /// a stacked device has claimed it. If it is merely open, the kernel detaches it on the last
+    /// close.
     pub fn clear(&self, name: &OsStr) -> Result<(), FuseLoopError> {
         let Some(node) = self.open_of(name, libc::O_EXCL)? else { return Ok(()) };
-        // Fails if the volume is fenced, and then nothing can be saved any more.
+        // Fails if the volume is fenced, in which case the cached data cannot be saved.
         if let Err(error) = node.sync_all() {
-            tracing::warn!(device = %self.path.display(), %error, "a last sync failed");
+            tracing::warn!(device = %self.path.display(), %error, "failed to sync before detaching");
         }
         self.end(&node)
     }
 
-    /// Ends the device as soon as its last user closes it, if it has a file of that name.
+    /// Detaches the device on its last close, if its backing file is `name`.
     pub fn clear_lazily(&self, name: &OsStr) -> Result<(), FuseLoopError> {
         self.open_of(name, 0)?.map_or(Ok(()), |node| self.end(&node))
     }
 
     fn end(&self, node: &File) -> Result<(), FuseLoopError> {
         match ioctl(node, LOOP_CLR_FD, 0) {
-            // It is free already.
+            // Already detached.
             Err(error) if error.raw_os_error() == Some(libc::ENXIO) => Ok(()),
-            cleared => cleared.map(|_| ()).map_err(|e| self.error("end", e)),
+            cleared => cleared.map(|_| ()).map_err(|e| self.error("detach", e)),
         }
     }
 
-    /// The node, if the device has a file of that name. It keeps that file while the node is open:
-    /// the kernel ends no device before its last user. Read access suffices for the ioctls, and
-    /// works on read-only devices.
+    /// Opens the device if its backing file is `name`. The backing file cannot change while the
+    /// device is open. Read access suffices for the ioctls, and works on read-only devices.
     fn open_of(&self, name: &OsStr, flags: i32) -> Result<Option<File>, FuseLoopError> {
         if !self.has(name) {
             return Ok(None);
         }
         match OpenOptions::new().read(true).custom_flags(flags).open(&self.path) {
-            // Asked again: it may have ended before it was open.
+            // Check again: the device may have been detached before the open.
             Ok(node) => Ok(self.has(name).then_some(node)),
             Err(error) => match error.raw_os_error() {
-                // It is ending this very moment.
+                // The device is being detached.
                 Some(libc::ENXIO) => Ok(None),
                 Some(libc::EBUSY) => Err(FuseLoopError::Busy { path: self.path.clone() }),
                 _ => Err(self.error("open", error)),

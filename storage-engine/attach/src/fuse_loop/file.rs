@@ -1,4 +1,4 @@
-//! A FUSE file system of one file, the volume. The kernel caches none of the file's bytes.
+//! A FUSE file system with a single file, the volume. Its data bypasses the page cache.
 
 use std::io;
 use std::path::Path;
@@ -43,7 +43,7 @@ async fn punch_hole(volume: &dyn BlockDevice, offset: u64, length: u64) -> Resul
     if first_whole >= last_whole {
         return volume.write_zeroes(offset, length).await;
     }
-    // First, as the edges may need room that it makes.
+    // Discard first: zeroing the edges may need the space that this frees.
     volume.discard(first_whole, last_whole - first_whole).await?;
     if offset < first_whole {
         volume.write_zeroes(offset, first_whole - offset).await?;
@@ -52,14 +52,6 @@ async fn punch_hole(volume: &dyn BlockDevice, offset: u64, length: u64) -> Resul
         volume.write_zeroes(last_whole, end - last_whole).await?;
     }
     Ok(())
-}
-
-/// Reports a failure once, where it turns into an errno.
-fn reported<T>(step: &'static str, result: Result<T, BlockError>) -> Result<T, Errno> {
-    result.map_err(|error| {
-        tracing::warn!(step, %error, "block IO failed");
-        errno::to_fuse(&error)
-    })
 }
 
 impl Server for VolumeFile {
@@ -79,18 +71,18 @@ impl Server for VolumeFile {
             Operation::Read(fuse_read_in { offset, size, .. }) => {
                 let left = self.volume.size().saturating_sub(offset);
                 let len = u64::from(size).min(left) as u32;
-                reported("read", self.volume.read(offset, len).await).map(Answer::Data)
+                self.reported("read", self.volume.read(offset, len).await).map(Answer::Data)
             }
             Operation::Write { offset, data, .. } => {
                 let len = data.len() as u32;
-                reported("write", self.volume.write(offset, data).await)?;
+                self.reported("write", self.volume.write(offset, data).await)?;
                 Ok(Answer::Written(len))
             }
             Operation::Fsync(_) => {
-                reported("flush", self.volume.flush().await).map(|()| Answer::Done)
+                self.reported("flush", self.volume.flush().await).map(|()| Answer::Done)
             }
             Operation::Fallocate(asked) => self.allocate(asked).await,
-            // Durability is fsync's matter.
+            // Only fsync promises durability.
             Operation::Flush(_) | Operation::Release(_) | Operation::Releasedir(_) => {
                 Ok(Answer::Done)
             }
@@ -103,6 +95,14 @@ impl Server for VolumeFile {
 }
 
 impl VolumeFile {
+    /// Logs a failure once, where it is converted to an errno.
+    fn reported<T>(&self, step: &'static str, result: Result<T, BlockError>) -> Result<T, Errno> {
+        result.map_err(|error| {
+            tracing::warn!(volume = self.name, step, %error, "block IO failed");
+            errno::to_fuse(&error)
+        })
+    }
+
     fn attributes(&self, inode: u64) -> fuse_attr {
         let is_file = inode == FILE;
         let size = if is_file { self.volume.size() } else { 0 };
@@ -148,10 +148,10 @@ impl VolumeFile {
             || offset.checked_add(length).is_some_and(|end| end <= volume.size());
         let done = match mode & !libc::FALLOC_FL_KEEP_SIZE {
             libc::FALLOC_FL_PUNCH_HOLE => {
-                reported("discard", punch_hole(volume, offset, length).await)
+                self.reported("discard", punch_hole(volume, offset, length).await)
             }
             libc::FALLOC_FL_ZERO_RANGE if in_place => {
-                reported("write zeroes", volume.write_zeroes(offset, length).await)
+                self.reported("write zeroes", volume.write_zeroes(offset, length).await)
             }
             _ => Err(Errno::EOPNOTSUPP),
         };

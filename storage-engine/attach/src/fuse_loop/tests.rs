@@ -131,24 +131,24 @@ fn fio_verifies_random_writes_through_the_device() {
 }
 
 #[test]
-fn a_device_that_somebody_has_open_is_busy_and_stays_the_volumes() {
+fn an_open_device_is_busy_and_stays_attached() {
     let mut attached = attach(16 * MIB, "held");
     let holder = std::fs::File::open(attached.node()).expect("open");
     assert!(matches!(attached.front.detach(), Err(FuseLoopError::Busy { .. })), "it is open");
-    assert!(attached.front.serves(), "its end waits for the holder");
+    assert!(attached.front.serves(), "a lazy detach is still pending");
     drop(holder);
     std::thread::sleep(RELEASE_POLL);
-    assert!(attached.front.serves(), "the holder took it along");
+    assert!(attached.front.serves(), "the last close detached it");
     attached.front.detach().expect("detach");
 }
 
 #[test]
-fn an_end_that_waits_for_the_last_user_is_no_attachment_and_can_be_taken_back() {
+fn a_pending_lazy_detach_counts_as_detached_and_can_be_cancelled() {
     let attached = attach(16 * MIB, "pending");
     let node = attached.node();
     let holder = std::fs::File::open(&node).expect("open");
     run("losetup", &["--detach", &node]).expect("losetup");
-    assert!(attached.front.device.backing_name().is_some(), "the holder keeps it");
+    assert!(attached.front.device.backing_name().is_some(), "it is still open");
     assert!(!attached.front.serves());
     assert!(matches!(attached.front.resize(), Err(FuseLoopError::Gone { .. })));
     assert!(attached.front.keep().expect("keep"));
@@ -159,7 +159,7 @@ fn an_end_that_waits_for_the_last_user_is_no_attachment_and_can_be_taken_back() 
 }
 
 #[test]
-fn a_device_that_has_become_another_volumes_is_left_alone() {
+fn a_device_reused_by_another_volume_is_left_alone() {
     let mut stale = attach(16 * MIB, "stale");
     let other = attach(16 * MIB, "other");
     run("losetup", &["--detach", &stale.node()]).expect("losetup");
@@ -173,7 +173,7 @@ fn a_device_that_has_become_another_volumes_is_left_alone() {
 }
 
 #[test]
-fn what_a_dead_process_left_is_cleaned_up() {
+fn the_device_of_a_dead_process_is_cleaned_up() {
     let mut attached = attach(16 * MIB, "dead");
     let node = PathBuf::from(attached.node());
     let mount_point = attached.dir.path().join("mount");

@@ -1,5 +1,5 @@
-//! One NBD client: handshake, then commands read ahead, executed side by side, answered in the
-//! order in which they finish. What it may hold in memory is bounded by constants.
+//! One NBD connection: the handshake, then pipelined commands that run concurrently and are
+//! answered in completion order. Constants bound its memory use.
 
 use std::io::{self, IoSlice};
 use std::sync::Arc;
@@ -21,32 +21,31 @@ use super::protocol::{
 };
 use crate::errno;
 
-/// Commands of one connection that are not answered yet. fio and qemu queue up to 128; more would
-/// only wait elsewhere.
+/// Commands in flight per connection. fio and qemu queue up to 128; more would only wait elsewhere.
 const REQUESTS_IN_FLIGHT_MAX: usize = 256;
 /// Payload bytes that one connection may hold: two of the longest requests.
 const MEMORY_MAX: usize = 2 * PAYLOAD_LEN_MAX as usize;
 /// Unit in which memory is counted: semaphores count in u32.
 const MEMORY_UNIT: usize = 4096;
-/// Longest option that is read: a name, and more information requests than exist.
+/// Longest accepted option: fits a name and more information requests than the protocol defines.
 const OPTION_LEN_MAX: u32 = 8192;
-/// The whole handshake must be over by then; programs need milliseconds.
+/// Timeout of the whole handshake, which normally takes milliseconds.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
-/// What one system call reads at most beyond a large payload: dozens of 4 KiB writes.
+/// Size of the receive buffer: one system call reads dozens of 4 KiB writes.
 const READ_BUFFER: usize = 256 << 10;
-/// Payloads above this are read into a buffer of their own, so that they are not moved.
+/// Larger payloads are read into their own buffer, to avoid a copy.
 const LARGE_PAYLOAD: usize = 64 << 10;
 /// Replies that go out in one system call: two slices each stay below the kernel's 1024.
 const REPLIES_PER_WRITE: usize = 64;
-/// Encoded reply heads are cut from blocks of this size.
+/// Reply headers are carved from buffers of this size.
 const HEADS_BLOCK: usize = 16 << 10;
 
-/// Why a connection ended other than by the client's wish.
+/// Why a connection ended abnormally.
 #[derive(Debug, Error)]
 pub enum ConnectionError {
     #[error("the handshake took longer than {HANDSHAKE_TIMEOUT:?}")]
     HandshakeTimeout,
-    #[error("the client broke the protocol")]
+    #[error("NBD protocol violation")]
     Protocol(#[from] ProtocolError),
     #[error("read from the client")]
     Read(#[source] io::Error),
@@ -54,8 +53,8 @@ pub enum ConnectionError {
     Write(#[source] io::Error),
 }
 
-/// Serves one client until it leaves, breaks the protocol or `stop` fires; commands that were
-/// accepted are finished and answered even then.
+/// Serves one client until it disconnects, violates the protocol or `stop` fires. Accepted commands
+/// are completed and answered in every case.
 pub async fn serve(
     mut stream: UnixStream,
     device: Arc<dyn BlockDevice>,
@@ -86,7 +85,7 @@ pub async fn serve(
     read.and(written)
 }
 
-/// `None` if the client left or was sent away; else whether replies are structured.
+/// Returns whether structured replies were negotiated, or `None` if the connection should close.
 async fn shake_hands(
     stream: &mut UnixStream,
     export: &Export,
@@ -136,7 +135,7 @@ fn is_disconnect(error: &io::Error) -> bool {
     matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
 }
 
-/// Bytes from the client, read ahead.
+/// Buffered reader for the client's socket.
 struct Source {
     half: OwnedReadHalf,
     buffer: BytesMut,
@@ -189,7 +188,7 @@ impl Source {
     }
 }
 
-/// One finished command on its way back. Its permits are held until the bytes are written.
+/// A completed command's reply. Its permits are held until it is written.
 struct Reply {
     cookie: u64,
     outcome: Outcome,
@@ -224,7 +223,7 @@ impl Intake {
         }
     }
 
-    /// Takes one command; false when the client is done.
+    /// Reads and starts one command. Returns false when the client has disconnected.
     async fn accept(&mut self) -> Result<bool, ConnectionError> {
         let Some(header) = self.source.header().await? else { return Ok(false) };
         if header.command == CMD_DISC {
@@ -244,7 +243,7 @@ impl Intake {
                 Err(refusal) => (Outcome::Failed(refusal), Bytes::new()),
             };
             let reply = Reply { cookie: header.cookie, outcome, data, _held: (slot, memory) };
-            // Fails only if the client is gone, and then nobody waits for it.
+            // Fails only if the client has disconnected.
             let _ = replies.send(reply).await;
         });
         Ok(true)
@@ -274,8 +273,8 @@ async fn execute(device: &dyn BlockDevice, action: Action, payload: Bytes) -> (O
     let outcome = match result {
         Ok(()) => Outcome::Done,
         Err(error) => {
-            tracing::warn!(?action, %error, "a command failed");
-            Outcome::Failed(Refusal { errno: errno::to_nbd(&error), message: "the volume failed" })
+            tracing::warn!(?action, %error, "NBD command failed");
+            Outcome::Failed(Refusal { errno: errno::to_nbd(&error), message: "volume IO failed" })
         }
     };
     (outcome, Bytes::new())
@@ -303,7 +302,7 @@ async fn write_replies(
     let mut batch = Vec::with_capacity(REPLIES_PER_WRITE);
     while let Some(first) = outbox.recv().await {
         batch.push(first);
-        // Commands that are ready to answer come first: this task would go on before them.
+        // Let other commands complete first, so that their replies join this batch.
         if slots.available_permits() + 1 < REQUESTS_IN_FLIGHT_MAX {
             tokio::task::yield_now().await;
         }

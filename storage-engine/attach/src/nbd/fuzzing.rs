@@ -1,4 +1,4 @@
-//! For fuzzers: one client's session from what it sends.
+//! Fuzzing entry point: runs one NBD session from raw client bytes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,10 +12,10 @@ use tokio_util::sync::CancellationToken;
 use super::connection::serve;
 use super::negotiation::Export;
 
-/// A session that lasts longer hangs.
+/// A session that lasts longer is considered hung.
 const SESSION_MAX: Duration = Duration::from_secs(10);
 
-/// Serves a client that sends these bytes and then nothing more, until it is let go.
+/// Serves a client that sends `sent` and then shuts down its side of the socket.
 pub fn session(device: Arc<dyn BlockDevice>, read_only: bool, sent: &[u8]) {
     let export = Export {
         name: "volume".into(),
@@ -37,7 +37,7 @@ pub fn session(device: Arc<dyn BlockDevice>, read_only: bool, sent: &[u8]) {
             let served = serve(server, device, export, CancellationToken::new());
             tokio::join!(served, sending, answers.read_to_end(&mut answered))
         };
-        // How it ended is the client's business: it may have broken the protocol.
+        // Any result is fine: the input may violate the protocol.
         let (_, (), _) =
             tokio::time::timeout(SESSION_MAX, session).await.expect("the session ends");
     });

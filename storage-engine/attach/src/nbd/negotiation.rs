@@ -1,5 +1,5 @@
-//! The option haggling of NBD's fixed newstyle handshake, as a synchronous value: options in,
-//! reply bytes and the next step out. Never touches a socket.
+//! Option negotiation of NBD's fixed newstyle handshake, as a state machine without IO: it takes
+//! options and returns reply bytes and the next step.
 
 use super::protocol::{
     BLOCK_SIZE_MIN, BLOCK_SIZE_PREFERRED, EXPORT_CAN_MULTI_CONN, EXPORT_HAS_FLAGS,
@@ -11,7 +11,7 @@ use super::protocol::{
     REP_ERR_UNKNOWN, REP_ERR_UNSUP, REP_INFO, REP_SERVER, put_option_reply,
 };
 
-/// What is offered to clients, under its name and under the empty one.
+/// The export, available under its name and under the empty (default) name.
 #[derive(Clone, Debug)]
 pub struct Export {
     pub name: String,
@@ -21,8 +21,9 @@ pub struct Export {
 }
 
 impl Export {
-    /// Transmission flags. FAST_ZERO holds always: zeroes are one log entry, never data.
-    /// CAN_MULTI_CONN too: whatever was acknowledged on one connection is on a majority of disks.
+    /// Transmission flags. FAST_ZERO always holds, because zeroing is one log entry without data.
+    /// So does CAN_MULTI_CONN, because a write acknowledged on any connection is on a majority of
+    /// disks.
     pub fn flags(&self, structured_replies: bool) -> u16 {
         let mut common = EXPORT_HAS_FLAGS | EXPORT_SEND_FLUSH | EXPORT_CAN_MULTI_CONN;
         if structured_replies {
@@ -48,13 +49,13 @@ impl Export {
 pub enum Step {
     /// Waits for the next option.
     Continue,
-    /// Goes on with commands.
+    /// Enters the transmission phase.
     Transmit,
     /// Ends once the reply is sent.
     Close,
 }
 
-/// One client's haggling so far.
+/// One client's negotiation state.
 #[derive(Debug)]
 pub struct Negotiation {
     no_zeroes: bool,
@@ -113,7 +114,7 @@ impl Negotiation {
                 put_option_reply(out, option, REP_ERR_INVALID, b"this option takes no data");
             }
             OPT_STARTTLS => {
-                let message = b"no TLS here: this is a Unix socket for its owner only";
+                let message = b"TLS is not supported on this private Unix socket";
                 put_option_reply(out, option, REP_ERR_UNSUP, message);
             }
             _ => put_option_reply(out, option, REP_ERR_UNSUP, b"option not supported"),
@@ -121,7 +122,7 @@ impl Negotiation {
         Step::Continue
     }
 
-    /// The old way in: has no error reply, so an unknown name ends the connection.
+    /// The legacy option has no error reply, so an unknown name closes the connection.
     fn on_export_name(&self, export: &Export, name: &[u8], out: &mut Vec<u8>) -> Step {
         if !export.is_named(name) {
             return Step::Close;
@@ -148,7 +149,7 @@ impl Negotiation {
         info.extend_from_slice(&export.size.to_be_bytes());
         info.extend_from_slice(&export.flags(self.structured_replies).to_be_bytes());
         put_option_reply(out, option, REP_INFO, &info);
-        // Sent unasked too: the limits hold whether or not the client asked for them.
+        // Always sent: the limits apply whether or not the client requested them.
         let mut info = INFO_BLOCK_SIZE.to_be_bytes().to_vec();
         for size in [BLOCK_SIZE_MIN, BLOCK_SIZE_PREFERRED, PAYLOAD_LEN_MAX] {
             info.extend_from_slice(&size.to_be_bytes());

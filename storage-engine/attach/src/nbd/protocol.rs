@@ -72,9 +72,9 @@ pub const OPTION_LEN: usize = 16;
 /// Longest name the protocol allows.
 pub const NAME_LEN_MAX: usize = 4096;
 
-/// Requests must start and end on this boundary: the sector that every guest knows.
+/// Required alignment of requests: the sector size that every guest supports.
 pub const BLOCK_SIZE_MIN: u32 = 512;
-/// The engine's own block: smaller writes cost it a read of the block's rest.
+/// The engine's block size. Smaller writes need a read-modify-write.
 pub const BLOCK_SIZE_PREFERRED: u32 = 4096;
 /// Longest read or write; the protocol's own default, which clients rely on.
 pub const PAYLOAD_LEN_MAX: u32 = 32 << 20;
@@ -90,7 +90,7 @@ pub enum NbdErrno {
     Shutdown = 108,
 }
 
-/// The peer does not speak NBD, or no longer: the connection must end.
+/// A protocol violation, after which the connection must close.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum ProtocolError {
     #[error("client flags are {0:#x}, only 0x3 is defined")]
@@ -103,7 +103,7 @@ pub enum ProtocolError {
     PayloadLength(u32),
 }
 
-/// What precedes an option's data.
+/// The header that precedes an option's data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OptionHeader {
     pub option: u32,
@@ -120,7 +120,7 @@ impl OptionHeader {
     }
 }
 
-/// What INFO and GO ask: an export's name and the facts wanted about it.
+/// The payload of INFO and GO: an export name and the requested information types.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct InfoRequest<'a> {
     pub name: &'a [u8],
@@ -177,7 +177,7 @@ impl RequestHeader {
             offset: u64_at(raw, 16),
             len: u32_at(raw, 24),
         };
-        // The payload of a longer write could only be skipped at the peer's pace.
+        // Fatal, because skipping an oversized payload could take as long as the peer likes.
         if header.command == CMD_WRITE && header.len > PAYLOAD_LEN_MAX {
             return Err(ProtocolError::PayloadLength(header.len));
         }
@@ -198,7 +198,7 @@ impl RequestHeader {
     }
 }
 
-/// What a valid request asks of the device.
+/// The device operation of a valid request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Action {
     Read { offset: u64, len: u32 },
@@ -208,15 +208,15 @@ pub enum Action {
     WriteZeroes { offset: u64, len: u32, fua: bool },
 }
 
-/// Why a request is not carried out; the connection goes on.
+/// An error reply. The connection stays open.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Refusal {
     pub errno: NbdErrno,
     pub message: &'static str,
 }
 
-/// Checks a request against the export. `size` is the device's size now. DISC is not a request
-/// that has an answer, the caller handles it before.
+/// Checks a request against the export. `size` is the device's current size. The caller handles
+/// DISC, which has no reply.
 pub fn validate(header: &RequestHeader, size: u64, read_only: bool) -> Result<Action, Refusal> {
     let invalid = |message| Err(Refusal { errno: NbdErrno::Invalid, message });
     let RequestHeader { flags, command, offset, len, .. } = *header;
@@ -240,7 +240,7 @@ pub fn validate(header: &RequestHeader, size: u64, read_only: bool) -> Result<Ac
     }
     if offset.checked_add(u64::from(len)).is_none_or(|end| end > size) {
         let errno = if command == CMD_READ { NbdErrno::Invalid } else { NbdErrno::NoSpace };
-        return Err(Refusal { errno, message: "range leaves the volume" });
+        return Err(Refusal { errno, message: "range exceeds the volume size" });
     }
     let fua = flags & CMD_FLAG_FUA != 0;
     match command {
@@ -252,7 +252,7 @@ pub fn validate(header: &RequestHeader, size: u64, read_only: bool) -> Result<Ac
     }
 }
 
-/// What a reply says beside its data.
+/// A reply without its data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Outcome {
     /// Done, no data.
@@ -265,7 +265,7 @@ pub enum Outcome {
     Failed(Refusal),
 }
 
-/// Appends a reply up to its data.
+/// Appends a reply's header. The caller sends the data after it.
 pub fn put_reply(out: &mut impl bytes::BufMut, structured: bool, cookie: u64, outcome: Outcome) {
     // Without structured replies the protocol wants simple ones; with them, simple ones remain
     // allowed for everything but reads, and are shorter.

@@ -1,4 +1,4 @@
-//! The Unix socket that NBD clients connect to: private to its owner, gone when the server is.
+//! The NBD listener: a Unix socket that only its owner can connect to, removed on shutdown.
 
 use std::io;
 use std::path::Path;
@@ -12,6 +12,7 @@ use tokio::net::UnixListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument;
 
 use super::connection;
 use super::negotiation::Export;
@@ -19,11 +20,11 @@ use crate::private_socket::{self, BindError, SocketFile};
 
 /// Clients at a time; nbdcopy opens 4, qemu 1.
 const CONNECTIONS_MAX: usize = 16;
-/// With the usual 208 KiB, server and client wake each other five times for a read of 1 MiB.
+/// With the default 208 KiB, server and client wake each other five times per 1 MiB read.
 const SEND_BUFFER: usize = 2 << 20;
-/// Pause after accept failed, typically for want of descriptors.
+/// Delay after a failed accept, which usually means that file descriptors ran out.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
-/// After a stop, how long clients get to take their last replies.
+/// How long clients get to read their last replies at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A bound socket; dropping it removes the socket file.
@@ -34,14 +35,14 @@ pub struct NbdServer {
 }
 
 impl NbdServer {
-    /// Listens on `path`, replacing a socket that nobody serves any more. The socket appears at
-    /// its path only when it accepts connections and only its owner may open it.
+    /// Listens on `path`, replacing a stale socket. The socket appears only once it accepts
+    /// connections, and only its owner can open it.
     pub fn bind(path: &Path) -> Result<Self, BindError> {
         let (listener, file) = private_socket::bind(path)?;
         Ok(Self { listener, _file: file })
     }
 
-    /// Serves `device` until `stop` fires; then finishes what was accepted and returns.
+    /// Serves `device` until `stop` fires, then completes the accepted commands and returns.
     pub async fn serve(self, device: Arc<dyn BlockDevice>, name: String, stop: CancellationToken) {
         let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
         let mut clients = JoinSet::new();
@@ -54,12 +55,12 @@ impl NbdServer {
             let (stream, slot) = match accepted {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    tracing::warn!(%error, "cannot accept an NBD connection");
+                    tracing::warn!(export = name, %error, "failed to accept an NBD connection");
                     tokio::time::sleep(ACCEPT_RETRY).await;
                     continue;
                 }
             };
-            // A client sees the size of the moment at which it connects.
+            // A client sees the size at the time it connects.
             let export = Export {
                 description: format!("Curve volume {name}"),
                 name: name.clone(),
@@ -67,16 +68,20 @@ impl NbdServer {
                 read_only: device.read_only(),
             };
             let (device, stop) = (device.clone(), stop.clone());
-            clients.spawn(async move {
+            let connection = async move {
                 let _slot = slot;
                 if let Err(error) = connection::serve(stream, device, export, stop).await {
-                    tracing::warn!(error = with_causes(&error), "an NBD connection ended");
+                    tracing::warn!(error = with_causes(&error), "NBD connection failed");
                 }
-            });
+            };
+            clients.spawn(connection.instrument(tracing::info_span!("nbd", export = name)));
         }
         let drained = async { while clients.join_next().await.is_some() {} };
         if tokio::time::timeout(DRAIN_TIMEOUT, drained).await.is_err() {
-            tracing::warn!("NBD clients did not take their replies in {DRAIN_TIMEOUT:?}");
+            tracing::warn!(
+                export = name,
+                "timed out waiting for NBD clients to read their replies"
+            );
         }
     }
 }

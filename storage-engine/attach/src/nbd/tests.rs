@@ -46,7 +46,7 @@ impl Running {
         format!("nbd+unix:///data?socket={}", self.socket().display())
     }
 
-    /// Connects and enters transmission by the old way, with simple replies.
+    /// Connects and enters transmission with `OPT_EXPORT_NAME`, with simple replies.
     async fn client(&self) -> UnixStream {
         let mut stream = UnixStream::connect(self.socket()).await.expect("connect");
         let mut greeting = [0; 18];
@@ -217,7 +217,7 @@ async fn a_fenced_volume_answers_eio() {
 }
 
 #[tokio::test]
-async fn garbage_ends_the_connection_and_disturbs_nobody_else() {
+async fn garbage_ends_the_connection_and_leaves_other_clients_alone() {
     let running = Running::start(MIB);
     let mut bystander = running.client().await;
     let mut in_handshake = UnixStream::connect(running.socket()).await.expect("connect");
@@ -229,7 +229,7 @@ async fn garbage_ends_the_connection_and_disturbs_nobody_else() {
     for stream in [&mut in_handshake, &mut in_transmission, &mut huge] {
         let mut rest = Vec::new();
         let end = tokio::time::timeout(Duration::from_secs(5), stream.read_to_end(&mut rest));
-        // A reset is an end, too: the server did not read what it refused.
+        // A reset also counts as closed: the server did not read the rejected bytes.
         let _ = end.await.expect("closed");
     }
     bystander.write_all(&request(CMD_READ, 5, 0, 512)).await.expect("send");
@@ -237,7 +237,7 @@ async fn garbage_ends_the_connection_and_disturbs_nobody_else() {
 }
 
 #[tokio::test]
-async fn a_stop_answers_what_was_accepted_and_removes_the_socket() {
+async fn a_stop_answers_accepted_commands_and_removes_the_socket() {
     let running = Running::start(MIB);
     running.device.first_block_delay_ms.store(200, Ordering::SeqCst);
     let mut client = running.client().await;
@@ -251,7 +251,7 @@ async fn a_stop_answers_what_was_accepted_and_removes_the_socket() {
 }
 
 #[tokio::test]
-async fn a_client_that_leaves_politely_gets_its_replies_first() {
+async fn a_client_that_sends_disc_gets_its_replies_first() {
     let running = Running::start(MIB);
     let mut client = running.client().await;
     let mut bytes = request(CMD_READ, 1, 4096, 512);

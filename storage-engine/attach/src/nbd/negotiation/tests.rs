@@ -57,7 +57,7 @@ fn an_unknown_export_is_named_in_the_refusal() {
 }
 
 #[test]
-fn tls_and_unknown_options_are_declined_and_the_haggling_goes_on() {
+fn tls_and_unknown_options_are_declined_and_negotiation_continues() {
     for option in [OPT_STARTTLS, 10, 11, 0xdead] {
         let (step, replies) = ask(option, &[]);
         assert_eq!((step, replies[0].0), (Step::Continue, REP_ERR_UNSUP));
@@ -78,7 +78,7 @@ fn options_with_malformed_data_are_declined() {
 }
 
 #[test]
-fn the_old_way_in_pads_unless_told_not_to() {
+fn export_name_pads_its_reply_unless_no_zeroes_is_set() {
     for (client_flags, len) in [(3, 10), (1, 134), (0, 134)] {
         let mut out = Vec::new();
         let mut negotiation = Negotiation::new(client_flags).expect("flags");

@@ -35,7 +35,7 @@ fn a_write_longer_than_the_limit_ends_the_connection() {
 }
 
 #[test]
-fn requests_become_what_they_ask_for() {
+fn valid_requests_map_to_their_actions() {
     let cases = [
         (request(CMD_READ, CMD_FLAG_DF, 512, 512), Action::Read { offset: 512, len: 512 }),
         (request(CMD_WRITE, CMD_FLAG_FUA, 0, 512), Action::Write { offset: 0, fua: true }),
@@ -55,7 +55,7 @@ fn requests_become_what_they_ask_for() {
 }
 
 #[test]
-fn what_an_export_cannot_do_is_refused_with_the_errno_of_the_protocol() {
+fn invalid_requests_get_the_errno_that_the_protocol_specifies() {
     let end = SIZE - 512;
     let cases = [
         (request(CMD_WRITE, 0, end, 1024), false, NbdErrno::NoSpace),
