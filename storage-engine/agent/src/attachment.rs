@@ -14,7 +14,7 @@ use tokio::runtime::Handle;
 
 use crate::holder::Holder;
 use crate::record::{Record, StateDir};
-use crate::resume::{keep, let_go};
+use crate::resume::{remove_from_holder, store_in_holder};
 use crate::{AgentError, ClusterName, VolumeHandle, blocking};
 
 /// The kind of block device, as reported to clients.
@@ -27,7 +27,7 @@ const DETACH_DEADLINE: Duration = Duration::from_secs(5);
 
 /// The parameters of an attach request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Wanted {
+pub(crate) struct AttachSpec {
     pub cluster: ClusterName,
     pub handle: VolumeHandle,
     pub read_only: bool,
@@ -35,7 +35,7 @@ pub(crate) struct Wanted {
 }
 
 /// Agent resources that attaching needs.
-pub(crate) struct Means<'a> {
+pub(crate) struct AttachContext<'a> {
     pub node: &'a str,
     pub mds: MdsClient,
     pub state: &'a Arc<StateDir>,
@@ -46,7 +46,7 @@ pub(crate) struct Means<'a> {
 /// The state stored in the holder, from which the next agent resumes an attachment.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Kept {
-    pub wanted: Wanted,
+    pub wanted: AttachSpec,
     session: Session,
     device: PathBuf,
 }
@@ -65,7 +65,7 @@ impl Kept {
 
 /// An attached volume. Call `detach` to end it; if it is just dropped, its device fails all IO.
 pub(crate) struct Attachment {
-    wanted: Wanted,
+    wanted: AttachSpec,
     mds: MdsClient,
     volume: Volume,
     front: FuseLoop,
@@ -79,8 +79,8 @@ fn volume_options(metrics: &VolumeMetrics) -> VolumeOptions {
 }
 
 impl Attachment {
-    pub async fn open(wanted: Wanted, means: Means<'_>) -> Result<Self, AgentError> {
-        let Means { node, mds, state, metrics, holder } = means;
+    pub async fn open(wanted: AttachSpec, context: AttachContext<'_>) -> Result<Self, AgentError> {
+        let AttachContext { node, mds, state, metrics, holder } = context;
         let options = AttachOptions {
             node: node.to_owned(),
             read_only: wanted.read_only,
@@ -98,7 +98,7 @@ impl Attachment {
             Ok(opened) => opened,
             Err(error) => {
                 end_session(&mds, id, volume_id).await;
-                forget(state, volume_id);
+                remove_record(state, volume_id);
                 return Err(error);
             }
         };
@@ -114,9 +114,9 @@ impl Attachment {
     pub async fn resume(
         kept: &Kept,
         held: &Arc<File>,
-        means: Means<'_>,
+        context: AttachContext<'_>,
     ) -> Result<Self, AgentError> {
-        let Means { mds, state, metrics, holder, .. } = means;
+        let AttachContext { mds, state, metrics, holder, .. } = context;
         let wanted = kept.wanted.clone();
         let options = volume_options(metrics);
         let volume = Volume::open_with(mds.clone(), kept.session.clone(), options).await;
@@ -139,13 +139,15 @@ impl Attachment {
 
     /// Gives the FUSE descriptor and the resume state to the holder.
     async fn hand_over(&self) {
-        let Some((holder, held)) = self.holder.as_ref().zip(self.front.held()) else { return };
+        let Some((holder, held)) = self.holder.as_ref().zip(self.front.descriptor()) else {
+            return;
+        };
         let kept = Kept {
             wanted: self.wanted.clone(),
             session: self.volume.session().clone().next_incarnation(),
             device: self.front.path().to_owned(),
         };
-        if let Err(error) = keep(holder, kept.volume().to_string(), &kept, held).await {
+        if let Err(error) = store_in_holder(holder, kept.volume().to_string(), &kept, held).await {
             tracing::warn!(handle = %self.wanted.handle, %error, "failed to hand the device descriptor to the holder");
         }
     }
@@ -160,7 +162,7 @@ impl Attachment {
         tracing::info!(handle = %self.wanted.handle, %device, "{event}");
     }
 
-    pub fn wanted(&self) -> &Wanted {
+    pub fn wanted(&self) -> &AttachSpec {
         &self.wanted
     }
 
@@ -176,9 +178,9 @@ impl Attachment {
     }
 
     /// Like `has_device`, but first cancels a pending lazy detach.
-    pub async fn keep_device(self) -> (Self, bool) {
+    pub async fn cancel_lazy_detach(self) -> (Self, bool) {
         blocking(move || {
-            let kept = self.front.keep().unwrap_or_else(|error| {
+            let kept = self.front.cancel_lazy_detach().unwrap_or_else(|error| {
                 let (handle, error) = (self.wanted.handle, with_causes(&error));
                 tracing::warn!(%handle, error, "failed to cancel the loop device's lazy detach");
                 false
@@ -217,10 +219,10 @@ impl Attachment {
         attachment.volume.close();
         let session = attachment.volume.session();
         if let Some(holder) = &attachment.holder {
-            let_go(holder, session.volume.to_string()).await;
+            remove_from_holder(holder, session.volume.to_string()).await;
         }
         end_session(&attachment.mds, session.id, session.volume).await;
-        forget(&attachment.state, session.volume);
+        remove_record(&attachment.state, session.volume);
         Ok(())
     }
 
@@ -241,7 +243,7 @@ impl Attachment {
 
 async fn make_device(
     volume: &Volume,
-    wanted: &Wanted,
+    wanted: &AttachSpec,
     state: &Arc<StateDir>,
 ) -> Result<FuseLoop, AgentError> {
     let id = volume.session().volume;
@@ -250,18 +252,18 @@ async fn make_device(
     blocking(move || {
         let (name, runtime) = (id.to_string(), Handle::current());
         // Write the record first, so that a crash cannot leave a device that no record names.
-        let remember = |device: &Path| -> Result<(), AgentError> {
+        let persist = |device: &Path| -> Result<(), AgentError> {
             let (cluster, volume_handle) = (cluster.clone(), volume_handle.clone());
             let record = Record { cluster, volume_handle, device: device.to_owned() };
             Ok(state.write(id, &record)?)
         };
-        FuseLoop::attach(Arc::new(volume), &state.mount_point(id), &name, runtime, remember)
+        FuseLoop::attach(Arc::new(volume), &state.mount_point(id), &name, runtime, persist)
     })
     .await
 }
 
 /// Best effort: a leftover record is removed by the next agent or overwritten by the next attach.
-fn forget(state: &StateDir, volume: VolumeId) {
+fn remove_record(state: &StateDir, volume: VolumeId) {
     if let Err(error) = state.remove(volume) {
         tracing::warn!(%volume, error = with_causes(&error), "failed to remove the attachment record");
     }

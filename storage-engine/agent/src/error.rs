@@ -45,7 +45,7 @@ pub enum AgentError {
     #[error("{name} is already mounted with a different directory or options")]
     OtherMount { name: String },
     #[error("changes to {path} are not committed yet: the cluster is unavailable")]
-    Unsaved { path: String },
+    Uncommitted { path: String },
     #[error("mount or unmount")]
     Mount(#[source] io::Error),
     #[error("update the state directory")]
@@ -110,7 +110,7 @@ impl AgentError {
             Self::Device(FuseLoopError::Busy { .. }) => Code::FailedPrecondition,
             Self::Device(FuseLoopError::Gone { .. }) => Code::NotFound,
             Self::Device(_) | Self::State(_) | Self::Mount(_) | Self::Lost(_) => Code::Internal,
-            Self::Unsaved { .. } | Self::Holder(_) | Self::Stopping => Code::Unavailable,
+            Self::Uncommitted { .. } | Self::Holder(_) | Self::Stopping => Code::Unavailable,
         }
     }
 }

@@ -23,20 +23,20 @@ use tokio::time::{Instant, timeout};
 use crate::attachment::IO_DEADLINE;
 use crate::holder::Holder;
 use crate::record::StateDir;
-use crate::resume::{LEAVE_TIMEOUT, keep, let_go};
+use crate::resume::{LEAVE_TIMEOUT, remove_from_holder, store_in_holder};
 use crate::slots::Slots;
 use crate::{AgentError, ClusterName, blocking};
 
 /// How long a stopping agent spends releasing its leases, so that other nodes need not wait for
 /// them to expire.
-const REST_WITHIN: Duration = Duration::from_secs(2);
+const LEASE_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long an unmount waits for buffered changes to be committed: longer than an election.
-const TOLD_WITHIN: Duration = Duration::from_secs(10);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The parameters of a mount request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct WantedFiles {
+pub(crate) struct MountSpec {
     pub cluster: ClusterName,
     pub file_system: String,
     /// Path from the file system's root.
@@ -45,7 +45,7 @@ pub(crate) struct WantedFiles {
     pub options: Options,
 }
 
-impl WantedFiles {
+impl MountSpec {
     /// Mounts with the same key share an attachment.
     fn attached_as(&self) -> FilesKey {
         (self.cluster.clone(), self.file_system.clone())
@@ -89,7 +89,7 @@ pub(crate) struct KeptMount {
     pub at: PathBuf,
     /// `KeptFiles::name` of the attachment that the mount belongs to.
     pub files: String,
-    wanted: WantedFiles,
+    wanted: MountSpec,
     root: Ino,
     /// The effective options, including the file system's defaults. `None` if written by an older
     /// agent, which stored only the requested options.
@@ -100,17 +100,17 @@ pub(crate) struct KeptMount {
 pub(crate) struct Attached {
     key: FilesKey,
     file_system: FileSystem,
-    numbers: Mutex<Numbers>,
+    numbers: Mutex<MountNumbers>,
 }
 
 /// Allocates mount numbers, by which an attachment tells the open files of its mounts apart.
 #[derive(Default)]
-struct Numbers {
+struct MountNumbers {
     next: u16,
     used: BTreeSet<u16>,
 }
 
-impl Numbers {
+impl MountNumbers {
     /// Allocates round-robin, so that a number is reused as late as possible.
     fn take(&mut self) -> u16 {
         loop {
@@ -124,26 +124,27 @@ impl Numbers {
 }
 
 impl Attached {
-    fn new(key: FilesKey, file_system: FileSystem, numbers: Numbers) -> Self {
+    fn new(key: FilesKey, file_system: FileSystem, numbers: MountNumbers) -> Self {
         Self { key, file_system, numbers: Mutex::new(numbers) }
     }
 
     /// Rebuilds a previous agent's attachment. `mounts` are the numbers of the mounts being
     /// resumed.
     pub fn resumed(kept: KeptFiles, file_system: FileSystem, mounts: &[u16]) -> Self {
-        let numbers = Numbers { next: kept.next_mount, used: mounts.iter().copied().collect() };
+        let numbers =
+            MountNumbers { next: kept.next_mount, used: mounts.iter().copied().collect() };
         Self::new(kept.key, file_system, numbers)
     }
 
     /// Whether a mount has buffered changes that cannot be committed now, but may be later.
-    async fn has_unsaved_changes(&self, mount: u16) -> bool {
+    async fn has_uncommitted_changes(&self, mount: u16) -> bool {
         if self.file_system.is_ended() {
             return false;
         }
         // In a task, because cancelling a commit would drop its data.
         let file_system = self.file_system.clone();
         let sync = tokio::spawn(async move { file_system.sync_mount(mount).await });
-        !matches!(timeout(TOLD_WITHIN, sync).await, Ok(Ok(Ok(()))))
+        !matches!(timeout(COMMIT_TIMEOUT, sync).await, Ok(Ok(Ok(()))))
     }
 
     fn kept(&self) -> KeptFiles {
@@ -157,12 +158,12 @@ pub(crate) struct Mounted {
     session: Session,
     attached: Arc<Attached>,
     /// When the mount was unmounted. Set while its buffered changes are still uncommitted.
-    ends_since: Option<Instant>,
+    unmounted_at: Option<Instant>,
 }
 
 impl Mounted {
     fn new(kept: KeptMount, session: Session, attached: Arc<Attached>) -> Self {
-        Self { kept, session, attached, ends_since: None }
+        Self { kept, session, attached, unmounted_at: None }
     }
 
     /// Resumes a previous agent's mount from its FUSE descriptor.
@@ -173,7 +174,7 @@ impl Mounted {
     }
 
     fn serves(&self) -> bool {
-        let is_there = self.ends_since.is_none() && !self.session.is_gone();
+        let is_there = self.unmounted_at.is_none() && !self.session.is_gone();
         is_there && !self.attached.file_system.is_ended()
     }
 }
@@ -185,7 +186,7 @@ impl KeptMount {
     }
 
     /// The entry's name in the holder.
-    pub fn held_as(&self) -> String {
+    pub fn holder_key(&self) -> String {
         format!("mount {}", self.name)
     }
 }
@@ -235,7 +236,7 @@ impl FileMounts {
     pub async fn mount(
         &self,
         name: String,
-        wanted: WantedFiles,
+        wanted: MountSpec,
         mds: &MdsClient,
         node: &str,
     ) -> Result<PathBuf, AgentError> {
@@ -248,7 +249,7 @@ impl FileMounts {
                 return at.ok_or(AgentError::OtherMount { name });
             }
             tracing::warn!(name, "mount was fenced or unmounted; remounting");
-            self.take_away(&mut mounted, IO_DEADLINE).await?;
+            self.tear_down(&mut mounted, IO_DEADLINE).await?;
         }
         let attached = self.attach(&wanted, mds, node).await?;
         match self.mount_at_new(name, wanted, &attached).await {
@@ -267,16 +268,16 @@ impl FileMounts {
     /// Succeeds if there is no such mount.
     pub async fn unmount(&self, name: &String) -> Result<(), AgentError> {
         let slot = self.mounted.slot(name);
-        let result = self.take_away(&mut *slot.lock().await, IO_DEADLINE).await;
+        let result = self.tear_down(&mut *slot.lock().await, IO_DEADLINE).await;
         drop(slot);
-        self.mounted.tidy();
+        self.mounted.prune();
         result
     }
 
     /// Unmounts everything.
     pub async fn stop(&self) {
         let unmounted = self.mounted.all().into_iter().map(|slot| async move {
-            if let Err(error) = self.take_away(&mut *slot.lock().await, Duration::ZERO).await {
+            if let Err(error) = self.tear_down(&mut *slot.lock().await, Duration::ZERO).await {
                 tracing::error!(error = with_causes(&error), "failed to unmount at shutdown");
             }
         });
@@ -285,17 +286,17 @@ impl FileMounts {
 
     /// Retries unmounts that could not commit their changes, because the original caller may not
     /// retry.
-    pub async fn end_unsaved(&self) {
+    pub async fn retry_unmounts(&self) {
         for name in self.mounted.keys() {
             let slot = self.mounted.slot(&name);
             if let Ok(mut mounted) = slot.try_lock()
-                && mounted.as_ref().is_some_and(|mounted| mounted.ends_since.is_some())
-                && let Err(error) = self.take_away(&mut mounted, IO_DEADLINE).await
+                && mounted.as_ref().is_some_and(|mounted| mounted.unmounted_at.is_some())
+                && let Err(error) = self.tear_down(&mut mounted, IO_DEADLINE).await
             {
                 tracing::warn!(name, error = with_causes(&error), "failed to finish an unmount");
             }
         }
-        self.mounted.tidy();
+        self.mounted.prune();
     }
 
     /// Stops serving all mounts and leaves them to the next agent.
@@ -311,8 +312,8 @@ impl FileMounts {
                 }
             }
         }
-        let resting = left.iter().map(|attached| attached.file_system.end_last_lease());
-        let _ = tokio::time::timeout(REST_WITHIN, join_all(resting)).await;
+        let releases = left.iter().map(|attached| attached.file_system.end_last_lease());
+        let _ = tokio::time::timeout(LEASE_RELEASE_TIMEOUT, join_all(releases)).await;
         for attached in left {
             if let Err(error) = attached.file_system.check_losses() {
                 let (cluster, file_system) = &attached.key;
@@ -324,7 +325,7 @@ impl FileMounts {
 
     async fn attach(
         &self,
-        wanted: &WantedFiles,
+        wanted: &MountSpec,
         mds: &MdsClient,
         node: &str,
     ) -> Result<Arc<Attached>, AgentError> {
@@ -337,7 +338,7 @@ impl FileMounts {
         }
         let file_system = FileSystem::attach(mds, &*wanted.file_system, node).await?;
         self.use_cache(&file_system);
-        let attached = Arc::new(Attached::new(key, file_system, Numbers::default()));
+        let attached = Arc::new(Attached::new(key, file_system, MountNumbers::default()));
         *slot = Some(Arc::downgrade(&attached));
         Ok(attached)
     }
@@ -345,14 +346,14 @@ impl FileMounts {
     async fn mount_at_new(
         &self,
         name: String,
-        wanted: WantedFiles,
+        wanted: MountSpec,
         attached: &Attached,
     ) -> Result<(KeptMount, Session), AgentError> {
         let (path, fs) = (wanted.source(), &attached.file_system);
         let root = fs.directory(&wanted.directory).await;
         let root = root.map_err(|source| AgentError::Directory { source, path })?;
         let options = wanted.options.or(&fs.mount_options()).map_err(AgentError::MountOption)?;
-        let (files, at) = (attached.kept().name(), self.state.make_files()?);
+        let (files, at) = (attached.kept().name(), self.state.create_mount_point()?);
         let number = attached.numbers.lock().take();
         let kept = KeptMount { name, at, files, wanted, root, options: Some(options), number };
         let session = kept.served(attached).mount(&kept.wanted.source(), &kept.at);
@@ -360,7 +361,7 @@ impl FileMounts {
             Ok(session) => session,
             Err(error) => {
                 attached.numbers.lock().used.remove(&number);
-                self.state.remove_files(&kept.at)?;
+                self.state.remove_mount_point(&kept.at)?;
                 return Err(AgentError::Mount(error));
             }
         };
@@ -374,8 +375,8 @@ impl FileMounts {
         let (Some(holder), files) = (&self.holder, attached.kept()) else { return };
         let spool = attached.file_system.spool();
         for is_kept in [
-            keep(holder, files.name(), &files, spool).await,
-            keep(holder, kept.held_as(), kept, session.descriptor()).await,
+            store_in_holder(holder, files.name(), &files, spool).await,
+            store_in_holder(holder, kept.holder_key(), kept, session.descriptor()).await,
         ] {
             if let Err(error) = is_kept {
                 tracing::warn!(name = kept.name, %error, "failed to hand a mount descriptor to the holder");
@@ -384,11 +385,11 @@ impl FileMounts {
     }
 
     /// Ends a mount. While its buffered changes cannot be committed, the call fails and the
-    /// attachment stays, for at most `patience`.
-    async fn take_away(
+    /// attachment stays, for at most `commit_deadline`.
+    async fn tear_down(
         &self,
         slot: &mut Option<Mounted>,
-        patience: Duration,
+        commit_deadline: Duration,
     ) -> Result<(), AgentError> {
         let Some(mut mounted) = slot.take() else { return Ok(()) };
         let (mounted, unmounted) = blocking(move || {
@@ -400,8 +401,8 @@ impl FileMounts {
             *slot = Some(mounted);
             return Err(AgentError::Mount(error));
         }
-        let Mounted { kept, session, attached, ends_since } = mounted;
-        if ends_since.is_none() {
+        let Mounted { kept, session, attached, unmounted_at } = mounted;
+        if unmounted_at.is_none() {
             tracing::info!(
                 name = kept.name,
                 source = kept.wanted.source(),
@@ -409,18 +410,20 @@ impl FileMounts {
             );
             attached.numbers.lock().used.remove(&kept.number);
             if let Some(holder) = &self.holder {
-                let_go(holder, kept.held_as()).await;
+                remove_from_holder(holder, kept.holder_key()).await;
             }
         }
-        let ends_since = ends_since.unwrap_or_else(Instant::now);
-        if ends_since.elapsed() < patience && attached.has_unsaved_changes(kept.number).await {
+        let unmounted_at = unmounted_at.unwrap_or_else(Instant::now);
+        if unmounted_at.elapsed() < commit_deadline
+            && attached.has_uncommitted_changes(kept.number).await
+        {
             let path = kept.wanted.source();
-            *slot = Some(Mounted { kept, session, attached, ends_since: Some(ends_since) });
-            return Err(AgentError::Unsaved { path });
+            *slot = Some(Mounted { kept, session, attached, unmounted_at: Some(unmounted_at) });
+            return Err(AgentError::Uncommitted { path });
         }
         drop(session);
         self.release(attached).await;
-        Ok(self.state.remove_files(&kept.at)?)
+        Ok(self.state.remove_mount_point(&kept.at)?)
     }
 
     /// Drops one reference to an attachment, and detaches the file system if it was the last.
@@ -435,13 +438,13 @@ impl FileMounts {
                 self.count_loss();
             }
             if let Some(holder) = &self.holder {
-                let_go(holder, name).await;
+                remove_from_holder(holder, name).await;
             }
         }
         last.take_if(|attached| attached.strong_count() == 0);
         drop(last);
         drop(slot);
-        self.attached.tidy();
+        self.attached.prune();
     }
 }
 
@@ -451,7 +454,7 @@ mod tests {
 
     #[test]
     fn a_mount_number_in_use_is_skipped_after_wraparound() {
-        let mut numbers = Numbers::default();
+        let mut numbers = MountNumbers::default();
         let long_lived = numbers.take();
         for _ in 0..2 * u32::from(MOUNTS_MAX) {
             let number = numbers.take();

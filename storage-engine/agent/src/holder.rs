@@ -105,8 +105,8 @@ pub fn hold(listener: &UnixListener) {
     let mut mounts = BTreeMap::new();
     for stream in listener.incoming() {
         // Sequential: there is only one agent, and every request is quick.
-        let answered = stream.and_then(|stream| answer(&stream, &mut mounts));
-        if let Err(error) = answered {
+        let result = stream.and_then(|stream| handle_request(&stream, &mut mounts));
+        if let Err(error) = result {
             tracing::warn!(%error, "failed to serve a request from the agent");
             // If descriptors have run out, the next accept would fail immediately.
             std::thread::sleep(PAUSE);
@@ -114,7 +114,10 @@ pub fn hold(listener: &UnixListener) {
     }
 }
 
-fn answer(stream: &UnixStream, mounts: &mut BTreeMap<String, Mount<OwnedFd>>) -> io::Result<()> {
+fn handle_request(
+    stream: &UnixStream,
+    mounts: &mut BTreeMap<String, Mount<OwnedFd>>,
+) -> io::Result<()> {
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.set_write_timeout(Some(TIMEOUT))?;
     let (kind, name, state, device) = receive(stream)?;
@@ -132,7 +135,7 @@ fn answer(stream: &UnixStream, mounts: &mut BTreeMap<String, Mount<OwnedFd>>) ->
 }
 
 /// Whether no holder listens on the socket, in which case no descriptors are held.
-fn is_away(error: &io::Error) -> bool {
+fn is_not_running(error: &io::Error) -> bool {
     matches!(error.kind(), NotFound | ConnectionRefused)
 }
 
@@ -144,15 +147,15 @@ pub struct Holder {
     socket: PathBuf,
     /// The entries that the holder should have; `None` marks a removal that it has not confirmed.
     /// Locked during each request, so that the holder sees updates in the same order.
-    given: Mutex<BTreeMap<String, Option<Mount<Arc<File>>>>>,
+    expected: Mutex<BTreeMap<String, Option<Mount<Arc<File>>>>>,
 }
 
 impl Holder {
     pub fn new(socket: &Path) -> Self {
-        Self { socket: socket.to_owned(), given: Mutex::default() }
+        Self { socket: socket.to_owned(), expected: Mutex::default() }
     }
 
-    fn ask(
+    fn request(
         &self,
         kind: u8,
         name: &str,
@@ -180,54 +183,54 @@ impl Holder {
     /// Stores or updates an entry. After an error the holder may still have the old state. If no
     /// holder is running, this succeeds and `restore` sends the entry to the next one.
     pub fn keep(&self, name: &str, state: Vec<u8>, device: Arc<File>) -> io::Result<()> {
-        let mut given = self.given.lock();
-        let asked = self.ask(KEEP, name, &state, Some(device.as_fd()));
-        given.insert(name.to_owned(), Some((state, device)));
-        match asked {
-            Err(error) if is_away(&error) => {
+        let mut expected = self.expected.lock();
+        let result = self.request(KEEP, name, &state, Some(device.as_fd()));
+        expected.insert(name.to_owned(), Some((state, device)));
+        match result {
+            Err(error) if is_not_running(&error) => {
                 tracing::warn!(
                     name,
                     "holder is not running; the mount cannot survive an agent restart"
                 );
                 Ok(())
             }
-            asked => asked.map(|_| ()),
+            result => result.map(|_| ()),
         }
     }
 
     /// Removes an entry. If the request fails, `restore` retries it.
     pub fn forget(&self, name: &str) {
-        let mut given = self.given.lock();
-        match self.ask(FORGET, name, &[], None) {
-            Err(error) if !is_away(&error) => {
+        let mut expected = self.expected.lock();
+        match self.request(FORGET, name, &[], None) {
+            Err(error) if !is_not_running(&error) => {
                 tracing::warn!(name, %error, "failed to remove a descriptor from the holder");
-                given.insert(name.to_owned(), None);
+                expected.insert(name.to_owned(), None);
             }
-            _ => drop(given.remove(name)),
+            _ => drop(expected.remove(name)),
         }
     }
 
     /// Lists the holder's entries. Returns none if no holder is running.
     pub fn all(&self) -> io::Result<Vec<Held>> {
-        match self.ask(LIST, "", &[], None) {
-            Err(error) if is_away(&error) => Ok(Vec::new()),
-            answered => answered,
+        match self.request(LIST, "", &[], None) {
+            Err(error) if is_not_running(&error) => Ok(Vec::new()),
+            result => result,
         }
     }
 
     /// Resends all entries and pending removals, because the holder may have restarted. Returns
     /// whether all requests succeeded.
     pub fn restore(&self) -> bool {
-        let mut is_whole = true;
-        self.given.lock().retain(|name, mount| {
-            let told = match mount {
-                Some((state, device)) => self.ask(KEEP, name, state, Some(device.as_fd())),
-                None => self.ask(FORGET, name, &[], None),
+        let mut is_synced = true;
+        self.expected.lock().retain(|name, mount| {
+            let result = match mount {
+                Some((state, device)) => self.request(KEEP, name, state, Some(device.as_fd())),
+                None => self.request(FORGET, name, &[], None),
             };
-            is_whole &= told.is_ok();
-            mount.is_some() || told.is_err()
+            is_synced &= result.is_ok();
+            mount.is_some() || result.is_err()
         });
-        is_whole
+        is_synced
     }
 }
 

@@ -103,14 +103,14 @@ impl StateDir {
     }
 
     /// Creates a mount point for a file system.
-    pub fn make_files(&self) -> Result<PathBuf, StateError> {
+    pub fn create_mount_point(&self) -> Result<PathBuf, StateError> {
         let path = self.files().join(VolumeId::random().to_string());
         std::fs::create_dir_all(&path).map_err(at("create", &path))?;
         Ok(path)
     }
 
     /// Removes a file system's mount point after it has been unmounted.
-    pub fn remove_files(&self, path: &Path) -> Result<(), StateError> {
+    pub fn remove_mount_point(&self, path: &Path) -> Result<(), StateError> {
         ignore_missing(std::fs::remove_dir(path)).map_err(at("remove", path))
     }
 
@@ -129,7 +129,7 @@ impl StateDir {
             if kept_files.contains(&path) {
                 continue;
             }
-            self.clean_up_files(&path)?;
+            self.clean_up_mount(&path)?;
             cleaned += 1;
         }
         let root = self.volumes();
@@ -145,9 +145,9 @@ impl StateDir {
     }
 
     /// Unmounts a stale file system mount and removes its mount point.
-    pub fn clean_up_files(&self, path: &Path) -> Result<(), StateError> {
-        fuse::take_away(path).map_err(at("unmount", path))?;
-        self.remove_files(path)
+    pub fn clean_up_mount(&self, path: &Path) -> Result<(), StateError> {
+        fuse::unmount_lazily(path).map_err(at("unmount", path))?;
+        self.remove_mount_point(path)
     }
 
     pub fn clean_up_one(&self, volume: VolumeId) -> Result<(), StateError> {
@@ -213,7 +213,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("directory");
         let state = StateDir::open(dir.path()).expect("open");
         let volume = VolumeId::random();
-        let remember = |device: &Path| -> Result<(), AgentError> {
+        let persist = |device: &Path| -> Result<(), AgentError> {
             let free = curve_attach::fuse_loop::LoopDevice::at(device).expect("a loop device");
             assert!(!free.has(volume.to_string().as_ref()), "it is the volume's already");
             Ok(state.write(volume, &record(device))?)
@@ -223,7 +223,7 @@ mod tests {
             &state.mount_point(volume),
             &volume.to_string(),
             runtime.handle().clone(),
-            remember,
+            persist,
         );
         // Simulate a crash right after the device was configured.
         let mut front = front.expect("attach");

@@ -18,8 +18,8 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, Span};
 
-use crate::attachment::{Attachment, Means, Wanted};
-use crate::files::{FileMounts, WantedFiles};
+use crate::attachment::{AttachContext, AttachSpec, Attachment};
+use crate::files::{FileMounts, MountSpec};
 use crate::holder::Holder;
 use crate::record::StateDir;
 use crate::resume::AllKept;
@@ -32,7 +32,7 @@ use crate::{
 /// How often a new agent retries locking the state directory.
 const LOCK_POLL: Duration = Duration::from_millis(500);
 /// How often unmounts with uncommitted changes are retried.
-const UNSAVED_PERIOD: Duration = Duration::from_secs(10);
+const UNMOUNT_RETRY_PERIOD: Duration = Duration::from_secs(10);
 /// Delay before retrying to open the disk cache.
 const CACHE_RETRY: Duration = Duration::from_secs(60);
 
@@ -104,7 +104,7 @@ impl Agent {
         };
         let holder = options.holder.map(|socket| Arc::new(Holder::new(socket)));
         let held = match &holder {
-            Some(holder) => resume::all_held(holder).await?,
+            Some(holder) => resume::load_from_holder(holder).await?,
             None => AllKept::default(),
         };
         let (to_clean, volumes, mounts) = (state.clone(), held.volumes(), held.mount_points());
@@ -138,7 +138,7 @@ impl Agent {
         if let Some(holder) = &agent.0.holder {
             tokio::spawn(resume::restore(Arc::downgrade(holder)));
         }
-        tokio::spawn(end_unsaved(Arc::downgrade(&agent.0)));
+        tokio::spawn(retry_unmounts(Arc::downgrade(&agent.0)));
         Ok(agent)
     }
 
@@ -154,7 +154,7 @@ impl Agent {
     ) -> Result<proto::Attachment, AgentError> {
         let proto::AttachBlockRequest { cluster, volume_handle, read_only, shared } = request;
         let (cluster, handle) = (cluster.parse()?, volume_handle.parse()?);
-        let wanted = Wanted { cluster, handle, read_only, shared };
+        let wanted = AttachSpec { cluster, handle, read_only, shared };
         let shared = self.0.clone();
         run_to_end(volume_span(handle), async move { shared.attach(wanted).await }).await
     }
@@ -180,7 +180,7 @@ impl Agent {
             request;
         let options = fuse_fs::Options::parse(&options).map_err(AgentError::MountOption)?;
         let cluster = cluster.parse()?;
-        let wanted = WantedFiles { cluster, file_system, directory, options };
+        let wanted = MountSpec { cluster, file_system, directory, options };
         let shared = self.0.clone();
         run_to_end(mount_span(&volume_handle), async move {
             if *shared.stopping.borrow() {
@@ -195,7 +195,7 @@ impl Agent {
     /// Succeeds if there is no such mount.
     pub async fn unmount_files(&self, volume_handle: String) -> Result<(), AgentError> {
         let shared = self.0.clone();
-        shared.give_up(&volume_handle);
+        shared.cancel_resume(&volume_handle);
         run_to_end(
             mount_span(&volume_handle),
             async move { shared.files.unmount(&volume_handle).await },
@@ -250,11 +250,11 @@ impl Agent {
     }
 }
 
-async fn end_unsaved(shared: Weak<Shared>) {
+async fn retry_unmounts(shared: Weak<Shared>) {
     loop {
-        tokio::time::sleep(UNSAVED_PERIOD).await;
+        tokio::time::sleep(UNMOUNT_RETRY_PERIOD).await;
         let Some(shared) = shared.upgrade() else { return };
-        shared.files.end_unsaved().await;
+        shared.files.retry_unmounts().await;
     }
 }
 
@@ -286,9 +286,9 @@ impl Shared {
         slot
     }
 
-    pub(crate) fn means(&self, mds: MdsClient) -> Means<'_> {
+    pub(crate) fn context(&self, mds: MdsClient) -> AttachContext<'_> {
         let Self { node, state, metrics, holder, .. } = self;
-        Means { node, mds, state, metrics, holder: holder.as_ref() }
+        AttachContext { node, mds, state, metrics, holder: holder.as_ref() }
     }
 
     fn count(&self) {
@@ -297,29 +297,29 @@ impl Shared {
         self.attached.send_if_modified(|count| std::mem::replace(count, attached) != attached);
     }
 
-    fn tidy(&self) {
-        self.volumes.tidy();
+    fn prune(&self) {
+        self.volumes.prune();
         self.count();
     }
 
-    async fn attach(&self, wanted: Wanted) -> Result<proto::Attachment, AgentError> {
+    async fn attach(&self, wanted: AttachSpec) -> Result<proto::Attachment, AgentError> {
         let slot = self.slot(wanted.handle);
         let result = self.attach_in(&mut *slot.lock().await, wanted).await;
         drop(slot);
-        self.tidy();
+        self.prune();
         result
     }
 
     async fn attach_in(
         &self,
         slot: &mut Option<Attachment>,
-        wanted: Wanted,
+        wanted: AttachSpec,
     ) -> Result<proto::Attachment, AgentError> {
         if *self.stopping.borrow() {
             return Err(AgentError::Stopping);
         }
         if let Some(existing) = slot.take() {
-            let (existing, kept) = existing.keep_device().await;
+            let (existing, kept) = existing.cancel_lazy_detach().await;
             if kept && !existing.is_fenced() {
                 let existing = slot.insert(existing);
                 return check_same(existing, &wanted).map(|()| existing.describe());
@@ -341,7 +341,7 @@ impl Shared {
             return Err(AgentError::OtherCluster { handle, name, id });
         }
         let mds = self.client(&connection)?;
-        let attachment = Attachment::open(wanted, self.means(mds)).await?;
+        let attachment = Attachment::open(wanted, self.context(mds)).await?;
         Ok(slot.insert(attachment).describe())
     }
 
@@ -362,7 +362,7 @@ impl Shared {
     }
 
     async fn detach(&self, handle: VolumeHandle) -> Result<(), AgentError> {
-        self.give_up(&handle.to_string());
+        self.cancel_resume(&handle.to_string());
         let slot = self.slot(handle);
         let mut attachment = slot.lock().await;
         let result = match attachment.take() {
@@ -375,7 +375,7 @@ impl Shared {
         };
         drop(attachment);
         drop(slot);
-        self.tidy();
+        self.prune();
         result
     }
 
@@ -392,12 +392,12 @@ impl Shared {
         };
         drop(attachment);
         drop(slot);
-        self.tidy();
+        self.prune();
         result
     }
 }
 
-fn check_same(existing: &Attachment, wanted: &Wanted) -> Result<(), AgentError> {
+fn check_same(existing: &Attachment, wanted: &AttachSpec) -> Result<(), AgentError> {
     let has = existing.wanted();
     if (has.read_only, has.shared) == (wanted.read_only, wanted.shared) {
         return Ok(());

@@ -38,7 +38,7 @@ const RESTORE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Whether copysets have been unavailable for `IO_DEADLINE` without interruption. `lost_since`
 /// tracks the start of the period in which only copysets, and not the MDS, were unavailable.
-fn is_in_vain(lost_since: &mut Option<Instant>, are_lost: bool) -> bool {
+fn has_timed_out(lost_since: &mut Option<Instant>, are_lost: bool) -> bool {
     if !are_lost {
         *lost_since = None;
         return false;
@@ -100,7 +100,7 @@ impl AllKept {
 }
 
 /// Stores a descriptor and its resume state in the holder.
-pub(crate) async fn keep(
+pub(crate) async fn store_in_holder(
     holder: &Arc<Holder>,
     name: String,
     kept: &impl Serialize,
@@ -111,7 +111,7 @@ pub(crate) async fn keep(
     blocking(move || holder.keep(&name, state, held)).await
 }
 
-pub(crate) async fn let_go(holder: &Arc<Holder>, name: String) {
+pub(crate) async fn remove_from_holder(holder: &Arc<Holder>, name: String) {
     let holder = holder.clone();
     blocking(move || holder.forget(&name)).await;
 }
@@ -119,7 +119,7 @@ pub(crate) async fn let_go(holder: &Arc<Holder>, name: String) {
 /// Lists the holder's entries, retrying until it replies, because the devices would be lost without
 /// them. Fails, with nothing changed, if any state is unreadable: IO stays paused for an agent that
 /// can read it.
-pub(crate) async fn all_held(holder: &Arc<Holder>) -> Result<AllKept, StateError> {
+pub(crate) async fn load_from_holder(holder: &Arc<Holder>) -> Result<AllKept, StateError> {
     let held = loop {
         let holder = holder.clone();
         match blocking(move || holder.all()).await {
@@ -149,14 +149,14 @@ impl Shared {
     /// Whether to stop trying to resume. Applications, and any unmount, hang while the descriptor
     /// is open, so they wait for unavailable copysets no longer than under a running agent. Time
     /// without an MDS does not count, because the state of the copysets is then unknown.
-    async fn is_over(
+    async fn should_give_up(
         &self,
         error: &AgentError,
         (cluster, volume): (&ClusterName, VolumeId),
         lost_since: &mut Option<Instant>,
     ) -> bool {
         let are_lost = error.lacks_copysets() && self.has_mds(cluster, volume).await;
-        error.is_final() || is_in_vain(lost_since, are_lost)
+        error.is_final() || has_timed_out(lost_since, are_lost)
     }
 
     /// Whether the MDS replies at all, even with an error.
@@ -168,7 +168,7 @@ impl Shared {
     }
 
     /// Cancels a resume in progress for this handle, which then tears the attachment down.
-    pub(crate) fn give_up(&self, handle: &str) {
+    pub(crate) fn cancel_resume(&self, handle: &str) {
         self.resuming.lock().get(handle).inspect(|resuming| resuming.cancel());
     }
 
@@ -183,11 +183,11 @@ impl Shared {
     fn resume_volume(self: &Arc<Self>, kept: Kept, device: File) {
         let handle = kept.wanted.handle;
         let slot = self.slot(handle).try_lock_owned().expect("no calls are served yet");
-        let (name, given_up) = (handle.to_string(), CancellationToken::new());
-        self.resuming.lock().insert(name.clone(), given_up.clone());
+        let (name, cancelled) = (handle.to_string(), CancellationToken::new());
+        self.resuming.lock().insert(name.clone(), cancelled.clone());
         let shared = self.clone();
         let resume = async move {
-            shared.keep_resuming(kept, Arc::new(device), slot, given_up).await;
+            shared.keep_resuming(kept, Arc::new(device), slot, cancelled).await;
             shared.resuming.lock().remove(&name);
         };
         tokio::spawn(resume.instrument(volume_span(handle)));
@@ -198,7 +198,7 @@ impl Shared {
         mut kept: Kept,
         device: Arc<File>,
         mut slot: OwnedMutexGuard<Option<Attachment>>,
-        given_up: CancellationToken,
+        cancelled: CancellationToken,
     ) {
         let (Some(holder), volume) = (&self.holder, kept.volume()) else { return };
         let cluster = kept.wanted.cluster.clone();
@@ -212,7 +212,7 @@ impl Shared {
                     *slot = Some(attachment);
                     return;
                 }
-                Err(error) if self.is_over(&error, wanted, &mut lost_since).await => {
+                Err(error) if self.should_give_up(&error, wanted, &mut lost_since).await => {
                     tracing::error!(%volume, error = with_causes(&error), "failed to resume a volume; giving up");
                     break;
                 }
@@ -222,13 +222,13 @@ impl Shared {
             }
             tokio::select! {
                 () = tokio::time::sleep(RESUME_POLL) => {}
-                () = given_up.cancelled() => break,
+                () = cancelled.cancelled() => break,
                 _ = stopping.wait_for(|stopping| *stopping) => return,
             }
         }
         // Close every copy of the descriptor, or IO on the device would hang forever.
         drop(device);
-        let_go(holder, volume.to_string()).await;
+        remove_from_holder(holder, volume.to_string()).await;
         let state = self.state.clone();
         if let Err(error) = blocking(move || state.clean_up_one(volume)).await {
             tracing::warn!(%volume, error = with_causes(&error), "failed to clean up a stale device");
@@ -244,11 +244,11 @@ impl Shared {
         // Store the next incarnation before using this one. Two agents with the same incarnation
         // would reuse sequence numbers, and the second agent's writes would be taken for retries.
         let next = kept.next();
-        let kept_next = keep(holder, next.volume().to_string(), &next, device.clone());
+        let kept_next = store_in_holder(holder, next.volume().to_string(), &next, device.clone());
         kept_next.await.map_err(AgentError::Holder)?;
         let own = std::mem::replace(kept, next);
         let mds = self.client(&self.connection(&own.wanted.cluster).await?)?;
-        Attachment::resume(&own, device, self.means(mds)).await
+        Attachment::resume(&own, device, self.context(mds)).await
     }
 
     /// Resends all entries to the holder and returns whether it has them all.
@@ -308,13 +308,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn unavailable_copysets_time_out_only_while_the_mds_is_up() {
         let mut lost_since = None;
-        assert!(!is_in_vain(&mut lost_since, true));
+        assert!(!has_timed_out(&mut lost_since, true));
         tokio::time::advance(IO_DEADLINE - RESUME_POLL).await;
-        assert!(!is_in_vain(&mut lost_since, true));
-        assert!(!is_in_vain(&mut lost_since, false), "the MDS is down too");
+        assert!(!has_timed_out(&mut lost_since, true));
+        assert!(!has_timed_out(&mut lost_since, false), "the MDS is down too");
         tokio::time::advance(IO_DEADLINE * 2).await;
-        assert!(!is_in_vain(&mut lost_since, true), "the timer restarts");
+        assert!(!has_timed_out(&mut lost_since, true), "the timer restarts");
         tokio::time::advance(IO_DEADLINE).await;
-        assert!(is_in_vain(&mut lost_since, true));
+        assert!(has_timed_out(&mut lost_since, true));
     }
 }

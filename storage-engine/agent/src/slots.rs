@@ -23,7 +23,7 @@ impl<K: Clone + Eq + Hash, V> Slots<K, V> {
     }
 
     /// Removes empty slots that no task references.
-    pub fn tidy(&self) {
+    pub fn prune(&self) {
         self.0.lock().retain(|_, slot| {
             Arc::strong_count(slot) > 1 || slot.try_lock().is_ok_and(|slot| slot.is_some())
         });

@@ -4,7 +4,7 @@
 //!
 //! `request` parses requests and `reply` encodes replies.
 
-mod answer;
+mod reply;
 mod request;
 
 use std::collections::HashMap;
@@ -37,11 +37,11 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use zerocopy::IntoBytes;
 
-pub use answer::{Answer, Listed, Listing, Valid};
 pub use fuse_abi::linux::{fuse_attr, fuse_file_lock, fuse_kstatfs};
+pub use reply::{DirEntry, Listing, Reply, Ttl};
 pub use request::{Operation, Request};
 
-use answer::{Device, Pending};
+use reply::{Device, Pending};
 
 /// Largest read or write in one request; the kernel's own limit is 256 pages of 4 KiB.
 const IO_LEN_MAX: u32 = 1 << 20;
@@ -78,7 +78,7 @@ const MINOR_VERSION_MIN: u32 = 23;
 /// long.
 const SMALL_REQUEST: usize = 8 << 10;
 /// Roughly the time for a caller to wake up after a reply and send its next request.
-const AWAKE_FOR: Duration = Duration::from_micros(50);
+const SPIN_TIME: Duration = Duration::from_micros(50);
 /// How long an unmount waits for a busy mount before detaching it lazily.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 const RELEASE_POLL: Duration = Duration::from_millis(20);
@@ -87,10 +87,10 @@ const RELEASE_POLL: Duration = Duration::from_millis(20);
 pub trait Server: Send + Sync + 'static {
     /// Whether most requests complete from memory. If so, the reader thread handles them inline
     /// even while more requests are queued.
-    const ANSWERS_FROM_MEMORY: bool = false;
+    const REPLIES_FROM_MEMORY: bool = false;
 
     /// Requests run concurrently and may complete in any order.
-    fn answer(&self, request: Request) -> impl Future<Output = Result<Answer, Errno>> + Send + '_;
+    fn handle(&self, request: Request) -> impl Future<Output = Result<Reply, Errno>> + Send + '_;
 
     /// The memory budget for requests in flight. By default it is not shared with other mounts.
     fn memory(&self) -> RequestMemory {
@@ -147,7 +147,7 @@ impl Session {
             }
             false => (WANTED_UNLESS_SHARED, BACKGROUND_MAX),
         };
-        agree(&session.device.file, WANTED | more, background)?;
+        negotiate(&session.device.file, WANTED | more, background)?;
         session.serve(server, runtime)
     }
 
@@ -161,7 +161,7 @@ impl Session {
     ) -> io::Result<Self> {
         let session = Self::of(device, mount_point);
         // Must happen before the reader thread starts.
-        answer::write(&session.device.file, 0, -NOTIFY_RESEND, &[])?;
+        reply::write(&session.device.file, 0, -NOTIFY_RESEND, &[])?;
         session.serve(server, runtime)
     }
 
@@ -188,9 +188,9 @@ impl Session {
 
     /// Returns a callback that invalidates the kernel's cached attributes of an inode. The callback
     /// returns false once the mount is gone.
-    pub fn forget(&self) -> impl Fn(u64) -> bool + use<> {
+    pub fn invalidator(&self) -> impl Fn(u64) -> bool + use<> {
         let device = Arc::downgrade(&self.device);
-        move |node| device.upgrade().inspect(|device| device.forget_attributes(node)).is_some()
+        move |node| device.upgrade().inspect(|device| device.invalidate_attributes(node)).is_some()
     }
 
     /// The `/dev/fuse` descriptor. The mount stays alive while any process has it open.
@@ -241,7 +241,7 @@ impl Session {
 impl Drop for Session {
     fn drop(&mut self) {
         if let Some(mount_point) = self.own_mount_point()
-            && let Err(error) = take_away(mount_point)
+            && let Err(error) = unmount_lazily(mount_point)
         {
             tracing::warn!(mount_point = %mount_point.display(), %error, "failed to unmount");
         }
@@ -265,11 +265,11 @@ fn release(mount_point: &Path) -> io::Result<()> {
             Err(errno) => return Err(errno.into()),
         }
     }
-    take_away(mount_point)
+    unmount_lazily(mount_point)
 }
 
 /// Unmounts with `MNT_DETACH`. Remaining users get errors once the server is gone.
-pub fn take_away(mount_point: &Path) -> io::Result<()> {
+pub fn unmount_lazily(mount_point: &Path) -> io::Result<()> {
     match umount2(mount_point, MntFlags::MNT_DETACH) {
         Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => Ok(()),
         Err(errno) => Err(errno.into()),
@@ -277,16 +277,16 @@ pub fn take_away(mount_point: &Path) -> io::Result<()> {
 }
 
 /// Handles `FUSE_INIT`, which negotiates the protocol version and capabilities.
-fn agree(device: &File, wanted: u32, max_background: u16) -> io::Result<()> {
+fn negotiate(device: &File, wanted: u32, max_background: u16) -> io::Result<()> {
     let mut buffer = vec![0; REQUEST_LEN_MAX];
     let len = nix::unistd::read(device, &mut buffer)?;
     let malformed = || io::Error::new(io::ErrorKind::InvalidData, "malformed FUSE_INIT request");
     let (header, body) = request::split(&buffer[..len]).ok_or_else(malformed)?;
     // Older kernels send a shorter structure.
-    let mut greeting = fuse_init_in::default();
+    let mut init = fuse_init_in::default();
     let known = body.len().min(size_of::<fuse_init_in>());
-    greeting.as_mut_bytes()[..known].copy_from_slice(&body[..known]);
-    let fuse_init_in { major, minor, flags, max_readahead, .. } = greeting;
+    init.as_mut_bytes()[..known].copy_from_slice(&body[..known]);
+    let fuse_init_in { major, minor, flags, max_readahead, .. } = init;
     if major != FUSE_KERNEL_VERSION || minor < MINOR_VERSION_MIN {
         let what = format!("the kernel's FUSE {major}.{minor} is too old");
         return Err(io::Error::new(io::ErrorKind::Unsupported, what));
@@ -303,7 +303,7 @@ fn agree(device: &File, wanted: u32, max_background: u16) -> io::Result<()> {
         max_pages: (IO_LEN_MAX / 4096) as u16,
         ..fuse_init_out::default()
     };
-    answer::write(device, header.unique, 0, &[agreed.as_bytes()])
+    reply::write(device, header.unique, 0, &[agreed.as_bytes()])
 }
 
 /// Reads and dispatches requests until a read fails, with `ENODEV` once the mount is gone.
@@ -326,29 +326,29 @@ fn read_requests<S: Server>(
         }
     };
     let memory = server.memory();
-    let requests = Requests { device, server, runtime, memory, waiting: Arc::default() };
+    let requests = Dispatcher { device, server, runtime, memory, waiting: Arc::default() };
     // Resent requests arrive first but unordered, so collect and sort them: an unlock followed by a
     // lock must not be swapped. Their size is bounded by the previous server's memory budget.
-    let mut again = Vec::new();
+    let mut resent = Vec::new();
     fcntl(&*device.file, FcntlArg::F_SETFL(OFlag::O_RDWR | OFlag::O_NONBLOCK))?;
     while let Some(raw) = next()? {
         let is_new = request::is_new(&raw);
-        again.push(raw);
+        resent.push(raw);
         if is_new {
             break;
         }
     }
     fcntl(&*device.file, FcntlArg::F_SETFL(OFlag::O_RDWR))?;
-    again.sort_by_key(|raw| request::number(raw));
-    for raw in again {
+    resent.sort_by_key(|raw| request::number(raw));
+    for raw in resent {
         requests.start(raw, true);
     }
     loop {
         if let Some(raw) = next()? {
             // Waking another thread would take longer than most requests.
-            let here = S::ANSWERS_FROM_MEMORY || !has_request(&device.file);
-            if requests.start(raw, here) && S::ANSWERS_FROM_MEMORY {
-                expect_request(&device.file);
+            let inline = S::REPLIES_FROM_MEMORY || !has_request(&device.file);
+            if requests.start(raw, inline) && S::REPLIES_FROM_MEMORY {
+                spin_for_request(&device.file);
             }
         }
     }
@@ -356,15 +356,15 @@ fn read_requests<S: Server>(
 
 /// Spins briefly for the next request. One system call is often several FUSE requests in a row, and
 /// waking an idle CPU takes ten times as long as a reply.
-fn expect_request(device: &File) {
-    let until = Instant::now() + AWAKE_FOR;
+fn spin_for_request(device: &File) {
+    let until = Instant::now() + SPIN_TIME;
     while !has_request(device) && Instant::now() < until {
         std::thread::yield_now();
     }
 }
 
 /// Dispatches requests and tracks those in flight.
-struct Requests<'a, S> {
+struct Dispatcher<'a, S> {
     device: &'a Arc<Device>,
     server: &'a Arc<S>,
     runtime: &'a Handle,
@@ -373,23 +373,23 @@ struct Requests<'a, S> {
     waiting: Arc<Mutex<HashMap<u64, CancellationToken>>>,
 }
 
-impl<S: Server> Requests<'_, S> {
+impl<S: Server> Dispatcher<'_, S> {
     /// Starts a request. Blocks on a large write while the memory budget is exhausted, which
-    /// applies back-pressure to the kernel. If `here` is set, a small request is first polled on
+    /// applies back-pressure to the kernel. If `inline` is set, a small request is first polled on
     /// this thread. Returns whether the reply has been sent.
-    fn start(&self, raw: Bytes, here: bool) -> bool {
+    fn start(&self, raw: Bytes, inline: bool) -> bool {
         let Self { device, server, runtime, memory, waiting } = self;
         let Some((header, body)) = request::split(&raw) else { return false };
         if let Some(unique) = request::interrupted(&header, body) {
             waiting.lock().get(&unique).inspect(|interrupted| interrupted.cancel());
             return false;
         }
-        if !request::is_answered(header.opcode) {
+        if !request::expects_reply(header.opcode) {
             return false;
         }
         let (len, pending) = (raw.len(), Pending::new((*device).clone(), header.unique));
         let Some(request) = Request::parse(raw) else {
-            pending.answer(Err(Errno::ENOSYS));
+            pending.reply(Err(Errno::ENOSYS));
             return true;
         };
         let size = request.memory(len);
@@ -399,9 +399,9 @@ impl<S: Server> Requests<'_, S> {
         // memory in its own task.
         let has_bytes = len > SMALL_REQUEST;
         let memory = if has_bytes { &memory.writes } else { &memory.reads }.clone();
-        let mut held = memory.clone().try_acquire_many_owned(bytes).ok();
-        if held.is_none() && has_bytes {
-            held = runtime.block_on(memory.clone().acquire_many_owned(bytes)).ok();
+        let mut permit = memory.clone().try_acquire_many_owned(bytes).ok();
+        if permit.is_none() && has_bytes {
+            permit = runtime.block_on(memory.clone().acquire_many_owned(bytes)).ok();
         }
         // These lock or unlock, and are ordered by their first poll, so poll them here.
         let is_ordered = matches!(
@@ -417,19 +417,19 @@ impl<S: Server> Requests<'_, S> {
             waiting.clone()
         });
         let server = (*server).clone();
-        let answering = Box::pin(async move {
-            if held.is_none() {
-                held = memory.acquire_many_owned(bytes).await.ok();
+        let handler = Box::pin(async move {
+            if permit.is_none() {
+                permit = memory.acquire_many_owned(bytes).await.ok();
             }
-            let answer = server.answer(request).await;
+            let reply = server.handle(request).await;
             if let Some(waiting) = waits {
                 waiting.lock().remove(&header.unique);
             }
-            pending.answer(answer);
-            drop(held);
+            pending.reply(reply);
+            drop(permit);
         });
-        let is_begun = is_ordered || here && size <= SMALL_REQUEST;
-        let left = if is_begun { begin(answering, runtime) } else { Some(answering) };
+        let is_begun = is_ordered || inline && size <= SMALL_REQUEST;
+        let left = if is_begun { poll_once(handler, runtime) } else { Some(handler) };
         left.map(|left| runtime.spawn(left)).is_none()
     }
 }
@@ -441,11 +441,11 @@ fn has_request(device: &File) -> bool {
 }
 
 /// Polls the future once on this thread, and returns it if it is still pending.
-fn begin<F: Future<Output = ()> + Unpin>(mut answering: F, runtime: &Handle) -> Option<F> {
+fn poll_once<F: Future<Output = ()> + Unpin>(mut handler: F, runtime: &Handle) -> Option<F> {
     let _runtime = runtime.enter();
     // No waker is needed: a pending future is polled again when it is spawned.
     let mut context = Context::from_waker(Waker::noop());
     // A panic must not kill the reader thread, just as it would not in a task.
-    let begun = catch_unwind(AssertUnwindSafe(|| Pin::new(&mut answering).poll(&mut context)));
-    begun.is_ok_and(|begun| begun.is_pending()).then_some(answering)
+    let begun = catch_unwind(AssertUnwindSafe(|| Pin::new(&mut handler).poll(&mut context)));
+    begun.is_ok_and(|begun| begun.is_pending()).then_some(handler)
 }

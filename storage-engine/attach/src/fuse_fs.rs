@@ -1,6 +1,6 @@
 //! A file system, or a directory of one, as a FUSE mount.
 
-mod kernel;
+mod convert;
 mod options;
 
 use std::fs::{self, File};
@@ -25,14 +25,14 @@ use nix::sys::statfs::{FUSE_SUPER_MAGIC, statfs};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
-use self::kernel::{
+use self::convert::{
     PERMISSIONS, allocation, listing, lock, set_attributes, to_attr, to_lock, to_statfs, value,
 };
 pub use self::options::Options;
 use crate::errno;
 use crate::fuse::{
-    Answer, Listing, MountOptions, Operation, Request, Server, Session, Valid, device_number,
-    take_away,
+    Listing, MountOptions, Operation, Reply, Request, Server, Session, Ttl, device_number,
+    unmount_lazily,
 };
 
 /// Gives one reader 80 MiB/s from an S3 server with 100 ms latency. CephFS uses the same value.
@@ -44,7 +44,7 @@ const COPIED_MAX: u64 = 1 << 31;
 pub fn check_mount_point(mount_point: &Path) -> io::Result<()> {
     let at = mount_point.display();
     match statfs(mount_point) {
-        Err(Errno::ENOTCONN) => take_away(mount_point),
+        Err(Errno::ENOTCONN) => unmount_lazily(mount_point),
         Err(errno) => Err(io::Error::other(format!("{at}: {}", errno.desc()))),
         Ok(found) if found.filesystem_type() == FUSE_SUPER_MAGIC => {
             let what = format!(
@@ -101,7 +101,7 @@ impl Mount {
         let options = MountOptions { source: name, subtype: "curve", flags, is_shared: true };
         let mount = self.clone();
         let session = Session::mount(self, mount_point, &options, Handle::current())?;
-        mount.let_borrow(&session);
+        mount.register_invalidator(&session);
         if let Err(error) = read_ahead(mount_point) {
             tracing::warn!(mount_point = %mount_point.display(), %error, "failed to raise read-ahead; sequential reads will be slow");
         }
@@ -112,15 +112,15 @@ impl Mount {
     pub fn resume(self, device: File, mount_point: &Path) -> io::Result<Session> {
         let mount = self.clone();
         let session = Session::resume(self, device, mount_point, Handle::current())?;
-        mount.let_borrow(&session);
+        mount.register_invalidator(&session);
         Ok(session)
     }
 
     /// Registers the invalidation callback, which allows the kernel to cache attributes.
-    fn let_borrow(&self, session: &Session) {
-        let (forget, root) = (session.forget(), self.root);
+    fn register_invalidator(&self, session: &Session) {
+        let (invalidate, root) = (session.invalidator(), self.root);
         let node = move |ino: Ino| if ino == root { FUSE_ROOT_ID } else { ino.0 };
-        self.fs.add_kernel(self.number, Arc::new(move |ino| forget(node(ino))));
+        self.fs.add_kernel(self.number, Arc::new(move |ino| invalidate(node(ino))));
     }
 }
 
@@ -151,11 +151,11 @@ fn to_errno(fs: &FileSystem, inode: u64, error: FsError) -> Errno {
 }
 
 impl Server for Mount {
-    const ANSWERS_FROM_MEMORY: bool = true;
+    const REPLIES_FROM_MEMORY: bool = true;
 
-    async fn answer(&self, request: Request) -> Result<Answer, Errno> {
+    async fn handle(&self, request: Request) -> Result<Reply, Errno> {
         let inode = self.ino(request.inode).0;
-        self.carry_out(request).await.map_err(|error| to_errno(&self.fs, inode, error))
+        self.execute(request).await.map_err(|error| to_errno(&self.fs, inode, error))
     }
 
     fn memory(&self) -> RequestMemory {
@@ -163,8 +163,8 @@ impl Server for Mount {
     }
 }
 
-fn done(_: ()) -> Answer {
-    Answer::Done
+fn done(_: ()) -> Reply {
+    Reply::Done
 }
 
 impl Mount {
@@ -183,20 +183,15 @@ impl Mount {
 
     /// Invalidates cached attributes on open and lock, so that other mounts' writes are visible
     /// even with `actimeo`.
-    fn look_again(&self, fs: &FileSystem, ino: Ino) {
+    fn revalidate(&self, fs: &FileSystem, ino: Ino) {
         if !self.options.cached_for().is_zero() {
             fs.recall(ino);
         }
     }
 
-    async fn open(
-        &self,
-        fs: &FileSystem,
-        ino: Ino,
-        asked: fuse_open_in,
-    ) -> Result<Answer, FsError> {
+    async fn open(&self, fs: &FileSystem, ino: Ino, args: fuse_open_in) -> Result<Reply, FsError> {
         // Only set on mounts that an older agent created with `FUSE_ATOMIC_O_TRUNC`.
-        if asked.flags as i32 & libc::O_TRUNC != 0 {
+        if args.flags as i32 & libc::O_TRUNC != 0 {
             let empty = SetAttributes {
                 ino: ino.0,
                 size: Some(0),
@@ -207,22 +202,22 @@ impl Mount {
         }
         let is_kept = fs.may_keep_pages(ino).await?;
         if !is_kept {
-            self.look_again(fs, ino);
-        } else if asked.flags as i32 & (libc::O_WRONLY | libc::O_NOATIME) == 0 {
+            self.revalidate(fs, ino);
+        } else if args.flags as i32 & (libc::O_WRONLY | libc::O_NOATIME) == 0 {
             // Reads may be served entirely from the page cache, so update atime now.
             self.note_access(fs, ino, false).await;
         }
         let flags = if is_kept { FOPEN_KEEP_CACHE } else { 0 };
-        Ok(Answer::Opened { handle: fs.open_file(ino)?, flags })
+        Ok(Reply::Opened { handle: fs.open_file(ino)?, flags })
     }
 
-    async fn carry_out(&self, request: Request) -> Result<Answer, FsError> {
-        let Request { id, is_again, inode, uid, gid, operation } = request;
-        let (fs, ino) = (&self.fs.asked(self.number, id, is_again), self.ino(inode));
+    async fn execute(&self, request: Request) -> Result<Reply, FsError> {
+        let Request { id, is_resent, inode, uid, gid, operation } = request;
+        let (fs, ino) = (&self.fs.asked(self.number, id, is_resent), self.ino(inode));
         let cached_for = self.options.cached_for();
         let lend = |found: &_| if cached_for.is_zero() { fs.lend(found) } else { cached_for };
-        let valid = |mode| self.options.valid(mode);
-        let entry = |found: FileAttributes| Answer::Entry(to_attr(&found), valid(found.mode));
+        let ttl = |mode| self.options.ttl(mode);
+        let entry = |found: FileAttributes| Reply::Entry(to_attr(&found), ttl(found.mode));
 
         let new = |name, mode, umask| {
             let parent = ino.0;
@@ -232,38 +227,38 @@ impl Mount {
             Operation::Lookup { name } => {
                 let found = fs.look_up(ino, name).await?;
                 let attributes = lend(&found);
-                Ok(Answer::Entry(to_attr(&found), Valid { attributes, ..valid(found.mode) }))
+                Ok(Reply::Entry(to_attr(&found), Ttl { attributes, ..ttl(found.mode) }))
             }
             Operation::Getattr => {
                 let found = fs.attributes(ino).await?;
                 fs.hold(ino);
-                Ok(Answer::Attributes(to_attr(&found), lend(&found)))
+                Ok(Reply::Attributes(to_attr(&found), lend(&found)))
             }
-            Operation::Setattr(asked) => {
-                let changed = fs.set_attributes(set_attributes(ino.0, uid, &asked)).await?;
-                Ok(Answer::Attributes(to_attr(&changed), cached_for))
+            Operation::Setattr(args) => {
+                let changed = fs.set_attributes(set_attributes(ino.0, uid, &args)).await?;
+                Ok(Reply::Attributes(to_attr(&changed), cached_for))
             }
             Operation::Readlink => {
                 self.note_access(fs, ino, false).await;
-                fs.target(ino).await.map(Answer::Data)
+                fs.target(ino).await.map(Reply::Data)
             }
             Operation::Symlink { name, target } => {
                 let made = MakeFile { target, ..new(name, libc::S_IFLNK | 0o777, 0) };
                 fs.make(made).await.map(entry)
             }
-            Operation::Mknod { asked: fuse_mknod_in { mode, rdev, umask, .. }, name } => {
+            Operation::Mknod { args: fuse_mknod_in { mode, rdev, umask, .. }, name } => {
                 let made = MakeFile { device: u64::from(rdev), ..new(name, mode, umask) };
                 fs.make(made).await.map(entry)
             }
-            Operation::Mkdir { asked: fuse_mkdir_in { mode, umask }, name } => {
+            Operation::Mkdir { args: fuse_mkdir_in { mode, umask }, name } => {
                 fs.make(new(name, libc::S_IFDIR | mode & PERMISSIONS, umask)).await.map(entry)
             }
-            Operation::Create { asked: fuse_create_in { flags, mode, umask, .. }, name } => {
+            Operation::Create { args: fuse_create_in { flags, mode, umask, .. }, name } => {
                 create(
                     fs,
                     new(name, libc::S_IFREG | mode & PERMISSIONS, umask),
                     flags,
-                    valid(libc::S_IFREG),
+                    ttl(libc::S_IFREG),
                 )
                 .await
             }
@@ -273,68 +268,66 @@ impl Mount {
                 rename(fs, (ino, name), (self.ino(new_parent), new_name), flags).await.map(done)
             }
             Operation::Link { existing, name } => {
-                let asked = LinkFile { ino: existing, new_parent: ino.0, new_name: name };
-                fs.link(asked).await.map(entry)
+                let args = LinkFile { ino: existing, new_parent: ino.0, new_name: name };
+                fs.link(args).await.map(entry)
             }
-            Operation::Opendir => Ok(Answer::Opened { handle: fs.open_file(ino)?, flags: 0 }),
+            Operation::Opendir => Ok(Reply::Opened { handle: fs.open_file(ino)?, flags: 0 }),
             Operation::Readdir { cookie, size, with_attributes } => {
                 let count = Listing::entries_max(size, with_attributes);
                 let entries = fs.list(ino, cookie, count, with_attributes).await?;
                 self.note_access(fs, ino, true).await;
-                Ok(Answer::Listed(listing(&entries, size, with_attributes, self.options)))
+                Ok(Reply::Listed(listing(&entries, size, with_attributes, self.options)))
             }
             Operation::Releasedir(fuse_release_in { fh, .. }) => fs.close_file(fh).await.map(done),
-            Operation::Statfs => fs.space(ino).await.map(|space| Answer::Space(to_statfs(space))),
-            other => self.carry_out_on_content(fs, ino, other).await,
+            Operation::Statfs => fs.space(ino).await.map(|space| Reply::Space(to_statfs(space))),
+            other => self.execute_on_content(fs, ino, other).await,
         }
     }
 
     /// Handles file data, lock and extended attribute operations.
-    async fn carry_out_on_content(
+    async fn execute_on_content(
         &self,
         fs: &FileSystem,
         ino: Ino,
         operation: Operation,
-    ) -> Result<Answer, FsError> {
+    ) -> Result<Reply, FsError> {
         match operation {
-            Operation::Open(asked) => self.open(fs, ino, asked).await,
+            Operation::Open(args) => self.open(fs, ino, args).await,
             Operation::Read(fuse_read_in { offset, size, flags, .. }) => {
                 // Update atime first: a read-ahead may complete after the reader has set the time.
                 if flags as i32 & libc::O_NOATIME == 0 {
                     self.note_access(fs, ino, false).await;
                 }
-                fs.read(ino, offset, size).await.map(Answer::Data)
+                fs.read(ino, offset, size).await.map(Reply::Data)
             }
             Operation::Write { offset, flags, is_direct, data } => {
                 write(fs, ino, offset, (flags as i32, is_direct), &data).await
             }
-            Operation::Flush(asked) => flush(fs, ino, asked).await.map(done),
+            Operation::Flush(args) => flush(fs, ino, args).await.map(done),
             Operation::Fsync(_) | Operation::Fsyncdir => fs.sync(ino).await.map(done),
-            Operation::Release(asked) => release_handle(fs, ino, asked).await.map(done),
+            Operation::Release(args) => release_handle(fs, ino, args).await.map(done),
             Operation::Lseek(fuse_lseek_in { offset, whence, .. }) => {
                 let wants_data = whence as i32 == libc::SEEK_DATA;
-                fs.seek(ino, offset, wants_data).await.map(Answer::Offset)
+                fs.seek(ino, offset, wants_data).await.map(Reply::Offset)
             }
-            Operation::Getlk(asked) => {
-                let blocker = fs.find_lock(lock(ino.0, &asked)).await?;
-                Ok(Answer::Lock(to_lock(blocker)))
+            Operation::Getlk(args) => {
+                let blocker = fs.find_lock(lock(ino.0, &args)).await?;
+                Ok(Reply::Lock(to_lock(blocker)))
             }
-            Operation::Setlk { asked, interrupted } => {
-                take_lock(fs, ino, &asked, interrupted).await?;
-                self.look_again(fs, ino);
-                Ok(Answer::Done)
+            Operation::Setlk { args, interrupted } => {
+                take_lock(fs, ino, &args, interrupted).await?;
+                self.revalidate(fs, ino);
+                Ok(Reply::Done)
             }
-            Operation::Fallocate(asked) => fs.allocate(allocation(ino.0, &asked)?).await.map(done),
-            Operation::CopyFileRange(asked) => {
-                copy(fs, ino, self.ino(asked.nodeid_out), &asked).await
-            }
+            Operation::Fallocate(args) => fs.allocate(allocation(ino.0, &args)?).await.map(done),
+            Operation::CopyFileRange(args) => copy(fs, ino, self.ino(args.nodeid_out), &args).await,
             Operation::Setxattr { name, value, flags, drop_set_group_id } => {
                 let must_exist = flags as i32 & libc::XATTR_REPLACE != 0;
                 let must_not_exist = flags as i32 & libc::XATTR_CREATE != 0;
                 let ino = ino.0;
-                let asked =
+                let args =
                     SetXattr { ino, name, value, must_exist, must_not_exist, drop_set_group_id };
-                fs.set_xattr(asked).await.map(done)
+                fs.set_xattr(args).await.map(done)
             }
             Operation::Getxattr { name, size } => value(fs.xattr(ino, name).await?, size),
             Operation::Listxattr { size } => {
@@ -349,13 +342,8 @@ impl Mount {
     }
 }
 
-async fn create(
-    fs: &FileSystem,
-    asked: MakeFile,
-    flags: u32,
-    valid: Valid,
-) -> Result<Answer, FsError> {
-    let made = fs.make(asked).await.map_err(|error| match error {
+async fn create(fs: &FileSystem, args: MakeFile, flags: u32, ttl: Ttl) -> Result<Reply, FsError> {
+    let made = fs.make(args).await.map_err(|error| match error {
         // Another mount created the file first. ESTALE makes the kernel repeat the lookup and the
         // permission check.
         FsError::Refused(libc::EEXIST) if flags as i32 & libc::O_EXCL == 0 => {
@@ -364,7 +352,7 @@ async fn create(
         error => error,
     })?;
     let handle = fs.open_file(Ino(made.ino))?;
-    Ok(Answer::Created { attributes: to_attr(&made), valid, handle })
+    Ok(Reply::Created { attributes: to_attr(&made), ttl, handle })
 }
 
 async fn rename(
@@ -379,8 +367,8 @@ async fn rename(
         return Err(FsError::Refused(libc::EINVAL));
     }
     let (parent, new_parent) = (parent.0, new_parent.0);
-    let asked = RenameFile { parent, name, new_parent, new_name, exchange, no_replace };
-    fs.rename(asked).await
+    let args = RenameFile { parent, name, new_parent, new_name, exchange, no_replace };
+    fs.rename(args).await
 }
 
 /// `flags` are the file's open flags.
@@ -395,7 +383,7 @@ async fn write(
     offset: u64,
     (flags, is_direct): (i32, bool),
     data: &[u8],
-) -> Result<Answer, FsError> {
+) -> Result<Reply, FsError> {
     let wants_direct = flags & libc::O_DIRECT != 0;
     if wants_direct
         && !is_direct
@@ -411,8 +399,8 @@ async fn write(
         if wants_direct { fs.write_out(ino).await } else { Ok(()) }
     };
     match written.await {
-        Err(_) if is_direct => Ok(Answer::Written(0)),
-        written => written.map(|()| Answer::Written(data.len() as u32)),
+        Err(_) if is_direct => Ok(Reply::Written(0)),
+        written => written.map(|()| Reply::Written(data.len() as u32)),
     }
 }
 
@@ -421,47 +409,47 @@ async fn copy(
     fs: &FileSystem,
     from: Ino,
     to: Ino,
-    asked: &fuse_copy_file_range_in,
-) -> Result<Answer, FsError> {
-    let fuse_copy_file_range_in { off_in: at, off_out: new_at, len, .. } = *asked;
+    args: &fuse_copy_file_range_in,
+) -> Result<Reply, FsError> {
+    let fuse_copy_file_range_in { off_in: at, off_out: new_at, len, .. } = *args;
     let len = len.min(COPIED_MAX);
     match fs.copy_range(CopyRange { ino: from.0, at, new_ino: to.0, new_at, len }).await? {
         0 => Err(FsError::Refused(libc::EOPNOTSUPP)),
-        copied => Ok(Answer::Written(copied as u32)),
+        copied => Ok(Reply::Written(copied as u32)),
     }
 }
 
 /// Provides close-to-open consistency: a later open sees everything written before this close.
-async fn flush(fs: &FileSystem, ino: Ino, asked: fuse_flush_in) -> Result<(), FsError> {
-    let unlocked = fs.release_ranges(ino, asked.fh, asked.lock_owner).await;
+async fn flush(fs: &FileSystem, ino: Ino, args: fuse_flush_in) -> Result<(), FsError> {
+    let unlocked = fs.release_ranges(ino, args.fh, args.lock_owner).await;
     fs.flush(ino).await.and(unlocked)
 }
 
-async fn release_handle(fs: &FileSystem, ino: Ino, asked: fuse_release_in) -> Result<(), FsError> {
+async fn release_handle(fs: &FileSystem, ino: Ino, args: fuse_release_in) -> Result<(), FsError> {
     let whole = async {
-        match asked.release_flags & FUSE_RELEASE_FLOCK_UNLOCK {
+        match args.release_flags & FUSE_RELEASE_FLOCK_UNLOCK {
             0 => Ok(()),
-            _ => fs.release_whole(ino, asked.lock_owner).await,
+            _ => fs.release_whole(ino, args.lock_owner).await,
         }
     };
     // Release both kinds of lock first and together: the kernel may reuse the lock owner ID.
-    let (whole, ranges) = tokio::join!(whole, fs.release_description(asked.fh));
+    let (whole, ranges) = tokio::join!(whole, fs.release_description(args.fh));
     // The kernel ignores the result, so a failure counts as unreported.
     fs.settle(ino).await;
-    fs.close_file(asked.fh).await?;
+    fs.close_file(args.fh).await?;
     whole.and(ranges)
 }
 
 async fn take_lock(
     fs: &FileSystem,
     ino: Ino,
-    asked: &fuse_lk_in,
+    args: &fuse_lk_in,
     interrupted: Option<CancellationToken>,
 ) -> Result<(), FsError> {
-    let (handle, asked) = (asked.fh, lock(ino.0, asked));
-    fs.note_locker(handle, &asked)?;
+    let (handle, args) = (args.fh, lock(ino.0, args));
+    fs.note_locker(handle, &args)?;
     match interrupted {
-        Some(interrupted) => fs.wait_for_lock(asked, &interrupted).await,
-        None => fs.lock(asked).await,
+        Some(interrupted) => fs.wait_for_lock(args, &interrupted).await,
+        None => fs.lock(args).await,
     }
 }

@@ -59,14 +59,14 @@ impl FuseLoop {
     /// Serves `volume` as the file `name` in `mount_point` and attaches a loop device to it.
     ///
     /// `name` must be unique on this machine, because it identifies the loop device after a crash.
-    /// `remember` persists the device's path for crash cleanup before the device is configured. It
+    /// `persist` persists the device's path for crash cleanup before the device is configured. It
     /// may be called several times; the last call counts.
     pub fn attach<E: From<FuseLoopError>>(
         volume: Arc<dyn BlockDevice>,
         mount_point: &Path,
         name: &str,
         runtime: Handle,
-        remember: impl Fn(&Path) -> Result<(), E>,
+        persist: impl Fn(&Path) -> Result<(), E>,
     ) -> Result<Self, E> {
         std::fs::create_dir_all(mount_point)
             .map_err(|source| FuseLoopError::CreateDir { path: mount_point.to_owned(), source })?;
@@ -75,7 +75,7 @@ impl FuseLoop {
         let session = file::mount(served, mount_point, runtime)
             .map_err(|source| FuseLoopError::Mount { path: mount_point.to_owned(), source })?;
         let file = mount_point.join(name);
-        let device = LoopDevice::configure(&file, read_only, remember)?;
+        let device = LoopDevice::configure(&file, read_only, persist)?;
         Ok(Self { file, session: Some(session), device })
     }
 
@@ -86,19 +86,19 @@ impl FuseLoop {
         name: &str,
         runtime: Handle,
         node: &Path,
-        held: File,
+        fuse_device: File,
     ) -> Result<Self, FuseLoopError> {
         let device = LoopDevice::at(node).filter(|device| device.has(name.as_ref()));
         let device = device.ok_or_else(|| FuseLoopError::Gone { path: node.to_owned() })?;
         let served = VolumeFile { volume, name: name.to_owned() };
         // Resending is safe: every operation on a volume file is idempotent.
-        let session = Session::resume(served, held, mount_point, runtime)
+        let session = Session::resume(served, fuse_device, mount_point, runtime)
             .map_err(|source| FuseLoopError::Mount { path: mount_point.to_owned(), source })?;
         Ok(Self { file: mount_point.join(name), session: Some(session), device })
     }
 
     /// The FUSE descriptor, which keeps the device alive while open. `None` after a detach.
-    pub fn held(&self) -> Option<Arc<File>> {
+    pub fn descriptor(&self) -> Option<Arc<File>> {
         self.session.as_ref().map(Session::descriptor)
     }
 
@@ -128,8 +128,8 @@ impl FuseLoop {
     }
 
     /// Like `serves`, but first cancels a pending lazy detach.
-    pub fn keep(&self) -> Result<bool, FuseLoopError> {
-        self.device.keep(self.name())
+    pub fn cancel_lazy_detach(&self) -> Result<bool, FuseLoopError> {
+        self.device.cancel_lazy_detach(self.name())
     }
 
     fn name(&self) -> &OsStr {
@@ -141,7 +141,7 @@ impl FuseLoop {
         if let Err(error) = release(&self.device, self.name()) {
             // Cancel the lazy detach, or the last close would remove a device that the caller
             // believes to be attached.
-            if let Err(error) = self.keep() {
+            if let Err(error) = self.cancel_lazy_detach() {
                 let (device, error) = (self.path().display(), with_causes(&error));
                 tracing::warn!(%device, error, "failed to cancel the loop device's lazy detach");
             }
@@ -179,7 +179,7 @@ pub fn clean_up(device: &Path, mount_point: &Path, name: &str) -> Result<(), Fus
     if let Some(device) = LoopDevice::at(device) {
         device.clear_lazily(name.as_ref())?;
     }
-    fuse::take_away(mount_point)
+    fuse::unmount_lazily(mount_point)
         .map_err(|source| FuseLoopError::Unmount { path: mount_point.to_owned(), source })
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use curve_agent::{
-    Agent, AgentOptions, AgentService, ConnectionDir, ConnectionSource, serve_own_node,
+    Agent, AgentOptions, AgentService, ConnectionDir, ConnectionSource, protect_from_reclaim,
 };
 use curve_attach::private_socket;
 use curve_wire::pki::Identity;
@@ -65,7 +65,7 @@ pub struct Args {
 }
 
 pub fn run(args: Args) -> Result<()> {
-    let failures = serve_own_node();
+    let failures = protect_from_reclaim();
     lifetime::run_role(async {
         for (step, error) in failures {
             tracing::warn!(%error, "failed to {step}; memory pressure may stall volume IO");

@@ -15,7 +15,7 @@ use crate::output::{self, OutputArgs, table};
 use crate::status::device_json;
 
 /// Polling interval of `--wait`.
-const LOOK_PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a drain must stay stuck before `--wait` fails. A newly elected MDS leader has not heard
 /// from any chunkserver yet, and a chunkserver may be restarting.
 const STUCK_AFTER: Duration = Duration::from_secs(15);
@@ -129,7 +129,7 @@ async fn wait_until_empty(mds: &MdsClient, names: &[String], duty: Duty) -> Resu
                 disk.name
             );
         }
-        tokio::time::sleep(LOOK_PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -139,11 +139,11 @@ struct CreateArgs {
 }
 
 impl CreateArgs {
-    /// `usual` is the bucket from client.toml, used when neither a pool nor a bucket is given.
-    fn store(self, usual: Option<&BucketConfig>) -> Result<FileStore> {
+    /// `default_bucket` is the bucket from client.toml, used when neither a pool nor a bucket is given.
+    fn store(self, default_bucket: Option<&BucketConfig>) -> Result<FileStore> {
         let Self { name: file_system, pool, bucket, endpoint, region, prefix } = self;
         let Some(name) = bucket else {
-            return Ok(match (pool, usual) {
+            return Ok(match (pool, default_bucket) {
                 (None, Some(bucket)) => FileStore::Bucket(bucket.at(&file_system)),
                 (pool, _) => FileStore::Pool(pool.unwrap_or_else(|| "default".to_owned())),
             });
@@ -214,9 +214,9 @@ pub fn run(args: Args) -> Result<()> {
         let config = cluster.load()?;
         let mds = cluster::connect(&config)?;
         let found = match verb {
-            Verb::Create(asked) => {
-                let name = asked.name.clone();
-                vec![mds.create_file_system(&name, asked.store(config.bucket.as_ref())?).await?]
+            Verb::Create(args) => {
+                let name = args.name.clone();
+                vec![mds.create_file_system(&name, args.store(config.bucket.as_ref())?).await?]
             }
             Verb::SetKeys { name } => {
                 let [access_key, secret_key] = bucket_keys()?;
@@ -228,7 +228,7 @@ pub fn run(args: Args) -> Result<()> {
             Verb::Gc { name, dry_run } => {
                 return gc::run(&mds, &name, dry_run, output.output).await;
             }
-            Verb::Quota(asked) => return quota(&mds, asked, output.output).await,
+            Verb::Quota(args) => return quota(&mds, args, output.output).await,
             Verb::Mount { name, directory, options, memory, cache } => {
                 return mount::run(&mds, &name, &directory, &options, memory, cache.options())
                     .await;
@@ -284,8 +284,8 @@ async fn check(mds: &MdsClient, name: &str, repair: bool, format: Format) -> Res
 }
 
 /// Sets the directory's quota if a limit is given, then prints quota and usage.
-async fn quota(mds: &MdsClient, asked: QuotaArgs, format: Format) -> Result<()> {
-    let QuotaArgs { name, directory, size, files } = asked;
+async fn quota(mds: &MdsClient, args: QuotaArgs, format: Format) -> Result<()> {
+    let QuotaArgs { name, directory, size, files } = args;
     let file_system = FileSystem::attach_briefly(mds, &*name, &node_name()?).await?;
     let work = async {
         let at = || format!("{directory:?} in {name:?}");

@@ -34,7 +34,7 @@ use crate::lifetime;
 use child::{Child, Pids};
 use metrics::Metrics;
 pub use plan::BadPlan;
-use plan::{DiskServer, Plan, Wanted};
+use plan::{DiskServer, Plan, Requested};
 use ready::Found;
 use s3::S3;
 use s3_server::S3Server;
@@ -128,16 +128,16 @@ async fn start(args: StartArgs) -> Result<()> {
     let stop = lifetime::stop_signal()?;
     let dir = prepare_dir(&args.dir)?;
     let _lock = lock(&dir)?;
-    let wanted = Wanted {
+    let requested = Requested {
         mds: args.mds,
         chunkservers: args.chunkservers,
         metaservers: args.metaservers,
         device_size: args.device_size,
         log_device_size: args.log_device_size,
-        s3: args.s3.as_deref().map(s3::Wanted::parse).transpose()?,
+        s3: args.s3.as_deref().map(s3::Requested::parse).transpose()?,
     };
-    let plan = Plan::load(&dir)?.with(&wanted)?;
-    if let Some(s3) = &wanted.s3 {
+    let plan = Plan::load(&dir)?.with(&requested)?;
+    if let Some(s3) = &requested.s3 {
         s3.check().await?;
     }
     plan.save(&dir)?;

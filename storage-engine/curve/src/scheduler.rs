@@ -62,7 +62,7 @@ impl Scheduler {
         value.get_name().to_owned()
     }
 
-    fn what(self) -> String {
+    fn description(self) -> String {
         let value = self.to_possible_value().expect("no variant is skipped");
         value.get_help().map(ToString::to_string).unwrap_or_default()
     }
@@ -85,7 +85,7 @@ pub fn run(args: Args) -> Result<()> {
                 let status = mds.status().await?;
                 let of = |scheduler: &Scheduler| {
                     let paused = is_paused(&status, *scheduler);
-                    json!({"name": scheduler.name(), "paused": paused, "does": scheduler.what()})
+                    json!({"name": scheduler.name(), "paused": paused, "does": scheduler.description()})
                 };
                 let json = || Scheduler::value_variants().iter().map(of).collect();
                 output::print(output.output, json, || list(&status))?;
@@ -102,7 +102,7 @@ fn is_paused(status: &ClusterStatus, scheduler: Scheduler) -> bool {
 fn list(status: &ClusterStatus) -> String {
     let row = |scheduler: &Scheduler| {
         let state = if is_paused(status, *scheduler) { "paused" } else { "running" };
-        vec![scheduler.name(), state.to_owned(), scheduler.what()]
+        vec![scheduler.name(), state.to_owned(), scheduler.description()]
     };
     let rows: Vec<_> = Scheduler::value_variants().iter().map(row).collect();
     table(&["NAME", "STATE", "DESCRIPTION"], &rows)

@@ -17,7 +17,7 @@ use crate::lifetime;
 use crate::output::{self, OutputArgs, id_text, table, time_text};
 
 /// Polling interval of `--wait`.
-const LOOK_PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(clap::Args)]
 #[command(after_help = "Example:
@@ -130,7 +130,7 @@ async fn wait_for_end(mds: &MdsClient, volume: Option<&str>) -> Result<Scrubs> {
             }
             return Ok(scrubs);
         }
-        tokio::time::sleep(LOOK_PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

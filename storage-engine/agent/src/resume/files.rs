@@ -12,21 +12,21 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
-use super::{RESUME_POLL, keep, let_go};
+use super::{RESUME_POLL, remove_from_holder, store_in_holder};
 use crate::files::{Attached, KeptFiles, KeptMount, Mounted};
 use crate::holder::Holder;
 use crate::registry::Shared;
 use crate::{AgentError, blocking};
 
 /// Timeout of one resume attempt: twice the deadline of a metaserver request.
-const RESUMED_WITHIN: Duration = Duration::from_secs(120);
+const RESUME_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A mount that is not resumed yet. Its requests queue in the kernel.
 struct Waiting {
     kept: KeptMount,
     device: File,
     slot: OwnedMutexGuard<Option<Mounted>>,
-    given_up: CancellationToken,
+    cancelled: CancellationToken,
 }
 
 /// Blocks new attaches of the file system until it is resumed. `None` for an attachment that a
@@ -59,9 +59,9 @@ impl Shared {
 
     fn wait(&self, (kept, device): (KeptMount, File)) -> Waiting {
         let slot = self.files.mounted.slot(&kept.name).try_lock_owned();
-        let (slot, given_up) = (slot.expect("no calls are served yet"), CancellationToken::new());
-        self.resuming.lock().insert(kept.name.clone(), given_up.clone());
-        Waiting { kept, device, slot, given_up }
+        let (slot, cancelled) = (slot.expect("no calls are served yet"), CancellationToken::new());
+        self.resuming.lock().insert(kept.name.clone(), cancelled.clone());
+        Waiting { kept, device, slot, cancelled }
     }
 
     async fn keep_resuming_files(
@@ -74,8 +74,10 @@ impl Shared {
         let (Some(holder), name) = (&self.holder, kept.name()) else { return };
         for Waiting { kept, device, .. } in &mounts {
             // The holder already has the entry. Register it so that it is resent to a new holder.
-            let is_kept =
-                async { keep(holder, kept.held_as(), kept, Arc::new(device.try_clone()?)).await };
+            let is_kept = async {
+                store_in_holder(holder, kept.holder_key(), kept, Arc::new(device.try_clone()?))
+                    .await
+            };
             if let Err(error) = is_kept.await {
                 tracing::warn!(name = kept.name, %error, "failed to hand a mount descriptor to the holder");
             }
@@ -86,7 +88,7 @@ impl Shared {
         let file_system = loop {
             match self.try_resume_files(holder, &mut kept, &spool).await {
                 Ok(file_system) => break file_system,
-                Err(error) if self.is_over(&error, wanted, &mut lost_since).await => {
+                Err(error) if self.should_give_up(&error, wanted, &mut lost_since).await => {
                     let lost = FileSystem::uncommitted_in(&spool).ok();
                     let error = with_causes(&error);
                     tracing::error!(name, error, lost, "failed to resume a file system; giving up");
@@ -94,7 +96,7 @@ impl Shared {
                         self.files.count_loss();
                     }
                     self.end_mounts(mounts).await;
-                    return let_go(holder, name).await;
+                    return remove_from_holder(holder, name).await;
                 }
                 Err(error) => {
                     let error = with_causes(&error);
@@ -105,8 +107,8 @@ impl Shared {
                 () = tokio::time::sleep(RESUME_POLL) => {}
                 _ = stopping.wait_for(|stopping| *stopping) => return,
             }
-            let given_up = mounts.extract_if(.., |mount| mount.given_up.is_cancelled()).collect();
-            self.end_mounts(given_up).await;
+            let cancelled = mounts.extract_if(.., |mount| mount.cancelled.is_cancelled()).collect();
+            self.end_mounts(cancelled).await;
         };
         let numbers: Vec<_> = mounts.iter().map(|mount| mount.kept.number).collect();
         if let Err(error) = file_system.close_all_but(&numbers).await {
@@ -144,12 +146,12 @@ impl Shared {
     ) -> Result<FileSystem, AgentError> {
         // As for volumes, no two agents may use the same incarnation.
         let next = kept.next();
-        let kept_next = keep(holder, next.name(), &next, spool.clone());
+        let kept_next = store_in_holder(holder, next.name(), &next, spool.clone());
         kept_next.await.map_err(AgentError::Holder)?;
         let own = std::mem::replace(kept, next);
         let mds = self.client(&self.connection(&own.key.0).await?)?;
         let resuming = FileSystem::resume(&mds, &own.sessions, spool.clone());
-        let resumed = timeout(RESUMED_WITHIN, resuming).await.map_err(|_| {
+        let resumed = timeout(RESUME_TIMEOUT, resuming).await.map_err(|_| {
             let last = "timed out replaying the previous agent's changes".to_owned();
             FsError::Block(BlockError::Unavailable { last })
         })??;
@@ -170,9 +172,9 @@ impl Shared {
     /// Tears down a mount so that applications get errors. They would hang for as long as any
     /// process has the descriptor open.
     async fn end_mount(&self, holder: &Arc<Holder>, kept: KeptMount) {
-        let_go(holder, kept.held_as()).await;
+        remove_from_holder(holder, kept.holder_key()).await;
         let (state, KeptMount { name, at, .. }) = (self.state.clone(), kept);
-        if let Err(error) = blocking(move || state.clean_up_files(&at)).await {
+        if let Err(error) = blocking(move || state.clean_up_mount(&at)).await {
             tracing::warn!(name, error = with_causes(&error), "failed to clean up a stale mount");
         }
     }

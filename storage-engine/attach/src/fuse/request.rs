@@ -14,7 +14,7 @@ pub struct Request {
     /// Unique within the mount, and unchanged when the request is resent.
     pub id: u64,
     /// A previous server read the request but did not reply.
-    pub is_again: bool,
+    pub is_resent: bool,
     /// The target inode, or the parent directory for operations on a name.
     pub inode: u64,
     /// The caller's credentials.
@@ -35,11 +35,11 @@ pub enum Operation {
         target: Bytes,
     },
     Mknod {
-        asked: fuse_mknod_in,
+        args: fuse_mknod_in,
         name: Bytes,
     },
     Mkdir {
-        asked: fuse_mkdir_in,
+        args: fuse_mkdir_in,
         name: Bytes,
     },
     Unlink {
@@ -61,7 +61,7 @@ pub enum Operation {
     },
     /// The name is empty for `O_TMPFILE`.
     Create {
-        asked: fuse_create_in,
+        args: fuse_create_in,
         name: Bytes,
     },
     Open(fuse_open_in),
@@ -84,7 +84,7 @@ pub enum Operation {
     Getlk(fuse_lk_in),
     /// With `interrupted` set (`SETLKW`), waits for the lock until the token is cancelled.
     Setlk {
-        asked: fuse_lk_in,
+        args: fuse_lk_in,
         interrupted: Option<CancellationToken>,
     },
     Fallocate(fuse_fallocate_in),
@@ -137,11 +137,12 @@ pub fn number(raw: &[u8]) -> u64 {
 
 /// Whether the request expects a reply and is not a resend.
 pub fn is_new(raw: &[u8]) -> bool {
-    split(raw).is_some_and(|(header, _)| is_answered(header.opcode) && header.unique & RESENT == 0)
+    split(raw)
+        .is_some_and(|(header, _)| expects_reply(header.opcode) && header.unique & RESENT == 0)
 }
 
 /// Whether the opcode expects a reply. FORGET is ignored, because no lookup counts are kept.
-pub fn is_answered(opcode: u32) -> bool {
+pub fn expects_reply(opcode: u32) -> bool {
     let silent = [fuse_opcode::FUSE_FORGET, fuse_opcode::FUSE_BATCH_FORGET];
     silent.into_iter().all(|silent| silent as u32 != opcode)
 }
@@ -191,14 +192,14 @@ impl Request {
             other => fuse_opcode::try_from(other).ok()?,
         };
         let operation = Operation::parse(opcode, body)?;
-        let (id, is_again) = (unique & !RESENT, unique & RESENT != 0);
-        Some(Self { id, is_again, inode: nodeid, uid, gid, operation })
+        let (id, is_resent) = (unique & !RESENT, unique & RESENT != 0);
+        Some(Self { id, is_resent, inode: nodeid, uid, gid, operation })
     }
 
     /// Bytes that the request occupies while in flight. `len` is its size as received.
     pub fn memory(&self, len: usize) -> usize {
         match &self.operation {
-            Operation::Read(asked) => len + asked.size.min(super::IO_LEN_MAX) as usize,
+            Operation::Read(args) => len + args.size.min(super::IO_LEN_MAX) as usize,
             _ => len,
         }
     }
@@ -212,8 +213,8 @@ impl Operation {
             fuse_opcode::FUSE_SETATTR => Self::Setattr(body.take()?),
             fuse_opcode::FUSE_READLINK => Self::Readlink,
             fuse_opcode::FUSE_SYMLINK => Self::Symlink { name: body.name()?, target: body.name()? },
-            fuse_opcode::FUSE_MKNOD => Self::Mknod { asked: body.take()?, name: body.name()? },
-            fuse_opcode::FUSE_MKDIR => Self::Mkdir { asked: body.take()?, name: body.name()? },
+            fuse_opcode::FUSE_MKNOD => Self::Mknod { args: body.take()?, name: body.name()? },
+            fuse_opcode::FUSE_MKDIR => Self::Mkdir { args: body.take()?, name: body.name()? },
             fuse_opcode::FUSE_UNLINK => Self::Unlink { name: body.name()? },
             fuse_opcode::FUSE_RMDIR => Self::Rmdir { name: body.name()? },
             fuse_opcode::FUSE_RENAME => {
@@ -225,8 +226,8 @@ impl Operation {
                 Self::Rename { new_parent, flags, name: body.name()?, new_name: body.name()? }
             }
             fuse_opcode::FUSE_LINK => Self::Link { existing: body.take()?, name: body.name()? },
-            fuse_opcode::FUSE_CREATE => Self::Create { asked: body.take()?, name: body.name()? },
-            fuse_opcode::FUSE_TMPFILE => Self::Create { asked: body.take()?, name: Bytes::new() },
+            fuse_opcode::FUSE_CREATE => Self::Create { args: body.take()?, name: body.name()? },
+            fuse_opcode::FUSE_TMPFILE => Self::Create { args: body.take()?, name: Bytes::new() },
             fuse_opcode::FUSE_OPEN => Self::Open(body.take()?),
             fuse_opcode::FUSE_READ => Self::Read(body.take()?),
             fuse_opcode::FUSE_WRITE => {
@@ -239,10 +240,10 @@ impl Operation {
             fuse_opcode::FUSE_RELEASE => Self::Release(body.take()?),
             fuse_opcode::FUSE_LSEEK => Self::Lseek(body.take()?),
             fuse_opcode::FUSE_GETLK => Self::Getlk(body.take()?),
-            fuse_opcode::FUSE_SETLK => Self::Setlk { asked: body.take()?, interrupted: None },
+            fuse_opcode::FUSE_SETLK => Self::Setlk { args: body.take()?, interrupted: None },
             fuse_opcode::FUSE_SETLKW => {
                 let interrupted = Some(CancellationToken::new());
-                Self::Setlk { asked: body.take()?, interrupted }
+                Self::Setlk { args: body.take()?, interrupted }
             }
             fuse_opcode::FUSE_FALLOCATE => Self::Fallocate(body.take()?),
             fuse_opcode::FUSE_COPY_FILE_RANGE => Self::CopyFileRange(body.take()?),
@@ -313,10 +314,10 @@ mod tests {
     fn newer_kernels_have_ranges_copied_as_older_ones() {
         for opcode in [fuse_opcode::FUSE_COPY_FILE_RANGE as u32, COPY_FILE_RANGE_64] {
             let header = fuse_in_header { opcode, ..fuse_in_header::default() };
-            let asked = fuse_copy_file_range_in { len: 7, ..fuse_copy_file_range_in::default() };
-            let request = Request::parse([header.as_bytes(), asked.as_bytes()].concat().into());
+            let args = fuse_copy_file_range_in { len: 7, ..fuse_copy_file_range_in::default() };
+            let request = Request::parse([header.as_bytes(), args.as_bytes()].concat().into());
             let operation = request.map(|request| request.operation);
-            assert!(matches!(operation, Some(Operation::CopyFileRange(asked)) if asked.len == 7));
+            assert!(matches!(operation, Some(Operation::CopyFileRange(args)) if args.len == 7));
         }
     }
 }

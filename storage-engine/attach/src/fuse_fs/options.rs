@@ -5,7 +5,7 @@ use std::time::Duration;
 use nix::mount::MsFlags;
 use serde::{Deserialize, Serialize};
 
-use crate::fuse::Valid;
+use crate::fuse::Ttl;
 
 /// Option names and their flags.
 const FLAGS: [(&str, MsFlags); 8] = [
@@ -69,11 +69,11 @@ impl Options {
 
     /// Cache timeouts for an inode of this type. On a writable mount only directories have their
     /// entries cached, because opening a file by a stale name could overwrite the wrong file.
-    pub(super) fn valid(self, mode: u32) -> Valid {
+    pub(super) fn ttl(self, mode: u32) -> Ttl {
         let may_be_old =
             mode & libc::S_IFMT == libc::S_IFDIR || self.flags().contains(MsFlags::MS_RDONLY);
         let attributes = self.cached_for();
-        Valid { name: if may_be_old { attributes } else { Duration::ZERO }, attributes }
+        Ttl { name: if may_be_old { attributes } else { Duration::ZERO }, attributes }
     }
 
     pub(super) fn cached_for(self) -> Duration {

@@ -81,11 +81,11 @@ pub struct LoopDevice {
 
 impl LoopDevice {
     /// Attaches a free loop device to `file`, with direct IO to avoid double caching. Calls
-    /// `remember` with each candidate device before configuring it.
+    /// `persist` with each candidate device before configuring it.
     pub fn configure<E: From<FuseLoopError>>(
         file: &Path,
         read_only: bool,
-        remember: impl Fn(&Path) -> Result<(), E>,
+        persist: impl Fn(&Path) -> Result<(), E>,
     ) -> Result<Self, E> {
         let backing = OpenOptions::new()
             .read(true)
@@ -96,7 +96,7 @@ impl LoopDevice {
         let mut last = io::Error::from(io::ErrorKind::ResourceBusy);
         for _ in 0..ATTEMPTS {
             let device = Self::free().map_err(|source| FuseLoopError::FindLoop { source })?;
-            remember(&device.path)?;
+            persist(&device.path)?;
             match device.try_configure(&backing, file, read_only) {
                 Ok(()) => return Ok(device),
                 Err(error) if error.raw_os_error() == Some(libc::EBUSY) => last = error,
@@ -179,7 +179,7 @@ impl LoopDevice {
     }
 
     /// Cancels a pending lazy detach. Returns false if the backing file is not `name`.
-    pub fn keep(&self, name: &OsStr) -> Result<bool, FuseLoopError> {
+    pub fn cancel_lazy_detach(&self, name: &OsStr) -> Result<bool, FuseLoopError> {
         if self.serves(name) {
             return Ok(true);
         }

@@ -17,7 +17,7 @@ use tokio::runtime::Handle;
 
 use crate::errno;
 use crate::fuse::{
-    Answer, Listed, Listing, MountOptions, Operation, Request, Server, Session, Valid, fuse_attr,
+    DirEntry, Listing, MountOptions, Operation, Reply, Request, Server, Session, Ttl, fuse_attr,
     fuse_kstatfs,
 };
 
@@ -55,39 +55,39 @@ async fn punch_hole(volume: &dyn BlockDevice, offset: u64, length: u64) -> Resul
 }
 
 impl Server for VolumeFile {
-    async fn answer(&self, request: Request) -> Result<Answer, Errno> {
+    async fn handle(&self, request: Request) -> Result<Reply, Errno> {
         let Request { inode, operation, .. } = request;
         match operation {
             Operation::Lookup { name } if inode == FUSE_ROOT_ID && name == self.name.as_bytes() => {
-                Ok(Answer::Entry(self.attributes(FILE), Valid::default()))
+                Ok(Reply::Entry(self.attributes(FILE), Ttl::default()))
             }
             Operation::Lookup { .. } => Err(Errno::ENOENT),
-            Operation::Getattr => Ok(Answer::Attributes(self.attributes(inode), Duration::ZERO)),
-            Operation::Open(asked) => self.open(inode, asked),
-            Operation::Opendir => Ok(Answer::Opened { handle: 0, flags: 0 }),
+            Operation::Getattr => Ok(Reply::Attributes(self.attributes(inode), Duration::ZERO)),
+            Operation::Open(args) => self.open(inode, args),
+            Operation::Opendir => Ok(Reply::Opened { handle: 0, flags: 0 }),
             Operation::Readdir { cookie, size, with_attributes } => {
-                Ok(Answer::Listed(self.list(cookie, size, with_attributes)))
+                Ok(Reply::Listed(self.list(cookie, size, with_attributes)))
             }
             Operation::Read(fuse_read_in { offset, size, .. }) => {
                 let left = self.volume.size().saturating_sub(offset);
                 let len = u64::from(size).min(left) as u32;
-                self.reported("read", self.volume.read(offset, len).await).map(Answer::Data)
+                self.reported("read", self.volume.read(offset, len).await).map(Reply::Data)
             }
             Operation::Write { offset, data, .. } => {
                 let len = data.len() as u32;
                 self.reported("write", self.volume.write(offset, data).await)?;
-                Ok(Answer::Written(len))
+                Ok(Reply::Written(len))
             }
             Operation::Fsync(_) => {
-                self.reported("flush", self.volume.flush().await).map(|()| Answer::Done)
+                self.reported("flush", self.volume.flush().await).map(|()| Reply::Done)
             }
-            Operation::Fallocate(asked) => self.allocate(asked).await,
+            Operation::Fallocate(args) => self.allocate(args).await,
             // Only fsync promises durability.
             Operation::Flush(_) | Operation::Release(_) | Operation::Releasedir(_) => {
-                Ok(Answer::Done)
+                Ok(Reply::Done)
             }
             Operation::Statfs => {
-                Ok(Answer::Space(fuse_kstatfs { bsize: 512, namelen: 255, ..Default::default() }))
+                Ok(Reply::Space(fuse_kstatfs { bsize: 512, namelen: 255, ..Default::default() }))
             }
             _ => Err(Errno::ENOSYS),
         }
@@ -115,15 +115,15 @@ impl VolumeFile {
         fuse_attr { ino: inode, size, blocks, mode, nlink: 1, blksize, ..fuse_attr::default() }
     }
 
-    fn open(&self, inode: u64, asked: fuse_open_in) -> Result<Answer, Errno> {
-        let writes = asked.flags as i32 & libc::O_ACCMODE != libc::O_RDONLY;
+    fn open(&self, inode: u64, args: fuse_open_in) -> Result<Reply, Errno> {
+        let writes = args.flags as i32 & libc::O_ACCMODE != libc::O_RDONLY;
         if inode != FILE {
             Err(Errno::EISDIR)
         } else if writes && self.volume.read_only() {
             Err(Errno::EROFS)
         } else {
             let flags = FOPEN_DIRECT_IO | FOPEN_PARALLEL_DIRECT_WRITES;
-            Ok(Answer::Opened { handle: 0, flags })
+            Ok(Reply::Opened { handle: 0, flags })
         }
     }
 
@@ -133,16 +133,16 @@ impl VolumeFile {
         for (cookie, (inode, name)) in (1..).zip(entries).skip(cookie as usize) {
             let attributes = self.attributes(inode);
             let (mode, name, attributes) =
-                (attributes.mode, name.as_bytes(), Some((attributes, Valid::default())));
-            if !listing.add(&Listed { inode, cookie, mode, name, attributes }) {
+                (attributes.mode, name.as_bytes(), Some((attributes, Ttl::default())));
+            if !listing.add(&DirEntry { inode, cookie, mode, name, attributes }) {
                 break;
             }
         }
         listing
     }
 
-    async fn allocate(&self, asked: fuse_fallocate_in) -> Result<Answer, Errno> {
-        let fuse_fallocate_in { offset, length, mode, .. } = asked;
+    async fn allocate(&self, args: fuse_fallocate_in) -> Result<Reply, Errno> {
+        let fuse_fallocate_in { offset, length, mode, .. } = args;
         let (volume, mode) = (&*self.volume, mode as i32);
         let in_place = mode & libc::FALLOC_FL_KEEP_SIZE != 0
             || offset.checked_add(length).is_some_and(|end| end <= volume.size());
@@ -155,6 +155,6 @@ impl VolumeFile {
             }
             _ => Err(Errno::EOPNOTSUPP),
         };
-        done.map(|()| Answer::Done)
+        done.map(|()| Reply::Done)
     }
 }

@@ -133,10 +133,10 @@ fn fio_verifies_random_writes_through_the_device() {
 #[test]
 fn an_open_device_is_busy_and_stays_attached() {
     let mut attached = attach(16 * MIB, "held");
-    let holder = std::fs::File::open(attached.node()).expect("open");
+    let open_file = std::fs::File::open(attached.node()).expect("open");
     assert!(matches!(attached.front.detach(), Err(FuseLoopError::Busy { .. })), "it is open");
     assert!(attached.front.serves(), "a lazy detach is still pending");
-    drop(holder);
+    drop(open_file);
     std::thread::sleep(RELEASE_POLL);
     assert!(attached.front.serves(), "the last close detached it");
     attached.front.detach().expect("detach");
@@ -146,13 +146,13 @@ fn an_open_device_is_busy_and_stays_attached() {
 fn a_pending_lazy_detach_counts_as_detached_and_can_be_cancelled() {
     let attached = attach(16 * MIB, "pending");
     let node = attached.node();
-    let holder = std::fs::File::open(&node).expect("open");
+    let open_file = std::fs::File::open(&node).expect("open");
     run("losetup", &["--detach", &node]).expect("losetup");
     assert!(attached.front.device.backing_name().is_some(), "it is still open");
     assert!(!attached.front.serves());
     assert!(matches!(attached.front.resize(), Err(FuseLoopError::Gone { .. })));
-    assert!(attached.front.keep().expect("keep"));
-    drop(holder);
+    assert!(attached.front.cancel_lazy_detach().expect("keep"));
+    drop(open_file);
     assert!(attached.front.serves());
     let columns = run("losetup", &["-n", "-O", "DIO,AUTOCLEAR", &node]).expect("losetup");
     assert_eq!(columns.split_ascii_whitespace().collect::<Vec<_>>(), ["1", "0"]);
@@ -166,7 +166,7 @@ fn a_device_reused_by_another_volume_is_left_alone() {
     // The number is free now, and the other volume gets it.
     stale.front.device = other.front.device.clone();
     assert!(!stale.front.serves());
-    assert!(!stale.front.keep().expect("look"));
+    assert!(!stale.front.cancel_lazy_detach().expect("look"));
     assert!(matches!(stale.front.resize(), Err(FuseLoopError::Gone { .. })));
     stale.front.detach().expect("nothing is left to detach");
     assert!(other.front.serves());

@@ -61,7 +61,7 @@ pub async fn serve(
     export: Export,
     stop: CancellationToken,
 ) -> Result<(), ConnectionError> {
-    let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, shake_hands(&mut stream, &export));
+    let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, run_handshake(&mut stream, &export));
     let agreed = tokio::select! {
         () = stop.cancelled() => return Ok(()),
         agreed = handshake => agreed.map_err(|_| ConnectionError::HandshakeTimeout)??,
@@ -86,7 +86,7 @@ pub async fn serve(
 }
 
 /// Returns whether structured replies were negotiated, or `None` if the connection should close.
-async fn shake_hands(
+async fn run_handshake(
     stream: &mut UnixStream,
     export: &Export,
 ) -> Result<Option<bool>, ConnectionError> {
@@ -193,7 +193,7 @@ struct Reply {
     cookie: u64,
     outcome: Outcome,
     data: Bytes,
-    _held: (OwnedSemaphorePermit, OwnedSemaphorePermit),
+    _permits: (OwnedSemaphorePermit, OwnedSemaphorePermit),
 }
 
 /// Reads commands and starts them.
@@ -242,7 +242,7 @@ impl Intake {
                 Ok(action) => execute(&*device, action, payload).await,
                 Err(refusal) => (Outcome::Failed(refusal), Bytes::new()),
             };
-            let reply = Reply { cookie: header.cookie, outcome, data, _held: (slot, memory) };
+            let reply = Reply { cookie: header.cookie, outcome, data, _permits: (slot, memory) };
             // Fails only if the client has disconnected.
             let _ = replies.send(reply).await;
         });

@@ -21,13 +21,13 @@ use super::plan::Command;
 const PAUSE_FIRST: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// A child that ran this long started successfully, which resets the back-off.
-const LIVED: Duration = Duration::from_secs(5);
+const STABLE_AFTER: Duration = Duration::from_secs(5);
 /// Consecutive early exits (not counting deaths by signal) after which the failure is considered
 /// permanent.
 const FAILURES_MAX: u32 = 5;
 /// Minimum time before giving up: a process killed during a sync keeps its device locked for a
 /// while.
-const GIVEN_UP_AFTER: Duration = Duration::from_secs(10);
+const GIVE_UP_AFTER: Duration = Duration::from_secs(10);
 /// Bytes of the child's log included in the error when giving up.
 const LOG_TAIL: u64 = 2000;
 
@@ -86,12 +86,12 @@ impl Child {
             let name = &self.command.name;
             tracing::warn!(name, %status, "child process exited; restarting it");
             self.metrics.restarts.inc();
-            if started.elapsed() > LIVED {
+            if started.elapsed() > STABLE_AFTER {
                 (pause, failures, failing_since) = (PAUSE_FIRST, 0, Instant::now());
             } else if status.code().is_some() {
                 failures += 1;
             }
-            if failures >= FAILURES_MAX && failing_since.elapsed() > GIVEN_UP_AFTER {
+            if failures >= FAILURES_MAX && failing_since.elapsed() > GIVE_UP_AFTER {
                 bail!("{name} keeps exiting at startup ({status}):\n{}", self.log_tail());
             }
             tokio::select! {

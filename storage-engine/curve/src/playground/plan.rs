@@ -24,13 +24,13 @@ const MDS_DEFAULT: u32 = 3;
 const METASERVER_DEVICE_SIZE: ByteSize = ByteSize(1 << 30);
 
 /// The layout requested on the command line.
-pub struct Wanted {
+pub struct Requested {
     pub mds: Option<u32>,
     pub chunkservers: Option<u32>,
     pub metaservers: Option<u32>,
     pub device_size: ByteSize,
     pub log_device_size: Option<ByteSize>,
-    pub s3: Option<s3::Wanted>,
+    pub s3: Option<s3::Requested>,
 }
 
 /// Usage error: the requested layout is invalid or conflicts with the existing one.
@@ -108,9 +108,9 @@ impl Plan {
     }
 
     /// Adds the requested servers that the plan does not have yet.
-    pub fn with(self, wanted: &Wanted) -> Result<Self> {
+    pub fn with(self, requested: &Requested) -> Result<Self> {
         let mut port = free_port(self.ports());
-        self.extend(wanted, &mut port)
+        self.extend(requested, &mut port)
     }
 
     pub fn save(&self, dir: &Path) -> Result<()> {
@@ -119,10 +119,14 @@ impl Plan {
     }
 
     /// `port` allocates an unused port.
-    fn extend(mut self, wanted: &Wanted, port: &mut impl FnMut() -> Result<u16>) -> Result<Self> {
+    fn extend(
+        mut self,
+        requested: &Requested,
+        port: &mut impl FnMut() -> Result<u16>,
+    ) -> Result<Self> {
         let has = (self.mds.len() as u32, self.chunkservers.len() as u32);
-        let mds = wanted.mds.unwrap_or(if has.0 > 0 { has.0 } else { MDS_DEFAULT });
-        let chunkservers = wanted.chunkservers.unwrap_or(has.1.max(REPLICAS_MIN));
+        let mds = requested.mds.unwrap_or(if has.0 > 0 { has.0 } else { MDS_DEFAULT });
+        let chunkservers = requested.chunkservers.unwrap_or(has.1.max(REPLICAS_MIN));
         let refused = |message| Err(BadPlan(message).into());
         if !matches!(mds, 1 | 3) {
             return refused(format!("--mds is {mds}: expected 1 or 3"));
@@ -146,7 +150,7 @@ impl Plan {
             ));
         }
         let had = self.metaservers.len() as u32;
-        let metaservers = wanted.metaservers.unwrap_or(had);
+        let metaservers = requested.metaservers.unwrap_or(had);
         if metaservers < had || (1..REPLICAS_MIN).contains(&metaservers) {
             return refused(format!(
                 "--metaservers is {metaservers}: expected none or at least {}",
@@ -172,18 +176,18 @@ impl Plan {
             })
         };
         for at in has.1..chunkservers {
-            let log_device_size = wanted.log_device_size.map(|size| size.0);
-            let server = server("chunkserver", at, wanted.device_size)?;
+            let log_device_size = requested.log_device_size.map(|size| size.0);
+            let server = server("chunkserver", at, requested.device_size)?;
             self.chunkservers.push(DiskServer { log_device_size, ..server });
         }
         for at in had..metaservers {
             self.metaservers.push(server("metaserver", at, METASERVER_DEVICE_SIZE)?);
         }
-        if let Some(wanted) = &wanted.s3 {
+        if let Some(requested) = &requested.s3 {
             if self.metaservers.is_empty() {
                 return refused("--s3 requires metaservers: add --metaservers 3".to_owned());
             }
-            self.s3 = Some(S3::plan(self.s3, wanted, port)?);
+            self.s3 = Some(S3::plan(self.s3, requested, port)?);
         }
         Ok(self)
     }
@@ -312,23 +316,23 @@ fn free_port(mut given: HashSet<u16>) -> impl FnMut() -> Result<u16> {
 mod tests {
     use super::*;
 
-    fn wanted(mds: Option<u32>, chunkservers: Option<u32>) -> Wanted {
+    fn requested(mds: Option<u32>, chunkservers: Option<u32>) -> Requested {
         let (device_size, log_device_size) = (ByteSize(1 << 30), None);
         let (metaservers, s3) = (None, None);
-        Wanted { mds, chunkservers, metaservers, device_size, log_device_size, s3 }
+        Requested { mds, chunkservers, metaservers, device_size, log_device_size, s3 }
     }
 
     fn extend(plan: Plan, mds: Option<u32>, chunkservers: Option<u32>) -> Result<Plan> {
-        extend_with(plan, &wanted(mds, chunkservers))
+        extend_with(plan, &requested(mds, chunkservers))
     }
 
-    fn extend_with(plan: Plan, wanted: &Wanted) -> Result<Plan> {
+    fn extend_with(plan: Plan, requested: &Requested) -> Result<Plan> {
         let mut next = 100;
         let mut port = || {
             next += 1;
             Ok(next)
         };
-        plan.extend(wanted, &mut port)
+        plan.extend(requested, &mut port)
     }
 
     #[test]
@@ -355,11 +359,12 @@ mod tests {
 
     #[test]
     fn the_s3_server_requires_metaservers_and_stays_in_the_plan() {
-        let mut wanted = Wanted { s3: Some(s3::Wanted::Embedded), ..wanted(None, None) };
-        let refused = extend_with(Plan::default(), &wanted).expect_err("refused").to_string();
+        let mut requested =
+            Requested { s3: Some(s3::Requested::Embedded), ..requested(None, None) };
+        let refused = extend_with(Plan::default(), &requested).expect_err("refused").to_string();
         assert!(refused.contains("add --metaservers"), "{refused}");
-        wanted.metaservers = Some(3);
-        let plan = extend_with(Plan::default(), &wanted).expect("a plan");
+        requested.metaservers = Some(3);
+        let plan = extend_with(Plan::default(), &requested).expect("a plan");
         assert_eq!(extend(plan.clone(), None, None).expect("again"), plan);
         let children = plan.commands(Path::new("/p"), 600, true);
         let s3 = children.iter().find(|child| child.name == "s3").expect("its server");

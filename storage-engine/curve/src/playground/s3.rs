@@ -14,12 +14,12 @@ const BUCKET: &str = "playground";
 
 /// The server requested on the command line.
 #[derive(Clone, Debug)]
-pub enum Wanted {
+pub enum Requested {
     Embedded,
     At(BucketConfig),
 }
 
-impl Wanted {
+impl Requested {
     /// The keys come from the environment, because other users can see a command line.
     pub fn parse(text: &str) -> Result<Self> {
         if text == EMBEDDED {
@@ -62,19 +62,19 @@ impl S3 {
     /// may change, because existing file data does not move. `port` allocates an unused port.
     pub fn plan(
         has: Option<Self>,
-        wanted: &Wanted,
+        requested: &Requested,
         port: &mut impl FnMut() -> Result<u16>,
     ) -> Result<Self> {
-        let planned = match (&has, wanted) {
-            (Some(has), Wanted::Embedded) if has.port.is_some() => has.clone(),
-            (_, Wanted::Embedded) => Self::embedded(port()?),
-            (_, Wanted::At(bucket)) => Self { port: None, bucket: bucket.clone() },
+        let planned = match (&has, requested) {
+            (Some(has), Requested::Embedded) if has.port.is_some() => has.clone(),
+            (_, Requested::Embedded) => Self::embedded(port()?),
+            (_, Requested::At(bucket)) => Self { port: None, bucket: bucket.clone() },
         };
         match has {
             Some(has) if has.place() != planned.place() => {
-                let (wanted, has) = (planned.place(), has.place());
+                let (requested, has) = (planned.place(), has.place());
                 let text =
-                    format!("--s3 is {wanted}, but this directory has {has}: it cannot change");
+                    format!("--s3 is {requested}, but this directory has {has}: it cannot change");
                 Err(BadPlan(text).into())
             }
             _ => Ok(planned),
@@ -120,7 +120,7 @@ mod tests {
             let found = found.as_ref().map(|(endpoint, name)| (endpoint.as_str(), name.as_str()));
             assert_eq!(found, expected, "{url}");
         }
-        assert!(matches!(Wanted::parse("embedded"), Ok(Wanted::Embedded)));
+        assert!(matches!(Requested::parse("embedded"), Ok(Requested::Embedded)));
     }
 
     #[test]
@@ -131,18 +131,19 @@ mod tests {
             access_key: "curve".into(),
             secret_key: secret_key.into(),
         };
-        let plan = |has: &S3, wanted| S3::plan(Some(has.clone()), &wanted, &mut || Ok(2));
-        let own = S3::plan(None, &Wanted::Embedded, &mut || Ok(1)).expect("one of its own");
-        assert_eq!(plan(&own, Wanted::Embedded).expect("the same"), own);
+        let plan = |has: &S3, requested| S3::plan(Some(has.clone()), &requested, &mut || Ok(2));
+        let own = S3::plan(None, &Requested::Embedded, &mut || Ok(1)).expect("one of its own");
+        assert_eq!(plan(&own, Requested::Embedded).expect("the same"), own);
 
-        let first = Wanted::At(bucket("http://a", "first"));
+        let first = Requested::At(bucket("http://a", "first"));
         let other = S3::plan(None, &first, &mut || Ok(1)).expect("another's");
-        let rekeyed = plan(&other, Wanted::At(bucket("http://a", "second"))).expect("new keys");
+        let rekeyed = plan(&other, Requested::At(bucket("http://a", "second"))).expect("new keys");
         assert_eq!(rekeyed.bucket.secret_key, "second");
 
-        let elsewhere = Wanted::At(bucket("http://b", "first"));
-        for (has, wanted) in [(&own, first), (&other, Wanted::Embedded), (&other, elsewhere)] {
-            let refused = plan(has, wanted).expect_err("refused").to_string();
+        let elsewhere = Requested::At(bucket("http://b", "first"));
+        for (has, requested) in [(&own, first), (&other, Requested::Embedded), (&other, elsewhere)]
+        {
+            let refused = plan(has, requested).expect_err("refused").to_string();
             assert!(refused.contains("it cannot change"), "{refused}");
         }
     }

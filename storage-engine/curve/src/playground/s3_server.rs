@@ -36,26 +36,26 @@ const OBJECT_LEN_MAX: usize = 8 << 20;
 /// Delay after a failed accept, which usually means that file descriptors ran out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-type Answer = Response<Full<Bytes>>;
+type HttpResponse = Response<Full<Bytes>>;
 
 /// An S3 error response.
-struct Refusal {
+struct S3Error {
     status: u16,
     code: &'static str,
     message: String,
 }
 
-fn refusal(status: u16, code: &'static str, message: impl Into<String>) -> Refusal {
-    Refusal { status, code, message: message.into() }
+fn s3_error(status: u16, code: &'static str, message: impl Into<String>) -> S3Error {
+    S3Error { status, code, message: message.into() }
 }
 
-impl From<io::Error> for Refusal {
+impl From<io::Error> for S3Error {
     fn from(error: io::Error) -> Self {
         if error.kind() == ErrorKind::NotFound {
-            return refusal(404, "NoSuchKey", "there is no such object");
+            return s3_error(404, "NoSuchKey", "there is no such object");
         }
         tracing::warn!(%error, "S3 request failed");
-        refusal(500, "InternalError", error.to_string())
+        s3_error(500, "InternalError", error.to_string())
     }
 }
 
@@ -102,42 +102,42 @@ impl S3Server {
         }
     }
 
-    async fn answer(self: Arc<Self>, request: Request<Incoming>) -> Answer {
+    async fn answer(self: Arc<Self>, request: Request<Incoming>) -> HttpResponse {
         let (head, body) = request.into_parts();
         let answered = match Limited::new(body, OBJECT_LEN_MAX).collect().await {
             Ok(body) => {
                 let handle = move || self.handle(&head, &body.to_bytes());
                 spawn_blocking(handle).await.expect("it does not panic")
             }
-            Err(error) => Err(refusal(400, "IncompleteBody", error.to_string())),
+            Err(error) => Err(s3_error(400, "IncompleteBody", error.to_string())),
         };
-        answered.unwrap_or_else(|Refusal { status, code, message }| {
+        answered.unwrap_or_else(|S3Error { status, code, message }| {
             let text = format!("<Error><Code>{code}</Code><Message>{message}</Message></Error>");
             let answer = Response::builder().status(status).body(text.into());
             answer.expect("a valid status")
         })
     }
 
-    fn handle(&self, head: &Parts, body: &[u8]) -> Result<Answer, Refusal> {
+    fn handle(&self, head: &Parts, body: &[u8]) -> Result<HttpResponse, S3Error> {
         self.check_signature(head)?;
         let path = head.uri.path().trim_start_matches('/');
         let (bucket, key) = path.split_once('/').unwrap_or((path, ""));
         if bucket != self.bucket.name {
-            return Err(refusal(404, "NoSuchBucket", "there is no such bucket"));
+            return Err(s3_error(404, "NoSuchBucket", "there is no such bucket"));
         }
         match head.method {
             Method::GET if key.is_empty() => self.list(head.uri.query().unwrap_or_default()),
             Method::GET => get(&self.file(key)?, text(head, "range")),
             Method::PUT => self.put(&self.file(key)?, body),
             Method::DELETE => self.delete(&self.file(key)?),
-            _ => Err(refusal(501, "NotImplemented", "this method is not supported")),
+            _ => Err(s3_error(501, "NotImplemented", "this method is not supported")),
         }
     }
 
     /// Verifies an AWS Signature Version 4. The request is already canonical, because keys contain
     /// no characters that need encoding. The timestamp is not checked, and neither is the body
     /// hash, because blocks carry their own checksums.
-    fn check_signature(&self, head: &Parts) -> Result<(), Refusal> {
+    fn check_signature(&self, head: &Parts) -> Result<(), S3Error> {
         let authorization = text(head, "authorization");
         let field = |name: &str| {
             let mut fields = authorization.split([' ', ',']);
@@ -146,23 +146,23 @@ impl S3Server {
         let (access_key, scope) = field("Credential=").split_once('/').unwrap_or_default();
         let expected = signature(head, field("SignedHeaders="), scope, &self.bucket.secret_key);
         if access_key != self.bucket.access_key || field("Signature=") != expected {
-            return Err(refusal(403, "SignatureDoesNotMatch", "wrong access key or secret key"));
+            return Err(s3_error(403, "SignatureDoesNotMatch", "wrong access key or secret key"));
         }
         Ok(())
     }
 
     /// All objects are stored flat in one directory, so a key cannot escape it.
-    fn file(&self, key: &str) -> Result<PathBuf, Refusal> {
+    fn file(&self, key: &str) -> Result<PathBuf, S3Error> {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '/' | '-' | '_' | '.');
         if key.is_empty() || !key.chars().all(is_plain) {
             let expected = "keys may contain only letters, digits, '/', '-', '_' and '.'";
-            return Err(refusal(400, "InvalidArgument", expected));
+            return Err(s3_error(400, "InvalidArgument", expected));
         }
         Ok(self.objects.join(key.replace('/', "+")))
     }
 
     /// Atomic, and durable before the response is sent.
-    fn put(&self, file: &Path, body: &[u8]) -> Result<Answer, Refusal> {
+    fn put(&self, file: &Path, body: &[u8]) -> Result<HttpResponse, S3Error> {
         let mut new = NamedTempFile::new_in(&self.uploads)?;
         new.write_all(body)?;
         new.as_file().sync_all()?;
@@ -172,7 +172,7 @@ impl S3Server {
         Ok(answer.body(Full::default()).expect("valid headers"))
     }
 
-    fn delete(&self, file: &Path) -> Result<Answer, Refusal> {
+    fn delete(&self, file: &Path) -> Result<HttpResponse, S3Error> {
         match fs::remove_file(file) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
             _ => sync_dir(&self.objects)?,
@@ -181,7 +181,7 @@ impl S3Server {
     }
 
     /// Returns all keys in one response, without pagination.
-    fn list(&self, query: &str) -> Result<Answer, Refusal> {
+    fn list(&self, query: &str) -> Result<HttpResponse, S3Error> {
         let prefix = query.split('&').find_map(|pair| pair.strip_prefix("prefix="));
         let prefix = prefix.unwrap_or_default().replace("%2F", "+");
         let mut list = "<ListBucketResult>".to_owned();
@@ -204,7 +204,7 @@ impl S3Server {
 }
 
 /// `range` is `bytes=FIRST-LAST`; LAST may be past the end of the object.
-fn get(file: &Path, range: &str) -> Result<Answer, Refusal> {
+fn get(file: &Path, range: &str) -> Result<HttpResponse, S3Error> {
     let file = File::open(file)?;
     let found = file.metadata()?;
     let len = found.len();
@@ -212,7 +212,7 @@ fn get(file: &Path, range: &str) -> Result<Answer, Refusal> {
     let range = range.and_then(|(first, last)| Some((first.parse().ok()?, last.parse().ok()?)));
     let range = range.map(|(first, last): (u64, u64)| (first, last.min(len.saturating_sub(1))));
     let Some((first, last)) = range.filter(|(first, last)| first <= last && *first < len) else {
-        return Err(refusal(416, "InvalidRange", "the requested range is not satisfiable"));
+        return Err(s3_error(416, "InvalidRange", "the requested range is not satisfiable"));
     };
     let mut bytes = vec![0; (last - first + 1) as usize];
     file.read_exact_at(&mut bytes, first)?;

@@ -11,7 +11,7 @@ use fuse_abi::linux::{
 };
 
 use super::Options;
-use crate::fuse::{Answer, Listed, Listing, fuse_attr, fuse_file_lock, fuse_kstatfs};
+use crate::fuse::{DirEntry, Listing, Reply, fuse_attr, fuse_file_lock, fuse_kstatfs};
 
 pub const PERMISSIONS: u32 = 0o7777;
 
@@ -50,24 +50,24 @@ pub fn to_attr(from: &FileAttributes) -> fuse_attr {
 }
 
 /// `caller` is the requesting user's ID.
-pub fn set_attributes(ino: u64, caller: u32, asked: &fuse_setattr_in) -> SetAttributes {
-    let is_set = |flag: u32| asked.valid & flag != 0;
+pub fn set_attributes(ino: u64, caller: u32, args: &fuse_setattr_in) -> SetAttributes {
+    let is_set = |flag: u32| args.valid & flag != 0;
     let time = |given, now_instead, seconds, rest| match () {
         () if is_set(now_instead) => Some(now_ns()),
         () => is_set(given).then(|| nanoseconds(seconds, rest)),
     };
     let [permissions, uid, gid] =
-        [(FATTR_MODE, asked.mode & PERMISSIONS), (FATTR_UID, asked.uid), (FATTR_GID, asked.gid)]
+        [(FATTR_MODE, args.mode & PERMISSIONS), (FATTR_UID, args.uid), (FATTR_GID, args.gid)]
             .map(|(flag, value)| is_set(flag).then_some(value));
-    let size = is_set(FATTR_SIZE).then_some(asked.size);
+    let size = is_set(FATTR_SIZE).then_some(args.size);
     SetAttributes {
         ino,
         permissions,
         uid,
         gid,
         size,
-        accessed_ns: time(FATTR_ATIME, FATTR_ATIME_NOW, asked.atime, asked.atimensec),
-        modified_ns: time(FATTR_MTIME, FATTR_MTIME_NOW, asked.mtime, asked.mtimensec),
+        accessed_ns: time(FATTR_ATIME, FATTR_ATIME_NOW, args.atime, args.atimensec),
+        modified_ns: time(FATTR_MTIME, FATTR_MTIME_NOW, args.mtime, args.mtimensec),
         // The kernel clears set-user-ID and set-group-ID only if it has seen them, but another
         // mount may have just set them.
         drop_privileges: permissions.is_none()
@@ -75,8 +75,8 @@ pub fn set_attributes(ino: u64, caller: u32, asked: &fuse_setattr_in) -> SetAttr
     }
 }
 
-pub fn allocation(ino: u64, asked: &fuse_fallocate_in) -> Result<AllocateFile, FsError> {
-    let fuse_fallocate_in { offset: at, length: len, mode, .. } = *asked;
+pub fn allocation(ino: u64, args: &fuse_fallocate_in) -> Result<AllocateFile, FsError> {
+    let fuse_fallocate_in { offset: at, length: len, mode, .. } = *args;
     let mode = mode as i32;
     let clear = mode & (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_ZERO_RANGE) != 0;
     let keep_size = mode & libc::FALLOC_FL_KEEP_SIZE != 0;
@@ -87,8 +87,8 @@ pub fn allocation(ino: u64, asked: &fuse_fallocate_in) -> Result<AllocateFile, F
     }
 }
 
-pub fn lock(ino: u64, asked: &fuse_lk_in) -> LockFile {
-    let fuse_lk_in { owner, lk: fuse_file_lock { start, end, type_, pid }, lk_flags, .. } = *asked;
+pub fn lock(ino: u64, args: &fuse_lk_in) -> LockFile {
+    let fuse_lk_in { owner, lk: fuse_file_lock { start, end, type_, pid }, lk_flags, .. } = *args;
     LockFile {
         ino,
         owner,
@@ -110,11 +110,11 @@ pub fn to_lock(found: Option<LockFile>) -> fuse_file_lock {
 }
 
 /// Replies to an xattr request: with the length if `size` is 0, otherwise with the value.
-pub fn value(value: Bytes, size: u32) -> Result<Answer, FsError> {
+pub fn value(value: Bytes, size: u32) -> Result<Reply, FsError> {
     match size {
-        0 => Ok(Answer::Size(value.len() as u32)),
+        0 => Ok(Reply::Size(value.len() as u32)),
         _ if value.len() > size as usize => Err(FsError::Refused(libc::ERANGE)),
-        _ => Ok(Answer::Data(value)),
+        _ => Ok(Reply::Data(value)),
     }
 }
 
@@ -126,8 +126,8 @@ pub fn listing(
 ) -> Listing {
     let mut listing = Listing::new(size, with_attributes);
     for DirectoryEntry { cookie, name, ino, mode, attributes } in entries {
-        let attributes = attributes.as_ref().map(|known| (to_attr(known), options.valid(*mode)));
-        let entry = Listed { inode: *ino, cookie: *cookie, mode: *mode, name, attributes };
+        let attributes = attributes.as_ref().map(|known| (to_attr(known), options.ttl(*mode)));
+        let entry = DirEntry { inode: *ino, cookie: *cookie, mode: *mode, name, attributes };
         if !listing.add(&entry) {
             break;
         }

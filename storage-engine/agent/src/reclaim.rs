@@ -12,7 +12,7 @@ const PR_SET_IO_FLUSHER: libc::c_int = 57;
 ///
 /// Returns the steps that failed. Without them the agent still works, except on a node that runs
 /// out of memory, so the caller decides how to react.
-pub fn serve_own_node() -> Vec<(&'static str, io::Error)> {
+pub fn protect_from_reclaim() -> Vec<(&'static str, io::Error)> {
     let mut failures = Vec::new();
     // SAFETY: takes flags only. Pages are locked when touched, not all at once.
     let locked =

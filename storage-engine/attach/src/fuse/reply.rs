@@ -17,15 +17,15 @@ use zerocopy::IntoBytes;
 
 /// How long the kernel may cache a directory entry and its attributes.
 #[derive(Clone, Copy, Default)]
-pub struct Valid {
+pub struct Ttl {
     pub name: Duration,
     pub attributes: Duration,
 }
 
-pub enum Answer {
+pub enum Reply {
     Done,
     /// The result of a lookup.
-    Entry(fuse_attr, Valid),
+    Entry(fuse_attr, Ttl),
     Attributes(fuse_attr, Duration),
     /// Flags are `FOPEN_…`; the kernel passes the handle back on release.
     Opened {
@@ -34,7 +34,7 @@ pub enum Answer {
     },
     Created {
         attributes: fuse_attr,
-        valid: Valid,
+        ttl: Ttl,
         handle: u64,
     },
     Data(Bytes),
@@ -47,15 +47,14 @@ pub enum Answer {
     Lock(fuse_file_lock),
 }
 
-fn attributes(attr: fuse_attr, valid: Duration) -> fuse_attr_out {
-    let (attr_valid, attr_valid_nsec) = (valid.as_secs(), valid.subsec_nanos());
+fn attributes(attr: fuse_attr, ttl: Duration) -> fuse_attr_out {
+    let (attr_valid, attr_valid_nsec) = (ttl.as_secs(), ttl.subsec_nanos());
     fuse_attr_out { attr, attr_valid, attr_valid_nsec, ..Default::default() }
 }
 
-fn entry(attr: fuse_attr, valid: Valid) -> fuse_entry_out {
-    let fuse_attr_out { attr, attr_valid, attr_valid_nsec, .. } =
-        attributes(attr, valid.attributes);
-    let (entry_valid, entry_valid_nsec) = (valid.name.as_secs(), valid.name.subsec_nanos());
+fn entry(attr: fuse_attr, ttl: Ttl) -> fuse_entry_out {
+    let fuse_attr_out { attr, attr_valid, attr_valid_nsec, .. } = attributes(attr, ttl.attributes);
+    let (entry_valid, entry_valid_nsec) = (ttl.name.as_secs(), ttl.name.subsec_nanos());
     fuse_entry_out {
         nodeid: attr.ino,
         attr,
@@ -88,11 +87,11 @@ impl Device {
     }
 
     /// Invalidates the kernel's cached attributes of an inode, if it has any.
-    pub fn forget_attributes(&self, node: u64) {
+    pub fn invalidate_attributes(&self, node: u64) {
         // Attributes only: invalidating pages would wait for reads in flight.
-        let asked = fuse_notify_inval_inode_out { ino: node, off: -1, len: 0 };
+        let notification = fuse_notify_inval_inode_out { ino: node, off: -1, len: 0 };
         let code = fuse_notify_code::FUSE_NOTIFY_INVAL_INODE as i32;
-        if let Err(error) = write(&self.file, 0, -code, &[asked.as_bytes()]) {
+        if let Err(error) = write(&self.file, 0, -code, &[notification.as_bytes()]) {
             tracing::debug!(%error, node, "failed to invalidate the kernel's attribute cache");
         }
     }
@@ -102,38 +101,38 @@ impl Device {
 pub struct Pending {
     device: Arc<Device>,
     unique: u64,
-    is_answered: bool,
+    has_replied: bool,
 }
 
 impl Pending {
     pub fn new(device: Arc<Device>, unique: u64) -> Self {
-        Self { device, unique, is_answered: false }
+        Self { device, unique, has_replied: false }
     }
 
-    pub fn answer(mut self, answer: Result<Answer, Errno>) {
-        self.is_answered = true;
-        match answer {
-            Ok(Answer::Done) => self.write(&[]),
-            Ok(Answer::Entry(attr, valid)) => self.write(&[entry(attr, valid).as_bytes()]),
-            Ok(Answer::Attributes(attr, valid)) => {
-                self.write(&[attributes(attr, valid).as_bytes()]);
+    pub fn reply(mut self, reply: Result<Reply, Errno>) {
+        self.has_replied = true;
+        match reply {
+            Ok(Reply::Done) => self.write(&[]),
+            Ok(Reply::Entry(attr, ttl)) => self.write(&[entry(attr, ttl).as_bytes()]),
+            Ok(Reply::Attributes(attr, ttl)) => {
+                self.write(&[attributes(attr, ttl).as_bytes()]);
             }
-            Ok(Answer::Opened { handle, flags }) => self.write(&[opened(handle, flags).as_bytes()]),
-            Ok(Answer::Created { attributes, valid, handle }) => {
-                let entry = entry(attributes, valid);
+            Ok(Reply::Opened { handle, flags }) => self.write(&[opened(handle, flags).as_bytes()]),
+            Ok(Reply::Created { attributes, ttl, handle }) => {
+                let entry = entry(attributes, ttl);
                 self.write(&[entry.as_bytes(), opened(handle, 0).as_bytes()]);
             }
-            Ok(Answer::Data(data)) => self.write(&[&data]),
-            Ok(Answer::Written(size)) => {
+            Ok(Reply::Data(data)) => self.write(&[&data]),
+            Ok(Reply::Written(size)) => {
                 self.write(&[fuse_write_out { size, padding: 0 }.as_bytes()]);
             }
-            Ok(Answer::Listed(listing)) => self.write(&[&listing.bytes]),
-            Ok(Answer::Size(size)) => {
+            Ok(Reply::Listed(listing)) => self.write(&[&listing.bytes]),
+            Ok(Reply::Size(size)) => {
                 self.write(&[fuse_getxattr_out { size, padding: 0 }.as_bytes()]);
             }
-            Ok(Answer::Space(space)) => self.write(&[space.as_bytes()]),
-            Ok(Answer::Offset(offset)) => self.write(&[fuse_lseek_out { offset }.as_bytes()]),
-            Ok(Answer::Lock(lk)) => self.write(&[fuse_lk_out { lk }.as_bytes()]),
+            Ok(Reply::Space(space)) => self.write(&[space.as_bytes()]),
+            Ok(Reply::Offset(offset)) => self.write(&[fuse_lseek_out { offset }.as_bytes()]),
+            Ok(Reply::Lock(lk)) => self.write(&[fuse_lk_out { lk }.as_bytes()]),
             Err(errno) => self.send(errno as i32, &[]),
         }
     }
@@ -156,7 +155,7 @@ impl Pending {
 /// Replies EIO if the handler was dropped, because the caller would otherwise hang forever.
 impl Drop for Pending {
     fn drop(&mut self) {
-        if !self.is_answered {
+        if !self.has_replied {
             self.send(libc::EIO, &[]);
         }
     }
@@ -178,7 +177,7 @@ pub struct Listing {
     with_attributes: bool,
 }
 
-pub struct Listed<'a> {
+pub struct DirEntry<'a> {
     pub inode: u64,
     /// The position at which the listing continues after this entry.
     pub cookie: u64,
@@ -186,7 +185,7 @@ pub struct Listed<'a> {
     pub mode: u32,
     pub name: &'a [u8],
     /// If `None`, the kernel fetches the attributes when it needs them.
-    pub attributes: Option<(fuse_attr, Valid)>,
+    pub attributes: Option<(fuse_attr, Ttl)>,
 }
 
 impl Listing {
@@ -203,9 +202,9 @@ impl Listing {
     }
 
     /// Appends an entry. Returns false if it does not fit.
-    pub fn add(&mut self, listed: &Listed<'_>) -> bool {
-        let Listed { inode, cookie, mode, name, attributes } = *listed;
-        let entry = |(attributes, valid)| entry(attributes, valid);
+    pub fn add(&mut self, listed: &DirEntry<'_>) -> bool {
+        let DirEntry { inode, cookie, mode, name, attributes } = *listed;
+        let entry = |(attributes, ttl)| entry(attributes, ttl);
         let attributes = attributes.map(entry).unwrap_or_default();
         let parts = [
             if self.with_attributes { attributes.as_bytes() } else { &[] },
