@@ -182,7 +182,7 @@ fn pods_on_two_nodes_share_a_directory() -> Result<()> {
     for pod in ["one", "two", "whole"] {
         workload::wait_running(ns, pod)?;
     }
-    let known = ["nolock", "is no mount option", "they are rw, ro, nosuid"];
+    let known = ["nolock", "is not a supported mount option", "expected rw, ro, nosuid"];
     kubectl::wait_event(ns, "odd", &known, SOON)?;
     shares(ns)?;
     is_limited(ns)?;

@@ -210,7 +210,7 @@ fn files_go_on_when_their_agent_is_killed_and_when_it_is_replaced() -> Result<()
         Uncommitted::create(&playground, &mounted)?;
     drop(last);
     let refused = node.unmount("test").err().context("unmounted before its last name was known")?;
-    ensure!(format!("{refused:#}").contains("do not answer"), "{refused:#}");
+    ensure!(format!("{refused:#}").contains("cluster is unavailable"), "{refused:#}");
     drop(metaservers);
     node.unmount("test")?;
     ensure!(!mounted.exists());

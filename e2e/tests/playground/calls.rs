@@ -416,8 +416,8 @@ fn limited(playground: &Playground, here: &Path, there: &Path) -> Result<()> {
     fs::create_dir(here.join("team/full"))?;
     fs::write(here.join("team/full/file"), [1; 8192])?;
     let cases = [
-        (["/team", "--size", "4Ki"], "in 2 files: a quota cannot be less"),
-        (["/team", "--files", "1"], "in 2 files: a quota cannot be less"),
+        (["/team", "--size", "4Ki"], "in 2 files: the quota is below current usage"),
+        (["/team", "--files", "1"], "in 2 files: the quota is below current usage"),
         (["/team/full", "--size", "1Mi"], "/team/full is not empty and has no quota"),
     ];
     for (asked, reason) in cases {

@@ -75,7 +75,7 @@ async fn two_mounts_see_the_same_files_while_metaservers_are_killed() -> Result<
     playground.curve(&["fs", "check", "models"])?;
     damage(&mounts[0], "0-0").await?;
     let damaged = playground.curve(&["fs", "check", "models"]).expect_err("it is damaged");
-    ensure!(format!("{damaged:#}").contains("2 faults in models"), "{damaged:#}");
+    ensure!(format!("{damaged:#}").contains("2 inconsistencies found in models"), "{damaged:#}");
     playground.curve(&["fs", "check", "models", "--repair"])?;
     ensure!(made.remove("0-0") && made.insert("lost+found".to_owned()));
     ensure!(names(&mounts[1]).await? == made, "the file is there");

@@ -41,7 +41,7 @@ async fn copysets_without_a_majority_go_on_with_the_last_disk_on_command() -> Re
         })?;
         let warned = playground.curve(&["copyset", "recover", "--all"]);
         let warning = warned.err().context("it does so unasked")?.to_string();
-        ensure!(warning.contains("goes on with what chunkserver-0 has"), "{warning}");
+        ensure!(warning.contains("recovered from chunkserver-0;"), "{warning}");
         playground.curve(&["copyset", "recover", "--all", "--accept-data-loss"])?;
         playground.wait_healthy(HEALTHY_WITHIN)?;
         Ok(())

@@ -58,6 +58,7 @@ const IMPORTS: &[(&str, &str, &[&str])] = &[
             "curve-bucket",
             "curve-fs",
             "curve-attach",
+            "curve-agent",
         ],
     ),
     (

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use curve_attach::holder::{Held, Holder};
+use curve_agent::holder::{Held, Holder};
 use curve_e2e::node::Node;
 use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::wait;
@@ -54,7 +54,7 @@ fn extents(file: &File) -> Result<Vec<(u64, Vec<u8>)>> {
 }
 
 /// Gives the file system's state and spool to a holder, and waits until an agent has committed them.
-/// FUSE descriptors cannot be stored: `curve-attach` has a test that reads the other states.
+/// FUSE descriptors cannot be stored: `curve-agent` has a test that reads the other states.
 pub fn resume(fixtures: &Path, playground: &Playground, node: &Node) -> Result<()> {
     let mut saved: Value = serde_json::from_slice(&fs::read(fixtures.join("holder/spool.json"))?)?;
     let spool = File::from(memfd_create("spool", MemfdFlags::CLOEXEC)?);
