@@ -1,5 +1,5 @@
-# A volume of 1 GiB with three replicas, and a pod that writes a file, reads it back past the page
-# cache and compares checksums. `kubectl logs block-demo` ends with OK.
+# A 1 GiB volume with three replicas, and a pod that writes a file, reads it back with direct IO and
+# compares checksums. `kubectl logs block-demo` ends with OK.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
@@ -17,7 +17,8 @@ spec:
   terminationGracePeriodSeconds: 1
   containers:
   - name: demo
-    # The image of the local cluster; elsewhere any with a shell and coreutils, say debian:12.
+    # Image of the local test cluster. Elsewhere, use any image with a shell and coreutils, such as
+    # debian:12.
     image: localhost/curve-test:dev
     imagePullPolicy: IfNotPresent
     command: [/bin/sh, -c]

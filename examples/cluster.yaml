@@ -1,5 +1,5 @@
-# A storage cluster on three nodes, with a directory of each. Everything that is not written here
-# has a default; `kubectl explain curvecluster.spec` tells what else there is.
+# A storage cluster that uses a directory on each of three nodes. All other fields have defaults;
+# see `kubectl explain curvecluster.spec`.
 apiVersion: v1
 kind: Namespace
 metadata:

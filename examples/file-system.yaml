@@ -1,5 +1,5 @@
-# A file system that any number of pods share, and a directory of it for two of them. The cluster needs
-# metaservers for it:
+# A shared file system, and a ReadWriteMany volume in it that two pods mount. The cluster needs
+# metaservers:
 #   kubectl -n curve patch curvecluster demo --type merge -p '{"spec": {"metaserver": {}}}'
 apiVersion: curve.io/v1alpha1
 kind: CurveFileSystem

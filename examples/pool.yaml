@@ -1,4 +1,4 @@
-# A pool of its own, instead of the `default` one that a cluster gets when nobody makes any.
+# A custom pool. A cluster without any CurvePool gets a pool named `default`.
 apiVersion: curve.io/v1alpha1
 kind: CurvePool
 metadata:

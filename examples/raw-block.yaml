@@ -17,7 +17,8 @@ spec:
   terminationGracePeriodSeconds: 1
   containers:
   - name: demo
-    # The image of the local cluster; elsewhere any with a shell and coreutils, say debian:12.
+    # Image of the local test cluster. Elsewhere, use any image with a shell and coreutils, such as
+    # debian:12.
     image: localhost/curve-test:dev
     imagePullPolicy: IfNotPresent
     command: [/bin/sh, -c]

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: curve
-description: Replicated block storage for Kubernetes, operator, CSI driver and agent of Curve
+description: Replicated block volumes and shared file systems for Kubernetes (operator, CSI drivers and node agent)
 type: application
 version: 0.2.0
 appVersion: 0.2.0

@@ -1,21 +1,20 @@
-# What a user may want to change. Everything else follows from the design; a value that is not
-# listed here is refused by values.schema.json.
+# Default values of the Curve chart. values.schema.json rejects any value not listed here.
 
-# One image holds curve, curve-operator and curve-csi.
+# One image contains curve, curve-operator and curve-csi.
 image:
   repository: localhost/curve
-  # The chart's appVersion if empty.
+  # Defaults to the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# Filter of the logs, as in "info" or "info,curve_csi=debug".
+# Log filter, for example "info" or "info,curve_csi=debug".
 logLevel: info
 
 operator:
   replicas: 2
-  # Between a storage pod becoming ready and the next restart of a rolling update: 6 to 3600.
-  # 15 if null.
+  # Seconds that a rolling update waits after a storage pod becomes ready before it restarts the
+  # next one: 6 to 3600. null means 15.
   rolloutSettleSeconds: null
   resources:
     requests: {cpu: 20m, memory: 64Mi}
@@ -33,35 +32,39 @@ csi:
     resources:
       requests: {cpu: 10m, memory: 32Mi}
     nodeSelector: {}
-    # On every node that may run pods with volumes, and on all by default.
+    # The node plugin must run on every node that runs pods with Curve volumes. The agent and the
+    # holder use the same nodeSelector and tolerations.
     tolerations: [{operator: Exists}]
-  # Where kubelet keeps its state.
+  # Root directory of kubelet on the nodes.
   kubeletDir: /var/lib/kubelet
 
-# Serves attached volumes; runs wherever the node plugin runs.
+# The agent serves the volumes and file systems attached to its node. It runs wherever the node
+# plugin runs.
 agent:
-  # Volumes and file systems go on when an agent is replaced, if all nodes have Linux 6.9: RollingUpdate is
-  # for them. Before, they fail with it, and nobody but a person should end one, after draining its node.
+  # OnDelete or RollingUpdate. Use RollingUpdate only if all nodes run Linux 6.9 or later, where
+  # volumes and mounts survive an agent restart. On older kernels they fail when the agent exits:
+  # drain the node, then delete the agent pod manually.
   updateStrategy: OnDelete
-  # Keeps what pods read from file systems in buckets on a disk of their node, with
-  # {hostPath: /mnt/cache, size: 100Gi, writeRate: 200Mi}. The rate is per second, and optional. The size has
-  # to be free there: kubelet evicts pods from a node whose own disk runs full.
+  # Node-local disk cache for reads from file systems stored in S3, for example {hostPath:
+  # /mnt/cache, size: 100Gi, writeRate: 200Mi}. writeRate is an optional limit in bytes per second.
+  # The disk must have `size` free: kubelet evicts pods under disk pressure.
   cache: {}
   resources:
     requests: {cpu: 50m, memory: 128Mi}
 
-# The CSI sidecars of the Kubernetes project.
+# The upstream Kubernetes CSI sidecars.
 sidecars:
   registry: registry.k8s.io/sig-storage
   provisioner: csi-provisioner:v6.3.0
   attacher: csi-attacher:v4.13.0
   resizer: csi-resizer:v2.3.0
-  # Runs only where the CRDs of snapshot.storage.k8s.io/v1 are there when the chart is installed.
+  # Deployed only if the snapshot.storage.k8s.io/v1 CRDs exist when the chart is installed.
   snapshotter: csi-snapshotter:v8.7.0
   pullPolicy: IfNotPresent
   resources:
     requests: {cpu: 10m, memory: 24Mi}
 
+# StorageClass for block volumes.
 storageClass:
   create: true
   name: curve-block
@@ -72,7 +75,8 @@ storageClass:
   fsType: ext4
   reclaimPolicy: Delete
 
-# Its volumes are directories of one file system, which any number of pods may share.
+# StorageClass for shared volumes. Each is a directory of one file system and can be mounted by any
+# number of pods.
 fileStorageClass:
   create: true
   name: curve-file
@@ -82,10 +86,10 @@ fileStorageClass:
   fileSystem: shared
   reclaimPolicy: Delete
 
-# Classes of snapshots and of group snapshots, each made only where the cluster has its CRDs.
+# VolumeSnapshotClass and VolumeGroupSnapshotClass. Each is created only if its CRD is installed.
 snapshotClass:
   create: true
   name: curve-block
-  # Of this driver: for snapshots that name no class.
+  # Make it this driver's default class, used by snapshots that name no class.
   default: true
   deletionPolicy: Delete

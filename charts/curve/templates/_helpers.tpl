@@ -11,14 +11,14 @@ app.kubernetes.io/version: {{ .root.Chart.AppVersion | quote }}
 helm.sh/chart: {{ .root.Chart.Name }}-{{ .root.Chart.Version }}
 {{- end }}
 
-{{/* Labels that find the pods of one component. */}}
+{{/* Selector labels of one component. */}}
 {{- define "curve.selector" -}}
 app.kubernetes.io/name: curve
 app.kubernetes.io/instance: {{ .root.Release.Name }}
 app.kubernetes.io/component: {{ .component }}
 {{- end }}
 
-{{/* Environment that every process of ours reads. */}}
+{{/* Environment variables of all Curve containers. */}}
 {{- define "curve.env" -}}
 - name: CURVE_LOG
   value: {{ .Values.logLevel | quote }}
@@ -30,7 +30,7 @@ app.kubernetes.io/component: {{ .component }}
   valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
 {{- end }}
 
-{{/* Containers that need nothing of the node. */}}
+{{/* Security context of unprivileged containers. */}}
 {{- define "curve.restricted" -}}
 allowPrivilegeEscalation: false
 readOnlyRootFilesystem: true
@@ -40,7 +40,7 @@ runAsGroup: 65532
 capabilities: {drop: [ALL]}
 {{- end }}
 
-{{/* One pod of a component per node, as far as there are nodes. */}}
+{{/* Spreads the pods of a component across nodes (best effort). */}}
 {{- define "curve.spread" -}}
 topologySpreadConstraints:
 - maxSkew: 1
@@ -58,12 +58,12 @@ imagePullSecrets:
 {{- end }}
 {{- end }}
 
-{{/* Not empty where the cluster has the API of volume snapshots, which is not part of Kubernetes. */}}
+{{/* Non-empty if the volume snapshot CRDs are installed; Kubernetes does not ship them. */}}
 {{- define "curve.snapshots" -}}
 {{- if .Capabilities.APIVersions.Has "snapshot.storage.k8s.io/v1" }}yes{{ end }}
 {{- end }}
 
-{{/* A container of the CSI project beside a driver; takes a dict of root, name, image, socket and args. */}}
+{{/* A CSI sidecar container; takes a dict of root, name, image, socket and args. */}}
 {{- define "curve.sidecar" -}}
 - name: {{ .name }}
   image: {{ .root.Values.sidecars.registry }}/{{ .image }}

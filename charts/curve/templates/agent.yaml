@@ -1,6 +1,6 @@
 {{- $scope := dict "root" . "component" "agent" }}
 {{- $plugin := printf "%s/plugins/block.csi.curve.io" .Values.csi.kubeletDir }}
-# What it may read, the nodes' connections to each cluster, the operator grants by name.
+# The operator grants this account access to the nodes' connection Secrets, by name.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -70,7 +70,7 @@ spec:
           exec: {command: [/usr/bin/curve, health, agent, --socket, /run/curve/agent.sock]}
           periodSeconds: 30
           timeoutSeconds: 5
-        # Makes block devices and FUSE mounts of the node.
+        # Privileged: creates loop devices and FUSE mounts on the node.
         securityContext:
           privileged: true
           readOnlyRootFilesystem: true

@@ -1,6 +1,6 @@
 {{- $scope := dict "root" . "component" "csi-controller" }}
-# What the sidecars need; the driver itself lists CurveClusters and reads the connection of
-# each, which the operator grants by name.
+# Permissions of the sidecars. The driver itself only lists CurveClusters and reads their connection
+# Secrets, to which the operator grants access by name.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -36,7 +36,8 @@ rules:
   resources: [volumeattachments/status]
   verbs: [patch]
 {{- if include "curve.snapshots" . }}
-# The provisioner reads what a claim names as its source, the snapshotter does the rest.
+# The provisioner reads the snapshot that a claim names as its source. The rest is for the
+# snapshotter.
 - apiGroups: [snapshot.storage.k8s.io]
   resources: [volumesnapshots]
   verbs: [get, list, watch]

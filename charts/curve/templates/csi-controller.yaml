@@ -74,10 +74,10 @@ spec:
         - {name: socket, mountPath: /csi}
         - {name: metrics-tls, mountPath: /etc/curve/metrics, readOnly: true}
       {{- $sidecars := .Values.sidecars }}
-      {{- /* Volumes are reached from every node: a topology would only bind them for nothing. */}}
+      {{- /* Volumes are accessible from every node, so there is no need to pin them to a topology. */}}
       {{- $capacity := list "--enable-capacity" "--capacity-ownerref-level=2" "--capacity-poll-interval=1m" }}
       {{- $provision := concat (list "--extra-create-metadata" "--immediate-topology=false") $capacity }}
-      {{- /* A volume grows while it is in use. */}}
+      {{- /* Volumes support online expansion. */}}
       {{- $resize := list "--handle-volume-inuse-error=false" }}
       {{- include "curve.sidecar" (dict "root" . "name" "provisioner" "socket" "csi.sock" "image" $sidecars.provisioner "args" $provision) | nindent 6 }}
       {{- include "curve.sidecar" (dict "root" . "name" "attacher" "socket" "csi.sock" "image" $sidecars.attacher) | nindent 6 }}

@@ -31,7 +31,7 @@ spec:
         {{- include "curve.labels" $scope | nindent 8 }}
     spec:
       serviceAccountName: curve-csi-node
-      # It speaks to kubelet and to the agent of its node only.
+      # The node plugin talks only to kubelet and the local agent, never to the API server.
       automountServiceAccountToken: false
       priorityClassName: system-node-critical
       {{- include "curve.pullSecrets" . | nindent 6 }}

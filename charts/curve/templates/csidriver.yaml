@@ -19,7 +19,7 @@ metadata:
   labels:
     {{- include "curve.labels" (dict "root" . "component" "csi") | nindent 4 }}
 spec:
-  # Every node may use it at any time.
+  # Any node may mount a file volume at any time.
   attachRequired: false
   podInfoOnMount: false
   fsGroupPolicy: File

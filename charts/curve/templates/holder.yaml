@@ -1,6 +1,7 @@
 {{- $scope := dict "root" . "component" "holder" }}
-# Keeps the devices of a node's agent while that is replaced. Nothing in it changes from one version to
-# the next, so nothing replaces it: an agent that ends while it is away takes its devices along.
+# Keeps the agent's file descriptors open while the agent restarts. The holder does not change
+# between versions, so upgrades do not restart it: if an agent exits while no holder is running, its
+# devices fail.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -30,7 +31,7 @@ spec:
         args: [holder, --socket, /run/curve/holder.sock]
         env:
         {{- include "curve.env" . | nindent 8 }}
-        # Root only so that nobody else can open its socket.
+        # Runs as root only so that other users cannot open its socket.
         securityContext:
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true

@@ -1,5 +1,5 @@
 {{- $scope := dict "root" . "component" "operator" }}
-# Clusters may be in any namespace, so what makes them up is allowed in every namespace.
+# A CurveCluster may be in any namespace, so these permissions are cluster-wide.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -34,7 +34,7 @@ rules:
   verbs: [get, create, patch, delete]
 - apiGroups: [""]
   resources: [pods]
-  # Deleting: the pod of an MDS whose node is gone, which nobody else would confirm.
+  # delete: force-deletes the MDS pod of a lost node, whose kubelet cannot confirm the deletion.
   verbs: [list, delete]
 # A rolling update goes through eviction, so that it respects disruption budgets.
 - apiGroups: [""]
@@ -43,7 +43,7 @@ rules:
 - apiGroups: [""]
   resources: [nodes]
   verbs: [list, watch]
-# Local volumes of nodes, and what is deleted with deletionPolicy Destroy.
+# Local PersistentVolumes, and the claims that deletionPolicy Destroy deletes.
 - apiGroups: [""]
   resources: [persistentvolumes]
   verbs: [get, list, create, patch, delete]
@@ -77,7 +77,7 @@ metadata:
   labels:
     {{- include "curve.labels" $scope | nindent 4 }}
 rules:
-# Connections for the CSI driver and the agents, and the roles that let each read its own.
+# Connection Secrets for the CSI driver and the agents, and the Roles that grant access to them.
 - apiGroups: [""]
   resources: [secrets]
   verbs: [list]

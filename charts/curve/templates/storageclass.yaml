@@ -16,7 +16,7 @@ parameters:
   csi.storage.k8s.io/fstype: {{ .Values.storageClass.fsType }}
 allowVolumeExpansion: true
 reclaimPolicy: {{ .Values.storageClass.reclaimPolicy }}
-# Every node reaches every volume, so there is nothing to wait for.
+# Volumes are accessible from every node, so binding need not wait for a pod.
 volumeBindingMode: Immediate
 {{- end }}
 {{- if .Values.fileStorageClass.create }}
