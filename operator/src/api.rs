@@ -1,4 +1,4 @@
-//! What the controllers ask of a cluster's metadata service.
+//! The MDS operations that the controllers use.
 
 use std::time::Duration;
 
@@ -9,66 +9,66 @@ use curve_wire::pki::Identity;
 use curve_wire::proto::{ClusterStatus, FileSystem, MountDefaults};
 use thiserror::Error;
 
-/// A call that takes longer is given up; the next reconciliation tries again.
+/// Deadline for one MDS call. After a timeout, the next reconciliation retries.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Which metadata service, and as whom.
+/// Address of a cluster's MDS and the identity to connect with.
 #[derive(Clone, Debug)]
 pub struct Target {
-    /// UID of the CurveCluster and hash of its authority: one connection is kept per key.
+    /// UID of the CurveCluster and hash of its CA. One connection is cached per key.
     pub key: String,
     /// `HOST:PORT` of every member.
     pub endpoints: Vec<String>,
     pub identity: Identity,
 }
 
-/// The metadata service did not do what was asked.
+/// A failed MDS call.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum ApiError {
-    /// Nobody answered, or nobody leads; worth another try.
+    /// No MDS responded, or there is no leader. Retryable.
     #[error("{0}")]
     Unreachable(String),
-    /// It answered no.
+    /// The MDS rejected the request.
     #[error("{0}")]
     Refused(String),
 }
 
-/// The metadata service of any cluster.
+/// MDS client for any number of clusters.
 #[async_trait]
 pub trait ClusterApi: Send + Sync + 'static {
     async fn status(&self, target: &Target) -> Result<ClusterStatus, ApiError>;
-    /// Done as well if the pool is already there with the same properties.
+    /// Succeeds if the pool already exists with the same properties.
     async fn create_pool(&self, target: &Target, pool: &CreatePool) -> Result<(), ApiError>;
-    /// Scrubs run in windows of `window_secs` from each minute of the cron expression on.
+    /// A scrub window of `window_secs` opens at each time that matches the cron expression.
     async fn set_scrub_schedule(
         &self,
         target: &Target,
         schedule: &str,
         window_secs: u64,
     ) -> Result<(), ApiError>;
-    /// Done as well if there is no such pool.
+    /// Succeeds if the pool does not exist.
     async fn delete_pool(&self, target: &Target, name: &str) -> Result<(), ApiError>;
-    /// The file system of that name, made if there is none. Its bucket gets the keys that are given.
+    /// Returns the named file system, creating it if needed. Updates its bucket credentials.
     async fn create_file_system(
         &self,
         target: &Target,
         name: &str,
         store: FileStore,
     ) -> Result<FileSystem, ApiError>;
-    /// For mounts of a file system that are made from now on.
+    /// Affects only new mounts.
     async fn set_mount_defaults(
         &self,
         target: &Target,
         name: &str,
         defaults: MountDefaults,
     ) -> Result<(), ApiError>;
-    /// Limits the bytes that all its files may have; none: no limit.
+    /// Limits the total size of all files. `None` removes the limit.
     async fn set_quota(
         &self,
         target: &Target,
         name: &str,
         quota: Option<ByteSize>,
     ) -> Result<(), ApiError>;
-    /// With all its files. Done as well if there is none.
+    /// Deletes the file system and all its files. Succeeds if it does not exist.
     async fn delete_file_system(&self, target: &Target, name: &str) -> Result<(), ApiError>;
 }

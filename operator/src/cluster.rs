@@ -3,6 +3,7 @@
 pub mod apply;
 pub mod build;
 pub mod credentials;
+pub mod dependents;
 pub mod dereference;
 pub mod health;
 pub mod names;
@@ -10,7 +11,6 @@ pub mod placement;
 pub mod rollout;
 pub mod status;
 pub mod teardown;
-pub mod users;
 pub mod validate;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,21 +32,21 @@ use crate::crd::{CurveCluster, CurveClusterStatus};
 use build::{BuildInputs, ClusterObjects};
 use credentials::Credentials;
 use dereference::Observed;
-use health::Engine;
+use health::EngineStatus;
 use names::{ClusterKey, FINALIZER, LABEL_COMPONENT, LABEL_HOSTNAME, MDS_GRPC_PORT};
 use placement::{Bindings, plan_placement};
 use rollout::RolloutStep;
-use status::{Look, Notice, StatusInputs};
-use validate::{Kept, SetRole, ValidatedCluster, ValidatedSet, ValidatedStorage};
+use status::{Notice, StatusContext, StatusInputs};
+use validate::{SetRole, ValidatedCluster, ValidatedSet, ValidatedStorage, VolumeKind};
 
-/// Time between two looks at a cluster in which nothing changes in Kubernetes.
-const LOOK_AGAIN: Duration = Duration::from_secs(10);
-/// The same while something is being waited for.
-const LOOK_AGAIN_SOON: Duration = Duration::from_secs(3);
-/// Name of the pool of a cluster for which nobody made one.
+/// Requeue interval for a ready and healthy cluster.
+const REQUEUE_INTERVAL: Duration = Duration::from_secs(10);
+/// Requeue interval while the cluster is converging, degraded or being deleted.
+const REQUEUE_INTERVAL_SHORT: Duration = Duration::from_secs(3);
+/// Name of the pool that is created for a cluster without any pools.
 const DEFAULT_POOL: &str = "default";
 
-/// A reconciliation that stopped half-way; it is tried again.
+/// A failed reconciliation, which will be retried.
 #[derive(Debug, Error)]
 pub enum ReconcileError {
     #[error(transparent)]
@@ -59,12 +59,12 @@ pub enum ReconcileError {
     Teardown(#[from] teardown::TeardownError),
 }
 
-/// The metadata service of a cluster cannot be asked.
+/// Why the address or credentials of a cluster's MDS could not be determined.
 #[derive(Debug, Error)]
 pub enum FindTargetError {
-    #[error("its cluster has not started yet")]
+    #[error("the CurveCluster has not started yet")]
     NotYet,
-    #[error("its cluster cannot be carried out")]
+    #[error("the CurveCluster spec is invalid")]
     Invalid(#[from] validate::Invalid),
     #[error(transparent)]
     Dereference(#[from] dereference::DereferenceError),
@@ -87,17 +87,18 @@ pub async fn reconcile(
     let old = cluster.status.clone().unwrap_or_default();
     let generation = cluster.metadata.generation;
     let validated = validate::validate(&cluster, &context.settings.image).and_then(|validated| {
-        validate::validate_inheritance(&validated, &observed.volume_paths())?;
+        validate::validate_retained_volumes(&validated, &observed.volume_paths())?;
         Ok(validated)
     });
     let validated = match validated {
         Ok(validated) => validated,
         Err(invalid) => {
-            let engine = ask_known_engine(&cluster, &key, &observed, &context).await;
-            let look = Look { generation, old: &old, engine: &engine, now: Timestamp::now() };
-            let status = status::refuse(&look, &invalid);
+            let engine = query_existing_engine(&cluster, &key, &observed, &context).await;
+            let status_context =
+                StatusContext { generation, old: &old, engine: &engine, now: Timestamp::now() };
+            let status = status::refuse(&status_context, &invalid);
             publish_changes(&cluster, &old, &status, &context).await?;
-            return Ok(Action::requeue(LOOK_AGAIN));
+            return Ok(Action::requeue(REQUEUE_INTERVAL));
         }
     };
     if !cluster.finalizers().iter().any(|finalizer| finalizer == FINALIZER) {
@@ -105,9 +106,10 @@ pub async fn reconcile(
     }
     let result = converge(&cluster, &validated, &observed, &old, &context).await;
     if let Err(error) = &result {
-        let engine = ask_known_engine(&cluster, &key, &observed, &context).await;
-        let look = Look { generation, old: &old, engine: &engine, now: Timestamp::now() };
-        let status = status::interrupted(&look, &curve_wire::with_causes(error));
+        let engine = query_existing_engine(&cluster, &key, &observed, &context).await;
+        let status_context =
+            StatusContext { generation, old: &old, engine: &engine, now: Timestamp::now() };
+        let status = status::interrupted(&status_context, &curve_wire::with_causes(error));
         publish_changes(&cluster, &old, &status, &context).await?;
     }
     result
@@ -134,15 +136,15 @@ async fn converge(
     .await?;
     let credentials = credentials::gather_credentials(&key, &authority, observed)?;
     let target = mds_target(&validated.uid, &credentials, &observed.pods);
-    let mut engine = ask_engine(context.api.as_ref(), &target).await;
+    let mut engine = query_engine(context.api.as_ref(), &target).await;
     if ensure_default_pool(context.api.as_ref(), &target, &engine, observed).await {
-        engine = ask_engine(context.api.as_ref(), &target).await;
+        engine = query_engine(context.api.as_ref(), &target).await;
     }
     let scrub_refused =
         ensure_scrub_windows(context.api.as_ref(), &target, &engine, validated).await;
     let mut shortages = Vec::new();
     if let Some(ordinal) = stranded_mds(validated, observed, &engine) {
-        // Nothing is applied meanwhile: that would bring the volume back where it was.
+        // Skip `apply` during the replacement: it would recreate the volume on the lost node.
         replace_mds(cluster, validated, observed, ordinal, context).await?;
     } else {
         let bindings;
@@ -154,14 +156,20 @@ async fn converge(
     }
     let sets = read_back(client, &key, validated).await?;
     let now = Timestamp::now();
-    let homeless = homeless_pods(validated, observed);
+    let on_down_nodes = pods_on_down_nodes(validated, observed);
     let settle = context.settings.rollout_settle;
-    let mut rollout = rollout::plan_rollout(&sets, &observed.pods, &engine, &homeless, settle, now);
+    let mut rollout =
+        rollout::plan_rollout(&sets, &observed.pods, &engine, &on_down_nodes, settle, now);
     if let RolloutStep::Restart { pod } = &rollout {
         rollout = restart(client, cluster, &key, pod, context).await?;
     }
     let inputs = StatusInputs {
-        look: Look { generation: cluster.metadata.generation, old, engine: &engine, now },
+        context: StatusContext {
+            generation: cluster.metadata.generation,
+            old,
+            engine: &engine,
+            now,
+        },
         stateful_sets: &sets,
         pods: &observed.pods,
         shortages: &shortages,
@@ -172,27 +180,32 @@ async fn converge(
     let status = status::summarize(validated, &inputs);
     publish_changes(cluster, old, &status, context).await?;
     let settled = status.phase == "Ready" && status.health == "OK";
-    Ok(Action::requeue(if settled { LOOK_AGAIN } else { LOOK_AGAIN_SOON }))
+    Ok(Action::requeue(if settled { REQUEUE_INTERVAL } else { REQUEUE_INTERVAL_SHORT }))
 }
 
-/// The node of an MDS is gone for good, its peers can do without it, and another node is free.
-fn stranded_mds(validated: &ValidatedCluster, observed: &Observed, engine: &Engine) -> Option<u32> {
+/// Returns the ordinal of an MDS to replace: its node is lost, all its peers are up, and another
+/// node is available.
+fn stranded_mds(
+    validated: &ValidatedCluster,
+    observed: &Observed,
+    engine: &EngineStatus,
+) -> Option<u32> {
     let engine = engine.as_ref().ok()?;
     let set = &validated.mds;
     if !matches!(set.storage, ValidatedStorage::HostPath { .. }) {
         return None;
     }
     let bound = bound_of(validated, set, &observed.bound_nodes());
-    let (patience, now) = (validated.out_after, Timestamp::now());
-    let ordinal = placement::stranded(set, &bound, &observed.nodes, patience, now)?;
+    let (timeout, now) = (validated.out_after, Timestamp::now());
+    let ordinal = placement::stranded(set, &bound, &observed.nodes, timeout, now)?;
     let name = validated.pod_name(set, ordinal);
-    // All others must be up: the quorum must not depend on the one that starts from nothing.
+    // The replacement starts empty, so the quorum must not depend on it.
     let only_this_is_down = engine.mds.iter().all(|mds| mds.up != (mds.name == name));
     (engine.mds.len() as u32 == set.count && only_this_is_down).then_some(ordinal)
 }
 
-/// Gives up the data of an MDS: the pod starts anew, empty, on a node that `place` chooses once
-/// its old volume is gone.
+/// Discards the data of an MDS. Once its volume is deleted, `place` picks a new node and the pod
+/// restarts there with empty storage.
 async fn replace_mds(
     cluster: &CurveCluster,
     validated: &ValidatedCluster,
@@ -202,34 +215,36 @@ async fn replace_mds(
 ) -> Result<(), ReconcileError> {
     let set = &validated.mds;
     let pod = validated.pod_name(set, ordinal);
-    let volume = validated.volume_name(set, Kept::Data, ordinal);
+    let volume = validated.volume_name(set, VolumeKind::Data, ordinal);
     let there = observed.volumes.iter().find(|there| there.name_any() == volume);
     if there.is_some_and(|there| there.metadata.deletion_timestamp.is_none()) {
         let node = observed.bound_nodes().remove(&volume).unwrap_or_default();
-        let message = format!("{node} is gone: {pod} starts anew on another node");
+        let message = format!("node {node} is lost; recreating {pod} on another node");
         let notice = Notice::normal("MdsReplaced", message);
         context.publish(&cluster.object_ref(&()), "Reconcile", &[notice]).await;
     }
-    let claim = validated.claim_name(set, Kept::Data, ordinal);
-    Ok(apply::abandon(&context.client, &validated.namespace, &pod, &claim, &volume).await?)
+    let claim = validated.claim_name(set, VolumeKind::Data, ordinal);
+    Ok(apply::force_delete_pod(&context.client, &validated.namespace, &pod, &claim, &volume)
+        .await?)
 }
 
-/// Nodes that have what the pods of a set keep. What is left of it says where a pod belongs.
+/// Returns the node that each pod of `set` is bound to by its data volume or, failing that, by its
+/// WAL volume.
 fn bound_of(
     validated: &ValidatedCluster,
     set: &ValidatedSet,
     bound_nodes: &BTreeMap<String, String>,
 ) -> Bindings {
     let bound = (0..set.count).filter_map(|ordinal| {
-        let node = |kept| bound_nodes.get(&validated.volume_name(set, kept, ordinal));
-        let node = node(Kept::Data).or_else(|| node(Kept::Log))?;
+        let node = |kind| bound_nodes.get(&validated.volume_name(set, kind, ordinal));
+        let node = node(VolumeKind::Data).or_else(|| node(VolumeKind::Log))?;
         Some((ordinal, node.clone()))
     });
     bound.collect()
 }
 
-/// The cluster without the changes of placement that would leave a pod without any node, because
-/// they rule out the one that has its data; and what is ruled out.
+/// Reverts placement changes that exclude a node storing a pod's data, since the pod would become
+/// unschedulable. Returns the adjusted cluster and a message for each reverted change.
 fn fit_placement(
     validated: &ValidatedCluster,
     observed: &Observed,
@@ -241,7 +256,7 @@ fn fit_placement(
         let live = observed.stateful_sets.iter().find(|live| live.name_any() == name);
         let old = live.and_then(|live| placement::with_old_placement(set, live));
         let bound = bound_of(validated, set, &bound_nodes);
-        // A label or taint that a node gets under an unchanged placement is no change of ours.
+        // If the placement is unchanged, the node's labels or taints changed: nothing to revert.
         match (old, placement::misfits(set, &bound, &observed.nodes)) {
             (Some(old), Some(misfit)) => {
                 misfits.push(misfit);
@@ -256,23 +271,24 @@ fn fit_placement(
     (ValidatedCluster { mds, metaserver, node_sets, ..validated.clone() }, misfits)
 }
 
-/// Pods that are on a node that is away, or bound to one.
-fn homeless_pods(validated: &ValidatedCluster, observed: &Observed) -> BTreeSet<String> {
+/// Names of pods that run on, or are bound to, a node that is not ready or was deleted.
+fn pods_on_down_nodes(validated: &ValidatedCluster, observed: &Observed) -> BTreeSet<String> {
     let bound_nodes = observed.bound_nodes();
     let bound = validated.sets().flat_map(|set| {
         let mut bound = bound_of(validated, set, &bound_nodes);
-        bound.retain(|_, node| placement::is_away(node, &observed.nodes));
+        bound.retain(|_, node| placement::is_down(node, &observed.nodes));
         bound.into_keys().map(|ordinal| validated.pod_name(set, ordinal))
     });
-    // Storage of other kinds may bind a pod too, unknown to us.
+    // A claim from another StorageClass may also pin a pod to its node.
     let on_node = observed.pods.iter().filter(|pod| {
         let node = pod.spec.as_ref().and_then(|spec| spec.node_name.as_ref());
-        node.is_some_and(|node| placement::is_away(node, &observed.nodes))
+        node.is_some_and(|node| placement::is_down(node, &observed.nodes))
     });
     bound.chain(on_node.map(ResourceExt::name_any)).collect()
 }
 
-/// Binds pods with local storage to nodes; per set its bindings, and what is missing.
+/// Binds pods with local storage to nodes. Returns the bindings of each set, and a message for each
+/// set that lacks nodes.
 fn place(validated: &ValidatedCluster, observed: &Observed) -> (Vec<Bindings>, Vec<String>) {
     let bound_nodes = observed.bound_nodes();
     let mut shortages = Vec::new();
@@ -293,7 +309,7 @@ fn build_objects(
     observed: &Observed,
     old: &CurveClusterStatus,
     credentials: &Credentials,
-    engine: &Engine,
+    engine: &EngineStatus,
     bindings: &[Bindings],
     context: &Context,
 ) -> ClusterObjects {
@@ -316,7 +332,7 @@ fn build_objects(
     build::build(validated, &inputs)
 }
 
-/// The StatefulSets as they are after `apply`: the rollout must not judge by an older template.
+/// Re-reads the StatefulSets after `apply`, so that the rollout does not use a stale template.
 async fn read_back(
     client: &Client,
     key: &ClusterKey,
@@ -329,8 +345,7 @@ async fn read_back(
         .collect())
 }
 
-/// Addresses of the metadata service's pods: they work from anywhere that reaches pods, also
-/// while cluster DNS does not.
+/// Targets the MDS pods by IP address, which works even while cluster DNS is down.
 fn mds_target(uid: &str, credentials: &Credentials, pods: &[Pod]) -> Target {
     let mds = pods.iter().filter(|pod| {
         pod.labels().get(LABEL_COMPONENT).is_some_and(|label| label == SetRole::Mds.component())
@@ -346,7 +361,7 @@ fn mds_target(uid: &str, credentials: &Credentials, pods: &[Pod]) -> Target {
     }
 }
 
-/// Where the metadata service of `cluster` is, for other controllers.
+/// Resolves the MDS of `cluster` for the pool and file system controllers.
 pub async fn find_target(
     cluster: &CurveCluster,
     context: &Context,
@@ -357,7 +372,7 @@ pub async fn find_target(
     known_target(cluster, &key, &observed)
 }
 
-/// Where the metadata service is, whatever the spec says now.
+/// Resolves the MDS from existing Secrets and pods, even if the spec is invalid.
 fn known_target(
     cluster: &CurveCluster,
     key: &ClusterKey,
@@ -372,32 +387,32 @@ fn known_target(
     if target.endpoints.is_empty() { Err(FindTargetError::NotYet) } else { Ok(target) }
 }
 
-/// Asks the metadata service of a cluster that cannot be reconciled: its health must not seem to
-/// stand still meanwhile.
-async fn ask_known_engine(
+/// Queries the MDS of a cluster that cannot be reconciled, so that its reported health stays
+/// current.
+async fn query_existing_engine(
     cluster: &CurveCluster,
     key: &ClusterKey,
     observed: &Observed,
     context: &Context,
-) -> Engine {
+) -> EngineStatus {
     match known_target(cluster, key, observed) {
-        Ok(target) => ask_engine(context.api.as_ref(), &target).await,
+        Ok(target) => query_engine(context.api.as_ref(), &target).await,
         Err(error) => Err(curve_wire::with_causes(&error)),
     }
 }
 
-async fn ask_engine(api: &dyn ClusterApi, target: &Target) -> Engine {
+async fn query_engine(api: &dyn ClusterApi, target: &Target) -> EngineStatus {
     if target.endpoints.is_empty() {
         return Err("no mds pod has an address yet".into());
     }
     api.status(target).await.map_err(|error| error.to_string())
 }
 
-/// A cluster for which nobody made a pool gets one. Whether one was made just now.
+/// Creates the default pool if the cluster has no pools. Returns whether it did.
 async fn ensure_default_pool(
     api: &dyn ClusterApi,
     target: &Target,
-    engine: &Engine,
+    engine: &EngineStatus,
     observed: &Observed,
 ) -> bool {
     let Ok(status) = engine else { return false };
@@ -413,16 +428,16 @@ async fn ensure_default_pool(
     };
     let made = api.create_pool(target, &pool).await;
     if let Err(error) = &made {
-        tracing::warn!(%error, "cannot create the default pool yet");
+        tracing::warn!(%error, "failed to create the default pool; will retry");
     }
     made.is_ok()
 }
 
-/// Sets when scrubs run, if the spec says so. Returns why the metadata service refused.
+/// Applies `spec.scrub`, if set. Returns the reason if the MDS rejects it.
 async fn ensure_scrub_windows(
     api: &dyn ClusterApi,
     target: &Target,
-    engine: &Engine,
+    engine: &EngineStatus,
     validated: &ValidatedCluster,
 ) -> Option<String> {
     let (status, wanted) = (engine.as_ref().ok()?, validated.scrub.as_ref()?);
@@ -434,13 +449,13 @@ async fn ensure_scrub_windows(
         Ok(()) => None,
         Err(ApiError::Refused(why)) => Some(why),
         Err(error) => {
-            tracing::warn!(%error, "cannot set the schedule of scrubs yet");
+            tracing::warn!(%error, "failed to set the scrub schedule; will retry");
             None
         }
     }
 }
 
-/// Stops one outdated pod, if its disruption budget allows.
+/// Evicts one outdated pod, if its disruption budget allows.
 async fn restart(
     client: &Client,
     cluster: &CurveCluster,
@@ -449,7 +464,7 @@ async fn restart(
     context: &Context,
 ) -> Result<RolloutStep, ReconcileError> {
     if !apply::evict(client, &key.namespace, pod).await? {
-        let reason = format!("the disruption budget does not let {pod} stop");
+        let reason = format!("the PodDisruptionBudget blocks eviction of {pod}");
         return Ok(RolloutStep::Wait { reason });
     }
     let notice = Notice::normal("RollingUpdate", format!("restarting {pod} with the current spec"));
@@ -482,12 +497,12 @@ async fn tear_down(
     let old = cluster.status.clone().unwrap_or_default();
     let leftovers = teardown::read_leftovers(client, key, &old.cluster_id, namespace).await?;
     let plan = teardown::plan_teardown(cluster, key, observed, &leftovers);
-    teardown::carry_out(client, key, &plan, namespace, &context.settings.image).await?;
+    teardown::execute(client, key, &plan, namespace, &context.settings.image).await?;
     if let Some(waiting_for) = &plan.waiting_for {
         let generation = cluster.metadata.generation;
         let status = status::deleting(&old, waiting_for, generation, Timestamp::now());
         publish_changes(cluster, &old, &status, context).await?;
-        return Ok(Action::requeue(LOOK_AGAIN_SOON));
+        return Ok(Action::requeue(REQUEUE_INTERVAL_SHORT));
     }
     apply::set_finalizer(client, cluster, false).await?;
     Ok(Action::await_change())

@@ -1,12 +1,12 @@
-//! Status conditions as the Kubernetes API conventions want them.
+//! Status conditions, following the Kubernetes API conventions.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::jiff::Timestamp;
 
-/// Longest message that the API takes.
+/// Longest message that the API accepts.
 const MESSAGE_MAX: usize = 32_768;
 
-/// A condition before it is compared with what was there.
+/// The desired state of a condition, without its transition time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConditionState {
     status: &'static str,
@@ -32,7 +32,7 @@ impl ConditionState {
     }
 }
 
-/// Puts `state` into `conditions`; the time of the last transition changes with the status only.
+/// Inserts or updates a condition. `lastTransitionTime` changes only when the status does.
 pub fn set_condition(
     conditions: &mut Vec<Condition>,
     kind: &str,

@@ -1,4 +1,4 @@
-//! What every controller has at hand.
+//! State shared by all controllers.
 
 use std::sync::Arc;
 
@@ -12,12 +12,12 @@ use crate::cluster::build::AddressFamily;
 use crate::cluster::status::Notice;
 use crate::metrics::Metrics;
 
-/// How this operator was started.
+/// The operator's configuration.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// Namespace of the operator, of the connection Secrets and of erase Jobs.
     pub namespace: String,
-    /// Image of clusters that name none; the operator's own.
+    /// Default image for clusters: the operator's own.
     pub image: String,
     pub family: AddressFamily,
     /// Time between a pod becoming ready and the next restart of a rollout.
@@ -48,11 +48,10 @@ impl Context {
         Self { client, settings, api, metrics, recorder }
     }
 
-    /// Publishes events. One that the API server refuses is logged: it must not stop the work
-    /// that it reports on.
+    /// Publishes events. A failure is only logged, so that it does not fail the reconciliation.
     pub async fn publish(&self, about: &ObjectReference, action: &str, notices: &[Notice]) {
         for Notice { warning, reason, message } in notices {
-            tracing::info!(object = ?about.name, reason, message, "event");
+            tracing::info!(object = about.name, reason, note = message, "publishing event");
             let event = Event {
                 type_: if *warning { EventType::Warning } else { EventType::Normal },
                 reason: (*reason).into(),
@@ -61,7 +60,7 @@ impl Context {
                 secondary: None,
             };
             if let Err(error) = self.recorder.publish(&event, about).await {
-                tracing::warn!(%error, reason, "cannot publish an event");
+                tracing::warn!(object = about.name, reason, %error, "failed to publish event");
             }
         }
     }

@@ -1,7 +1,7 @@
 //! The API that users write: `curve.io/v1alpha1`.
 //!
-//! Types, schema and CEL rules only. A rule is here when the API server alone can decide it; what
-//! needs the state of the cluster is decided by the controllers and told in a condition.
+//! Types, schemas and CEL rules only. Checks that need cluster state are made by the controllers
+//! and reported in conditions.
 
 mod cluster;
 mod file_system;

@@ -1,6 +1,6 @@
-//! Controller of `CurveFileSystem`: makes the file system in the metadata service and reports on it.
+//! Controller of `CurveFileSystem`: creates the file system in the MDS and reports its status.
 //!
-//! As with pools, build and apply are one call; deciding is in `plan`.
+//! As with pools, build and apply are one MDS call. The pure logic is in `plan`.
 
 mod plan;
 
@@ -18,31 +18,31 @@ use thiserror::Error;
 
 use crate::api::{ApiError, Target};
 use crate::cluster;
+use crate::cluster::dependents::{self, Scope};
 use crate::cluster::names::ClusterKey;
 use crate::cluster::status::Notice;
-use crate::cluster::users::{self, Place};
 use crate::context::Context;
 use crate::crd::{CurveCluster, CurveFileSystem, CurveFileSystemStatus, DeletionPolicy, FileData};
-use crate::custom;
+use crate::patch;
 use plan::{Outcome, summarize};
 
-/// Keeps a CurveFileSystem until its files are gone, if they are to go.
+/// Blocks deletion of a CurveFileSystem until its deletion policy has been applied.
 const FINALIZER: &str = "curve.io/file-system";
-/// Every cluster has it.
+/// Pool used if `spec.data` names neither a pool nor a bucket.
 const DEFAULT_POOL: &str = "default";
-/// Time between two looks.
-const LOOK_AGAIN: Duration = Duration::from_secs(30);
-const LOOK_AGAIN_SOON: Duration = Duration::from_secs(3);
+/// Requeue interval for a ready file system.
+const REQUEUE_INTERVAL: Duration = Duration::from_secs(30);
+const REQUEUE_INTERVAL_SHORT: Duration = Duration::from_secs(3);
 
-/// A reconciliation that stopped half-way; it is tried again.
+/// A failed reconciliation, which will be retried.
 #[derive(Debug, Error)]
 pub enum FileSystemError {
     #[error("read CurveCluster {name}")]
     ReadCluster { name: String, source: kube::Error },
     #[error("read Secret {name}")]
     ReadSecret { name: String, source: kube::Error },
-    #[error("list volumes")]
-    Users(#[source] kube::Error),
+    #[error("list PersistentVolumes")]
+    ListVolumes(#[source] kube::Error),
     #[error("set the finalizer of CurveFileSystem {name}")]
     Finalizer { name: String, source: kube::Error },
     #[error("write the status of CurveFileSystem {name}")]
@@ -61,13 +61,13 @@ pub async fn reconcile(
         return Ok(Action::await_change());
     }
     let set_finalizer = async |present| {
-        let set = custom::set_finalizer(client, &*file_system, FINALIZER, present).await;
+        let set = patch::set_finalizer(client, &*file_system, FINALIZER, present).await;
         set.map_err(|source| FileSystemError::Finalizer { name: name.clone(), source })
     };
     if !deleting && !has_finalizer {
         set_finalizer(true).await?;
     }
-    let outcome = carry_out(&file_system, deleting, &context).await?;
+    let outcome = execute(&file_system, deleting, &context).await?;
     if deleting && matches!(outcome, Outcome::NoCluster | Outcome::Deleted) {
         set_finalizer(false).await?;
         return Ok(Action::await_change());
@@ -78,11 +78,11 @@ pub async fn reconcile(
         context.publish(&file_system.object_ref(&()), "Reconcile", &notice(&status)).await;
     }
     if status != old {
-        let written = custom::write_status(client, &*file_system, &status).await;
+        let written = patch::write_status(client, &*file_system, &status).await;
         written.map_err(|source| FileSystemError::Status { name, source })?;
     }
     let settled = status.phase == "Ready";
-    Ok(Action::requeue(if settled { LOOK_AGAIN } else { LOOK_AGAIN_SOON }))
+    Ok(Action::requeue(if settled { REQUEUE_INTERVAL } else { REQUEUE_INTERVAL_SHORT }))
 }
 
 fn notice(status: &CurveFileSystemStatus) -> Vec<Notice> {
@@ -95,13 +95,13 @@ fn notice(status: &CurveFileSystemStatus) -> Vec<Notice> {
     }
 }
 
-async fn carry_out(
+async fn execute(
     file_system: &CurveFileSystem,
     deleting: bool,
     context: &Context,
 ) -> Result<Outcome, FileSystemError> {
     let (name, spec) = (file_system.name_any(), &file_system.spec);
-    // One that was refused has no files; those of that name are another's.
+    // A rejected object never owned a file system; one with the same name belongs to another.
     let has_files = file_system.status.as_ref().is_some_and(|status| !status.data.is_empty());
     if deleting && (spec.deletion_policy == DeletionPolicy::Retain || !has_files) {
         return Ok(Outcome::Deleted);
@@ -111,16 +111,17 @@ async fn carry_out(
     let found = clusters.get_opt(&spec.cluster).await;
     let found = found
         .map_err(|source| FileSystemError::ReadCluster { name: spec.cluster.clone(), source })?;
-    // One that is being deleted takes the files along, or keeps them.
+    // If the cluster is being deleted too, its own deletion policy decides about the files.
     let is_there =
         |cluster: &CurveCluster| !deleting || cluster.metadata.deletion_timestamp.is_none();
     let Some(cluster) = found.filter(is_there) else { return Ok(Outcome::NoCluster) };
     if deleting {
         let key = ClusterKey { namespace: namespace.clone(), name: spec.cluster.clone() };
         let cluster_id = cluster.status.as_ref().map_or("", |status| &status.cluster_id);
-        let place = Place { cluster: &key, cluster_id, file_system: Some(&name) };
-        let users = place.users(&context.client).await.map_err(FileSystemError::Users)?;
-        if let Some(refusal) = users::refusal(&users, "in this file system") {
+        let scope = Scope { cluster: &key, cluster_id, file_system: Some(&name) };
+        let dependents =
+            scope.dependents(&context.client).await.map_err(FileSystemError::ListVolumes)?;
+        if let Some(refusal) = dependents::refusal(&dependents, "this file system") {
             return Ok(Outcome::Refused(refusal));
         }
     }
@@ -162,7 +163,7 @@ async fn create(
     Ok(Outcome::Created { found: found.into(), refused_quota })
 }
 
-/// Unless it is known to be set.
+/// Applies the quota, unless the status shows that it is already set.
 async fn set_quota(
     file_system: &CurveFileSystem,
     found: &FileSystem,
@@ -180,7 +181,7 @@ async fn set_quota(
     context.api.set_quota(target, &file_system.name_any(), quota).await
 }
 
-/// Where the bytes of files are to be, with the keys that are needed there; or what is missing.
+/// Resolves the pool or bucket for file data. The inner error describes missing credentials.
 async fn find_store(
     data: &FileData,
     namespace: &str,
@@ -193,7 +194,7 @@ async fn find_store(
     let secrets: Api<Secret> = Api::namespaced(context.client.clone(), namespace);
     let secret = match secrets.get_opt(&name).await {
         Ok(Some(secret)) => secret,
-        Ok(None) => return Ok(Err(format!("there is no Secret {name} here"))),
+        Ok(None) => return Ok(Err(format!("Secret {name} not found in this namespace"))),
         Err(source) => return Err(FileSystemError::ReadSecret { name, source }),
     };
     Ok(plan::bucket(s3, &secret).map(FileStore::Bucket))

@@ -110,7 +110,7 @@ pub fn pod(set: &str, ordinal: u32, revision: &str) -> Pod {
     .expect("a Pod")
 }
 
-/// A whole cluster of three chunkservers and eight copysets.
+/// A healthy cluster of three chunkservers and eight copysets.
 pub fn engine() -> ClusterStatus {
     let device = |ordinal: u8| DeviceStatus {
         device_id: vec![ordinal; 16].into(),

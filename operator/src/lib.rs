@@ -1,5 +1,5 @@
 //! The Curve operator: turns `CurveCluster`, `CurvePool` and `CurveFileSystem` objects into running
-//! processes, and into what these keep.
+//! pods, pools and file systems.
 //!
 //! One directory per controller, each a pipeline: dereference (client) -> validate (pure) ->
 //! build (pure) -> apply (client) -> update_status.
@@ -9,12 +9,12 @@ pub mod cluster;
 mod condition;
 pub mod context;
 pub mod crd;
-mod custom;
 pub mod file_system;
 #[cfg(test)]
 mod fixtures;
 pub mod metrics;
 mod object;
+mod patch;
 pub mod pool;
 pub mod run;
 #[cfg(test)]

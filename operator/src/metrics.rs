@@ -44,11 +44,11 @@ impl Metrics {
             leading: Gauge::default(),
         };
         let mut registry = Registry::with_prefix("curve_operator");
-        registry.register("reconciles", "Reconciliations begun", metrics.reconciles.clone());
+        registry.register("reconciles", "Reconciliations run", metrics.reconciles.clone());
         registry.register("failures", "Reconciliations that failed", metrics.failures.clone());
         let help = "Duration of reconciliations";
         registry.register("reconcile_seconds", help, metrics.seconds.clone());
-        registry.register("leading", "1 while this process leads", metrics.leading.clone());
+        registry.register("leading", "1 if this replica is the leader", metrics.leading.clone());
         (metrics, Arc::new(registry))
     }
 

@@ -1,4 +1,4 @@
-//! Writes typed Kubernetes objects as JSON literals, the form people know from manifests.
+//! Builds typed Kubernetes objects from JSON literals, which read like manifests.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;

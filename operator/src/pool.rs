@@ -1,7 +1,7 @@
-//! Controller of `CurvePool`: makes the pool in the metadata service and reports on it.
+//! Controller of `CurvePool`: creates the pool in the MDS and reports its status.
 //!
-//! The objects of this controller live in the metadata service, not in Kubernetes, so build and
-//! apply are one call; deciding is in `plan`.
+//! A pool exists in the MDS, not in Kubernetes, so build and apply are one call. The pure logic is
+//! in `plan`.
 
 mod plan;
 
@@ -19,16 +19,16 @@ use crate::cluster::names::ClusterKey;
 use crate::cluster::status::Notice;
 use crate::context::Context;
 use crate::crd::{CurveCluster, CurvePool, CurvePoolStatus};
-use crate::custom;
+use crate::patch;
 use plan::{Outcome, pool_spec, summarize};
 
-/// Keeps a CurvePool until its pool is gone from the metadata service.
+/// Blocks deletion of a CurvePool until the MDS has deleted the pool.
 const FINALIZER: &str = "curve.io/pool";
-/// Time between two looks at a pool.
-const LOOK_AGAIN: Duration = Duration::from_secs(15);
-const LOOK_AGAIN_SOON: Duration = Duration::from_secs(3);
+/// Requeue interval for a ready pool.
+const REQUEUE_INTERVAL: Duration = Duration::from_secs(15);
+const REQUEUE_INTERVAL_SHORT: Duration = Duration::from_secs(3);
 
-/// A reconciliation that stopped half-way; it is tried again.
+/// A failed reconciliation, which will be retried.
 #[derive(Debug, Error)]
 pub enum PoolError {
     #[error("read CurveCluster {name}")]
@@ -48,7 +48,7 @@ pub async fn reconcile(pool: Arc<CurvePool>, context: Arc<Context>) -> Result<Ac
         return Ok(Action::await_change());
     }
     let set_finalizer = async |present| {
-        let set = custom::set_finalizer(client, &*pool, FINALIZER, present).await;
+        let set = patch::set_finalizer(client, &*pool, FINALIZER, present).await;
         set.map_err(|source| PoolError::Finalizer { name: pool.name_any(), source })
     };
     if !deleting && !has_finalizer {
@@ -72,10 +72,10 @@ pub async fn reconcile(pool: Arc<CurvePool>, context: Arc<Context>) -> Result<Ac
         context.publish(&pool.object_ref(&()), "Reconcile", &notice(&status)).await;
     }
     if status != old {
-        let written = custom::write_status(client, &*pool, &status).await;
+        let written = patch::write_status(client, &*pool, &status).await;
         written.map_err(|source| PoolError::Status { name: pool.name_any(), source })?;
     }
-    Ok(Action::requeue(if settled { LOOK_AGAIN } else { LOOK_AGAIN_SOON }))
+    Ok(Action::requeue(if settled { REQUEUE_INTERVAL } else { REQUEUE_INTERVAL_SHORT }))
 }
 
 fn notice(status: &CurvePoolStatus) -> Vec<Notice> {
@@ -120,9 +120,9 @@ async fn create_pool(pool: &CurvePool, cluster: &CurveCluster, context: &Context
 }
 
 async fn delete_pool(pool: &CurvePool, cluster: &CurveCluster, context: &Context) -> Outcome {
-    // The pool goes, or stays, with its cluster.
+    // If the cluster is being deleted too, its own deletion policy decides about the pool.
     let goes_with_cluster = cluster.metadata.deletion_timestamp.is_some();
-    // One that was refused never had the pool of that name.
+    // A rejected object never owned the pool of that name.
     let has_pool = pool.status.as_ref().is_some_and(|status| status.copysets.is_some());
     if goes_with_cluster || !has_pool {
         return Outcome::NoCluster;
@@ -138,7 +138,7 @@ async fn delete_pool(pool: &CurvePool, cluster: &CurveCluster, context: &Context
     }
 }
 
-/// Names a pool's cluster, for waking the pool up when its cluster changes.
+/// The cluster that a pool belongs to, which is reconciled when the pool changes.
 pub fn cluster_of(pool: &CurvePool) -> ClusterKey {
     ClusterKey { namespace: pool.namespace().unwrap_or_default(), name: pool.spec.cluster.clone() }
 }

@@ -18,23 +18,24 @@ use kube::runtime::watcher;
 use kube::{Api, Client, ResourceExt};
 use kube_lease_manager::LeaseManagerBuilder;
 use tokio::sync::watch;
+use tracing::Instrument;
 
 use crate::context::{Context, Settings};
 use crate::crd::{CurveCluster, CurveFileSystem, CurvePool};
 use crate::metrics::{Controller as Kind, Metrics};
 use crate::{cluster, file_system, pool};
 
-/// Lease that one replica holds.
+/// Name of the Lease for leader election.
 const LEASE: &str = "curve-operator";
-/// A replica that dies without giving the lease back is replaced after this time.
+/// A leader that dies without releasing the lease is replaced after this time.
 const LEASE_SECONDS: u64 = 15;
-/// It renews this long before the end, which also is the clock skew between nodes that is borne.
+/// The leader renews this long before expiry. This is also the tolerated clock skew.
 const LEASE_GRACE_SECONDS: u64 = 5;
 /// Clusters that are reconciled at a time; a slow one must not hold up the others.
 const CONCURRENCY: u16 = 4;
-/// Changes of one object within this time are looked at together.
+/// Changes to one object within this interval trigger a single reconciliation.
 const DEBOUNCE: std::time::Duration = std::time::Duration::from_millis(500);
-/// Between two looks at the Secret with the certificates of the metrics ports.
+/// Interval for checking the Secret with the metrics certificates.
 const METRICS_IDENTITY_EVERY: std::time::Duration = std::time::Duration::from_secs(60);
 /// Wait before a failed reconciliation is tried again.
 const RETRY: std::time::Duration = std::time::Duration::from_secs(5);
@@ -47,7 +48,7 @@ pub async fn run(client: Client, settings: Settings, listen_metrics: SocketAddr)
         .with_context(|| format!("listen on {listen_metrics}"))?;
     let identity = system::ensure_metrics_identity(&client, &settings.namespace)
         .await
-        .context("prepare the certificates of the metrics ports")?;
+        .context("set up the metrics certificates")?;
     let serving = curve_wire::telemetry::serve_metrics(listener, &identity, registry);
     let api = Arc::new(mds::MdsConnections::default());
     let namespace = settings.namespace.clone();
@@ -72,20 +73,16 @@ async fn lead(
         .with_grace(LEASE_GRACE_SECONDS)
         .build()
         .await
-        .context("prepare the leader lease")?;
-    let (mut leading, holder) = manager.watch().await;
+        .context("set up the leader lease")?;
+    let (mut leading, renewal) = manager.watch().await;
     let result = tokio::select! {
         () = terminated() => Ok(()),
         result = work_while_leading(&mut leading, client, context, &metrics) => result,
     };
     metrics.set_leading(false);
-    // Closing the channel makes the holder give the lease back, so that the other replica need
-    // not wait for it to run out.
+    // Closing the channel releases the lease, so the other replica need not wait for it to expire.
     drop(leading);
-    holder
-        .await
-        .context("stop renewing the leader lease")?
-        .context("give the leader lease back")?;
+    renewal.await.context("stop renewing the leader lease")?.context("release the leader lease")?;
     result
 }
 
@@ -97,13 +94,13 @@ async fn work_while_leading(
 ) -> Result<()> {
     tracing::info!("waiting for the leader lease");
     leading.wait_for(|leading| *leading).await.context("wait for the leader lease")?;
-    tracing::info!("leading");
+    tracing::info!("acquired the leader lease");
     metrics.set_leading(true);
     tokio::select! {
         () = keep_metrics_identity(client.clone(), context.settings.namespace.clone()) => {
-            bail!("the certificates of the metrics ports are no longer looked after")
+            bail!("the task that maintains the metrics certificates ended")
         }
-        // Work in progress cannot be taken back: the process ends, and starts over as a follower.
+        // In-flight work cannot be undone, so exit and restart as a follower.
         lost = leading.wait_for(|leading| !*leading) => {
             lost.context("watch the leader lease")?;
             bail!("the leader lease was lost")
@@ -114,12 +111,14 @@ async fn work_while_leading(
     }
 }
 
-/// Pods of the chart mount its Secret: without it none would start after a node's reboot.
+/// Recreates the metrics Secret if it is deleted. The chart's pods mount it and could not start
+/// without it, for example after a node reboot.
 async fn keep_metrics_identity(client: Client, namespace: String) {
     loop {
         tokio::time::sleep(METRICS_IDENTITY_EVERY).await;
         if let Err(error) = system::ensure_metrics_identity(&client, &namespace).await {
-            tracing::warn!(error = format!("{error:#}"), "the metrics ports' certificates");
+            let error = format!("{error:#}");
+            tracing::warn!(error, "failed to reconcile the metrics certificates");
         }
     }
 }
@@ -150,11 +149,11 @@ async fn run_clusters(client: Client, context: Arc<Context>) {
         .owns(Api::<StatefulSet>::all(client.clone()), ours())
         .owns(Api::<Service>::all(client.clone()), ours())
         .owns(Api::<PodDisruptionBudget>::all(client.clone()), ours())
-        // A node that joins may be what a cluster waits for, and needs a connection of its own.
+        // A new node may resolve a shortage, and needs its own connection Secret.
         .watches(Api::<Node>::all(client.clone()), watcher::Config::default(), move |_| {
             all_of(&store)
         })
-        // The first pool that somebody makes decides whether a default one is wanted.
+        // The existence of a CurvePool decides whether the default pool is created.
         .watches(Api::<CurvePool>::all(client), watcher::Config::default(), move |pool| {
             let cluster = pool::cluster_of(&pool);
             all_of(&pool_store).into_iter().filter(move |reference| {
@@ -222,7 +221,8 @@ async fn observe<E: std::error::Error>(
     work: impl Future<Output = Result<Action, E>>,
 ) -> Result<Action, E> {
     let begun = Instant::now();
-    let result = work.await;
+    let span = tracing::info_span!("reconcile", ?kind, object = name);
+    let result = work.instrument(span).await;
     context.metrics.observe(kind, begun.elapsed(), result.is_err());
     if let Err(error) = &result {
         tracing::warn!(

@@ -3,12 +3,13 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use kube::Client;
 use kube::client::Body;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 /// Objects by path, such as `/api/v1/namespaces/curve/secrets/demo-ca`.
@@ -30,26 +31,26 @@ impl ApiServer {
     }
 
     pub fn put(&self, path: &str, object: Value) {
-        self.objects.lock().expect("objects").insert(path.to_owned(), object);
+        self.objects.lock().insert(path.to_owned(), object);
     }
 
     pub fn get(&self, path: &str) -> Option<Value> {
-        self.objects.lock().expect("objects").get(path).cloned()
+        self.objects.lock().get(path).cloned()
     }
 
     pub fn remove(&self, path: &str) {
-        self.objects.lock().expect("objects").remove(path);
+        self.objects.lock().remove(path);
     }
 
     /// Paths of all objects that contain `part`.
     pub fn paths(&self, part: &str) -> Vec<String> {
-        let objects = self.objects.lock().expect("objects");
+        let objects = self.objects.lock();
         objects.keys().filter(|path| path.contains(part)).cloned().collect()
     }
 
     /// The writes since the last call.
     pub fn take_writes(&self) -> Vec<String> {
-        std::mem::take(&mut self.writes.lock().expect("writes"))
+        std::mem::take(&mut self.writes.lock())
     }
 
     async fn answer(&self, request: Request<Body>) -> Response<Body> {
@@ -58,9 +59,9 @@ impl ApiServer {
         let body: Value = serde_json::from_slice(&body).unwrap_or(Value::Null);
         let path = parts.uri.path().to_owned();
         if parts.method != Method::GET {
-            self.writes.lock().expect("writes").push(format!("{} {path}", parts.method));
+            self.writes.lock().push(format!("{} {path}", parts.method));
         }
-        let mut objects = self.objects.lock().expect("objects");
+        let mut objects = self.objects.lock();
         let (status, answer) = match parts.method {
             Method::GET if is_object(&path) => match objects.get(&path) {
                 Some(object) => (StatusCode::OK, object.clone()),

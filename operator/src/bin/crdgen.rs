@@ -8,10 +8,10 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 use clap::Parser;
 
-/// Generates the custom resource definitions of curve.io.
+/// Generates the CustomResourceDefinitions of curve.io.
 #[derive(Parser)]
 struct Args {
-    /// Change nothing; fail if a file differs from what would be written.
+    /// Write nothing; fail if a file is out of date.
     #[arg(long)]
     check: bool,
 }
@@ -34,7 +34,7 @@ fn main() -> Result<ExitCode> {
         stale.push(path);
     }
     for path in &stale {
-        let verb = if args.check { "is not what crdgen would write" } else { "written" };
+        let verb = if args.check { "is out of date" } else { "written" };
         println!("{}: {verb}", path.display());
     }
     Ok(if args.check && !stale.is_empty() { ExitCode::FAILURE } else { ExitCode::SUCCESS })

@@ -1,5 +1,5 @@
-//! The operator's process: flags, logging, and the one-shot that erases a directory. All work is
-//! in the library.
+//! The operator binary: flags, logging, and the `erase` subcommand that erase Jobs run. The
+//! controllers are in the library.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use curve_operator::context::Settings;
 use curve_operator::run;
 use k8s_openapi::jiff::SignedDuration;
 
-/// Port of the process contract.
+/// Default metrics port; the chart declares the same one.
 const METRICS_PORT: u16 = 7409;
 
 /// Runs Curve storage clusters on Kubernetes.
@@ -25,25 +25,25 @@ struct Args {
     #[arg(long, env = "CURVE_NAMESPACE", default_value = "curve-system")]
     namespace: String,
 
-    /// Address of the metrics port (HTTPS with client certificates); port 7409 of all addresses
-    /// if absent.
+    /// Listen address for metrics (HTTPS with client certificates). Defaults to port 7409 on all
+    /// interfaces.
     #[arg(long)]
     listen_metrics: Option<SocketAddr>,
 
-    /// Image of clusters that name none: the one this operator runs from.
+    /// Image for clusters that do not set spec.image; normally the operator's own image.
     #[arg(long, env = "CURVE_IMAGE", default_value = "localhost/curve:dev")]
     image: String,
 
-    /// Seconds between a pod becoming ready and the next restart of a rolling update. At least 6:
-    /// the MDS needs 5 to notice a chunkserver that is down.
+    /// Seconds that a rolling update waits after a pod becomes ready before it restarts the next
+    /// one. At least 6, because the MDS takes 5 seconds to detect that a chunkserver is down.
     #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(i64).range(6..=3600))]
     rollout_settle_seconds: i64,
 }
 
 #[derive(Subcommand)]
 enum Command {
-    /// Removes directories with all they hold, and what they were in once that is empty. Done as well if
-    /// they are not there.
+    /// Removes directories recursively, and each parent directory that becomes empty. Missing
+    /// directories are ignored.
     Erase {
         #[arg(required = true)]
         directories: Vec<PathBuf>,
@@ -57,7 +57,7 @@ async fn main() -> Result<()> {
     if let Some(Command::Erase { directories }) = &args.command {
         return directories.iter().try_for_each(|directory| erase(directory));
     }
-    let client = kube::Client::try_default().await.context("find the API server")?;
+    let client = kube::Client::try_default().await.context("create the Kubernetes client")?;
     let api_server = std::env::var("KUBERNETES_SERVICE_HOST").unwrap_or_default();
     let family = AddressFamily::of_address(&api_server);
     let any: IpAddr = match family {
@@ -75,13 +75,13 @@ fn erase(directory: &Path) -> Result<()> {
     match std::fs::remove_dir_all(directory) {
         Ok(()) => println!("erased {}", directory.display()),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            println!("{} is not there", directory.display());
+            println!("{} does not exist", directory.display());
         }
         Err(error) => {
             return Err(error).with_context(|| format!("erase {}", directory.display()));
         }
     }
-    // Refused while there is anything in it.
+    // Fails harmlessly unless the parent is empty.
     let _ = directory.parent().map(std::fs::remove_dir);
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! Makes the API server hold what the build step wants, by server-side apply. Decides nothing,
-//! except that what is not the cluster's is left alone.
+//! Writes the built objects with server-side apply. Objects that do not belong to the cluster are
+//! never modified.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -17,7 +17,7 @@ use super::build::ClusterObjects;
 use super::dereference::Observed;
 use super::names::{ClusterKey, FIELD_MANAGER, FINALIZER, Foreign};
 use crate::crd::{CurveCluster, CurveClusterStatus};
-use crate::custom;
+use crate::patch;
 
 /// The API server refused a change.
 #[derive(Debug, Error)]
@@ -28,7 +28,7 @@ pub enum ApplyError {
     Read { kind: String, name: String, source: kube::Error },
     #[error(transparent)]
     Foreign(#[from] Foreign),
-    #[error("free PersistentVolume {name} for its new claim")]
+    #[error("clear the claimRef of released PersistentVolume {name}")]
     Free { name: String, source: kube::Error },
     #[error("delete {kind} {name}")]
     Delete { kind: String, name: String, source: kube::Error },
@@ -40,7 +40,7 @@ pub enum ApplyError {
     Finalizer { name: String, source: kube::Error },
 }
 
-/// Applies all objects, or nothing if one of them is there and not the cluster's.
+/// Applies all objects. Applies nothing if any of them exists and belongs to another owner.
 pub async fn apply(
     client: &Client,
     key: &ClusterKey,
@@ -58,7 +58,7 @@ pub async fn apply(
         roles,
         role_bindings,
     } = objects;
-    // An equal one is not sent again, since there is one per node.
+    // There is one connection Secret per node, so skip the unchanged ones.
     let changed = connections.into_iter().filter(|wanted| {
         let there = observed.connections.get(&wanted.name_any());
         there.is_none_or(|there| there.data != wanted.data)
@@ -86,10 +86,11 @@ pub async fn apply(
     apply_namespaced(client, role_bindings).await
 }
 
-/// Looks at what is there under the names of `wanted`, except for those `known` as the cluster's.
+/// Fails if an object with the name of one in `wanted` exists and is not the cluster's. Objects in
+/// `known` are not checked.
 ///
-/// Names in a namespace of users may be taken by anybody; those in the operator's are made of two
-/// names with a dash in between, so `a-b/c` and `a/b-c` meet. Whoever comes second is refused.
+/// In a user's namespace any name may be taken. Names in the operator's namespace join namespace
+/// and name with a dash, so `a-b/c` and `a/b-c` collide; the second cluster is refused.
 async fn refuse_foreign<'a, K>(
     client: &Client,
     key: &ClusterKey,
@@ -172,8 +173,8 @@ where
     }
 }
 
-/// Makes local volumes whose claim was deleted ready for the claim of the same name that comes
-/// next: this is how a cluster that is created again finds its data.
+/// Makes `Released` local volumes bindable by the next claim of the same name. This is how a
+/// recreated cluster gets its data back.
 pub async fn free_released_volumes(
     client: &Client,
     volumes: &[PersistentVolume],
@@ -185,7 +186,7 @@ pub async fn free_released_volumes(
             continue;
         }
         let name = volume.name_any();
-        // The claim's identity, not its name: whoever recreates the claim shall have the volume.
+        // Clear the claim's UID but keep its name, which reserves the volume for that claim.
         let patch = json!({
             "metadata": {"resourceVersion": volume.resource_version()},
             "spec": {"claimRef": {"uid": null, "resourceVersion": null}},
@@ -197,7 +198,7 @@ pub async fn free_released_volumes(
     Ok(())
 }
 
-/// Asks for a pod to be stopped. Whether the disruption budget allowed it.
+/// Evicts a pod. Returns false if the disruption budget does not allow it.
 pub async fn evict(client: &Client, namespace: &str, name: &str) -> Result<bool, ApplyError> {
     let pods: Api<Pod> = Api::namespaced(client.clone(), namespace);
     match pods.evict(name, &EvictParams::default()).await {
@@ -208,9 +209,9 @@ pub async fn evict(client: &Client, namespace: &str, name: &str) -> Result<bool,
     }
 }
 
-/// Gives up a pod with its claim and local volume, wherever they are: its StatefulSet makes it
-/// anew. A claim and a volume go once nothing uses them any more, so this is repeated until then.
-pub async fn abandon(
+/// Force-deletes a pod with its claim and local volume; its StatefulSet then recreates it. The
+/// claim and volume disappear only once unused, so the caller repeats this until they do.
+pub async fn force_delete_pod(
     client: &Client,
     namespace: &str,
     pod: &str,
@@ -243,7 +244,7 @@ where
     }
 }
 
-/// Writes the status if it differs from what is there.
+/// Writes the status if it has changed.
 pub async fn update_status(
     client: &Client,
     cluster: &CurveCluster,
@@ -252,7 +253,7 @@ pub async fn update_status(
     if cluster.status.as_ref() == Some(status) {
         return Ok(());
     }
-    let written = custom::write_status(client, cluster, status).await;
+    let written = patch::write_status(client, cluster, status).await;
     written.map_err(|source| ApplyError::Status { name: cluster.name_any(), source })
 }
 
@@ -261,6 +262,6 @@ pub async fn set_finalizer(
     cluster: &CurveCluster,
     present: bool,
 ) -> Result<(), ApplyError> {
-    let set = custom::set_finalizer(client, cluster, FINALIZER, present).await;
+    let set = patch::set_finalizer(client, cluster, FINALIZER, present).await;
     set.map_err(|source| ApplyError::Finalizer { name: cluster.name_any(), source })
 }

@@ -24,8 +24,8 @@ pub use secrets::{build_connections, build_secrets};
 pub use volumes::build_volumes;
 pub use workload::{build_service_accounts, build_stateful_sets};
 
-/// Everything the operator applies for one cluster, in no particular order. `apply` destructures
-/// this without `..`: what is added here cannot be forgotten there.
+/// All objects that the operator applies for one cluster. `apply` destructures this without `..`,
+/// so a new field cannot be forgotten there.
 #[derive(Debug, Default)]
 pub struct ClusterObjects {
     pub service_accounts: Vec<ServiceAccount>,
@@ -34,13 +34,13 @@ pub struct ClusterObjects {
     pub volumes: Vec<PersistentVolume>,
     pub stateful_sets: Vec<StatefulSet>,
     pub disruption_budgets: Vec<PodDisruptionBudget>,
-    /// For the operator's namespace, like the roles over them.
+    /// Created in the operator's namespace, as are the Roles that grant access to them.
     pub connections: Vec<Secret>,
     pub roles: Vec<Role>,
     pub role_bindings: Vec<RoleBinding>,
 }
 
-/// What the objects depend on besides the cluster.
+/// Inputs to the build step other than the spec.
 #[derive(Debug)]
 pub struct BuildInputs<'a> {
     pub credentials: &'a Credentials,
@@ -48,9 +48,8 @@ pub struct BuildInputs<'a> {
     pub bindings: &'a [Bindings],
     /// Hostname label per node, for node affinity.
     pub hostnames: &'a BTreeMap<String, String>,
-    /// Pods that a drain may take away at a time.
     pub disruptions: Disruptions,
-    /// UUID of the cluster, once its MDS has said so.
+    /// UUID of the cluster, once the MDS has reported it.
     pub cluster_id: Option<&'a str>,
     pub operator_namespace: &'a str,
     pub family: AddressFamily,
@@ -72,7 +71,7 @@ pub enum AddressFamily {
 }
 
 impl AddressFamily {
-    /// The family of the address at which a pod finds the API server.
+    /// Infers the family from the API server's address as seen by a pod.
     pub fn of_address(address: &str) -> Self {
         if address.contains(':') { Self::V6 } else { Self::V4 }
     }

@@ -1,8 +1,8 @@
-//! The keys and certificates of a cluster: what exists is kept, what is missing is made.
+//! Keys and certificates of a cluster. Existing ones are reused and missing ones are issued.
 //!
-//! Certificates carry no expiry that would need a rotation; a new authority (its Secret was
-//! deleted) makes every certificate anew, and pods follow because the build step stamps them with
-//! the authority.
+//! Certificates have no expiry that would need rotation. Deleting the CA Secret generates a new CA
+//! and reissues every certificate. The pods then restart, because their template has the CA's hash
+//! as an annotation.
 
 use std::collections::BTreeMap;
 
@@ -22,10 +22,10 @@ const TLS_CERT: &str = "tls.crt";
 const TLS_KEY: &str = "tls.key";
 pub const CLUSTER_KEY: &str = "cluster.key";
 
-/// Everything secret that the build step puts into Secrets.
+/// The key material that the build step puts into Secrets.
 #[derive(Debug)]
 pub struct Credentials {
-    /// Hash of the authority's certificate; changes when the authority does.
+    /// Hash of the CA certificate.
     pub authority: String,
     pub cluster_key: String,
     pub mds: Identity,
@@ -38,21 +38,23 @@ pub struct Credentials {
     pub operator: Identity,
 }
 
-/// Keys could not be read, made or stored.
+/// Keys could not be read, generated or stored.
 #[derive(Debug, Error)]
 pub enum CredentialsError {
     #[error("issue a certificate for {0}")]
     Issue(String, #[source] PkiError),
-    #[error("store the authority in Secret {name}")]
+    #[error("store the CA in Secret {name}")]
     StoreAuthority { name: String, source: kube::Error },
     #[error(transparent)]
     Foreign(#[from] Foreign),
-    #[error("Secret {name} has no readable {key}: restore it, or delete the Secret for a new one")]
+    #[error(
+        "Secret {name} has no readable {key}: restore it, or delete the Secret to generate a new CA"
+    )]
     Damaged { name: String, key: &'static str },
 }
 
-/// Gives the authority kept in Secret `name`, made first if there is none. Two operators that
-/// race end up with the same one: it is created, never overwritten.
+/// Returns the CA stored in Secret `name`, generating it if needed. The Secret is created but never
+/// overwritten, so racing operators end up with the same CA.
 pub async fn ensure_authority(
     client: &Client,
     namespace: &str,
@@ -65,7 +67,7 @@ pub async fn ensure_authority(
     }
     let store = |source| CredentialsError::StoreAuthority { name: name.into(), source };
     let authority = Authority::generate(name)
-        .map_err(|source| CredentialsError::Issue(format!("authority {name}"), source))?;
+        .map_err(|source| CredentialsError::Issue(format!("CA {name}"), source))?;
     let secret = Secret {
         metadata: ObjectMeta {
             name: Some(name.into()),
@@ -91,7 +93,7 @@ pub async fn ensure_authority(
     }
 }
 
-/// The authority that `secret` holds.
+/// Parses the CA in `secret`.
 pub fn read_authority(name: &str, secret: &Secret) -> Result<Authority, CredentialsError> {
     let damaged = |key| CredentialsError::Damaged { name: name.into(), key };
     let cert = text(secret, TLS_CERT).ok_or_else(|| damaged(TLS_CERT))?;
@@ -99,7 +101,7 @@ pub fn read_authority(name: &str, secret: &Secret) -> Result<Authority, Credenti
     Ok(Authority::from_pem(&cert, &key))
 }
 
-/// Collects all credentials of the cluster: kept where `observed` has them under this authority.
+/// Collects the cluster's credentials, reusing those in `observed` that this CA issued.
 pub fn gather_credentials(
     key: &ClusterKey,
     authority: &Authority,
@@ -169,7 +171,7 @@ pub fn tls_data(identity: &Identity) -> BTreeMap<String, ByteString> {
     ])
 }
 
-/// Text as a Secret holds it.
+/// Converts text to a Secret value.
 pub fn bytes(text: &str) -> ByteString {
     ByteString(text.as_bytes().to_vec())
 }

@@ -1,4 +1,4 @@
-//! Reads what a reconciliation looks at besides the CurveCluster itself. Decides nothing.
+//! Reads the objects that a reconciliation needs besides the CurveCluster itself.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use thiserror::Error;
 use super::names::{ANNOTATION_NODE, ClusterKey};
 use crate::crd::CurvePool;
 
-/// Everything that was there when the reconciliation began.
+/// The state of the API server at the start of a reconciliation.
 #[derive(Debug, Default)]
 pub struct Observed {
     pub nodes: Vec<Node>,
@@ -22,16 +22,16 @@ pub struct Observed {
     pub pods: Vec<Pod>,
     /// CurvePools that refer to this cluster.
     pub pools: Vec<CurvePool>,
-    /// This cluster's Secrets with keys in its namespace, by name.
+    /// This cluster's CA and certificate Secrets in its own namespace, by name.
     pub secrets: BTreeMap<String, Secret>,
     /// Connection Secrets of this cluster in the operator's namespace, by name.
     pub connections: BTreeMap<String, Secret>,
-    /// Who may read the connections.
+    /// Roles that grant access to the connection Secrets.
     pub roles: Vec<Role>,
     pub role_bindings: Vec<RoleBinding>,
 }
 
-/// The API server did not answer a read.
+/// A failed read from the API server.
 #[derive(Debug, Error)]
 #[error("read {what}")]
 pub struct DereferenceError {
@@ -53,7 +53,7 @@ pub async fn dereference(
     let mut own_secrets = BTreeMap::new();
     for name in named {
         let secret = secrets.get_opt(&name).await.map_err(at("a Secret of the cluster"))?;
-        // One of somebody else is as good as none here; it is refused before anything is applied.
+        // Ignore a Secret with another owner here; `apply` refuses it before writing anything.
         let own = secret.filter(|secret| key.owns(secret));
         own_secrets.extend(own.map(|secret| (name, secret)));
     }

@@ -1,4 +1,4 @@
-//! What the metadata service says, reduced to the questions that the controllers ask. Pure.
+//! Derives health information from the status that the MDS reports. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,16 +8,16 @@ use curve_wire::proto::{ClusterStatus, DeviceStatus};
 use super::build::Disruptions;
 use crate::crd::CopysetCounts;
 
-/// The answer of the metadata service, or why there is none.
-pub type Engine = Result<ClusterStatus, String>;
+/// The status reported by the MDS, or the error from querying it.
+pub type EngineStatus = Result<ClusterStatus, String>;
 
-/// Metaservers are devices too, of a class of their own.
+/// Excludes metaservers, which the MDS lists as devices of their own class.
 pub fn chunkservers(status: &ClusterStatus) -> impl Iterator<Item = &DeviceStatus> {
     status.devices.iter().filter(|device| device.device_class != METADATA_CLASS)
 }
 
-/// Chunkservers by process name. A device that was wiped leaves an entry of the same name behind;
-/// the one that is up speaks for both.
+/// Chunkservers by process name. A wiped device leaves a stale entry with the same name; the entry
+/// that is up wins.
 fn by_name(status: &ClusterStatus) -> BTreeMap<&str, &DeviceStatus> {
     let mut devices = BTreeMap::new();
     for device in chunkservers(status) {
@@ -29,7 +29,7 @@ fn by_name(status: &ClusterStatus) -> BTreeMap<&str, &DeviceStatus> {
     devices
 }
 
-/// Whether a chunkserver's absence harms nothing any more: its replicas were all made anew.
+/// Whether the chunkserver is marked out and all its replicas were rebuilt elsewhere.
 fn is_replaced(device: &DeviceStatus) -> bool {
     device.out && device.replicas == 0
 }
@@ -39,13 +39,13 @@ pub fn registered(status: &ClusterStatus) -> BTreeSet<String> {
     status.devices.iter().map(|device| device.name.clone()).collect()
 }
 
-/// Names of chunkservers that serve.
+/// Names of chunkservers that are up.
 pub fn up(status: &ClusterStatus) -> BTreeSet<String> {
     let devices = by_name(status);
     devices.iter().filter(|(_, device)| device.up).map(|(name, _)| (*name).to_owned()).collect()
 }
 
-/// Names and silence in milliseconds of chunkservers that do not serve.
+/// Chunkservers that are down, with the milliseconds since their last heartbeat.
 pub fn down(status: &ClusterStatus) -> BTreeMap<String, u64> {
     let devices = by_name(status);
     let down = devices.iter().filter(|(_, device)| !device.up);
@@ -67,7 +67,7 @@ pub fn copysets(status: &ClusterStatus) -> CopysetCounts {
     }
 }
 
-/// Why no further process may be stopped now, or nothing if the cluster can bear it.
+/// Why it is unsafe to stop another process now, or `None` if it is safe.
 pub fn reason_not_to_stop(status: &ClusterStatus) -> Option<String> {
     let mds_down: Vec<&str> =
         status.mds.iter().filter(|mds| !mds.up).map(|mds| mds.name.as_str()).collect();
@@ -77,7 +77,10 @@ pub fn reason_not_to_stop(status: &ClusterStatus) -> Option<String> {
     let CopysetCounts { whole, degraded, unavailable } = copysets(status);
     if degraded + unavailable > 0 {
         let all = whole + degraded + unavailable;
-        return Some(format!("{} of {all} copysets are not whole", degraded + unavailable));
+        return Some(format!(
+            "{} of {all} copysets are not fully replicated",
+            degraded + unavailable
+        ));
     }
     let replaced = replaced(status);
     let missing: Vec<String> =
@@ -88,12 +91,12 @@ pub fn reason_not_to_stop(status: &ClusterStatus) -> Option<String> {
     Some(format!("chunkserver {} is down", missing.join(", ")))
 }
 
-/// How many pods a drain may take. `known` says whether the cluster has ever served.
-pub fn plan_disruptions(engine: &Engine, known: bool) -> Disruptions {
+/// How many pods a node drain may evict. `known` is whether the MDS has ever reported a status.
+pub fn plan_disruptions(engine: &EngineStatus, known: bool) -> Disruptions {
     let (one, replaced) = match engine {
         Err(_) => (u32::from(!known), 0),
         Ok(status) if reason_not_to_stop(status).is_some() => (0, 0),
-        // The budget counts a pod that is gone for good as unavailable: allow for it.
+        // The budget counts a permanently lost pod as unavailable, so add one for each.
         Ok(status) => (1, replaced(status).len() as u32),
     };
     Disruptions { mds: 1, metaservers: one, chunkservers: one + replaced }

@@ -1,16 +1,16 @@
-//! Names and labels of everything that belongs to a cluster, in one place, since the CSI driver,
-//! the command line and a second run of the operator must arrive at the same ones.
+//! Names and labels of a cluster's objects. They must be stable: the CSI driver, the CLI and later
+//! runs of the operator derive the same ones.
 
 use std::collections::BTreeMap;
 
 use kube::{Resource, ResourceExt};
 use thiserror::Error;
 
-use super::validate::{Kept, SetRole, ValidatedCluster, ValidatedSet};
+use super::validate::{SetRole, ValidatedCluster, ValidatedSet, VolumeKind};
 
 /// Field manager of server-side apply.
 pub const FIELD_MANAGER: &str = "curve-operator";
-/// Keeps a CurveCluster until what no owner reference reaches is gone.
+/// Blocks deletion of a CurveCluster until the objects without an owner reference are cleaned up.
 pub const FINALIZER: &str = "curve.io/cluster";
 
 pub const LABEL_CLUSTER: &str = "curve.io/cluster";
@@ -19,12 +19,12 @@ pub const LABEL_NODE_SET: &str = "curve.io/node-set";
 pub const LABEL_COMPONENT: &str = "app.kubernetes.io/component";
 /// On a local volume: the node that it is bound to.
 pub const ANNOTATION_NODE: &str = "curve.io/node";
-/// Ends the name of a local volume that holds a log; see `ValidatedCluster::volume_name`.
+/// Name suffix of a local WAL volume; see `ValidatedCluster::volume_name`.
 const LOG_SUFFIX: &str = ".log";
 pub const LABEL_HOSTNAME: &str = "kubernetes.io/hostname";
 pub const LABEL_ZONE: &str = "topology.kubernetes.io/zone";
 
-/// Ports of the process contract.
+/// Ports that the servers listen on.
 pub const MDS_GRPC_PORT: u16 = 7100;
 pub const MDS_RAFT_PORT: u16 = 7101;
 pub const MDS_METRICS_PORT: u16 = 7109;
@@ -38,12 +38,12 @@ pub struct ClusterKey {
     pub name: String,
 }
 
-/// An object that somebody else made under a name that the cluster needs: it is neither read, nor
-/// changed, nor deleted.
+/// An object that has a name the cluster needs but belongs to another owner. The operator never
+/// uses, modifies or deletes it.
 #[derive(Debug, Error)]
 #[error(
-    "{kind} {name} belongs to {owner}: rename one of the two; what belongs to this cluster has the \
-     labels {labels}"
+    "{kind} {name} belongs to {owner}: rename the object or this cluster; objects of this cluster \
+     have the labels {labels}"
 )]
 pub struct Foreign {
     kind: String,
@@ -99,12 +99,12 @@ impl ClusterKey {
         format!("{}-chunkserver-tls", self.name)
     }
 
-    /// What a person or `kubectl exec` needs to use the command line.
+    /// Credentials for the CLI, used by administrators and `kubectl exec`.
     pub fn admin_secret(&self) -> String {
         format!("{}-admin", self.name)
     }
 
-    /// In the operator's namespace; also the name of the Role over it.
+    /// In the operator's namespace. Also the name of the Role that grants access to it.
     pub fn csi_secret(&self) -> String {
         format!("curve-{}-{}-csi", self.namespace, self.name)
     }
@@ -114,7 +114,7 @@ impl ClusterKey {
         format!("curve-{}-{}-node-{node}", self.namespace, self.name)
     }
 
-    /// In the operator's namespace: the Role over the Secrets of all nodes.
+    /// In the operator's namespace. Grants access to the connection Secrets of all nodes.
     pub fn node_role(&self) -> String {
         format!("curve-{}-{}-node", self.namespace, self.name)
     }
@@ -124,7 +124,7 @@ impl ClusterKey {
         format!("{}-{}", self.namespace, self.name)
     }
 
-    /// Labels that find everything of this cluster, in any namespace.
+    /// Labels that identify this cluster's objects in any namespace.
     pub fn labels(&self) -> BTreeMap<String, String> {
         BTreeMap::from([
             ("app.kubernetes.io/name".into(), "curve".into()),
@@ -135,7 +135,7 @@ impl ClusterKey {
         ])
     }
 
-    /// Whether an object is this cluster's. The operator labels what it makes at creation.
+    /// Whether an object belongs to this cluster, according to the labels set at its creation.
     pub fn owns(&self, object: &impl Resource) -> bool {
         owner(object.labels()) == [Some(&self.namespace), Some(&self.name)]
     }
@@ -173,7 +173,7 @@ impl ValidatedCluster {
             .collect()
     }
 
-    /// What the selector of a set's StatefulSet matches; immutable, so as little as possible.
+    /// Selector of a set's StatefulSet. Selectors are immutable, so it is kept minimal.
     pub fn set_selector(&self, set: &ValidatedSet) -> BTreeMap<String, String> {
         let mut labels = BTreeMap::from([
             (LABEL_CLUSTER.into(), self.name.clone()),
@@ -191,13 +191,13 @@ impl ValidatedCluster {
         labels
     }
 
-    /// Cluster-scoped name of a local volume of a pod. Neither a namespace nor a pod that we make
-    /// has a dot, so the name is unique.
-    pub fn volume_name(&self, set: &ValidatedSet, kept: Kept, ordinal: u32) -> String {
+    /// Cluster-scoped name of a pod's local volume. It is unique because neither namespaces nor our
+    /// pod names contain dots.
+    pub fn volume_name(&self, set: &ValidatedSet, kind: VolumeKind, ordinal: u32) -> String {
         let name = format!("curve.{}.{}", self.namespace, self.pod_name(set, ordinal));
-        match kept {
-            Kept::Data => name,
-            Kept::Log => name + LOG_SUFFIX,
+        match kind {
+            VolumeKind::Data => name,
+            VolumeKind::Log => name + LOG_SUFFIX,
         }
     }
 
@@ -206,27 +206,27 @@ impl ValidatedCluster {
         format!("{base}/{}/{}", self.key().host_directory(), self.pod_name(set, ordinal))
     }
 
-    /// Name of the claim that the StatefulSet makes for a pod.
-    pub fn claim_name(&self, set: &ValidatedSet, kept: Kept, ordinal: u32) -> String {
-        format!("{}-{}", claim_template(&set.role, kept), self.pod_name(set, ordinal))
+    /// Name of the claim that the StatefulSet creates for a pod.
+    pub fn claim_name(&self, set: &ValidatedSet, kind: VolumeKind, ordinal: u32) -> String {
+        format!("{}-{}", claim_template(&set.role, kind), self.pod_name(set, ordinal))
     }
 }
 
-/// Of a local volume that holds a log: the name of the one that holds the data.
+/// Maps the name of a WAL volume to the name of its data volume.
 pub fn data_volume_of(log_volume: &str) -> Option<&str> {
     log_volume.strip_suffix(LOG_SUFFIX)
 }
 
 /// Name of the volume in the pod, and first part of the claim's name.
-pub fn claim_template(role: &SetRole, kept: Kept) -> &'static str {
-    match (kept, role) {
-        (Kept::Log, _) => "log",
-        (Kept::Data, SetRole::Mds | SetRole::Metaserver) => "data",
-        (Kept::Data, SetRole::Chunkserver { .. }) => "device",
+pub fn claim_template(role: &SetRole, kind: VolumeKind) -> &'static str {
+    match (kind, role) {
+        (VolumeKind::Log, _) => "log",
+        (VolumeKind::Data, SetRole::Mds | SetRole::Metaserver) => "data",
+        (VolumeKind::Data, SetRole::Chunkserver { .. }) => "device",
     }
 }
 
-/// 64-bit FNV-1a in hexadecimal: a short name for a long one, the same in every version.
+/// 64-bit FNV-1a in hexadecimal. Used in object names, so it must never change.
 pub fn short_hash(text: &str) -> String {
     let hash = text.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)

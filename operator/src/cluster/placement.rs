@@ -1,9 +1,9 @@
 //! Decides which node a pod with local storage belongs to. Pure.
 //!
-//! A binding is for good: the data lies there. So a pod is bound only to a node that is ready
-//! now, nodes that should exist but are not ready are waited for rather than doubled up on, and
-//! bindings made before are never changed. One exception: an MDS can start anew anywhere, since it
-//! copies everything from its peers, so it does not have to wait for a node that is gone.
+//! A binding is permanent, because the pod's data is on that node. A pod is therefore bound only to
+//! a ready node, an unready node is waited for instead of doubling up on another, and existing
+//! bindings never change. The exception is the MDS: it can restart empty on any node and copy its
+//! state from its peers, so it need not wait for a lost node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,7 +20,7 @@ use super::validate::{SetRole, ValidatedSet};
 /// pool of three replicas by host could not be formed.
 const DISTINCT_NODES_MIN: u32 = curve_types::REPLICAS_MIN;
 
-/// Node names in a message; a condition must stay readable on a cluster of a thousand nodes.
+/// Maximum number of node names in a message, to keep conditions readable on large clusters.
 const NAMES_SHOWN: usize = 8;
 
 /// Ordinal of a pod -> name of its node.
@@ -29,9 +29,9 @@ pub type Bindings = BTreeMap<u32, String>;
 /// The result of planning one set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SetPlacement {
-    /// Old and new bindings. An ordinal that has lost its volume, and finds no node, is missing.
+    /// Existing and new bindings. Ordinals for which no node was found are absent.
     pub bindings: Bindings,
-    /// Why there are fewer than wanted.
+    /// Why not all pods were placed.
     pub shortage: Option<String>,
 }
 
@@ -53,31 +53,31 @@ pub fn plan_placement(set: &ValidatedSet, bound: &Bindings, nodes: &[Node]) -> S
     SetPlacement { bindings, shortage }
 }
 
-/// The first pod of `set` whose node has not been ready for `patience`, or was deleted, while a
-/// node without one is ready.
+/// Returns the first ordinal whose node was deleted or has been unready for `timeout`, provided
+/// that another node can take the pod.
 pub fn stranded(
     set: &ValidatedSet,
     bound: &Bindings,
     nodes: &[Node],
-    patience: Duration,
+    timeout: Duration,
     now: Timestamp,
 ) -> Option<u32> {
     let is_gone = |name: &String| {
         let node = nodes.iter().find(|node| node.metadata.name.as_ref() == Some(name));
-        node.is_none_or(|node| !is_ready(node) && unready_for(node, now) >= patience)
+        node.is_none_or(|node| !is_ready(node) && unready_for(node, now) >= timeout)
     };
     let (ordinal, _) = bound.iter().find(|(_, node)| is_gone(node))?;
     let candidates: Vec<Candidate> = nodes.iter().filter_map(|n| candidate(set, n)).collect();
     best_node(&candidates, bound, per_node_max(set, candidates.len())).map(|_| *ordinal)
 }
 
-/// Whether the node is not ready, or no longer there.
-pub fn is_away(name: &str, nodes: &[Node]) -> bool {
+/// Whether the node is not ready or was deleted.
+pub fn is_down(name: &str, nodes: &[Node]) -> bool {
     let node = nodes.iter().find(|node| node.metadata.name.as_deref() == Some(name));
     !node.is_some_and(is_ready)
 }
 
-/// Since when the node's readiness is what it is; nothing if it never said.
+/// Time since the node's Ready condition last changed; zero if it has none.
 fn unready_for(node: &Node, now: Timestamp) -> Duration {
     let conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
     let since =
@@ -106,23 +106,23 @@ fn candidate(set: &ValidatedSet, node: &Node) -> Option<Candidate> {
     })
 }
 
-/// Why the placement of `set` rules out `node`: labels that it lacks, taints that it has.
+/// Why the placement of `set` excludes `node`: missing labels and untolerated taints.
 fn obstacles(set: &ValidatedSet, node: &Node) -> Vec<String> {
     let lacking = set.node_selector.iter().filter(|(key, value)| {
         let there = node.labels().get(*key);
         there != Some(*value)
     });
     let taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
-    let repelling = taints.filter(|taint| !repels_not(taint, &set.tolerations));
-    let repelling = repelling.map(|taint| {
+    let untolerated = taints.filter(|taint| !is_tolerated(taint, &set.tolerations));
+    let untolerated = untolerated.map(|taint| {
         let value = taint.value.as_ref().map(|value| format!("={value}")).unwrap_or_default();
         format!("taint {}{value}:{}", taint.key, taint.effect)
     });
-    lacking.map(|(key, value)| format!("no label {key}={value}")).chain(repelling).collect()
+    lacking.map(|(key, value)| format!("no label {key}={value}")).chain(untolerated).collect()
 }
 
-/// Which pods of `set` would find no node at all, since its placement rules out the one that has
-/// their data.
+/// Describes the pods of `set` that would be unschedulable because its placement excludes the node
+/// that stores their data.
 pub fn misfits(set: &ValidatedSet, bound: &Bindings, nodes: &[Node]) -> Option<String> {
     let pods = bound.iter().filter_map(|(ordinal, name)| {
         let node = nodes.iter().find(|node| node.metadata.name.as_ref() == Some(name))?;
@@ -133,12 +133,13 @@ pub fn misfits(set: &ValidatedSet, bound: &Bindings, nodes: &[Node]) -> Option<S
     let pods: Vec<String> = pods.collect();
     let pods: Vec<&str> = pods.iter().map(String::as_str).collect();
     let set = set.role.suffix();
-    (!pods.is_empty())
-        .then(|| format!("the placement of {set} rules out nodes with its data: {}", list(&pods)))
+    (!pods.is_empty()).then(|| {
+        format!("the placement of {set} excludes nodes that store its data: {}", list(&pods))
+    })
 }
 
-/// What a pod with local storage tolerates besides what the spec says: it cannot go elsewhere, so
-/// evicting it from a node that comes back only costs time.
+/// Extra tolerations for pods with local storage. Such a pod cannot move, so evicting it from an
+/// unreachable node only delays recovery when the node returns.
 pub fn local_tolerations() -> [Toleration; 2] {
     ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"].map(|key| Toleration {
         key: Some(key.into()),
@@ -148,7 +149,7 @@ pub fn local_tolerations() -> [Toleration; 2] {
     })
 }
 
-/// `set` with the placement that its StatefulSet has now, if that is another one.
+/// Returns `set` with the placement of its live StatefulSet, if that differs.
 pub fn with_old_placement(set: &ValidatedSet, live: &StatefulSet) -> Option<ValidatedSet> {
     let pod = live.spec.as_ref()?.template.spec.as_ref()?;
     let of_the_spec = |tolerations: &[Toleration]| -> Vec<Toleration> {
@@ -171,9 +172,9 @@ pub fn is_ready(node: &Node) -> bool {
     conditions.into_iter().any(|c| c.type_ == "Ready" && c.status == "True")
 }
 
-/// Whether a pod with these tolerations may stay on a node with this taint. Taints that Kubernetes
-/// itself sets while a node is unready do not count: readiness is looked at separately.
-fn repels_not(taint: &Taint, tolerations: &[Toleration]) -> bool {
+/// Whether a pod with these tolerations may run on a node with this taint. Ignores the taints that
+/// Kubernetes sets for node conditions, because readiness is checked separately.
+fn is_tolerated(taint: &Taint, tolerations: &[Toleration]) -> bool {
     if taint.effect == "PreferNoSchedule" || taint.key.starts_with("node.kubernetes.io/") {
         return true;
     }
@@ -222,14 +223,14 @@ fn explain(set: &ValidatedSet, placed: u32, candidates: &[Candidate], nodes: &[N
         SetRole::Metaserver | SetRole::Chunkserver { .. } => set.count.min(DISTINCT_NODES_MIN),
     };
     let mut text = format!(
-        "{placed} of {} pods of {} are placed: {} nodes can be used, {needed} different ones are \
-         needed",
+        "{placed} of {} pods of {} are placed: {} nodes can be used, {needed} distinct nodes are \
+         required",
         set.count,
         set.role.suffix(),
         usable,
     );
     if !waiting.is_empty() {
-        text += &format!("; waiting for {} (not ready; cordon to do without)", list(&waiting));
+        text += &format!("; waiting for {} (not ready; cordon to skip)", list(&waiting));
     }
     if !others.is_empty() {
         text += &format!("; not usable (cordoned, tainted or not selected): {}", list(&others));

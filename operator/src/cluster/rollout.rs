@@ -1,10 +1,10 @@
 //! Decides which pod to restart next after a change of the spec. Pure.
 //!
-//! One pod at a time, the next only when every pod is ready and the cluster is whole again. A pod
-//! that cannot start (image missing, crash loop) is replaced at once: it serves nothing, and
-//! waiting for it would make a mistake in the spec impossible to correct. A pod that was updated
-//! and is not ready stops everything, however long that takes: the spec is the likely cause, and
-//! what rebuilds its data elsewhere must not let the same spec take the next pod.
+//! Pods restart one at a time, and only while every pod is ready and all copysets are fully
+//! replicated. An outdated pod that cannot start (missing image, crash loop) is replaced
+//! immediately: it serves nothing, and waiting for it would make a bad spec impossible to fix. An
+//! updated pod that is not ready blocks the rollout indefinitely, even after its replicas are
+//! rebuilt elsewhere: the new spec is the likely cause and would break the next pod too.
 
 use std::collections::BTreeSet;
 
@@ -13,13 +13,13 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::ResourceExt;
 
-use super::health::{self, Engine};
+use super::health::{self, EngineStatus};
 
-/// A chunkserver that was silent for so long before its pod was made was dead before the spec
-/// changed, say of its disk: more than the old pod takes to stop and the new one to be made.
+/// A chunkserver whose last heartbeat precedes its pod's creation by this much had failed before
+/// the spec changed, for example from a bad disk. Longer than it takes to replace a pod.
 const DEAD_BEFORE: SignedDuration = SignedDuration::from_secs(180);
-/// What kubelet says of a container that only another spec can help.
-const HOPELESS: [&str; 8] = [
+/// Container waiting reasons that need a change of the spec to resolve.
+const STUCK_REASONS: [&str; 8] = [
     "ErrImagePull",
     "ErrImageNeverPull",
     "ImagePullBackOff",
@@ -31,26 +31,27 @@ const HOPELESS: [&str; 8] = [
 ];
 const REVISION_LABEL: &str = "controller-revision-hash";
 
-/// What to do now.
+/// The next step of a rolling update.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RolloutStep {
     /// Every pod runs the current spec.
     Done,
     /// The StatefulSet controller has not yet seen the current template.
     Settling,
-    /// Evict this pod; its StatefulSet starts it anew.
+    /// Evict this pod; its StatefulSet recreates it.
     Restart { pod: String },
     /// Some pods are outdated, and nothing may be restarted yet.
     Wait { reason: String },
 }
 
-/// The next step for the pods of `sets`, which come in the order of update. `homeless` are the pods
-/// whose node is away, which no spec is to blame for. Every pod must have been ready for `settle`.
+/// Plans the next step for `sets`, given in update order. `on_down_nodes` names the pods whose node is
+/// down, so that the spec is not the cause of their failure. Every pod must have been ready for
+/// `settle` before the next one restarts.
 pub fn plan_rollout(
     sets: &[StatefulSet],
     pods: &[Pod],
-    engine: &Engine,
-    homeless: &BTreeSet<String>,
+    engine: &EngineStatus,
+    on_down_nodes: &BTreeSet<String>,
     settle: SignedDuration,
     now: Timestamp,
 ) -> RolloutStep {
@@ -72,38 +73,38 @@ pub fn plan_rollout(
         let age = pod.made.map(|made| now.duration_since(made));
         silent.zip(age).is_some_and(|(silent, age)| silent > age + DEAD_BEFORE)
     };
-    let done_without = |pod: &PodView| {
-        let blameless = !pod.updated || homeless.contains(&pod.name) || was_dead(pod);
-        replaced.contains(&pod.name) && blameless
+    let is_expendable = |pod: &PodView| {
+        let unrelated_to_spec = !pod.updated || on_down_nodes.contains(&pod.name) || was_dead(pod);
+        replaced.contains(&pod.name) && unrelated_to_spec
     };
-    // Before the health of the cluster, which only tells the consequence.
+    // Check this before cluster health, so that the reason names the cause, not the symptom.
     let missing: Vec<PodView> = sets.iter().flat_map(|set| missing(set, &views)).collect();
     let mut updated = views.iter().chain(&missing).filter(|pod| pod.updated);
-    if let Some(pod) = updated.find(|pod| pod.ready_since.is_none() && !done_without(pod)) {
-        return wait(format!("{} has the current spec and is not ready", pod.name));
+    if let Some(pod) = updated.find(|pod| pod.ready_since.is_none() && !is_expendable(pod)) {
+        return wait(format!("{} is updated but not ready", pod.name));
     }
     let status = match engine {
         Ok(status) => status,
-        Err(error) => return wait(format!("the metadata service does not answer: {error}")),
+        Err(error) => return wait(format!("the MDS is unreachable: {error}")),
     };
     if let Some(reason) = health::reason_not_to_stop(status) {
         return wait(reason);
     }
-    let mut needed = views.iter().filter(|pod| !done_without(pod));
-    if let Some(reason) = needed.find_map(|pod| pod.unsettled(settle, now)) {
+    let mut needed = views.iter().filter(|pod| !is_expendable(pod));
+    if let Some(reason) = needed.find_map(|pod| pod.reason_not_settled(settle, now)) {
         return wait(reason);
     }
-    // The leader of the metadata service last: each restart of a leader costs an election.
+    // Restart the MDS leader last, because each leader restart costs an election.
     let leader = status.mds.iter().find(|mds| mds.leader).map(|mds| mds.name.as_str());
     outdated.sort_by_key(|pod| (pod.order, leader == Some(pod.name.as_str())));
-    // One on a node that is away stops only when the node is back.
+    // A pod on an unreachable node stays Terminating until the node returns.
     match outdated.iter().find(|pod| !pod.terminating) {
         Some(pod) => RolloutStep::Restart { pod: pod.name.clone() },
         None => wait(format!("{} is stopping", outdated[0].name)),
     }
 }
 
-/// Names of pods of `set` that run its current revision.
+/// Number of pods of `set` that run its current revision.
 pub fn updated_pods(set: &StatefulSet, pods: &[Pod]) -> usize {
     views(set, pods).iter().filter(|pod| pod.updated && !pod.terminating).count()
 }
@@ -115,7 +116,7 @@ fn wait(reason: impl Into<String>) -> RolloutStep {
 struct PodView {
     name: String,
     made: Option<Timestamp>,
-    /// Name of the set for sorting: the metadata service before chunkservers.
+    /// Sort key: true for chunkservers, which restart after the MDS and the metaservers.
     order: bool,
     updated: bool,
     terminating: bool,
@@ -124,7 +125,7 @@ struct PodView {
 }
 
 impl PodView {
-    fn unsettled(&self, settle: SignedDuration, now: Timestamp) -> Option<String> {
+    fn reason_not_settled(&self, settle: SignedDuration, now: Timestamp) -> Option<String> {
         match self.ready_since {
             _ if self.terminating => Some(format!("{} is stopping", self.name)),
             None => Some(format!("{} is not ready", self.name)),
@@ -161,7 +162,7 @@ fn views(set: &StatefulSet, pods: &[Pod]) -> Vec<PodView> {
     views
 }
 
-/// Pods that `set` should have and has not: the next to be made, by the current template.
+/// Pods of `set` that do not exist yet. They will be created from the current template.
 fn missing(set: &StatefulSet, views: &[PodView]) -> Vec<PodView> {
     let wanted = set.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(0);
     let names = (0..wanted).map(|ordinal| format!("{}-{ordinal}", set.name_any()));
@@ -189,7 +190,7 @@ fn ready_since(pod: &Pod) -> Option<Timestamp> {
     Some(ready.last_transition_time.as_ref().map_or(Timestamp::MIN, |time| time.0))
 }
 
-/// Whether a container waits for something that will not come by itself.
+/// Whether the pod is unschedulable or a container cannot start.
 fn is_stuck(pod: &Pod) -> bool {
     let containers =
         pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
@@ -199,7 +200,7 @@ fn is_stuck(pod: &Pod) -> bool {
         .iter()
         .flat_map(|status| status.conditions.iter().flatten())
         .any(|c| c.type_ == "PodScheduled" && c.status == "False");
-    unscheduled || waiting.into_iter().any(|reason| HOPELESS.contains(&reason))
+    unscheduled || waiting.into_iter().any(|reason| STUCK_REASONS.contains(&reason))
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Sums up a reconciliation as the status of the CurveCluster, and the events that the change
-//! from the last status deserves. Pure.
+//! Computes the CurveCluster's status from the result of a reconciliation, and the events for each
+//! status change. Pure.
 
 mod events;
 
@@ -13,7 +13,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::ResourceExt;
 
-use super::health::{self, Engine};
+use super::health::{self, EngineStatus};
 use super::rollout::{self, RolloutStep};
 use super::validate::{Invalid, ValidatedCluster};
 use crate::condition::{ConditionState, set_condition, whole_seconds};
@@ -21,62 +21,67 @@ use crate::crd::{CopysetCounts, CurveClusterStatus, NodeSetStatus, VersionCount}
 
 pub use events::{Notice, plan_events};
 
-/// What every status is made of, also that of a reconciliation that failed.
+/// Inputs to every status, including that of a failed reconciliation.
 #[derive(Clone, Copy, Debug)]
-pub struct Look<'a> {
+pub struct StatusContext<'a> {
     pub generation: Option<i64>,
     pub old: &'a CurveClusterStatus,
-    pub engine: &'a Engine,
+    pub engine: &'a EngineStatus,
     pub now: Timestamp,
 }
 
-/// What the status of a reconciliation that came through is made of.
+/// Inputs to the status of a successful reconciliation.
 #[derive(Debug)]
 pub struct StatusInputs<'a> {
-    pub look: Look<'a>,
+    pub context: StatusContext<'a>,
     pub stateful_sets: &'a [StatefulSet],
     pub pods: &'a [Pod],
-    /// Sets that have no place for all their pods.
+    /// One message for each set that lacks nodes.
     pub shortages: &'a [String],
-    /// Sets whose placement rules out nodes with their data.
+    /// One message for each set whose placement excludes nodes that store its data.
     pub misfits: &'a [String],
-    /// Why the metadata service does not take `spec.scrub`.
+    /// Why the MDS rejected `spec.scrub`.
     pub scrub_refused: Option<&'a str>,
     pub rollout: &'a RolloutStep,
 }
 
 /// The status of a cluster whose spec is valid.
 pub fn summarize(cluster: &ValidatedCluster, inputs: &StatusInputs<'_>) -> CurveClusterStatus {
-    let look = &inputs.look;
+    let context = &inputs.context;
     let old = CurveClusterStatus {
-        observed_generation: look.generation,
+        observed_generation: context.generation,
         node_sets: node_sets(cluster, inputs),
-        ..look.old.clone()
+        ..context.old.clone()
     };
-    let mut status = take_engine(old, look, Some(cluster.out_after));
+    let mut status = with_engine_status(old, context, Some(cluster.out_after));
     let progressing = progressing(cluster, inputs);
     status.phase = phase(&status, &progressing, inputs).into();
-    set_condition(&mut status.conditions, "Progressing", progressing, look.generation, look.now);
+    set_condition(
+        &mut status.conditions,
+        "Progressing",
+        progressing,
+        context.generation,
+        context.now,
+    );
     status
 }
 
-/// The status of a cluster whose spec cannot be carried out; what runs is left alone.
-pub fn refuse(look: &Look<'_>, invalid: &Invalid) -> CurveClusterStatus {
+/// The status of a cluster whose spec is invalid. Running pods are left unchanged.
+pub fn refuse(context: &StatusContext<'_>, invalid: &Invalid) -> CurveClusterStatus {
     let old = CurveClusterStatus {
         phase: "Failed".into(),
-        observed_generation: look.generation,
-        ..look.old.clone()
+        observed_generation: context.generation,
+        ..context.old.clone()
     };
-    let mut status = take_engine(old, look, None);
+    let mut status = with_engine_status(old, context, None);
     let state = ConditionState::no("InvalidSpec", invalid.to_string());
-    set_condition(&mut status.conditions, "Progressing", state, look.generation, look.now);
+    set_condition(&mut status.conditions, "Progressing", state, context.generation, context.now);
     status
 }
 
-/// The status when a reconciliation stopped half-way: what runs goes on running, and the reason is
-/// there to be read.
-pub fn interrupted(look: &Look<'_>, error: &str) -> CurveClusterStatus {
-    let mut status = take_engine(look.old.clone(), look, None);
+/// The status after a failed reconciliation. The Progressing condition reports the error.
+pub fn interrupted(context: &StatusContext<'_>, error: &str) -> CurveClusterStatus {
+    let mut status = with_engine_status(context.old.clone(), context, None);
     status.phase = match status.phase.as_str() {
         "" | "Pending" => "Pending",
         "Ready" if is_available(&status) => "Ready",
@@ -84,7 +89,7 @@ pub fn interrupted(look: &Look<'_>, error: &str) -> CurveClusterStatus {
     }
     .into();
     let state = ConditionState::yes("ReconcileError", error);
-    set_condition(&mut status.conditions, "Progressing", state, look.generation, look.now);
+    set_condition(&mut status.conditions, "Progressing", state, context.generation, context.now);
     status
 }
 
@@ -105,28 +110,32 @@ pub fn deleting(
     status
 }
 
-/// `status` with what the metadata service says now, or that it is silent, and with the conditions
-/// that follow from that alone. `out_after` is absent where the spec may not be the running one.
-fn take_engine(
+/// Updates `status` with the MDS's report and the conditions derived from it (Available and
+/// Degraded). `out_after` is `None` if the spec may differ from the running configuration.
+fn with_engine_status(
     mut status: CurveClusterStatus,
-    look: &Look<'_>,
+    context: &StatusContext<'_>,
     out_after: Option<Duration>,
 ) -> CurveClusterStatus {
-    match look.engine {
-        Ok(engine) => take_figures(&mut status, engine, look),
+    match context.engine {
+        Ok(engine) => update_from_engine(&mut status, engine, context),
         Err(_) => status.health = "Unknown".into(),
     }
     if !status.node_sets.is_empty() {
-        status.disks = disks(&status, look);
+        status.disks = disks(&status, context);
     }
-    let degraded = degraded(&status, look, out_after);
-    for (kind, state) in [("Available", available(look)), ("Degraded", degraded)] {
-        set_condition(&mut status.conditions, kind, state, look.generation, look.now);
+    let degraded = degraded(&status, context, out_after);
+    for (kind, state) in [("Available", available(context)), ("Degraded", degraded)] {
+        set_condition(&mut status.conditions, kind, state, context.generation, context.now);
     }
     status
 }
 
-fn take_figures(status: &mut CurveClusterStatus, engine: &ClusterStatus, look: &Look<'_>) {
+fn update_from_engine(
+    status: &mut CurveClusterStatus,
+    engine: &ClusterStatus,
+    context: &StatusContext<'_>,
+) {
     status.health = match engine.health() {
         Health::Ok => "OK",
         Health::Warn => "Warn",
@@ -161,20 +170,19 @@ fn take_figures(status: &mut CurveClusterStatus, engine: &ClusterStatus, look: &
     status.down = health::down(engine)
         .into_iter()
         .map(|(name, silent_ms)| {
-            // The time first seen stays: a device that was silent when the metadata service
-            // restarted would otherwise seem to have failed just then.
-            let seen = look.old.down.get(&name).cloned();
+            // Keep the first observed time. After an MDS restart, a device that was already down
+            // would otherwise appear to have just failed.
+            let seen = context.old.down.get(&name).cloned();
             let silent = SignedDuration::from_millis(silent_ms.min(i64::MAX as u64) as i64);
-            let since = look.now.checked_sub(silent).unwrap_or(look.now);
+            let since = context.now.checked_sub(silent).unwrap_or(context.now);
             (name, seen.unwrap_or(Time(whole_seconds(since))))
         })
         .collect();
 }
 
-/// Chunkservers that serve, of those that the node sets want. None is ever given up: a count only
-/// grows.
-fn disks(status: &CurveClusterStatus, look: &Look<'_>) -> String {
-    let serving = look.engine.as_ref().map_or(0, |engine| health::up(engine).len());
+/// Formats chunkservers as `UP/DESIRED`. The desired count never shrinks.
+fn disks(status: &CurveClusterStatus, context: &StatusContext<'_>) -> String {
+    let serving = context.engine.as_ref().map_or(0, |engine| health::up(engine).len());
     let wanted: i32 = status.node_sets.iter().map(|set| set.count).sum();
     format!("{serving}/{wanted}")
 }
@@ -198,14 +206,14 @@ fn node_sets(cluster: &ValidatedCluster, inputs: &StatusInputs<'_>) -> Vec<NodeS
     cluster.node_sets.iter().map(describe).collect()
 }
 
-fn available(look: &Look<'_>) -> ConditionState {
-    let engine = match look.engine {
+fn available(context: &StatusContext<'_>) -> ConditionState {
+    let engine = match context.engine {
         Ok(engine) => engine,
-        Err(error) if look.old.cluster_id.is_empty() => {
-            return ConditionState::no("Starting", format!("no metadata service yet: {error}"));
+        Err(error) if context.old.cluster_id.is_empty() => {
+            return ConditionState::no("Starting", format!("the MDS is not up yet: {error}"));
         }
         Err(error) => {
-            let message = format!("the metadata service does not answer: {error}");
+            let message = format!("the MDS is unreachable: {error}");
             return ConditionState::no("MdsUnreachable", message);
         }
     };
@@ -217,14 +225,16 @@ fn available(look: &Look<'_>) -> ConditionState {
     }
     if all == 0 {
         let up = health::up(engine).len();
-        let message = format!("no pool holds data yet; {up} chunkservers are up");
+        let message = format!("no pool has copysets yet; {up} chunkservers are up");
         return ConditionState::no("NoPoolYet", message);
     }
-    ConditionState::yes("Serving", format!("{all} copysets serve"))
+    ConditionState::yes("Serving", format!("{all} copysets are available"))
 }
 
 fn is_available(status: &CurveClusterStatus) -> bool {
-    reasons(&status.conditions).get("Available").is_some_and(|condition| condition.status == "True")
+    conditions_by_type(&status.conditions)
+        .get("Available")
+        .is_some_and(|condition| condition.status == "True")
 }
 
 fn progressing(cluster: &ValidatedCluster, inputs: &StatusInputs<'_>) -> ConditionState {
@@ -246,37 +256,44 @@ fn progressing(cluster: &ValidatedCluster, inputs: &StatusInputs<'_>) -> Conditi
             return ConditionState::yes("RollingUpdate", format!("restarting {pod}"));
         }
         RolloutStep::Wait { reason } => {
-            return ConditionState::yes("WaitingForHealth", format!("update waits: {reason}"));
+            return ConditionState::yes(
+                "WaitingForHealth",
+                format!("rolling update paused: {reason}"),
+            );
         }
     }
-    let registered = inputs.look.engine.as_ref().map(health::registered).unwrap_or_default();
+    let registered = inputs.context.engine.as_ref().map(health::registered).unwrap_or_default();
     let wanted = wanted_devices(cluster);
     let missing: Vec<&str> =
         wanted.iter().filter(|name| !registered.contains(*name)).map(String::as_str).collect();
-    match (inputs.look.engine, missing.len()) {
-        (Err(_), _) => ConditionState::yes("Starting", "the metadata service is not up"),
-        (Ok(_), 0) => ConditionState::no("UpToDate", "everything runs as the spec says"),
+    match (inputs.context.engine, missing.len()) {
+        (Err(_), _) => ConditionState::yes("Starting", "the MDS is not up"),
+        (Ok(_), 0) => ConditionState::no("UpToDate", "all pods run the current spec"),
         (Ok(_), n) => ConditionState::yes(
             "Creating",
-            format!("{n} of {} processes are still to join: {}", wanted.len(), missing.join(", ")),
+            format!(
+                "{n} of {} servers have not registered yet: {}",
+                wanted.len(),
+                missing.join(", ")
+            ),
         ),
     }
 }
 
 fn degraded(
     status: &CurveClusterStatus,
-    look: &Look<'_>,
+    context: &StatusContext<'_>,
     out_after: Option<Duration>,
 ) -> ConditionState {
-    let Ok(engine) = look.engine else {
-        return ConditionState::unknown("MdsUnreachable", "the metadata service does not answer");
+    let Ok(engine) = context.engine else {
+        return ConditionState::unknown("MdsUnreachable", "the MDS is unreachable");
     };
     let counts = health::copysets(engine);
     let replaced = health::replaced(engine);
     let missing = status.down.keys().any(|name| !replaced.contains(name));
     if status.health == "OK" && !missing && counts.degraded + counts.unavailable == 0 {
         let message = format!(
-            "{} copysets are whole, {} chunkservers are up",
+            "{} copysets are fully replicated, {} chunkservers are up",
             counts.whole,
             health::up(engine).len()
         );
@@ -291,11 +308,11 @@ fn degraded(
         () if fill == Health::Warn => "PoolFillingUp",
         () => "Warning",
     };
-    ConditionState::yes(reason, describe_damage(status, engine, out_after))
+    ConditionState::yes(reason, describe_degradation(status, engine, out_after))
 }
 
-/// What is wrong, with numbers, and what a person can do.
-fn describe_damage(
+/// Describes what is degraded, with numbers and the remedy.
+fn describe_degradation(
     status: &CurveClusterStatus,
     engine: &ClusterStatus,
     out_after: Option<Duration>,
@@ -311,30 +328,30 @@ fn describe_damage(
         parts.push(format!("{unavailable} of {all} copysets have no quorum"));
     }
     if degraded > 0 {
-        parts.push(format!("{degraded} of {all} copysets have fewer replicas than wanted"));
+        parts.push(format!("{degraded} of {all} copysets are under-replicated"));
         if !status.down.is_empty() {
-            let patience = out_after
+            let timeout = out_after
                 .map_or("recovery.outAfter".into(), |time| format!("{} s", time.as_secs()));
             parts.push(format!(
-                "after {patience} without it they are made anew on other hosts that have room: add \
-                 one or bring it back"
+                "after {timeout} of downtime their replicas are rebuilt on other hosts with free \
+                 space: restore the chunkserver or add a host"
             ));
         }
     }
-    parts.extend(engine.messages.iter().map(|message| without_clock(message)));
+    parts.extend(engine.messages.iter().map(|message| strip_elapsed_time(message)));
     parts.join("; ")
 }
 
-/// Leaves out for how long something has been so: with that the status would be another one each second, and
-/// each time it is written the operator looks again.
-fn without_clock(message: &str) -> String {
+/// Strips elapsed times from an MDS message. They would change the status every second, and every
+/// status write triggers another reconciliation.
+fn strip_elapsed_time(message: &str) -> String {
     let is_clock = |c: char| c.is_ascii_digit() || c == ':';
     let mut parts = message.split(", since ");
     let first = parts.next().unwrap_or_default().to_owned();
     parts.fold(first, |text, part| text + part.trim_start_matches(is_clock))
 }
 
-/// Hours and minutes, UTC; events and conditions are read on the day they happen.
+/// Time of day in UTC. The date is omitted, since these messages are read the same day.
 fn clock_time(time: Timestamp) -> String {
     time.strftime("%H:%M:%S UTC").to_string()
 }
@@ -353,20 +370,20 @@ fn phase(
     }
 }
 
-/// Bytes as people write them in a spec.
+/// Formats bytes as a rounded Kubernetes quantity, for display.
 pub fn quantity(bytes: u64) -> String {
     curve_types::ByteSize(bytes).to_string().replace(' ', "").replace("iB", "i")
 }
 
-/// The same without loss, for objects: with a unit only where it divides.
+/// Formats bytes as an exact Kubernetes quantity, with a suffix only if it divides evenly.
 pub fn exact_quantity(bytes: u64) -> String {
     let units = [("Ti", 40), ("Gi", 30), ("Mi", 20)];
     let fitting = units.iter().find(|(_, shift)| bytes > 0 && bytes.is_multiple_of(1 << shift));
     fitting.map_or_else(|| bytes.to_string(), |(unit, shift)| format!("{}{unit}", bytes >> shift))
 }
 
-/// The conditions by type, for comparing.
-fn reasons(conditions: &[Condition]) -> BTreeMap<&str, &Condition> {
+/// Indexes conditions by type.
+fn conditions_by_type(conditions: &[Condition]) -> BTreeMap<&str, &Condition> {
     conditions.iter().map(|condition| (condition.type_.as_str(), condition)).collect()
 }
 

@@ -1,10 +1,9 @@
-//! Takes a deleted CurveCluster apart.
+//! Cleans up after a deleted CurveCluster.
 //!
-//! Retain: processes stop (the garbage collector follows the owner references), connection
-//! Secrets and the roles over them go; data, claims, volumes and keys stay. Destroy: when nothing
-//! uses the cluster and every process has stopped, a Job on each node erases the directories, then
-//! claims, volumes and keys go. `plan_teardown` decides, `carry_out` does; both are repeated until
-//! done.
+//! With `Retain`, the StatefulSets, the connection Secrets and their Roles are deleted; data,
+//! claims, volumes and keys stay. With `Destroy`, once no PersistentVolume uses the cluster and all
+//! pods have stopped, a Job on each node erases the data directories, and then claims, volumes and
+//! keys are deleted. `plan_teardown` decides and `execute` acts; both repeat until nothing is left.
 
 mod erase;
 
@@ -20,9 +19,9 @@ use kube::{Api, Client, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
+use super::dependents::{self, Scope};
 use super::dereference::Observed;
 use super::names::{ClusterKey, FIELD_MANAGER};
-use super::users::{self, Place};
 use crate::crd::{CurveCluster, DeletionPolicy};
 
 pub use erase::{EraseTarget, build_erase_job, erase_targets};
@@ -35,16 +34,16 @@ pub struct TeardownError {
     source: kube::Error,
 }
 
-/// What is there besides `Observed`, read for a deletion only.
+/// Objects beyond `Observed` that only a deletion needs.
 #[derive(Debug, Default)]
 pub struct Leftovers {
     pub claims: Vec<PersistentVolumeClaim>,
     pub jobs: Vec<Job>,
-    /// Names of PersistentVolumes of users that lie on this cluster.
-    pub users: Vec<String>,
+    /// Names of users' PersistentVolumes that are provisioned from this cluster.
+    pub dependents: Vec<String>,
 }
 
-/// One round of a deletion: what to do, then what to wait for. Nothing to wait for: it is done.
+/// One round of a deletion. The deletion is complete when `waiting_for` is `None`.
 #[derive(Debug, Default, PartialEq)]
 pub struct TeardownPlan {
     pub delete_stateful_sets: Vec<String>,
@@ -59,7 +58,6 @@ pub struct TeardownPlan {
     pub waiting_for: Option<String>,
 }
 
-/// Reads what only a deletion looks at.
 pub async fn read_leftovers(
     client: &Client,
     key: &ClusterKey,
@@ -69,11 +67,11 @@ pub async fn read_leftovers(
     let mine = ListParams::default().labels(&key.selector());
     let claims: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), &key.namespace);
     let jobs: Api<Job> = Api::namespaced(client.clone(), operator_namespace);
-    let place = Place { cluster: key, cluster_id, file_system: None };
+    let scope = Scope { cluster: key, cluster_id, file_system: None };
     Ok(Leftovers {
-        claims: claims.list(&mine).await.map_err(at("list claims"))?.items,
+        claims: claims.list(&mine).await.map_err(at("list PersistentVolumeClaims"))?.items,
         jobs: jobs.list(&mine).await.map_err(at("list erase jobs"))?.items,
-        users: place.users(client).await.map_err(at("list volumes"))?,
+        dependents: scope.dependents(client).await.map_err(at("list PersistentVolumes"))?,
     })
 }
 
@@ -86,7 +84,7 @@ pub fn plan_teardown(
 ) -> TeardownPlan {
     let mut plan = TeardownPlan::default();
     let destroy = cluster.spec.deletion_policy == DeletionPolicy::Destroy;
-    if destroy && let Some(refusal) = users::refusal(&leftovers.users, "on this cluster") {
+    if destroy && let Some(refusal) = dependents::refusal(&leftovers.dependents, "this cluster") {
         plan.waiting_for = Some(refusal);
         return plan;
     }
@@ -111,7 +109,7 @@ pub fn plan_teardown(
         }
         parts.extend(failed);
         if parts.is_empty() {
-            parts.push("claims are being deleted".into());
+            parts.push("PersistentVolumeClaims are being deleted".into());
         }
         plan.waiting_for = Some(parts.join("; "));
         return plan;
@@ -122,8 +120,8 @@ pub fn plan_teardown(
     plan
 }
 
-/// Adds the erase Jobs that are missing; gives the nodes where erasing is not over, and sentences
-/// about Jobs that failed.
+/// Adds the missing erase Jobs to `plan`. Returns the nodes that are still being erased, and a
+/// message for each failed Job.
 fn plan_erasure(
     plan: &mut TeardownPlan,
     key: &ClusterKey,
@@ -134,7 +132,7 @@ fn plan_erasure(
     let known: BTreeSet<String> = observed.nodes.iter().map(ResourceExt::name_any).collect();
     for target in erase_targets(key, &observed.volumes) {
         if !known.contains(&target.node) {
-            // A node that left the cluster took its disks along.
+            // A deleted node cannot run a Job.
             continue;
         }
         let job = leftovers.jobs.iter().find(|job| job.name_any() == target.job_name(key));
@@ -146,7 +144,8 @@ fn plan_erasure(
             // Erased.
         } else if status.and_then(|status| status.failed).unwrap_or(0) > erase::ATTEMPTS {
             let name = target.job_name(key);
-            failed.push(format!("Job {name} could not erase on {}: see its pods", target.node));
+            failed
+                .push(format!("Job {name} failed to erase data on {}: see its logs", target.node));
         } else {
             open.insert(target.node);
         }
@@ -154,8 +153,7 @@ fn plan_erasure(
     (open, failed)
 }
 
-/// Does what a plan says.
-pub async fn carry_out(
+pub async fn execute(
     client: &Client,
     key: &ClusterKey,
     plan: &TeardownPlan,

@@ -1,11 +1,10 @@
-//! Whole reconciliations against an API server in memory and a metadata service of our choice.
-
-use std::sync::Mutex;
+//! Full reconciliations against an in-memory API server and a mock MDS.
 
 use async_trait::async_trait;
 use curve_client::FileStore;
 use curve_types::ByteSize;
 use curve_wire::proto::{ClusterStatus, FileSystem, MountDefaults};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::*;
@@ -17,24 +16,24 @@ use crate::scenario::ApiServer;
 
 const CLUSTER: &str = "/apis/curve.io/v1alpha1/namespaces/curve/curveclusters/demo";
 
-/// A metadata service that answers what it is told, and remembers what it was asked to make.
+/// A mock MDS that returns a preset status and records the changes requested of it.
 #[derive(Default)]
 struct Service {
     status: Mutex<Option<ClusterStatus>>,
     created: Mutex<Vec<CreatePool>>,
-    /// Schedules of scrubs and windows in seconds.
+    /// Each scrub schedule that was set, with its window in seconds.
     scrubs: Mutex<Vec<(String, u64)>>,
 }
 
 #[async_trait]
 impl ClusterApi for Service {
     async fn status(&self, _: &Target) -> Result<ClusterStatus, ApiError> {
-        let status = self.status.lock().expect("status").clone();
+        let status = self.status.lock().clone();
         status.ok_or_else(|| ApiError::Unreachable("refused".into()))
     }
 
     async fn create_pool(&self, _: &Target, pool: &CreatePool) -> Result<(), ApiError> {
-        self.created.lock().expect("created").push(pool.clone());
+        self.created.lock().push(pool.clone());
         Ok(())
     }
 
@@ -47,8 +46,8 @@ impl ClusterApi for Service {
         if schedule.starts_with("99") {
             return Err(ApiError::Refused(format!("schedule is {schedule:?}")));
         }
-        self.scrubs.lock().expect("scrubs").push((schedule.to_owned(), window_secs));
-        let mut status = self.status.lock().expect("status");
+        self.scrubs.lock().push((schedule.to_owned(), window_secs));
+        let mut status = self.status.lock();
         let status = status.as_mut().expect("who is asked answers");
         (status.scrub_schedule, status.scrub_window_secs) = (schedule.to_owned(), window_secs);
         Ok(())
@@ -85,13 +84,13 @@ impl ClusterApi for Service {
     }
 }
 
-struct Scene {
+struct Harness {
     server: ApiServer,
     service: Arc<Service>,
     context: Arc<Context>,
 }
 
-impl Scene {
+impl Harness {
     fn new(node_count: usize) -> Self {
         let server = ApiServer::default();
         server.put(CLUSTER, short_form());
@@ -166,16 +165,16 @@ impl Scene {
     }
 
     fn serve(&self, status: ClusterStatus) {
-        *self.service.status.lock().expect("status") = Some(status);
+        *self.service.status.lock() = Some(status);
     }
 }
 
 #[tokio::test]
 async fn everything_that_is_wanted_is_applied() {
-    let scene = Scene::new(3);
-    scene.reconcile().await;
-    let cluster: CurveCluster =
-        serde_json::from_value(scene.server.get(CLUSTER).expect("there")).expect("a CurveCluster");
+    let harness = Harness::new(3);
+    harness.reconcile().await;
+    let cluster: CurveCluster = serde_json::from_value(harness.server.get(CLUSTER).expect("there"))
+        .expect("a CurveCluster");
     let validated = validate::validate(&cluster, OWN_IMAGE).expect("valid");
     let mut wanted = vec![
         "/secrets/demo-ca".to_owned(),
@@ -191,222 +190,222 @@ async fn everything_that_is_wanted_is_applied() {
         let name = validated.set_name(set);
         wanted.extend([format!("/services/{name}"), format!("/statefulsets/{name}")]);
         wanted.extend((0..set.count).map(|ordinal| {
-            format!("/persistentvolumes/{}", validated.volume_name(set, Kept::Data, ordinal))
+            format!("/persistentvolumes/{}", validated.volume_name(set, VolumeKind::Data, ordinal))
         }));
     }
     for path in wanted {
-        assert_eq!(scene.server.paths(&path).len(), 1, "{path}");
+        assert_eq!(harness.server.paths(&path).len(), 1, "{path}");
     }
-    let finalizers = &scene.server.get(CLUSTER).expect("there")["metadata"]["finalizers"];
+    let finalizers = &harness.server.get(CLUSTER).expect("there")["metadata"]["finalizers"];
     assert_eq!(*finalizers, json!([FINALIZER]));
-    assert_eq!(scene.status()["phase"], "Progressing");
+    assert_eq!(harness.status()["phase"], "Progressing");
 }
 
 #[tokio::test]
 async fn a_cluster_whose_service_answers_gets_a_pool_connections_and_becomes_ready() {
-    let scene = Scene::new(3);
-    scene.reconcile().await;
-    scene.start_pods();
+    let harness = Harness::new(3);
+    harness.reconcile().await;
+    harness.start_pods();
     let mut without_pool = engine();
     without_pool.pools.clear();
-    scene.serve(without_pool);
-    scene.reconcile().await;
-    let created = scene.service.created.lock().expect("created").clone();
+    harness.serve(without_pool);
+    harness.reconcile().await;
+    let created = harness.service.created.lock().clone();
     assert_eq!(created.len(), 1);
     assert_eq!((created[0].name.as_str(), created[0].replicas), ("default", 3));
 
-    scene.serve(engine());
-    scene.start_pods();
-    scene.reconcile().await;
-    assert_eq!(scene.status()["phase"], "Ready");
+    harness.serve(engine());
+    harness.start_pods();
+    harness.reconcile().await;
+    assert_eq!(harness.status()["phase"], "Ready");
     for name in ["csi", "node-node1", "node-node2", "node-node3"] {
         let path = format!("/api/v1/namespaces/curve-system/secrets/curve-curve-demo-{name}");
-        let secret = scene.server.get(&path).expect(name);
+        let secret = harness.server.get(&path).expect(name);
         for key in ["ca.crt", "tls.crt", "tls.key", "client.toml", "cluster-uuid"] {
             assert!(secret["data"][key].is_string(), "{name} {key}");
         }
     }
-    let created = scene.service.created.lock().expect("created").len();
+    let created = harness.service.created.lock().len();
     assert_eq!(created, 1);
 }
 
 #[tokio::test]
 async fn each_account_may_read_its_own_connections_and_no_other_secret() {
-    let scene = Scene::new(3);
-    scene.reconcile().await;
-    assert_eq!(scene.server.paths("/roles/"), [] as [&str; 0], "nothing to read yet");
-    scene.start_pods();
-    scene.serve(engine());
-    scene.reconcile().await;
+    let harness = Harness::new(3);
+    harness.reconcile().await;
+    assert_eq!(harness.server.paths("/roles/"), [] as [&str; 0], "nothing to read yet");
+    harness.start_pods();
+    harness.serve(engine());
+    harness.reconcile().await;
     let rbac = "/apis/rbac.authorization.k8s.io/v1/namespaces/curve-system";
     let nodes = ["node1", "node2", "node3"].map(|node| format!("curve-curve-demo-node-{node}"));
     for (name, account, secrets) in [
         ("curve-curve-demo-csi", "curve-csi-controller", json!(["curve-curve-demo-csi"])),
         ("curve-curve-demo-node", "curve-agent", json!(nodes)),
     ] {
-        let role = scene.server.get(&format!("{rbac}/roles/{name}")).expect(name);
+        let role = harness.server.get(&format!("{rbac}/roles/{name}")).expect(name);
         let rules = json!([{
             "apiGroups": [""], "resources": ["secrets"], "resourceNames": secrets, "verbs": ["get"],
         }]);
         assert_eq!(role["rules"], rules);
-        let binding = scene.server.get(&format!("{rbac}/rolebindings/{name}")).expect(name);
+        let binding = harness.server.get(&format!("{rbac}/rolebindings/{name}")).expect(name);
         assert_eq!(binding["roleRef"]["name"], *name);
         assert_eq!(binding["subjects"].as_array().map(Vec::len), Some(1));
         assert_eq!(binding["subjects"][0]["name"], *account);
     }
-    assert_eq!(scene.server.paths("/roles/").len(), 2);
+    assert_eq!(harness.server.paths("/roles/").len(), 2);
 
-    scene.server.remove("/api/v1/nodes/node3");
-    scene.reconcile().await;
-    let role = scene.server.get(&format!("{rbac}/roles/curve-curve-demo-node")).expect("there");
+    harness.server.remove("/api/v1/nodes/node3");
+    harness.reconcile().await;
+    let role = harness.server.get(&format!("{rbac}/roles/curve-curve-demo-node")).expect("there");
     assert_eq!(role["rules"][0]["resourceNames"], json!(nodes[..2]), "the node has left");
 }
 
 #[tokio::test]
-async fn keys_and_certificates_stay_from_one_look_to_the_next() {
-    let scene = Scene::new(3);
-    scene.reconcile().await;
-    scene.start_pods();
-    scene.serve(engine());
-    scene.reconcile().await;
-    let secrets = |scene: &Scene| -> Vec<Value> {
-        let paths = scene.server.paths("/secrets/");
-        paths.iter().map(|path| scene.server.get(path).expect("there")["data"].clone()).collect()
+async fn keys_and_certificates_are_stable_across_reconciliations() {
+    let harness = Harness::new(3);
+    harness.reconcile().await;
+    harness.start_pods();
+    harness.serve(engine());
+    harness.reconcile().await;
+    let secrets = |harness: &Harness| -> Vec<Value> {
+        let paths = harness.server.paths("/secrets/");
+        paths.iter().map(|path| harness.server.get(path).expect("there")["data"].clone()).collect()
     };
-    let before = secrets(&scene);
-    scene.server.take_writes();
-    scene.start_pods();
-    scene.reconcile().await;
-    assert_eq!(secrets(&scene), before);
-    let writes = scene.server.take_writes();
+    let before = secrets(&harness);
+    harness.server.take_writes();
+    harness.start_pods();
+    harness.reconcile().await;
+    assert_eq!(secrets(&harness), before);
+    let writes = harness.server.take_writes();
     assert!(writes.iter().all(|write| !write.contains("/curve-system/secrets/")), "{writes:?}");
     assert!(writes.iter().all(|write| !write.ends_with("/status")), "{writes:?}");
 }
 
 #[tokio::test]
 async fn scrubs_run_when_the_spec_says_and_a_refusal_is_shown() {
-    let scene = Scene::new(3);
-    scene.reconcile().await;
-    scene.start_pods();
-    scene.serve(engine());
-    scene.reconcile().await;
-    let set = || scene.service.scrubs.lock().expect("scrubs").clone();
+    let harness = Harness::new(3);
+    harness.reconcile().await;
+    harness.start_pods();
+    harness.serve(engine());
+    harness.reconcile().await;
+    let set = || harness.service.scrubs.lock().clone();
     assert!(set().is_empty(), "what the command said stays");
-    scene.edit(CLUSTER, |cluster| cluster["spec"]["scrub"] = json!({"schedule": "0 1 * * *"}));
-    scene.reconcile().await;
-    scene.reconcile().await;
+    harness.edit(CLUSTER, |cluster| cluster["spec"]["scrub"] = json!({"schedule": "0 1 * * *"}));
+    harness.reconcile().await;
+    harness.reconcile().await;
     assert_eq!(set(), [("0 1 * * *".to_owned(), 5 * 3600)]);
-    scene.edit(CLUSTER, |cluster| cluster["spec"]["scrub"]["window"] = json!("30m"));
-    scene.reconcile().await;
+    harness.edit(CLUSTER, |cluster| cluster["spec"]["scrub"]["window"] = json!("30m"));
+    harness.reconcile().await;
     assert_eq!(set()[1..], [("0 1 * * *".to_owned(), 1800)]);
-    scene.edit(CLUSTER, |cluster| cluster["spec"]["scrub"]["schedule"] = json!("99 1 * * *"));
-    scene.reconcile().await;
-    let (reason, message) = scene.condition("Progressing");
+    harness.edit(CLUSTER, |cluster| cluster["spec"]["scrub"]["schedule"] = json!("99 1 * * *"));
+    harness.reconcile().await;
+    let (reason, message) = harness.condition("Progressing");
     assert_eq!(reason, "ScrubRefused");
     assert!(message.contains("spec.scrub: schedule is"), "{message}");
     assert_eq!(set().len(), 2);
 }
 
 #[tokio::test]
-async fn a_pool_that_somebody_made_replaces_the_default_one() {
-    let scene = Scene::new(3);
+async fn a_user_defined_pool_suppresses_the_default_pool() {
+    let harness = Harness::new(3);
     let pool = json!({
         "apiVersion": "curve.io/v1alpha1", "kind": "CurvePool",
         "metadata": {"name": "fast", "namespace": "curve"}, "spec": {"cluster": "demo"},
     });
-    scene.server.put("/apis/curve.io/v1alpha1/namespaces/curve/curvepools/fast", pool);
-    scene.reconcile().await;
-    scene.start_pods();
+    harness.server.put("/apis/curve.io/v1alpha1/namespaces/curve/curvepools/fast", pool);
+    harness.reconcile().await;
+    harness.start_pods();
     let mut without_pool = engine();
     without_pool.pools.clear();
-    scene.serve(without_pool);
-    scene.reconcile().await;
-    assert!(scene.service.created.lock().expect("created").is_empty());
+    harness.serve(without_pool);
+    harness.reconcile().await;
+    assert!(harness.service.created.lock().is_empty());
 }
 
 #[tokio::test]
-async fn too_few_nodes_are_told_and_the_rest_is_still_made() {
-    let scene = Scene::new(2);
-    scene.reconcile().await;
-    let status = scene.status();
+async fn a_node_shortage_is_reported_and_the_rest_is_still_created() {
+    let harness = Harness::new(2);
+    harness.reconcile().await;
+    let status = harness.status();
     assert_eq!(status["phase"], "Pending");
     let conditions = status["conditions"].as_array().expect("conditions");
     let progressing = conditions.iter().find(|c| c["type"] == "Progressing").expect("there");
     assert_eq!(progressing["reason"], "NotEnoughNodes");
-    let set = scene.server.paths("/statefulsets/demo-mds");
-    assert_eq!(scene.server.get(&set[0]).expect("there")["spec"]["replicas"], 2);
-    assert_eq!(scene.server.paths("/events").len(), 1);
+    let set = harness.server.paths("/statefulsets/demo-mds");
+    assert_eq!(harness.server.get(&set[0]).expect("there")["spec"]["replicas"], 2);
+    assert_eq!(harness.server.paths("/events").len(), 1);
 }
 
 #[tokio::test]
 async fn a_chunkserver_whose_data_is_gone_stays_where_its_log_is() {
-    let scene = Scene::new(3);
-    scene.edit(CLUSTER, |cluster| {
+    let harness = Harness::new(3);
+    harness.edit(CLUSTER, |cluster| {
         let log = json!({"hostPath": "/log", "size": "1Gi"});
         cluster["spec"]["nodeSets"][0]["logDevice"] = log;
     });
-    scene.reconcile().await;
+    harness.reconcile().await;
     let data = "/api/v1/persistentvolumes/curve.curve.demo-default-2";
-    let node = |scene: &Scene, path: &str| {
-        let volume = scene.server.get(path).expect("a volume");
+    let node = |harness: &Harness, path: &str| {
+        let volume = harness.server.get(path).expect("a volume");
         volume["metadata"]["annotations"][names::ANNOTATION_NODE].clone()
     };
-    let before = node(&scene, data);
-    scene.server.remove(data);
-    // One that would be chosen otherwise.
-    let mut free = scene.server.get("/api/v1/nodes/node1").expect("a node");
+    let before = node(&harness, data);
+    harness.server.remove(data);
+    // Add a node that placement would otherwise prefer.
+    let mut free = harness.server.get("/api/v1/nodes/node1").expect("a node");
     free["metadata"]["name"] = json!("node0");
     free["metadata"]["labels"][LABEL_HOSTNAME] = json!("node0");
-    scene.server.put("/api/v1/nodes/node0", free);
-    scene.reconcile().await;
-    assert_eq!(node(&scene, data), before);
-    assert_eq!(node(&scene, &format!("{data}.log")), before);
+    harness.server.put("/api/v1/nodes/node0", free);
+    harness.reconcile().await;
+    assert_eq!(node(&harness, data), before);
+    assert_eq!(node(&harness, &format!("{data}.log")), before);
 }
 
 #[tokio::test]
-async fn an_mds_whose_node_is_gone_starts_anew_on_a_free_one() {
-    let scene = Scene::new(4);
-    scene.reconcile().await;
-    scene.start_pods();
-    scene.serve(engine());
-    scene.reconcile().await;
+async fn an_mds_on_a_lost_node_is_recreated_on_a_free_one() {
+    let harness = Harness::new(4);
+    harness.reconcile().await;
+    harness.start_pods();
+    harness.serve(engine());
+    harness.reconcile().await;
     let volume = "/api/v1/persistentvolumes/curve.curve.demo-mds-1";
-    let node_of = |scene: &Scene| {
-        scene.server.get(volume).map(|v| v["metadata"]["annotations"]["curve.io/node"].clone())
+    let node_of = |harness: &Harness| {
+        harness.server.get(volume).map(|v| v["metadata"]["annotations"]["curve.io/node"].clone())
     };
-    let lost = node_of(&scene).expect("bound").as_str().expect("a node").to_owned();
+    let lost = node_of(&harness).expect("bound").as_str().expect("a node").to_owned();
 
     let path = format!("/api/v1/nodes/{lost}");
-    let mut node = scene.server.get(&path).expect("there");
+    let mut node = harness.server.get(&path).expect("there");
     node["status"]["conditions"][0]["status"] = json!("Unknown");
     node["status"]["conditions"][0]["lastTransitionTime"] = json!("2020-01-01T00:00:00Z");
-    scene.server.put(&path, node);
+    harness.server.put(&path, node);
     let mut two_of_three = engine();
     two_of_three.mds[1].up = false;
     two_of_three.mds[2].up = false;
-    scene.serve(two_of_three.clone());
-    scene.reconcile().await;
-    assert!(node_of(&scene).is_some(), "with another MDS down, this one is needed");
+    harness.serve(two_of_three.clone());
+    harness.reconcile().await;
+    assert!(node_of(&harness).is_some(), "with another MDS down, this one is needed");
 
     two_of_three.mds[2].up = true;
-    scene.serve(two_of_three);
-    scene.reconcile().await;
-    assert_eq!(node_of(&scene), None);
-    assert_eq!(scene.server.paths("/pods/demo-mds-1"), [] as [&str; 0]);
-    assert_eq!(scene.server.paths("/pods/demo-mds-").len(), 2);
-    scene.reconcile().await;
-    let now = node_of(&scene).expect("bound anew");
+    harness.serve(two_of_three);
+    harness.reconcile().await;
+    assert_eq!(node_of(&harness), None);
+    assert_eq!(harness.server.paths("/pods/demo-mds-1"), [] as [&str; 0]);
+    assert_eq!(harness.server.paths("/pods/demo-mds-").len(), 2);
+    harness.reconcile().await;
+    let now = node_of(&harness).expect("bound anew");
     assert!(now != json!(lost) && now.is_string(), "{now}");
     // Chunkservers stay: their data was rebuilt elsewhere, or comes back with the node.
-    assert_eq!(scene.server.paths("/persistentvolumes/").len(), 6);
+    assert_eq!(harness.server.paths("/persistentvolumes/").len(), 6);
 }
 
 #[tokio::test]
 async fn the_name_of_another_clusters_connection_is_not_taken_over() {
-    let scene = Scene::new(3);
-    scene.reconcile().await;
-    scene.start_pods();
-    scene.serve(engine());
+    let harness = Harness::new(3);
+    harness.reconcile().await;
+    harness.start_pods();
+    harness.serve(engine());
     let foreign = json!({
         "apiVersion": "v1", "kind": "Secret",
         "metadata": {"name": "curve-curve-demo-csi", "namespace": "curve-system", "labels": {
@@ -414,52 +413,52 @@ async fn the_name_of_another_clusters_connection_is_not_taken_over() {
         }},
     });
     let path = "/api/v1/namespaces/curve-system/secrets/curve-curve-demo-csi";
-    scene.server.put(path, foreign.clone());
-    let cluster = serde_json::from_value(scene.server.get(CLUSTER).expect("there")).expect("one");
-    let error = reconcile(Arc::new(cluster), scene.context.clone()).await.expect_err("foreign");
+    harness.server.put(path, foreign.clone());
+    let cluster = serde_json::from_value(harness.server.get(CLUSTER).expect("there")).expect("one");
+    let error = reconcile(Arc::new(cluster), harness.context.clone()).await.expect_err("foreign");
     assert!(error.to_string().contains("belongs to another cluster (curve-de/mo)"), "{error}");
-    assert_eq!(scene.server.get(path), Some(foreign));
-    let conditions = scene.status()["conditions"].clone();
+    assert_eq!(harness.server.get(path), Some(foreign));
+    let conditions = harness.status()["conditions"].clone();
     assert!(conditions.to_string().contains("ReconcileError"), "{conditions}");
 }
 
 #[tokio::test]
 async fn deletion_with_retain_stops_processes_and_keeps_data_and_keys() {
-    let scene = Scene::new(3);
-    scene.reconcile().await;
-    scene.start_pods();
-    scene.serve(engine());
-    scene.reconcile().await;
-    let mut cluster = scene.server.get(CLUSTER).expect("there");
+    let harness = Harness::new(3);
+    harness.reconcile().await;
+    harness.start_pods();
+    harness.serve(engine());
+    harness.reconcile().await;
+    let mut cluster = harness.server.get(CLUSTER).expect("there");
     cluster["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
-    scene.server.put(CLUSTER, cluster);
-    scene.reconcile().await;
-    assert_eq!(scene.server.paths("/statefulsets/"), [] as [&str; 0]);
+    harness.server.put(CLUSTER, cluster);
+    harness.reconcile().await;
+    assert_eq!(harness.server.paths("/statefulsets/"), [] as [&str; 0]);
     for kind in ["secrets", "roles", "rolebindings"] {
-        let left = scene.server.paths(&format!("/curve-system/{kind}/"));
+        let left = harness.server.paths(&format!("/curve-system/{kind}/"));
         assert_eq!(left, [] as [&str; 0]);
     }
-    assert_eq!(scene.server.paths("/persistentvolumes/").len(), 6);
-    assert_eq!(scene.server.paths("/secrets/demo-ca").len(), 1);
-    assert_eq!(scene.server.paths("/secrets/demo-mds-tls").len(), 1);
-    assert_eq!(scene.server.get(CLUSTER).expect("there")["metadata"]["finalizers"], json!([]));
+    assert_eq!(harness.server.paths("/persistentvolumes/").len(), 6);
+    assert_eq!(harness.server.paths("/secrets/demo-ca").len(), 1);
+    assert_eq!(harness.server.paths("/secrets/demo-mds-tls").len(), 1);
+    assert_eq!(harness.server.get(CLUSTER).expect("there")["metadata"]["finalizers"], json!([]));
 }
 
 #[tokio::test]
 async fn a_released_volume_is_freed_for_the_cluster_that_comes_back() {
-    let scene = Scene::new(3);
-    scene.reconcile().await;
+    let harness = Harness::new(3);
+    harness.reconcile().await;
     let path = "/api/v1/persistentvolumes/curve.curve.demo-default-0";
-    let mut volume = scene.server.get(path).expect("there");
+    let mut volume = harness.server.get(path).expect("there");
     volume["spec"]["claimRef"]["uid"] = json!("gone");
     volume["status"] = json!({"phase": "Released"});
-    scene.server.put(path, volume);
-    scene.reconcile().await;
-    assert_eq!(scene.server.get(path).expect("there")["spec"]["claimRef"]["uid"], Value::Null);
+    harness.server.put(path, volume);
+    harness.reconcile().await;
+    assert_eq!(harness.server.get(path).expect("there")["spec"]["claimRef"]["uid"], Value::Null);
 }
 
 #[tokio::test]
-async fn what_somebody_else_made_under_a_name_of_ours_is_neither_changed_nor_deleted() {
+async fn a_foreign_object_with_a_conflicting_name_is_neither_changed_nor_deleted() {
     for (version, kind, path) in [
         ("v1", "Secret", "/api/v1/namespaces/curve/secrets/demo-ca"),
         ("v1", "Secret", "/api/v1/namespaces/curve/secrets/demo-mds-tls"),
@@ -470,97 +469,101 @@ async fn what_somebody_else_made_under_a_name_of_ours_is_neither_changed_nor_del
         ("v1", "PersistentVolume", "/api/v1/persistentvolumes/curve.curve.demo-mds-0"),
         ("apps/v1", "StatefulSet", "/apis/apps/v1/namespaces/curve/statefulsets/demo-mds"),
     ] {
-        let scene = Scene::new(3);
+        let harness = Harness::new(3);
         let name = path.rsplit('/').next();
         let foreign = json!({"apiVersion": version, "kind": kind, "metadata": {"name": name}});
-        scene.server.put(path, foreign.clone());
-        let error = scene.fail_to_reconcile().await;
+        harness.server.put(path, foreign.clone());
+        let error = harness.fail_to_reconcile().await;
         assert!(error.contains("belongs to no cluster"), "{path}: {error}");
-        assert_eq!(scene.condition("Progressing").0, "ReconcileError");
-        let writes = scene.server.take_writes();
+        assert_eq!(harness.condition("Progressing").0, "ReconcileError");
+        let writes = harness.server.take_writes();
         let harmless = |write: &String| write.starts_with("POST ") || write.contains(CLUSTER);
         assert!(writes.iter().all(harmless), "{path}: {writes:?}");
 
-        scene.edit(CLUSTER, |cluster| {
+        harness.edit(CLUSTER, |cluster| {
             cluster["spec"]["deletionPolicy"] = json!("Destroy");
             cluster["spec"]["destroyConfirmation"] = json!("demo");
             cluster["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
         });
-        scene.reconcile().await;
-        assert_eq!(scene.server.get(path), Some(foreign), "{path}");
-        assert_eq!(scene.server.get(CLUSTER).expect("there")["metadata"]["finalizers"], json!([]));
+        harness.reconcile().await;
+        assert_eq!(harness.server.get(path), Some(foreign), "{path}");
+        assert_eq!(
+            harness.server.get(CLUSTER).expect("there")["metadata"]["finalizers"],
+            json!([])
+        );
     }
 }
 
 #[tokio::test]
-async fn the_health_is_told_also_while_the_cluster_cannot_be_reconciled() {
-    let scene = Scene::new(3);
-    scene.reconcile().await;
-    scene.start_pods();
-    scene.serve(engine());
-    scene.reconcile().await;
-    assert_eq!(scene.status()["health"], "OK");
+async fn health_is_reported_while_the_cluster_cannot_be_reconciled() {
+    let harness = Harness::new(3);
+    harness.reconcile().await;
+    harness.start_pods();
+    harness.serve(engine());
+    harness.reconcile().await;
+    assert_eq!(harness.status()["health"], "OK");
 
     let foreign = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "x"}});
     let path = "/api/v1/namespaces/curve-system/secrets/curve-curve-demo-csi";
-    scene.server.put(path, foreign);
+    harness.server.put(path, foreign);
     let mut lost = engine();
     lost.health = curve_wire::proto::Health::Warn.into();
     lost.devices[1].up = false;
     (lost.copysets_whole, lost.copysets_degraded) = (0, 8);
-    scene.serve(lost);
-    scene.fail_to_reconcile().await;
+    harness.serve(lost);
+    harness.fail_to_reconcile().await;
     assert_eq!(
-        (&scene.status()["health"], &scene.status()["disks"]),
+        (&harness.status()["health"], &harness.status()["disks"]),
         (&json!("Warn"), &json!("2/3"))
     );
-    assert_eq!(scene.condition("Progressing").0, "ReconcileError");
-    assert_eq!(scene.condition("Degraded").0, "ChunkserversDown");
+    assert_eq!(harness.condition("Progressing").0, "ReconcileError");
+    assert_eq!(harness.condition("Degraded").0, "ChunkserversDown");
 
-    scene.serve(engine());
-    scene.edit(CLUSTER, |cluster| cluster["spec"]["nodeSets"][0]["count"] = json!(0));
-    scene.reconcile().await;
+    harness.serve(engine());
+    harness.edit(CLUSTER, |cluster| cluster["spec"]["nodeSets"][0]["count"] = json!(0));
+    harness.reconcile().await;
     assert_eq!(
-        (&scene.status()["phase"], &scene.status()["health"]),
+        (&harness.status()["phase"], &harness.status()["health"]),
         (&json!("Failed"), &json!("OK"))
     );
-    assert_eq!(scene.condition("Progressing").0, "InvalidSpec");
-    assert_eq!(scene.condition("Degraded").0, "Healthy");
+    assert_eq!(harness.condition("Progressing").0, "InvalidSpec");
+    assert_eq!(harness.condition("Degraded").0, "Healthy");
 }
 
 #[tokio::test]
 async fn a_placement_that_rules_out_a_node_with_data_is_not_applied() {
-    let scene = Scene::new(3);
-    scene.reconcile().await;
-    scene.start_pods();
-    scene.serve(engine());
+    let harness = Harness::new(3);
+    harness.reconcile().await;
+    harness.start_pods();
+    harness.serve(engine());
     let label = |node: &str, value: &str| {
-        scene.edit(&format!("/api/v1/nodes/{node}"), |node| {
+        harness.edit(&format!("/api/v1/nodes/{node}"), |node| {
             node["metadata"]["labels"]["disk"] = json!(value);
         });
     };
     let selector = || {
-        let path = scene.server.paths("/statefulsets/demo-default").remove(0);
-        scene.server.get(&path).expect("a set")["spec"]["template"]["spec"]["nodeSelector"].clone()
+        let path = harness.server.paths("/statefulsets/demo-default").remove(0);
+        harness.server.get(&path).expect("a set")["spec"]["template"]["spec"]["nodeSelector"]
+            .clone()
     };
     label("node1", "ssd");
     label("node2", "ssd");
-    scene.edit(CLUSTER, |cluster| {
+    harness.edit(CLUSTER, |cluster| {
         let placement = json!({"nodeSelector": {"disk": "ssd"}});
         cluster["spec"]["nodeSets"][0]["placement"] = placement;
     });
-    scene.reconcile().await;
+    harness.reconcile().await;
     assert_eq!(selector(), Value::Null);
-    let (reason, message) = scene.condition("Progressing");
+    let (reason, message) = harness.condition("Progressing");
     assert_eq!(reason, "PlacementMisfit");
     assert!(message.contains("default-2 on node3 (no label disk=ssd)"), "{message}");
 
     label("node3", "ssd");
-    scene.reconcile().await;
+    harness.reconcile().await;
     assert_eq!(selector(), json!({"disk": "ssd"}));
-    assert_eq!(scene.condition("Progressing").0, "UpToDate");
+    assert_eq!(harness.condition("Progressing").0, "UpToDate");
     // A node that changes later is not a change of the placement.
     label("node3", "hdd");
-    scene.reconcile().await;
-    assert_eq!(scene.condition("Progressing").0, "UpToDate");
+    harness.reconcile().await;
+    assert_eq!(harness.condition("Progressing").0, "UpToDate");
 }

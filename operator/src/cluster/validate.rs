@@ -1,7 +1,7 @@
 //! Turns the raw spec into a `ValidatedCluster`, or says which field is wrong. Pure.
 //!
-//! The API server has already enforced schema and CEL rules; what it let through and cannot be
-//! carried out is refused here, and nothing after this file reads the raw spec.
+//! The API server has already enforced the schema and CEL rules. This module rejects the remaining
+//! invalid specs; later steps never read the raw spec.
 
 use std::time::Duration;
 
@@ -16,23 +16,22 @@ use crate::crd::{
     Storage,
 };
 
-/// Metadata of one MDS where the spec names no storage: ample for the first million volumes, and
-/// small enough for any node.
+/// Default storage size of an MDS: enough for a million volumes, and small enough for any node.
 const MDS_SIZE_DEFAULT: ByteSize = ByteSize(1 << 30);
-/// Of one metaserver where the spec names no storage: some ten million files.
+/// Default storage size of a metaserver: about ten million files.
 const METASERVER_SIZE_DEFAULT: ByteSize = ByteSize(4 << 30);
-/// Its log, and as much again for records.
+/// The WAL, plus the same amount for metadata.
 const METASERVER_SIZE_MIN: ByteSize = ByteSize(2 * METASERVER_LOG_SIZE.0);
-/// Of a metaserver's storage, this much is for its log; the rest for records, which grow with the files.
+/// Share of a metaserver's storage used for its WAL. The rest stores metadata.
 pub const METASERVER_LOG_SIZE: ByteSize = ByteSize(1 << 30);
 /// Smallest device; below this a WAL ring, two checkpoints and data do not fit.
 const DEVICE_SIZE_MIN: ByteSize = ByteSize(512 << 20);
-/// A claim's file system keeps some of its bytes for itself (ext4 about 7 % with its reserve).
+/// A claim's file system has overhead (about 7 % for ext4, including reserved blocks).
 const CLAIM_USABLE_PERCENT: u64 = 90;
-/// Devices are whole chunks.
+/// Device sizes are rounded down to whole chunks.
 const DEVICE_SIZE_STEP: u64 = curve_types::CHUNK_SIZE;
 
-/// A spec that cannot be carried out.
+/// An invalid field in the spec.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("{field}: {problem}")]
 pub struct Invalid {
@@ -52,34 +51,34 @@ pub struct ValidatedCluster {
     pub metaserver: Option<ValidatedSet>,
     pub node_sets: Vec<ValidatedSet>,
     pub out_after: Duration,
-    /// Per second.
+    /// Rate limit for rebuilds, in bytes per second.
     pub recovery_rate: Option<ByteSize>,
     pub scrub: Option<ScrubWindows>,
-    /// The MDS do not raise the cluster above it.
+    /// Upper bound on the cluster's feature level.
     pub feature_level: Option<u32>,
 }
 
-/// When scrubs run. The cron expression is for the metadata service to judge.
+/// The scrub schedule. The MDS validates the cron expression.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScrubWindows {
     pub schedule: String,
     pub window: Duration,
 }
 
-/// One StatefulSet to be.
+/// The desired state of one StatefulSet.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ValidatedSet {
     pub role: SetRole,
     pub count: u32,
     pub storage: ValidatedStorage,
-    /// Where they keep their logs, if not there. Of the same kind.
+    /// Separate storage for the WAL, of the same kind as `storage`.
     pub log: Option<ValidatedStorage>,
     pub node_selector: BTreeMap<String, String>,
     pub tolerations: Vec<Toleration>,
     pub resources: Option<ResourceRequirements>,
 }
 
-/// What the pods of a set do.
+/// The role of a set's pods.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SetRole {
     Mds,
@@ -87,18 +86,18 @@ pub enum SetRole {
     Chunkserver { node_set: String, device_class: Option<String> },
 }
 
-/// What a pod keeps.
+/// The purpose of a pod's volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kept {
+pub enum VolumeKind {
     Data,
     Log,
 }
 
 impl ValidatedSet {
-    /// What each pod keeps, and where.
-    pub fn stores(&self) -> impl DoubleEndedIterator<Item = (Kept, &ValidatedStorage)> {
-        std::iter::once((Kept::Data, &self.storage))
-            .chain(self.log.iter().map(|log| (Kept::Log, log)))
+    /// The volumes of each pod.
+    pub fn stores(&self) -> impl DoubleEndedIterator<Item = (VolumeKind, &ValidatedStorage)> {
+        std::iter::once((VolumeKind::Data, &self.storage))
+            .chain(self.log.iter().map(|log| (VolumeKind::Log, log)))
     }
 }
 
@@ -117,7 +116,7 @@ impl ValidatedStorage {
         }
     }
 
-    /// Another of the same kind.
+    /// The same kind of storage with a different size.
     fn of_size(&self, size: ByteSize) -> Self {
         match self {
             Self::HostPath { path, .. } => Self::HostPath { path: path.clone(), size },
@@ -145,7 +144,7 @@ impl SetRole {
         }
     }
 
-    /// What pools select its devices by.
+    /// The device class that pools select by.
     pub fn device_class(&self) -> Option<&str> {
         match self {
             Self::Chunkserver { device_class, .. } => device_class.as_deref(),
@@ -169,7 +168,7 @@ impl ValidatedCluster {
         std::iter::once(&self.mds).chain(&self.metaserver).chain(&self.node_sets)
     }
 
-    /// Chunkservers wanted in all.
+    /// Desired number of chunkservers across all node sets.
     pub fn chunkservers(&self) -> u32 {
         self.node_sets.iter().map(|set| set.count).sum()
     }
@@ -183,7 +182,7 @@ pub fn validate(cluster: &CurveCluster, own_image: &str) -> Result<ValidatedClus
     if name.is_empty() || name.len() > CLUSTER_NAME_MAX {
         return invalid(
             "metadata.name",
-            format!("{name:?} has not 1 to {CLUSTER_NAME_MAX} letters"),
+            format!("{name:?} must have 1 to {CLUSTER_NAME_MAX} characters"),
         );
     }
     if spec.deletion_policy == DeletionPolicy::Destroy
@@ -196,10 +195,10 @@ pub fn validate(cluster: &CurveCluster, own_image: &str) -> Result<ValidatedClus
     for (index, set) in spec.node_sets.iter().enumerate() {
         let field = format!("spec.nodeSets[{index}]");
         if spec.node_sets[..index].iter().any(|earlier| earlier.name == set.name) {
-            return invalid(&format!("{field}.name"), format!("{:?} is there twice", set.name));
+            return invalid(&format!("{field}.name"), format!("{:?} is a duplicate", set.name));
         }
         if set.device_class.as_deref() == Some(METADATA_CLASS) {
-            let problem = format!("{METADATA_CLASS:?} is the class of metaservers");
+            let problem = format!("{METADATA_CLASS:?} is reserved for metaservers");
             return invalid(&format!("{field}.deviceClass"), problem);
         }
         node_sets.push(validate_node_set(set, &field)?);
@@ -229,18 +228,18 @@ pub fn validate(cluster: &CurveCluster, own_image: &str) -> Result<ValidatedClus
     })
 }
 
-/// Checks a valid cluster against the local volumes that an earlier cluster of the same name left
-/// behind: it must take them all back, since data may have replicas on any of them.
-pub fn validate_inheritance(
+/// Checks the spec against the local volumes retained from an earlier cluster of the same name. The
+/// spec must reuse all of them, since any of them may store replicas.
+pub fn validate_retained_volumes(
     cluster: &ValidatedCluster,
     volumes: &BTreeMap<String, Option<String>>,
 ) -> Result<(), Invalid> {
     let mut wanted = BTreeMap::new();
     for set in cluster.sets() {
-        for (kept, storage) in set.stores() {
+        for (kind, storage) in set.stores() {
             let ValidatedStorage::HostPath { path, .. } = storage else { continue };
             for ordinal in 0..set.count {
-                let name = cluster.volume_name(set, kept, ordinal);
+                let name = cluster.volume_name(set, kind, ordinal);
                 wanted.insert(name, cluster.host_path(set, ordinal, path));
             }
         }
@@ -250,29 +249,29 @@ pub fn validate_inheritance(
         match (wanted.get(name), path) {
             (None, _) if data_volume_of(name).is_some() => {
                 let problem = format!(
-                    "PersistentVolume {name} holds a log of this cluster and no node set takes it: \
-                     write the logDevice that it was made with"
+                    "PersistentVolume {name} holds a WAL of this cluster, but no node set uses it: \
+                     restore the original logDevice"
                 );
                 return invalid(field, problem);
             }
             (None, _) => {
                 let problem = format!(
-                    "PersistentVolume {name} holds data of this cluster and no node set takes it: \
-                     raise count to what it was, or delete the volume if the data may go"
+                    "PersistentVolume {name} holds data of this cluster, but no node set uses it: \
+                     restore the original count, or delete the volume to discard its data"
                 );
                 return invalid(field, problem);
             }
             (Some(wanted), Some(path)) if wanted != path => {
                 let problem = format!(
                     "the data of this cluster is at {path} (PersistentVolume {name}), not at \
-                     {wanted}: write the hostPath that it was made with"
+                     {wanted}: restore the original hostPath"
                 );
                 return invalid(field, problem);
             }
             (Some(_), _) => {}
         }
     }
-    // Logs are made first, so data without one has it on its own device.
+    // WAL volumes are created first, so a missing one was either deleted or never configured.
     let logless = wanted.keys().find(|name| {
         let data = data_volume_of(name);
         data.is_some_and(|data| volumes.contains_key(data)) && !volumes.contains_key(*name)
@@ -282,12 +281,12 @@ pub fn validate_inheritance(
     let has_logs = volumes.keys().any(|name| data_volume_of(name).is_some());
     let problem = match has_logs {
         true => format!(
-            "PersistentVolume {log} is gone, and with it the log that the data on {data} cannot do \
-             without: delete {data} too, with its claim, its pod and the files of both; the \
-             chunkserver joins as a new one and is filled by the others"
+            "PersistentVolume {log} is missing, and the data on {data} is unusable without its \
+             WAL: delete {data} too, with its claim, its pod and the files of both volumes; the \
+             chunkserver then joins as a new one and is rebuilt from the other replicas"
         ),
         false => format!(
-            "there is data of this cluster, but no log (PersistentVolume {log}): it was made \
+            "this cluster has data but no WAL volume (PersistentVolume {log}): it was created \
              without logDevice"
         ),
     };
@@ -324,7 +323,7 @@ fn validate_metaserver(
 ) -> Result<ValidatedSet, Invalid> {
     let Metaserver { count, storage, resources, placement } = metaserver.clone();
     if count < REPLICAS_MIN as i32 {
-        let problem = format!("{count} is less than {REPLICAS_MIN}, the copies of each directory");
+        let problem = format!("{count} is less than {REPLICAS_MIN}, the metadata replica count");
         return invalid("spec.metaserver.count", problem);
     }
     let storage = match storage {
@@ -332,7 +331,7 @@ fn validate_metaserver(
         None => first_device.of_size(METASERVER_SIZE_DEFAULT),
     };
     if storage.device_size() < METASERVER_SIZE_MIN {
-        let problem = format!("{} leaves less than {METASERVER_SIZE_MIN}", storage.size());
+        let problem = format!("{} leaves less than {METASERVER_SIZE_MIN} usable", storage.size());
         return invalid("spec.metaserver.storage", problem);
     }
     let Placement { node_selector, tolerations } = placement.unwrap_or_default();
@@ -390,7 +389,8 @@ fn validate_log(
     let log = validate_storage(log, field)?;
     let least = log_device_size_min(device.device_size());
     if log.device_size() < least {
-        let problem = format!("{} is less than the {least} that such a device needs", log.size());
+        let problem =
+            format!("{} is less than the {least} that this device size needs", log.size());
         return invalid(field, problem);
     }
     match (&log, device) {
@@ -400,7 +400,7 @@ fn validate_log(
             ValidatedStorage::HostPath { path: of_device, .. },
         ) => match path == of_device {
             false => Ok(log),
-            true => invalid(&format!("{field}.hostPath"), format!("{path} is that of device")),
+            true => invalid(&format!("{field}.hostPath"), format!("{path} is also the device's")),
         },
         _ => invalid(field, "must be of the same kind as device".into()),
     }
@@ -420,13 +420,13 @@ fn validate_storage(storage: &Storage, field: &str) -> Result<ValidatedStorage, 
         _ => return invalid(field, "needs hostPath with size, or volumeClaimTemplate".into()),
     };
     if validated.device_size() < DEVICE_SIZE_MIN {
-        let problem = format!("{} leaves less than {DEVICE_SIZE_MIN}", validated.size());
+        let problem = format!("{} leaves less than {DEVICE_SIZE_MIN} usable", validated.size());
         return invalid(field, problem);
     }
     Ok(validated)
 }
 
-/// The directory below which data is erased on `Destroy`, so nothing may lead out of it.
+/// `Destroy` erases data under this path, so it must not contain relative components.
 fn validate_host_path(path: &str, field: &str) -> Result<(), Invalid> {
     let mut parts = path.split('/');
     let absolute = parts.next() == Some("");
@@ -476,7 +476,7 @@ fn validate_image(image: Option<&Image>, own: &str) -> Result<(String, Option<St
         (None, Some(_), None) => {
             return invalid(
                 "spec.image.tag",
-                "is needed: the operator's own image has none".into(),
+                "is required: the operator's image has no tag".into(),
             );
         }
     };

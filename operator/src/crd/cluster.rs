@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Storage;
 
-/// One storage cluster: its metadata service and its chunkservers.
+/// Desired state of a storage cluster: its metadata service (MDS), chunkservers and metaservers.
 #[derive(CustomResource, KubeSchema, Clone, Debug, Deserialize, Serialize, PartialEq)]
 #[kube(
     group = "curve.io",
@@ -43,42 +43,43 @@ use super::Storage;
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[x_kube(
     validation = Rule::new("oldSelf.nodeSets.all(o, self.nodeSets.exists(n, n.name == o.name))")
-        .message("a node set cannot be removed: moving its data away first is not supported yet"),
+        .message("a node set cannot be removed: the operator cannot drain it yet"),
     validation = Rule::new(
         "(has(self.mds.storage) && (!has(self.metaserver) || has(self.metaserver.storage))) || \
          self.nodeSets[0].name == oldSelf.nodeSets[0].name"
     ).message(
-        "the first node set must stay the first: mds.storage or metaserver.storage is not set and \
-         follows its device"
+        "the first node set must stay first: mds.storage or metaserver.storage is unset and \
+         defaults to its kind of device"
     ),
     validation = Rule::new("has(self.metaserver) || !has(oldSelf.metaserver)")
-        .message("metaserver cannot be removed: file systems have their directories there"),
+        .message("metaserver cannot be removed: it stores file system metadata"),
 )]
 pub struct CurveClusterSpec {
-    /// Image of all processes; the operator's own image where absent.
+    /// Container image for all pods of the cluster. Defaults to the operator's image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<Image>,
 
-    /// The metadata service.
+    /// The metadata service (MDS), which manages pools, placement, volumes and sessions.
     #[serde(default)]
     pub mds: Mds,
 
-    /// What keeps the directories of file systems: needed for CurveFileSystems, and for nothing else.
+    /// The metaservers, which store file system metadata. Required only for CurveFileSystems.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metaserver: Option<Metaserver>,
 
-    /// Chunkservers, in sets that are alike.
+    /// Groups of identically configured chunkservers.
     #[schemars(length(min = 1, max = 16), extend(
         "x-kubernetes-list-type" = "map",
         "x-kubernetes-list-map-keys" = ["name"]
     ))]
     pub node_sets: Vec<NodeSet>,
 
-    /// How the loss of a chunkserver is repaired.
+    /// When and how fast the replicas of a failed chunkserver are rebuilt.
     #[serde(default)]
     pub recovery: Recovery,
 
-    /// When all blocks are read to find damage. Without it, what `curve scrub schedule` last said.
+    /// Schedule for scrubs, which read all blocks to detect corruption. If unset, the schedule last
+    /// set with `curve scrub schedule` applies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scrub: Option<Scrub>,
 
@@ -89,11 +90,11 @@ pub struct CurveClusterSpec {
     #[schemars(with = "Option<i32>", range(min = 0))]
     pub feature_level: Option<u32>,
 
-    /// What happens to the data when this object is deleted.
+    /// Whether data is retained or erased when this object is deleted.
     #[serde(default)]
     pub deletion_policy: DeletionPolicy,
 
-    /// The name of this cluster, as the explicit word that `Destroy` needs.
+    /// Must be set to the cluster's name if `deletionPolicy` is `Destroy`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 30))]
     pub destroy_confirmation: Option<String>,
@@ -103,38 +104,39 @@ pub struct CurveClusterSpec {
 #[derive(KubeSchema, Clone, Debug, Default, Deserialize, Serialize, PartialEq)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Image {
-    /// Repository without tag; the operator's own where absent.
+    /// Image repository, without a tag. Defaults to the operator's repository.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 255))]
     pub repository: Option<String>,
 
-    /// Tag; the operator's own where absent.
+    /// Image tag. Defaults to the operator's tag.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 128), regex(pattern = r"^[A-Za-z0-9_][A-Za-z0-9_.-]*$"))]
     pub tag: Option<String>,
 
-    /// When kubelet pulls the image.
+    /// Image pull policy: Always, IfNotPresent or Never.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(regex(pattern = r"^(Always|IfNotPresent|Never)$"))]
     pub pull_policy: Option<String>,
 }
 
-/// The metadata service: topology, pools, placement, volumes, sessions.
+/// The metadata service (MDS), which manages pools, placement, volumes and sessions.
 #[derive(KubeSchema, Clone, Debug, Deserialize, Serialize, PartialEq)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[x_kube(validation = Rule::new("has(self.storage) == has(oldSelf.storage)")
-    .message("mds.storage is fixed: the metadata lies there"))]
+    .message("mds.storage is immutable"))]
 pub struct Mds {
-    /// Members of its Raft group.
+    /// Number of MDS pods, which form one Raft group: 3, or 1 for no fault tolerance. Immutable.
     #[serde(default = "Mds::default_replicas")]
     #[x_kube(
         validation = Rule::new("self == 1 || self == 3")
-            .message("mds.replicas must be 3, or 1 where losing the node may stop the cluster"),
-        validation = Rule::new("self == oldSelf").message("mds.replicas is fixed at creation"),
+            .message("mds.replicas must be 3, or 1 for no fault tolerance"),
+        validation = Rule::new("self == oldSelf").message("mds.replicas is immutable"),
     )]
     pub replicas: i32,
 
-    /// Where the metadata is kept; 1Gi of the same kind as the first node set's device if absent.
+    /// Storage of each MDS pod. Defaults to 1Gi of the same kind as the first node set's device.
+    /// Immutable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage: Option<Storage>,
 
@@ -142,7 +144,7 @@ pub struct Mds {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resources: Option<ResourceRequirements>,
 
-    /// Which nodes may be used.
+    /// Node selector and tolerations of the pods.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub placement: Option<Placement>,
 }
@@ -159,23 +161,23 @@ impl Default for Mds {
     }
 }
 
-/// Metaservers: files, directories and their attributes, three copies of each.
+/// The metaservers, which store inodes and directory entries with three replicas.
 #[derive(KubeSchema, Clone, Debug, Deserialize, Serialize, PartialEq)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[x_kube(
     validation = Rule::new("self.count >= oldSelf.count")
-        .message("count cannot shrink: moving directories away first is not supported yet"),
+        .message("count cannot shrink: the operator cannot drain a metaserver yet"),
     validation = Rule::new("has(self.storage) == has(oldSelf.storage)")
-        .message("metaserver.storage is fixed: the directories lie there"),
+        .message("metaserver.storage is immutable"),
 )]
 pub struct Metaserver {
-    /// Number of metaservers. They spread over nodes and zones.
+    /// Number of metaservers, spread across nodes and zones. Can only be increased.
     #[serde(default = "Metaserver::default_count")]
     #[schemars(range(min = 3, max = 100))]
     pub count: i32,
 
-    /// Where each keeps its log and its records; 4Gi of the same kind as the first node set's device if
-    /// absent.
+    /// Storage for each metaserver's WAL and metadata. Defaults to 4Gi of the same kind as the
+    /// first node set's device. Immutable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage: Option<Storage>,
 
@@ -183,7 +185,7 @@ pub struct Metaserver {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resources: Option<ResourceRequirements>,
 
-    /// Which nodes may be used.
+    /// Node selector and tolerations of the pods.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub placement: Option<Placement>,
 }
@@ -194,19 +196,19 @@ impl Metaserver {
     }
 }
 
-/// Chunkservers that are alike: one device each.
+/// A group of identically configured chunkservers with one device each.
 #[derive(KubeSchema, Clone, Debug, Deserialize, Serialize, PartialEq)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[x_kube(
     validation = Rule::new("self.count >= oldSelf.count").message(
-        "count cannot shrink: moving data away from a chunkserver first is not supported yet"
+        "count cannot shrink: the operator cannot drain a chunkserver yet"
     ),
     validation = Rule::new(
         "has(self.deviceClass) == has(oldSelf.deviceClass) && \
          (!has(self.deviceClass) || self.deviceClass == oldSelf.deviceClass)"
-    ).message("deviceClass is fixed: pools have placed data by it"),
+    ).message("deviceClass is immutable: pools use it to place data"),
     validation = Rule::new("has(self.logDevice) == has(oldSelf.logDevice)")
-        .message("logDevice is fixed: a device is formatted for it"),
+        .message("logDevice is immutable: it is chosen when a device is formatted"),
     validation = Rule::new(
         "!has(self.logDevice) || has(self.logDevice.hostPath) == has(self.device.hostPath)"
     ).message("logDevice must be of the same kind as device: hostPath or volumeClaimTemplate"),
@@ -216,30 +218,31 @@ impl Metaserver {
     ).message("logDevice.hostPath must be on another disk than device.hostPath"),
 )]
 pub struct NodeSet {
-    /// Part of the pods' names: CLUSTER-NAME-ORDINAL. No dash, so that no two clusters can ever
-    /// arrive at the same name.
+    /// Name of the node set. Pods are named CLUSTER-NAME-ORDINAL. Dashes are not allowed, so that
+    /// pod names of different clusters cannot collide.
     #[schemars(length(min = 1, max = 20), regex(pattern = r"^[a-z][a-z0-9]*$"))]
     #[x_kube(validation = Rule::new("self != 'mds' && self != 'metaserver'")
-        .message("\"mds\" and \"metaserver\" are taken by the processes of these names"))]
+        .message("\"mds\" and \"metaserver\" are reserved names"))]
     pub name: String,
 
-    /// Number of chunkservers. They spread over nodes and zones.
+    /// Number of chunkservers, spread across nodes and zones. Can only be increased.
     #[schemars(range(min = 1, max = 1000))]
     pub count: i32,
 
-    /// What pools select by, for example `ssd` or `hdd`.
+    /// Device class that pools can select, for example `ssd` or `hdd`. Immutable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 32), regex(pattern = r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?$"))]
     pub device_class: Option<String>,
 
-    /// Where each chunkserver keeps its data.
+    /// Storage for each chunkserver's data. Immutable.
     pub device: Storage,
 
-    /// Where each keeps its log instead, on a faster disk; of the same kind as `device`.
+    /// Separate storage for each chunkserver's write-ahead log (WAL), typically on a faster disk.
+    /// Must be of the same kind as `device`. Immutable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_device: Option<Storage>,
 
-    /// Which nodes may be used.
+    /// Node selector and tolerations of the pods.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub placement: Option<Placement>,
 
@@ -248,7 +251,7 @@ pub struct NodeSet {
     pub resources: Option<ResourceRequirements>,
 }
 
-/// Which nodes pods may run on.
+/// Constraints on the nodes that pods may run on.
 #[derive(KubeSchema, Clone, Debug, Default, Deserialize, Serialize, PartialEq)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Placement {
@@ -256,26 +259,27 @@ pub struct Placement {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub node_selector: BTreeMap<String, String>,
 
-    /// Taints that are tolerated.
+    /// Tolerations of the pods.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tolerations: Vec<Toleration>,
 }
 
-/// How the loss of a chunkserver is repaired.
+/// When and how fast the replicas of a failed chunkserver are rebuilt.
 #[derive(KubeSchema, Clone, Debug, Deserialize, Serialize, PartialEq)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Recovery {
-    /// Time after which the replicas of a silent chunkserver are made anew on others.
+    /// How long a chunkserver may be down before its replicas are rebuilt on other chunkservers:
+    /// 10s to 168h.
     #[serde(default = "Recovery::default_out_after")]
     #[schemars(length(max = 10), regex(pattern = r"^[1-9][0-9]*[smh]$"))]
     #[x_kube(validation = Rule::new(
         "duration(self) >= duration('10s') && duration(self) <= duration('168h')"
-    ).message("recovery.outAfter must lie between 10s and 168h"))]
+    ).message("recovery.outAfter must be between 10s and 168h"))]
     pub out_after: String,
 
-    /// Bytes per second that each chunkserver and metaserver sends at most to make replicas anew, such
-    /// as 200Mi. Without it they are sent as fast as they go, and at 100Mi beside clients. What a replica
-    /// missed while it was away is not limited.
+    /// Rate limit, in bytes per second, for the rebuild traffic that each chunkserver and
+    /// metaserver sends, for example 200Mi. If unset, rebuilds are limited to 100Mi while there is
+    /// client IO and unlimited otherwise. Catch-up of a replica after an outage is never limited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 20), regex(pattern = r"^[1-9][0-9]*(Ki|Mi|Gi|Ti|k|M|G|T)?$"))]
     #[x_kube(validation = Rule::new("!quantity(self).isLessThan(quantity('16Mi'))")
@@ -295,20 +299,20 @@ impl Default for Recovery {
     }
 }
 
-/// When all blocks are read to find damage.
+/// Schedule for scrubs, which read all blocks to detect corruption.
 #[derive(KubeSchema, Clone, Debug, Deserialize, Serialize, PartialEq)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Scrub {
-    /// When windows begin: a cron expression of minute, hour, day, month and weekday, in UTC.
+    /// Start of each scrub window, as a cron expression (minute, hour, day, month, weekday) in UTC.
     #[schemars(length(max = 100), regex(pattern = r"^[0-9*,/-]+( [0-9*,/-]+){4}$"))]
     pub schedule: String,
 
-    /// How long a window is.
+    /// Length of each scrub window: 1m to 168h.
     #[serde(default = "Scrub::default_window")]
     #[schemars(length(max = 10), regex(pattern = r"^[1-9][0-9]*[smh]$"))]
     #[x_kube(validation = Rule::new(
         "duration(self) >= duration('1m') && duration(self) <= duration('168h')"
-    ).message("scrub.window must lie between 1m and 168h"))]
+    ).message("scrub.window must be between 1m and 168h"))]
     pub window: String,
 }
 
@@ -318,36 +322,36 @@ impl Scrub {
     }
 }
 
-/// What happens to the data when a cluster is deleted.
+/// Whether data is retained or erased when the object is deleted.
 #[derive(JsonSchema, Clone, Copy, Debug, Default, Deserialize, Serialize, PartialEq, Eq)]
 pub enum DeletionPolicy {
-    /// Data, keys and claims stay; a cluster of the same name gets them back.
+    /// Keep data, keys and claims. An object recreated with the same name reuses them.
     #[default]
     Retain,
-    /// Everything is erased.
+    /// Erase all data.
     Destroy,
 }
 
-/// What the operator last saw.
+/// Observed state of the cluster.
 #[derive(JsonSchema, Clone, Debug, Default, Deserialize, Serialize, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct CurveClusterStatus {
     /// Pending, Progressing, Ready, Failed or Deleting.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub phase: String,
-    /// OK, Warn, Error or Unknown, as the metadata service judges.
+    /// Health reported by the MDS: OK, Warn, Error or Unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub health: String,
-    /// Chunkservers that serve, of those wanted.
+    /// Chunkservers that are up out of the desired number, for example `2/3`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub disks: String,
-    /// Bytes of all devices for data, replicas included.
+    /// Raw capacity of all data devices, before replication.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub capacity: String,
-    /// Part of the capacity that holds data.
+    /// Percentage of the capacity that is in use.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub used: String,
-    /// Version of the metadata service that leads.
+    /// Version of the MDS leader.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub version: String,
     /// The cluster's feature level.
@@ -366,20 +370,21 @@ pub struct CurveClusterStatus {
     /// Generation of the spec that this status describes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
-    /// Available, Progressing, Degraded.
+    /// Conditions of type Available, Progressing and Degraded.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(extend(
         "x-kubernetes-list-type" = "map",
         "x-kubernetes-list-map-keys" = ["type"]
     ))]
     pub conditions: Vec<Condition>,
-    /// Copysets by state, once a pool has some.
+    /// Number of copysets (Raft groups that replicate data) in each state. Unset until a pool has
+    /// copysets.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copysets: Option<CopysetCounts>,
-    /// Chunkservers that are down, with the time they were first seen so.
+    /// Chunkservers that are down, each with the time it went down.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub down: BTreeMap<String, Time>,
-    /// Per node set, what runs.
+    /// Pod counts of each node set.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub node_sets: Vec<NodeSetStatus>,
 }
@@ -396,27 +401,27 @@ pub struct VersionCount {
     pub count: u32,
 }
 
-/// Copysets by state.
+/// Number of copysets in each state.
 #[derive(JsonSchema, Clone, Copy, Debug, Default, Deserialize, Serialize, PartialEq, Eq)]
 pub struct CopysetCounts {
-    /// All replicas there.
+    /// Copysets with all replicas available.
     #[schemars(with = "i32")]
     pub whole: u32,
-    /// A quorum, but fewer replicas than wanted.
+    /// Copysets that have a quorum but are under-replicated.
     #[schemars(with = "i32")]
     pub degraded: u32,
-    /// No quorum.
+    /// Copysets without a quorum.
     #[schemars(with = "i32")]
     pub unavailable: u32,
 }
 
-/// What runs of a node set.
+/// Pod counts of a node set.
 #[derive(JsonSchema, Clone, Debug, Default, Deserialize, Serialize, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeSetStatus {
     /// Name of the node set.
     pub name: String,
-    /// Chunkservers wanted.
+    /// Desired number of chunkservers.
     pub count: i32,
     /// Pods that are ready.
     pub ready: i32,

@@ -10,7 +10,7 @@ use super::DeletionPolicy;
 const MOUNT_OPTION: &str =
     "^(nosuid|nodev|noexec|noatime|nodiratime|relatime|strictatime|actimeo=([0-9]|[1-5][0-9]|60))$";
 
-/// A file system of a cluster in the same namespace. Its name is this object's name.
+/// Desired state of a shared file system. The file system has the name of this object.
 #[derive(CustomResource, KubeSchema, Clone, Debug, Deserialize, Serialize, PartialEq)]
 #[kube(
     group = "curve.io",
@@ -35,126 +35,129 @@ const MOUNT_OPTION: &str =
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[x_kube(
     validation = Rule::new("self.cluster == oldSelf.cluster && self.data == oldSelf.data")
-        .message("cluster and data are fixed: make another file system and copy the files"),
+        .message("cluster and data are immutable: create another file system and copy the files"),
 )]
 pub struct CurveFileSystemSpec {
-    /// The CurveCluster, in the same namespace. It needs `spec.metaserver`.
+    /// Name of the CurveCluster in the same namespace, which must set `spec.metaserver`. Immutable.
     #[schemars(length(min = 1, max = 30))]
     pub cluster: String,
 
-    /// Where the bytes of files are.
+    /// Where file data is stored: a pool or an S3 bucket. Immutable.
     #[serde(default)]
     pub data: FileData,
 
-    /// Bytes that the files may have in all; no limit if absent.
+    /// Limit on the total size of all files, for example 100Gi. Unlimited if unset.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 20), regex(pattern = r"^[1-9][0-9]*(Ki|Mi|Gi|Ti|k|M|G|T)?$"))]
     #[x_kube(validation = Rule::new("!quantity(self).isLessThan(quantity('1Mi'))")
         .message("quota must be 1Mi or more"))]
     pub quota: Option<String>,
 
-    /// What each node keeps of it. The cache on a node's disk serves all file systems: see `agent.cache` of the chart.
+    /// Memory cache on each node. The disk cache is shared by all file systems and is configured
+    /// with the chart value `agent.cache`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cache: Option<FileCache>,
 
-    /// For all mounts that are made from now on, besides those of their volumes.
+    /// Default mount options, in addition to those of each volume. A change affects only new
+    /// mounts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16), inner(regex(pattern = MOUNT_OPTION)))]
     pub mount_options: Vec<String>,
 
-    /// What happens to the files when this object is deleted. Retained ones are there again in a
-    /// CurveFileSystem of the same name.
+    /// Whether the files are retained or erased when this object is deleted. A CurveFileSystem
+    /// recreated with the same name reuses retained files.
     #[serde(default)]
     pub deletion_policy: DeletionPolicy,
 }
 
-/// What each node keeps of a file system.
+/// Memory cache of a file system on each node.
 #[derive(KubeSchema, Clone, Debug, Deserialize, Serialize, PartialEq)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct FileCache {
-    /// For buffers, read-ahead, names and attributes together; 1Gi without `cache`. It counts on a node from its next
-    /// first mount on.
+    /// Memory per node for write buffers, read-ahead, directory entries and attributes; 1Gi if
+    /// `cache` is unset. A change takes effect on a node once all its mounts of the file system
+    /// have been unmounted.
     #[schemars(length(max = 20), regex(pattern = r"^[1-9][0-9]*(Ki|Mi|Gi|Ti|k|M|G|T)?$"))]
     #[x_kube(validation = Rule::new("!quantity(self).isLessThan(quantity('256Mi'))")
         .message("memory must be 256Mi or more"))]
     pub memory: String,
 }
 
-/// Where the bytes of files are.
+/// Where file data is stored.
 #[derive(KubeSchema, Clone, Debug, Default, Deserialize, Serialize, PartialEq)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[x_kube(
     validation = Rule::new("!(has(self.pool) && has(self.s3))")
-        .message("data has a pool and s3: choose one of them"),
+        .message("data sets both pool and s3: choose one of them"),
 )]
 pub struct FileData {
-    /// A pool of the cluster; `default` if there is no `s3` either.
+    /// Name of a pool of the cluster. Defaults to `default` unless `s3` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 40))]
     pub pool: Option<String>,
 
-    /// A bucket of an S3 server.
+    /// An S3 bucket.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub s3: Option<S3Data>,
 }
 
-/// A bucket of an S3 server.
+/// An S3 bucket.
 #[derive(KubeSchema, Clone, Debug, Default, Deserialize, Serialize, PartialEq)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct S3Data {
-    /// Its name.
+    /// Name of the bucket.
     #[schemars(length(min = 1, max = 63))]
     pub bucket: String,
 
-    /// `http(s)://HOST[:PORT]` of the server, as the cluster's processes and all nodes reach it; Amazon's
-    /// if absent.
+    /// URL of the S3 server, `http(s)://HOST[:PORT]`. It must be reachable from the cluster's pods
+    /// and from all nodes. Defaults to Amazon S3.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 255), regex(pattern = "^https?://"))]
     pub endpoint: String,
 
-    /// `us-east-1` if absent.
+    /// Region of the bucket. Defaults to `us-east-1`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 63))]
     pub region: String,
 
-    /// Begins the names of all objects.
+    /// Prefix of all object keys.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 512))]
     pub prefix: String,
 
-    /// A Secret in the same namespace with `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`. What is
-    /// changed in it is used from then on.
+    /// Name of a Secret in the same namespace with the keys `AWS_ACCESS_KEY_ID` and
+    /// `AWS_SECRET_ACCESS_KEY`. Changes to the Secret are picked up automatically.
     #[schemars(length(min = 1, max = 253))]
     pub credentials_secret: String,
 }
 
-/// What the operator last saw.
+/// Observed state of the file system.
 #[derive(JsonSchema, Clone, Debug, Default, Deserialize, Serialize, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct CurveFileSystemStatus {
     /// Pending, Ready, Failed or Deleting.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub phase: String,
-    /// Of the file system in its cluster; another one if it had to be made anew.
+    /// UUID of the file system. It changes if the file system is recreated.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub id: String,
-    /// The pool or the bucket that has the bytes of files.
+    /// The pool or bucket that stores file data.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub data: String,
-    /// Bytes that there is room for in its pool, for whomever.
+    /// Free space in the pool, shared with the pool's other users. Unset for a bucket.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub free: String,
-    /// The quota that was last set by this object.
+    /// The quota that was last applied from this object.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota: Option<String>,
-    /// Nodes that have it mounted.
+    /// Number of nodes that have the file system mounted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<i32>")]
     pub mounts: Option<u32>,
     /// Generation of the spec that this status describes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
-    /// Ready, and QuotaSet.
+    /// Conditions of type Ready and QuotaSet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(extend(
         "x-kubernetes-list-type" = "map",

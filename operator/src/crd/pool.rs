@@ -5,7 +5,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// A pool of a cluster in the same namespace. Its name is this object's name.
+/// Desired state of a storage pool. The pool has the name of this object.
 #[derive(CustomResource, KubeSchema, Clone, Debug, Deserialize, Serialize, PartialEq)]
 #[kube(
     group = "curve.io",
@@ -38,16 +38,16 @@ use serde::{Deserialize, Serialize};
          has(self.deviceClass) == has(oldSelf.deviceClass) && \
          (!has(self.deviceClass) || self.deviceClass == oldSelf.deviceClass)"
     ).message(
-        "a pool is fixed at creation, but for overcommitPercent: make another one and move the \
-         volumes"
+        "only overcommitPercent can be changed, all other fields are immutable: create another \
+         pool and move the volumes"
     ),
 )]
 pub struct CurvePoolSpec {
-    /// The CurveCluster, in the same namespace.
+    /// Name of the CurveCluster in the same namespace. Immutable.
     #[schemars(length(min = 1, max = 30))]
     pub cluster: String,
 
-    /// Copies of all data.
+    /// Number of replicas of all data: 3 to 7. Immutable.
     #[serde(default = "CurvePoolSpec::default_replicas")]
     #[schemars(range(max = 7))]
     #[x_kube(validation = Rule::new("self >= 3").message(
@@ -55,18 +55,18 @@ pub struct CurvePoolSpec {
     ))]
     pub replicas: i32,
 
-    /// What no two copies may share.
+    /// Each replica is placed in a different failure domain of this kind. Immutable.
     #[serde(default)]
     pub failure_domain: FailureDomain,
 
-    /// Only devices of this class; any if absent.
+    /// Restricts the pool to devices of this class. If unset, any device is used. Immutable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 32), regex(pattern = r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?$"))]
     pub device_class: Option<String>,
 
-    /// What volumes may have in all, in percent of the capacity: 100 is no overcommit. Volumes take
-    /// up what is written to them; with more than 100, writes fail once the pool is full. Below
-    /// what volumes have already, none is made or grown.
+    /// Limit on the total size of all volumes, as a percentage of the pool's capacity; 100 means no
+    /// overcommit. Volumes are thin-provisioned, so above 100 writes fail once the pool is full.
+    /// While the limit is below the provisioned size, volumes cannot be created or expanded.
     #[serde(default = "CurvePoolSpec::default_overcommit_percent")]
     #[schemars(range(min = 100, max = 2000))]
     pub overcommit_percent: i32,
@@ -82,7 +82,7 @@ impl CurvePoolSpec {
     }
 }
 
-/// What no two copies of the same data may share.
+/// The kind of failure domain. No two replicas of the same data share one.
 #[derive(JsonSchema, Clone, Copy, Debug, Default, Deserialize, Serialize, PartialEq, Eq)]
 #[serde(rename_all = "lowercase")]
 pub enum FailureDomain {
@@ -93,30 +93,30 @@ pub enum FailureDomain {
     Zone,
 }
 
-/// What the operator last saw.
+/// Observed state of the pool.
 #[derive(JsonSchema, Clone, Debug, Default, Deserialize, Serialize, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct CurvePoolStatus {
     /// Pending, Ready, Failed or Deleting.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub phase: String,
-    /// Bytes that can be stored, replicas not counted.
+    /// Usable capacity, after replication.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub capacity: String,
-    /// Bytes that are stored, replicas not counted.
+    /// Size of the stored data, not counting replication.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub used: String,
     /// Sum of the sizes of all volumes.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub provisioned: String,
-    /// Raft groups that hold the data.
+    /// Number of copysets (Raft groups that replicate data).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<i32>")]
     pub copysets: Option<u32>,
     /// Generation of the spec that this status describes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
-    /// Ready.
+    /// The Ready condition.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(extend(
         "x-kubernetes-list-type" = "map",

@@ -1,4 +1,4 @@
-//! What became of a CurveFileSystem. Pure.
+//! Computes the MDS requests and the status of a CurveFileSystem. Pure.
 
 use std::collections::BTreeSet;
 
@@ -20,18 +20,18 @@ pub enum Outcome {
     Refused(String),
     Created {
         found: Box<FileSystem>,
-        /// Why its quota stays as it was.
+        /// Why the MDS rejected the new quota.
         refused_quota: Option<String>,
     },
     Deleted,
 }
 
-/// What is told to the metadata service of a bucket; or what its Secret lacks.
+/// Builds the bucket configuration for the MDS. Fails if the Secret lacks a key.
 pub fn bucket(s3: &S3Data, secret: &Secret) -> Result<Bucket, String> {
     let key = |key: &str| {
         let found = secret.data.as_ref().and_then(|data| data.get(key));
         let text = found.and_then(|value| String::from_utf8(value.0.clone()).ok());
-        // An editor's last line feed is no part of a key.
+        // Ignore the trailing newline that editors add.
         let text = text.map(|text| text.trim().to_owned()).filter(|text| !text.is_empty());
         text.ok_or_else(|| format!("Secret {} has no {key}", s3.credentials_secret))
     };
@@ -40,17 +40,17 @@ pub fn bucket(s3: &S3Data, secret: &Secret) -> Result<Bucket, String> {
     Ok(Bucket { name: bucket, endpoint, region, prefix, access_key, secret_key })
 }
 
-/// As the status has it.
+/// The file system ID as shown in the status.
 pub fn id(found: &FileSystem) -> String {
     uuid::Uuid::from_slice(&found.id).map(|id| id.to_string()).unwrap_or_default()
 }
 
-/// As the status has it.
+/// The quota as shown in the status.
 pub fn quota(file_system: &CurveFileSystem) -> String {
     file_system.spec.quota.clone().unwrap_or_else(|| "unlimited".to_owned())
 }
 
-/// What is told to the metadata service for mounts; or what is wrong with that.
+/// Builds the mount defaults for the MDS. Fails if `cache.memory` is invalid.
 pub fn mount_defaults(file_system: &CurveFileSystem) -> Result<MountDefaults, String> {
     let spec = &file_system.spec;
     let memory = spec.cache.as_ref().map(|cache| cache.memory.parse::<ByteSize>()).transpose();
@@ -61,7 +61,7 @@ pub fn mount_defaults(file_system: &CurveFileSystem) -> Result<MountDefaults, St
     })
 }
 
-/// The status after one look.
+/// The status after one reconciliation.
 pub fn summarize(
     file_system: &CurveFileSystem,
     old: &CurveFileSystemStatus,
@@ -73,16 +73,19 @@ pub fn summarize(
     let mut quota_set = None;
     let (phase, state) = match outcome {
         Outcome::NoCluster => {
-            let message = format!("there is no CurveCluster {} here", file_system.spec.cluster);
+            let message =
+                format!("CurveCluster {} not found in this namespace", file_system.spec.cluster);
             ("Pending", ConditionState::no("NoCluster", message))
         }
         Outcome::Unreachable(reason) => {
-            let message = format!("the metadata service does not answer: {reason}");
+            let message = format!("the MDS is unreachable: {reason}");
             ("Pending", ConditionState::no("MdsUnreachable", message))
         }
-        // A pool or metaservers that are missing may come; so it is tried again.
+        // Still retried: a missing pool or missing metaservers may appear later.
         Outcome::Refused(reason) => ("Failed", ConditionState::no("Refused", reason.clone())),
-        Outcome::Deleted => ("Deleting", ConditionState::no("Deleted", "the files are gone")),
+        Outcome::Deleted => {
+            ("Deleting", ConditionState::no("Deleted", "the file system is deleted"))
+        }
         Outcome::Created { found, refused_quota } => {
             let nodes: BTreeSet<&str> =
                 found.mounts.iter().map(|mount| mount.node.as_str()).collect();
@@ -90,7 +93,7 @@ pub fn summarize(
                 Some(_) => String::new(),
                 None => quantity(found.capacity.saturating_sub(found.used)),
             };
-            let message = format!("{} nodes have it mounted", nodes.len());
+            let message = format!("mounted on {} nodes", nodes.len());
             (status.free, status.mounts) = (free, Some(nodes.len() as u32));
             (status.id, status.data) = (id(found), FileStore::of(found).to_string());
             quota_set = Some(match refused_quota {
@@ -122,7 +125,7 @@ mod tests {
     use crate::crd::DeletionPolicy;
     use crate::fixtures::at;
 
-    fn look(outcome: Outcome) -> CurveFileSystemStatus {
+    fn status_after(outcome: Outcome) -> CurveFileSystemStatus {
         let file_system: CurveFileSystem = serde_json::from_value(json!({
             "apiVersion": "curve.io/v1alpha1", "kind": "CurveFileSystem",
             "metadata": {"name": "shared", "namespace": "curve"}, "spec": {"cluster": "demo"},
@@ -138,11 +141,11 @@ mod tests {
 
     #[test]
     fn a_file_system_serves_with_its_old_quota_if_the_new_one_is_refused() {
-        let set = look(created(FileSystem::default()));
+        let set = status_after(created(FileSystem::default()));
         assert_eq!((set.phase.as_str(), set.quota.as_deref()), ("Ready", Some("unlimited")));
-        let why = "quota is 8MiB: the files have more".to_owned();
+        let why = "quota 8 MiB is below current usage".to_owned();
         let refused = Outcome::Created { found: Box::default(), refused_quota: Some(why.clone()) };
-        let refused = look(refused);
+        let refused = status_after(refused);
         assert_eq!((refused.phase.as_str(), refused.quota), ("Ready", None));
         let [ready, quota] = &refused.conditions[..] else { panic!("two") };
         assert_eq!((&*ready.type_, &*ready.status), ("Ready", "True"));
@@ -155,7 +158,7 @@ mod tests {
         let mounts = vec![mount("node1"), mount("node1"), mount("node2")];
         let (capacity, used) = (10 << 30, 4 << 30);
         let found = FileSystem { mounts, capacity, used, ..Default::default() };
-        let status = look(created(found));
+        let status = status_after(created(found));
         assert_eq!((status.phase.as_str(), status.free.as_str()), ("Ready", "6Gi"));
         assert_eq!(status.mounts, Some(2));
     }
@@ -176,7 +179,7 @@ mod tests {
         let refused = bucket(&s3, &secret(json!({"AWS_ACCESS_KEY_ID": "aWQ="})));
         assert_eq!(refused, Err("Secret keys has no AWS_SECRET_ACCESS_KEY".to_owned()));
         let found = FileSystem { bucket: Some(made), capacity: 1 << 50, ..Default::default() };
-        let status = look(created(found));
+        let status = status_after(created(found));
         assert_eq!(
             (status.data.as_str(), status.free.as_str()),
             ("s3://files/ at https://s3.example", "")
@@ -184,11 +187,11 @@ mod tests {
     }
 
     #[test]
-    fn what_keeps_it_from_being_made_is_told() {
-        let refused = look(Outcome::Refused("the cluster has no metaservers".into()));
+    fn the_reason_for_a_failed_creation_is_reported() {
+        let refused = status_after(Outcome::Refused("the cluster has no metaservers".into()));
         assert_eq!(refused.phase, "Failed");
         assert_eq!(refused.conditions[0].message, "the cluster has no metaservers");
-        assert_eq!(look(Outcome::NoCluster).conditions[0].reason, "NoCluster");
-        assert_eq!(look(Outcome::Unreachable("timeout".into())).phase, "Pending");
+        assert_eq!(status_after(Outcome::NoCluster).conditions[0].reason, "NoCluster");
+        assert_eq!(status_after(Outcome::Unreachable("timeout".into())).phase, "Pending");
     }
 }

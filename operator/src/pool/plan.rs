@@ -1,4 +1,4 @@
-//! What a CurvePool asks for, and what became of it. Pure.
+//! Computes the MDS request and the status of a CurvePool. Pure.
 
 use curve_client::CreatePool;
 use curve_wire::proto::{self, ClusterStatus};
@@ -20,7 +20,7 @@ pub enum Outcome {
     Deleted,
 }
 
-/// The pool as the metadata service is asked for it.
+/// The MDS request that creates the pool.
 pub fn pool_spec(pool: &CurvePool) -> CreatePool {
     CreatePool {
         name: pool.name_any(),
@@ -34,7 +34,7 @@ pub fn pool_spec(pool: &CurvePool) -> CreatePool {
     }
 }
 
-/// The status after one look.
+/// The status after one reconciliation.
 pub fn summarize(
     pool: &CurvePool,
     old: &CurvePoolStatus,
@@ -45,15 +45,15 @@ pub fn summarize(
     let mut status = CurvePoolStatus { observed_generation: generation, ..old.clone() };
     let (phase, state) = match outcome {
         Outcome::NoCluster => {
-            let message = format!("there is no CurveCluster {} here", pool.spec.cluster);
+            let message = format!("CurveCluster {} not found in this namespace", pool.spec.cluster);
             ("Pending", ConditionState::no("NoCluster", message))
         }
         Outcome::Unreachable(reason) => {
-            let message = format!("the metadata service does not answer: {reason}");
+            let message = format!("the MDS is unreachable: {reason}");
             ("Pending", ConditionState::no("MdsUnreachable", message))
         }
         Outcome::Refused(reason) => ("Failed", ConditionState::no("Refused", reason.clone())),
-        Outcome::Deleted => ("Deleting", ConditionState::no("Deleted", "the pool is gone")),
+        Outcome::Deleted => ("Deleting", ConditionState::no("Deleted", "the pool is deleted")),
         Outcome::Created(engine) => describe(pool, engine, &mut status),
     };
     let deleting = pool.metadata.deletion_timestamp.is_some();
@@ -78,7 +78,7 @@ fn describe(
     status.copysets = Some(found.copysets);
     if found.copysets > 0 {
         let limit = quantity(found.provisioned_limit);
-        let message = format!("{} copysets, {limit} for volumes", found.copysets);
+        let message = format!("{} copysets, provisioning limit {limit}", found.copysets);
         return ("Ready", ConditionState::yes("Serving", message));
     }
     let domain = match pool.spec.failure_domain {
@@ -97,7 +97,7 @@ fn describe(
         })
         .collect();
     let message = format!(
-        "{} replicas need chunkservers on {} different {domain}{}; {} have one",
+        "{} replicas need chunkservers on {} different {domain}{}; found {}",
         pool.spec.replicas,
         pool.spec.replicas,
         class.map(|class| format!(" with device class {class}")).unwrap_or_default(),

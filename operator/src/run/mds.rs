@@ -1,17 +1,17 @@
-//! The metadata service over the network.
+//! `ClusterApi` implemented with `MdsClient`.
 
 use std::collections::HashMap;
-use std::sync::Mutex;
 
 use async_trait::async_trait;
 use curve_client::{CreatePool, FileStore, MdsClient, MdsError, MdsErrorKind};
 use curve_fs::{FileSystem, FsError};
 use curve_types::{ByteSize, Ino};
 use curve_wire::proto::{self, ClusterStatus, SetQuota};
+use parking_lot::Mutex;
 
 use crate::api::{ApiError, CALL_TIMEOUT, ClusterApi, Target};
 
-/// Connections to the metadata services of all clusters, made when first used.
+/// Lazily created MDS clients, one per cluster.
 #[derive(Default)]
 pub struct MdsConnections {
     clients: Mutex<HashMap<String, (Vec<String>, MdsClient)>>,
@@ -19,7 +19,7 @@ pub struct MdsConnections {
 
 impl MdsConnections {
     fn client(&self, target: &Target) -> Result<MdsClient, ApiError> {
-        let mut known = self.clients.lock().expect("never poisoned");
+        let mut known = self.clients.lock();
         if let Some((endpoints, client)) = known.get(&target.key)
             && *endpoints == target.endpoints
         {
@@ -76,7 +76,7 @@ impl ClusterApi for MdsConnections {
         let there = FileStore::of(&found);
         if there.to_string() != store.to_string() {
             return Err(ApiError::Refused(format!(
-                "data is {store}, but the files of {name} are in {there}: that cannot change"
+                "data is {store}, but file system {name} is stored in {there} and cannot be moved"
             )));
         }
         match store {
@@ -117,7 +117,7 @@ impl ClusterApi for MdsConnections {
     }
 }
 
-/// Limits the bytes in the root directory; how many files there may be stays.
+/// Sets the byte quota of the root directory and keeps its inode quota.
 async fn limit(attached: &FileSystem, quota: Option<ByteSize>) -> Result<(), ApiError> {
     let bytes_max = quota.map_or(0, |quota| quota.0);
     let work = async {
@@ -131,7 +131,7 @@ async fn limit(attached: &FileSystem, quota: Option<ByteSize>) -> Result<(), Api
     work.await.map_err(|error| match error {
         FsError::Refused(libc::EDQUOT) => {
             let quota = ByteSize(bytes_max);
-            ApiError::Refused(format!("quota is {quota}: the files have more"))
+            ApiError::Refused(format!("quota {quota} is below current usage"))
         }
         FsError::Refused(_) => ApiError::Refused(error.to_string()),
         other => ApiError::Unreachable(other.to_string()),

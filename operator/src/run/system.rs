@@ -1,5 +1,5 @@
-//! Certificates of the metrics ports of what the chart installs: operator, CSI driver, agents.
-//! They belong to no cluster, so they have an authority of their own.
+//! Certificates for the metrics ports of the operator, the CSI driver and the agents. These belong
+//! to no cluster, so they have their own CA.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ const AUTHORITY: &str = "curve-system-ca";
 /// Mounted by the pods of the chart; a scraper may use it as its client certificate.
 const METRICS: &str = "curve-system-metrics-tls";
 
-/// The identity of all metrics ports of the chart, made at the first start.
+/// Returns the identity shared by these metrics ports, issuing it on first use.
 pub async fn ensure_metrics_identity(client: &Client, namespace: &str) -> Result<Identity> {
     let api: Api<Secret> = Api::namespaced(client.clone(), namespace);
     let there = api.get_opt(AUTHORITY).await.with_context(|| format!("read {AUTHORITY}"))?;

@@ -97,7 +97,7 @@ fn every_component_is_there() {
     assert_eq!(operator["replicas"], 2);
 }
 
-/// The scheduler waits for ever for capacity that a driver announces and nobody publishes.
+/// The scheduler waits forever if a driver announces capacity tracking but publishes none.
 #[test]
 fn both_drivers_announce_capacity_and_publish_it() {
     let objects = render(&[]).expect("renders");
@@ -172,7 +172,7 @@ fn values_reach_the_objects() {
 }
 
 #[test]
-fn agents_keep_files_where_and_as_far_as_they_are_told() {
+fn cache_values_reach_the_agent() {
     let place = "agent.cache.hostPath=/mnt/cache";
     let objects = render(&[place, "agent.cache.size=100Gi"]).expect("renders");
     let agent = &find(&objects, "DaemonSet", "curve-agent")["spec"]["template"]["spec"];
@@ -223,7 +223,7 @@ fn snapshots_are_served_where_the_cluster_has_their_api() {
 }
 
 #[test]
-fn nothing_speaks_of_snapshots_where_the_cluster_has_no_api_of_theirs() {
+fn snapshot_objects_are_omitted_without_the_snapshot_api() {
     let objects = render(&[]).expect("renders");
     assert!(objects.iter().all(|object| object["kind"] != "VolumeSnapshotClass"));
     assert!(containers(&objects).iter().all(|(name, _)| !name.ends_with("/snapshotter")));

@@ -71,7 +71,7 @@ fn the_short_form_is_accepted_also_when_nothing_changes() {
 }
 
 #[test]
-fn what_can_be_carried_out_is_accepted() {
+fn supported_changes_are_accepted() {
     let old = cluster(&[]);
     let second = json!({
         "name": "more", "count": 1,
@@ -104,7 +104,7 @@ fn impossible_values_are_refused_with_the_reason() {
         ("/spec/recovery/outAfter", json!("1s"), "between 10s and 168h"),
         ("/spec/recovery/bandwidthLimit", json!("1Mi"), "16Mi or more"),
         ("/spec/deletionPolicy", json!("Destroy"), "confirm it by setting destroyConfirmation"),
-        (&at("name"), json!("mds"), "are taken by the processes"),
+        (&at("name"), json!("mds"), "are reserved names"),
         (&at("device/hostPath"), Value::Null, "exactly one of hostPath and volumeClaimTemplate"),
         (&at("device/size"), Value::Null, "size goes with hostPath"),
         (&at("device/size"), json!("100Mi"), "512Mi or more"),
@@ -131,12 +131,12 @@ fn changes_that_would_lose_data_are_refused_with_the_reason() {
         (&at("count"), json!(2), "count cannot shrink"),
         (&at("device/size"), json!("5Gi"), "raise count for more capacity"),
         (&at("device/size"), json!("20Gi"), "raise count for more capacity"),
-        (&at("device/hostPath"), json!("/other"), "hostPath is fixed"),
-        (&at("device"), claim, "hostPath is fixed"),
-        (&at("deviceClass"), json!("ssd"), "deviceClass is fixed"),
-        (&at("logDevice"), storage.clone(), "logDevice is fixed"),
-        ("/spec/mds/replicas", json!(1), "mds.replicas is fixed"),
-        ("/spec/mds/storage", storage, "mds.storage is fixed"),
+        (&at("device/hostPath"), json!("/other"), "hostPath is immutable"),
+        (&at("device"), claim, "hostPath is immutable"),
+        (&at("deviceClass"), json!("ssd"), "deviceClass is immutable"),
+        (&at("logDevice"), storage.clone(), "logDevice is immutable"),
+        ("/spec/mds/replicas", json!(1), "mds.replicas is immutable"),
+        ("/spec/mds/storage", storage, "mds.storage is immutable"),
         ("/spec/nodeSets/0", other, "a node set cannot be removed"),
     ];
     for (pointer, value, words) in cases {
@@ -172,7 +172,7 @@ fn a_pool_needs_a_majority_after_one_loss_and_changes_nothing_but_its_overcommit
     let two = pool(json!({"cluster": "demo", "replicas": 2, "failureDomain": "host"}));
     assert!(refusals("CurvePool", &two, None)[0].contains("replicas must be 3 or more"));
     let zone = pool(json!({"cluster": "demo", "replicas": 3, "failureDomain": "zone"}));
-    assert!(refusals("CurvePool", &zone, Some(&good))[0].contains("fixed at creation"));
+    assert!(refusals("CurvePool", &zone, Some(&good))[0].contains("are immutable"));
     let classed = |class: &str| {
         let spec = json!({
             "cluster": "demo", "replicas": 3, "failureDomain": "host", "deviceClass": class,
@@ -182,7 +182,7 @@ fn a_pool_needs_a_majority_after_one_loss_and_changes_nothing_but_its_overcommit
     for (new, old) in
         [(classed("ssd"), &good), (good.clone(), &classed("ssd")), (classed("a"), &classed("b"))]
     {
-        assert!(refusals("CurvePool", &new, Some(old))[0].contains("fixed at creation"));
+        assert!(refusals("CurvePool", &new, Some(old))[0].contains("are immutable"));
     }
     let mut raised = good.clone();
     raised["spec"]["overcommitPercent"] = json!(200);
@@ -208,13 +208,13 @@ fn file_system(data: Value) -> Value {
 }
 
 #[test]
-fn the_files_of_a_file_system_are_in_one_place_that_stays() {
+fn file_data_has_one_immutable_location() {
     let bucket = json!({"bucket": "files", "credentialsSecret": "keys"});
     let good = [json!({}), json!({"pool": "fast"}), json!({"s3": bucket})].map(file_system);
     for (n, new) in good.iter().enumerate() {
         assert_eq!(refusals("CurveFileSystem", new, Some(new)), [] as [&str; 0]);
         let other = &good[(n + 1) % good.len()];
-        assert!(refusals("CurveFileSystem", new, Some(other))[0].contains("data are fixed"));
+        assert!(refusals("CurveFileSystem", new, Some(other))[0].contains("data are immutable"));
     }
     let both = file_system(json!({"pool": "fast", "s3": bucket}));
     assert!(refusals("CurveFileSystem", &both, None)[0].contains("choose one of them"));

@@ -1,5 +1,5 @@
-//! Who may read a cluster's connections: Roles that name each Secret, in the operator's namespace,
-//! so that neither the agents nor the CSI controller may read any other Secret there.
+//! RBAC for a cluster's connection Secrets. Each Role lists its Secrets by name, so the agents and
+//! the CSI controller cannot read any other Secret in the operator's namespace.
 
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::api::rbac::v1::{Role, RoleBinding};
@@ -9,12 +9,12 @@ use serde_json::json;
 use crate::cluster::names::ClusterKey;
 use crate::object::typed;
 
-/// Accounts of the chart whose pods use connections.
+/// The chart's ServiceAccounts that read connection Secrets.
 const CSI_ACCOUNT: &str = "curve-csi-controller";
 const AGENT_ACCOUNT: &str = "curve-agent";
 
-/// The Roles over `connections`, and what gives them to their accounts. No owner: that cannot be
-/// in another namespace.
+/// Builds the Roles and RoleBindings for `connections`. They have no owner reference, because owner
+/// references cannot cross namespaces.
 pub fn build_access(
     key: &ClusterKey,
     connections: &[Secret],

@@ -1,4 +1,4 @@
-//! Services, and the budgets that hold back node drains.
+//! Services and PodDisruptionBudgets.
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
@@ -12,8 +12,8 @@ use crate::cluster::names::{
 use crate::cluster::validate::{SetRole, ValidatedCluster};
 use crate::object::typed;
 
-/// A headless Service per set. It gives each pod its name, also before the pod is ready: members
-/// of a Raft group must find each other in order to become ready.
+/// One headless Service per set. It publishes a pod's DNS name before the pod is ready, because
+/// Raft members must reach each other to become ready.
 pub fn build_services(cluster: &ValidatedCluster) -> Vec<Service> {
     let service = |set| {
         typed(json!({
@@ -50,9 +50,9 @@ fn service_ports(role: &SetRole) -> Value {
     }
 }
 
-/// One budget for the MDS, one for the metaservers, and one over the chunkservers of all node sets,
-/// since any two of those may hold replicas of the same data. Pods that are not ready may always be evicted: they serve
-/// nothing, and keeping them would only block the drain.
+/// One budget for the MDS, one for the metaservers, and one for the chunkservers of all node sets,
+/// since any two chunkservers may store replicas of the same data. Unready pods can always be
+/// evicted: they serve nothing and would only block a drain.
 pub fn build_disruption_budgets(
     cluster: &ValidatedCluster,
     disruptions: Disruptions,

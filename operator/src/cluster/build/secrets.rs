@@ -1,4 +1,4 @@
-//! Secrets: certificates of the processes, and connections for those who use the cluster.
+//! Secrets: server certificates, and connection Secrets for the CSI controller and the agents.
 
 use std::collections::BTreeMap;
 
@@ -15,8 +15,8 @@ use crate::cluster::validate::ValidatedCluster;
 
 /// Secrets in the cluster's namespace.
 ///
-/// The one of the MDS, like the authority, has no owner: with `deletionPolicy: Retain` the keys
-/// must outlive the CurveCluster as the data does.
+/// The MDS Secret, like the CA Secret, has no owner reference: with `deletionPolicy: Retain` the
+/// keys must outlive the CurveCluster along with the data.
 pub fn build_secrets(cluster: &ValidatedCluster, credentials: &Credentials) -> Vec<Secret> {
     let key = cluster.key();
     let mut mds = tls_data(&credentials.mds);
@@ -35,8 +35,9 @@ pub fn build_secrets(cluster: &ValidatedCluster, credentials: &Credentials) -> V
     ]
 }
 
-/// Secrets in the operator's namespace with which the CSI controller and the agent of each node
-/// reach the cluster. No owner: that cannot be in another namespace.
+/// Connection Secrets for the CSI controller and each node's agent, in the operator's namespace.
+/// They have no owner reference, because owner references cannot cross namespaces.
+/// `curve_client::Connection` parses them.
 pub fn build_connections(
     cluster: &ValidatedCluster,
     credentials: &Credentials,
@@ -77,7 +78,7 @@ fn secret(
     }
 }
 
-/// Configuration of a client; the certificates lie beside it.
+/// The client configuration. The certificates are in the same directory.
 fn client_toml(cluster: &ValidatedCluster) -> String {
     format!("mds = {}\ntls_dir = \".\"\n", json!(cluster.mds_endpoints()))
 }

@@ -165,7 +165,7 @@ fn metaservers_have_a_set_a_service_and_a_budget_of_their_own() {
 }
 
 #[test]
-fn a_set_gets_only_as_many_replicas_as_have_a_place() {
+fn a_set_is_scaled_only_to_its_placed_pods() {
     let cluster = validated_with(json!({}));
     let actual = built(&cluster, &[bound(&["node1"]), bound(&[])], AddressFamily::V4);
     assert_eq!(actual["StatefulSet demo-mds"]["spec"]["replicas"], 1);

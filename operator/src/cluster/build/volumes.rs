@@ -1,7 +1,7 @@
-//! Local volumes: a directory of a node as a PersistentVolume that only one pod's claim can take.
+//! Local volumes: a directory on a node, as a PersistentVolume reserved for one pod's claim.
 //!
-//! It is of type `hostPath`, which may make its directory, with the node affinity of a `local`
-//! volume, which may not. The scheduler honours the affinity of either.
+//! The volume type is `hostPath`, because a `local` volume cannot create its directory. It has node
+//! affinity like a `local` volume, and the scheduler honours it for both types.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use serde_json::json;
 use crate::cluster::names::{ANNOTATION_NODE, LABEL_HOSTNAME};
 use crate::cluster::placement::Bindings;
 use crate::cluster::status::exact_quantity;
-use crate::cluster::validate::{Kept, ValidatedCluster, ValidatedSet, ValidatedStorage};
+use crate::cluster::validate::{ValidatedCluster, ValidatedSet, ValidatedStorage, VolumeKind};
 use crate::object::typed;
 
 /// A volume for every bound ordinal of every set with local storage.
@@ -23,9 +23,9 @@ pub fn build_volumes(
     let mut volumes = Vec::new();
     for (set, bound) in cluster.sets().zip(bindings) {
         for (ordinal, node) in bound {
-            // The label of a node that is gone for now is not known; by convention it is its name.
-            let place = Place { node, hostname: hostnames.get(node).unwrap_or(node) };
-            // The log first: see `validate_inheritance`.
+            // A deleted node's hostname label is unknown; by convention it equals the node name.
+            let place = NodeRef { node, hostname: hostnames.get(node).unwrap_or(node) };
+            // The log first: see `validate_retained_volumes`.
             let stores = set.stores().rev();
             let build = |store| build_volume(cluster, set, *ordinal, store, place);
             volumes.extend(stores.filter_map(build));
@@ -35,7 +35,7 @@ pub fn build_volumes(
 }
 
 #[derive(Clone, Copy)]
-struct Place<'a> {
+struct NodeRef<'a> {
     node: &'a str,
     hostname: &'a str,
 }
@@ -45,8 +45,8 @@ fn build_volume(
     cluster: &ValidatedCluster,
     set: &ValidatedSet,
     ordinal: u32,
-    (kept, storage): (Kept, &ValidatedStorage),
-    Place { node, hostname }: Place<'_>,
+    (kind, storage): (VolumeKind, &ValidatedStorage),
+    NodeRef { node, hostname }: NodeRef<'_>,
 ) -> Option<PersistentVolume> {
     let ValidatedStorage::HostPath { path, size } = storage else { return None };
     let directory = cluster.host_path(set, ordinal, path);
@@ -54,7 +54,7 @@ fn build_volume(
         "apiVersion": "v1",
         "kind": "PersistentVolume",
         "metadata": {
-            "name": cluster.volume_name(set, kept, ordinal),
+            "name": cluster.volume_name(set, kind, ordinal),
             "labels": cluster.set_labels(set),
             "annotations": {ANNOTATION_NODE: node},
         },
@@ -68,7 +68,7 @@ fn build_volume(
                 "apiVersion": "v1",
                 "kind": "PersistentVolumeClaim",
                 "namespace": cluster.namespace,
-                "name": cluster.claim_name(set, kept, ordinal),
+                "name": cluster.claim_name(set, kind, ordinal),
             },
             "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [
                 {"key": LABEL_HOSTNAME, "operator": "In", "values": [hostname]},

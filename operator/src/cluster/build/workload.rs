@@ -1,11 +1,11 @@
 //! StatefulSets of the MDS, the metaservers and the chunkservers.
 //!
-//! Pods run as root because a directory of a node belongs to root and kubelet changes no owner
-//! there (`fsGroup` does not apply to hostPath); in exchange they have no capability, a read-only
-//! root file system, no way to gain privileges and the runtime's seccomp profile.
+//! Pods run as root because host directories are owned by root and `fsGroup` does not apply to
+//! hostPath volumes. To compensate, they drop all capabilities, cannot escalate privileges, and
+//! have a read-only root file system and the runtime's seccomp profile.
 //!
-//! The update strategy is OnDelete: the operator restarts pods one at a time and looks at the
-//! health of the cluster in between, which no StatefulSet controller does.
+//! The update strategy is OnDelete: the operator restarts pods one at a time and checks cluster
+//! health in between, which the StatefulSet controller cannot do.
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::ServiceAccount;
@@ -19,14 +19,14 @@ use crate::cluster::names::{
 use crate::cluster::placement::{Bindings, local_tolerations};
 use crate::cluster::status::exact_quantity;
 use crate::cluster::validate::{
-    Kept, METASERVER_LOG_SIZE, SetRole, ValidatedCluster, ValidatedSet, ValidatedStorage,
+    METASERVER_LOG_SIZE, SetRole, ValidatedCluster, ValidatedSet, ValidatedStorage, VolumeKind,
 };
 use crate::object::typed;
 
-/// Requests where the spec names none: small enough for three nodes that share two cores.
+/// Default resource requests, small enough for three nodes that share two cores.
 const CPU_REQUEST: &str = "50m";
 const MEMORY_REQUEST: &str = "128Mi";
-/// A clean exit hands leadership over and writes a checkpoint.
+/// Time for a graceful shutdown, which transfers leadership and writes a checkpoint.
 const GRACE_SECONDS: u32 = 30;
 const TLS_DIR: &str = "/etc/curve/tls";
 const CLIENT_DIR: &str = "/etc/curve/client";
@@ -58,7 +58,7 @@ pub fn build_service_accounts(cluster: &ValidatedCluster) -> Vec<ServiceAccount>
     ["mds", "chunkserver"].into_iter().chain(metaserver).map(account).collect()
 }
 
-/// A StatefulSet per set, with as many replicas as have a place.
+/// One StatefulSet per set. With local storage, it is scaled only up to the last placed pod.
 pub fn build_stateful_sets(
     cluster: &ValidatedCluster,
     inputs: &BuildInputs<'_>,
@@ -74,7 +74,7 @@ fn build_stateful_set(
     inputs: &BuildInputs<'_>,
 ) -> StatefulSet {
     let replicas = match &set.storage {
-        // A pod in between that has no place waits: those after it must not stop for that.
+        // An unplaced ordinal in the middle stays Pending; the pods after it must keep running.
         ValidatedStorage::HostPath { .. } => bound.last_key_value().map_or(0, |(last, _)| last + 1),
         ValidatedStorage::Claim { .. } => set.count,
     };
@@ -110,16 +110,16 @@ fn build_stateful_set(
 }
 
 fn claims(cluster: &ValidatedCluster, set: &ValidatedSet) -> Vec<Value> {
-    set.stores().map(|(kept, storage)| claim(cluster, set, kept, storage)).collect()
+    set.stores().map(|(kind, storage)| claim(cluster, set, kind, storage)).collect()
 }
 
 fn claim(
     cluster: &ValidatedCluster,
     set: &ValidatedSet,
-    kept: Kept,
+    kind: VolumeKind,
     storage: &ValidatedStorage,
 ) -> Value {
-    // An empty class asks for an existing volume: the one whose claimRef names this claim.
+    // An empty class binds to an existing volume: the one whose claimRef names this claim.
     let class = match storage {
         ValidatedStorage::HostPath { .. } => Some(String::new()),
         ValidatedStorage::Claim { class, .. } => class.clone(),
@@ -127,7 +127,7 @@ fn claim(
     json!({
         "apiVersion": "v1",
         "kind": "PersistentVolumeClaim",
-        "metadata": {"name": claim_template(&set.role, kept), "labels": cluster.set_labels(set)},
+        "metadata": {"name": claim_template(&set.role, kind), "labels": cluster.set_labels(set)},
         "spec": {
             "accessModes": ["ReadWriteOnce"],
             "storageClassName": class,
@@ -161,7 +161,7 @@ fn pod_spec(cluster: &ValidatedCluster, set: &ValidatedSet, family: AddressFamil
     })
 }
 
-/// Pods whose storage can be made anywhere: evenly over nodes, and over zones where there are any.
+/// Spreads pods without local storage evenly across nodes and, where possible, zones.
 fn spread(cluster: &ValidatedCluster, set: &ValidatedSet) -> Value {
     let constraint = |key: &str, otherwise: &str| {
         json!({
@@ -182,12 +182,12 @@ fn container(cluster: &ValidatedCluster, set: &ValidatedSet, family: AddressFami
         field("POD_IP", "status.podIP"),
         field("NODE_NAME", "spec.nodeName"),
     ];
-    let stores = set.stores().map(|(kept, _)| {
-        let path = match kept {
-            Kept::Data => DATA_DIR,
-            Kept::Log => LOG_DIR,
+    let stores = set.stores().map(|(kind, _)| {
+        let path = match kind {
+            VolumeKind::Data => DATA_DIR,
+            VolumeKind::Log => LOG_DIR,
         };
-        json!({"name": claim_template(&set.role, kept), "mountPath": path})
+        json!({"name": claim_template(&set.role, kind), "mountPath": path})
     });
     let others = [
         json!({"name": "tls", "mountPath": TLS_DIR, "readOnly": true}),
@@ -273,7 +273,7 @@ fn mds_args(cluster: &ValidatedCluster, set: &ValidatedSet, family: AddressFamil
     words("mds", flags.into_iter().chain(peers))
 }
 
-/// Of a chunkserver or a metaserver.
+/// Arguments of a chunkserver or metaserver.
 fn disk_server_args(
     cluster: &ValidatedCluster,
     set: &ValidatedSet,
@@ -308,7 +308,7 @@ fn disk_server_args(
     words(set.role.component(), flags.into_iter().chain(own).chain(log).chain(rate))
 }
 
-/// A role and its flags as the words of a command line.
+/// Flattens a subcommand and its flags into an argument list.
 fn words(role: &str, flags: impl Iterator<Item = (&'static str, String)>) -> Vec<String> {
     let flags = flags.flat_map(|(flag, value)| [flag.to_owned(), value]);
     std::iter::once(role.to_owned()).chain(flags).collect()

@@ -10,7 +10,7 @@ fn stored(identity: &Identity) -> Secret {
 }
 
 #[test]
-fn what_exists_is_kept_and_what_is_missing_is_made() {
+fn existing_credentials_are_reused_and_missing_ones_are_issued() {
     let authority = Authority::generate("demo").expect("an authority");
     let mut observed = Observed { nodes: nodes(2), ..Observed::default() };
     let first = gather_credentials(&key(), &authority, &observed).expect("credentials");
@@ -28,7 +28,7 @@ fn what_exists_is_kept_and_what_is_missing_is_made() {
 }
 
 #[test]
-fn a_new_authority_makes_every_certificate_anew_but_keeps_the_cluster_key() {
+fn a_new_ca_reissues_every_certificate_but_keeps_the_cluster_key() {
     let before = Authority::generate("demo").expect("an authority");
     let mut observed = Observed::default();
     let first = gather_credentials(&key(), &before, &observed).expect("credentials");

@@ -63,7 +63,7 @@ fn a_node_that_is_not_ready_is_waited_for() {
     let placement = plan_placement(&chunkservers(3), &Bindings::new(), &nodes);
     assert_eq!(names(&placement.bindings), ["node1", "node3"]);
     let text = placement.shortage.expect("a shortage");
-    assert!(text.contains("waiting for node2 (not ready; cordon to do without)"), "{text}");
+    assert!(text.contains("waiting for node2 (not ready; cordon to skip)"), "{text}");
 }
 
 #[test]
@@ -79,9 +79,9 @@ fn the_loss_of_a_node_does_not_stop_growth_onto_a_new_one() {
 fn an_mds_is_stranded_once_its_node_was_away_for_long_and_another_is_free() {
     let set = validated_with(json!({})).mds;
     let bound = Bindings::from([(0, "node1".into()), (1, "node2".into()), (2, "node3".into())]);
-    let patience = Duration::from_secs(600);
+    let timeout = Duration::from_secs(600);
     let find = |nodes: &[Node], second: i64| {
-        stranded(&set, &bound, nodes, patience, crate::fixtures::at(second))
+        stranded(&set, &bound, nodes, timeout, crate::fixtures::at(second))
     };
     let mut four = nodes(4);
     four[1] = unready_since(four[1].clone(), 0);
@@ -109,8 +109,8 @@ fn a_taint_on_a_node_with_data_that_is_no_longer_tolerated_is_named() {
     let taint = json!({"key": "dedicated", "value": "db", "effect": "NoSchedule"});
     nodes[1].spec.as_mut().expect("spec").taints =
         Some(vec![serde_json::from_value(taint).expect("taint")]);
-    let expected = "the placement of default rules out nodes with its data: default-1 on node2 \
-                    (taint dedicated=db:NoSchedule)";
+    let expected = "the placement of default excludes nodes that store its data: default-1 on \
+                    node2 (taint dedicated=db:NoSchedule)";
     assert_eq!(misfits(&set, &bound, &nodes).as_deref(), Some(expected));
     let tolerate = json!({"key": "dedicated", "operator": "Exists"});
     set.tolerations = vec![serde_json::from_value(tolerate).expect("toleration")];

@@ -17,13 +17,13 @@ fn pods(revision: &str) -> Vec<Pod> {
 
 const SETTLE: SignedDuration = SignedDuration::from_secs(15);
 
-/// The step while no node is away.
-fn plan(sets: &[StatefulSet], pods: &[Pod], engine: &Engine, now: Timestamp) -> RolloutStep {
+/// Plans a step with all nodes up.
+fn plan(sets: &[StatefulSet], pods: &[Pod], engine: &EngineStatus, now: Timestamp) -> RolloutStep {
     plan_rollout(sets, pods, engine, &BTreeSet::new(), SETTLE, now)
 }
 
-/// The replicas of this chunkserver were all made anew elsewhere.
-fn replaced(ordinal: usize) -> Engine {
+/// A status in which this chunkserver's replicas were all rebuilt elsewhere.
+fn replaced(ordinal: usize) -> EngineStatus {
     let mut status = engine();
     let device = &mut status.devices[ordinal];
     (device.up, device.out, device.replicas) = (false, true, 0);
@@ -73,7 +73,7 @@ fn the_next_pod_waits_for_whole_copysets() {
     let mut status = engine();
     (status.copysets_whole, status.copysets_degraded) = (5, 3);
     let step = plan(&sets(), &pods("old"), &Ok(status), at(LATER));
-    assert_eq!(reason(step), "3 of 8 copysets are not whole");
+    assert_eq!(reason(step), "3 of 8 copysets are not fully replicated");
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn the_next_pod_waits_for_a_chunkserver_that_is_down() {
     status.devices[1].up = false;
     let step = plan(&sets(), &pods("old"), &Ok(status.clone()), at(LATER));
     assert_eq!(reason(step), "chunkserver demo-default-1 is down");
-    // Once its replicas are all made anew, its pod holds nothing up.
+    // Once its replicas are rebuilt, its pod no longer blocks the rollout.
     status.devices[1].out = true;
     status.devices[1].replicas = 0;
     let mut pods = pods("old");
@@ -104,7 +104,7 @@ fn the_next_pod_waits_until_the_last_one_has_settled() {
 #[test]
 fn nothing_healthy_is_restarted_while_the_metadata_service_is_silent() {
     let step = plan(&sets(), &pods("old"), &Err("timeout".into()), at(LATER));
-    assert_eq!(reason(step), "the metadata service does not answer: timeout");
+    assert_eq!(reason(step), "the MDS is unreachable: timeout");
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn a_pod_that_cannot_start_is_replaced_at_once() {
 }
 
 #[test]
-fn an_older_template_is_not_judged_by() {
+fn the_rollout_waits_until_the_new_template_is_observed() {
     let mut sets = sets();
     sets[0].status.as_mut().expect("status").observed_generation = Some(1);
     let step = plan(&sets, &pods("old"), &Ok(engine()), at(LATER));
@@ -134,14 +134,14 @@ fn an_updated_chunkserver_that_does_not_start_stops_the_rollout_also_once_it_was
     let mut pods = pods("old");
     pods[..4].iter_mut().for_each(set_updated);
     set_unready(&mut pods[3]);
-    let expected = "demo-default-0 has the current spec and is not ready";
+    let expected = "demo-default-0 is updated but not ready";
     let mut down = engine();
     down.devices[0].up = false;
     (down.copysets_whole, down.copysets_degraded) = (0, 8);
     for engine in [Ok(down), replaced(0), Err("timeout".into())] {
         assert_eq!(reason(plan(&sets(), &pods, &engine, at(LATER))), expected);
     }
-    // Nor does the next one go when the pod cannot even be made.
+    // The rollout also stops if the pod cannot be created.
     pods.remove(3);
     let mut sets = sets();
     let spec = json!({"replicas": 3, "selector": {}, "template": {}});
@@ -150,15 +150,15 @@ fn an_updated_chunkserver_that_does_not_start_stops_the_rollout_also_once_it_was
 }
 
 #[test]
-fn a_pod_whose_node_is_away_holds_nothing_up_once_it_was_replaced() {
+fn a_replaced_pod_on_a_down_node_does_not_block_the_rollout() {
     let mut pods = pods("old");
     pods[..4].iter_mut().for_each(set_updated);
     set_unready(&mut pods[3]);
-    let homeless = BTreeSet::from(["demo-default-0".to_owned()]);
+    let on_down_nodes = BTreeSet::from(["demo-default-0".to_owned()]);
     let plan =
-        |pods: &[Pod]| plan_rollout(&sets(), pods, &replaced(0), &homeless, SETTLE, at(LATER));
+        |pods: &[Pod]| plan_rollout(&sets(), pods, &replaced(0), &on_down_nodes, SETTLE, at(LATER));
     assert_eq!(plan(&pods), restart("demo-default-1"));
-    // The same when the node went before the update: its pod stops only when the node is back.
+    // Likewise if the node failed before the update: its pod stays Terminating.
     pods[3] = pod("demo-default", 0, "old");
     set_unready(&mut pods[3]);
     assert_eq!(plan(&pods), restart("demo-default-0"));
@@ -180,7 +180,7 @@ fn a_disk_that_was_dead_before_the_spec_changed_does_not_stop_the_rollout() {
         engine
     };
     let step = plan(&sets(), &pods, &silent(70), at(LATER));
-    assert_eq!(reason(step), "demo-default-0 has the current spec and is not ready");
+    assert_eq!(reason(step), "demo-default-0 is updated but not ready");
     let step = plan(&sets(), &pods, &silent(3600), at(LATER));
     assert_eq!(step, restart("demo-default-1"));
 }

@@ -1,12 +1,12 @@
-//! Events from the difference of two statuses: each change is told once, also when the operator
-//! restarts in between.
+//! Derives events from the difference between two statuses, so each change is reported once, even
+//! across operator restarts.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
-use super::{clock_time, reasons};
+use super::{clock_time, conditions_by_type};
 use crate::crd::{CopysetCounts, CurveClusterStatus};
 
-/// Something a person should hear about.
+/// A Kubernetes event to publish.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Notice {
     pub warning: bool,
@@ -24,8 +24,8 @@ impl Notice {
     }
 }
 
-/// Condition reasons that are worth a warning when they come up.
-const ALARMS: [(&str, &str); 9] = [
+/// Condition types and reasons that raise a Warning event when they first appear.
+const WARNING_REASONS: [(&str, &str); 9] = [
     ("Progressing", "ReconcileError"),
     ("Progressing", "NotEnoughNodes"),
     ("Progressing", "PlacementMisfit"),
@@ -37,10 +37,10 @@ const ALARMS: [(&str, &str); 9] = [
     ("Degraded", "PoolNearlyFull"),
 ];
 
-/// The events that lead from `old` to `new`.
+/// The events for the transition from `old` to `new`.
 pub fn plan_events(old: &CurveClusterStatus, new: &CurveClusterStatus) -> Vec<Notice> {
     let mut notices = Vec::new();
-    let degraded = reasons(&new.conditions).get("Degraded").map(|c| c.message.clone());
+    let degraded = conditions_by_type(&new.conditions).get("Degraded").map(|c| c.message.clone());
     for (name, since) in new.down.iter().filter(|(name, _)| !old.down.contains_key(*name)) {
         let detail = degraded.clone().unwrap_or_default();
         let message = format!(
@@ -53,12 +53,12 @@ pub fn plan_events(old: &CurveClusterStatus, new: &CurveClusterStatus) -> Vec<No
         notices.push(Notice::warning("ChunkserverDown", message));
     }
     for name in old.down.keys().filter(|name| !new.down.contains_key(*name)) {
-        notices.push(Notice::normal("ChunkserverUp", format!("chunkserver {name} is back")));
+        notices.push(Notice::normal("ChunkserverUp", format!("chunkserver {name} is up again")));
     }
     notices.extend(copyset_change(old, new));
     notices.extend(alarms(old, new));
     if new.phase == "Ready" && old.phase != "Ready" {
-        let message = format!("{} chunkservers serve, {} in all", new.disks, new.capacity);
+        let message = format!("{} chunkservers are up, {} raw capacity", new.disks, new.capacity);
         notices.push(Notice::normal("Ready", message));
     }
     notices
@@ -73,8 +73,7 @@ fn copyset_change(old: &CurveClusterStatus, new: &CurveClusterStatus) -> Option<
         return Some(Notice::warning(
             "CopysetsDegraded",
             format!(
-                "{degraded} of {all} copysets have fewer replicas than wanted, {unavailable} have \
-                 no quorum"
+                "{degraded} of {all} copysets are under-replicated, {unavailable} have no quorum"
             ),
         ));
     }
@@ -82,20 +81,21 @@ fn copyset_change(old: &CurveClusterStatus, new: &CurveClusterStatus) -> Option<
         let gone: Vec<&str> = new.down.keys().map(String::as_str).collect();
         let rebuilt = match gone.is_empty() {
             true => String::new(),
-            false => format!("; what {} held was rebuilt on others", gone.join(", ")),
+            false => format!("; the replicas of {} were rebuilt elsewhere", gone.join(", ")),
         };
-        let message = format!("all {all} copysets are whole again{rebuilt}");
+        let message = format!("all {all} copysets are fully replicated again{rebuilt}");
         return Some(Notice::normal("CopysetsWhole", message));
     }
     None
 }
 
 fn alarms(old: &CurveClusterStatus, new: &CurveClusterStatus) -> Vec<Notice> {
-    let (before, after) = (reasons(&old.conditions), reasons(&new.conditions));
+    let (before, after) =
+        (conditions_by_type(&old.conditions), conditions_by_type(&new.conditions));
     let has = |condition: Option<&&Condition>, reason: &str| {
         condition.is_some_and(|condition| condition.reason == reason)
     };
-    ALARMS
+    WARNING_REASONS
         .iter()
         .filter(|(kind, reason)| has(after.get(kind), reason) && !has(before.get(kind), reason))
         .map(|(kind, reason)| Notice::warning(reason, after[kind].message.clone()))

@@ -1,5 +1,5 @@
-//! Erases the directories of a cluster on one node: a Job in the operator's namespace, since a
-//! namespace of users may forbid hostPath volumes in pods. Pure.
+//! Builds the Jobs that erase a cluster's directories on each node. They run in the operator's
+//! namespace, because a user's namespace may forbid hostPath volumes. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,12 +11,12 @@ use serde_json::json;
 use crate::cluster::names::{ANNOTATION_NODE, ClusterKey, LABEL_COMPONENT, short_hash};
 use crate::object::typed;
 
-/// Retries of a Job before a person must look.
+/// Retries before an erase Job is reported as failed.
 pub const ATTEMPTS: i32 = 4;
 
-/// Data of a cluster on one node: directories of pods in `NAMESPACE-NAME` below `base`. Not all that is in
-/// there: clusters `a/b-c` and `a-b/c` share it. Of all pods on each node: an MDS that was replaced while its
-/// node was away has left its directory there.
+/// A cluster's data on one node: the pod directories under `base/NAMESPACE-NAME`. The parent cannot
+/// be erased as a whole, because clusters `a/b-c` and `a-b/c` share it. `pods` lists the pods of
+/// all nodes, because an MDS that was replaced while its node was down left its directory behind.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EraseTarget {
     pub node: String,
@@ -30,8 +30,8 @@ impl EraseTarget {
     }
 }
 
-/// Where the local volumes of a cluster keep their data. A volume whose path is not one that this
-/// operator makes is left alone.
+/// Finds the data directories of a cluster's local volumes. Skips volumes whose path does not have
+/// the form that the operator generates.
 pub fn erase_targets(key: &ClusterKey, volumes: &[PersistentVolume]) -> Vec<EraseTarget> {
     let directory = format!("/{}/", key.host_directory());
     let (mut places, mut pods) = (BTreeSet::new(), BTreeMap::<String, BTreeSet<String>>::new());

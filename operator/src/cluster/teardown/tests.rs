@@ -70,14 +70,11 @@ fn retain_keeps_data_claims_and_keys() {
 
 #[test]
 fn destroy_waits_for_the_volumes_of_users() {
-    let leftovers = Leftovers { users: vec!["pvc-1".into()], ..Leftovers::default() };
+    let leftovers = Leftovers { dependents: vec!["pvc-1".into()], ..Leftovers::default() };
     let sets = vec![stateful_set("demo-mds", None)];
     let plan = plan_teardown(&destroying(), &key(), &observed(Vec::new(), sets), &leftovers);
     let waiting = plan.waiting_for.clone().expect("waits");
-    assert!(
-        waiting.starts_with("1 PersistentVolumes still lie on this cluster (pvc-1)"),
-        "{waiting}"
-    );
+    assert!(waiting.starts_with("1 PersistentVolumes still use this cluster (pvc-1)"), "{waiting}");
     let nothing = TeardownPlan { waiting_for: plan.waiting_for.clone(), ..TeardownPlan::default() };
     assert_eq!(plan, nothing);
 }
@@ -91,7 +88,7 @@ fn destroy_erases_only_after_every_process_has_stopped() {
 }
 
 #[test]
-fn destroy_erases_each_node_once_and_then_forgets() {
+fn destroy_erases_each_node_once_and_then_deletes_volumes_and_keys() {
     let observed = observed(Vec::new(), Vec::new());
     let mut leftovers = Leftovers { claims: claims(3), ..Leftovers::default() };
     let plan = plan_teardown(&destroying(), &key(), &observed, &leftovers);
@@ -125,7 +122,7 @@ fn a_node_that_cannot_be_erased_is_named() {
     let leftovers = Leftovers { jobs: jobs.collect(), ..Leftovers::default() };
     let plan = plan_teardown(&destroying(), &key(), &observed, &leftovers);
     let waiting = plan.waiting_for.expect("waits");
-    assert!(waiting.contains("could not erase on node1"), "{waiting}");
+    assert!(waiting.contains("failed to erase data on node1"), "{waiting}");
     assert!(plan.delete_volumes.is_empty());
 }
 

@@ -52,7 +52,7 @@ fn image_parts_that_are_missing_are_the_operators_own() {
 }
 
 #[test]
-fn what_cannot_be_carried_out_is_refused_by_field() {
+fn an_invalid_spec_is_rejected_with_its_field() {
     let set = |change: serde_json::Value| {
         let mut set = json!({
             "name": "default", "count": 3, "device": {"hostPath": "/data", "size": "10Gi"},
@@ -119,30 +119,30 @@ fn two_node_sets_cannot_share_a_name() {
 }
 
 #[test]
-fn destroy_with_the_right_word_is_accepted() {
+fn destroy_with_confirmation_is_accepted() {
     let cluster = cluster_with(json!({"deletionPolicy": "Destroy", "destroyConfirmation": "demo"}));
     assert!(validate(&cluster, OWN_IMAGE).is_ok());
 }
 
 #[test]
-fn a_cluster_made_again_must_take_all_its_data_back() {
+fn a_recreated_cluster_must_reuse_all_retained_volumes() {
     let cluster = validated_with(json!({}));
     let path = |pod: &str| Some(format!("/var/lib/curve/curve-demo/{pod}"));
     let volume = |pod: &str, path| (format!("curve.curve.{pod}"), path);
     let check = |volumes: Vec<(String, Option<String>)>| {
-        validate_inheritance(&cluster, &volumes.into_iter().collect())
+        validate_retained_volumes(&cluster, &volumes.into_iter().collect())
     };
     let same = ["demo-mds-0", "demo-default-2"].map(|pod| volume(pod, path(pod)));
     assert_eq!(check(same.to_vec()), Ok(()));
     let fewer = check(vec![volume("demo-default-3", path("demo-default-3"))]);
-    assert!(fewer.expect_err("one too many").problem.contains("raise count"));
+    assert!(fewer.expect_err("one too many").problem.contains("original count"));
     let moved =
         check(vec![volume("demo-default-0", Some("/old/curve-demo/demo-default-0".into()))]);
     assert!(moved.expect_err("elsewhere").problem.contains("is at /old/curve-demo/demo-default-0"));
 }
 
 #[test]
-fn a_cluster_made_again_must_keep_its_logs_where_they_are() {
+fn a_recreated_cluster_must_keep_its_log_devices() {
     let set = |log: Value| {
         let device = json!({"hostPath": "/data", "size": "10Gi"});
         let mut set = json!({"name": "a", "count": 2, "device": device});
@@ -154,16 +154,16 @@ fn a_cluster_made_again_must_keep_its_logs_where_they_are() {
     let data = ("curve.curve.demo-a-0".to_owned(), Some("/data/curve-demo/demo-a-0".to_owned()));
     let log = ("curve.curve.demo-a-0.log".to_owned(), Some("/log/curve-demo/demo-a-0".to_owned()));
     let check = |cluster, volumes: &[&(String, Option<String>)]| {
-        validate_inheritance(cluster, &volumes.iter().copied().cloned().collect())
+        validate_retained_volumes(cluster, &volumes.iter().copied().cloned().collect())
     };
     assert_eq!(check(&with_log, &[&data, &log]), Ok(()));
     // Its data was not made yet.
     assert_eq!(check(&with_log, &[&log]), Ok(()));
     let added = check(&with_log, &[&data]).expect_err("no log");
-    assert!(added.problem.contains("made without logDevice"), "{added}");
+    assert!(added.problem.contains("created without logDevice"), "{added}");
     let other = ("curve.curve.demo-a-1.log".to_owned(), None);
     let lost = check(&with_log, &[&data, &other]).expect_err("a log is gone");
     assert!(lost.problem.contains("delete curve.curve.demo-a-0 too"), "{lost}");
     let left_out = check(&without, &[&data, &log]).expect_err("a log");
-    assert!(left_out.problem.contains("write the logDevice"), "{left_out}");
+    assert!(left_out.problem.contains("original logDevice"), "{left_out}");
 }

@@ -11,7 +11,7 @@ fn pool(name: &str, spec: serde_json::Value) -> CurvePool {
     .expect("a CurvePool")
 }
 
-fn look(pool: &CurvePool, outcome: Outcome) -> CurvePoolStatus {
+fn status_after(pool: &CurvePool, outcome: Outcome) -> CurvePoolStatus {
     summarize(pool, &CurvePoolStatus::default(), &outcome, Some(1), at(0))
 }
 
@@ -36,15 +36,15 @@ fn an_overcommit_reaches_the_metadata_service_and_what_it_allows_the_status() {
     let found = &mut engine.pools[0];
     (found.provisioned, found.provisioned_limit) = (15 << 30, 25 << 30);
     found.used = 8 << 30;
-    let status = look(&pool, Outcome::Created(Box::new(engine)));
+    let status = status_after(&pool, Outcome::Created(Box::new(engine)));
     assert_eq!((status.used.as_str(), status.provisioned.as_str()), ("8Gi", "15Gi"));
-    assert_eq!(status.conditions[0].message, "8 copysets, 25Gi for volumes");
+    assert_eq!(status.conditions[0].message, "8 copysets, provisioning limit 25Gi");
 }
 
 #[test]
 fn a_pool_with_copysets_is_ready() {
     let pool = pool("default", json!({"cluster": "demo"}));
-    let status = look(&pool, Outcome::Created(Box::new(engine())));
+    let status = status_after(&pool, Outcome::Created(Box::new(engine())));
     assert_eq!((status.phase.as_str(), status.capacity.as_str()), ("Ready", "10Gi"));
     assert_eq!(status.copysets, Some(8));
 }
@@ -57,19 +57,19 @@ fn a_pool_without_enough_zones_says_how_many_there_are() {
     for device in &mut engine.devices {
         device.zone = "a".into();
     }
-    let status = look(&pool, Outcome::Created(Box::new(engine)));
+    let status = status_after(&pool, Outcome::Created(Box::new(engine)));
     assert_eq!(status.phase, "Pending");
     let message = &status.conditions[0].message;
-    assert_eq!(message, "3 replicas need chunkservers on 3 different zones; 1 have one");
+    assert_eq!(message, "3 replicas need chunkservers on 3 different zones; found 1");
 }
 
 #[test]
-fn refusals_and_absent_clusters_are_told() {
+fn rejections_and_missing_clusters_are_reported() {
     let pool = pool("fast", json!({"cluster": "demo"}));
-    let refused = look(&pool, Outcome::Refused("pool \"fast\" has 2 volumes".into()));
+    let refused = status_after(&pool, Outcome::Refused("pool \"fast\" has 2 volumes".into()));
     assert_eq!(refused.phase, "Failed");
     assert_eq!(refused.conditions[0].message, "pool \"fast\" has 2 volumes");
-    assert_eq!(look(&pool, Outcome::NoCluster).conditions[0].reason, "NoCluster");
-    let silent = look(&pool, Outcome::Unreachable("timeout".into()));
+    assert_eq!(status_after(&pool, Outcome::NoCluster).conditions[0].reason, "NoCluster");
+    let silent = status_after(&pool, Outcome::Unreachable("timeout".into()));
     assert_eq!(silent.phase, "Pending");
 }

@@ -1,4 +1,4 @@
-//! What is written to our own objects besides by those who made them: finalizers and statuses.
+//! Patches the finalizers and status of Curve's custom resources.
 
 use std::fmt::Debug;
 
@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 
 use crate::cluster::names::FIELD_MANAGER;
 
-/// Sets or removes a finalizer. It has a field manager of its own, so that neither touches what another
-/// controller or a person has set.
+/// Adds or removes a finalizer. A separate field manager keeps this from touching fields set by
+/// other writers.
 pub async fn set_finalizer<K>(
     client: &Client,
     object: &K,
@@ -31,7 +31,8 @@ where
     api_of(client, object).patch(&object.name_any(), &manager, &Patch::Apply(patch)).await.map(drop)
 }
 
-/// Whoever has set it: in an object that was restored from a copy, that was not the operator.
+/// Uses a merge patch, because after a restore from backup the finalizer belongs to another field
+/// manager and server-side apply would not remove it.
 async fn remove_finalizer<K>(
     client: &Client,
     object: &K,
@@ -46,7 +47,7 @@ where
     let Some(there) = there else { return Ok(()) };
     let others = there.finalizers().iter().filter(|other| *other != finalizer);
     let others: Vec<&String> = others.collect();
-    // Refused if somebody has changed the object since, and tried again then.
+    // The resourceVersion makes a concurrent change fail with a conflict, which is retried.
     let metadata = json!({"finalizers": others, "resourceVersion": there.resource_version()});
     let patch = Patch::Merge(json!({"metadata": metadata}));
     match api.patch(&name, &PatchParams::default(), &patch).await {
@@ -70,7 +71,7 @@ where
     api.patch_status(&object.name_any(), &manager, &Patch::Apply(patch)).await.map(drop)
 }
 
-/// With its uid the patch can never bring a deleted object back.
+/// The patch includes the UID, so it cannot recreate a deleted object.
 fn patch_of<K>(object: &K, mut metadata: Value, status: Option<Value>) -> Value
 where
     K: Resource<DynamicType = ()>,

@@ -1,5 +1,5 @@
-//! PersistentVolumes that lie on a cluster. They stand in the way of its destruction: pods may use them,
-//! now or later.
+//! Finds the PersistentVolumes provisioned from a cluster or file system. They block its
+//! destruction, because pods may use them now or later.
 
 use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, PersistentVolume};
 use kube::api::ListParams;
@@ -8,22 +8,21 @@ use kube::{Api, Client, ResourceExt};
 use super::names::ClusterKey;
 
 const DRIVERS: [&str; 2] = ["block.csi.curve.io", "file.csi.curve.io"];
-/// Named in a message.
+/// Maximum number of volume names in a message.
 const NAMED_MAX: usize = 5;
 
-/// Where volumes may lie.
-pub struct Place<'a> {
+/// The cluster, and optionally the file system, whose volumes are looked for.
+pub struct Scope<'a> {
     pub cluster: &'a ClusterKey,
     pub cluster_id: &'a str,
-    /// Only those in one file system.
     pub file_system: Option<&'a str>,
 }
 
-impl Place<'_> {
+impl Scope<'_> {
     fn has(&self, source: &CSIPersistentVolumeSource) -> bool {
         let attribute = |key| source.volume_attributes.as_ref().and_then(|all| all.get(key));
-        // The driver's own handles tell clusters of the same name apart. One that has not said its id yet may
-        // be the one that has the data.
+        // A handle issued by the driver contains the cluster ID, which distinguishes clusters of
+        // the same name. If the ID is not known yet, match by name: this cluster may have the data.
         let own_handle = source.volume_handle.strip_prefix("1/");
         let is_on_cluster = match own_handle.filter(|_| !self.cluster_id.is_empty()) {
             Some(handle) => handle.split('/').next() == Some(self.cluster_id),
@@ -36,8 +35,8 @@ impl Place<'_> {
                 .is_none_or(|name| attribute("fileSystem").is_some_and(|own| own == name))
     }
 
-    /// Names of the volumes that lie there.
-    pub async fn users(&self, client: &Client) -> Result<Vec<String>, kube::Error> {
+    /// Names of the matching PersistentVolumes.
+    pub async fn dependents(&self, client: &Client) -> Result<Vec<String>, kube::Error> {
         let volumes: Api<PersistentVolume> = Api::all(client.clone());
         let is_here = |volume: &&PersistentVolume| {
             let source = volume.spec.as_ref().and_then(|spec| spec.csi.as_ref());
@@ -48,14 +47,14 @@ impl Place<'_> {
     }
 }
 
-/// Why something is not destroyed, unless nobody uses it.
-pub fn refusal(users: &[String], place: &str) -> Option<String> {
-    let named = users.iter().take(NAMED_MAX).cloned().collect::<Vec<_>>().join(", ");
-    (!users.is_empty()).then(|| {
+/// The message that explains why deletion is blocked, or `None` if there are no dependents.
+pub fn refusal(dependents: &[String], place: &str) -> Option<String> {
+    let named = dependents.iter().take(NAMED_MAX).cloned().collect::<Vec<_>>().join(", ");
+    (!dependents.is_empty()).then(|| {
         format!(
-            "{} PersistentVolumes still lie {place} ({named}): delete them, or set deletionPolicy to \
-             Retain",
-            users.len()
+            "{} PersistentVolumes still use {place} ({named}): delete them, or set deletionPolicy \
+             to Retain",
+            dependents.len()
         )
     })
 }
@@ -65,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn volumes_are_found_by_their_handle_or_by_what_people_wrote() {
+    fn volumes_are_matched_by_handle_or_by_static_attributes() {
         let cluster = ClusterKey { namespace: "curve".into(), name: "demo".into() };
         let (id, other) = ("0a0a0a0a-0000-0000-0000-000000000001", "0b");
         let source = |driver: &str, handle: String, cluster: &str| CSIPersistentVolumeSource {
@@ -86,12 +85,12 @@ mod tests {
             (source(DRIVERS[1], "datasets".into(), "other/demo"), false),
             (source("ebs.csi.aws.com", "datasets".into(), &own), false),
         ] {
-            let place = |file_system| Place { cluster: &cluster, cluster_id: id, file_system };
+            let place = |file_system| Scope { cluster: &cluster, cluster_id: id, file_system };
             assert_eq!(place(None).has(&source), is_here, "{source:?}");
             assert_eq!(place(Some("shared")).has(&source), is_here, "{source:?}");
             assert!(!place(Some("other")).has(&source), "{source:?}");
         }
-        let unknown = Place { cluster: &cluster, cluster_id: "", file_system: None };
+        let unknown = Scope { cluster: &cluster, cluster_id: "", file_system: None };
         assert!(unknown.has(&source(DRIVERS[0], format!("1/{id}/a"), &own)));
         assert!(!unknown.has(&source(DRIVERS[0], format!("1/{id}/a"), "other/demo")));
     }
