@@ -9,7 +9,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "pluginregistration/v1/registration.proto",
     ];
     let descriptors = protox::compile(files, ["proto"])?;
-    // Of what a driver has no capability for, it implements nothing.
+    // Default stubs let a driver omit the RPCs of capabilities that it does not advertise.
     tonic_prost_build::configure().generate_default_stubs(true).compile_fds(descriptors)?;
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! What the node plugin asks of its node's agent. `agent` carries it out over a Unix socket; tests
-//! have a double that hands out loop devices.
+//! The node plugin's interface to the local agent. `agent` implements it over a Unix socket; tests
+//! use a double that creates loop devices.
 
 pub mod agent;
 
@@ -19,24 +19,24 @@ pub struct Attachment {
     pub device: PathBuf,
     /// Bytes.
     pub size: u64,
-    /// Another attachment has taken its place: it fails for good.
+    /// A newer attachment has fenced this one, so its IO fails permanently.
     pub fenced: bool,
 }
 
-/// A directory of a file system that is to be mounted.
+/// A request to mount a directory of a file system.
 #[derive(Clone, Copy, Debug)]
 pub struct FileMount<'a> {
-    /// Names the mount.
+    /// The volume ID, which identifies the mount.
     pub volume: &'a str,
     pub cluster: &'a ClusterName,
     pub file_system: &'a str,
-    /// From the file system's root on; empty for all of it.
+    /// Path from the file system's root; empty for the whole file system.
     pub directory: &'a str,
-    /// As mount(8) has them.
+    /// In mount(8) syntax.
     pub options: &'a [String],
 }
 
-/// What the agent answered instead of the result. Each text is the agent's own.
+/// An error from the agent, with the agent's message.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum AttachError {
     #[error("{0}")]
@@ -54,20 +54,20 @@ pub enum AttachError {
 /// The agent of this node. Every method is idempotent.
 #[async_trait]
 pub trait AttachService: Send + Sync {
-    /// The existing device if the volume is attached already.
+    /// Returns the existing device if the volume is already attached.
     async fn attach(
         &self,
         cluster: &ClusterName,
         handle: VolumeHandle,
         sharing: Sharing,
     ) -> Result<Attachment, AttachError>;
-    /// Done if the volume is not attached.
+    /// Succeeds if the volume is not attached.
     async fn detach(&self, handle: VolumeHandle) -> Result<(), AttachError>;
-    /// Makes the device as large as the volume is now; answers its bytes.
+    /// Resizes the device to the volume's current size, and returns that size in bytes.
     async fn resize(&self, handle: VolumeHandle) -> Result<u64, AttachError>;
     async fn list(&self) -> Result<Vec<Attachment>, AttachError>;
-    /// Answers where the directory is mounted.
+    /// Returns the agent's mount point.
     async fn mount(&self, files: FileMount<'_>) -> Result<PathBuf, AttachError>;
-    /// Done if nothing is mounted for that volume.
+    /// Succeeds if the volume is not mounted.
     async fn unmount(&self, volume: &str) -> Result<(), AttachError>;
 }

@@ -1,4 +1,4 @@
-//! How a volume is to be used: the raw capability in, a validated `Access` out.
+//! Validates a CSI `VolumeCapability` into an `Access`.
 
 use csi_proto::csi::v1::VolumeCapability;
 use csi_proto::csi::v1::volume_capability::AccessType;
@@ -8,7 +8,7 @@ use crate::error::CsiError;
 
 pub const FIELD: &str = "volume_capability";
 
-/// File systems that the node plugin makes and mounts.
+/// File systems that the node plugin can create and mount.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FsType {
     Ext4,
@@ -16,7 +16,7 @@ pub enum FsType {
 }
 
 impl FsType {
-    /// Made on a blank volume when the StorageClass names none.
+    /// Used to format a blank volume if the StorageClass names no type.
     pub const DEFAULT: Self = Self::Ext4;
 
     pub fn as_str(self) -> &'static str {
@@ -31,9 +31,9 @@ impl FsType {
     }
 }
 
-/// What the workload sees.
+/// How the volume is presented to the workload.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Form {
+pub enum VolumeMode {
     Block,
     /// `fs_type` is `None` where the request leaves it open.
     Mount {
@@ -53,15 +53,14 @@ pub struct Sharing {
 /// A capability that this driver can provide.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Access {
-    pub form: Form,
+    pub form: VolumeMode,
     pub sharing: Sharing,
     /// The volume may be published to one target on the node only.
     pub single_target: bool,
 }
 
 impl Access {
-    /// Of a block volume. Fails where the capability is absent, incomplete, unknown or impossible, and
-    /// says which.
+    /// Parses the capability of a block volume. Rejects multi-node access to a mounted file system.
     pub fn parse(capability: Option<&VolumeCapability>) -> Result<Self, CsiError> {
         let access = Self::parse_shared(capability)?;
         let mode = capability.and_then(|capability| capability.access_mode);
@@ -70,11 +69,11 @@ impl Access {
             mode,
             Mode::MultiNodeReaderOnly | Mode::MultiNodeSingleWriter | Mode::MultiNodeMultiWriter
         );
-        if several_nodes && access.form != Form::Block {
+        if several_nodes && access.form != VolumeMode::Block {
             let reason = format!(
                 "access mode {} with a mounted file system: ext4 and xfs can be mounted by one \
-                 node at a time; use volumeMode Block, a class of file.csi.curve.io, or an access \
-                 mode of a single node",
+                  node at a time; use volumeMode Block, a file.csi.curve.io StorageClass, or a \
+                  single-node access mode",
                 mode.as_str_name()
             );
             return Err(CsiError::invalid(FIELD, reason));
@@ -82,7 +81,7 @@ impl Access {
         Ok(access)
     }
 
-    /// The same where any number of nodes may mount it at once.
+    /// Like `parse`, but allows several nodes to mount the volume at once.
     pub fn parse_shared(capability: Option<&VolumeCapability>) -> Result<Self, CsiError> {
         let capability = capability.ok_or_else(|| CsiError::invalid(FIELD, "is missing"))?;
         let form = parse_form(capability.access_type.as_ref())?;
@@ -115,16 +114,16 @@ impl Access {
     /// The file system named by the request, if any.
     pub fn fs_type(&self) -> Option<FsType> {
         match &self.form {
-            Form::Block => None,
-            Form::Mount { fs_type, .. } => *fs_type,
+            VolumeMode::Block => None,
+            VolumeMode::Mount { fs_type, .. } => *fs_type,
         }
     }
 }
 
-fn parse_form(access_type: Option<&AccessType>) -> Result<Form, CsiError> {
+fn parse_form(access_type: Option<&AccessType>) -> Result<VolumeMode, CsiError> {
     match access_type {
         None => Err(CsiError::invalid(FIELD, "access_type is missing: block or mount")),
-        Some(AccessType::Block(_)) => Ok(Form::Block),
+        Some(AccessType::Block(_)) => Ok(VolumeMode::Block),
         Some(AccessType::Mount(mount)) => {
             if !mount.volume_mount_group.is_empty() {
                 let reason = "volume_mount_group is not supported: kubelet applies fsGroup itself";
@@ -137,7 +136,7 @@ fn parse_form(access_type: Option<&AccessType>) -> Result<Form, CsiError> {
                     CsiError::invalid(FIELD, reason)
                 })?),
             };
-            Ok(Form::Mount { fs_type, flags: mount.mount_flags.clone() })
+            Ok(VolumeMode::Mount { fs_type, flags: mount.mount_flags.clone() })
         }
     }
 }
@@ -176,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_or_unknown_is_named() {
+    fn errors_name_the_missing_or_unknown_field() {
         let block = || AccessType::Block(BlockVolume {});
         let cases = [
             (None, "is missing"),

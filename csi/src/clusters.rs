@@ -1,5 +1,5 @@
-//! From a cluster's name or id to a connected `VolumeService`: looks the connection up where the
-//! operator left it, keeps the service, and looks again when the cluster no longer answers it.
+//! Resolves a cluster name or ID to a connected `VolumeService`. Clients are cached, and the
+//! connection settings are re-read when a cluster is unreachable or rejects the certificate.
 
 pub mod directory;
 pub mod secrets;
@@ -7,24 +7,25 @@ pub mod secrets;
 use std::collections::HashMap;
 use std::future::Future;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use curve_client::{ClientConfig, ConfigError};
 use curve_types::ClusterId;
 use curve_wire::pki::Identity;
+use parking_lot::Mutex;
 use thiserror::Error;
 
 use crate::error::CsiError;
 use crate::handle::ClusterName;
 use crate::volumes::{Connector, VolumeError, VolumeService};
 
-/// Where a cluster's MDS listens, and as whom to speak to it.
+/// A cluster's MDS addresses and the client certificate for them.
 #[derive(Clone, Debug)]
 pub struct Connection {
-    /// Names the connection to people: `NAMESPACE/NAME` or what the source calls it.
+    /// Name for messages: `NAMESPACE/NAME`, or the directory relative to `--connection-dir`.
     pub label: String,
-    /// As recorded beside the connection; the MDS is asked where it is not.
+    /// The cluster ID stored with the connection. If `None`, the MDS is queried for it.
     pub cluster: Option<ClusterId>,
     /// `HOST:PORT` of every MDS.
     pub mds: Vec<String>,
@@ -32,7 +33,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Whether the other one would lead to the same place with the same certificate.
+    /// Whether both have the same addresses and certificates.
     fn same(&self, other: &Self) -> bool {
         let pems = |identity: &Identity| {
             [identity.ca_pem.clone(), identity.cert_pem.clone(), identity.key_pem.clone()]
@@ -76,7 +77,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// How people know it.
+    /// The cluster's name for messages.
     pub fn label(&self) -> &str {
         &self.connection.label
     }
@@ -86,7 +87,7 @@ impl Cluster {
 pub struct Clusters {
     source: Arc<dyn ConnectionSource>,
     connector: Arc<dyn Connector>,
-    /// By label. Never trusted to be complete or current.
+    /// Cache by label. May be incomplete or stale.
     connected: Mutex<HashMap<String, Cluster>>,
 }
 
@@ -102,14 +103,14 @@ impl Clusters {
             None => {
                 let known = self.known().await?;
                 let reason = "does not exist or has not started";
-                Err(CsiError::NotYet(format!("cluster {name} {reason}; known are {known}")))
+                Err(CsiError::NotYet(format!("cluster {name} {reason}; known clusters: {known}")))
             }
         }
     }
 
     /// The cluster that a volume handle names.
     pub async fn by_id(&self, id: ClusterId) -> Result<Cluster, CsiError> {
-        let connected = self.connected.lock().expect("not poisoned").clone();
+        let connected = self.connected.lock().clone();
         if let Some(cluster) = connected.into_values().find(|cluster| cluster.id == id) {
             return Ok(cluster);
         }
@@ -146,8 +147,8 @@ impl Clusters {
         Ok(())
     }
 
-    /// Runs a call on the cluster. Where it fails for want of a valid certificate or of an address
-    /// that answers, and the operator has meanwhile written another connection, tries that once.
+    /// Runs a call against the cluster. If the MDS is unreachable or rejects the certificate, and
+    /// the operator has since changed the connection settings, retries once with the new ones.
     pub async fn call<T, F, Fut>(
         &self,
         cluster: &Cluster,
@@ -169,7 +170,8 @@ impl Clusters {
         let current = found.into_iter().find(|connection| connection.label == cluster.label());
         match current {
             Some(connection) if !connection.same(&cluster.connection) => {
-                tracing::info!(cluster = cluster.label(), %error, "the connection has changed");
+                let cluster = cluster.label();
+                tracing::info!(cluster, %error, "connection settings changed; reconnecting");
                 let again = self.connect(connection).await?;
                 call(again.service).await.map_err(CsiError::volume(step))
             }
@@ -178,7 +180,7 @@ impl Clusters {
     }
 
     async fn connect(&self, connection: Connection) -> Result<Cluster, CsiError> {
-        let known = self.connected.lock().expect("not poisoned").get(&connection.label).cloned();
+        let known = self.connected.lock().get(&connection.label).cloned();
         if let Some(cluster) = known.filter(|cluster| cluster.connection.same(&connection)) {
             return Ok(cluster);
         }
@@ -186,11 +188,11 @@ impl Clusters {
         let service = self.connector.connect(&connection).await.map_err(CsiError::volume(step))?;
         let id = match connection.cluster {
             Some(id) => id,
-            None => service.cluster_id().await.map_err(CsiError::volume("name its cluster"))?,
+            None => service.cluster_id().await.map_err(CsiError::volume("get the cluster ID"))?,
         };
         let label = connection.label.clone();
         let cluster = Cluster { id, connection: Arc::new(connection), service };
-        self.connected.lock().expect("not poisoned").insert(label, cluster.clone());
+        self.connected.lock().insert(label, cluster.clone());
         Ok(cluster)
     }
 

@@ -35,14 +35,14 @@ use crate::rpc::{Rpcs, change};
 use crate::volumes::VolumeInfo;
 use crate::{TOPOLOGY_KEY, TOPOLOGY_VALUE};
 
-/// What controller RPCs work with.
+/// State shared by the controller RPCs.
 pub struct Context {
     pub clusters: Clusters,
     pub nodes: Box<dyn NodeDirectory>,
 }
 
 impl Context {
-    /// The volume of a handle that must name one.
+    /// Looks up a volume by its CSI ID. Fails if it does not exist.
     async fn volume(&self, id: &str) -> Result<(VolumeHandle, Cluster, VolumeInfo), CsiError> {
         let handle = parse_volume_id(id)?;
         let cluster = self.clusters.by_id(handle.cluster).await?;
@@ -61,13 +61,13 @@ impl Readiness for Context {
     }
 }
 
-/// The only place from which a volume can be reached: see `TOPOLOGY_KEY`.
+/// The single topology segment of all volumes; see `TOPOLOGY_KEY`.
 fn topology() -> csi::Topology {
     let segments = [(TOPOLOGY_KEY.to_owned(), TOPOLOGY_VALUE.to_owned())].into();
     csi::Topology { segments }
 }
 
-/// A volume as the orchestrator remembers it. `context` is what later calls carry.
+/// Converts a volume to its CSI form. `context` is passed back in later calls.
 fn to_csi(
     handle: VolumeHandle,
     info: &VolumeInfo,
@@ -94,8 +94,8 @@ impl ControllerService {
     }
 }
 
-/// What is implemented, and GetSnapshot, whose capability is alpha: csi-sanity 5.4, the suite of
-/// CSI 1.12, takes it for an error.
+/// GetSnapshot is implemented but not advertised: the capability is alpha, and csi-sanity 5.4 (the
+/// suite for CSI 1.12) rejects it.
 const CAPABILITIES: [Capability; 13] = [
     Capability::CreateDeleteVolume,
     Capability::PublishUnpublishVolume,
@@ -112,7 +112,7 @@ const CAPABILITIES: [Capability; 13] = [
     Capability::ModifyVolume,
 ];
 
-/// What a controller says that it can.
+/// Builds the ControllerGetCapabilities response.
 pub fn capabilities(kinds: &[Capability]) -> csi::ControllerGetCapabilitiesResponse {
     let capability = |kind: &Capability| {
         let rpc = controller_service_capability::Rpc { r#type: (*kind).into() };

@@ -10,41 +10,41 @@ use crate::node::filesystem::FilesystemError;
 use crate::node::mounts::MountError;
 use crate::volumes::VolumeError;
 
-/// Why an RPC was not carried out. Texts reach the user as Kubernetes events, so they name the
-/// field, the value and what would be accepted.
+/// Why an RPC failed. Users see these messages in Kubernetes events, so they name the field, the
+/// value and what is accepted.
 #[derive(Debug, Error)]
 pub enum CsiError {
     #[error("{field}: {reason}")]
     Invalid { field: &'static str, reason: String },
     #[error("{what} does not exist")]
     Missing { what: String },
-    #[error("{what} exists already, but {difference}")]
+    #[error("{what} already exists, but {difference}")]
     Exists { what: String, difference: String },
     #[error("{field}: {reason}")]
     OutOfRange { field: &'static str, reason: String },
     #[error("{what}: {reason}")]
     Exhausted { what: String, reason: String },
     /// Published on another node for its exclusive use.
-    #[error("volume {volume} is in use by node {nodes}, which must let go of it first")]
+    #[error("volume {volume} is in use by node {nodes} and must be detached there first")]
     PublishedElsewhere { volume: String, nodes: String },
     #[error("{reason}")]
     Precondition { reason: String },
-    #[error("starting_token {token:?} was not given out by {rpc}: start again without one")]
+    #[error("starting_token {token:?} was not issued by {rpc}: restart without a token")]
     Token { rpc: &'static str, token: String },
-    /// To be asked for again: what was begun goes on from where it is.
+    /// The operation is in progress, and a retry resumes it.
     #[error("{what}: {reason}")]
     Pending { what: String, reason: String },
-    /// Of what a claim needs and somebody may still make, perhaps with the same command as the claim: to
-    /// be asked for again for as long as there is the claim.
+    /// The claim needs a cluster, pool or file system that does not exist yet, perhaps because it
+    /// is in the same manifest. The provisioner retries for as long as the claim exists.
     #[error("{0}")]
     NotYet(String),
-    #[error("{waiting} operations wait for volume {volume} already")]
+    #[error("{waiting} operations are already queued for volume {volume}")]
     Busy { volume: String, waiting: usize },
     #[error(
-        "no connection to a cluster {cluster}: its operator has not made one, known are {known}"
+        "the operator has created no connection for cluster {cluster}; known clusters: {known}"
     )]
     UnknownCluster { cluster: String, known: String },
-    #[error("{step} did not answer within {seconds} s")]
+    #[error("{step} did not respond within {seconds} s")]
     Timeout { step: &'static str, seconds: u64 },
     #[error("find the cluster's connection")]
     Source(#[from] SourceError),
@@ -59,7 +59,7 @@ pub enum CsiError {
 }
 
 impl CsiError {
-    /// A field of the request that is missing or cannot be.
+    /// A missing or invalid request field.
     pub fn invalid(field: &'static str, reason: impl Into<String>) -> Self {
         Self::Invalid { field, reason: reason.into() }
     }
@@ -74,7 +74,7 @@ impl CsiError {
         move |source| Self::Attach { step, source }
     }
 
-    /// As it is, unless the MDS misses something that a new volume is to be made in.
+    /// Maps "not found" to `NotYet`, for the pool or file system of a new volume.
     pub fn or_not_yet(self) -> Self {
         match self {
             Self::Volume { source: VolumeError::Missing(what), .. } => Self::NotYet(what),

@@ -1,9 +1,9 @@
-//! The driver `file.csi.curve.io`: directories of shared file systems as volumes, which any number of
-//! nodes may use at once. Those that it makes take a limited number of bytes; others, and whole file
-//! systems, are volumes that people write.
+//! The driver `file.csi.curve.io`. A volume is a directory of a shared file system, which any
+//! number of nodes can mount at once. Dynamically provisioned directories have a quota; static
+//! PersistentVolumes can name any directory or a whole file system.
 //!
-//! `controller` and `node` are the two services, each other module is one RPC, but for `staging`: how a
-//! directory gets to where pods find it.
+//! `controller` and `node` are the two services, `staging` mounts a directory on a node, and each
+//! other module is one RPC.
 
 pub mod controller;
 mod create_volume;
@@ -18,25 +18,25 @@ use std::collections::HashMap;
 
 use csi_proto::csi::v1::VolumeCapability;
 
-use crate::capability::{Access, FIELD, Form};
+use crate::capability::{Access, FIELD, VolumeMode};
 use crate::error::CsiError;
 use crate::handle::ClusterName;
 use crate::parameters::{CLUSTER, parse_cluster, unknown_keys};
 
-/// Key of the StorageClass's parameter, and of the volume context that remembers it.
+/// Key in the StorageClass parameters and the volume context.
 const FILE_SYSTEM: &str = "fileSystem";
-/// Key of the volume context: which directory it is, from the file system's root on.
+/// Volume context key: the directory's path from the file system's root.
 const DIRECTORY: &str = "directory";
 
 /// A file system, as StorageClasses and volumes name it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-struct Place {
+struct FileSystemRef {
     cluster: ClusterName,
     file_system: String,
 }
 
-impl Place {
-    /// From the parameters or the volume context, which may have `others`.
+impl FileSystemRef {
+    /// Parses parameters or a volume context. `others` lists additional valid keys.
     fn parse(
         field: &'static str,
         map: &HashMap<String, String>,
@@ -45,7 +45,10 @@ impl Place {
         let is_known = |key: &str| [CLUSTER, FILE_SYSTEM].contains(&key) || others.contains(&key);
         if let Some(unknown) = unknown_keys(map, is_known) {
             let known = [&[CLUSTER, FILE_SYSTEM], others].concat().join(", ");
-            return Err(CsiError::invalid(field, format!("unknown {unknown}; known are {known}")));
+            return Err(CsiError::invalid(
+                field,
+                format!("unknown {unknown}; valid keys: {known}"),
+            ));
         }
         let missing = |what: &str| CsiError::invalid(field, format!("{what} is missing"));
         let cluster = map
@@ -58,9 +61,9 @@ impl Place {
     }
 }
 
-/// How a directory is to be used.
+/// The validated capability of a file volume.
 #[derive(Clone, PartialEq, Eq, Debug)]
-struct Use {
+struct MountAccess {
     single_target: bool,
     /// Mount options.
     options: Vec<String>,
@@ -68,7 +71,7 @@ struct Use {
 
 const READ_ONLY: &str = "ro";
 
-impl Use {
+impl MountAccess {
     fn is_read_only(&self) -> bool {
         self.options.iter().any(|option| option == READ_ONLY)
     }
@@ -76,18 +79,20 @@ impl Use {
     fn parse(capability: Option<&VolumeCapability>) -> Result<Self, CsiError> {
         let Access { form, sharing, single_target } = Access::parse_shared(capability)?;
         match form {
-            Form::Block => {
-                let reason = "volumeMode Block is not for directories: use block.csi.curve.io";
+            VolumeMode::Block => {
+                let reason =
+                    "volumeMode Block is not supported for file volumes: use block.csi.curve.io";
                 Err(CsiError::invalid(FIELD, reason))
             }
-            Form::Mount { fs_type: Some(fs_type), .. } => {
+            VolumeMode::Mount { fs_type: Some(fs_type), .. } => {
                 let name = fs_type.as_str();
-                let reason = format!("fs_type is {name:?}: a shared file system has its own");
+                let reason = format!("fs_type is {name:?}: file volumes take no fs_type");
                 Err(CsiError::invalid(FIELD, reason))
             }
-            Form::Mount { fs_type: None, flags: mut options } => {
+            VolumeMode::Mount { fs_type: None, flags: mut options } => {
                 if sharing.read_only {
-                    // Containers' runtimes make a read-only bind mount writable again, but not this one.
+                    // Container runtimes can make a read-only bind mount writable again, so the
+                    // agent's mount itself must be read-only.
                     options.push(READ_ONLY.to_owned());
                 }
                 Ok(Self { single_target, options })
@@ -114,10 +119,10 @@ mod tests {
     }
 
     #[test]
-    fn a_place_is_named_whole_and_by_known_keys() {
+    fn a_file_system_reference_needs_all_keys_and_no_unknown_ones() {
         let parse = |pairs: &[(&str, &str)]| {
             let map = pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
-            Place::parse("parameters", &map.collect(), &[DIRECTORY])
+            FileSystemRef::parse("parameters", &map.collect(), &[DIRECTORY])
         };
         let whole = [("cluster", "curve/demo"), ("fileSystem", "shared"), ("directory", "/a")];
         assert_eq!(parse(&whole).expect("known").file_system, "shared");
@@ -125,7 +130,7 @@ mod tests {
             (&whole[..1], "fileSystem"),
             (&whole[1..], "cluster"),
             (&[("cluster", "demo"), ("fileSystem", "shared")], "\"demo\""),
-            (&[("pool", "fast")], "unknown pool; known are cluster, fileSystem, directory"),
+            (&[("pool", "fast")], "unknown pool; valid keys: cluster, fileSystem, directory"),
         ] {
             let error = parse(pairs).expect_err(word).to_string();
             assert!(error.contains(word), "{error}");

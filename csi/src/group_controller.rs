@@ -1,8 +1,8 @@
 //! The GroupController service: snapshots of several volumes at one point in time. One file per
 //! RPC, each parse, plan, execute; this file routes, and holds what they share.
 //!
-//! A group is nothing but the snapshots that have its name: the engine takes them at once or not at
-//! all, and there is no record of the group that could contradict them.
+//! A group has no record of its own: it is the set of snapshots that carry its name. The engine
+//! takes them atomically, so there is no group state that could become inconsistent.
 
 pub mod create_group_snapshot;
 pub mod delete_group_snapshot;
@@ -25,13 +25,13 @@ use crate::names;
 use crate::rpc::Rpcs;
 use crate::volumes::SnapshotInfo;
 
-/// A group id that the request must carry.
+/// Fails if the group snapshot ID is empty.
 fn require_group_id(id: &str) -> Result<(), CsiError> {
     if id.is_empty() { Err(CsiError::invalid("group_snapshot_id", "is missing")) } else { Ok(()) }
 }
 
-/// The snapshots of a group, none if there is no such group. They must be those that the request
-/// lists, apart from listed ones that are gone; a request that lists none is not checked.
+/// Returns the snapshots of a group; empty if it does not exist. If `listed` is not empty, it must
+/// match the members, apart from snapshots that were already deleted.
 async fn members(
     context: &Context,
     cluster: &Cluster,
@@ -47,7 +47,7 @@ async fn members(
     };
     let mismatch = |reason| Err(CsiError::invalid("snapshot_ids", reason));
     if let Some(left_out) = members.iter().map(id).find(|member| !listed.contains(member)) {
-        return mismatch(format!("lack {left_out}, which is part of group snapshot {group}"));
+        return mismatch(format!("missing {left_out}, which is part of group snapshot {group}"));
     }
     for other in listed.iter().filter(|listed| !members.iter().any(|m| id(m) == **listed)) {
         let exists = match other.parse::<SnapshotHandle>() {
@@ -60,13 +60,13 @@ async fn members(
             _ => true,
         };
         if exists {
-            return mismatch(format!("name {other}, which is no part of group snapshot {group}"));
+            return mismatch(format!("{other} is not part of group snapshot {group}"));
         }
     }
     Ok(members)
 }
 
-/// A group as the orchestrator remembers it; `members` are at least one.
+/// Converts a group to its CSI form. `members` must not be empty.
 fn to_csi(group: &GroupHandle, members: &[SnapshotInfo]) -> csi::VolumeGroupSnapshot {
     let snapshots: Vec<csi::Snapshot> =
         members.iter().map(|member| snapshots::to_csi(group.cluster, member)).collect();

@@ -1,4 +1,5 @@
-//! The names under which volumes, snapshots and clusters travel through Kubernetes.
+//! CSI IDs of snapshots, group snapshots and file volumes. `VolumeHandle` and `ClusterName` are
+//! shared with the agent and defined in `curve_types`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -19,16 +20,16 @@ pub struct VolumeHandle {
     pub volume: VolumeId,
 }
 
-/// CSI `snapshot_id`: `1/CLUSTER_UUID/snapshot/SNAPSHOT_UUID`. The extra field keeps it and a
-/// volume's from being taken for each other, since the engine has one space of ids for both.
+/// CSI `snapshot_id`: `1/CLUSTER_UUID/snapshot/SNAPSHOT_UUID`. The extra field distinguishes it
+/// from a volume handle, since volumes and snapshots share one ID space in the engine.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct SnapshotHandle {
     pub cluster: ClusterId,
     pub snapshot: VolumeId,
 }
 
-/// CSI `group_snapshot_id`: `1/CLUSTER_UUID/group/NAME`. A group is nothing but the snapshots that
-/// have its name, see `names::group`.
+/// CSI `group_snapshot_id`: `1/CLUSTER_UUID/group/NAME`. The group is the set of snapshots that
+/// carry this name; see `names::group`.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct GroupHandle {
     pub cluster: ClusterId,
@@ -85,7 +86,7 @@ impl FromStr for DirectoryHandle {
     fn from_str(text: &str) -> Result<Self, ParseHandleError> {
         let fields: Vec<&str> = text.split('/').collect();
         let handle = match fields[..] {
-            // Ours begin with a letter or digit, which no other way up or down a tree does.
+            // Requiring an alphanumeric first character rules out `.` and `..`.
             [HANDLE_VERSION, cluster, file_system, name]
                 if name.starts_with(|c: char| c.is_ascii_alphanumeric()) =>
             {
@@ -115,15 +116,15 @@ impl FromStr for VolumeHandle {
     }
 }
 
-/// A volume id that the request must carry.
+/// Fails if the volume ID is empty.
 pub fn require_volume_id(id: &str) -> Result<(), CsiError> {
     if id.is_empty() { Err(CsiError::invalid("volume_id", "is missing")) } else { Ok(()) }
 }
 
-/// The handle of a volume that must exist: what is no handle of ours names no volume.
+/// Parses the ID of a volume that must exist. A malformed ID is reported as not found.
 pub fn parse_volume_id(id: &str) -> Result<VolumeHandle, CsiError> {
     require_volume_id(id)?;
-    id.parse().map_err(|error| CsiError::Missing { what: format!("volume: {error}; it") })
+    id.parse().map_err(|error| CsiError::Missing { what: format!("volume ({error})") })
 }
 
 impl FromStr for SnapshotHandle {
@@ -256,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_a_handle_is_refused_by_name() {
+    fn a_malformed_handle_is_quoted_in_the_error() {
         let id = VolumeId::random();
         let upper = format!("1/{id}/{id}").to_uppercase();
         let cases =

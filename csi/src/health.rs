@@ -10,17 +10,17 @@ use tonic::transport::Endpoint;
 
 use crate::server;
 
-/// Shorter than the period at which anyone probes.
+/// Shorter than any probe period.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Fails unless the plugin answers; with `ready`, unless it also could serve a volume.
+/// Fails if the plugin does not respond or, with `ready`, if it cannot serve volumes.
 pub async fn check(socket: &Path, ready: bool) -> anyhow::Result<()> {
     let endpoint = Endpoint::from_static("http://localhost").timeout(TIMEOUT);
     let mut client = IdentityClient::new(server::unix_channel(endpoint, socket));
     let answer = client.probe(ProbeRequest {}).await;
     let answer = answer.with_context(|| format!("probe {}", socket.display()))?.into_inner();
     if ready && answer.ready == Some(false) {
-        bail!("the plugin answers but is not ready: its log says why");
+        bail!("the plugin is running but not ready: see its log");
     }
     Ok(())
 }

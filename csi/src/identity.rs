@@ -1,4 +1,4 @@
-//! The Identity service, the same from controller and node plugin apart from what Probe looks at.
+//! The Identity service. The controller and node plugins differ only in what Probe checks.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use crate::{BLOCK_DRIVER, DRIVER_VERSION};
 /// Says whether the plugin could serve a volume now.
 #[async_trait]
 pub trait Readiness: Send + Sync {
-    /// Fails with what is missing.
+    /// The error names the unavailable dependency.
     async fn check(&self) -> Result<(), CsiError>;
 }
 
@@ -76,7 +76,7 @@ impl Identity for IdentityService {
         let ready = match self.readiness.check().await {
             Ok(()) => true,
             Err(error) => {
-                tracing::warn!(error = Status::from(error).message(), "not ready");
+                tracing::warn!(error = Status::from(error).message(), "readiness check failed");
                 false
             }
         };

@@ -1,10 +1,11 @@
-//! The CSI drivers `block.csi.curve.io` and `file.csi.curve.io`: Kubernetes' volume requests, carried
-//! out by the MDS of a Curve cluster and by the agent of a node. What only the second does is in `files`.
+//! The CSI drivers `block.csi.curve.io` and `file.csi.curve.io`. They translate Kubernetes volume
+//! requests into calls to a cluster's MDS and to the node's agent. Code specific to the file driver
+//! is in `files`.
 //!
-//! `controller`, `group_controller` and `node` hold a file per RPC: parse, plan (pure), execute. What they ask of the
-//! rest of Curve is in `volumes` and `attachments`. Every RPC goes through `rpc`, which joins
-//! repeated calls, logs and counts. No volume state is kept here: it is in the MDS, in the agent
-//! and in the node's mount table.
+//! `controller`, `group_controller` and `node` have one file per RPC, each structured as parse,
+//! plan (pure), execute. `volumes` and `attachments` are the interfaces to the MDS and the agent.
+//! Every RPC goes through `rpc`, which deduplicates retries, logs and records metrics. The driver
+//! is stateless: volume state is in the MDS, the agent and the node's mount table.
 
 pub mod attachments;
 pub mod capability;
@@ -26,15 +27,15 @@ pub mod server;
 pub mod size;
 pub mod volumes;
 
-/// Name under which Kubernetes knows the driver of block volumes.
+/// Name of the block driver.
 pub const BLOCK_DRIVER: &str = "block.csi.curve.io";
-/// The same for that of shared file systems.
+/// Name of the file driver.
 pub const FILE_DRIVER: &str = "file.csi.curve.io";
-/// Version that identity reports.
+/// Version reported by the Identity service.
 pub const DRIVER_VERSION: &str = env!("CARGO_PKG_VERSION");
-/// The one topology segment. A Curve volume is reachable from every node that runs the node
-/// plugin and from no other, so that is all there is to say; kubelet turns the segment into a
-/// node label, and the scheduler keeps pods off nodes that could never attach their volume.
+/// The only topology key. A volume is accessible from exactly the nodes that run the node plugin.
+/// Kubelet turns the segment into a node label, so the scheduler keeps pods off nodes that cannot
+/// attach their volumes.
 pub const TOPOLOGY_KEY: &str = "block.csi.curve.io/attachable";
 /// Value of `TOPOLOGY_KEY` wherever the node plugin runs.
 pub const TOPOLOGY_VALUE: &str = "true";

@@ -1,5 +1,4 @@
-//! Limits of a volume's IO, as StorageClasses and VolumeAttributesClasses write them: the raw map in,
-//! a validated change out.
+//! Parses a volume's IO limits from StorageClass and VolumeAttributesClass parameters.
 
 use std::collections::HashMap;
 
@@ -23,12 +22,12 @@ pub fn is_limit(key: &str) -> bool {
     KEYS.iter().any(|(known, _)| *known == key)
 }
 
-/// The limits, for messages.
+/// The valid keys, for error messages.
 pub fn known() -> String {
     KEYS.map(|(key, _)| key).join(", ")
 }
 
-/// The limits among the parameters of `field`; other keys are somebody else's.
+/// Parses the limits in `map` and ignores other keys. `field` names the map in errors.
 pub fn parse(field: &'static str, map: &HashMap<String, String>) -> Result<LimitsChange, CsiError> {
     let mut values = [None; 7];
     for (value, (key, kind)) in values.iter_mut().zip(KEYS) {
@@ -58,11 +57,11 @@ pub fn parse(field: &'static str, map: &HashMap<String, String>) -> Result<Limit
     })
 }
 
-/// The parameters of a VolumeAttributesClass, of which nothing but limits can be changed.
+/// Parses the parameters of a VolumeAttributesClass, which may contain only limits.
 pub fn parse_mutable(map: &HashMap<String, String>) -> Result<LimitsChange, CsiError> {
     const FIELD: &str = "mutable_parameters";
     if let Some(unknown) = unknown_keys(map, is_limit) {
-        let reason = format!("{unknown} cannot be changed; what can be is {}", known());
+        let reason = format!("{unknown} cannot be changed; mutable parameters: {}", known());
         return Err(CsiError::invalid(FIELD, reason));
     }
     parse(FIELD, map)
@@ -102,13 +101,13 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_is_refused_by_key_and_value() {
+    fn invalid_limits_are_rejected_with_key_and_value() {
         let cases = [
             (("iops", "fast"), "iops is \"fast\": expected a number per second"),
             (("bytesPerSecond", "1Ki"), "bytesPerSecond is 1024: expected 0 (unlimited)"),
             (("burstSeconds", "-1"), "burstSeconds is \"-1\""),
             (("writeIops", ""), "writeIops is \"\""),
-            (("pool", "fast"), "pool cannot be changed; what can be is iops, readIops"),
+            (("pool", "fast"), "pool cannot be changed; mutable parameters: iops, readIops"),
         ];
         for (pair, words) in cases {
             let error = parse_mutable(&map(&[pair])).expect_err(words).to_string();

@@ -22,7 +22,7 @@ use curve_csi::identity::{IdentityService, Readiness};
 use curve_csi::node::{self, NodeService};
 use curve_csi::rpc::Rpcs;
 use curve_csi::rpc::metrics::RpcMetrics;
-use curve_csi::server::{self, Reach};
+use curve_csi::server::{self, SocketAccess};
 use curve_csi::volumes::mds::MdsConnector;
 use curve_csi::{BLOCK_DRIVER, FILE_DRIVER, files, health, registration};
 use curve_wire::pki::Identity;
@@ -33,8 +33,7 @@ use tokio::sync::watch;
 use tonic::transport::Server;
 use tonic::transport::server::Router;
 
-/// Volumes per node where the command line does not say: each has a device, a session and
-/// buffers in the node's agent.
+/// Default volume limit per node. Each volume costs the agent a device, a session and buffers.
 const VOLUMES_MAX: u32 = 256;
 
 /// The CSI drivers block.csi.curve.io and file.csi.curve.io.
@@ -47,16 +46,16 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Serve the cluster-wide operations.
+    /// Run the controller plugin.
     Controller(ControllerArgs),
-    /// Serve the operations of one node.
+    /// Run the node plugin.
     Node(NodeArgs),
     /// Exit 0 if the plugin at the endpoint is ready.
     Health {
         #[arg(long, value_parser = server::parse_endpoint)]
         endpoint: PathBuf,
-        /// Ask only whether it answers, as a liveness probe should: a restart would not bring back
-        /// what it waits for.
+        /// Check only that the plugin responds, not that it is ready. Use this for liveness probes:
+        /// a restart does not fix an unavailable dependency.
         #[arg(long)]
         live: bool,
     },
@@ -64,10 +63,10 @@ enum Command {
 
 #[derive(Args)]
 struct ControllerArgs {
-    /// Socket of the driver of block volumes, unix:/PATH.
+    /// Socket of the block driver, unix:/PATH.
     #[arg(long, value_parser = server::parse_endpoint)]
     endpoint: PathBuf,
-    /// Socket of the driver of file systems.
+    /// Socket of the file driver, unix:/PATH.
     #[arg(long, value_parser = server::parse_endpoint)]
     file_endpoint: PathBuf,
     /// Namespace of the driver, where the operator writes the clusters' connection Secrets.
@@ -85,10 +84,10 @@ struct ControllerArgs {
 
 #[derive(Args)]
 struct NodeArgs {
-    /// Socket of the driver of block volumes, unix:/PATH.
+    /// Socket of the block driver, unix:/PATH.
     #[arg(long, value_parser = server::parse_endpoint)]
     endpoint: PathBuf,
-    /// Socket of the driver of file systems.
+    /// Socket of the file driver, unix:/PATH.
     #[arg(long, value_parser = server::parse_endpoint)]
     file_endpoint: PathBuf,
     /// Name of the Kubernetes node.
@@ -97,11 +96,11 @@ struct NodeArgs {
     /// Socket of this node's `curve agent`.
     #[arg(long)]
     agent_socket: PathBuf,
-    /// Volumes that this node takes at a time; 0 for no limit.
+    /// Maximum number of volumes attached to this node; 0 for no limit.
     #[arg(long, default_value_t = VOLUMES_MAX)]
     volumes_max: u32,
-    /// Kubelet's plugins_registry directory. Left out, the drivers are not registered; else kubelet must
-    /// see the endpoints' sockets at the same paths.
+    /// Kubelet's plugins_registry directory. If set, the drivers register with kubelet, which must
+    /// see their sockets at the same paths.
     #[arg(long, value_name = "DIR")]
     registration_dir: Option<PathBuf>,
     #[command(flatten)]
@@ -138,7 +137,7 @@ async fn run_controller(args: ControllerArgs) -> anyhow::Result<()> {
             None => {
                 curve_wire::tls::install_crypto_provider();
                 let client = kube::Client::try_default().await;
-                let client = client.context("reach the Kubernetes API")?;
+                let client = client.context("create the Kubernetes client")?;
                 let secrets = Secrets::new(client.clone(), &args.namespace);
                 (Arc::new(secrets), Box::new(KubernetesNodes::new(client)))
             }
@@ -157,9 +156,9 @@ async fn run_controller(args: ControllerArgs) -> anyhow::Result<()> {
     let file_router =
         identity(FILE_DRIVER, rpcs, file_context).add_service(ControllerServer::new(service));
     let stop = stop_signal()?;
-    let listener = server::bind(&args.endpoint, Reach::Directory)?;
-    let file_listener = server::bind(&args.file_endpoint, Reach::Directory)?;
-    tracing::info!("serves the controllers");
+    let listener = server::bind(&args.endpoint, SocketAccess::Directory)?;
+    let file_listener = server::bind(&args.file_endpoint, SocketAccess::Directory)?;
+    tracing::info!("controller plugin started");
     tokio::select! {
         served = serve_both((listener, router), (file_listener, file_router), stop) => served,
         failed = MetricsPort::serve(port, registry) => Ok(failed?),
@@ -178,9 +177,9 @@ async fn run_node(args: NodeArgs) -> anyhow::Result<()> {
     let service = files::node::NodeService::new(rpcs.clone(), context.clone());
     let file_router = identity(FILE_DRIVER, rpcs, context).add_service(NodeServer::new(service));
     let stop = stop_signal()?;
-    let listener = server::bind(&args.endpoint, Reach::Owner)?;
-    let file_listener = server::bind(&args.file_endpoint, Reach::Owner)?;
-    tracing::info!("serves the node");
+    let listener = server::bind(&args.endpoint, SocketAccess::Owner)?;
+    let file_listener = server::bind(&args.file_endpoint, SocketAccess::Owner)?;
+    tracing::info!("node plugin started");
     let register = async |driver, endpoint: &Path| match &args.registration_dir {
         Some(dir) => registration::serve(driver, dir, endpoint, stopped(stop.clone())).await,
         None => std::future::pending().await,
@@ -234,13 +233,13 @@ fn stop_signal() -> anyhow::Result<watch::Receiver<bool>> {
     let (sender, receiver) = watch::channel(false);
     tokio::spawn(async move {
         tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {} }
-        tracing::info!("stops");
+        tracing::info!("shutting down");
         sender.send_replace(true);
     });
     Ok(receiver)
 }
 
 async fn stopped(mut stop: watch::Receiver<bool>) {
-    // An error means that the sender is gone, and with it the reason to go on.
+    // An error means that the sender was dropped, which also means stop.
     let _ = stop.wait_for(|stop| *stop).await;
 }

@@ -1,25 +1,24 @@
-//! CSI's names as names of the engine. CSI allows any Unicode, the engine letters, digits, `-`, `_`
-//! and `.`. Kubernetes' own (`pvc-UUID`, `snapshot-UUID`) pass as they are, others are hashed: each
-//! still means the same thing every time.
+//! Maps CSI names to engine names. CSI allows any Unicode; the engine allows letters, digits, `-`,
+//! `_` and `.`. Names that Kubernetes generates (`pvc-UUID`, `snapshot-UUID`) are unchanged, and
+//! names outside the engine's alphabet are hashed. The mapping is deterministic.
 
 use sha2::{Digest, Sha256};
 
 use crate::error::CsiError;
 
-/// Longest name that is passed on, and that the engine takes; longer ones would not fit a
-/// Kubernetes object either.
+/// Longest name that the engine accepts, in bytes.
 const NAME_MAX: usize = 128;
-/// Longest name of a group as part of its handle, which CSI limits to 128 bytes: the rest of that
-/// has 45. A hash has 68.
+/// Longest group name. CSI limits a handle to 128 bytes, and the other fields take 45. A hashed
+/// name is 68 bytes.
 const GROUP_MAX: usize = 80;
-/// Longest name of a directory as part of its volume's handle: the rest of that has 76.
+/// Longest directory name. The other fields of its handle take 76 bytes.
 const DIRECTORY_MAX: usize = 52;
-/// Begins the name of every snapshot that is part of a group; no other snapshot gets such a name.
+/// Name prefix reserved for the members of a group snapshot.
 const GROUP_PREFIX: &str = "csi-group-";
-/// Begins the name of a snapshot that lives only while a volume is made from another.
+/// Name prefix reserved for the temporary snapshot used to clone a volume.
 const CLONE_PREFIX: &str = "csi-clone-";
 
-/// The name that a request must carry.
+/// Validates the `name` field of a request.
 pub fn check(name: &str) -> Result<(), CsiError> {
     if name.is_empty() {
         return Err(CsiError::invalid("name", "is missing"));
@@ -31,7 +30,7 @@ pub fn check(name: &str) -> Result<(), CsiError> {
     Ok(())
 }
 
-/// Of a volume.
+/// Engine name of a volume.
 pub fn volume(name: &str) -> String {
     let alphanumeric = |c: char| c.is_ascii_alphanumeric();
     let allowed = |c: char| alphanumeric(c) || matches!(c, '-' | '_' | '.');
@@ -41,30 +40,30 @@ pub fn volume(name: &str) -> String {
     hashed(name)
 }
 
-/// Of a directory that is a volume, as its handle has it.
+/// Name of a file volume's directory, as it appears in the handle.
 pub fn directory(name: &str) -> String {
     let mut own = volume(name);
     if own.len() > DIRECTORY_MAX {
         own = hashed(name);
-        // 192 bits are as good.
+        // 192 bits of the hash remain, which is enough.
         own.truncate(DIRECTORY_MAX);
     }
     own
 }
 
-/// Of a snapshot that was asked for by itself.
+/// Engine name of a standalone snapshot. Never has a reserved prefix.
 pub fn snapshot(name: &str) -> String {
     let reserved = [GROUP_PREFIX, CLONE_PREFIX].iter().any(|prefix| name.starts_with(prefix));
     if reserved { hashed(name) } else { volume(name) }
 }
 
-/// Of a group, as its handle has it.
+/// Name of a group snapshot, as it appears in the handle.
 pub fn group(name: &str) -> String {
     let own = volume(name);
     if own.len() > GROUP_MAX { hashed(name) } else { own }
 }
 
-/// Of each snapshot of a group.
+/// Engine name of each snapshot in a group.
 pub fn member(group: &str) -> String {
     format!("{GROUP_PREFIX}{group}")
 }
@@ -74,7 +73,7 @@ pub fn group_of(snapshot: &str) -> Option<&str> {
     snapshot.strip_prefix(GROUP_PREFIX)
 }
 
-/// Of the snapshot through which the volume of that name gets another volume's data.
+/// Engine name of the temporary snapshot from which `volume` is cloned.
 pub fn clone(volume: &str) -> String {
     let plain = format!("{CLONE_PREFIX}{volume}");
     if plain.len() > NAME_MAX { format!("{CLONE_PREFIX}{}", hashed(volume)) } else { plain }
@@ -103,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn no_snapshot_that_is_asked_for_by_itself_is_taken_for_one_of_the_drivers_own() {
+    fn a_standalone_snapshot_never_gets_a_reserved_name() {
         for name in [member(&group("a")), clone("a")] {
             let own = snapshot(&name);
             assert_ne!(own, name);

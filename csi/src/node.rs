@@ -1,7 +1,7 @@
 //! The Node service: one file per RPC, each parse, plan, execute. This file only routes.
 //!
-//! Nothing is remembered between calls: what is attached is asked of the agent, what is mounted of
-//! the kernel.
+//! No state is kept between calls: attachments are queried from the agent and mounts from the
+//! kernel.
 
 pub mod expand_volume;
 pub mod filesystem;
@@ -28,11 +28,11 @@ use crate::handle::VolumeHandle;
 use crate::identity::Readiness;
 use crate::rpc::{Rpcs, change};
 
-/// What node RPCs work with.
+/// State shared by the node RPCs.
 pub struct Context {
     pub agent: Arc<dyn AttachService>,
     pub node_id: String,
-    /// Told to the scheduler; 0 leaves it to Kubernetes.
+    /// Volume limit reported to the scheduler; 0 leaves it to Kubernetes.
     pub volumes_max: u32,
 }
 
@@ -52,7 +52,7 @@ impl Readiness for Context {
     }
 }
 
-/// A path that the request must carry.
+/// Parses a required absolute path.
 pub(crate) fn parse_path(field: &'static str, text: &str) -> Result<PathBuf, CsiError> {
     if text.is_empty() {
         return Err(CsiError::invalid(field, "is missing"));
@@ -63,11 +63,12 @@ pub(crate) fn parse_path(field: &'static str, text: &str) -> Result<PathBuf, Csi
     Ok(text.into())
 }
 
-/// Runs what blocks: mount table, system calls that wait for the device.
+/// Runs blocking work, such as mount calls, on the blocking pool within the current span.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, CsiError> + Send + 'static,
 ) -> Result<T, CsiError> {
-    match tokio::task::spawn_blocking(work).await {
+    let span = tracing::Span::current();
+    match tokio::task::spawn_blocking(move || span.in_scope(work)).await {
         Ok(result) => result,
         Err(error) => std::panic::resume_unwind(error.into_panic()),
     }
@@ -85,7 +86,6 @@ impl NodeService {
     }
 }
 
-/// What is implemented.
 const CAPABILITIES: [Capability; 4] = [
     Capability::StageUnstageVolume,
     Capability::GetVolumeStats,
@@ -93,7 +93,7 @@ const CAPABILITIES: [Capability; 4] = [
     Capability::SingleNodeMultiWriter,
 ];
 
-/// What a node says that it can.
+/// Builds the NodeGetCapabilities response.
 pub(crate) fn capabilities(kinds: &[Capability]) -> csi::NodeGetCapabilitiesResponse {
     let capability = |kind: &Capability| {
         let rpc = node_service_capability::Rpc { r#type: (*kind).into() };

@@ -1,4 +1,4 @@
-//! StorageClass parameters: the raw map in, a validated value out.
+//! Parses and validates StorageClass parameters.
 
 use std::collections::HashMap;
 
@@ -8,19 +8,19 @@ use crate::error::CsiError;
 use crate::handle::ClusterName;
 use crate::limits;
 
-/// Key of the parameter, and of the volume context that remembers it.
+/// Key in the StorageClass parameters and the volume context.
 pub const CLUSTER: &str = "cluster";
 /// Key of the pool parameter.
 pub const POOL: &str = "pool";
 const STRIPE_UNIT: &str = "stripeUnit";
-/// The pool that a cluster has when nobody made one.
+/// The pool that the operator creates for a cluster without any CurvePool.
 const POOL_DEFAULT: &str = "default";
-/// Keys that Kubernetes adds by itself to parameters.
+/// Prefix of the parameters that Kubernetes adds.
 const KUBERNETES_PREFIX: &str = "csi.storage.k8s.io/";
-/// Keys that Kubernetes' provisioner adds to what a PersistentVolume tells its nodes.
+/// Prefix of the keys that the provisioner adds to the volume context.
 const PROVISIONER_PREFIX: &str = "storage.kubernetes.io/";
 
-/// What a StorageClass says about a volume.
+/// Validated StorageClass parameters.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Parameters {
     pub cluster: ClusterName,
@@ -37,7 +37,7 @@ impl Parameters {
             |key: &str| [CLUSTER, POOL, STRIPE_UNIT].contains(&key) || limits::is_limit(key);
         if let Some(unknown) = unknown_keys(map, is_known) {
             let reason = format!(
-                "unknown parameter {unknown}; known are {CLUSTER} (NAMESPACE/NAME of the \
+                "unknown parameter {unknown}; valid parameters: {CLUSTER} (NAMESPACE/NAME of the \
                  CurveCluster), {POOL} (default {POOL_DEFAULT}), {STRIPE_UNIT}, {} and \
                  {KUBERNETES_PREFIX}*",
                 limits::known()
@@ -72,7 +72,7 @@ pub fn check_snapshot_parameters(map: &HashMap<String, String>) -> Result<(), Cs
         None => Ok(()),
         Some(unknown) => {
             let reason =
-                format!("unknown parameter {unknown}; known are none but {KUBERNETES_PREFIX}*");
+                format!("unknown parameter {unknown}; only {KUBERNETES_PREFIX}* is accepted");
             Err(CsiError::invalid("parameters", reason))
         }
     }

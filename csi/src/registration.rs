@@ -1,5 +1,5 @@
-//! Tells kubelet that the driver is on this node: serves the registration service on a socket that
-//! kubelet discovers, in place of the node-driver-registrar sidecar.
+//! Registers the driver with kubelet by serving the registration service on a socket that kubelet
+//! discovers. Replaces the node-driver-registrar sidecar.
 
 use std::path::{Path, PathBuf};
 
@@ -11,9 +11,9 @@ use tokio::sync::watch;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
-use crate::server::{self, Reach};
+use crate::server::{self, SocketAccess};
 
-/// Kubelet's word for what registers.
+/// Kubelet's plugin type for CSI drivers.
 const PLUGIN_TYPE: &str = "CSIPlugin";
 /// Version of the CSI protocol as kubelet compares it: all of CSI 1.x is 1.0.0.
 const PROTOCOL_VERSION: &str = "1.0.0";
@@ -31,7 +31,11 @@ impl Registration for RegistrationService {
         &self,
         _request: Request<InfoRequest>,
     ) -> Result<Response<PluginInfo>, Status> {
-        tracing::info!(endpoint = self.endpoint, "kubelet asks for the driver");
+        tracing::info!(
+            driver = self.driver,
+            endpoint = self.endpoint,
+            "kubelet requested plugin info"
+        );
         Ok(Response::new(PluginInfo {
             r#type: PLUGIN_TYPE.to_owned(),
             name: self.driver.to_owned(),
@@ -46,7 +50,7 @@ impl Registration for RegistrationService {
     ) -> Result<Response<RegistrationStatusResponse>, Status> {
         let RegistrationStatus { plugin_registered, error } = request.into_inner();
         if plugin_registered {
-            tracing::info!("kubelet has registered the driver");
+            tracing::info!(driver = self.driver, "registered with kubelet");
         } else {
             self.refused.send_replace(Some(error));
         }
@@ -54,15 +58,15 @@ impl Registration for RegistrationService {
     }
 }
 
-/// The socket in kubelet's directory of plugins at which a driver is registered. Kubelet sends the escaped
-/// path as the `:authority` of its call, and HTTP/2 servers in Rust refuse a percent sign there unless an
-/// `@` follows it.
+/// Path of a driver's registration socket. Kubelet sends the percent-encoded path as the
+/// `:authority` of its calls, and Rust's HTTP/2 server rejects a percent sign there unless an `@`
+/// follows it.
 fn socket(dir: &Path, driver: &str) -> PathBuf {
     dir.join(format!("curve@{driver}-reg.sock"))
 }
 
-/// Serves registration until `stop` is done. Fails if kubelet refuses the driver: a new process
-/// asks again, and the restarts are what an administrator sees.
+/// Serves registration until `stop` completes. Fails if kubelet rejects the driver: the restarted
+/// process tries again, and the restarts make the problem visible.
 pub async fn serve(
     driver: &'static str,
     dir: &Path,
@@ -72,7 +76,7 @@ pub async fn serve(
     let (refused, mut verdict) = watch::channel(None);
     let endpoint = csi_socket.display().to_string();
     let service = RegistrationService { driver, endpoint, refused };
-    let listener = server::bind(&socket(dir, driver), Reach::Owner)?;
+    let listener = server::bind(&socket(dir, driver), SocketAccess::Owner)?;
     let router = Server::builder().add_service(RegistrationServer::new(service));
     let refusal = async move {
         // The sender lives as long as the server, so the wait cannot fail before.

@@ -1,24 +1,26 @@
-//! What every RPC goes through: one operation at a time per volume, a repeated call joins the one
-//! that is under way, and each is logged and counted. Nothing here knows what an RPC does.
+//! Middleware for all RPCs. Serializes operations per volume, lets a retried call join the
+//! identical one in flight, and logs and counts each call.
 
 pub mod metrics;
 
 use std::any::Any;
 use std::collections::HashMap;
 use std::future::Future;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
+use parking_lot::Mutex;
 use prost::Message;
 use tonic::{Code, Response, Status};
+use tracing::Instrument;
 
 use self::metrics::RpcMetrics;
 use crate::error::CsiError;
 
-/// Different operations that may wait for one volume. An orchestrator sends them one by one, so
-/// more than a few means that it has given up on the earlier ones.
+/// Maximum number of distinct operations queued for one volume. An orchestrator sends them one at a
+/// time, so a longer queue means that it has abandoned the earlier ones.
 const WAITING_MAX: usize = 8;
 
 type Outcome<T> = Result<T, Status>;
@@ -36,21 +38,21 @@ struct OperationKey {
 struct State {
     /// Values are `Running<T>` of the method's response type.
     running: HashMap<OperationKey, Box<dyn Any + Send>>,
-    /// One lock per volume with an operation; dead entries are swept as new ones come.
-    lanes: HashMap<String, Weak<tokio::sync::Mutex<()>>>,
+    /// One lock per volume with a pending operation. Dead entries are removed on each lookup.
+    volume_locks: HashMap<String, Weak<tokio::sync::Mutex<()>>>,
 }
 
 /// Runs RPCs. Cheap to clone.
 ///
-/// An operation runs in a task of its own: a caller that goes away (its deadline, kubelet's
-/// restart) does not stop it half-way, and finds its result when it calls again.
+/// Each mutating operation runs in its own task, so it is not cancelled when the caller disconnects
+/// (deadline, kubelet restart). A retry joins it and gets its result.
 #[derive(Clone)]
 pub struct Rpcs {
     state: Arc<Mutex<State>>,
     metrics: RpcMetrics,
 }
 
-/// Runs an RPC that changes something: `$key` is the field whose value operations queue for.
+/// Runs a mutating RPC. Operations are serialized on the value of the request field `$key`.
 macro_rules! change {
     ($self:ident, $request:ident, $name:literal, $key:ident, $run:path) => {{
         let request = $request.into_inner();
@@ -61,15 +63,15 @@ macro_rules! change {
 }
 pub(crate) use change;
 
-/// Takes the operation off the list, however it ends.
-struct Listed {
+/// Removes the operation from `State::running` when it ends, even by panic.
+struct RunningGuard {
     state: Arc<Mutex<State>>,
     key: OperationKey,
 }
 
-impl Drop for Listed {
+impl Drop for RunningGuard {
     fn drop(&mut self) {
-        self.state.lock().expect("not poisoned").running.remove(&self.key);
+        self.state.lock().running.remove(&self.key);
     }
 }
 
@@ -120,16 +122,16 @@ impl Rpcs {
     ) -> Result<Response<Res>, Status> {
         let _in_flight = self.metrics.start(method);
         let start = Instant::now();
-        let outcome = work.await;
+        let outcome = work.instrument(tracing::info_span!("rpc", method, volume)).await;
         let code = outcome.as_ref().map_or_else(Status::code, |_| Code::Ok);
         let took = start.elapsed();
         self.metrics.observe(method, code, took);
         let ms = took.as_millis() as u64;
         match &outcome {
-            Ok(_) => tracing::info!(method, volume, ms, code = "Ok", "rpc"),
+            Ok(_) => tracing::info!(method, volume, ms, code = "Ok", "RPC completed"),
             Err(status) => {
                 let error = status.message();
-                tracing::warn!(method, volume, ms, code = ?code, error, "rpc");
+                tracing::warn!(method, volume, ms, code = ?code, error, "RPC failed");
             }
         }
         outcome.map(Response::new)
@@ -140,19 +142,20 @@ impl Rpcs {
         Res: Clone + Send + Sync + 'static,
         F: Future<Output = Result<Res, CsiError>> + Send + 'static,
     {
-        let mut state = self.state.lock().expect("not poisoned");
+        let mut state = self.state.lock();
         let running = state.running.get(&key).and_then(|any| any.downcast_ref::<Running<Res>>());
         if let Some(running) = running {
-            tracing::debug!(method = key.method, volume = key.volume, "joins the call under way");
+            tracing::debug!(method = key.method, volume = key.volume, "joining in-flight RPC");
             return Ok(running.clone());
         }
-        let lane = state.lane(&key.volume)?;
-        let listed = Listed { state: self.state.clone(), key: key.clone() };
-        let task = tokio::spawn(async move {
-            let _listed = listed;
-            let _turn = lane.lock().await;
+        let lock = state.volume_lock(&key.volume)?;
+        let guard = RunningGuard { state: self.state.clone(), key: key.clone() };
+        let operation = async move {
+            let _guard = guard;
+            let _turn = lock.lock().await;
             work.await.map_err(Status::from)
-        });
+        };
+        let task = tokio::spawn(operation.in_current_span());
         let running = task
             .map(|joined| {
                 joined.unwrap_or_else(|error| Err(Status::internal(format!("operation: {error}"))))
@@ -165,18 +168,18 @@ impl Rpcs {
 }
 
 impl State {
-    fn lane(&mut self, volume: &str) -> Result<Arc<tokio::sync::Mutex<()>>, CsiError> {
-        self.lanes.retain(|_, lane| lane.strong_count() > 0);
-        match self.lanes.get(volume).and_then(Weak::upgrade) {
+    fn volume_lock(&mut self, volume: &str) -> Result<Arc<tokio::sync::Mutex<()>>, CsiError> {
+        self.volume_locks.retain(|_, lock| lock.strong_count() > 0);
+        match self.volume_locks.get(volume).and_then(Weak::upgrade) {
             // This upgrade holds one count itself, the running operation another.
-            Some(lane) if Arc::strong_count(&lane) > WAITING_MAX + 1 => {
+            Some(lock) if Arc::strong_count(&lock) > WAITING_MAX + 1 => {
                 Err(CsiError::Busy { volume: volume.to_owned(), waiting: WAITING_MAX })
             }
-            Some(lane) => Ok(lane),
+            Some(lock) => Ok(lock),
             None => {
-                let lane = Arc::new(tokio::sync::Mutex::new(()));
-                self.lanes.insert(volume.to_owned(), Arc::downgrade(&lane));
-                Ok(lane)
+                let lock = Arc::new(tokio::sync::Mutex::new(()));
+                self.volume_locks.insert(volume.to_owned(), Arc::downgrade(&lock));
+                Ok(lock)
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Unix sockets: serving gRPC on one, and reaching one.
+//! gRPC servers and clients on Unix sockets.
 //!
 //! A client of a Unix socket has no host to put into HTTP/2's `:authority`. What grpc-go sends
 //! today ("localhost": kubelet, the sidecars, csi-sanity) is accepted; the path that its versions
@@ -16,10 +16,11 @@ use tonic::transport::{Channel, Endpoint};
 
 /// Who may connect to a socket.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Reach {
+pub enum SocketAccess {
     /// Processes of the same user: kubelet and this plugin are both root.
     Owner,
-    /// Whoever sees the file: the directory is the pod's own, and its sidecars run as other users.
+    /// Any process that can see the file. The directory is private to the pod, whose sidecars run
+    /// as other users.
     Directory,
 }
 
@@ -32,25 +33,25 @@ pub fn parse_endpoint(text: &str) -> Result<PathBuf, String> {
     }
 }
 
-/// Listens at `path`; what an earlier process left there is removed.
-pub fn bind(path: &Path, reach: Reach) -> anyhow::Result<UnixListener> {
+/// Listens at `path`, replacing a stale socket from an earlier process.
+pub fn bind(path: &Path, access: SocketAccess) -> anyhow::Result<UnixListener> {
     let at = || path.display().to_string();
     match std::fs::symlink_metadata(path) {
         Ok(found) if found.file_type().is_socket() => {
             std::fs::remove_file(path)
                 .with_context(|| format!("remove the old socket {}", at()))?;
         }
-        Ok(_) => bail!("{} exists and is not a socket: it is left alone", at()),
+        Ok(_) => bail!("{} exists and is not a socket: refusing to replace it", at()),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-        Err(error) => return Err(error).with_context(|| format!("look at {}", at())),
+        Err(error) => return Err(error).with_context(|| format!("stat {}", at())),
     }
     if let Some(parent) = path.parent() {
-        std::fs::create_dir_all(parent).with_context(|| format!("make {}", parent.display()))?;
+        std::fs::create_dir_all(parent).with_context(|| format!("create {}", parent.display()))?;
     }
     let listener = UnixListener::bind(path).with_context(|| format!("listen at {}", at()))?;
-    let mode = match reach {
-        Reach::Owner => 0o600,
-        Reach::Directory => 0o666,
+    let mode = match access {
+        SocketAccess::Owner => 0o600,
+        SocketAccess::Directory => 0o666,
     };
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))
         .with_context(|| format!("set the mode of {}", at()))?;
@@ -93,11 +94,11 @@ mod tests {
     async fn a_stale_socket_is_replaced_and_a_file_is_not() {
         let dir = tempfile::tempdir().expect("tempdir");
         let path = dir.path().join("a/csi.sock");
-        drop(bind(&path, Reach::Owner).expect("first"));
-        bind(&path, Reach::Directory).expect("after a crash");
+        drop(bind(&path, SocketAccess::Owner).expect("first"));
+        bind(&path, SocketAccess::Directory).expect("after a crash");
         let file = dir.path().join("file");
         std::fs::write(&file, "precious").expect("write");
-        assert!(bind(&file, Reach::Owner).is_err());
+        assert!(bind(&file, SocketAccess::Owner).is_err());
         assert_eq!(std::fs::read_to_string(&file).expect("read"), "precious");
     }
 }

@@ -1,4 +1,4 @@
-//! How large a volume becomes, given what the orchestrator asks. Pure arithmetic.
+//! Computes volume sizes from a requested capacity range. Pure.
 
 use csi_proto::csi::v1::CapacityRange;
 use curve_types::{ByteSize, VOLUME_SIZE_MAX};
@@ -7,9 +7,9 @@ use crate::error::CsiError;
 
 /// Sizes are multiples of this: fine enough for any claim, coarse enough for every block size.
 pub const SIZE_STEP: u64 = 1 << 20;
-/// Given when the request bounds nothing.
+/// Size used if the request has no bounds.
 const SIZE_DEFAULT: u64 = 1 << 30;
-/// mkfs.xfs makes no file system on less.
+/// Smallest device that mkfs.xfs accepts.
 const XFS_SIZE_MIN: u64 = 300 << 20;
 
 /// Bounds of one request, in bytes.
@@ -39,7 +39,7 @@ impl SizeRange {
         Ok(Self { required, limit })
     }
 
-    /// As `parse`, where there must be one.
+    /// Like `parse`, but the range is required.
     pub fn require(range: Option<CapacityRange>) -> Result<Self, CsiError> {
         let missing = || CsiError::invalid("capacity_range", "is missing");
         Self::parse(Some(range.ok_or_else(missing)?))
@@ -61,7 +61,7 @@ impl SizeRange {
         self.round_up(wanted.max(least))
     }
 
-    /// Size of a new volume that begins with the `source` bytes of another: never less than that.
+    /// Size of a clone of a source with `source` bytes; never smaller than the source.
     pub fn plan_clone(self, source: u64) -> Result<u64, CsiError> {
         if self.contains(source) {
             return Ok(source);
@@ -76,7 +76,7 @@ impl SizeRange {
         }
     }
 
-    /// Size that a volume of `current` bytes is to have; never less than it has.
+    /// New size for a volume of `current` bytes; never smaller than `current`.
     pub fn plan_expand(self, current: u64) -> Result<u64, CsiError> {
         if self.contains(current) {
             return Ok(current);
@@ -96,12 +96,12 @@ impl SizeRange {
         let out_of_range = |reason| CsiError::OutOfRange { field: "capacity_range", reason };
         if wanted > VOLUME_SIZE_MAX {
             let (asked, most) = (ByteSize(wanted), ByteSize(VOLUME_SIZE_MAX));
-            return Err(out_of_range(format!("{asked} asked, a volume has at most {most}")));
+            return Err(out_of_range(format!("{asked} requested, but a volume is at most {most}")));
         }
         let size = wanted.next_multiple_of(SIZE_STEP);
         match self.limit {
             Some(limit) if size > limit => Err(out_of_range(format!(
-                "the smallest size that serves is {size} bytes ({}), limit_bytes is {limit}",
+                "the smallest possible size is {size} bytes ({}), limit_bytes is {limit}",
                 ByteSize(size)
             ))),
             _ => Ok(size),

@@ -1,5 +1,5 @@
-//! What the controller asks of one cluster's MDS. `mds` carries it out over the network; tests
-//! have a double in memory.
+//! The controller's interface to one cluster. `mds` implements it over the network; tests use an
+//! in-memory double.
 
 mod directories;
 pub mod mds;
@@ -23,33 +23,33 @@ pub struct VolumeInfo {
     pub size: u64,
     /// Nodes that may attach it.
     pub nodes: Vec<String>,
-    /// On its way out: it can only be deleted again.
+    /// Deletion has started; the only valid operation is to retry it.
     pub deleting: bool,
     pub limits: VolumeLimits,
     pub stripe_unit: StripeUnit,
-    /// The snapshot that it was made from, which may be gone by now.
+    /// The snapshot it was created from, which may have been deleted since.
     pub source: Option<VolumeId>,
 }
 
 /// A snapshot as the MDS knows it: it outlives the volume that it was taken of.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SnapshotInfo {
-    /// In one space with those of volumes.
+    /// Shares one ID space with volumes.
     pub id: VolumeId,
     /// `VOLUME@SNAPSHOT`, by which lists are ordered.
     pub full_name: String,
-    /// The part of it behind the `@`.
+    /// The part of `full_name` after the `@`.
     pub name: String,
-    /// Of what; that volume may be gone by now.
+    /// The source volume, which may have been deleted since.
     pub volume: VolumeId,
     pub pool: String,
     /// Bytes.
     pub size: u64,
     /// Milliseconds since 1970, by the MDS's clock.
     pub created_unix_ms: u64,
-    /// It is whole: volumes can be made from it.
+    /// The snapshot is complete and can be cloned.
     pub ready: bool,
-    /// On its way out: it can only be deleted again.
+    /// Deletion has started; the only valid operation is to retry it.
     pub deleting: bool,
 }
 
@@ -61,7 +61,7 @@ pub struct SnapshotPage {
     pub more: bool,
 }
 
-/// A volume to be made.
+/// A volume to create.
 #[derive(Clone, Copy, Debug)]
 pub struct NewVolume<'a> {
     pub name: &'a str,
@@ -71,7 +71,7 @@ pub struct NewVolume<'a> {
     pub limits: VolumeLimits,
     /// Ignored if there is a source.
     pub stripe_unit: StripeUnit,
-    /// A snapshot in the same pool, not larger, whose data it begins with.
+    /// Snapshot to clone. It must be in the same pool and no larger than `size`.
     pub source: Option<VolumeId>,
 }
 
@@ -83,20 +83,20 @@ pub struct VolumePage {
     pub more: bool,
 }
 
-/// Volumes that the MDS takes snapshots of at one point in time.
+/// Maximum number of volumes in one atomic snapshot.
 pub const SNAPSHOTS_AT_ONCE: usize = 64;
 
-/// Space of one pool, in bytes of volume.
+/// Provisioning capacity of one pool, in logical bytes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PoolSpace {
     pub name: String,
-    /// What the volumes may have in all.
+    /// Limit on the total size of all volumes, including overcommit.
     pub capacity: u64,
     /// Sum of the volumes' sizes.
     pub provisioned: u64,
 }
 
-/// A directory that is a volume: all of them are in one of their file system.
+/// The directory of a dynamically provisioned file volume.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Directory {
     pub file_system: VolumeId,
@@ -104,16 +104,16 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// From the file system's root on.
+    /// Path from the file system's root.
     pub fn path(&self) -> String {
         format!("/{DIRECTORIES}/{}", self.name)
     }
 }
 
-/// Directory, at the root of each file system, that has all that are volumes.
+/// Parent of all provisioned directories, at the root of each file system.
 const DIRECTORIES: &str = "volumes";
 
-/// What the MDS answered instead of the result. Each text is the MDS's own.
+/// An error from the MDS, with the MDS's message.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum VolumeError {
     #[error("{0}")]
@@ -127,7 +127,7 @@ pub enum VolumeError {
     Full(String),
     #[error("{0}")]
     Invalid(String),
-    /// No leader answers. Worth another try.
+    /// No leader is reachable. Retryable.
     #[error("{0}")]
     Unavailable(String),
     /// The certificate is not, or no longer, accepted.
@@ -140,7 +140,7 @@ pub enum VolumeError {
 /// One cluster. Every method is idempotent.
 #[async_trait]
 pub trait VolumeService: Send + Sync {
-    /// Which cluster answers there.
+    /// Queries the cluster's ID.
     async fn cluster_id(&self) -> Result<ClusterId, VolumeError>;
     /// The existing volume if it has the same properties, `Exists` if it has others.
     async fn create(&self, volume: NewVolume<'_>) -> Result<VolumeInfo, VolumeError>;
@@ -151,14 +151,14 @@ pub trait VolumeService: Send + Sync {
     async fn list(&self, after: &str, limit: u32) -> Result<VolumePage, VolumeError>;
     /// Grows the volume to `size` bytes.
     async fn resize(&self, id: VolumeId, size: u64) -> Result<VolumeInfo, VolumeError>;
-    /// Limits that the change does not name stay.
+    /// Limits that `change` does not set keep their values.
     async fn set_limits(
         &self,
         id: VolumeId,
         change: LimitsChange,
     ) -> Result<VolumeInfo, VolumeError>;
-    /// Takes a snapshot of each volume under the name beside it, all at one point in time, and
-    /// answers when they are ready, in the order asked for. At most `SNAPSHOTS_AT_ONCE`.
+    /// Takes a named snapshot of each volume, all at one point in time. Returns them in request
+    /// order once they are ready. Accepts at most `SNAPSHOTS_AT_ONCE`.
     async fn create_snapshots(
         &self,
         snapshots: &[(VolumeId, &str)],
@@ -172,26 +172,27 @@ pub trait VolumeService: Send + Sync {
         after: &str,
         limit: u32,
     ) -> Result<SnapshotPage, VolumeError>;
-    /// Of a volume or a snapshot. Done if it is absent.
+    /// Deletes a volume or a snapshot. Succeeds if it does not exist.
     async fn delete(&self, id: VolumeId) -> Result<(), VolumeError>;
     /// Lets `node` attach the volume.
     async fn publish(&self, id: VolumeId, node: &str, sharing: Sharing) -> Result<(), VolumeError>;
-    /// Takes `publish` back for one node, or for all, and fences what they have open.
+    /// Reverts `publish` for one node, or for all, and fences their open sessions.
     async fn unpublish(&self, id: VolumeId, node: Option<&str>) -> Result<(), VolumeError>;
     async fn pools(&self) -> Result<Vec<PoolSpace>, VolumeError>;
     async fn file_system(&self, name: &str) -> Result<VolumeId, VolumeError>;
     /// Bytes that can still be written to a file system: within its quota, and within its pool.
     async fn free_bytes(&self, file_system: VolumeId) -> Result<u64, VolumeError>;
-    /// Makes a directory that takes `size` bytes; answers how many it takes if there is one.
+    /// Creates a directory with a quota of `size` bytes. Returns its quota, which may differ if the
+    /// directory already existed.
     async fn create_directory(&self, at: &Directory, size: u64) -> Result<u64, VolumeError>;
-    /// Bytes that it takes.
+    /// The directory's quota in bytes.
     async fn directory_size(&self, at: &Directory) -> Result<u64, VolumeError>;
     async fn resize_directory(&self, at: &Directory, size: u64) -> Result<(), VolumeError>;
-    /// With all that is in it. Done if it is absent.
+    /// Deletes the directory recursively. Succeeds if it does not exist.
     async fn delete_directory(&self, at: &Directory) -> Result<(), VolumeError>;
 }
 
-/// Makes a `VolumeService` of a connection.
+/// Creates a `VolumeService` from a connection.
 #[async_trait]
 pub trait Connector: Send + Sync {
     async fn connect(&self, to: &Connection) -> Result<Arc<dyn VolumeService>, VolumeError>;

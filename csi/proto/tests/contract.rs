@@ -148,8 +148,7 @@ fn compile(files: &[&str], root: PathBuf) -> FileDescriptorSet {
     protox::compile(files, [root]).expect("the declaration compiles")
 }
 
-/// What to do where the official files cannot be had: a comparison that did not take place must
-/// not look like one that found no difference.
+/// Shown if the official files are unavailable. The test then fails instead of being skipped.
 const REMEDY: &str = "this test needs Go (README.md) and, once, the network; with both, run\n    \
     PATH=$PATH:/usr/local/go/bin cargo test -p csi-proto --test contract";
 

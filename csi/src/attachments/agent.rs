@@ -1,4 +1,4 @@
-//! The agent, over its Unix socket. Connects anew after the agent has restarted.
+//! gRPC client for the agent's Unix socket. Reconnects after an agent restart.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -94,7 +94,7 @@ impl AttachService for Agent {
         let response = response.map_err(|status| self.error(&status))?.into_inner();
         let read = |found: proto::Attachment| {
             let handle = found.volume_handle.parse().map_err(|error| {
-                AttachError::Failed(format!("the agent lists an attachment whose {error}"))
+                AttachError::Failed(format!("the agent listed an invalid attachment: {error}"))
             })?;
             let proto::Attachment { device, size, fenced, .. } = found;
             Ok(Attachment { handle, device: device.into(), size, fenced })

@@ -1,5 +1,5 @@
-//! Connections from a directory: `DIR/NAMESPACE/NAME/` or `DIR/NAMESPACE-NAME/`, each with what
-//! the operator's Secret would hold. For running without Kubernetes.
+//! Reads connections from `DIR/NAMESPACE/NAME/` or `DIR/NAMESPACE-NAME/`, which contain the same
+//! files as the operator's Secret. Used to run without Kubernetes.
 
 use std::path::{Path, PathBuf};
 
@@ -12,7 +12,7 @@ use crate::handle::ClusterName;
 const CLIENT_TOML: &str = "client.toml";
 const CLUSTER_UUID: &str = "cluster-uuid";
 
-/// Reads the directory anew each time: it is small and may change.
+/// Re-reads the directory on every call, since it is small and may change.
 pub struct Directory {
     root: PathBuf,
 }

@@ -1,6 +1,6 @@
-//! Connections from Secrets that the operator writes into the driver's own namespace, one per
-//! CurveCluster: `curve-NAMESPACE-NAME-csi`. The driver may get each of them, by a Role that the
-//! operator keeps, and list CurveClusters, but not list Secrets.
+//! Reads connections from the Secrets that the operator writes into the driver's namespace, one per
+//! CurveCluster: `curve-NAMESPACE-NAME-csi`. RBAC lets the driver get these Secrets by name and
+//! list CurveClusters, but not list Secrets.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use crate::handle::ClusterName;
 const CLIENT_TOML: &str = "client.toml";
 const CLUSTER_UUID: &str = "cluster-uuid";
 
-/// Reads through the API each time it is asked; `Clusters` keeps what it has read.
+/// Queries the API server on every call; `Clusters` does the caching.
 pub struct Secrets {
     secrets: Api<Secret>,
     clusters: Api<DynamicObject>,
@@ -41,7 +41,7 @@ impl ConnectionSource for Secrets {
         let secret = format!("curve-{}-{}-csi", name.namespace, name.name);
         match self.secrets.get_opt(&secret).await {
             Ok(found) => found.map(|found| load(name, &found)).transpose(),
-            // No Role names it: there is no such cluster, or it has not started.
+            // No Role grants access: the cluster does not exist or has not started.
             Err(kube::Error::Api(status)) if status.code == 403 => Ok(None),
             Err(source) => {
                 let place = format!("Secret {}/{secret}", self.namespace);
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_secret_lacks_is_named() {
+    fn errors_name_the_bad_key_of_a_secret() {
         let demo = name("storage/demo");
         let error = load(&demo, &secret("seven")).expect_err("no uuid").to_string();
         assert!(error.contains("seven") && error.contains("storage/demo"), "{error}");

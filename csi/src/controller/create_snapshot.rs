@@ -1,5 +1,5 @@
-//! CreateSnapshot: a snapshot of one volume under the orchestrator's name, ready when this answers.
-//! Names are the driver's, not the volume's, so another volume's snapshot of the name is a conflict.
+//! CreateSnapshot: takes a snapshot of one volume and returns when it is ready. CSI snapshot names
+//! are not scoped to a volume, so the same name on another volume is a conflict.
 
 use std::sync::Arc;
 
@@ -26,7 +26,7 @@ pub async fn create_snapshot(
     let plan = plan(&request)?;
     let cluster = context.clusters.by_id(plan.source.cluster).await?;
     let found = snapshots::named(&context, &cluster, &plan.name).await?;
-    let info = match done_already(&plan, found)? {
+    let info = match existing_result(&plan, found)? {
         Some(info) => info,
         None => take(&context, &cluster, &plan).await?,
     };
@@ -43,16 +43,19 @@ fn plan(request: &CreateSnapshotRequest) -> Result<Plan, CsiError> {
     Ok(Plan { name: names::snapshot(&request.name), source })
 }
 
-/// The result of an earlier, identical call; a conflict if it was not identical. `None` as long as
-/// there is something to do.
-fn done_already(plan: &Plan, found: Vec<SnapshotInfo>) -> Result<Option<SnapshotInfo>, CsiError> {
+/// Returns the result of an earlier identical call, or `None` if the snapshot is missing or not
+/// ready. Fails if an earlier call with the same name had different arguments.
+fn existing_result(
+    plan: &Plan,
+    found: Vec<SnapshotInfo>,
+) -> Result<Option<SnapshotInfo>, CsiError> {
     let conflict =
         |difference| CsiError::Exists { what: format!("snapshot {}", plan.name), difference };
     let of_source = found.iter().find(|snapshot| snapshot.volume == plan.source.volume);
     match of_source.or(found.first()) {
         None => Ok(None),
         Some(other) if other.volume != plan.source.volume => {
-            Err(conflict(format!("as {}, of another volume", other.full_name)))
+            Err(conflict(format!("as {}, with a different source volume", other.full_name)))
         }
         Some(own) if own.deleting => Err(conflict("it is being deleted".to_owned())),
         Some(own) => Ok(own.ready.then(|| own.clone())),
@@ -64,8 +67,9 @@ async fn take(context: &Context, cluster: &Cluster, plan: &Plan) -> Result<Snaps
         service.create_snapshots(&[(plan.source.volume, &plan.name)]).await
     });
     let taken = taken.await?.into_iter().next();
-    taken
-        .ok_or_else(|| CsiError::Missing { what: format!("the snapshot {} just taken", plan.name) })
+    taken.ok_or_else(|| CsiError::Missing {
+        what: format!("the newly created snapshot {}", plan.name),
+    })
 }
 
 #[cfg(test)]
@@ -92,7 +96,7 @@ mod tests {
         let source = VolumeHandle { cluster: ClusterId::random(), volume: VolumeId::random() };
         let plan = Plan { name: "s".to_owned(), source };
         let done = |found: &[&SnapshotInfo]| {
-            done_already(&plan, found.iter().map(|snapshot| (*snapshot).clone()).collect())
+            existing_result(&plan, found.iter().map(|snapshot| (*snapshot).clone()).collect())
         };
         let own = snapshot(source.volume, true, false);
         let other = snapshot(VolumeId::random(), true, false);

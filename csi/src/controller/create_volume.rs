@@ -1,5 +1,4 @@
-//! CreateVolume: a volume of the MDS by the orchestrator's name, empty or with the data of a
-//! snapshot or of another volume.
+//! CreateVolume: creates a volume, either empty or from a snapshot or another volume.
 
 mod source;
 
@@ -22,7 +21,7 @@ use crate::{limits, names};
 struct Plan {
     name: String,
     parameters: Parameters,
-    /// Of the VolumeAttributesClass: above those of the StorageClass.
+    /// Limits from the VolumeAttributesClass, which override those of the StorageClass.
     mutable: LimitsChange,
     range: SizeRange,
     fs_type: Option<FsType>,
@@ -30,7 +29,7 @@ struct Plan {
 }
 
 impl Plan {
-    /// What becomes of a volume's limits.
+    /// Applies the requested limits on top of `before`.
     fn limits(&self, before: VolumeLimits) -> VolumeLimits {
         self.mutable.apply_to(self.parameters.limits.apply_to(before))
     }
@@ -68,7 +67,7 @@ fn plan(request: &CreateVolumeRequest) -> Result<Plan, CsiError> {
     Ok(Plan { name: names::volume(&request.name), parameters, mutable, range, fs_type, source })
 }
 
-/// Nothing to choose from: either the one segment is allowed, or no node of ours is.
+/// There is only one topology segment, so it is either allowed or the request fails.
 fn check_topology(requirement: Option<&TopologyRequirement>) -> Result<(), CsiError> {
     let requisite = requirement.map_or(&[][..], |requirement| &requirement.requisite);
     let ours = topology();
@@ -77,11 +76,11 @@ fn check_topology(requirement: Option<&TopologyRequirement>) -> Result<(), CsiEr
     }
     Err(CsiError::Exhausted {
         what: "accessibility_requirements".to_owned(),
-        reason: "none of the requested topologies has the node plugin".to_owned(),
+        reason: "none of the requested topologies runs the node plugin".to_owned(),
     })
 }
 
-/// `source` is the snapshot that the volume is made from.
+/// `source` is the snapshot to create the volume from.
 async fn create_or_find(
     context: &Context,
     cluster: &Cluster,
@@ -106,20 +105,20 @@ async fn create_or_find(
             });
             found.await?
         }
-        // Its pool, then.
+        // Without a source, "not found" refers to the pool, which may be created later.
         Err(error) if source.is_none() => return Err(error.or_not_yet()),
         other => other?,
     };
     check_existing(plan, size, &found)?;
     match (source, found.source) {
         (wanted, made_from) if wanted == made_from => Ok(found),
-        (None, _) => Err(exists(plan, "with the data of a snapshot instead of empty")),
-        (_, None) => Err(exists(plan, "it was made empty")),
-        _ => Err(exists(plan, "with the data of another source")),
+        (None, _) => Err(exists(plan, "created from a snapshot instead of empty")),
+        (_, None) => Err(exists(plan, "it was created empty")),
+        _ => Err(exists(plan, "created from a different source")),
     }
 }
 
-/// A volume of that name may be the result of an earlier, identical call; or of another one.
+/// Checks that an existing volume with this name matches the request.
 fn check_existing(plan: &Plan, size: u64, found: &VolumeInfo) -> Result<(), CsiError> {
     let difference = if found.deleting {
         "it is being deleted".to_owned()

@@ -1,4 +1,4 @@
-//! DeleteSnapshot. Done if the snapshot is gone, or never was ours.
+//! DeleteSnapshot. Succeeds if the snapshot does not exist.
 
 use std::sync::Arc;
 
@@ -14,18 +14,18 @@ pub async fn delete_snapshot(
     request: DeleteSnapshotRequest,
 ) -> Result<DeleteSnapshotResponse, CsiError> {
     snapshots::require_snapshot_id(&request.snapshot_id)?;
-    // What is no handle of this driver names nothing that it could have made.
+    // This driver cannot have issued a malformed ID, so there is nothing to delete.
     let Ok(handle) = request.snapshot_id.parse::<SnapshotHandle>() else {
         return Ok(DeleteSnapshotResponse {});
     };
     let cluster = context.clusters.by_id(handle.cluster).await?;
-    // Looked up also because the MDS would delete a volume of that id just as well.
+    // The lookup also checks that the ID is a snapshot's: the MDS would delete a volume too.
     let info = match snapshots::look_up(&context, &cluster, handle).await {
         Err(error) if error.is_missing() => return Ok(DeleteSnapshotResponse {}),
         other => other?,
     };
     if let Some(group) = names::group_of(&info.name) {
-        let reason = format!("is part of group snapshot {group}, which can only be deleted whole");
+        let reason = format!("is part of group snapshot {group}, which must be deleted as a whole");
         return Err(CsiError::invalid("snapshot_id", reason));
     }
     let delete = context.clusters.call(&cluster, "delete the snapshot", |service| async move {

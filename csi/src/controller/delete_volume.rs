@@ -1,4 +1,4 @@
-//! DeleteVolume. Done if the volume is gone, or never was ours.
+//! DeleteVolume. Succeeds if the volume does not exist.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ pub async fn delete_volume(
     request: DeleteVolumeRequest,
 ) -> Result<DeleteVolumeResponse, CsiError> {
     require_volume_id(&request.volume_id)?;
-    // What is no handle of this driver names nothing that it could have made.
+    // This driver cannot have issued a malformed ID, so there is nothing to delete.
     let Ok(handle) = request.volume_id.parse::<VolumeHandle>() else {
         return Ok(DeleteVolumeResponse {});
     };

@@ -27,7 +27,7 @@ pub async fn expand_volume(
         });
         size = resize.await?.size;
     }
-    // An attached device does not notice by itself, whatever the volume is used as.
+    // Node expansion is needed for raw volumes too: the attached device must be resized.
     Ok(ControllerExpandVolumeResponse {
         capacity_bytes: size as i64,
         node_expansion_required: true,

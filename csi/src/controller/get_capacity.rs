@@ -1,6 +1,6 @@
-//! GetCapacity: bytes of volume that can still be made, in a pool or everywhere. Everywhere means
-//! every cluster: one that does not answer fails the call, since the orchestrator would keep a sum
-//! without it as the truth. Provisioners ask per StorageClass, and so need its cluster only.
+//! GetCapacity: the bytes that can still be provisioned, in one pool or across all clusters. In the
+//! latter case an unreachable cluster fails the call, because the orchestrator would trust a
+//! partial sum. Provisioners ask per StorageClass, which involves only one cluster.
 
 use csi_proto::csi::v1::{GetCapacityRequest, GetCapacityResponse};
 use curve_types::VOLUME_SIZE_MAX;
@@ -62,6 +62,6 @@ fn free_in_pool(pools: &[PoolSpace], name: &str) -> Result<u64, CsiError> {
         return Ok(free_space(pool));
     }
     let known: Vec<&str> = pools.iter().map(|pool| pool.name.as_str()).collect();
-    let reason = format!("pool {name} does not exist; known are {}", known.join(", "));
+    let reason = format!("pool {name} does not exist; known pools: {}", known.join(", "));
     Err(CsiError::invalid("parameters", reason))
 }

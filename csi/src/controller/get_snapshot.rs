@@ -1,4 +1,4 @@
-//! GetSnapshot: what there is to say about one snapshot.
+//! GetSnapshot: looks up one snapshot.
 
 use csi_proto::csi::v1::{GetSnapshotRequest, GetSnapshotResponse};
 

@@ -1,6 +1,6 @@
-//! ListSnapshots: one snapshot, those of one volume, or all clusters by id and in each the
-//! snapshots by name. What is named and does not exist gives an empty list, as CSI wants it; a
-//! cluster that does not answer fails the call, as in ListVolumes.
+//! ListSnapshots: one snapshot, the snapshots of one volume, or all snapshots ordered by cluster ID
+//! and name. An unknown ID gives an empty list, as CSI requires. An unreachable cluster fails the
+//! call, as in ListVolumes.
 
 use csi_proto::csi::v1::list_snapshots_response::Entry;
 use csi_proto::csi::v1::{ListSnapshotsRequest, ListSnapshotsResponse};
@@ -13,14 +13,14 @@ use crate::error::CsiError;
 use crate::handle::{SnapshotHandle, VolumeHandle};
 use crate::volumes::{SnapshotInfo, SnapshotPage};
 
-/// Which snapshots are asked for.
+/// The request's filter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Asked {
-    /// Ids that name nothing of ours.
+enum Filter {
+    /// A malformed ID, which matches nothing.
     Nothing,
     One {
         snapshot: SnapshotHandle,
-        /// If it is of this one.
+        /// If set, the snapshot must be of this volume.
         source: Option<VolumeHandle>,
     },
     Of(VolumeHandle),
@@ -34,32 +34,32 @@ pub async fn list_snapshots(
     let limit = page::limit(request.max_entries)?;
     let token = Token::parse("ListSnapshots", &request.starting_token)?;
     match parse(&request) {
-        Asked::Nothing => Ok(ListSnapshotsResponse::default()),
-        Asked::One { snapshot, source } => one(context, snapshot, source).await,
-        Asked::Of(source) => {
+        Filter::Nothing => Ok(ListSnapshotsResponse::default()),
+        Filter::One { snapshot, source } => one(context, snapshot, source).await,
+        Filter::Of(source) => {
             let clusters = vec![context.clusters.by_id(source.cluster).await?];
             pages(context, clusters, Some(source.volume), token, limit).await
         }
-        Asked::All => {
+        Filter::All => {
             let clusters = context.clusters.all().await?;
             pages(context, clusters, None, token, limit).await
         }
     }
 }
 
-fn parse(request: &ListSnapshotsRequest) -> Asked {
+fn parse(request: &ListSnapshotsRequest) -> Filter {
     let source = match request.source_volume_id.as_str() {
         "" => None,
         text => match text.parse() {
             Ok(source) => Some(source),
-            Err(_) => return Asked::Nothing,
+            Err(_) => return Filter::Nothing,
         },
     };
     match (request.snapshot_id.as_str(), source) {
-        ("", None) => Asked::All,
-        ("", Some(source)) => Asked::Of(source),
+        ("", None) => Filter::All,
+        ("", Some(source)) => Filter::Of(source),
         (text, source) => {
-            text.parse().map_or(Asked::Nothing, |snapshot| Asked::One { snapshot, source })
+            text.parse().map_or(Filter::Nothing, |snapshot| Filter::One { snapshot, source })
         }
     }
 }
@@ -88,7 +88,7 @@ async fn pages(
     limit: u32,
 ) -> Result<ListSnapshotsResponse, CsiError> {
     let mut response = ListSnapshotsResponse::default();
-    // Where a following page would begin: after the last snapshot of this one.
+    // Token for the next page.
     let mut last = None;
     for cluster in clusters {
         let Some(after) = page::start(token.as_ref(), cluster.id) else { continue };
@@ -147,12 +147,12 @@ mod tests {
             })
         };
         let (s, v) = (snapshot.to_string(), volume.to_string());
-        assert_eq!(asked("", ""), Asked::All);
-        assert_eq!(asked("", &v), Asked::Of(volume));
-        assert_eq!(asked(&s, ""), Asked::One { snapshot, source: None });
-        assert_eq!(asked(&s, &v), Asked::One { snapshot, source: Some(volume) });
+        assert_eq!(asked("", ""), Filter::All);
+        assert_eq!(asked("", &v), Filter::Of(volume));
+        assert_eq!(asked(&s, ""), Filter::One { snapshot, source: None });
+        assert_eq!(asked(&s, &v), Filter::One { snapshot, source: Some(volume) });
         for (snapshot, source) in [("x", ""), ("", "x"), (&v, ""), ("", &s), (&s, "x")] {
-            assert_eq!(asked(snapshot, source), Asked::Nothing, "{snapshot} {source}");
+            assert_eq!(asked(snapshot, source), Filter::Nothing, "{snapshot} {source}");
         }
     }
 }

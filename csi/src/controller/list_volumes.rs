@@ -1,5 +1,5 @@
-//! ListVolumes: all clusters by id, in each the volumes by name. A cluster that does not answer
-//! fails the call: who gets a list without its volumes takes them for deleted and detached.
+//! ListVolumes: all volumes, ordered by cluster ID and name. An unreachable cluster fails the call,
+//! because the caller would treat its missing volumes as deleted and detached.
 
 use csi_proto::csi::v1::list_volumes_response::{Entry, VolumeStatus};
 use csi_proto::csi::v1::{ListVolumesRequest, ListVolumesResponse};
@@ -18,7 +18,7 @@ pub async fn list_volumes(
     let limit = page::limit(request.max_entries)?;
     let token = Token::parse("ListVolumes", &request.starting_token)?;
     let mut response = ListVolumesResponse::default();
-    // Where a following page would begin: after the last volume of this one.
+    // Token for the next page.
     let mut last = None;
     for cluster in context.clusters.all().await? {
         let Some(after) = page::start(token.as_ref(), cluster.id) else { continue };

@@ -1,5 +1,5 @@
-//! ControllerModifyVolume: a VolumeAttributesClass sets limits of an existing volume. Who has it
-//! attached learns of them from the MDS.
+//! ControllerModifyVolume: applies the IO limits of a VolumeAttributesClass to an existing volume.
+//! Attached clients get the new limits from the MDS.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! Which nodes exist, and how many volumes each takes: from the CSINode objects that kubelet keeps
-//! up to date, or from a list on the command line where there is no Kubernetes.
+//! Looks up nodes and their volume limits, from CSINode objects or, without Kubernetes, from the
+//! command line.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::error::CsiError;
 /// A node with the node plugin.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NodeInfo {
-    /// Volumes it takes at a time; `None` without limit.
+    /// Maximum number of attached volumes; `None` if unlimited.
     pub volumes_max: Option<u32>,
 }
 
@@ -39,7 +39,7 @@ impl KubernetesNodes {
 #[async_trait]
 impl NodeDirectory for KubernetesNodes {
     async fn find(&self, node: &str) -> Result<Option<NodeInfo>, CsiError> {
-        // A name that no object can have would be an error of the API, not an absent object.
+        // The API server would answer an invalid name with an error instead of "not found".
         let possible = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'.';
         if node.is_empty() || !node.bytes().all(possible) {
             return Ok(None);

@@ -1,11 +1,11 @@
-//! What the list RPCs share: how long a page is, and the token with which the next one begins. A
-//! token names the last entry of a page, so that pages stay right while entries come and go.
+//! Pagination for the list RPCs. A token names the last entry of the previous page, so paging stays
+//! correct while entries are added and removed.
 
 use curve_types::ClusterId;
 
 use crate::error::CsiError;
 
-/// Entries per page where the request does not say; well below gRPC's 4 MiB per message.
+/// Default and maximum page size; keeps responses well below gRPC's 4 MiB limit.
 pub const PAGE: u32 = 1000;
 
 /// Everything up to and including this has been listed. `CLUSTER_UUID/NAME` on the wire.
@@ -16,7 +16,7 @@ pub struct Token {
 }
 
 impl Token {
-    /// `rpc` is the one whose tokens are accepted.
+    /// `rpc` names the calling RPC in the error message.
     pub fn parse(rpc: &'static str, text: &str) -> Result<Option<Self>, CsiError> {
         if text.is_empty() {
             return Ok(None);
@@ -27,13 +27,13 @@ impl Token {
         Ok(Some(Self { cluster, name: name.to_owned() }))
     }
 
-    /// For the page behind an entry of that name.
+    /// The token for the page that follows the entry `name`.
     pub fn after(cluster: ClusterId, name: &str) -> String {
         format!("{cluster}/{name}")
     }
 }
 
-/// Where a page's entries of one cluster begin; `None` if those before the token were all of them.
+/// The name after which to list in `cluster`, or `None` if earlier pages covered that cluster.
 pub fn start(token: Option<&Token>, cluster: ClusterId) -> Option<&str> {
     match token {
         Some(token) if cluster < token.cluster => None,
@@ -42,7 +42,7 @@ pub fn start(token: Option<&Token>, cluster: ClusterId) -> Option<&str> {
     }
 }
 
-/// Entries of the page that a request asks for.
+/// The page size for a request.
 pub fn limit(max_entries: i32) -> Result<u32, CsiError> {
     match u32::try_from(max_entries) {
         Ok(0) => Ok(PAGE),

@@ -1,5 +1,5 @@
-//! ControllerPublishVolume: records in the MDS that a node may attach the volume. The MDS decides;
-//! what is checked here first gives errors that name the node.
+//! ControllerPublishVolume: records in the MDS that a node may attach the volume. The MDS has the
+//! final say; the checks here only produce errors that name the conflicting node.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ pub async fn publish_volume(
     let found = found.ok_or_else(|| CsiError::Missing { what: format!("node {node}") })?;
     check_exclusive(&info, node, sharing)?;
     if let Some(volumes_max) = found.volumes_max.filter(|_| !info.nodes.iter().any(|n| n == node)) {
-        check_room(&context, &cluster, node, volumes_max).await?;
+        check_volume_limit(&context, &cluster, node, volumes_max).await?;
     }
     let step = "publish the volume";
     let published = context.clusters.call(&cluster, step, |service| async move {
@@ -39,7 +39,7 @@ pub async fn publish_volume(
             let what = format!("the publication of volume {} on {node}", info.name);
             return Err(CsiError::Exists { what, difference });
         }
-        // Another node was faster than the check above.
+        // Another node published the volume after the check above.
         Err(CsiError::Volume { source: VolumeError::Refused(reason), .. }) => {
             let (_, _, now) = context.volume(&request.volume_id).await?;
             return Err(explain_refusal(&now, node, reason));
@@ -72,9 +72,9 @@ fn others<'a>(info: &'a VolumeInfo, node: &str) -> Vec<&'a str> {
     info.nodes.iter().map(String::as_str).filter(|other| *other != node).collect()
 }
 
-/// The scheduler counts by itself; this catches what it could not know. Volumes of other clusters
-/// are left to the scheduler: one whose MDS does not answer must not keep this one from attaching.
-async fn check_room(
+/// Enforces the node's volume limit, as a backstop for the scheduler. Counts only this cluster's
+/// volumes, so that an unreachable MDS of another cluster cannot block the attachment.
+async fn check_volume_limit(
     context: &Context,
     cluster: &Cluster,
     node: &str,

@@ -1,4 +1,4 @@
-//! What the RPCs about snapshots share: looking them up, and what the orchestrator is told of one.
+//! Lookup and conversion functions shared by the snapshot RPCs.
 
 use csi_proto::csi::v1 as csi;
 use curve_types::ClusterId;
@@ -12,18 +12,18 @@ use crate::handle::{GroupHandle, SnapshotHandle, VolumeHandle};
 use crate::names;
 use crate::volumes::SnapshotInfo;
 
-/// A snapshot id that the request must carry.
+/// Fails if the snapshot ID is empty.
 pub fn require_snapshot_id(id: &str) -> Result<(), CsiError> {
     if id.is_empty() { Err(CsiError::invalid("snapshot_id", "is missing")) } else { Ok(()) }
 }
 
-/// A handle of an existing snapshot: what is no handle of ours names no snapshot.
+/// Parses the ID of a snapshot that must exist. A malformed ID is reported as not found.
 pub fn parse_existing(id: &str) -> Result<SnapshotHandle, CsiError> {
     require_snapshot_id(id)?;
-    id.parse().map_err(|error| CsiError::Missing { what: format!("snapshot: {error}; it") })
+    id.parse().map_err(|error| CsiError::Missing { what: format!("snapshot ({error})") })
 }
 
-/// The snapshot of a handle that must name one.
+/// Looks up a snapshot. Fails if it does not exist.
 pub async fn look_up(
     context: &Context,
     cluster: &Cluster,
@@ -35,9 +35,9 @@ pub async fn look_up(
     look.await
 }
 
-/// The snapshots of that name, each of another volume. All of the cluster's are looked through, so
-/// that one whose volume is gone is found too: a page per `PAGE` snapshots, which is little beside
-/// what follows in every RPC that asks.
+/// Returns all snapshots with this name, at most one per volume. Scans the whole cluster, so it
+/// also finds snapshots of deleted volumes. That costs one call per `PAGE` snapshots, which is
+/// small compared with the rest of each RPC that uses it.
 pub async fn named(
     context: &Context,
     cluster: &Cluster,
@@ -60,7 +60,7 @@ pub async fn named(
     }
 }
 
-/// A snapshot as the orchestrator remembers it.
+/// Converts a snapshot to its CSI form.
 pub fn to_csi(cluster: ClusterId, info: &SnapshotInfo) -> csi::Snapshot {
     let group = names::group_of(&info.name);
     let group = group.map(|name| GroupHandle { cluster, name: name.to_owned() }.to_string());

@@ -1,5 +1,5 @@
-//! ControllerUnpublishVolume: the node may no longer attach the volume, and what it still has open
-//! is fenced before this answers. That is what lets a pod move off a node that is gone.
+//! ControllerUnpublishVolume: revokes a node's access and fences its open sessions before
+//! returning. This lets a pod move safely off a lost node.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ pub async fn unpublish_volume(
     request: ControllerUnpublishVolumeRequest,
 ) -> Result<ControllerUnpublishVolumeResponse, CsiError> {
     require_volume_id(&request.volume_id)?;
-    // What is no handle of this driver was never published by it.
+    // This driver cannot have issued a malformed ID, so there is nothing to unpublish.
     let Ok(handle) = request.volume_id.parse::<VolumeHandle>() else {
         return Ok(ControllerUnpublishVolumeResponse {});
     };

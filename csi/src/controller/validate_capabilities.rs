@@ -24,7 +24,7 @@ pub async fn validate(
     Ok(answer(request, objection))
 }
 
-/// Confirms all that was asked, unless there is an objection.
+/// Confirms the requested capabilities, unless there is an objection.
 pub fn answer(
     request: ValidateVolumeCapabilitiesRequest,
     objection: Option<String>,

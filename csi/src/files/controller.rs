@@ -17,7 +17,7 @@ use crate::identity::Readiness;
 use crate::rpc::{Rpcs, change};
 use crate::volumes::Directory;
 
-/// What the RPCs work with.
+/// State shared by the controller RPCs.
 pub struct Context {
     pub clusters: Clusters,
 }
@@ -30,9 +30,9 @@ impl Readiness for Context {
 }
 
 impl Context {
-    /// The directory of a handle that must name one, and the bytes that it takes.
+    /// Looks up a directory by its CSI ID and returns it with its quota in bytes.
     pub(super) async fn directory(&self, id: &str) -> Result<(Cluster, Directory, u64), CsiError> {
-        let missing = |error| CsiError::Missing { what: format!("volume: {error}; it") };
+        let missing = |error| CsiError::Missing { what: format!("volume ({error})") };
         require_volume_id(id)?;
         let DirectoryHandle { cluster, directory } = id.parse().map_err(missing)?;
         let cluster = self.clusters.by_id(cluster).await?;
@@ -45,7 +45,7 @@ impl Context {
     }
 }
 
-/// Done if the directory is gone, or never was ours.
+/// Succeeds if the directory does not exist.
 async fn delete_volume(
     context: Arc<Context>,
     request: csi::DeleteVolumeRequest,

@@ -1,4 +1,4 @@
-//! CreateVolume: a directory by the orchestrator's name, which takes as many bytes as are asked for.
+//! CreateVolume: creates a directory with a quota of the requested size.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use csi_proto::csi::v1::{self as csi, CreateVolumeRequest, CreateVolumeResponse}
 use curve_types::ByteSize;
 
 use super::controller::Context;
-use super::{DIRECTORY, FILE_SYSTEM, Place, Use};
+use super::{DIRECTORY, FILE_SYSTEM, FileSystemRef, MountAccess};
 use crate::error::CsiError;
 use crate::handle::DirectoryHandle;
 use crate::names;
@@ -16,7 +16,7 @@ use crate::volumes::Directory;
 
 struct Plan {
     name: String,
-    place: Place,
+    place: FileSystemRef,
     range: SizeRange,
     size: u64,
 }
@@ -33,13 +33,13 @@ pub async fn create_volume(
     });
     let directory = Directory { file_system: found.await.map_err(CsiError::or_not_yet)?, name };
     let at = &directory;
-    let made = context.clusters.call(&cluster, "make the directory", |service| async move {
+    let made = context.clusters.call(&cluster, "create the directory", |service| async move {
         service.create_directory(at, size).await
     });
-    let takes = made.await?;
-    // It may be the result of an earlier, identical call; or of another one.
-    if !range.contains(takes) {
-        let difference = format!("with {} instead of {}", ByteSize(takes), ByteSize(size));
+    let quota = made.await?;
+    // The directory may exist from an earlier call with a different size.
+    if !range.contains(quota) {
+        let difference = format!("with {} instead of {}", ByteSize(quota), ByteSize(size));
         return Err(CsiError::Exists { what: format!("volume {}", request.name), difference });
     }
     let volume_context = [
@@ -48,7 +48,7 @@ pub async fn create_volume(
         (DIRECTORY.to_owned(), directory.path()),
     ];
     let volume = csi::Volume {
-        capacity_bytes: takes as i64,
+        capacity_bytes: quota as i64,
         volume_id: DirectoryHandle { cluster: cluster.id, directory }.to_string(),
         volume_context: volume_context.into(),
         ..csi::Volume::default()
@@ -58,19 +58,19 @@ pub async fn create_volume(
 
 fn plan(request: &CreateVolumeRequest) -> Result<Plan, CsiError> {
     names::check(&request.name)?;
-    Use::parse_all(&request.volume_capabilities)?;
+    MountAccess::parse_all(&request.volume_capabilities)?;
     if request.volume_content_source.is_some() {
-        let reason = "a directory begins empty: copy the data into it";
+        let reason = "file volumes cannot be cloned or restored: copy the data instead";
         return Err(CsiError::invalid("volume_content_source", reason));
     }
     if let Some(key) = request.mutable_parameters.keys().next() {
-        let reason = format!("{key}: nothing of a directory can be changed but its size");
+        let reason = format!("{key}: file volumes have no mutable parameters");
         return Err(CsiError::invalid("mutable_parameters", reason));
     }
     let range = SizeRange::parse(request.capacity_range)?;
     Ok(Plan {
         name: names::directory(&request.name),
-        place: Place::parse("parameters", &request.parameters, &[])?,
+        place: FileSystemRef::parse("parameters", &request.parameters, &[])?,
         range,
         size: range.plan_create(None)?,
     })

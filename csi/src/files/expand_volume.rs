@@ -1,10 +1,10 @@
-//! ControllerExpandVolume: the directory takes more from now on. Nodes need do nothing.
+//! ControllerExpandVolume: raises the directory's quota. No node expansion is needed.
 
 use std::sync::Arc;
 
 use csi_proto::csi::v1::{ControllerExpandVolumeRequest, ControllerExpandVolumeResponse};
 
-use super::Use;
+use super::MountAccess;
 use super::controller::Context;
 use crate::error::CsiError;
 use crate::handle::require_volume_id;
@@ -17,12 +17,12 @@ pub async fn expand_volume(
     require_volume_id(&request.volume_id)?;
     let range = SizeRange::require(request.capacity_range)?;
     if request.volume_capability.is_some() {
-        Use::parse(request.volume_capability.as_ref())?;
+        MountAccess::parse(request.volume_capability.as_ref())?;
     }
     let (cluster, directory, before) = context.directory(&request.volume_id).await?;
     let (at, size) = (&directory, range.plan_expand(before)?);
     if size > before {
-        let step = "let the directory take more";
+        let step = "raise the directory's quota";
         let resize = context.clusters.call(&cluster, step, |service| async move {
             service.resize_directory(at, size).await
         });

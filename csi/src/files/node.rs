@@ -115,7 +115,8 @@ impl Node for NodeService {
         self.rpcs.read("NodeGetCapabilities", "", async { Ok(response) }).await
     }
 
-    /// Directories are bound to no topology, but capacity is published only for those that nodes have.
+    /// File volumes have no topology constraint, but the provisioner publishes capacity only for
+    /// topology segments that nodes report.
     async fn node_get_info(
         &self,
         _request: Request<csi::NodeGetInfoRequest>,

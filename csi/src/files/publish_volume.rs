@@ -1,4 +1,4 @@
-//! NodePublishVolume: shows the directory to one pod.
+//! NodePublishVolume: bind-mounts the staged directory into one pod.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ pub async fn publish_volume(
     require_volume_id(&request.volume_id)?;
     let target = parse_path("target_path", &request.target_path)?;
     if request.staging_target_path.is_empty() && request.volume_capability.is_some() {
-        let reason = "staging_target_path is missing: NodeStageVolume comes first".to_owned();
+        let reason = "staging_target_path is missing: call NodeStageVolume first".to_owned();
         return Err(CsiError::Precondition { reason });
     }
     let staged = Staged::parse(
@@ -36,7 +36,7 @@ pub async fn publish_volume(
     };
     blocking(move || {
         let table = MountTable::read()?;
-        // The first is the agent's own.
+        // Skip the first mount, which is the agent's own.
         publication.mount(&table, device, table.of_device(device).skip(1))
     })
     .await?;

@@ -1,25 +1,25 @@
-//! How a directory gets to where pods find it: the node's agent mounts it at a place of its own, and
-//! that is shown at the staging path, from where each pod gets it.
+//! Stages a directory on a node. The agent mounts it in its own state directory, and the driver
+//! bind-mounts that at the staging path, from which it is published to each pod.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
 use csi_proto::csi::v1::VolumeCapability;
 
-use super::{DIRECTORY, Place, Use};
+use super::{DIRECTORY, FileSystemRef, MountAccess};
 use crate::attachments::FileMount;
 use crate::error::CsiError;
 use crate::handle::require_volume_id;
 use crate::node::mounts::{self, DeviceNumber, MountTable};
 use crate::node::{Context, blocking, parse_path};
 
-/// What staging and publishing have in common.
+/// The validated request fields that staging and publishing share.
 pub struct Staged {
     volume: String,
-    place: Place,
+    place: FileSystemRef,
     directory: String,
     pub path: PathBuf,
-    pub wanted: Use,
+    pub wanted: MountAccess,
 }
 
 impl Staged {
@@ -31,16 +31,16 @@ impl Staged {
     ) -> Result<Self, CsiError> {
         require_volume_id(volume_id)?;
         let path = parse_path("staging_target_path", staging_path)?;
-        let wanted = Use::parse(capability)?;
-        let place = Place::parse("volume_context", context, &[DIRECTORY])?;
+        let wanted = MountAccess::parse(capability)?;
+        let place = FileSystemRef::parse("volume_context", context, &[DIRECTORY])?;
         let directory = context.get(DIRECTORY).cloned().unwrap_or_default();
         Ok(Self { volume: volume_id.to_owned(), place, directory, path, wanted })
     }
 
-    /// Shows the directory at the staging path, if it is not there already. What another agent has left
-    /// there, which died, is taken off. Answers what the mount table calls it.
+    /// Mounts the directory at the staging path if needed, replacing a stale mount left by a
+    /// crashed agent. Returns the mount's device number.
     pub async fn ensure(&self, context: &Context) -> Result<DeviceNumber, CsiError> {
-        let Place { cluster, file_system } = &self.place;
+        let FileSystemRef { cluster, file_system } = &self.place;
         let mounted = context.agent.mount(FileMount {
             volume: &self.volume,
             cluster,
@@ -50,14 +50,14 @@ impl Staged {
         });
         let at = mounted.await.map_err(CsiError::attach("mount the directory"))?;
         let staging = self.path.clone();
-        blocking(move || show(&at, &staging)).await
+        blocking(move || bind_to_staging(&at, &staging)).await
     }
 }
 
-fn show(at: &Path, staging: &Path) -> Result<DeviceNumber, CsiError> {
+fn bind_to_staging(at: &Path, staging: &Path) -> Result<DeviceNumber, CsiError> {
     let table = MountTable::read()?;
     let mounted = table.at(at).ok_or_else(|| CsiError::Precondition {
-        reason: format!("the agent's mount at {} cannot be seen here", at.display()),
+        reason: format!("the agent's mount at {} is not visible to the node plugin", at.display()),
     })?;
     match table.at(staging) {
         Some(shown) if shown.device == mounted.device => return Ok(mounted.device),

@@ -2,7 +2,7 @@
 
 use csi_proto::csi::v1::{ValidateVolumeCapabilitiesRequest, ValidateVolumeCapabilitiesResponse};
 
-use super::Use;
+use super::MountAccess;
 use super::controller::Context;
 use crate::controller::validate_capabilities::answer;
 use crate::error::CsiError;
@@ -17,6 +17,6 @@ pub async fn validate(
         return Err(CsiError::invalid("volume_capabilities", "are missing"));
     }
     context.directory(&request.volume_id).await?;
-    let objection = Use::parse_all(&request.volume_capabilities).err();
+    let objection = MountAccess::parse_all(&request.volume_capabilities).err();
     Ok(answer(request, objection.map(|error| error.to_string())))
 }

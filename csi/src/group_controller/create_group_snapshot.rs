@@ -1,5 +1,5 @@
-//! CreateVolumeGroupSnapshot: a snapshot of each volume, all at one point in time and ready when
-//! this answers, or none.
+//! CreateVolumeGroupSnapshot: atomically takes a snapshot of each volume at one point in time, and
+//! returns when they are ready.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -46,13 +46,13 @@ fn plan(request: &CreateVolumeGroupSnapshotRequest) -> Result<Plan, CsiError> {
         let handle = parse_volume_id(id)?;
         clusters.insert(handle.cluster);
         if !volumes.insert(handle.volume) {
-            return Err(CsiError::invalid(FIELD, format!("name {id} twice")));
+            return Err(CsiError::invalid(FIELD, format!("{id} is listed twice")));
         }
     }
     let cluster = one_cluster(&clusters)?;
     if volumes.len() > SNAPSHOTS_AT_ONCE {
         let reason = format!(
-            "{FIELD}: {} volumes, a group snapshot is of at most {SNAPSHOTS_AT_ONCE}",
+            "{FIELD}: {} volumes, but a group snapshot supports at most {SNAPSHOTS_AT_ONCE}",
             volumes.len()
         );
         return Err(CsiError::Precondition { reason });
@@ -65,13 +65,13 @@ fn one_cluster(clusters: &BTreeSet<ClusterId>) -> Result<ClusterId, CsiError> {
     match clusters.first() {
         Some(cluster) if clusters.len() == 1 => Ok(*cluster),
         _ => {
-            let reason = "source_volume_ids: are of several clusters, which share no point in time";
+            let reason = "source_volume_ids: a group snapshot cannot span clusters";
             Err(CsiError::Precondition { reason: reason.to_owned() })
         }
     }
 }
 
-/// Whether an earlier, identical call has done it; a conflict if that was not identical.
+/// Whether an earlier identical call has completed. Fails if its arguments were different.
 fn is_done(plan: &Plan, found: &[SnapshotInfo]) -> Result<bool, CsiError> {
     let conflict = |difference: &str| {
         let what = format!("group snapshot {}", plan.group.name);
@@ -83,7 +83,7 @@ fn is_done(plan: &Plan, found: &[SnapshotInfo]) -> Result<bool, CsiError> {
     } else if found.iter().any(|snapshot| snapshot.deleting) {
         conflict("it is being deleted")
     } else if of != plan.volumes {
-        conflict("of other volumes")
+        conflict("with different source volumes")
     } else {
         Ok(found.iter().all(|snapshot| snapshot.ready))
     }

@@ -1,5 +1,5 @@
-//! DeleteVolumeGroupSnapshot: every snapshot of the group. Done if there is none; what a call that
-//! failed half-way has left, the next one deletes.
+//! DeleteVolumeGroupSnapshot: deletes every snapshot of the group. Succeeds if there are none, and
+//! a retry finishes a partial deletion.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ pub async fn delete_group_snapshot(
     request: DeleteVolumeGroupSnapshotRequest,
 ) -> Result<DeleteVolumeGroupSnapshotResponse, CsiError> {
     require_group_id(&request.group_snapshot_id)?;
-    // What is no handle of this driver names nothing that it could have made.
+    // This driver cannot have issued a malformed ID, so there is nothing to delete.
     let Ok(group) = request.group_snapshot_id.parse::<GroupHandle>() else {
         return Ok(DeleteVolumeGroupSnapshotResponse {});
     };

@@ -15,7 +15,7 @@ pub async fn get_group_snapshot(
     require_group_id(id)?;
     let missing = |what: String| CsiError::Missing { what };
     let group = id.parse::<GroupHandle>();
-    let group = group.map_err(|error| missing(format!("group snapshot: {error}; it")))?;
+    let group = group.map_err(|error| missing(format!("group snapshot ({error})")))?;
     let cluster = context.clusters.by_id(group.cluster).await?;
     let members = members(context, &cluster, &group, &request.snapshot_ids).await?;
     if members.is_empty() {

@@ -1,5 +1,4 @@
-//! NodeExpandVolume: the device follows the volume, the file system follows the device, both while
-//! in use.
+//! NodeExpandVolume: resizes the device to match the volume, then grows the file system online.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,8 +13,8 @@ use crate::error::CsiError;
 use crate::handle::parse_volume_id;
 use crate::size::SizeRange;
 
-/// What is to grow at the volume's path.
-enum Grown {
+/// What has to be expanded at the volume path.
+enum ExpandTarget {
     Device,
     Filesystem { device: PathBuf, fs_type: FsType },
 }
@@ -36,30 +35,30 @@ pub async fn expand_volume(
     let path = PathBuf::from(&request.volume_path);
     let grown = {
         let path = path.clone();
-        blocking(move || find_grown(&path, &attached.device)).await?
+        blocking(move || find_target(&path, &attached.device)).await?
     };
     let size = context.agent.resize(handle).await.map_err(CsiError::attach("resize the device"))?;
     if size < range.required {
-        let reason = format!("the volume has {size} bytes, {} are asked for", range.required);
+        let reason = format!("the volume has {size} bytes, but {} were requested", range.required);
         return Err(CsiError::OutOfRange { field: "capacity_range", reason });
     }
-    if let Grown::Filesystem { device, fs_type } = grown {
+    if let ExpandTarget::Filesystem { device, fs_type } = grown {
         filesystem::grow(&device, &path, fs_type).await?;
     }
     Ok(NodeExpandVolumeResponse { capacity_bytes: size as i64 })
 }
 
-fn find_grown(path: &Path, device: &Path) -> Result<Grown, CsiError> {
+fn find_target(path: &Path, device: &Path) -> Result<ExpandTarget, CsiError> {
     let number = DeviceNumber::of(device)?;
     let table = MountTable::read()?;
     let mount = table.at(path).filter(|mount| Some(mount.device) == number);
     if let Some(fs_type) = mount.and_then(|mount| FsType::from_name(&mount.fs_type)) {
-        return Ok(Grown::Filesystem { device: device.to_owned(), fs_type });
+        return Ok(ExpandTarget::Filesystem { device: device.to_owned(), fs_type });
     }
     // A raw volume: the device node, or the directory where kubelet links it.
     let exists = path.try_exists().unwrap_or(false);
     if mount.is_none() && exists && (table.at(path).is_none() || is_device(path, number)?) {
-        return Ok(Grown::Device);
+        return Ok(ExpandTarget::Device);
     }
     Err(CsiError::Missing { what: format!("the volume at {}", path.display()) })
 }

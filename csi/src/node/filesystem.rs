@@ -1,6 +1,6 @@
-//! What is on a device, and the tools that make, check, mount and grow file systems on it.
+//! Detects a device's content, and runs the tools that create, check, mount and grow file systems.
 //!
-//! A device is formatted only if nothing at all is recognized on it and its ends can be read:
+//! A device is formatted only if no signature is found and both of its ends are readable, because
 //! `blkid` reports an unreadable device and an empty one alike.
 
 use std::fs::File;
@@ -17,9 +17,10 @@ use crate::capability::FsType;
 /// Read at either end of a device before it may count as empty. File systems, partition tables
 /// and volume managers all keep their signatures there.
 const ENDS: u64 = 1 << 20;
-/// Of a tool's output, this much goes into an error.
+/// Maximum number of characters of a tool's output in an error message.
 const OUTPUT_MAX: usize = 600;
-/// e2fsck: corrected everything, the last also asks for a reboot if it was the root file system.
+/// e2fsck exit codes for a clean or fully repaired file system. 2 and 3 also request a reboot,
+/// which matters only for a root file system.
 const FSCK_CLEAN: [i32; 4] = [0, 1, 2, 3];
 
 /// Why a file system cannot be used.
@@ -27,11 +28,11 @@ const FSCK_CLEAN: [i32; 4] = [0, 1, 2, 3];
 pub enum FilesystemError {
     #[error("read {device}")]
     Read { device: PathBuf, source: std::io::Error },
-    #[error("{device} holds {found} and is left as it is")]
+    #[error("{device} contains {found}: refusing to format it")]
     Foreign { device: PathBuf, found: String },
-    #[error("{device} holds {found}, while {wanted} is asked for; it is left as it is")]
+    #[error("{device} contains {found}, but {wanted} was requested: refusing to format it")]
     OtherType { device: PathBuf, found: &'static str, wanted: &'static str },
-    #[error("{device} is empty and read-only, so no file system can be made on it")]
+    #[error("{device} has no file system and cannot be formatted because it is read-only")]
     BlankReadOnly { device: PathBuf },
     #[error("start {tool}")]
     Start { tool: &'static str, source: std::io::Error },
@@ -39,7 +40,7 @@ pub enum FilesystemError {
     Tool { tool: &'static str, device: PathBuf, status: String, output: String },
 }
 
-/// What is on a device.
+/// The detected content of a device.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Content {
     /// No signature. `zeroed` if both ends hold nothing but zeros, as a new volume does.
@@ -88,15 +89,15 @@ pub fn plan(
                 found: found.as_str(),
                 wanted: wanted.as_str(),
             }),
-            // A check repairs, which needs writing. XFS repairs itself at mount from its log, and
-            // its checker must not run before that.
+            // A check repairs, so it needs a writable device. XFS replays its log at mount time,
+            // and its checker must not run before that.
             _ if read_only || *found == FsType::Xfs => Ok(Preparation::Nothing(*found)),
             _ => Ok(Preparation::Check(*found)),
         },
     }
 }
 
-/// Looks at a device.
+/// Detects the content of a device.
 pub async fn probe(device: &Path) -> Result<Content, FilesystemError> {
     let zeroed = ends_are_zero(device).await?;
     let blkid = ["-p", "-s", "TYPE", "-s", "PTTYPE", "-o", "export"];
@@ -152,18 +153,18 @@ async fn ends_are_zero(device: &Path) -> Result<bool, FilesystemError> {
     result.map_err(|source| FilesystemError::Read { device: device.to_owned(), source })
 }
 
-/// Makes a file system. Nothing is discarded first: a new volume has nothing to discard, and
-/// walking a large one would take minutes.
+/// Creates a file system. Skips the discard pass: a new volume has nothing to discard, and on a
+/// large one the pass takes minutes.
 pub async fn format(device: &Path, fs_type: FsType, zeroed: bool) -> Result<(), FilesystemError> {
     let (tool, arguments): (_, &[&str]) = match (fs_type, zeroed) {
-        // What reads as zero need not be written as zero: that is all of the inode tables.
+        // The device reads as zeros, so mkfs can skip zeroing the inode tables.
         (FsType::Ext4, true) => {
             ("mkfs.ext4", &["-q", "-F", "-m", "0", "-E", "nodiscard,assume_storage_prezeroed=1"])
         }
         (FsType::Ext4, false) => ("mkfs.ext4", &["-q", "-F", "-m", "0", "-E", "nodiscard"]),
         (FsType::Xfs, _) => ("mkfs.xfs", &["-q", "-f", "-K"]),
     };
-    tracing::info!(device = %device.display(), tool, zeroed, "makes a file system");
+    tracing::info!(device = %device.display(), tool, zeroed, "formatting device");
     expect_success(tool, device, run(tool, arguments, device).await?)
 }
 
@@ -214,8 +215,7 @@ pub async fn mount(
     }
     let mut error = failed("mount", device, &output);
     if let (FsType::Xfs, FilesystemError::Tool { output, .. }) = (fs_type, &mut error) {
-        // Reports what is wrong and changes nothing: repairing XFS may lose files, so a person
-        // has to want it.
+        // Diagnose only. An XFS repair may lose files, so an administrator must decide on it.
         let diagnosis = run("xfs_repair", &["-n"], device).await?;
         output.push_str("; xfs_repair -n says: ");
         output.push_str(&shorten(&diagnosis));
@@ -223,8 +223,8 @@ pub async fn mount(
     Err(error)
 }
 
-/// Grows the mounted file system to the size of its device. Nothing to grow is fine. The kernel
-/// grants this for ext4 only with CAP_SYS_RESOURCE, which not every machine gives to its root.
+/// Grows the mounted file system to the size of its device; a no-op if it already fits. Online ext4
+/// resize needs CAP_SYS_RESOURCE, which root lacks in some environments.
 pub async fn grow(device: &Path, path: &Path, fs_type: FsType) -> Result<(), FilesystemError> {
     let (tool, output) = match fs_type {
         FsType::Ext4 => ("resize2fs", run("resize2fs", &[], device).await?),
@@ -233,8 +233,8 @@ pub async fn grow(device: &Path, path: &Path, fs_type: FsType) -> Result<(), Fil
     expect_success(tool, device, output)
 }
 
-/// As `grow`, for an ext4 that is not mounted: slower, since it must be checked whole first, but
-/// without need of a privilege.
+/// Grows an unmounted ext4 file system. Slower than `grow`, because it needs a full check first,
+/// but it needs no extra capability.
 pub async fn grow_unmounted(device: &Path) -> Result<(), FilesystemError> {
     let output = run("e2fsck", &["-f", "-p"], device).await?;
     if output.status.code().is_none_or(|code| !FSCK_CLEAN.contains(&code)) {
@@ -258,7 +258,7 @@ async fn run(tool: &'static str, args: &[&str], last: &Path) -> Result<Output, F
 }
 
 async fn output(tool: &'static str, mut command: Command) -> Result<Output, FilesystemError> {
-    // Messages are matched nowhere, but people read them: keep them in one language.
+    // The output ends up in error messages, so keep it in English.
     command.env("LC_ALL", "C").stdin(std::process::Stdio::null());
     command.output().await.map_err(|source| FilesystemError::Start { tool, source })
 }

@@ -1,4 +1,4 @@
-//! NodeGetInfo: who this node is and from where its volumes can be reached.
+//! NodeGetInfo: the node's ID, volume limit and topology.
 
 use csi_proto::csi::v1::{NodeGetInfoResponse, Topology};
 

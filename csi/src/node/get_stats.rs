@@ -1,23 +1,23 @@
-//! NodeGetVolumeStats: how full the file system is, or how large the device.
+//! NodeGetVolumeStats: file system usage, or the size of a raw device.
 
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{Seek, SeekFrom};
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use csi_proto::csi::v1::volume_usage::Unit;
 use csi_proto::csi::v1::{NodeGetVolumeStatsRequest, NodeGetVolumeStatsResponse, VolumeUsage};
 use nix::sys::statvfs::statvfs;
+use parking_lot::Mutex;
 
 use super::blocking;
 use super::mounts::{MountError, MountTable};
 use crate::error::CsiError;
 use crate::handle::parse_volume_id;
 
-/// A file system whose volume has no quorum does not answer; kubelet asks again in a minute.
+/// statvfs hangs while the volume has no quorum. Kubelet retries every minute.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 pub async fn get_stats(
@@ -30,23 +30,19 @@ pub async fn get_stats(
     at(PathBuf::from(request.volume_path)).await
 }
 
-/// Paths that are being measured. Each may take a thread for as long as its file system does not answer, but no
-/// more than one, however often it is asked for.
-static MEASURED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+/// Paths with a stat call in progress. A hung file system then blocks at most one thread, however
+/// often kubelet retries.
+static IN_PROGRESS: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
-fn measured() -> MutexGuard<'static, BTreeSet<PathBuf>> {
-    MEASURED.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Of whatever is at a path.
+/// Returns the usage of the file system or device at `path`.
 pub async fn at(path: PathBuf) -> Result<NodeGetVolumeStatsResponse, CsiError> {
     let late = || CsiError::Timeout { step: "the file system", seconds: TIMEOUT.as_secs() };
-    if !measured().insert(path.clone()) {
+    if !IN_PROGRESS.lock().insert(path.clone()) {
         return Err(late());
     }
     let measuring = blocking(move || {
         let usage = measure(&path);
-        measured().remove(&path);
+        IN_PROGRESS.lock().remove(&path);
         usage
     });
     let usage = tokio::time::timeout(TIMEOUT, measuring).await.map_err(|_| late())??;
@@ -55,7 +51,7 @@ pub async fn at(path: PathBuf) -> Result<NodeGetVolumeStatsResponse, CsiError> {
 
 fn measure(path: &Path) -> Result<Vec<VolumeUsage>, CsiError> {
     let missing = || CsiError::Missing { what: format!("the volume at {}", path.display()) };
-    let look = |source| MountError::Look { path: path.to_owned(), source };
+    let look = |source| MountError::Stat { path: path.to_owned(), source };
     let found = match std::fs::metadata(path) {
         Ok(found) => found,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Err(missing()),

@@ -1,4 +1,4 @@
-//! The kernel's mount table, and the system calls that change it. Nothing here knows volumes.
+//! Parses the kernel's mount table and wraps the mount system calls. Independent of volumes.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStringExt;
@@ -9,8 +9,8 @@ use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags};
 use thiserror::Error;
 
-/// Mounts stacked on one path are taken off one by one; more than this means that something puts
-/// them back.
+/// Maximum number of stacked mounts to remove from one path. More means that another process keeps
+/// remounting it.
 const STACKED_MAX: usize = 16;
 
 /// Why the mount table could not be read or changed.
@@ -18,15 +18,15 @@ const STACKED_MAX: usize = 16;
 pub enum MountError {
     #[error("read the mount table")]
     Table(#[source] std::io::Error),
-    #[error("look at {path}")]
-    Look { path: PathBuf, source: std::io::Error },
-    #[error("make {path}")]
+    #[error("stat {path}")]
+    Stat { path: PathBuf, source: std::io::Error },
+    #[error("create {path}")]
     Make { path: PathBuf, source: std::io::Error },
     #[error("remove {path}")]
     Remove { path: PathBuf, source: std::io::Error },
     #[error("bind {from} to {to}")]
     Bind { from: PathBuf, to: PathBuf, source: Errno },
-    #[error("make {path} read-only")]
+    #[error("remount {path} read-only")]
     ReadOnly { path: PathBuf, source: Errno },
     #[error("unmount {path}")]
     Unmount { path: PathBuf, source: Errno },
@@ -42,7 +42,7 @@ pub struct DeviceNumber {
 }
 
 impl DeviceNumber {
-    /// Of a block device node; `None` if the path is absent or something else.
+    /// The number of a block device node; `None` if the path is missing or not a block device.
     pub fn of(path: &Path) -> Result<Option<Self>, MountError> {
         match std::fs::metadata(path) {
             Ok(found) if found.file_type().is_block_device() => {
@@ -52,7 +52,7 @@ impl DeviceNumber {
             }
             Ok(_) => Ok(None),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-            Err(source) => Err(MountError::Look { path: path.to_owned(), source }),
+            Err(source) => Err(MountError::Stat { path: path.to_owned(), source }),
         }
     }
 }
@@ -65,23 +65,23 @@ pub struct Mount {
     pub root: PathBuf,
     pub path: PathBuf,
     pub read_only: bool,
-    /// What it forbids besides: `nosuid`, `nodev`, `noexec`.
+    /// The mount's `nosuid`, `nodev` and `noexec` flags.
     pub restrictions: MsFlags,
     pub fs_type: String,
     /// For a file system on a disk: its device node.
     pub source: PathBuf,
 }
 
-/// Where something is or could be mounted. The same place may have several paths (a bind mount of
-/// a parent directory), so a place is its parent directory and the name in it. The mounted file
-/// system itself is never touched: it may hang.
+/// Identity of a mount point. One mount point can have several paths (through a bind mount of a
+/// parent directory), so it is identified by its parent's inode and its name. The mounted file
+/// system is never accessed, because it may hang.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Place {
+pub struct MountPoint {
     parent: (u64, u64),
     name: OsString,
 }
 
-impl Place {
+impl MountPoint {
     /// `None` if there is no such directory.
     pub fn of(path: &Path) -> Option<Self> {
         let parent = std::fs::metadata(path.parent()?).ok()?;
@@ -129,7 +129,7 @@ fn resolve(path: &Path) -> PathBuf {
 }
 
 fn parse(text: &[u8]) -> Vec<Mount> {
-    // A line that does not parse is one of a future kernel and cannot be one of our mounts.
+    // Skip lines in an unknown format: they cannot be our mounts.
     text.split(|byte| *byte == b'\n').filter_map(parse_line).collect()
 }
 
@@ -176,7 +176,7 @@ fn unescape(field: &[u8]) -> PathBuf {
     OsString::from_vec(bytes).into()
 }
 
-/// Shows `from` (a directory or a device node) at `to`, which must be of the same kind.
+/// Bind-mounts `from` (a directory or a device node) at `to`, which must be of the same kind.
 pub fn bind(from: &Path, to: &Path, read_only: bool) -> Result<(), MountError> {
     let none = None::<&OsStr>;
     nix::mount::mount(Some(from), to, none, MsFlags::MS_BIND, none)
@@ -184,27 +184,27 @@ pub fn bind(from: &Path, to: &Path, read_only: bool) -> Result<(), MountError> {
     if !read_only {
         return Ok(());
     }
-    // What the first mount forbids would be allowed by a remount that does not say so again.
+    // A remount clears nosuid, nodev and noexec unless they are passed again.
     let remounted = MountTable::read().and_then(|table| {
         let restrictions = table.at(to).map_or(MsFlags::empty(), |mount| mount.restrictions);
         let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY | restrictions;
         let remounted = nix::mount::mount(none, to, none, flags, none);
         remounted.map_err(|source| MountError::ReadOnly { path: to.to_owned(), source })
     });
-    // Never leave behind a writable mount that was asked for read-only.
+    // Never leave a writable mount behind if a read-only one was requested.
     remounted.inspect_err(|_| {
         let _ = nix::mount::umount2(to, MntFlags::UMOUNT_NOFOLLOW);
     })
 }
 
-/// Takes off everything that is mounted at the path. Nothing there is fine.
+/// Removes all mounts at `path`. Succeeds if there are none.
 pub fn unmount(path: &Path) -> Result<(), MountError> {
     for _ in 0..STACKED_MAX {
         if MountTable::read()?.at(path).is_none() {
             return Ok(());
         }
         match nix::mount::umount2(path, MntFlags::UMOUNT_NOFOLLOW) {
-            // EINVAL: no longer a mount point, someone else was faster.
+            // EINVAL: another process unmounted it first.
             Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => {}
             Err(source) => return Err(MountError::Unmount { path: path.to_owned(), source }),
         }
@@ -212,13 +212,13 @@ pub fn unmount(path: &Path) -> Result<(), MountError> {
     Err(MountError::Stacked { path: path.to_owned() })
 }
 
-/// Makes a directory to mount on, and its parents.
+/// Creates a directory as a mount point, with its parents.
 pub fn make_directory(path: &Path) -> Result<(), MountError> {
     std::fs::create_dir_all(path)
         .map_err(|source| MountError::Make { path: path.to_owned(), source })
 }
 
-/// Makes an empty file to mount on, and its parents.
+/// Creates an empty file as a mount point, with its parents.
 pub fn make_file(path: &Path) -> Result<(), MountError> {
     if let Some(parent) = path.parent() {
         make_directory(parent)?;
@@ -227,13 +227,13 @@ pub fn make_file(path: &Path) -> Result<(), MountError> {
     open.map(drop).map_err(|source| MountError::Make { path: path.to_owned(), source })
 }
 
-/// Removes what was mounted on: an empty directory or an empty file, never more. Absent is fine.
+/// Removes a mount point if it is an empty directory or file. Succeeds if it does not exist.
 pub fn remove_target(path: &Path) -> Result<(), MountError> {
     let error = |source| MountError::Remove { path: path.to_owned(), source };
     let removed = match std::fs::symlink_metadata(path) {
         Ok(found) if found.is_dir() => std::fs::remove_dir(path),
         Ok(found) if found.is_file() && found.len() > 0 => {
-            Err(std::io::Error::other("it is a file with content"))
+            Err(std::io::Error::other("the file is not empty"))
         }
         Ok(_) => std::fs::remove_file(path),
         Err(error) => Err(error),
@@ -278,11 +278,11 @@ mod tests {
     }
 
     #[test]
-    fn one_place_reached_by_two_paths_is_one_place() {
+    fn two_paths_to_one_mount_point_compare_equal() {
         let dir = tempfile::tempdir().expect("tempdir");
         std::fs::create_dir(dir.path().join("real")).expect("mkdir");
         std::os::unix::fs::symlink("real", dir.path().join("link")).expect("symlink");
-        let place = |path: &str| Place::of(&dir.path().join(path));
+        let place = |path: &str| MountPoint::of(&dir.path().join(path));
         assert_eq!(place("real/x"), place("link/x"));
         assert_ne!(place("real/x"), place("real/y"));
         assert_eq!(place("none/x"), None);

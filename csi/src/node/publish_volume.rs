@@ -1,4 +1,5 @@
-//! NodePublishVolume: shows the staged volume to one workload, as a directory or as a device node.
+//! NodePublishVolume: bind-mounts the staged volume into one workload, as a directory or a device
+//! node.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -7,27 +8,27 @@ use csi_proto::csi::v1::{
     NodePublishVolumeRequest, NodePublishVolumeResponse, NodeStageVolumeRequest,
 };
 
-use super::mounts::{self, DeviceNumber, Mount, MountTable, Place};
+use super::mounts::{self, DeviceNumber, Mount, MountPoint, MountTable};
 use super::stage_volume::stage_volume;
 use super::{Context, blocking, parse_path};
 use crate::attachments::Attachment;
-use crate::capability::{Access, Form};
+use crate::capability::{Access, VolumeMode};
 use crate::controller::publish_volume::READ_ONLY;
 use crate::error::CsiError;
 use crate::handle::{VolumeHandle, parse_volume_id, require_volume_id};
 
 struct Plan {
     handle: VolumeHandle,
-    form: Form,
+    form: VolumeMode,
     publication: Publication,
 }
 
-/// What is to be shown to one workload, and where.
+/// A bind mount of a staged volume into one workload.
 pub struct Publication {
     pub staging: PathBuf,
     pub target: PathBuf,
     pub read_only: bool,
-    /// No other target may show it.
+    /// The volume must not be published at any other target.
     pub single_target: bool,
 }
 
@@ -37,9 +38,9 @@ pub async fn publish_volume(
 ) -> Result<NodePublishVolumeResponse, CsiError> {
     let plan = parse(&request)?;
     let mut attached = context.attachment(plan.handle).await?;
-    if matches!(plan.form, Form::Mount { .. }) && is_stale(&plan, attached.as_ref()).await? {
-        // Kubelet has a volume staged once for all pods of a node that follow each other.
-        tracing::warn!(volume = %plan.handle, "stages the volume again: its device is gone");
+    if matches!(plan.form, VolumeMode::Mount { .. }) && is_stale(&plan, attached.as_ref()).await? {
+        // Kubelet does not stage again when one pod replaces another on the same node.
+        tracing::warn!(volume = %plan.handle, "staged device is stale; restaging the volume");
         let staging = plan.publication.staging.clone();
         blocking(move || Ok(mounts::unmount(&staging)?)).await?;
         stage_volume(context.clone(), staging_of(&request)).await?;
@@ -50,14 +51,14 @@ pub async fn publish_volume(
     })?;
     let Plan { form, publication, .. } = plan;
     blocking(move || match form {
-        Form::Block => publish_device(&publication, &attached.device),
-        Form::Mount { .. } => publish_directory(&publication, &attached.device),
+        VolumeMode::Block => publish_device(&publication, &attached.device),
+        VolumeMode::Mount { .. } => publish_directory(&publication, &attached.device),
     })
     .await?;
     Ok(NodePublishVolumeResponse {})
 }
 
-/// Whether the staging path shows a device that is not the volume's, or takes no more writes.
+/// Whether the device mounted at the staging path is no longer the volume's, or is fenced.
 async fn is_stale(plan: &Plan, attached: Option<&Attachment>) -> Result<bool, CsiError> {
     let device = attached.filter(|attached| !attached.fenced);
     let (device, staging) =
@@ -70,7 +71,7 @@ async fn is_stale(plan: &Plan, attached: Option<&Attachment>) -> Result<bool, Cs
     .await
 }
 
-/// What kubelet asked for when it had the volume staged.
+/// Reconstructs the NodeStageVolume request from a publish request.
 fn staging_of(request: &NodePublishVolumeRequest) -> NodeStageVolumeRequest {
     NodeStageVolumeRequest {
         volume_id: request.volume_id.clone(),
@@ -88,15 +89,15 @@ fn parse(request: &NodePublishVolumeRequest) -> Result<Plan, CsiError> {
     let Access { form, sharing, single_target } =
         Access::parse(request.volume_capability.as_ref())?;
     if request.staging_target_path.is_empty() {
-        let reason = "staging_target_path is missing: NodeStageVolume comes first".to_owned();
+        let reason = "staging_target_path is missing: call NodeStageVolume first".to_owned();
         return Err(CsiError::Precondition { reason });
     }
     let staging = parse_path("staging_target_path", &request.staging_target_path)?;
     let handle = parse_volume_id(&request.volume_id)?;
     let published_read_only = request.publish_context.get(READ_ONLY).is_some_and(|v| v == "true");
-    // The staged mount has it, and with it all that shows it.
+    // Bind mounts inherit `ro` from the staged mount.
     let mounted_read_only =
-        matches!(&form, Form::Mount { flags, .. } if flags.iter().any(|flag| flag == "ro"));
+        matches!(&form, VolumeMode::Mount { flags, .. } if flags.iter().any(|flag| flag == "ro"));
     let read_only =
         request.readonly || sharing.read_only || published_read_only || mounted_read_only;
     let publication = Publication { staging, target, read_only, single_target };
@@ -121,12 +122,12 @@ fn publish_device(publication: &Publication, device: &Path) -> Result<(), CsiErr
         return Ok(());
     }
     let table = MountTable::read()?;
-    // The node of a device that is attached no more.
+    // Remove a stale bind mount of a device that is no longer attached.
     mounts::unmount(target)?;
-    publication.check_alone(table.of_device_node(device))?;
+    publication.check_single_target(table.of_device_node(device))?;
     mounts::make_file(target)?;
-    // A read-only mount does not keep anyone from writing through a device node: a read-only
-    // attachment does, and beside a writable one kubelet gives the container no right to write.
+    // A read-only bind mount does not prevent writes through a device node. A read-only attachment
+    // does; with a writable one, kubelet denies the container write access.
     Ok(mounts::bind(device, target, false)?)
 }
 
@@ -137,7 +138,7 @@ fn device_number(device: &Path) -> Result<DeviceNumber, CsiError> {
 }
 
 impl Publication {
-    /// Shows the file system that is mounted at the staging path, of which there are `mounts`.
+    /// Bind-mounts the staging path at the target. `mounts` are the device's existing mounts.
     pub fn mount<'a>(
         &self,
         table: &MountTable,
@@ -155,25 +156,28 @@ impl Publication {
             Some(_) => mounts::unmount(target)?,
             None => {}
         }
-        self.check_alone(mounts)?;
+        self.check_single_target(mounts)?;
         mounts::make_directory(target)?;
         Ok(mounts::bind(staging, target, *read_only)?)
     }
 
-    /// SINGLE_NODE_SINGLE_WRITER: nothing but the staging path and the target may show the volume.
-    fn check_alone<'a>(&self, mut mounts: impl Iterator<Item = &'a Mount>) -> Result<(), CsiError> {
+    /// Enforces SINGLE_NODE_SINGLE_WRITER: only the staging path and the target may be mounted.
+    fn check_single_target<'a>(
+        &self,
+        mut mounts: impl Iterator<Item = &'a Mount>,
+    ) -> Result<(), CsiError> {
         if !self.single_target {
             return Ok(());
         }
-        let allowed = [Place::of(&self.staging), Place::of(&self.target)];
+        let allowed = [MountPoint::of(&self.staging), MountPoint::of(&self.target)];
         let is_other = |mount: &&Mount| {
-            Place::of(&mount.path).is_some_and(|place| !allowed.contains(&Some(place)))
+            MountPoint::of(&mount.path).is_some_and(|place| !allowed.contains(&Some(place)))
         };
         match mounts.find(is_other) {
             None => Ok(()),
             Some(other) => Err(CsiError::Precondition {
                 reason: format!(
-                    "the volume is for one workload only and is published at {} already",
+                    "the volume is single-writer and is already published at {}",
                     other.path.display()
                 ),
             }),

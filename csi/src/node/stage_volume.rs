@@ -7,9 +7,9 @@ use std::sync::Arc;
 use csi_proto::csi::v1::{NodeStageVolumeRequest, NodeStageVolumeResponse};
 
 use super::filesystem::{self, Preparation};
-use super::mounts::{self, DeviceNumber, MountTable, Place};
+use super::mounts::{self, DeviceNumber, MountPoint, MountTable};
 use super::{Context, blocking, parse_path};
-use crate::capability::{Access, Form, FsType, Sharing};
+use crate::capability::{Access, FsType, Sharing, VolumeMode};
 use crate::controller::publish_volume::READ_ONLY;
 use crate::error::CsiError;
 use crate::handle::{ClusterName, VolumeHandle, parse_volume_id, require_volume_id};
@@ -31,8 +31,8 @@ pub async fn stage_volume(
     let attached = context.agent.attach(&plan.cluster, plan.handle, plan.sharing).await;
     let attached = attached.map_err(CsiError::attach("attach the volume"))?;
     match &plan.access.form {
-        Form::Block => {}
-        Form::Mount { fs_type, flags } => {
+        VolumeMode::Block => {}
+        VolumeMode::Mount { fs_type, flags } => {
             mount_staged(&attached.device, &plan, *fs_type, flags).await?;
         }
     }
@@ -97,12 +97,12 @@ async fn grow_staged(
 ) -> Result<(), CsiError> {
     let grown = filesystem::grow(device, staging, fs_type).await;
     match (fs_type, grown) {
-        (FsType::Ext4, Err(error)) if is_shown(device, staging).await? => {
-            tracing::warn!(%error, "the file system grows once no pod uses it");
+        (FsType::Ext4, Err(error)) if is_published(device, staging).await? => {
+            tracing::warn!(%error, "online resize failed; deferred until no pod uses the volume");
             Ok(())
         }
         (FsType::Ext4, Err(error)) => {
-            tracing::warn!(%error, "the file system does not grow mounted, so it is taken off");
+            tracing::warn!(%error, "online resize failed; unmounting for an offline resize");
             let path = staging.to_owned();
             blocking(move || Ok(mounts::unmount(&path)?)).await?;
             filesystem::grow_unmounted(device).await?;
@@ -112,19 +112,19 @@ async fn grow_staged(
     }
 }
 
-/// Whether a device is mounted elsewhere than at the staging path, as for a pod.
-async fn is_shown(device: &Path, staging: &Path) -> Result<bool, CsiError> {
+/// Whether the device is mounted anywhere besides the staging path, for example in a pod.
+async fn is_published(device: &Path, staging: &Path) -> Result<bool, CsiError> {
     let (device, staging) = (device.to_owned(), staging.to_owned());
     blocking(move || {
         let Some(number) = DeviceNumber::of(&device)? else { return Ok(false) };
-        let (table, staged) = (MountTable::read()?, Place::of(&staging));
-        Ok(table.of_device(number).any(|mount| Place::of(&mount.path) != staged))
+        let (table, staged) = (MountTable::read()?, MountPoint::of(&staging));
+        Ok(table.of_device(number).any(|mount| MountPoint::of(&mount.path) != staged))
     })
     .await
 }
 
-/// The file system that is mounted from this device at the staging path already. What another
-/// device left there (an attachment that is gone) is taken off.
+/// Returns the file system type if this device is already mounted at the staging path. Unmounts a
+/// stale mount left there by a previous attachment.
 async fn staged_as(device: &Path, staging: &Path) -> Result<Option<FsType>, CsiError> {
     let (device, staging) = (device.to_owned(), staging.to_owned());
     blocking(move || {
@@ -137,7 +137,7 @@ async fn staged_as(device: &Path, staging: &Path) -> Result<Option<FsType>, CsiE
             Some(mount) if mount.device == number => Ok(FsType::from_name(&mount.fs_type)),
             Some(mount) => {
                 let (path, stale) = (staging.display(), mount.source.display());
-                tracing::warn!(%path, %stale, "unmounts what an earlier attachment left");
+                tracing::warn!(%path, %stale, "unmounting stale mount of a previous attachment");
                 mounts::unmount(&staging)?;
                 Ok(None)
             }

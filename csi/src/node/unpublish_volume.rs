@@ -1,4 +1,4 @@
-//! NodeUnpublishVolume: takes the volume away from one workload.
+//! NodeUnpublishVolume: unmounts the volume from one workload.
 
 use std::sync::Arc;
 

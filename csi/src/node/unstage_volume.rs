@@ -1,4 +1,4 @@
-//! NodeUnstageVolume: unmounts, then gives the device back to the agent.
+//! NodeUnstageVolume: unmounts the staging path, then has the agent detach the device.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ pub async fn unstage_volume(
 ) -> Result<NodeUnstageVolumeResponse, CsiError> {
     require_volume_id(&request.volume_id)?;
     let staging = parse_path("staging_target_path", &request.staging_target_path)?;
-    // What is no handle of this driver was never staged by it.
+    // This driver cannot have issued a malformed ID, so there is nothing to unstage.
     let Ok(handle) = request.volume_id.parse::<VolumeHandle>() else {
         return Ok(NodeUnstageVolumeResponse {});
     };
@@ -28,8 +28,8 @@ pub async fn unstage_volume(
     Ok(NodeUnstageVolumeResponse {})
 }
 
-/// Takes off the volume's mount, or one whose device is no longer attached; another volume's mount
-/// at the same path stays and is an error.
+/// Unmounts the staging path if it has this volume or a detached device mounted. Fails if it has
+/// another attached volume mounted.
 fn unmount_staged(
     staging: &Path,
     handle: VolumeHandle,

@@ -40,9 +40,9 @@ impl RpcMetrics {
             seconds: Family::new_with_constructor(buckets),
         };
         let registry = registry.sub_registry_with_prefix("curve_csi");
-        registry.register("rpcs_in_flight", "RPCs being carried out", metrics.in_flight.clone());
-        registry.register("rpcs", "RPCs answered, by gRPC code", metrics.outcomes.clone());
-        registry.register("rpc_seconds", "Time to answer an RPC", metrics.seconds.clone());
+        registry.register("rpcs_in_flight", "RPCs in progress", metrics.in_flight.clone());
+        registry.register("rpcs", "Completed RPCs, by gRPC code", metrics.outcomes.clone());
+        registry.register("rpc_seconds", "RPC latency in seconds", metrics.seconds.clone());
         metrics
     }
 

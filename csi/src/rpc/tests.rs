@@ -1,4 +1,4 @@
-//! Idempotency under way: joining, order, and callers that go away.
+//! Concurrent RPCs: joining, ordering, and callers that disconnect.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -86,17 +86,17 @@ async fn different_operations_on_a_volume_run_one_after_the_other() {
 }
 
 #[tokio::test]
-async fn an_operation_is_run_anew_once_the_earlier_one_has_ended() {
+async fn an_operation_runs_again_once_the_earlier_one_has_ended() {
     let (rpcs, runs, gate) = (rpcs(), Arc::default(), Arc::new(Semaphore::new(2)));
     for _ in 0..2 {
         rpcs.change("Stage", "v", &request("a"), gated(&runs, &gate)).await.expect("done");
     }
     assert_eq!(runs.load(Ordering::SeqCst), 2);
-    assert!(rpcs.state.lock().expect("not poisoned").running.is_empty());
+    assert!(rpcs.state.lock().running.is_empty());
 }
 
 #[tokio::test]
-async fn a_crowd_of_different_operations_is_turned_away() {
+async fn too_many_queued_operations_are_rejected() {
     let (rpcs, runs, gate) = (rpcs(), Arc::default(), Arc::new(Semaphore::new(0)));
     let mut calls = Vec::new();
     for index in 0..20 {

@@ -1,4 +1,4 @@
-//! Directories of file systems, over the metaservers.
+//! Manages the directories of file volumes through the metaservers.
 
 use bytes::Bytes;
 use curve_client::{BlockError, MdsClient};
@@ -10,12 +10,13 @@ use nix::libc;
 use super::mds::error;
 use super::{DIRECTORIES, Directory, VolumeError};
 
-/// Of volumes: whoever has a path to one may use it, and pods get none to others.
+/// Mode of a volume's directory. Any user may write: pods are isolated by mounting only their own
+/// directory.
 const PERMISSIONS: u32 = 0o777;
-/// Of what they are in: only root may rename or remove one by hand.
+/// Mode of the parent directory: only root may rename or remove a volume's directory.
 const PARENT_PERMISSIONS: u32 = 0o755;
 
-/// Attached for one call.
+/// A file system session that lasts for one call.
 pub struct Attached(FileSystem);
 
 impl Attached {
@@ -24,7 +25,7 @@ impl Attached {
         attached.map(Self).map_err(to_volume_error)
     }
 
-    /// Answers `result` once the attachment has ended.
+    /// Detaches, then returns `result`.
     pub async fn end<T>(self, result: Result<T, FsError>) -> Result<T, VolumeError> {
         let ended = self.0.detach().await;
         result.and_then(|value| ended.map(|()| value)).map_err(to_volume_error)
@@ -47,7 +48,7 @@ impl Attached {
         }
     }
 
-    /// A directory that may be there.
+    /// Creates a directory, or returns the existing one.
     async fn make(&self, parent: Ino, name: &str, permissions: u32) -> Result<Ino, FsError> {
         let (name, mode) = (Bytes::copy_from_slice(name.as_bytes()), libc::S_IFDIR | permissions);
         let asked = MakeFile { parent: parent.0, name: name.clone(), mode, ..MakeFile::default() };
@@ -65,7 +66,7 @@ impl Attached {
 
     pub async fn resize(&self, at: &Directory, size: u64) -> Result<(), FsError> {
         let ino = self.0.directory(&at.path()).await?;
-        // Somebody may have set how many files there may be.
+        // Keep any inode quota that an administrator has set.
         let inodes_max = self.0.quota(ino).await?.map_or(0, |quota| quota.inodes_max);
         self.0.set_quota(SetQuota { ino: ino.0, bytes_max: size, inodes_max }).await
     }
@@ -85,9 +86,11 @@ impl Attached {
 fn to_volume_error(failed: FsError) -> VolumeError {
     let text = failed.to_string();
     match failed {
-        FsError::Refused(libc::ENOENT) => VolumeError::Missing("the directory".to_owned()),
+        FsError::Refused(libc::ENOENT) => {
+            VolumeError::Missing("the directory does not exist".to_owned())
+        }
         FsError::Refused(libc::EDQUOT) => {
-            VolumeError::Refused("there is more in the directory than it would take".to_owned())
+            VolumeError::Refused("the directory's usage exceeds the requested size".to_owned())
         }
         FsError::Mds(failed) => error(failed),
         FsError::Bucket(_) | FsError::Block(BlockError::Unavailable { .. }) => {

@@ -1,5 +1,5 @@
-//! One cluster's MDS, over mutual TLS. `curve_client` finds the leader and retries; here are only
-//! the two vocabularies.
+//! `VolumeService` implemented with `curve_client`, which finds the leader and retries. This module
+//! only converts types and errors.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,8 +18,9 @@ use super::{
 use crate::capability::Sharing;
 use crate::clusters::Connection;
 
-/// Well before the provisioner gives up: a call that it drops would not end its attachment.
-const MEASURED_WITHIN: Duration = Duration::from_secs(10);
+/// Timeout for reading free space. Well below the provisioner's own, because a cancelled call would
+/// leave its session attached.
+const FREE_SPACE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Connects to the MDS processes of a connection.
 pub struct MdsConnector;
@@ -86,7 +87,7 @@ impl VolumeService for Mds {
         let made = self.client.create_snapshots(wanted).await.map_err(error)?;
         if made.len() != snapshots.len() {
             let (asked, answered) = (snapshots.len(), made.len());
-            let text = format!("the MDS answered {answered} snapshots, {asked} were asked for");
+            let text = format!("the MDS returned {answered} snapshots, expected {asked}");
             return Err(VolumeError::Failed(text));
         }
         made.into_iter().map(snapshot_info).collect()
@@ -138,8 +139,9 @@ impl VolumeService for Mds {
 
     async fn free_bytes(&self, file_system: VolumeId) -> Result<u64, VolumeError> {
         let attached = Attached::new(&self.client, file_system).await?;
-        let free = timeout(MEASURED_WITHIN, attached.free_bytes()).await.ok().transpose();
-        let silent = || VolumeError::Unavailable("the metaservers do not answer".to_owned());
+        let free = timeout(FREE_SPACE_TIMEOUT, attached.free_bytes()).await.ok().transpose();
+        let silent =
+            || VolumeError::Unavailable("timed out waiting for the metaservers".to_owned());
         attached.end(free).await?.ok_or_else(silent)
     }
 
@@ -229,6 +231,6 @@ fn volume_id(what: &str, bytes: &[u8]) -> Result<VolumeId, VolumeError> {
 
 fn id(what: &str, bytes: &[u8]) -> Result<[u8; 16], VolumeError> {
     let length = bytes.len();
-    let wrong = |_| VolumeError::Failed(format!("the MDS answered a {what} of {length} bytes"));
+    let wrong = |_| VolumeError::Failed(format!("the MDS returned a {what} of {length} bytes"));
     bytes.try_into().map_err(wrong)
 }

@@ -1,6 +1,6 @@
 //! Finding a cluster, and finding it again after the operator has rotated its certificates.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use curve_csi::clusters::{Clusters, Connection, ConnectionSource, SourceError};
@@ -9,6 +9,7 @@ use curve_csi::handle::ClusterName;
 use curve_csi::volumes::{Connector, VolumeError, VolumeService};
 use curve_types::{ClusterId, VolumeId};
 use curve_wire::pki::Identity;
+use parking_lot::Mutex;
 
 use crate::doubles::{CLUSTER, MemoryMds};
 
@@ -20,12 +21,12 @@ struct Rotated(Mutex<Connection>);
 #[async_trait]
 impl ConnectionSource for Rotated {
     async fn find(&self, name: &ClusterName) -> Result<Option<Connection>, SourceError> {
-        let connection = self.0.lock().expect("not poisoned").clone();
+        let connection = self.0.lock().clone();
         Ok((name.to_string() == connection.label).then_some(connection))
     }
 
     async fn all(&self) -> Result<Vec<Connection>, SourceError> {
-        Ok(vec![self.0.lock().expect("not poisoned").clone()])
+        Ok(vec![self.0.lock().clone()])
     }
 }
 
@@ -65,7 +66,7 @@ async fn a_rotated_certificate_is_read_when_the_old_one_is_refused() {
     let (source, clusters, id) = rotated();
     let refused = look_up(&clusters, id).await.expect_err("old certificate");
     assert!(matches!(refused, CsiError::Volume { source: VolumeError::Untrusted(_), .. }));
-    source.0.lock().expect("not poisoned").identity.cert_pem = "new".to_owned();
+    source.0.lock().identity.cert_pem = "new".to_owned();
     for _ in 0..2 {
         let answered = look_up(&clusters, id).await.expect_err("no such volume");
         assert!(matches!(answered, CsiError::Volume { source: VolumeError::Missing(_), .. }));

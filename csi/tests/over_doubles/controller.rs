@@ -30,7 +30,7 @@ async fn a_volume_is_made_once_for_a_name_and_keeps_its_properties() {
 }
 
 #[tokio::test]
-async fn a_bad_request_is_refused_by_the_name_of_what_is_bad() {
+async fn an_invalid_request_is_rejected_with_the_offending_field() {
     let mut driver = Driver::start();
     let good = create_request("pvc-1", MIB, mount("ext4", Mode::SingleNodeWriter));
     let with = |change: &dyn Fn(&mut CreateVolumeRequest)| {
@@ -48,7 +48,11 @@ async fn a_bad_request_is_refused_by_the_name_of_what_is_bad() {
     let requirement = TopologyRequirement { requisite: vec![elsewhere], preferred: Vec::new() };
     let cases = [
         (parameter("replcas", "3"), Code::InvalidArgument, "replcas"),
-        (parameter("cluster", "curve/dmeo"), Code::FailedPrecondition, "known are curve/demo"),
+        (
+            parameter("cluster", "curve/dmeo"),
+            Code::FailedPrecondition,
+            "known clusters: curve/demo",
+        ),
         (parameter("pool", "fast"), Code::FailedPrecondition, "default"),
         (parameter("iops", "fast"), Code::InvalidArgument, "iops is \"fast\""),
         (parameter("bytesPerSecond", "1Ki"), Code::InvalidArgument, "bytesPerSecond is 1024"),
@@ -168,7 +172,7 @@ async fn a_cluster_that_does_not_answer_keeps_no_other_volume_from_attaching() {
 }
 
 #[tokio::test]
-async fn no_list_and_no_sum_leaves_out_a_cluster_that_does_not_answer() {
+async fn listing_and_total_capacity_fail_if_a_cluster_is_unreachable() {
     let mut driver = Driver::start_beside_a_dead_cluster();
     driver.create(create_request("pvc-1", MIB, block(Mode::SingleNodeWriter))).await;
     let list = driver.controller.list_volumes(ListVolumesRequest::default()).await;

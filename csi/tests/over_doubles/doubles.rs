@@ -1,10 +1,10 @@
-//! The rest of Curve, in memory: an MDS that keeps volumes in a map, and an agent whose devices are
-//! loop devices over sparse files, and whose file systems are in memory.
+//! Test doubles: an in-memory MDS, and an agent that uses loop devices over sparse files for
+//! volumes and tmpfs for file systems.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use csi_proto::csi::v1::controller_client::ControllerClient;
@@ -31,7 +31,7 @@ use curve_csi::identity::IdentityService;
 use curve_csi::node::{self, NodeService};
 use curve_csi::rpc::Rpcs;
 use curve_csi::rpc::metrics::RpcMetrics;
-use curve_csi::server::{self, Reach};
+use curve_csi::server::{self, SocketAccess};
 use curve_csi::volumes::{
     Connector, Directory, NewVolume, PoolSpace, SnapshotInfo, SnapshotPage, VolumeError,
     VolumeInfo, VolumePage, VolumeService,
@@ -39,6 +39,7 @@ use curve_csi::volumes::{
 use curve_csi::{BLOCK_DRIVER, FILE_DRIVER};
 use curve_types::{ClusterId, LimitsChange, VolumeId, VolumeLimits};
 use curve_wire::pki::Identity;
+use parking_lot::Mutex;
 use tonic::transport::{Channel, Endpoint, Server};
 
 /// The one cluster that exists and answers.
@@ -64,26 +65,26 @@ pub struct MemoryMds {
     volumes: Mutex<BTreeMap<VolumeId, VolumeInfo>>,
     snapshots: Mutex<BTreeMap<VolumeId, SnapshotInfo>>,
     modes: Mutex<HashMap<(VolumeId, String), Sharing>>,
-    /// With the bytes that they take.
+    /// Each with its quota in bytes.
     directories: Mutex<HashMap<Directory, u64>>,
-    /// What it answers instead of looking.
+    /// If set, lookups fail with this error.
     refusal: Option<VolumeError>,
-    /// What a method answers the next time that it is called, and whether it does its work.
+    /// A failure to inject into the next call of one method.
     failure: Mutex<Option<Failure>>,
-    /// Has the data of whatever was attached once, as a file named by its id.
+    /// Holds the data of each volume that was ever attached, in a file named by its ID.
     dir: Option<PathBuf>,
 }
 
-/// A call that does not go well.
+/// An injected failure.
 struct Failure {
     method: &'static str,
-    /// The work is done all the same: only the answer is lost.
+    /// The operation takes effect, and only its reply is lost.
     done: bool,
     error: VolumeError,
 }
 
 impl MemoryMds {
-    /// One that the caller's certificate means nothing to.
+    /// An MDS that rejects the caller's certificate.
     pub fn untrusting() -> Self {
         let refusal = VolumeError::Untrusted("not a certificate of this cluster".to_owned());
         Self { refusal: Some(refusal), ..Self::default() }
@@ -100,40 +101,40 @@ impl MemoryMds {
 
     /// Lets the next call of `method` (`create`, `create_snapshots`, `delete`) fail without effect.
     pub fn fail(&self, method: &'static str, error: VolumeError) {
-        *self.failure.lock().expect("not poisoned") = Some(Failure { method, done: false, error });
+        *self.failure.lock() = Some(Failure { method, done: false, error });
     }
 
     /// Lets the next call of `method` do its work and its answer get lost.
     pub fn lose_answer(&self, method: &'static str) {
         let error = VolumeError::Unavailable("the answer got lost".to_owned());
-        *self.failure.lock().expect("not poisoned") = Some(Failure { method, done: true, error });
+        *self.failure.lock() = Some(Failure { method, done: true, error });
     }
 
-    /// For the beginning of a method: fails if it is to fail without effect.
+    /// Called at the start of a method: injects a failure before it takes effect.
     fn begin(&self, method: &str) -> Result<(), VolumeError> {
         self.take_failure(method, false)
     }
 
-    /// For its end.
+    /// Called at the end of a method: injects a lost reply.
     fn end<T>(&self, method: &str, value: T) -> Result<T, VolumeError> {
         self.take_failure(method, true).map(|()| value)
     }
 
     fn take_failure(&self, method: &str, done: bool) -> Result<(), VolumeError> {
-        let mut failure = self.failure.lock().expect("not poisoned");
+        let mut failure = self.failure.lock();
         let now = failure.take_if(|failure| failure.method == method && failure.done == done);
         now.map_or(Ok(()), |failure| Err(failure.error))
     }
 
     /// Full names of all snapshots.
     pub fn snapshot_names(&self) -> Vec<String> {
-        let snapshots = self.snapshots.lock().expect("not poisoned");
+        let snapshots = self.snapshots.lock();
         snapshots.values().map(|snapshot| snapshot.full_name.clone()).collect()
     }
 
     /// Leaves the snapshots of that full name unfinished.
     pub fn unready(&self, full_name: &str) {
-        let mut snapshots = self.snapshots.lock().expect("not poisoned");
+        let mut snapshots = self.snapshots.lock();
         let named = snapshots.values_mut().filter(|snapshot| snapshot.full_name == full_name);
         named.for_each(|snapshot| snapshot.ready = false);
     }
@@ -150,7 +151,7 @@ impl MemoryMds {
 
     fn take_snapshot(&self, of: VolumeId, name: &str) -> Result<SnapshotInfo, VolumeError> {
         let volume = self.with(of, |volume| volume.clone())?;
-        let mut snapshots = self.snapshots.lock().expect("not poisoned");
+        let mut snapshots = self.snapshots.lock();
         let found = snapshots.values_mut().find(|s| (s.volume, s.name.as_str()) == (of, name));
         if let Some(found) = found {
             found.ready = true;
@@ -181,7 +182,7 @@ impl MemoryMds {
         id: VolumeId,
         work: impl FnOnce(&mut VolumeInfo) -> T,
     ) -> Result<T, VolumeError> {
-        let mut volumes = self.volumes.lock().expect("not poisoned");
+        let mut volumes = self.volumes.lock();
         let missing = || VolumeError::Missing(format!("volume {id} does not exist"));
         volumes.get_mut(&id).map(work).ok_or_else(missing)
     }
@@ -191,7 +192,7 @@ impl MemoryMds {
     }
 
     fn mode(&self, id: VolumeId) -> Option<Sharing> {
-        self.modes.lock().expect("not poisoned").get(&(id, NODE.to_owned())).copied()
+        self.modes.lock().get(&(id, NODE.to_owned())).copied()
     }
 }
 
@@ -207,7 +208,7 @@ impl VolumeService for MemoryMds {
         if pool != "default" {
             return Err(VolumeError::Missing(format!("pool is {pool:?}: expected one of default")));
         }
-        let mut volumes = self.volumes.lock().expect("not poisoned");
+        let mut volumes = self.volumes.lock();
         if let Some(found) = volumes.values().find(|volume| volume.name == name) {
             let same = (found.size, found.limits, found.source) == (size, limits, source);
             return if same { Ok(found.clone()) } else { Err(VolumeError::Exists("other".into())) };
@@ -227,7 +228,7 @@ impl VolumeService for MemoryMds {
             source,
         };
         if let Some(source) = source {
-            let snapshots = self.snapshots.lock().expect("not poisoned");
+            let snapshots = self.snapshots.lock();
             let missing = || VolumeError::Missing(format!("snapshot {source} does not exist"));
             let snapshot = snapshots.get(&source).ok_or_else(missing)?;
             assert!(snapshot.ready && snapshot.size <= size, "checked before");
@@ -243,14 +244,14 @@ impl VolumeService for MemoryMds {
     }
 
     async fn get_by_name(&self, name: &str) -> Result<VolumeInfo, VolumeError> {
-        let volumes = self.volumes.lock().expect("not poisoned");
+        let volumes = self.volumes.lock();
         let found = volumes.values().find(|volume| volume.name == name).cloned();
         found.ok_or_else(|| VolumeError::Missing(name.to_owned()))
     }
 
     async fn list(&self, after: &str, limit: u32) -> Result<VolumePage, VolumeError> {
         self.answer()?;
-        let volumes = self.volumes.lock().expect("not poisoned");
+        let volumes = self.volumes.lock();
         let by_name: BTreeMap<&str, &VolumeInfo> =
             volumes.values().map(|volume| (volume.name.as_str(), volume)).collect();
         let mut rest = by_name.into_values().filter(|volume| volume.name.as_str() > after);
@@ -281,7 +282,7 @@ impl VolumeService for MemoryMds {
         snapshots: &[(VolumeId, &str)],
     ) -> Result<Vec<SnapshotInfo>, VolumeError> {
         self.begin("create_snapshots")?;
-        // All or none: only a volume that is missing is in the way of one.
+        // All or nothing: the only possible failure is a missing volume.
         for (volume, _) in snapshots {
             self.with(*volume, |_| ())?;
         }
@@ -292,7 +293,7 @@ impl VolumeService for MemoryMds {
 
     async fn get_snapshot(&self, id: VolumeId) -> Result<SnapshotInfo, VolumeError> {
         self.answer()?;
-        let snapshots = self.snapshots.lock().expect("not poisoned");
+        let snapshots = self.snapshots.lock();
         let missing = || VolumeError::Missing(format!("snapshot {id} does not exist"));
         snapshots.get(&id).cloned().ok_or_else(missing)
     }
@@ -304,7 +305,7 @@ impl VolumeService for MemoryMds {
         limit: u32,
     ) -> Result<SnapshotPage, VolumeError> {
         self.answer()?;
-        let snapshots = self.snapshots.lock().expect("not poisoned");
+        let snapshots = self.snapshots.lock();
         let of = snapshots.values().filter(|s| volume.is_none_or(|volume| volume == s.volume));
         let by_name: BTreeMap<&str, &SnapshotInfo> =
             of.map(|snapshot| (snapshot.full_name.as_str(), snapshot)).collect();
@@ -315,17 +316,17 @@ impl VolumeService for MemoryMds {
 
     async fn delete(&self, id: VolumeId) -> Result<(), VolumeError> {
         self.begin("delete")?;
-        let mut volumes = self.volumes.lock().expect("not poisoned");
+        let mut volumes = self.volumes.lock();
         if volumes.get(&id).is_some_and(|volume| !volume.nodes.is_empty()) {
             return Err(VolumeError::Refused("it is published".to_owned()));
         }
         volumes.remove(&id);
-        self.snapshots.lock().expect("not poisoned").remove(&id);
+        self.snapshots.lock().remove(&id);
         self.end("delete", ())
     }
 
     async fn publish(&self, id: VolumeId, node: &str, sharing: Sharing) -> Result<(), VolumeError> {
-        let mut modes = self.modes.lock().expect("not poisoned");
+        let mut modes = self.modes.lock();
         let before = *modes.entry((id, node.to_owned())).or_insert(sharing);
         if before != sharing {
             return Err(VolumeError::Exists(format!("it is published with {before:?}")));
@@ -338,13 +339,13 @@ impl VolumeService for MemoryMds {
 
     async fn unpublish(&self, id: VolumeId, node: Option<&str>) -> Result<(), VolumeError> {
         let stays = |name: &str| node.is_some_and(|node| node != name);
-        self.modes.lock().expect("not poisoned").retain(|(of, name), _| *of != id || stays(name));
+        self.modes.lock().retain(|(of, name), _| *of != id || stays(name));
         self.with(id, |volume| volume.nodes.retain(|name| stays(name)))
     }
 
     async fn pools(&self) -> Result<Vec<PoolSpace>, VolumeError> {
         self.answer()?;
-        let volumes = self.volumes.lock().expect("not poisoned");
+        let volumes = self.volumes.lock();
         let provisioned = volumes.values().map(|volume| volume.size).sum();
         Ok(vec![PoolSpace { name: "default".to_owned(), capacity: POOL_CAPACITY, provisioned }])
     }
@@ -361,21 +362,21 @@ impl VolumeService for MemoryMds {
     }
 
     async fn create_directory(&self, at: &Directory, size: u64) -> Result<u64, VolumeError> {
-        Ok(*self.directories.lock().expect("not poisoned").entry(at.clone()).or_insert(size))
+        Ok(*self.directories.lock().entry(at.clone()).or_insert(size))
     }
 
     async fn directory_size(&self, at: &Directory) -> Result<u64, VolumeError> {
-        let found = self.directories.lock().expect("not poisoned").get(at).copied();
+        let found = self.directories.lock().get(at).copied();
         found.ok_or_else(|| VolumeError::Missing(format!("{} does not exist", at.path())))
     }
 
     async fn resize_directory(&self, at: &Directory, size: u64) -> Result<(), VolumeError> {
-        self.directories.lock().expect("not poisoned").insert(at.clone(), size);
+        self.directories.lock().insert(at.clone(), size);
         Ok(())
     }
 
     async fn delete_directory(&self, at: &Directory) -> Result<(), VolumeError> {
-        self.directories.lock().expect("not poisoned").remove(at);
+        self.directories.lock().remove(at);
         Ok(())
     }
 }
@@ -442,24 +443,24 @@ impl LoopAgent {
 
     /// The device of the one attached volume.
     pub fn device(&self) -> Option<PathBuf> {
-        let attached = self.attached.lock().expect("not poisoned");
+        let attached = self.attached.lock();
         attached.values().next().map(|attachment| attachment.device.clone())
     }
 
     /// Limits of the one volume, as the MDS has them.
     pub fn limits(&self) -> VolumeLimits {
-        let volumes = self.mds.volumes.lock().expect("not poisoned");
+        let volumes = self.mds.volumes.lock();
         volumes.values().next().expect("a volume").limits
     }
 
     /// Loses all state, as a wiped state directory would; the devices stay.
     pub fn forget(&self) {
-        self.attached.lock().expect("not poisoned").clear();
+        self.attached.lock().clear();
     }
 
-    /// Takes all file systems away, as an agent that has died, and its successor.
+    /// Unmounts all file systems, as happens when an agent crashes and restarts.
     pub fn unmount_all(&self) {
-        for (_, at) in self.mounted.lock().expect("not poisoned").drain() {
+        for (_, at) in self.mounted.lock().drain() {
             run("umount", &["--lazy"], &at);
         }
     }
@@ -478,7 +479,7 @@ impl AttachService for LoopAgent {
         if published.is_none_or(|mode| mode.read_only && !sharing.read_only) {
             return Err(AttachError::Refused(format!("{handle} is not published so")));
         }
-        let mut attached = self.attached.lock().expect("not poisoned");
+        let mut attached = self.attached.lock();
         if let Some(attachment) = attached.get(&handle) {
             return Ok(Attachment { size, ..attachment.clone() });
         }
@@ -494,7 +495,7 @@ impl AttachService for LoopAgent {
     }
 
     async fn detach(&self, handle: VolumeHandle) -> Result<(), AttachError> {
-        if let Some(attachment) = self.attached.lock().expect("not poisoned").remove(&handle) {
+        if let Some(attachment) = self.attached.lock().remove(&handle) {
             losetup(&["--detach"], &attachment.device);
         }
         Ok(())
@@ -502,7 +503,7 @@ impl AttachService for LoopAgent {
 
     async fn resize(&self, handle: VolumeHandle) -> Result<u64, AttachError> {
         let size = self.size(handle)?;
-        let attached = self.attached.lock().expect("not poisoned");
+        let attached = self.attached.lock();
         let missing = || AttachError::Missing(format!("{handle} is not attached"));
         let device = &attached.get(&handle).ok_or_else(missing)?.device;
         let open = std::fs::OpenOptions::new().append(true).open(self.file(handle));
@@ -512,7 +513,7 @@ impl AttachService for LoopAgent {
     }
 
     async fn list(&self) -> Result<Vec<Attachment>, AttachError> {
-        let attached = self.attached.lock().expect("not poisoned").clone();
+        let attached = self.attached.lock().clone();
         let current = |attachment: Attachment| {
             let size = self.mds.size(attachment.handle.volume).unwrap_or(0);
             Attachment { size, ..attachment }
@@ -524,7 +525,7 @@ impl AttachService for LoopAgent {
         if files.file_system != FILE_SYSTEM {
             return Err(AttachError::Missing(format!("{} does not exist", files.file_system)));
         }
-        let mut mounted = self.mounted.lock().expect("not poisoned");
+        let mut mounted = self.mounted.lock();
         if let Some(at) = mounted.get(files.volume) {
             return Ok(at.clone());
         }
@@ -536,7 +537,7 @@ impl AttachService for LoopAgent {
     }
 
     async fn unmount(&self, volume: &str) -> Result<(), AttachError> {
-        if let Some(at) = self.mounted.lock().expect("not poisoned").remove(volume) {
+        if let Some(at) = self.mounted.lock().remove(volume) {
             run("umount", &[], &at);
         }
         Ok(())
@@ -546,7 +547,7 @@ impl AttachService for LoopAgent {
 impl Drop for LoopAgent {
     fn drop(&mut self) {
         self.unmount_all();
-        for attachment in self.attached.lock().expect("not poisoned").values() {
+        for attachment in self.attached.lock().values() {
             losetup(&["--detach"], &attachment.device);
         }
     }
@@ -563,7 +564,7 @@ fn run(tool: &str, args: &[&str], last: &Path) -> String {
     String::from_utf8(output.stdout).expect("text")
 }
 
-/// The driver on two sockets, over doubles. What it leaves mounted is its test's fault.
+/// The drivers, served on Unix sockets over the doubles. Each test must clean up its own mounts.
 pub struct Driver {
     pub dir: tempfile::TempDir,
     pub mds: Arc<MemoryMds>,
@@ -673,7 +674,7 @@ impl Driver {
 }
 
 fn serve(socket: &Path, router: tonic::transport::server::Router) -> Channel {
-    let listener = server::bind(socket, Reach::Owner).expect("bind");
+    let listener = server::bind(socket, SocketAccess::Owner).expect("bind");
     tokio::spawn(server::serve(listener, router, std::future::pending()));
     server::unix_channel(Endpoint::from_static("http://localhost"), socket)
 }

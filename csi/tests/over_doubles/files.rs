@@ -19,7 +19,7 @@ fn request(size: u64, mode: Mode) -> CreateVolumeRequest {
     request
 }
 
-/// A directory on its way to pods.
+/// A file volume that is staged on the node.
 struct OnNode {
     driver: Driver,
     volume: Volume,
@@ -90,7 +90,7 @@ async fn pods_of_a_node_share_a_directory_also_after_its_agent_has_died() {
     let error = volume.publish("other", false).await.expect_err("another mode");
     assert_eq!(error.code(), Code::AlreadyExists);
 
-    // Kubelet takes the volume for staged when the next pod comes.
+    // Kubelet still considers the volume staged when the next pod starts.
     volume.driver.agent.unmount_all();
     let next = volume.publish("next", false).await.expect("published");
     fs::write(Path::new(&next).join("file"), "new").expect("write");
@@ -112,7 +112,7 @@ async fn a_volume_of_one_pod_is_refused_to_a_second() {
 }
 
 #[tokio::test]
-async fn what_a_directory_cannot_be_is_refused_by_name() {
+async fn invalid_file_volume_requests_are_rejected() {
     let mut driver = Driver::start();
     let whole = || request(8 * MIB, Mode::MultiNodeMultiWriter);
     let mut cases = vec![(whole(), "volumeMode Block"), (whole(), "fs_type is \"ext4\"")];
@@ -162,7 +162,7 @@ async fn a_directory_grows_without_its_nodes() {
     assert_eq!(error.code(), Code::AlreadyExists);
 }
 
-/// The same name, with a limit below what the volume takes by now.
+/// The same name, with a limit below the volume's current size.
 fn request_of_less() -> CreateVolumeRequest {
     let capacity_range = Some(CapacityRange { required_bytes: 8 << 20, limit_bytes: 9 << 20 });
     CreateVolumeRequest { capacity_range, ..request(8 * MIB, Mode::SingleNodeWriter) }

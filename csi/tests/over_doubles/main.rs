@@ -1,4 +1,4 @@
-//! The driver, whole, over doubles of the MDS and the agent.
+//! Tests of the whole driver against doubles of the MDS and the agent.
 
 mod clusters;
 mod controller;

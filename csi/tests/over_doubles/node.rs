@@ -15,7 +15,7 @@ use tonic::{Code, Status};
 
 use crate::doubles::{CLUSTER, Driver, MIB, block, create_request, mount, require_root};
 
-/// A published volume on its way over the node.
+/// A volume that is published to the node.
 struct OnNode {
     driver: Driver,
     id: String,
@@ -110,7 +110,7 @@ async fn what_a_pod_wrote_is_there_after_the_volume_was_staged_again() {
         let mut volume = OnNode::published(320 * MIB, capability).await;
         let target = volume.target.clone();
         for round in 0..2 {
-            // Every call twice: kubelet repeats what it did not see the end of.
+            // Make every call twice, as kubelet does when it misses a reply.
             for _ in 0..2 {
                 volume.stage().await.expect("staged");
             }
@@ -190,7 +190,7 @@ async fn a_device_with_any_signature_is_never_formatted() {
     volume.on_device("mkfs.ext4", &["-q", "-F"]);
     volume.capability = mount("xfs", Mode::SingleNodeWriter);
     let error = volume.stage().await.expect_err("holds ext4");
-    assert!(error.message().contains("holds ext4, while xfs"), "{}", error.message());
+    assert!(error.message().contains("contains ext4, but xfs"), "{}", error.message());
     volume.unstage().await;
 }
 
@@ -307,7 +307,7 @@ async fn a_mount_whose_attachment_is_gone_is_replaced() {
     assert_eq!(mounted.len(), 1, "{mounted:?}");
     assert!(mounted[0].contains(&*device.to_string_lossy()), "{mounted:?}");
 
-    // Kubelet stages nothing again for a pod that takes the place of another.
+    // Kubelet does not stage again when one pod replaces another.
     let target = volume.target.clone();
     volume.driver.agent.forget();
     volume.publish(&target, false).await.expect("staged on the way");
@@ -321,7 +321,7 @@ async fn a_mount_whose_attachment_is_gone_is_replaced() {
 }
 
 #[tokio::test]
-async fn what_is_mounted_read_only_is_published_again_and_again() {
+async fn publishing_a_read_only_mount_is_idempotent() {
     require_root();
     let mut capability = mount("ext4", Mode::SingleNodeWriter);
     let mut volume = OnNode::published(64 * MIB, capability.clone()).await;

@@ -26,7 +26,7 @@ async fn csi_sanity_finds_no_fault_with_directories() {
     run("file-", "mount").await;
 }
 
-/// `driver_name` begins the names of its sockets.
+/// `driver_name` is the prefix of the socket names.
 async fn run(driver_name: &str, access_type: &str) {
     require_root();
     let driver = Driver::start();

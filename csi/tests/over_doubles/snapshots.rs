@@ -102,7 +102,7 @@ async fn a_snapshot_is_taken_once_for_a_name_and_outlives_its_volume() {
 }
 
 #[tokio::test]
-async fn a_bad_snapshot_request_is_refused_by_the_name_of_what_is_bad() {
+async fn an_invalid_snapshot_request_is_rejected_with_the_offending_field() {
     let mut driver = Driver::start();
     let (one, two) =
         (volume(&mut driver, "pvc-1", MIB).await, volume(&mut driver, "pvc-2", MIB).await);
@@ -237,7 +237,7 @@ async fn a_volume_made_from_a_snapshot_is_as_large_or_larger() {
 }
 
 #[tokio::test]
-async fn a_source_that_cannot_be_is_refused_by_name() {
+async fn an_invalid_content_source_is_rejected() {
     let mut driver = Driver::start();
     let id = volume(&mut driver, "pvc-1", 8 * MIB).await;
     let one = take(&mut driver, &id, "s").await.snapshot_id;
@@ -261,12 +261,12 @@ async fn a_source_that_cannot_be_is_refused_by_name() {
         (made_from("from-s", MIB, origin(&id)), Code::AlreadyExists, "that volume"),
         (made_from("from-s", 16 * MIB, snapshot(&one)), Code::AlreadyExists, "8 MiB"),
         (made_from("pvc-1", MIB, snapshot(&one)), Code::AlreadyExists, "snapshot"),
-        (made_from("pvc-1", MIB, origin(&id)), Code::AlreadyExists, "made empty"),
+        (made_from("pvc-1", MIB, origin(&id)), Code::AlreadyExists, "created empty"),
         (made_from("from-pvc-1", MIB, snapshot(&one)), Code::AlreadyExists, "that snapshot"),
         (
             made_from("x", MIB, snapshot(&elsewhere.to_string())),
             Code::InvalidArgument,
-            "data stays in its cluster",
+            "cannot clone across clusters",
         ),
         (empty, Code::AlreadyExists, "instead of empty"),
     ];

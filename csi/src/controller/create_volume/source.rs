@@ -1,15 +1,14 @@
-//! A volume with the data of a snapshot or of another volume.
+//! Creates a volume from a snapshot or from another volume.
 //!
-//! The engine makes volumes from snapshots only, and at once. For another volume's data, a
-//! temporary snapshot of it is taken, under a name that follows from the new volume's; the volume
-//! is made from that, and the temporary snapshot deleted. After a crash in between, a repetition
-//! finds what is there and goes on:
+//! The engine clones only from snapshots. To clone a volume, the driver takes a temporary snapshot
+//! whose name is derived from the new volume's, creates the volume from it, and deletes the
+//! snapshot. After a crash, a retry resumes from the state that it finds:
 //!
-//! * no volume: the same temporary snapshot is found, or taken;
-//! * the volume and the temporary snapshot that it was made from: the latter is deleted;
-//! * the volume, made from a snapshot that is gone: done. Such a volume could also have been made
-//!   under this name from a user's snapshot that was deleted since. That cannot be told any more,
-//!   and no orchestrator gives one name to two requests, so it counts as this request's.
+//! * No volume: the temporary snapshot is reused or taken.
+//! * The volume and its temporary snapshot: the snapshot is deleted.
+//! * The volume, whose source snapshot is gone: done. The source could also have been a user's
+//!   snapshot that was deleted since. The cases are indistinguishable, but orchestrators do not
+//!   reuse a name for different requests, so the volume is taken to be this request's.
 
 use csi_proto::csi::v1::VolumeContentSource;
 use csi_proto::csi::v1::volume_content_source::Type;
@@ -25,7 +24,7 @@ use crate::volumes::{SnapshotInfo, VolumeError, VolumeInfo};
 
 const FIELD: &str = "volume_content_source";
 
-/// What a volume begins with.
+/// The content source of a new volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Source {
     Snapshot(SnapshotHandle),
@@ -33,7 +32,7 @@ pub enum Source {
 }
 
 impl Source {
-    /// What is no handle of ours names nothing that exists.
+    /// A malformed ID is reported as not found.
     pub fn parse(source: &VolumeContentSource) -> Result<Self, CsiError> {
         match &source.r#type {
             None => Err(CsiError::invalid(FIELD, "names neither a snapshot nor a volume")),
@@ -60,7 +59,7 @@ pub async fn create_from(
 ) -> Result<VolumeInfo, CsiError> {
     if source.cluster() != cluster.id {
         let reason = format!(
-            "is in cluster {}, the volume is to be in {}, which is {}: data stays in its cluster",
+            "is in cluster {}, but the new volume is in {} ({}): cannot clone across clusters",
             source.cluster(),
             cluster.label(),
             cluster.id
@@ -73,7 +72,7 @@ pub async fn create_from(
             if found.source == Some(handle.snapshot) {
                 return Ok(found);
             }
-            Err(exists(plan, "it was not made from that snapshot"))
+            Err(exists(plan, "it was not created from that snapshot"))
         }
         (Source::Snapshot(handle), None) => from_snapshot(context, cluster, plan, handle).await,
         (Source::Volume(handle), Some(found)) => {
@@ -83,8 +82,8 @@ pub async fn create_from(
     }
 }
 
-/// The volume of that name, if there is one and it has what was asked for. Its source may be gone,
-/// so it is looked for before the source is.
+/// Returns the volume with this name, if it exists; fails if it does not match the request. Called
+/// before the source is looked up, because the source may have been deleted since.
 async fn existing(
     context: &Context,
     cluster: &Cluster,
@@ -128,7 +127,7 @@ async fn clone(
     });
     let origin = look.await?;
     check_pool(plan, &origin.pool)?;
-    // Before anything is made: what cannot be must leave nothing behind.
+    // Validate the size first, so that an invalid request leaves no snapshot behind.
     plan.range.plan_clone(origin.size)?;
     let temporary = take_temporary(context, cluster, plan, handle).await?;
     let made = match plan.range.plan_clone(temporary.size) {
@@ -138,18 +137,19 @@ async fn clone(
     let deleted = delete_temporary(context, cluster, &temporary).await;
     match (made, deleted) {
         (Ok(volume), Ok(())) => Ok(volume),
-        // Answered once nothing is left behind.
+        // Report success only once the temporary snapshot is deleted.
         (Ok(_), Err(error)) => Err(error),
         (Err(error), deleted) => {
             if let Err(left) = deleted {
-                tracing::warn!(snapshot = temporary.full_name, error = %left, "stays for now");
+                let (snapshot, error) = (&temporary.full_name, curve_wire::with_causes(&left));
+                tracing::warn!(snapshot, error, "failed to delete the temporary clone snapshot");
             }
             Err(error)
         }
     }
 }
 
-/// The volume is there; what is left is to see whose it is and whether it is all that is left.
+/// The volume exists: checks that it is a clone of `handle` and deletes the temporary snapshot.
 async fn finish_clone(
     context: &Context,
     cluster: &Cluster,
@@ -157,8 +157,8 @@ async fn finish_clone(
     handle: VolumeHandle,
     found: VolumeInfo,
 ) -> Result<VolumeInfo, CsiError> {
-    let Some(source) = found.source else { return Err(exists(plan, "it was made empty")) };
-    let other = || Err(exists(plan, "it was not made from that volume"));
+    let Some(source) = found.source else { return Err(exists(plan, "it was created empty")) };
+    let other = || Err(exists(plan, "it was not created from that volume"));
     let all = snapshots::named(context, cluster, &names::clone(&plan.name)).await?;
     match all.into_iter().find(|snapshot| snapshot.volume == handle.volume) {
         Some(temporary) if temporary.id == source => {
@@ -196,7 +196,7 @@ async fn take_temporary(
             service.create_snapshots(&[(handle.volume, name)]).await
         });
     let taken = taken.await?.into_iter().next();
-    taken.ok_or_else(|| CsiError::Missing { what: format!("the snapshot {name} just taken") })
+    taken.ok_or_else(|| CsiError::Missing { what: format!("the newly created snapshot {name}") })
 }
 
 async fn delete_temporary(
@@ -209,8 +209,8 @@ async fn delete_temporary(
     let delete =
         context.clusters.call(cluster, step, |service| async move { service.delete(id).await });
     match delete.await {
-        // The volume is just being made from it. An error that the orchestrator takes for final
-        // would let it forget the volume.
+        // The clone is still in progress. Return a retryable error: after a final one the
+        // orchestrator would forget the volume and leak it.
         Err(CsiError::Volume { source: VolumeError::Refused(reason), .. }) => {
             Err(CsiError::Pending { what: format!("snapshot {}", temporary.full_name), reason })
         }
@@ -224,7 +224,7 @@ fn check_pool(plan: &Plan, pool: &str) -> Result<(), CsiError> {
         return Ok(());
     }
     let reason = format!(
-        "is in pool {pool}, the volume is to be in pool {wanted}: use a StorageClass of pool {pool}"
+        "is in pool {pool}, but the new volume is in pool {wanted}: use a StorageClass of {pool}"
     );
     Err(CsiError::invalid(FIELD, reason))
 }
