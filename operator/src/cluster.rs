@@ -28,7 +28,7 @@ use thiserror::Error;
 
 use crate::api::{ApiError, ClusterApi, Target};
 use crate::context::Context;
-use crate::crd::{CurveCluster, CurveClusterStatus};
+use crate::crd::{CurveCluster, CurveClusterStatus, Phase};
 use build::{BuildInputs, ClusterObjects};
 use credentials::Credentials;
 use dereference::Observed;
@@ -179,7 +179,7 @@ async fn converge(
     };
     let status = status::summarize(validated, &inputs);
     publish_changes(cluster, old, &status, context).await?;
-    let settled = status.phase == "Ready" && status.health == "OK";
+    let settled = status.phase == Phase::Ready && status.health == "OK";
     Ok(Action::requeue(if settled { REQUEUE_INTERVAL } else { REQUEUE_INTERVAL_SHORT }))
 }
 

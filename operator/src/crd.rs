@@ -5,6 +5,7 @@
 
 mod cluster;
 mod file_system;
+mod phase;
 mod pool;
 mod storage;
 
@@ -15,6 +16,7 @@ pub use cluster::{
 pub use file_system::{
     CurveFileSystem, CurveFileSystemSpec, CurveFileSystemStatus, FileData, S3Data,
 };
+pub use phase::Phase;
 pub use pool::{CurvePool, CurvePoolSpec, CurvePoolStatus, FailureDomain};
 pub use storage::{Storage, VolumeClaimTemplate};
 

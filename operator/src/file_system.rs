@@ -22,7 +22,9 @@ use crate::cluster::dependents::{self, Scope};
 use crate::cluster::names::ClusterKey;
 use crate::cluster::status::Notice;
 use crate::context::Context;
-use crate::crd::{CurveCluster, CurveFileSystem, CurveFileSystemStatus, DeletionPolicy, FileData};
+use crate::crd::{
+    CurveCluster, CurveFileSystem, CurveFileSystemStatus, DeletionPolicy, FileData, Phase,
+};
 use crate::patch;
 use plan::{Outcome, summarize};
 
@@ -81,16 +83,16 @@ pub async fn reconcile(
         let written = patch::write_status(client, &*file_system, &status).await;
         written.map_err(|source| FileSystemError::Status { name, source })?;
     }
-    let settled = status.phase == "Ready";
+    let settled = status.phase == Phase::Ready;
     Ok(Action::requeue(if settled { REQUEUE_INTERVAL } else { REQUEUE_INTERVAL_SHORT }))
 }
 
 fn notice(status: &CurveFileSystemStatus) -> Vec<Notice> {
     let message = status.conditions.first().map(|c| c.message.clone()).unwrap_or_default();
-    match status.phase.as_str() {
-        "Ready" => vec![Notice::normal("FileSystemReady", message)],
-        "Failed" => vec![Notice::warning("FileSystemFailed", message)],
-        "Deleting" => vec![Notice::warning("FileSystemDeleting", message)],
+    match status.phase {
+        Phase::Ready => vec![Notice::normal("FileSystemReady", message)],
+        Phase::Failed => vec![Notice::warning("FileSystemFailed", message)],
+        Phase::Deleting => vec![Notice::warning("FileSystemDeleting", message)],
         _ => Vec::new(),
     }
 }

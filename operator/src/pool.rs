@@ -18,7 +18,7 @@ use crate::cluster;
 use crate::cluster::names::ClusterKey;
 use crate::cluster::status::Notice;
 use crate::context::Context;
-use crate::crd::{CurveCluster, CurvePool, CurvePoolStatus};
+use crate::crd::{CurveCluster, CurvePool, CurvePoolStatus, Phase};
 use crate::patch;
 use plan::{Outcome, pool_spec, summarize};
 
@@ -67,7 +67,7 @@ pub async fn reconcile(pool: Arc<CurvePool>, context: Arc<Context>) -> Result<Ac
     let old = pool.status.clone().unwrap_or_default();
     let generation = pool.metadata.generation;
     let status = summarize(&pool, &old, &outcome, generation, Timestamp::now());
-    let settled = status.phase == "Ready";
+    let settled = status.phase == Phase::Ready;
     if status.phase != old.phase {
         context.publish(&pool.object_ref(&()), "Reconcile", &notice(&status)).await;
     }
@@ -80,10 +80,10 @@ pub async fn reconcile(pool: Arc<CurvePool>, context: Arc<Context>) -> Result<Ac
 
 fn notice(status: &CurvePoolStatus) -> Vec<Notice> {
     let message = status.conditions.first().map(|c| c.message.clone()).unwrap_or_default();
-    match status.phase.as_str() {
-        "Ready" => vec![Notice::normal("PoolReady", message)],
-        "Failed" => vec![Notice::warning("PoolFailed", message)],
-        "Deleting" => vec![Notice::warning("PoolDeleting", message)],
+    match status.phase {
+        Phase::Ready => vec![Notice::normal("PoolReady", message)],
+        Phase::Failed => vec![Notice::warning("PoolFailed", message)],
+        Phase::Deleting => vec![Notice::warning("PoolDeleting", message)],
         _ => Vec::new(),
     }
 }

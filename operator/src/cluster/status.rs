@@ -17,7 +17,7 @@ use super::health::{self, EngineStatus};
 use super::rollout::{self, RolloutStep};
 use super::validate::{Invalid, ValidatedCluster};
 use crate::condition::{ConditionState, set_condition, whole_seconds};
-use crate::crd::{CopysetCounts, CurveClusterStatus, NodeSetStatus, VersionCount};
+use crate::crd::{CopysetCounts, CurveClusterStatus, NodeSetStatus, Phase, VersionCount};
 
 pub use events::{Notice, plan_events};
 
@@ -55,7 +55,7 @@ pub fn summarize(cluster: &ValidatedCluster, inputs: &StatusInputs<'_>) -> Curve
     };
     let mut status = with_engine_status(old, context, Some(cluster.out_after));
     let progressing = progressing(cluster, inputs);
-    status.phase = phase(&status, &progressing, inputs).into();
+    status.phase = phase(&status, &progressing, inputs);
     set_condition(
         &mut status.conditions,
         "Progressing",
@@ -69,7 +69,7 @@ pub fn summarize(cluster: &ValidatedCluster, inputs: &StatusInputs<'_>) -> Curve
 /// The status of a cluster whose spec is invalid. Running pods are left unchanged.
 pub fn refuse(context: &StatusContext<'_>, invalid: &Invalid) -> CurveClusterStatus {
     let old = CurveClusterStatus {
-        phase: "Failed".into(),
+        phase: Phase::Failed,
         observed_generation: context.generation,
         ..context.old.clone()
     };
@@ -82,12 +82,11 @@ pub fn refuse(context: &StatusContext<'_>, invalid: &Invalid) -> CurveClusterSta
 /// The status after a failed reconciliation. The Progressing condition reports the error.
 pub fn interrupted(context: &StatusContext<'_>, error: &str) -> CurveClusterStatus {
     let mut status = with_engine_status(context.old.clone(), context, None);
-    status.phase = match status.phase.as_str() {
-        "" | "Pending" => "Pending",
-        "Ready" if is_available(&status) => "Ready",
-        _ => "Progressing",
-    }
-    .into();
+    status.phase = match status.phase {
+        Phase::Unset | Phase::Pending => Phase::Pending,
+        Phase::Ready if is_available(&status) => Phase::Ready,
+        _ => Phase::Progressing,
+    };
     let state = ConditionState::yes("ReconcileError", error);
     set_condition(&mut status.conditions, "Progressing", state, context.generation, context.now);
     status
@@ -101,7 +100,7 @@ pub fn deleting(
     now: Timestamp,
 ) -> CurveClusterStatus {
     let mut status = CurveClusterStatus {
-        phase: "Deleting".into(),
+        phase: Phase::Deleting,
         observed_generation: generation,
         ..old.clone()
     };
@@ -360,13 +359,13 @@ fn phase(
     status: &CurveClusterStatus,
     progressing: &ConditionState,
     inputs: &StatusInputs<'_>,
-) -> &'static str {
+) -> Phase {
     if is_available(status) && !progressing.is_true() {
-        "Ready"
+        Phase::Ready
     } else if status.cluster_id.is_empty() && !inputs.shortages.is_empty() {
-        "Pending"
+        Phase::Pending
     } else {
-        "Progressing"
+        Phase::Progressing
     }
 }
 

@@ -8,7 +8,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Storage;
+use super::{Phase, Storage};
 
 /// Desired state of a storage cluster: its metadata service (MDS), chunkservers and metaservers.
 #[derive(CustomResource, KubeSchema, Clone, Debug, Deserialize, Serialize, PartialEq)]
@@ -337,8 +337,9 @@ pub enum DeletionPolicy {
 #[serde(rename_all = "camelCase")]
 pub struct CurveClusterStatus {
     /// Pending, Progressing, Ready, Failed or Deleting.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub phase: String,
+    #[serde(default, skip_serializing_if = "Phase::is_unset")]
+    #[schemars(with = "String")]
+    pub phase: Phase,
     /// Health reported by the MDS: OK, Warn, Error or Unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub health: String,

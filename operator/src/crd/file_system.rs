@@ -5,7 +5,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::DeletionPolicy;
+use super::{DeletionPolicy, Phase};
 
 const MOUNT_OPTION: &str =
     "^(nosuid|nodev|noexec|noatime|nodiratime|relatime|strictatime|actimeo=([0-9]|[1-5][0-9]|60))$";
@@ -136,8 +136,9 @@ pub struct S3Data {
 #[serde(rename_all = "camelCase")]
 pub struct CurveFileSystemStatus {
     /// Pending, Ready, Failed or Deleting.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub phase: String,
+    #[serde(default, skip_serializing_if = "Phase::is_unset")]
+    #[schemars(with = "String")]
+    pub phase: Phase,
     /// UUID of the file system. It changes if the file system is recreated.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub id: String,

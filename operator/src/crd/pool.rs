@@ -5,6 +5,8 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::Phase;
+
 /// Desired state of a storage pool. The pool has the name of this object.
 #[derive(CustomResource, KubeSchema, Clone, Debug, Deserialize, Serialize, PartialEq)]
 #[kube(
@@ -98,8 +100,9 @@ pub enum FailureDomain {
 #[serde(rename_all = "camelCase")]
 pub struct CurvePoolStatus {
     /// Pending, Ready, Failed or Deleting.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub phase: String,
+    #[serde(default, skip_serializing_if = "Phase::is_unset")]
+    #[schemars(with = "String")]
+    pub phase: Phase,
     /// Usable capacity, after replication.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub capacity: String,

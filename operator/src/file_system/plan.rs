@@ -10,7 +10,7 @@ use k8s_openapi::jiff::Timestamp;
 
 use crate::cluster::status::quantity;
 use crate::condition::{ConditionState, set_condition};
-use crate::crd::{CurveFileSystem, CurveFileSystemStatus, S3Data};
+use crate::crd::{CurveFileSystem, CurveFileSystemStatus, Phase, S3Data};
 
 /// Result of talking to the metadata service.
 #[derive(Debug)]
@@ -75,16 +75,16 @@ pub fn summarize(
         Outcome::NoCluster => {
             let message =
                 format!("CurveCluster {} not found in this namespace", file_system.spec.cluster);
-            ("Pending", ConditionState::no("NoCluster", message))
+            (Phase::Pending, ConditionState::no("NoCluster", message))
         }
         Outcome::Unreachable(reason) => {
             let message = format!("the MDS is unreachable: {reason}");
-            ("Pending", ConditionState::no("MdsUnreachable", message))
+            (Phase::Pending, ConditionState::no("MdsUnreachable", message))
         }
         // Still retried: a missing pool or missing metaservers may appear later.
-        Outcome::Refused(reason) => ("Failed", ConditionState::no("Refused", reason.clone())),
+        Outcome::Refused(reason) => (Phase::Failed, ConditionState::no("Refused", reason.clone())),
         Outcome::Deleted => {
-            ("Deleting", ConditionState::no("Deleted", "the file system is deleted"))
+            (Phase::Deleting, ConditionState::no("Deleted", "the file system is deleted"))
         }
         Outcome::Created { found, refused_quota } => {
             let nodes: BTreeSet<&str> =
@@ -104,11 +104,11 @@ pub fn summarize(
                     ConditionState::yes("Set", quota)
                 }
             });
-            ("Ready", ConditionState::yes("Serving", message))
+            (Phase::Ready, ConditionState::yes("Serving", message))
         }
     };
     let deleting = file_system.metadata.deletion_timestamp.is_some();
-    status.phase = if deleting { "Deleting" } else { phase }.into();
+    status.phase = if deleting { Phase::Deleting } else { phase };
     set_condition(&mut status.conditions, "Ready", state, generation, now);
     if let Some(state) = quota_set {
         set_condition(&mut status.conditions, "QuotaSet", state, generation, now);
@@ -189,9 +189,9 @@ mod tests {
     #[test]
     fn the_reason_for_a_failed_creation_is_reported() {
         let refused = status_after(Outcome::Refused("the cluster has no metaservers".into()));
-        assert_eq!(refused.phase, "Failed");
+        assert_eq!(refused.phase.as_str(), "Failed");
         assert_eq!(refused.conditions[0].message, "the cluster has no metaservers");
         assert_eq!(status_after(Outcome::NoCluster).conditions[0].reason, "NoCluster");
-        assert_eq!(status_after(Outcome::Unreachable("timeout".into())).phase, "Pending");
+        assert_eq!(status_after(Outcome::Unreachable("timeout".into())).phase.as_str(), "Pending");
     }
 }

@@ -8,7 +8,7 @@ use kube::ResourceExt;
 use crate::cluster::health;
 use crate::cluster::status::quantity;
 use crate::condition::{ConditionState, set_condition};
-use crate::crd::{CurvePool, CurvePoolStatus, FailureDomain};
+use crate::crd::{CurvePool, CurvePoolStatus, FailureDomain, Phase};
 
 /// Result of talking to the metadata service.
 #[derive(Debug)]
@@ -46,18 +46,18 @@ pub fn summarize(
     let (phase, state) = match outcome {
         Outcome::NoCluster => {
             let message = format!("CurveCluster {} not found in this namespace", pool.spec.cluster);
-            ("Pending", ConditionState::no("NoCluster", message))
+            (Phase::Pending, ConditionState::no("NoCluster", message))
         }
         Outcome::Unreachable(reason) => {
             let message = format!("the MDS is unreachable: {reason}");
-            ("Pending", ConditionState::no("MdsUnreachable", message))
+            (Phase::Pending, ConditionState::no("MdsUnreachable", message))
         }
-        Outcome::Refused(reason) => ("Failed", ConditionState::no("Refused", reason.clone())),
-        Outcome::Deleted => ("Deleting", ConditionState::no("Deleted", "the pool is deleted")),
+        Outcome::Refused(reason) => (Phase::Failed, ConditionState::no("Refused", reason.clone())),
+        Outcome::Deleted => (Phase::Deleting, ConditionState::no("Deleted", "the pool is deleted")),
         Outcome::Created(engine) => describe(pool, engine, &mut status),
     };
     let deleting = pool.metadata.deletion_timestamp.is_some();
-    status.phase = if deleting { "Deleting" } else { phase }.into();
+    status.phase = if deleting { Phase::Deleting } else { phase };
     set_condition(&mut status.conditions, "Ready", state, generation, now);
     status
 }
@@ -66,11 +66,11 @@ fn describe(
     pool: &CurvePool,
     engine: &ClusterStatus,
     status: &mut CurvePoolStatus,
-) -> (&'static str, ConditionState) {
+) -> (Phase, ConditionState) {
     let name = pool.name_any();
     let found = engine.pools.iter().find(|p| p.pool.as_ref().is_some_and(|p| p.name == name));
     let Some(found) = found else {
-        return ("Pending", ConditionState::no("Creating", "the pool is being created"));
+        return (Phase::Pending, ConditionState::no("Creating", "the pool is being created"));
     };
     status.capacity = quantity(found.logical_capacity);
     status.used = quantity(found.used);
@@ -79,7 +79,7 @@ fn describe(
     if found.copysets > 0 {
         let limit = quantity(found.provisioned_limit);
         let message = format!("{} copysets, provisioning limit {limit}", found.copysets);
-        return ("Ready", ConditionState::yes("Serving", message));
+        return (Phase::Ready, ConditionState::yes("Serving", message));
     }
     let domain = match pool.spec.failure_domain {
         FailureDomain::Host => "hosts",
@@ -103,7 +103,7 @@ fn describe(
         class.map(|class| format!(" with device class {class}")).unwrap_or_default(),
         domains.len()
     );
-    ("Pending", ConditionState::no("NotEnoughDomains", message))
+    (Phase::Pending, ConditionState::no("NotEnoughDomains", message))
 }
 
 #[cfg(test)]

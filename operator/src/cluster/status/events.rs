@@ -4,7 +4,7 @@
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
 use super::{clock_time, conditions_by_type};
-use crate::crd::{CopysetCounts, CurveClusterStatus};
+use crate::crd::{CopysetCounts, CurveClusterStatus, Phase};
 
 /// A Kubernetes event to publish.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,7 +57,7 @@ pub fn plan_events(old: &CurveClusterStatus, new: &CurveClusterStatus) -> Vec<No
     }
     notices.extend(copyset_change(old, new));
     notices.extend(alarms(old, new));
-    if new.phase == "Ready" && old.phase != "Ready" {
+    if new.phase == Phase::Ready && old.phase != Phase::Ready {
         let message = format!("{} chunkservers are up, {} raw capacity", new.disks, new.capacity);
         notices.push(Notice::normal("Ready", message));
     }

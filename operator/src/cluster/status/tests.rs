@@ -60,7 +60,8 @@ fn event_reasons(events: &[Notice]) -> Vec<&str> {
 #[test]
 fn a_healthy_cluster_is_ready_and_fills_the_printer_columns() {
     let (status, events) = Harness::healthy().reconcile();
-    let columns = [&status.phase, &status.health, &status.disks, &status.capacity, &status.used];
+    let columns =
+        [status.phase.as_str(), &status.health, &status.disks, &status.capacity, &status.used];
     assert_eq!(columns, ["Ready", "OK", "3/3", "30Gi", "2%"]);
     assert_eq!(status.version, "0.1.0");
     assert_eq!(status.cluster_id, "07070707-0707-0707-0707-070707070707");
@@ -188,7 +189,7 @@ fn a_cluster_without_enough_nodes_is_pending() {
     harness.engine = Err("no mds pod has an address yet".into());
     harness.shortages = vec!["2 of 3 pods of mds are placed".into()];
     let (status, events) = harness.reconcile();
-    assert_eq!(status.phase, "Pending");
+    assert_eq!(status.phase.as_str(), "Pending");
     let (progressing, reason, message) = condition(&status, "Progressing");
     assert_eq!((progressing.as_str(), reason.as_str()), ("True", "NotEnoughNodes"));
     assert_eq!(message, "2 of 3 pods of mds are placed");
@@ -255,7 +256,7 @@ fn a_refused_spec_fails_without_touching_what_is_known() {
     let (old, _) = harness.reconcile();
     let invalid = Invalid { field: "spec.x".into(), problem: "is odd".into() };
     let status = refuse(&harness.context(), &invalid);
-    assert_eq!(status.phase, "Failed");
+    assert_eq!(status.phase.as_str(), "Failed");
     assert_eq!(status.capacity, "30Gi");
     assert_eq!(condition(&status, "Progressing").2, "spec.x: is odd");
     assert_eq!(event_reasons(&plan_events(&old, &status)), ["InvalidSpec"]);

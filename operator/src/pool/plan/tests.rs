@@ -58,7 +58,7 @@ fn a_pool_without_enough_zones_says_how_many_there_are() {
         device.zone = "a".into();
     }
     let status = status_after(&pool, Outcome::Created(Box::new(engine)));
-    assert_eq!(status.phase, "Pending");
+    assert_eq!(status.phase.as_str(), "Pending");
     let message = &status.conditions[0].message;
     assert_eq!(message, "3 replicas need chunkservers on 3 different zones; found 1");
 }
@@ -67,9 +67,9 @@ fn a_pool_without_enough_zones_says_how_many_there_are() {
 fn rejections_and_missing_clusters_are_reported() {
     let pool = pool("fast", json!({"cluster": "demo"}));
     let refused = status_after(&pool, Outcome::Refused("pool \"fast\" has 2 volumes".into()));
-    assert_eq!(refused.phase, "Failed");
+    assert_eq!(refused.phase.as_str(), "Failed");
     assert_eq!(refused.conditions[0].message, "pool \"fast\" has 2 volumes");
     assert_eq!(status_after(&pool, Outcome::NoCluster).conditions[0].reason, "NoCluster");
     let silent = status_after(&pool, Outcome::Unreachable("timeout".into()));
-    assert_eq!(silent.phase, "Pending");
+    assert_eq!(silent.phase.as_str(), "Pending");
 }
