@@ -45,9 +45,9 @@ agent:
   # volumes and mounts survive an agent restart. On older kernels they fail when the agent exits:
   # drain the node, then delete the agent pod manually.
   updateStrategy: OnDelete
-  # Node-local disk cache for reads from file systems stored in S3, for example {hostPath:
-  # /mnt/cache, size: 100Gi, writeRate: 200Mi}. writeRate is an optional limit in bytes per second.
-  # The disk must have `size` free: kubelet evicts pods under disk pressure.
+  # Node-local disk cache for reads from file systems stored in S3, for example
+  # {hostPath: /mnt/cache, size: 100Gi, writeRate: 200Mi}. writeRate is an optional limit in bytes
+  # per second. The disk must have `size` free: kubelet evicts pods under disk pressure.
   cache: {}
   resources:
     requests: {cpu: 50m, memory: 128Mi}

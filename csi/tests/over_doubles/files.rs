@@ -94,7 +94,7 @@ async fn pods_of_a_node_share_a_directory_also_after_its_agent_has_died() {
     volume.driver.agent.unmount_all();
     let next = volume.publish("next", false).await.expect("published");
     fs::write(Path::new(&next).join("file"), "new").expect("write");
-    let again = volume.publish("one", false).await.expect("published anew");
+    let again = volume.publish("one", false).await.expect("published again");
     assert_eq!(fs::read(Path::new(&again).join("file")).expect("read"), b"new");
     volume.end(&["one", "other", "next"]).await;
 }

@@ -44,9 +44,9 @@ pub enum RolloutStep {
     Wait { reason: String },
 }
 
-/// Plans the next step for `sets`, given in update order. `on_down_nodes` names the pods whose node is
-/// down, so that the spec is not the cause of their failure. Every pod must have been ready for
-/// `settle` before the next one restarts.
+/// Plans the next step for `sets`, given in update order. `on_down_nodes` names the pods whose node
+/// is down, a failure that the spec did not cause. Every pod must have been ready for `settle`
+/// before the next one restarts.
 pub fn plan_rollout(
     sets: &[StatefulSet],
     pods: &[Pod],

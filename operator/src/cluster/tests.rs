@@ -394,7 +394,7 @@ async fn an_mds_on_a_lost_node_is_recreated_on_a_free_one() {
     assert_eq!(harness.server.paths("/pods/demo-mds-1"), [] as [&str; 0]);
     assert_eq!(harness.server.paths("/pods/demo-mds-").len(), 2);
     harness.reconcile().await;
-    let now = node_of(&harness).expect("bound anew");
+    let now = node_of(&harness).expect("bound again");
     assert!(now != json!(lost) && now.is_string(), "{now}");
     // Chunkservers stay: their data was rebuilt elsewhere, or comes back with the node.
     assert_eq!(harness.server.paths("/persistentvolumes/").len(), 6);
