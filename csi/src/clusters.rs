@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use curve_client::{ClientConfig, ConfigError};
+use curve_client::connection::{self, ConnectionError};
 use curve_types::ClusterId;
 use curve_wire::pki::Identity;
 use parking_lot::Mutex;
@@ -33,6 +33,11 @@ pub struct Connection {
 }
 
 impl Connection {
+    fn new(label: String, parsed: connection::Connection) -> Self {
+        let connection::Connection { cluster, mds, identity } = parsed;
+        Self { label, cluster, mds, identity }
+    }
+
     /// Whether both have the same addresses and certificates.
     fn same(&self, other: &Self) -> bool {
         let pems = |identity: &Identity| {
@@ -47,14 +52,8 @@ impl Connection {
 pub enum SourceError {
     #[error("read {path}")]
     Read { path: PathBuf, source: std::io::Error },
-    #[error("use the connection {label}")]
-    Config { label: String, source: Box<ConfigError> },
-    #[error("parse client.toml of {label}")]
-    ClientToml { label: String, source: toml::de::Error },
-    #[error("{label} has no {key}")]
-    Key { label: String, key: &'static str },
-    #[error("{key} of {label} is not what it should be: {value:?}")]
-    Value { label: String, key: &'static str, value: String },
+    #[error(transparent)]
+    Connection(#[from] ConnectionError),
     #[error("read {place}")]
     Kubernetes { place: String, source: Box<kube::Error> },
 }
@@ -200,14 +199,4 @@ impl Clusters {
         let labels: Vec<String> = self.source.all().await?.into_iter().map(|c| c.label).collect();
         Ok(if labels.is_empty() { "none".to_owned() } else { labels.join(", ") })
     }
-}
-
-/// The addresses in a `client.toml` whose certificates are not in files.
-fn parse_client_toml(label: &str, text: &str) -> Result<Vec<String>, SourceError> {
-    let parsed: ClientConfig = toml::from_str(text)
-        .map_err(|source| SourceError::ClientToml { label: label.to_owned(), source })?;
-    if parsed.mds.is_empty() {
-        return Err(SourceError::Key { label: label.to_owned(), key: "mds address" });
-    }
-    Ok(parsed.mds)
 }

@@ -4,21 +4,12 @@
 use std::fmt;
 use std::str::FromStr;
 
-use curve_types::{ClusterId, VolumeId};
-use thiserror::Error;
+use curve_types::{ClusterId, HANDLE_VERSION, ParseNameError, VolumeId, require_canonical};
 
 use crate::error::CsiError;
 use crate::volumes::Directory;
 
-/// Leading field of a handle; another value means a format that this driver does not know.
-const HANDLE_VERSION: &str = "1";
-
-/// CSI `volume_id`: `1/CLUSTER_UUID/VOLUME_UUID`, immutable for the volume's life.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct VolumeHandle {
-    pub cluster: ClusterId,
-    pub volume: VolumeId,
-}
+pub use curve_types::{ClusterName, VolumeHandle};
 
 /// CSI `snapshot_id`: `1/CLUSTER_UUID/snapshot/SNAPSHOT_UUID`. The extra field distinguishes it
 /// from a volume handle, since volumes and snapshots share one ID space in the engine.
@@ -43,23 +34,8 @@ pub struct DirectoryHandle {
     pub directory: Directory,
 }
 
-/// Why a text is not a handle.
-#[derive(Clone, PartialEq, Eq, Debug, Error)]
-#[error("{text:?} is not a {kind} handle of this driver: expected {form}")]
-pub struct ParseHandleError {
-    text: String,
-    kind: &'static str,
-    form: &'static str,
-}
-
 const SNAPSHOT_KIND: &str = "snapshot";
 const GROUP_KIND: &str = "group";
-
-impl fmt::Display for VolumeHandle {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{HANDLE_VERSION}/{}/{}", self.cluster, self.volume)
-    }
-}
 
 impl fmt::Display for SnapshotHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -81,9 +57,9 @@ impl fmt::Display for DirectoryHandle {
 }
 
 impl FromStr for DirectoryHandle {
-    type Err = ParseHandleError;
+    type Err = ParseNameError;
 
-    fn from_str(text: &str) -> Result<Self, ParseHandleError> {
+    fn from_str(text: &str) -> Result<Self, ParseNameError> {
         let fields: Vec<&str> = text.split('/').collect();
         let handle = match fields[..] {
             // Requiring an alphanumeric first character rules out `.` and `..`.
@@ -98,21 +74,7 @@ impl FromStr for DirectoryHandle {
             }
             _ => None,
         };
-        only_as_written(handle, text, "directory", "1/CLUSTER_UUID/FILE_SYSTEM_UUID/NAME")
-    }
-}
-
-impl FromStr for VolumeHandle {
-    type Err = ParseHandleError;
-
-    fn from_str(text: &str) -> Result<Self, ParseHandleError> {
-        let fields: Vec<&str> = text.split('/').collect();
-        let handle = match fields[..] {
-            [HANDLE_VERSION, cluster, volume] => cluster.parse().ok().zip(volume.parse().ok()),
-            _ => None,
-        };
-        let handle = handle.map(|(cluster, volume)| Self { cluster, volume });
-        only_as_written(handle, text, "volume", "1/CLUSTER_UUID/VOLUME_UUID")
+        require_canonical(handle, text, "directory handle", "1/CLUSTER_UUID/FILE_SYSTEM_UUID/NAME")
     }
 }
 
@@ -128,9 +90,9 @@ pub fn parse_volume_id(id: &str) -> Result<VolumeHandle, CsiError> {
 }
 
 impl FromStr for SnapshotHandle {
-    type Err = ParseHandleError;
+    type Err = ParseNameError;
 
-    fn from_str(text: &str) -> Result<Self, ParseHandleError> {
+    fn from_str(text: &str) -> Result<Self, ParseNameError> {
         let fields: Vec<&str> = text.split('/').collect();
         let handle = match fields[..] {
             [HANDLE_VERSION, cluster, SNAPSHOT_KIND, id] => {
@@ -139,14 +101,14 @@ impl FromStr for SnapshotHandle {
             _ => None,
         };
         let handle = handle.map(|(cluster, snapshot)| Self { cluster, snapshot });
-        only_as_written(handle, text, SNAPSHOT_KIND, "1/CLUSTER_UUID/snapshot/SNAPSHOT_UUID")
+        require_canonical(handle, text, "snapshot handle", "1/CLUSTER_UUID/snapshot/SNAPSHOT_UUID")
     }
 }
 
 impl FromStr for GroupHandle {
-    type Err = ParseHandleError;
+    type Err = ParseNameError;
 
-    fn from_str(text: &str) -> Result<Self, ParseHandleError> {
+    fn from_str(text: &str) -> Result<Self, ParseNameError> {
         let fields: Vec<&str> = text.split('/').collect();
         let handle = match fields[..] {
             [HANDLE_VERSION, cluster, GROUP_KIND, name] if !name.is_empty() => {
@@ -154,61 +116,8 @@ impl FromStr for GroupHandle {
             }
             _ => None,
         };
-        only_as_written(handle, text, "group snapshot", "1/CLUSTER_UUID/group/NAME")
+        require_canonical(handle, text, "group snapshot handle", "1/CLUSTER_UUID/group/NAME")
     }
-}
-
-/// Other spellings of the same UUID would be other keys for the same thing.
-fn only_as_written<T: fmt::Display>(
-    handle: Option<T>,
-    text: &str,
-    kind: &'static str,
-    form: &'static str,
-) -> Result<T, ParseHandleError> {
-    let error = || ParseHandleError { text: text.to_owned(), kind, form };
-    handle.filter(|handle| handle.to_string() == text).ok_or_else(error)
-}
-
-/// A CurveCluster, as the StorageClass parameter `cluster` names it: `NAMESPACE/NAME`.
-#[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
-pub struct ClusterName {
-    pub namespace: String,
-    pub name: String,
-}
-
-/// Why a text does not name a cluster.
-#[derive(Clone, PartialEq, Eq, Debug, Error)]
-#[error("{text:?} does not name a CurveCluster: expected NAMESPACE/NAME, for example curve/demo")]
-pub struct ParseClusterNameError {
-    text: String,
-}
-
-impl fmt::Display for ClusterName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.namespace, self.name)
-    }
-}
-
-impl FromStr for ClusterName {
-    type Err = ParseClusterNameError;
-
-    fn from_str(text: &str) -> Result<Self, ParseClusterNameError> {
-        let error = || ParseClusterNameError { text: text.to_owned() };
-        let (namespace, name) = text.split_once('/').ok_or_else(error)?;
-        if !is_label(namespace) || !is_label(name) {
-            return Err(error());
-        }
-        Ok(Self { namespace: namespace.to_owned(), name: name.to_owned() })
-    }
-}
-
-/// A DNS label, as Kubernetes wants it; it is then also safe as a part of a path.
-fn is_label(text: &str) -> bool {
-    let inner = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-    (1..=63).contains(&text.len())
-        && text.bytes().all(inner)
-        && !text.starts_with('-')
-        && !text.ends_with('-')
 }
 
 #[cfg(test)]

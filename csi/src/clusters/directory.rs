@@ -4,13 +4,10 @@
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
-use curve_client::ClientConfig;
+use curve_client::connection::{self, CLIENT_TOML};
 
 use super::{Connection, ConnectionSource, SourceError};
 use crate::handle::ClusterName;
-
-const CLIENT_TOML: &str = "client.toml";
-const CLUSTER_UUID: &str = "cluster-uuid";
 
 /// Re-reads the directory on every call, since it is small and may change.
 pub struct Directory {
@@ -22,36 +19,17 @@ impl Directory {
         Self { root: root.to_owned() }
     }
 
-    fn load(&self, dir: &Path, label: String) -> Result<Connection, SourceError> {
-        let unusable =
-            |source| SourceError::Config { label: label.clone(), source: Box::new(source) };
-        let config = ClientConfig::load(&dir.join(CLIENT_TOML)).map_err(unusable)?;
-        let identity = config.identity().map_err(unusable)?;
-        let uuid = dir.join(CLUSTER_UUID);
-        let cluster = if uuid.exists() {
-            let value = read(&uuid)?;
-            let parsed = value.trim().parse();
-            let key = CLUSTER_UUID;
-            Some(parsed.map_err(|_| SourceError::Value { label: label.clone(), key, value })?)
-        } else {
-            None
-        };
-        Ok(Connection { label, cluster, mds: config.mds, identity })
+    fn load(&self, dir: &Path) -> Result<Connection, SourceError> {
+        let label = dir.strip_prefix(&self.root).unwrap_or(dir).display().to_string();
+        let parsed = connection::Connection::from_dir(&label, dir)?;
+        Ok(Connection::new(label, parsed))
     }
 }
 
 #[async_trait]
 impl ConnectionSource for Directory {
     async fn find(&self, name: &ClusterName) -> Result<Option<Connection>, SourceError> {
-        let nested = self.root.join(&name.namespace).join(&name.name);
-        let flat = self.root.join(format!("{}-{}", name.namespace, name.name));
-        match [nested, flat].into_iter().find(|dir| dir.join(CLIENT_TOML).exists()) {
-            Some(dir) => {
-                let label = label(&self.root, &dir);
-                self.load(&dir, label).map(Some)
-            }
-            None => Ok(None),
-        }
+        connection::find_dir(&self.root, name).map(|dir| self.load(&dir)).transpose()
     }
 
     async fn all(&self) -> Result<Vec<Connection>, SourceError> {
@@ -60,16 +38,12 @@ impl ConnectionSource for Directory {
             let nested = directories(&dir)?;
             for dir in std::iter::once(dir).chain(nested) {
                 if dir.join(CLIENT_TOML).exists() {
-                    found.push(self.load(&dir, label(&self.root, &dir))?);
+                    found.push(self.load(&dir)?);
                 }
             }
         }
         Ok(found)
     }
-}
-
-fn label(root: &Path, dir: &Path) -> String {
-    dir.strip_prefix(root).unwrap_or(dir).display().to_string()
 }
 
 fn directories(of: &Path) -> Result<Vec<PathBuf>, SourceError> {
@@ -85,14 +59,10 @@ fn directories(of: &Path) -> Result<Vec<PathBuf>, SourceError> {
     Ok(found)
 }
 
-fn read(path: &Path) -> Result<String, SourceError> {
-    let error = |source| SourceError::Read { path: path.to_owned(), source };
-    std::fs::read_to_string(path).map_err(error)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use curve_client::connection::CLUSTER_UUID;
     use curve_types::ClusterId;
     use curve_wire::pki::{Authority, Role};
 

@@ -2,20 +2,14 @@
 //! CurveCluster: `curve-NAMESPACE-NAME-csi`. RBAC lets the driver get these Secrets by name and
 //! list CurveClusters, but not list Secrets.
 
-use std::collections::BTreeMap;
-
 use async_trait::async_trait;
-use curve_wire::pki::{CA_FILE, CERT_FILE, Identity, KEY_FILE};
-use k8s_openapi::ByteString;
+use curve_client::connection::{self, ConnectionError};
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams};
 use kube::{Api, ResourceExt};
 
-use super::{Connection, ConnectionSource, SourceError, parse_client_toml};
+use super::{Connection, ConnectionSource, SourceError};
 use crate::handle::ClusterName;
-
-const CLIENT_TOML: &str = "client.toml";
-const CLUSTER_UUID: &str = "cluster-uuid";
 
 /// Queries the API server on every call; `Clusters` does the caching.
 pub struct Secrets {
@@ -68,32 +62,20 @@ impl ConnectionSource for Secrets {
 
 fn load(cluster: &ClusterName, secret: &Secret) -> Result<Connection, SourceError> {
     let label = cluster.to_string();
-    let empty = BTreeMap::new();
-    let data = secret.data.as_ref().unwrap_or(&empty);
-    let read = |key: &'static str| {
-        let value: &ByteString =
-            data.get(key).ok_or_else(|| SourceError::Key { label: label.clone(), key })?;
-        String::from_utf8(value.0.clone()).map_err(|_| SourceError::Value {
-            label: label.clone(),
-            key,
-            value: "not text".to_owned(),
-        })
-    };
-    let mds = parse_client_toml(&label, &read(CLIENT_TOML)?)?;
-    let identity =
-        Identity { ca_pem: read(CA_FILE)?, cert_pem: read(CERT_FILE)?, key_pem: read(KEY_FILE)? };
-    let uuid = read(CLUSTER_UUID)?;
-    let cluster = uuid.trim().parse().map_err(|_| SourceError::Value {
-        label: label.clone(),
-        key: CLUSTER_UUID,
-        value: uuid.clone(),
-    })?;
-    Ok(Connection { label, cluster: Some(cluster), mds, identity })
+    let get = |key: &str| Some(secret.data.as_ref()?.get(key)?.0.as_slice());
+    let parsed = connection::Connection::from_secret(&label, get)?;
+    if parsed.mds.is_empty() {
+        return Err(ConnectionError::Missing { label, key: "MDS address" }.into());
+    }
+    Ok(Connection::new(label, parsed))
 }
 
 #[cfg(test)]
 mod tests {
+    use curve_client::connection::{CLIENT_TOML, CLUSTER_UUID};
+    use curve_wire::pki::{CA_FILE, CERT_FILE, KEY_FILE};
     use http::{Request, Response};
+    use k8s_openapi::ByteString;
     use kube::client::Body;
     use serde_json::{Value, json};
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use curve_client::connection::{CLIENT_TOML, CLUSTER_UUID};
 use curve_wire::pki::Identity;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
@@ -22,7 +23,7 @@ pub fn build_secrets(cluster: &ValidatedCluster, credentials: &Credentials) -> V
     let mut mds = tls_data(&credentials.mds);
     mds.insert(CLUSTER_KEY.into(), bytes(&credentials.cluster_key));
     let mut admin = tls_data(&credentials.admin);
-    admin.insert("client.toml".into(), bytes(&client_toml(cluster)));
+    admin.insert(CLIENT_TOML.into(), bytes(&client_toml(cluster)));
     let owned = |name, data| {
         let mut secret = secret(cluster, &cluster.namespace, name, "credentials", data);
         secret.metadata.owner_references = from_value(owner(cluster)).ok();
@@ -37,7 +38,7 @@ pub fn build_secrets(cluster: &ValidatedCluster, credentials: &Credentials) -> V
 
 /// Connection Secrets for the CSI controller and each node's agent, in the operator's namespace.
 /// They have no owner reference, because owner references cannot cross namespaces.
-/// `curve_client::Connection` parses them.
+/// `curve_client::connection` parses them.
 pub fn build_connections(
     cluster: &ValidatedCluster,
     credentials: &Credentials,
@@ -47,8 +48,8 @@ pub fn build_connections(
     let key = cluster.key();
     let connection = |name: String, identity: &Identity| {
         let mut data = tls_data(identity);
-        data.insert("client.toml".into(), bytes(&client_toml(cluster)));
-        data.insert("cluster-uuid".into(), bytes(cluster_id));
+        data.insert(CLIENT_TOML.into(), bytes(&client_toml(cluster)));
+        data.insert(CLUSTER_UUID.into(), bytes(cluster_id));
         secret(cluster, operator_namespace, name, "connection", data)
     };
     let agents = credentials.agents.iter();
