@@ -226,7 +226,7 @@ fn unusable_buckets_are_refused(ns: &str, dir: &Path, endpoint: &str) -> Result<
         ("wrong-keys", endpoint, "files", "wrong", "(SignatureDoesNotMatch)"),
         ("no-permission", denying, "files", "keys", "(AccessDenied)"),
         ("wrong-clock", late, "files", "keys", "(RequestTimeTooSkewed)"),
-        ("no-secret", endpoint, "files", "missing", "there is no Secret missing here"),
+        ("no-secret", endpoint, "files", "missing", "Secret missing not found"),
     ];
     for (name, endpoint, bucket, secret, _) in cases {
         kubectl::apply(&in_bucket(ns, name, endpoint, bucket, secret))?;
@@ -264,7 +264,7 @@ fn is_limited(ns: &str) -> Result<()> {
         }
     })?;
     kubectl::exec(ns, "two", fill)?;
-    for (quota, told) in [("8Mi", "quota is 8 MiB: the files have more"), ("512Mi", "512Mi")] {
+    for (quota, told) in [("8Mi", "quota 8 MiB is below current usage"), ("512Mi", "512Mi")] {
         let patch = format!(r#"{{"spec":{{"quota":"{quota}"}}}}"#);
         kubectl::run(&["-n", ns, "patch", "curvefilesystem/shared", "--type=merge", "-p", &patch])?;
         wait_message(ns, "shared", "QuotaSet", told)?;
@@ -368,7 +368,7 @@ fn keeps_its_promises(ns: &str, pods: [&str; 2], victim: u32) -> Result<()> {
 fn is_destroyed_once_unused(ns: &str) -> Result<()> {
     kubectl::run(&["-n", ns, "delete", "curvefilesystem", "archive", "--wait=false"])?;
     let volume = kubectl::field(ns, "pvc/archive", "{.spec.volumeName}")?;
-    wait_message(ns, "archive", "Ready", &format!("still lie in this file system ({volume})"))?;
+    wait_message(ns, "archive", "Ready", &format!("still use this file system ({volume})"))?;
     ensure!(kubectl::exec(ns, "archivist", "cat /data/file")? == "kept\n");
     delete(ns, "pod", &["archivist", READERS[0].0, READERS[1].0])?;
     delete(ns, "pvc", &["archive"])?;
@@ -389,6 +389,6 @@ fn is_measured(ns: &str) -> Result<()> {
 fn keeps_its_name(ns: &str, endpoint: &str) -> Result<()> {
     delete(ns, "curvefilesystem", &["shared"])?;
     kubectl::apply(&in_bucket(ns, "shared", endpoint, "files", "keys"))?;
-    wait_message(ns, "shared", "Ready", "but the files of shared are in pool default")?;
+    wait_message(ns, "shared", "Ready", "but file system shared is stored in pool default")?;
     delete(ns, "curvefilesystem", &["shared"])
 }

@@ -59,14 +59,14 @@ fn an_unknown_parameter_is_refused_with_the_list_of_known_ones() -> Result<()> {
     engine::wait_healthy(READY)?;
     let parameters = format!("cluster: {}, replcas: \"3\"", cluster());
     let refused = Refused::create("csi-parameter", &parameters, "256Mi")?;
-    refused.wait_event(&["unknown parameter replcas", "known are cluster", "pool"])
+    refused.wait_event(&["unknown parameter replcas", "valid parameters: cluster", "pool"])
 }
 
 #[test]
 fn a_wrong_cluster_is_refused_with_the_list_of_known_ones() -> Result<()> {
     engine::wait_healthy(READY)?;
     let refused = Refused::create("csi-cluster", "cluster: curve/dmeo", "256Mi")?;
-    refused.wait_event(&["cluster curve/dmeo does not exist", "known are", engine::CLUSTER])
+    refused.wait_event(&["cluster curve/dmeo does not exist", "known clusters", engine::CLUSTER])
 }
 
 #[test]

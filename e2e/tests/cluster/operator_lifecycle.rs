@@ -249,7 +249,7 @@ fn keep_and_return(ns: &str, id: &str) -> Result<()> {
     kubectl::wait_field(ns, OBJECT, "{.status.phase}", "Failed", READY)?;
     let message =
         kubectl::field(ns, OBJECT, "{.status.conditions[?(@.type==\"Progressing\")].message}")?;
-    ensure!(message.contains("raise count to what it was"), "{message}");
+    ensure!(message.contains("restore the original count"), "{message}");
     apply(ns, 4, &SECOND)?;
     wait_ready(ns, READY)?;
     let again = kubectl::field(ns, OBJECT, "{.status.clusterId}")?;

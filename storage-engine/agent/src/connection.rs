@@ -4,9 +4,8 @@
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
-use curve_client::{ClientConfig, ConfigError};
-use curve_types::ClusterId;
-use curve_wire::pki::Identity;
+pub use curve_client::connection::Connection;
+use curve_client::connection::{ConnectionError, find_dir};
 use thiserror::Error;
 
 use crate::ClusterName;
@@ -54,30 +53,14 @@ impl ConnectionDir {
 #[async_trait]
 impl ConnectionSource for ConnectionDir {
     async fn find(&self, cluster: &ClusterName) -> Result<Option<Connection>, SourceError> {
-        let ClusterName { namespace, name } = cluster;
-        let dirs = [self.0.join(namespace).join(name), self.0.join(format!("{namespace}-{name}"))];
-        let Some(dir) = dirs.into_iter().find(|dir| dir.join("client.toml").exists()) else {
-            return Ok(None);
-        };
-        let unusable =
-            |source| SourceError::Config { cluster: cluster.clone(), source: Box::new(source) };
-        let config = ClientConfig::load(&dir.join("client.toml")).map_err(unusable)?;
-        let identity = config.identity().map_err(unusable)?;
-        let path = dir.join("cluster-uuid");
-        let id = match std::fs::read_to_string(&path) {
-            Ok(text) => Some(text.trim().parse().map_err(|_| SourceError::Content {
-                cluster: cluster.clone(),
-                what: "cluster-uuid",
-            })?),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
-            Err(source) => return Err(SourceError::Read { path, source }),
-        };
-        Ok(Some(Connection { cluster: id, mds: config.mds, identity }))
+        let Some(dir) = find_dir(&self.0, cluster) else { return Ok(None) };
+        Ok(Some(Connection::from_dir(&cluster.to_string(), &dir)?))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use curve_types::ClusterId;
     use curve_wire::pki::{Authority, Role};
 
     use super::*;

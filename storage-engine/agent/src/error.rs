@@ -94,9 +94,7 @@ impl AgentError {
             }
             Self::Source(error) => match error {
                 SourceError::Fetch { .. } => Code::Unavailable,
-                SourceError::Read { .. }
-                | SourceError::Config { .. }
-                | SourceError::Content { .. } => Code::Internal,
+                SourceError::Connection(_) => Code::Internal,
             },
             Self::Mds(error) => mds_code(error),
             Self::Open(error) | Self::Size(error) => block_code(error),

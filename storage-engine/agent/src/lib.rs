@@ -10,7 +10,6 @@ mod attachment;
 mod connection;
 mod error;
 mod files;
-mod handle;
 pub mod holder;
 mod reclaim;
 mod record;
@@ -20,8 +19,8 @@ mod service;
 mod slots;
 
 pub use connection::{Connection, ConnectionDir, ConnectionSource, SourceError};
+pub use curve_types::{ClusterName, ParseNameError, VolumeHandle};
 pub use error::AgentError;
-pub use handle::{ClusterName, ParseNameError, VolumeHandle};
 pub use reclaim::protect_from_reclaim;
 pub use record::StateError;
 pub use registry::{Agent, AgentOptions};

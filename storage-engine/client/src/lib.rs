@@ -5,6 +5,7 @@
 
 mod backoff;
 mod config;
+pub mod connection;
 mod device;
 mod mds;
 pub mod pattern;

@@ -5,6 +5,7 @@
 mod id;
 mod layout;
 mod limits;
+mod names;
 mod payload;
 mod size;
 mod stripe;
@@ -17,6 +18,7 @@ pub use layout::{
     SHARDS_PER_VOLUME, ShardId, ShardRange, chunk_shard,
 };
 pub use limits::{LimitError, LimitKind, LimitsChange, VolumeLimits};
+pub use names::{ClusterName, HANDLE_VERSION, ParseNameError, VolumeHandle, require_canonical};
 pub use payload::{BlockSums, Payload, crc32c};
 pub use size::{ByteSize, ParseSizeError};
 pub use stripe::{ChunkSpan, STRIPE_WIDTH, StripeUnit, StripeUnitError};

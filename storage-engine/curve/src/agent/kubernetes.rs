@@ -5,13 +5,8 @@
 use anyhow::{Context, Result};
 use async_trait::async_trait;
 use curve_agent::{ClusterName, Connection, ConnectionSource, SourceError};
-use curve_client::ClientConfig;
-use curve_wire::pki::{CA_FILE, CERT_FILE, Identity, KEY_FILE};
 use k8s_openapi::api::core::v1::Secret;
 use kube::Api;
-
-const CLIENT_TOML: &str = "client.toml";
-const CLUSTER_UUID: &str = "cluster-uuid";
 
 pub struct Secrets {
     api: Api<Secret>,
@@ -48,23 +43,15 @@ impl ConnectionSource for Secrets {
 }
 
 fn load(cluster: &ClusterName, secret: &Secret) -> Result<Connection, SourceError> {
-    let error = |what| SourceError::Content { cluster: cluster.clone(), what };
-    let text = |key: &'static str| {
-        let value = secret.data.as_ref().and_then(|data| data.get(key));
-        let value = value.ok_or_else(|| error(key))?;
-        String::from_utf8(value.0.clone()).map_err(|_| error(key))
-    };
-    let config: ClientConfig =
-        toml::from_str(&text(CLIENT_TOML)?).map_err(|_| error(CLIENT_TOML))?;
-    let id = text(CLUSTER_UUID)?.trim().parse().map_err(|_| error(CLUSTER_UUID))?;
-    let identity =
-        Identity { ca_pem: text(CA_FILE)?, cert_pem: text(CERT_FILE)?, key_pem: text(KEY_FILE)? };
-    Ok(Connection { cluster: Some(id), mds: config.mds, identity })
+    let get = |key: &str| Some(secret.data.as_ref()?.get(key)?.0.as_slice());
+    Ok(Connection::from_secret(&cluster.to_string(), get)?)
 }
 
 #[cfg(test)]
 mod tests {
+    use curve_client::connection::{CLIENT_TOML, CLUSTER_UUID};
     use curve_types::ClusterId;
+    use curve_wire::pki::{CA_FILE, CERT_FILE, KEY_FILE};
     use k8s_openapi::ByteString;
 
     use super::*;
