@@ -1,7 +1,6 @@
-//! Where the bytes of files are kept: each block is a chunk of one volume, which nobody sees, or an object
-//! in a bucket.
+//! Stores file data. Each block is a chunk of a hidden volume, or an object in an S3 bucket.
 
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -9,21 +8,24 @@ use curve_bucket::{Bucket, BucketError, DiskCache};
 use curve_client::{AttachOptions, BlockDevice, BlockError, MdsClient, Session, Volume};
 use curve_types::{CHUNK_SIZE, VolumeId};
 use curve_wire::proto;
+use parking_lot::RwLock;
 
-use crate::{FsError, end, volume_id};
+use crate::error::FsError;
+use crate::volume::{end_session, volume_id};
 
-/// Whoever replaces a bucket's keys may tell the server before the MDS.
+/// How long denied requests are retried. During a key rotation, the S3 server may get the new keys
+/// before the MDS does.
 const DENIED_MAX: Duration = Duration::from_secs(60);
 const DENIED_PAUSE: Duration = Duration::from_secs(1);
-/// Longest block.
+/// The largest block, and the size of a part of a file.
 pub const BLOCK_LEN_MAX: u64 = CHUNK_SIZE;
 
-pub enum Blocks {
+pub enum BlockStore {
     Pool(Volume),
     Bucket(Box<OpenBucket>),
 }
 
-impl Blocks {
+impl BlockStore {
     pub async fn attach(
         mds: &MdsClient,
         file_system: &proto::FileSystem,
@@ -35,12 +37,12 @@ impl Blocks {
         };
         let opened = Self::open(mds, file_system, session.clone()).await;
         if let (Err(_), Some(session)) = (&opened, &session) {
-            end(mds, session).await;
+            end_session(mds, session).await;
         }
         opened
     }
 
-    /// `session` is that of the data volume, if there is one.
+    /// `session` is the data volume's, or `None` for a bucket.
     pub async fn open(
         mds: &MdsClient,
         file_system: &proto::FileSystem,
@@ -61,7 +63,8 @@ impl Blocks {
         }
     }
 
-    /// False if they do not lie in a bucket: nothing is cached then.
+    /// Returns false, and caches nothing, if the blocks are not in a bucket or a cache is already
+    /// set.
     pub fn use_cache(&self, cache: Arc<DiskCache>) -> bool {
         match self {
             Self::Pool(_) => false,
@@ -71,16 +74,16 @@ impl Blocks {
 
     pub async fn detach(&self, mds: &MdsClient) {
         if let Self::Pool(volume) = self {
-            end(mds, volume.session()).await;
+            end_session(mds, volume.session()).await;
         }
     }
 
-    /// Whether everything fails for good.
+    /// Whether the store has failed permanently.
     pub fn is_ended(&self) -> bool {
         matches!(self, Self::Pool(volume) if volume.is_ended())
     }
 
-    /// Resolves with the reason once everything fails for good.
+    /// Resolves with the cause once the store has failed permanently.
     pub async fn ended(&self) -> BlockError {
         match self {
             Self::Pool(volume) => volume.ended().await,
@@ -127,57 +130,66 @@ impl Blocks {
     }
 }
 
-/// A bucket whose keys may be changed while it is in use.
+/// A bucket whose access keys can be rotated while it is in use.
 pub struct OpenBucket {
     mds: MdsClient,
     id: VolumeId,
-    /// As the MDS told it when it was opened.
-    now: RwLock<(proto::Bucket, Arc<Bucket>)>,
-    /// When the MDS were asked for other keys.
-    asked: tokio::sync::Mutex<Option<Instant>>,
+    /// The client, and the configuration from the MDS that it was opened with.
+    current: RwLock<(proto::Bucket, Arc<Bucket>)>,
+    /// When the keys were last fetched from the MDS.
+    refreshed_at: tokio::sync::Mutex<Option<Instant>>,
     cache: OnceLock<Arc<DiskCache>>,
 }
 
 impl OpenBucket {
     fn new(mds: MdsClient, id: VolumeId, at: &proto::Bucket) -> Result<Self, BucketError> {
-        let now = RwLock::new((at.clone(), Arc::new(Bucket::open(at, id)?)));
-        Ok(Self { mds, id, now, asked: tokio::sync::Mutex::default(), cache: OnceLock::new() })
+        let current = RwLock::new((at.clone(), Arc::new(Bucket::open(at, id)?)));
+        Ok(Self {
+            mds,
+            id,
+            current,
+            refreshed_at: tokio::sync::Mutex::default(),
+            cache: OnceLock::new(),
+        })
     }
 
-    /// With the keys of now if those that it has are refused.
+    /// Runs a request. While access is denied, retries it with the MDS's current keys.
     pub async fn request<T, R>(&self, request: impl Fn(Arc<Bucket>) -> R) -> Result<T, FsError>
     where
         R: Future<Output = Result<T, BucketError>>,
     {
         let mut denied_since = None;
         loop {
-            let bucket = self.now.read().unwrap_or_else(PoisonError::into_inner).1.clone();
+            let bucket = self.current.read().1.clone();
             match request(bucket).await {
                 Err(error) if error.is_denied() => {
                     if denied_since.get_or_insert_with(Instant::now).elapsed() > DENIED_MAX {
                         return Err(error.into());
                     }
-                    tracing::warn!(%error, "will be tried again with the keys that the MDS have");
+                    tracing::warn!(
+                        %error, file_system = %self.id,
+                        "bucket access denied; retrying with the current keys from the MDS"
+                    );
                 }
                 done => return Ok(done?),
             }
             tokio::time::sleep(DENIED_PAUSE).await;
-            self.renew().await?;
+            self.refresh_keys().await?;
         }
     }
 
-    /// One asks for all that wait.
-    async fn renew(&self) -> Result<(), FsError> {
-        let mut asked = self.asked.lock().await;
-        if asked.is_some_and(|asked| asked.elapsed() < DENIED_PAUSE) {
+    /// Fetches the keys, once for all concurrent callers.
+    async fn refresh_keys(&self) -> Result<(), FsError> {
+        let mut refreshed_at = self.refreshed_at.lock().await;
+        if refreshed_at.is_some_and(|refreshed_at| refreshed_at.elapsed() < DENIED_PAUSE) {
             return Ok(());
         }
-        *asked = Some(Instant::now());
+        *refreshed_at = Some(Instant::now());
         let found = self.mds.get_file_system(self.id).await?.bucket.unwrap_or_default();
-        let mut now = self.now.write().unwrap_or_else(PoisonError::into_inner);
-        if now.0 != found {
+        let mut current = self.current.write();
+        if current.0 != found {
             let bucket = Arc::new(Bucket::open(&found, self.id)?);
-            *now = (found, bucket);
+            *current = (found, bucket);
         }
         Ok(())
     }

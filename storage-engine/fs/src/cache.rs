@@ -1,16 +1,17 @@
-//! What a mount remembers of names and attributes, so that it need not ask for them again. The leader of the
-//! partition knows of which inodes, and has them dropped before anybody learns that they have changed. What it
-//! told counts only while its lease lasts, which is renewed as long as the mount is in use.
+//! The cache of attributes, directory entries and slices of one partition, valid under a lease.
+//!
+//! The partition's leader tracks which mount caches which inodes, and invalidates them before any
+//! client can observe a change. The lease is renewed for as long as the mount is in use. This
+//! module does no I/O: `metadata` feeds it with replies.
 
-mod changing;
 mod delegation;
-mod lease;
 mod listing;
+mod mutation_guard;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::hash::BuildHasher;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,107 +20,111 @@ use curve_wire::file::{ENTRIES_MAX, LEASE};
 use curve_wire::proto::{
     Dropped, FileAttributes, FileName, QueryReply, ReadFile, RenewLease, Slice, mutation, query,
 };
-use nix::time::{ClockId, clock_gettime};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-pub use self::changing::Changing;
-pub use self::lease::keep_lease;
 use self::listing::Listing;
+pub use self::mutation_guard::MutationGuard;
 use crate::blocks::BLOCK_LEN_MAX;
-use crate::loans::Loans;
-use crate::memory::Memory;
-use crate::wait_until;
+use crate::clock::now;
+use crate::kernel_cache::KernelCache;
+use crate::memory::MemoryBudget;
+use crate::tasks::wait_until;
 
-/// For how long a lease is used: clocks may differ by a tenth, and kernels use what they are lent a little longer.
-const USED_FOR: Duration = LEASE.saturating_sub(Duration::from_millis(120));
-/// Kernels are lent attributes only if the lease lasts for so much longer: they take them over when they get the
-/// answer, which may be late. One that is renewed every 300 ms lasts for longer at any time.
-const LENT_BEFORE_END: Duration = Duration::from_millis(200);
-/// A mount that was not used for so long has no lease.
+/// The part of a lease that is relied on. Clock rates may differ by a tenth, and the kernel uses
+/// cached attributes slightly longer.
+const LEASE_USABLE_FOR: Duration = LEASE.saturating_sub(Duration::from_millis(120));
+/// The kernel may cache attributes only if the lease lasts this much longer, because its timeout
+/// starts when it receives the reply, which may be late. A lease that is renewed every 300 ms
+/// always has this much left.
+const KERNEL_CACHE_MARGIN: Duration = Duration::from_millis(200);
+/// A cache that is unused for this long releases its lease.
 const IDLE: Duration = Duration::from_secs(5);
-/// Names and attributes that a metaserver keeps track of. Beyond, everything is forgotten.
-const KNOWN_MAX: usize = 100_000;
-/// Stands for inodes that nobody can name.
+/// The number of entries that a metaserver tracks for a lease. Beyond it, the cache is emptied.
+const CACHED_MAX: usize = 100_000;
+/// Wildcard for a mutation whose affected inodes are not known.
 pub const ANY: Ino = Ino(u64::MAX);
 
-/// Of one partition, and only of inodes that lie there.
+/// Caches only inodes that belong to its partition.
 pub struct Cache {
     state: Mutex<State>,
     used: Notify,
-    /// A change has ended.
+    /// Notified when a mutation ends.
     changed: Notify,
-    loans: Arc<Loans>,
+    kernel_cache: Arc<KernelCache>,
 }
 
-/// Times are of the clock that goes on while the machine sleeps.
+/// Times are from [`now`].
 #[derive(Default)]
 struct State {
     partition: u16,
-    memory: Arc<Memory>,
-    loans: Arc<Loans>,
-    /// Number of the lease.
+    memory: Arc<MemoryBudget>,
+    kernel_cache: Arc<KernelCache>,
+    /// The lease number, which increases with each reset.
     lease: u64,
-    /// None before a metaserver has agreed to it.
-    until: Option<Duration>,
+    /// `None` until a metaserver has granted the lease.
+    expires_at: Option<Duration>,
     used_at: Duration,
-    /// The last that was dropped.
+    /// Number of the last invalidation processed.
     seen: u64,
-    known: HashMap<Ino, Known>,
-    /// Directories that are delegated to this mount, and when each was used last. What it knows of them is newer
-    /// than what it is told.
+    inodes: HashMap<Ino, CachedInode>,
+    /// Directories delegated to this mount, and when each was last used. Their cached state is
+    /// newer than any reply.
     delegated: HashMap<Ino, Duration>,
-    /// Others that it does not use, and has to give back.
-    left: BTreeSet<Ino>,
-    /// Those that it is giving back.
+    /// Delegations that this mount no longer uses and must return.
+    to_return: BTreeSet<Ino>,
+    /// Delegations whose return is in flight.
     returning: BTreeSet<Ino>,
-    /// For what it makes there.
-    numbers: Range<u64>,
-    /// How much was learnt under this lease.
-    learnt: usize,
-    /// What this mount is changing, and how many changes of it are under way.
-    changing: HashMap<Ino, usize>,
-    /// Numbers of changes that are under way, and of the last.
-    under_way: BTreeSet<u64>,
-    last_change: u64,
-    /// One up to this number was given up, and may still be carried out; 0 if none was.
-    unsure: u64,
+    /// Unused inode numbers for creates in delegated directories.
+    inode_numbers: Range<u64>,
+    /// Entries added under this lease.
+    entry_count: usize,
+    /// The number of in-flight mutations of each inode.
+    mutating: HashMap<Ino, usize>,
+    /// Local sequence numbers of the in-flight mutations.
+    in_flight: BTreeSet<u64>,
+    last_mutation: u64,
+    /// A mutation with at most this number was abandoned but may still execute. 0 if there is none.
+    in_doubt: u64,
 }
 
 #[derive(Default)]
-struct Known {
-    /// What was so before this index of the log is old.
-    since: u64,
+struct CachedInode {
+    /// Replies from before this log index are stale.
+    min_index: u64,
     attributes: Option<FileAttributes>,
-    /// Of a directory; None for what is not there.
+    /// A directory's entries; `None` is a negative entry.
     names: HashMap<Bytes, Option<Ino>>,
-    /// Hashes of names that were made here and are not remembered.
+    /// Hashes of names that this mount created and then evicted from `names`.
     evicted: HashSet<u32>,
-    /// It has no other names than all these.
-    is_whole: bool,
+    /// The directory has no names beyond `names` and `evicted`.
+    has_all_names: bool,
     listing: Option<Box<Listing>>,
-    /// Questions for single entries since the last page has come.
+    /// Cache misses for single entries since the last page arrived.
     misses: u32,
     slices: Slices,
-    /// Changes of which the cluster does not know yet.
-    ahead: u32,
-    /// Of a directory: names that this mount has changed lately, and nobody else, and when it did so last.
+    /// Mutations of this inode that await write-back.
+    unflushed: u32,
+    /// A directory's recent name changes by this mount, with none by others in between, and the
+    /// time of the last one.
     changes: u32,
     changed_at: Duration,
-    /// Another mount uses it, for some time, and has wanted or changed it at this index last.
+    /// No delegation is requested before this time, because another mount uses the directory.
+    /// `shared_at` is the log index of its last recall or change.
     shared_until: Duration,
     shared_at: u64,
 }
 
-impl Known {
-    /// What this mount was told is old, but not when, and not who else uses it.
-    fn forget(&mut self) {
-        let Self { since, shared_until, shared_at, .. } = *self;
-        *self = Self { since, shared_until, shared_at, ..Self::default() };
+impl CachedInode {
+    /// Drops the cached data, but keeps the staleness bound and the record of other mounts' use.
+    fn invalidate(&mut self) {
+        let Self { min_index, shared_until, shared_at, .. } = *self;
+        *self = Self { min_index, shared_until, shared_at, ..Self::default() };
     }
 
-    /// What is called so in the directory, if that is known.
+    /// `Some(None)` if the name is known not to exist, `None` on a cache miss.
     fn named(&self, name: &[u8]) -> Option<Option<Ino>> {
-        let is_absent = || self.is_whole && !self.evicted.contains(&self.hash(name));
+        let is_absent = || self.has_all_names && !self.evicted.contains(&self.hash(name));
         self.names.get(name).copied().or_else(|| is_absent().then_some(None))
     }
 
@@ -128,131 +133,142 @@ impl Known {
     }
 }
 
-/// Where the bytes of a file are.
+/// A file's cached slice list.
 #[derive(Default)]
 enum Slices {
     #[default]
     Unknown,
     All(Vec<Slice>),
-    /// One answer does not hold them.
+    /// They do not fit in one reply.
     TooMany,
 }
 
-/// What a name stands for once a change is done.
+/// What a name refers to after a mutation.
 #[derive(Clone, Copy)]
-enum After {
-    /// What the change has made.
+enum NameAfter {
+    /// The inode that the mutation creates.
     New,
     Is(Option<Ino>),
     Unknown,
 }
 
-/// Since the machine was started, also while it was suspended.
-pub fn now() -> Duration {
-    clock_gettime(ClockId::CLOCK_BOOTTIME).map_or(Duration::ZERO, Duration::from)
-}
-
 impl State {
-    fn begin_anew(&mut self) {
+    /// Drops all entries and delegations, and moves on to a new lease number.
+    fn reset(&mut self) {
         self.lease += 1;
-        self.memory.drop_known(self.learnt);
-        (self.until, self.seen, self.learnt) = (None, 0, 0);
-        self.known = HashMap::new();
-        self.left.extend(self.delegated.drain().map(|(directory, _)| directory));
-        self.loans.recall_all();
+        self.memory.remove_cached(self.entry_count);
+        (self.expires_at, self.seen, self.entry_count) = (None, 0, 0);
+        self.inodes = HashMap::new();
+        self.to_return.extend(self.delegated.drain().map(|(directory, _)| directory));
+        self.kernel_cache.invalidate_all();
     }
 
-    fn learn(&mut self, count: usize) {
-        self.learnt += count;
-        if !self.memory.add_known(count, self.learnt) || self.learnt > KNOWN_MAX {
-            self.begin_anew();
+    /// Counts new entries against the limits, and resets the cache if they are exceeded.
+    fn charge(&mut self, count: usize) {
+        self.entry_count += count;
+        if !self.memory.add_cached(count, self.entry_count) || self.entry_count > CACHED_MAX {
+            self.reset();
         }
     }
 
-    /// Whether room should be left.
-    fn knows_much(&self) -> bool {
-        self.learnt > KNOWN_MAX / 2 || self.memory.knows_much()
+    /// Whether optional entries should be left out of the cache.
+    fn is_under_pressure(&self) -> bool {
+        self.entry_count > CACHED_MAX / 2 || self.memory.is_under_pressure()
     }
 
-    /// Where something is noted that was so at an index of the log; None if it is old, or no lease
-    /// here is about it.
-    fn fresh(&mut self, ino: u64, index: u64) -> Option<&mut Known> {
-        let known = self.known.entry(Ino(ino)).or_default();
-        (known.since <= index && Ino(ino).partition() == self.partition).then_some(known)
+    /// The entry to update from a reply at a log index. `None` if the reply is stale or the inode
+    /// belongs to another partition.
+    fn entry_at(&mut self, ino: u64, index: u64) -> Option<&mut CachedInode> {
+        let cached = self.inodes.entry(Ino(ino)).or_default();
+        (cached.min_index <= index && Ino(ino).partition() == self.partition).then_some(cached)
     }
 
-    /// Of an inode that nobody here is changing.
-    fn known(&mut self, ino: Ino) -> Option<&Known> {
+    /// An inode's entry, if the lease is valid and no mutation by this mount can be changing it.
+    fn valid(&mut self, ino: Ino) -> Option<&CachedInode> {
         let now = now();
         self.used_at = now;
-        let is_changing = [ino, ANY].iter().any(|ino| self.changing.contains_key(ino));
-        let is_valid = self.until.is_some_and(|until| now < until);
-        self.known.get(&ino).filter(|_| is_valid && self.unsure == 0 && !is_changing)
+        let is_mutating = [ino, ANY].iter().any(|ino| self.mutating.contains_key(ino));
+        let is_valid = self.expires_at.is_some_and(|expires_at| now < expires_at);
+        self.inodes.get(&ino).filter(|_| is_valid && self.in_doubt == 0 && !is_mutating)
     }
 }
 
 impl Cache {
-    /// Of a session's incarnation: each has leases of its own.
-    pub fn new(partition: u16, incarnation: u64, loans: Arc<Loans>, memory: Arc<Memory>) -> Self {
+    /// Each incarnation of a session has its own range of lease numbers.
+    pub fn new(
+        partition: u16,
+        incarnation: u64,
+        kernel_cache: Arc<KernelCache>,
+        memory: Arc<MemoryBudget>,
+    ) -> Self {
         memory.add_partition();
-        let state =
-            State { partition, memory, loans, lease: incarnation << 32 | 1, ..State::default() };
-        let loans = state.loans.clone();
-        Self { state: Mutex::new(state), used: Notify::new(), changed: Notify::new(), loans }
+        let state = State {
+            partition,
+            memory,
+            kernel_cache,
+            lease: incarnation << 32 | 1,
+            ..State::default()
+        };
+        let kernel_cache = state.kernel_cache.clone();
+        Self { state: Mutex::new(state), used: Notify::new(), changed: Notify::new(), kernel_cache }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub fn attributes(&self, ino: Ino) -> Option<FileAttributes> {
-        self.state().known(ino)?.attributes
+        self.state().valid(ino)?.attributes
     }
 
-    /// For how long the kernel of a mount may use attributes that it is about to be told.
-    pub fn lend(&self, mount: u16, attributes: &FileAttributes) -> Duration {
+    /// How long the kernel may cache the attributes that it is about to receive for a mount.
+    pub fn grant_to_kernel(&self, mount: u16, attributes: &FileAttributes) -> Duration {
         let ino = Ino(attributes.ino);
         let mut state = self.state();
-        let lasts = state.until.is_some_and(|until| now() + LENT_BEFORE_END < until);
-        // Else they may be old by now, or of a file that is being written.
+        let lasts =
+            state.expires_at.is_some_and(|expires_at| now() + KERNEL_CACHE_MARGIN < expires_at);
+        // If they differ from the cache, they are stale or include buffered writes.
         let accessed_ns = attributes.accessed_ns;
-        let is_same = |known| FileAttributes { accessed_ns, ..known } == *attributes;
-        let is_known = |known: &Known| known.attributes.is_some_and(is_same);
-        match lasts && state.known(ino).is_some_and(is_known) {
-            true => self.loans.lend(mount, ino),
+        let is_same = |cached| FileAttributes { accessed_ns, ..cached } == *attributes;
+        let is_cached = |cached: &CachedInode| cached.attributes.is_some_and(is_same);
+        match lasts && state.valid(ino).is_some_and(is_cached) {
+            true => self.kernel_cache.grant(mount, ino),
             false => Duration::ZERO,
         }
     }
 
-    /// What is called so in a directory, if that is known.
+    /// `Some(None)` if the name is known not to exist, `None` on a cache miss.
     pub fn look_up(&self, directory: Ino, name: &[u8]) -> Option<Option<Ino>> {
-        self.state().known(directory)?.named(name)
+        self.state().valid(directory)?.named(name)
     }
 
-    /// Where the bytes of a range are, if that is known.
+    /// The slices of a range, if they are cached.
     pub fn slices(&self, ino: Ino, from: u64, to: u64) -> Option<QueryReply> {
         let mut state = self.state();
-        let known = state.known(ino)?;
-        let Slices::All(all) = &known.slices else { return None };
+        let cached = state.valid(ino)?;
+        let Slices::All(all) = &cached.slices else { return None };
         let first = all.partition_point(|slice| slice.at + u64::from(slice.len) <= from);
         let slices = all[first..].iter().take_while(|slice| slice.at < to).copied().collect();
-        Some(QueryReply { attributes: Some(known.attributes?), slices, ..QueryReply::default() })
+        Some(QueryReply { attributes: Some(cached.attributes?), slices, ..QueryReply::default() })
     }
 
-    /// Whether all slices of a file of at most so many bytes may be worth to be asked for.
+    /// Whether it is worth fetching the whole slice list of a file, if it is at most `size_max`
+    /// bytes long.
     pub fn lacks_slices(&self, ino: Ino, size_max: u64) -> bool {
         let mut state = self.state();
-        let known = state.known(ino).filter(|known| matches!(known.slices, Slices::Unknown));
-        known.and_then(|known| known.attributes).is_some_and(|known| known.size <= size_max)
+        let cached = state.valid(ino).filter(|cached| matches!(cached.slices, Slices::Unknown));
+        cached.and_then(|cached| cached.attributes).is_some_and(|cached| cached.size <= size_max)
     }
 
-    /// Under which lease the answer to a question may be remembered; 0 if under none.
+    /// The lease under which a reply may be cached. If there is none, wakes the lease task and
+    /// returns 0.
     pub fn lease(&self) -> u64 {
         let mut state = self.state();
         state.used_at = now();
-        match state.until {
-            // Others may be told a number that is not agreed to yet by another leader.
-            Some(_) if state.unsure == 0 => state.lease,
+        match state.expires_at {
+            // A number is used only once it is granted. Before that, a new leader could grant it
+            // without knowing what was cached under it.
+            Some(_) if state.in_doubt == 0 => state.lease,
             _ => {
                 self.used.notify_one();
                 0
@@ -260,171 +276,191 @@ impl Cache {
         }
     }
 
-    /// Remembers the answer to a question.
-    pub fn learn(&self, lease: u64, asked: &query::Kind, facts: &QueryReply) {
+    /// Caches the reply to a query that was sent under `lease`.
+    pub fn insert_reply(&self, lease: u64, args: &query::Kind, reply: &QueryReply) {
         use query::Kind;
         let mut state = self.state();
-        if !facts.is_leased || lease != state.lease {
+        if !reply.is_leased || lease != state.lease {
             return;
         }
-        state.learn(facts.entries.len() + 1);
+        state.charge(reply.entries.len() + 1);
         if lease != state.lease {
             return;
         }
-        let listed = facts.entries.iter().filter_map(|entry| entry.attributes);
-        for attributes in facts.attributes.into_iter().chain(listed) {
+        let listed = reply.entries.iter().filter_map(|entry| entry.attributes);
+        for attributes in reply.attributes.into_iter().chain(listed) {
             let is_delegated = state.delegated.contains_key(&Ino(attributes.ino));
-            if let Some(known) = state.fresh(attributes.ino, facts.index) {
-                let is_newer = is_delegated || known.ahead > 0;
-                known.attributes = known.attributes.filter(|_| is_newer).or(Some(attributes));
+            if let Some(cached) = state.entry_at(attributes.ino, reply.index) {
+                let is_newer = is_delegated || cached.unflushed > 0;
+                cached.attributes = cached.attributes.filter(|_| is_newer).or(Some(attributes));
             }
         }
-        match asked {
+        match args {
             Kind::LookUp(FileName { ino, name }) => {
-                let found = match facts.errno as i32 {
-                    0 => Some(Ino(facts.ino)),
+                let found = match reply.errno as i32 {
+                    0 => Some(Ino(reply.ino)),
                     libc::ENOENT => None,
                     _ => return,
                 };
-                let known = state.fresh(*ino, facts.index);
-                // What is known is newer, if anything.
-                known.map(|known| *known.names.entry(name.clone()).or_insert(found));
+                let cached = state.entry_at(*ino, reply.index);
+                // An existing entry is at least as new as the reply.
+                cached.map(|cached| *cached.names.entry(name.clone()).or_insert(found));
             }
-            Kind::List(page) if facts.errno == 0 => {
-                let Some(known) = state.fresh(page.ino, facts.index) else { return };
-                for entry in &facts.entries {
-                    known.names.entry(entry.name.clone()).or_insert(Some(Ino(entry.ino)));
+            Kind::List(page) if reply.errno == 0 => {
+                let Some(cached) = state.entry_at(page.ino, reply.index) else { return };
+                for entry in &reply.entries {
+                    cached.names.entry(entry.name.clone()).or_insert(Some(Ino(entry.ino)));
                 }
-                known.is_whole |= page.cookie == 0 && facts.entries.len() < ENTRIES_MAX;
-                known.learn_page(page, facts);
+                cached.has_all_names |= page.cookie == 0 && reply.entries.len() < ENTRIES_MAX;
+                cached.insert_page(page, reply);
             }
-            Kind::Read(ReadFile { ino, at: 0, len: u64::MAX }) if facts.errno == 0 => {
-                let size = facts.attributes.map_or(0, |attributes| attributes.size);
-                let last = facts.slices.last().map_or(0, |last| last.at / BLOCK_LEN_MAX + 1);
-                let Some(known) = state.fresh(*ino, facts.index) else { return };
-                // Else some may be missing.
+            Kind::Read(ReadFile { ino, at: 0, len: u64::MAX }) if reply.errno == 0 => {
+                let size = reply.attributes.map_or(0, |attributes| attributes.size);
+                let last = reply.slices.last().map_or(0, |last| last.at / BLOCK_LEN_MAX + 1);
+                let Some(cached) = state.entry_at(*ino, reply.index) else { return };
+                // Unless the reply reaches the file's last part, it may be truncated.
                 if last == size.div_ceil(BLOCK_LEN_MAX) {
-                    known.slices = Slices::All(facts.slices.clone());
-                    state.learn(facts.slices.len());
+                    cached.slices = Slices::All(reply.slices.clone());
+                    state.charge(reply.slices.len());
                 } else {
-                    known.slices = Slices::TooMany;
+                    cached.slices = Slices::TooMany;
                 }
             }
             _ => {}
         }
     }
 
-    /// To be held while a change is under way.
-    pub fn change(self: &Arc<Self>, ino: Ino, kind: &mutation::Kind) -> Changing {
+    /// Starts a mutation. The inodes that it affects bypass the cache until the guard is dropped.
+    pub fn begin_mutation(self: &Arc<Self>, ino: Ino, kind: &mutation::Kind) -> MutationGuard {
         use mutation::Kind;
         let mut state = self.state();
-        let (mut inos, mut names, mut gives_back) = (vec![ino], Vec::new(), false);
+        let (mut inos, mut names, mut returns_delegation) = (vec![ino], Vec::new(), false);
         match kind {
-            Kind::Make(asked) if asked.name.is_empty() => {}
-            Kind::Make(asked) => names.push((asked.parent, &asked.name, After::New)),
-            Kind::Unlink(asked) | Kind::Rmdir(asked) => {
-                names.push((asked.parent, &asked.name, After::Is(None)));
+            Kind::Make(args) if args.name.is_empty() => {}
+            Kind::Make(args) => names.push((args.parent, &args.name, NameAfter::New)),
+            Kind::Unlink(args) | Kind::Rmdir(args) => {
+                names.push((args.parent, &args.name, NameAfter::Is(None)));
             }
-            Kind::RemoveTree(asked) => names.push((asked.parent, &asked.name, After::Unknown)),
-            Kind::Link(asked) => {
-                inos.push(Ino(asked.ino));
-                names.push((asked.new_parent, &asked.new_name, After::Is(Some(Ino(asked.ino)))));
+            Kind::RemoveTree(args) => names.push((args.parent, &args.name, NameAfter::Unknown)),
+            Kind::Link(args) => {
+                inos.push(Ino(args.ino));
+                names.push((args.new_parent, &args.new_name, NameAfter::Is(Some(Ino(args.ino)))));
             }
-            Kind::Rename(asked) => {
-                names.push((asked.parent, &asked.name, After::Unknown));
-                names.push((asked.new_parent, &asked.new_name, After::Unknown));
+            Kind::Rename(args) => {
+                names.push((args.parent, &args.name, NameAfter::Unknown));
+                names.push((args.new_parent, &args.new_name, NameAfter::Unknown));
             }
-            Kind::Hold(asked) => inos.extend(asked.records.iter().map(|record| Ino(record.ino))),
+            Kind::Hold(args) => inos.extend(args.records.iter().map(|record| Ino(record.ino))),
             Kind::GiveBack(_) => {
                 state.delegated.remove(&ino);
-                state.left.remove(&ino);
+                state.to_return.remove(&ino);
                 state.returning.insert(ino);
-                gives_back = true;
+                returns_delegation = true;
             }
             _ => {}
         }
         for (directory, name, _) in &names {
             inos.push(Ino(*directory));
             if !matches!(kind, Kind::Make(_) | Kind::Link(_)) {
-                // What was called so changes, too.
-                let known = state.known.get(&Ino(*directory));
-                inos.extend(known.and_then(|known| known.named(name)).unwrap_or(Some(ANY)));
+                // The inode that had this name changes too.
+                let cached = state.inodes.get(&Ino(*directory));
+                inos.extend(cached.and_then(|cached| cached.named(name)).unwrap_or(Some(ANY)));
             }
         }
         let names = names.into_iter();
         let names = names.map(|(directory, name, after)| (Ino(directory), name.clone(), after));
         let names = names.collect();
         for ino in &inos {
-            *state.changing.entry(*ino).or_default() += 1;
+            *state.mutating.entry(*ino).or_default() += 1;
         }
-        // That of the mount where it is made, too: others may see it before this one learns that it is done.
+        // Includes the kernel cache of the mount that makes the change, because other mounts may
+        // see the change before this one gets the reply.
         match inos.contains(&ANY) {
-            true => self.loans.recall_all(),
-            false => self.loans.recall(&inos),
+            true => self.kernel_cache.invalidate_all(),
+            false => self.kernel_cache.invalidate(&inos),
         }
-        state.last_change += 1;
-        let number = state.last_change;
-        state.under_way.insert(number);
-        // The partition refuses those that were given up once it has seen this one.
-        let settles = state.under_way.first().is_some_and(|oldest| *oldest > state.unsure);
+        state.last_mutation += 1;
+        let number = state.last_mutation;
+        state.in_flight.insert(number);
+        // Once the partition has seen this mutation, it rejects the abandoned ones.
+        let resolves_doubt = state.in_flight.first().is_some_and(|oldest| *oldest > state.in_doubt);
         drop(state);
         let keeps_slices = matches!(kind, Kind::NoteAccess(_));
-        Changing {
+        MutationGuard {
             cache: self.clone(),
             inos,
             names,
             number,
-            settles,
-            gives_back,
+            resolves_doubt,
+            returns_delegation,
             keeps_slices,
-            answered: false,
+            has_reply: false,
         }
     }
 
-    /// Returns once no change is under way.
-    pub async fn idle(&self) {
-        wait_until(&self.changed, || self.state().under_way.is_empty()).await;
+    /// Waits until no mutation is in flight.
+    pub async fn wait_until_idle(&self) {
+        wait_until(&self.changed, || self.state().in_flight.is_empty()).await;
     }
 
-    fn is_used(&self) -> bool {
+    /// Waits until a request has found the cache without a usable lease.
+    pub async fn wait_until_used(&self) {
+        self.used.notified().await;
+    }
+
+    /// Whether an abandoned mutation may still execute. Until that is ruled out, nothing is cached.
+    pub fn has_mutation_in_doubt(&self) -> bool {
+        self.state().in_doubt != 0
+    }
+
+    /// Empties the cache and moves on to a new lease number. Returns whether the old one was
+    /// granted.
+    pub fn drop_lease(&self) -> bool {
+        let mut state = self.state();
+        let was_granted = state.expires_at.is_some();
+        state.reset();
+        was_granted
+    }
+
+    pub fn is_used(&self) -> bool {
         now() < self.state().used_at + IDLE
     }
 
-    fn renewal(&self) -> RenewLease {
+    pub fn renewal(&self) -> RenewLease {
         let state = self.state();
-        let (number, is_new, seen) = (state.lease, state.until.is_none(), state.seen);
+        let (number, is_new, seen) = (state.lease, state.expires_at.is_none(), state.seen);
         RenewLease { number, is_new, seen, is_last: false }
     }
 
-    /// Answers with directories that other mounts want.
-    fn renewed(&self, asked: &RenewLease, asked_at: Duration, facts: QueryReply) -> Vec<Ino> {
-        let (mut state, mut wanted) = (self.state(), Vec::new());
-        if asked.number != state.lease {
-            return wanted;
+    /// Applies the reply to a renewal. Returns the directories whose delegations are recalled.
+    pub fn on_renewed(&self, args: &RenewLease, sent_at: Duration, reply: QueryReply) -> Vec<Ino> {
+        let (mut state, mut recalled) = (self.state(), Vec::new());
+        if args.number != state.lease {
+            return recalled;
         }
-        if !facts.is_leased {
-            state.begin_anew();
-            return wanted;
+        if !reply.is_leased {
+            state.reset();
+            return recalled;
         }
-        // Before the next renewal, which says that it was dropped.
-        let dropped: Vec<Ino> = facts.dropped.iter().map(|dropped| Ino(dropped.ino)).collect();
-        self.loans.recall(&dropped);
-        for Dropped { number, ino, index, is_wanted } in facts.dropped {
+        // Must precede the next renewal, which acknowledges these invalidations.
+        let dropped: Vec<Ino> = reply.dropped.iter().map(|dropped| Ino(dropped.ino)).collect();
+        self.kernel_cache.invalidate(&dropped);
+        for Dropped { number, ino, index, is_wanted } in reply.dropped {
             let ino = Ino(ino);
             state.seen = state.seen.max(number);
-            let known = state.known.entry(ino).or_default();
-            known.since = known.since.max(index);
-            known.shared_at = known.shared_at.max(index);
+            let cached = state.inodes.entry(ino).or_default();
+            cached.min_index = cached.min_index.max(index);
+            cached.shared_at = cached.shared_at.max(index);
             if is_wanted {
-                known.share();
-                wanted.extend((!state.returning.contains(&ino)).then_some(ino));
+                cached.mark_shared();
+                recalled.extend((!state.returning.contains(&ino)).then_some(ino));
             } else {
-                known.forget();
+                cached.invalidate();
                 state.delegated.remove(&ino);
             }
         }
-        state.until = Some(asked_at + USED_FOR);
-        wanted
+        state.expires_at = Some(sent_at + LEASE_USABLE_FOR);
+        recalled
     }
 }
 
@@ -437,31 +473,31 @@ mod tests {
     const FILE: Ino = Ino(5);
     const DIRECTORY: Ino = Ino(6);
 
-    /// With a lease of one second.
+    /// A cache with a lease of one second.
     pub fn cache() -> Arc<Cache> {
         let cache = Arc::new(Cache::new(0, 0, Arc::default(), Arc::default()));
-        assert_eq!(cache.lease(), 0, "nobody has agreed to it");
+        assert_eq!(cache.lease(), 0, "the lease is not granted yet");
         renew(&cache, &[]);
         cache
     }
 
     fn renew(cache: &Cache, dropped: &[Dropped]) {
-        let facts =
+        let reply =
             QueryReply { is_leased: true, dropped: dropped.to_vec(), ..QueryReply::default() };
-        cache.renewed(&cache.renewal(), now(), facts);
+        cache.on_renewed(&cache.renewal(), now(), reply);
     }
 
     fn attributes(size: u64) -> FileAttributes {
         FileAttributes { ino: FILE.0, size, ..FileAttributes::default() }
     }
 
-    /// Learns the file's size by its name, as it was at an index.
-    fn learn(cache: &Cache, index: u64, size: u64) {
+    /// Caches a lookup reply with the file's size at a log index.
+    fn insert(cache: &Cache, index: u64, size: u64) {
         let attributes = Some(attributes(size));
-        let facts =
+        let reply =
             QueryReply { ino: FILE.0, attributes, index, is_leased: true, ..QueryReply::default() };
-        let asked = FileName { ino: DIRECTORY.0, name: "name".into() };
-        cache.learn(cache.lease(), &query::Kind::LookUp(asked), &facts);
+        let args = FileName { ino: DIRECTORY.0, name: "name".into() };
+        cache.insert_reply(cache.lease(), &query::Kind::LookUp(args), &reply);
     }
 
     fn size(cache: &Cache) -> Option<u64> {
@@ -469,81 +505,81 @@ mod tests {
     }
 
     #[test]
-    fn what_was_dropped_is_not_learnt_from_a_late_answer() {
+    fn a_stale_reply_does_not_refill_an_invalidated_entry() {
         let cache = cache();
-        learn(&cache, 10, 1);
+        insert(&cache, 10, 1);
         assert_eq!((size(&cache), cache.look_up(DIRECTORY, b"name")), (Some(1), Some(Some(FILE))));
         renew(&cache, &[Dropped { number: 1, ino: FILE.0, index: 12, is_wanted: false }]);
         assert_eq!(cache.renewal().seen, 1);
-        learn(&cache, 11, 1);
+        insert(&cache, 11, 1);
         assert_eq!(size(&cache), None);
-        learn(&cache, 12, 2);
+        insert(&cache, 12, 2);
         assert_eq!(size(&cache), Some(2));
-        // Its metaserver has forgotten the lease.
-        cache.renewed(&cache.renewal(), now(), QueryReply::default());
+        // The metaserver no longer knows the lease.
+        cache.on_renewed(&cache.renewal(), now(), QueryReply::default());
         assert_eq!((size(&cache), cache.lease()), (None, 0));
         assert!(cache.renewal().is_new);
     }
 
     #[test]
-    fn kernels_are_lent_only_what_holds() {
+    fn the_kernel_may_cache_only_valid_attributes() {
         let cache = cache();
-        cache.loans.add_kernel(0, Arc::new(|_| true));
-        cache.loans.hold(0, FILE);
-        let lends = |size| cache.lend(0, &attributes(size)) > Duration::ZERO;
-        assert!(!lends(1), "nobody knows");
-        learn(&cache, 10, 1);
-        assert!(lends(1) && !lends(2));
-        let changing = cache.change(FILE, &mutation::Kind::Write(Default::default()));
-        assert!(!lends(1));
-        changing.done(cache.lease(), &MutationReply { errno: 1, ..MutationReply::default() });
-        assert!(lends(1));
+        cache.kernel_cache.add_kernel(0, Arc::new(|_| true));
+        cache.kernel_cache.note_reference(0, FILE);
+        let grants = |size| cache.grant_to_kernel(0, &attributes(size)) > Duration::ZERO;
+        assert!(!grants(1), "the inode is not cached");
+        insert(&cache, 10, 1);
+        assert!(grants(1) && !grants(2));
+        let guard = cache.begin_mutation(FILE, &mutation::Kind::Write(Default::default()));
+        assert!(!grants(1));
+        guard.complete(cache.lease(), &MutationReply { errno: 1, ..MutationReply::default() });
+        assert!(grants(1));
         renew(&cache, &[Dropped { number: 1, ino: FILE.0, index: 12, is_wanted: false }]);
-        assert!(!lends(1));
+        assert!(!grants(1));
     }
 
     #[test]
-    fn nothing_is_remembered_of_what_is_being_changed() {
+    fn inodes_with_a_mutation_in_flight_bypass_the_cache() {
         let cache = cache();
-        learn(&cache, 10, 1);
+        insert(&cache, 10, 1);
         let name = Bytes::from_static(b"name");
         let unlink = |name| {
-            let asked = curve_wire::proto::RemoveFile { parent: DIRECTORY.0, name };
-            cache.change(DIRECTORY, &mutation::Kind::Unlink(asked))
+            let args = curve_wire::proto::RemoveFile { parent: DIRECTORY.0, name };
+            cache.begin_mutation(DIRECTORY, &mutation::Kind::Unlink(args))
         };
-        let changing = unlink(name.clone());
+        let guard = unlink(name.clone());
         assert_eq!((size(&cache), cache.look_up(DIRECTORY, &name)), (None, None));
-        let answer = |index| {
+        let reply = |index| {
             let changed = vec![attributes(3)];
             MutationReply { changed, index, is_leased: true, ..MutationReply::default() }
         };
-        changing.done(cache.lease(), &answer(11));
+        guard.complete(cache.lease(), &reply(11));
         assert_eq!((size(&cache), cache.look_up(DIRECTORY, &name)), (Some(3), Some(None)));
-        // One that was carried out earlier and is answered later, or under a lease that is over.
-        unlink("third".into()).done(cache.lease(), &answer(10));
+        // A reply that arrives out of order, or under an expired lease.
+        unlink("third".into()).complete(cache.lease(), &reply(10));
         assert_eq!((size(&cache), cache.look_up(DIRECTORY, &name)), (None, None));
-        unlink(name.clone()).done(cache.lease() - 1, &answer(12));
+        unlink(name.clone()).complete(cache.lease() - 1, &reply(12));
         assert_eq!((size(&cache), cache.look_up(DIRECTORY, &name)), (None, None));
-        learn(&cache, 12, 3);
-        // It may be the file that has the other name.
-        let changing = unlink("other".into());
+        insert(&cache, 12, 3);
+        // The uncached name could be another link to the file.
+        let guard = unlink("other".into());
         assert_eq!(size(&cache), None);
-        changing.done(cache.lease(), &MutationReply { errno: 2, ..MutationReply::default() });
+        guard.complete(cache.lease(), &MutationReply { errno: 2, ..MutationReply::default() });
         assert_eq!(size(&cache), Some(3));
     }
 
     #[test]
-    fn a_change_that_was_given_up_may_come_until_a_later_one_has() {
+    fn an_abandoned_mutation_is_in_doubt_until_a_later_one_completes() {
         let cache = cache();
-        let write = || cache.change(FILE, &mutation::Kind::Write(Default::default()));
-        let (beside, given_up) = (write(), write());
-        drop(given_up);
+        let write = || cache.begin_mutation(FILE, &mutation::Kind::Write(Default::default()));
+        let (concurrent, abandoned) = (write(), write());
+        drop(abandoned);
         renew(&cache, &[]);
         let later = write();
-        beside.done(0, &MutationReply::default());
-        later.done(0, &MutationReply::default());
-        assert_eq!(cache.lease(), 0, "it was begun beside an older one");
-        write().done(0, &MutationReply::default());
+        concurrent.complete(0, &MutationReply::default());
+        later.complete(0, &MutationReply::default());
+        assert_eq!(cache.lease(), 0, "it started while an older mutation was in flight");
+        write().complete(0, &MutationReply::default());
         assert_ne!(cache.lease(), 0);
     }
 }

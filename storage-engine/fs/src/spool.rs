@@ -1,20 +1,21 @@
-//! What a mount has and the cluster has not: which files are open, and what was done or written and is not there
-//! yet. It lies in a file in memory, so that it outlives the process if somebody keeps the descriptor.
+//! The spool holds a mount's state that the cluster does not have: open handles, buffered writes
+//! and queued mutations. It is a memfd, so it survives the process if another one keeps the
+//! descriptor open.
 //!
-//! | from byte | of each place | |
+//! | offset | size per slot | content |
 //! |---|---|---|
-//! | 0 | 64 | its entry: `Kind`, then inode, id, batch, at, len (8 each); 0 if it is free |
-//! | 2^40 | 16 MiB | bytes of what was written |
+//! | 0 | 64 bytes | entry: `Kind`, inode, id, batch, at, len (8 bytes each); zero if free |
+//! | 2^40 | 16 MiB | the entry's data |
 //!
-//! Numbers are little-endian. An entry lies in one page, so a kill never leaves half of one, and it is
-//! written after its bytes.
+//! Numbers are little-endian. An entry never crosses a page, so a kill cannot tear it, and it is
+//! written after its data.
 
 use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::{Bytes, BytesMut};
 use curve_types::Ino;
@@ -22,32 +23,33 @@ use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::unistd::{Whence, lseek64};
+use parking_lot::{Mutex, MutexGuard};
 
 const ENTRY_LEN: usize = 64;
 const FIELDS: usize = 6;
-const DATA: u64 = 1 << 40;
-/// Longest run of bytes.
+const DATA_OFFSET: u64 = 1 << 40;
+/// The most data that one entry can have.
 pub const RUN_LEN_MAX: u64 = 16 << 20;
 const FILE_LEN: u64 = 1 << 60;
 const PAGE_LEN: u64 = 4096;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
-    /// The file is open, as `id`.
+    /// The file is open with handle `id`.
     Handle = 1,
-    /// Bytes that belong at `at`.
+    /// Data for file offset `at`.
     Written = 2,
-    /// Bytes for the file's end, behind those of the batch with a lower `at`. Request `id` brought the last.
+    /// Data to append, after the batch's entries with a lower `at`. Request `id` added the last of
+    /// it.
     Appended = 3,
-    /// The same once they are in the file, as long as that request may be asked again.
-    Done = 4,
-    /// Something that was written is lost: `id` is the error number.
+    /// An append that has left the buffer, kept while request `id` may be resent.
+    AppendDone = 4,
+    /// An acknowledged change to the file was lost; `id` is the errno.
     Lost = 5,
-    /// Request `id` has done something that the cluster does not know yet, after what has a lower `at`. The bytes
-    /// are a `Mutation`.
-    Ahead = 6,
-    /// Owner `at` has locked ranges of the file that is open as `id`, and has not closed it.
-    Locker = 7,
+    /// A `Mutation` by request `id` that awaits write-back. `at` is its sequence number.
+    Mutation = 6,
+    /// Owner `at` has requested byte-range locks through handle `id`, and has not closed it.
+    LockOwner = 7,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -55,15 +57,15 @@ pub struct Entry {
     pub kind: Kind,
     pub ino: Ino,
     pub id: u64,
-    /// What goes into the file at once, or not at all.
+    /// The id of the write batch, which is committed atomically.
     pub batch: u64,
     pub at: u64,
     pub len: u64,
 }
 
 impl Entry {
-    /// Without bytes.
-    pub fn note(kind: Kind, ino: Ino, id: u64) -> Self {
+    /// An entry without data.
+    pub fn marker(kind: Kind, ino: Ino, id: u64) -> Self {
         Self { kind, ino, id, batch: 0, at: 0, len: 0 }
     }
 
@@ -75,7 +77,7 @@ impl Entry {
         out
     }
 
-    /// None if the place is free.
+    /// `None` if the slot is free.
     fn decode(raw: &[u8]) -> io::Result<Option<Self>> {
         let field =
             |n: usize| u64::from_le_bytes(raw[n * 8..][..8].try_into().expect("eight bytes"));
@@ -83,10 +85,10 @@ impl Entry {
             Kind::Handle,
             Kind::Written,
             Kind::Appended,
-            Kind::Done,
+            Kind::AppendDone,
             Kind::Lost,
-            Kind::Ahead,
-            Kind::Locker,
+            Kind::Mutation,
+            Kind::LockOwner,
         ];
         let kind = match (field(0), kinds.into_iter().find(|kind| *kind as u64 == field(0))) {
             (0, _) => return Ok(None),
@@ -101,117 +103,117 @@ impl Entry {
     }
 }
 
-/// An entry and where it is.
+/// An entry and its slot.
 #[derive(Debug)]
 pub struct Spooled {
-    place: u64,
+    slot: u64,
     pub entry: Entry,
 }
 
 impl Spooled {
-    /// Memory that its bytes take.
+    /// The memory that its data occupies.
     pub fn memory(&self) -> usize {
         self.entry.len.next_multiple_of(PAGE_LEN) as usize
     }
 
-    /// Where its bytes end in their file.
+    /// The file offset at which its data ends.
     pub fn end(&self) -> u64 {
         self.entry.at + self.entry.len
     }
 
     fn data(&self) -> u64 {
-        DATA + self.place * RUN_LEN_MAX
+        DATA_OFFSET + self.slot * RUN_LEN_MAX
     }
 }
 
 pub struct Spool {
     file: Arc<File>,
-    places: Mutex<Places>,
-    /// Number of the next batch.
+    slots: Mutex<Slots>,
+    /// The id of the next batch.
     batch: AtomicU64,
 }
 
-/// No request has such a number.
-const BATCHES: u64 = 1 << 63;
+/// Set in every batch id and in no request id.
+const BATCH_ID_FLAG: u64 = 1 << 63;
 
 #[derive(Default)]
-struct Places {
+struct Slots {
     free: Vec<u64>,
-    /// Those from here on were never used.
+    /// Slots from here on have never been used.
     end: u64,
 }
 
 impl Spool {
-    /// Of a session's first incarnation.
+    /// An empty spool, for the first incarnation of a session.
     pub fn new() -> io::Result<Self> {
         let file = File::from(memfd_create(c"curve-spool", MFdFlags::MFD_CLOEXEC)?);
-        // Takes no memory by itself.
+        // The file is sparse.
         file.set_len(FILE_LEN)?;
-        Ok(Self::of(Arc::new(file), Places::default(), 0))
+        Ok(Self::with_slots(Arc::new(file), Slots::default(), 0))
     }
 
-    fn of(file: Arc<File>, places: Places, incarnation: u64) -> Self {
-        let batch = AtomicU64::new(BATCHES | incarnation << 32);
-        Self { file, places: Mutex::new(places), batch }
+    fn with_slots(file: Arc<File>, slots: Slots, incarnation: u64) -> Self {
+        let batch = AtomicU64::new(BATCH_ID_FLAG | incarnation << 32);
+        Self { file, slots: Mutex::new(slots), batch }
     }
 
-    /// Goes on with what another process had, and tells what that is. Each incarnation of the session has
-    /// batches of its own.
+    /// Opens the spool of a previous process and returns its entries. Each incarnation of the
+    /// session has its own range of batch ids.
     pub fn resume(file: Arc<File>, incarnation: u64) -> io::Result<(Self, Vec<Spooled>)> {
-        let (mut found, mut places, mut page) = (Vec::new(), Places::default(), [0; 4096]);
+        let (mut found, mut slots, mut page) = (Vec::new(), Slots::default(), [0; 4096]);
         let mut at = 0;
         loop {
             at = match lseek64(&file, at as i64, Whence::SeekData) {
-                Ok(data) if (data as u64) < DATA => data as u64,
+                Ok(data) if (data as u64) < DATA_OFFSET => data as u64,
                 Ok(_) | Err(Errno::ENXIO) => break,
                 Err(errno) => return Err(errno.into()),
             };
             file.read_exact_at(&mut page, at)?;
-            for (place, raw) in (at / ENTRY_LEN as u64..).zip(page.chunks_exact(ENTRY_LEN)) {
+            for (slot, raw) in (at / ENTRY_LEN as u64..).zip(page.chunks_exact(ENTRY_LEN)) {
                 let Some(entry) = Entry::decode(raw)? else { continue };
-                places.free.extend(places.end..place);
-                places.end = place + 1;
-                found.push(Spooled { place, entry });
+                slots.free.extend(slots.end..slot);
+                slots.end = slot + 1;
+                found.push(Spooled { slot, entry });
             }
             at += PAGE_LEN;
         }
-        Ok((Self::of(file, places, incarnation), found))
+        Ok((Self::with_slots(file, slots, incarnation), found))
     }
 
     pub fn new_batch(&self) -> u64 {
         self.batch.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// What it lives as long as.
+    /// The spool exists for as long as any process has this file open.
     pub fn descriptor(&self) -> Arc<File> {
         self.file.clone()
     }
 
-    fn places(&self) -> MutexGuard<'_, Places> {
-        self.places.lock().unwrap_or_else(PoisonError::into_inner)
+    fn slots(&self) -> MutexGuard<'_, Slots> {
+        self.slots.lock()
     }
 
-    /// Takes an entry in, with its bytes.
+    /// Adds an entry with its data.
     pub fn put(&self, entry: Entry, data: &[u8]) -> io::Result<Spooled> {
-        let place = {
-            let mut places = self.places();
-            places.free.pop().unwrap_or_else(|| {
-                places.end += 1;
-                places.end - 1
+        let slot = {
+            let mut slots = self.slots();
+            slots.free.pop().unwrap_or_else(|| {
+                slots.end += 1;
+                slots.end - 1
             })
         };
-        let mut spooled = Spooled { place, entry: Entry { len: 0, ..entry } };
+        let mut spooled = Spooled { slot, entry: Entry { len: 0, ..entry } };
         match self.extend(&mut spooled, data, entry.id) {
             Ok(_) => Ok(spooled),
             Err(error) => {
-                // Its memory, if it has got any, is the next one's.
-                self.places().free.push(spooled.place);
+                // Any pages that were allocated go to the slot's next user.
+                self.slots().free.push(spooled.slot);
                 Err(error)
             }
         }
     }
 
-    /// Adds bytes behind those that it has, which `id` brings, and answers how much more memory they take.
+    /// Appends data to an entry and sets its `id`. Returns the additional memory used.
     pub fn extend(&self, spooled: &mut Spooled, data: &[u8], id: u64) -> io::Result<usize> {
         let before = spooled.memory();
         self.file.write_all_at(data, spooled.data() + spooled.entry.len)?;
@@ -221,7 +223,7 @@ impl Spool {
     }
 
     fn set(&self, spooled: &mut Spooled, entry: Entry) -> io::Result<()> {
-        self.file.write_all_at(&entry.encode(), spooled.place * ENTRY_LEN as u64)?;
+        self.file.write_all_at(&entry.encode(), spooled.slot * ENTRY_LEN as u64)?;
         spooled.entry = entry;
         Ok(())
     }
@@ -230,31 +232,32 @@ impl Spool {
         self.read_range(spooled, spooled.entry.at..spooled.end())
     }
 
-    /// Those of its bytes that belong in a range of their file.
+    /// The entry's data for a range of file offsets.
     pub fn read_range(&self, spooled: &Spooled, range: Range<u64>) -> io::Result<Bytes> {
         let mut data = BytesMut::zeroed((range.end - range.start) as usize);
         self.file.read_exact_at(&mut data, spooled.data() + (range.start - spooled.entry.at))?;
         Ok(data.freeze())
     }
 
-    /// Forgets the bytes, but not who brought them.
-    pub fn finish(&self, mut spooled: Spooled) -> io::Result<Spooled> {
+    /// Frees an append's data, but keeps its request id.
+    pub fn finish_append(&self, mut spooled: Spooled) -> io::Result<Spooled> {
         let before = spooled.entry;
-        self.set(&mut spooled, Entry { kind: Kind::Done, len: 0, ..before })?;
-        self.release(spooled.data(), before.len)?;
+        self.set(&mut spooled, Entry { kind: Kind::AppendDone, len: 0, ..before })?;
+        self.punch_hole(spooled.data(), before.len)?;
         Ok(spooled)
     }
 
     pub fn remove(&self, spooled: Spooled) -> io::Result<()> {
         let free = [0; FIELDS * 8];
-        self.file.write_all_at(&free, spooled.place * ENTRY_LEN as u64)?;
-        self.release(spooled.data(), spooled.entry.len)?;
-        self.places().free.push(spooled.place);
+        self.file.write_all_at(&free, spooled.slot * ENTRY_LEN as u64)?;
+        self.punch_hole(spooled.data(), spooled.entry.len)?;
+        self.slots().free.push(spooled.slot);
         Ok(())
     }
 
-    /// Gives memory back. Not before the entry is gone: it would stand for zeroes.
-    fn release(&self, at: u64, len: u64) -> io::Result<()> {
+    /// Frees data pages. The entry must be updated first, or after a crash it would describe
+    /// zeroes.
+    fn punch_hole(&self, at: u64, len: u64) -> io::Result<()> {
         if len == 0 {
             return Ok(());
         }
@@ -271,39 +274,39 @@ mod tests {
     const INO: Ino = Ino(7);
 
     fn written(at: u64) -> Entry {
-        Entry { at, batch: 1, ..Entry::note(Kind::Written, INO, 0) }
+        Entry { at, batch: 1, ..Entry::marker(Kind::Written, INO, 0) }
     }
 
     #[test]
-    fn what_is_there_is_there_for_the_next_process() -> io::Result<()> {
+    fn entries_survive_for_the_next_process() -> io::Result<()> {
         let spool = Spool::new()?;
         let gone = spool.put(written(0), b"gone")?;
         let mut run = spool.put(written(10), b"ab")?;
         spool.extend(&mut run, &[b'c'; 10_000], 0)?;
-        let handle = spool.put(Entry::note(Kind::Handle, INO, 3), &[])?;
+        let handle = spool.put(Entry::marker(Kind::Handle, INO, 3), &[])?;
         spool.remove(gone)?;
         let (run, handle) = (run.entry, handle.entry);
 
         let (spool, mut found) = Spool::resume(spool.descriptor(), 1)?;
         assert_eq!(found.iter().map(|found| found.entry).collect::<Vec<_>>(), [run, handle]);
         let again = spool.put(written(0), b"x")?;
-        assert_eq!(again.place, 0, "it was free");
+        assert_eq!(again.slot, 0, "it was free");
         assert_eq!(&spool.read(&found[0])?[..3], b"abc");
-        let done = spool.finish(found.swap_remove(0))?;
-        assert_eq!((done.entry.kind, done.entry.at, done.memory()), (Kind::Done, 10, 0));
+        let done = spool.finish_append(found.swap_remove(0))?;
+        assert_eq!((done.entry.kind, done.entry.at, done.memory()), (Kind::AppendDone, 10, 0));
         spool.remove(again)?;
         spool.remove(done)?;
 
         let (_, found) = Spool::resume(spool.descriptor(), 1)?;
         assert_eq!(found.len(), 1);
-        // All memory is free but the page of the entries.
+        // Only the page with the entries is still allocated.
         let stat = nix::sys::stat::fstat(&*spool.descriptor())?;
         assert_eq!(stat.st_blocks * 512, PAGE_LEN as i64);
         Ok(())
     }
 
     #[test]
-    fn nonsense_is_refused() -> io::Result<()> {
+    fn an_unknown_entry_kind_is_rejected() -> io::Result<()> {
         let spool = Spool::new()?;
         spool.file.write_all_at(&[9], 0)?;
         assert!(Spool::resume(spool.descriptor(), 1).is_err());

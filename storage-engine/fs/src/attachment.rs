@@ -1,0 +1,127 @@
+//! Opens, resumes and ends the MDS sessions of an attached file system.
+
+use std::sync::Arc;
+
+use curve_client::{AttachOptions, BlockError, Files, MdsClient, Session, VolumeOptions};
+use curve_types::{SessionId, VolumeId};
+use curve_wire::file::PARTITIONS_MAX;
+use curve_wire::proto::{self, MutationReply};
+use serde::{Deserialize, Serialize};
+
+use crate::blocks::BlockStore;
+use crate::error::FsError;
+use crate::volume::{end_session, volume_id};
+
+/// The sessions of an attachment. With these and its spool, another process can resume it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Sessions {
+    files: Session,
+    /// `None` if the data is in a bucket.
+    data: Option<Session>,
+}
+
+impl Sessions {
+    /// Stays the same across incarnations.
+    pub fn id(&self) -> SessionId {
+        self.files.id
+    }
+
+    pub fn file_system(&self) -> VolumeId {
+        self.files.volume
+    }
+
+    /// The sessions for the next process. Each process has its own incarnation, which fences the
+    /// requests that its predecessor still had in flight.
+    pub fn next(&self) -> Self {
+        let next = |session: &Session| session.clone().next_incarnation();
+        Self { files: next(&self.files), data: self.data.as_ref().map(next) }
+    }
+}
+
+/// Connections to the MDS, the metaservers and the block store of one file system.
+pub struct Attachment {
+    pub mds: MdsClient,
+    pub files: Files,
+    pub blocks: Arc<BlockStore>,
+}
+
+pub fn partition_count(info: &proto::FileSystem) -> u16 {
+    info.partitions.clamp(1, PARTITIONS_MAX.into()) as u16
+}
+
+impl Attachment {
+    /// Fences any earlier attachment by the same `node`.
+    pub async fn open(
+        mds: &MdsClient,
+        info: &proto::FileSystem,
+        node: &str,
+    ) -> Result<Self, FsError> {
+        let options =
+            AttachOptions { node: node.to_owned(), shared: true, ..AttachOptions::default() };
+        let blocks = BlockStore::attach(mds, info, &options).await?;
+        match attach_files(mds, volume_id(&info.id)?, &options).await {
+            Ok(files) => Ok(Self { mds: mds.clone(), files, blocks: Arc::new(blocks) }),
+            Err(error) => {
+                blocks.detach(mds).await;
+                Err(error)
+            }
+        }
+    }
+
+    /// Takes over the sessions of a previous process. Also returns the latest replies that the
+    /// partitions gave to it.
+    pub async fn resume(
+        mds: &MdsClient,
+        info: &proto::FileSystem,
+        sessions: &Sessions,
+    ) -> Result<(Self, Vec<MutationReply>), FsError> {
+        let Sessions { files, data } = sessions.clone();
+        let blocks = Arc::new(BlockStore::open(mds, info, data).await?);
+        let (files, replies) =
+            Files::resume(mds.clone(), files, partition_count(info), VolumeOptions::default())
+                .await?;
+        Ok((Self { mds: mds.clone(), files, blocks }, replies))
+    }
+
+    /// The sessions of the current incarnation.
+    pub fn sessions(&self) -> Sessions {
+        Sessions { files: self.files.session().clone(), data: self.blocks.session().cloned() }
+    }
+
+    /// Resolves with the cause once the attachment has failed permanently.
+    pub async fn ended(&self) -> BlockError {
+        tokio::select! {
+            error = self.files.ended() => error,
+            error = self.blocks.ended() => error,
+        }
+    }
+
+    pub fn is_ended(&self) -> bool {
+        self.files.is_ended() || self.blocks.is_ended()
+    }
+
+    pub async fn close(&self) {
+        end_session(&self.mds, self.files.session()).await;
+        self.blocks.detach(&self.mds).await;
+    }
+}
+
+/// A node name that starts with `client` and is unique, so that it fences no other attachment.
+pub fn unique_node_name(client: &str) -> String {
+    format!("{client}.{}", VolumeId::random())
+}
+
+async fn attach_files(
+    mds: &MdsClient,
+    id: VolumeId,
+    options: &AttachOptions,
+) -> Result<Files, FsError> {
+    let session = mds.attach(id, options).await?;
+    match Files::open(mds.clone(), session.clone(), VolumeOptions::default()).await {
+        Ok(files) => Ok(files),
+        Err(error) => {
+            end_session(mds, &session).await;
+            Err(error.into())
+        }
+    }
+}

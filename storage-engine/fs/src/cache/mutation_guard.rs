@@ -1,0 +1,127 @@
+//! Tracks an in-flight mutation and applies its reply to the cache.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use curve_types::Ino;
+use curve_wire::proto::MutationReply;
+
+use super::{ANY, Cache, CachedInode, NameAfter, Slices};
+use crate::inode::is_directory;
+
+/// While this exists, the inodes that the mutation affects bypass the cache. Dropping it without a
+/// reply resets the cache, because the mutation may still execute.
+pub struct MutationGuard {
+    pub(super) cache: Arc<Cache>,
+    pub(super) inos: Vec<Ino>,
+    pub(super) names: Vec<(Ino, Bytes, NameAfter)>,
+    pub(super) number: u64,
+    /// No older mutation was in flight at the start, so a reply rules out the abandoned ones.
+    pub(super) resolves_doubt: bool,
+    /// The mutation returns the delegation of `inos[0]`.
+    pub(super) returns_delegation: bool,
+    pub(super) keeps_slices: bool,
+    pub(super) has_reply: bool,
+}
+
+impl MutationGuard {
+    /// The inodes that the mutation affects.
+    pub fn inos(&self) -> &[Ino] {
+        &self.inos
+    }
+
+    /// `lease` is the lease that the mutation was sent under.
+    pub fn complete(mut self, lease: u64, reply: &MutationReply) {
+        self.has_reply = true;
+        let mut state = self.cache.state();
+        if self.returns_delegation {
+            let cached = state.inodes.entry(self.inos[0]).or_default();
+            cached.shared_at = cached.shared_at.max(reply.index);
+        }
+        if self.resolves_doubt && self.number > state.in_doubt {
+            state.in_doubt = 0;
+        }
+        if reply.errno != 0 {
+            return;
+        }
+        state.charge(reply.changed.len() + reply.records.len() + self.names.len());
+        let is_leased = reply.is_leased && lease == state.lease;
+        if reply.first_inode != 0 {
+            state.begin_delegation(self.inos[0], reply, is_leased);
+        }
+        let changed = reply.changed.iter().map(|changed| Ino(changed.ino));
+        for ino in self.inos.iter().copied().chain(changed).filter(|ino| *ino != ANY) {
+            let cached = state.inodes.entry(ino).or_default();
+            if !is_leased || cached.min_index > reply.index {
+                // The rest of the entry may be stale too.
+                cached.invalidate();
+            }
+            cached.min_index = cached.min_index.max(reply.index);
+            if !self.keeps_slices && matches!(cached.slices, Slices::All(_)) {
+                cached.slices = Slices::Unknown;
+            }
+        }
+        if !is_leased {
+            return;
+        }
+        for changed in &reply.changed {
+            if let Some(cached) = state.entry_at(changed.ino, reply.index) {
+                cached.attributes = Some(*changed);
+            }
+        }
+        let created = reply.changed.first();
+        let directories: BTreeSet<Ino> = self.names.iter().map(|(at, ..)| *at).collect();
+        for directory in directories {
+            state.entry_at(directory.0, reply.index).map(CachedInode::count_change);
+        }
+        for (directory, name, after) in &self.names {
+            let Some(cached) = state.entry_at(directory.0, reply.index) else { continue };
+            let is = match (after, created) {
+                (NameAfter::New, Some(created)) => Some(Some(Ino(created.ino))),
+                (NameAfter::Is(ino), _) => Some(*ino),
+                _ => None,
+            };
+            match is {
+                Some(is) => drop(cached.names.insert(name.clone(), is)),
+                None => {
+                    cached.names.remove(name);
+                    cached.has_all_names = false;
+                }
+            }
+        }
+        // A new directory is empty.
+        if let (Some((.., NameAfter::New)), Some(created)) = (self.names.first(), created)
+            && is_directory(created.mode)
+            && let Some(cached) = state.entry_at(created.ino, reply.index)
+        {
+            cached.has_all_names = true;
+        }
+    }
+}
+
+impl Drop for MutationGuard {
+    fn drop(&mut self) {
+        let mut state = self.cache.state();
+        state.in_flight.remove(&self.number);
+        if self.returns_delegation {
+            state.returning.remove(&self.inos[0]);
+        }
+        if !self.has_reply {
+            state.reset();
+            state.in_doubt = state.last_mutation;
+            state.to_return.extend(self.returns_delegation.then(|| self.inos[0]));
+        }
+        for ino in &self.inos {
+            let remaining = state.mutating.get_mut(ino).map(|count| {
+                *count -= 1;
+                *count
+            });
+            if remaining == Some(0) {
+                state.mutating.remove(ino);
+            }
+        }
+        drop(state);
+        self.cache.changed.notify_waiters();
+    }
+}

@@ -1,0 +1,58 @@
+//! The crate's error type, and its mapping to and from Linux error numbers.
+
+use std::io;
+
+use curve_bucket::BucketError;
+use curve_client::{BlockError, MdsError};
+use thiserror::Error;
+
+/// Why an operation failed.
+#[derive(Debug, Error)]
+pub enum FsError {
+    /// The file system rejected the operation with this Linux errno.
+    #[error("refused: {}", std::io::Error::from_raw_os_error(*.0))]
+    Refused(i32),
+    #[error(transparent)]
+    Block(#[from] BlockError),
+    #[error(transparent)]
+    Bucket(#[from] BucketError),
+    #[error(transparent)]
+    Mds(#[from] MdsError),
+    #[error(
+        "acknowledged changes were lost: {names} creates, renames or removals, and writes to \
+         {files} files"
+    )]
+    Lost { names: u64, files: u64 },
+}
+
+impl FsError {
+    /// The closest Linux errno.
+    pub(crate) fn errno(&self) -> i32 {
+        match self {
+            Self::Refused(errno) => *errno,
+            Self::Block(BlockError::NoSpace) => libc::ENOSPC,
+            Self::Block(_) | Self::Bucket(_) | Self::Mds(_) | Self::Lost { .. } => libc::EIO,
+        }
+    }
+}
+
+/// The spool is the only local file that this crate uses.
+impl From<io::Error> for FsError {
+    fn from(error: io::Error) -> Self {
+        tracing::warn!(%error, "spool write failed");
+        Self::Refused(error.raw_os_error().unwrap_or(libc::EIO))
+    }
+}
+
+/// Turns the errno of a metaserver's reply into a result.
+pub fn check_errno<T>(errno: u32, reply: T) -> Result<T, FsError> {
+    match errno {
+        0 => Ok(reply),
+        errno => Err(FsError::Refused(errno as i32)),
+    }
+}
+
+/// The error for a reply or spool entry that lacks a required field or cannot be decoded.
+pub fn malformed() -> FsError {
+    FsError::Refused(libc::EIO)
+}

@@ -1,0 +1,212 @@
+//! Tracks the kernel's attribute and page caches, so that they can be invalidated.
+//!
+//! During a path walk the kernel asks again for the attributes of each component right after
+//! receiving them, so it is allowed to cache them very briefly. They are invalidated before any
+//! change becomes visible.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use curve_types::Ino;
+use parking_lot::{Mutex, MutexGuard};
+
+use crate::request::mount_of;
+
+/// The kernel rounds this up to its timer granularity, to 20 ms at most.
+const ATTRIBUTE_TTL: Duration = Duration::from_nanos(1);
+/// After this long, the kernel no longer uses granted attributes and may have evicted the inode.
+const RECENT_FOR: Duration = Duration::from_secs(1);
+/// With fewer references than this, old ones are not swept.
+const SWEEP_MIN: usize = 10_000;
+/// Files whose pages may stay cached from one open to the next. Beyond this, all are read again.
+const PAGE_CACHED_FILES_MAX: usize = 100_000;
+
+/// Invalidates an inode's attributes in the kernel, for one mount. Returns false once the mount is
+/// gone.
+pub type Invalidate = dyn Fn(Ino) -> bool + Send + Sync;
+
+/// Covers all mounts that share an attachment, keyed by mount number.
+#[derive(Default)]
+pub struct KernelCache(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    kernels: BTreeMap<u16, Arc<Invalidate>>,
+    /// Inodes that the kernel has referred to.
+    referenced: HashMap<(u16, Ino), Reference>,
+    /// The size of `referenced` at which old entries are swept next.
+    sweep_at: usize,
+    /// Each file's ctime when the kernel last dropped its pages. The cached pages are no older.
+    pages: HashMap<(u16, Ino), i64>,
+    /// The same by handle, until it is closed: the kernel drops the pages after the reply to
+    /// `open`, and may not have finished.
+    dropping: HashMap<u64, i64>,
+}
+
+struct Reference {
+    since: Instant,
+    is_granted: bool,
+}
+
+impl Reference {
+    fn is_recent(&self) -> bool {
+        self.since.elapsed() < RECENT_FOR
+    }
+}
+
+impl State {
+    fn invalidate(&mut self, inos: &[Ino]) {
+        let Self { kernels, referenced, .. } = self;
+        kernels.retain(|mount, callback| {
+            inos.iter().all(|ino| match referenced.get_mut(&(*mount, *ino)) {
+                Some(found) if found.is_granted && found.is_recent() => {
+                    found.is_granted = false;
+                    callback(*ino)
+                }
+                _ => true,
+            })
+        });
+    }
+}
+
+impl KernelCache {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock()
+    }
+
+    pub fn add_kernel(&self, mount: u16, callback: Arc<Invalidate>) {
+        self.state().kernels.insert(mount, callback);
+    }
+
+    /// Records that the kernel has referred to an inode by number. Only then can it receive an
+    /// invalidation; one that overtakes the first reply about the inode would be lost.
+    pub fn note_reference(&self, mount: u16, ino: Ino) {
+        let mut state = self.state();
+        if state.referenced.len() >= state.sweep_at.max(SWEEP_MIN) {
+            state.referenced.retain(|_, reference| reference.is_recent());
+            state.sweep_at = 2 * state.referenced.len();
+        }
+        let reference = state.referenced.entry((mount, ino));
+        reference.or_insert(Reference { since: Instant::now(), is_granted: false }).since =
+            Instant::now();
+    }
+
+    /// How long the kernel may cache the attributes that it is about to receive.
+    pub fn grant(&self, mount: u16, ino: Ino) -> Duration {
+        let mut state = self.state();
+        let has_kernel = state.kernels.contains_key(&mount);
+        match state
+            .referenced
+            .get_mut(&(mount, ino))
+            .filter(|reference| has_kernel && reference.is_recent())
+        {
+            Some(reference) => {
+                *reference = Reference { since: Instant::now(), is_granted: true };
+                ATTRIBUTE_TTL
+            }
+            None => Duration::ZERO,
+        }
+    }
+
+    /// On return, no mount's kernel cache has granted attributes of these inodes.
+    pub fn invalidate(&self, inos: &[Ino]) {
+        self.state().invalidate(inos);
+    }
+
+    /// Invalidates an inode in one mount, even if its attributes were not granted here.
+    pub fn invalidate_in(&self, mount: u16, ino: Ino) {
+        if let Some(callback) = self.state().kernels.get(&mount) {
+            callback(ino);
+        }
+    }
+
+    /// Whether the cached pages of a file that is being opened are still valid. If not, the kernel
+    /// drops them.
+    pub fn open(&self, handle: u64, ino: Ino, changed_ns: i64) -> bool {
+        let mut state = self.state();
+        let is_kept = state.pages.get(&(mount_of(handle), ino)) == Some(&changed_ns);
+        if !is_kept {
+            state.dropping.insert(handle, changed_ns);
+        }
+        is_kept
+    }
+
+    /// With `has_lost_writes`, the page cache may hold data that never reached the file.
+    pub fn close(&self, handle: u64, ino: Ino, has_lost_writes: bool) {
+        let State { pages, dropping, .. } = &mut *self.state();
+        if has_lost_writes || pages.len() >= PAGE_CACHED_FILES_MAX {
+            pages.clear();
+        }
+        if let Some(changed_ns) = dropping.remove(&handle).filter(|_| !has_lost_writes) {
+            pages.insert((mount_of(handle), ino), changed_ns);
+        }
+    }
+
+    pub fn invalidate_all(&self) {
+        let mut state = self.state();
+        let granted = state
+            .referenced
+            .iter()
+            .filter(|(_, reference)| reference.is_granted && reference.is_recent());
+        let granted: Vec<Ino> = granted.map(|((_, ino), _)| *ino).collect();
+        state.invalidate(&granted);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FILE: Ino = Ino(5);
+    const OTHER: Ino = Ino(6);
+
+    #[test]
+    fn pages_are_kept_only_once_stale_ones_are_known_to_be_dropped() {
+        let cache = KernelCache::default();
+        assert!(!cache.open(1, FILE, 10) && !cache.open(2, FILE, 10));
+        cache.close(1, FILE, false);
+        assert!(cache.open(3, FILE, 10) && !cache.open(4, FILE, 11));
+        cache.close(2, FILE, true);
+        assert!(!cache.open(5, FILE, 10));
+    }
+
+    /// A sweep on every insertion would make this take minutes.
+    #[test]
+    fn tracking_a_reference_takes_amortized_constant_time() {
+        let cache = KernelCache::default();
+        cache.add_kernel(0, Arc::new(|_| true));
+        (0..300_000).for_each(|ino| cache.note_reference(0, Ino(ino)));
+        assert_eq!(cache.grant(0, Ino(299_999)), ATTRIBUTE_TTL);
+    }
+
+    #[test]
+    fn granted_attributes_are_invalidated_in_every_mount() {
+        let (cache, invalidated) = (KernelCache::default(), Arc::new(Mutex::new(Vec::new())));
+        let take = || std::mem::take(&mut *invalidated.lock());
+        for mount in 0..2 {
+            let invalidated = invalidated.clone();
+            let callback = move |ino| {
+                invalidated.lock().push((mount, ino));
+                mount == 0
+            };
+            cache.add_kernel(mount, Arc::new(callback));
+        }
+        assert_eq!(cache.grant(0, FILE), Duration::ZERO, "it may not have the inode yet");
+        (0..3).for_each(|mount| cache.note_reference(mount, FILE));
+        assert_eq!(
+            [0, 1, 2].map(|mount| cache.grant(mount, FILE)),
+            [ATTRIBUTE_TTL, ATTRIBUTE_TTL, Duration::ZERO]
+        );
+        cache.invalidate(&[OTHER]);
+        assert_eq!(take(), []);
+        cache.invalidate(&[OTHER, FILE]);
+        assert_eq!(take(), [(0, FILE), (1, FILE)]);
+        cache.invalidate_all();
+        assert_eq!(take(), [], "they are already invalidated");
+        assert_eq!(cache.grant(0, FILE), ATTRIBUTE_TTL);
+        assert_eq!(cache.grant(1, FILE), Duration::ZERO, "the mount is gone");
+        cache.invalidate_all();
+        assert_eq!(take(), [(0, FILE)]);
+    }
+}

@@ -1,0 +1,83 @@
+//! Garbage collection in one partition: deletes orphans (inodes without a directory entry) that no
+//! mount has open, and blocks that no file references. Concurrent collectors are harmless.
+
+use std::time::Duration;
+
+use curve_types::Ino;
+use curve_wire::file::{ABANDONED_AFTER_S, BORROWED_MAX};
+use curve_wire::proto::{ForgetBlocks, Inos, QueryReply, mutation, query};
+use futures::TryStreamExt;
+
+use crate::blocks::BlockStore;
+use crate::error::FsError;
+use crate::metadata::{KEEPALIVE_PERIOD, MetadataSession, two_phase};
+use crate::request::Request;
+
+/// Within this time every live mount has reported its open orphans.
+const GRACE_PERIOD: Duration = Duration::from_secs(2 * KEEPALIVE_PERIOD.as_secs());
+/// Low enough not to disturb foreground I/O.
+const DELETE_CONCURRENCY: usize = 8;
+
+/// Resolves the intents of dead mounts, then deletes the orphans and blocks that are due.
+pub async fn collect(
+    session: &MetadataSession,
+    blocks: &BlockStore,
+    partition: u16,
+) -> Result<(), FsError> {
+    let resolved = two_phase::resolve_all(&session.files, partition, ABANDONED_AFTER_S).await;
+    let deleted = collect_orphans(session, partition).await;
+    // Continue after errors: the steps above can depend on another partition that is unavailable.
+    collect_blocks(session, blocks, partition).await.and(resolved).and(deleted)
+}
+
+async fn collect_orphans(session: &MetadataSession, partition: u16) -> Result<(), FsError> {
+    let target = Ino::new(partition, 0);
+    let (mut from, mut has_waited) = (0, false);
+    loop {
+        let orphans =
+            session.query(Request::INTERNAL, target, query::Kind::Unnamed(from)).await?.unnamed;
+        let Some(last) = orphans.last().map(|last| Ino(last.ino)) else { return Ok(()) };
+        let due: Vec<u64> =
+            orphans.into_iter().filter(|file| file.is_due).map(|file| file.ino).collect();
+        // Large files are deleted in several steps, so advance only when none on this page is due.
+        if due.is_empty() {
+            from = last.number() + 1;
+        } else if !std::mem::replace(&mut has_waited, true) {
+            // If the metaservers were down, mounts could not report their open orphans.
+            tokio::time::sleep(GRACE_PERIOD).await;
+        } else {
+            let delete = mutation::Kind::DeleteUnnamed(Inos { inos: due });
+            session.mutate(Request::INTERNAL, target, delete).await?;
+        }
+    }
+}
+
+async fn collect_blocks(
+    session: &MetadataSession,
+    store: &BlockStore,
+    partition: u16,
+) -> Result<(), FsError> {
+    let target = Ino::new(partition, 0);
+    let mut from = 0;
+    loop {
+        let QueryReply { mut blocks, borrowed_blocks, .. } =
+            session.query(Request::INTERNAL, target, query::Kind::Garbage(from)).await?;
+        // Releasing a block that another partition owns locks two records there.
+        blocks.truncate(BORROWED_MAX / 2);
+        let Some(last) = blocks.last() else { return Ok(()) };
+        from = last + 1;
+        let mut own = blocks.clone();
+        own.retain(|block| !borrowed_blocks.contains(block));
+        delete_blocks(store, own.into_iter()).await?;
+        let forget = mutation::Kind::ForgetBlocks(ForgetBlocks { blocks });
+        session.mutate(Request::INTERNAL, target, forget).await?;
+    }
+}
+
+pub async fn delete_blocks(
+    store: &BlockStore,
+    blocks: impl Iterator<Item = u64>,
+) -> Result<(), FsError> {
+    let all = futures::stream::iter(blocks.map(Ok));
+    all.try_for_each_concurrent(DELETE_CONCURRENCY, |block| store.delete(block)).await
+}

@@ -1,0 +1,144 @@
+//! Scans a whole file system for garbage. The metaservers track most of it and collect it in the
+//! background. The exception is an object whose upload completed after its block reservation had
+//! expired: no record refers to it, so only this scan finds it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use curve_types::Ino;
+use curve_wire::file::RESERVED_FOR;
+use curve_wire::proto::query::Kind;
+use curve_wire::proto::{ReadFile, UnnamedFile};
+use futures::{StreamExt, TryStreamExt, stream};
+
+use crate::blocks::{BLOCK_LEN_MAX, BlockStore};
+use crate::data_path::slice_end;
+use crate::error::FsError;
+use crate::inode::is_directory;
+use crate::metadata::MetadataSession;
+use crate::request::Request;
+
+/// Files whose slices are queried concurrently.
+const SCAN_CONCURRENCY: usize = 8;
+
+/// The result of a scan.
+#[derive(Debug)]
+pub struct Garbage {
+    /// Inodes without a directory entry, and whether each is due for deletion.
+    pub orphans: BTreeMap<u64, bool>,
+    /// Blocks that files no longer reference or never did, and whether each is due for deletion.
+    pub blocks: BTreeMap<u64, bool>,
+    /// Objects in the bucket that no record refers to: block number and size. All are due.
+    pub leaked: BTreeMap<u64, u64>,
+}
+
+pub async fn find_garbage(
+    session: &MetadataSession,
+    store: &BlockStore,
+) -> Result<Garbage, FsError> {
+    let orphans = list_orphans(session).await?.into_iter().map(|file| (file.ino, file.is_due));
+    let mut blocks = BTreeMap::new();
+    for partition in 0..session.placement.partition_count() {
+        for (query, is_due) in [(Kind::Waiting as fn(_) -> _, false), (Kind::Garbage, true)] {
+            let found = list_blocks(session, partition, query).await?;
+            blocks.extend(found.into_iter().map(|block| (block, is_due)));
+        }
+    }
+    Ok(Garbage { orphans: orphans.collect(), blocks, leaked: find_leaked(session, store).await? })
+}
+
+pub async fn list_orphans(session: &MetadataSession) -> Result<Vec<UnnamedFile>, FsError> {
+    let mut orphans = Vec::new();
+    for partition in 0..session.placement.partition_count() {
+        let (target, mut from) = (Ino::new(partition, 0), 0);
+        loop {
+            let page = session.query(Request::INTERNAL, target, Kind::Unnamed(from)).await?.unnamed;
+            let Some(last) = page.last() else { break };
+            from = Ino(last.ino).number() + 1;
+            orphans.extend(page);
+        }
+    }
+    Ok(orphans)
+}
+
+/// Mark and sweep, using about 12 bytes of memory per block.
+///
+/// A block number goes through these states: reserved, referenced by one part of one file, shared
+/// until its last reference is dropped, garbage, and forgotten. It can skip states but never goes
+/// back; compaction uses a new number, and renames have no effect. A scan of the states in this
+/// order therefore sees every number that is not forgotten, despite concurrent writes, copies,
+/// compactions, removals and late commits.
+///
+/// All those states are recorded in the partition that reserved the number, which had previously
+/// obtained it from the root's partition.
+async fn find_leaked(
+    session: &MetadataSession,
+    store: &BlockStore,
+) -> Result<BTreeMap<u64, u64>, FsError> {
+    // A pool cannot leak: chunkservers reject late writes from a fenced client.
+    let BlockStore::Bucket(bucket) = store else { return Ok(BTreeMap::new()) };
+    // Numbers from here on may be reserved during the scan.
+    let end = list_blocks(session, Ino::ROOT.partition(), Kind::Reserved).await?.pop().unwrap_or(0);
+    let mut live = BTreeSet::new();
+    // Count the partitions after reading `end`: one that is added later has no number below it.
+    for partition in 0..session.refresh_placement().await? {
+        live.extend(list_blocks(session, partition, Kind::Reserved).await?);
+        mark_file_blocks(session, partition, &mut live).await?;
+        live.extend(list_blocks(session, partition, Kind::Shared).await?);
+        live.extend(list_blocks(session, partition, Kind::Waiting).await?);
+    }
+    let is_live = |block| block >= end || live.contains(&block);
+    // A second safeguard, as deletion is irreversible: no upload that can still commit is this old.
+    let age = RESERVED_FOR * 2;
+    // List the bucket last, because other collectors delete objects during the scan.
+    bucket.request(|bucket| async move { bucket.left_over(age, is_live).await }).await
+}
+
+async fn mark_file_blocks(
+    session: &MetadataSession,
+    partition: u16,
+    live: &mut BTreeSet<u64>,
+) -> Result<(), FsError> {
+    let (target, mut from) = (Ino::new(partition, 0), 0);
+    loop {
+        let page = session.query(Request::INTERNAL, target, Kind::Inodes(from)).await?.inodes;
+        let Some(last) = page.last() else { return Ok(()) };
+        from = last.ino + 1;
+        let files = page.iter().filter(|inode| !is_directory(inode.mode));
+        let scans = stream::iter(files.map(|inode| blocks_of_file(session, Ino(inode.ino))));
+        let mut scans = scans.buffer_unordered(SCAN_CONCURRENCY);
+        while let Some(blocks) = scans.try_next().await? {
+            live.extend(blocks);
+        }
+    }
+}
+
+async fn blocks_of_file(session: &MetadataSession, ino: Ino) -> Result<Vec<u64>, FsError> {
+    let (mut blocks, mut at) = (Vec::new(), 0);
+    loop {
+        let rest = Kind::Read(ReadFile { ino: ino.0, at, len: u64::MAX - at });
+        let slices = match session.query(Request::INTERNAL, ino, rest).await {
+            // The file was deleted during the scan.
+            Err(FsError::Refused(libc::ESTALE)) => return Ok(blocks),
+            reply => reply?.slices,
+        };
+        let Some(last) = slices.last() else { return Ok(blocks) };
+        at = slice_end(last).next_multiple_of(BLOCK_LEN_MAX);
+        blocks.extend(slices.into_iter().map(|slice| slice.block));
+    }
+}
+
+/// All pages of a query for block numbers. `query` takes the number to start from.
+async fn list_blocks(
+    session: &MetadataSession,
+    partition: u16,
+    query: fn(u64) -> Kind,
+) -> Result<Vec<u64>, FsError> {
+    let (mut blocks, mut from) = (Vec::new(), 0);
+    loop {
+        let page =
+            session.query(Request::INTERNAL, Ino::new(partition, 0), query(from)).await?.blocks;
+        let Some(last) = page.last() else { return Ok(blocks) };
+        from = last + 1;
+        blocks.extend(page);
+    }
+}

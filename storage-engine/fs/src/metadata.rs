@@ -1,0 +1,23 @@
+//! The metadata layer: all communication with the metaservers. It knows nothing of open files or
+//! file data.
+//!
+//! `session` routes queries and mutations to partitions, using `batch`, `placement`, `two_phase`
+//! and `writeback`. On top of it are `tree` and `quota`, then `delegation`, `lease` and
+//! `lifecycle`. `client` is the public interface for callers that do not mount.
+
+mod batch;
+mod client;
+pub mod delegation;
+pub mod lease;
+pub mod lifecycle;
+mod placement;
+pub mod quota;
+mod session;
+pub mod tree;
+pub mod two_phase;
+pub mod writeback;
+
+pub use self::client::MetadataClient;
+pub use self::lifecycle::KEEPALIVE_PERIOD;
+pub use self::quota::Space;
+pub use self::session::{MetadataSession, Partition, PriorReplies};

@@ -1,0 +1,92 @@
+//! Acquires and returns directory delegations. A delegation lets a mount change names locally and
+//! write them back later. It is returned when it is unused or another mount recalls it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use curve_types::Ino;
+use curve_wire::file::TOGETHER_MAX;
+use curve_wire::proto::{ListDirectory, mutation::Kind};
+use tokio::time::timeout;
+
+use super::session::{MetadataSession, Partition};
+use super::tree;
+use crate::error::FsError;
+use crate::request::Request;
+
+/// Several times as long as it takes to acquire a delegation and list the directory.
+const ACQUIRE_WAIT: Duration = Duration::from_millis(100);
+
+/// Call after a synchronous name change. Requests a delegation if this mount appears to be the only
+/// one that changes the directory.
+///
+/// While the caller waits, the kernel starts no other mutation in the directory, which would make
+/// the reply stale. The wait is short: the caller's own mutation has committed, and the partition
+/// keeps that reply for a successor only for a limited time.
+pub async fn acquire_if_useful(session: &Arc<MetadataSession>, request: Request, directory: Ino) {
+    if !session.cache(directory).should_request_delegation(directory) {
+        return;
+    }
+    let this = session.clone();
+    let acquiring = session.tasks.spawn(async move {
+        if this.are_leases_stopped() {
+            return;
+        }
+        // If it is denied, mutations simply stay synchronous.
+        let _ = transfer(&this, request, &[directory], Kind::Delegate).await;
+        if this.cache(directory).lacks_names(directory) {
+            let (ino, count_max) = (directory.0, u32::MAX);
+            let all = ListDirectory { ino, cookie: 0, count_max, with_attributes: false };
+            let _ = tree::list(&this, request, all).await;
+        }
+    });
+    let _ = timeout(ACQUIRE_WAIT, acquiring).await;
+}
+
+pub async fn return_unused(session: &MetadataSession, partition: u16) -> Result<(), FsError> {
+    loop {
+        match &session.partition(partition).cache.unused_delegations(TOGETHER_MAX)[..] {
+            [] => return Ok(()),
+            unused => return_all(session, unused).await?,
+        }
+    }
+}
+
+/// Returns the delegations of directories, which must all be in one partition.
+pub async fn return_all(session: &MetadataSession, directories: &[Ino]) -> Result<(), FsError> {
+    for chunk in directories.chunks(TOGETHER_MAX) {
+        transfer(session, Request::INTERNAL, chunk, Kind::GiveBack).await.inspect_err(|error| {
+            let (partition, count) = (chunk[0].partition(), chunk.len());
+            tracing::warn!(%error, partition, count, "failed to return directory delegations");
+        })?;
+    }
+    Ok(())
+}
+
+/// Acquires or returns delegations, depending on `kind`.
+async fn transfer(
+    session: &MetadataSession,
+    request: Request,
+    directories: &[Ino],
+    kind: fn(u64) -> Kind,
+) -> Result<(), FsError> {
+    let partition = directories.first().map_or(0, |directory| directory.partition());
+    let Partition { writeback, cache, .. } = session.partition(partition);
+    let begin = |directory: &Ino| cache.begin_mutation(*directory, &kind(directory.0));
+    let guards: Vec<_> = directories.iter().map(begin).collect();
+    // The guards keep further mutations in these directories out of the write-back queue.
+    writeback.flush(directories).await?;
+    let lease = cache.lease();
+    let mutations = directories.iter().map(|directory| kind(directory.0).into()).collect();
+    let replies = session.files.change_all(partition, lease, mutations).await?;
+    for (guard, reply) in guards.into_iter().zip(&replies) {
+        guard.complete(lease, reply);
+    }
+    for (directory, reply) in directories.iter().zip(replies) {
+        // A recall is delivered only once, so retry a return that an intent has blocked.
+        if let (Kind::GiveBack(_), 1..) = (kind(directory.0), reply.held_by) {
+            session.mutate(request, *directory, kind(directory.0)).await?;
+        }
+    }
+    Ok(())
+}

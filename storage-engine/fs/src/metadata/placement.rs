@@ -1,0 +1,50 @@
+//! The file system as the MDS last described it, and the choice of a partition for new directories.
+
+use curve_types::SessionId;
+use curve_wire::proto;
+use parking_lot::Mutex;
+
+use crate::attachment::partition_count;
+
+pub struct Placement(Mutex<State>);
+
+struct State {
+    info: proto::FileSystem,
+    /// Round-robin position among the partitions that accept new directories.
+    cursor: usize,
+}
+
+impl Placement {
+    pub fn new(info: &proto::FileSystem, session: SessionId) -> Self {
+        // Many sessions create a single directory, so the start must be spread evenly. Session ids
+        // can grow by any stride, hence the hash.
+        let cursor = (session.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48) as usize;
+        Self(Mutex::new(State { info: info.clone(), cursor }))
+    }
+
+    pub fn update(&self, info: proto::FileSystem) {
+        self.0.lock().info = info;
+    }
+
+    pub fn partition_count(&self) -> u16 {
+        partition_count(&self.0.lock().info)
+    }
+
+    /// The partition for a new directory, should the metaserver not keep it with its parent.
+    pub fn next_partition(&self) -> Option<u32> {
+        let mut state = self.0.lock();
+        state.cursor += 1;
+        let open = &state.info.open_partitions;
+        Some(open[state.cursor.checked_rem(open.len())?])
+    }
+
+    /// Whether there is space for optional rewrites, which store blocks twice for some minutes.
+    pub fn has_spare_capacity(&self) -> bool {
+        let info = &self.0.lock().info;
+        info.used <= info.capacity / 4 * 3
+    }
+
+    pub fn default_mount_options(&self) -> Vec<String> {
+        self.0.lock().info.mount_defaults.clone().unwrap_or_default().options
+    }
+}

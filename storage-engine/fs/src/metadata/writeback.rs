@@ -1,0 +1,213 @@
+//! The write-back queue of a partition. In a delegated directory a mount creates, renames and
+//! removes files locally and acknowledges them at once. The mutations are sent to the metaserver
+//! asynchronously and in order; `fsync` and operations that depend on them wait for them.
+
+use std::collections::{HashMap, VecDeque};
+use std::io;
+use std::time::Duration;
+
+use curve_client::{BlockError, Files};
+use curve_types::Ino;
+use curve_wire::file::TOGETHER_MAX;
+use curve_wire::proto::{Mutation, MutationReply, mutation::Kind};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+
+use super::two_phase::ConflictRetry;
+use crate::cache::ANY;
+use crate::error::FsError;
+use crate::spool::Spooled;
+use crate::tasks::wait_until;
+
+/// With this many mutations queued, further ones are sent synchronously.
+const QUEUED_MAX: usize = 1024;
+/// How long a mutation without a waiter is delayed to fill a batch. Every command is replicated
+/// and synced, however few mutations it has.
+const LINGER: Duration = Duration::from_millis(20);
+/// After this long a waiter gets an error, as for any request that metaservers do not answer.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Mutations that this mount has acknowledged and one partition has not yet committed.
+pub struct WritebackQueue {
+    state: Mutex<State>,
+    /// Notified when `State::flushed` advances.
+    flushed: Notify,
+    /// Notified when the flusher should stop lingering.
+    expedited: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    queued: VecDeque<(Mutation, Spooled)>,
+    /// Sequence number of the last mutation queued.
+    last: u64,
+    /// Sequence number up to which all mutations have been committed or lost.
+    flushed: u64,
+    /// The highest sequence number that has a waiter.
+    awaited: u64,
+    /// Sequence number of the last unflushed mutation of each inode, or in each directory.
+    last_by_inode: HashMap<Ino, u64>,
+    has_flusher: bool,
+}
+
+/// Whether a mutation read from a spool is one that a mount can have queued.
+pub fn is_valid(mutation: &Mutation) -> bool {
+    parent(mutation).is_some() && mutation.done.is_some()
+}
+
+/// The directory of a mutation, if its kind supports write-back.
+fn parent(mutation: &Mutation) -> Option<u64> {
+    match &mutation.kind {
+        Some(Kind::Make(args)) => Some(args.parent),
+        Some(Kind::Rename(args)) => Some(args.parent),
+        Some(Kind::Unlink(args) | Kind::Rmdir(args)) => Some(args.parent),
+        _ => None,
+    }
+}
+
+/// The directory and the inode that a queued mutation affects.
+pub fn affected(mutation: &Mutation) -> [Ino; 2] {
+    let parent = parent(mutation).expect("only creates, renames and removals are written back");
+    [parent, mutation.done.unwrap_or_default().ino].map(Ino)
+}
+
+impl WritebackQueue {
+    /// Sequence numbers start above those of all earlier incarnations of the session.
+    pub fn new(incarnation: u64) -> Self {
+        let last = incarnation << 32;
+        let state = State { last, flushed: last, ..State::default() };
+        Self { state: Mutex::new(state), flushed: Notify::new(), expedited: Notify::new() }
+    }
+
+    pub fn has_unflushed(&self) -> bool {
+        let state = self.state.lock();
+        state.flushed < state.last
+    }
+
+    pub fn has_room(&self) -> bool {
+        self.state.lock().queued.len() < QUEUED_MAX
+    }
+
+    /// Sequence number of the last unflushed mutation that affects an inode.
+    pub fn last_unflushed(&self, ino: Ino) -> Option<u64> {
+        self.state.lock().last_by_inode.get(&ino).copied()
+    }
+
+    /// Queues the mutation that `spool` builds and spools for the next sequence number, and calls
+    /// `start_flusher` if no flusher is running. Both run under the queue's lock.
+    pub fn push(
+        &self,
+        spool: impl FnOnce(u64) -> io::Result<(Mutation, Spooled)>,
+        start_flusher: impl FnOnce(),
+    ) -> io::Result<()> {
+        let mut state = self.state.lock();
+        let number = state.last + 1;
+        let (mutation, spooled) = spool(number)?;
+        state.last = number;
+        state.last_by_inode.extend(affected(&mutation).map(|ino| (ino, number)));
+        state.queued.push_back((mutation, spooled));
+        if state.queued.len() == TOGETHER_MAX {
+            self.expedited.notify_waiters();
+        }
+        if !std::mem::replace(&mut state.has_flusher, true) {
+            start_flusher();
+        }
+        Ok(())
+    }
+
+    /// Has the mutations queued so far for these inodes and directories sent without lingering.
+    /// Returns the sequence number of the last of them.
+    pub fn expedite(&self, inos: &[Ino]) -> u64 {
+        let mut state = self.state.lock();
+        let last = inos.iter().filter_map(|ino| state.last_by_inode.get(ino)).max();
+        let last = if inos.contains(&ANY) { state.last } else { last.copied().unwrap_or(0) };
+        if last > state.awaited {
+            state.awaited = last;
+            self.expedited.notify_waiters();
+        }
+        last
+    }
+
+    /// Like [`Self::expedite`], and waits until the mutations have been committed or lost.
+    pub async fn flush(&self, inos: &[Ino]) -> Result<(), FsError> {
+        let last = self.expedite(inos);
+        let waiting = wait_until(&self.flushed, || self.state.lock().flushed >= last);
+        timeout(FLUSH_TIMEOUT, waiting).await.map_err(|_| {
+            let last = "timed out waiting for metadata write-back".to_owned();
+            BlockError::Unavailable { last }.into()
+        })
+    }
+
+    /// The next batch for the flusher. On `None` the queue is empty and the flusher must exit.
+    pub async fn next_batch(&self) -> Option<Vec<(Mutation, Spooled)>> {
+        let is_ready = || {
+            let state = self.state.lock();
+            state.awaited > state.flushed || !(1..TOGETHER_MAX).contains(&state.queued.len())
+        };
+        let _ = timeout(LINGER, wait_until(&self.expedited, is_ready)).await;
+        let mut state = self.state.lock();
+        let count = state.queued.len().min(TOGETHER_MAX);
+        state.has_flusher = count > 0;
+        (count > 0).then(|| state.queued.drain(..count).collect())
+    }
+
+    pub fn mark_flushed(&self, count: usize) {
+        let mut state = self.state.lock();
+        state.flushed += count as u64;
+        let flushed = state.flushed;
+        state.last_by_inode.retain(|_, last| *last > flushed);
+        drop(state);
+        self.flushed.notify_waiters();
+    }
+}
+
+/// Sends acknowledged mutations to their partition, retrying for as long as it is unavailable.
+/// Returns one reply for each; after a permanent failure the remaining ones get `EIO`.
+pub async fn send(files: &Files, mutations: &[Mutation], lease: u64) -> Vec<MutationReply> {
+    let partition = mutations.first().map_or(0, |mutation| affected(mutation)[0].partition());
+    let mut replies = Vec::with_capacity(mutations.len());
+    while let Err(error) = send_remaining(files, partition, mutations, lease, &mut replies).await {
+        let is_unavailable = matches!(error, FsError::Block(BlockError::Unavailable { .. }));
+        if !is_unavailable || files.is_ended() {
+            tracing::warn!(%error, partition, "metadata write-back failed");
+            let lost = MutationReply { errno: libc::EIO as u32, ..MutationReply::default() };
+            replies.resize(mutations.len(), lost);
+            break;
+        }
+        sleep(RETRY_DELAY).await;
+    }
+    replies
+}
+
+/// Sends the mutations that have no reply yet.
+async fn send_remaining(
+    files: &Files,
+    partition: u16,
+    mutations: &[Mutation],
+    lease: u64,
+    replies: &mut Vec<MutationReply>,
+) -> Result<(), FsError> {
+    let mut retry = ConflictRetry::default();
+    while replies.len() < mutations.len() {
+        let remaining = mutations[replies.len()..].to_vec();
+        let received = files.change_all(partition, lease, remaining).await?;
+        for reply in received {
+            if reply.is_put_off() {
+                // If the directory is delegated to another mount, this one was unresponsive for so
+                // long that its delegation was revoked.
+                retry.wait(files, partition, reply.delegated, reply.held_by).await?;
+                break;
+            }
+            replies.push(reply);
+        }
+    }
+    Ok(())
+}
+
+/// Logs an acknowledged mutation that was not committed.
+pub fn log_lost(mutation: &Mutation, reply: &MutationReply) {
+    let error = io::Error::from_raw_os_error(reply.errno as i32);
+    tracing::warn!(?mutation, %error, "an acknowledged create, rename or removal is lost");
+}

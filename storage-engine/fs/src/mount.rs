@@ -1,0 +1,429 @@
+//! A mounted file system. [`FileSystem`] is the interface for the FUSE server; it only sequences
+//! attach and detach, and forwards everything else to the component that owns the state.
+//!
+//! From the top, each importing only from later lines:
+//!
+//! * `shared`: builds the components and runs their periodic tasks.
+//! * `resume`: recovers the state of a previous process from its spool.
+//! * `namespace` (names and attributes) and `locks` (`flock` and `fcntl`).
+//! * `file_io` (reads and write-back of data), `name_writeback` and `atime`.
+//! * `open_files`, then `write_buffer` and `uncommitted`.
+
+mod atime;
+mod file_io;
+mod locks;
+mod name_writeback;
+mod namespace;
+mod open_files;
+mod resume;
+mod shared;
+mod uncommitted;
+mod write_buffer;
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use curve_bucket::DiskCache;
+use curve_client::{BlockError, MdsClient, VolumeBy};
+use curve_types::Ino;
+use curve_wire::proto::{
+    self, AllocateFile, CopyRange, DirectoryEntry, FileAttributes, LinkFile, ListDirectory,
+    LockFile, MakeFile, RenameFile, SetAttributes, SetXattr,
+};
+use futures::future::join_all;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use self::resume::InitialState;
+use self::shared::Shared;
+use crate::attachment::{Attachment, Sessions};
+use crate::error::FsError;
+use crate::kernel_cache::Invalidate;
+use crate::memory::RequestMemory;
+use crate::metadata::lifecycle::{self, DETACH_STEP_TIMEOUT};
+use crate::metadata::{Space, lease, quota, tree};
+use crate::request::{Request, request_id};
+
+/// A handle to an attached file system, which several kernel mounts can share. Cheap to clone.
+#[derive(Clone)]
+pub struct FileSystem {
+    shared: Arc<Shared>,
+    /// The kernel request that this handle serves; see [`Self::asked`].
+    request: Request,
+}
+
+/// Attaching, detaching and handing over to another process.
+impl FileSystem {
+    /// Fences any earlier attachment by the same `node`.
+    pub async fn attach(
+        mds: &MdsClient,
+        by: impl Into<VolumeBy>,
+        node: &str,
+    ) -> Result<Self, FsError> {
+        Self::attach_found(mds, &mds.get_file_system(by).await?, node).await
+    }
+
+    /// Like [`Self::attach`], given the MDS's description. The memory limit is taken from its mount
+    /// defaults.
+    pub async fn attach_found(
+        mds: &MdsClient,
+        info: &proto::FileSystem,
+        node: &str,
+    ) -> Result<Self, FsError> {
+        let state = InitialState::empty()?;
+        Ok(Self::start(Attachment::open(mds, info, node).await?, info, state))
+    }
+
+    /// Takes over the attachment of a process that has exited or crashed.
+    pub async fn resume(
+        mds: &MdsClient,
+        sessions: &Sessions,
+        spool: Arc<File>,
+    ) -> Result<Self, FsError> {
+        let info = mds.get_file_system(sessions.file_system()).await?;
+        let (attachment, replies) = Attachment::resume(mds, &info, sessions).await?;
+        let state = InitialState::recover(&attachment.files, &info, spool, replies).await?;
+        Ok(Self::start(attachment, &info, state))
+    }
+
+    fn start(attachment: Attachment, info: &proto::FileSystem, state: InitialState) -> Self {
+        Self { shared: Shared::start(attachment, info, state), request: Request::INTERNAL }
+    }
+
+    /// A handle that serves one kernel request. `number` is the kernel's id for it within `mount`,
+    /// and `is_resent` says that a previous process may have received it. If that process executed
+    /// the request, its result is returned instead of executing it again.
+    pub fn asked(&self, mount: u16, number: u64, is_resent: bool) -> Self {
+        let request = Request { id: request_id(mount, number), is_resent };
+        Self { shared: self.shared.clone(), request }
+    }
+
+    /// The sessions with which the next process can resume this attachment.
+    pub fn sessions(&self) -> Sessions {
+        self.shared.attachment.sessions().next()
+    }
+
+    /// The spool. Uncommitted changes survive for as long as any process has it open.
+    pub fn spool(&self) -> Arc<File> {
+        self.shared.uncommitted.spool.descriptor()
+    }
+
+    /// Counts a spool's uncommitted writes and name changes. Fails if this build cannot read every
+    /// entry. Changes nothing.
+    pub fn uncommitted_in(spool: &File) -> std::io::Result<usize> {
+        resume::count_uncommitted(spool)
+    }
+
+    /// Fails if this process has lost an acknowledged change.
+    pub fn check_losses(&self) -> Result<(), FsError> {
+        self.shared.uncommitted.check_losses()
+    }
+
+    /// Caches reads from the bucket on a local disk. Returns false if the data is in a pool.
+    pub fn use_disk_cache(&self, cache: Arc<DiskCache>) -> bool {
+        self.shared.attachment.blocks.use_cache(cache)
+    }
+
+    /// The file system's default mount options, as last fetched from the MDS.
+    pub fn mount_options(&self) -> Vec<String> {
+        self.shared.session.placement.default_mount_options()
+    }
+
+    /// The memory budget for in-flight requests, which all mounts of the attachment share.
+    pub fn request_memory(&self) -> RequestMemory {
+        self.shared.session.memory.requests.clone()
+    }
+
+    /// Resolves with the cause once the attachment has failed permanently.
+    pub async fn ended(&self) -> BlockError {
+        self.shared.attachment.ended().await
+    }
+
+    /// Whether the attachment has failed permanently.
+    pub fn is_ended(&self) -> bool {
+        self.shared.attachment.is_ended()
+    }
+
+    /// Commits all name changes, and the buffered writes to files that one mount has open.
+    pub async fn sync_mount(&self, mount: u16) -> Result<(), FsError> {
+        self.shared.session.flush_writeback().await?;
+        let handles = self.shared.open_files.handles(|owner| owner == mount);
+        let inos: BTreeSet<Ino> = handles.into_iter().map(|(_, ino)| ino).collect();
+        for ino in inos {
+            self.settle(ino).await;
+        }
+        Ok(())
+    }
+
+    /// Closes the handles of all mounts except these, which are the ones that were resumed.
+    pub async fn close_all_but(&self, mounts: &[u16]) -> Result<(), FsError> {
+        for (handle, ino) in self.shared.open_files.handles(|owner| !mounts.contains(&owner)) {
+            self.settle(ino).await;
+            // Failed unlocks are retried in the background.
+            let _ = self.release_description(handle).await;
+            self.close_file(handle).await?;
+        }
+        Ok(())
+    }
+
+    /// Releases all leases permanently, so that other mounts need not wait for the next process.
+    pub async fn end_last_lease(&self) {
+        lease::release_all(&self.shared.session).await;
+    }
+
+    /// Commits all buffered changes and ends the attachment. Fails if an acknowledged change was
+    /// lost, now or earlier.
+    pub async fn detach(&self) -> Result<(), FsError> {
+        let Shared { attachment, session, uncommitted, io, atime, .. } = &*self.shared;
+        uncommitted.begin_detach();
+        let names_flushed = session.flush_writeback().await;
+        if names_flushed.is_err() {
+            // Otherwise write-back would retry forever, and each file below would wait for it.
+            session.files.fence();
+        }
+        let data_flushed = io.flush_all(self.request).await;
+        let atimes = session.used_partitions().map(|partition| atime.flush(session, partition));
+        let _ = timeout(DETACH_STEP_TIMEOUT, join_all(atimes)).await;
+        lifecycle::close(session).await;
+        attachment.close().await;
+        uncommitted.check_losses().and(data_flushed).and(names_flushed)
+    }
+}
+
+/// The kernel's attribute and page caches.
+impl FileSystem {
+    /// Registers the callback that invalidates attributes in the kernel cache of one mount.
+    pub fn add_kernel(&self, mount: u16, invalidate: Arc<Invalidate>) {
+        self.shared.session.kernel_cache.add_kernel(mount, invalidate);
+    }
+
+    /// Records that the kernel has referred to an inode by number, so it can receive invalidations.
+    pub fn hold(&self, ino: Ino) {
+        self.shared.session.kernel_cache.note_reference(self.request.mount(), ino);
+    }
+
+    /// How long the kernel may cache the attributes that it is about to receive.
+    pub fn lend(&self, attributes: &FileAttributes) -> Duration {
+        let cache = self.shared.session.cache(Ino(attributes.ino));
+        cache.grant_to_kernel(self.request.mount(), attributes)
+    }
+
+    /// Invalidates an inode's attributes in the kernel, whatever their timeout.
+    pub fn recall(&self, ino: Ino) {
+        self.shared.session.kernel_cache.invalidate_in(self.request.mount(), ino);
+    }
+
+    /// Whether the kernel may keep the cached pages of a file that it is opening, because the file
+    /// is unchanged since it last dropped them. Otherwise it must drop them now.
+    pub async fn may_keep_pages(&self, ino: Ino) -> Result<bool, FsError> {
+        let changed_ns = self.attributes(ino).await?.changed_ns;
+        let kernel_cache = &self.shared.session.kernel_cache;
+        Ok(self.failure(ino).is_none() && kernel_cache.open(self.request.id, ino, changed_ns))
+    }
+}
+
+/// Names and attributes.
+impl FileSystem {
+    /// An inode's attributes, including the effects of this mount's buffered writes and reads.
+    pub async fn attributes(&self, ino: Ino) -> Result<FileAttributes, FsError> {
+        self.shared.namespace.attributes(self.request, ino).await
+    }
+
+    pub async fn look_up(&self, parent: Ino, name: Bytes) -> Result<FileAttributes, FsError> {
+        self.shared.namespace.look_up(self.request, parent, name).await
+    }
+
+    /// The directory at a path from the root. Symbolic links are not followed.
+    pub async fn directory(&self, path: &str) -> Result<Ino, FsError> {
+        tree::resolve_directory(path, |parent, name| self.look_up(parent, name)).await
+    }
+
+    /// The entries after `cookie`, which is 0 at the start. `count` is how many the caller has room
+    /// for; more may be returned.
+    pub async fn list(
+        &self,
+        ino: Ino,
+        cookie: u64,
+        count: u32,
+        with_attributes: bool,
+    ) -> Result<Vec<DirectoryEntry>, FsError> {
+        let args = ListDirectory { ino: ino.0, cookie, count_max: count, with_attributes };
+        self.shared.namespace.list(self.request, args).await
+    }
+
+    pub async fn make(&self, args: MakeFile) -> Result<FileAttributes, FsError> {
+        self.shared.namespace.make(self.request, args).await
+    }
+
+    pub async fn unlink(&self, parent: Ino, name: Bytes) -> Result<(), FsError> {
+        self.shared.namespace.remove(self.request, parent, name, false).await
+    }
+
+    pub async fn rmdir(&self, parent: Ino, name: Bytes) -> Result<(), FsError> {
+        self.shared.namespace.remove(self.request, parent, name, true).await
+    }
+
+    pub async fn rename(&self, args: RenameFile) -> Result<(), FsError> {
+        self.shared.namespace.rename(self.request, args).await
+    }
+
+    pub async fn link(&self, args: LinkFile) -> Result<FileAttributes, FsError> {
+        self.shared.namespace.link(self.request, args).await
+    }
+
+    pub async fn set_attributes(&self, args: SetAttributes) -> Result<FileAttributes, FsError> {
+        self.shared.namespace.set_attributes(self.request, args).await
+    }
+
+    /// Records a read of an inode, with `strictatime` or else `relatime` semantics.
+    pub async fn note_access(&self, ino: Ino, is_strict: bool) {
+        self.shared.namespace.note_access(self.request, ino, is_strict).await;
+    }
+
+    /// The target of a symbolic link.
+    pub async fn target(&self, ino: Ino) -> Result<Bytes, FsError> {
+        self.shared.namespace.link_target(self.request, ino).await
+    }
+
+    pub async fn xattr(&self, ino: Ino, name: Bytes) -> Result<Bytes, FsError> {
+        self.shared.namespace.xattr(self.request, ino, name).await
+    }
+
+    pub async fn xattr_names(&self, ino: Ino) -> Result<Vec<Bytes>, FsError> {
+        self.shared.namespace.xattr_names(self.request, ino).await
+    }
+
+    pub async fn set_xattr(&self, args: SetXattr) -> Result<(), FsError> {
+        self.shared.namespace.set_xattr(self.request, args).await
+    }
+
+    pub async fn remove_xattr(&self, ino: Ino, name: Bytes) -> Result<(), FsError> {
+        self.shared.namespace.remove_xattr(self.request, ino, name).await
+    }
+
+    /// The space at an inode, limited by its enclosing quotas and by the file system's capacity.
+    pub async fn space(&self, ino: Ino) -> Result<Space, FsError> {
+        quota::space(&self.shared.session, self.request, ino).await
+    }
+}
+
+/// Open files and their data.
+impl FileSystem {
+    /// Opens a file or a directory and returns the handle.
+    pub fn open_file(&self, ino: Ino) -> Result<u64, FsError> {
+        // Starts the partition's periodic tasks, which report open files to it.
+        self.shared.session.partition(ino.partition());
+        self.shared.open_files.open(self.request.id, ino)?;
+        Ok(self.request.id)
+    }
+
+    /// Closing a file's last handle discards its buffered writes: call [`Self::flush`] first.
+    pub async fn close_file(&self, handle: u64) -> Result<(), FsError> {
+        self.shared.open_files.close(handle).await
+    }
+
+    /// Reads up to `len` bytes; fewer at the end of the file.
+    pub async fn read(&self, ino: Ino, at: u64, len: u32) -> Result<Bytes, FsError> {
+        self.shared.io.read(self.request, ino, at, len).await
+    }
+
+    /// Buffers a write to an open file.
+    pub async fn write(&self, ino: Ino, at: u64, data: &[u8]) -> Result<(), FsError> {
+        self.shared.io.write(self.request, ino, at, data).await
+    }
+
+    /// Buffers an append to an open file. It cannot overwrite concurrent appends by other mounts.
+    pub async fn append(&self, ino: Ino, data: &[u8]) -> Result<(), FsError> {
+        self.shared.io.append(self.request, ino, data).await
+    }
+
+    /// Commits a file's buffered writes. The next [`Self::flush`] reports a failure.
+    pub async fn settle(&self, ino: Ino) {
+        self.shared.io.write_back(self.request, ino).await;
+    }
+
+    /// Commits a file's buffered writes. Fails only if these writes fail, not for earlier losses.
+    pub async fn write_out(&self, ino: Ino) -> Result<(), FsError> {
+        self.shared.io.try_write_back(self.request, ino).await
+    }
+
+    /// Commits a file's buffered writes. Fails if any write since the file was opened is lost.
+    pub async fn flush(&self, ino: Ino) -> Result<(), FsError> {
+        self.shared.io.flush(self.request, ino).await
+    }
+
+    /// `fsync`: like [`Self::flush`], after committing the name changes of the file or directory.
+    pub async fn sync(&self, ino: Ino) -> Result<(), FsError> {
+        self.shared.session.writeback(ino).flush(&[ino]).await?;
+        self.flush(ino).await
+    }
+
+    /// The errno of the latest write-back failure since the file was opened.
+    pub fn failure(&self, ino: Ino) -> Option<i32> {
+        self.shared.open_files.get(ino).and_then(|file| file.failure())
+    }
+
+    /// `SEEK_DATA` or `SEEK_HOLE`. The end of the file counts as a hole.
+    pub async fn seek(&self, ino: Ino, from: u64, wants_data: bool) -> Result<u64, FsError> {
+        self.shared.io.seek(self.request, ino, from, wants_data).await
+    }
+
+    /// Copies a range, or a prefix of a long one, by sharing its blocks. Returns the number of
+    /// bytes copied. After 0 the caller must fall back to reading and writing.
+    pub async fn copy_range(&self, args: CopyRange) -> Result<u64, FsError> {
+        self.shared.io.copy_range(self.request, args).await
+    }
+
+    pub async fn allocate(&self, args: AllocateFile) -> Result<(), FsError> {
+        self.shared.io.allocate(self.request, args).await
+    }
+}
+
+/// File locks.
+impl FileSystem {
+    /// Call before a lock is requested through a handle.
+    ///
+    /// The kernel reports when a process closes a handle, but not which lock owner belongs to an
+    /// open file description (`F_OFD_SETLK`), and both kinds of owner look alike. So the owners
+    /// that remain when a handle is released are taken to be of the second kind.
+    pub fn note_locker(&self, handle: u64, lock: &LockFile) -> Result<(), FsError> {
+        self.shared.locks.register_owner(handle, lock)
+    }
+
+    /// Takes or releases a lock. Fails with `EAGAIN` on a conflict.
+    pub async fn lock(&self, lock: LockFile) -> Result<(), FsError> {
+        self.shared.locks.set(self.request, lock).await
+    }
+
+    /// Takes a lock as soon as it is free.
+    pub async fn wait_for_lock(
+        &self,
+        lock: LockFile,
+        interrupted: &CancellationToken,
+    ) -> Result<(), FsError> {
+        self.shared.locks.set_blocking(self.request, lock, interrupted).await
+    }
+
+    /// A lock that conflicts with this one, if there is any.
+    pub async fn find_lock(&self, lock: LockFile) -> Result<Option<LockFile>, FsError> {
+        self.shared.locks.find_conflict(self.request, lock).await
+    }
+
+    /// Releases all of an owner's byte-range locks on a file, because it is closing a handle.
+    pub async fn release_ranges(&self, ino: Ino, handle: u64, owner: u64) -> Result<(), FsError> {
+        self.shared.locks.release_ranges(self.request, ino, handle, owner).await
+    }
+
+    /// Releases the byte-range locks of an open file description that has been closed.
+    pub async fn release_description(&self, handle: u64) -> Result<(), FsError> {
+        self.shared.locks.release_description(self.request, handle).await
+    }
+
+    /// Releases an owner's `flock` lock.
+    pub async fn release_whole(&self, ino: Ino, owner: u64) -> Result<(), FsError> {
+        self.shared.locks.release_whole(self.request, ino, owner).await
+    }
+}

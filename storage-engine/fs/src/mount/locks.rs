@@ -1,0 +1,280 @@
+//! `flock` and `fcntl` locks across all mounts. Buffered writes are committed before each lock
+//! operation, so the next owner of a lock sees the writes made under it.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use curve_client::BlockError;
+use curve_types::Ino;
+use curve_wire::file::PARTITIONS_MAX;
+use curve_wire::proto::{KeepLocks, LockFile, mutation, query};
+use futures::future::join_all;
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+
+use super::file_io::FileIo;
+use super::open_files::OpenFiles;
+use crate::error::FsError;
+use crate::metadata::MetadataSession;
+use crate::request::Request;
+
+/// Range of the interval at which a contended lock is polled.
+const RETRY_MIN: Duration = Duration::from_millis(5);
+const RETRY_MAX: Duration = Duration::from_millis(250);
+
+pub struct Locks {
+    session: Arc<MetadataSession>,
+    open_files: Arc<OpenFiles>,
+    io: Arc<FileIo>,
+    queues: OwnerQueues,
+    /// By partition: this attachment may have locks there, and must send keepalives.
+    has_locked: Vec<AtomicBool>,
+}
+
+/// The inode, the kernel's id for the lock owner, and whether the locks are `flock` locks.
+type Owner = (u64, u64, bool);
+
+/// Serializes the lock operations of each owner. The kernel reuses an owner's id while the locks of
+/// its previous user are still being released.
+#[derive(Default)]
+struct OwnerQueues(Mutex<HashMap<Owner, Arc<OwnerQueue>>>);
+
+/// A fair mutex around the owner's unlocks that failed and must be retried.
+type OwnerQueue = tokio::sync::Mutex<Vec<LockFile>>;
+
+impl OwnerQueues {
+    fn of(&self, owner: Owner) -> Arc<OwnerQueue> {
+        self.0.lock().entry(owner).or_default().clone()
+    }
+
+    fn owners(&self) -> Vec<Owner> {
+        self.0.lock().keys().copied().collect()
+    }
+
+    /// Removes the owners that have neither an operation in progress nor a pending unlock.
+    fn prune(&self) {
+        let has_pending =
+            |queue: &OwnerQueue| queue.try_lock().is_ok_and(|pending| !pending.is_empty());
+        self.0.lock().retain(|_, queue| Arc::strong_count(queue) > 1 || has_pending(queue));
+    }
+}
+
+/// Releases all of an owner's locks of one kind on a file.
+fn unlock_all(ino: Ino, owner: u64, whole: bool) -> LockFile {
+    let last = i64::MAX as u64;
+    LockFile { ino: ino.0, owner, whole, last, release: true, ..LockFile::default() }
+}
+
+impl Locks {
+    /// `resumed_in` are the partitions in which a previous process had files open, and so may have
+    /// had locks.
+    pub fn new(
+        session: Arc<MetadataSession>,
+        open_files: Arc<OpenFiles>,
+        io: Arc<FileIo>,
+        resumed_in: &BTreeSet<u16>,
+    ) -> Self {
+        let has_locked = (0..PARTITIONS_MAX).map(|number| resumed_in.contains(&number).into());
+        Self {
+            session,
+            open_files,
+            io,
+            queues: OwnerQueues::default(),
+            has_locked: has_locked.collect(),
+        }
+    }
+
+    fn has_locked(&self, partition: u16) -> &AtomicBool {
+        &self.has_locked[usize::from(partition % PARTITIONS_MAX)]
+    }
+
+    /// Records the owner of a byte-range lock for [`Self::release_description`].
+    pub fn register_owner(&self, handle: u64, lock: &LockFile) -> Result<(), FsError> {
+        if lock.whole || lock.release {
+            return Ok(());
+        }
+        self.open_files.add_lock_owner(Ino(lock.ino), handle, lock.owner)
+    }
+
+    pub async fn release_ranges(
+        &self,
+        request: Request,
+        ino: Ino,
+        handle: u64,
+        owner: u64,
+    ) -> Result<(), FsError> {
+        if !self.open_files.get(ino).is_some_and(|file| file.may_have_locks()) {
+            return Ok(());
+        }
+        let released = self.set(request, unlock_all(ino, owner, false)).await;
+        self.open_files.remove_lock_owner(handle, owner).and(released)
+    }
+
+    pub async fn release_description(&self, request: Request, handle: u64) -> Result<(), FsError> {
+        let owners = self.open_files.lock_owners(handle);
+        let released = owners.into_iter().map(|(ino, owner)| async move {
+            // The release can arrive late, after another description has reused the owner id and
+            // taken locks with it.
+            match self.open_files.has_locked_elsewhere(ino, handle, owner) {
+                true => self.open_files.remove_lock_owner(handle, owner),
+                false => self.release_ranges(request, ino, handle, owner).await,
+            }
+        });
+        join_all(released).await.into_iter().collect()
+    }
+
+    pub async fn release_whole(
+        &self,
+        request: Request,
+        ino: Ino,
+        owner: u64,
+    ) -> Result<(), FsError> {
+        self.set(request, unlock_all(ino, owner, true)).await
+    }
+
+    pub async fn find_conflict(
+        &self,
+        request: Request,
+        lock: LockFile,
+    ) -> Result<Option<LockFile>, FsError> {
+        Ok(self.session.query(request, Ino(lock.ino), query::Kind::Lock(lock)).await?.lock)
+    }
+
+    /// Takes or releases a lock. Fails with `EAGAIN` on a conflict.
+    pub async fn set(&self, request: Request, lock: LockFile) -> Result<(), FsError> {
+        let ino = Ino(lock.ino);
+        if !lock.release {
+            self.open_files.get(ino).inspect(|file| file.note_lock());
+            // Starts the partition's periodic tasks, which send the keepalives.
+            self.session.partition(ino.partition());
+            self.has_locked(ino.partition()).store(true, Ordering::Relaxed);
+        }
+        let outcome = {
+            let queue = self.queues.of((lock.ino, lock.owner, lock.whole));
+            // This must be the first await, so that operations queue up in the kernel's order.
+            let mut pending = queue.lock().await;
+            self.io.write_back(request, ino).await;
+            match lock.release {
+                true => self.unlock(request, lock, &mut pending).await,
+                false => match self.unlock_pending(request, &mut pending).await {
+                    Ok(()) => self
+                        .session
+                        .mutate(request, ino, mutation::Kind::Lock(lock))
+                        .await
+                        .map(drop),
+                    error => error,
+                },
+            }
+        };
+        self.queues.prune();
+        outcome
+    }
+
+    /// Polls for a lock until it is free or the caller is interrupted.
+    pub async fn set_blocking(
+        &self,
+        request: Request,
+        lock: LockFile,
+        interrupted: &CancellationToken,
+    ) -> Result<(), FsError> {
+        let mut pause = RETRY_MIN;
+        let mut may_have_shared = lock.whole;
+        loop {
+            match self.set(request, lock).await {
+                Err(FsError::Refused(libc::EAGAIN)) => {}
+                done => return done,
+            }
+            // Like Linux, drop a shared `flock` lock before waiting for the upgrade. Otherwise two
+            // owners that both upgrade would deadlock.
+            if std::mem::take(&mut may_have_shared) {
+                self.set(request, LockFile { release: true, ..lock }).await?;
+            }
+            tokio::select! {
+                () = interrupted.cancelled() => return Err(FsError::Refused(libc::EINTR)),
+                () = tokio::time::sleep(pause) => pause = (pause * 2).min(RETRY_MAX),
+            }
+        }
+    }
+
+    /// Adds the unlock to `pending` if the partition is unavailable.
+    async fn unlock(
+        &self,
+        request: Request,
+        lock: LockFile,
+        pending: &mut Vec<LockFile>,
+    ) -> Result<(), FsError> {
+        match self.session.mutate(request, Ino(lock.ino), mutation::Kind::Lock(lock)).await {
+            // The lock has already been revoked.
+            Err(FsError::Refused(libc::ESTALE) | FsError::Block(BlockError::Fenced)) => Ok(()),
+            Err(error @ FsError::Block(BlockError::Unavailable { .. })) => {
+                pending.push(lock);
+                Err(error)
+            }
+            done => done.map(drop),
+        }
+    }
+
+    async fn unlock_pending(
+        &self,
+        request: Request,
+        pending: &mut Vec<LockFile>,
+    ) -> Result<(), FsError> {
+        while let Some(lock) = pending.pop() {
+            self.unlock(request, lock, pending).await?;
+        }
+        Ok(())
+    }
+
+    /// Retries the unlocks that failed while a partition was unavailable, since their owners will
+    /// not. They are not spooled, so they are forgotten if the process exits first.
+    pub async fn retry_unlocks(&self, partition: u16) -> Result<(), FsError> {
+        let mut owners = self.queues.owners();
+        owners.retain(|(ino, ..)| Ino(*ino).partition() == partition);
+        for owner in owners {
+            let queue = self.queues.of(owner);
+            // A busy owner is skipped: taking a lock retries its pending unlocks too.
+            if let Ok(mut pending) = queue.try_lock() {
+                self.unlock_pending(Request::INTERNAL, &mut pending).await?;
+            }
+        }
+        self.queues.prune();
+        Ok(())
+    }
+
+    /// Sends a keepalive if this attachment may have locks in the partition. An attachment that has
+    /// had a lock revoked may no longer mutate anything, so it fences itself.
+    pub async fn keep_alive(&self, partition: u16) -> Result<(), FsError> {
+        if !self.has_locked(partition).load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let keep = mutation::Kind::KeepLocks(KeepLocks {});
+        let kept = self.session.mutate(Request::INTERNAL, Ino::new(partition, 0), keep).await;
+        if matches!(kept, Err(FsError::Refused(libc::ESTALE))) {
+            self.session.files.fence();
+        }
+        kept.map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_owner_with_a_pending_unlock_is_not_pruned() {
+        let queues = OwnerQueues::default();
+        queues.of((1, 1, true)).try_lock().expect("free").push(LockFile::default());
+        let busy = queues.of((1, 2, true));
+        drop(queues.of((1, 3, true)));
+        queues.prune();
+        let mut left = queues.owners();
+        left.sort_unstable();
+        assert_eq!(left, [(1, 1, true), (1, 2, true)]);
+        drop(busy);
+        queues.of((1, 1, true)).try_lock().expect("free").clear();
+        queues.prune();
+        assert_eq!(queues.owners(), []);
+    }
+}

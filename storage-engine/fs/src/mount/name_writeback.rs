@@ -1,0 +1,96 @@
+//! Feeds and drains the partitions' write-back queues. A create, rename or removal in a delegated
+//! directory is spooled before it is acknowledged, and a flusher task sends it later.
+
+use std::io;
+use std::sync::Arc;
+
+use curve_types::Ino;
+use curve_wire::proto::{Done, Mutation, mutation::Kind};
+use prost::Message;
+
+use super::open_files::OpenFiles;
+use super::uncommitted::Uncommitted;
+use crate::metadata::{MetadataSession, Partition, writeback};
+use crate::request::Request;
+use crate::spool::{self, Entry};
+
+#[derive(Clone)]
+pub struct NameWriteback {
+    session: Arc<MetadataSession>,
+    open_files: Arc<OpenFiles>,
+    uncommitted: Arc<Uncommitted>,
+}
+
+impl NameWriteback {
+    pub fn new(
+        session: Arc<MetadataSession>,
+        open_files: Arc<OpenFiles>,
+        uncommitted: Arc<Uncommitted>,
+    ) -> Self {
+        Self { session, open_files, uncommitted }
+    }
+
+    /// Whether a request may try write-back in a directory. A resent request may not, because a
+    /// previous process may have executed it.
+    pub async fn admit(&self, request: Request, directory: Ino) -> bool {
+        let has_room = || self.session.writeback(directory).has_room();
+        let is_admitted = !request.is_internal() && !request.is_resent && has_room();
+        if is_admitted {
+            // A synchronous mutation in flight forces the next one to be synchronous too. Without
+            // this wait, concurrent processes would never get back to write-back.
+            self.session.cache(directory).wait_until_quiet(directory).await;
+        }
+        is_admitted
+    }
+
+    /// Spools a mutation, so that it survives a crash of this process, and queues it.
+    pub fn enqueue(&self, request: Request, done: Done, kind: Kind) -> io::Result<()> {
+        let partition = Ino(done.ino).partition();
+        let spool = |number| {
+            self.uncommitted.check_may_buffer()?;
+            let done = Some(Done { number, ..done });
+            let mutation = Mutation { asked: request.id, done, ..kind.into() };
+            let [_, ino] = writeback::affected(&mutation);
+            let entry =
+                Entry { at: number, ..Entry::marker(spool::Kind::Mutation, ino, request.id) };
+            let spooled = self.uncommitted.spool.put(entry, &mutation.encode_to_vec())?;
+            Ok((mutation, spooled))
+        };
+        let start_flusher = || drop(self.session.tasks.spawn(self.clone().run_flusher(partition)));
+        self.session.partition(partition).writeback.push(spool, start_flusher)
+    }
+
+    /// Runs until the partition's queue is empty.
+    async fn run_flusher(self, partition: u16) {
+        let Partition { writeback: queue, cache, .. } = self.session.partition(partition);
+        while let Some(batch) = queue.next_batch().await {
+            let (mutations, spooled): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+            let mut directories = mutations.iter().map(|mutation| writeback::affected(mutation)[0]);
+            let evicts = directories.any(|directory| cache.outgrows_memory(directory));
+            let lease = Some(cache.lease()).filter(|_| !evicts).unwrap_or(0);
+            let replies = writeback::send(&self.session.files, &mutations, lease).await;
+            for (mutation, reply) in mutations.iter().zip(&replies) {
+                let affected = writeback::affected(mutation);
+                if reply.errno != 0 {
+                    writeback::log_lost(mutation, reply);
+                    self.uncommitted.add_lost_name();
+                    for file in affected.iter().filter_map(|ino| self.open_files.get(*ino)) {
+                        file.note_failure(libc::EIO);
+                    }
+                }
+                cache.on_written_back(affected, lease, reply);
+                if let (Some(Kind::Make(args)), true) = (&mutation.kind, evicts) {
+                    let number = mutation.done.map(|done| done.number);
+                    let is_last = || queue.last_unflushed(affected[1]) == number;
+                    cache.evict(args, affected[1], reply.index, is_last);
+                }
+            }
+            for spooled in spooled {
+                if let Err(error) = self.uncommitted.spool.remove(spooled) {
+                    tracing::warn!(%error, partition, "failed to remove a mutation from the spool");
+                }
+            }
+            queue.mark_flushed(mutations.len());
+        }
+    }
+}

@@ -1,0 +1,232 @@
+//! Names and attributes as a mount sees them: the committed state, plus its own buffered writes
+//! and pending access times. Name changes use write-back where the directory is delegated, and are
+//! synchronous otherwise.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use curve_types::Ino;
+use curve_wire::proto::{
+    DirectoryEntry, FileAttributes, FileName, LinkFile, ListDirectory, MakeFile, RemoveFile,
+    RenameFile, SetAttributes, SetXattr, mutation::Kind, query,
+};
+
+use super::atime::AccessTimes;
+use super::file_io::FileIo;
+use super::name_writeback::NameWriteback;
+use super::open_files::OpenFiles;
+use crate::error::FsError;
+use crate::inode::NAME_LEN_MAX;
+use crate::metadata::{MetadataSession, delegation, tree};
+use crate::request::Request;
+
+pub struct Namespace {
+    session: Arc<MetadataSession>,
+    open_files: Arc<OpenFiles>,
+    io: Arc<FileIo>,
+    atime: Arc<AccessTimes>,
+    writeback: NameWriteback,
+}
+
+impl Namespace {
+    pub fn new(
+        session: Arc<MetadataSession>,
+        open_files: Arc<OpenFiles>,
+        io: Arc<FileIo>,
+        atime: Arc<AccessTimes>,
+        writeback: NameWriteback,
+    ) -> Self {
+        Self { session, open_files, io, atime, writeback }
+    }
+
+    pub async fn attributes(&self, request: Request, ino: Ino) -> Result<FileAttributes, FsError> {
+        let file = self.open_files.get(ino);
+        // A write-back during the query would be counted twice or not at all.
+        let mut buffer = match &file {
+            Some(file) => Some(file.buffer.lock().await),
+            None => None,
+        };
+        let mut attributes = tree::attributes(&self.session, request, ino).await?;
+        if let Some(buffer) = &mut buffer {
+            buffer.overlay(&mut attributes);
+        }
+        Ok(self.atime.overlay(attributes))
+    }
+
+    pub async fn look_up(
+        &self,
+        request: Request,
+        parent: Ino,
+        name: Bytes,
+    ) -> Result<FileAttributes, FsError> {
+        match tree::look_up(&self.session, request, parent, name).await? {
+            (_, Some(attributes)) if self.open_files.get(Ino(attributes.ino)).is_none() => {
+                Ok(self.atime.overlay(attributes))
+            }
+            (ino, _) => self.attributes(request, ino).await,
+        }
+    }
+
+    pub async fn list(
+        &self,
+        request: Request,
+        args: ListDirectory,
+    ) -> Result<Vec<DirectoryEntry>, FsError> {
+        let reply = tree::list(&self.session, request, args).await?;
+        // Metaservers do not store these two, and give no other entry their cookies.
+        let dots = [(1, ".", args.ino), (2, "..", reply.ino)]
+            .into_iter()
+            .filter(|(cookie, ..)| *cookie > args.cookie)
+            .map(|(cookie, name, ino)| DirectoryEntry {
+                cookie,
+                name: name.into(),
+                ino,
+                mode: libc::S_IFDIR,
+                attributes: None,
+            });
+        // Open files may have buffered writes. The kernel requests their attributes separately.
+        let entries = reply.entries.into_iter().map(|mut entry| {
+            let committed =
+                entry.attributes.filter(|_| self.open_files.get(Ino(entry.ino)).is_none());
+            entry.attributes = committed.map(|committed| self.atime.overlay(committed));
+            entry
+        });
+        Ok(dots.chain(entries).collect())
+    }
+
+    pub async fn make(&self, request: Request, args: MakeFile) -> Result<FileAttributes, FsError> {
+        let parent = Ino(args.parent);
+        let enqueue = |done, kind| self.writeback.enqueue(request, done, kind);
+        if (1..=NAME_LEN_MAX).contains(&args.name.len())
+            && self.writeback.admit(request, parent).await
+            && let Some(created) = self.session.cache(parent).make(&args, enqueue)?
+        {
+            return Ok(created);
+        }
+        let created = self.atime.overlay(tree::create(&self.session, request, args).await?);
+        delegation::acquire_if_useful(&self.session, request, parent).await;
+        Ok(created)
+    }
+
+    pub async fn remove(
+        &self,
+        request: Request,
+        parent: Ino,
+        name: Bytes,
+        is_rmdir: bool,
+    ) -> Result<(), FsError> {
+        let args = RemoveFile { parent: parent.0, name };
+        let enqueue = |done, kind| self.writeback.enqueue(request, done, kind);
+        if self.writeback.admit(request, parent).await
+            && self.session.cache(parent).remove(&args, is_rmdir, enqueue)?
+        {
+            return Ok(());
+        }
+        let kind = if is_rmdir { Kind::Rmdir(args) } else { Kind::Unlink(args) };
+        self.session.mutate_once(request, parent, kind).await?;
+        delegation::acquire_if_useful(&self.session, request, parent).await;
+        Ok(())
+    }
+
+    pub async fn rename(&self, request: Request, args: RenameFile) -> Result<(), FsError> {
+        let parent = Ino(args.parent);
+        let enqueue = |done, kind| self.writeback.enqueue(request, done, kind);
+        if args.parent == args.new_parent
+            && !args.exchange
+            && (1..=NAME_LEN_MAX).contains(&args.new_name.len())
+            && self.writeback.admit(request, parent).await
+            && self.session.cache(parent).rename(&args, enqueue)?
+        {
+            return Ok(());
+        }
+        self.session.mutate_once(request, parent, Kind::Rename(args)).await?;
+        delegation::acquire_if_useful(&self.session, request, parent).await;
+        Ok(())
+    }
+
+    pub async fn link(&self, request: Request, args: LinkFile) -> Result<FileAttributes, FsError> {
+        if !self.session.was_executed(request) {
+            // A file that gets its first name must appear with all its data or not at all.
+            self.io.flush(request, Ino(args.ino)).await?;
+        }
+        self.mutate(request, Ino(args.new_parent), Kind::Link(args)).await
+    }
+
+    /// Commits buffered writes first, so that a truncation applies to them and they do not
+    /// overwrite a new mtime.
+    pub async fn set_attributes(
+        &self,
+        request: Request,
+        args: SetAttributes,
+    ) -> Result<FileAttributes, FsError> {
+        let ino = Ino(args.ino);
+        self.io.write_back_before_mutation(request, ino).await;
+        if args.accessed_ns.is_some() {
+            self.atime.discard(ino);
+        }
+        loop {
+            let changed = self.mutate(request, ino, Kind::SetAttributes(args)).await?;
+            // Large files are truncated in several steps.
+            if args.size.is_none_or(|size| changed.size <= size) {
+                return Ok(changed);
+            }
+        }
+    }
+
+    /// Executes a request's mutation and returns the new attributes of its target.
+    async fn mutate(
+        &self,
+        request: Request,
+        ino: Ino,
+        kind: Kind,
+    ) -> Result<FileAttributes, FsError> {
+        let reply = self.session.mutate_once(request, ino, kind).await?;
+        Ok(self.atime.overlay(tree::target_attributes(&reply)?))
+    }
+
+    pub async fn note_access(&self, request: Request, ino: Ino, is_strict: bool) {
+        // The read itself reports any error.
+        if let Ok(current) = self.attributes(request, ino).await {
+            self.atime.on_read(&current, is_strict);
+        }
+    }
+
+    pub async fn link_target(&self, request: Request, ino: Ino) -> Result<Bytes, FsError> {
+        Ok(self.session.query(request, ino, query::Kind::Target(ino.0)).await?.value)
+    }
+
+    pub async fn xattr(&self, request: Request, ino: Ino, name: Bytes) -> Result<Bytes, FsError> {
+        if self.has_no_xattrs(ino) {
+            return Err(FsError::Refused(libc::ENODATA));
+        }
+        let args = FileName { ino: ino.0, name };
+        Ok(self.session.query(request, ino, query::Kind::Xattr(args)).await?.value)
+    }
+
+    pub async fn xattr_names(&self, request: Request, ino: Ino) -> Result<Vec<Bytes>, FsError> {
+        if self.has_no_xattrs(ino) {
+            return Ok(Vec::new());
+        }
+        Ok(self.session.query(request, ino, query::Kind::XattrNames(ino.0)).await?.names)
+    }
+
+    /// Answers from the cache only. This is a hot path: the kernel reads an xattr before each
+    /// write, and the ACL before each access by a user other than the owner.
+    fn has_no_xattrs(&self, ino: Ino) -> bool {
+        self.session.cache(ino).attributes(ino).is_some_and(|cached| !cached.has_xattrs)
+    }
+
+    pub async fn set_xattr(&self, request: Request, args: SetXattr) -> Result<(), FsError> {
+        self.session.mutate_once(request, Ino(args.ino), Kind::SetXattr(args)).await.map(drop)
+    }
+
+    pub async fn remove_xattr(
+        &self,
+        request: Request,
+        ino: Ino,
+        name: Bytes,
+    ) -> Result<(), FsError> {
+        let args = FileName { ino: ino.0, name };
+        self.session.mutate_once(request, ino, Kind::RemoveXattr(args)).await.map(drop)
+    }
+}

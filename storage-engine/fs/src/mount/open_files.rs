@@ -1,0 +1,178 @@
+//! The table of open files, their handles, and the lock owners that have used each handle. Handles
+//! and owners are mirrored in the spool, so that the next process can rebuild the table.
+
+use std::collections::{BTreeMap, HashMap, btree_map, hash_map};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicUsize, Ordering};
+
+use curve_types::Ino;
+use parking_lot::Mutex;
+
+use super::uncommitted::Uncommitted;
+use super::write_buffer::WriteBuffer;
+use crate::error::FsError;
+use crate::kernel_cache::KernelCache;
+use crate::memory::MemoryBudget;
+use crate::request::mount_of;
+use crate::spool::{Entry, Kind, Spooled};
+
+pub struct OpenFiles {
+    table: Mutex<Table>,
+    uncommitted: Arc<Uncommitted>,
+    kernel_cache: Arc<KernelCache>,
+    memory: Arc<MemoryBudget>,
+}
+
+#[derive(Default)]
+pub struct Table {
+    pub files: HashMap<Ino, Arc<OpenFile>>,
+    pub handles: HashMap<u64, Spooled>,
+    /// Owners that have requested byte-range locks, by handle and owner.
+    pub lock_owners: BTreeMap<(u64, u64), Spooled>,
+}
+
+/// An inode that has at least one handle.
+#[derive(Default)]
+pub struct OpenFile {
+    handles: AtomicUsize,
+    /// A lock on it was requested through this attachment.
+    may_have_locks: AtomicBool,
+    /// Locked for the whole duration of a write-back.
+    pub buffer: tokio::sync::Mutex<WriteBuffer>,
+    /// The errno of the latest write-back failure, or 0. Every later `fsync` and `close` gets it.
+    errno: AtomicI32,
+    /// No `fsync` or `close` has returned the latest failure yet.
+    is_unreported: AtomicBool,
+}
+
+impl OpenFile {
+    pub fn add_handle(&self) {
+        self.handles.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns whether it was the last handle.
+    fn drop_handle(&self) -> bool {
+        self.handles.fetch_sub(1, Ordering::Relaxed) == 1
+    }
+
+    pub fn may_have_locks(&self) -> bool {
+        self.may_have_locks.load(Ordering::Relaxed)
+    }
+
+    pub fn note_lock(&self) {
+        self.may_have_locks.store(true, Ordering::Relaxed);
+    }
+
+    /// Records that an acknowledged change to the file was lost.
+    pub fn note_failure(&self, errno: i32) {
+        self.errno.store(errno, Ordering::Relaxed);
+        self.is_unreported.store(true, Ordering::Relaxed);
+    }
+
+    /// The failure, for a caller that returns it to the application.
+    pub fn report_failure(&self) -> Option<i32> {
+        self.failure().inspect(|_| self.is_unreported.store(false, Ordering::Relaxed))
+    }
+
+    fn has_unreported_failure(&self) -> bool {
+        self.is_unreported.load(Ordering::Relaxed)
+    }
+
+    pub fn failure(&self) -> Option<i32> {
+        Some(self.errno.load(Ordering::Relaxed)).filter(|errno| *errno != 0)
+    }
+}
+
+impl OpenFiles {
+    pub fn new(
+        table: Table,
+        uncommitted: Arc<Uncommitted>,
+        kernel_cache: Arc<KernelCache>,
+        memory: Arc<MemoryBudget>,
+    ) -> Self {
+        Self { table: Mutex::new(table), uncommitted, kernel_cache, memory }
+    }
+
+    /// Does nothing if the handle exists, which is the case for a resent request.
+    pub fn open(&self, handle: u64, ino: Ino) -> Result<(), FsError> {
+        let mut table = self.table.lock();
+        let Table { files, handles, .. } = &mut *table;
+        if let hash_map::Entry::Vacant(new) = handles.entry(handle) {
+            new.insert(self.uncommitted.spool.put(Entry::marker(Kind::Handle, ino, handle), &[])?);
+            files.entry(ino).or_default().add_handle();
+        }
+        Ok(())
+    }
+
+    /// Closing a file's last handle discards its write buffer.
+    pub async fn close(&self, handle: u64) -> Result<(), FsError> {
+        let spool = &self.uncommitted.spool;
+        let closed = {
+            let mut table = self.table.lock();
+            // A previous process may have closed it already.
+            let Some(closed) = table.handles.remove(&handle) else { return Ok(()) };
+            let ino = closed.entry.ino;
+            let has_lost_writes =
+                table.files.get(&ino).is_some_and(|file| file.failure().is_some());
+            self.kernel_cache.close(handle, ino, has_lost_writes);
+            spool.remove(closed)?;
+            let is_last = table.files.get(&ino).is_some_and(|file| file.drop_handle());
+            let closed = if is_last { table.files.remove(&ino) } else { None };
+            // Under the lock, so that `detach` sees either the open file or the loss.
+            if closed.as_ref().is_some_and(|file| file.has_unreported_failure()) {
+                self.uncommitted.add_lost_file();
+            }
+            closed
+        };
+        match closed {
+            Some(file) => {
+                let mut buffer = file.buffer.lock().await;
+                self.memory.remove_dirty(buffer.memory());
+                Ok(buffer.close(spool)?)
+            }
+            None => Ok(()),
+        }
+    }
+
+    pub fn get(&self, ino: Ino) -> Option<Arc<OpenFile>> {
+        self.table.lock().files.get(&ino).cloned()
+    }
+
+    pub fn all(&self) -> Vec<(Ino, Arc<OpenFile>)> {
+        self.table.lock().files.iter().map(|(ino, file)| (*ino, file.clone())).collect()
+    }
+
+    /// The handles of the mounts that `is_selected` accepts, with their inodes.
+    pub fn handles(&self, is_selected: impl Fn(u16) -> bool) -> Vec<(u64, Ino)> {
+        let table = self.table.lock();
+        let handles = table.handles.iter().filter(|(handle, _)| is_selected(mount_of(**handle)));
+        handles.map(|(handle, spooled)| (*handle, spooled.entry.ino)).collect()
+    }
+
+    pub fn add_lock_owner(&self, ino: Ino, handle: u64, owner: u64) -> Result<(), FsError> {
+        if let btree_map::Entry::Vacant(new) = self.table.lock().lock_owners.entry((handle, owner))
+        {
+            let entry = Entry { at: owner, ..Entry::marker(Kind::LockOwner, ino, handle) };
+            new.insert(self.uncommitted.spool.put(entry, &[])?);
+        }
+        Ok(())
+    }
+
+    pub fn remove_lock_owner(&self, handle: u64, owner: u64) -> Result<(), FsError> {
+        let spooled = self.table.lock().lock_owners.remove(&(handle, owner));
+        Ok(spooled.map_or(Ok(()), |spooled| self.uncommitted.spool.remove(spooled))?)
+    }
+
+    /// The lock owners of a handle, each with the handle's inode.
+    pub fn lock_owners(&self, handle: u64) -> Vec<(Ino, u64)> {
+        let table = self.table.lock();
+        let owners = table.lock_owners.range((handle, 0)..=(handle, u64::MAX));
+        owners.map(|(_, spooled)| (spooled.entry.ino, spooled.entry.at)).collect()
+    }
+
+    /// Whether an owner has also locked the file through a handle other than this one.
+    pub fn has_locked_elsewhere(&self, ino: Ino, handle: u64, owner: u64) -> bool {
+        let is_other = |entry: &Entry| (entry.ino, entry.at) == (ino, owner) && entry.id != handle;
+        self.table.lock().lock_owners.values().any(|spooled| is_other(&spooled.entry))
+    }
+}

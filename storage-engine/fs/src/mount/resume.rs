@@ -1,0 +1,144 @@
+//! Rebuilds a mount's state from the spool of a previous process. The kernel resends all requests
+//! that this process left unanswered, whether or not it executed them.
+
+use std::collections::HashSet;
+use std::fs::File;
+use std::io;
+use std::sync::Arc;
+
+use curve_client::Files;
+use curve_wire::file::TOGETHER_MAX;
+use curve_wire::proto::{self, Mutation, MutationReply};
+use futures::future::try_join_all;
+use prost::Message;
+
+use super::open_files::Table;
+use crate::attachment::partition_count;
+use crate::error::{FsError, malformed};
+use crate::metadata::{PriorReplies, two_phase, writeback};
+use crate::spool::{Entry, Kind, Spool, Spooled};
+
+/// The state that a mount starts with.
+pub struct InitialState {
+    pub spool: Spool,
+    pub open: Table,
+    pub prior_replies: PriorReplies,
+    /// Memory used by the recovered write buffers.
+    pub dirty_bytes: usize,
+    /// Acknowledged name changes whose replay failed.
+    pub lost_names: u64,
+}
+
+impl InitialState {
+    /// For a new attachment.
+    pub fn empty() -> Result<Self, FsError> {
+        Ok(Self::with_spool(Spool::new()?))
+    }
+
+    fn with_spool(spool: Spool) -> Self {
+        let (open, prior_replies) = (Table::default(), PriorReplies::default());
+        Self { spool, open, prior_replies, dirty_bytes: 0, lost_names: 0 }
+    }
+
+    /// For a resumed attachment. `replies` are the partitions' latest replies to the previous
+    /// process.
+    pub async fn recover(
+        files: &Files,
+        info: &proto::FileSystem,
+        spool: Arc<File>,
+        mut replies: Vec<MutationReply>,
+    ) -> Result<Self, FsError> {
+        let (spool, mut entries) = Spool::resume(spool, files.session().epoch.incarnation())?;
+        // Otherwise resent requests would block on the previous process's intents.
+        let partitions = 0..partition_count(info);
+        try_join_all(partitions.map(|partition| two_phase::resolve_all(files, partition, 0)))
+            .await?;
+        // Name changes come first, because everything else may depend on them.
+        let queued =
+            entries.extract_if(.., |spooled| spooled.entry.kind == Kind::Mutation).collect();
+        let replayed = replay(files, &spool, queued, &mut entries).await?;
+        let lost_names = replayed.iter().filter(|reply| reply.errno != 0).count() as u64;
+        replies.extend(replayed);
+        Ok(Self { lost_names, ..Self::rebuild(spool, entries, replies)? })
+    }
+
+    fn rebuild(
+        spool: Spool,
+        entries: Vec<Spooled>,
+        replies: Vec<MutationReply>,
+    ) -> Result<Self, FsError> {
+        let (mut state, mut buffered) = (Self::with_spool(spool), Vec::new());
+        for spooled in entries {
+            if spooled.entry.kind == Kind::Handle {
+                let file = state.open.files.entry(spooled.entry.ino).or_default();
+                file.add_handle();
+                file.note_lock();
+                state.open.handles.insert(spooled.entry.id, spooled);
+            } else if spooled.entry.kind == Kind::LockOwner {
+                state.open.lock_owners.insert((spooled.entry.id, spooled.entry.at), spooled);
+            } else {
+                buffered.push(spooled);
+            }
+        }
+        let committed = replies.iter().filter(|reply| reply.errno == 0).map(|reply| reply.asked);
+        let committed: HashSet<u64> = committed.collect();
+        for spooled in buffered {
+            let Some(file) = state.open.files.get_mut(&spooled.entry.ino) else {
+                // The process died while closing the file.
+                state.spool.remove(spooled)?;
+                continue;
+            };
+            let file = Arc::get_mut(file).expect("the open file is not shared yet");
+            if spooled.entry.kind == Kind::Lost {
+                file.note_failure(spooled.entry.id as i32);
+            }
+            let (buffer, is_committed) =
+                (file.buffer.get_mut(), committed.contains(&spooled.entry.batch));
+            let before = buffer.memory();
+            buffer.resume(&state.spool, spooled, is_committed)?;
+            state.dirty_bytes += buffer.memory() - before;
+        }
+        state.prior_replies = PriorReplies::new(replies);
+        Ok(state)
+    }
+}
+
+/// Sends the mutations that the previous process had queued for write-back. For each one that
+/// fails, `Kind::Lost` entries are added to `entries`.
+async fn replay(
+    files: &Files,
+    spool: &Spool,
+    mut queued: Vec<Spooled>,
+    entries: &mut Vec<Spooled>,
+) -> Result<Vec<MutationReply>, FsError> {
+    queued.sort_unstable_by_key(|spooled| (spooled.entry.ino.partition(), spooled.entry.at));
+    let decode = |spooled| {
+        let mutation = Mutation::decode(spool.read(spooled)?).ok();
+        mutation.filter(writeback::is_valid).ok_or_else(malformed)
+    };
+    let mutations: Vec<_> = queued.iter().map(decode).collect::<Result<_, FsError>>()?;
+    let mut all_replies = Vec::new();
+    let partition = |mutation: &Mutation| writeback::affected(mutation)[0].partition();
+    let by_partition = mutations.chunk_by(|one, next| partition(one) == partition(next));
+    let batches: Vec<_> = by_partition.flat_map(|all| all.chunks(TOGETHER_MAX)).collect();
+    for batch in batches {
+        let replies = writeback::send(files, batch, 0).await;
+        // Spool the losses before the next batch: a partition records only its latest rejections.
+        for (mutation, reply) in batch.iter().zip(&replies).filter(|(_, reply)| reply.errno != 0) {
+            writeback::log_lost(mutation, reply);
+            for ino in writeback::affected(mutation) {
+                entries.push(spool.put(Entry::marker(Kind::Lost, ino, libc::EIO as u64), &[])?);
+            }
+        }
+        all_replies.extend(replies);
+    }
+    queued.into_iter().try_for_each(|spooled| spool.remove(spooled))?;
+    Ok(all_replies)
+}
+
+/// Counts the writes and name changes in a spool, without modifying it.
+pub fn count_uncommitted(spool: &File) -> io::Result<usize> {
+    let (_, entries) = Spool::resume(Arc::new(spool.try_clone()?), 0)?;
+    let kinds = entries.iter().map(|spooled| spooled.entry.kind);
+    Ok(kinds.filter(|kind| matches!(kind, Kind::Written | Kind::Appended | Kind::Mutation)).count())
+}

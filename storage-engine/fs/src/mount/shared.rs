@@ -1,0 +1,164 @@
+//! Builds the components of a mount and runs their periodic tasks.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use curve_types::Ino;
+use curve_wire::proto::{self, Inos, mutation, query};
+use tokio::time::sleep;
+
+use super::atime::AccessTimes;
+use super::file_io::FileIo;
+use super::locks::Locks;
+use super::name_writeback::NameWriteback;
+use super::namespace::Namespace;
+use super::open_files::OpenFiles;
+use super::resume::InitialState;
+use super::uncommitted::Uncommitted;
+use crate::attachment::Attachment;
+use crate::data_path::DataPath;
+use crate::error::FsError;
+use crate::metadata::{KEEPALIVE_PERIOD, MetadataSession, delegation, lifecycle};
+use crate::request::Request;
+use crate::tasks::Tasks;
+
+/// Together these bound the time that a write stays buffered to 15 seconds.
+const DIRTY_AGE_MAX: Duration = Duration::from_secs(12);
+const WRITEBACK_PERIOD: Duration = Duration::from_secs(3);
+/// Inodes per query.
+const INOS_MAX: usize = 1024;
+
+/// The components that all handles to a mounted file system share. The periodic tasks stop when
+/// this is dropped.
+pub struct Shared {
+    pub attachment: Attachment,
+    pub session: Arc<MetadataSession>,
+    pub uncommitted: Arc<Uncommitted>,
+    pub open_files: Arc<OpenFiles>,
+    pub io: Arc<FileIo>,
+    pub atime: Arc<AccessTimes>,
+    pub namespace: Namespace,
+    pub locks: Locks,
+}
+
+impl Shared {
+    pub fn start(
+        attachment: Attachment,
+        info: &proto::FileSystem,
+        state: InitialState,
+    ) -> Arc<Self> {
+        let resumed_in: BTreeSet<u16> =
+            state.open.files.keys().map(|ino| ino.partition()).collect();
+        let shared = Arc::new_cyclic(|this| Self::new(this, attachment, info, state, &resumed_in));
+        // Partitions with open files need keepalives, even if no request goes to them.
+        for partition in resumed_in {
+            shared.session.partition(partition);
+        }
+        lifecycle::spawn_placement_refresh(&shared.session);
+        shared.session.tasks.spawn_periodic(write_back_periodically(Arc::downgrade(&shared)));
+        shared
+    }
+
+    fn new(
+        this: &Weak<Self>,
+        attachment: Attachment,
+        info: &proto::FileSystem,
+        state: InitialState,
+        resumed_in: &BTreeSet<u16>,
+    ) -> Self {
+        let InitialState { spool, open, prior_replies, dirty_bytes, lost_names } = state;
+        let tasks = Tasks::new(this.clone(), &info.name);
+        let periodic = Periodic { shared: this.clone(), tasks: tasks.clone() };
+        let on_first_use = move |partition| periodic.start_partition(partition);
+        let session = lifecycle::open(&attachment, info, prior_replies, tasks, on_first_use);
+        session.memory.add_dirty(dirty_bytes);
+
+        let uncommitted = Arc::new(Uncommitted::new(spool, lost_names));
+        let (kernel_cache, memory) = (session.kernel_cache.clone(), session.memory.clone());
+        let open_files = Arc::new(OpenFiles::new(open, uncommitted.clone(), kernel_cache, memory));
+        let data = DataPath::new(session.clone(), attachment.blocks.clone());
+        let io =
+            Arc::new(FileIo::new(session.clone(), data, open_files.clone(), uncommitted.clone()));
+        let atime = Arc::new(AccessTimes::default());
+        let names = NameWriteback::new(session.clone(), open_files.clone(), uncommitted.clone());
+        let namespace =
+            Namespace::new(session.clone(), open_files.clone(), io.clone(), atime.clone(), names);
+        let locks = Locks::new(session.clone(), open_files.clone(), io.clone(), resumed_in);
+        Self { attachment, session, uncommitted, open_files, io, atime, namespace, locks }
+    }
+
+    /// Tells a partition which of its orphans are open here, so that it does not delete them.
+    async fn keep_open_orphans(&self, partition: u16) -> Result<(), FsError> {
+        let (session, target) = (&self.session, Ino::new(partition, 0));
+        let open = self.open_files.all().into_iter().map(|(ino, _)| ino);
+        let open: Vec<u64> =
+            open.filter(|ino| ino.partition() == partition).map(|ino| ino.0).collect();
+        for chunk in open.chunks(INOS_MAX) {
+            let kind = query::Kind::UnnamedOf(Inos { inos: chunk.to_vec() });
+            let orphans = session.query(Request::INTERNAL, target, kind).await?.unnamed;
+            let inos: Vec<u64> = orphans.into_iter().map(|file| file.ino).collect();
+            if !inos.is_empty() {
+                let keep = mutation::Kind::KeepUnnamed(Inos { inos });
+                session.mutate(Request::INTERNAL, target, keep).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Spawns the periodic tasks of each partition that the mount uses.
+struct Periodic {
+    shared: Weak<Shared>,
+    tasks: Tasks,
+}
+
+impl Periodic {
+    /// Separate tasks, so that none delays another.
+    fn start_partition(&self, partition: u16) {
+        self.repeat("lock keepalive", partition, KEEPALIVE_PERIOD, move |shared| async move {
+            shared.locks.keep_alive(partition).await
+        });
+        let name = "orphan keepalive and unlock retry";
+        self.repeat(name, partition, KEEPALIVE_PERIOD, move |shared| async move {
+            shared.keep_open_orphans(partition).await?;
+            shared.locks.retry_unlocks(partition).await
+        });
+        self.repeat("delegation return", partition, WRITEBACK_PERIOD, move |shared| async move {
+            delegation::return_unused(&shared.session, partition).await?;
+            shared.atime.flush(&shared.session, partition).await;
+            Ok(())
+        });
+    }
+
+    /// Repeats `work` until the attachment ends. The first run is immediate, because a previous
+    /// process may have been down for a long time.
+    fn repeat<F>(
+        &self,
+        task: &'static str,
+        partition: u16,
+        period: Duration,
+        work: impl Fn(Arc<Shared>) -> F + Send + 'static,
+    ) where
+        F: Future<Output = Result<(), FsError>> + Send,
+    {
+        let shared = self.shared.clone();
+        self.tasks.spawn_periodic(async move {
+            while let Some(shared) = shared.upgrade().filter(|shared| !shared.attachment.is_ended())
+            {
+                if let Err(error) = work(shared).await {
+                    tracing::warn!(%error, task, partition, "periodic task failed; will retry");
+                }
+                sleep(period).await;
+            }
+        });
+    }
+}
+
+async fn write_back_periodically(shared: Weak<Shared>) {
+    loop {
+        sleep(WRITEBACK_PERIOD).await;
+        let Some(shared) = shared.upgrade() else { return };
+        shared.io.write_back_older_than(DIRTY_AGE_MAX).await;
+    }
+}

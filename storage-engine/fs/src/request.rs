@@ -1,0 +1,41 @@
+//! Identifies the kernel request that an operation serves. After a crash the kernel resends its
+//! unanswered requests, and the id lets the next process execute each of them only once.
+
+/// Mount numbers within one attachment wrap around at this value.
+pub const MOUNTS_MAX: u16 = 1 << 15;
+
+/// The low bits of a request id are the kernel's request number. The mount number follows, and the
+/// top bit is reserved for the ids of write batches (see `spool`).
+const REQUEST_BITS: u32 = 48;
+
+#[derive(Clone, Copy)]
+pub struct Request {
+    /// See [`request_id`]; 0 for [`Request::INTERNAL`].
+    pub id: u64,
+    /// The kernel resent the request, so a previous process may have executed it.
+    pub is_resent: bool,
+}
+
+impl Request {
+    /// Work that no kernel asked for. It is never resent, never written back asynchronously, and
+    /// its replies are not cached.
+    pub const INTERNAL: Self = Self { id: 0, is_resent: false };
+
+    pub fn is_internal(self) -> bool {
+        self.id == 0
+    }
+
+    pub fn mount(self) -> u16 {
+        mount_of(self.id)
+    }
+}
+
+/// An id that is unique among all mounts of an attachment.
+pub fn request_id(mount: u16, number: u64) -> u64 {
+    u64::from(mount % MOUNTS_MAX) << REQUEST_BITS | number & ((1 << REQUEST_BITS) - 1)
+}
+
+/// The mount of a request id or a file handle. A handle is the id of the request that opened it.
+pub fn mount_of(id: u64) -> u16 {
+    (id >> REQUEST_BITS) as u16
+}
