@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use curve_client::{BlockError, MdsClient};
-use curve_fs::{FileSystem, FsError};
+use curve_fs::{FsError, MetadataClient};
 use curve_types::{Ino, VolumeId};
 use curve_wire::proto::{MakeFile, SetQuota};
 use nix::libc;
@@ -17,18 +17,18 @@ const PERMISSIONS: u32 = 0o777;
 const PARENT_PERMISSIONS: u32 = 0o755;
 
 /// A file system session that lasts for one call.
-pub struct Attached(FileSystem);
+pub struct Attached(MetadataClient);
 
 impl Attached {
     pub async fn new(mds: &MdsClient, file_system: VolumeId) -> Result<Self, VolumeError> {
-        let attached = FileSystem::attach_briefly(mds, file_system, "csi").await;
+        let attached = MetadataClient::attach_briefly(mds, file_system, "csi").await;
         attached.map(Self).map_err(to_volume_error)
     }
 
     /// Detaches, then returns `result`.
     pub async fn end<T>(self, result: Result<T, FsError>) -> Result<T, VolumeError> {
-        let ended = self.0.detach().await;
-        result.and_then(|value| ended.map(|()| value)).map_err(to_volume_error)
+        self.0.detach().await;
+        result.map_err(to_volume_error)
     }
 
     /// What `df` shows as available in the root directory. Counters are read, no tree is walked.

@@ -45,6 +45,11 @@ const IMPORTS: &[(&str, &str, &[&str])] = &[
         &["curve-types", "curve-wire", "curve-client", "curve-fs"],
     ),
     (
+        "curve-agent",
+        "storage-engine/agent",
+        &["curve-types", "curve-wire", "curve-client", "curve-fs", "curve-attach"],
+    ),
+    (
         "curve",
         "storage-engine/curve",
         &[

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use async_trait::async_trait;
 use curve_client::{CreatePool, FileStore, MdsClient, MdsError, MdsErrorKind};
-use curve_fs::{FileSystem, FsError};
+use curve_fs::{FsError, MetadataClient};
 use curve_types::{ByteSize, Ino};
 use curve_wire::proto::{self, ClusterStatus, SetQuota};
 use parking_lot::Mutex;
@@ -104,12 +104,12 @@ impl ClusterApi for MdsConnections {
         name: &str,
         quota: Option<ByteSize>,
     ) -> Result<(), ApiError> {
-        let attached = FileSystem::attach_briefly(&self.client(target)?, name, "operator").await;
+        let attached =
+            MetadataClient::attach_briefly(&self.client(target)?, name, "operator").await;
         let attached = attached.map_err(|error| ApiError::Unreachable(error.to_string()))?;
         let done = limit(&attached, quota).await;
-        let ended = attached.detach().await;
-        done?;
-        ended.map_err(|error| ApiError::Unreachable(error.to_string()))
+        attached.detach().await;
+        done
     }
 
     async fn delete_file_system(&self, target: &Target, name: &str) -> Result<(), ApiError> {
@@ -118,7 +118,7 @@ impl ClusterApi for MdsConnections {
 }
 
 /// Sets the byte quota of the root directory and keeps its inode quota.
-async fn limit(attached: &FileSystem, quota: Option<ByteSize>) -> Result<(), ApiError> {
+async fn limit(attached: &MetadataClient, quota: Option<ByteSize>) -> Result<(), ApiError> {
     let bytes_max = quota.map_or(0, |quota| quota.0);
     let work = async {
         let before = attached.quota(Ino::ROOT).await?.unwrap_or_default();

@@ -10,25 +10,11 @@ use thiserror::Error;
 
 use crate::ClusterName;
 
-/// A cluster's MDS addresses and the TLS identity to connect with.
-#[derive(Clone, Debug)]
-pub struct Connection {
-    /// The cluster ID stored with the connection, used to reject handles of another cluster.
-    pub cluster: Option<ClusterId>,
-    /// `HOST:PORT` of every MDS.
-    pub mds: Vec<String>,
-    pub identity: Identity,
-}
-
 /// Why a connection could not be read.
 #[derive(Debug, Error)]
 pub enum SourceError {
-    #[error("read {path}")]
-    Read { path: PathBuf, source: std::io::Error },
-    #[error("load the connection of {cluster}")]
-    Config { cluster: ClusterName, source: Box<ConfigError> },
-    #[error("{what} of cluster {cluster} is missing or malformed")]
-    Content { cluster: ClusterName, what: &'static str },
+    #[error(transparent)]
+    Connection(#[from] ConnectionError),
     #[error("read the connection of {cluster} from {place}")]
     Fetch { cluster: ClusterName, place: String, source: Box<dyn std::error::Error + Send + Sync> },
 }

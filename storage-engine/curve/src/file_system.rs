@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::Subcommand;
 use curve_client::{BucketConfig, FileStore, MdsClient};
-use curve_fs::{DiskCacheOptions, FileSystem, FsError};
+use curve_fs::{DiskCacheOptions, FsError, Maintenance, MetadataClient};
 use curve_types::{ByteSize, Ino};
 use curve_wire::proto::{self, Bucket, FileQuota, SetQuota};
 use nix::libc;
@@ -253,7 +253,7 @@ pub fn bucket_keys() -> Result<[String; 2]> {
 
 /// Fails if any inconsistency remains.
 async fn check(mds: &MdsClient, name: &str, repair: bool, format: Format) -> Result<()> {
-    let file_system = FileSystem::attach_briefly(mds, name, &node_name()?).await?;
+    let file_system = Maintenance::attach_briefly(mds, name, &node_name()?).await?;
     let work = async {
         let (faults, inodes) = file_system.check().await?;
         if !repair || faults.is_empty() {
@@ -264,7 +264,7 @@ async fn check(mds: &MdsClient, name: &str, repair: bool, format: Format) -> Res
         Ok((repairs, left, inodes))
     };
     let checked: Result<_, FsError> = work.await;
-    file_system.detach().await?;
+    file_system.detach().await;
     let (repairs, faults, inodes) = checked?;
     let faults: Vec<_> = faults.iter().map(ToString::to_string).collect();
     let is_sound = faults.is_empty();
@@ -286,7 +286,7 @@ async fn check(mds: &MdsClient, name: &str, repair: bool, format: Format) -> Res
 /// Sets the directory's quota if a limit is given, then prints quota and usage.
 async fn quota(mds: &MdsClient, args: QuotaArgs, format: Format) -> Result<()> {
     let QuotaArgs { name, directory, size, files } = args;
-    let file_system = FileSystem::attach_briefly(mds, &*name, &node_name()?).await?;
+    let file_system = MetadataClient::attach_briefly(mds, &*name, &node_name()?).await?;
     let work = async {
         let at = || format!("{directory:?} in {name:?}");
         let Ino(ino) = file_system.directory(&directory).await.with_context(at)?;
@@ -301,7 +301,7 @@ async fn quota(mds: &MdsClient, args: QuotaArgs, format: Format) -> Result<()> {
         Ok(file_system.quota(Ino(ino)).await?)
     };
     let found: Result<Option<FileQuota>> = work.await;
-    file_system.detach().await?;
+    file_system.detach().await;
     let FileQuota { bytes_max, inodes_max, bytes, inodes, .. } = found?.unwrap_or_default();
     let json = || json!({"bytes_max": bytes_max, "files_max": inodes_max, "bytes": bytes, "files": inodes});
     let limit = |max: u64, text: String| if max == 0 { "unlimited".to_owned() } else { text };

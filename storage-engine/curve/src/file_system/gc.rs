@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 use curve_client::MdsClient;
-use curve_fs::{FileSystem, FsError, Unneeded};
+use curve_fs::{FsError, Garbage, Maintenance};
 use curve_types::ByteSize;
 use serde_json::{Value, json};
 
@@ -24,7 +24,7 @@ struct Sort {
 }
 
 impl Sort {
-    fn all(Unneeded { unnamed, blocks, left_over }: Unneeded) -> [Self; 3] {
+    fn all(Garbage { orphans: unnamed, blocks, leaked: left_over }: Garbage) -> [Self; 3] {
         let bytes = Some(left_over.values().sum());
         let left_over = left_over.into_keys().map(|block| (block, true)).collect();
         [
@@ -49,16 +49,16 @@ impl Sort {
 /// Finds garbage and prints a summary. Lists it if `is_dry`; otherwise deletes the items that are
 /// due.
 pub async fn run(mds: &MdsClient, name: &str, is_dry: bool, format: Format) -> Result<()> {
-    let file_system = FileSystem::attach_briefly(mds, name, &node_name()?).await?;
+    let file_system = Maintenance::attach_briefly(mds, name, &node_name()?).await?;
     let work = async {
-        let found = file_system.find_unneeded().await?;
+        let found = file_system.find_garbage().await?;
         if !is_dry {
-            file_system.delete_unneeded(&found).await?;
+            file_system.delete_garbage(&found).await?;
         }
         Ok(found)
     };
-    let found: Result<Unneeded, FsError> = work.await;
-    file_system.detach().await?;
+    let found: Result<Garbage, FsError> = work.await;
+    file_system.detach().await;
     let sorts = Sort::all(found?);
     output::print(format, || to_json(&sorts, is_dry), || to_text(&sorts, is_dry))
 }
