@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, RwLock, RwLockReadGuard};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -13,32 +13,35 @@ use curve_raft::{
 };
 use curve_types::{CopysetId, DeviceId};
 use curve_wire::feature_level::{SUPPORTED, unknown_command};
-use parking_lot::{RwLock, RwLockReadGuard};
 use prost::Message;
 use tokio::sync::watch;
 
 use crate::log::{Command, command::Kind};
 use crate::state::{DecodeError, State};
 
+const POISONED: &str = "a command panicked while it was applied";
+
 /// The applied state, shared by all services of this process.
+///
+/// The lock is std's because it poisons: a half-applied command must never be read or checkpointed.
 #[derive(Clone, Default)]
 pub struct SharedState(Arc<RwLock<State>>);
 
 impl SharedState {
     pub fn read(&self) -> RwLockReadGuard<'_, State> {
-        self.0.read()
+        self.0.read().expect(POISONED)
     }
 
     /// Applies the encoded command of log entry `index`. Fails, and changes nothing, if this build
     /// cannot apply all of it.
     pub fn apply(&self, index: u64, raw: Bytes) -> io::Result<Bytes> {
         let command = decode_command(raw).map_err(|cause| unknown_command(index, cause))?;
-        Ok(self.0.write().apply(command).encode_to_vec().into())
+        Ok(self.0.write().expect(POISONED).apply(command).encode_to_vec().into())
     }
 
     fn replace(&self, stored: &[u8]) -> io::Result<()> {
         let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
-        *self.0.write() = State::decode(stored).map_err(invalid)?;
+        *self.0.write().expect(POISONED) = State::decode(stored).map_err(invalid)?;
         Ok(())
     }
 }
