@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use clap::builder::FalseyValueParser;
 use curve_diskserver::{DiskServerOptions, ReadPolicy, StoreOptions};
 use curve_types::{ByteSize, ParseSizeError};
 
@@ -43,6 +44,10 @@ pub struct DiskServerArgs {
     /// after each confirmation and assumes that clock rates differ by at most 5%.
     #[arg(long)]
     no_lease: bool,
+    /// Do not write zeroes to the unused parts of the device file in the background. This saves
+    /// disk traffic, and makes the first small write to each block about a quarter slower.
+    #[arg(long, env = "CURVE_NO_PREZERO", value_parser = FalseyValueParser::new())]
+    no_prezero: bool,
     /// Address to listen on for client and Raft traffic.
     #[arg(long, value_name = "ADDR", default_value = "0.0.0.0:7200")]
     listen: SocketAddr,
@@ -78,7 +83,11 @@ impl DiskServerArgs {
             device: self.device,
             device_size: self.device_size,
             log_device: self.log_device.map(|path| (path, self.log_device_size)),
-            store: StoreOptions { table_bytes_max: table_memory.0, ..StoreOptions::default() },
+            store: StoreOptions {
+                table_bytes_max: table_memory.0,
+                prezero: !self.no_prezero,
+                ..StoreOptions::default()
+            },
             recovery_rate_max: self.recovery_rate,
             read_policy: if self.no_lease { ReadPolicy::ReadIndex } else { ReadPolicy::Lease },
             listen: self.listen,

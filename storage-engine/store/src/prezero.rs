@@ -37,7 +37,7 @@ pub(crate) struct Prezeroer {
     core: Arc<Core>,
     /// The block at which the next step searches for unwritten extents.
     next: u64,
-    /// No unwritten extents remain.
+    /// No unwritten extents remain, or prezeroing is disabled.
     is_done: bool,
     /// The lookahead is covered, so there is no work while the disk is shared.
     is_ahead: bool,
@@ -56,9 +56,9 @@ impl Prezeroer {
     pub fn new(core: Arc<Core>) -> Self {
         let syncs = core.device.disk().flush_count().unwrap_or(0);
         Self {
-            core,
             next: 0,
-            is_done: false,
+            is_done: !core.options.prezero,
+            core,
             is_ahead: false,
             // Assume so until the first check.
             is_shared: true,

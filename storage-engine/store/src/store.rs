@@ -87,6 +87,8 @@ pub struct StoreOptions {
     /// A chunk's table gets a new image after this many changes, or once a quarter of its blocks
     /// have changed. Until then the changes stay in memory and are listed in every checkpoint.
     pub table_blocks_listed: usize,
+    /// Write zeroes to the unwritten extents of a device file in the background.
+    pub prezero: bool,
 }
 
 impl Default for StoreOptions {
@@ -101,6 +103,7 @@ impl Default for StoreOptions {
             payload_bytes_copied: PAYLOAD_BYTES_COPIED,
             table_bytes_max: TABLE_BYTES,
             table_blocks_listed: TABLE_BLOCKS_LISTED,
+            prezero: true,
         }
     }
 }

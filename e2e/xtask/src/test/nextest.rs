@@ -57,6 +57,9 @@ impl Run<'_> {
             run.args(["--profile", "long", "--run-ignored", "all"]).env(LONG_ENV, "1");
             let unset = suite.long_env.iter().filter(|(name, _)| std::env::var_os(name).is_none());
             run.envs(unset.copied());
+        } else {
+            // It would be most of the playgrounds' disk traffic. Pods and unit tests still prezero.
+            run.env("CURVE_NO_PREZERO", "1");
         }
         run.args(&self.selection.name);
         run.env(PROGRAMS_ENV, &self.programs)
