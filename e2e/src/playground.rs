@@ -169,12 +169,12 @@ impl Playground {
 
     /// Small devices: enough for the tests, quick to make.
     pub fn start_small(directory: &Directory) -> Result<Self> {
-        Self::start(directory, &["--device-size", "2Gi"])
+        Self::start(directory, &["--device-size", "1Gi"])
     }
 
     /// The smallest that has file systems.
     pub fn start_with_files(directory: &Directory) -> Result<Self> {
-        let args = ["--device-size", "2Gi", "--mds", "1", "--metaservers", "3"];
+        let args = ["--device-size", "1Gi", "--mds", "1", "--metaservers", "3"];
         Self::start(directory, &args)
     }
 

@@ -48,6 +48,7 @@ fn device_id(name: &str) -> Result<String> {
 }
 
 #[test]
+#[ignore = "long: a playground test replaces a device too"]
 fn a_wiped_device_comes_back_as_another_and_nothing_is_lost() -> Result<()> {
     engine::wait_healthy(RECOVERED)?;
     let namespace = Namespace::create("chaos-wipe")?;

@@ -40,6 +40,7 @@ fn pods_verify_their_writes_while_leaders_are_killed_and_agents_replaced() -> Re
 }
 
 #[test]
+#[ignore = "long: a playground test kills every process too"]
 fn all_engine_processes_killed_at_once_lose_nothing() -> Result<()> {
     engine::wait_healthy(RECOVERED)?;
     let namespace = Namespace::create("chaos-all")?;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use curve_e2e::kubectl::Namespace;
+use curve_e2e::length::is_long;
 use curve_e2e::playground::Directory;
 use curve_e2e::s3_proxy::with_wrong_clock;
 use curve_e2e::s3_server::S3Server;
@@ -196,10 +197,12 @@ fn pods_on_two_nodes_share_a_directory() -> Result<()> {
     drop(server);
     let server = S3Server::start(&directory.path, S3_ADDRESS, NEW_KEYS)?;
     takes_new_keys(ns)?;
-    for (pod, node) in READERS {
-        workload::pod(ns, pod, "archive", "Filesystem", Some(node))?;
+    if is_long() {
+        for (pod, node) in READERS {
+            workload::pod(ns, pod, "archive", "Filesystem", Some(node))?;
+        }
+        keeps_its_promises(ns, READERS.map(|(pod, _)| pod), 0)?;
     }
-    keeps_its_promises(ns, READERS.map(|(pod, _)| pod), 0)?;
     is_destroyed_once_unused(ns)?;
     server.wait_empty("files", SOON)?;
     is_measured(ns)?;

@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use curve_e2e::length::short_or_long;
+use curve_e2e::length::{is_long, short_or_long};
 use curve_e2e::mount::Mount;
 use curve_e2e::node::Process;
 use curve_e2e::playground::{Directory, Playground, run};
@@ -46,10 +46,14 @@ const FSX_SECONDS: u64 = 30;
 /// The pool needs room for all that was overwritten within so many seconds, and some for the other applications.
 const GARBAGE_SECONDS: u64 = 400;
 const FSX_MIB_PER_SECOND: u64 = 25;
-const ROOM_MIB: u64 = 3 << 10;
 /// Those of stress-ng's class `filesystem` that use the directory which they are given.
 const STRESSORS: &str = "access chdir chmod chown copy-file dentry dir dirdeep dirmany fallocate fcntl \
-    filename flock fpunch hdd iomix link locka lockf lockofd mknod open rename symlink sync-file touch utime xattr";
+    filename flock fpunch hdd iomix locka lockf lockofd mknod open rename sync-file touch utime xattr";
+const STRESS_SHORT: &str = "--timeout=5 --chdir-dirs=64 --dir-dirs=64 --dentries=64 \
+    --dirdeep-ops=50 --dirmany-ops=200 --open-max=64 --copy-file-bytes=128M --fallocate-bytes=16M \
+    --hdd-bytes=16M --iomix-bytes=16M --sync-file-bytes=16M";
+/// The link stressors make and remove 8,192 names, whatever the timeout.
+const STRESS_LONG: &str = "--timeout=15 --link=1 --symlink=1";
 /// A crate that Curve depends on, and the directory of jemalloc's source in it.
 const C_PROJECT: (&str, &str) = ("tikv-jemalloc-sys", "jemalloc");
 /// Commits jemalloc's source (`$1`) in `$2`, clones it into the mount (`$3`), builds and runs it.
@@ -74,22 +78,19 @@ const BUILD_SMALL: &str = r#"
     make -q; git diff --exit-code
     LD_LIBRARY_PATH=. ./main"#;
 const S3_ADDRESSES: [&str; 2] = ["127.0.0.1:19010", "127.0.0.1:19011"];
-/// One of so many requests to a bucket. Applications make tens of thousands, and each fault costs up to a second.
-const HARMED: u64 = 50;
 /// Between the kills of a metaserver and a chunkserver, and the next. Both are back long before.
 const KILL_PERIOD: Duration = Duration::from_secs(20);
 const DATABASE_UP: Duration = Duration::from_secs(60);
 /// Before the server is killed, with time for some processes to die.
 const TRANSACTIONS: usize = 300;
 const DATABASE_WRITTEN: Duration = Duration::from_secs(120);
-/// Of each of those that write to one database at once.
-const INSERTS: usize = 25;
 
 #[test]
 fn applications_find_what_they_wrote_while_processes_die() -> Result<()> {
     let directory = Directory::create("applications")?;
     let server = S3Server::start(&directory.path, S3_ADDRESSES[0], KEYS)?;
-    let room = format!("{}Mi", ROOM_MIB + FSX_MIB_PER_SECOND * fsx_seconds()?.min(GARBAGE_SECONDS));
+    let garbage_mib = FSX_MIB_PER_SECOND * fsx_seconds()?.min(GARBAGE_SECONDS);
+    let room = format!("{}Mi", short_or_long(2 << 10, 3 << 10) + garbage_mib);
     let args = ["--device-size", &room, "--mds", "1", "--metaservers", "3"];
     let playground = Playground::start(&directory, &args)?;
     playground.curve(&["fs", "create", "pool"])?;
@@ -124,7 +125,9 @@ fn so_they_do_in_buckets_of_two_servers_that_answer_wrongly() -> Result<()> {
 /// A file system that has the name of its bucket, and reaches that through the proxy.
 fn create_in_bucket(playground: &Playground, server: &S3Server, name: &str) -> Result<S3Proxy> {
     server.make_bucket(name)?;
-    let proxy = S3Proxy::start(&server.address, HARMED, 1)?;
+    // One request in so many meets a fault, which costs up to a second. The short form makes a few
+    // hundred requests and must still meet every kind.
+    let proxy = S3Proxy::start(&server.address, short_or_long(10, 50), 1)?;
     create_file_system(playground, name, &proxy.endpoint())?;
     Ok(proxy)
 }
@@ -146,7 +149,10 @@ fn run_all(playground: &Playground, directory: &Path, name: &str, more: &[&Path]
             timed("stress-ng", &|| stress(&one.at))?;
             timed("SQLite", &|| share_a_database(&one.at, &other.at))?;
             timed("git and make", &|| clone_and_build(directory, &one.at))?;
-            timed("PostgreSQL", &|| recover_a_database(directory, &one.at, &other.at))
+            if is_long() {
+                timed("PostgreSQL", &|| recover_a_database(directory, &one.at, &other.at))?;
+            }
+            Ok(())
         };
         let ran = ran();
         is_over.store(true, Ordering::Relaxed);
@@ -200,7 +206,8 @@ fn stress(mount: &Path) -> Result<()> {
     let stressors: Vec<_> =
         STRESSORS.split_whitespace().map(|name| format!("--{name}=1")).collect();
     let path = format!("--temp-path={}", at.display());
-    let mut args = vec![&*path, "--verify", short_or_long("--timeout=5", "--timeout=15")];
+    let mut args = vec![&*path, "--verify"];
+    args.extend(short_or_long(STRESS_SHORT, STRESS_LONG).split_whitespace());
     args.extend(stressors.iter().map(String::as_str));
     run("stress-ng", &args)?;
     Ok(fs::remove_dir_all(at)?)
@@ -243,11 +250,11 @@ fn share_a_database(here: &Path, there: &Path) -> Result<()> {
         run("sqlite3", &["-bail", "-cmd", ".timeout 60000", &database.to_string_lossy(), statement])
     };
     sqlite(here, "create table t(id integer primary key, writer integer)")?;
-    let writers = [here, there, here, there];
+    let (writers, inserts) = ([here, there, here, there], short_or_long(5, 25));
     thread::scope(|scope| {
         let write = |(number, mount)| {
             let insert = format!("insert into t(writer) values({number})");
-            (0..INSERTS).try_for_each(|_| sqlite(mount, &insert).map(drop))
+            (0..inserts).try_for_each(|_| sqlite(mount, &insert).map(drop))
         };
         let writing: Vec<_> = writers
             .into_iter()
@@ -257,7 +264,7 @@ fn share_a_database(here: &Path, there: &Path) -> Result<()> {
         writing.into_iter().try_for_each(|writing| writing.join().expect("no panic"))
     })?;
     let found = sqlite(there, "select count(*) from t group by writer; pragma integrity_check")?;
-    ensure!(found == format!("{INSERTS}\n").repeat(writers.len()) + "ok\n", "{found}");
+    ensure!(found == format!("{inserts}\n").repeat(writers.len()) + "ok\n", "{found}");
     Ok(())
 }
 

@@ -44,7 +44,7 @@ async fn so_it_does_with_logs_on_devices_of_their_own() -> Result<()> {
 
 async fn survives_the_death_of_all(name: &str, args: &[&str]) -> Result<()> {
     let directory = Directory::create(name)?;
-    let args = [&["--device-size", "2Gi"], args].concat();
+    let args = [&["--device-size", "1Gi"], args].concat();
     let mut playground = Playground::start(&directory, &args)?;
     playground.curve(&["volume", "create", "data", "--size", "256Mi"])?;
     let ledger: Arc<Ledger> = Arc::default();
@@ -126,7 +126,7 @@ async fn a_playground_restarts_with_its_data_identities_and_one_more_disk() -> R
     playground.stop()?;
     volume.close();
 
-    let args = ["--chunkservers", "4", "--device-size", "2Gi"];
+    let args = ["--chunkservers", "4", "--device-size", "1Gi"];
     let playground = Playground::start(&directory, &args)?;
     let mut after = identities(&playground);
     ensure!(after.remove("chunkserver-3").is_some(), "there is no fourth chunkserver");

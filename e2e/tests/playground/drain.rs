@@ -7,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 use curve_client::pattern::Ledger;
 use curve_e2e::load::{Load, open, verify};
 use curve_e2e::playground::{Directory, Playground};
+use curve_e2e::wait;
 use serde_json::Value;
 
 const HEALTHY_WITHIN: Duration = Duration::from_secs(60);
@@ -27,7 +28,13 @@ async fn a_disk_is_drained_under_load_and_then_replaced() -> Result<()> {
         disks.into_iter().find(|disk| disk["name"] == name).with_context(|| format!("no {name}"))
     };
     tokio::task::block_in_place(|| -> Result<()> {
-        ensure!(disk(&playground, "chunkserver-1")?["replicas"] != 0);
+        // The pool may have been placed on the other three, and is balanced later.
+        wait::until("a replica on chunkserver-1", HEALTHY_WITHIN, || {
+            match disk(&playground, "chunkserver-1") {
+                Ok(disk) if disk["replicas"] != 0 => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
+        })?;
         playground.curve(&["disk", "drain", "chunkserver-1", "--wait"])?;
         ensure!(disk(&playground, "chunkserver-1")?["replicas"] == 0);
         let stuck = playground.curve(&["disk", "drain", "chunkserver-2", "--wait"]);

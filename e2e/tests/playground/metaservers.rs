@@ -35,7 +35,7 @@ const SETTLED: Duration = Duration::from_secs(120);
 #[test]
 fn files_outlast_metaservers_that_are_drained_killed_and_added() -> Result<()> {
     let directory = Directory::create("metaservers")?;
-    let args = ["--device-size", "2Gi", "--mds", "1", "--metaservers", "4"];
+    let args = ["--device-size", "1Gi", "--mds", "1", "--metaservers", "4"];
     let playground = Playground::start(&directory, &args)?;
     playground.curve(&["fs", "create", NAME])?;
     let writer = Mount::new(&playground, NAME, directory.path.join("writer"))?;

@@ -75,7 +75,7 @@ fn counts_its_children(playground: &Playground, own: SocketAddr, tls: &Path) -> 
 #[test]
 fn without_leases_a_quorum_confirms_every_read() -> Result<()> {
     let directory = Directory::create("lease")?;
-    let playground = Playground::start(&directory, &["--device-size", "2Gi", "--no-lease"])?;
+    let playground = Playground::start(&directory, &["--device-size", "1Gi", "--no-lease"])?;
     playground.curve(&["volume", "create", "data", "--size", "64Mi"])?;
     let socket = directory.path.join("nbd.sock");
     let _export = playground.export("data", &socket)?;

@@ -18,7 +18,8 @@ pub struct Suite {
 pub const UNIT: Suite = Suite {
     name: "unit and integration",
     filter: "not (package(curve-e2e) and kind(test))",
-    threads: None,
+    // Many of them wait for timers.
+    threads: Some(4),
     long_env: &[("CURVE_STORE_SEEDS", "2000")],
 };
 
@@ -33,7 +34,7 @@ pub const RANDOM_CLUSTERS: Suite = Suite {
 pub const PLAYGROUND: Suite = Suite {
     name: "playground",
     filter: "binary_id(curve-e2e::playground)",
-    threads: Some(3),
+    threads: Some(5),
     long_env: &[
         ("CURVE_FAILOVER_ROUNDS", "20"),
         ("CURVE_FILES", "2000000"),
@@ -53,7 +54,7 @@ pub const CSI_SANITY: Suite = Suite {
 pub const CLUSTER: Suite = Suite {
     name: "cluster",
     filter: "binary_id(curve-e2e::cluster)",
-    threads: Some(2),
+    threads: Some(3),
     long_env: &[],
 };
 
