@@ -1,10 +1,10 @@
-//! Parses the kernel's mount table and wraps the mount system calls. Independent of volumes.
+//! Reads the kernel's mount table and wraps the mount system calls. Independent of volumes.
 
 use std::ffi::{OsStr, OsString};
-use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use curve_types::{MountInfo, parse_mountinfo};
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags};
 use thiserror::Error;
@@ -72,6 +72,19 @@ pub struct Mount {
     pub source: PathBuf,
 }
 
+impl From<MountInfo> for Mount {
+    fn from(info: MountInfo) -> Self {
+        let MountInfo { device: (major, minor), root, path, options, fs_type, source } = info;
+        let has = |wanted: &str| options.iter().any(|option| option == wanted);
+        let mut restrictions = MsFlags::empty();
+        restrictions.set(MsFlags::MS_NOSUID, has("nosuid"));
+        restrictions.set(MsFlags::MS_NODEV, has("nodev"));
+        restrictions.set(MsFlags::MS_NOEXEC, has("noexec"));
+        let device = DeviceNumber { major, minor };
+        Self { device, root, path, read_only: has("ro"), restrictions, fs_type, source }
+    }
+}
+
 /// Identity of a mount point. One mount point can have several paths (through a bind mount of a
 /// parent directory), so it is identified by its parent's inode and its name. The mounted file
 /// system is never accessed, because it may hang.
@@ -129,51 +142,7 @@ fn resolve(path: &Path) -> PathBuf {
 }
 
 fn parse(text: &[u8]) -> Vec<Mount> {
-    // Skip lines in an unknown format: they cannot be our mounts.
-    text.split(|byte| *byte == b'\n').filter_map(parse_line).collect()
-}
-
-fn parse_line(line: &[u8]) -> Option<Mount> {
-    let mut fields = line.split(|byte| *byte == b' ');
-    let device = std::str::from_utf8(fields.nth(2)?).ok()?;
-    let (major, minor) = device.split_once(':')?;
-    let device = DeviceNumber { major: major.parse().ok()?, minor: minor.parse().ok()? };
-    let (root, path) = (unescape(fields.next()?), unescape(fields.next()?));
-    let options = fields.next()?;
-    let has = |wanted: &[u8]| options.split(|byte| *byte == b',').any(|option| option == wanted);
-    let read_only = has(b"ro");
-    let mut restrictions = MsFlags::empty();
-    restrictions.set(MsFlags::MS_NOSUID, has(b"nosuid"));
-    restrictions.set(MsFlags::MS_NODEV, has(b"nodev"));
-    restrictions.set(MsFlags::MS_NOEXEC, has(b"noexec"));
-    let mut rest = fields.skip_while(|field| *field != b"-").skip(1);
-    let fs_type = String::from_utf8_lossy(rest.next()?).into_owned();
-    let source = unescape(rest.next()?);
-    Some(Mount { device, root, path, read_only, restrictions, fs_type, source })
-}
-
-/// The kernel writes space, tab, newline and backslash as `\` and three octal digits.
-fn unescape(field: &[u8]) -> PathBuf {
-    let mut bytes = Vec::with_capacity(field.len());
-    let mut rest = field;
-    while let [first, tail @ ..] = rest {
-        let escaped = (*first == b'\\')
-            .then(|| tail.get(..3))
-            .flatten()
-            .and_then(|digits| std::str::from_utf8(digits).ok())
-            .and_then(|digits| u8::from_str_radix(digits, 8).ok());
-        match escaped {
-            Some(byte) => {
-                bytes.push(byte);
-                rest = &tail[3..];
-            }
-            None => {
-                bytes.push(*first);
-                rest = tail;
-            }
-        }
-    }
-    OsString::from_vec(bytes).into()
+    parse_mountinfo(text).into_iter().map(Mount::from).collect()
 }
 
 /// Bind-mounts `from` (a directory or a device node) at `to`, which must be of the same kind.

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use curve_types::{ByteSize, METADATA_CLASS, REPLICAS_MIN, log_device_size_min};
+use curve_types::{ByteSize, METADATA_CLASS, REPLICAS_MIN, log_device_size_min, parse_duration};
 use k8s_openapi::api::core::v1::{ResourceRequirements, Toleration};
 use std::collections::BTreeMap;
 use thiserror::Error;
@@ -446,16 +446,9 @@ fn validate_size(field: &str, text: &str) -> Result<ByteSize, Invalid> {
 }
 
 fn validate_duration(field: &str, text: &str) -> Result<Duration, Invalid> {
-    let unit = match text.chars().last() {
-        Some('s') => 1,
-        Some('m') => 60,
-        Some('h') => 3600,
-        _ => 0,
-    };
-    let number = text.get(..text.len().saturating_sub(1)).and_then(|n| n.parse::<u32>().ok());
-    match number {
-        Some(number) if unit > 0 && number > 0 => Ok(Duration::from_secs(u64::from(number) * unit)),
-        _ => invalid(field, format!("{text:?} is not a duration such as 30s, 10m or 1h")),
+    match parse_duration(text, 1..=u64::from(u32::MAX), "smh") {
+        Some(duration) => Ok(duration),
+        None => invalid(field, format!("{text:?} is not a duration such as 30s, 10m or 1h")),
     }
 }
 

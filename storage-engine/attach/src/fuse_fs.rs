@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use curve_fs::{FileSystem, FsError, RequestMemory};
-use curve_types::Ino;
+use curve_types::{Ino, parse_mountinfo};
 use curve_wire::proto::{
     CopyRange, FileAttributes, LinkFile, MakeFile, RenameFile, SetAttributes, SetXattr,
 };
@@ -59,18 +59,11 @@ pub fn check_mount_point(mount_point: &Path) -> io::Result<()> {
 /// Unmounts a Curve file system unless it is busy. Works even if its server is dead.
 pub fn unmount(mount_point: &Path) -> io::Result<()> {
     let mount_point = mount_point.canonicalize()?;
-    let at = mount_point.display().to_string();
-    // Escape the path as the mount table does.
-    let path = at.replace('\\', "\\134").replace(' ', "\\040");
-    let table = fs::read("/proc/self/mounts")?;
-    let table = String::from_utf8_lossy(&table);
+    let at = mount_point.display();
+    let table = parse_mountinfo(&fs::read("/proc/self/mountinfo")?);
     // The last mount on a path hides the earlier ones.
-    let found = table.lines().rev().find_map(|line| {
-        let (source, rest) = line.split_once(' ')?;
-        let kind = rest.strip_prefix(&path)?.strip_prefix(' ')?.split(' ').next()?;
-        Some((source, kind))
-    });
-    let wrong = match found {
+    let found = table.iter().rfind(|mount| mount.path == mount_point);
+    let wrong = match found.map(|mount| (mount.source.display(), mount.fs_type.as_str())) {
         Some((_, "fuse.curve")) => match umount2(&mount_point, MntFlags::empty()) {
             Err(Errno::EBUSY) => format!("it is in use: `fuser -vm '{at}'` lists the processes"),
             done => return Ok(done?),

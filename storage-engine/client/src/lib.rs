@@ -3,10 +3,10 @@
 //! `mds` finds the leader and retries idempotently; `volume` turns block IO into chunk commands for
 //! copyset leaders. Front ends (NBD, FUSE), placement decisions and storage live elsewhere.
 
-mod backoff;
 mod config;
 pub mod connection;
 mod device;
+mod jitter;
 mod mds;
 pub mod pattern;
 mod session;

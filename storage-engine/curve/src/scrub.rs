@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use clap::Subcommand;
 use curve_client::MdsClient;
-use curve_types::ByteSize;
+use curve_types::{ByteSize, parse_duration};
 use curve_wire::proto::{
     Comparison, CopysetScrub, EndedScrub, ReplicaScrub, RunningScrub, ScrubReport, Scrubs,
 };
@@ -100,16 +100,7 @@ pub fn run(args: Args) -> Result<()> {
 /// Parses a window length into seconds.
 fn parse_window(text: &str) -> Result<u64, String> {
     let wrong = || format!("window is {text:?}: expected a number with s, m, h or d, such as 5h");
-    let unit = text.chars().next_back().ok_or_else(wrong)?;
-    let seconds = match unit {
-        's' => 1,
-        'm' => 60,
-        'h' => 3600,
-        'd' => 24 * 3600,
-        _ => return Err(wrong()),
-    };
-    let count: u64 = text[..text.len() - 1].parse().map_err(|_| wrong())?;
-    count.checked_mul(seconds).ok_or_else(wrong)
+    parse_duration(text, .., "smhd").map(|window| window.as_secs()).ok_or_else(wrong)
 }
 
 async fn wait_for_end(mds: &MdsClient, volume: Option<&str>) -> Result<Scrubs> {

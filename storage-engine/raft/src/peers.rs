@@ -6,7 +6,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use curve_types::DeviceId;
+use curve_types::{Backoff, DeviceId};
 use curve_wire::auth::Credentials;
 use curve_wire::rpc::{Connection, RpcError};
 use curve_wire::with_causes;
@@ -22,7 +22,7 @@ use crate::metrics::{Label, Metrics};
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Reconnect back-off: doubles with each failure up to the maximum, with jitter.
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// A connection that closes sooner counts as a failure, which prevents a tight reconnect loop.
 const LIFETIME_MIN: Duration = Duration::from_secs(1);
@@ -186,7 +186,7 @@ async fn keep(
     state: watch::Sender<LinkState>,
 ) {
     let kind = Label { kind: lane.name() };
-    let mut failures = 0;
+    let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
     while let Some(peers) = peers.upgrade() {
         match peers.dial(device).await {
             Ok(connection) => {
@@ -202,7 +202,7 @@ async fn keep(
                 });
                 metrics.connection_errors.get_or_create(&kind).inc();
                 if since.elapsed() >= LIFETIME_MIN {
-                    failures = 0;
+                    backoff.reset();
                     continue;
                 }
             }
@@ -213,14 +213,9 @@ async fn keep(
                 state.send_modify(|s| s.failures = s.failures.saturating_add(1));
             }
         }
-        failures += 1;
-        tokio::time::sleep(backoff(failures)).await;
+        let delay = backoff.next_delay().mul_f64(rand::rng().random_range(0.5..1.0));
+        tokio::time::sleep(delay).await;
     }
-}
-
-fn backoff(failures: u32) -> Duration {
-    let most = BACKOFF_MAX.min(BACKOFF_MIN * (1 << failures.min(8)));
-    most.mul_f64(rand::rng().random_range(0.5..1.0))
 }
 
 #[cfg(test)]

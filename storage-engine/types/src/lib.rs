@@ -1,10 +1,13 @@
-//! Ids, units and layout arithmetic shared by every Curve process.
+//! Ids, units, layout arithmetic, small parsers and back-off, shared by every Curve process.
 //!
 //! Nothing here does I/O, knows a wire format or reads a clock.
 
+mod backoff;
+mod duration;
 mod id;
 mod layout;
 mod limits;
+mod mountinfo;
 mod names;
 mod payload;
 mod size;
@@ -12,12 +15,15 @@ mod stripe;
 
 pub mod planted;
 
+pub use backoff::Backoff;
+pub use duration::parse_duration;
 pub use id::{ClusterId, CopysetId, DeviceId, Epoch, Ino, PoolId, SessionId, VolumeId};
 pub use layout::{
     BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE, ChunkIndex, ChunkKey, SHARDS_PER_POOL,
     SHARDS_PER_VOLUME, ShardId, ShardRange, chunk_shard,
 };
 pub use limits::{LimitError, LimitKind, LimitsChange, VolumeLimits};
+pub use mountinfo::{MountInfo, parse_mountinfo};
 pub use names::{ClusterName, HANDLE_VERSION, ParseNameError, VolumeHandle, require_canonical};
 pub use payload::{BlockSums, Payload, crc32c};
 pub use size::{ByteSize, ParseSizeError};

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use curve_types::Backoff;
 use curve_wire::pki::{Identity, Role};
 use curve_wire::{net, tls, with_causes};
 use parking_lot::Mutex;
@@ -13,7 +14,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status};
 
 use super::{MdsError, TopologyWatch};
-use crate::backoff::Backoff;
+use crate::jitter::jitter;
 
 /// Default deadline of a call, long enough for several elections. See `with_deadline`.
 const DEADLINE: Duration = Duration::from_secs(30);
@@ -157,7 +158,7 @@ impl MdsClient {
             tried += 1;
             // Back off only after trying every member, which means that there is no leader now.
             let round = tried % self.inner.members.len() == 0;
-            let pause = if round { backoff.pause() } else { Duration::ZERO };
+            let pause = if round { jitter(backoff.next_delay()) } else { Duration::ZERO };
             if Instant::now() + pause >= deadline {
                 let waited = whole.as_secs_f32();
                 let message = format!("no MDS leader answered within {waited} s (last: {last})");

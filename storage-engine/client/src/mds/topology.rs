@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use curve_types::{CopysetId, DeviceId, PoolId, ShardId, ShardRange};
+use curve_types::{Backoff, CopysetId, DeviceId, PoolId, ShardId, ShardRange};
 use curve_wire::proto::mds_topology_client::MdsTopologyClient;
 use curve_wire::proto::{CopysetInfo, Topology, WatchRequest};
 use tokio::sync::watch;
@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 
 use super::MdsClient;
 use super::leader::ANSWER_BYTES_MAX;
-use crate::backoff::Backoff;
+use crate::jitter::jitter;
 
 const PAUSE_FIRST: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
@@ -127,12 +127,12 @@ async fn follow(mds: MdsClient, sender: watch::Sender<Arc<TopologyMap>>) {
             let Ok(answer) = client.watch(WatchRequest {}).await else { continue };
             let mut stream = answer.into_inner();
             while let Ok(Some(topology)) = stream.message().await {
-                backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
+                backoff.reset();
                 accept(&sender, topology);
             }
             tracing::debug!("MDS topology stream ended; reconnecting");
         }
-        tokio::time::sleep(backoff.pause()).await;
+        tokio::time::sleep(jitter(backoff.next_delay())).await;
     }
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use curve_types::{ChunkKey, CopysetId, DeviceId, PoolId, ShardRange, chunk_shard};
+use curve_types::{Backoff, ChunkKey, CopysetId, DeviceId, PoolId, ShardRange, chunk_shard};
 use curve_wire::auth::Credentials;
 use curve_wire::chunk::{ChunkError, decode_reply};
 use parking_lot::Mutex;
@@ -19,7 +19,7 @@ use super::connections::Connections;
 use super::leader_cache::LeaderCache;
 use super::termination::Termination;
 use crate::BlockError;
-use crate::backoff::Backoff;
+use crate::jitter::jitter;
 use crate::mds::{Route, TopologyWatch};
 
 /// Timeout of one attempt before another voter is tried. Longer than a slow disk's sync and about
@@ -159,7 +159,7 @@ impl Submitter {
             };
             hops = 0;
             self.retries.inc();
-            let pause = backoff.pause();
+            let pause = jitter(backoff.next_delay());
             if Instant::now() + pause >= deadline {
                 return Outcome { answer: Err(BlockError::Unavailable { last: why }), is_settled };
             }

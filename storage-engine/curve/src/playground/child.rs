@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use curve_types::Backoff;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::sync::watch;
@@ -79,7 +80,8 @@ impl Child {
 
     /// Returns after shutdown, or with an error if the child keeps failing.
     pub async fn run(mut self) -> Result<()> {
-        let (mut pause, mut failures, mut failing_since) = (PAUSE_FIRST, 0, Instant::now());
+        let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
+        let (mut failures, mut failing_since) = (0, Instant::now());
         while !*self.end.borrow() {
             let started = Instant::now();
             let Some(status) = self.run_once().await? else { return Ok(()) };
@@ -87,7 +89,8 @@ impl Child {
             tracing::warn!(name, %status, "child process exited; restarting it");
             self.metrics.restarts.inc();
             if started.elapsed() > STABLE_AFTER {
-                (pause, failures, failing_since) = (PAUSE_FIRST, 0, Instant::now());
+                backoff.reset();
+                (failures, failing_since) = (0, Instant::now());
             } else if status.code().is_some() {
                 failures += 1;
             }
@@ -95,10 +98,9 @@ impl Child {
                 bail!("{name} keeps exiting at startup ({status}):\n{}", self.log_tail());
             }
             tokio::select! {
-                () = tokio::time::sleep(pause) => {}
+                () = tokio::time::sleep(backoff.next_delay()) => {}
                 _ = self.end.wait_for(|end| *end) => {}
             }
-            pause = (pause * 2).min(PAUSE_MAX);
         }
         Ok(())
     }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use curve_client::Files;
-use curve_types::Ino;
+use curve_types::{Backoff, Ino};
 use curve_wire::file::{BORROWED_MAX, now_ns};
 use curve_wire::proto::{
     FileRecord, IntentRecords, Mutation, MutationReply, mutation::Kind, query,
@@ -36,11 +36,16 @@ const RECALL_POLL_MAX: Duration = Duration::from_millis(50);
 const RELEASE_WAIT: Duration = Duration::from_millis(100);
 
 /// Retry state of an operation that hit a locked record or another mount's delegation.
-#[derive(Default)]
 pub struct ConflictRetry {
     /// Intents that blocked the operation recently, and when each first did.
     blockers: BTreeMap<u64, Instant>,
-    backoff: Duration,
+    backoff: Backoff,
+}
+
+impl Default for ConflictRetry {
+    fn default() -> Self {
+        Self { blockers: BTreeMap::new(), backoff: Backoff::new(BACKOFF_MIN, BACKOFF_MAX) }
+    }
 }
 
 impl ConflictRetry {
@@ -63,17 +68,16 @@ impl ConflictRetry {
             finish(files, held_by, [partition].into(), writes).await;
             return Ok(());
         }
-        self.backoff = (self.backoff * 2).clamp(BACKOFF_MIN, BACKOFF_MAX);
         // Jitter from the clock, so that two conflicting clients do not retry in lockstep.
         let thousandths = (now_ns() / 1000).rem_euclid(1000) as u32;
-        sleep(self.backoff * thousandths / 1000).await;
+        sleep(self.backoff.next_delay() * thousandths / 1000).await;
         Ok(())
     }
 }
 
 /// Recalls a directory's delegation from another mount and waits until it has been returned.
 async fn recall_delegation(files: &Files, directory: Ino) -> Result<(), FsError> {
-    let mut pause = RECALL_POLL_MIN;
+    let mut backoff = Backoff::new(RECALL_POLL_MIN, RECALL_POLL_MAX);
     loop {
         let reply = files.change(directory.partition(), Kind::Want(directory.0)).await?;
         if reply.held_by != 0 {
@@ -83,8 +87,7 @@ async fn recall_delegation(files: &Files, directory: Ino) -> Result<(), FsError>
         if reply.delegated == 0 {
             return check_errno(reply.errno, ());
         }
-        sleep(pause).await;
-        pause = (pause * 2).min(RECALL_POLL_MAX);
+        sleep(backoff.next_delay()).await;
     }
 }
 

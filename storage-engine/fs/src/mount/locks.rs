@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use curve_client::BlockError;
-use curve_types::Ino;
+use curve_types::{Backoff, Ino};
 use curve_wire::file::PARTITIONS_MAX;
 use curve_wire::proto::{KeepLocks, LockFile, mutation, query};
 use futures::future::join_all;
@@ -179,7 +179,7 @@ impl Locks {
         lock: LockFile,
         interrupted: &CancellationToken,
     ) -> Result<(), FsError> {
-        let mut pause = RETRY_MIN;
+        let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
         let mut may_have_shared = lock.whole;
         loop {
             match self.set(request, lock).await {
@@ -193,7 +193,7 @@ impl Locks {
             }
             tokio::select! {
                 () = interrupted.cancelled() => return Err(FsError::Refused(libc::EINTR)),
-                () = tokio::time::sleep(pause) => pause = (pause * 2).min(RETRY_MAX),
+                () = tokio::time::sleep(backoff.next_delay()) => {}
             }
         }
     }

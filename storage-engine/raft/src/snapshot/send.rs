@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use curve_types::{CopysetId, DeviceId};
+use curve_types::{Backoff, CopysetId, DeviceId};
 use curve_wire::frame::Frame;
 use curve_wire::rpc::{Connection, RpcError};
 use thiserror::Error;
@@ -138,8 +138,7 @@ impl Sender {
 struct Filler {
     device: DeviceId,
     retry_at: Instant,
-    /// Back-off to apply after the next failure.
-    backoff: Duration,
+    backoff: Backoff,
 }
 
 const BACKOFF_MIN: Duration = Duration::from_secs(5);
@@ -147,12 +146,11 @@ const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 impl Filler {
     fn new(device: DeviceId, now: Instant) -> Self {
-        Self { device, retry_at: now, backoff: BACKOFF_MIN }
+        Self { device, retry_at: now, backoff: Backoff::new(BACKOFF_MIN, BACKOFF_MAX) }
     }
 
     fn fail(&mut self) {
-        self.retry_at = Instant::now() + self.backoff;
-        self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
+        self.retry_at = Instant::now() + self.backoff.next_delay();
     }
 }
 
