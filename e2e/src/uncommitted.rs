@@ -6,7 +6,7 @@ use std::path::Path;
 use std::thread;
 
 use anyhow::{Result, bail};
-use curve_wire::file::{LEASE, TOGETHER_MAX};
+use curve_wire::file::{BATCH_MUTATIONS_MAX, LEASE};
 
 use crate::playground::{Frozen, Playground};
 
@@ -27,7 +27,7 @@ pub struct Uncommitted {
 
 impl Uncommitted {
     /// In the directory, `last` included.
-    pub const FILES: usize = UNTIL_DELEGATED + TOGETHER_MAX + 1;
+    pub const FILES: usize = UNTIL_DELEGATED + BATCH_MUTATIONS_MAX + 1;
 
     pub fn create(playground: &Playground, mount: &Path) -> Result<Self> {
         for attempt in 0.. {
@@ -41,7 +41,7 @@ impl Uncommitted {
             thread::sleep(LEASE);
             let metaservers = playground.freeze_metaservers()?;
             let making = thread::spawn(move || {
-                make_files(&directory, "sent", TOGETHER_MAX)?;
+                make_files(&directory, "sent", BATCH_MUTATIONS_MAX)?;
                 File::create_new(directory.join("last"))
             });
             thread::sleep(LEASE);

@@ -14,7 +14,7 @@ use curve_e2e::playground::{Directory, Playground, binary};
 use curve_e2e::s3_server::{KEYS, S3Server, create_file_system, env};
 use curve_e2e::wait;
 use curve_types::Ino;
-use curve_wire::file::RESERVED_FOR;
+use curve_wire::file::RESERVATION_TTL;
 use curve_wire::proto::{ForgetBlocks, ReserveBlocks, mutation};
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use nix::libc::EIO;
@@ -241,9 +241,9 @@ fn only_what_is_left_over_is_deleted(
         let mds = playground.mds()?;
         let files = attach(&mds, NAME, "forgetful").await?;
         let forget = mutation::Kind::ForgetBlocks(ForgetBlocks { blocks: vec![block] });
-        files.change(Ino::ROOT.partition(), forget).await?;
+        files.mutate(Ino::ROOT.partition(), forget).await?;
         let reserve = mutation::Kind::ReserveBlocks(ReserveBlocks {});
-        let answer = files.change(Ino::ROOT.partition(), reserve).await?;
+        let answer = files.mutate(Ino::ROOT.partition(), reserve).await?;
         ensure!(answer.errno == 0, "{answer:?}");
         anyhow::Ok((mds, files, left.with_file_name(answer.first_block.to_string())))
     })?;
@@ -256,7 +256,7 @@ fn only_what_is_left_over_is_deleted(
     ensure!(gc(&["--dry-run"])?["left_over"]["due"] == 0, "it is not old");
     for object in server.objects("files")? {
         let object = File::options().write(true).open(object)?;
-        object.set_modified(SystemTime::now() - RESERVED_FOR * 3)?;
+        object.set_modified(SystemTime::now() - RESERVATION_TTL * 3)?;
     }
     let found = gc(&["--dry-run"])?;
     ensure!(found["left_over"]["due"] == 1 && found["unnamed"]["found"] == 1, "{found}");

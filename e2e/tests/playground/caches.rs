@@ -13,7 +13,7 @@ use curve_e2e::mount::{Mount, attach};
 use curve_e2e::playground::{Directory, Playground, memory_peak, run};
 use curve_e2e::wait;
 use curve_types::Ino;
-use curve_wire::file::TOGETHER_MAX;
+use curve_wire::file::BATCH_MUTATIONS_MAX;
 use curve_wire::pki::Role;
 use curve_wire::proto::{MakeFile, mutation::Kind};
 use futures::{StreamExt, TryStreamExt, stream};
@@ -84,10 +84,10 @@ fn a_directory_has_ten_million_entries() -> Result<()> {
             Kind::Make(MakeFile { parent, name, mode: S_IFREG | 0o644, ..MakeFile::default() })
                 .into()
         };
-        let firsts = stream::iter((0..ENTRIES).step_by(TOGETHER_MAX)).map(Ok);
+        let firsts = stream::iter((0..ENTRIES).step_by(BATCH_MUTATIONS_MAX)).map(Ok);
         let made = firsts.try_for_each_concurrent(COMMANDS_AT_ONCE, |first| async move {
-            let changes = (first..ENTRIES).take(TOGETHER_MAX).map(make).collect();
-            let answers = files.change_all(Ino::ROOT.partition(), 0, changes).await?;
+            let changes = (first..ENTRIES).take(BATCH_MUTATIONS_MAX).map(make).collect();
+            let answers = files.mutate_batch(Ino::ROOT.partition(), 0, changes).await?;
             ensure!(answers.iter().all(|answer| answer.errno == 0), "{answers:?}");
             Ok(())
         });

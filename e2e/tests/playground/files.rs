@@ -16,7 +16,7 @@ const FILES_PER_ROUND: usize = 100;
 async fn make_file(files: &Files, name: &str) -> Result<()> {
     let (parent, name) = (ROOT.0, name.as_bytes().to_vec().into());
     let make = MakeFile { parent, name, mode: 0o100_644, ..Default::default() };
-    let answer = files.change(ROOT.partition(), mutation::Kind::Make(make)).await?;
+    let answer = files.mutate(ROOT.partition(), mutation::Kind::Make(make)).await?;
     ensure!(answer.errno == 0, "{answer:?}");
     Ok(())
 }
@@ -24,11 +24,11 @@ async fn make_file(files: &Files, name: &str) -> Result<()> {
 /// Takes a file's only name and has the root count wrong: metaservers believe what a repair says that it found.
 async fn damage(files: &Files, name: &'static str) -> Result<()> {
     let removed = RemoveFile { parent: ROOT.0, name: name.into() };
-    let removed = files.change(ROOT.partition(), mutation::Kind::Unlink(removed)).await?;
+    let removed = files.mutate(ROOT.partition(), mutation::Kind::Unlink(removed)).await?;
     for (inode, entries) in removed.changed.iter().zip([0, 7]) {
         let (ino, changed_ns) = (inode.ino, inode.changed_ns);
         let found = RepairInode { ino, changed_ns, names: 1, entries, directories: 0, parent: 0 };
-        let answer = files.change(ROOT.partition(), mutation::Kind::RepairInode(found)).await?;
+        let answer = files.mutate(ROOT.partition(), mutation::Kind::RepairInode(found)).await?;
         ensure!(answer.errno == 0, "{answer:?}");
     }
     Ok(())
@@ -38,7 +38,7 @@ async fn names(files: &Files) -> Result<BTreeSet<String>> {
     let (mut found, mut cookie) = (BTreeSet::new(), 0);
     loop {
         let asked = ListDirectory { ino: ROOT.0, cookie, count_max: 1000, with_attributes: false };
-        let facts = files.ask(ROOT.partition(), query::Kind::List(asked)).await?;
+        let facts = files.query(ROOT.partition(), query::Kind::List(asked)).await?;
         ensure!(facts.errno == 0, "{facts:?}");
         let Some(last) = facts.entries.last() else { return Ok(found) };
         cookie = last.cookie;

@@ -109,7 +109,7 @@ fn taken(playground: &Playground, one: &Mount, other: &Mount) -> Result<()> {
     make(0..MANY)?;
     // As the metaservers have it: this question has the mount tell them nothing.
     wait::until("names to be committed unasked", COMMITTED_WITHIN, || {
-        let facts = runtime.block_on(observer.ask(ino.partition(), Kind::Inodes(ino.0)));
+        let facts = runtime.block_on(observer.query(ino.partition(), Kind::Inodes(ino.0)));
         match facts.map(|facts| facts.inodes.first().map(|found| found.size)) {
             Ok(Some(entries)) if entries == MANY as u64 => Ok(()),
             other => Err(format!("{other:?}")),

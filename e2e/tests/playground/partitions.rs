@@ -37,7 +37,7 @@ fn ino(path: &Path) -> Result<Ino> {
 async fn slices(files: &Files, path: &Path) -> Result<Vec<Slice>> {
     let ino = ino(path)?;
     let read = query::Kind::Read(ReadFile { ino: ino.0, at: 0, len: u64::MAX });
-    Ok(files.ask(ino.partition(), read).await?.slices)
+    Ok(files.query(ino.partition(), read).await?.slices)
 }
 
 /// Makes a directory in each partition.
@@ -79,7 +79,7 @@ fn several_partitions_are_one_file_system() -> Result<()> {
     moves_make_no_cycle(&playground, [&one, &other])?;
     for partition in 0..PARTITIONS {
         wait::until("metaservers to finish what a mount has left", SETTLED, || {
-            match runtime.block_on(files.ask(partition, query::Kind::Unfinished(0))) {
+            match runtime.block_on(files.query(partition, query::Kind::Unfinished(0))) {
                 Ok(facts) if facts.intents.is_empty() => Ok(()),
                 other => Err(format!("{other:?}")),
             }
@@ -109,7 +109,7 @@ async fn die_renaming(files: &Files, directories: &[PathBuf], steps: u32) -> Res
     let asked =
         RenameFile { parent: from.0, name, new_parent: to.0, new_name, ..RenameFile::default() };
     let change = Mutation::from(Kind::Rename(asked));
-    let begun = files.change(from.partition(), change.clone()).await?;
+    let begun = files.mutate(from.partition(), change.clone()).await?;
     let (intent, mut records) = (begun.intent, begun.needs);
     for step in 2..=steps {
         let (at, change) = match step {
@@ -117,7 +117,7 @@ async fn die_renaming(files: &Files, directories: &[PathBuf], steps: u32) -> Res
             3 => (from, Mutation { intent, borrowed: records, ..change.clone() }),
             _ => (to, Kind::Release(IntentRecords { intent, records }).into()),
         };
-        let answer = files.change(at.partition(), change).await?;
+        let answer = files.mutate(at.partition(), change).await?;
         ensure!(answer.errno == 0, "step {step}: {answer:?}");
         records = answer.records;
     }

@@ -312,7 +312,7 @@ impl FileMounts {
                 }
             }
         }
-        let releases = left.iter().map(|attached| attached.file_system.end_last_lease());
+        let releases = left.iter().map(|attached| attached.file_system.release_leases());
         let _ = tokio::time::timeout(LEASE_RELEASE_TIMEOUT, join_all(releases)).await;
         for attached in left {
             if let Err(error) = attached.file_system.check_losses() {

@@ -178,7 +178,7 @@ impl Mount {
     /// even with `actimeo`.
     fn revalidate(&self, fs: &FileSystem, ino: Ino) {
         if !self.options.cached_for().is_zero() {
-            fs.recall(ino);
+            fs.invalidate_in_kernel(ino);
         }
     }
 
@@ -206,9 +206,10 @@ impl Mount {
 
     async fn execute(&self, request: Request) -> Result<Reply, FsError> {
         let Request { id, is_resent, inode, uid, gid, operation } = request;
-        let (fs, ino) = (&self.fs.asked(self.number, id, is_resent), self.ino(inode));
+        let (fs, ino) = (&self.fs.for_request(self.number, id, is_resent), self.ino(inode));
         let cached_for = self.options.cached_for();
-        let lend = |found: &_| if cached_for.is_zero() { fs.lend(found) } else { cached_for };
+        let attribute_ttl =
+            |found: &_| if cached_for.is_zero() { fs.grant_to_kernel(found) } else { cached_for };
         let ttl = |mode| self.options.ttl(mode);
         let entry = |found: FileAttributes| Reply::Entry(to_attr(&found), ttl(found.mode));
 
@@ -219,13 +220,13 @@ impl Mount {
         match operation {
             Operation::Lookup { name } => {
                 let found = fs.look_up(ino, name).await?;
-                let attributes = lend(&found);
+                let attributes = attribute_ttl(&found);
                 Ok(Reply::Entry(to_attr(&found), Ttl { attributes, ..ttl(found.mode) }))
             }
             Operation::Getattr => {
                 let found = fs.attributes(ino).await?;
-                fs.hold(ino);
-                Ok(Reply::Attributes(to_attr(&found), lend(&found)))
+                fs.note_kernel_reference(ino);
+                Ok(Reply::Attributes(to_attr(&found), attribute_ttl(&found)))
             }
             Operation::Setattr(args) => {
                 let changed = fs.set_attributes(set_attributes(ino.0, uid, &args)).await?;
@@ -389,7 +390,7 @@ async fn write(
             0 => fs.write(ino, offset, data).await?,
             _ => fs.append(ino, data).await?,
         }
-        if wants_direct { fs.write_out(ino).await } else { Ok(()) }
+        if wants_direct { fs.try_write_back(ino).await } else { Ok(()) }
     };
     match written.await {
         Err(_) if is_direct => Ok(Reply::Written(0)),
@@ -422,13 +423,13 @@ async fn release_handle(fs: &FileSystem, ino: Ino, args: fuse_release_in) -> Res
     let whole = async {
         match args.release_flags & FUSE_RELEASE_FLOCK_UNLOCK {
             0 => Ok(()),
-            _ => fs.release_whole(ino, args.lock_owner).await,
+            _ => fs.release_flock(ino, args.lock_owner).await,
         }
     };
     // Release both kinds of lock first and together: the kernel may reuse the lock owner ID.
     let (whole, ranges) = tokio::join!(whole, fs.release_description(args.fh));
     // The kernel ignores the result, so a failure counts as unreported.
-    fs.settle(ino).await;
+    fs.write_back(ino).await;
     fs.close_file(args.fh).await?;
     whole.and(ranges)
 }
@@ -440,7 +441,7 @@ async fn take_lock(
     interrupted: Option<CancellationToken>,
 ) -> Result<(), FsError> {
     let (handle, args) = (args.fh, lock(ino.0, args));
-    fs.note_locker(handle, &args)?;
+    fs.register_lock_owner(handle, &args)?;
     match interrupted {
         Some(interrupted) => fs.wait_for_lock(args, &interrupted).await,
         None => fs.lock(args).await,

@@ -161,7 +161,7 @@ impl DiskCache {
     }
 
     /// Waits for all pending cache writes.
-    pub async fn settle(&self) {
+    pub async fn flush(&self) {
         drop(self.writes.acquire_many(WRITES_MAX as u32).await);
     }
 
@@ -208,7 +208,7 @@ impl DiskCache {
             if let Err(error) = cache.write(id, at, &bytes) {
                 cache.bypass(&error);
             }
-            // Drop the cache first, so that after `settle` the caller's drop unlocks the directory.
+            // Drop the cache first, so that after `flush` the caller's drop unlocks the directory.
             drop(cache);
             drop(permit);
         });

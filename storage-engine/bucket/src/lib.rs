@@ -208,7 +208,7 @@ impl Bucket {
     }
 
     /// Lists leaked blocks, which are unneeded and at least `age` old, with their object sizes.
-    pub async fn left_over(
+    pub async fn list_leaked(
         &self,
         age: Duration,
         is_needed: impl Fn(u64) -> bool,
@@ -465,7 +465,7 @@ mod tests {
         bucket.put(7, data.clone()).await.expect("put");
         // All but the second unit.
         assert!(get(&first, 5..9).await && get(&first, UNIT * 2..data.len()).await);
-        first.settle().await;
+        first.flush().await;
         bucket.delete(7).await.expect("delete");
         let files = std::fs::read_dir(directory.path().join("cache")).expect("list");
         let files: Vec<_> = files.map(|file| file.expect("file").path()).collect();
@@ -481,7 +481,7 @@ mod tests {
         assert!(!get(&next, 0..UNIT).await && get(&next, UNIT * 3..data.len()).await);
         bucket.put(7, data.clone()).await.expect("put");
         assert!(get(&next, 0..UNIT).await, "the server has it");
-        next.settle().await;
+        next.flush().await;
         bucket.delete(7).await.expect("delete");
         assert!(get(&next, 0..UNIT).await, "the cache was repaired");
     }
@@ -496,7 +496,7 @@ mod tests {
         for block in [1, 2, 1, 3] {
             bucket.put(block, data.clone()).await.expect("put");
             assert!(get(block).await);
-            limited.settle().await;
+            limited.flush().await;
             // A reopened cache orders by file times, whose granularity is the kernel's tick.
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
@@ -540,7 +540,7 @@ mod tests {
             bucket.put(block, data()).await.expect("put");
             other.put(block + 3, data()).await.expect("put");
         }
-        let left = async |age| bucket.left_over(age, |block| block == 2).await.expect("list");
+        let left = async |age| bucket.list_leaked(age, |block| block == 2).await.expect("list");
         let len = (data().len() + 4 * CHECKSUM) as u64;
         assert_eq!(left(Duration::ZERO).await, [(1, len), (3, len)].into());
         assert_eq!(left(Duration::from_secs(3600)).await, [].into());

@@ -155,7 +155,7 @@ impl DiskServer for BlockServer {
         let has_left = replica.has_left(copyset);
         if has_left {
             // The state shows the split before the new group exists: wait for the apply to finish.
-            replica.group.settle();
+            replica.group.wait_for_apply();
         }
         !has_left
     }

@@ -424,7 +424,7 @@ async fn read_stored(group: Group, range: ChunkRange) -> Result<Bytes, StoreErro
         BegunRead::Ready(bytes) => return Ok(bytes),
         BegunRead::Pending(reads) => {
             // Let other ready tasks queue their reads, so that one system call submits all.
-            if reads.are_several() {
+            if reads.has_multiple_pending() {
                 tokio::task::yield_now().await;
             }
             reads.submit();

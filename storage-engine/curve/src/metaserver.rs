@@ -37,9 +37,9 @@ pub fn run(args: Args) -> Result<()> {
     lifetime::run_role(async {
         let stop = lifetime::stop_signal()?;
         let mds = MdsClient::connect(&disk.mds, &Identity::load(&disk.tls_dir)?)?;
-        let (overdue, due) = mpsc::channel(1);
+        let (gc_queue, due) = mpsc::channel(1);
         let gc = curve_fs::run_gc_scheduler(mds, disk.name.clone(), due);
-        let options = MetaServerOptions { disk, records, cache, overdue };
+        let options = MetaServerOptions { disk, records, cache, gc_queue };
         tokio::select! {
             // The scheduler returns when the server does, and must not hide the server's result.
             biased;

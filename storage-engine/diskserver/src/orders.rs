@@ -139,7 +139,7 @@ impl<S: DiskServer> Orders<S> {
             let server = self.server.clone();
             tokio::spawn(async move {
                 let _busy = busy;
-                let recovered = server.host().recover_alone(copyset, expected_config_index).await;
+                let recovered = server.host().force_recover(copyset, expected_config_index).await;
                 if let Err(error) = recovered {
                     tracing::warn!(%copyset, error = with_causes(&error), "forced recovery failed");
                 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use curve_types::Ino;
-use curve_wire::file::{PARTITIONS_MAX, RESERVED_FOR};
+use curve_wire::file::{PARTITIONS_MAX, RESERVATION_TTL};
 use curve_wire::proto::{CompactFile, QueryReply, ReadFile, ReserveBlocks, Slice, mutation, query};
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::Mutex;
@@ -21,7 +21,7 @@ use crate::request::Request;
 /// Block numbers that a partition reserves at a time.
 const RESERVATION_LEN: u64 = 64;
 /// A reservation is used for only half its lifetime, so that no upload can outlast it.
-const RESERVATION_USABLE_FOR: Duration = Duration::from_secs(RESERVED_FOR.as_secs() / 2);
+const RESERVATION_USABLE_FOR: Duration = Duration::from_secs(RESERVATION_TTL.as_secs() / 2);
 /// Concurrent reads for one part. It can have thousands of slices, and each read from a bucket
 /// fetches at least 64 KiB.
 const FETCH_CONCURRENCY: usize = 64;

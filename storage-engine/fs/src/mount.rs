@@ -51,7 +51,7 @@ use crate::request::{Request, request_id};
 #[derive(Clone)]
 pub struct FileSystem {
     shared: Arc<Shared>,
-    /// The kernel request that this handle serves; see [`Self::asked`].
+    /// The kernel request that this handle serves; see [`Self::for_request`].
     request: Request,
 }
 
@@ -63,12 +63,12 @@ impl FileSystem {
         by: impl Into<VolumeBy>,
         node: &str,
     ) -> Result<Self, FsError> {
-        Self::attach_found(mds, &mds.get_file_system(by).await?, node).await
+        Self::attach_with_info(mds, &mds.get_file_system(by).await?, node).await
     }
 
     /// Like [`Self::attach`], given the MDS's description. The memory limit is taken from its mount
     /// defaults.
-    pub async fn attach_found(
+    pub async fn attach_with_info(
         mds: &MdsClient,
         info: &proto::FileSystem,
         node: &str,
@@ -96,7 +96,7 @@ impl FileSystem {
     /// A handle that serves one kernel request. `number` is the kernel's id for it within `mount`,
     /// and `is_resent` says that a previous process may have received it. If that process executed
     /// the request, its result is returned instead of executing it again.
-    pub fn asked(&self, mount: u16, number: u64, is_resent: bool) -> Self {
+    pub fn for_request(&self, mount: u16, number: u64, is_resent: bool) -> Self {
         let request = Request { id: request_id(mount, number), is_resent };
         Self { shared: self.shared.clone(), request }
     }
@@ -153,7 +153,7 @@ impl FileSystem {
         let handles = self.shared.open_files.handles(|owner| owner == mount);
         let inos: BTreeSet<Ino> = handles.into_iter().map(|(_, ino)| ino).collect();
         for ino in inos {
-            self.settle(ino).await;
+            self.write_back(ino).await;
         }
         Ok(())
     }
@@ -161,7 +161,7 @@ impl FileSystem {
     /// Closes the handles of all mounts except these, which are the ones that were resumed.
     pub async fn close_all_but(&self, mounts: &[u16]) -> Result<(), FsError> {
         for (handle, ino) in self.shared.open_files.handles(|owner| !mounts.contains(&owner)) {
-            self.settle(ino).await;
+            self.write_back(ino).await;
             // Failed unlocks are retried in the background.
             let _ = self.release_description(handle).await;
             self.close_file(handle).await?;
@@ -170,7 +170,7 @@ impl FileSystem {
     }
 
     /// Releases all leases permanently, so that other mounts need not wait for the next process.
-    pub async fn end_last_lease(&self) {
+    pub async fn release_leases(&self) {
         lease::release_all(&self.shared.session).await;
     }
 
@@ -201,18 +201,18 @@ impl FileSystem {
     }
 
     /// Records that the kernel has referred to an inode by number, so it can receive invalidations.
-    pub fn hold(&self, ino: Ino) {
+    pub fn note_kernel_reference(&self, ino: Ino) {
         self.shared.session.kernel_cache.note_reference(self.request.mount(), ino);
     }
 
     /// How long the kernel may cache the attributes that it is about to receive.
-    pub fn lend(&self, attributes: &FileAttributes) -> Duration {
+    pub fn grant_to_kernel(&self, attributes: &FileAttributes) -> Duration {
         let cache = self.shared.session.cache(Ino(attributes.ino));
         cache.grant_to_kernel(self.request.mount(), attributes)
     }
 
     /// Invalidates an inode's attributes in the kernel, whatever their timeout.
-    pub fn recall(&self, ino: Ino) {
+    pub fn invalidate_in_kernel(&self, ino: Ino) {
         self.shared.session.kernel_cache.invalidate_in(self.request.mount(), ino);
     }
 
@@ -341,12 +341,12 @@ impl FileSystem {
     }
 
     /// Commits a file's buffered writes. The next [`Self::flush`] reports a failure.
-    pub async fn settle(&self, ino: Ino) {
+    pub async fn write_back(&self, ino: Ino) {
         self.shared.io.write_back(self.request, ino).await;
     }
 
     /// Commits a file's buffered writes. Fails only if these writes fail, not for earlier losses.
-    pub async fn write_out(&self, ino: Ino) -> Result<(), FsError> {
+    pub async fn try_write_back(&self, ino: Ino) -> Result<(), FsError> {
         self.shared.io.try_write_back(self.request, ino).await
     }
 
@@ -389,7 +389,7 @@ impl FileSystem {
     /// The kernel reports when a process closes a handle, but not which lock owner belongs to an
     /// open file description (`F_OFD_SETLK`), and both kinds of owner look alike. So the owners
     /// that remain when a handle is released are taken to be of the second kind.
-    pub fn note_locker(&self, handle: u64, lock: &LockFile) -> Result<(), FsError> {
+    pub fn register_lock_owner(&self, handle: u64, lock: &LockFile) -> Result<(), FsError> {
         self.shared.locks.register_owner(handle, lock)
     }
 
@@ -423,7 +423,7 @@ impl FileSystem {
     }
 
     /// Releases an owner's `flock` lock.
-    pub async fn release_whole(&self, ino: Ino, owner: u64) -> Result<(), FsError> {
-        self.shared.locks.release_whole(self.request, ino, owner).await
+    pub async fn release_flock(&self, ino: Ino, owner: u64) -> Result<(), FsError> {
+        self.shared.locks.release_flock(self.request, ino, owner).await
     }
 }

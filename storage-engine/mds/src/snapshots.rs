@@ -37,8 +37,10 @@ pub async fn take(
         let busy = |_| Status::unavailable(format!("volume {volume} is being fenced or restored"));
         locks.push(lock.map_err(busy)?);
     }
-    let pairs: Vec<(VolumeId, VolumeId)> =
-        wanted.iter().map(|(volume, _)| (*volume, VolumeId::random_beside(*volume))).collect();
+    let pairs: Vec<(VolumeId, VolumeId)> = wanted
+        .iter()
+        .map(|(volume, _)| (*volume, VolumeId::random_colocated_with(*volume)))
+        .collect();
     let ids: Vec<VolumeId> = pairs.iter().map(|(_, snapshot)| *snapshot).collect();
     let _in_progress = InProgressGuard::begin(node, &ids);
     let snapshots = wanted.into_iter().zip(&ids);

@@ -76,7 +76,7 @@ pub fn execute_command(
         }
         let before = BatchView { records, written: &done.written };
         let Outcome { reply, written, last_allocated } = execute_once(&before, mutation, next_ino)?;
-        if is_write_back && reply.is_put_off() {
+        if is_write_back && reply.is_blocked() {
             blocked = Some(reply.clone());
         }
         if let Some(made) = last_allocated {
@@ -103,7 +103,7 @@ fn execute_once(records: &dyn Records, mutation: Mutation, next_ino: Ino) -> io:
         return Ok(Outcome { reply, ..Outcome::default() });
     }
     let mut outcome = execute_one(records, mutation, next_ino)?;
-    if !outcome.reply.is_put_off() {
+    if !outcome.reply.is_blocked() {
         let progress = progress.record(done.number, outcome.reply.errno);
         progress.write(&mut outcome.written, partition, session);
     }

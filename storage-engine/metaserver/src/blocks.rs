@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use curve_types::Ino;
-use curve_wire::file::RESERVED_FOR;
+use curve_wire::file::RESERVATION_TTL;
 use prost::Message;
 
 use crate::key::of_partition;
@@ -52,7 +52,7 @@ pub fn reserve(
     session: u64,
 ) -> Result<u64, Abort> {
     let oldest = t.range::<Reservation>(Key::Reservation(of_partition(partition), 0));
-    let kept_ns = RESERVED_FOR.as_nanos() as i64;
+    let kept_ns = RESERVATION_TTL.as_nanos() as i64;
     let is_expired = |found: &Result<(u64, Reservation), Abort>| match found {
         Ok((_, reservation)) => reservation.since_ns.saturating_add(kept_ns) <= now,
         Err(_) => true,

@@ -3,7 +3,7 @@
 //! the delegation is returned, or revoked from an unresponsive owner.
 
 use curve_types::{Ino, SessionId};
-use curve_wire::file::TOGETHER_MAX;
+use curve_wire::file::BATCH_MUTATIONS_MAX;
 use curve_wire::proto::{Done, Mutation, MutationReply, mutation::Kind};
 use prost::Message;
 
@@ -67,7 +67,7 @@ impl Told {
     /// dropped.
     pub fn record(mut self, number: u64, errno: u32) -> Self {
         self.number = number;
-        self.refused.retain(|refused| number - refused < TOGETHER_MAX as u64);
+        self.refused.retain(|refused| number - refused < BATCH_MUTATIONS_MAX as u64);
         self.refused.extend((errno != 0).then_some(number));
         self
     }

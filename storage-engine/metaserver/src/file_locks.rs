@@ -5,7 +5,7 @@
 //! know that it lost the lock.
 
 use curve_types::Ino;
-use curve_wire::file::{BORROWED_MAX, PARTITIONS_MAX};
+use curve_wire::file::{PARTITIONS_MAX, REMOTE_LOCKS_MAX};
 use curve_wire::proto::LockFile;
 
 use crate::key::of_partition;
@@ -117,7 +117,7 @@ fn break_locks(
         let count = if partition == t.partition() {
             alive.len()
         } else {
-            BORROWED_MAX / partitions as usize
+            REMOTE_LOCKS_MAX / partitions as usize
         };
         for session in alive.iter().rev().take(count) {
             t.put(locker(partition, *session), Some(&over));

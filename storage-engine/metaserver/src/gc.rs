@@ -21,9 +21,9 @@ const PERIOD: Duration = Duration::from_secs(30);
 /// Pause after each batch of removed records, to leave disk bandwidth for requests.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Periodically sends each partition that this device leads and that has work due to `overdue`.
-pub async fn scan(host: &RaftHost, replicas: &Replicas, overdue: &mpsc::Sender<(VolumeId, u16)>) {
-    while !overdue.is_closed() {
+/// Periodically sends each partition that this device leads and that has work due to `gc_queue`.
+pub async fn scan(host: &RaftHost, replicas: &Replicas, gc_queue: &mpsc::Sender<(VolumeId, u16)>) {
+    while !gc_queue.is_closed() {
         tokio::time::sleep(PERIOD).await;
         for led in host.reports().into_iter().filter(|report| report.is_leader) {
             let Some(replica) = replicas.get(led.id) else { continue };
@@ -37,7 +37,7 @@ pub async fn scan(host: &RaftHost, replicas: &Replicas, overdue: &mpsc::Sender<(
                 Ok(found) => {
                     for partition in found {
                         // The outer loop ends once the receiver is gone.
-                        let _ = overdue.send(partition).await;
+                        let _ = gc_queue.send(partition).await;
                     }
                 }
                 Err(error) => {

@@ -17,7 +17,7 @@ use curve_store::{Apply, ChunkView, Install, LogPosition};
 use curve_types::{ChunkKey, CopysetId, Epoch, SessionId, VolumeId};
 use curve_wire::chunk::{ChunkError, ChunkMessageError, ChunkReply, Command, Writer, encode_reply};
 use curve_wire::feature_level::unknown_command;
-use curve_wire::file::CHANGES_MAX;
+use curve_wire::file::MUTATION_WINDOW;
 use curve_wire::proto::{Mutation, MutationReply, mutation::Kind};
 use parking_lot::RwLock;
 use prost::Message;
@@ -167,7 +167,7 @@ fn apply_mutation(
     data: Bytes,
 ) -> io::Result<ChunkReply> {
     let Ok(partition) = u16::try_from(partition.0) else { return Ok(Err(ChunkError::BadRequest)) };
-    if writer.seq - writer.floor >= CHANGES_MAX {
+    if writer.seq - writer.floor >= MUTATION_WINDOW {
         return Ok(Err(ChunkError::BadRequest));
     }
     let len = data.len();

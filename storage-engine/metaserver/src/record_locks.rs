@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use curve_wire::file::BORROWED_MAX;
+use curve_wire::file::REMOTE_LOCKS_MAX;
 use curve_wire::proto::{FileRecord, IntentRecords};
 
 use crate::key::of_partition;
@@ -14,7 +14,7 @@ use crate::transaction::{Abort, Records, Transaction, WriteSet};
 use crate::{Errno, Key, blocks};
 
 /// Most records locked at a time. Their keys share one record, which every request reads.
-const LOCKED_MAX: usize = 2 * BORROWED_MAX;
+const LOCKED_MAX: usize = 2 * REMOTE_LOCKS_MAX;
 
 fn key(t: &Transaction<'_>) -> Key {
     Key::Holds(of_partition(t.partition()))
@@ -97,7 +97,7 @@ pub fn lock(
     request: IntentRecords,
 ) -> Result<Vec<FileRecord>, Abort> {
     let IntentRecords { intent, records } = request;
-    if intent == 0 || !(1..=BORROWED_MAX).contains(&records.len()) {
+    if intent == 0 || !(1..=REMOTE_LOCKS_MAX).contains(&records.len()) {
         return Err(Errno::EINVAL.into());
     }
     let mut holds = all(t)?;

@@ -34,20 +34,20 @@ pub struct MetaServer {
     replicas: Replicas,
     tables: Arc<Tables>,
     addresses: Arc<AddressBook>,
-    overdue: mpsc::Sender<(VolumeId, u16)>,
+    gc_queue: mpsc::Sender<(VolumeId, u16)>,
     queries: Counter,
 }
 
 impl MetaServer {
     /// Starts every copyset found on the device, with its records in `dir`. Partitions that need
-    /// garbage collection are sent to `overdue`.
+    /// garbage collection are sent to `gc_queue`.
     pub async fn start(
         opened: OpenDevice,
         dir: PathBuf,
         cache: ByteSize,
         timing: Timing,
         read_policy: ReadPolicy,
-        overdue: mpsc::Sender<(VolumeId, u16)>,
+        gc_queue: mpsc::Sender<(VolumeId, u16)>,
     ) -> Result<Self, HostError> {
         let OpenDevice { device, peer_key, store, recovered } = opened;
         let tables = in_thread(move || Tables::open(&dir, cache.0)).await;
@@ -64,7 +64,7 @@ impl MetaServer {
         };
         let host = RaftHost::start(options, factory(replicas.clone(), tables.clone())).await?;
         let queries = Counter::default();
-        Ok(Self { device, peer_key, store, host, replicas, tables, addresses, overdue, queries })
+        Ok(Self { device, peer_key, store, host, replicas, tables, addresses, gc_queue, queries })
     }
 }
 
@@ -106,7 +106,7 @@ impl DiskServer for MetaServer {
         };
         tokio::join!(
             rpc::serve(listener, self.device, self.peer_key.clone(), Arc::new(service)),
-            gc::scan(&self.host, &self.replicas, &self.overdue),
+            gc::scan(&self.host, &self.replicas, &self.gc_queue),
             gc::purge_deleted(&self.host, &self.replicas),
         );
     }
@@ -138,7 +138,7 @@ pub struct MetaServerOptions {
     /// Size of the LSM tree's block cache.
     pub cache: ByteSize,
     /// Receives partitions that need garbage collection or compaction, repeatedly until it is done.
-    pub overdue: mpsc::Sender<(VolumeId, u16)>,
+    pub gc_queue: mpsc::Sender<(VolumeId, u16)>,
 }
 
 /// Runs a metaserver until `shutdown` resolves.
@@ -146,10 +146,11 @@ pub async fn run(
     options: MetaServerOptions,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), DiskServerError> {
-    let MetaServerOptions { disk, records, cache, overdue } = options;
+    let MetaServerOptions { disk, records, cache, gc_queue } = options;
     let listeners = Listeners::bind(&disk).await?;
     let read_policy = disk.read_policy;
-    let start =
-        |opened| MetaServer::start(opened, records, cache, Timing::default(), read_policy, overdue);
+    let start = |opened| {
+        MetaServer::start(opened, records, cache, Timing::default(), read_policy, gc_queue)
+    };
     curve_diskserver::run(disk, listeners, start, shutdown).await
 }

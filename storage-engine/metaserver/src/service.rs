@@ -13,7 +13,7 @@ use curve_raft::{GroupHandle, RaftHost, in_thread};
 use curve_types::{ChunkKey, CopysetId, Ino, SessionId, VolumeId};
 use curve_wire::auth::Principal;
 use curve_wire::chunk::{ChunkError, Command, KIND_PROPOSE, decode_reply, encode_reply};
-use curve_wire::file::{Ask, ENTRIES_MAX, KIND_ASK, TOGETHER_MAX, now_ns};
+use curve_wire::file::{BATCH_MUTATIONS_MAX, ENTRIES_MAX, KIND_QUERY, QueryRequest, now_ns};
 use curve_wire::frame::Frame;
 use curve_wire::proto::{
     FileName, ListDirectory, Mutation, MutationReply, Query, QueryReply, ReadFile,
@@ -105,7 +105,7 @@ impl FileService {
         let copyset = CopysetId(frame.header.group);
         match frame.header.kind {
             KIND_PROPOSE => self.propose(principal, copyset, &frame.body).await,
-            KIND_ASK => {
+            KIND_QUERY => {
                 let reply = self.query(principal, copyset, &frame.body).await?;
                 Ok(encode_ok(&reply))
             }
@@ -151,7 +151,7 @@ impl FileService {
                 return Err(ChunkError::BadRequest);
             }
             if let Some(MutationKind::All(all)) = &mutation.kind
-                && all.changes.len() > TOGETHER_MAX
+                && all.changes.len() > BATCH_MUTATIONS_MAX
             {
                 return Err(ChunkError::BadRequest);
             }
@@ -196,38 +196,39 @@ impl FileService {
         copyset: CopysetId,
         body: &Bytes,
     ) -> Result<QueryReply, ChunkError> {
-        let ask = Ask::decode(body).map_err(|error| {
+        let request = QueryRequest::decode(body).map_err(|error| {
             let error = with_causes(&error);
             tracing::warn!(?principal, %copyset, %error, "rejected a malformed query");
             ChunkError::BadRequest
         })?;
-        authorize::read(principal, &ask.read())?;
+        authorize::read(principal, &request.read())?;
         let (group, replica) = self.group(copyset)?;
         let received_at = Instant::now();
         leader::barrier(&group).await?;
         replica.observe_term(&group, true).map_err(|error| read_failed(copyset, &error))?;
-        let volume = ask.partition.volume;
+        let volume = request.partition.volume;
         {
             let state = replica.state.read();
-            state.check_read(volume, ask.session, ask.epoch)?;
+            state.check_read(volume, request.session, request.epoch)?;
         }
-        let number = u16::try_from(ask.partition.index.0).map_err(|_| ChunkError::BadRequest)?;
-        let (table, lease) = (replica.table(), ask.question.lease);
-        if let Some(Kind::Renew(renew)) = ask.question.kind {
-            let dropped = replica.leases.renew(volume, ask.session, renew, received_at).await;
+        let number =
+            u16::try_from(request.partition.index.0).map_err(|_| ChunkError::BadRequest)?;
+        let (table, lease) = (replica.table(), request.query.lease);
+        if let Some(Kind::Renew(renew)) = request.query.kind {
+            let dropped = replica.leases.renew(volume, request.session, renew, received_at).await;
             let (is_leased, dropped) = (dropped.is_some(), dropped.unwrap_or_default());
             return Ok(QueryReply { is_leased, dropped, ..QueryReply::default() });
         }
         self.queries.inc();
-        let subject = subject(&ask.question);
+        let subject = subject(&request.query);
         let is_point_read =
-            matches!(ask.question.kind, Some(Kind::LookUp(_) | Kind::Attributes(_)));
+            matches!(request.query.kind, Some(Kind::LookUp(_) | Kind::Attributes(_)));
         let find = move || {
-            let partition = table.partition(volume, number).for_session(ask.session);
+            let partition = table.partition(volume, number).for_session(request.session);
             let index = partition.applied().map_err(Abort::Read)?;
-            let found = match ask.question.kind {
-                Some(Kind::Answered(_)) => cached_replies(&table, volume, ask.session),
-                _ => run_query(&partition, ask.question),
+            let found = match request.query.kind {
+                Some(Kind::Answered(_)) => cached_replies(&table, volume, request.session),
+                _ => run_query(&partition, request.query),
             };
             let refused =
                 |errno: Errno| QueryReply { errno: errno.0 as u32, index, ..QueryReply::default() };
@@ -248,7 +249,7 @@ impl FileService {
                     let shown = reply.attributes.iter().chain(listed).map(|shown| Ino(shown.ino));
                     let inos = shown.chain(subject).collect();
                     let leases = &replica.leases;
-                    reply.is_leased = leases.register(ask.session, lease, reply.index, &inos);
+                    reply.is_leased = leases.register(request.session, lease, reply.index, &inos);
                 }
                 replica.leases.wait_for_invalidations(volume).await;
                 Ok(reply)

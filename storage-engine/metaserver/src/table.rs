@@ -30,7 +30,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use curve_types::{CopysetId, Epoch, Ino, SessionId, VolumeId};
 use curve_wire::chunk::Writer;
-use curve_wire::file::CHANGES_MAX;
+use curve_wire::file::MUTATION_WINDOW;
 use fjall::config::PartitioningPolicy;
 use fjall::{
     Database, Keyspace, KeyspaceCreateOptions, OwnedWriteBatch, PersistMode, Readable, Snapshot,
@@ -151,7 +151,7 @@ fn replies_key(volume: VolumeId, session: SessionId) -> Vec<u8> {
 }
 
 fn reply_key(volume: VolumeId, writer: &Writer) -> Vec<u8> {
-    let slot = (writer.seq % CHANGES_MAX) as u16;
+    let slot = (writer.seq % MUTATION_WINDOW) as u16;
     key(REPLY, volume, &[&writer.session.0.to_be_bytes(), &slot.to_be_bytes()])
 }
 

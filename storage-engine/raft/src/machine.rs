@@ -51,7 +51,7 @@ pub trait StateMachine: Send + 'static {
         payload: Bytes,
     ) -> io::Result<Answer>;
 
-    /// Called instead of `apply` for the entry of a forced recovery (`RaftHost::recover_alone`).
+    /// Called instead of `apply` for the entry of a forced recovery (`RaftHost::force_recover`).
     /// Entries that only other replicas had are lost. So are the old log's entries from this index
     /// on, which may already have been applied. The default does nothing.
     fn recovered(&mut self, position: LogPosition) -> io::Result<()> {

@@ -66,7 +66,7 @@ impl StateProvider for Replica {
 impl Drop for Replica {
     fn drop(&mut self) {
         let state = self.state();
-        self.group.leave_state(state);
+        self.group.set_final_state(state);
     }
 }
 
@@ -183,7 +183,7 @@ impl Replica {
     }
 }
 
-/// Whether `next` was written by `RaftHost::recover_alone`. In a normal change, the preceding
+/// Whether `next` was written by `RaftHost::force_recover`. In a normal change, the preceding
 /// configuration already contains the new voter set.
 fn is_recovery(last: &Membership, next: &Membership) -> bool {
     let planned = last.get_joint_config().last();

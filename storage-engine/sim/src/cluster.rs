@@ -103,7 +103,7 @@ impl Files {
             // incremental snapshots for replicas that were down.
             store: StoreOptions {
                 table_bytes_max: 32 << 10,
-                log_entries_pressed: 256,
+                log_pressure_entries: 256,
                 payload_bytes_copied: 32 << 10,
                 ..StoreOptions::default()
             },

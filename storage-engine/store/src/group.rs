@@ -111,7 +111,7 @@ impl GroupInner {
         };
         let now = provider.as_ref().map(|alive| alive.as_ref().map(|provider| provider.state()));
         let known = self.newest_state(now);
-        // Only now: this may be the last reference, and the provider's drop calls `leave_state`.
+        // Only now: this may be the last reference, whose drop calls `set_final_state`.
         drop(provider);
         known
     }
@@ -132,7 +132,7 @@ impl GroupInner {
         Some(last.clone())
     }
 
-    fn leave_state(&self, state: State) {
+    fn set_final_state(&self, state: State) {
         let mut last = self.last_state.lock();
         if index_of(&state) >= index_of(&last) {
             *last = state;
@@ -202,7 +202,7 @@ fn index_of(state: &State) -> Option<u64> {
     state.0.map(|applied| applied.index)
 }
 
-/// How long a provider may take to call `Group::leave_state` after its last reference is dropped.
+/// How long a provider may take to call `set_final_state` after its last reference is dropped.
 const HOST_ENDS_WITHIN: Duration = Duration::from_secs(2);
 
 /// Handle to a group. All methods may be called from any thread.
@@ -397,8 +397,8 @@ impl Group {
     }
 
     /// Hands over the final state. A state provider calls this when it is dropped.
-    pub fn leave_state(&self, state: (Option<LogPosition>, Bytes)) {
-        self.inner.leave_state(state);
+    pub fn set_final_state(&self, state: (Option<LogPosition>, Bytes)) {
+        self.inner.set_final_state(state);
     }
 
     /// Starts applying the entry at `index`, or several entries up to it as one unit. Blocks while
@@ -417,7 +417,7 @@ impl Group {
     }
 
     /// Waits for the apply in progress, if any, to finish.
-    pub fn settle(&self) {
+    pub fn wait_for_apply(&self) {
         drop(self.inner.lock_apply());
     }
 

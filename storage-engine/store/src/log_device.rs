@@ -98,7 +98,7 @@ pub fn erase_with_log(disk: &dyn Disk, log: &dyn Disk) -> Result<(), StoreError>
 
 /// Checks that `log` is the WAL device of this data device.
 pub fn check_log(log: &dyn Disk, device: &Superblock) -> Result<(), StoreError> {
-    if !device.has_log_elsewhere() {
+    if !device.has_log_device() {
         return unusable("the data device was formatted with an internal WAL".to_owned());
     }
     match inspect_log(log)? {

@@ -36,7 +36,7 @@ const OVERLAY_MIN: u64 = 1 << 20;
 /// The number of individually synced 4 KiB writes that fill half of the largest ring (1 GiB). With
 /// batching the ring could take millions, and a restart replays all since the last checkpoint. The
 /// log index needs under 400 bytes per entry, so 50 MB at this limit.
-const LOG_ENTRIES_PRESSED: u64 = 1 << 17;
+const LOG_PRESSURE_ENTRIES: u64 = 1 << 17;
 
 /// Above the level at which hosts purge all applied entries, which usually suffices, and below the
 /// level at which they reject proposals.
@@ -76,7 +76,7 @@ pub struct StoreOptions {
     pub wal_full_wait: Duration,
     /// Total log entries of all groups at which WAL pressure is signalled, however empty the WAL
     /// is.
-    pub log_entries_pressed: u64,
+    pub log_pressure_entries: u64,
     /// WAL usage, in sixteenths, from which entries that cannot be purged are relocated to its
     /// head.
     pub log_relocate_from: u64,
@@ -98,7 +98,7 @@ impl Default for StoreOptions {
             log_cache_bytes_max: 64 << 20,
             idle_mark_after: Duration::from_millis(100),
             wal_full_wait: Duration::from_secs(10),
-            log_entries_pressed: LOG_ENTRIES_PRESSED,
+            log_pressure_entries: LOG_PRESSURE_ENTRIES,
             log_relocate_from: LOG_RELOCATE_FROM,
             payload_bytes_copied: PAYLOAD_BYTES_COPIED,
             table_bytes_max: TABLE_BYTES,
@@ -227,7 +227,7 @@ impl Store {
     ) -> Result<(Self, Vec<RecoveredGroup>), StoreError> {
         let superblock = superblock::load(&*disk)?;
         let _span = tracing::info_span!("open_store", device = %superblock.device).entered();
-        if superblock.has_log_elsewhere() && !disk.has_log() {
+        if superblock.has_log_device() && !disk.has_log() {
             let what = "its WAL is on a separate device, which was not specified".to_owned();
             return Err(StoreError::Unusable { what });
         }
@@ -252,7 +252,7 @@ impl Store {
         let owner = start_threads(core, root, next)?;
         let store = Self { owner: owner.clone() };
         store.record_open(end.cut)?;
-        if store.superblock().has_log_elsewhere() {
+        if store.superblock().has_log_device() {
             // Record the new WAL head, so that a stale copy of the WAL device is rejected later.
             store.await_done(|core, done| core.maintenance.root(done))?;
         }
@@ -376,7 +376,7 @@ impl Store {
     /// Latency statistics of the flusher's writes, if the WAL has its own device. Commit latency
     /// would not reveal a slow data device then.
     pub fn deferred_writes(&self) -> Commits {
-        match self.superblock().has_log_elsewhere() {
+        match self.superblock().has_log_device() {
             true => *self.core().data.writes(),
             false => Commits::default(),
         }
@@ -388,15 +388,15 @@ impl Store {
 
     /// Registers a callback that asks the host to purge; the store checkpoints by itself. It runs
     /// on the IO thread and must not block. It fires when the log becomes half full (see
-    /// `Usage::log_sixteenths`) or reaches `log_entries_pressed`, again for each further 1/16, and
+    /// `Usage::log_sixteenths`) or reaches `log_pressure_entries`, again for each further 1/16, and
     /// before an append waits for space in a full WAL.
     pub fn on_wal_pressure(&self, callback: Box<dyn Fn() + Send + Sync>) {
         *self.core().pressure.write() = Some(callback);
     }
 
     /// See `StoreOptions`.
-    pub fn log_entries_pressed(&self) -> u64 {
-        self.core().options.log_entries_pressed
+    pub fn log_pressure_entries(&self) -> u64 {
+        self.core().options.log_pressure_entries
     }
 
     /// Registers a callback that runs once when the store fails, or immediately if it already has.
@@ -428,7 +428,7 @@ fn build_core(
     let data =
         DataArea::new(device.clone(), layout.data_offset, found.alloc, overlay, layout.data_blocks);
     data.losses.store(found.losses, Ordering::Relaxed);
-    let data = Arc::new(if superblock.has_log_elsewhere() { data.deferring() } else { data });
+    let data = Arc::new(if superblock.has_log_device() { data.deferring() } else { data });
     let recovered: Vec<RecoveredInner> = found
         .groups
         .into_iter()

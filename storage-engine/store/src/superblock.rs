@@ -61,7 +61,7 @@ pub struct Superblock {
 
 impl Superblock {
     /// Whether the WAL is on a separate device; see `with_log`.
-    pub fn has_log_elsewhere(&self) -> bool {
+    pub fn has_log_device(&self) -> bool {
         self.layout.wal_offset >= self.size
     }
 
@@ -281,7 +281,7 @@ pub(crate) fn write_format(
     let io = |step, offset| move |source| StoreError::io(step, offset, source);
     let Layout { wal_offset, wal_len, checkpoint_offset, .. } = superblock.layout;
     zero(disk, 2 * BLOCK_SIZE, checkpoint_offset)?;
-    if superblock.has_log_elsewhere() {
+    if superblock.has_log_device() {
         zero(disk, wal_offset, wal_offset + wal_len)?;
     }
     let root = checkpoint::write_empty(disk, &superblock)?;

@@ -100,7 +100,7 @@ impl VolumeId {
     /// A random id whose chunks map to the same shards as those of `other`, so that the two can
     /// share blocks within each copyset. One in `SHARDS_PER_POOL` random ids qualifies, so the
     /// search takes well under a millisecond.
-    pub fn random_beside(other: Self) -> Self {
+    pub fn random_colocated_with(other: Self) -> Self {
         let place = first_shard(other);
         loop {
             let candidate = Self::random();
@@ -175,7 +175,7 @@ mod tests {
     #[test]
     fn a_volume_beside_another_lies_in_the_same_shards() {
         let volume = VolumeId::random();
-        let beside = VolumeId::random_beside(volume);
+        let beside = VolumeId::random_colocated_with(volume);
         assert_ne!(volume, beside);
         for index in (0..130).map(ChunkIndex) {
             let shard = |volume| chunk_shard(ChunkKey { volume, index });

@@ -83,7 +83,7 @@ impl Payload {
     }
 
     /// The CRC32C of `head` followed by this payload.
-    pub fn crc_behind(&self, head: &[u8]) -> u32 {
+    pub fn crc_with_prefix(&self, head: &[u8]) -> u32 {
         match &self.sums.0 {
             Some(sums) => sums.iter().fold(crc32c(&[head]), |crc, sum| append_block(crc, *sum)),
             None => crc32c(&[head, &self.bytes]),
@@ -136,7 +136,7 @@ mod tests {
             let some = payload.blocks(1..3);
             assert_eq!(some[..], bytes[BLOCK..3 * BLOCK]);
             assert_eq!(some.block_sum(1), crc32c(&[&bytes[2 * BLOCK..3 * BLOCK]]));
-            assert_eq!(some.crc_behind(b"x"), crc32c(&[b"x", &some]));
+            assert_eq!(some.crc_with_prefix(b"x"), crc32c(&[b"x", &some]));
         }
     }
 
@@ -155,7 +155,11 @@ mod tests {
             assert_eq!(whole, crc32c(&[&all]), "{len} bytes");
             let payload = Payload::at_end(all.slice(len % BLOCK..), &sums);
             assert!(payload.sums.0.is_some());
-            assert_eq!(payload.crc_behind(b"head"), crc32c(&[b"head", &payload]), "{len} bytes");
+            assert_eq!(
+                payload.crc_with_prefix(b"head"),
+                crc32c(&[b"head", &payload]),
+                "{len} bytes"
+            );
             for (number, block) in payload.chunks_exact(BLOCK).enumerate() {
                 assert_eq!(payload.block_sum(number), crc32c(&[block]));
             }
@@ -169,7 +173,7 @@ mod tests {
         for range in [0..all.len(), 10 + BLOCK..all.len(), 11..all.len(), all.len()..all.len()] {
             let payload = Payload::at_end(all.slice(range.clone()), &sums);
             assert!(payload.sums.0.is_none(), "{range:?}");
-            assert_eq!(payload.crc_behind(b"head"), crc32c(&[b"head", &payload]));
+            assert_eq!(payload.crc_with_prefix(b"head"), crc32c(&[b"head", &payload]));
         }
     }
 }

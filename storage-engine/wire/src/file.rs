@@ -17,19 +17,19 @@ use crate::proto::{Mutation, MutationReply, Query, mutation, query};
 
 /// How far a session's newest mutation may be ahead of its oldest in-flight one. This many replies
 /// are cached per session.
-pub const CHANGES_MAX: u64 = 1024;
+pub const MUTATION_WINDOW: u64 = 1024;
 
 /// Partitions per file system. Each needs its own copyset, and a volume spans at most this many.
 pub const PARTITIONS_MAX: u16 = SHARDS_PER_VOLUME as u16;
 
 /// Remote records that one mutation may lock.
-pub const BORROWED_MAX: usize = 2048;
+pub const REMOTE_LOCKS_MAX: usize = 2048;
 
 /// Age in seconds at which metaservers resolve an uncontended intent, assuming that its mount died.
 pub const ABANDONED_AFTER_S: u32 = 30;
 
 /// Mutations per batch.
-pub const TOGETHER_MAX: usize = 64;
+pub const BATCH_MUTATIONS_MAX: usize = 64;
 
 /// Inode numbers granted with each delegation.
 pub const DELEGATED_INODES: u64 = 1 << 12;
@@ -41,7 +41,7 @@ pub const ENTRIES_MAX: usize = 1024;
 pub const LEASE: Duration = Duration::from_secs(1);
 
 /// Lifetime of a block reservation.
-pub const RESERVED_FOR: Duration = Duration::from_secs(3600);
+pub const RESERVATION_TTL: Duration = Duration::from_secs(3600);
 
 /// Slices per 4 MiB part above which it is compacted in the background. Each slice costs readers a
 /// request and may keep a whole block from being deleted.
@@ -51,7 +51,7 @@ pub const FRAGMENTED: usize = 16;
 pub const MOUNT_MEMORY_MIN: u64 = 256 << 20;
 
 /// Frame kind of a partition query.
-pub const KIND_ASK: u16 = 0x0205;
+pub const KIND_QUERY: u16 = 0x0205;
 
 /// The current time as a file timestamp: nanoseconds since the Unix epoch.
 pub fn now_ns() -> i64 {
@@ -73,7 +73,7 @@ impl From<mutation::Kind> for Mutation {
 
 impl MutationReply {
     /// Whether a delegation or a record lock blocked the mutation, so that it must be retried.
-    pub fn is_put_off(&self) -> bool {
+    pub fn is_blocked(&self) -> bool {
         self.delegated != 0 || self.held_by != 0
     }
 }
@@ -84,19 +84,19 @@ pub enum FileMessageError {
     #[error(transparent)]
     Chunk(#[from] ChunkMessageError),
     #[error("decode a metadata query")]
-    Question(#[from] DecodeError),
+    Query(#[from] DecodeError),
 }
 
 /// A query with its partition and session.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Ask {
+pub struct QueryRequest {
     pub partition: ChunkKey,
     pub session: SessionId,
     pub epoch: Epoch,
-    pub question: Query,
+    pub query: Query,
 }
 
-impl Ask {
+impl QueryRequest {
     /// The equivalent chunk read, which is the query's header.
     pub fn read(&self) -> Read {
         let range = ChunkRange { key: self.partition, offset: 0, len: CHUNK_SIZE as u32 };
@@ -104,12 +104,12 @@ impl Ask {
     }
 
     pub fn encode(&self) -> Bytes {
-        [&self.read().encode()[..], &self.question.encode_to_vec()].concat().into()
+        [&self.read().encode()[..], &self.query.encode_to_vec()].concat().into()
     }
 
     pub fn decode(raw: &Bytes) -> Result<Self, FileMessageError> {
         let Read { range, session, epoch } = Read::decode(raw)?;
-        let question = Query::decode(raw.slice(Read::LEN..))?;
-        Ok(Self { partition: range.key, session, epoch, question })
+        let query = Query::decode(raw.slice(Read::LEN..))?;
+        Ok(Self { partition: range.key, session, epoch, query })
     }
 }

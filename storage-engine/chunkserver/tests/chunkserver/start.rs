@@ -105,7 +105,7 @@ async fn write(path: &Path) -> Result<()> {
         }
     }
     // Stop just short of the entry count that triggers a checkpoint.
-    let most = StoreOptions::default().log_entries_pressed;
+    let most = StoreOptions::default().log_pressure_entries;
     while written.load(Ordering::Relaxed) < most - most / 64 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
@@ -165,7 +165,7 @@ async fn serve(path: &Path) -> Result<()> {
     tokio::time::sleep(AT_REST).await;
     let resident = resident()?;
     println!("{} in memory, for 100 GiB of data", ByteSize(resident));
-    ensure!(entries > StoreOptions::default().log_entries_pressed * 9 / 10, "the log was short");
+    ensure!(entries > StoreOptions::default().log_pressure_entries * 9 / 10, "the log was short");
     // Check resource use, not wall time, which depends on other load on the machine.
     ensure!(read < READ_MAX && processor < PROCESSOR_MAX && resident < RESIDENT_MAX);
     Ok(())

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use curve_types::{ChunkIndex, ChunkKey, Ino, ShardId, ShardRange, chunk_shard};
 use curve_wire::chunk::{ChunkRange, Command, Writer};
-use curve_wire::file::{Ask, CHANGES_MAX, KIND_ASK, PARTITIONS_MAX};
+use curve_wire::file::{KIND_QUERY, MUTATION_WINDOW, PARTITIONS_MAX, QueryRequest};
 use curve_wire::proto::{Mutation, MutationReply, Mutations, Query, QueryReply, mutation, query};
 use futures::future::try_join_all;
 use prost::Message;
@@ -46,11 +46,11 @@ impl Files {
         let after_fences = volume.shared.sequence.begin(ShardId(0), ShardRange::ALL).seq;
         sequences.iter().for_each(|sequence| sequence.skip_to(after_fences));
         let files = Self { volume, sequences, ended: Arc::default() };
-        let root = files.ask(Ino::ROOT.partition(), query::Kind::Attributes(Ino::ROOT.0));
+        let root = files.query(Ino::ROOT.partition(), query::Kind::Attributes(Ino::ROOT.0));
         if root.await?.errno != 0 && !files.volume.shared.session.read_only {
             // Another mount may win the race; the reply then reports that the root exists.
             let make = mutation::Kind::MakeRoot(ROOT_PERMISSIONS);
-            files.change(Ino::ROOT.partition(), make).await?;
+            files.mutate(Ino::ROOT.partition(), make).await?;
         }
         Ok(files)
     }
@@ -64,14 +64,14 @@ impl Files {
         options: VolumeOptions,
     ) -> Result<(Self, Vec<MutationReply>), BlockError> {
         let files = Self::open(mds, session, options).await?;
-        let ask = |partition| files.ask(partition, query::Kind::Answered(true));
-        let (all, mut answered) = (try_join_all((0..partitions).map(ask)).await?, Vec::new());
+        let query = |partition| files.query(partition, query::Kind::Answered(true));
+        let (all, mut answered) = (try_join_all((0..partitions).map(query)).await?, Vec::new());
         for (reply, sequence) in all.into_iter().zip(&*files.sequences) {
             if reply.errno != 0 {
                 let why = "the metaserver version is too old to resume a mount".to_owned();
                 return Err(BlockError::Refused { why });
             }
-            // Continue the numbering: a reply is kept until `CHANGES_MAX` later mutations arrive.
+            // Continue the numbering: a reply is kept for `MUTATION_WINDOW` more mutations.
             sequence.skip_to(reply.last_change);
             answered.extend(reply.answered);
         }
@@ -98,27 +98,27 @@ impl Files {
     }
 
     /// Queries a partition. The reply reflects all mutations that completed earlier.
-    pub async fn ask(
+    pub async fn query(
         &self,
         partition: u16,
-        question: impl Into<Query>,
+        query: impl Into<Query>,
     ) -> Result<QueryReply, BlockError> {
         let shared = &self.volume.shared;
         shared.termination.check()?;
         let (session, epoch) = (shared.session.id, shared.session.epoch);
-        let (key, question) = (self.key(partition), question.into());
-        let head = Ask { partition: key, session, epoch, question }.encode();
-        let request = Outgoing { kind: KIND_ASK, key, head, payload: Bytes::new() };
+        let (key, query) = (self.key(partition), query.into());
+        let head = QueryRequest { partition: key, session, epoch, query }.encode();
+        let request = Outgoing { kind: KIND_QUERY, key, head, payload: Bytes::new() };
         let outcome =
             shared.submitter.submit(&request, shared.deadline(), &shared.termination).await;
         QueryReply::decode(outcome.answer?).map_err(malformed)
     }
 
     /// Applies a mutation exactly once, however often the request is retried.
-    pub async fn change(
+    pub async fn mutate(
         &self,
         partition: u16,
-        change: impl Into<Mutation>,
+        mutation: impl Into<Mutation>,
     ) -> Result<MutationReply, BlockError> {
         let shared = &self.volume.shared;
         shared.termination.check()?;
@@ -129,7 +129,7 @@ impl Files {
         // Dropped after the ticket.
         let _ended = Ended(&self.ended);
         let ticket = self.ticket(key).await?;
-        let command = write(key, shared.writer(&ticket), change.into());
+        let command = write(key, shared.writer(&ticket), mutation.into());
         // The partition caches its replies, so a duplicate never takes effect again.
         let outcome = shared.propose(&command, key, shared.deadline()).await;
         MutationReply::decode(outcome.answer?).map_err(malformed)
@@ -137,7 +137,7 @@ impl Files {
 
     /// Applies several mutations as one command and returns a reply for each. `lease` is the lease
     /// under which the mount would cache the replies.
-    pub async fn change_all(
+    pub async fn mutate_batch(
         &self,
         partition: u16,
         lease: u64,
@@ -145,7 +145,7 @@ impl Files {
     ) -> Result<Vec<MutationReply>, BlockError> {
         let count = changes.len();
         let all = mutation::Kind::All(Mutations { changes });
-        let answer = self.change(partition, Mutation { lease, ..all.into() }).await?;
+        let answer = self.mutate(partition, Mutation { lease, ..all.into() }).await?;
         let MutationReply { index, answers, .. } = answer;
         if answers.len() != count {
             let why = format!("got {} replies to a batch of {count} mutations", answers.len());
@@ -158,8 +158,8 @@ impl Files {
         ChunkKey { volume: self.session().volume, index: ChunkIndex(u32::from(partition)) }
     }
 
-    /// Allocates a sequence number, waiting while the oldest in-flight mutation is `CHANGES_MAX`
-    /// behind.
+    /// Allocates a sequence number, waiting while the oldest in-flight mutation is
+    /// `MUTATION_WINDOW` behind.
     async fn ticket(&self, key: ChunkKey) -> Result<Ticket<'_>, BlockError> {
         let sequence = self.sequences.get(key.index.0 as usize).ok_or_else(|| {
             let why = format!("partition is {}: expected one below {PARTITIONS_MAX}", key.index.0);
@@ -167,7 +167,7 @@ impl Files {
         })?;
         loop {
             let ended = self.ended.notified();
-            match sequence.begin_within(CHANGES_MAX, chunk_shard(key)) {
+            match sequence.begin_within(MUTATION_WINDOW, chunk_shard(key)) {
                 Some(ticket) => return Ok(ticket),
                 None => ended.await,
             }

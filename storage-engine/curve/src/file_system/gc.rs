@@ -24,13 +24,13 @@ struct Sort {
 }
 
 impl Sort {
-    fn all(Garbage { orphans: unnamed, blocks, leaked: left_over }: Garbage) -> [Self; 3] {
-        let bytes = Some(left_over.values().sum());
-        let left_over = left_over.into_keys().map(|block| (block, true)).collect();
+    fn all(Garbage { orphans, blocks, leaked }: Garbage) -> [Self; 3] {
+        let bytes = Some(leaked.values().sum());
+        let leaked = leaked.into_keys().map(|block| (block, true)).collect();
         [
-            (["unnamed", "inode", "orphan inodes"], unnamed, None),
+            (["unnamed", "inode", "orphan inodes"], orphans, None),
             (["blocks", "block", "unreferenced blocks"], blocks, None),
-            (["left_over", "upload", "interrupted uploads"], left_over, bytes),
+            (["left_over", "upload", "interrupted uploads"], leaked, bytes),
         ]
         .map(|([key, singular, plural], found, bytes)| Self {
             key,

@@ -42,7 +42,7 @@ pub async fn run(
     let options = options.or(&defaults.options).map_err(Error::msg)?;
     // Attaching fences an earlier session of the same name, whose process must be dead.
     let node = format!("{}.{:016x}", node_name()?, claim.id);
-    let file_system = FileSystem::attach_found(mds, &found, &node).await?;
+    let file_system = FileSystem::attach_with_info(mds, &found, &node).await?;
     let served = async {
         if let Some(cache) = &cache {
             let is_used = file_system.use_disk_cache(cache.clone());
@@ -69,7 +69,7 @@ pub async fn run(
     let drain = async {
         let detached = file_system.detach().await;
         if let Some(cache) = &cache {
-            cache.settle().await;
+            cache.flush().await;
         }
         detached
     };

@@ -316,7 +316,7 @@ mod tests {
         bucket.put(1, data.slice(1..)).await.expect("put another");
         bucket.delete(2).await.expect("delete");
         bucket.delete(2).await.expect("done if absent");
-        let left = bucket.left_over(Duration::ZERO, |_| false).await.expect("list");
+        let left = bucket.list_leaked(Duration::ZERO, |_| false).await.expect("list");
         assert_eq!(left.into_keys().collect::<Vec<_>>(), [1, 3]);
         bucket.delete_all().await.expect("delete all");
         let absent = bucket.get(1, 0, 1, None).await.expect_err("deleted").to_string();

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use curve_types::Ino;
-use curve_wire::file::{ABANDONED_AFTER_S, BORROWED_MAX};
+use curve_wire::file::{ABANDONED_AFTER_S, REMOTE_LOCKS_MAX};
 use curve_wire::proto::{ForgetBlocks, Inos, QueryReply, mutation, query};
 use futures::TryStreamExt;
 
@@ -63,7 +63,7 @@ async fn collect_blocks(
         let QueryReply { mut blocks, borrowed_blocks, .. } =
             session.query(Request::INTERNAL, target, query::Kind::Garbage(from)).await?;
         // Releasing a block that another partition owns locks two records there.
-        blocks.truncate(BORROWED_MAX / 2);
+        blocks.truncate(REMOTE_LOCKS_MAX / 2);
         let Some(last) = blocks.last() else { return Ok(()) };
         from = last + 1;
         let mut own = blocks.clone();

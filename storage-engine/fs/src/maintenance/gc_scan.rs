@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use curve_types::Ino;
-use curve_wire::file::RESERVED_FOR;
+use curve_wire::file::RESERVATION_TTL;
 use curve_wire::proto::query::Kind;
 use curve_wire::proto::{ReadFile, UnnamedFile};
 use futures::{StreamExt, TryStreamExt, stream};
@@ -88,9 +88,9 @@ async fn find_leaked(
     }
     let is_live = |block| block >= end || live.contains(&block);
     // A second safeguard, as deletion is irreversible: no upload that can still commit is this old.
-    let age = RESERVED_FOR * 2;
+    let age = RESERVATION_TTL * 2;
     // List the bucket last, because other collectors delete objects during the scan.
-    bucket.request(|bucket| async move { bucket.left_over(age, is_live).await }).await
+    bucket.request(|bucket| async move { bucket.list_leaked(age, is_live).await }).await
 }
 
 async fn mark_file_blocks(

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use curve_client::Files;
-use curve_wire::file::TOGETHER_MAX;
+use curve_wire::file::BATCH_MUTATIONS_MAX;
 use curve_wire::proto::{Mutation, MutationReply, mutation::Kind};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -53,8 +53,8 @@ pub fn is_small(kind: &Kind) -> bool {
 impl Queue {
     /// Takes the next batch, if no command is in flight or the batch is full.
     fn take(&mut self) -> Option<Vec<(Mutation, Caller)>> {
-        let is_ready = self.in_flight == 0 || self.waiting.len() >= TOGETHER_MAX;
-        let count = self.waiting.len().min(TOGETHER_MAX);
+        let is_ready = self.in_flight == 0 || self.waiting.len() >= BATCH_MUTATIONS_MAX;
+        let count = self.waiting.len().min(BATCH_MUTATIONS_MAX);
         if !is_ready || count == 0 {
             return None;
         }
@@ -101,8 +101,8 @@ impl Batcher {
         let lease = callers.iter().map(|caller| caller.lease).max().unwrap_or_default();
         let (files, partition) = (&self.files, self.partition);
         let replies = match <[Mutation; 1]>::try_from(mutations) {
-            Ok([single]) => files.change(partition, single).await.map(|reply| vec![reply]),
-            Err(mutations) => files.change_all(partition, lease, mutations).await,
+            Ok([single]) => files.mutate(partition, single).await.map(|reply| vec![reply]),
+            Err(mutations) => files.mutate_batch(partition, lease, mutations).await,
         };
         match replies {
             // In order, so that the cache ends up with the latest attributes.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use curve_types::Ino;
-use curve_wire::file::TOGETHER_MAX;
+use curve_wire::file::BATCH_MUTATIONS_MAX;
 use curve_wire::proto::{ListDirectory, mutation::Kind};
 use tokio::time::timeout;
 
@@ -45,7 +45,7 @@ pub async fn acquire_if_useful(session: &Arc<MetadataSession>, request: Request,
 
 pub async fn return_unused(session: &MetadataSession, partition: u16) -> Result<(), FsError> {
     loop {
-        match &session.partition(partition).cache.unused_delegations(TOGETHER_MAX)[..] {
+        match &session.partition(partition).cache.unused_delegations(BATCH_MUTATIONS_MAX)[..] {
             [] => return Ok(()),
             unused => return_all(session, unused).await?,
         }
@@ -54,7 +54,7 @@ pub async fn return_unused(session: &MetadataSession, partition: u16) -> Result<
 
 /// Returns the delegations of directories, which must all be in one partition.
 pub async fn return_all(session: &MetadataSession, directories: &[Ino]) -> Result<(), FsError> {
-    for chunk in directories.chunks(TOGETHER_MAX) {
+    for chunk in directories.chunks(BATCH_MUTATIONS_MAX) {
         transfer(session, Request::INTERNAL, chunk, Kind::GiveBack).await.inspect_err(|error| {
             let (partition, count) = (chunk[0].partition(), chunk.len());
             tracing::warn!(%error, partition, count, "failed to return directory delegations");
@@ -78,7 +78,7 @@ async fn transfer(
     writeback.flush(directories).await?;
     let lease = cache.lease();
     let mutations = directories.iter().map(|directory| kind(directory.0).into()).collect();
-    let replies = session.files.change_all(partition, lease, mutations).await?;
+    let replies = session.files.mutate_batch(partition, lease, mutations).await?;
     for (guard, reply) in guards.into_iter().zip(&replies) {
         guard.complete(lease, reply);
     }

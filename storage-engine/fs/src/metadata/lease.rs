@@ -55,7 +55,7 @@ async fn renew(session: &Arc<MetadataSession>, partition: u16) -> Result<(), FsE
     }
     // Not through `query`, which waits for write-back: other mounts are blocked until this one has
     // processed its invalidations.
-    let reply = session.files.ask(partition, query::Kind::Renew(renewal)).await?;
+    let reply = session.files.query(partition, query::Kind::Renew(renewal)).await?;
     let recalled = cache.on_renewed(&renewal, sent_at, reply);
     if !recalled.is_empty() {
         let this = session.clone();

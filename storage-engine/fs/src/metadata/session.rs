@@ -178,7 +178,7 @@ impl MetadataSession {
                 self.writeback(ino).flush(&[ino]).await?;
             }
             let query = Query { lease, kind: Some(kind.clone()) };
-            let reply = self.files.ask(ino.partition(), query).await?;
+            let reply = self.files.query(ino.partition(), query).await?;
             if reply.delegated == 0 && reply.held_by == 0 {
                 self.cache(ino).insert_reply(lease, &kind, &reply);
                 return check_errno(reply.errno, reply);
@@ -240,7 +240,7 @@ impl MetadataSession {
                     Box::pin(two_phase::run(files, request, ino, mutation, reply, send)).await?
                 }
             };
-            if reply.is_put_off() {
+            if reply.is_blocked() {
                 Box::pin(retry.wait(&self.files, from, reply.delegated, reply.held_by)).await?;
             } else if reply.errno == libc::EDQUOT as u32 && std::mem::take(&mut has_unflushed) {
                 // Queued removals may free enough quota.
@@ -270,7 +270,7 @@ impl MetadataSession {
         if is_small {
             return self.partition(ino.partition()).batcher.submit(mutation, guard).await;
         }
-        let reply = self.files.change(ino.partition(), mutation).await?;
+        let reply = self.files.mutate(ino.partition(), mutation).await?;
         guard.complete(lease, &reply);
         Ok(reply)
     }

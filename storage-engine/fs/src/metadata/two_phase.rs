@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use curve_client::Files;
 use curve_types::{Backoff, Ino};
-use curve_wire::file::{BORROWED_MAX, now_ns};
+use curve_wire::file::{REMOTE_LOCKS_MAX, now_ns};
 use curve_wire::proto::{
     FileRecord, IntentRecords, Mutation, MutationReply, mutation::Kind, query,
 };
@@ -79,7 +79,7 @@ impl ConflictRetry {
 async fn recall_delegation(files: &Files, directory: Ino) -> Result<(), FsError> {
     let mut backoff = Backoff::new(RECALL_POLL_MIN, RECALL_POLL_MAX);
     loop {
-        let reply = files.change(directory.partition(), Kind::Want(directory.0)).await?;
+        let reply = files.mutate(directory.partition(), Kind::Want(directory.0)).await?;
         if reply.held_by != 0 {
             // The caller's retry will run into that intent and handle it.
             return Ok(());
@@ -100,7 +100,7 @@ fn by_partition(records: Vec<FileRecord>) -> BTreeMap<u16, Vec<FileRecord>> {
 }
 
 async fn step(files: &Files, partition: u16, kind: Kind) -> Result<MutationReply, FsError> {
-    let reply = files.change(partition, kind).await?;
+    let reply = files.mutate(partition, kind).await?;
     check_errno(reply.errno, reply)
 }
 
@@ -147,7 +147,7 @@ async fn resolve(files: &Files, intent: u64) -> Result<Vec<FileRecord>, FsError>
 /// Resolves a partition's intents that are at least `age_s` seconds old. A live mount whose intent
 /// is aborted retries its mutation.
 pub async fn resolve_all(files: &Files, partition: u16, age_s: u32) -> Result<(), FsError> {
-    for intent in files.ask(partition, query::Kind::Unfinished(age_s)).await?.intents {
+    for intent in files.query(partition, query::Kind::Unfinished(age_s)).await?.intents {
         release(files, intent, [partition].into(), resolve(files, intent).await?).await?;
         step(files, Ino(intent).partition(), Kind::ForgetIntent(intent)).await?;
     }
@@ -172,7 +172,7 @@ pub async fn run<F: Future<Output = Result<MutationReply, FsError>>>(
     'locking: while reply.intent != 0 {
         let mut needs = std::mem::take(&mut reply.needs);
         needs.retain(|need| mutation.borrowed.iter().all(|has| has.key != need.key));
-        if needs.is_empty() || mutation.borrowed.len() + needs.len() > BORROWED_MAX {
+        if needs.is_empty() || mutation.borrowed.len() + needs.len() > REMOTE_LOCKS_MAX {
             // The reply carries EXDEV, which makes programs fall back to copying.
             tracing::warn!(%ino, intent, "two-phase commit aborted: too many records to lock");
             break;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use curve_client::{BlockError, Files};
 use curve_types::Ino;
-use curve_wire::file::TOGETHER_MAX;
+use curve_wire::file::BATCH_MUTATIONS_MAX;
 use curve_wire::proto::{Mutation, MutationReply, mutation::Kind};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -108,7 +108,7 @@ impl WritebackQueue {
         state.last = number;
         state.last_by_inode.extend(affected(&mutation).map(|ino| (ino, number)));
         state.queued.push_back((mutation, spooled));
-        if state.queued.len() == TOGETHER_MAX {
+        if state.queued.len() == BATCH_MUTATIONS_MAX {
             self.expedited.notify_waiters();
         }
         if !std::mem::replace(&mut state.has_flusher, true) {
@@ -144,11 +144,11 @@ impl WritebackQueue {
     pub async fn next_batch(&self) -> Option<Vec<(Mutation, Spooled)>> {
         let is_ready = || {
             let state = self.state.lock();
-            state.awaited > state.flushed || !(1..TOGETHER_MAX).contains(&state.queued.len())
+            state.awaited > state.flushed || !(1..BATCH_MUTATIONS_MAX).contains(&state.queued.len())
         };
         let _ = timeout(LINGER, wait_until(&self.expedited, is_ready)).await;
         let mut state = self.state.lock();
-        let count = state.queued.len().min(TOGETHER_MAX);
+        let count = state.queued.len().min(BATCH_MUTATIONS_MAX);
         state.has_flusher = count > 0;
         (count > 0).then(|| state.queued.drain(..count).collect())
     }
@@ -192,9 +192,9 @@ async fn send_remaining(
     let mut retry = ConflictRetry::default();
     while replies.len() < mutations.len() {
         let remaining = mutations[replies.len()..].to_vec();
-        let received = files.change_all(partition, lease, remaining).await?;
+        let received = files.mutate_batch(partition, lease, remaining).await?;
         for reply in received {
-            if reply.is_put_off() {
+            if reply.is_blocked() {
                 // If the directory is delegated to another mount, this one was unresponsive for so
                 // long that its delegation was revoked.
                 retry.wait(files, partition, reply.delegated, reply.held_by).await?;

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 
 use curve_types::Ino;
-use curve_wire::file::{TOGETHER_MAX, now_ns};
+use curve_wire::file::{BATCH_MUTATIONS_MAX, now_ns};
 use curve_wire::proto::{FileAttributes, NoteAccess, mutation};
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
@@ -63,7 +63,7 @@ impl AccessTimes {
             let _ = session.mutate(Request::INTERNAL, Ino(ino), kind).await;
             self.on_sent(update);
         };
-        stream::iter(inos).for_each_concurrent(TOGETHER_MAX, send).await;
+        stream::iter(inos).for_each_concurrent(BATCH_MUTATIONS_MAX, send).await;
     }
 
     fn on_sent(&self, sent: NoteAccess) {

@@ -125,7 +125,7 @@ impl Locks {
         join_all(released).await.into_iter().collect()
     }
 
-    pub async fn release_whole(
+    pub async fn release_flock(
         &self,
         request: Request,
         ino: Ino,

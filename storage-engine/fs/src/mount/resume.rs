@@ -7,7 +7,7 @@ use std::io;
 use std::sync::Arc;
 
 use curve_client::Files;
-use curve_wire::file::TOGETHER_MAX;
+use curve_wire::file::BATCH_MUTATIONS_MAX;
 use curve_wire::proto::{self, Mutation, MutationReply};
 use futures::future::try_join_all;
 use prost::Message;
@@ -120,7 +120,7 @@ async fn replay(
     let mut all_replies = Vec::new();
     let partition = |mutation: &Mutation| writeback::affected(mutation)[0].partition();
     let by_partition = mutations.chunk_by(|one, next| partition(one) == partition(next));
-    let batches: Vec<_> = by_partition.flat_map(|all| all.chunks(TOGETHER_MAX)).collect();
+    let batches: Vec<_> = by_partition.flat_map(|all| all.chunks(BATCH_MUTATIONS_MAX)).collect();
     for batch in batches {
         let replies = writeback::send(files, batch, 0).await;
         // Spool the losses before the next batch: a partition records only its latest rejections.

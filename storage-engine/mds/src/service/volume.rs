@@ -48,7 +48,7 @@ impl MdsVolume for Service {
             None if request.pool.is_empty() => DEFAULT_POOL.to_owned(),
             _ => request.pool,
         };
-        let id = source.map_or_else(VolumeId::random, VolumeId::random_beside);
+        let id = source.map_or_else(VolumeId::random, VolumeId::random_colocated_with);
         let create = log::CreateVolume {
             volume_id: id.to_wire(),
             name: request.name,

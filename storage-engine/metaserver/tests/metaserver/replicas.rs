@@ -19,7 +19,7 @@ use curve_wire::auth::{Credentials, Key, Principal, session_key};
 use curve_wire::chunk::{
     ChunkError, ChunkRange, ChunkReply, Command, KIND_PROPOSE, Writer, decode_reply,
 };
-use curve_wire::file::{Ask, KIND_ASK};
+use curve_wire::file::{KIND_QUERY, QueryRequest};
 use curve_wire::proto::{
     EndSession, FileName, ListDirectory, MakeFile, Mutation, MutationReply, Mutations, Query,
     QueryReply, RemoveFile, mutation, query,
@@ -103,8 +103,9 @@ impl Rig {
             OpenDevice { device: node.device, peer_key: self.peer_key.clone(), store, recovered };
         let (records, cache) = (node.records.path().to_owned(), ByteSize(8 << 20));
         // No garbage collector runs.
-        let (overdue, _) = mpsc::channel(1);
-        let start = MetaServer::start(opened, records, cache, timing(), ReadPolicy::Lease, overdue);
+        let (gc_queue, _) = mpsc::channel(1);
+        let start =
+            MetaServer::start(opened, records, cache, timing(), ReadPolicy::Lease, gc_queue);
         let server = start.await?;
         server.addresses().replace(1, addresses);
         let server = Arc::new(server);
@@ -205,10 +206,11 @@ impl Rig {
         self.change_as(self.seq, kind).await
     }
 
-    async fn ask(&self, kind: query::Kind) -> Result<QueryReply> {
-        let question = Query { lease: 0, kind: Some(kind) };
-        let ask = Ask { partition: self.partition, session: SESSION, epoch: self.epoch, question };
-        Ok(QueryReply::decode(self.call(KIND_ASK, ask.encode()).await??)?)
+    async fn query(&self, kind: query::Kind) -> Result<QueryReply> {
+        let query = Query { lease: 0, kind: Some(kind) };
+        let request =
+            QueryRequest { partition: self.partition, session: SESSION, epoch: self.epoch, query };
+        Ok(QueryReply::decode(self.call(KIND_QUERY, request.encode()).await??)?)
     }
 
     /// Names in the root, each with its inode.
@@ -217,7 +219,7 @@ impl Rig {
         loop {
             let ino = Ino::ROOT.0;
             let asked = ListDirectory { ino, cookie, count_max: 7, with_attributes: true };
-            let reply = self.ask(query::Kind::List(asked)).await?;
+            let reply = self.query(query::Kind::List(asked)).await?;
             let Some(last) = reply.entries.last() else { return Ok(found) };
             cookie = last.cookie;
             for entry in reply.entries {
@@ -311,7 +313,7 @@ async fn acknowledged_mutations_execute_once_whichever_server_dies() -> Result<(
     let last = rig.change(make("last")).await?;
     rig.epoch = rig.epoch.next_incarnation();
     rig.change_as(1, None).await?;
-    let reply = rig.ask(query::Kind::Answered(true)).await?;
+    let reply = rig.query(query::Kind::Answered(true)).await?;
     // They include the target inode only.
     let last = MutationReply { changed: last.changed[..1].to_vec(), ..last };
     ensure!(reply.last_change == rig.seq && reply.answered.last() == Some(&last), "{reply:?}");
@@ -319,13 +321,13 @@ async fn acknowledged_mutations_execute_once_whichever_server_dies() -> Result<(
     ensure!(reply.answered.len() as u64 == rig.seq - 1 + answer.answers.len() as u64);
 
     let missing = FileName { ino: Ino::ROOT.0, name: Bytes::from_static(b"0-0") };
-    let missing = rig.ask(query::Kind::LookUp(missing)).await?;
+    let missing = rig.query(query::Kind::LookUp(missing)).await?;
     ensure!(missing.errno == libc::ENOENT as u32);
 
     // Ending the session drops its replies, and late duplicates are rejected.
     let late = rig.seq;
     ensure!(rig.change(mutation::Kind::EndSession(EndSession {})).await?.errno == 0);
-    let reply = rig.ask(query::Kind::Answered(true)).await?;
+    let reply = rig.query(query::Kind::Answered(true)).await?;
     ensure!(reply.answered.is_empty(), "{reply:?}");
     ensure!(rig.change_as(late, make("late")).await.is_err());
     Ok(())

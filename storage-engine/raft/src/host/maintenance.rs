@@ -97,7 +97,7 @@ async fn purge_on_pressure(host: Weak<Host>, pressure: Arc<Notify>) {
         pressure.notified().await;
         let Some(host) = host.upgrade() else { return };
         let urgent = host.shared.wal_admission.is_urgent();
-        let keep = if urgent { 0 } else { host.shared.store.log_entries_pressed() / KEPT_DIVISOR };
+        let keep = if urgent { 0 } else { host.shared.store.log_pressure_entries() / KEPT_DIVISOR };
         let mut groups = host.all();
         if !urgent {
             let unconfirmed = groups.iter().filter_map(|core| core.unconfirmed_split());

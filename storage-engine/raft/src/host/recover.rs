@@ -19,7 +19,7 @@ impl RaftHost {
     ///
     /// The caller must ensure that the other members never act for the group again, since they
     /// could elect a leader among themselves. Not cancellation-safe.
-    pub async fn recover_alone(&self, id: CopysetId, expected: u64) -> Result<(), HostError> {
+    pub async fn force_recover(&self, id: CopysetId, expected: u64) -> Result<(), HostError> {
         let _one_at_a_time = self.host.changing.lock().await;
         let core = self.host.get(id).ok_or(HostError::NoGroup(id))?;
         let me = BTreeSet::from([core.node()]);

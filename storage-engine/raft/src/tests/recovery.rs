@@ -21,14 +21,14 @@ fn recovered(mut pairs: Map) -> Map {
 async fn recover(cluster: &Cluster, node: usize, others: &[usize]) {
     let expected = report(cluster, node).newest_config.expect("a configuration");
     let host = cluster.host(node);
-    let outdated = host.recover_alone(GROUP, expected + 1).await;
+    let outdated = host.force_recover(GROUP, expected + 1).await;
     assert!(matches!(outdated, Err(HostError::Outdated(_))), "{outdated:?}");
-    host.recover_alone(GROUP, expected).await.expect("recovered");
+    host.force_recover(GROUP, expected).await.expect("recovered");
     let alone = cluster.devices(&[node]);
     let leads = || report(cluster, node).is_leader && report(cluster, node).voters == alone;
     wait_for("it to lead alone", || leads().then_some(())).await;
     // Recovery is idempotent.
-    host.recover_alone(GROUP, expected).await.expect("it is alone");
+    host.force_recover(GROUP, expected).await.expect("it is alone");
     assert!(leads());
     for other in others {
         cluster.host(*other).create_group(GROUP).await.expect("created");
@@ -83,7 +83,7 @@ async fn a_recovered_replica_ignores_its_former_peers() {
         cluster.kill(*node).await;
     }
     let expected = report(&cluster, left).newest_config.expect("a configuration");
-    cluster.host(left).recover_alone(GROUP, expected).await.expect("recovered");
+    cluster.host(left).force_recover(GROUP, expected).await.expect("recovered");
     wait_for("it to lead alone", || report(&cluster, left).is_leader.then_some(())).await;
     for node in &given_up {
         cluster.restart(*node).await;

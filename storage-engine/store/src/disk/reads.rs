@@ -71,7 +71,7 @@ impl AsyncReads {
     }
 
     /// Whether more than one read is queued or in flight.
-    pub fn are_several(&self) -> bool {
+    pub fn has_multiple_pending(&self) -> bool {
         let inner = self.inner.lock();
         inner.free.len() + 1 < inner.waiting.len()
     }

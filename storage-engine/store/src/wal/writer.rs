@@ -367,7 +367,7 @@ impl Writer {
     /// gigabytes of memory long before the ring is half full.
     fn count_entries(&mut self) {
         let held: u64 = self.core.groups().iter().map(|group| group.log().len()).sum();
-        let most = self.core.options.log_entries_pressed;
+        let most = self.core.options.log_pressure_entries;
         if held >= most {
             self.core.signal_pressure();
         }

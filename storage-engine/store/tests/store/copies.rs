@@ -293,7 +293,7 @@ fn no_checkpoint_pairs_tables_with_a_stale_state() {
     let refused = checkpoint(&store).expect_err("nobody says how far the tables are");
     assert!(matches!(refused, StoreError::HostGone(CopysetId(1))), "{refused}");
     assert!(store.failure().is_none());
-    group.leave_state((Some(at(2)), Bytes::new()));
+    group.set_final_state((Some(at(2)), Bytes::new()));
     checkpoint(&store).expect("checkpoint");
     drop((group, store));
     let (_store, found) = open(&disk);
@@ -341,7 +341,7 @@ fn a_provider_may_be_dropped_during_a_checkpoint() {
     }
     impl Drop for Leaving {
         fn drop(&mut self) {
-            self.group.leave_state((Some(self.at), Bytes::new()));
+            self.group.set_final_state((Some(self.at), Bytes::new()));
         }
     }
     let (_disk, store, group) = full();

@@ -52,7 +52,7 @@ fn a_full_wal_rejects_appends_until_a_purge() {
 fn many_small_entries_press_for_a_purge_long_before_the_wal_is_half_full() {
     const PRESSED: u64 = 1_600;
     let disk = sim(256 << 20, 8 << 20);
-    let (store, _) = open_with(&disk, StoreOptions { log_entries_pressed: PRESSED, ..options() });
+    let (store, _) = open_with(&disk, StoreOptions { log_pressure_entries: PRESSED, ..options() });
     let groups = [GROUP, CopysetId(2)]
         .map(|id| durable(|done| store.create_group(id, done)).expect("create"));
     let pressed = Arc::new(AtomicUsize::new(0));

@@ -40,7 +40,7 @@ impl Outgoing {
             direction: self.direction,
             kind: self.kind,
             body_len: (self.head.len() + self.payload.len()) as u32,
-            body_crc: self.payload.crc_behind(&self.head),
+            body_crc: self.payload.crc_with_prefix(&self.head),
             request_id: self.request_id,
             group: self.group,
             tenant: 0,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use curve_metaserver::{COMPACTION_DELAY_NS, Errno, fragmented, garbage, reserved, slices};
 use curve_types::{CHUNK_SIZE, Ino};
-use curve_wire::file::{FRAGMENTED, RESERVED_FOR};
+use curve_wire::file::{FRAGMENTED, RESERVATION_TTL};
 use curve_wire::proto::{
     CompactFile, ForgetBlocks, ReserveBlocks, SetAttributes, Slice, WriteFile, mutation::Kind,
 };
@@ -179,7 +179,7 @@ fn an_idle_fragmented_file_is_due_until_it_is_compacted() {
 #[test]
 fn an_uploaded_block_is_garbage_only_once_its_reservation_expires() {
     let mut file = File::new();
-    let reserved_for = RESERVED_FOR.as_nanos() as i64;
+    let reserved_for = RESERVATION_TTL.as_nanos() as i64;
     let blocks = [file.upload(1), file.upload(1)];
     for (block, later, is_over) in [(blocks[0], reserved_for - 100, false), (blocks[1], 100, true)]
     {

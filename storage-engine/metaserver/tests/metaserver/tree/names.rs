@@ -8,7 +8,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use curve_types::Ino;
-use curve_wire::file::TOGETHER_MAX;
+use curve_wire::file::BATCH_MUTATIONS_MAX;
 use curve_wire::proto::{
     LinkFile, RemoveFile, RenameFile, SetAttributes, SetXattr, mutation::Kind,
 };
@@ -162,7 +162,7 @@ proptest! {
         steps in prop::collection::vec(step(), 1..80),
     ) {
         let (mut one_by_one, mut together) = (Memory::new(), Memory::new());
-        for steps in steps.chunks(TOGETHER_MAX) {
+        for steps in steps.chunks(BATCH_MUTATIONS_MAX) {
             let kinds = steps.iter().filter_map(|step| asked(&one_by_one, step).ok());
             let kinds: Vec<Kind> = kinds.collect();
             let answers = together.change_all(kinds.clone());

@@ -55,7 +55,7 @@ impl Task {
         memory.session = self.session;
         let mut answer = memory.execute(kind.clone().map_or(self.change.clone(), Into::into));
         match kind {
-            _ if answer.is_put_off() => self.end(&[]),
+            _ if answer.is_blocked() => self.end(&[]),
             Some(kind) => {
                 assert_eq!(answer.errno, 0, "{kind:?}");
                 self.participants.insert(partition);
