@@ -91,7 +91,7 @@ mod tests {
 
         let dead = dir.path().join("dead");
         drop(std::os::unix::net::UnixListener::bind(&dead).expect("bind"));
-        bind(&dead).expect("replaces what nobody serves");
+        bind(&dead).expect("replaces a stale socket");
         let file = dir.path().join("file");
         std::fs::write(&file, "mine").expect("write");
         assert!(matches!(bind(&file), Err(BindError::NotASocket { .. })));

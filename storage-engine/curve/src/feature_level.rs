@@ -88,14 +88,18 @@ async fn hold(mds: &MdsClient, level: Option<u32>) -> Result<u32> {
         "LEVEL is {level}: expected {current} (the current level, which cannot be lowered) to \
          {supported}"
     );
-    let mut failures = mds.hold_feature_level(Some(level)).await;
-    let asked = failures.len();
-    failures.retain(Result::is_err);
-    // One MDS is enough: the level rises only while every MDS agrees.
-    if failures.len() == asked {
-        failures.pop().transpose()?;
+    let (mut is_held, mut errors) = (false, Vec::new());
+    for result in mds.hold_feature_level(Some(level)).await {
+        match result {
+            Ok(()) => is_held = true,
+            Err(error) => errors.push(error),
+        }
     }
-    for error in failures.into_iter().filter_map(Result::err) {
+    // One MDS is enough: the level rises only while every MDS agrees.
+    if !is_held && let Some(error) = errors.pop() {
+        return Err(error.into());
+    }
+    for error in errors {
         eprintln!("warning: {error}");
     }
     let reached = features(mds).await?.level;

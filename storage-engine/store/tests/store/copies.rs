@@ -290,7 +290,7 @@ fn no_checkpoint_pairs_tables_with_a_stale_state() {
     checkpoint(&store).expect("checkpoint");
     write(&group, 2, id(1), 0, 99);
     drop(provider);
-    let refused = checkpoint(&store).expect_err("nobody says how far the tables are");
+    let refused = checkpoint(&store).expect_err("the applied position is unknown");
     assert!(matches!(refused, StoreError::HostGone(CopysetId(1))), "{refused}");
     assert!(store.failure().is_none());
     group.set_final_state((Some(at(2)), Bytes::new()));

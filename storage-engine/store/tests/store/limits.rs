@@ -328,9 +328,9 @@ fn an_install_into_a_group_that_was_removed_leaves_nothing() {
     std::thread::sleep(Duration::from_millis(50));
     durable(|done| store.remove_group(GROUP, done)).expect("remove");
     drop(group);
-    let anew = durable(|done| store.create_group(GROUP, done)).expect("create anew");
+    let recreated = durable(|done| store.create_group(GROUP, done)).expect("create again");
     let entries: Vec<_> = (0..3).map(|i| entry(1, i, 10)).collect();
-    durable(|done| anew.append(entries.clone(), done)).expect("append");
+    durable(|done| recreated.append(entries.clone(), done)).expect("append");
     drop(applying);
 
     let result = receiver.recv_timeout(Duration::from_secs(60)).expect("the callback comes");
@@ -339,7 +339,7 @@ fn an_install_into_a_group_that_was_removed_leaves_nothing() {
     let usage = store.usage();
     let blocks = (usage.data_blocks_used, usage.data_blocks_pending_free, usage.data_blocks_free);
     assert_eq!(blocks, (0, 0, 2_000));
-    drop((anew, other, store));
+    drop((recreated, other, store));
     let (_store, found) = open(&disk);
     assert_eq!(found[0].group.entries(0..9, 9999).expect("read"), entries);
 }

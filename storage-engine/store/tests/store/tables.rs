@@ -51,7 +51,7 @@ fn a_checkpoint_writes_what_changed_since_the_last_one() {
     let one = written(&|| write(&group, 2, 3, 7, 9));
     assert_eq!(one, idle + 14, "one block of one table");
     let many = written(&|| (0..100).for_each(|block| write(&group, 3, 4, block, 9)));
-    assert_eq!(many, one + 4096, "one table anew");
+    assert_eq!(many, one + 4096, "one table is rewritten");
     assert_eq!(written(&|| ()), one);
     let short = written(&|| {
         let apply = group.begin_apply(4).expect("apply");
