@@ -1,98 +1,10 @@
-//! The rules of the tree that no compiler checks: who may depend on whom, how files open and
-//! how long they get. Cheap enough to run with every test run.
+//! Rules of the tree that the compiler does not check: dependencies between crates, file headers
+//! and lengths, and references in the documentation. Cheap enough for every test run.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// ARCHITECTURE's import table: crate, its directory, the crates of ours it may use. A crate
-/// that is not here may not exist; one that uses another crate of ours breaks the layering.
-const IMPORTS: &[(&str, &str, &[&str])] = &[
-    ("curve-types", "storage-engine/types", &[]),
-    ("curve-wire", "storage-engine/wire", &["curve-types"]),
-    ("curve-store", "storage-engine/store", &["curve-types"]),
-    ("curve-raft", "storage-engine/raft", &["curve-types", "curve-wire", "curve-store"]),
-    ("curve-bucket", "storage-engine/bucket", &["curve-types", "curve-wire"]),
-    (
-        "curve-mds",
-        "storage-engine/mds",
-        &["curve-types", "curve-wire", "curve-raft", "curve-bucket"],
-    ),
-    (
-        "curve-diskserver",
-        "storage-engine/diskserver",
-        &["curve-types", "curve-wire", "curve-store", "curve-raft", "curve-client"],
-    ),
-    (
-        "curve-chunkserver",
-        "storage-engine/chunkserver",
-        &["curve-types", "curve-wire", "curve-store", "curve-raft", "curve-diskserver"],
-    ),
-    (
-        "curve-metaserver",
-        "storage-engine/metaserver",
-        &["curve-types", "curve-wire", "curve-store", "curve-raft", "curve-diskserver"],
-    ),
-    ("curve-client", "storage-engine/client", &["curve-types", "curve-wire"]),
-    (
-        "curve-fs",
-        "storage-engine/fs",
-        &["curve-types", "curve-wire", "curve-client", "curve-bucket"],
-    ),
-    (
-        "curve-attach",
-        "storage-engine/attach",
-        &["curve-types", "curve-wire", "curve-client", "curve-fs"],
-    ),
-    (
-        "curve-agent",
-        "storage-engine/agent",
-        &["curve-types", "curve-wire", "curve-client", "curve-fs", "curve-attach"],
-    ),
-    (
-        "curve",
-        "storage-engine/curve",
-        &[
-            "curve-types",
-            "curve-wire",
-            "curve-mds",
-            "curve-diskserver",
-            "curve-chunkserver",
-            "curve-metaserver",
-            "curve-client",
-            "curve-bucket",
-            "curve-fs",
-            "curve-attach",
-            "curve-agent",
-        ],
-    ),
-    (
-        "curve-fuzz",
-        "storage-engine/fuzz",
-        &["curve-wire", "curve-store", "curve-raft", "curve-client", "curve-attach"],
-    ),
-    (
-        "curve-sim",
-        "storage-engine/sim",
-        &[
-            "curve-types",
-            "curve-wire",
-            "curve-store",
-            "curve-raft",
-            "curve-mds",
-            "curve-diskserver",
-            "curve-chunkserver",
-            "curve-client",
-        ],
-    ),
-    ("csi-proto", "csi/proto", &[]),
-    ("curve-csi", "csi", &["csi-proto", "curve-types", "curve-wire", "curve-client", "curve-fs"]),
-    ("curve-operator", "operator", &["curve-types", "curve-wire", "curve-client", "curve-fs"]),
-    ("curve-e2e", "e2e", &["xtask", "curve-types", "curve-wire", "curve-client", "csi-proto"]),
-    ("xtask", "e2e/xtask", &[]),
-];
-
-/// Foreign crates that belong behind one of our boundaries, and who may name them.
+/// Third-party crates that only the listed crates may depend on.
 const BEHIND_A_BOUNDARY: &[(&str, &[&str])] =
     &[("openraft", &["curve-raft"]), ("kube", &["curve-operator", "curve-csi", "curve"])];
 
@@ -104,9 +16,43 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("checkout").to_path_buf()
 }
 
+fn read(path: &Path) -> String {
+    fs::read_to_string(path).unwrap_or_else(|error| panic!("{path:?}: {error}"))
+}
+
 fn manifest(path: &Path) -> toml::Table {
-    let text = fs::read_to_string(path).unwrap_or_else(|error| panic!("{path:?}: {error}"));
-    text.parse().unwrap_or_else(|error| panic!("{path:?}: {error}"))
+    read(path).parse().unwrap_or_else(|error| panic!("{path:?}: {error}"))
+}
+
+/// A row of the crate table in ARCHITECTURE.md.
+struct Crate {
+    name: String,
+    dir: String,
+    /// The workspace crates that it may depend on, by their full names.
+    allowed: Vec<String>,
+}
+
+fn crate_table() -> Vec<Crate> {
+    let text = read(&root().join("ARCHITECTURE.md"));
+    let rows: Vec<Vec<&str>> = text
+        .lines()
+        .skip_while(|line| *line != "| Crate | Directory | Contents | May depend on |")
+        .skip(2)
+        .map_while(|line| line.strip_prefix('|')?.strip_suffix('|'))
+        .map(|row| row.split('|').map(|cell| cell.trim_matches([' ', '`'])).collect())
+        .collect();
+    assert!(!rows.is_empty(), "ARCHITECTURE.md has no crate table");
+    let full_name = |short: &str| {
+        let mut names = rows.iter().map(|row| row[0]);
+        let name = names.find(|name| name.trim_start_matches("curve-") == short);
+        name.unwrap_or_else(|| panic!("{short:?} is not in the crate table")).to_owned()
+    };
+    let parse = |row: &Vec<&str>| {
+        let [name, dir, _, allowed] = row[..] else { panic!("expected four cells: {row:?}") };
+        let allowed = allowed.split_terminator(", ").map(full_name).collect();
+        Crate { name: name.to_owned(), dir: dir.to_owned(), allowed }
+    };
+    rows.iter().map(parse).collect()
 }
 
 /// Names under the given tables of a Cargo.toml.
@@ -120,23 +66,19 @@ fn dependencies(manifest: &toml::Table, tables: &[&str]) -> Vec<String> {
 
 #[test]
 fn every_crate_imports_only_what_the_architecture_allows() {
-    let root = root();
+    let crates = crate_table();
     let mut wrong = Vec::new();
-    let ours: Vec<&str> = IMPORTS.iter().map(|(name, ..)| *name).collect();
-    for (name, dir, allowed) in IMPORTS {
-        let path = root.join(dir).join("Cargo.toml");
-        if !path.exists() {
-            continue;
-        }
-        let manifest = manifest(&path);
-        assert_eq!(manifest["package"]["name"].as_str(), Some(*name), "{dir}");
-        // Tests may look at more than the code they test: only what ships is layered.
+    for Crate { name, dir, allowed } in &crates {
+        let manifest = manifest(&root().join(dir).join("Cargo.toml"));
+        assert_eq!(manifest["package"]["name"].as_str(), Some(name.as_str()), "{dir}");
+        // Only shipped code is layered, so dev-dependencies are not checked.
         for dependency in dependencies(&manifest, &["dependencies", "build-dependencies"]) {
-            if ours.contains(&dependency.as_str()) && !allowed.contains(&dependency.as_str()) {
-                wrong.push(format!("{name} may not use {dependency}"));
+            let is_ours = crates.iter().any(|other| other.name == dependency);
+            if is_ours && !allowed.contains(&dependency) {
+                wrong.push(format!("{name} may not use {dependency}: see ARCHITECTURE.md"));
             }
             let boundary = BEHIND_A_BOUNDARY.iter().find(|(foreign, _)| *foreign == dependency);
-            if boundary.is_some_and(|(_, users)| !users.contains(name)) {
+            if boundary.is_some_and(|(_, users)| !users.contains(&name.as_str())) {
                 wrong.push(format!("{name} may not use {dependency}"));
             }
         }
@@ -146,25 +88,55 @@ fn every_crate_imports_only_what_the_architecture_allows() {
 
 #[test]
 fn every_workspace_member_is_in_the_import_table() {
-    let root = root();
-    let workspace = manifest(&root.join("Cargo.toml"));
+    let workspace = manifest(&root().join("Cargo.toml"));
     let members = workspace["workspace"]["members"].as_array().expect("members");
-    let known: BTreeMap<&str, &str> = IMPORTS.iter().map(|(name, dir, _)| (*dir, *name)).collect();
+    let crates = crate_table();
     for member in members {
         let dir = member.as_str().expect("a path");
-        assert!(known.contains_key(dir), "{dir} is not in the import table of tidy.rs");
+        let is_listed = crates.iter().any(|listed| listed.dir == dir);
+        assert!(is_listed, "{dir} is not in the crate table of ARCHITECTURE.md");
     }
 }
 
-fn rust_files(dir: &Path, found: &mut Vec<PathBuf>) {
+/// The text of a Markdown file without its fenced code blocks.
+fn prose(path: &Path) -> String {
+    read(path).split("```").step_by(2).collect()
+}
+
+#[test]
+fn cited_paths_and_relative_links_exist() {
+    let root = root();
+    let architecture = root.join("ARCHITECTURE.md");
+    let mut missing = Vec::new();
+    // Every code span with a slash is a path, which may omit `storage-engine/`.
+    for path in prose(&architecture).split('`').skip(1).step_by(2) {
+        let exists = |base: &str| root.join(base).join(path).exists();
+        if path.contains('/') && !exists("") && !exists("storage-engine") {
+            missing.push(format!("{}: {path}", architecture.display()));
+        }
+    }
+    let mut pages = vec![root.join("README.md"), architecture];
+    find_files(&root.join("docs"), "md", &mut pages);
+    for page in pages {
+        for link in prose(&page).split("](").skip(1) {
+            let target = link.split([')', '#']).next().unwrap_or_default();
+            if !target.contains("://") && !page.with_file_name(target).exists() {
+                missing.push(format!("{}: {target}", page.display()));
+            }
+        }
+    }
+    assert!(missing.is_empty(), "not found:\n{}", missing.join("\n"));
+}
+
+fn find_files(dir: &Path, extension: &str, found: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let path = entry.path();
         let name = entry.file_name();
         if path.is_dir() {
             if name != "target" && !name.to_string_lossy().starts_with('.') {
-                rust_files(&path, found);
+                find_files(&path, extension, found);
             }
-        } else if path.extension().is_some_and(|extension| extension == "rs") {
+        } else if path.extension().is_some_and(|actual| actual == extension) {
             found.push(path);
         }
     }
@@ -172,7 +144,7 @@ fn rust_files(dir: &Path, found: &mut Vec<PathBuf>) {
 
 fn all_rust_files() -> Vec<PathBuf> {
     let mut found = Vec::new();
-    rust_files(&root(), &mut found);
+    find_files(&root(), "rs", &mut found);
     assert!(found.len() > 20, "found only {} Rust files: looking in the wrong place", found.len());
     found
 }
