@@ -38,6 +38,18 @@ pub struct Exposition {
     series: BTreeMap<String, f64>,
     /// `NAME TYPE` of every metric, also of those without samples.
     types: Vec<String>,
+    /// Help text by metric name.
+    help: BTreeMap<String, String>,
+}
+
+/// The declaration of a metric, without its values.
+pub struct Metric {
+    /// The name in queries: a counter's ends with `_total`.
+    pub name: String,
+    pub kind: String,
+    /// Empty if the metric has no samples. Excludes a histogram's `le`.
+    pub labels: BTreeSet<String>,
+    pub help: String,
 }
 
 /// A metric whose samples follow.
@@ -64,16 +76,33 @@ impl Exposition {
         }
         ensure_typed(family.as_ref())?;
         let types = body.lines().filter_map(|line| line.strip_prefix("# TYPE "));
-        Ok(Self { series, types: types.map(str::to_owned).collect() })
+        let help = body.lines().filter_map(|line| line.strip_prefix("# HELP ")?.split_once(' '));
+        let help = help.map(|(name, text)| (name.to_owned(), text.to_owned())).collect();
+        Ok(Self { series, types: types.map(str::to_owned).collect(), help })
+    }
+
+    pub fn metrics(&self) -> impl Iterator<Item = Metric> {
+        self.types.iter().filter_map(|declared| declared.split_once(' ')).map(|(family, kind)| {
+            let name = format!("{family}{}", if kind == "counter" { "_total" } else { "" });
+            let sample = format!("{name}{}", if kind == "histogram" { "_count" } else { "" });
+            let labels = self.labels().filter(|(of, _)| *of == sample);
+            let labels = labels.map(|(_, label)| label.to_owned()).collect();
+            Metric { name, kind: kind.to_owned(), labels, help: self.help[family].clone() }
+        })
+    }
+
+    /// The sample name and label name of every label of every series.
+    fn labels(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.series.keys().filter_map(|series| series.split_once('{')).flat_map(|(name, labels)| {
+            labels.split("\",").filter_map(move |label| Some((name, label.split_once("=\"")?.0)))
+        })
     }
 
     /// Adds the name and type of each metric, and the names of its labels.
     pub fn add_names(&self, facts: &mut Facts, process: &str) {
         self.types.iter().for_each(|declared| facts.add(format!("{process} {declared}")));
-        for (name, labels) in self.series.keys().filter_map(|series| series.split_once('{')) {
-            for (label, _) in labels.split("\",").filter_map(|label| label.split_once("=\"")) {
-                facts.add(format!("{process} {name} label {label}"));
-            }
+        for (name, label) in self.labels() {
+            facts.add(format!("{process} {name} label {label}"));
         }
     }
 

@@ -19,6 +19,7 @@ mod metrics;
 mod mounts;
 mod partitions;
 mod recover;
+mod reference;
 mod released;
 mod remount;
 mod restore;

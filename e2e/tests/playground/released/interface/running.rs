@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use curve_e2e::facts::Facts;
-use curve_e2e::metrics::scrape;
+use curve_e2e::metrics::{Exposition, scrape};
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground, binary, run};
 use curve_e2e::wait;
 use curve_wire::pki::Role;
 
+use crate::reference;
 use crate::released::fixture::words;
 
 const AGENT_METRICS: &str = "127.0.0.1:19031";
@@ -100,7 +101,7 @@ pub fn observed(directory: &Directory) -> Result<Vec<(&'static str, Facts)>> {
     })();
     // Also after a failure: the device would outlive its cluster.
     ask(&format!("volume detach data {state}"))?;
-    let metrics = metrics?;
+    let (metrics, scrapes) = metrics?;
     DELETE.iter().try_for_each(|line| ask(line))?;
     for line in EXITS {
         let mut curve = Command::new(binary()?);
@@ -109,6 +110,10 @@ pub fn observed(directory: &Directory) -> Result<Vec<(&'static str, Facts)>> {
         output.add(format!("{line} exits with {:?}", status.code().context("an exit status")?));
     }
     playground.stop()?;
+    // Recording fixtures runs a release's programs, which the manual may not describe.
+    if std::env::var_os("CURVE_RELEASE_SOURCE").is_none() {
+        reference::check_metrics_page(&scrapes)?;
+    }
     Ok(vec![("output.txt", output), ("metrics.txt", metrics)])
 }
 
@@ -122,7 +127,8 @@ fn wait_for_rates(playground: &Playground) -> Result<()> {
     })
 }
 
-fn metrics(playground: &Playground) -> Result<Facts> {
+fn metrics(playground: &Playground) -> Result<(Facts, Vec<Exposition>)> {
+    let mut scrapes = Vec::new();
     let (mut facts, tls) = (Facts::default(), playground.dir().join("tls/admin"));
     let ports = playground.ports()?.into_iter().filter(|port| port.kind == "metrics");
     let agent = ("agent".to_owned(), AGENT_METRICS.parse::<SocketAddr>()?);
@@ -133,7 +139,9 @@ fn metrics(playground: &Playground) -> Result<Facts> {
             "mds" => Role::Mds,
             _ => Role::Chunkserver,
         };
-        scrape(address, role, &tls)?.add_names(&mut facts, process);
+        let scraped = scrape(address, role, &tls)?;
+        scraped.add_names(&mut facts, process);
+        scrapes.push(scraped);
     }
-    Ok(facts)
+    Ok((facts, scrapes))
 }
