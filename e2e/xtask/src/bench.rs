@@ -1,4 +1,4 @@
-//! `cargo xtask bench`: what Curve does per second, beside what this machine does without it in the same run.
+//! `cargo xtask bench`: Curve's performance against a local baseline measured in the same run.
 
 mod background;
 pub mod block;

@@ -1,4 +1,4 @@
-//! `check` looks and changes nothing; `fix` is what `check` would have asked for.
+//! `check` runs the read-only checks; `fix` applies their automatic fixes.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -11,7 +11,7 @@ use crate::crates;
 use crate::deploy::{cargo, test_command};
 use crate::paths::Paths;
 
-/// How one part of a run ended.
+/// The result of one part of a run.
 #[derive(Debug)]
 pub struct Outcome {
     pub name: String,
@@ -50,7 +50,7 @@ pub fn lints(paths: &Paths, priority: Priority) -> Result<Vec<Outcome>> {
     let mut outcomes = vec![
         run("fmt", &["fmt", "--all", "--check"]),
         run("clippy", &["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"]),
-        // cargo-deny reads the manifests of all platforms' dependencies; a build fetches only its own.
+        // cargo-deny needs the dependencies of all platforms; a build fetches only the host's.
         run("cargo fetch", &["fetch", "--locked"]),
     ];
     let deny = match command::find_program("cargo-deny") {
@@ -62,7 +62,7 @@ pub fn lints(paths: &Paths, priority: Priority) -> Result<Vec<Outcome>> {
         "cargo deny",
         Command::new(deny)
             .current_dir(&paths.repo)
-            // The advisory database is fetched from outside: a check must not depend on that.
+            // Skips advisories, whose database needs network access.
             .args(["--offline", "check", "bans", "licenses", "sources"]),
     ));
     Ok(outcomes)

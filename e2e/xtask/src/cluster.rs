@@ -1,9 +1,9 @@
-//! The one local Kubernetes cluster of this machine: a control plane and a few nodes.
+//! The machine's single local Kubernetes cluster: a control plane and a few nodes.
 //!
-//! Every node has its own network, mount and host-name namespace, its own /var and /run, its own
-//! containerd and kubelet. The control plane and the switch between the nodes live in a network
-//! namespace of their own, so that no port, firewall rule or other cluster of the machine is in
-//! the way. Everything carries one name in the cgroup tree: that is what clean-up goes by.
+//! Every node has its own network, mount and UTS namespaces, its own /var and /run, and its own
+//! containerd and kubelet. The control plane and the bridge between the nodes are in a separate
+//! network namespace, which avoids conflicts with the host's ports, firewall rules and other
+//! clusters. All processes run below one cgroup, which is how cleanup finds them.
 
 pub mod cgroup;
 pub mod cleanup;
@@ -37,7 +37,7 @@ use record::{Phase, Record};
 /// A cold start on two busy cores takes about a minute; this is for a machine under load.
 const START_LIMIT: Duration = Duration::from_secs(300);
 
-/// What one node takes of the disk once the examples run on it: images twice, a device of 4 GiB.
+/// Disk usage of one node that runs the examples: two copies of the images and a 4 GiB device.
 const NODE_BYTES: u64 = 8 << 30;
 
 #[derive(Debug)]
@@ -58,7 +58,7 @@ impl Cluster {
         Ok(Cluster { paths, tools, cgroups: Cgroups::detect()? })
     }
 
-    /// The running cluster, for tests and for commands that only look at it.
+    /// Opens the running cluster without changing it.
     pub fn open() -> Result<Cluster> {
         let paths = Paths::from_env()?;
         let tools = Tools::cached(&paths)?;
@@ -89,7 +89,7 @@ impl Cluster {
         let mut record = match Record::load(&self.paths)? {
             Some(record) if record.phase == Phase::Running && record.tools == fingerprint => record,
             Some(_) => {
-                step.line("a first start did not finish, or other tools made it: starting afresh");
+                step.line("recreating the cluster: its first start failed, or the tools changed");
                 self.remove(true)?;
                 Record::starting(nodes, fingerprint)
             }
@@ -98,7 +98,7 @@ impl Cluster {
                 Record::starting(nodes, fingerprint)
             }
         };
-        // Made before the nodes start, which only load them: this is where the time goes.
+        // Builds the images up front, because that is slow. Nodes only load them.
         image::catalog::cluster_images(&self.paths, &self.tools, step)?;
         self.check_disk(record.nodes.max(nodes))?;
         let reused = record.phase == Phase::Running && self.control_plane_answers();
@@ -132,7 +132,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// A full disk would show as evicted pods and lost images much later.
+    /// Fails early: a full disk would show up much later as evicted pods and lost images.
     fn check_disk(&self, nodes: u8) -> Result<()> {
         let new = (1..=nodes).filter(|index| !node::dir(self, *index).exists()).count() as u64;
         let state = &self.paths.state;
@@ -186,19 +186,19 @@ impl Cluster {
             .collect()
     }
 
-    /// Boots node `index`: as it was before its stop, or for the first time.
+    /// Boots node `index`, with its previous data if it has any.
     pub fn start_node(&self, index: u8) -> Result<()> {
         node::stop(self, index)?;
         node::start(self, index).with_context(|| format!("start node{index}"))
     }
 
-    /// Cuts the power of node `index`: every process dies at once, its network is gone.
+    /// Simulates a power loss of node `index`: kills its processes and removes its network.
     pub fn stop_node(&self, index: u8) -> Result<()> {
         self.check_index(index)?;
         node::stop(self, index).with_context(|| format!("stop node{index}"))
     }
 
-    /// One node more, Ready when this returns.
+    /// Adds a node and waits until it is Ready.
     pub fn add_node(&self) -> Result<u8> {
         let mut record = Record::load(&self.paths)?.context("no cluster is running")?;
         let index = record.nodes + 1;
@@ -212,14 +212,14 @@ impl Cluster {
         Ok(index)
     }
 
-    /// Unplugs or plugs in the cable of node `index`; its processes go on.
+    /// Sets the network link of node `index` up or down. Its processes keep running.
     pub fn connect_node(&self, index: u8, connected: bool) -> Result<()> {
         self.check_index(index)?;
         network::set_node_link(index, connected)
     }
 
-    /// Where a path of node `name` (`node2`) lies on this machine: below /var, which is a node's
-    /// own and survives its power cuts.
+    /// Maps a path on node `name` (such as `node2`) to the host. The path must be below /var, which
+    /// is private to the node and survives restarts.
     pub fn node_path(&self, name: &str, path: impl AsRef<Path>) -> Result<PathBuf> {
         let path = path.as_ref();
         let below_var = path.strip_prefix("/var").with_context(|| {

@@ -1,4 +1,4 @@
-//! Running other programs: every failure names the program, its exit and the end of what it said.
+//! Runs external programs. Every error has the command, its exit status and the end of its output.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail};
 
 use crate::progress;
 
-/// Enough to hold the cause; the whole text lies in the log that the error names.
+/// Enough to show the cause. The error names the log that has the full output.
 const TAIL_LINES: usize = 25;
 
 pub fn describe(command: &Command) -> String {
@@ -39,7 +39,7 @@ pub fn output(command: &mut Command) -> Result<String> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Priority {
     Normal,
-    /// Gets only the processor time that nothing else wants.
+    /// Uses only otherwise idle CPU time.
     Idle,
 }
 
@@ -49,7 +49,8 @@ impl Priority {
         if self == Priority::Normal {
             return command;
         }
-        // Linux shares processors between sessions first (autogroups), so `nice` alone is not enough.
+        // Linux shares processors between sessions first (autogroups), so `nice` alone is not
+        // enough.
         let script = "echo 19 2>/dev/null >/proc/self/autogroup; exec \"$0\" \"$@\"";
         let mut idle = Command::new("setsid");
         idle.args(["nice", "-n", "19", "sh", "-c", script]);
@@ -67,7 +68,7 @@ impl Priority {
     }
 }
 
-/// Whether it exits 0; says nothing.
+/// Whether the command exits with 0. Discards its output.
 pub fn succeeds(command: &mut Command) -> bool {
     run(command).is_ok_and(|result| result.status.success())
 }
@@ -115,7 +116,7 @@ pub fn tail(text: &str) -> String {
     lines[from..].iter().map(|line| format!("  {line}\n")).collect()
 }
 
-/// How far a program that writes to this log has come.
+/// The last line of `log`, shortened for a progress line.
 pub fn last_line(log: &Path) -> String {
     let text = fs::read_to_string(log).unwrap_or_default();
     text.lines().next_back().unwrap_or_default().trim().chars().take(100).collect()
@@ -130,7 +131,7 @@ pub fn find_program(name: &str) -> Option<PathBuf> {
         .find(|candidate| candidate.is_file())
 }
 
-/// Polls until `ready` says so; the error carries the last thing that was missing.
+/// Polls until `ready` returns `Ok(Ok(()))`. The timeout error includes the last reported state.
 pub fn wait_until(
     what: &str,
     limit: Duration,

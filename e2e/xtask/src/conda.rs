@@ -26,7 +26,8 @@ impl Package {
         if !root.is_dir() {
             let title = format!("installing {package}, once");
             let log = paths.cache.join(format!("log/{package}-install.log"));
-            // Renamed when it is whole. An earlier installation may have been killed.
+            // Renamed when complete. An interrupted installation may have left this directory
+            // behind.
             let part = paths.cache.join(format!("{package}-{version}.part"));
             let _ = fs::remove_dir_all(&part);
             let mut install = Command::new("micromamba");

@@ -17,15 +17,15 @@ use crate::paths::Paths;
 use crate::progress::Step;
 use crate::tools::Tools;
 
-/// Package and program.
+/// The name of both the package and the binary.
 pub const SIMULATOR: &str = "curve-sim";
 pub const RELEASE_NAMESPACE: &str = "curve-system";
-/// Three MDS and three chunkservers from nothing, on two busy cores.
+/// Allows for a cold start of three MDS and three chunkservers on two busy cores.
 const READY_LIMIT: Duration = Duration::from_secs(600);
-/// What `examples/block-pvc.yaml` runs on the local cluster.
+/// The image of `examples/block-pvc.yaml` on the local cluster.
 pub const EXAMPLE_IMAGE: &str = "localhost/curve-test:dev";
 const EXAMPLE_POD: &str = "pod/block-demo";
-/// Stands where a registry's host does in the names of images that are loaded by hand.
+/// The registry host in the names of locally loaded images.
 const LOCAL_REGISTRY: &str = "localhost";
 const POD_LIMIT: Duration = Duration::from_secs(300);
 
@@ -80,12 +80,12 @@ pub fn build_command(paths: &Paths, release: bool) -> Command {
     cargo
 }
 
-/// Builds the product's binaries; says which directory they are in.
+/// Builds the product's binaries and returns their directory.
 pub fn build(paths: &Paths, release: bool, step: &mut Step) -> Result<PathBuf> {
     run_build(paths, build_command(paths, release), if release { "release" } else { "dev" }, step)
 }
 
-/// Builds the simulator for development; says which directory it is in.
+/// Builds the simulator with the dev profile and returns its directory.
 pub fn build_simulator(paths: &Paths, step: &mut Step) -> Result<PathBuf> {
     let mut cargo = cargo(paths);
     cargo.args(["build", "--workspace", "--bin", SIMULATOR]);
@@ -117,17 +117,17 @@ fn run_build(paths: &Paths, mut cargo: Command, profile: &str, step: &mut Step) 
     Ok(target_dir(paths)?.join(if profile == "dev" { "debug" } else { profile }))
 }
 
-/// The cargo that started us, in the checkout.
+/// The cargo that started xtask, run in the checkout.
 pub fn cargo(paths: &Paths) -> Command {
     in_checkout(paths, &std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
 }
 
-/// A program that is or starts cargo, in the checkout.
+/// A command, run in the checkout, for cargo or a program that starts cargo.
 pub fn in_checkout(paths: &Paths, program: &OsStr) -> Command {
     let mut cargo = Command::new(program);
     cargo.current_dir(&paths.repo);
-    // What that cargo told us of our own package: build scripts (ring's, for one) depend on these,
-    // so that a build from here and one from a shell would each undo the other.
+    // Removes the variables that cargo set for xtask itself. Build scripts such as ring's depend on
+    // them, so builds from xtask and from a shell would invalidate each other.
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();
         if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
@@ -164,7 +164,7 @@ pub fn load_images(
     Ok(curve)
 }
 
-/// CRDs and chart. `image` is what the release runs, `overrides` what this cluster changes in it.
+/// Installs the CRDs and the chart with `image`. `overrides` are extra helm arguments.
 pub fn install_chart(
     paths: &Paths,
     api: &Api,
@@ -182,13 +182,14 @@ pub fn install_chart(
         .args(["--namespace", RELEASE_NAMESPACE, "--create-namespace"])
         .args(["--set-string", &format!("image.repository={repository}")])
         .args(["--set-string", &format!("image.tag={tag}")])
-        // What is being developed must run everywhere at once.
+        // During development, a new build must reach all nodes immediately.
         .args(["--set-string", "agent.updateStrategy=RollingUpdate"])
         .args(overrides);
     let log = paths.cache.join("log/helm.log");
     step.say("helm upgrade --install");
     let installed = command::logged(&mut helm, &log, || {});
-    // Nothing replaces holders, and helm would wait for that too.
+    // Waits here instead of in helm, which would also wait for the holders, and those are never
+    // rolled.
     let mut rollout = api.command(&api.kubectl);
     rollout
         .args(["rollout", "status", "deployments,daemonsets", "--namespace", RELEASE_NAMESPACE])
@@ -204,8 +205,8 @@ pub fn install_chart(
     Ok(())
 }
 
-/// Applies `examples/cluster.yaml` and waits until every cluster is Ready. One that is there
-/// already stays as its user changed it since: the example would ask to shrink what has grown.
+/// Applies `examples/cluster.yaml` and waits until every cluster is Ready. An existing cluster is
+/// left unchanged, because the example would shrink one that the user has expanded.
 pub fn create_cluster(paths: &Paths, api: &Api, step: &mut Step) -> Result<()> {
     let present = api.get(&["curveclusters", "--all-namespaces"])?;
     if present["items"].as_array().is_none_or(Vec::is_empty) {
@@ -248,8 +249,8 @@ fn describe_cluster(cluster: &Value) -> String {
     format!("{name}: {phase} {message}").trim_end().to_string()
 }
 
-/// Applies `examples/block-pvc.yaml` and waits until its pod says that it read what it wrote. A
-/// pod of a former run goes first: what it once said proves nothing about now.
+/// Applies `examples/block-pvc.yaml` and waits until its pod logs a successful read-back. Deletes
+/// the pod of a previous run first, since its log is stale.
 pub fn write_from_a_pod(paths: &Paths, api: &Api, image: &str, step: &mut Step) -> Result<String> {
     let example = fs::read_to_string(paths.repo.join("examples/block-pvc.yaml"))
         .context("read examples/block-pvc.yaml")?;
@@ -329,7 +330,7 @@ fn unready_pods(api: &Api, namespace: &str) -> String {
     text
 }
 
-/// What the local cluster changes in the chart: it uses our sidecars, and rolls pods sooner.
+/// Chart overrides for the local cluster: locally built sidecars and faster rollouts.
 pub fn local_overrides() -> Vec<String> {
     [local_sidecars(), vec!["--set".into(), "operator.rolloutSettleSeconds=6".into()]].concat()
 }
@@ -339,7 +340,7 @@ pub fn local_sidecars() -> Vec<String> {
     vec!["--set-string".into(), format!("sidecars.registry={LOCAL_REGISTRY}")]
 }
 
-/// [`local_sidecars`] if that cluster's nodes were given the sidecars by hand, as the local cluster's are.
+/// Returns [`local_sidecars`] if the cluster's nodes have the locally built sidecar images.
 pub fn overrides_of(api: &Api) -> Result<Vec<String>> {
     let nodes = api.get(&["nodes"])?;
     let nodes = nodes["items"].as_array().map(Vec::as_slice).unwrap_or_default();

@@ -1,5 +1,5 @@
-//! `cargo xtask fuzz`: builds the targets of `storage-engine/fuzz` with coverage and lets each look
-//! for inputs that panic, hang or take too much memory.
+//! `cargo xtask fuzz`: builds the targets of `storage-engine/fuzz` with coverage instrumentation,
+//! and searches for inputs that panic, hang or use too much memory.
 
 use std::fs;
 use std::path::PathBuf;
@@ -12,14 +12,14 @@ use crate::check::{self, Outcome};
 use crate::deploy::{self, cargo};
 use crate::paths::Paths;
 
-/// Of `storage-engine/fuzz`.
+/// The fuzz targets in `storage-engine/fuzz`.
 const TARGETS: &[&str] = &["log", "checkpoint", "frames", "nbd"];
-/// One input may take so long, in seconds, and so much memory, in MiB.
+/// Time and memory limits for one input.
 const INPUT_SECONDS_MAX: u32 = 20;
 const MEMORY_MIB_MAX: u32 = 2048;
 
-/// Fuzzes one target or all, each for so long. Inputs that led somewhere new are kept in the cache
-/// and are where the next run begins, as are those in `seeds/`: valid ones, and what once failed.
+/// Fuzzes one target or all, for `each` per target. A run starts from the corpus in the cache and
+/// from `seeds/`, which has valid inputs and past failures.
 pub fn fuzz(paths: &Paths, target: Option<&str>, each: Duration) -> Result<Vec<Outcome>> {
     let targets: Vec<&str> =
         TARGETS.iter().copied().filter(|name| target.is_none_or(|t| t == *name)).collect();
@@ -65,7 +65,7 @@ fn run(paths: &Paths, name: &str, program: PathBuf, each: Duration) -> Result<Co
         // Where the input that failed is written.
         .arg(format!("-artifact_prefix={}/{name}-", paths.test_log_dir().display()))
         .arg("-print_final_stats=1")
-        // Long inputs from the start: the seeds are.
+        // Allows long inputs from the start, because the seeds are long.
         .arg("-len_control=0")
         .arg(corpus)
         .arg(paths.repo.join("storage-engine/fuzz/seeds").join(name));

@@ -1,4 +1,4 @@
-//! `cargo xtask`: the command line. Parses and calls the library.
+//! The command line of `cargo xtask`.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -33,24 +33,24 @@ struct Args {
 
 #[derive(Subcommand)]
 enum Commands {
-    /// Start a local Kubernetes with Curve on it and a pod that writes to a volume
+    /// Start a local Kubernetes cluster with Curve and a pod that writes to a volume
     Up {
-        /// Nodes of the local cluster; more than it has are added, none is removed
+        /// Number of nodes of the local cluster; missing nodes are added, none is removed
         #[arg(long, default_value_t = 3, conflicts_with = "kubeconfig")]
         nodes: u8,
         /// Install an optimized build
         #[arg(long)]
         release: bool,
-        /// Use this cluster and make no nodes
+        /// Install on this existing cluster instead of the local one
         #[arg(long, value_name = "FILE")]
         kubeconfig: Option<PathBuf>,
-        /// The image that cluster pulls, instead of one that is loaded by hand
+        /// Image for that cluster to pull, instead of a manually loaded one
         #[arg(long, value_name = "REPOSITORY:TAG", requires = "kubeconfig")]
         image: Option<String>,
     },
     /// Remove every process, namespace, mount, loop device and cgroup of the local cluster
     Down {
-        /// Also its data and logs
+        /// Also remove its data and logs
         #[arg(long)]
         purge: bool,
     },
@@ -64,63 +64,63 @@ enum Commands {
         #[arg(long)]
         release: bool,
     },
-    /// Format, lints, dependencies, generated files; changes nothing
+    /// Check formatting, lints, dependencies and generated files, without changing anything
     Check,
-    /// Change what check would complain about, where a tool can
+    /// Apply the automatic fixes for `check`
     Fix,
-    /// Everything check does, then the tests; ends with their totals
+    /// Run the checks and the tests, and print a summary
     Test {
-        /// Leave out what needs the local cluster
+        /// Skip the tests that need the local cluster
         #[arg(long)]
         no_cluster: bool,
-        /// Add what takes hours: more seeds and rounds, soaks, MinIO, fuzzing, the upgrade test
+        /// Add tests that take hours: more seeds and rounds, soaks, MinIO, fuzzing, the upgrade
+        /// test
         #[arg(long, global = true)]
         long: bool,
         #[command(subcommand)]
         part: Option<TestPart>,
     },
-    /// Look for inputs that break what reads devices and sockets
+    /// Fuzz the parsers of on-disk and network data
     ///
-    /// An input that fails is written to ~/.cache/curve/log; put it into
+    /// A failing input is written to ~/.cache/curve/log. Copy it to
     /// storage-engine/fuzz/seeds/TARGET, which every run tries first.
     Fuzz {
         /// One of log, checkpoint, frames and nbd; all if none is given
         target: Option<String>,
-        /// Of each target
+        /// Duration for each target
         #[arg(long, default_value_t = 600)]
         seconds: u64,
     },
-    /// Kill processes of a playground again and again, under loads that verify what they read
+    /// Repeatedly kill playground processes under verifying loads
     Kills {
         #[arg(long, default_value_t = 200)]
         rounds: u64,
-        /// Chooses what is killed when
+        /// Random seed that selects the processes to kill
         #[arg(long, default_value_t = 1)]
         seed: u64,
     },
-    /// Measure how long writes wait when a chunkserver or an MDS dies or falls silent
+    /// Measure write latency when a chunkserver or an MDS dies or hangs
     Failover {
         #[arg(long, default_value_t = 20)]
         rounds: u32,
     },
-    /// Simulate clusters with everything that can go wrong, one for each seed
+    /// Run the deterministic simulator with fault injection, one cluster per seed
     ///
-    /// A seed that fails comes to the same each time:
-    /// CURVE_LOG=info target/debug/curve-sim --seed N shows what happens.
+    /// To reproduce a failing seed: CURVE_LOG=info target/debug/curve-sim --seed N
     Sim {
         #[arg(long, default_value_t = 200)]
         seeds: u64,
-        /// The first of them
+        /// The first seed
         #[arg(long, default_value_t = 1)]
         first: u64,
-        /// With an optimized build: worth its minutes from a thousand seeds on
+        /// Use an optimized build; worth the build time from about a thousand seeds
         #[arg(long)]
         release: bool,
     },
-    /// Measure Curve beside the bare disk, interleaved, in one run
+    /// Benchmark Curve against the raw disk, interleaved in one run
     #[command(subcommand)]
     Bench(BenchCommand),
-    /// The local Kubernetes cluster alone, without Curve
+    /// Manage the local Kubernetes cluster, without Curve
     #[command(subcommand)]
     Cluster(ClusterCommand),
 }
@@ -141,7 +141,7 @@ enum BenchCommand {
     Fs {
         #[command(flatten)]
         args: BenchArgs,
-        /// Files that each process makes, and directories
+        /// Number of files, and of directories, that each process creates
         #[arg(long, default_value_t = 1000)]
         files: u32,
         /// Size of the file that is written and read
@@ -154,28 +154,28 @@ enum BenchCommand {
         #[arg(long = "part", value_name = "PART")]
         parts: Vec<fs::Part>,
     },
-    /// One of the processes that `fs` starts
+    /// Worker process of `bench fs`
     #[command(hide = true)]
     Worker(worker::Task),
 }
 
 #[derive(clap::Args)]
 struct BenchArgs {
-    /// In which the playground and what is beside it live for the time of the run: on a real disk
+    /// Directory for the playground and the baseline files; must be on a real disk
     #[arg(long, default_value = "/var/tmp")]
     dir: PathBuf,
     #[arg(long, default_value_t = 3)]
     rounds: u32,
-    /// Of each measurement that has no end of its own
+    /// Duration of each time-based measurement
     #[arg(long, default_value_t = 5)]
     seconds: u32,
     /// Also write every round to this file
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
-    /// Measure an unoptimized build, for trying the command itself
+    /// Measure an unoptimized build, to test the benchmark itself
     #[arg(long)]
     debug: bool,
-    /// Measure this binary instead of one built from the sources, as to compare two
+    /// Measure this binary instead of building one, for example to compare two versions
     #[arg(long, value_name = "FILE", conflicts_with = "debug")]
     curve: Option<PathBuf>,
 }
@@ -202,29 +202,29 @@ struct TestName {
 
 #[derive(Subcommand)]
 enum ClusterCommand {
-    /// Start it, or complete what runs
+    /// Start the cluster, or its missing parts
     Up {
         #[arg(long, default_value_t = 3)]
         nodes: u8,
     },
-    /// Run plain pods on two nodes and let them talk
+    /// Check networking between pods on two nodes
     Verify,
-    /// Print lines for a shell: eval "$(cargo xtask cluster env)"
+    /// Print shell exports: eval "$(cargo xtask cluster env)"
     Env,
-    /// Run kubectl against it
+    /// Run kubectl against the cluster
     Kubectl {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         args: Vec<String>,
     },
     /// Add one node and wait until it is Ready
     AddNode,
-    /// Cut a node's power: all its processes die, its network is gone
+    /// Simulate a power loss: kill a node's processes and remove its network
     StopNode { node: u8 },
     /// Boot a stopped node
     StartNode { node: u8 },
-    /// Unplug a node's network cable
+    /// Disconnect a node from the network
     IsolateNode { node: u8 },
-    /// Plug it in again
+    /// Reconnect an isolated node
     RejoinNode { node: u8 },
 }
 
@@ -334,7 +334,7 @@ fn bench(command: BenchCommand) -> Result<()> {
 }
 
 impl BenchArgs {
-    /// The `curve` that is measured; builds it if none is named.
+    /// The `curve` binary to measure. Builds it unless `--curve` is given.
     fn measured(&self) -> Result<PathBuf> {
         packages::install()?;
         if let Some(curve) = &self.curve {

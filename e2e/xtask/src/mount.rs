@@ -7,8 +7,8 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 
-/// Mounts a file system of the cluster that `config` names, with further options of the command if any.
-/// Returns once it is mounted, which it is until the process gets SIGTERM.
+/// Mounts a file system of the cluster in `config`, with the extra arguments `options`. Returns
+/// once it is mounted. SIGTERM to the process unmounts it.
 pub fn start(
     curve: &Path,
     config: &Path,

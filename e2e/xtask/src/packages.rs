@@ -1,4 +1,4 @@
-//! Debian packages the commands need: asked of dpkg, installed by apt when root.
+//! Required Debian packages: checked with dpkg, and installed with apt when running as root.
 
 use std::process::Command;
 
@@ -7,7 +7,7 @@ use anyhow::{Result, bail};
 use crate::command;
 use crate::progress::{Step, step};
 
-/// What the local cluster's nodes, the image builds and the tests run. One line per reason.
+/// Packages for the local cluster's nodes, the image builds and the tests, grouped by purpose.
 const PACKAGES: &[&str] = &[
     // kube-proxy, kubelet and the nodes' networks
     "conntrack",
@@ -35,7 +35,7 @@ const PACKAGES: &[&str] = &[
     "python3",
     "qemu-utils",
 ];
-/// What the tests run besides: applications that demand much of a file system.
+/// Applications that the tests run as file system workloads.
 const APPLICATIONS: &[&str] = &["git", "make", "postgresql", "sqlite3", "stress-ng"];
 /// Unpacks the fixtures of releases.
 const FIXTURES: &[&str] = &["xz-utils"];
@@ -56,7 +56,7 @@ fn missing(wanted: &[&'static str]) -> Vec<&'static str> {
         .collect()
 }
 
-/// As a step of its own, for tests and benchmarks.
+/// Installs all packages for tests and benchmarks, as a separate progress step.
 pub fn install() -> Result<()> {
     step("Debian packages", |step| ensure_all(&[PACKAGES, APPLICATIONS, FIXTURES].concat(), step))
 }

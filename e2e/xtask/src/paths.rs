@@ -1,11 +1,11 @@
-//! Where things lie: the checkout, the cache that outlives it, and the cluster's state.
+//! Locations of the checkout, the shared cache and the cluster's state.
 
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 use anyhow::{Context, Result};
 
-/// A Unix socket's path is at most 107 bytes and kubelet makes long ones below this.
+/// A Unix socket path has at most 107 bytes, and kubelet creates long ones below this directory.
 const STATE_PATH_MAX: usize = 40;
 
 #[derive(Debug, Clone)]
@@ -20,7 +20,8 @@ pub struct Paths {
 
 impl Paths {
     pub fn from_env() -> Result<Paths> {
-        // As cargo says at run time: clones that share a target directory share this program.
+        // Read at run time, not compile time: clones that share a target directory share this
+        // binary.
         let package = env::var_os("CARGO_MANIFEST_DIR").context("start this as `cargo xtask`")?;
         let package = PathBuf::from(package);
         let repo = package
@@ -45,12 +46,12 @@ impl Paths {
         Ok(Paths { repo, cache, state })
     }
 
-    /// Of tests and checks. They stay until the next run.
+    /// Logs of tests and checks, kept until the next run.
     pub fn test_log_dir(&self) -> PathBuf {
         self.cache.join("log")
     }
 
-    /// Of the local cluster, and gone with it.
+    /// Logs of the local cluster, deleted with its data.
     pub fn log_dir(&self) -> PathBuf {
         self.state.join("log")
     }
@@ -60,7 +61,7 @@ impl Paths {
     }
 }
 
-/// Writes the whole file or leaves the old one: records are read by the run after a killed one.
+/// Replaces the file atomically, so that a killed run never leaves a partial record.
 pub fn write_atomically(path: &Path, content: &[u8]) -> Result<()> {
     let parent = path.parent().context("file without a parent directory")?;
     fs::create_dir_all(parent).with_context(|| format!("make {}", parent.display()))?;

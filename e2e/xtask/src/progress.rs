@@ -1,13 +1,13 @@
-//! What the person at the terminal sees: numbered stages, elapsed time, how far a long step is.
+//! Progress output: numbered stages, elapsed time and the status of long steps.
 //!
-//! On a terminal the current line is redrawn; in a log a line appears only now and then.
+//! On a terminal the current line is redrawn. Otherwise a line is printed periodically.
 
 use std::io::{IsTerminal, Write, stdout};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
-/// A log that gets a line this often shows life without drowning what matters.
+/// Interval between progress lines when stdout is not a terminal.
 const LOG_INTERVAL: Duration = Duration::from_secs(20);
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -24,7 +24,7 @@ impl Progress {
         Progress { total, done: 0, started: Instant::now() }
     }
 
-    /// Runs one stage; what it returns beside its value is shown when it ends.
+    /// Runs one stage. Its last status note is shown when it ends.
     pub fn stage<T>(&mut self, name: &str, work: impl FnOnce(&mut Step) -> Result<T>) -> Result<T> {
         self.done += 1;
         step(&format!("[{}/{}] {name}", self.done, self.total), work)
@@ -80,7 +80,7 @@ impl Step {
         }
     }
 
-    /// Says what is going on now, e.g. `kubernetes, 812 of 1930 packages`.
+    /// Sets the status note, such as `kubernetes, 812 of 1930 packages`.
     pub fn say(&mut self, note: impl Into<String>) {
         self.note = note.into();
         let interval = if self.terminal { REDRAW_INTERVAL } else { LOG_INTERVAL };
@@ -89,7 +89,7 @@ impl Step {
         }
     }
 
-    /// A line that stays, whatever is redrawn after it.
+    /// Prints a permanent line above the progress line.
     pub fn line(&mut self, text: &str) {
         if self.quiet {
             return;
@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_read_like_a_person_says_them() {
+    fn durations_are_human_readable() {
         assert_eq!(human(Duration::from_millis(1520)), "1.5 s");
         assert_eq!(human(Duration::from_secs(42)), "42 s");
         assert_eq!(human(Duration::from_secs(125)), "2 min 05 s");

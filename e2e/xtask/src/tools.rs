@@ -1,7 +1,7 @@
 //! The programs of the local cluster, built from the pinned Go modules in `e2e/tools` and cached.
 //!
-//! A cache entry is keyed by everything that decides its content and appears by one rename,
-//! so a killed build leaves nothing half made and checkouts can share the cache.
+//! A cache entry is keyed by a hash of its inputs and published by one rename, so a killed build
+//! leaves no partial entry and checkouts can share the cache.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,7 +18,7 @@ use crate::command;
 use crate::paths::Paths;
 use crate::progress::{Step, human};
 
-/// Half of the digest: enough to never collide here, short enough for a path.
+/// Length of the digest prefix: long enough to avoid collisions, short enough for a path.
 const KEY_HEX_DIGITS: usize = 16;
 
 /// One Go module of `e2e/tools`; its binaries end up in one directory.
@@ -36,10 +36,11 @@ pub struct Module {
 const KUBERNETES_VERSION_FLAGS: &str = "-X k8s.io/component-base/version.gitVersion=v1.36.3 \
      -X k8s.io/component-base/version.gitMajor=1 -X k8s.io/component-base/version.gitMinor=36";
 
-/// In the order of the time they take, longest first: a failure in a long one shows early.
+/// Ordered by build time, longest first, so that a failure in a long build shows early.
 ///
-/// But for etcd, which wants older ones, their go.mod files name the same versions of what they share,
-/// for Go to compile it once. `go list -m all` in a workspace of them says which those are.
+/// All modules except etcd, which needs older versions, pin the same versions of shared
+/// dependencies, so that Go compiles those once. `go list -m all` in a workspace of the modules
+/// lists them.
 pub const MODULES: &[Module] = &[
     Module {
         name: "kubernetes",
@@ -71,8 +72,8 @@ pub const MODULES: &[Module] = &[
             "helm",
         ],
     },
-    // Apart from the sidecars, which want a newer one: 5.4 is the suite of CSI 1.12, the
-    // driver's contract.
+    // Separate from the sidecars, which need a newer csi-test. Version 5.4 tests CSI 1.12, which
+    // the driver implements.
     Module {
         name: "csi-sanity",
         cgo: false,
@@ -135,7 +136,7 @@ pub const MODULES: &[Module] = &[
     },
 ];
 
-/// What runs the cluster itself; the rest is for what is deployed on it and for tests.
+/// The modules that run the cluster itself. The others are for deployment and tests.
 pub const CLUSTER_MODULES: &[&str] =
     &["kubernetes", "coredns", "containerd", "etcd", "runc-cni", "pause"];
 
@@ -174,7 +175,7 @@ impl Tools {
         Ok(Tools { dirs })
     }
 
-    /// Only what the cache has: for commands that look at a cluster and build nothing.
+    /// Returns only the cached tools, for commands that must not build anything.
     pub fn cached(paths: &Paths) -> Result<Tools> {
         let mut dirs = BTreeMap::new();
         for module in MODULES {
@@ -203,7 +204,7 @@ impl Tools {
         self.dir("csi-sanity").join("csi-sanity")
     }
 
-    /// What a shell needs in front of its PATH to use the cluster's own tools.
+    /// Directories to prepend to PATH to use the cluster's tools.
     pub fn path_entries(&self) -> Vec<PathBuf> {
         ["kubernetes", "sidecars", "containerd"]
             .iter()
@@ -211,7 +212,8 @@ impl Tools {
             .collect()
     }
 
-    /// Changes when the cluster's binaries could have: a cluster of other tools is replaced.
+    /// Changes whenever the cluster's binaries may have changed, which makes xtask recreate the
+    /// cluster.
     pub fn fingerprint(&self) -> String {
         CLUSTER_MODULES.iter().map(|module| format!("{}\n", self.dir(module).display())).collect()
     }

@@ -18,9 +18,9 @@ use crate::tools::{CLUSTER_MODULES, Tools};
 pub struct UpOptions {
     pub nodes: u8,
     pub release: bool,
-    /// A cluster of the user's own, instead of ours.
+    /// An existing cluster to use instead of the local one.
     pub kubeconfig: Option<PathBuf>,
-    /// What that cluster pulls, when the image was pushed somewhere.
+    /// The image for that cluster to pull from a registry.
     pub image: Option<String>,
 }
 
@@ -44,14 +44,14 @@ fn up_here(options: &UpOptions) -> Result<()> {
 /// Three stages: packages, tools, nodes.
 fn start_cluster(paths: &Paths, nodes: u8, progress: &mut Progress) -> Result<Cluster> {
     progress.stage("Debian packages", packages::ensure)?;
-    // All of them now: what is deployed later needs the rest, and they build in one go.
+    // Builds all tools at once, since deployment needs the rest later.
     let tools = progress.stage("tools", |step| Tools::ensure(paths, step, &[]))?;
     let cluster = Cluster::new(paths.clone(), tools)?;
     progress.stage("cluster", |step| cluster.ensure(nodes, step))?;
     Ok(cluster)
 }
 
-/// Five stages, and what the example's pod said at the end of the last one.
+/// Runs five stages, then prints the log of the example pod.
 pub fn deploy_all(cluster: &Cluster, release: bool, progress: &mut Progress) -> Result<()> {
     let build = |step: &mut Step| deploy::build(&cluster.paths, release, step);
     let binaries = progress.stage("Curve from source", build)?;
@@ -93,7 +93,8 @@ pub fn cluster_only(nodes: u8) -> Result<()> {
     Ok(())
 }
 
-/// A cluster that we may not touch below its API: it pulls images, or was given them by hand.
+/// Installs on an external cluster through its API only. Its nodes pull the image, or the user
+/// loads it.
 fn up_elsewhere(options: &UpOptions, kubeconfig: &Path) -> Result<()> {
     let paths = Paths::from_env()?;
     let kubeconfig = kubeconfig
@@ -139,7 +140,7 @@ fn up_elsewhere(options: &UpOptions, kubeconfig: &Path) -> Result<()> {
         .stage("chart", |step| deploy::install_chart(&paths, &api, &image, &overrides, step))?;
     progress.stage("CurveCluster", |step| deploy::create_cluster(&paths, &api, step))?;
     progress.stage("a pod that writes and reads back", |step| {
-        // The only image of which that cluster is known to have a copy.
+        // The only image known to be available on that cluster.
         deploy::write_from_a_pod(&paths, &api, &image, step)
     })?;
     print_next_steps(&progress, &format!("export KUBECONFIG={}", api.kubeconfig.display()));

@@ -1,4 +1,4 @@
-//! What further volumes, scrubs and the rebuilding of replicas leave of a volume's speed.
+//! Volume performance alongside other volumes, scrubs and replica rebuilds.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,17 +16,17 @@ const WORKS: [Work; 2] = [
     Work::new("4k write QD32", "randwrite", "4k", 32),
     Work::new("4k read QD32", "randread", "4k", 32),
 ];
-/// The same depth, shared by so many volumes.
+/// The total queue depth of 32 is divided among this many volumes.
 const VOLUMES: usize = 4;
 const SHARED_WORKS: [Work; 2] = [
     Work::new("4k write QD8", "randwrite", "4k", 8),
     Work::new("4k read QD8", "randread", "4k", 8),
 ];
-/// A replica is rebuilt within that, and a lost one is noticed.
+/// Timeout for detecting a lost replica, and for rebuilding it.
 const REBUILT_WITHIN: Duration = Duration::from_secs(180);
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Prints the figures of the volume at `socket` alone and beside each of them.
+/// Prints the results for the volume at `socket`, alone and with each background activity.
 pub(super) fn measure(options: &Options, playground: &Playground, socket: &Path) -> Result<()> {
     println!("\n{:<16} {:<24} {:>8} {:>8}", "volume", "beside", "IOPS", "p99 us");
     for work in WORKS {
@@ -74,13 +74,13 @@ fn line(work: &Work, beside: &str, rounds: Vec<Figures>) {
     println!("{:<16} {beside:<24} {iops:>8.0} {p99:>8.0}", work.name);
 }
 
-/// What several did together, and the worst latency of any.
+/// The total IOPS and the worst p99 latency of concurrent runs.
 fn sum(all: &[Figures]) -> Figures {
     let p99_us = all.iter().map(|figures| figures.p99_us).fold(0.0, f64::max);
     Figures { iops: all.iter().map(|figures| figures.iops).sum(), p99_us, ..Figures::default() }
 }
 
-/// One scrub after the other, for as long as it takes.
+/// Runs scrubs back to back for the duration of `round`.
 fn beside_a_scrub(playground: &Playground, round: impl Fn() -> Result<Figures>) -> Result<Figures> {
     let over = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -115,7 +115,7 @@ fn beside_a_rebuild(
     playground.lose_device()?;
     wait(true)?;
     let figures = round()?;
-    ensure!(replicas_lack()?, "the replica was rebuilt before the end: take a larger volume");
+    ensure!(replicas_lack()?, "the rebuild finished too early: use a larger volume");
     wait(false)?;
     Ok(figures)
 }

@@ -25,24 +25,24 @@ const WORKS: [Work; 7] = [
     Work::new("1M read QD8", "read", "1M", 8),
 ];
 
-/// What can be measured.
+/// The parts of the benchmark.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum Part {
-    /// One volume beside the bare disk
+    /// One volume compared with the raw disk
     Speed,
-    /// The processor and memory that an attached volume takes while nothing is asked of it
+    /// CPU and memory usage with an attached, idle volume
     Rest,
-    /// Several volumes at a time, and one while its copysets are scrubbed or rebuilt
+    /// Several volumes at once, and one volume during a scrub or rebuild
     Background,
-    /// A modest volume beside a greedy one
+    /// Latency of a lightly loaded volume next to a noisy neighbour
     Neighbours,
 }
 
-/// What is measured, and how long.
+/// Options of the block benchmark.
 pub struct Options {
-    /// All if none is named.
+    /// Empty selects all parts.
     pub parts: Vec<Part>,
-    /// Where playground and raw file live: must be a real disk.
+    /// Directory for the playground and the raw file. Must be on a real disk.
     pub dir: PathBuf,
     pub rounds: u32,
     pub seconds: u32,
@@ -59,7 +59,7 @@ pub fn run(mut options: Options) -> Result<()> {
     let options = &options;
     let raw = options.dir.join("raw.img");
     preallocate(&raw, options.volume_size)?;
-    // Room for three times the volume, the log and checkpoints, and blocks that wait to be reused.
+    // Space for three times the volume size, the log, checkpoints, and blocks awaiting reuse.
     let device_size = (options.volume_size * 5).max(1 << 30);
     let playground = Playground::start(&options.curve, &options.dir, device_size, 0)?;
     let socket = options.dir.join("bench.sock");
@@ -106,7 +106,7 @@ fn speed(
     options.json.as_ref().map_or(Ok(()), |path| report::write(path, &rows))
 }
 
-/// Before it is looked at rest: checkpoints of what was written before are over by then.
+/// Delay before the idle measurement, so that checkpoints of earlier writes have finished.
 const SETTLED_AFTER: Duration = Duration::from_secs(5);
 
 fn rest(options: &Options, playground: &Playground, export: &Running) -> Result<()> {
@@ -149,7 +149,7 @@ fn round(
     export: &Running,
 ) -> Result<Round> {
     let bare = fio::run(work, &Target::RawFile(raw), options.volume_size, options.seconds)?;
-    // What the machine below still holds in memory of it would be written at our first sync.
+    // A hypervisor may still cache these writes, and would flush them at Curve's first sync.
     File::open(raw).and_then(|file| file.sync_all()).context("sync the raw file")?;
     let before = playground.used(export)?;
     let curve = fio::run(work, &Target::Nbd(socket), options.volume_size, options.seconds)?;

@@ -1,4 +1,4 @@
-//! One fio run, and what its JSON says.
+//! Runs fio and parses its JSON output.
 
 use std::path::Path;
 use std::process::Command;
@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail};
 use serde::Serialize;
 use serde_json::Value;
 
-/// What is being measured.
+/// An fio workload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub struct Work {
     pub name: &'static str,
@@ -43,13 +43,13 @@ impl Work {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub enum Pace {
     AsFastAsItGoes,
-    /// The same, but whoever else wants the processor goes first.
+    /// Unthrottled, at the lowest CPU priority.
     Background,
-    /// So many IOs per second.
+    /// Limited to this many IOPS.
     Iops(u32),
 }
 
-/// The figures of one run.
+/// The results of one run.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct Figures {
     pub iops: f64,
@@ -65,18 +65,18 @@ pub struct Figures {
 pub enum Target<'a> {
     RawFile(&'a Path),
     Nbd(&'a Path),
-    /// Through the kernel's memory, as programs use files: each block once, and synced then. What memory has of
-    /// it beforehand is dropped, unless it `is_cached`.
+    /// Buffered IO that touches each block once and syncs at the end. The file's page cache is
+    /// dropped first, unless `is_cached`.
     File {
         path: &'a Path,
         is_cached: bool,
     },
 }
 
-/// For IO over and over again, of which time is the only end.
+/// Options that repeat the workload until the time limit.
 const REPEATED: [&str; 2] = ["--time_based", "--norandommap"];
 
-/// Seconds of IO to a file that ends when it is through.
+/// Disables the time limit, so that a run ends after one pass over the file.
 pub const NO_LIMIT: u32 = 0;
 
 pub fn run(work: &Work, target: &Target<'_>, size: u64, seconds: u32) -> Result<Figures> {
@@ -110,7 +110,7 @@ pub fn run(work: &Work, target: &Target<'_>, size: u64, seconds: u32) -> Result<
             command.arg(format!("--filename={}", path.display()));
         }
     }
-    // Beside what it measures: engines print notes of their own on stdout.
+    // The report goes to a file next to the target, because IO engines print to stdout.
     let (Target::RawFile(beside) | Target::Nbd(beside) | Target::File { path: beside, .. }) =
         target;
     let report = beside.with_extension("fio.json");

@@ -1,8 +1,8 @@
-//! `cargo xtask bench fs`: a mounted file system of a playground with three metaservers, interleaved with the
-//! same work in a directory of the machine's own file system.
+//! `cargo xtask bench fs`: a mounted file system of a playground with three metaservers,
+//! interleaved with the same workload on the local file system.
 //!
-//! `metadata` is many small files and directories, of which `worker` is one of the processes that use them,
-//! `io` is one large file, `listing` is `ls -lR`. `rates` is what comes of all of them.
+//! `metadata` measures many small files and directories using `worker` processes, `io` one large
+//! file, and `listing` `ls -lR`. `rates` formats the results.
 
 mod io;
 mod listing;
@@ -24,33 +24,33 @@ use super::scratch::Scratch;
 const NAME: &str = "bench";
 const METASERVERS: u32 = 3;
 
-/// What can be measured.
+/// The parts of the benchmark.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum Part {
-    /// Files and directories that are made, looked at, renamed and removed
+    /// Create, stat, rename and remove files and directories
     Metadata,
-    /// A large file that is written and read
+    /// Write and read a large file
     Io,
-    /// A large file in a bucket that is read from the cache on disk
+    /// Read a large S3-backed file from the disk cache
     Cache,
     /// `ls -lR`
     Listing,
 }
 
-/// What is measured, and how much of it.
+/// Options of the file system benchmark.
 pub struct Options {
-    /// All if none is named.
+    /// Empty selects all parts.
     pub parts: Vec<Part>,
-    /// Where the playground and the files beside it live: must be a real disk.
+    /// Directory for the playground and the baseline files. Must be on a real disk.
     pub dir: PathBuf,
     pub rounds: u32,
-    /// Of reading at random, at most, and of writing to a volume.
+    /// Time limit for random reads, and duration of the volume write.
     pub seconds: u32,
-    /// That each process makes, and as many directories.
+    /// Number of files, and of directories, that each process creates.
     pub files: u32,
-    /// Of the large file.
+    /// Size of the large file.
     pub file_size: u64,
-    /// By `ls -lR`.
+    /// Number of files for `ls -lR`.
     pub files_listed: u32,
     pub json: Option<PathBuf>,
     /// The `curve` binary to measure.
@@ -58,36 +58,36 @@ pub struct Options {
 }
 
 impl Options {
-    /// Blocks that no file needs any more are kept for minutes: there has to be room for all that is ever
-    /// written, and as much again for the log, checkpoints and a volume.
+    /// Garbage blocks are kept for minutes, so a device must hold everything ever written, and as
+    /// much again for the log, checkpoints and a volume.
     fn device_size(&self) -> u64 {
         let written = self.file_size + metadata::bytes_written(self.files);
         (2 * (u64::from(self.rounds) * written + self.file_size)).max(1 << 30)
     }
 }
 
-/// What all parts use.
+/// State shared by all parts.
 struct Bench {
     options: Options,
     playground: Playground,
-    /// Of this run alone.
+    /// The scratch directory of this run.
     dir: PathBuf,
-    /// In it: what is measured beside mounts.
+    /// The subdirectory for baseline measurements.
     local: PathBuf,
 }
 
 impl Bench {
-    /// A new mount, which has nothing in memory.
+    /// A new mount with cold caches.
     fn mount(&self, at: &str) -> Result<Mount> {
         self.playground.mount(NAME, self.dir.join(at), &[])
     }
 
-    /// What memory still holds of local files would be written at Curve's next sync.
+    /// Flushes dirty local files, which would otherwise slow down Curve's next sync.
     fn sync_local(&self) -> Result<()> {
         syncfs(File::open(&self.local)?).context("sync the local file system")
     }
 
-    /// Each takes a while: says which it is.
+    /// Iterates over the rounds and prints progress.
     fn rounds(&self, part: &str) -> impl Iterator<Item = u32> {
         let rounds = self.options.rounds;
         (1..=rounds).inspect(move |round| println!("{part}: round {round} of {rounds}"))
@@ -104,7 +104,7 @@ pub fn run(options: Options) -> Result<()> {
     playground.curve(&["fs", "create", NAME, "--pool", "default"])?;
     playground.wait_until_quiet()?;
 
-    println!("by N: so many processes on a mount; beside: the same on the local file system");
+    println!("by N: N processes on one mount; beside: the local file system as a baseline");
     let bench = Bench { options, playground, dir, local };
     let Options { parts, json, .. } = &bench.options;
     let wanted = |part| parts.is_empty() || parts.contains(&part);

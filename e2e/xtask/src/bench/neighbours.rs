@@ -1,4 +1,4 @@
-//! What a greedy volume does to the latency of another one.
+//! The effect of a noisy neighbour on another volume's latency.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use super::fio::{self, Figures, Pace, Target, Work};
 use super::playground::Playground;
 use super::report::median;
 
-/// As a database that commits now and then, one transaction after the other.
+/// Models a database that commits occasional, serial transactions.
 const MODEST: Pace = Pace::Iops(300);
 
 const MODEST_WORKS: [Work; 2] = [
@@ -22,11 +22,11 @@ const GREEDY_WORKS: [Work; 3] = [
     Work::new("4k read QD64", "randread", "4k", 64).at(Pace::Background),
     Work::new("1M write QD8", "write", "1M", 8).at(Pace::Background),
 ];
-/// The greedy volume begins so much before the measurement and ends as much after it.
+/// The noisy neighbour starts this long before the measurement and ends this long after it.
 const MARGIN_SECONDS: u32 = 1;
 
-/// Prints, for each modest work of the volume at `socket`, its 99th percentile alone and beside each
-/// greedy work of another volume.
+/// Prints the p99 latency of each light workload on the volume at `socket`, alone and next to each
+/// heavy workload on another volume.
 pub(super) fn measure(options: &Options, playground: &Playground, socket: &Path) -> Result<()> {
     let greedy_socket = options.dir.join("greedy.sock");
     let export = playground.export("greedy", options.volume_size, &greedy_socket)?;

@@ -1,4 +1,4 @@
-//! The playground that is measured, and what its processes use.
+//! The playground under test, and the resource usage of its processes.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,7 +15,7 @@ use nix::unistd::Pid;
 use super::processes::{self, Used};
 use crate::{command, mount};
 
-/// A child that is asked to stop, and then waited for, when dropped.
+/// A child process that gets SIGTERM and is reaped on drop.
 pub struct Running(pub Child);
 
 impl Drop for Running {
@@ -25,7 +25,7 @@ impl Drop for Running {
     }
 }
 
-/// A mounted file system, until the value goes away.
+/// A mount that is unmounted on drop.
 pub struct Mount {
     pub at: PathBuf,
     _process: Running,
@@ -33,18 +33,18 @@ pub struct Mount {
 
 impl Drop for Mount {
     fn drop(&mut self) {
-        // Also that of a process which has died.
+        // A lazy unmount also works if the mount process has died.
         let _ = umount2(&self.at, MntFlags::MNT_DETACH);
     }
 }
 
 /// Replicas of each block; the playground has as many chunkservers.
 pub const REPLICAS: u32 = 3;
-/// Silence after which replicas are re-created elsewhere: while a chunkserver stalls there is no
-/// elsewhere.
+/// Time without heartbeats after which replicas are rebuilt elsewhere. A short value is safe: if a
+/// chunkserver only stalls, there is no spare one to rebuild on.
 const OUT_AFTER_SECONDS: u32 = 5;
 
-/// What a playground and the client of a volume use.
+/// Resource usage of a playground and of a volume's client.
 #[derive(Clone, Copy)]
 pub struct UsedBy {
     pub all: Used,
@@ -69,7 +69,8 @@ pub struct Playground {
 }
 
 impl Playground {
-    /// Below `dir`; returns when volumes can be used. `device_size` is that of each chunkserver.
+    /// Starts a playground below `dir` and waits until it is ready. `device_size` is per
+    /// chunkserver.
     pub fn start(curve: &Path, dir: &Path, device_size: u64, metaservers: u32) -> Result<Self> {
         let dir = dir.join("playground");
         let mut child = Command::new(curve)
@@ -91,12 +92,12 @@ impl Playground {
         Ok(Self { process, curve: curve.to_owned(), config: dir.join("client.toml") })
     }
 
-    /// Servers write each block of a new device file once, in the background. That takes the disk from
-    /// what is measured, and from what is measured beside it.
+    /// Waits until the servers have prezeroed their new device files. That background IO would
+    /// distort both the measurement and the baseline.
     pub fn wait_until_quiet(&self) -> Result<()> {
         const QUIET_BYTES_PER_SECOND: f64 = (1 << 20) as f64;
         const PATIENCE: Duration = Duration::from_secs(300);
-        println!("waiting until the servers have written their new devices once");
+        println!("waiting until the servers have prezeroed their devices");
         let deadline = Instant::now() + PATIENCE;
         let mut before = self.used_by_servers()?;
         loop {
@@ -141,7 +142,7 @@ impl Playground {
         command::output(curve.args(args).env("CURVE_CONFIG", &self.config))
     }
 
-    /// Takes the last chunkserver's device away: it begins anew with a blank one.
+    /// Deletes the last chunkserver's device and kills it, so that it restarts with a blank device.
     pub fn lose_device(&self) -> Result<()> {
         let pids = self.pids()?;
         let last = pids.iter().rfind(|(name, _)| name.starts_with("chunkserver"));

@@ -1,4 +1,4 @@
-//! What processes use, from /proc.
+//! Resource usage of processes, from /proc.
 
 use std::fs;
 use std::ops::{Add, Sub};
@@ -8,12 +8,12 @@ use anyhow::{Context, Result};
 /// Kernel ticks per second in /proc, fixed at 100 for user space on Linux.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// What processes have used so far, or between two looks.
+/// Cumulative resource usage, or the difference between two samples.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Used {
     /// User and system time.
     pub cpu_us: f64,
-    /// Bytes that they sent to block devices.
+    /// Bytes written to block devices.
     pub written: f64,
 }
 
@@ -33,12 +33,12 @@ impl Sub for Used {
     }
 }
 
-/// So far, all together.
+/// The total usage of `pids` since they started.
 pub fn used(pids: &[u32]) -> Result<Used> {
     let one = |pid: &u32| -> Result<Used> {
         let text = |file: &str| {
             fs::read_to_string(format!("/proc/{pid}/{file}"))
-                .with_context(|| format!("read what process {pid} uses: has it died?"))
+                .with_context(|| format!("read the usage of process {pid}: has it died?"))
         };
         let ticks =
             parse_ticks(&text("stat")?).with_context(|| format!("parse /proc/{pid}/stat"))?;
@@ -51,10 +51,10 @@ pub fn used(pids: &[u32]) -> Result<Used> {
     pids.iter().map(one).try_fold(Used::default(), |sum, used| Ok(sum + used?))
 }
 
-/// Memory that a process has now.
+/// The resident set size of a process.
 pub fn resident_mib(pid: u32) -> Result<f64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).context("read its memory")?;
-    let kib = parse_field(&status, "VmRSS:").context("a process without memory")?;
+    let kib = parse_field(&status, "VmRSS:").context("no VmRSS in the process status")?;
     Ok(kib as f64 / 1024.0)
 }
 
@@ -67,7 +67,7 @@ fn parse_ticks(stat: &str) -> Option<u64> {
     Some(user + system)
 }
 
-/// The number behind a name at the beginning of a line.
+/// The number after `name` on the line that starts with `name`.
 fn parse_field(text: &str, name: &str) -> Option<u64> {
     let value = text.lines().find_map(|line| line.strip_prefix(name))?;
     value.split_ascii_whitespace().next()?.parse().ok()
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn this_process_has_memory_and_uses_no_time_backwards() {
+    fn own_memory_is_reported_and_cpu_time_is_monotonic() {
         let this = std::process::id();
         assert!(resident_mib(this).expect("its memory") > 0.1);
         let before = used(&[this]).expect("what it uses");

@@ -12,16 +12,16 @@ use super::fio::{Figures, Work};
 pub struct Round {
     pub raw: Figures,
     pub curve: Figures,
-    /// CPU of all our processes per IO.
+    /// CPU time of all Curve processes per IO.
     pub cpu_us_per_io: f64,
-    /// The part of it that the chunkservers took, and that the volume's client did.
+    /// The shares of the chunkservers and of the volume's client.
     pub chunkservers_cpu_us_per_io: f64,
     pub client_cpu_us_per_io: f64,
-    /// Bytes that a chunkserver sent to its disk for each byte that was written; 0 if none was.
+    /// Write amplification: bytes that a chunkserver wrote to disk per byte written; 0 for reads.
     pub amplification: f64,
 }
 
-/// All rounds of one kind of work, and their medians.
+/// All rounds of one workload, and their medians.
 #[derive(Debug, Serialize)]
 pub struct Row {
     pub work: Work,
@@ -29,7 +29,7 @@ pub struct Row {
     pub median_ratio: f64,
 }
 
-/// Heads of the columns, with their widths.
+/// Column headings and widths.
 const COLUMNS: [(&str, usize); 14] = [
     ("IOPS", 8),
     ("MiB/s", 8),
@@ -83,13 +83,13 @@ impl Row {
     }
 }
 
-/// The table's head.
+/// The table's header line.
 pub fn head() -> String {
     let cells = COLUMNS.map(|(name, width)| format!(" {name:>width$}"));
     format!("{:<14}{}", "work", cells.concat())
 }
 
-/// As JSON, with every round.
+/// Writes all rounds as JSON.
 pub fn write(path: &Path, rows: &impl Serialize) -> Result<()> {
     let text = serde_json::to_vec_pretty(rows).context("encode the report")?;
     std::fs::write(path, text).with_context(|| format!("write {}", path.display()))

@@ -1,4 +1,4 @@
-//! Where a benchmark puts everything that it makes.
+//! The scratch directory of a benchmark run.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 
-/// A directory of this run alone, removed however it ends: the one it is made in is the user's.
+/// A directory private to this run, removed on drop. Its parent belongs to the user.
 pub struct Scratch(pub PathBuf);
 
 impl Scratch {
-    /// Refuses memory.
+    /// Fails if `within` is on tmpfs.
     pub fn create(within: &Path) -> Result<Self> {
         let path = within.join(format!("curve-bench-{}", std::process::id()));
         fs::create_dir_all(&path).with_context(|| format!("create {}", path.display()))?;

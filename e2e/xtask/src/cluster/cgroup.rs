@@ -1,4 +1,4 @@
-//! The cluster's subtree of the cgroup hierarchies: where its processes are found again.
+//! The cluster's cgroup subtree, which is used to find its processes.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,15 +8,15 @@ use anyhow::{Context, Result, bail};
 
 /// The parent of everything this cluster runs, in every hierarchy.
 const TREE: &str = "curve-e2e";
-/// Where a node's own daemons run, beside the pods' groups that kubelet makes.
+/// The group for a node's daemons, next to the pod groups that kubelet creates.
 const SYSTEM: &str = "system";
 
 /// The hierarchies of this machine: one per controller (v1), or the unified one (v2).
 #[derive(Debug)]
 pub struct Cgroups {
-    /// Those that hold controllers: what our processes join.
+    /// The hierarchies with controllers, which our processes join.
     mounts: Vec<PathBuf>,
-    /// A v2 hierarchy without controllers beside v1 ones: runc leaves groups in it too.
+    /// A v2 hierarchy without controllers on a hybrid system. runc leaves groups in it too.
     extra: Vec<PathBuf>,
     unified: bool,
 }
@@ -44,12 +44,12 @@ impl Cgroups {
         Ok(Cgroups { mounts: v2.into_iter().take(1).collect(), extra: Vec::new(), unified: true })
     }
 
-    /// What kubelet is told as its root for the pods of `member`.
+    /// The `cgroupRoot` of the kubelet of `member`.
     pub fn kubelet_root(member: &str) -> String {
         format!("/{TREE}/{member}")
     }
 
-    /// Makes the groups of `member` and returns those its daemons join.
+    /// Creates the groups of `member` and returns those that its daemons join.
     pub fn create(&self, member: &str) -> Result<Vec<PathBuf>> {
         let mut joined = Vec::new();
         for mount in &self.mounts {
@@ -61,7 +61,7 @@ impl Cgroups {
                 let parent = path.clone();
                 path.push(part);
                 fs::create_dir_all(&path).with_context(|| format!("make {}", path.display()))?;
-                // A new v1 cpuset group is empty and takes no process until it has these.
+                // A new v1 cpuset group accepts no process until these are set.
                 for file in ["cpuset.cpus", "cpuset.mems"] {
                     if !self.unified && path.join(file).exists() {
                         let value = fs::read(parent.join(file)).context("read the cpuset")?;
@@ -86,7 +86,7 @@ impl Cgroups {
         found
     }
 
-    /// Removes the groups, deepest first; what still holds a process stays.
+    /// Removes the groups, deepest first. Groups that still contain processes remain.
     pub fn remove(&self, member: Option<&str>) {
         for top in self.tops(member) {
             walk(&top, &mut |dir| {
@@ -109,7 +109,7 @@ impl Cgroups {
     }
 }
 
-/// In a v2 hierarchy children get only the controllers their parent hands on.
+/// In a v2 hierarchy, children get only the controllers that their parent enables.
 fn delegate_controllers(parent: &Path) {
     for controller in ["cpu", "cpuset", "memory", "pids", "io"] {
         let _ = fs::write(parent.join("cgroup.subtree_control"), format!("+{controller}"));

@@ -1,4 +1,4 @@
-//! Removes what a cluster leaves on the machine, whoever started it and however it ended.
+//! Removes a cluster's resources from the machine, even after a crash or an interrupted start.
 
 use std::fs;
 use std::process::Command;
@@ -16,7 +16,8 @@ use crate::paths::Paths;
 /// Processes in the middle of disk IO need a moment even after SIGKILL.
 const KILL_LIMIT: Duration = Duration::from_secs(60);
 
-/// Everything but the data. Finds it by cgroup, namespace and path, so it needs no record.
+/// Removes everything except the data. Finds resources by cgroup, namespace and path, so it needs
+/// no record.
 pub fn processes_and_namespaces(cluster: &Cluster) -> Result<()> {
     let namespaces = network::namespaces();
     kill_all(cluster, None, &namespaces)?;
@@ -31,7 +32,7 @@ pub fn processes_and_namespaces(cluster: &Cluster) -> Result<()> {
     verify_nothing_left(cluster)
 }
 
-/// Kills until nobody is left: a shim may start a process while we walk the list.
+/// Kills processes until none is left: a shim may start new ones during a pass.
 pub fn kill_all(cluster: &Cluster, member: Option<&str>, namespaces: &[String]) -> Result<()> {
     let me = i32::try_from(std::process::id()).context("pid out of range")?;
     wait_until("ending the cluster's processes", KILL_LIMIT, || {
@@ -66,13 +67,13 @@ struct LoopDevice {
     back_device: Option<String>,
 }
 
-/// Loop devices outlive the namespaces they were set up in. Ours are backed by a file of the
-/// state directory, or by a file system that nobody has mounted any more: the FUSE mount of an
-/// agent that is gone. Once that agent is dead, the kernel cannot even tell the file system.
+/// Detaches our loop devices, which outlive the namespaces that they were set up in. Ours are
+/// backed by a file in the state directory, or by a file system that is no longer mounted: the FUSE
+/// mount of a dead agent. In that case the kernel may not even report the backing device.
 pub fn detach_orphaned_loops(paths: &Paths) -> Result<()> {
     for device in orphaned_loops(paths)? {
         let detached = command::output(Command::new("losetup").args(["--detach", &device.name]));
-        // One that lay on it has taken it along.
+        // The device may have disappeared together with a loop device stacked on it.
         if detached.is_err() && orphaned_loops(paths)?.iter().any(|left| left.name == device.name) {
             let what = || format!("detach {} ({:?})", device.name, device.back_file);
             detached.with_context(what)?;
@@ -103,8 +104,8 @@ fn is_orphaned(device: &LoopDevice, state: &str, mounted: &[String]) -> bool {
     let file = device.back_file.as_deref().unwrap_or_default();
     match device.back_device.as_deref().map(str::trim) {
         _ if file.starts_with(state) => true,
-        // Kubelet sets a loop device up on each device that pods use as such. If its node has died since, the
-        // kernel calls what that was the root of a file system.
+        // Kubelet sets up a loop device on top of each raw block volume. After its node has died,
+        // the kernel reports the backing file as `/`.
         Some(backing) => backing.starts_with("0:") && (file == "/" || !is_mounted(backing)),
         None => {
             let number = device.number.as_deref().map(str::trim).unwrap_or_default();
@@ -113,7 +114,7 @@ fn is_orphaned(device: &LoopDevice, state: &str, mounted: &[String]) -> bool {
     }
 }
 
-/// Agents name the file that they serve by its volume: `8-4-4-4-12` hexadecimal digits.
+/// Agents name the file that they serve after the volume's UUID.
 fn is_volume_id(text: &str) -> bool {
     let parts: Vec<&str> = text.split('-').collect();
     parts.iter().map(|part| part.len()).eq([8, 4, 4, 4, 12])
@@ -148,14 +149,14 @@ fn mounts_below(paths: &Paths) -> Vec<String> {
 }
 
 fn unmount_below(paths: &Paths) -> Result<()> {
-    // Later mounts lie on top of earlier ones.
+    // In reverse order, because later mounts may cover earlier ones.
     for target in mounts_below(paths).iter().rev() {
         command::output(Command::new("umount").args(["--lazy", target]))?;
     }
     Ok(())
 }
 
-/// Says what is still there, by name: a leak must not wait for the next start to be noticed.
+/// Fails with the list of leaked resources, so that a leak is noticed before the next start.
 fn verify_nothing_left(cluster: &Cluster) -> Result<()> {
     let mut left = Vec::new();
     left.extend(
@@ -178,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_loop_devices_that_nobody_can_use_any_more_are_orphans() {
+    fn only_unreachable_loop_devices_are_orphans() {
         let volume = "/6dd57c44-c427-4f34-9b09-153c98c7f50d";
         let mounted = ["0:40".to_owned(), "7:3".to_owned()];
         let cases = [

@@ -53,8 +53,8 @@ fn binary(cluster: &Cluster, name: &str) -> String {
     cluster.tools.dir("kubernetes").join(name).display().to_string()
 }
 
-/// It loses its last writes when the machine crashes, not when a process does: fine for tests,
-/// and it keeps the disk free for what is being tested.
+/// Runs without fsync. A machine crash loses the last writes, which is fine for tests, and the disk
+/// stays free for the system under test.
 fn etcd(cluster: &Cluster) -> Vec<String> {
     vec![
         cluster.tools.dir("etcd").join("server").display().to_string(),

@@ -1,4 +1,4 @@
-//! The cluster's DNS: a Deployment of the CoreDNS we built, at the address kubelet hands out.
+//! The cluster's DNS: a Deployment of our CoreDNS build at kubelet's `clusterDNS` address.
 
 use std::io::Write;
 use std::process::Stdio;

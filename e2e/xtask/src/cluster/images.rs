@@ -18,10 +18,11 @@ use crate::progress::Step;
 /// which pods of a rolling update may still need to restart from.
 const CURVE_IMAGES_KEPT: usize = 2;
 
-/// Keeps kubelet from deleting an image when the disk runs full: it could not pull it again.
+/// Keeps kubelet from garbage-collecting an image under disk pressure: it could not be pulled
+/// again.
 const PINNED: &str = "io.cri-containerd.pinned=pinned";
 
-/// Name to digest, in the node's own data: it is gone together with the images.
+/// Digests by image name. Stored with the node's data, so it is deleted together with the images.
 type Loaded = BTreeMap<String, String>;
 
 fn record_path(cluster: &Cluster, index: u8) -> PathBuf {
@@ -33,8 +34,8 @@ fn loaded(cluster: &Cluster, index: u8) -> Loaded {
     serde_json::from_slice(&bytes).unwrap_or_default()
 }
 
-/// What every node runs before the first pod can start, and what was last loaded on the others:
-/// a node that joins later, or was off then, has no registry to pull from.
+/// Loads the base images and those last loaded on the other nodes. A node that joins later, or was
+/// down at the time, has no registry to pull from.
 pub fn load_at_start(cluster: &Cluster, index: u8) -> Result<()> {
     let mut images = catalog::cluster_images(&cluster.paths, &cluster.tools, &mut Step::quiet())?;
     let last: Vec<Image> = match fs::read(last_loaded_path(cluster)) {
@@ -82,7 +83,7 @@ fn load_on(cluster: &Cluster, index: u8, images: &[Image]) -> Result<()> {
         let file = File::open(&image.archive)
             .with_context(|| format!("open {}", image.archive.display()))?;
         let mut ctr = node::ctr(cluster, index)?;
-        // Else it streams the archive in small pieces, which takes twice as long.
+        // Without `--local`, ctr streams the archive in small pieces, which takes twice as long.
         ctr.args(["images", "import", "--local", "--label", PINNED, "-"]).stdin(file);
         let output = ctr.output().context("start ctr")?;
         if !output.status.success() {
@@ -107,8 +108,8 @@ fn save(cluster: &Cluster, index: u8, record: &Loaded) -> Result<()> {
     write_atomically(&record_path(cluster, index), &text)
 }
 
-/// Builds in the order they were loaded, oldest first, in one line each. What runs is kept: pods that
-/// no update replaces start from it again.
+/// Removes old builds of the product image. `curve-builds` lists them in load order, one per line.
+/// Images in use are kept, because pods that no update replaces restart from them.
 fn drop_older_builds(
     cluster: &Cluster,
     index: u8,

@@ -1,7 +1,7 @@
-//! Addresses, the switch between the nodes, and each node's cable.
+//! The cluster's addresses, the bridge between the nodes, and each node's veth pair.
 //!
-//! 10.77.0.0/24 joins control plane (.1), nodes (.11 and up) and this machine (.254);
-//! node I owns the pods of 10.244.I.0/24; services are 10.96.0.0/16.
+//! 10.77.0.0/24 connects the control plane (.1), the nodes (.11 and up) and the host (.254). Node I
+//! has the pod range 10.244.I.0/24, and services use 10.96.0.0/16.
 
 use std::path::Path;
 use std::process::Command;
@@ -17,7 +17,7 @@ pub const CONTROL_PLANE_NETNS: &str = "curve-cp";
 pub const SERVICE_RANGE: &str = "10.96.0.0/16";
 pub const DNS_IP: &str = "10.96.0.10";
 pub const POD_RANGE: &str = "10.244.0.0/16";
-/// This machine's end of the cable into the switch.
+/// The host's end of the veth pair to the bridge.
 const HOST_LINK: &str = "curve0";
 const HOST_ADDRESS: &str = "10.77.0.254/24";
 
@@ -37,7 +37,7 @@ fn ip(args: &str) -> Result<()> {
     command::output(Command::new("ip").args(args.split(' '))).map(drop)
 }
 
-/// Makes the control plane's network and this machine's way into it.
+/// Creates the control plane's network namespace and bridge, and connects the host to it.
 pub fn create_switch() -> Result<()> {
     let ns = CONTROL_PLANE_NETNS;
     create_netns(ns)?;
@@ -54,7 +54,7 @@ pub fn create_switch() -> Result<()> {
     ip(&format!("route replace {SERVICE_RANGE} via {}", node_ip(1)))
 }
 
-/// Makes a node's network and plugs it in.
+/// Creates a node's network namespace and connects it to the bridge.
 pub fn create_node(index: u8) -> Result<()> {
     let (ns, cp, address) = (node_netns(index), CONTROL_PLANE_NETNS, node_ip(index));
     create_netns(&ns)?;
@@ -77,7 +77,7 @@ fn create_netns(name: &str) -> Result<()> {
     .map(drop)
 }
 
-/// Ways to the pods of every node there may ever be, so that adding one changes nobody else.
+/// Adds routes to the pods of all possible nodes, so that adding a node changes no other node.
 fn add_pod_routes(netns: Option<&str>, except: Option<u8>) -> Result<()> {
     let scope = netns.map_or(String::new(), |name| format!("-n {name} "));
     for index in (1..=MAX_NODES).filter(|index| Some(*index) != except) {
@@ -110,7 +110,7 @@ pub fn processes_in(netns: &str) -> Vec<i32> {
     text.unwrap_or_default().lines().filter_map(|line| line.trim().parse().ok()).collect()
 }
 
-/// Deletes the namespace and with it every link in it. A link's peer goes along.
+/// Deletes the namespace, its links and their veth peers.
 pub fn delete_netns(name: &str) -> Result<()> {
     if Path::new("/run/netns").join(name).exists() {
         ip(&format!("netns delete {name}"))?;
@@ -118,8 +118,8 @@ pub fn delete_netns(name: &str) -> Result<()> {
     Ok(())
 }
 
-/// Explicitly, although it goes with the namespace: the kernel deletes a namespace some time
-/// after its last user is gone, and the node may be started again before.
+/// Deletes the link explicitly: the kernel destroys a namespace asynchronously, and the node may be
+/// restarted before that.
 pub fn delete_node_link(index: u8) {
     let _ = ip(&format!("-n {CONTROL_PLANE_NETNS} link delete node{index}"));
 }

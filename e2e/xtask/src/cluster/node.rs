@@ -1,7 +1,8 @@
-//! One node: namespaces held open by a first process, then containerd, kube-proxy and kubelet.
+//! One node: a placeholder process that keeps the namespaces alive, containerd, kube-proxy and
+//! kubelet.
 //!
-//! A node sees its own /var (on disk, survives a power cut) and its own /run (in memory, does
-//! not), so default paths and hostPath volumes below them differ from node to node.
+//! A node has its own /var (on disk, persistent) and its own /run (tmpfs), so default paths and
+//! hostPath volumes below them are private to the node.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,13 +20,13 @@ use crate::image::catalog::PAUSE;
 const SOCKET: &str = "/run/containerd/containerd.sock";
 const START_LIMIT: Duration = Duration::from_secs(60);
 
-/// The node's tools, as it sees them, wherever the cache lies.
+/// The tool modules that are bind-mounted at /run/tools in each node.
 const TOOL_MODULES: &[&str] = &["kubernetes", "containerd", "runc-cni"];
 const TOOLS_PATH: &str = "/run/tools/kubernetes:/run/tools/containerd:/run/tools/runc-cni";
 
-/// Makes the node's view of the file system, says so, and holds it open for ever.
-/// Mounts are shared inside the node, so what a privileged pod mounts below /var/lib/kubelet
-/// reaches kubelet and other pods; nothing reaches this machine.
+/// Sets up the node's mounts, signals readiness, and sleeps to keep the namespaces alive. Mounts
+/// are shared inside the node, so a privileged pod's mounts below /var/lib/kubelet propagate to
+/// kubelet and other pods, but not to the host.
 const HOLD: &str = r#"
 set -e
 mount --make-rprivate /
@@ -62,7 +63,7 @@ pub fn is_running(cluster: &Cluster, index: u8) -> bool {
     ROLES.iter().all(|role| process::is_alive(&cluster.paths, &process_name(index, role)))
 }
 
-/// The pid whose namespaces are the node.
+/// The pid of the process that keeps the node's namespaces alive.
 pub fn holder(cluster: &Cluster, index: u8) -> Result<i32> {
     process::recorded(&cluster.paths, &process_name(index, "hold"))
         .map(|identity| identity.pid)
@@ -150,7 +151,7 @@ fn wait_for(cluster: &Cluster, index: u8, role: &str, path: &str) -> Result<()> 
     })
 }
 
-/// Ends every process of the node at once and takes its network away.
+/// Kills all processes of the node and removes its network.
 pub fn stop(cluster: &Cluster, index: u8) -> Result<()> {
     let (member, netns) = (name(index), node_netns(index));
     cleanup::kill_all(cluster, Some(&member), std::slice::from_ref(&netns))?;
@@ -182,7 +183,7 @@ fn write_files(cluster: &Cluster, index: u8) -> Result<()> {
     write(&lib.join("cni/net.d/10-bridge.conflist"), &cni_config(index))
 }
 
-/// `DIR/kubeconfig` with the certificate and key it names, at the path the node sees.
+/// Writes `DIR/kubeconfig` with its certificate and key. It uses paths as the node sees them.
 fn credentials(cluster: &Cluster, dir: &Path, who: &str) -> Result<()> {
     let source = pki::dir(cluster);
     make_dir(dir)?;

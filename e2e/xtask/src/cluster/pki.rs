@@ -32,11 +32,12 @@ pub fn dir(cluster: &Cluster) -> PathBuf {
     cluster.paths.state.join("pki")
 }
 
-/// Makes what is missing for a cluster of `nodes` nodes; existing keys stay.
+/// Creates the missing certificates for a cluster of `nodes` nodes. Existing keys are kept.
 pub fn ensure(cluster: &Cluster, nodes: u8) -> Result<()> {
     let dir = dir(cluster);
     fs::create_dir_all(&dir).with_context(|| format!("make {}", dir.display()))?;
-    fs::set_permissions(&dir, fs::Permissions::from_mode(0o700)).context("close the key store")?;
+    fs::set_permissions(&dir, fs::Permissions::from_mode(0o700))
+        .context("chmod the key directory")?;
     if !dir.join("ca.key").exists() {
         make_ca(&dir).context("make the cluster's CA")?;
     }
@@ -156,5 +157,5 @@ fn read(path: &Path) -> Result<String> {
 fn write(path: &Path, text: &str) -> Result<()> {
     fs::write(path, text).with_context(|| format!("write {}", path.display()))?;
     fs::set_permissions(path, fs::Permissions::from_mode(0o600))
-        .with_context(|| format!("close {}", path.display()))
+        .with_context(|| format!("chmod {}", path.display()))
 }

@@ -10,19 +10,19 @@ use serde::{Deserialize, Serialize};
 use crate::command;
 use crate::paths::{Paths, write_atomically};
 
-/// Joins the given cgroups, then becomes the program: from its first instant the process is
-/// where clean-up looks, even if we are killed before its pid is recorded.
+/// Joins the given cgroups, then execs the program. Cleanup can therefore find the process even if
+/// xtask is killed before it records the pid.
 const JOIN_AND_EXEC: &str = r#"
 for group in $CGROUPS; do echo $$ > "$group/cgroup.procs" || exit 97; done
 unset CGROUPS
 exec "$@"
 "#;
 
-/// A process is one only together with the time it started: pids are reused.
+/// Identifies a process by pid and start time, because pids are reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     pub pid: i32,
-    /// Clock ticks since boot, as /proc says it.
+    /// Start time in clock ticks since boot, from /proc.
     start: u64,
 }
 
@@ -30,7 +30,7 @@ pub struct Identity {
 #[derive(Debug, Clone, Copy)]
 pub enum Enter<'a> {
     Network(&'a str),
-    /// Network, mounts and host name of the process with this pid.
+    /// The network, mount and UTS namespaces of the process with this pid.
     Node(i32),
 }
 
@@ -39,7 +39,7 @@ pub struct Launch<'a> {
     pub name: &'a str,
     pub cgroups: &'a [PathBuf],
     pub enter: Enter<'a>,
-    /// Put in front of the system's directories.
+    /// Prepended to the system's PATH.
     pub path: &'a str,
     pub argv: Vec<String>,
 }
@@ -97,7 +97,7 @@ pub fn start(paths: &Paths, launch: &Launch<'_>) -> Result<Identity> {
     Ok(identity)
 }
 
-/// A restart after a failure must not destroy what explains the failure.
+/// Rotates the log, so that a restart keeps the evidence of a failure.
 fn keep_former_log(log: &Path) {
     let _ = fs::rename(log, log.with_extension("log.1"));
 }
@@ -105,7 +105,7 @@ fn keep_former_log(log: &Path) {
 /// None when the process is gone or a zombie.
 fn identify(pid: i32) -> Option<Identity> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name in parentheses may hold spaces: fields count from the last one.
+    // The name in parentheses may contain spaces, so fields are counted from the last `)`.
     let rest = stat.rsplit_once(')')?.1;
     let fields: Vec<&str> = rest.split_whitespace().collect();
     let (state, start) = (fields.first()?, fields.get(19)?);
@@ -125,7 +125,7 @@ pub fn is_alive(paths: &Paths, name: &str) -> bool {
     recorded(paths, name).is_some()
 }
 
-/// The end of a process's log, for an error that explains itself.
+/// The end of a process's log, for error messages.
 pub fn log_tail(paths: &Paths, name: &str) -> String {
     let log = log_path(paths, name);
     let text = fs::read_to_string(&log).unwrap_or_default();

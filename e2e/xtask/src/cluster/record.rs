@@ -1,4 +1,4 @@
-//! What is remembered about the cluster between two runs, and the lock that keeps runs apart.
+//! The cluster's persistent record, and the lock that serializes xtask runs.
 
 use std::fs::{self, File, TryLockError};
 
@@ -15,9 +15,10 @@ const LOCK_FILE: &str = "/run/lock/curve-e2e.lock";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
-    /// The first run is in the middle of making it, or was killed there: not to be trusted.
+    /// The first start is in progress or was interrupted. The cluster's data is unreliable.
     Starting,
-    /// Was complete once; its processes may have ended since, and start again with its data.
+    /// The cluster was fully started once. Its processes may have exited, and can restart with its
+    /// data.
     Running,
 }
 
@@ -25,7 +26,7 @@ pub enum Phase {
 pub struct Record {
     pub phase: Phase,
     pub nodes: u8,
-    /// Which binaries it was made of.
+    /// Fingerprint of the binaries that the cluster was created with.
     pub tools: String,
 }
 
@@ -34,7 +35,7 @@ impl Record {
         Record { phase: Phase::Starting, nodes, tools }
     }
 
-    /// None: there is none, or it is unreadable, which is the same to the caller.
+    /// `None` if the record is missing or cannot be parsed.
     pub fn load(paths: &Paths) -> Result<Option<Record>> {
         match fs::read(paths.state.join("cluster.json")) {
             Ok(bytes) => Ok(serde_json::from_slice(&bytes).ok()),
@@ -49,7 +50,7 @@ impl Record {
     }
 }
 
-/// Held by every command that changes the cluster; released by the kernel however it ends.
+/// Held by every command that changes the cluster. The kernel releases it when the process exits.
 #[derive(Debug)]
 pub struct ClusterLock {
     _file: Option<File>,

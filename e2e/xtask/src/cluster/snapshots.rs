@@ -1,5 +1,5 @@
-//! Volume snapshots on the local cluster: the CRDs and the controller that a cluster has once,
-//! whatever its drivers. They are no part of Kubernetes, nor of our chart, which only uses them.
+//! Installs the cluster-wide volume snapshot CRDs and controller. They are part of neither
+//! Kubernetes nor our chart, which only uses them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,14 +15,15 @@ use crate::image::catalog;
 use crate::paths::{Paths, write_atomically};
 use crate::progress::Step;
 
-/// Pinned in `e2e/tools/sidecars/go.mod` as what the controller and the snapshotter are built with.
+/// The client module of the controller and the snapshotter, pinned in `e2e/tools/sidecars/go.mod`.
 const CRD_MODULE: &str = "github.com/kubernetes-csi/external-snapshotter/client/v8";
 const CONTROLLER: &str = "snapshot-controller";
 const MANIFEST: &str = include_str!("../../manifests/snapshot-controller.yaml");
-/// Stands for the image's name in the manifest.
+/// Placeholder for the image name in the manifest.
 const PLACEHOLDER: &str = "SNAPSHOT_CONTROLLER";
 
-/// Before the chart is installed, which looks for the CRDs. The nodes have the image by then.
+/// Must run after the images are loaded, and before installing the chart, which checks for the
+/// CRDs.
 pub fn install(cluster: &Cluster, step: &mut Step) -> Result<()> {
     step.say("CRDs of volume snapshots");
     let crds = crds(&cluster.paths)?;
@@ -36,7 +37,7 @@ pub fn install(cluster: &Cluster, step: &mut Step) -> Result<()> {
     apply_text(cluster, &MANIFEST.replace(PLACEHOLDER, &image)).context("deploy the controller")
 }
 
-/// One file with all of them, in the cache under the module's version.
+/// Returns one file with all the CRDs, cached by module version.
 fn crds(paths: &Paths) -> Result<PathBuf> {
     let version = catalog::pinned_version(paths, CRD_MODULE)?;
     let file = paths.cache.join("crds").join(format!("snapshots-{version}.yaml"));
@@ -47,7 +48,7 @@ fn crds(paths: &Paths) -> Result<PathBuf> {
     Ok(file)
 }
 
-/// Where Go keeps the module's source; it is fetched if need be.
+/// The module's directory in Go's module cache. Downloads the module if needed.
 fn module_directory(paths: &Paths, version: &str) -> Result<PathBuf> {
     let go = command::find_program("go").context(
         "the Go toolchain is not on PATH: install Go 1.26 or newer, then run this again",

@@ -1,4 +1,4 @@
-//! Proves that the cluster runs plain pods: names, services and pods across nodes.
+//! Checks pod networking across nodes: pod addresses, services and DNS.
 
 use std::time::Duration;
 
@@ -10,7 +10,8 @@ use crate::command::{self, wait_until};
 use crate::progress::Step;
 
 const MANIFEST: &str = include_str!("../../manifests/verify.yaml");
-/// Stands for the namespace in the manifest. Each run has its own: deleting takes a while.
+/// Placeholder for the namespace in the manifest. Each run uses a new one, because deletion is
+/// slow.
 const PLACEHOLDER: &str = "curve-verify";
 const LIMIT: Duration = Duration::from_secs(120);
 
@@ -55,7 +56,7 @@ fn talk(cluster: &Cluster, namespace: &str, step: &mut Step) -> Result<()> {
     Ok(())
 }
 
-/// The service's rules reach kube-proxy a moment after the pod is Ready.
+/// Retries, because kube-proxy installs the service's rules shortly after the pod is Ready.
 fn ask(cluster: &Cluster, namespace: &str, target: &str) -> Result<()> {
     wait_until("asking the server pod", LIMIT, || {
         let answer = command::output(cluster.kubectl().args([

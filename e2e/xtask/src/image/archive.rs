@@ -14,7 +14,7 @@ use crate::tools::hex;
 /// Digits of the digest that go into a tag.
 const TAG_HEX_DIGITS: usize = 12;
 
-/// A layer that lies in a file, with the digest of its bytes.
+/// A layer file and its digest.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Layer {
     pub path: PathBuf,
@@ -77,7 +77,7 @@ pub struct Image {
     pub digest: String,
 }
 
-/// What the image runs and how it is called.
+/// The name, entry point and layers of an image.
 #[derive(Debug)]
 pub struct ImageSpec<'a> {
     pub repository: &'a str,

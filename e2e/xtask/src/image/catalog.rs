@@ -1,4 +1,4 @@
-//! The images of the local cluster: what each holds and what it is called.
+//! The names and contents of the local cluster's images.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -16,7 +16,7 @@ use crate::tools::{Tools, hex};
 
 /// Named in containerd's configuration as every pod's sandbox.
 pub const PAUSE: &str = "localhost/pause:1";
-/// The pods of end-to-end tests: fio, mkfs, socat and a shell.
+/// The image of test pods: fio, mkfs, socat and a shell.
 const TEST: &str = "localhost/curve-test:dev";
 pub const CURVE_REPOSITORY: &str = "localhost/curve";
 
@@ -35,8 +35,7 @@ const TEST_PACKAGES: &[&str] = &[
     "xfsprogs",
 ];
 
-/// The product's programs, each of a package of its name; the image's entry point is always given
-/// by the pod.
+/// The product's binaries, each from the package of the same name. Pods always set the entry point.
 pub const CURVE_PROGRAMS: &[&str] = &["curve", "curve-operator", "curve-csi"];
 
 /// The upstream programs that the chart runs beside ours, under the versions that
@@ -81,7 +80,7 @@ pub fn sidecar_images(paths: &Paths, tools: &Tools) -> Result<Vec<Image>> {
         .collect()
 }
 
-/// What the image of a sidecar is called.
+/// The image name of a sidecar.
 pub fn sidecar_name(paths: &Paths, binary: &str) -> Result<String> {
     let known = SIDECARS.iter().find(|(name, _)| *name == binary);
     let (_, module) = known.with_context(|| format!("{binary} is no sidecar"))?;
@@ -142,7 +141,7 @@ pub fn curve_image(paths: &Paths, binaries: &Path, step: &mut Step) -> Result<Im
     for name in CURVE_PROGRAMS {
         let (source, stripped) = (binaries.join(name), dir.join(name));
         ensure!(source.is_file(), "{} has not been built", source.display());
-        // Half of what every node would have to load.
+        // Debug information would double what every node has to load.
         let mut strip = Command::new("objcopy");
         command::output(strip.arg("--strip-debug").args([&source, &stripped]))?;
         files.push((format!("/usr/bin/{name}"), stripped));
@@ -159,7 +158,7 @@ pub fn curve_image(paths: &Paths, binaries: &Path, step: &mut Step) -> Result<Im
     Ok(image)
 }
 
-/// Every build has its own archive; only the newest is worth its disk space.
+/// Every build has its own archive. Only the newest is kept.
 fn drop_older_archives(dir: &Path, keep: &Image) {
     let prefix = format!("{}-", CURVE_REPOSITORY.replace('/', "_"));
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {

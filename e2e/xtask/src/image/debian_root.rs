@@ -35,7 +35,7 @@ pub fn layer(paths: &Paths, name: &str, packages: &[&str], step: &mut Step) -> R
     let key = &hex(&hash.finalize())[..16];
     let dir = paths.cache.join("roots");
     let target = dir.join(format!("{name}-{key}.tar"));
-    // Written last and by rename: where it is, the tar beside it is complete.
+    // Written last and atomically, so its presence means that the tar file is complete.
     let record = dir.join(format!("{name}-{key}.json"));
     if let Ok(bytes) = fs::read(&record) {
         return serde_json::from_slice(&bytes).context("parse the root's record");

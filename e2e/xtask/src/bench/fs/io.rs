@@ -1,4 +1,4 @@
-//! One large file, written and read from end to end, and read at random.
+//! Sequential writes, sequential reads and random reads of one large file.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -12,16 +12,16 @@ use crate::bench::fio::{self, NO_LIMIT, Target, Work};
 
 const UNIT: &str = "MiB/s";
 const WRITE: Work = Work::new("1M write", "write", "1M", 1);
-/// As `cargo xtask bench block` has it.
+/// The same workload as in `cargo xtask bench block`.
 const WRITE_TO_VOLUME: Work = Work::new("1M write QD8", "write", "1M", 8);
-/// Whether it was read before by the same mount, and what. All of it is in memory for the last two.
+/// Read workloads, each with whether the mount has already read and cached the whole file.
 const READS: [(bool, Work); 4] = [
     (false, Work::new("4k random read, cold", "randread", "4k", 1)),
     (false, Work::new("1M read, cold", "read", "1M", 1)),
     (true, Work::new("1M read, cached", "read", "1M", 1)),
     (true, Work::new("4k random read, cached", "randread", "4k", 1)),
 ];
-/// Whether memory has the files of the cache.
+/// Disk cache workloads, each with whether the cache's files are in the page cache.
 const CACHED_READS: [(bool, Work); 2] = [
     (false, Work::new("1M read, disk cache", "read", "1M", 1)),
     (true, Work::new("the same from memory", "read", "1M", 1)),
@@ -30,7 +30,8 @@ const CACHED_READS: [(bool, Work); 2] = [
 pub fn measure(bench: &Bench) -> Result<Vec<Row>> {
     let (size, seconds) = (bench.options.file_size, bench.options.seconds);
     let run = |work: &Work, path: &Path, is_cached| -> Result<f64> {
-        // What comes later needs the whole file written, and in memory. At random, that would take long.
+        // Sequential runs must cover the whole file, because later runs need it written and cached.
+        // Only random reads, which would take too long, have a time limit.
         let seconds = if work.pattern == "randread" { seconds } else { NO_LIMIT };
         Ok(fio::run(work, &Target::File { path, is_cached }, size, seconds)?.mib_per_s)
     };
@@ -40,7 +41,7 @@ pub fn measure(bench: &Bench) -> Result<Vec<Row>> {
     let mut beside_volume = Row::new("1M write, beside volume", UNIT);
     let mut reads = READS.map(|(_, work)| Row::new(work.name, UNIT));
     for number in bench.rounds("io") {
-        // A new one each time, so that no write finds blocks that are there.
+        // A new file in each round, so that no write is an overwrite.
         let name = format!("file-{number}");
         let local = bench.local.join(&name);
         let mut mount = bench.mount("mount")?;
@@ -75,7 +76,7 @@ pub fn measure_cache(bench: &Bench) -> Result<Vec<Row>> {
     bench.playground.curve(&["fs", "create", IN_BUCKET])?;
     run(&WRITE, &mount()?.at.join("file"), false)?;
     run(&WRITE, &local, false)?;
-    // Again for what the disk could not take in time.
+    // The second pass caches the blocks that were dropped because the disk could not keep up.
     for _ in 0..2 {
         bench.playground.curve(&["fs", "warmup", &mount()?.at.to_string_lossy()])?;
     }

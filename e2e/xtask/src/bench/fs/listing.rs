@@ -1,4 +1,4 @@
-//! `ls -lR` of many files, as backups and people look at them.
+//! `ls -lR` of many files, the access pattern of backups and interactive use.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -10,7 +10,7 @@ use super::Bench;
 use super::rates::{Round, Row, print};
 use super::worker::{self, Action, Task};
 
-/// Each is filled by a process of its own.
+/// One worker process fills each directory.
 const DIRECTORIES: usize = 8;
 
 pub fn measure(bench: &Bench) -> Result<Vec<Row>> {

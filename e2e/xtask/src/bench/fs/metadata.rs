@@ -9,10 +9,11 @@ use super::worker::{self, Action, CONTENT, Task};
 use super::{Bench, NAME};
 
 const PROCESSES: [usize; 3] = [1, 4, 8];
-/// Of each file: one that is in memory takes a microsecond, and waking the processes up must not count.
+/// `stat` calls per file. A cached `stat` takes a microsecond, so one pass would be dominated by
+/// waking up the workers.
 const LOOKS: u32 = 5;
 
-/// Each needs what those before it have left.
+/// Each workload depends on the files that the previous ones leave.
 const WORKS: [Work; 12] = [
     Work::new("create", Action::Create),
     Work { times: LOOKS, ..Work::new("stat", Action::Stat) },
@@ -39,12 +40,13 @@ struct Work {
     through: Through,
 }
 
-/// Which mount. Others are gone before the next change, which would have to wait until they have forgotten what they saw.
+/// The mount that a workload uses. Extra mounts are unmounted before the next mutation, which would
+/// otherwise wait to invalidate their caches.
 enum Through {
     Same,
-    /// One that has seen none of it. The local file system has it in memory all the same.
+    /// A new mount with cold caches. The local baseline is still cached.
     Cold,
-    /// One with `actimeo`, whose kernel has seen all of it.
+    /// A mount with `actimeo` and a warm kernel attribute cache.
     Lazy,
 }
 
@@ -54,7 +56,7 @@ impl Work {
     }
 }
 
-/// In a round in which each process has so many files.
+/// Bytes written in one round with `files` files per process.
 pub fn bytes_written(files: u32) -> u64 {
     let processes = PROCESSES.iter().sum::<usize>();
     u64::from(files) * (processes * CONTENT.len()) as u64

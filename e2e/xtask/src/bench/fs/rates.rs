@@ -1,4 +1,4 @@
-//! How fast things went.
+//! Results of the file system benchmark, and their table.
 
 use std::collections::BTreeMap;
 
@@ -6,19 +6,19 @@ use serde::Serialize;
 
 use crate::bench::report::median;
 
-/// Of one round: what a mount did, and right after it what that is compared with.
+/// One round: Curve's rate, and the baseline measured right after it.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Round {
     pub curve: f64,
     pub beside: f64,
 }
 
-/// All rounds of one kind of work.
+/// All rounds of one workload.
 #[derive(Debug, Serialize)]
 pub struct Row {
     work: &'static str,
     unit: &'static str,
-    /// By the number of processes that did it at once.
+    /// Keyed by the number of concurrent processes.
     rounds: BTreeMap<usize, Vec<Round>>,
 }
 
@@ -31,7 +31,7 @@ impl Row {
         self.rounds.entry(processes).or_default().push(round);
     }
 
-    /// One line of the table: medians, and what the most processes did by what the fewest did.
+    /// One table row: the medians, and the speedup from the fewest to the most processes.
     fn line(&self) -> String {
         let curve = |rounds: &[Round]| median(rounds.iter().map(|round| round.curve));
         let cells = self.rounds.values().map(|rounds| {
@@ -47,7 +47,7 @@ impl Row {
     }
 }
 
-/// Prints rows of one unit, each with the same numbers of processes.
+/// Prints rows that share a unit and the same process counts.
 pub fn print(rows: &[Row]) {
     let Some(Row { unit, rounds, .. }) = rows.first() else { return };
     let heads = rounds.keys().map(|processes| {
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_has_medians_and_what_more_processes_gain() {
+    fn a_line_has_medians_and_the_speedup() {
         let mut row = Row::new("work", "per second");
         for curve in [100.0, 300.0, 200.0] {
             row.add(1, Round { curve, beside: 400.0 });

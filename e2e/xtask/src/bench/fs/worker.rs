@@ -1,5 +1,5 @@
-//! Processes that do the same at once, each to files or directories of its own. They are this program, started
-//! again.
+//! Worker processes that run one operation concurrently, each on its own files or directories. A
+//! worker is this program, re-executed.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};
@@ -15,8 +15,8 @@ use crate::bench::playground::Running;
 /// What is written to each file.
 pub const CONTENT: [u8; 4096] = [0x5a; 4096];
 
-/// What is done to one file or directory after the other. Renaming gives them the names by which they are
-/// removed.
+/// The operation applied to each file or directory. The remove operations use the names that
+/// `Rename` assigns.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum Action {
     Create,
@@ -44,22 +44,22 @@ impl Action {
     }
 }
 
-/// What one process does, in its current directory.
+/// The task of one worker, run in its current directory.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct Task {
     pub action: Action,
-    /// Files or directories
+    /// Number of files or directories
     pub count: u32,
-    /// How often to go through all of them
+    /// Number of passes over them
     pub times: u32,
 }
 
-/// Says that it is ready, waits for a line, and says when it is done.
+/// The worker's main function: prints `ready`, waits for a line on stdin, runs, and prints `done`.
 pub fn run(task: Task) -> Result<()> {
     let names: Vec<_> = (0..task.count).map(|n| (format!("old-{n}"), format!("new-{n}"))).collect();
     println!("ready");
     let started = io::stdin().read_line(&mut String::new()).context("wait for the start")?;
-    ensure!(started > 0, "whoever wanted this is gone");
+    ensure!(started > 0, "the parent process has exited");
     for _ in 0..task.times {
         for (name, new_name) in &names {
             let done = task.action.carry_out(name, new_name);
@@ -70,8 +70,8 @@ pub fn run(task: Task) -> Result<()> {
     Ok(())
 }
 
-/// Has so many processes do it at once, each in a directory of its own below `at`. Returns how often they did
-/// it per second, all together.
+/// Runs `task` in concurrent processes, each in its own directory below `at`. Returns the total
+/// operations per second.
 pub fn measure(task: Task, processes: usize, at: &Path) -> Result<f64> {
     let start = |number: usize| Worker::start(task, &at.join(number.to_string()));
     let mut workers = (0..processes).map(start).collect::<Result<Vec<_>>>()?;
@@ -110,10 +110,10 @@ impl Worker {
         writeln!(self.stdin, "begin").context("start the work")
     }
 
-    /// Until it says something.
+    /// Waits for the worker's next line of output.
     fn wait(&mut self) -> Result<()> {
         let len = self.stdout.read_line(&mut String::new()).context("wait for the work")?;
-        ensure!(len > 0, "a process of the benchmark failed: it has said why");
+        ensure!(len > 0, "a benchmark worker failed: see its error above");
         Ok(())
     }
 }
