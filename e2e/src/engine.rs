@@ -1,5 +1,5 @@
-//! The Curve processes of the local cluster's `demo` cluster: their status, and their violent end.
-//! Pods run under this machine's kernel, so a test can kill what runs in them.
+//! Inspects and kills the Curve processes of the `demo` cluster. Pods run on this machine's kernel,
+//! so a test can signal their processes directly.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use xtask::deploy::RELEASE_NAMESPACE;
 
 use crate::{kubectl, wait};
 
-/// Where `examples/cluster.yaml` puts the cluster.
+/// The namespace that `examples/cluster.yaml` uses.
 pub const NAMESPACE: &str = "curve";
 pub const CLUSTER: &str = "demo";
 
@@ -31,7 +31,8 @@ pub fn status() -> Result<Value> {
     Err(last.context("no MDS pod")?)
 }
 
-/// Waits until every copyset has all its replicas and nothing is wrong.
+/// Waits until the cluster reports health `ok`, which requires every copyset to be fully
+/// replicated.
 pub fn wait_healthy(timeout: Duration) -> Result<Value> {
     wait::until("a healthy cluster", timeout, || {
         let status = status().map_err(|error| format!("{error:#}"))?;
@@ -43,8 +44,9 @@ pub fn wait_healthy(timeout: Duration) -> Result<Value> {
     })
 }
 
-/// The same once all pods are ready and none is ending. Those that were evicted from a node that was cut off
-/// serve again when it is back, until its kubelet learns that they are gone.
+/// Like [`wait_healthy`], but first waits until all pods are ready and none is terminating. Pods
+/// evicted from a partitioned node serve again when it rejoins, until its kubelet learns of the
+/// eviction.
 pub fn wait_settled(timeout: Duration) -> Result<Value> {
     kubectl::wait_ready(RELEASE_NAMESPACE, "", timeout)?;
     kubectl::wait_ready(NAMESPACE, "", timeout)?;
@@ -81,11 +83,12 @@ pub fn kill_in_pod(program: &str, pod: &str) -> Result<usize> {
     Ok(kill_all(processes(program, |process, _| is_in_pod(process, pod))?))
 }
 
-/// The way from this machine to `/data` of a pod that sleeps, through that pod's mounts.
+/// The host path to `/data` of a sleeping workload pod, through the pod's mount namespace.
 pub fn volume_of(namespace: &str, pod: &str) -> Result<PathBuf> {
     let uid = kubectl::field(namespace, &format!("pod/{pod}"), "{.metadata.uid}")?;
     let sleeps = |process: &Path, args: &[&[u8]]| {
-        // Other namespaces may have pods of that name. Its /etc/hosts lies in kubelet's directory for it.
+        // Other namespaces may have a pod of the same name. The UID appears in mountinfo because
+        // /etc/hosts is mounted from kubelet's directory for the pod.
         let mounts = || fs::read_to_string(process.join("mountinfo")).unwrap_or_default();
         args.contains(&&b"infinity"[..]) && is_in_pod(process, pod) && mounts().contains(&uid)
     };
@@ -145,8 +148,8 @@ pub fn wait_device(name: &str, up: bool, timeout: Duration) -> Result<()> {
     })
 }
 
-/// Waits for a heartbeat of that chunkserver from after `since`: right after its death it still
-/// counts as up.
+/// Waits for a heartbeat that the chunkserver sent after `since`. A killed chunkserver is still
+/// reported as up for a while.
 pub fn wait_heard_since(name: &str, since: Instant, timeout: Duration) -> Result<()> {
     wait::until(&format!("a heartbeat of chunkserver {name}"), timeout, || {
         let limit = since.elapsed().as_millis() as u64;

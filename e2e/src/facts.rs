@@ -39,7 +39,7 @@ impl Facts {
         self
     }
 
-    /// Adds `PATH: TYPE` for every key below `value`. A null has no type to keep.
+    /// Adds `PATH: TYPE` for every key below `value`. A null records only that the key exists.
     pub fn add_types(&mut self, path: &str, value: &Value) {
         self.add(format!("{path} exists"));
         let kind = match value {

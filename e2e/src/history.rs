@@ -1,19 +1,21 @@
-//! Whether one order explains what calls on names were answered: as if each had taken effect at one moment
-//! between its beginning and its answer (linearizability). Pure: tests make the calls.
+//! A linearizability checker for histories of namespace operations: each call must appear to take
+//! effect atomically between its invocation and its response. The module does no IO; tests record
+//! the histories.
 //!
-//! The search is that of Wing and Gong, "Testing and Verifying Concurrent Objects" (1993), as Lowe has it in
-//! "Testing for Linearizability" (2017): a call takes effect no sooner than an answer needs it to, and no state
-//! is searched twice. Only few states are left after each answer, so a history may be long.
+//! The search is that of Wing and Gong, "Testing and Verifying Concurrent Objects" (1993), as
+//! refined by Lowe, "Testing for Linearizability" (2017): a call is linearized only when a response
+//! requires it, and visited states are memoized. Few states survive each response, so histories may
+//! be long.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
-/// What came so shortly before a wrong answer is shown with it.
+/// A failure report includes the operations that ended this long before the failing one began.
 const SHOWN_BEFORE: Duration = Duration::from_millis(20);
 
-/// A path from the root of the file system on.
+/// A path relative to the root of the file system.
 pub type Name = &'static str;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -29,20 +31,21 @@ pub enum Call {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Answer {
-    /// Number of what was found or created.
+    /// The inode number that was found or created.
     Inode(u64),
     Done,
     /// `ENOENT`.
     Missing,
     /// `EEXIST`.
     Exists,
-    /// Another error: the call may take effect at any time after its beginning, or never.
+    /// Any other error. The outcome is indeterminate: the call may take effect at any time after
+    /// its invocation, or never.
     Unknown,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub struct Operation {
-    /// Through which mount.
+    /// Index of the mount that the call went through.
     pub mount: usize,
     pub call: Call,
     pub answer: Answer,
@@ -53,16 +56,16 @@ pub struct Operation {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum File {
     Number(u64),
-    /// Created by this operation, of which nobody was told the number.
+    /// Created by the operation with this index, which returned no inode number.
     CreatedBy(usize),
 }
 
 type Names = BTreeMap<Name, File>;
 
-/// What still has to happen for an answer to be right.
+/// The effect that an operation must still have to justify its response.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Step {
-    /// The name stands for this file, or for none.
+    /// The name resolves to this file, or does not exist.
     Find(Name, Option<File>),
     FindAny(Name),
     Create(Name, File),
@@ -70,30 +73,30 @@ enum Step {
     Rename(Name, Name),
     RenameNoReplace(Name, Name),
     Link(Name, Name),
-    /// What is left of a link once it is known of which file.
+    /// The second step of a link, after the source name was resolved.
     AddName(Name, File),
-    /// What is left of a rename that may have nothing to do: the new name, too, stands for the file.
+    /// The second step of a no-op rename: the target resolves to the same file as the source.
     Keep(Name, File),
-    /// The call has no such answer.
+    /// The response is impossible for this call.
     Never,
 }
 
-/// How things may stand after the answers so far.
+/// One possible state after the responses so far.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct State {
     names: Names,
-    /// Of operations that have begun, by their places in the history.
+    /// Remaining steps of invoked operations, by index in the history.
     pending: BTreeMap<usize, Step>,
 }
 
 impl Operation {
-    /// None if the answer tells nothing.
+    /// `None` if the response does not constrain the state.
     fn step(&self, index: usize) -> Option<Step> {
         use Answer::{Done, Exists, Inode, Missing, Unknown};
         use Call::{Create, Link, LookUp, Rename, RenameNoReplace, Unlink};
         Some(match (self.call, self.answer) {
-            // The kernel looks the file up before it asks for the link. If the file has lost its last name by then,
-            // this is the answer, though another one may have that name.
+            // The kernel resolves the source before it requests the link. If that file has lost its
+            // last name by then, the result is `ENOENT` even if another file now has the name.
             (LookUp(_), Unknown) | (Link(..), Missing) => return None,
             (LookUp(name), Inode(number)) => Step::Find(name, Some(File::Number(number))),
             (LookUp(name) | Unlink(name), Missing) => Step::Find(name, None),
@@ -112,7 +115,7 @@ impl Operation {
 }
 
 impl Step {
-    /// Whether this is how the names are, and nothing else has to happen.
+    /// Whether this is a read-only step that `names` satisfies.
     fn is_found(self, names: &Names) -> bool {
         match self {
             Self::Find(name, file) => match (names.get(name).copied(), file) {
@@ -125,7 +128,7 @@ impl Step {
         }
     }
 
-    /// False if it can never be done: a file that has lost its last name does not get another one.
+    /// False if the step can never succeed: a file that has lost its last name cannot be relinked.
     fn is_possible(self, names: &Names) -> bool {
         match self {
             Self::AddName(_, file) | Self::Keep(_, file) => {
@@ -135,7 +138,8 @@ impl Step {
         }
     }
 
-    /// What it can make of the names, and what is left of it then. Some calls of the kernel take two steps.
+    /// The possible resulting namespaces, each with the step that remains. The kernel executes some
+    /// calls in two steps.
     fn ways(self, names: &Names) -> Vec<(Names, Option<Self>)> {
         let file = |name: Name| names.get(name).copied();
         let change = |removed: Option<Name>, added: Option<(Name, File)>| {
@@ -151,8 +155,9 @@ impl Step {
             Self::Unlink(name) if file(name).is_some() => vec![change(Some(name), None)],
             Self::Rename(from, to) => {
                 let Some(moved) = file(from) else { return Vec::new() };
-                // The kernel looks up one name after the other. If it finds the same file, there is nothing to do:
-                // the file may have two names, or another mount has just renamed it.
+                // The kernel resolves the two names separately. If both resolve to the same file,
+                // the rename is a no-op: the file has two links, or another mount has just renamed
+                // it.
                 let mut ways = vec![(names.clone(), Some(Self::Keep(to, moved)))];
                 if file(to) != Some(moved) {
                     ways.push(change(Some(from), Some((to, moved))));
@@ -178,7 +183,7 @@ impl Step {
 }
 
 impl State {
-    /// What only has to find the names as they are now does so: to wait would not help it.
+    /// Completes the read-only steps that the namespace satisfies. Deferring them cannot help.
     fn settle(mut self) -> Self {
         let names = &self.names;
         self.pending.retain(|_, step| !step.is_found(names));
@@ -190,7 +195,7 @@ impl State {
         self.settle()
     }
 
-    /// What one step of one pending operation can lead to.
+    /// The states reachable by one step of one pending operation.
     fn successors(&self) -> Vec<Self> {
         let mut successors = Vec::new();
         for (index, step) in &self.pending {
@@ -199,7 +204,8 @@ impl State {
                 pending.remove(index);
                 pending.extend(left.map(|left| (*index, left)));
                 let successor = Self { names, pending }.settle();
-                // Without this, calls that last long would make the states as many as the files in that time.
+                // Without this pruning, a long-running call would add a state for every file that
+                // existed while it ran.
                 if successor.pending.values().all(|step| step.is_possible(&successor.names)) {
                     successors.push(successor);
                 }
@@ -209,7 +215,7 @@ impl State {
     }
 }
 
-/// States in which the operation is done, perhaps after others that have begun.
+/// The reachable states in which operation `index` is complete, possibly after other pending ones.
 fn done(states: &BTreeSet<State>, index: usize) -> BTreeSet<State> {
     let (mut seen, mut done) = (states.clone(), BTreeSet::new());
     let mut left: Vec<State> = states.iter().cloned().collect();
@@ -224,12 +230,13 @@ fn done(states: &BTreeSet<State>, index: usize) -> BTreeSet<State> {
     done
 }
 
-/// Fails with the first answer that no order explains. No name may stand for anything when the history begins.
+/// Fails at the first response that cannot be linearized. The namespace must be empty when the
+/// history begins.
 pub fn check(history: &[Operation]) -> Result<()> {
     let moments = |(index, operation): (usize, &Operation)| {
         [(operation.began, false, index), (operation.ended, true, index)]
     };
-    // At the same moment, beginnings come first: such operations overlap.
+    // At equal timestamps invocations sort first, so such operations count as concurrent.
     let mut moments: Vec<_> = history.iter().enumerate().flat_map(moments).collect();
     moments.sort_unstable();
     let mut states = BTreeSet::from([State::default()]);
@@ -247,7 +254,7 @@ pub fn check(history: &[Operation]) -> Result<()> {
     Ok(())
 }
 
-/// A wrong answer, what was under way or had just been, and how names could stand by all other answers.
+/// Reports the failing operation, concurrent and recent operations, and the possible namespaces.
 fn describe(history: &[Operation], wrong: &Operation, states: &BTreeSet<State>) -> String {
     let is_near = |other: &&Operation| {
         let may_come = other.answer == Answer::Unknown;
@@ -265,7 +272,7 @@ fn describe(history: &[Operation], wrong: &Operation, states: &BTreeSet<State>) 
     let mut names: Vec<String> = states.iter().map(|state| format!("{:?}", state.names)).collect();
     names.dedup();
     format!(
-        "no order explains this answer:\n{}\namong these:\n{}\nwhen names could stand for:\n{}",
+        "response is not linearizable:\n{}\nnearby operations:\n{}\npossible namespaces:\n{}",
         show(wrong),
         near.join("\n"),
         names.join("\n")

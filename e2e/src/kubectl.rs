@@ -1,4 +1,4 @@
-//! kubectl as the tests use it. `cargo xtask test e2e` puts it on PATH and sets KUBECONFIG.
+//! kubectl wrappers for tests. `cargo xtask test e2e` puts kubectl on PATH and sets KUBECONFIG.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -78,7 +78,7 @@ pub fn wait_field(
     })
 }
 
-/// Waits until what kubectl prints holds all of `words`.
+/// Waits until kubectl's output contains all of `words`.
 pub fn wait_words(args: &[&str], words: &[&str], timeout: Duration) -> Result<()> {
     wait::until(&format!("{words:?} from kubectl {}", args.join(" ")), timeout, || {
         let found = run(args).map_err(|error| error.to_string())?;
@@ -86,28 +86,28 @@ pub fn wait_words(args: &[&str], words: &[&str], timeout: Duration) -> Result<()
     })
 }
 
-/// Waits until the events of the objects of that name hold all of `words`.
+/// Waits until the events of the named objects contain all of `words`.
 pub fn wait_event(namespace: &str, name: &str, words: &[&str], timeout: Duration) -> Result<()> {
     let (field, path) = (format!("involvedObject.name={name}"), "jsonpath={.items[*].message}");
     let args = ["-n", namespace, "get", "events", "--field-selector", &field, "-o", path];
     wait_words(&args, words, timeout)
 }
 
-/// What the tests look at in a pod.
+/// The fields of a pod that tests use.
 #[derive(Debug)]
 pub struct Pod {
     pub name: String,
-    /// Of the label `app.kubernetes.io/component`; empty without it.
+    /// The label `app.kubernetes.io/component`, or empty.
     pub component: String,
     /// Empty until it is scheduled.
     pub node: String,
-    /// The node's for a pod on the node's network; none until it has one.
+    /// The node's address for a host-network pod; `None` until assigned.
     pub ip: Option<IpAddr>,
-    /// It is being deleted.
+    /// Whether the pod is terminating.
     pub ending: bool,
-    /// Then every port that it declares is open.
+    /// A ready pod listens on every port that it declares.
     pub ready: bool,
-    /// Declared by its containers, by name.
+    /// Container ports by name.
     pub ports: BTreeMap<String, u16>,
 }
 
@@ -126,7 +126,8 @@ pub fn pods(namespace: &str, selection: &[&str]) -> Result<Vec<Pod>> {
     pods.map(pod).collect()
 }
 
-/// Waits until all pods whose names begin with `prefix` are ready and not being deleted, but for those that are over.
+/// Waits until all pods whose names begin with `prefix` are ready and not terminating. Ignores
+/// failed and succeeded pods.
 pub fn wait_ready(namespace: &str, prefix: &str, timeout: Duration) -> Result<()> {
     let running = "--field-selector=status.phase!=Failed,status.phase!=Succeeded";
     wait::until("pods to be ready", timeout, || {
@@ -164,11 +165,11 @@ pub fn exec(namespace: &str, pod: &str, script: &str) -> Result<String> {
     run(&["-n", namespace, "exec", pod, "--", "sh", "-c", script])
 }
 
-/// A namespace that lives as long as the value. `CURVE_E2E_KEEP=1` keeps it for inspection.
+/// A namespace that is deleted on drop. `CURVE_E2E_KEEP=1` keeps it for inspection.
 pub struct Namespace(pub String);
 
 impl Namespace {
-    /// Makes `PREFIX-PID`.
+    /// Creates the namespace `PREFIX-PID`.
     pub fn create(prefix: &str) -> Result<Self> {
         let name = format!("{prefix}-{}", std::process::id());
         run(&["create", "namespace", &name])?;

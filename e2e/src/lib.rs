@@ -1,5 +1,5 @@
-//! What the end-to-end tests share: driving kubectl, workloads, the engine's processes, and
-//! waiting with a reason. Tests are in `tests/`, one module per subject.
+//! Support code for the end-to-end tests: kubectl, workloads, process control and polling. The
+//! tests are in `tests/`, one module per subject.
 
 pub mod engine;
 pub mod facts;

@@ -1,4 +1,4 @@
-//! Writes of self-describing blocks to a volume, and the question what is really there.
+//! A load generator that writes self-describing blocks to a volume, and their verification.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -13,11 +13,11 @@ use crate::playground::Playground;
 
 const VOLUME_BYTES: u64 = 256 << 20;
 const BLOCKS: u64 = VOLUME_BYTES / 4096;
-/// Writes under way at a time.
+/// Concurrent writes.
 const WRITERS: u64 = 16;
-/// Blocks of one write in 16; others have 16 at most.
+/// Length in blocks of every 16th write on average; the others have at most 16 blocks.
 const LONG: u64 = 96;
-/// Within which writes must go on.
+/// Timeout of [`Load::progress`].
 const STALLED: Duration = Duration::from_secs(60);
 
 /// Attaches the volume `data`, of `VOLUME_BYTES`.
@@ -37,13 +37,14 @@ pub struct Load {
     ledger: Arc<Ledger>,
     stop: Arc<AtomicBool>,
     acknowledged: Arc<AtomicU64>,
-    /// Microseconds of the slowest write since somebody asked.
+    /// Maximum write latency in microseconds since the last `take_slowest`.
     slowest: Arc<AtomicU64>,
     writers: Vec<JoinHandle<Result<()>>>,
 }
 
 impl Load {
-    /// With `tolerant`, a writer ends quietly at its first error: its outcome is open.
+    /// With `tolerant`, a writer stops silently at its first error. The outcome of that write is
+    /// indeterminate.
     pub fn start(volume: &Volume, ledger: Arc<Ledger>, tolerant: bool) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let (acknowledged, slowest) = <(Arc<AtomicU64>, Arc<AtomicU64>)>::default();
@@ -64,32 +65,32 @@ impl Load {
         Self { ledger, stop, acknowledged, slowest, writers }
     }
 
-    /// Waits for so many more acknowledged writes; the error of a writer is the answer.
+    /// Waits for `more` further acknowledged writes. Fails if a writer has failed.
     pub async fn progress(&mut self, more: u64) -> Result<()> {
         let (goal, started) = (self.acknowledged.load(Ordering::SeqCst) + more, Instant::now());
         while self.acknowledged.load(Ordering::SeqCst) < goal {
             if let Some(ended) = self.writers.iter().position(JoinHandle::is_finished) {
                 self.writers.swap_remove(ended).await.context("a writer")??;
             }
-            ensure!(started.elapsed() < STALLED, "writes do not go on");
+            ensure!(started.elapsed() < STALLED, "writes have stalled");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         Ok(())
     }
 
-    /// How long the slowest write took of those that were answered since the last call.
+    /// Returns and resets the maximum latency of the writes acknowledged since the last call.
     pub fn take_slowest(&self) -> Duration {
         Duration::from_micros(self.slowest.swap(0, Ordering::SeqCst))
     }
 
-    /// Ends it; returns what `take_slowest` would, with the writes that were still under way.
+    /// Stops the load and returns the maximum latency, including the writes that were in flight.
     pub async fn finish_slowest(self) -> Result<Duration> {
         let slowest = self.slowest.clone();
         self.finish().await?;
         Ok(Duration::from_micros(slowest.load(Ordering::SeqCst)))
     }
 
-    /// Ends it; the first error of a writer is the answer.
+    /// Stops the load. Fails with the first error of a writer.
     pub async fn finish(self) -> Result<Arc<Ledger>> {
         self.stop.store(true, Ordering::SeqCst);
         for writer in self.writers {
@@ -99,7 +100,7 @@ impl Load {
     }
 }
 
-/// Writes in its own part of the volume, so that the versions of a block rise.
+/// Each writer owns a range of the volume, so that a block's versions increase monotonically.
 struct Writer {
     volume: Volume,
     ledger: Arc<Ledger>,
@@ -114,7 +115,7 @@ impl Writer {
     async fn run(mut self, tolerant: bool) -> Result<()> {
         while !self.stop.load(Ordering::SeqCst) {
             self.random = self.random.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(11);
-            // Long payloads take another way to the disk.
+            // Large payloads take a different path to the disk.
             let is_long = (self.random >> 52).is_multiple_of(16);
             let blocks = if is_long { LONG } else { 1 + (self.random >> 60) };
             let first = self.first + (self.random >> 20) % (BLOCKS / WRITERS - blocks);
@@ -135,7 +136,7 @@ impl Writer {
     }
 }
 
-/// Reads the whole volume and holds every block against the ledger.
+/// Reads the whole volume and checks every block against the ledger.
 pub async fn verify(volume: &Volume, ledger: &Ledger) -> Result<()> {
     const STEP: u64 = 256;
     for first in (0..BLOCKS).step_by(STEP as usize) {

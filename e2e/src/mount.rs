@@ -1,4 +1,4 @@
-//! A file system of a playground, mounted by a process of its own.
+//! A `curve fs mount` process on a playground.
 
 use std::path::PathBuf;
 use std::process::{Child, ExitStatus};
@@ -15,7 +15,7 @@ use xtask::mount;
 use crate::playground::{Playground, binary};
 use crate::wait;
 
-/// Longer than a mount waits for servers that do not answer.
+/// Longer than a mount waits for unresponsive servers.
 const EXITS_WITHIN: Duration = Duration::from_secs(90);
 
 /// `curve fs mount`.
@@ -55,7 +55,7 @@ impl Mount {
     }
 }
 
-/// Of a test that failed.
+/// Cleans up after a failed test.
 impl Drop for Mount {
     fn drop(&mut self) {
         if let Ok(None) = self.process.try_wait() {
@@ -65,7 +65,7 @@ impl Drop for Mount {
     }
 }
 
-/// Fences the one session of a file system, by attaching under its name.
+/// Fences the only session of a file system by attaching with its node name.
 pub fn fence_only_mount(playground: &Playground, name: &str) -> Result<()> {
     tokio::runtime::Runtime::new()?.block_on(async {
         let mds = playground.mds()?;
@@ -76,7 +76,7 @@ pub fn fence_only_mount(playground: &Playground, name: &str) -> Result<()> {
     })
 }
 
-/// What a mount asks the metaservers with, without a mount.
+/// Opens a metadata session as a mount would, without mounting.
 pub async fn attach(mds: &MdsClient, name: &str, node: &str) -> Result<Files> {
     let id = mds.get_file_system(name).await?.id;
     let id = VolumeId::from_bytes(id[..].try_into().context("the id of a file system")?);

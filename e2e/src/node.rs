@@ -1,4 +1,4 @@
-//! An agent and its holder, as processes beside a playground.
+//! An agent and its holder, run as local processes against a playground.
 
 use std::fs;
 use std::os::unix::net::UnixStream;
@@ -31,7 +31,7 @@ impl Process {
 
     pub fn end(&mut self, signal: Signal) -> Result<ExitStatus> {
         kill(Pid::from_raw(self.0.id() as i32), signal)?;
-        self.0.wait().context("wait for its end")
+        self.0.wait().context("wait for the process to exit")
     }
 
     /// Waits until it exits by itself.
@@ -61,7 +61,7 @@ impl Node {
         self.0.join(name).display().to_string()
     }
 
-    /// Returns once it listens.
+    /// Starts the holder and waits until it listens.
     pub fn start_holder(&self) -> Result<Process> {
         let (log, socket) = (self.0.join("holder.log"), self.at("holder.sock"));
         let holder = Process::start(&log, &["holder", "--socket", &socket])?;
@@ -71,7 +71,7 @@ impl Node {
         Ok(holder)
     }
 
-    /// Returns at once.
+    /// Starts the agent without waiting for it.
     pub fn spawn_agent(&self) -> Result<Process> {
         let (socket, holder, connections) =
             (self.at("agent.sock"), self.at("holder.sock"), self.at("connections"));
@@ -81,7 +81,7 @@ impl Node {
         Process::start(&self.0.join("agent.log"), &[&args[..], &more, &cache].concat())
     }
 
-    /// Returns once it serves.
+    /// Starts the agent and waits until it is healthy.
     pub fn start_agent(&self) -> Result<Process> {
         let agent = self.spawn_agent()?;
         wait::until("the agent to serve", SERVING, || {
@@ -96,7 +96,8 @@ impl Node {
         Ok(agent)
     }
 
-    /// Mounts the file system `shared` of the cluster of which a volume is attached. Returns where.
+    /// Mounts the file system `shared` and returns the mount point. A volume must be attached
+    /// already: its attachment identifies the cluster.
     pub fn mount(&self, handle: &str) -> Result<PathBuf> {
         Runtime::new()?.block_on(async {
             let mut agent = AgentClient::connect(self.endpoint()).await?;

@@ -1,4 +1,4 @@
-//! pjdfstest: the rules of POSIX for file systems.
+//! Runs pjdfstest, a POSIX conformance suite for file systems.
 
 use std::env;
 use std::fs::{self, Permissions};
@@ -10,10 +10,11 @@ use anyhow::{Context, Result, ensure};
 use xtask::crates;
 use xtask::paths::Paths;
 
-/// Of its 398 cases for Linux, `link_count_max` is skipped: the C library knows no `LINK_MAX` of FUSE.
+/// Of the 398 Linux cases, `link_count_max` is skipped: libc has no `LINK_MAX` for FUSE.
 const PASSED_MIN: usize = 397;
-/// Found before the system's. That would have FUSE's helper start a server for a remount, and a whole file system
-/// cannot become read-only while the kernel has yet to let go of a removed file; one mount of it can.
+/// A `mount` wrapper that precedes the system's on PATH. A plain remount would make the FUSE helper
+/// start a server. Also, a superblock cannot become read-only while the kernel still references an
+/// unlinked file, but a single mount can.
 const MOUNT: &str = "#!/bin/sh\nexec /bin/mount --internal-only --bind \"$@\"\n";
 const PJDFSTEST_CONFIG: &str = r#"
 [features]
@@ -27,10 +28,11 @@ entries = [["nobody", "nogroup"], ["daemon", "daemon"]]
 naptime = 0.001
 "#;
 
-/// Runs all of it in a mount, in which nobody else writes: it is read-only at times.
+/// Runs the whole suite in `mount`. Some cases remount it read-only, so it must have no other
+/// writers.
 pub fn check(mount: &Path) -> Result<()> {
     let program = crates::PJDFSTEST.install(&Paths::from_env()?)?;
-    // In another file system, which some cases need.
+    // Some cases need a directory on a second file system.
     let beside = mount.with_extension("pjdfstest");
     fs::create_dir_all(&beside)?;
     let [config, wrapper] = ["config.toml", "mount"].map(|name| beside.join(name));
@@ -38,7 +40,7 @@ pub fn check(mount: &Path) -> Result<()> {
     fs::set_permissions(&wrapper, Permissions::from_mode(0o755))?;
     let path = format!("{}:{}", beside.display(), env::var("PATH").context("read PATH")?);
     let mut passed = 0;
-    // Those that remount by themselves: other cases leave files open for writing.
+    // The cases that remount run separately, because other cases leave files open for writing.
     for (allow_remount, only) in [(false, None), (true, Some("erofs"))] {
         fs::write(&config, format!("{PJDFSTEST_CONFIG}allow_remount = {allow_remount}\n"))?;
         let mut command = Command::new(&program);

@@ -1,4 +1,4 @@
-//! Choices that the same seed makes again.
+//! A seeded, deterministic random number generator.
 
 /// SplitMix64 (Steele, Lea, Flood 2014).
 pub struct Random(pub u64);

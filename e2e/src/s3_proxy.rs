@@ -1,4 +1,5 @@
-//! Stands before an S3 server, and harms a part of what passes, as networks, proxies and busy servers do.
+//! A fault-injecting proxy in front of an S3 server. It simulates unreliable networks, proxies and
+//! overloaded servers.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -23,22 +24,22 @@ use tokio::runtime::Runtime;
 use crate::random::Random;
 
 const DELAY: Duration = Duration::from_secs(1);
-/// For what was answered so far to leave this process.
+/// Pause that lets the preceding part of a response be flushed.
 const SENT: Duration = Duration::from_millis(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Fault {
-    /// The server is not asked.
+    /// Responds with a 5xx status without forwarding the request.
     Refused,
     Late,
-    /// The server has done it, and nobody is told.
+    /// Forwards the request and drops the response.
     Unanswered,
-    /// The server gets a bit that is wrong.
+    /// Flips a bit of the request body.
     DamagedUpload,
     WrongTag,
-    /// The connection ends in the middle of an object.
+    /// Closes the connection in the middle of the response body.
     Truncated,
-    /// The client gets a bit that is wrong.
+    /// Flips a bit of the response body.
     DamagedDownload,
 }
 
@@ -49,12 +50,12 @@ const DOWNLOAD: [Fault; 2] = [Fault::Truncated, Fault::DamagedDownload];
 pub struct S3Proxy {
     address: SocketAddr,
     way: Arc<Way>,
-    /// Nothing is served without it.
+    /// Dropping the runtime stops the proxy.
     _runtime: Runtime,
 }
 
 impl S3Proxy {
-    /// `server` is an address. One of `share` requests meets a fault.
+    /// `server` is a socket address. Injects a fault into one in `share` requests.
     pub fn start(server: &str, share: u64, seed: u64) -> Result<Self> {
         let runtime = Runtime::new()?;
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0"))?;
@@ -70,7 +71,7 @@ impl S3Proxy {
         format!("http://{}", self.address)
     }
 
-    /// Fails if a kind of fault never was.
+    /// Fails unless every kind of fault was injected at least once.
     pub fn ensure_harmful(&self) -> Result<()> {
         let chance = self.way.chance.lock().unwrap_or_else(PoisonError::into_inner);
         ensure!(chance.1.values().all(|count| *count > 0), "{:?}", chance.1);
@@ -87,16 +88,16 @@ async fn serve(listener: TcpListener, way: Arc<Way>) {
     }
 }
 
-/// What is between a client and the server.
+/// State shared by all proxied connections.
 struct Way {
     server: String,
     share: u64,
-    /// With how often each fault was.
+    /// The random number generator, and how often each fault was injected.
     chance: Mutex<(Random, BTreeMap<Fault, u64>)>,
 }
 
 impl Way {
-    /// An error ends the connection.
+    /// Returning an error closes the connection.
     async fn pass(
         self: Arc<Self>,
         request: Request<Incoming>,
@@ -116,7 +117,7 @@ impl Way {
         }
         let (mut head, mut answer) = self.ask(Request::from_parts(head, Full::new(sent))).await?;
         match fault {
-            Some(Fault::Unanswered) => bail!("nobody is told"),
+            Some(Fault::Unanswered) => bail!("injected fault: response dropped"),
             Some(Fault::WrongTag) => {
                 head.headers.insert(ETAG, HeaderValue::from_static("\"wrong\""));
             }
@@ -131,7 +132,7 @@ impl Way {
         Ok(Response::from_parts(head, parts(vec![Ok(answer)])))
     }
 
-    /// With all headers as they came: the signature covers the host's name, too.
+    /// Forwards the headers unchanged, because the signature also covers `Host`.
     async fn ask(&self, request: Request<Full<Bytes>>) -> Result<(response::Parts, Bytes)> {
         let stream = TokioIo::new(TcpStream::connect(&self.server).await?);
         let (mut server, connection) = client::conn::http1::handshake(stream).await?;
@@ -140,9 +141,9 @@ impl Way {
         Ok((head, body.collect().await?.to_bytes()))
     }
 
-    /// Of those that the request can meet, the one that was least often.
+    /// Decides whether to inject a fault, and picks the least used one that applies to the request.
     fn next_fault(&self, request: &request::Parts) -> Option<Fault> {
-        // Lists of objects have no checksums.
+        // Object listings have no checksums, so only ranged reads are corrupted.
         let is_download = request.headers.contains_key(RANGE);
         let more = match request.method {
             Method::PUT => &UPLOAD[..],
@@ -171,7 +172,7 @@ impl Way {
     }
 }
 
-/// A body that comes in parts. An error ends the connection, once what was before it is sent.
+/// A streamed body. An error closes the connection after the preceding parts were sent.
 fn parts(parts: Vec<io::Result<Bytes>>) -> UnsyncBoxBody<Bytes, io::Error> {
     let frames = stream::iter(parts).then(|part| async move {
         tokio::time::sleep(SENT).await;
@@ -180,8 +181,8 @@ fn parts(parts: Vec<io::Result<Bytes>>) -> UnsyncBoxBody<Bytes, io::Error> {
     StreamBody::new(frames).boxed_unsync()
 }
 
-/// An endpoint from which requests get to a server as if their sender's clock were a century ahead.
-/// Whoever reaches the server reaches it: it has another port of the same address.
+/// Starts a proxy that moves the date of each request a century ahead, and returns its endpoint. It
+/// listens on another port of the server's IP address, so the same clients can reach it.
 pub fn with_wrong_clock(server: &'static str) -> Result<String> {
     const DATE: &[u8] = b"x-amz-date: 20";
     let forward = move |mut client: net::TcpStream| -> io::Result<()> {

@@ -1,4 +1,4 @@
-//! Real S3 servers. Their buckets are directories, and objects files in them.
+//! Third-party S3 servers that store buckets as directories and objects as files.
 
 use std::fs::{self, File};
 use std::net::TcpStream;
@@ -15,35 +15,35 @@ use xtask::tools::Tools;
 use crate::playground::{Playground, Running};
 use crate::wait;
 
-/// For a server whose keys are not what is tested.
+/// Credentials for tests that do not test authentication.
 pub const KEYS: [&str; 2] = ["curve", "first secret"];
 const LISTENING: Duration = Duration::from_secs(30);
 
-/// An access key and its secret key, as the command line takes them.
+/// The environment variables that pass credentials to the CLI.
 pub fn env([access, secret]: [&str; 2]) -> [(&str, &str); 2] {
     [("AWS_ACCESS_KEY_ID", access), ("AWS_SECRET_ACCESS_KEY", secret)]
 }
 
-/// Makes a file system that has the name of its bucket.
+/// Creates a file system in the bucket of the same name.
 pub fn create_file_system(playground: &Playground, name: &str, endpoint: &str) -> Result<()> {
     let create = ["fs", "create", name, "--bucket", name, "--endpoint", endpoint];
     playground.curve_with(&env(KEYS), &create).map(drop)
 }
 
 pub struct S3Server {
-    /// Stops it when it goes away.
+    /// Stops the server on drop.
     _process: Running,
     buckets: PathBuf,
     pub address: String,
 }
 
 impl S3Server {
-    /// Serves what is in `dir` to whoever has the access key and the secret key.
+    /// Serves `dir` with the given access key and secret key.
     pub fn start(dir: &Path, address: &str, keys: [&str; 2]) -> Result<Self> {
         Self::start_with(dir, address, keys, &[])
     }
 
-    /// The same, but nobody has the permission to write.
+    /// Like `start`, but denies all writes.
     pub fn start_read_only(dir: &Path, address: &str, keys: [&str; 2]) -> Result<Self> {
         Self::start_with(dir, address, keys, &["--readonly"])
     }
@@ -58,20 +58,20 @@ impl S3Server {
         Self::run(server, dir, address)
     }
 
-    /// As `start`, by MinIO, which makes several files of an object.
+    /// Like `start`, but runs MinIO, which stores each object as several files.
     pub fn start_minio(dir: &Path, address: &str, [access, secret]: [&str; 2]) -> Result<Self> {
         let programs = conda::MINIO.install(&Paths::from_env()?)?;
         let mut server = Command::new(programs.join("minio"));
         server
             .envs([("MINIO_ROOT_USER", access), ("MINIO_ROOT_PASSWORD", secret)])
-            // Would take another port, on all addresses.
+            // The web console would open another port on all addresses.
             .env("MINIO_BROWSER", "off")
             .args(["server", "--quiet", "--address", address, "--certs-dir"])
             .arg(dir.join("certs"));
         Self::run(server, dir, address)
     }
 
-    /// `server` takes the directory of its buckets last.
+    /// Appends the bucket directory as the last argument of `server`.
     fn run(mut server: Command, dir: &Path, address: &str) -> Result<Self> {
         let buckets = dir.join("buckets");
         fs::create_dir_all(&buckets)?;
@@ -91,7 +91,7 @@ impl S3Server {
         Ok(fs::create_dir(self.buckets.join(name))?)
     }
 
-    /// Files of all objects of a bucket.
+    /// The files that store a bucket's objects.
     pub fn objects(&self, bucket: &str) -> Result<Vec<PathBuf>> {
         let (mut found, mut dirs) = (Vec::new(), vec![self.buckets.join(bucket)]);
         while let Some(dir) = dirs.pop() {
@@ -103,7 +103,7 @@ impl S3Server {
         Ok(found)
     }
 
-    /// Returns once the objects of a deleted file system are gone.
+    /// Waits until the bucket is empty.
     pub fn wait_empty(&self, bucket: &str, timeout: Duration) -> Result<()> {
         wait::until("the bucket to be empty", timeout, || match self.objects(bucket) {
             Ok(left) if left.is_empty() => Ok(()),

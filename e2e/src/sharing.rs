@@ -1,4 +1,5 @@
-//! What docs/consistency.md promises to those who share a file system, wherever their two mounts are.
+//! Checks the guarantees of docs/consistency.md on two mounts of one file system, which may be on
+//! different nodes.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -18,28 +19,29 @@ use nix::unistd::linkat;
 use crate::playground::run;
 
 const BLOCK: u64 = 4 << 20;
-/// Files that a mount makes one after the other.
+/// Files that one mount creates in a row.
 const MANY: usize = 100;
 
-/// Makes the directory `sharing` in what is mounted `here` and `there`, and leaves less than 48 MiB in it.
-/// `kill_metaserver` is called with 0, 1 and 2 on the way.
+/// Runs all checks in a new directory `sharing` of the mounts `here` and `there`, and leaves less
+/// than 48 MiB in it. Calls `kill_metaserver` with 0, 1 and 2 during the run.
 pub fn check(here: &Path, there: &Path, kill_metaserver: impl Fn(u32) -> Result<()>) -> Result<()> {
     let [here, there] = &[here, there].map(|at| at.join("sharing"));
     fs::create_dir(here)?;
     names(here, there).context("names")?;
-    made_alone(here, there).context("made alone")?;
+    made_alone(here, there).context("directory delegation")?;
     attributes(here, there, kill_metaserver).context("attributes")?;
-    permitted(here, there).context("permitted")?;
+    permitted(here, there).context("ACLs")?;
     contents(here, there).context("contents")?;
-    appended(here, there).context("appended")?;
+    appended(here, there).context("concurrent appends")?;
     waited(here, there).context("waited")?;
-    counted(here, there).context("counted")?;
+    counted(here, there).context("counter under a lock")?;
     holes(here, there).context("holes")?;
     removed(here, there).context("removed")?;
     unnamed(here, there).context("unnamed")
 }
 
-/// What one mount has made, renamed or removed is so in the other, whatever that has seen before.
+/// A create, rename or unlink is visible in the other mount at once, whatever that mount has
+/// cached.
 fn names(here: &Path, there: &Path) -> Result<()> {
     for number in 0..50 {
         let (changes, sees) = if number % 2 == 0 { (here, there) } else { (there, here) };
@@ -55,7 +57,8 @@ fn names(here: &Path, there: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Whoever looks sees all that a mount has made by itself in a directory, and may make something there, too.
+/// Another mount sees all files created under a directory delegation, and can create files there
+/// too.
 fn made_alone(here: &Path, there: &Path) -> Result<()> {
     let [one, other] = [here, there].map(|at| at.join("many"));
     fs::create_dir(&one)?;
@@ -67,7 +70,7 @@ fn made_alone(here: &Path, there: &Path) -> Result<()> {
             File::create_new(&new)?;
             fs::rename(&new, &name)?;
         }
-        // Nothing is left of these.
+        // Created and removed again under the delegation.
         fs::create_dir_all(one.join("directory/below"))?;
         symlink("nowhere", one.join("directory/link"))?;
         fs::remove_dir_all(one.join("directory"))?;
@@ -78,7 +81,7 @@ fn made_alone(here: &Path, there: &Path) -> Result<()> {
         let count = |at: &Path| Ok::<_, std::io::Error>(fs::read_dir(at)?.count());
         ensure!(count(&other)? == expected && count(&one)? == expected);
     }
-    // Mounts of one machine have one clock, so this is what a metaserver would have told.
+    // Mounts on one machine share a clock, so the attributes must equal the metaserver's.
     let told = |at: &Path| -> Result<_> {
         let found = fs::metadata(at)?;
         let times = [found.mtime_nsec(), found.ctime_nsec(), found.mtime(), found.ctime()];
@@ -88,8 +91,8 @@ fn made_alone(here: &Path, there: &Path) -> Result<()> {
         let (here, there) = (told(&one.join(name))?, told(&other.join(name))?);
         ensure!(here == there, "{name:?}: {here:?} and {there:?}");
     }
-    // It is given back on request, and not taken after the six seconds of its lease.
-    ensure!(slowest < Duration::from_secs(3), "it took {slowest:?} to get the directory");
+    // The delegation must be returned on recall, well before its six-second lease expires.
+    ensure!(slowest < Duration::from_secs(3), "the delegation recall took {slowest:?}");
     [&one, &other]
         .into_iter()
         .cycle()
@@ -98,8 +101,8 @@ fn made_alone(here: &Path, there: &Path) -> Result<()> {
     Ok(fs::remove_dir(&other)?)
 }
 
-/// Nobody sees an attribute as it was before it was changed, or before anybody has seen it changed, also while
-/// metaservers die.
+/// No mount returns a stale attribute once a change has completed or has been observed, even while
+/// metaservers are killed.
 fn attributes(
     here: &Path,
     there: &Path,
@@ -108,20 +111,21 @@ fn attributes(
     const CHANGES: u32 = 300;
     const LOOKS: u32 = 1000;
     let (shown, has_failed) = (AtomicU32::new(0), AtomicBool::new(false));
-    // Changes go on until each has looked often enough, however slow it is.
+    // Changes continue until every reader has made enough `stat` calls, however slow it is.
     let watch = &|at: &Path| -> Result<()> {
         let (path, mut looks, mut owner) = (at.join("owned"), 0, 0);
         while (looks < LOOKS || owner < CHANGES) && !has_failed.load(Ordering::SeqCst) {
             let before = shown.load(Ordering::SeqCst);
             owner = fs::metadata(&path)?.uid();
-            ensure!(owner >= before, "it belongs to {owner}, and did to {before}");
+            ensure!(owner >= before, "stale owner {owner} after {before} was seen");
             shown.fetch_max(owner, Ordering::SeqCst);
             looks += 1;
         }
         Ok(())
     };
     let file = File::create(here.join("owned"))?;
-    // Not its size: Linux shows the old one in the same mount until whoever sets it goes on.
+    // Changes the owner, not the size: Linux reports the old size in the same mount until the
+    // truncating call resumes.
     let change = |owner: u32| -> Result<()> {
         if owner < CHANGES && owner % 100 == 50 {
             kill_metaserver(owner / 100)?;
@@ -142,12 +146,13 @@ fn attributes(
     Ok(())
 }
 
-/// Access control lists say the same in both mounts, and what is made in a directory has its default one.
+/// Both mounts enforce the same ACLs, and new files inherit their directory's default ACL.
 fn permitted(here: &Path, there: &Path) -> Result<()> {
     let [secret, team, made] = ["secret", "team", "team/made"].map(|name| here.join(name));
     let may_read = |user: u32| -> Result<[bool; 2]> {
         let ids = [format!("--reuid={user}"), format!("--regid={user}")];
-        // Only root gets to a pod's mount from outside.
+        // Changes directory before dropping privileges: only root can reach a pod's mount from the
+        // host.
         let read = |at: &Path| {
             let cat = ["--clear-groups", "cat", "secret"];
             Command::new("setpriv").current_dir(at).args(&ids).args(cat).output()
@@ -158,14 +163,14 @@ fn permitted(here: &Path, there: &Path) -> Result<()> {
     fs::set_permissions(&secret, Permissions::from_mode(0o600))?;
     run("setfacl", &["-m", "u:4001:r", &secret.to_string_lossy()])?;
     ensure!(may_read(4001)? == [true; 2] && may_read(4002)? == [false; 2]);
-    // What a mode says of the group is the list's mask.
+    // The group bits of the mode are the ACL mask.
     fs::set_permissions(there.join("secret"), Permissions::from_mode(0o600))?;
     ensure!(may_read(4001)? == [false; 2]);
 
     fs::create_dir(&team)?;
     let default = "u::rwx,u:4001:rw,g::rx,m::rwx,o::r";
     run("setfacl", &["-d", "-m", default, &team.to_string_lossy()])?;
-    // The umask does not count then.
+    // A default ACL overrides the umask.
     run("sh", &["-c", "umask 077; : > \"$0\"", &made.to_string_lossy()])?;
     for at in [here, there] {
         let path = at.join("team/made");
@@ -176,7 +181,7 @@ fn permitted(here: &Path, there: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Whoever opens a file after it was closed sees what was written, and when.
+/// Close-to-open consistency of data and timestamps.
 fn contents(here: &Path, there: &Path) -> Result<()> {
     let mut file = File::create(here.join("when"))?;
     file.write_all(b"then")?;
@@ -189,7 +194,7 @@ fn contents(here: &Path, there: &Path) -> Result<()> {
             [&shown, &found].map(|m| (m.mtime(), m.mtime_nsec(), m.ctime(), m.ctime_nsec()));
         ensure!(times[0] == times[1], "changed by closing: {times:?}");
     }
-    // Longer than a block, and not a multiple of anything.
+    // Longer than a block, and unaligned.
     let long: Vec<u8> = (0..9_000_001u32).map(|n| (n / 7) as u8).collect();
     fs::create_dir_all(here.join("a/b"))?;
     fs::write(here.join("a/b/long"), &long)?;
@@ -202,8 +207,8 @@ fn contents(here: &Path, there: &Path) -> Result<()> {
     let mut expected = long[..5_000_000].to_vec();
     expected[BLOCK as usize - 4..][..24].copy_from_slice(b"over the edge of a block");
     ensure!(fs::read(there.join("a/renamed"))? == expected);
-    ensure!(fs::remove_dir(there.join("a")).is_err(), "it is not empty");
-    // More rows of a table than 4 MiB of a file may have pieces, if each cuts one in two.
+    ensure!(fs::remove_dir(there.join("a")).is_err(), "removed a non-empty directory");
+    // Each write splits an extent, which yields more extents than a 4 MiB range of a file may have.
     let table = File::create(here.join("table"))?;
     table.write_all_at(&vec![0; BLOCK as usize], 0)?;
     table.sync_all()?;
@@ -217,7 +222,7 @@ fn contents(here: &Path, there: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Nothing that is appended at the same time is lost or torn.
+/// Concurrent appends are neither lost nor torn.
 fn appended(here: &Path, there: &Path) -> Result<()> {
     const LINES: usize = 200;
     const LONG_LINES: usize = 4;
@@ -249,10 +254,10 @@ fn appended(here: &Path, there: &Path) -> Result<()> {
     Ok(())
 }
 
-/// One mount waits for the lock of another.
+/// A blocking `flock` waits for a lock held through the other mount.
 fn waited(here: &Path, there: &Path) -> Result<()> {
     let open = |at: &Path| File::create(at.join("waited"));
-    // Each would wait for the other if it kept what it has.
+    // The two upgrades would deadlock if they kept their shared locks.
     let shared =
         [lock(open(here)?, FlockArg::LockShared)?, lock(open(there)?, FlockArg::LockShared)?];
     thread::scope(|scope| {
@@ -261,7 +266,7 @@ fn waited(here: &Path, there: &Path) -> Result<()> {
         waiting.into_iter().try_for_each(|waiting| waiting.join().expect("no panic"))
     })?;
     let held = lock(open(here)?, FlockArg::LockExclusive)?;
-    ensure!(lock(open(there)?, FlockArg::LockExclusiveNonblock).is_err(), "it is taken");
+    ensure!(lock(open(there)?, FlockArg::LockExclusiveNonblock).is_err(), "lock granted twice");
     thread::scope(|scope| {
         let waiting = scope.spawn(|| lock(open(there)?, FlockArg::LockExclusive).map(drop));
         thread::sleep(Duration::from_millis(200));
@@ -271,7 +276,8 @@ fn waited(here: &Path, there: &Path) -> Result<()> {
     })
 }
 
-/// Whoever reads under a lock sees what was written under it before, also in a file that was open already.
+/// A read under a lock sees all earlier writes under that lock, even through a descriptor that was
+/// already open.
 fn counted(here: &Path, there: &Path) -> Result<()> {
     const TIMES: u32 = 50;
     fs::write(here.join("count"), "0")?;
@@ -322,7 +328,7 @@ fn holes(here: &Path, there: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A file that is open can still be used when its last name is gone.
+/// An open file stays usable after its last name is unlinked.
 fn removed(here: &Path, there: &Path) -> Result<()> {
     fs::write(here.join("removed"), "still here")?;
     let mut file = File::open(here.join("removed"))?;
@@ -334,7 +340,7 @@ fn removed(here: &Path, there: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A file that begins without a name appears as a whole once it gets one.
+/// An `O_TMPFILE` file has its complete contents as soon as it is linked.
 fn unnamed(here: &Path, there: &Path) -> Result<()> {
     let mut options = OpenOptions::new();
     let mut file = options.write(true).custom_flags(libc::O_TMPFILE).open(here)?;

@@ -12,13 +12,13 @@ use crate::playground::{Frozen, Playground};
 
 /// Creates after which the metaserver has delegated their directory to the mount.
 const UNTIL_DELEGATED: usize = 20;
-/// On a busy machine the lease can run out before the last create.
+/// Retries are needed because, on a busy machine, the lease can expire before the last create.
 const ATTEMPTS: usize = 8;
 
 /// A directory whose file `last` exists only in the mount's spool. The mount sends one batch at a
 /// time, and the batch before `last` waits for the stopped metaservers.
 pub struct Uncommitted {
-    /// Of the directory, in the mount's root.
+    /// The directory's name in the root of the mount.
     pub name: String,
     pub last: File,
     /// Dropping them resumes the metaservers.
@@ -26,7 +26,7 @@ pub struct Uncommitted {
 }
 
 impl Uncommitted {
-    /// In the directory, `last` included.
+    /// Number of files in the directory, including `last`.
     pub const FILES: usize = UNTIL_DELEGATED + BATCH_MUTATIONS_MAX + 1;
 
     pub fn create(playground: &Playground, mount: &Path) -> Result<Self> {

@@ -1,4 +1,4 @@
-//! Waiting for a condition, with what was last seen in the error.
+//! Polling with a timeout. The error reports the last observed state.
 
 use std::process::{Child, ExitStatus};
 use std::time::{Duration, Instant};
@@ -8,8 +8,8 @@ use anyhow::{Result, bail};
 const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Polls `check` until it gives a value. `check` returns `Err(what it saw)` while there is none;
-/// the last such sight ends up in the error.
+/// Polls `check` until it returns `Ok`. Its `Err` describes the observed state, and the last one is
+/// included in the timeout error.
 pub fn until<T>(
     what: &str,
     timeout: Duration,
@@ -25,7 +25,7 @@ pub fn until<T>(
         if started.elapsed() > timeout {
             bail!("waited {timeout:?} for {what}; last seen: {seen}");
         }
-        // Checks that start kubectl are expensive: they must not starve what they wait for.
+        // Backs off after expensive checks, such as kubectl calls, so as not to starve the cluster.
         std::thread::sleep((checking.elapsed() * 3).clamp(PAUSE_MIN, PAUSE_MAX));
     }
 }

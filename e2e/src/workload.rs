@@ -1,4 +1,4 @@
-//! Claims and pods as the tests need them.
+//! PersistentVolumeClaims and workload pods for tests.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::{engine, kubectl, wait};
 
 /// Image with fio and file-system tools, loaded into every node by `cargo xtask`.
 const IMAGE: &str = "localhost/curve-test:dev";
-/// Pulling nothing and formatting a small volume: half a minute under load, and some.
+/// Generous: without an image pull, formatting and starting take half a minute under load.
 const POD_START: Duration = Duration::from_secs(180);
 
 /// A claim of the example's storage class.
@@ -41,13 +41,13 @@ pub fn pod(namespace: &str, name: &str, claim: &str, mode: &str, node: Option<&s
     pod_with(namespace, name, claim, mode, &place)
 }
 
-/// One with the claim at /data that runs as `user`, and has `group` as its `fsGroup`.
+/// Creates a pod that mounts the claim at /data and runs as `user` with `group` as `fsGroup`.
 pub fn pod_of_user(namespace: &str, name: &str, claim: &str, user: u32, group: u32) -> Result<()> {
     let context = format!("  securityContext: {{runAsUser: {user}, fsGroup: {group}}}\n");
     pod_with(namespace, name, claim, "Filesystem", &context)
 }
 
-/// `more` are lines of its spec.
+/// `more` is extra YAML for the pod's spec.
 fn pod_with(namespace: &str, name: &str, claim: &str, mode: &str, more: &str) -> Result<()> {
     let volume = if mode == "Block" {
         "volumeDevices: [{name: data, devicePath: /dev/data}]"
@@ -90,7 +90,7 @@ pub fn wait_running(namespace: &str, name: &str) -> Result<()> {
     })
 }
 
-/// Claim and pod at once; returns when the pod runs.
+/// Creates a claim and a pod, and waits until the pod runs.
 pub fn start(namespace: &str, name: &str, mode: &str, size: &str) -> Result<()> {
     claim(namespace, name, mode, size)?;
     pod(namespace, name, name, mode, None)?;
@@ -103,7 +103,8 @@ pub fn delete_pod(namespace: &str, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// Bytes that a pod's volume has in all, used and available, as kubelet last heard from the driver.
+/// Capacity, used and available bytes of a pod's volume, as the driver last reported them to
+/// kubelet.
 pub fn volume_stats(namespace: &str, pod: &str) -> Result<[u64; 3]> {
     let path = format!("/api/v1/nodes/{}/proxy/stats/summary", engine::node_of(namespace, pod)?);
     let summary: Value = serde_json::from_str(&kubectl::run(&["get", "--raw", &path])?)?;
@@ -118,21 +119,20 @@ pub fn volume_stats(namespace: &str, pod: &str) -> Result<[u64; 3]> {
     Ok([bytes("capacityBytes")?, bytes("usedBytes")?, bytes("availableBytes")?])
 }
 
-/// Sum of the first `mib` MiB of a file or device of the pod, read from the volume and not from the
-/// node's page cache.
+/// MD5 of the first `mib` MiB of a file or device in the pod. Bypasses the node's page cache.
 pub fn sum_of(namespace: &str, pod: &str, path: &str, mib: u32) -> Result<String> {
     let read = format!("dd if={path} bs=1M count={mib} iflag=direct 2>/dev/null | md5sum");
     kubectl::exec(namespace, pod, &read)
 }
 
-/// Writes `mib` random MiB to a file of the pod, synced, and returns their sum as `sum_of` does.
+/// Writes and syncs `mib` MiB of random data to a file in the pod, and returns its [`sum_of`].
 pub fn write_random(namespace: &str, pod: &str, path: &str, mib: u32) -> Result<String> {
     let write = format!("dd if=/dev/urandom of={path} bs=1M count={mib} conv=fsync 2>/dev/null");
     kubectl::exec(namespace, pod, &write)?;
     sum_of(namespace, pod, path, mib)
 }
 
-/// Starts fio with verification in the pod's background; `finish_fio` gets its verdict.
+/// Starts fio with verification in the background of the pod. [`finish_fio`] collects the result.
 pub fn start_fio(namespace: &str, pod: &str, target: &str, seconds: u32) -> Result<()> {
     let job = format!(
         "nohup fio --name=verify {target} --size=128M --rw=randwrite --bs=4k --iodepth=16 \
@@ -144,13 +144,13 @@ pub fn start_fio(namespace: &str, pod: &str, target: &str, seconds: u32) -> Resu
     Ok(())
 }
 
-/// Whether fio has not ended yet.
+/// Whether fio is still running.
 pub fn fio_runs(namespace: &str, pod: &str) -> Result<bool> {
     let look = "test -e /tmp/fio.status && echo ended || echo runs";
     Ok(kubectl::exec(namespace, pod, look)?.trim() == "runs")
 }
 
-/// Waits for fio's end and fails unless it was clean.
+/// Waits for fio to exit, and fails if it reported an error.
 pub fn finish_fio(namespace: &str, pod: &str, timeout: Duration) -> Result<()> {
     let status = wait::until(&format!("fio in {pod}"), timeout, || {
         kubectl::exec(namespace, pod, "cat /tmp/fio.status 2>/dev/null || tail -c 300 /tmp/fio.log")

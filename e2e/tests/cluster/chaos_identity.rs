@@ -1,5 +1,5 @@
-//! A device or MDS directory that was wiped comes back under a new identity, catches up, and only
-//! then counts; nothing is lost.
+//! A wiped device or MDS directory rejoins with a new identity and counts as a member only after it
+//! has caught up. No data is lost.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -49,7 +49,7 @@ fn device_id(name: &str) -> Result<String> {
 
 #[test]
 #[ignore = "long: a playground test replaces a device too"]
-fn a_wiped_device_comes_back_as_another_and_nothing_is_lost() -> Result<()> {
+fn a_wiped_device_rejoins_with_a_new_id_without_data_loss() -> Result<()> {
     engine::wait_healthy(RECOVERED)?;
     let namespace = Namespace::create("chaos-wipe")?;
     let ns = &namespace.0;
@@ -68,7 +68,7 @@ fn a_wiped_device_comes_back_as_another_and_nothing_is_lost() -> Result<()> {
 }
 
 #[test]
-fn an_mds_with_an_empty_directory_rejoins_as_another() -> Result<()> {
+fn a_wiped_mds_rejoins_with_a_new_id() -> Result<()> {
     let before = engine::wait_healthy(RECOVERED)?;
     let id_of = |status: &serde_json::Value| {
         let mds = status["mds"].as_array()?;

@@ -1,4 +1,4 @@
-//! IO goes on, and stays right, while chunkservers and agents end under it.
+//! IO continues without corruption while chunkservers and agents are killed or replaced.
 
 use std::time::{Duration, Instant};
 
@@ -22,14 +22,15 @@ fn pods_verify_their_writes_while_leaders_are_killed_and_agents_replaced() -> Re
     let killed = Instant::now();
     engine::kill_chunkserver(&first)?;
     engine::wait_heard_since(&first, killed, RECOVERED)?;
-    // One second after the first is back: the other replicas must not depend on it being warm.
+    // Kills again one second after the restart: the other replicas must not need the restarted one
+    // to be warm.
     std::thread::sleep(Duration::from_secs(1));
     let second = engine::busiest_leader()?;
     engine::kill_chunkserver(&second)?;
     for pod in ["ext4", "raw"] {
         ensure!(workload::fio_runs(ns, pod)?, "fio in {pod} ended before the second kill");
     }
-    // As an upgrade does. What they serve waits for their successors.
+    // Replaces the agents as an upgrade does. IO blocks until the new agents take over.
     let agents = "app.kubernetes.io/component=agent";
     kubectl::run(&["delete", "pod", "-n", "curve-system", "-l", agents])?;
 

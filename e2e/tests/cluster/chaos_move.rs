@@ -1,4 +1,4 @@
-//! A pod that moves to another node takes its data along, and what stayed behind is fenced.
+//! A pod that moves to another node keeps its data, and the old attachment is fenced.
 
 use std::process::Command;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use xtask::cluster::Cluster;
 
 const DETACHED: Duration = Duration::from_secs(180);
 
-/// Brings a node back whatever the test did, so that later tests find the cluster whole.
+/// Reconnects the node on drop, so that later tests find a healthy cluster even after a failure.
 struct Isolated<'a>(&'a Cluster, u8, String);
 
 impl Drop for Isolated<'_> {
@@ -19,7 +19,7 @@ impl Drop for Isolated<'_> {
     }
 }
 
-/// The loop devices of a claim's volume on any node: all share the kernel.
+/// The loop devices of a claim's volume on all nodes, which share one kernel.
 fn loop_devices(namespace: &str, claim: &str) -> Result<Vec<String>> {
     let volume = kubectl::field(namespace, &format!("pvc/{claim}"), "{.spec.volumeName}")?;
     let handle = kubectl::run(&["get", "pv", &volume, "-o", "jsonpath={.spec.csi.volumeHandle}"])?;
@@ -28,7 +28,7 @@ fn loop_devices(namespace: &str, claim: &str) -> Result<Vec<String>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/sys/block").context("list /sys/block")? {
         let entry = entry?;
-        // One without a file has no such attribute.
+        // An unbound loop device has no such attribute.
         let file = std::fs::read_to_string(entry.path().join("loop/backing_file"));
         if file.is_ok_and(|file| file.trim_end().ends_with(id)) {
             found.push(format!("/dev/{}", entry.file_name().to_string_lossy()));
@@ -78,7 +78,7 @@ fn a_moved_pod_finds_its_data_and_the_old_attachment_is_refused() -> Result<()> 
     );
     let new_sum = write("new", "b")?;
 
-    // The node wakes up: what it still has open must change nothing and say so.
+    // After the node rejoins, a write to its stale device must fail and change nothing.
     cluster.connect_node(3, true)?;
     let devices = loop_devices(ns, "data")?;
     ensure!(devices.len() == 2 && devices.contains(device), "{device} is not in {devices:?}");

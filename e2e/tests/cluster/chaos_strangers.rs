@@ -1,4 +1,4 @@
-//! Every port of every pod refuses a stranger, and garbage disturbs nobody.
+//! Every port of every pod rejects unauthenticated clients, and malformed input does no harm.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -10,7 +10,8 @@ use curve_e2e::{engine, workload};
 use xtask::deploy::RELEASE_NAMESPACE;
 
 const RECOVERED: Duration = Duration::from_secs(240);
-/// What is known to listen. The ports come from the pods: this proves that the test looked there.
+/// Ports that must be among those probed. The test discovers ports from the pod specs, and this
+/// list guards against missing some.
 const KNOWN: [(&str, u16); 9] = [
     ("mds", 7100),
     ("mds", 7101),
@@ -23,12 +24,13 @@ const KNOWN: [(&str, u16); 9] = [
     ("csi-node", 7509),
 ];
 
-/// What a stranger might send, as printf has it.
+/// Malformed requests, in printf syntax.
 const GARBAGE: [&str; 2] =
     ["GET /metrics HTTP/1.1\\r\\nHost: x\\r\\n\\r\\n", "CRV1\\001\\000\\001\\002"];
 
-/// Sends garbage to each of these ports at once. Prints a line for each: the port, whether it was open
-/// at all, and what came back as hexadecimal. That the other side hangs up in mid-write is no failure.
+/// A script that sends malformed requests to all `ports` concurrently. It prints one line per
+/// request: the port, `open` or `closed`, and the response in hex. The server may close the
+/// connection during the write.
 fn probe(ip: &IpAddr, ports: &BTreeSet<u16>) -> String {
     let ports: Vec<String> = ports.iter().map(u16::to_string).collect();
     format!(
@@ -48,7 +50,7 @@ fn probe(ip: &IpAddr, ports: &BTreeSet<u16>) -> String {
 }
 
 #[test]
-fn strangers_are_refused_on_every_port_of_every_pod() -> Result<()> {
+fn every_port_of_every_pod_rejects_unauthenticated_clients() -> Result<()> {
     engine::wait_settled(RECOVERED)?;
     let namespace = Namespace::create("chaos-strangers")?;
     let ns = &namespace.0;
@@ -59,7 +61,7 @@ fn strangers_are_refused_on_every_port_of_every_pod() -> Result<()> {
         let serves = |pod: &Pod| pod.ready && pod.component == component && pod.declares(port);
         ensure!(pods.iter().any(serves), "no ready {component} declares port {port}: {pods:?}");
     }
-    // On every pod, since one may listen where only another says so.
+    // Probes all ports on every pod: a pod may listen on a port that only another pod declares.
     let addressed = pods.iter().filter(|pod| pod.ip.is_some());
     let ports: BTreeSet<u16> = addressed.flat_map(|pod| pod.ports.values()).copied().collect();
     for pod in &pods {
@@ -75,7 +77,7 @@ fn strangers_are_refused_on_every_port_of_every_pod() -> Result<()> {
                 continue;
             }
             let bytes = words.next().unwrap_or_default();
-            // A TLS alert (0x15) or nothing; "HTTP" would be an answer.
+            // Only a TLS alert (0x15) or an empty response is acceptable.
             ensure!(
                 bytes.is_empty() || bytes.starts_with("15"),
                 "{name} answered a stranger on port {port} with {bytes}"

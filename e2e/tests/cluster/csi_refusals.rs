@@ -1,4 +1,4 @@
-//! What cannot be provisioned says why, where the user looks: in the claim's events.
+//! Provisioning failures are explained in the claim's events.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use curve_e2e::{engine, kubectl, kubectl::Namespace};
 const READY: Duration = Duration::from_secs(120);
 const REFUSED: Duration = Duration::from_secs(90);
 
-/// A claim with a storage class of its own, both gone with the value.
+/// A claim with its own storage class. Both are deleted on drop.
 struct Refused {
     namespace: Namespace,
     class: String,
@@ -38,7 +38,7 @@ spec:
         Ok(Self { namespace, class })
     }
 
-    /// Waits for an event of the claim that holds all of `words`.
+    /// Waits for an event of the claim that contains all of `words`.
     fn wait_event(&self, words: &[&str]) -> Result<()> {
         kubectl::wait_event(&self.namespace.0, "data", words, REFUSED)
     }

@@ -8,7 +8,7 @@ use curve_e2e::{engine, kubectl, kubectl::Namespace, wait, workload};
 use serde_json::Value;
 
 const READY: Duration = Duration::from_secs(120);
-/// Controller, sidecar and their back-offs.
+/// Allows for the retry back-off of the snapshot controller and the sidecar.
 const TAKEN: Duration = Duration::from_secs(120);
 const DELETED: Duration = Duration::from_secs(180);
 const CLASS: &str = "curve-block";
@@ -70,7 +70,7 @@ fn delete(namespace: &str, objects: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Whether none of the words is found in what kubectl lists of a kind that has no namespace.
+/// Waits until no object of the cluster-scoped `kind` mentions any of `words`.
 fn wait_gone(kind: &str, words: &[String]) -> Result<()> {
     wait::until(&format!("no {kind} of {words:?}"), DELETED, || {
         let all = kubectl::run(&["get", kind, "-o", "json"]).map_err(|error| error.to_string())?;
@@ -81,7 +81,7 @@ fn wait_gone(kind: &str, words: &[String]) -> Result<()> {
     })
 }
 
-/// What the engine itself still has.
+/// Waits until `curve volume list` shows none of `volumes`.
 fn wait_gone_from_the_engine(volumes: &[String]) -> Result<()> {
     wait::until("the engine's volumes to be gone", DELETED, || {
         let pod = format!("{}-mds-0", engine::CLUSTER);
@@ -107,7 +107,7 @@ fn a_snapshot_keeps_the_old_data_and_a_clone_has_the_new_and_deletion_leaves_not
     let new = workload::write_random(ns, "origin", FILE, MIB)?;
     ensure!(old != new, "two random files are the same");
 
-    // Both on the node of their origin: three file systems with one UUID side by side.
+    // Both run on the source's node, which then mounts three file systems with the same UUID.
     claim_from(ns, "restored", "VolumeSnapshot/taken", "Filesystem", "512Mi")?;
     claim_from(ns, "cloned", "PersistentVolumeClaim/origin", "Filesystem", "256Mi")?;
     for name in ["restored", "cloned"] {
@@ -121,7 +121,7 @@ fn a_snapshot_keeps_the_old_data_and_a_clone_has_the_new_and_deletion_leaves_not
     let size: u64 = size.trim().parse().context("df's number")?;
     ensure!(size > 400 << 20, "the restored file system has {size} bytes of 512 MiB");
 
-    // What is written to either stays there.
+    // Writes to the copies do not affect the source.
     workload::write_random(ns, "restored", FILE, MIB)?;
     workload::write_random(ns, "cloned", FILE, MIB)?;
     ensure!(workload::sum_of(ns, "origin", FILE, MIB)? == new, "the origin has changed");
@@ -132,7 +132,7 @@ fn a_snapshot_keeps_the_old_data_and_a_clone_has_the_new_and_deletion_leaves_not
     for name in claims {
         workload::delete_pod(ns, name)?;
     }
-    // The origin goes first: neither the snapshot nor the clone needs it.
+    // Deletes the source first: neither the snapshot nor the clone depends on it.
     delete(ns, &["pvc", "origin"])?;
     wait_gone("pv", &volumes[..1])?;
     claim_from(ns, "again", "VolumeSnapshot/taken", "Filesystem", "256Mi")?;

@@ -1,4 +1,4 @@
-//! Claims on the local cluster: every form of volume, growing, moving, and the plugin's restart.
+//! Block volume claims: volume modes, expansion, moving between nodes, and node plugin restarts.
 
 use std::time::Duration;
 
@@ -7,14 +7,14 @@ use curve_e2e::{engine, kubectl, kubectl::Namespace, wait, workload};
 use xtask::deploy::RELEASE_NAMESPACE;
 
 const READY: Duration = Duration::from_secs(120);
-/// external-resizer, kubelet's resize and their back-offs.
+/// Allows for the retry back-off of external-resizer and kubelet.
 const GROWN: Duration = Duration::from_secs(240);
 
-/// A storage class that lives as long as the value.
+/// A storage class that is deleted on drop.
 struct StorageClass(String);
 
 impl StorageClass {
-    /// Of the demo cluster, with one more parameter.
+    /// Creates a class for the `demo` cluster with one extra parameter.
     fn create(prefix: &str, key: &str, value: &str) -> Result<Self> {
         let name = format!("{prefix}-{}", std::process::id());
         let cluster = format!("{}/{}", engine::NAMESPACE, engine::CLUSTER);
@@ -90,7 +90,7 @@ fn a_pod_writes_and_reads_back_on_ext4_xfs_and_a_raw_device() -> Result<()> {
     Ok(())
 }
 
-/// The kernel grows a mounted ext4 only for a root that has it; the development machine's has not.
+/// Online ext4 resizing needs `CAP_SYS_RESOURCE`, which root lacks in many containers.
 fn has_cap_sys_resource() -> Result<bool> {
     const BIT: u32 = 24;
     let status = std::fs::read_to_string("/proc/self/status")?;
@@ -128,7 +128,7 @@ fn a_volume_grows_while_a_pod_uses_it() -> Result<()> {
     wait_size(ns, "raw", "blockdev --getsize64 /dev/data", 512 << 20)?;
     wait_size(ns, "xfs", df, 400 << 20)?;
     if !has_cap_sys_resource()? {
-        // The device has grown; the file system does when the next pod mounts it.
+        // The device has grown. The file system is resized at the next mount.
         workload::delete_pod(ns, "ext4")?;
         workload::pod(ns, "ext4", "ext4", "Filesystem", None)?;
         workload::wait_running(ns, "ext4")?;
@@ -166,7 +166,7 @@ fn a_restart_of_the_node_plugin_does_not_disturb_io() -> Result<()> {
     let killed = engine::kill_processes(RELEASE_NAMESPACE, "curve-csi", &["node"])?;
     ensure!(killed > 0, "no node plugin was running");
     workload::finish_fio(ns, "busy", READY)?;
-    // The plugin is back: volumes can be mounted, and the busy one unmounted.
+    // The restarted plugin can mount a new volume and unmount the existing one.
     workload::start(ns, "next", "Filesystem", "256Mi")?;
     workload::delete_pod(ns, "busy")
 }

@@ -1,4 +1,4 @@
-//! Which Secrets an account may read: its own connections, and nothing else.
+//! RBAC: each service account can read only its own connection Secrets.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use curve_e2e::{engine, kubectl};
 use xtask::deploy::RELEASE_NAMESPACE;
 
 const READY: Duration = Duration::from_secs(120);
-/// The release's, and the cluster's.
+/// Secrets of the Helm release and of the cluster.
 const SECRETS: [(&str, &str); 6] = [
     (RELEASE_NAMESPACE, "curve-system-ca"),
     (RELEASE_NAMESPACE, "curve-system-metrics-tls"),

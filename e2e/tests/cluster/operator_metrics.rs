@@ -1,5 +1,4 @@
-//! Every pod of Curve serves its metrics in Prometheus' text format to a certificate that may do
-//! nothing but read them.
+//! Every Curve pod serves Prometheus metrics to a client with a metrics-only certificate.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -15,28 +14,28 @@ use curve_e2e::{engine, wait};
 use curve_wire::pki::{Authority, Identity, Role};
 use xtask::deploy::RELEASE_NAMESPACE;
 
-/// Selects the pods of Curve that run.
+/// Selects the running Curve pods.
 const RUNNING: [&str; 4] =
     ["-l", "app.kubernetes.io/name=curve", "--field-selector", "status.phase=Running"];
 const RECOVERED: Duration = Duration::from_secs(120);
-/// A CSI driver counts what it was asked since it started, so it must have been asked.
+/// A CSI driver exports an RPC counter only after the first such call since it started.
 const ASKED: Duration = Duration::from_secs(60);
 const COMPONENTS: [&str; 6] =
     ["agent", "chunkserver", "csi-controller", "csi-node", "mds", "operator"];
-/// Only its node's agent can talk to it, over a Unix socket.
+/// The holder has no metrics port, only a Unix socket for its node's agent.
 const UNREACHABLE: &str = "holder";
 /// Three each of MDS, chunkservers, agents and CSI nodes; two operators and CSI controllers.
 const PORTS_MIN: usize = 3 * 4 + 2 * 2;
 
-/// What the process proves to be, and series that no other kind of process has: a metric, and
-/// words of its labels.
+/// The role in the pod's certificate, and a series unique to its component: a metric name and a
+/// label substring.
 fn expected(pod: &Pod) -> Result<(Role, &'static str, &'static str)> {
     Ok(match &*pod.component {
         "mds" => (Role::Mds, "curve_mds_leader", ""),
         "chunkserver" => (Role::Chunkserver, "curve_chunkserver_serving", ""),
         "agent" => (Role::Metrics, "curve_agent_attachments", ""),
         "operator" => (Role::Metrics, "curve_operator_leading", ""),
-        // The sidecars and kubelet each ask this when they start.
+        // The sidecars and kubelet call these methods at startup.
         "csi-controller" => {
             (Role::Metrics, "curve_csi_rpcs_total", "method=\"ControllerGetCapabilities\"")
         }
@@ -45,7 +44,7 @@ fn expected(pod: &Pod) -> Result<(Role, &'static str, &'static str)> {
     })
 }
 
-/// A scraper's identity, issued by the authority in that Secret as the operator does.
+/// Issues a scraper certificate from the CA in `secret`, as the operator does.
 fn issue(namespace: &str, secret: &str) -> Result<Identity> {
     let read = |key: &str| {
         let template = format!("go-template={{{{index .data \"{key}\" | base64decode}}}}");
@@ -100,7 +99,7 @@ fn every_pod_serves_its_metrics_to_certificates_of_its_own_authority() -> Result
         let tls = directory.path.join(namespace);
         let stranger = tls.join("stranger");
         own.save(&tls)?;
-        // It trusts whom it asks, so that only the other side can refuse.
+        // The client trusts the server's CA, so that only the server can reject the handshake.
         Identity { ca_pem: own.ca_pem.clone(), ..other.clone() }.save(&stranger)?;
         for pod in kubectl::pods(namespace, &RUNNING)? {
             if pod.ending || pod.component == UNREACHABLE {

@@ -1,5 +1,5 @@
-//! Specs that cannot be carried out, at a real API server: refused at once with the reason where
-//! the schema can tell, told in a condition and an event where only the operator can.
+//! Invalid specs on a real API server. The schema rejects what it can at admission; the operator
+//! reports the rest in a condition and an event.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ fn node_set(fields: &str) -> String {
 }
 
 #[test]
-fn impossible_values_are_refused_with_words_that_help() -> Result<()> {
+fn invalid_specs_are_rejected_with_helpful_messages() -> Result<()> {
     let namespace = Namespace::create("operator-refusals")?;
     let ns = &namespace.0;
     let device = "device: {hostPath: /var/lib/curve-e2e-refused, size: 1Gi}";
@@ -50,7 +50,7 @@ fn impossible_values_are_refused_with_words_that_help() -> Result<()> {
 }
 
 #[test]
-fn a_cluster_that_no_node_can_take_says_so() -> Result<()> {
+fn an_unschedulable_cluster_reports_not_enough_nodes() -> Result<()> {
     let namespace = Namespace::create("operator-places")?;
     let ns = &namespace.0;
     let spec = node_set(

@@ -1,4 +1,4 @@
-//! What an agent serves, while it is killed and replaced: a volume's device, and a mount of a file system.
+//! Block devices and file system mounts keep working while their agent is killed or replaced.
 
 use std::env;
 use std::fs::{self, File};
@@ -18,13 +18,13 @@ use curve_e2e::wait;
 use nix::sys::signal::Signal;
 
 const SERVING: Duration = Duration::from_secs(30);
-/// Of the load between two ends of an agent.
+/// Time under load between two agent restarts.
 const UNDER_LOAD: Duration = Duration::from_secs(1);
 const LOAD: Duration = Duration::from_secs(15);
-/// Fewer say nothing.
+/// Minimum number of restarts for a meaningful test.
 const ENDS_MIN: usize = 4;
 
-/// Ends agents again and again until the load has ended, and that has to succeed.
+/// Restarts the agent repeatedly until `load` exits, and checks that `load` succeeded.
 fn end_agents(
     node: &Node,
     mut load: Child,
@@ -33,10 +33,10 @@ fn end_agents(
 ) -> Result<(Process, Process)> {
     let mut ends = 0;
     while load.try_wait()?.is_none() {
-        // Killed, or asked to end as Kubernetes does.
+        // Alternates between a crash and a graceful shutdown.
         let signal = if ends % 2 == 0 { Signal::SIGKILL } else { Signal::SIGTERM };
         if ends == 1 {
-            // What the next holder has to keep, the agent gives it before it ends.
+            // The agent must hand its state to the new holder before it exits.
             holder.end(Signal::SIGKILL)?;
             holder = node.start_holder()?;
             thread::sleep(UNDER_LOAD);
@@ -52,7 +52,7 @@ fn end_agents(
     Ok((agent, holder))
 }
 
-/// Writes all there is and reads it back, several times.
+/// Starts fio, which repeatedly writes and verifies the first 4 MiB of the device.
 fn start_load(device: &str) -> Result<Child> {
     let args = [
         "--name=load",
@@ -73,7 +73,7 @@ fn start_load(device: &str) -> Result<Child> {
 }
 
 #[test]
-fn a_volume_goes_on_when_its_agent_is_killed_and_when_it_is_replaced() -> Result<()> {
+fn volume_io_survives_agent_crashes_and_restarts() -> Result<()> {
     let directory = Directory::create("agent")?;
     let playground = Playground::start_small(&directory)?;
     playground.curve(&["volume", "create", "data", "--size", "16Mi"])?;
@@ -83,7 +83,7 @@ fn a_volume_goes_on_when_its_agent_is_killed_and_when_it_is_replaced() -> Result
     let device = playground.curve(&["volume", "attach", "data", "--state-dir", &state])?;
     let (mut agent, mut holder) = end_agents(&node, start_load(device.trim())?, agent, holder)?;
 
-    // What is there is the volume still, and nothing of it stays.
+    // The device is unchanged, and detaching leaves no mounts behind.
     let listed = playground.curve(&["volume", "attach", "data", "--state-dir", &state])?;
     ensure!(listed == device, "{device} has become {listed}");
     playground.curve(&["volume", "detach", "data", "--state-dir", &state])?;
@@ -94,7 +94,7 @@ fn a_volume_goes_on_when_its_agent_is_killed_and_when_it_is_replaced() -> Result
     playground.stop()
 }
 
-/// Directories are made, and files made, renamed, linked and removed: each of that once.
+/// Runs mkdir, create, rename, link and unlink. Each must take effect exactly once.
 fn change_names(at: &Path, until: Instant) -> Result<()> {
     for number in 0.. {
         let directory = at.join(format!("directory {number}"));
@@ -114,7 +114,7 @@ fn change_names(at: &Path, until: Instant) -> Result<()> {
     Ok(())
 }
 
-/// Each file is there once it is made, and nobody else makes any in that directory.
+/// Creates files in a directory that no other mount uses, and checks that none is lost.
 fn make_files(at: &Path, until: Instant) -> Result<()> {
     let directory = at.join("many");
     fs::create_dir(&directory)?;
@@ -128,7 +128,7 @@ fn make_files(at: &Path, until: Instant) -> Result<()> {
     Ok(fs::remove_dir_all(&directory)?)
 }
 
-/// Lines go to a file's end that is never synced, each once.
+/// Appends lines without syncing, and checks that each appears exactly once.
 fn append_lines(at: &Path, until: Instant) -> Result<()> {
     let path = at.join("lines");
     let mut file = File::options().append(true).create_new(true).open(&path)?;
@@ -146,7 +146,7 @@ fn append_lines(at: &Path, until: Instant) -> Result<()> {
     Ok(())
 }
 
-/// A file without a name is written and read.
+/// Writes and reads an unlinked file.
 fn use_unnamed(at: &Path, until: Instant) -> Result<()> {
     const LEN: usize = 1 << 20;
     let path = at.join("unnamed");
@@ -160,7 +160,7 @@ fn use_unnamed(at: &Path, until: Instant) -> Result<()> {
         file.write_all_at(&expected[part.clone()][..10_000], part.start as u64)?;
         if number % 16 == 0 {
             file.read_exact_at(&mut found, 0)?;
-            ensure!(found == expected, "it has something else after {number} writes");
+            ensure!(found == expected, "wrong contents after {number} writes");
         }
         if Instant::now() > until {
             break;
@@ -170,7 +170,7 @@ fn use_unnamed(at: &Path, until: Instant) -> Result<()> {
 }
 
 #[test]
-#[ignore = "the load of another test, which has to start agents: who has files open there cannot"]
+#[ignore = "not a test: a load that runs apart from the process that spawns agents"]
 fn use_files() -> Result<()> {
     let at = &PathBuf::from(env::var_os("CURVE_TEST_MOUNT").context("CURVE_TEST_MOUNT")?);
     let until = Instant::now() + LOAD;
@@ -182,14 +182,14 @@ fn use_files() -> Result<()> {
 }
 
 #[test]
-fn files_go_on_when_their_agent_is_killed_and_when_it_is_replaced() -> Result<()> {
+fn file_io_survives_agent_crashes_and_restarts() -> Result<()> {
     let directory = Directory::create("agent-files")?;
     let playground = Playground::start_with_files(&directory)?;
     playground.curve(&["fs", "create", "shared"])?;
     playground.curve(&["volume", "create", "data", "--size", "16Mi"])?;
     let node = Node::create(&directory)?;
     let (holder, agent) = (node.start_holder()?, node.start_agent()?);
-    // This tells the agent where the cluster is.
+    // Attaching a volume gives the agent the cluster's connection.
     let state = node.at("");
     playground.curve(&["volume", "attach", "data", "--state-dir", &state])?;
 
@@ -202,14 +202,14 @@ fn files_go_on_when_their_agent_is_killed_and_when_it_is_replaced() -> Result<()
     let (mut agent, mut holder) = end_agents(&node, load, agent, holder)?;
 
     playground.curve(&["fs", "check", "shared"])?;
-    // Only what has a name is left, and nothing on this machine.
+    // Only `lines` was not removed by the load.
     let left: Vec<_> = fs::read_dir(&mounted)?.collect::<Result<_, _>>()?;
     ensure!(left.len() == 1 && left[0].file_name() == "lines", "{left:?}");
 
     let Uncommitted { name: names, last, metaservers } =
         Uncommitted::create(&playground, &mounted)?;
     drop(last);
-    let refused = node.unmount("test").err().context("unmounted before its last name was known")?;
+    let refused = node.unmount("test").err().context("unmounted with an uncommitted create")?;
     ensure!(format!("{refused:#}").contains("cluster is unavailable"), "{refused:#}");
     drop(metaservers);
     node.unmount("test")?;
@@ -237,10 +237,10 @@ ctypes.memmove(at, b'mapped', 6)
 ";
     let path = node.mount("second")?.join("mapped");
     fs::write(&path, "before")?;
-    // The pool stalls the upload, and the metaservers still answer.
+    // Stopping the chunkservers stalls the upload, while the metaservers still respond.
     let freeze = |number| playground.freeze_child(&format!("chunkserver-{number}"));
     let mut writer = Command::new("python3");
-    // Into the page cache, while the pool still answers.
+    // Fills the page cache before the chunkservers stop.
     ensure!(fs::read(&path)? == b"before");
     let chunkservers = (0..3).map(freeze).collect::<Result<Vec<_>>>()?;
     ensure!(writer.args(["-c", WRITE_AFTER_CLOSE]).arg(&path).status()?.success());
@@ -254,7 +254,7 @@ ctypes.memmove(at, b'mapped', 6)
 }
 
 #[test]
-fn each_agent_keeps_what_is_read_from_a_bucket_on_its_disk() -> Result<()> {
+fn each_agent_caches_bucket_reads_on_disk() -> Result<()> {
     const LEN: u64 = 3 << 20;
     let directory = Directory::create("agent-cache")?;
     let playground = Playground::start_with_bucket(&directory)?;
@@ -268,7 +268,7 @@ fn each_agent_keeps_what_is_read_from_a_bucket_on_its_disk() -> Result<()> {
     for files in 1..=2 {
         let path = format!("{}/{files}", mounted.display());
         fs::write(&path, vec![7; LEN as usize])?;
-        // Again and again: the agent opens its cache in the background.
+        // Retries, because the agent opens its cache in the background.
         wait::until("the cache to have the file", SERVING, || {
             let cached = || -> Result<u64> {
                 run("dd", &[&format!("if={path}"), "of=/dev/null", "bs=1M", "iflag=direct"])?;

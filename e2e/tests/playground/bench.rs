@@ -1,4 +1,4 @@
-//! The benchmark's own promises, on the smallest volume and time that still measure something.
+//! Smoke tests of the benchmarks, with minimal sizes and durations.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -47,9 +47,9 @@ fn the_benchmark_measures_volume_and_disk_and_removes_only_what_it_made() -> Res
     Ok(())
 }
 
-/// By its command, which starts itself again for each process that it has at work.
+/// Runs the xtask binary, because the benchmark re-executes itself for its worker processes.
 #[test]
-fn file_systems_are_measured_beside_the_local_one() -> Result<()> {
+fn the_fs_benchmark_measures_curve_and_the_local_baseline() -> Result<()> {
     let directory = Directory::create("bench-fs")?;
     let report = directory.path.join("report.json");
     let mut bench = Command::new(binaries()?.join("xtask"));
@@ -72,7 +72,7 @@ fn file_systems_are_measured_beside_the_local_one() -> Result<()> {
 }
 
 #[test]
-fn the_benchmark_refuses_memory() -> Result<()> {
+fn the_benchmark_refuses_tmpfs() -> Result<()> {
     let error = block::run(options("/dev/shm".into(), None)?).expect_err("tmpfs");
     ensure!(error.to_string().contains("lies on tmpfs"), "{error:#}");
     Ok(())

@@ -1,4 +1,4 @@
-//! A file system whose blocks are objects of an S3 server that is not always there, and not always right.
+//! A file system backed by an S3 bucket, with server outages and corrupt objects.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -25,9 +25,10 @@ use serde_json::Value;
 const NAME: &str = "archive";
 const ADDRESS: &str = "127.0.0.1:19000";
 const NEW_KEYS: [&str; 2] = ["curve", "second secret"];
-/// Of a deleted file system's objects.
+/// Timeout for the removal of a deleted file system's objects.
 const DELETED: Duration = Duration::from_secs(30);
-/// A removed file stays for two minutes and its blocks for five more; metaservers look every half minute.
+/// Garbage collection keeps an unlinked file for two minutes and its blocks for five more.
+/// Metaservers scan every 30 seconds.
 const COLLECTED: Duration = Duration::from_secs(11 * 60);
 
 #[test]
@@ -44,29 +45,29 @@ fn files_in_a_bucket_are_as_safe_as_in_a_pool() -> Result<()> {
     let shown = playground.curve(&["fs", "list", "-o", "json"])?;
     ensure!(shown.contains("\"prefix\": \"a/b\"") && !shown.contains("secret"), "{shown}");
 
-    // Over another mount, which has to be there afterwards.
+    // Mounts on top of another mount, which must survive the unmount.
     let at = directory.path.join("one");
     fs::create_dir(&at)?;
     mount(Some("beneath"), &at, Some("tmpfs"), MsFlags::empty(), None::<&str>)?;
     let mut one = Mount::new(&playground, NAME, at)?;
     let other = Mount::new(&playground, NAME, directory.path.join("other"))?;
-    // Longer than a block, and not a multiple of anything.
+    // Longer than a block, and unaligned.
     let long: Vec<u8> = (0..9_000_001u32).map(|n| (n / 7) as u8).collect();
     fs::write(one.at.join("long"), &long)?;
     ensure!(fs::read(other.at.join("long"))? == long);
 
     let copied = copy_without_objects(&server, &one.at)?;
     only_what_is_left_over_is_deleted(&playground, &server, &one.at)?;
-    ensure!(fs::read(other.at.join("copy"))? == copied, "it needs the objects of its original");
+    ensure!(fs::read(other.at.join("copy"))? == copied, "the copy lost its shared objects");
     ["original", "copy"].into_iter().try_for_each(|name| fs::remove_file(one.at.join(name)))?;
     files_on_this_machines_disk_need_no_server(&playground, &directory, server, &long)?;
 
-    // What is written while the server is away waits for it. By another process: whatever this one
-    // starts would close the file, and wait, too.
+    // A write blocks while the server is down. It runs in a separate process: any child of this one
+    // would close the inherited descriptor, and block in the flush too.
     let waits = one.at.join("waits");
     let mut copy = Command::new("cp").arg(binary()?).arg(&waits).spawn()?;
     thread::sleep(Duration::from_secs(2));
-    ensure!(copy.try_wait()?.is_none(), "nothing has it");
+    ensure!(copy.try_wait()?.is_none(), "the write completed while the S3 server was down");
     let server = S3Server::start(&directory.path, ADDRESS, NEW_KEYS)?;
     playground.curve_with(&env(NEW_KEYS), &["fs", "set-keys", NAME])?;
     ensure!(copy.wait()?.success());
@@ -78,7 +79,7 @@ fn files_in_a_bucket_are_as_safe_as_in_a_pool() -> Result<()> {
         file.read_exact_at(&mut byte, 3)?;
         file.write_all_at(&[byte[0] ^ 1], 3)?;
     }
-    // The kernel has kept the right bytes.
+    // Evicts the intact data from the page cache.
     posix_fadvise(
         File::open(other.at.join("long"))?,
         0,
@@ -86,16 +87,16 @@ fn files_in_a_bucket_are_as_safe_as_in_a_pool() -> Result<()> {
         PosixFadviseAdvice::POSIX_FADV_DONTNEED,
     )?;
     let damaged = fs::read(other.at.join("long"));
-    ensure!(damaged.is_err(), "flipped bits are not data");
+    ensure!(damaged.is_err(), "corrupt data was returned");
 
     let at = one.at.display().to_string();
     let open = File::open(one.at.join("long"))?;
-    let busy = playground.curve(&["fs", "umount", &at]).expect_err("somebody uses it");
+    let busy = playground.curve(&["fs", "umount", &at]).expect_err("the mount is busy");
     ensure!(format!("{busy:#}").contains("it is in use"), "{busy:#}");
     drop(open);
     playground.curve(&["fs", "umount", &at])?;
     ensure!(one.process.wait()?.success(), "the mount failed");
-    let other_kind = playground.curve(&["fs", "umount", &at]).expect_err("it is not ours");
+    let other_kind = playground.curve(&["fs", "umount", &at]).expect_err("not a Curve mount");
     ensure!(
         format!("{other_kind:#}").contains("beneath (tmpfs) is mounted there"),
         "{other_kind:#}"
@@ -109,7 +110,7 @@ fn files_in_a_bucket_are_as_safe_as_in_a_pool() -> Result<()> {
 
 #[test]
 #[ignore = "long: ten minutes"]
-fn the_room_of_what_nobody_needs_comes_back_and_nothing_else_goes() -> Result<()> {
+fn garbage_collection_frees_only_unreferenced_blocks() -> Result<()> {
     let directory = Directory::create("garbage")?;
     let server = S3Server::start(&directory.path, ADDRESS, KEYS)?;
     server.make_bucket("files")?;
@@ -122,7 +123,7 @@ fn the_room_of_what_nobody_needs_comes_back_and_nothing_else_goes() -> Result<()
     let in_pool = || -> Result<u64> {
         let pools: Value =
             serde_json::from_str(&playground.curve(&["pool", "list", "-o", "json"])?)?;
-        pools[0]["used"].as_u64().context("what the pool has")
+        pools[0]["used"].as_u64().context("the pool's usage")
     };
     thread::scope(|scope| {
         let pool = scope.spawn(|| collects(&playground, &directory.path, "pool", in_pool));
@@ -132,7 +133,8 @@ fn the_room_of_what_nobody_needs_comes_back_and_nothing_else_goes() -> Result<()
     playground.stop()
 }
 
-/// Of five files' bytes, three stay. `used` is what the file system's blocks take.
+/// Writes five files' worth of data, of which three must survive garbage collection. `used` returns
+/// the bytes that the file system's blocks occupy.
 fn collects(
     playground: &Playground,
     directory: &Path,
@@ -143,7 +145,7 @@ fn collects(
     let bytes = |byte: u8| vec![byte; LEN as usize];
     let wait_for =
         |files: u64| {
-            wait::until(&format!("{name} to take the room of {files} files"), COLLECTED, || {
+            wait::until(&format!("{name} to use the space of {files} files"), COLLECTED, || {
                 match used() {
                     Ok(used) if (used + LEN / 2) / LEN == files => Ok(()),
                     other => Err(format!("{other:?}")),
@@ -156,13 +158,13 @@ fn collects(
     (1..).zip(written).try_for_each(|(byte, file)| fs::write(one.at.join(file), bytes(byte)))?;
     fs::copy(one.at.join("original"), one.at.join("copy"))?;
     wait_for(5)?;
-    // It is the first to lose its name, in another mount, and nothing of it has been read here.
+    // This file is unlinked first, through the other mount, and none of its data is cached here.
     let mut open = File::open(other.at.join("open"))?;
     ["open", "original", "removed"]
         .into_iter()
         .try_for_each(|file| fs::remove_file(one.at.join(file)))?;
     wait_for(3)?;
-    // What else was due by mistake is gone by then.
+    // Gives the collector time to delete any block that it wrongly considers garbage.
     thread::sleep(Duration::from_secs(60));
     let mut found = Vec::new();
     open.read_to_end(&mut found)?;
@@ -175,7 +177,7 @@ fn collects(
 
 #[test]
 #[ignore = "long: five minutes"]
-fn a_write_fails_in_the_end_if_the_server_refuses_the_keys_or_stays_away() -> Result<()> {
+fn a_write_eventually_fails_if_s3_rejects_the_keys_or_stays_down() -> Result<()> {
     let directory = Directory::create("away")?;
     let server = S3Server::start(&directory.path, ADDRESS, KEYS)?;
     server.make_bucket("files")?;
@@ -188,7 +190,7 @@ fn a_write_fails_in_the_end_if_the_server_refuses_the_keys_or_stays_away() -> Re
     };
     let fails_after = |name: &str, minutes: u64| {
         let began = Instant::now();
-        let error = write(name).err().context("it was written")?;
+        let error = write(name).err().context("the write succeeded")?;
         let took = began.elapsed();
         ensure!(error.raw_os_error() == Some(EIO), "{name}: {error}");
         ensure!(took.as_secs() / 60 == minutes, "{name}: it failed after {took:?}");
@@ -205,7 +207,8 @@ fn a_write_fails_in_the_end_if_the_server_refuses_the_keys_or_stays_away() -> Re
     playground.stop()
 }
 
-/// Makes a copy that needs no objects of its own, and empties the original. Answers with what the copy should be.
+/// Makes a copy that shares the original's objects, then truncates the original. Returns the
+/// expected contents of the copy.
 fn copy_without_objects(server: &S3Server, mount: &Path) -> Result<Vec<u8>> {
     let bytes: Vec<u8> = (0..20_000_003u32).map(|n| (n / 7) as u8).collect();
     let [original, copy] = ["original", "copy"].map(|name| mount.join(name));
@@ -214,7 +217,7 @@ fn copy_without_objects(server: &S3Server, mount: &Path) -> Result<Vec<u8>> {
     let (mut from, mut to) = (File::open(&original)?, File::create(&copy)?);
     from.seek(SeekFrom::Start(12_345))?;
     to.seek(SeekFrom::Start(777))?;
-    // By copy_file_range, as `cp` does.
+    // Uses `copy_file_range`, as `cp` does.
     io::copy(&mut from, &mut to)?;
     drop((from, to));
     ensure!(server.objects("files")?.len() == before, "something was uploaded");
@@ -222,8 +225,9 @@ fn copy_without_objects(server: &S3Server, mount: &Path) -> Result<Vec<u8>> {
     Ok([&[0; 777][..], &bytes[12_345..]].concat())
 }
 
-/// An upload that ends after its number was given up leaves an object that no record names. One whose number
-/// is still reserved may yet get into a file, however old it is.
+/// An upload that completes after its block number was released leaves an unreferenced object,
+/// which is collected. An object whose number is still reserved may yet be committed, and must be
+/// kept regardless of its age.
 fn only_what_is_left_over_is_deleted(
     playground: &Playground,
     server: &S3Server,
@@ -247,13 +251,13 @@ fn only_what_is_left_over_is_deleted(
         ensure!(answer.errno == 0, "{answer:?}");
         anyhow::Ok((mds, files, left.with_file_name(answer.first_block.to_string())))
     })?;
-    // As if that session had uploaded it.
+    // Simulates an upload by that session.
     fs::hard_link(&left, &reserved)?;
     let gc = |more: &[&str]| -> Result<Value> {
         let found = playground.curve(&[&["fs", "gc", NAME, "-o", "json"], more].concat())?;
         Ok(serde_json::from_str(&found)?)
     };
-    ensure!(gc(&["--dry-run"])?["left_over"]["due"] == 0, "it is not old");
+    ensure!(gc(&["--dry-run"])?["left_over"]["due"] == 0, "a recent object is due for collection");
     for object in server.objects("files")? {
         let object = File::options().write(true).open(object)?;
         object.set_modified(SystemTime::now() - RESERVATION_TTL * 3)?;
@@ -265,12 +269,12 @@ fn only_what_is_left_over_is_deleted(
     let found = gc(&[])?;
     ensure!(found["left_over"]["deleted"] == 1, "{found}");
     ensure!(!left.exists() && before.iter().all(|object| object.exists()));
-    ensure!(reserved.exists(), "it was deleted under its writer");
+    ensure!(reserved.exists(), "an object with a reserved block number was deleted");
     runtime.block_on(mds.detach(files.session().id, files.session().volume))?;
     Ok(fs::remove_file(reserved)?)
 }
 
-/// Ends the server.
+/// Cached files stay readable after `server` is stopped.
 fn files_on_this_machines_disk_need_no_server(
     playground: &Playground,
     directory: &Directory,
@@ -287,7 +291,7 @@ fn files_on_this_machines_disk_need_no_server(
     ensure!(read.contains("read 1 files"), "{read}");
     mounted.unmount()?;
     drop(server);
-    // Nothing is left in memory.
+    // A new mount has an empty memory cache.
     let mounted = mount()?;
     ensure!(fs::read(mounted.at.join("long"))? == long);
     let device = fs::metadata(&mounted.at)?.dev();

@@ -1,5 +1,5 @@
-//! The rarer system calls through two mounts of one file system, and what mounts do when they are left alone,
-//! stand still or have no room.
+//! Less common system calls through two mounts of one file system, and the behavior of mounts that
+//! are idle, stopped or over quota.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -33,17 +33,18 @@ const SOON: Duration = Duration::from_secs(30);
 /// A mount gives up its leases after five seconds without use.
 const REST: Duration = Duration::from_secs(6);
 const IDLE: Duration = Duration::from_secs(10);
-/// Beyond those two, which are longer than the 15 seconds promised: for the upload itself, on a busy machine.
+/// Time for the upload itself on a busy machine. `REST` and `IDLE` together already exceed the
+/// documented write-back delay of 15 seconds.
 const UPLOAD: Duration = Duration::from_secs(3);
 
-/// Writes `mapped` at a place of a file, by memory alone.
+/// Writes `mapped` at an offset of a file through `mmap`.
 const WRITE_MAPPED: &str = "
 import mmap, sys
 with open(sys.argv[1], 'r+b') as file, mmap.mmap(file.fileno(), 0) as memory:
     at = int(sys.argv[2])
     memory[at:at + 6] = b'mapped'
 ";
-/// Succeeds if a signal ends its `F_SETLKW`.
+/// Succeeds if a signal interrupts its `F_SETLKW`.
 const WAIT_FOR_LOCK: &str = "
 import fcntl, signal, sys
 file = open(sys.argv[1], 'r+b')
@@ -54,7 +55,7 @@ sys.exit('it got the lock')
 ";
 
 #[test]
-fn calls_do_in_two_mounts_what_linux_and_the_docs_say() -> Result<()> {
+fn system_calls_behave_as_documented_across_two_mounts() -> Result<()> {
     let directory = Directory::create("calls")?;
     let playground = Playground::start_with_files(&directory)?;
     playground.curve(&["fs", "create", NAME])?;
@@ -91,42 +92,44 @@ fn calls_do_in_two_mounts_what_linux_and_the_docs_say() -> Result<()> {
 }
 
 #[test]
-fn what_a_fenced_mount_had_to_write_never_gets_into_the_file() -> Result<()> {
+fn dirty_data_of_a_fenced_mount_is_never_committed() -> Result<()> {
     let directory = Directory::create("fenced")?;
     let playground = Playground::start_with_bucket(&directory)?;
     playground.curve(&["fs", "create", NAME])?;
     let mount = |at: &str| Mount::new(&playground, NAME, directory.path.join(at));
     let old = mount("place")?;
     let path = old.at.join("file");
-    // From now on it has numbers for blocks, and no bucket refuses it.
+    // After this write the mount has reserved block numbers, and the bucket does not fence uploads.
     fs::write(&path, "first")?;
-    // By another process: whatever this one starts would close the file, and so write it.
+    // Writes from a separate process: any child of this one would close the inherited descriptor,
+    // and so flush the file.
     let mut writer = Command::new("dd");
     writer.args(["bs=4096", "conv=notrunc,fsync"]).arg(format!("of={}", path.display()));
     let mut writer = writer.stdin(Stdio::piped()).spawn()?;
     let mut input = writer.stdin.take().context("its stdin")?;
     input.write_all(b"too late")?;
     wait_for_len(&path, 8, SOON)?;
-    // So that the kernel does not end the mount by itself.
+    // Keeps a reference, so that the lazy unmount does not close the FUSE connection.
     let held = File::options().read(true).custom_flags(libc::O_PATH).open(&old.at)?;
     umount2(&old.at, MntFlags::MNT_DETACH)?;
     let frozen = Frozen::new(old.pid())?;
     fence_only_mount(&playground, NAME)?;
     let next = mount("place")?;
-    ensure!(fs::read(&path)? == b"first", "nothing was left to write");
+    ensure!(fs::read(&path)? == b"first", "the old mount had no dirty data");
     fs::write(&path, "in time")?;
     drop((frozen, input));
-    ensure!(!writer.wait()?.success(), "its fsync has succeeded");
+    ensure!(!writer.wait()?.success(), "fsync succeeded on a fenced mount");
     ensure!(old.wait()?.code() == Some(1), "a fenced mount must exit 1");
     drop(held);
     let reader = mount("reader")?;
     ensure!(fs::read(reader.at.join("file"))? == b"in time");
-    ensure!(path.exists(), "the old mount has taken the next one away");
+    ensure!(path.exists(), "the old mount unmounted its successor");
     [reader, next].into_iter().try_for_each(Mount::unmount)?;
     playground.stop()
 }
 
-/// Set-user-ID and set-group-ID go when a user changes what a file holds, or root whose it is, as on ext4.
+/// As on ext4, setuid and setgid are cleared when an unprivileged user modifies the file, or when
+/// root changes its owner.
 fn privileged([here, there]: [PathBuf; 2]) -> Result<()> {
     let direct = "dd if=/dev/zero of=$0 bs=4096 count=1 conv=notrunc oflag=direct";
     let changes = ["echo more >>$0", direct, "truncate -s 1 $0", ": >$0", "fallocate -l 9999 $0"];
@@ -140,11 +143,11 @@ fn privileged([here, there]: [PathBuf; 2]) -> Result<()> {
         let mode = fs::metadata(&there)?.mode() & 0o7777;
         ensure!(mode == expected, "{mode:o} after `{change}` by user {user}");
     }
-    // The kernel that has it open does not know of the new mode.
+    // The mount that has the file open has not seen the new mode.
     let script = r#"chmod 777 $1; exec 3>>$0; chmod 6777 $1
         setpriv --reuid=4001 /usr/bin/python3 -c 'import os; os.ftruncate(3, 0)'"#;
     run("sh", &["-ec", script, &here.to_string_lossy(), &there.to_string_lossy()])?;
-    ensure!(fs::metadata(&there)?.mode() & 0o7777 == 0o777, "it is truncated, and has them still");
+    ensure!(fs::metadata(&there)?.mode() & 0o7777 == 0o777, "truncation kept setuid or setgid");
     Ok(())
 }
 
@@ -156,16 +159,21 @@ fn fails<T: Debug, E: Into<io::Error>>(outcome: Result<T, E>, errno: i32) -> Res
     Ok(())
 }
 
-/// A program that runs is not truncated, which the kernel refuses only after it has opened the file.
+/// A running executable must not be truncated. The kernel returns `ETXTBSY` only after it has
+/// opened the file.
 fn running(path: &Path) -> Result<()> {
-    // By another process: what this one starts meanwhile would have it open for writing.
+    // Copies in a separate process: a concurrent child of this one would inherit the writable
+    // descriptor.
     run("cp", &["/bin/sleep", &path.to_string_lossy()])?;
     let len = fs::metadata(path)?.len();
     let program = Running::start(Command::new(path).arg("60"))?;
     fails(File::options().read(true).custom_flags(libc::O_TRUNC).open(path), libc::ETXTBSY)?;
-    ensure!(fs::metadata(path)?.len() == len, "it was truncated all the same");
+    ensure!(fs::metadata(path)?.len() == len, "a running executable was truncated");
     drop(program);
-    ensure!(File::create(path)?.metadata()?.len() == 0, "now it may be");
+    ensure!(
+        File::create(path)?.metadata()?.len() == 0,
+        "the file was not truncated after the program exited"
+    );
     Ok(())
 }
 
@@ -192,7 +200,7 @@ fn shown(playground: &Playground) -> Result<()> {
     Ok(())
 }
 
-/// Each is done to 1000 bytes that are not uploaded yet.
+/// Applies each `fallocate` mode to 1000 bytes of dirty data.
 fn allocated([ours, theirs]: [PathBuf; 2]) -> Result<()> {
     let (zero, keep) = (FallocateFlags::FALLOC_FL_ZERO_RANGE, FallocateFlags::FALLOC_FL_KEEP_SIZE);
     let cases = [
@@ -217,7 +225,7 @@ fn allocated([ours, theirs]: [PathBuf; 2]) -> Result<()> {
         .try_for_each(|mode| fails(fallocate(&file, mode, 4096, 4096), libc::EOPNOTSUPP))
 }
 
-/// Metaservers clear 1 GiB at a time.
+/// The hole spans several steps, since metaservers punch 1 GiB at a time.
 fn punched([ours, theirs]: [PathBuf; 2]) -> Result<()> {
     let hole = 1..2 * GIB + 10;
     let places = [0, hole.start, GIB, GIB + 1, hole.end - 1, hole.end];
@@ -252,7 +260,7 @@ fn exchanged(here: &Path, there: &Path) -> Result<()> {
     }
     ensure!(fs::read(there.join("b/directory"))? == b"a/1" && there.join("a/2").is_dir());
     let links = |name: &str| fs::metadata(there.join(name)).map(|found| found.nlink());
-    ensure!((links("a")?, links("b")?) == (3, 2), "the directory counts where it was");
+    ensure!((links("a")?, links("b")?) == (3, 2), "wrong link counts after the exchange");
     Ok(())
 }
 
@@ -283,7 +291,7 @@ fn extended([ours, theirs]: [PathBuf; 2]) -> Result<()> {
     fails(removexattr(&theirs, KEY), libc::ENODATA)
 }
 
-/// Data is found also if it is not uploaded yet, and nothing at the end.
+/// `SEEK_DATA` and `SEEK_HOLE` see dirty data, and return `ENXIO` at the end of the file.
 fn sought(path: &Path) -> Result<()> {
     let (file, data) = (File::create(path)?, 2 * BLOCK + 100);
     file.write_all_at(&[1; 100], data as u64)?;
@@ -318,7 +326,7 @@ fn longest_name(here: &Path, there: &Path) -> Result<()> {
     fails(fs::rename(here.join(&longest), here.join(&too_long)), libc::ENAMETOOLONG)
 }
 
-/// Entries that are there all the time are listed once, whichever others come and go meanwhile.
+/// `readdir` returns each stable entry exactly once, despite concurrent creates and unlinks.
 fn listed([ours, theirs]: [PathBuf; 2]) -> Result<()> {
     const LASTING: usize = 2 * ENTRIES_MAX;
     const PASSING: usize = 100;
@@ -332,7 +340,7 @@ fn listed([ours, theirs]: [PathBuf; 2]) -> Result<()> {
             && let Some(number) = passing.next()
         {
             fs::remove_file(ours.join(format!("old {number}")))?;
-            // Now fewer, now more, so that no place in the listing stays the same.
+            // Varies the number of entries, so that positions in the listing shift.
             make_files(&ours, &format!("new {number}"), number % 3)?;
         }
     }
@@ -345,7 +353,7 @@ fn listed([ours, theirs]: [PathBuf; 2]) -> Result<()> {
 fn mapped([ours, theirs]: [PathBuf; 2]) -> Result<()> {
     let (mut expected, at) = (vec![1u8; BLOCK as usize + 100], BLOCK as usize - 3);
     fs::write(&ours, &expected)?;
-    // Its kernel has the old bytes from now on.
+    // Fills the other mount's page cache with the old data.
     ensure!(fs::read(&theirs)? == expected);
     run("python3", &["-c", WRITE_MAPPED, &ours.to_string_lossy(), &at.to_string()])?;
     expected[at..][..6].copy_from_slice(b"mapped");
@@ -361,7 +369,7 @@ fn lock(file: &File, kind: i32, start: i64, len: i64) -> nix::Result<i32> {
     fcntl(file, FcntlArg::F_SETLK(&range(kind, start, len)))
 }
 
-/// One process is another owner in each mount.
+/// One process is a different lock owner in each mount.
 fn ranges_locked([ours, theirs]: [PathBuf; 2]) -> Result<()> {
     let (ours, theirs) = (open(&ours)?, open(&theirs)?);
     let in_the_way = |start: i64, len: i64| -> Result<_> {
@@ -382,7 +390,7 @@ fn ranges_locked([ours, theirs]: [PathBuf; 2]) -> Result<()> {
     lock(&theirs, libc::F_WRLCK, 140, 20)?;
     ensure!(in_the_way(140, 60)? == Some((libc::F_WRLCK, 160, 40)));
     drop(ours);
-    ensure!(in_the_way(0, 0)?.is_none(), "closing releases all");
+    ensure!(in_the_way(0, 0)?.is_none(), "close did not release all locks");
     Ok(())
 }
 
@@ -403,12 +411,12 @@ fn interrupted([ours, theirs]: [PathBuf; 2]) -> Result<()> {
     let waiting =
         thread::spawn(move || run("python3", &["-c", WAIT_FOR_LOCK, &theirs.to_string_lossy()]));
     wait::until("a signal to end the waiting", SOON, || {
-        if waiting.is_finished() { Ok(()) } else { Err("it waits".into()) }
+        if waiting.is_finished() { Ok(()) } else { Err("still blocked".into()) }
     })?;
     waiting.join().expect("no panic").map(drop)
 }
 
-/// `df` shows a quota, and one that cannot be is refused.
+/// `statvfs` reports the directory quota, and invalid quotas are rejected.
 fn limited(playground: &Playground, here: &Path, there: &Path) -> Result<()> {
     let quota = |more: &[&str]| playground.curve(&[&["fs", "quota", NAME], more].concat());
     fs::create_dir(here.join("team"))?;
@@ -431,7 +439,7 @@ fn limited(playground: &Playground, here: &Path, there: &Path) -> Result<()> {
     Ok(())
 }
 
-/// All who have a file open in a mount are told that something of it could not be uploaded.
+/// A write-back error is reported on every open descriptor of the file in that mount.
 fn not_uploaded(playground: &Playground, here: &Path) -> Result<()> {
     fs::create_dir(here.join("small"))?;
     playground.curve(&["fs", "quota", NAME, "/small", "--size", "4Ki"])?;
@@ -445,12 +453,13 @@ fn not_uploaded(playground: &Playground, here: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A mount that nobody uses takes no processor time, and another uploads meanwhile what was written to a file that
-/// stays open. No process may be started meanwhile: it would close the file.
+/// An idle mount uses almost no CPU, and the other mount writes back dirty data of a file that
+/// stays open. No process may be spawned meanwhile: it would close the descriptor and flush the
+/// file.
 fn left_alone(here: &Path, idle: &Mount) -> Result<()> {
     let (mut file, theirs) = (File::create(here.join("open"))?, idle.at.join("open"));
     file.write_all(b"unsynced")?;
-    ensure!(fs::metadata(&theirs)?.len() == 0, "nothing is left to upload");
+    ensure!(fs::metadata(&theirs)?.len() == 0, "the data was written back too early");
     thread::sleep(REST);
     let before = nanoseconds_by_thread(idle)?;
     thread::sleep(IDLE);
@@ -458,19 +467,19 @@ fn left_alone(here: &Path, idle: &Mount) -> Result<()> {
     let taken = after.iter().map(|(id, ns)| ns - before.get(id).unwrap_or(&0));
     let taken = Duration::from_nanos(taken.sum());
     println!("an idle mount took {taken:?} of a processor in {IDLE:?}");
-    ensure!(after.values().any(|ns| *ns > 0), "the kernel does not count");
+    ensure!(after.values().any(|ns| *ns > 0), "the kernel reports no CPU time");
     ensure!(taken < IDLE / 200, "an idle mount took {taken:?} in {IDLE:?}");
     wait_for_len(&theirs, 8, UPLOAD)?;
     ensure!(fs::read(&theirs)? == b"unsynced");
     Ok(())
 }
 
-/// For how long each has run.
+/// CPU time of each thread of the mount.
 fn nanoseconds_by_thread(mount: &Mount) -> Result<BTreeMap<PathBuf, u64>> {
     let mut found = BTreeMap::new();
     for thread in fs::read_dir(format!("/proc/{}/task", mount.pid()))? {
         let path = thread?.path().join("schedstat");
-        // It may have ended.
+        // The thread may have exited.
         if let Ok(counts) = fs::read_to_string(&path) {
             found.insert(path, counts.split(' ').next().unwrap_or_default().parse()?);
         }
@@ -478,14 +487,15 @@ fn nanoseconds_by_thread(mount: &Mount) -> Result<BTreeMap<PathBuf, u64>> {
     Ok(found)
 }
 
-/// A change waits for a mount that remembers and does not answer, but only until its lease is over.
+/// A mutation waits for an unresponsive mount that caches the inode, but only until its lease
+/// expires.
 fn unanswered(here: &Path, silent: &Mount) -> Result<()> {
     let [ours, theirs] = [here, silent.at.as_path()].map(|at| at.join("unanswered"));
     let mode_there = || fs::metadata(&theirs).map(|found| found.mode() & 0o777);
     File::create(&ours)?;
-    // On a busy machine, little may be left of a lease.
+    // Retries, because on a busy machine the lease may have nearly expired already.
     for mode in 0o600..0o605 {
-        // The first look may only begin one.
+        // The first `stat` may only start acquiring the lease.
         mode_there()?;
         thread::sleep(LEASE / 5);
         mode_there()?;
@@ -493,17 +503,18 @@ fn unanswered(here: &Path, silent: &Mount) -> Result<()> {
         fs::set_permissions(&ours, Permissions::from_mode(mode))?;
         let took = began.elapsed();
         drop(frozen);
-        ensure!(mode_there()? == mode, "it answers from memory");
-        // One more if the metaservers get another leader.
+        ensure!(mode_there()? == mode, "the mount returned a stale mode");
+        // Allows one extra lease period for a metaserver leader change.
         ensure!(took < 5 * LEASE, "the change took {took:?}");
         if took > LEASE / 2 {
             return Ok(());
         }
     }
-    bail!("no change has waited")
+    bail!("no mutation waited for the lease")
 }
 
-/// What a mount had still to tell of a directory that was taken from it is done, unless the name was used meanwhile.
+/// After a delegation is revoked, the mount still commits its pending creates, except those whose
+/// name another mount has taken.
 fn name_lost(playground: &Playground, one: &Mount, there: &Path) -> Result<()> {
     let Uncommitted { name, last, metaservers } = Uncommitted::create(playground, &one.at)?;
     let frozen = Frozen::new(one.pid())?;

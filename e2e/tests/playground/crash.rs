@@ -1,5 +1,5 @@
-//! Killing what a playground consists of: IO goes on or comes back, and nothing acknowledged is
-//! lost, checked block by block.
+//! Kills playground processes under load. IO continues or resumes, and every acknowledged block is
+//! verified.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,7 +23,8 @@ async fn killing_each_process_in_turn_is_not_seen_by_a_writer() -> Result<()> {
     for (name, _) in playground.pids()? {
         playground.kill_child(&name)?;
         load.progress(200).await.with_context(|| format!("after {name} was killed"))?;
-        // The next one only when this one is back: two of three would be one too many.
+        // Waits for recovery before the next kill: losing two of three replicas would lose the
+        // quorum.
         let whole = tokio::task::block_in_place(|| playground.wait_healthy(HEALED));
         whole.with_context(|| format!("after {name} was killed"))?;
     }
@@ -38,7 +39,7 @@ async fn every_acknowledged_write_survives_the_death_of_all_processes() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn so_it_does_with_logs_on_devices_of_their_own() -> Result<()> {
+async fn acknowledged_writes_survive_a_full_crash_with_separate_log_devices() -> Result<()> {
     survives_the_death_of_all("crash-log", &["--log-device-size", "64Mi"]).await
 }
 
@@ -54,7 +55,7 @@ async fn survives_the_death_of_all(name: &str, args: &[&str]) -> Result<()> {
         let mut load = Load::start(&volume, ledger.clone(), true);
         load.progress(500).await?;
         playground.kill_all()?;
-        // What is in flight now has an open outcome; closing ends it.
+        // The outcome of in-flight writes is indeterminate. Closing the volume fails them.
         volume.close();
         load.finish().await?;
         playground = Playground::start(&directory, &[])?;

@@ -1,5 +1,5 @@
-//! csi-sanity over the real thing: a playground with three chunkservers, `curve agent`, and
-//! `curve-csi` as controller and as node, all as processes of their own. Needs root and no cluster.
+//! Runs csi-sanity against a playground with three chunkservers, `curve agent`, and the `curve-csi`
+//! controller and node services, each as a separate process. Needs root but no Kubernetes.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -16,19 +16,19 @@ use serde_json::Value;
 
 const NODE: &str = "sanity-node";
 const FILE_SYSTEM: &str = "shared";
-/// csi-test 5.4.0 waits for the state of its connection to change. One that is ready before it
-/// looks does not change, and the suite gives up after a minute (`Connect` in its grpcutil.go):
-/// such a run says nothing of the driver, and is repeated.
+/// csi-test 5.4.0 has a race in `Connect` (grpcutil.go): it waits for a state change of its
+/// connection, and times out after a minute if the connection was already ready. Such a run is not
+/// a driver failure, and is retried.
 const MISSED_ITS_CONNECTION: &str = "Connection timed out";
 const ATTEMPTS: usize = 3;
-/// Reported by the node, so that the suite can go one over it.
+/// The node's attach limit, which the suite tries to exceed.
 const VOLUMES_MAX: u32 = 4;
 const READY: Duration = Duration::from_secs(60);
 const STOPPED: Duration = Duration::from_secs(30);
 const VOLUME_BYTES: u64 = 64 << 20;
 const EXPANDED_BYTES: u64 = 128 << 20;
 
-/// A process that is asked to end, and made to, when the value goes away.
+/// A process that gets SIGTERM on drop, and SIGKILL if that fails.
 struct Running {
     name: &'static str,
     child: Child,
@@ -74,7 +74,7 @@ struct Stack {
 impl Stack {
     fn start() -> Result<Self> {
         let bin = playground::binaries()?;
-        // Short: Unix sockets lie in it.
+        // The path must be short, because it contains Unix sockets.
         let dir = std::env::temp_dir().join(format!("curve-sanity-{}", std::process::id()));
         fs::create_dir_all(dir.join("log")).context("make the test's directory")?;
         let playground = start_playground(&bin, &dir)?;
@@ -122,7 +122,7 @@ impl Stack {
         Ok(Self { controller, node, agent, playground, dir })
     }
 
-    /// Every process must end well on SIGTERM, and leave no mount and no device behind.
+    /// Every process must exit cleanly on SIGTERM and leave no mounts or devices behind.
     fn stop(mut self) -> Result<()> {
         for process in [&mut self.controller, &mut self.node, &mut self.agent, &mut self.playground]
         {
@@ -167,7 +167,8 @@ fn start_playground(bin: &Path, dir: &Path) -> Result<Running> {
     Ok(playground)
 }
 
-/// What the operator would put into a Secret: addresses, and a certificate of the role.
+/// Writes the contents of the operator's connection Secret: MDS addresses and a certificate for
+/// `role`.
 fn write_connection(cluster: &Path, to: &Path, role: Role, name: &str) -> Result<()> {
     let read = |file: &str| {
         let path = cluster.join(file);
@@ -181,7 +182,7 @@ fn write_connection(cluster: &Path, to: &Path, role: Role, name: &str) -> Result
     Ok(())
 }
 
-/// Runs the suite and judges its report. `driver` begins the names of its sockets.
+/// Runs the suite and checks its report. `driver` is the prefix of the socket names.
 fn run_suite(stack: &Stack, driver: &str, access_type: &str) -> Result<()> {
     let at = |name: &str| stack.dir.join(name);
     let parameters = at("parameters.yaml");
@@ -228,8 +229,8 @@ fn run_suite(stack: &Stack, driver: &str, access_type: &str) -> Result<()> {
     Ok(())
 }
 
-/// Number of passed specs. Of block volumes, nothing that the suite looks at may be missing; directories
-/// have no snapshots, and are not attached.
+/// Returns the number of passed specs. No spec may be skipped for the block driver. The file driver
+/// has neither snapshots nor attachments.
 fn judge(report: &str, is_block: bool) -> Result<usize> {
     let suites: Value = serde_json::from_str(report).context("parse the report")?;
     let specs = suites[0]["SpecReports"].as_array().context("specs in the report")?;

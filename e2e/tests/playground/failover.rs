@@ -1,5 +1,5 @@
-//! How long a write waits at most when a process dies or falls silent. `cargo xtask failover` runs
-//! more rounds than the test command has time for, and holds them to what the docs promise.
+//! Maximum write latency when a process dies or hangs. `cargo xtask failover` runs more rounds than
+//! the default test run, and enforces the documented limits.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use nix::sched::{CloneFlags, unshare};
 use serde_json::Value;
 
 const HEALED: Duration = Duration::from_secs(90);
-/// Longer than a leader may still read by itself after it was last heard.
+/// Longer than a leader's read lease, during which a restarted replica does not vote.
 const ELECTS_AFTER: Duration = Duration::from_secs(1);
 const ROUNDS: u32 = 1;
 /// Acknowledged writes before a fault, and after it.
@@ -22,18 +22,18 @@ const WRITES: u64 = 200;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Fault {
-    /// Its connections close: the other replicas elect at once.
+    /// Its connections close, so the other replicas start an election at once.
     ChunkserverKilled,
-    /// Only its silence tells: the election timeout comes first.
+    /// The process is stopped, which is detected only by the election timeout.
     ChunkserverSilent,
-    /// Nothing tells those who call it that it is not there.
+    /// Its packets are dropped, so peers get no connection reset.
     HostDead,
-    /// It is not on the data path.
+    /// The MDS is not on the data path.
     MdsKilled,
 }
 
 impl Fault {
-    /// On a machine that does nothing else.
+    /// The documented maximum write latency on an otherwise idle machine.
     fn wait_promised(self) -> Duration {
         match self {
             Fault::ChunkserverKilled => Duration::from_secs(2),
@@ -54,12 +54,13 @@ fn leaders(playground: &Playground) -> Result<(String, String)> {
     Ok((name(device).context("no chunkserver")?, name(mds).context("no MDS leads")?))
 }
 
-/// Waits until what the last fault has met is back. The MDS takes seconds to notice that a process
-/// is gone, so each must have been heard of since; and one that has just started elects nobody yet.
+/// Waits for recovery from the previous fault. The MDS takes seconds to notice a dead process, so
+/// every chunkserver must have sent a fresh heartbeat. A replica that has just started cannot vote
+/// yet.
 fn wait_steady(playground: &Playground) -> Result<()> {
     let since = Instant::now();
     playground.wait_healthy(HEALED)?;
-    wait::until("a word from every chunkserver", HEALED, || {
+    wait::until("a heartbeat from every chunkserver", HEALED, || {
         let status = playground.status().map_err(|error| format!("{error:#}"))?;
         let devices = status["devices"].as_array().into_iter().flatten();
         let silences: Vec<_> = devices.map(|device| device["silent_ms"].as_u64()).collect();
@@ -71,7 +72,7 @@ fn wait_steady(playground: &Playground) -> Result<()> {
     Ok(())
 }
 
-/// What the slowest write took of those that `fault` met.
+/// Injects `fault` under load and returns the maximum write latency.
 async fn longest_wait(
     playground: &Playground,
     volume: &Volume,
@@ -98,16 +99,17 @@ async fn longest_wait(
 }
 
 #[test]
-fn writes_wait_for_seconds_at_most_when_a_process_dies_or_falls_silent() -> Result<()> {
-    // The rules that drop a dead host's packets go with this network, however the test ends.
-    unshare(CloneFlags::CLONE_NEWNET).context("make a network: this test runs as root")?;
+fn write_latency_is_bounded_when_a_process_dies_or_hangs() -> Result<()> {
+    // The packet filter rules of `HostDead` disappear with this network namespace, even if the test
+    // fails.
+    unshare(CloneFlags::CLONE_NEWNET).context("create a network namespace (needs root)")?;
     run("ip", &["link", "set", "lo", "up"])?;
     tokio::runtime::Runtime::new()?.block_on(measure())
 }
 
 async fn measure() -> Result<()> {
     let asked = std::env::var("CURVE_FAILOVER_ROUNDS").ok().map(|text| text.parse()).transpose()?;
-    // The test command must pass on a machine that has other work: 4 s were seen on a busy one.
+    // The default run must pass on a busy machine, where 4 s have been observed.
     let (rounds, slack) = asked.map_or((ROUNDS, 3), |rounds: u32| (rounds, 1));
     let directory = Directory::create("failover")?;
     let playground = Playground::start_small(&directory)?;

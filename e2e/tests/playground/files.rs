@@ -1,4 +1,4 @@
-//! A file system's directories on real metaservers, by the client that mounts use.
+//! Namespace operations on real metaservers, through the metadata client that mounts use.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,8 @@ async fn make_file(files: &Files, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// Takes a file's only name and has the root count wrong: metaservers believe what a repair says that it found.
+/// Corrupts the metadata: orphans a file and gives the root a wrong entry count. This works because
+/// metaservers trust the values in a repair request.
 async fn damage(files: &Files, name: &'static str) -> Result<()> {
     let removed = RemoveFile { parent: ROOT.0, name: name.into() };
     let removed = files.mutate(ROOT.partition(), mutation::Kind::Unlink(removed)).await?;
@@ -53,7 +54,10 @@ async fn two_mounts_see_the_same_files_while_metaservers_are_killed() -> Result<
     playground.curve(&["fs", "create", "models"])?;
     let exists = playground.curve(&["fs", "create", "models"]).expect_err("it exists");
     ensure!(format!("{exists:#}").contains("file system \"models\" exists"), "{exists:#}");
-    ensure!(playground.curve(&["volume", "delete", "fs/models"]).is_ok(), "done if absent");
+    ensure!(
+        playground.curve(&["volume", "delete", "fs/models"]).is_ok(),
+        "deleting a missing volume failed"
+    );
 
     let mds = playground.mds()?;
     let mounts = [attach(&mds, "models", "a").await?, attach(&mds, "models", "b").await?];
@@ -78,7 +82,7 @@ async fn two_mounts_see_the_same_files_while_metaservers_are_killed() -> Result<
     ensure!(format!("{damaged:#}").contains("2 inconsistencies found in models"), "{damaged:#}");
     playground.curve(&["fs", "check", "models", "--repair"])?;
     ensure!(made.remove("0-0") && made.insert("lost+found".to_owned()));
-    ensure!(names(&mounts[1]).await? == made, "the file is there");
+    ensure!(names(&mounts[1]).await? == made, "wrong entries after the repair");
     let mounted = playground.curve(&["fs", "delete", "models"]).expect_err("it is mounted");
     ensure!(format!("{mounted:#}").contains("is mounted on"), "{mounted:#}");
     for mount in mounts {
@@ -86,6 +90,9 @@ async fn two_mounts_see_the_same_files_while_metaservers_are_killed() -> Result<
     }
     playground.curve(&["fs", "delete", "models"])?;
     playground.curve(&["fs", "create", "models"])?;
-    ensure!(names(&attach(&mds, "models", "a").await?).await?.is_empty(), "it is another one");
+    ensure!(
+        names(&attach(&mds, "models", "a").await?).await?.is_empty(),
+        "the new file system is not empty"
+    );
     playground.stop()
 }

@@ -1,5 +1,5 @@
-//! Two mounts change the same few names at random, while metaservers are killed and mounts stand still: one order of
-//! all calls has to explain what each was answered. First, that this would be noticed.
+//! Linearizability of namespace operations. Two mounts make random calls on a few names while
+//! metaservers are killed and mounts are stopped. The first tests check the checker itself.
 
 use std::fs::{self, File, Metadata};
 use std::io;
@@ -21,22 +21,22 @@ use nix::sys::signal::{Signal, kill};
 
 const FILE_SYSTEM: &str = "models";
 const DIRECTORIES: [&str; 2] = ["a", "b"];
-/// So few that calls get into each other's way.
+/// Few names, so that calls conflict.
 const NAMES: [Name; 4] = ["a/one", "a/other", "b/one", "b/other"];
-/// Of both mounts together.
+/// Total for both mounts.
 const WORKERS: usize = 6;
-/// Each is the death of a metaserver and a mount that stands still. After three, the leader was among the dead.
+/// Each fault kills a metaserver and stops a mount. Three faults are sure to hit the leader.
 const FAULTS: usize = 4;
 /// On a slow machine, further faults are injected until this many calls were made.
 const CALLS_MIN: usize = 2000;
 const FAULTS_MAX: usize = 16;
 const PAUSE: Duration = Duration::from_secs(2);
-/// Longer than the lease under which a mount answers from memory: others have changed names since.
+/// Longer than a mount's cache lease, so that the other mount can change names meanwhile.
 const STILL: Duration = Duration::from_secs(2);
-/// Of each kind. Fewer say nothing.
+/// Minimum number of successful calls of each kind for a meaningful test.
 const SUCCESSES_MIN: usize = 30;
 
-/// Whether `check` finds an order for calls with the times at which they began and ended.
+/// Whether the calls, given with start and end times in milliseconds, are linearizable.
 fn is_explained(calls: &[(u64, u64, Call, Answer)]) -> bool {
     let start = Instant::now();
     let operation = |&(began, ended, call, answer): &(u64, u64, Call, Answer)| {
@@ -48,14 +48,14 @@ fn is_explained(calls: &[(u64, u64, Call, Answer)]) -> bool {
 }
 
 #[test]
-fn answers_that_an_order_explains_are_right() {
+fn linearizable_histories_are_accepted() {
     use Answer::{Done, Exists, Inode, Missing, Unknown};
     use Call::{Create, Link, LookUp, Rename, RenameNoReplace, Unlink};
     let one_after_the_other = [
         (0, 1, Create("a"), Inode(1)),
         (2, 3, Create("a"), Exists),
         (4, 5, Link("a", "b"), Done),
-        // Two names of one file: both stay.
+        // A rename between two links to one file keeps both.
         (6, 7, Rename("a", "b"), Done),
         (8, 9, LookUp("a"), Inode(1)),
         (10, 11, RenameNoReplace("a", "b"), Exists),
@@ -88,7 +88,7 @@ fn answers_that_an_order_explains_are_right() {
 }
 
 #[test]
-fn answers_that_no_order_explains_are_found() {
+fn non_linearizable_histories_are_rejected() {
     use Answer::{Done, Inode, Missing};
     use Call::{Create, LookUp, Rename, Unlink};
     let seen_after_it_was_removed =
@@ -118,9 +118,9 @@ fn answers_that_no_order_explains_are_found() {
     assert!(!is_explained(&not_replaced));
 }
 
-/// As those of a mount that stands still: each may have begun with any of the files that there were meanwhile.
+/// Models a stopped mount: each long call may have resolved any file that existed while it ran.
 #[test]
-fn calls_that_last_long_do_not_keep_a_history_from_being_checked() {
+fn long_running_calls_do_not_blow_up_the_search() {
     use Answer::{Done, Inode, Missing};
     use Call::{Create, Link, LookUp, Rename, Unlink};
     let (mut calls, cycles) = (Vec::new(), 500);
@@ -148,7 +148,7 @@ fn calls_that_last_long_do_not_keep_a_history_from_being_checked() {
 }
 
 #[test]
-fn one_order_explains_what_two_mounts_see_while_metaservers_die() -> Result<()> {
+fn one_order_linearizes_calls_of_two_mounts_while_metaservers_die() -> Result<()> {
     let seed: u64 = match std::env::var("CURVE_HISTORY_SEED") {
         Ok(seed) => seed.parse()?,
         Err(_) => SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs(),
@@ -165,7 +165,10 @@ fn one_order_explains_what_two_mounts_see_while_metaservers_die() -> Result<()> 
 
     let partition =
         |name| fs::metadata(mounts[0].at.join(name)).map(|found| Ino(found.ino()).partition());
-    ensure!(partition(DIRECTORIES[0])? != partition(DIRECTORIES[1])?, "no call would cross any");
+    ensure!(
+        partition(DIRECTORIES[0])? != partition(DIRECTORIES[1])?,
+        "both directories are in one partition"
+    );
 
     let (is_over, calls) = (AtomicBool::new(false), AtomicUsize::new(0));
     let history = thread::scope(|scope| {
@@ -181,7 +184,10 @@ fn one_order_explains_what_two_mounts_see_while_metaservers_die() -> Result<()> 
         let history: Vec<Operation> = done.collect();
         disturbed.map(|()| history)
     })?;
-    ensure!(history.iter().all(|operation| operation.answer != Answer::Unknown), "see above");
+    ensure!(
+        history.iter().all(|operation| operation.answer != Answer::Unknown),
+        "a call failed with an unexpected error, printed above"
+    );
     check(&history)?;
     let successes = successes(&history);
     println!("of {} calls: {successes:?}", history.len());
@@ -206,8 +212,8 @@ fn disturb(playground: &Playground, mounts: &[Mount], calls: &AtomicUsize) -> Re
     Ok(())
 }
 
-/// Makes calls until told to stop, or until one fails in a way that leaves open what it did: each of those has the
-/// checker look at more states from then on.
+/// Makes calls until told to stop, or until one has an indeterminate outcome. Each such call
+/// enlarges the checker's state space for the rest of the history.
 fn work(
     mount: usize,
     at: &Path,
@@ -228,7 +234,7 @@ fn work(
     history
 }
 
-/// About as many calls add a name as remove one, so that half of the names stand for something.
+/// Adds and removes names at about the same rate, so that half of the names exist.
 fn choose(random: &mut Random) -> Call {
     let count = NAMES.len() as u64;
     let first = random.below(count);
@@ -271,7 +277,7 @@ fn carry_out(call: Call, at: &Path) -> Answer {
     })
 }
 
-/// How many calls of each kind did what they were asked to.
+/// The number of successful calls of each kind.
 fn successes(history: &[Operation]) -> [(&'static str, usize); 6] {
     let count = |is_kind: fn(Call) -> bool| {
         let done = history.iter().filter(|o| matches!(o.answer, Answer::Inode(_) | Answer::Done));

@@ -1,5 +1,5 @@
-//! kill -9 of processes that a seed chooses, round after round, under two loads that check what they
-//! read: nothing acknowledged is lost, no IO fails. `cargo xtask kills` runs many rounds.
+//! Sends SIGKILL to randomly chosen processes under two verifying loads. No acknowledged write may
+//! be lost and no IO may fail. `cargo xtask kills` runs many rounds.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,21 +10,21 @@ use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::random::Random;
 
 const HEALED: Duration = Duration::from_secs(90);
-/// Acknowledged writes between two rounds, and after what is killed.
+/// Acknowledged writes before and after each kill.
 const WRITES: u64 = 50;
 const ROUNDS: u64 = 6;
 const SEED: u64 = 1;
 
-/// What one round kills.
+/// The processes that one round kills.
 #[derive(Debug)]
 enum Victims {
     One(String),
-    /// Of each kind one, at once: each has two others.
+    /// One MDS and one chunkserver at once. Both groups keep their quorum.
     Pair(String, String),
     All,
 }
 
-/// Every sixth round kills all, so that few rounds do as well.
+/// Every sixth round kills all processes, so that short runs cover this case too.
 fn choose(random: &mut Random, round: u64) -> Victims {
     let (mds, chunkserver) =
         (format!("mds-{}", random.below(3)), format!("chunkserver-{}", random.below(3)));
@@ -70,7 +70,8 @@ async fn no_acknowledged_write_is_lost_and_no_io_fails_whatever_is_killed() -> R
         }
         let context = || format!("seed {seed} round {round}: {victims:?}");
         load.progress(WRITES).await.with_context(context)?;
-        // The next only when all are back: two of three would be one too many.
+        // Waits for recovery before the next round: losing two of three replicas would lose the
+        // quorum.
         let whole = tokio::task::block_in_place(|| playground.wait_healthy(HEALED));
         whole.with_context(context)?;
     }
@@ -101,7 +102,7 @@ fn fio(socket: &std::path::Path) -> Result<Fio> {
 }
 
 impl Fio {
-    /// Ends it as a person would, and demands that nothing went wrong before.
+    /// Interrupts fio with SIGINT, and checks that it reported no error.
     fn stop(mut self) -> Result<()> {
         ensure!(self.0.try_wait()?.is_none(), "fio ended by itself: {}", self.said()?);
         nix::sys::signal::kill(

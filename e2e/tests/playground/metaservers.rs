@@ -19,17 +19,18 @@ use rustix::fs::{XattrFlags, getxattr, setxattr};
 use serde_json::Value;
 
 const NAME: &str = "models";
-/// Of four metaservers.
+/// The number of partitions with four metaservers.
 const PARTITIONS: usize = 4;
-/// In each partition. With two changes each, they are more than a log keeps when it is purged.
+/// Files per partition. At two mutations each, they exceed the entries that log compaction retains.
 const FILES: usize = 600;
 const XATTR: &str = "user.filler";
-/// Those of two partitions fill half of a metaserver's log, so that it is purged: new replicas need snapshots.
+/// The xattrs of two partitions fill half of a metaserver's log. That triggers log compaction, so
+/// new replicas need snapshots.
 const XATTR_LEN: usize = 32 << 10;
-/// Each of three metaservers leads at least one in so many copysets. The pool has 16, or 8 if the
-/// MDS divided it before it had heard from the fourth metaserver.
+/// Each of the three metaservers must lead at least one in this many copysets. The pool has 16, or
+/// 8 if the MDS created them before the fourth metaserver registered.
 const LED_SHARE: u64 = 4;
-/// One that was killed leads again after 20 seconds.
+/// A killed metaserver regains leadership after 20 seconds.
 const SETTLED: Duration = Duration::from_secs(120);
 
 #[test]
@@ -43,7 +44,7 @@ fn files_outlast_metaservers_that_are_drained_killed_and_added() -> Result<()> {
     each_file(&writer.at, write)?;
     writer.unmount()?;
 
-    // The largest have partitions; another may have none.
+    // Picks the processes that use the most memory: they host partitions, and the others may not.
     let mut pids = playground.pids()?;
     pids.retain(|(name, _)| name.starts_with("metaserver"));
     pids.sort_by_cached_key(|(_, pid)| memory_peak(Pid::from_raw(*pid)).ok());
@@ -59,7 +60,7 @@ fn files_outlast_metaservers_that_are_drained_killed_and_added() -> Result<()> {
     reader.unmount()?;
     playground.stop()?;
 
-    // The one that is drained does not count.
+    // The drained metaserver does not count.
     let playground = Playground::start(&directory, &["--metaservers", "6"])?;
     let mount = Mount::new(&playground, NAME, directory.path.join("again"))?;
     spread(&mount.at, "new", 2 * PARTITIONS)?;
@@ -69,7 +70,7 @@ fn files_outlast_metaservers_that_are_drained_killed_and_added() -> Result<()> {
     playground.stop()
 }
 
-/// Makes a directory in each of so many partitions.
+/// Creates one directory in each of `count` partitions.
 fn spread(at: &Path, kind: &str, count: usize) -> Result<()> {
     let mut partitions = BTreeSet::new();
     for number in 0..count {
@@ -77,11 +78,11 @@ fn spread(at: &Path, kind: &str, count: usize) -> Result<()> {
         fs::create_dir(&directory)?;
         partitions.insert(Ino(fs::metadata(&directory)?.ino()).partition());
     }
-    ensure!(partitions.len() == count, "they lie in {partitions:?}");
+    ensure!(partitions.len() == count, "the directories are only in partitions {partitions:?}");
     Ok(())
 }
 
-/// In all partitions at once, with each file's path and name.
+/// Calls `work` with each file's path and name, in all partitions concurrently.
 fn each_file(at: &Path, work: fn(&Path, &str) -> Result<()>) -> Result<()> {
     let of_directory = |directory: usize| {
         let mut names = (0..FILES).map(|number| format!("old {directory}/{number}"));
@@ -110,14 +111,15 @@ fn verify(path: &Path, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// By all metaservers.
+/// The total over all metaservers.
 fn snapshots_installed(playground: &Playground) -> Result<u64> {
     let (tls, mut count) = (playground.dir().join("tls/admin"), 0);
     for port in playground.ports()? {
         if port.process.starts_with("metaserver") && port.kind == "metrics" {
             let found = scrape(port.address, Role::Chunkserver, &tls)?;
-            count +=
-                found.sum("curve_raft_snapshots_installed_total", "").context("its count")? as u64;
+            count += found
+                .sum("curve_raft_snapshots_installed_total", "")
+                .context("the snapshot counter")? as u64;
         }
     }
     Ok(count)

@@ -1,5 +1,5 @@
-//! Every process that can run without Kubernetes serves its metrics in Prometheus' text format to
-//! the cluster's certificates, and to nobody else.
+//! Every process that runs without Kubernetes serves Prometheus metrics, and only to clients with a
+//! certificate of its cluster.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
@@ -14,7 +14,7 @@ use serde_json::Value;
 
 const RESTARTED: Duration = Duration::from_secs(30);
 
-/// What a process proves to be, and a metric that no other has.
+/// The role in the process's certificate, and a metric unique to that kind of process.
 fn expected(process: &str) -> (Role, &'static str) {
     match process {
         "playground" => (Role::Admin, "curve_playground_child_up"),
@@ -50,9 +50,9 @@ fn refuses_another_clusters_certificate(
     foreign: &Path,
 ) -> Result<()> {
     let stranger = Authority::generate("foreign")?.issue(Role::Metrics, "stranger")?;
-    // It trusts the right cluster, so that what fails is what the server thinks of it.
+    // The client trusts the server's CA, so that only the server can reject the handshake.
     Identity { ca_pem: Identity::load(tls)?.ca_pem, ..stranger }.save(foreign)?;
-    ensure!(scrape(address, Role::Admin, foreign).is_err(), "a stranger was served");
+    ensure!(scrape(address, Role::Admin, foreign).is_err(), "a foreign certificate was accepted");
     Ok(())
 }
 
@@ -98,7 +98,7 @@ fn without_leases_a_quorum_confirms_every_read() -> Result<()> {
     playground.stop()
 }
 
-/// Below the ports that playgrounds take, and those of outgoing connections.
+/// A port below both the playground's range and the ephemeral range.
 fn free_address() -> Result<SocketAddr> {
     let is_free = |port: &u16| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok();
     let port = (19_000..20_000).find(is_free).context("no port is free")?;
@@ -132,7 +132,7 @@ fn an_export_and_the_background_agent_serve_metrics_where_they_are_told_to() -> 
     let state = directory.path.join("agent");
     let state = ["--state-dir", state.to_str().context("path")?];
     let checked = the_agent_serves_metrics(&playground, &state, address, &tls);
-    // Whatever came out: a device that stays would outlive its cluster.
+    // Detaches even if the check failed: a leaked device would outlive its cluster.
     let detached = playground.curve(&[&["volume", "detach", "data"][..], &state].concat());
     checked?;
     detached?;
@@ -155,14 +155,14 @@ fn the_agent_serves_metrics(
     let found = scrape(address, Role::Admin, tls)?;
     ensure!(found.sum("curve_agent_attachments", "") == Some(1.0), "the agent counts no volume");
     ensure!(found.sum("curve_volume_operations_total", "").is_some(), "no metrics of the volume");
-    ensure!(attach(&address.to_string())? == device, "a second attach is the first");
-    let refused = attach("127.0.0.1:1").err().context("the running agent was said to move")?;
+    ensure!(attach(&address.to_string())? == device, "attach is not idempotent");
+    let refused = attach("127.0.0.1:1").err().context("a second metrics address was accepted")?;
     ensure!(refused.to_string().contains(&address.to_string()), "{refused}");
     Ok(())
 }
 
 #[test]
-fn what_is_not_in_the_text_format_is_noticed() -> Result<()> {
+fn the_parser_rejects_malformed_expositions() -> Result<()> {
     let good = "# HELP a A.\n# TYPE a counter\na_total{x=\"1\",y=\"a b\\\"\\\\\"} 2\n\
                 a_total{x=\"2\"} 5e-1\n# HELP b_bytes B.\n# TYPE b_bytes gauge\n\
                 # UNIT b_bytes bytes\nb_bytes -1\n# HELP c C.\n# TYPE c histogram\nc_sum 0.5\n\

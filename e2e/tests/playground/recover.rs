@@ -1,4 +1,4 @@
-//! Two of three disks are gone for good: what the third has is there after a recovery on command.
+//! Forced recovery of copysets from the last replica, after two of three disks are lost.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use curve_e2e::wait;
 const HEALTHY_WITHIN: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn copysets_without_a_majority_go_on_with_the_last_disk_on_command() -> Result<()> {
+async fn copysets_without_a_quorum_can_be_recovered_from_the_last_replica() -> Result<()> {
     let directory = Directory::create("recover")?;
     let playground = Playground::start(&directory, &["--device-size", "1Gi"])?;
     playground.curve(&["volume", "create", "data", "--size", "256Mi"])?;
@@ -22,12 +22,12 @@ async fn copysets_without_a_majority_go_on_with_the_last_disk_on_command() -> Re
     let ledger = load.finish().await?;
     volume.close();
     tokio::task::block_in_place(|| -> Result<()> {
-        // A majority acknowledged; the third, which is to be left, may be a little behind.
+        // Writes need only a quorum, so the replica that will survive may lag.
         playground.wait_healthy(HEALTHY_WITHIN)?;
-        // Ends once all replicas have come to the same entry.
+        // The scrub completes only when all replicas have applied the same log index.
         playground.curve(&["scrub", "start", "--volume", "data", "--wait"])?;
         let refused = playground.curve(&["copyset", "recover", "1", "--accept-data-loss"]);
-        ensure!(refused.is_err(), "a copyset that is whole is recovered");
+        ensure!(refused.is_err(), "a healthy copyset was recovered");
         let lost = ["chunkserver-1", "chunkserver-2"];
         for name in lost {
             let device = playground.dir().join(name).join("device");
@@ -40,7 +40,7 @@ async fn copysets_without_a_majority_go_on_with_the_last_disk_on_command() -> Re
             lost.then_some(()).ok_or_else(|| status["messages"].to_string())
         })?;
         let warned = playground.curve(&["copyset", "recover", "--all"]);
-        let warning = warned.err().context("it does so unasked")?.to_string();
+        let warning = warned.err().context("recovered without --accept-data-loss")?.to_string();
         ensure!(warning.contains("recovered from chunkserver-0;"), "{warning}");
         playground.curve(&["copyset", "recover", "--all", "--accept-data-loss"])?;
         playground.wait_healthy(HEALTHY_WITHIN)?;
@@ -50,7 +50,7 @@ async fn copysets_without_a_majority_go_on_with_the_last_disk_on_command() -> Re
     verify(&volume, &ledger).await?;
     let mut load = Load::start(&volume, ledger, false);
     load.progress(200).await?;
-    // The new replicas are as good as the old one.
+    // The new replicas can serve without the original one.
     playground.kill_child("chunkserver-0")?;
     load.progress(200).await?;
     verify(&volume, &*load.finish().await?).await?;

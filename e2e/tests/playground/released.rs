@@ -1,7 +1,7 @@
-//! The two promises to users of a release: its data opens whole, and its interface stays.
+//! Compatibility with the last release: its data stays readable, and its interface is preserved.
 //!
-//! `e2e/fixtures/COMMIT/` holds what a build of that commit wrote and showed. `record` writes such a
-//! directory once, at release time; docs/upgrades.md has the command.
+//! `e2e/fixtures/COMMIT/` holds the data and the interface of a build of that commit. `record`
+//! writes such a directory once, at release time; docs/upgrades.md has the command.
 
 mod contents;
 mod fixture;
@@ -22,7 +22,7 @@ use xtask::paths::Paths;
 const RAISED: Duration = Duration::from_secs(120);
 
 #[test]
-fn data_of_the_release_opens_whole_before_and_after_the_level_is_raised() -> Result<()> {
+fn released_data_is_intact_before_and_after_the_level_is_raised() -> Result<()> {
     let (released, directory) = (facts::released_dir()?, Directory::create("released")?);
     let expected = Facts::read(&released.join("contents.txt"))?;
     let playground = fixture::open(&released, &directory, &["--feature-level", "0"])?;

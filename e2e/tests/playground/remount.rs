@@ -60,7 +60,8 @@ fn names_survive_an_immediate_remount(
     Ok(next)
 }
 
-/// In a process of its own: any child of this one would close the file, and so flush it.
+/// Writes from a separate process: any child of this one would close the inherited descriptor, and
+/// so flush the file.
 fn start_writer(mount: &Mount, data: &[u8]) -> Result<(Child, ChildStdin)> {
     let path = mount.at.join("buffered");
     let mut dd = Command::new("dd");

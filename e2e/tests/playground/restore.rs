@@ -1,4 +1,5 @@
-//! Every MDS has lost its directory: the cluster comes back with what chunkservers kept of it.
+//! Restores a cluster from the metadata backups on its chunkservers after all MDS have lost their
+//! data.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::wait;
 
 const WITHIN: Duration = Duration::from_secs(60);
-/// What is older is in a copy.
+/// Changes older than this are in a backup.
 const COPIED_WITHIN: Duration = Duration::from_secs(10);
 const SAMPLE: u32 = 1 << 20;
 
@@ -32,7 +33,7 @@ async fn a_cluster_whose_mds_have_lost_everything_comes_back_from_its_chunkserve
     let mut load = Load::start(&volume, ledger, false);
     lose_all_mds(&playground)?;
     tokio::task::block_in_place(|| {
-        // Two go on without being started anew, one has to be admitted.
+        // Two chunkservers keep running. The restarted one must be admitted again.
         playground.kill_child("chunkserver-0")?;
         wait::until("the chunkservers to ask for their cluster", WITHIN, || {
             let status = playground.status().map_err(|error| format!("{error:#}"))?;
@@ -40,16 +41,16 @@ async fn a_cluster_whose_mds_have_lost_everything_comes_back_from_its_chunkserve
             messages.contains("3 chunkservers of cluster").then_some(()).ok_or(messages)
         })
     })?;
-    ensure!(playground.status()?["cluster_id"] != cluster, "the MDS have lost nothing");
+    ensure!(playground.status()?["cluster_id"] != cluster, "the MDS were not wiped");
     load.progress(200).await.context("volumes do not need the MDS")?;
     let ledger = load.finish().await?;
 
     let warned = playground.curve(&["cluster", "restore"]);
-    let warning = warned.err().context("it does so unasked")?.to_string();
+    let warning = warned.err().context("restored without --accept-data-loss")?.to_string();
     ensure!(warning.contains("with 2 volumes; 3 of its 3 chunkservers are present"), "{warning}");
     playground.curve(&["cluster", "restore", "--accept-data-loss"])?;
     tokio::task::block_in_place(|| playground.wait_healthy(WITHIN))?;
-    ensure!(playground.status()?["cluster_id"] == cluster, "it is another cluster");
+    ensure!(playground.status()?["cluster_id"] == cluster, "the cluster id was not restored");
 
     let new = open(&playground).await?;
     ensure!(volume.write(0, then.clone()).await.is_err(), "an old attachment still writes");
@@ -66,7 +67,7 @@ async fn a_cluster_whose_mds_have_lost_everything_comes_back_from_its_chunkserve
     playground.stop()
 }
 
-/// All at once: one that is left would take the others in again.
+/// Wipes all MDS at once: a survivor would re-add the others.
 fn lose_all_mds(playground: &Playground) -> Result<()> {
     let all = ["mds-0", "mds-1", "mds-2"];
     for name in all {

@@ -1,4 +1,4 @@
-//! File systems in buckets of two kinds of S3 servers, also when much goes wrong on the way there.
+//! File systems on two S3 implementations, directly and through a fault-injecting proxy.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -18,21 +18,23 @@ use curve_e2e::{posix, sharing};
 const SERVER: &str = "127.0.0.1:19020";
 const READ_ONLY: &str = "127.0.0.1:19022";
 const SEED: u64 = 1;
-/// One of so many requests.
+/// The proxy injects a fault into one in this many requests.
 const HARMED: u64 = 4;
-/// The same where thousands of objects are read: none may be damaged three times in a row.
+/// A lower rate for tests that read thousands of objects: none may be corrupted three times in a
+/// row.
 const RARELY_HARMED: u64 = 100;
-/// What files begin with: nothing, less than a page, units of checksums and blocks, and a bit more.
+/// Initial file sizes: empty, less than a page, and around the checksum unit and the block size.
 const LENGTHS: [u64; 7] = [0, 1, 65_536, 65_537, 4 << 20, (4 << 20) + 1, 9_500_000];
 const CHANGES: usize = 60;
 const CHANGED_MAX: u64 = 2 << 20;
-/// Of a mount. The files are longer together, so that it cannot keep them all.
+/// Limit on a mount's peak memory. The files total more, so the mount cannot cache them all.
 const MEMORY_MAX: u64 = 128 << 20;
-/// Of a deleted file system's objects. What fails is tried again after a minute.
+/// Timeout for the removal of a deleted file system's objects. Failed deletions are retried after a
+/// minute.
 const DELETED: Duration = Duration::from_secs(90);
 
 #[test]
-fn what_was_synced_is_read_whatever_versitygw_answers() -> Result<()> {
+fn synced_data_survives_injected_faults_with_versitygw() -> Result<()> {
     let directory = Directory::create("s3")?;
     let server = S3Server::start(&directory.path.join("versitygw"), SERVER, KEYS)?;
     let playground = Playground::start_with_files(&directory)?;
@@ -49,7 +51,7 @@ fn what_was_synced_is_read_whatever_versitygw_answers() -> Result<()> {
 
 #[test]
 #[ignore = "long: the second S3 server"]
-fn what_was_synced_is_read_whatever_minio_answers() -> Result<()> {
+fn synced_data_survives_injected_faults_with_minio() -> Result<()> {
     let directory = Directory::create("s3-minio")?;
     let server = S3Server::start_minio(&directory.path.join("minio"), SERVER, KEYS)?;
     let playground = Playground::start_with_files(&directory)?;
@@ -73,7 +75,7 @@ fn works_through_a_faulty_proxy(
 ) -> Result<()> {
     server.make_bucket("proxy")?;
     let proxy = S3Proxy::start(&server.address, HARMED, SEED)?;
-    // Both mostly wait.
+    // Both are mostly idle, so they run concurrently.
     thread::scope(|scope| {
         let shared = scope.spawn(|| is_shared(playground, dir, server, "shared"));
         let kept = keeps_files(playground, &dir.join("proxy"), "proxy", &proxy.endpoint())
@@ -110,17 +112,17 @@ fn unusable_buckets_are_refused(
     Ok(())
 }
 
-/// The file system has the name of its bucket, and is deleted in the end.
+/// Creates a file system in the bucket `name`, verifies data and POSIX conformance, and deletes it.
 fn keeps_files(playground: &Playground, dir: &Path, name: &str, endpoint: &str) -> Result<()> {
     create_file_system(playground, name, endpoint)?;
     let writer = Mount::new(playground, name, dir.join("writer"))?;
     let files = write_files(&writer.at)?;
     ensure_small(&writer)?;
-    // Neither it nor the kernel has anything of them in memory.
+    // A new mount starts with cold caches, including the kernel's.
     let reader = Mount::new(playground, name, dir.join("reader"))?;
     for (file, expected) in files {
         let path = reader.at.join(&file);
-        // An object that was damaged three times in a row is an error, and may be read again.
+        // A read fails if the download is corrupt three times in a row, so it is retried once.
         let found = fs::read(&path).or_else(|_| fs::read(&path))?;
         ensure!(found == expected, "{name}: {file} is not what was written");
     }
@@ -132,7 +134,8 @@ fn keeps_files(playground: &Playground, dir: &Path, name: &str, endpoint: &str) 
     Ok(())
 }
 
-/// By two mounts, through the proxy. The file system has the name of its bucket, and is deleted in the end.
+/// Creates a file system in the bucket `name`, runs the two-mount checks through the proxy, and
+/// deletes it.
 fn is_shared(playground: &Playground, dir: &Path, server: &S3Server, name: &str) -> Result<()> {
     server.make_bucket(name)?;
     let proxy = S3Proxy::start(&server.address, RARELY_HARMED, SEED)?;
@@ -146,7 +149,7 @@ fn is_shared(playground: &Playground, dir: &Path, server: &S3Server, name: &str)
     proxy.ensure_harmful()
 }
 
-/// Answers with what the files have to be. Each change is synced.
+/// Writes and modifies files, syncing each change. Returns their expected contents.
 fn write_files(dir: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
     let (mut random, mut source) = (Random(SEED), fs::read(binary()?)?.repeat(2));
     source.truncate(MEMORY_MAX as usize);
@@ -187,7 +190,7 @@ fn part<'a>(source: &'a [u8], len: u64, random: &mut Random) -> &'a [u8] {
     &source[from..][..len as usize]
 }
 
-/// At any time so far.
+/// Checks the peak memory of the mount.
 fn ensure_small(mount: &Mount) -> Result<()> {
     let peak = memory_peak(mount.pid())?;
     ensure!(peak <= MEMORY_MAX, "{} took {peak} bytes of memory", mount.at.display());

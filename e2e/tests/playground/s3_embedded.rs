@@ -1,4 +1,4 @@
-//! A playground with an S3 server of its own, in which file systems have their files unasked.
+//! A playground's embedded S3 server, which is the default backend for its file systems.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -30,7 +30,7 @@ fn files_outlast_the_death_of_the_playgrounds_s3_server() -> Result<()> {
     let mut file = File::create(one.at.join("file"))?;
     let (first, second) = data.split_at(data.len() / 2);
     file.write_all(first)?;
-    // Some of it is being uploaded.
+    // Kills the server while uploads are in flight.
     playground.kill_child("s3")?;
     file.write_all(second)?;
     file.sync_all()?;
@@ -42,7 +42,7 @@ fn files_outlast_the_death_of_the_playgrounds_s3_server() -> Result<()> {
     other.unmount()?;
     playground.stop()?;
 
-    // It remembers.
+    // The S3 configuration persists across restarts.
     let playground = Playground::start(&directory, &[])?;
     ensure!(playground.ready["s3"] == s3, "{}", playground.ready);
     let again = Mount::new(&playground, NAME, directory.path.join("again"))?;

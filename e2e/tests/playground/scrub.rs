@@ -1,4 +1,4 @@
-//! Scrubs of a playground on command: what was damaged on a disk is found, repaired and told.
+//! A manual scrub detects, repairs and reports on-disk corruption.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
@@ -12,7 +12,7 @@ use curve_e2e::wait;
 use curve_wire::pki::Role;
 use serde_json::Value;
 
-/// What the damaged block was written with, many times over: no other block has it.
+/// Fills the block that will be corrupted. No other block contains this pattern.
 const PATTERN: [u8; 16] = *b"curve-scrub-test";
 const BLOCK: usize = 4096;
 const LIMIT: Duration = Duration::from_secs(60);
@@ -22,7 +22,7 @@ fn scrubs(playground: &Playground) -> Result<Value> {
     serde_json::from_str(&text).context("parse the scrubs")
 }
 
-/// Waits until a chunkserver that was killed has come back with all that it has.
+/// Waits until a restarted chunkserver serves again.
 fn wait_serving(playground: &Playground, name: &str) -> Result<()> {
     let ports = playground.ports()?;
     let port = ports.iter().find(|port| port.process == name && port.kind == "metrics");
@@ -37,7 +37,7 @@ fn wait_serving(playground: &Playground, name: &str) -> Result<()> {
     })
 }
 
-/// Changes one byte of every copy of the block that the device file has. Returns how many it has.
+/// Corrupts one byte in every copy of the block in the device file. Returns the number of copies.
 fn damage(device: &Path) -> Result<usize> {
     let file = OpenOptions::new().read(true).write(true).open(device)?;
     let len = file.metadata()?.len();
@@ -59,7 +59,7 @@ fn damage(device: &Path) -> Result<usize> {
 }
 
 #[test]
-fn a_scrub_on_command_finds_and_repairs_damage_and_says_so() -> Result<()> {
+fn a_manual_scrub_repairs_and_reports_corruption() -> Result<()> {
     let directory = Directory::create("scrub")?;
     let playground = Playground::start(&directory, &["--device-size", "512Mi"])?;
     playground.curve(&["volume", "create", "data", "--size", "64Mi"])?;
@@ -80,7 +80,7 @@ fn a_scrub_on_command_finds_and_repairs_damage_and_says_so() -> Result<()> {
         ensure!(scrub["last"]["replicas"] == "alike" && scrub["last"]["lost"] == 0, "{scrub}");
     }
 
-    // What it has in memory it reads from there; after a restart that is nothing.
+    // A restart empties the chunkserver's memory, so that the scrub reads from disk.
     playground.kill_child("chunkserver-1")?;
     wait_serving(&playground, "chunkserver-1")?;
     playground.wait_healthy(LIMIT)?;
@@ -104,7 +104,7 @@ fn a_scrub_on_command_finds_and_repairs_damage_and_says_so() -> Result<()> {
         .into_iter()
         .flatten()
         .find(|scrub| scrub["last"]["repaired"] == 1)
-        .context("the one that found it")?["last"]["by_replica"]
+        .context("the scrub that repaired the block")?["last"]["by_replica"]
         .clone();
     let found = by_replica.as_array().into_iter().flatten();
     let names: Vec<_> = found.filter(|replica| replica["repaired"] == 1).collect();

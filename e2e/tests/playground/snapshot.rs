@@ -1,4 +1,4 @@
-//! Snapshots of a playground's volumes: they keep what was there, clones and rollback bring it back.
+//! Snapshots, clones and rollback of playground volumes.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -31,11 +31,11 @@ impl Scene {
         self.playground.export_with(volume, &self.socket(volume), args)
     }
 
-    /// Runs qemu-io's commands on what is exported.
+    /// Runs qemu-io commands on an exported volume.
     fn io(&self, volume: &str, commands: &[&str]) -> Result<()> {
         let uri = format!("nbd+unix:///{volume}?socket={}", self.socket(volume).display());
         let mut args = vec!["-f", "raw", "-d", "unmap"];
-        // A snapshot is served without the right to write.
+        // Snapshots are exported read-only.
         if volume.contains('@') {
             args.push("-r");
         }
@@ -46,7 +46,7 @@ impl Scene {
         Ok(())
     }
 
-    /// Exports a volume for as long as these commands take.
+    /// Exports a volume, runs the commands, and stops the export.
     fn once(&self, volume: &str, commands: &[&str]) -> Result<()> {
         let args: &[&str] = if volume.contains('@') { &["--read-only"] } else { &[] };
         let mut export = self.export(volume, args)?;
@@ -70,7 +70,7 @@ impl Scene {
 }
 
 #[test]
-fn a_snapshot_keeps_what_was_there_and_a_clone_and_a_rollback_bring_it_back() -> Result<()> {
+fn clone_and_rollback_restore_the_data_of_a_snapshot() -> Result<()> {
     let scene = Scene::start("snap")?;
     scene.playground.curve(&["volume", "create", "data", "--size", "64Mi"])?;
     snapshot_clone_and_roll_back(scene)
@@ -88,12 +88,12 @@ fn snapshots_and_clones_of_a_striped_volume_are_striped_alike() -> Result<()> {
     snapshot_clone_and_roll_back(scene)
 }
 
-/// Of the volume "data", which has 64 MiB.
+/// Expects a 64 MiB volume named "data".
 fn snapshot_clone_and_roll_back(scene: Scene) -> Result<()> {
     let curve = |args: &[&str]| scene.playground.curve(args);
     let mut export = scene.export("data", &[])?;
     scene.io("data", &["write -P 0xaa 0 16M", "write -P 0xab 32M 4k"])?;
-    // While it is attached.
+    // Takes the snapshot while the volume is attached.
     curve(&["volume", "snapshot", "create", "data@one"])?;
     scene.io("data", &["write -P 0xbb 4M 8M", "write -P 0xbc 0 512", "discard 32M 4k"])?;
     let before = ["read -P 0xaa 0 16M", "read -P 0xab 32M 4k", "read -P 0 48M 1M"];
@@ -121,7 +121,7 @@ fn snapshot_clone_and_roll_back(scene: Scene) -> Result<()> {
     curve(&["volume", "create", "copy", "--from", "data@one", "--size", "96Mi"])?;
     scene.once("copy", &before)?;
     scene.once("copy", &["write -P 0xcc 0 1M", "write -P 0xcd 80M 1M", "read -P 0xcd 80M 1M"])?;
-    // None of them sees what is written to another.
+    // Writes to the clone affect neither the source volume nor the snapshot.
     scene.once("data", &after)?;
     scene.once("data@one", &before)?;
 
@@ -130,7 +130,7 @@ fn snapshot_clone_and_roll_back(scene: Scene) -> Result<()> {
     scene.once("data", &["write -P 0xdd 0 64M"])?;
     scene.once("data@one", &before)?;
 
-    // Nothing depends on what it came from.
+    // Snapshots and clones survive the deletion of their source.
     curve(&["volume", "delete", "data"])?;
     scene.once("data@one", &before)?;
     curve(&["volume", "snapshot", "delete", "data@one"])?;
@@ -139,7 +139,7 @@ fn snapshot_clone_and_roll_back(scene: Scene) -> Result<()> {
 }
 
 #[test]
-fn snapshots_are_kept_over_the_death_of_every_process() -> Result<()> {
+fn snapshots_survive_a_crash_of_all_processes() -> Result<()> {
     let scene = Scene::start("snapkill")?;
     let curve = |args: &[&str]| scene.playground.curve(args);
     curve(&["volume", "create", "data", "--size", "64Mi"])?;
@@ -197,11 +197,12 @@ fn the_command_line_says_what_can_be_done_with_a_snapshot() -> Result<()> {
     scene.playground.stop()
 }
 
-/// Places of a cut: in the first chunks of both volumes, which lie in different copysets.
+/// Locations that the writer cycles through: the first chunks of both volumes, which are in
+/// different copysets.
 const PLACES: u64 = 8;
 
-/// One writer, one write after the other, each with a number of its own. Ends when nobody asks any
-/// more for the last one that was acknowledged.
+/// Writes increasing sequence numbers, one at a time, until the receiver of `acknowledged` is
+/// dropped. Returns the maximum write latency.
 async fn count(volumes: [Volume; 2], acknowledged: watch::Sender<u64>) -> Result<Duration> {
     let mut longest = Duration::ZERO;
     for number in 1.. {
@@ -224,9 +225,9 @@ async fn open(mds: &MdsClient, name: &str, read_only: bool) -> Result<Volume> {
     Ok(Volume::open(mds.clone(), session).await?)
 }
 
-/// A write that began after another was acknowledged is in no snapshot without that other.
+/// A snapshot group that contains a write also contains all writes acknowledged before it began.
 #[tokio::test(flavor = "multi_thread")]
-async fn snapshots_of_several_volumes_are_of_one_moment() -> Result<()> {
+async fn snapshots_of_several_volumes_are_crash_consistent() -> Result<()> {
     let scene = Scene::start("snapcut")?;
     for volume in ["a", "b"] {
         scene.playground.curve(&["volume", "create", volume, "--size", "16Mi"])?;
@@ -254,7 +255,7 @@ async fn snapshots_of_several_volumes_are_of_one_moment() -> Result<()> {
         let newest = found.iter().copied().max().unwrap_or(0);
         for (place, number) in (0..).zip(found) {
             let expected = newest - (newest + PLACES - place) % PLACES;
-            ensure!(number == expected, "round {round}: {found:?} is no cut: {number} at {place}");
+            ensure!(number == expected, "round {round}: {found:?} is torn: {number} at {place}");
         }
         ensure!(
             newest > last + PLACES,

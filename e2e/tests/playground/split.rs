@@ -1,5 +1,4 @@
-//! Chunkservers that are added to a playground get their share of the data: copysets are split for
-//! them and replicas move, while a volume is written.
+//! Adding chunkservers splits copysets and rebalances replicas while a volume is under load.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,10 +11,10 @@ use curve_e2e::playground::{Directory, Playground};
 /// Devices must have been up for half a minute first.
 const SPLIT_WITHIN: Duration = Duration::from_secs(180);
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Splits before the first kill: what they alone hold up is measured.
+/// Splits before the first kill, to measure the latency that splits alone add.
 const UNDISTURBED: u64 = 4;
-/// For which a split may hold up a write: the election of the new copyset's first leader, and the
-/// client's way there, on a machine with other work.
+/// Maximum write latency during a split on a busy machine: the new copyset elects its first leader,
+/// and the client must find it.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 #[tokio::test(flavor = "multi_thread")]
@@ -51,7 +50,7 @@ async fn copysets_are_split_for_new_chunkservers_under_load_and_through_kills() 
             println!("slowest write during {} splits: {pause:?}", now - before);
             ensure!(pause < PAUSE_MAX, "a split held up a write for {pause:?}");
         }
-        // In the midst of it, each of those that divide.
+        // Kills each of the original chunkservers while splits are in progress.
         if now >= before + UNDISTURBED && killed < 3 {
             playground.kill_child(&format!("chunkserver-{killed}"))?;
             killed += 1;
@@ -67,7 +66,7 @@ async fn copysets_are_split_for_new_chunkservers_under_load_and_through_kills() 
     let ledger = load.finish().await?;
     verify(&volume, &ledger).await?;
     volume.close();
-    // What is on the disks is the same.
+    // The data also survives a restart of all processes.
     playground.kill_all()?;
     playground = Playground::start(&directory, &[])?;
     let volume = open(&playground).await?;

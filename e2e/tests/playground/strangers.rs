@@ -1,4 +1,4 @@
-//! What has no business with a playground is refused, says why, and disturbs nobody.
+//! Malformed input, foreign certificates and CLI mistakes are rejected without harming the cluster.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -14,7 +14,7 @@ const PATIENCE: Duration = Duration::from_secs(30);
 fn poke(address: SocketAddr, bytes: &[u8]) -> Result<Vec<u8>> {
     let mut stream = TcpStream::connect(address).context("connect")?;
     stream.set_read_timeout(Some(PATIENCE))?;
-    // The peer may close before it has taken everything.
+    // The peer may close the connection before reading everything.
     let _ = stream.write_all(bytes);
     let mut answer = Vec::new();
     match stream.read_to_end(&mut answer) {
@@ -26,7 +26,7 @@ fn poke(address: SocketAddr, bytes: &[u8]) -> Result<Vec<u8>> {
 }
 
 #[test]
-fn garbage_on_every_port_is_refused_and_disturbs_nobody() -> Result<()> {
+fn malformed_input_is_rejected_on_every_port() -> Result<()> {
     let directory = Directory::create("garbage")?;
     let playground = Playground::start_small(&directory)?;
     playground.curve(&["volume", "create", "data", "--size", "16Mi"])?;
@@ -44,7 +44,7 @@ fn garbage_on_every_port_is_refused_and_disturbs_nobody() -> Result<()> {
             ensure!(!text.contains("200 OK") && !text.contains("curve_"), "{name} says {text:?}");
         }
     }
-    ensure!(playground.pids()? == before, "a process died of garbage");
+    ensure!(playground.pids()? == before, "malformed input crashed a process");
     playground.wait_healthy(PATIENCE)?;
     let socket = directory.path.join("nbd.sock");
     let _export = playground.export("data", &socket)?;
@@ -52,7 +52,7 @@ fn garbage_on_every_port_is_refused_and_disturbs_nobody() -> Result<()> {
 }
 
 #[test]
-fn a_certificate_of_another_cluster_opens_nothing() -> Result<()> {
+fn a_certificate_of_another_cluster_is_rejected() -> Result<()> {
     let directory = Directory::create("foreign")?;
     let playground = Playground::start_small(&directory)?;
     let foreign = directory.path.join("foreign");

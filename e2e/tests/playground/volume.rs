@@ -1,4 +1,4 @@
-//! A volume of a playground under the tools that people use: nbdcopy, qemu-img, mkfs, fsck.
+//! Playground volumes with standard tools: nbdcopy, qemu-img, mkfs and fsck.
 
 use std::path::Path;
 use std::time::Duration;
@@ -78,8 +78,8 @@ fn discarded_and_zeroed_ranges_read_as_zeroes() -> Result<()> {
     args.push(&uri);
     let said = run("qemu-io", &args)?;
     ensure!(!said.contains("failed") && !said.contains("verification"), "{said}");
-    // Neither range takes room any more.
-    wait::until("all copysets to say what it takes", ELECTED, || {
+    // Neither range occupies space any more.
+    wait::until("all copysets to report the volume's usage", ELECTED, || {
         let listed = playground.curve(&["volume", "list", "-o", "json"]);
         let listed = listed.map_err(|error| format!("{error:#}"))?;
         let volumes: Value = serde_json::from_str(&listed).map_err(|error| error.to_string())?;
@@ -97,7 +97,7 @@ fn a_file_system_on_the_attached_device_checks_clean_and_grows() -> Result<()> {
     let state = state.to_str().context("path")?;
     let attach = || playground.curve(&["volume", "attach", "data", "--state-dir", state]);
     let device = attach()?.trim().to_owned();
-    ensure!(attach()?.trim() == device, "a second attach is the first");
+    ensure!(attach()?.trim() == device, "attach is not idempotent");
     run("mkfs.ext4", &["-q", &device])?;
     let mount_point = directory.path.join("fs");
     std::fs::create_dir_all(&mount_point)?;
@@ -112,7 +112,7 @@ fn a_file_system_on_the_attached_device_checks_clean_and_grows() -> Result<()> {
     run("resize2fs", &[&device])?;
     let detach = || playground.curve(&["volume", "detach", "data", "--state-dir", state]);
     detach()?;
-    ensure!(detach().is_err(), "a second detach says that nothing is attached");
+    ensure!(detach().is_err(), "a second detach succeeded");
 
     let device = attach()?.trim().to_owned();
     run("fsck.ext4", &["-fn", &device])?;
@@ -173,7 +173,7 @@ fn schedulers_pause_and_resume_on_command() -> Result<()> {
     let directory = Directory::create("pause")?;
     let playground = Playground::start_small(&directory)?;
     playground.curve(&["scheduler", "pause", "repair"])?;
-    wait::until("the status to say so first", ELECTED, || {
+    wait::until("the status to report the pause", ELECTED, || {
         let status = playground.curve(&["status"]).map_err(|error| format!("{error:#}"))?;
         status.contains("HEALTH_WARN: repair paused by command").then_some(()).ok_or(status)
     })?;

@@ -1,4 +1,4 @@
-//! Lists everything that users can read from a cluster: settings, volumes, snapshots and files.
+//! Lists all user-visible contents of a cluster: settings, volumes, snapshots and files.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;

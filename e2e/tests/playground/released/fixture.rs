@@ -17,7 +17,7 @@ use rustix::fs::{XattrFlags, setxattr};
 
 use super::held;
 
-/// In a pool, and in a bucket.
+/// One is backed by a pool, the other by a bucket.
 pub const FILE_SYSTEMS: [&str; 2] = ["shared", "archive"];
 const ARCHIVE: &str = "cluster.tar.xz";
 const MIB: usize = 1 << 20;
@@ -145,7 +145,7 @@ fn write_files(playground: &Playground, directory: &Directory, name: &str) -> Re
     Ok(())
 }
 
-/// Kills everything while an agent serves a volume and has uncommitted changes of files.
+/// Kills all processes while an agent serves a volume and has uncommitted file changes.
 fn crash_under_an_agent(playground: Playground, directory: &Directory, out: &Path) -> Result<()> {
     let node = Node::create(directory)?;
     let (mut holder, mut agent) = (node.start_holder()?, node.start_agent()?);

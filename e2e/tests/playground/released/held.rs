@@ -1,5 +1,5 @@
-//! The fixture of what an agent leaves with its holder: one state for each volume, file system and
-//! mount, and the file system's spool.
+//! The fixture of the state that an agent stores in its holder: one record for each volume, file
+//! system and mount, and the file system's spool.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, symlink};
@@ -53,8 +53,8 @@ fn extents(file: &File) -> Result<Vec<(u64, Vec<u8>)>> {
     Ok(extents)
 }
 
-/// Gives the file system's state and spool to a holder, and waits until an agent has committed them.
-/// FUSE descriptors cannot be stored: `curve-agent` has a test that reads the other states.
+/// Gives the file system's state and spool to a holder, and waits until an agent has committed
+/// them. FUSE descriptors cannot be stored: `curve-agent` has a test that reads the other states.
 pub fn resume(fixtures: &Path, playground: &Playground, node: &Node) -> Result<()> {
     let mut saved: Value = serde_json::from_slice(&fs::read(fixtures.join("holder/spool.json"))?)?;
     let spool = File::from(memfd_create("spool", MemfdFlags::CLOEXEC)?);

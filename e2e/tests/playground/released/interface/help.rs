@@ -21,7 +21,7 @@ fn add_command(facts: &mut Facts, directory: &Path, words: &[&str]) -> Result<()
     let (mut heading, mut item) = ("", String::new());
     for line in help.lines().take_while(|line| *line != "Example:") {
         if let Some(usage) = line.strip_prefix("Usage: ") {
-            // One fact for all that is required, so that a new requirement fails too.
+            // All required arguments form one fact, so that adding one fails the comparison too.
             let required = usage.split(' ').filter(|word| !word.starts_with('['));
             facts.add(format!("usage: {}", required.collect::<Vec<_>>().join(" ")));
         } else if !line.starts_with(' ') {
@@ -38,7 +38,8 @@ fn add_command(facts: &mut Facts, directory: &Path, words: &[&str]) -> Result<()
                 let names = line.trim_start().split("  ").next().unwrap_or_default();
                 let names: Vec<&str> = names.split(", ").collect();
                 for name in &names {
-                    // The name of a flag's value is not part of the interface; that it takes one is.
+                    // Whether a flag takes a value is part of the interface, but the value's name
+                    // is not.
                     let name = name
                         .split_once(" <")
                         .map_or(name.to_string(), |(flag, _)| format!("{flag} VALUE"));
@@ -59,7 +60,7 @@ fn add_notes(facts: &mut Facts, item: &str, line: &str) {
     for (kind, value) in notes {
         let values: Vec<&str> = match kind {
             "env" => value.split('=').take(1).collect(),
-            // With spaces it is a description in words.
+            // A default with spaces is prose, not a value.
             "default" if value.contains(' ') => Vec::new(),
             _ => value.split(", ").collect(),
         };

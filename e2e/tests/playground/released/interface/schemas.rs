@@ -8,13 +8,13 @@ use curve_e2e::facts::Facts;
 use prost_types::{DescriptorProto, EnumDescriptorProto};
 use serde_json::Value;
 
-/// Include directories, and the files in them. CSI's own protocol is not ours to keep.
+/// Include directories and their files. The CSI protocol is maintained upstream.
 const PROTOS: [(&str, &[&str]); 3] = [
     ("storage-engine/wire/proto", &["curve/mds.proto", "curve/agent.proto", "curve/fs.proto"]),
     ("storage-engine/mds/proto", &["log.proto"]),
     ("storage-engine/metaserver/proto", &["record.proto"]),
 ];
-/// Keywords of a JSON schema that decide which values are accepted, or what an absent one means.
+/// The JSON schema keywords that determine the accepted values and the default.
 const CONSTRAINTS: [&str; 7] =
     ["type", "default", "required", "minimum", "maximum", "pattern", "maxLength"];
 
@@ -47,13 +47,13 @@ fn add_schema(facts: &mut Facts, path: &str, schema: &Value) {
     let is_input = !path.contains(".status");
     for keyword in CONSTRAINTS {
         match &schema[keyword] {
-            // So that a first required field fails.
+            // Records the empty list, so that adding the first required field fails the comparison.
             Value::Null
                 if keyword == "required" && is_input && schema["properties"].is_object() =>
             {
                 facts.add(format!("{path} required: []"));
             }
-            // An object's default is that of its fields, to which more may be added.
+            // An object's default consists of those of its fields, and new fields may be added.
             Value::Null | Value::Object(_) => {}
             value if is_input || keyword == "type" => {
                 facts.add(format!("{path} {keyword}: {value}"))
