@@ -408,7 +408,7 @@ fn wait_gone(pids: &[(String, i32)]) -> Result<()> {
     })
 }
 
-/// Neither gone nor a zombie that nobody has reaped yet.
+/// The process exists and is not a zombie.
 fn is_running(pid: i32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let state = stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next());

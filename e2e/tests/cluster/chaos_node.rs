@@ -65,7 +65,7 @@ fn a_lost_nodes_copysets_are_rebuilt_on_a_fourth_chunkserver() -> Result<()> {
         let whole = status["copysets_degraded"] == 0 && status["copysets_unavailable"] == 0;
         if whole { Ok(()) } else { Err(status["messages"].to_string()) }
     })?;
-    // With the node still gone: its MDS has started anew elsewhere, and nothing is missing.
+    // With the node still gone: its MDS has been replaced on another node, and nothing is missing.
     engine::wait_healthy(REBUILT)?;
     kubectl::wait_field(engine::NAMESPACE, object, degraded, "False", REBUILT)?;
     let status = engine::status()?;

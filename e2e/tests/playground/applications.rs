@@ -196,7 +196,7 @@ fn leader_of_root(playground: &Playground, name: &str) -> Result<String> {
     let replicas =
         found.and_then(|copyset| copyset["replicas"].as_array()).context("its copyset")?;
     let leader = replicas.iter().find(|replica| replica["leader"] == true);
-    Ok(leader.and_then(|leader| leader["name"].as_str()).context("nobody leads it")?.to_owned())
+    Ok(leader.and_then(|leader| leader["name"].as_str()).context("it has no leader")?.to_owned())
 }
 
 /// Each stressor checks what it is answered.

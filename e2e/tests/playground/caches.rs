@@ -235,7 +235,7 @@ fn kept(mount: &Mount, there: &Path) -> Result<()> {
         theirs.set_modified(modified)?;
         ensure!(fs::read(&ours)? == bytes, "it has the old bytes");
         let before = given()?;
-        ensure!(fs::read(&ours)? == bytes && given()? - before < LEN / 2, "it was read anew");
+        ensure!(fs::read(&ours)? == bytes && given()? - before < LEN / 2, "the page cache was not used");
     }
     Ok(())
 }

@@ -60,7 +60,7 @@ fn what_was_synced_survives_the_death_of_every_process() -> Result<()> {
     let mut direct = OpenOptions::new();
     let direct = direct.write(true).create(true).custom_flags(libc::O_DIRECT).open(at("direct"))?;
     direct.write_all_at(&[7; 4096], 0)?;
-    // Nobody else is there: the mount makes them by itself.
+    // The only mount gets a delegation and creates these in write-back mode.
     fs::create_dir(at("many"))?;
     (0..MANY).try_for_each(|n| File::create_new(at("many").join(n.to_string())).map(|_| ()))?;
     File::open(at("many"))?.sync_all()?;

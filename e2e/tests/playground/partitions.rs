@@ -27,7 +27,7 @@ use tokio::runtime::Runtime;
 const NAME: &str = "models";
 /// Of three metaservers.
 const PARTITIONS: u16 = 4;
-/// Metaservers look every 30 seconds for what is 30 seconds old, and begin anew when they are killed.
+/// Every 30 s, metaservers resolve transactions older than 30 s. A kill restarts that timer.
 const SETTLED: Duration = Duration::from_secs(150);
 
 fn ino(path: &Path) -> Result<Ino> {
@@ -60,7 +60,7 @@ fn several_partitions_are_one_file_system() -> Result<()> {
     let mount = |at: &str| Mount::new(&playground, NAME, directory.path.join(at));
     let (one, other, runtime) = (mount("one")?, mount("other")?, Runtime::new()?);
     let files = runtime.block_on(async { attach(&playground.mds()?, NAME, "dies").await })?;
-    // Nobody looks there for a while.
+    // No mount accesses it for a while.
     let left = runtime.block_on(die_renaming(&files, &spread(&one.at, "left")?, 3))?;
     let (log, lines) = (left[1].with_file_name("log"), 2 * FRAGMENTED);
     let mut logging = File::create(&log)?;
