@@ -238,9 +238,7 @@ volumePluginDir: /var/lib/kubelet/volumeplugins
 serializeImagePulls: false
 # Images are loaded by hand and cannot be pulled again.
 imageGCHighThresholdPercent: 100
-# Without eviction thresholds, kubelet does not collect every container's statistics every 10 s.
-evictionHard: {{}}
-localStorageCapacityIsolation: false
+evictionHard: {{memory.available: 100Mi, nodefs.available: 1%, imagefs.available: 1%}}
 # Short, with the controller manager's grace period, so that a lost node is noticed in seconds.
 nodeStatusUpdateFrequency: 4s
 nodeLeaseDurationSeconds: 16
