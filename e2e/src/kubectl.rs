@@ -11,6 +11,8 @@ use serde_json::Value;
 
 use crate::wait;
 
+const WATCH_TIMEOUT: &str = "--timeout=15s";
+
 /// Runs kubectl and returns its stdout; a failure carries its stderr.
 pub fn run(args: &[&str]) -> Result<String> {
     run_with_input(args, None)
@@ -19,6 +21,8 @@ pub fn run(args: &[&str]) -> Result<String> {
 fn run_with_input(args: &[&str], input: Option<&str>) -> Result<String> {
     let mut child = Command::new("kubectl")
         .args(args)
+        // Garbage collection is a sixth of a short call's processor time.
+        .env("GOGC", "off")
         .stdin(if input.is_some() { Stdio::piped() } else { Stdio::null() })
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -70,6 +74,11 @@ pub fn wait_field(
     timeout: Duration,
 ) -> Result<()> {
     wait::until(&format!("{object} {jsonpath} = {wanted}"), timeout, || {
+        // A watch costs less than polling. If it times out, the error gets the current value.
+        let condition = format!("--for=jsonpath={jsonpath}={wanted}");
+        if run(&["-n", namespace, "wait", object, &condition, WATCH_TIMEOUT]).is_ok() {
+            return Ok(());
+        }
         match field(namespace, object, jsonpath) {
             Ok(found) if found == wanted => Ok(()),
             Ok(found) => Err(found),

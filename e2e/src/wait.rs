@@ -26,7 +26,7 @@ pub fn until<T>(
             bail!("waited {timeout:?} for {what}; last seen: {seen}");
         }
         // Backs off after expensive checks, such as kubectl calls, so as not to starve the cluster.
-        std::thread::sleep((checking.elapsed() * 3).clamp(PAUSE_MIN, PAUSE_MAX));
+        std::thread::sleep((checking.elapsed() * 6).clamp(PAUSE_MIN, PAUSE_MAX));
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use serde_json::Value;
 
+use crate::length::short_or_long;
 use crate::{engine, kubectl, wait};
 
 /// Image with fio and file-system tools, loaded into every node by `cargo xtask`.
@@ -77,17 +78,17 @@ spec:
 /// Waits until a pod runs; the error carries its last events.
 pub fn wait_running(namespace: &str, name: &str) -> Result<()> {
     let object = format!("pod/{name}");
-    wait::until(&format!("{namespace}/{name} to run"), POD_START, || {
-        match kubectl::field(namespace, &object, "{.status.phase}") {
-            Ok(phase) if phase == "Running" => Ok(()),
-            Ok(phase) => {
-                let field = format!("involvedObject.name={name}");
-                let events = ["-n", namespace, "get", "events", "--field-selector", &field];
-                Err(format!("{phase}\n{}", kubectl::run(&events).unwrap_or_default()))
-            }
-            Err(error) => Err(error.to_string()),
-        }
-    })
+    kubectl::wait_field(namespace, &object, "{.status.phase}", "Running", POD_START).with_context(
+        || {
+            let field = format!("involvedObject.name={name}");
+            let events = ["-n", namespace, "get", "events", "--field-selector", &field];
+            format!(
+                "events of the pod:
+{}",
+                kubectl::run(&events).unwrap_or_default()
+            )
+        },
+    )
 }
 
 /// Creates a claim and a pod, and waits until the pod runs.
@@ -134,8 +135,10 @@ pub fn write_random(namespace: &str, pod: &str, path: &str, mib: u32) -> Result<
 
 /// Starts fio with verification in the background of the pod. [`finish_fio`] collects the result.
 pub fn start_fio(namespace: &str, pod: &str, target: &str, seconds: u32) -> Result<()> {
+    // At full speed it takes both processors from the tests that run beside it.
+    let rate = short_or_long("--rate_iops=300", "");
     let job = format!(
-        "nohup fio --name=verify {target} --size=128M --rw=randwrite --bs=4k --iodepth=16 \
+        "nohup fio --name=verify {target} {rate} --size=128M --rw=randwrite --bs=4k --iodepth=16 \
          --ioengine=libaio --direct=1 --verify=crc32c --verify_backlog=512 --verify_fatal=1 \
          --time_based --runtime={seconds} --output-format=normal >/tmp/fio.log 2>&1; \
          echo $? >/tmp/fio.status"

@@ -235,7 +235,10 @@ fn kept(mount: &Mount, there: &Path) -> Result<()> {
         theirs.set_modified(modified)?;
         ensure!(fs::read(&ours)? == bytes, "it has the old bytes");
         let before = given()?;
-        ensure!(fs::read(&ours)? == bytes && given()? - before < LEN / 2, "the page cache was not used");
+        ensure!(
+            fs::read(&ours)? == bytes && given()? - before < LEN / 2,
+            "the page cache was not used"
+        );
     }
     Ok(())
 }

@@ -156,7 +156,8 @@ pub fn load_images(
     binaries: &Path,
     step: &mut Step,
 ) -> Result<Image> {
-    let curve = catalog::curve_image(&cluster.paths, binaries, step)?;
+    // All devices of the local cluster share one disk, which prezeroing would saturate.
+    let curve = catalog::curve_image(&cluster.paths, binaries, &["CURVE_NO_PREZERO=1"], step)?;
     let mut all = catalog::sidecar_images(&cluster.paths, tools)?;
     all.push(curve.clone());
     images::load(cluster, &all, step)?;

@@ -124,7 +124,7 @@ fn up_elsewhere(options: &UpOptions, kubeconfig: &Path) -> Result<()> {
             let built = progress
                 .stage("Curve from source", |step| deploy::build(&paths, options.release, step))?;
             let image =
-                progress.stage("image", |step| catalog::curve_image(&paths, &built, step))?;
+                progress.stage("image", |step| catalog::curve_image(&paths, &built, &[], step))?;
             println!(
                 "      every node of that cluster needs this image; load it, if it is not there:\n        \
                  ctr -n k8s.io images import {}\n      \

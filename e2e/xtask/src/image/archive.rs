@@ -84,6 +84,8 @@ pub struct ImageSpec<'a> {
     /// None: the tag is `dev-` and the digest, so that a new build is a new name.
     pub tag: Option<&'a str>,
     pub entrypoint: &'a [&'a str],
+    /// `NAME=VALUE` pairs, besides `PATH`.
+    pub env: &'a [&'a str],
     pub layers: &'a [Layer],
 }
 
@@ -94,10 +96,11 @@ impl ImageSpec<'_> {
         let history: Vec<_> =
             self.layers.iter().map(|_| json!({"created": "1970-01-01T00:00:00Z"})).collect();
         let path = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+        let env = [&[path], self.env].concat();
         json!({
             "architecture": oci_architecture(),
             "os": "linux",
-            "config": {"Entrypoint": self.entrypoint, "Env": [path], "WorkingDir": "/"},
+            "config": {"Entrypoint": self.entrypoint, "Env": env, "WorkingDir": "/"},
             "rootfs": {"type": "layers", "diff_ids": diff_ids},
             "history": history,
         })
@@ -178,6 +181,7 @@ mod tests {
                 repository: "localhost/x",
                 tag: None,
                 entrypoint: &["/usr/bin/program"],
+                env: &[],
                 layers: &[layer],
             };
             spec.write(dir.path()).expect("image")
@@ -199,6 +203,7 @@ mod tests {
             repository: "localhost/x",
             tag: Some("1"),
             entrypoint: &["/program"],
+            env: &[],
             layers: &[layer],
         };
         let image = spec.write(dir.path()).expect("image");

@@ -56,7 +56,8 @@ fn image_dir(paths: &Paths) -> PathBuf {
 pub fn cluster_images(paths: &Paths, tools: &Tools, step: &mut Step) -> Result<Vec<Image>> {
     let test_root = debian_root::layer(paths, "test", TEST_PACKAGES, step)?;
     let (repository, tag) = split(TEST)?;
-    let test = ImageSpec { repository, tag: Some(tag), entrypoint: &[], layers: &[test_root] };
+    let test =
+        ImageSpec { repository, tag: Some(tag), entrypoint: &[], env: &[], layers: &[test_root] };
     step.say("packing images");
     Ok(vec![
         program_image(paths, PAUSE, &tools.dir("pause").join("pause"))?,
@@ -122,8 +123,13 @@ fn program_image(paths: &Paths, name: &str, program: &Path) -> Result<Image> {
     }
     let layer_path = dir.join(format!("{}.layer.tar", repository.replace('/', "_")));
     let layer = Layer::of_files(&layer_path, &[(entrypoint.clone(), program.to_path_buf())])?;
-    let spec =
-        ImageSpec { repository, tag: Some(tag), entrypoint: &[&entrypoint], layers: &[layer] };
+    let spec = ImageSpec {
+        repository,
+        tag: Some(tag),
+        entrypoint: &[&entrypoint],
+        env: &[],
+        layers: &[layer],
+    };
     let image = spec.write(&dir)?;
     std::fs::remove_file(&layer_path).context("remove the layer")?;
     let text = serde_json::to_vec(&image).context("encode the image's record")?;
@@ -132,7 +138,7 @@ fn program_image(paths: &Paths, name: &str, program: &Path) -> Result<Image> {
 }
 
 /// The product image from the binaries in `target/PROFILE`.
-pub fn curve_image(paths: &Paths, binaries: &Path, step: &mut Step) -> Result<Image> {
+pub fn curve_image(paths: &Paths, binaries: &Path, env: &[&str], step: &mut Step) -> Result<Image> {
     let root = debian_root::layer(paths, "curve", CURVE_PACKAGES, step)?;
     step.say("packing the binaries");
     let dir = image_dir(paths);
@@ -151,6 +157,7 @@ pub fn curve_image(paths: &Paths, binaries: &Path, step: &mut Step) -> Result<Im
         repository: CURVE_REPOSITORY,
         tag: None,
         entrypoint: &[],
+        env,
         layers: &[root, layer],
     };
     let image = spec.write(&dir)?;

@@ -58,7 +58,7 @@ impl Run<'_> {
             let unset = suite.long_env.iter().filter(|(name, _)| std::env::var_os(name).is_none());
             run.envs(unset.copied());
         } else {
-            // It would be most of the playgrounds' disk traffic. Pods and unit tests still prezero.
+            // It would be most of the playgrounds' disk traffic. Unit tests still prezero.
             run.env("CURVE_NO_PREZERO", "1");
         }
         run.args(&self.selection.name);
