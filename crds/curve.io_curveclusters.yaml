@@ -41,17 +41,17 @@ spec:
         description: A Curve storage cluster.
         properties:
           spec:
-            description: 'One storage cluster: its metadata service and its chunkservers.'
+            description: 'Desired state of a storage cluster: its metadata service (MDS), chunkservers and metaservers.'
             properties:
               deletionPolicy:
                 default: Retain
-                description: What happens to the data when this object is deleted.
+                description: Whether data is retained or erased when this object is deleted.
                 enum:
                 - Retain
                 - Destroy
                 type: string
               destroyConfirmation:
-                description: The name of this cluster, as the explicit word that `Destroy` needs.
+                description: Must be set to the cluster's name if `deletionPolicy` is `Destroy`.
                 maxLength: 30
                 nullable: true
                 type: string
@@ -65,22 +65,22 @@ spec:
                 nullable: true
                 type: integer
               image:
-                description: Image of all processes; the operator's own image where absent.
+                description: Container image for all pods of the cluster. Defaults to the operator's image.
                 nullable: true
                 properties:
                   pullPolicy:
-                    description: When kubelet pulls the image.
+                    description: 'Image pull policy: Always, IfNotPresent or Never.'
                     nullable: true
                     pattern: ^(Always|IfNotPresent|Never)$
                     type: string
                   repository:
-                    description: Repository without tag; the operator's own where absent.
+                    description: Image repository, without a tag. Defaults to the operator's repository.
                     maxLength: 255
                     minLength: 1
                     nullable: true
                     type: string
                   tag:
-                    description: Tag; the operator's own where absent.
+                    description: Image tag. Defaults to the operator's tag.
                     maxLength: 128
                     nullable: true
                     pattern: ^[A-Za-z0-9_][A-Za-z0-9_.-]*$
@@ -89,10 +89,10 @@ spec:
               mds:
                 default:
                   replicas: 3
-                description: The metadata service.
+                description: The metadata service (MDS), which manages pools, placement, volumes and sessions.
                 properties:
                   placement:
-                    description: Which nodes may be used.
+                    description: Node selector and tolerations of the pods.
                     nullable: true
                     properties:
                       nodeSelector:
@@ -101,7 +101,7 @@ spec:
                         description: Labels that a node must have.
                         type: object
                       tolerations:
-                        description: Taints that are tolerated.
+                        description: Tolerations of the pods.
                         items:
                           description: The pod this Toleration is attached to tolerates any taint that matches the triple <key,value,effect> using the matching operator <operator>.
                           properties:
@@ -126,13 +126,13 @@ spec:
                     type: object
                   replicas:
                     default: 3
-                    description: Members of its Raft group.
+                    description: 'Number of MDS pods, which form one Raft group: 3, or 1 for no fault tolerance. Immutable.'
                     format: int32
                     type: integer
                     x-kubernetes-validations:
-                    - message: mds.replicas must be 3, or 1 where losing the node may stop the cluster
+                    - message: mds.replicas must be 3, or 1 for no fault tolerance
                       rule: self == 1 || self == 3
-                    - message: mds.replicas is fixed at creation
+                    - message: mds.replicas is immutable
                       rule: self == oldSelf
                   resources:
                     description: Compute resources of each pod.
@@ -172,18 +172,20 @@ spec:
                         type: object
                     type: object
                   storage:
-                    description: Where the metadata is kept; 1Gi of the same kind as the first node set's device if absent.
+                    description: |-
+                      Storage of each MDS pod. Defaults to 1Gi of the same kind as the first node set's device.
+                      Immutable.
                     nullable: true
                     properties:
                       hostPath:
-                        description: Directory on the node that holds the data, in a subdirectory per pod. Made if missing.
+                        description: Directory on the node. Each pod stores its data in a subdirectory. Created if missing.
                         maxLength: 256
                         minLength: 2
                         nullable: true
                         pattern: ^(/[A-Za-z0-9_][A-Za-z0-9_.-]*)+$
                         type: string
                       size:
-                        description: 'Bytes used below `hostPath`, preallocated: 512Mi or more.'
+                        description: 'Space to preallocate under `hostPath` for each pod: at least 512Mi.'
                         maxLength: 20
                         nullable: true
                         pattern: ^[1-9][0-9]*(Ki|Mi|Gi|Ti|k|M|G|T)?$
@@ -192,11 +194,11 @@ spec:
                         - message: size must be 512Mi or more
                           rule: '!quantity(self).isLessThan(quantity(''512Mi''))'
                       volumeClaimTemplate:
-                        description: A PersistentVolumeClaim per pod.
+                        description: Template for the PersistentVolumeClaim of each pod.
                         nullable: true
                         properties:
                           size:
-                            description: 'Bytes of the claim: 1Gi or more.'
+                            description: 'Requested size of the claim: at least 1Gi.'
                             maxLength: 20
                             pattern: ^[1-9][0-9]*(Ki|Mi|Gi|Ti|k|M|G|T)?$
                             type: string
@@ -204,7 +206,7 @@ spec:
                             - message: size must be 1Gi or more
                               rule: '!quantity(self).isLessThan(quantity(''1Gi''))'
                           storageClassName:
-                            description: StorageClass to provision from; the default class if absent.
+                            description: StorageClass of the claim. If unset, the default StorageClass is used.
                             maxLength: 253
                             minLength: 1
                             nullable: true
@@ -216,29 +218,29 @@ spec:
                     x-kubernetes-validations:
                     - message: exactly one of hostPath and volumeClaimTemplate must be set
                       rule: has(self.hostPath) != has(self.volumeClaimTemplate)
-                    - message: size goes with hostPath; with volumeClaimTemplate write volumeClaimTemplate.size
+                    - message: size goes with hostPath; with volumeClaimTemplate set volumeClaimTemplate.size
                       rule: has(self.hostPath) == has(self.size)
-                    - message: 'hostPath is fixed: the data lies there. Add a node set for another kind of storage'
+                    - message: 'hostPath is immutable: add a node set to use other storage'
                       rule: has(self.hostPath) == has(oldSelf.hostPath) && (!has(self.hostPath) || self.hostPath == oldSelf.hostPath)
-                    - message: 'the size of a device is fixed when it is formatted: raise count for more capacity'
+                    - message: 'the size of a device is immutable: raise count for more capacity'
                       rule: (!has(self.size) || !has(oldSelf.size) || self.size == oldSelf.size) && (!has(self.volumeClaimTemplate) || !has(oldSelf.volumeClaimTemplate) || self.volumeClaimTemplate == oldSelf.volumeClaimTemplate)
                 type: object
                 x-kubernetes-validations:
-                - message: 'mds.storage is fixed: the metadata lies there'
+                - message: mds.storage is immutable
                   rule: has(self.storage) == has(oldSelf.storage)
               metaserver:
-                description: 'What keeps the directories of file systems: needed for CurveFileSystems, and for nothing else.'
+                description: The metaservers, which store file system metadata. Required only for CurveFileSystems.
                 nullable: true
                 properties:
                   count:
                     default: 3
-                    description: Number of metaservers. They spread over nodes and zones.
+                    description: Number of metaservers, spread across nodes and zones. Can only be increased.
                     format: int32
                     maximum: 100.0
                     minimum: 3.0
                     type: integer
                   placement:
-                    description: Which nodes may be used.
+                    description: Node selector and tolerations of the pods.
                     nullable: true
                     properties:
                       nodeSelector:
@@ -247,7 +249,7 @@ spec:
                         description: Labels that a node must have.
                         type: object
                       tolerations:
-                        description: Taints that are tolerated.
+                        description: Tolerations of the pods.
                         items:
                           description: The pod this Toleration is attached to tolerates any taint that matches the triple <key,value,effect> using the matching operator <operator>.
                           properties:
@@ -309,19 +311,19 @@ spec:
                     type: object
                   storage:
                     description: |-
-                      Where each keeps its log and its records; 4Gi of the same kind as the first node set's device if
-                      absent.
+                      Storage for each metaserver's WAL and metadata. Defaults to 4Gi of the same kind as the
+                      first node set's device. Immutable.
                     nullable: true
                     properties:
                       hostPath:
-                        description: Directory on the node that holds the data, in a subdirectory per pod. Made if missing.
+                        description: Directory on the node. Each pod stores its data in a subdirectory. Created if missing.
                         maxLength: 256
                         minLength: 2
                         nullable: true
                         pattern: ^(/[A-Za-z0-9_][A-Za-z0-9_.-]*)+$
                         type: string
                       size:
-                        description: 'Bytes used below `hostPath`, preallocated: 512Mi or more.'
+                        description: 'Space to preallocate under `hostPath` for each pod: at least 512Mi.'
                         maxLength: 20
                         nullable: true
                         pattern: ^[1-9][0-9]*(Ki|Mi|Gi|Ti|k|M|G|T)?$
@@ -330,11 +332,11 @@ spec:
                         - message: size must be 512Mi or more
                           rule: '!quantity(self).isLessThan(quantity(''512Mi''))'
                       volumeClaimTemplate:
-                        description: A PersistentVolumeClaim per pod.
+                        description: Template for the PersistentVolumeClaim of each pod.
                         nullable: true
                         properties:
                           size:
-                            description: 'Bytes of the claim: 1Gi or more.'
+                            description: 'Requested size of the claim: at least 1Gi.'
                             maxLength: 20
                             pattern: ^[1-9][0-9]*(Ki|Mi|Gi|Ti|k|M|G|T)?$
                             type: string
@@ -342,7 +344,7 @@ spec:
                             - message: size must be 1Gi or more
                               rule: '!quantity(self).isLessThan(quantity(''1Gi''))'
                           storageClassName:
-                            description: StorageClass to provision from; the default class if absent.
+                            description: StorageClass of the claim. If unset, the default StorageClass is used.
                             maxLength: 253
                             minLength: 1
                             nullable: true
@@ -354,41 +356,41 @@ spec:
                     x-kubernetes-validations:
                     - message: exactly one of hostPath and volumeClaimTemplate must be set
                       rule: has(self.hostPath) != has(self.volumeClaimTemplate)
-                    - message: size goes with hostPath; with volumeClaimTemplate write volumeClaimTemplate.size
+                    - message: size goes with hostPath; with volumeClaimTemplate set volumeClaimTemplate.size
                       rule: has(self.hostPath) == has(self.size)
-                    - message: 'hostPath is fixed: the data lies there. Add a node set for another kind of storage'
+                    - message: 'hostPath is immutable: add a node set to use other storage'
                       rule: has(self.hostPath) == has(oldSelf.hostPath) && (!has(self.hostPath) || self.hostPath == oldSelf.hostPath)
-                    - message: 'the size of a device is fixed when it is formatted: raise count for more capacity'
+                    - message: 'the size of a device is immutable: raise count for more capacity'
                       rule: (!has(self.size) || !has(oldSelf.size) || self.size == oldSelf.size) && (!has(self.volumeClaimTemplate) || !has(oldSelf.volumeClaimTemplate) || self.volumeClaimTemplate == oldSelf.volumeClaimTemplate)
                 type: object
                 x-kubernetes-validations:
-                - message: 'count cannot shrink: moving directories away first is not supported yet'
+                - message: 'count cannot shrink: the operator cannot drain a metaserver yet'
                   rule: self.count >= oldSelf.count
-                - message: 'metaserver.storage is fixed: the directories lie there'
+                - message: metaserver.storage is immutable
                   rule: has(self.storage) == has(oldSelf.storage)
               nodeSets:
-                description: Chunkservers, in sets that are alike.
+                description: Groups of identically configured chunkservers.
                 items:
-                  description: 'Chunkservers that are alike: one device each.'
+                  description: A group of identically configured chunkservers with one device each.
                   properties:
                     count:
-                      description: Number of chunkservers. They spread over nodes and zones.
+                      description: Number of chunkservers, spread across nodes and zones. Can only be increased.
                       format: int32
                       maximum: 1000.0
                       minimum: 1.0
                       type: integer
                     device:
-                      description: Where each chunkserver keeps its data.
+                      description: Storage for each chunkserver's data. Immutable.
                       properties:
                         hostPath:
-                          description: Directory on the node that holds the data, in a subdirectory per pod. Made if missing.
+                          description: Directory on the node. Each pod stores its data in a subdirectory. Created if missing.
                           maxLength: 256
                           minLength: 2
                           nullable: true
                           pattern: ^(/[A-Za-z0-9_][A-Za-z0-9_.-]*)+$
                           type: string
                         size:
-                          description: 'Bytes used below `hostPath`, preallocated: 512Mi or more.'
+                          description: 'Space to preallocate under `hostPath` for each pod: at least 512Mi.'
                           maxLength: 20
                           nullable: true
                           pattern: ^[1-9][0-9]*(Ki|Mi|Gi|Ti|k|M|G|T)?$
@@ -397,11 +399,11 @@ spec:
                           - message: size must be 512Mi or more
                             rule: '!quantity(self).isLessThan(quantity(''512Mi''))'
                         volumeClaimTemplate:
-                          description: A PersistentVolumeClaim per pod.
+                          description: Template for the PersistentVolumeClaim of each pod.
                           nullable: true
                           properties:
                             size:
-                              description: 'Bytes of the claim: 1Gi or more.'
+                              description: 'Requested size of the claim: at least 1Gi.'
                               maxLength: 20
                               pattern: ^[1-9][0-9]*(Ki|Mi|Gi|Ti|k|M|G|T)?$
                               type: string
@@ -409,7 +411,7 @@ spec:
                               - message: size must be 1Gi or more
                                 rule: '!quantity(self).isLessThan(quantity(''1Gi''))'
                             storageClassName:
-                              description: StorageClass to provision from; the default class if absent.
+                              description: StorageClass of the claim. If unset, the default StorageClass is used.
                               maxLength: 253
                               minLength: 1
                               nullable: true
@@ -421,32 +423,34 @@ spec:
                       x-kubernetes-validations:
                       - message: exactly one of hostPath and volumeClaimTemplate must be set
                         rule: has(self.hostPath) != has(self.volumeClaimTemplate)
-                      - message: size goes with hostPath; with volumeClaimTemplate write volumeClaimTemplate.size
+                      - message: size goes with hostPath; with volumeClaimTemplate set volumeClaimTemplate.size
                         rule: has(self.hostPath) == has(self.size)
-                      - message: 'hostPath is fixed: the data lies there. Add a node set for another kind of storage'
+                      - message: 'hostPath is immutable: add a node set to use other storage'
                         rule: has(self.hostPath) == has(oldSelf.hostPath) && (!has(self.hostPath) || self.hostPath == oldSelf.hostPath)
-                      - message: 'the size of a device is fixed when it is formatted: raise count for more capacity'
+                      - message: 'the size of a device is immutable: raise count for more capacity'
                         rule: (!has(self.size) || !has(oldSelf.size) || self.size == oldSelf.size) && (!has(self.volumeClaimTemplate) || !has(oldSelf.volumeClaimTemplate) || self.volumeClaimTemplate == oldSelf.volumeClaimTemplate)
                     deviceClass:
-                      description: What pools select by, for example `ssd` or `hdd`.
+                      description: Device class that pools can select, for example `ssd` or `hdd`. Immutable.
                       maxLength: 32
                       minLength: 1
                       nullable: true
                       pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
                       type: string
                     logDevice:
-                      description: Where each keeps its log instead, on a faster disk; of the same kind as `device`.
+                      description: |-
+                        Separate storage for each chunkserver's write-ahead log (WAL), typically on a faster disk.
+                        Must be of the same kind as `device`. Immutable.
                       nullable: true
                       properties:
                         hostPath:
-                          description: Directory on the node that holds the data, in a subdirectory per pod. Made if missing.
+                          description: Directory on the node. Each pod stores its data in a subdirectory. Created if missing.
                           maxLength: 256
                           minLength: 2
                           nullable: true
                           pattern: ^(/[A-Za-z0-9_][A-Za-z0-9_.-]*)+$
                           type: string
                         size:
-                          description: 'Bytes used below `hostPath`, preallocated: 512Mi or more.'
+                          description: 'Space to preallocate under `hostPath` for each pod: at least 512Mi.'
                           maxLength: 20
                           nullable: true
                           pattern: ^[1-9][0-9]*(Ki|Mi|Gi|Ti|k|M|G|T)?$
@@ -455,11 +459,11 @@ spec:
                           - message: size must be 512Mi or more
                             rule: '!quantity(self).isLessThan(quantity(''512Mi''))'
                         volumeClaimTemplate:
-                          description: A PersistentVolumeClaim per pod.
+                          description: Template for the PersistentVolumeClaim of each pod.
                           nullable: true
                           properties:
                             size:
-                              description: 'Bytes of the claim: 1Gi or more.'
+                              description: 'Requested size of the claim: at least 1Gi.'
                               maxLength: 20
                               pattern: ^[1-9][0-9]*(Ki|Mi|Gi|Ti|k|M|G|T)?$
                               type: string
@@ -467,7 +471,7 @@ spec:
                               - message: size must be 1Gi or more
                                 rule: '!quantity(self).isLessThan(quantity(''1Gi''))'
                             storageClassName:
-                              description: StorageClass to provision from; the default class if absent.
+                              description: StorageClass of the claim. If unset, the default StorageClass is used.
                               maxLength: 253
                               minLength: 1
                               nullable: true
@@ -479,25 +483,25 @@ spec:
                       x-kubernetes-validations:
                       - message: exactly one of hostPath and volumeClaimTemplate must be set
                         rule: has(self.hostPath) != has(self.volumeClaimTemplate)
-                      - message: size goes with hostPath; with volumeClaimTemplate write volumeClaimTemplate.size
+                      - message: size goes with hostPath; with volumeClaimTemplate set volumeClaimTemplate.size
                         rule: has(self.hostPath) == has(self.size)
-                      - message: 'hostPath is fixed: the data lies there. Add a node set for another kind of storage'
+                      - message: 'hostPath is immutable: add a node set to use other storage'
                         rule: has(self.hostPath) == has(oldSelf.hostPath) && (!has(self.hostPath) || self.hostPath == oldSelf.hostPath)
-                      - message: 'the size of a device is fixed when it is formatted: raise count for more capacity'
+                      - message: 'the size of a device is immutable: raise count for more capacity'
                         rule: (!has(self.size) || !has(oldSelf.size) || self.size == oldSelf.size) && (!has(self.volumeClaimTemplate) || !has(oldSelf.volumeClaimTemplate) || self.volumeClaimTemplate == oldSelf.volumeClaimTemplate)
                     name:
                       description: |-
-                        Part of the pods' names: CLUSTER-NAME-ORDINAL. No dash, so that no two clusters can ever
-                        arrive at the same name.
+                        Name of the node set. Pods are named CLUSTER-NAME-ORDINAL. Dashes are not allowed, so that
+                        pod names of different clusters cannot collide.
                       maxLength: 20
                       minLength: 1
                       pattern: ^[a-z][a-z0-9]*$
                       type: string
                       x-kubernetes-validations:
-                      - message: '"mds" and "metaserver" are taken by the processes of these names'
+                      - message: '"mds" and "metaserver" are reserved names'
                         rule: self != 'mds' && self != 'metaserver'
                     placement:
-                      description: Which nodes may be used.
+                      description: Node selector and tolerations of the pods.
                       nullable: true
                       properties:
                         nodeSelector:
@@ -506,7 +510,7 @@ spec:
                           description: Labels that a node must have.
                           type: object
                         tolerations:
-                          description: Taints that are tolerated.
+                          description: Tolerations of the pods.
                           items:
                             description: The pod this Toleration is attached to tolerates any taint that matches the triple <key,value,effect> using the matching operator <operator>.
                             properties:
@@ -572,11 +576,11 @@ spec:
                   - name
                   type: object
                   x-kubernetes-validations:
-                  - message: 'count cannot shrink: moving data away from a chunkserver first is not supported yet'
+                  - message: 'count cannot shrink: the operator cannot drain a chunkserver yet'
                     rule: self.count >= oldSelf.count
-                  - message: 'deviceClass is fixed: pools have placed data by it'
+                  - message: 'deviceClass is immutable: pools use it to place data'
                     rule: has(self.deviceClass) == has(oldSelf.deviceClass) && (!has(self.deviceClass) || self.deviceClass == oldSelf.deviceClass)
-                  - message: 'logDevice is fixed: a device is formatted for it'
+                  - message: 'logDevice is immutable: it is chosen when a device is formatted'
                     rule: has(self.logDevice) == has(oldSelf.logDevice)
                   - message: 'logDevice must be of the same kind as device: hostPath or volumeClaimTemplate'
                     rule: '!has(self.logDevice) || has(self.logDevice.hostPath) == has(self.device.hostPath)'
@@ -591,13 +595,13 @@ spec:
               recovery:
                 default:
                   outAfter: 10m
-                description: How the loss of a chunkserver is repaired.
+                description: When and how fast the replicas of a failed chunkserver are rebuilt.
                 properties:
                   bandwidthLimit:
                     description: |-
-                      Bytes per second that each chunkserver and metaserver sends at most to make replicas anew, such
-                      as 200Mi. Without it they are sent as fast as they go, and at 100Mi beside clients. What a replica
-                      missed while it was away is not limited.
+                      Rate limit, in bytes per second, for the rebuild traffic that each chunkserver and
+                      metaserver sends, for example 200Mi. If unset, rebuilds are limited to 100Mi while there is
+                      client IO and unlimited otherwise. Catch-up of a replica after an outage is never limited.
                     maxLength: 20
                     nullable: true
                     pattern: ^[1-9][0-9]*(Ki|Mi|Gi|Ti|k|M|G|T)?$
@@ -607,31 +611,35 @@ spec:
                       rule: '!quantity(self).isLessThan(quantity(''16Mi''))'
                   outAfter:
                     default: 10m
-                    description: Time after which the replicas of a silent chunkserver are made anew on others.
+                    description: |-
+                      How long a chunkserver may be down before its replicas are rebuilt on other chunkservers:
+                      10s to 168h.
                     maxLength: 10
                     pattern: ^[1-9][0-9]*[smh]$
                     type: string
                     x-kubernetes-validations:
-                    - message: recovery.outAfter must lie between 10s and 168h
+                    - message: recovery.outAfter must be between 10s and 168h
                       rule: duration(self) >= duration('10s') && duration(self) <= duration('168h')
                 type: object
               scrub:
-                description: When all blocks are read to find damage. Without it, what `curve scrub schedule` last said.
+                description: |-
+                  Schedule for scrubs, which read all blocks to detect corruption. If unset, the schedule last
+                  set with `curve scrub schedule` applies.
                 nullable: true
                 properties:
                   schedule:
-                    description: 'When windows begin: a cron expression of minute, hour, day, month and weekday, in UTC.'
+                    description: Start of each scrub window, as a cron expression (minute, hour, day, month, weekday) in UTC.
                     maxLength: 100
                     pattern: ^[0-9*,/-]+( [0-9*,/-]+){4}$
                     type: string
                   window:
                     default: 5h
-                    description: How long a window is.
+                    description: 'Length of each scrub window: 1m to 168h.'
                     maxLength: 10
                     pattern: ^[1-9][0-9]*[smh]$
                     type: string
                     x-kubernetes-validations:
-                    - message: scrub.window must lie between 1m and 168h
+                    - message: scrub.window must be between 1m and 168h
                       rule: duration(self) >= duration('1m') && duration(self) <= duration('168h')
                 required:
                 - schedule
@@ -640,24 +648,24 @@ spec:
             - nodeSets
             type: object
             x-kubernetes-validations:
-            - message: 'a node set cannot be removed: moving its data away first is not supported yet'
+            - message: 'a node set cannot be removed: the operator cannot drain it yet'
               rule: oldSelf.nodeSets.all(o, self.nodeSets.exists(n, n.name == o.name))
-            - message: 'the first node set must stay the first: mds.storage or metaserver.storage is not set and follows its device'
+            - message: 'the first node set must stay first: mds.storage or metaserver.storage is unset and defaults to its kind of device'
               rule: (has(self.mds.storage) && (!has(self.metaserver) || has(self.metaserver.storage))) || self.nodeSets[0].name == oldSelf.nodeSets[0].name
-            - message: 'metaserver cannot be removed: file systems have their directories there'
+            - message: 'metaserver cannot be removed: it stores file system metadata'
               rule: has(self.metaserver) || !has(oldSelf.metaserver)
           status:
-            description: What the operator last saw.
+            description: Observed state of the cluster.
             nullable: true
             properties:
               capacity:
-                description: Bytes of all devices for data, replicas included.
+                description: Raw capacity of all data devices, before replication.
                 type: string
               clusterId:
                 description: UUID of the cluster; part of every volume handle.
                 type: string
               conditions:
-                description: Available, Progressing, Degraded.
+                description: Conditions of type Available, Progressing and Degraded.
                 items:
                   description: Condition contains details for one aspect of the current state of this API Resource.
                   properties:
@@ -693,19 +701,21 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               copysets:
-                description: Copysets by state, once a pool has some.
+                description: |-
+                  Number of copysets (Raft groups that replicate data) in each state. Unset until a pool has
+                  copysets.
                 nullable: true
                 properties:
                   degraded:
-                    description: A quorum, but fewer replicas than wanted.
+                    description: Copysets that have a quorum but are under-replicated.
                     format: int32
                     type: integer
                   unavailable:
-                    description: No quorum.
+                    description: Copysets without a quorum.
                     format: int32
                     type: integer
                   whole:
-                    description: All replicas there.
+                    description: Copysets with all replicas available.
                     format: int32
                     type: integer
                 required:
@@ -714,14 +724,14 @@ spec:
                 - whole
                 type: object
               disks:
-                description: Chunkservers that serve, of those wanted.
+                description: Chunkservers that are up out of the desired number, for example `2/3`.
                 type: string
               down:
                 additionalProperties:
                   description: Time is a wrapper around time.Time which supports correct marshaling to YAML and JSON.  Wrappers are provided for many of the factory methods that the time package offers.
                   format: date-time
                   type: string
-                description: Chunkservers that are down, with the time they were first seen so.
+                description: Chunkservers that are down, each with the time it went down.
                 type: object
               featureLevel:
                 description: The cluster's feature level.
@@ -732,15 +742,15 @@ spec:
                 description: Why the feature level is below the highest that the MDS leader supports.
                 type: string
               health:
-                description: OK, Warn, Error or Unknown, as the metadata service judges.
+                description: 'Health reported by the MDS: OK, Warn, Error or Unknown.'
                 type: string
               nodeSets:
-                description: Per node set, what runs.
+                description: Pod counts of each node set.
                 items:
-                  description: What runs of a node set.
+                  description: Pod counts of a node set.
                   properties:
                     count:
-                      description: Chunkservers wanted.
+                      description: Desired number of chunkservers.
                       format: int32
                       type: integer
                     name:
@@ -770,10 +780,10 @@ spec:
                 description: Pending, Progressing, Ready, Failed or Deleting.
                 type: string
               used:
-                description: Part of the capacity that holds data.
+                description: Percentage of the capacity that is in use.
                 type: string
               version:
-                description: Version of the metadata service that leads.
+                description: Version of the MDS leader.
                 type: string
               versions:
                 description: The versions that servers and clients run.

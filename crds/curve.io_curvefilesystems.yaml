@@ -38,16 +38,19 @@ spec:
         description: A shared file system of a Curve storage cluster.
         properties:
           spec:
-            description: A file system of a cluster in the same namespace. Its name is this object's name.
+            description: Desired state of a shared file system. The file system has the name of this object.
             properties:
               cache:
-                description: 'What each node keeps of it. The cache on a node''s disk serves all file systems: see `agent.cache` of the chart.'
+                description: |-
+                  Memory cache on each node. The disk cache is shared by all file systems and is configured
+                  with the chart value `agent.cache`.
                 nullable: true
                 properties:
                   memory:
                     description: |-
-                      For buffers, read-ahead, names and attributes together; 1Gi without `cache`. It counts on a node from its next
-                      first mount on.
+                      Memory per node for write buffers, read-ahead, directory entries and attributes; 1Gi if
+                      `cache` is unset. A change takes effect on a node once all its mounts of the file system
+                      have been unmounted.
                     maxLength: 20
                     pattern: ^[1-9][0-9]*(Ki|Mi|Gi|Ti|k|M|G|T)?$
                     type: string
@@ -58,49 +61,49 @@ spec:
                 - memory
                 type: object
               cluster:
-                description: The CurveCluster, in the same namespace. It needs `spec.metaserver`.
+                description: Name of the CurveCluster in the same namespace, which must set `spec.metaserver`. Immutable.
                 maxLength: 30
                 minLength: 1
                 type: string
               data:
                 default: {}
-                description: Where the bytes of files are.
+                description: 'Where file data is stored: a pool or an S3 bucket. Immutable.'
                 properties:
                   pool:
-                    description: A pool of the cluster; `default` if there is no `s3` either.
+                    description: Name of a pool of the cluster. Defaults to `default` unless `s3` is set.
                     maxLength: 40
                     minLength: 1
                     nullable: true
                     type: string
                   s3:
-                    description: A bucket of an S3 server.
+                    description: An S3 bucket.
                     nullable: true
                     properties:
                       bucket:
-                        description: Its name.
+                        description: Name of the bucket.
                         maxLength: 63
                         minLength: 1
                         type: string
                       credentialsSecret:
                         description: |-
-                          A Secret in the same namespace with `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`. What is
-                          changed in it is used from then on.
+                          Name of a Secret in the same namespace with the keys `AWS_ACCESS_KEY_ID` and
+                          `AWS_SECRET_ACCESS_KEY`. Changes to the Secret are picked up automatically.
                         maxLength: 253
                         minLength: 1
                         type: string
                       endpoint:
                         description: |-
-                          `http(s)://HOST[:PORT]` of the server, as the cluster's processes and all nodes reach it; Amazon's
-                          if absent.
+                          URL of the S3 server, `http(s)://HOST[:PORT]`. It must be reachable from the cluster's pods
+                          and from all nodes. Defaults to Amazon S3.
                         maxLength: 255
                         pattern: ^https?://
                         type: string
                       prefix:
-                        description: Begins the names of all objects.
+                        description: Prefix of all object keys.
                         maxLength: 512
                         type: string
                       region:
-                        description: '`us-east-1` if absent.'
+                        description: Region of the bucket. Defaults to `us-east-1`.
                         maxLength: 63
                         type: string
                     required:
@@ -109,26 +112,28 @@ spec:
                     type: object
                 type: object
                 x-kubernetes-validations:
-                - message: 'data has a pool and s3: choose one of them'
+                - message: 'data sets both pool and s3: choose one of them'
                   rule: '!(has(self.pool) && has(self.s3))'
               deletionPolicy:
                 default: Retain
                 description: |-
-                  What happens to the files when this object is deleted. Retained ones are there again in a
-                  CurveFileSystem of the same name.
+                  Whether the files are retained or erased when this object is deleted. A CurveFileSystem
+                  recreated with the same name reuses retained files.
                 enum:
                 - Retain
                 - Destroy
                 type: string
               mountOptions:
-                description: For all mounts that are made from now on, besides those of their volumes.
+                description: |-
+                  Default mount options, in addition to those of each volume. A change affects only new
+                  mounts.
                 items:
                   pattern: ^(nosuid|nodev|noexec|noatime|nodiratime|relatime|strictatime|actimeo=([0-9]|[1-5][0-9]|60))$
                   type: string
                 maxItems: 16
                 type: array
               quota:
-                description: Bytes that the files may have in all; no limit if absent.
+                description: Limit on the total size of all files, for example 100Gi. Unlimited if unset.
                 maxLength: 20
                 nullable: true
                 pattern: ^[1-9][0-9]*(Ki|Mi|Gi|Ti|k|M|G|T)?$
@@ -140,14 +145,14 @@ spec:
             - cluster
             type: object
             x-kubernetes-validations:
-            - message: 'cluster and data are fixed: make another file system and copy the files'
+            - message: 'cluster and data are immutable: create another file system and copy the files'
               rule: self.cluster == oldSelf.cluster && self.data == oldSelf.data
           status:
-            description: What the operator last saw.
+            description: Observed state of the file system.
             nullable: true
             properties:
               conditions:
-                description: Ready, and QuotaSet.
+                description: Conditions of type Ready and QuotaSet.
                 items:
                   description: Condition contains details for one aspect of the current state of this API Resource.
                   properties:
@@ -183,16 +188,16 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               data:
-                description: The pool or the bucket that has the bytes of files.
+                description: The pool or bucket that stores file data.
                 type: string
               free:
-                description: Bytes that there is room for in its pool, for whomever.
+                description: Free space in the pool, shared with the pool's other users. Unset for a bucket.
                 type: string
               id:
-                description: Of the file system in its cluster; another one if it had to be made anew.
+                description: UUID of the file system. It changes if the file system is recreated.
                 type: string
               mounts:
-                description: Nodes that have it mounted.
+                description: Number of nodes that have the file system mounted.
                 format: int32
                 nullable: true
                 type: integer
@@ -205,7 +210,7 @@ spec:
                 description: Pending, Ready, Failed or Deleting.
                 type: string
               quota:
-                description: The quota that was last set by this object.
+                description: The quota that was last applied from this object.
                 nullable: true
                 type: string
             type: object

@@ -47,15 +47,15 @@ spec:
         description: A pool of a Curve storage cluster.
         properties:
           spec:
-            description: A pool of a cluster in the same namespace. Its name is this object's name.
+            description: Desired state of a storage pool. The pool has the name of this object.
             properties:
               cluster:
-                description: The CurveCluster, in the same namespace.
+                description: Name of the CurveCluster in the same namespace. Immutable.
                 maxLength: 30
                 minLength: 1
                 type: string
               deviceClass:
-                description: Only devices of this class; any if absent.
+                description: Restricts the pool to devices of this class. If unset, any device is used. Immutable.
                 maxLength: 32
                 minLength: 1
                 nullable: true
@@ -63,7 +63,7 @@ spec:
                 type: string
               failureDomain:
                 default: host
-                description: What no two copies may share.
+                description: Each replica is placed in a different failure domain of this kind. Immutable.
                 enum:
                 - host
                 - zone
@@ -71,16 +71,16 @@ spec:
               overcommitPercent:
                 default: 100
                 description: |-
-                  What volumes may have in all, in percent of the capacity: 100 is no overcommit. Volumes take
-                  up what is written to them; with more than 100, writes fail once the pool is full. Below
-                  what volumes have already, none is made or grown.
+                  Limit on the total size of all volumes, as a percentage of the pool's capacity; 100 means no
+                  overcommit. Volumes are thin-provisioned, so above 100 writes fail once the pool is full.
+                  While the limit is below the provisioned size, volumes cannot be created or expanded.
                 format: int32
                 maximum: 2000.0
                 minimum: 100.0
                 type: integer
               replicas:
                 default: 3
-                description: Copies of all data.
+                description: 'Number of replicas of all data: 3 to 7. Immutable.'
                 format: int32
                 maximum: 7.0
                 type: integer
@@ -91,17 +91,17 @@ spec:
             - cluster
             type: object
             x-kubernetes-validations:
-            - message: 'a pool is fixed at creation, but for overcommitPercent: make another one and move the volumes'
+            - message: 'only overcommitPercent can be changed, all other fields are immutable: create another pool and move the volumes'
               rule: self.cluster == oldSelf.cluster && self.replicas == oldSelf.replicas && self.failureDomain == oldSelf.failureDomain && has(self.deviceClass) == has(oldSelf.deviceClass) && (!has(self.deviceClass) || self.deviceClass == oldSelf.deviceClass)
           status:
-            description: What the operator last saw.
+            description: Observed state of the pool.
             nullable: true
             properties:
               capacity:
-                description: Bytes that can be stored, replicas not counted.
+                description: Usable capacity, after replication.
                 type: string
               conditions:
-                description: Ready.
+                description: The Ready condition.
                 items:
                   description: Condition contains details for one aspect of the current state of this API Resource.
                   properties:
@@ -137,7 +137,7 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               copysets:
-                description: Raft groups that hold the data.
+                description: Number of copysets (Raft groups that replicate data).
                 format: int32
                 nullable: true
                 type: integer
@@ -153,7 +153,7 @@ spec:
                 description: Sum of the sizes of all volumes.
                 type: string
               used:
-                description: Bytes that are stored, replicas not counted.
+                description: Size of the stored data, not counting replication.
                 type: string
             type: object
         required:
