@@ -1,4 +1,4 @@
-//! A scrape of a metrics port as Prometheus does it, held to the text format line by line.
+//! Scrapes a metrics port as Prometheus does, and validates each line against the text format.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -14,9 +14,10 @@ const CONTENT_TYPE: &str = "application/openmetrics-text";
 /// A server that answers no scrape within this time counts as down.
 const SECONDS_MAX: &str = "15";
 
-/// Scrapes the process at `address`, which must prove `role`, with the certificate in `tls_dir`.
+/// Scrapes the process at `address`, using the client certificate in `tls_dir`. The server's
+/// certificate must be for `role`.
 pub fn scrape(address: SocketAddr, role: Role, tls_dir: &Path) -> Result<Exposition> {
-    // Certificates name roles, not addresses: the role's name is looked up here, at the address.
+    // Certificates name roles, not addresses, so resolve the role's server name to `address`.
     let host = role.server_name();
     let url = format!("https://{host}:{}/metrics", address.port());
     let resolve = format!("{host}:{}:{}", address.port(), address.ip());
@@ -32,7 +33,7 @@ pub fn scrape(address: SocketAddr, role: Role, tls_dir: &Path) -> Result<Exposit
     Exposition::parse(text).with_context(|| format!("{address} served\n{text}"))
 }
 
-/// What a scrape brought.
+/// The parsed response of a scrape.
 pub struct Exposition {
     /// Value by series, written as it was served: `name{labels}`.
     series: BTreeMap<String, f64>,
@@ -52,16 +53,16 @@ pub struct Metric {
     pub help: String,
 }
 
-/// A metric whose samples follow.
+/// The metric family that the next samples belong to.
 struct Family<'a> {
     name: &'a str,
-    /// Empty until its TYPE was read.
+    /// Empty until its TYPE line has been parsed.
     kind: &'a str,
 }
 
 impl Exposition {
-    /// Refuses what is not in the text format: every sample must be `name{labels} number` and
-    /// follow the HELP and the TYPE of its metric.
+    /// Rejects input that is not in the text format: every sample must be `name{labels} number` and
+    /// follow the HELP and TYPE lines of its metric.
     pub fn parse(text: &str) -> Result<Self> {
         let body = text.strip_suffix("# EOF\n").context("it does not end with # EOF")?;
         let mut series = BTreeMap::new();
@@ -106,7 +107,7 @@ impl Exposition {
         }
     }
 
-    /// Sum of the series of `name` with that text in their labels; `None` if there is none.
+    /// Sums the series of `name` whose labels contain the text `label`; `None` if none match.
     pub fn sum(&self, name: &str, label: &str) -> Option<f64> {
         let of_name = self.series.iter().filter_map(|(series, value)| {
             let labels = series.strip_prefix(name)?;
@@ -158,7 +159,7 @@ fn take_sample(
     family: Option<&Family<'_>>,
     line: &str,
 ) -> Result<()> {
-    // A value has no space, while one in a label has.
+    // Split at the last space: label values may contain spaces, but the sample value cannot.
     let (name_and_labels, value) = line.rsplit_once(' ').context("no value")?;
     let value = value.parse::<f64>().context("the value is no number")?;
     let end = name_and_labels.find('{').unwrap_or(name_and_labels.len());
@@ -183,7 +184,7 @@ fn is_name(text: &str) -> bool {
     text.starts_with(|c: char| inner(c) && !c.is_ascii_digit()) && text.chars().all(inner)
 }
 
-/// `{name="value",…}`, in values a backslash before `"`, `\` and `n`.
+/// Matches `{name="value",…}`. In a value, a backslash may precede only `"`, `\` or `n`.
 fn are_labels(text: &str) -> bool {
     let mut rest = text.strip_prefix('{');
     while let Some(label) = rest {

@@ -1,4 +1,4 @@
-//! A playground as the tests use it: the real binary, started, killed and started again.
+//! Test harness that starts, kills and restarts a playground, using the real `curve` binary.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
@@ -18,7 +18,7 @@ use xtask::paths::Paths;
 
 use crate::wait;
 
-/// The name of the process that starts the others.
+/// The name of the playground's parent process.
 const ITSELF: &str = "playground";
 const STOPPED: Duration = Duration::from_secs(30);
 const SERVING: Duration = Duration::from_secs(30);
@@ -44,7 +44,7 @@ pub fn binaries() -> Result<PathBuf> {
     Ok(test.ancestors().nth(2).context("find the target directory")?.to_owned())
 }
 
-/// A process that is asked to end, and made to, when the value goes away.
+/// A child process that gets SIGTERM on drop, and SIGKILL if that fails to stop it.
 pub struct Running(Child);
 
 impl Running {
@@ -57,7 +57,7 @@ impl Running {
         self.0.id() as i32
     }
 
-    /// SIGTERM, and an exit status of 0.
+    /// Sends SIGTERM and waits for the process. Fails unless it exits with status 0.
     pub fn stop(&mut self) -> Result<()> {
         kill(Pid::from_raw(self.pid()), Signal::SIGTERM).context("send SIGTERM")?;
         let status = wait::exit(&mut self.0, STOPPED)?;
@@ -75,13 +75,13 @@ impl Drop for Running {
     }
 }
 
-/// A directory on a real disk, for a playground or what else a test needs; removed with everything
-/// in it, once its logs are copied to those of `cargo xtask test`.
-/// `CURVE_E2E_KEEP=1` keeps it for inspection.
+/// A directory on a real disk, for a playground or other test files. On drop, its logs are copied
+/// to the log directory of `cargo xtask test`, and it is removed. `CURVE_E2E_KEEP=1` keeps it for
+/// inspection.
 pub struct Directory {
     pub path: PathBuf,
     name: String,
-    /// One playground at a time: they would only take each other's processors.
+    /// Allows one playground at a time, because concurrent ones would only compete for CPU.
     _turn: MutexGuard<'static, ()>,
 }
 
@@ -89,13 +89,14 @@ impl Directory {
     pub fn create(name: &str) -> Result<Self> {
         static TURN: Mutex<()> = Mutex::new(());
         let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-        // Short, since sockets lie in it, and not /tmp, which may be memory.
+        // The path is short because it contains Unix sockets, and avoids /tmp, which may be tmpfs.
         let path = PathBuf::from(format!("/var/tmp/curve-{name}-{}", std::process::id()));
         std::fs::create_dir_all(&path).with_context(|| format!("create {}", path.display()))?;
         Ok(Self { path, name: name.to_owned(), _turn: turn })
     }
 
-    /// Until the test runs again: what fails rarely must be understood from one failure.
+    /// Saves the logs until the test's next run, so that a rare failure can be diagnosed from one
+    /// occurrence.
     fn keep_logs(&self) -> Result<()> {
         let kept = Paths::from_env()?.test_log_dir().join(&self.name);
         let _ = std::fs::remove_dir_all(&kept);
@@ -126,7 +127,7 @@ impl Drop for Directory {
 /// A port on which a process of a playground listens.
 #[derive(Debug)]
 pub struct Port {
-    /// As `pids.json` has it; `playground` for the parent.
+    /// The name in `pids.json`, or `playground` for the parent.
     pub process: String,
     pub kind: &'static str,
     pub address: SocketAddr,
@@ -136,12 +137,12 @@ pub struct Port {
 pub struct Playground {
     process: Running,
     dir: PathBuf,
-    /// What it printed when it was ready.
+    /// The JSON line that the playground printed when it became ready.
     pub ready: Value,
 }
 
 impl Playground {
-    /// Starts or restarts the playground of `directory`; returns when it says it is ready.
+    /// Starts or restarts the playground in `directory`, and waits until it reports ready.
     pub fn start(directory: &Directory, args: &[&str]) -> Result<Self> {
         let dir = directory.path.join("playground");
         let log_path = directory.path.join("playground.log");
@@ -167,18 +168,18 @@ impl Playground {
         Ok(Self { process, dir, ready })
     }
 
-    /// Small devices: enough for the tests, quick to make.
+    /// Starts a playground with small devices, which suffice for the tests and are quick to create.
     pub fn start_small(directory: &Directory) -> Result<Self> {
         Self::start(directory, &["--device-size", "1Gi"])
     }
 
-    /// The smallest that has file systems.
+    /// Starts the smallest playground that supports file systems.
     pub fn start_with_files(directory: &Directory) -> Result<Self> {
         let args = ["--device-size", "1Gi", "--mds", "1", "--metaservers", "3"];
         Self::start(directory, &args)
     }
 
-    /// The same with an S3 server of its own, in which new file systems keep their data.
+    /// Like `start_with_files`, with an embedded S3 server that stores new file systems' data.
     pub fn start_with_bucket(directory: &Directory) -> Result<Self> {
         let args = ["--device-size", "1Gi", "--mds", "1", "--metaservers", "3", "--s3", "embedded"];
         Self::start(directory, &args)
@@ -188,7 +189,7 @@ impl Playground {
         self.dir.join("client.toml")
     }
 
-    /// To be called in a runtime.
+    /// Returns an MDS client. Must be called within a tokio runtime.
     pub fn mds(&self) -> Result<MdsClient> {
         let config = ClientConfig::load(&self.config())?;
         Ok(MdsClient::connect(&config.mds, &config.identity()?)?)
@@ -198,12 +199,12 @@ impl Playground {
         &self.dir
     }
 
-    /// Runs `curve ARGS` on this cluster; a failure carries its stderr.
+    /// Runs `curve ARGS` on this cluster. On failure, the error includes its stderr.
     pub fn curve(&self, args: &[&str]) -> Result<String> {
         self.curve_with(&[], args)
     }
 
-    /// With more in its environment.
+    /// Like `curve`, with additional environment variables.
     pub fn curve_with(&self, env: &[(&str, &str)], args: &[&str]) -> Result<String> {
         let output = Command::new(binary()?)
             .args(args)
@@ -222,7 +223,7 @@ impl Playground {
         serde_json::from_str(&self.curve(&["status", "-o", "json"])?).context("parse the status")
     }
 
-    /// Children that run at this moment, by name.
+    /// The names and process ids of the children that are currently running.
     pub fn pids(&self) -> Result<Vec<(String, i32)>> {
         let text = std::fs::read(self.dir.join("pids.json")).context("read pids.json")?;
         let pids: serde_json::Map<String, Value> =
@@ -250,12 +251,12 @@ impl Playground {
         Ok(found)
     }
 
-    /// kill -9 of one child, which is dead when this returns; the playground starts it again.
+    /// Sends SIGKILL to a child and waits until it has exited. The playground restarts it.
     pub fn kill_child(&self, name: &str) -> Result<()> {
         self.kill_children(&[name])
     }
 
-    /// The same at one moment: none of them meets the successor of another.
+    /// Kills several children at once, so that none of them sees another's restarted process.
     pub fn kill_children(&self, names: &[&str]) -> Result<()> {
         let frozen = names.iter().map(|name| self.freeze_child(name));
         let mut pids = Vec::new();
@@ -266,17 +267,17 @@ impl Playground {
         wait_gone(&pids)
     }
 
-    /// A child that says nothing more, with its connections open, until the value goes away.
+    /// Stops a child with SIGSTOP until the guard is dropped. Its connections stay open.
     pub fn freeze_child(&self, name: &str) -> Result<Frozen> {
         Frozen::new(self.pid_of(name)?).with_context(|| format!("freeze {name}"))
     }
 
-    /// The same for all three of `start_with_files`.
+    /// Freezes all three metaservers of `start_with_files`.
     pub fn freeze_metaservers(&self) -> Result<Vec<Frozen>> {
         (0..3).map(|number| self.freeze_child(&format!("metaserver-{number}"))).collect()
     }
 
-    /// A child whose host is dead, until the value goes away.
+    /// Simulates a power loss of a child's host until the guard is dropped.
     pub fn kill_host_of(&self, name: &str) -> Result<Dead> {
         let ports = self.ports()?.into_iter().filter(|port| port.process == name);
         let ports = ports.map(|port| port.address.port()).collect();
@@ -293,19 +294,19 @@ impl Playground {
         Ok(Pid::from_raw(*pid))
     }
 
-    /// kill -9 of everything at once, the playground itself first so that nothing restarts.
+    /// Sends SIGKILL to all processes, the parent first so that it restarts no child.
     pub fn kill_all(mut self) -> Result<()> {
         let pids = self.pids()?;
         kill(Pid::from_raw(self.process.pid()), Signal::SIGKILL).context("kill the playground")?;
         for (_, pid) in &pids {
-            // The kernel may have been faster: children die with the playground.
+            // The child may be gone already: the kernel kills children when the playground dies.
             let _ = kill(Pid::from_raw(*pid), Signal::SIGKILL);
         }
         self.process.0.wait().context("wait for the playground")?;
         wait_gone(&pids)
     }
 
-    /// Ends it in order.
+    /// Shuts the playground down gracefully.
     pub fn stop(mut self) -> Result<()> {
         self.process.stop()
     }
@@ -334,7 +335,7 @@ impl Playground {
         Ok(Running(child))
     }
 
-    /// Children of the plan that are not there: dead, and not yet started again.
+    /// The planned children that have died and have not been restarted yet.
     fn missing(&self) -> Result<Vec<String>> {
         let running = self.pids()?.into_iter().filter(|(_, pid)| is_running(*pid));
         let running: BTreeSet<String> = running.map(|(name, _)| name).collect();
@@ -343,8 +344,8 @@ impl Playground {
         Ok(planned.difference(&running).cloned().collect())
     }
 
-    /// Waits until all children run, all copysets have all replicas and nothing is wrong. The
-    /// status alone would not say so: for some seconds the MDS does not know that one is dead.
+    /// Waits until all children run, all copysets are fully replicated and the cluster is healthy.
+    /// The status alone is not enough: the MDS takes some seconds to notice a dead child.
     pub fn wait_healthy(&self, timeout: Duration) -> Result<Value> {
         wait::until("all children to run", timeout, || match self.missing() {
             Ok(missing) if missing.is_empty() => Ok(()),
@@ -358,7 +359,7 @@ impl Playground {
     }
 }
 
-/// A process that is stopped, and goes on when this goes away.
+/// A process stopped with SIGSTOP, which resumes on drop.
 pub struct Frozen(Pid);
 
 impl Frozen {
@@ -374,14 +375,15 @@ impl Drop for Frozen {
     }
 }
 
-/// A process whose host seems to have lost its power: not even its kernel answers to those who call it.
+/// A process whose host appears to have lost power: it is frozen, and packets to its ports are
+/// dropped, so that not even the kernel replies.
 pub struct Dead {
     ports: Vec<u16>,
     _frozen: Frozen,
 }
 
 impl Dead {
-    /// What comes to these ports is dropped, or no more.
+    /// Inserts (`-I`) or deletes (`-D`) the iptables rules that drop packets to these ports.
     fn filter(&self, change: &str) -> Result<()> {
         for port in &self.ports {
             let rule = ["-w", change, "INPUT", "-i", "lo", "-p", "tcp", "--dport"];
@@ -408,14 +410,14 @@ fn wait_gone(pids: &[(String, i32)]) -> Result<()> {
     })
 }
 
-/// The process exists and is not a zombie.
+/// True if the process exists and is not a zombie.
 fn is_running(pid: i32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let state = stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next());
     !matches!(state, None | Some('Z' | 'X'))
 }
 
-/// Runs a program to its end and returns what it printed; a failure carries all of it.
+/// Runs a program to completion and returns its stdout. On failure, the error includes all output.
 pub fn run(program: &str, args: &[&str]) -> Result<String> {
     let output = Command::new(program).args(args).output();
     let output = output.with_context(|| format!("run {program}: is it installed?"))?;
@@ -433,7 +435,7 @@ fn tail(text: &str) -> &str {
     &text[start..]
 }
 
-/// The most bytes of memory that a process has had at any time.
+/// The peak resident memory of a process, in bytes.
 pub fn memory_peak(pid: Pid) -> Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));

@@ -1,4 +1,5 @@
-//! A node that is gone for good: its copysets are rebuilt on a fourth, and the resources say so.
+//! Tests the permanent loss of a node: its copysets are rebuilt on a fourth node, and the custom
+//! resources report it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,7 +12,7 @@ const REBUILT: Duration = Duration::from_secs(420);
 /// The node of the pod that reads its data back.
 const READER: &str = "node1";
 
-/// Boots the node again whatever happens, so that later tests find it.
+/// Restarts the node on drop, even after a failure, because later tests need it.
 struct Stopped<'a>(&'a Cluster, u8);
 
 impl Drop for Stopped<'_> {
@@ -27,7 +28,7 @@ fn a_lost_nodes_copysets_are_rebuilt_on_a_fourth_chunkserver() -> Result<()> {
     let object = "curvecluster/demo";
     let status = engine::status()?;
     let devices = status["devices"].as_array().context("devices")?.len();
-    // Longer than it takes to replace an operator that dies with the node: it has to see the loss.
+    // Longer than the failover of an operator that dies with the node: it must observe the loss.
     let short = r#"{"spec":{"recovery":{"outAfter":"45s"}}}"#;
     kubectl::run(&["-n", engine::NAMESPACE, "patch", object, "--type=merge", "-p", short])?;
     let namespace = Namespace::create("chaos-node")?;
@@ -43,7 +44,8 @@ fn a_lost_nodes_copysets_are_rebuilt_on_a_fourth_chunkserver() -> Result<()> {
         kubectl::run(&["-n", engine::NAMESPACE, "patch", object, "--type=json", "-p", patch])?;
         engine::wait_device("demo-default-3", true, REBUILT)?;
     }
-    // A change of `outAfter` rolls the MDS pods: with one of them restarting, the node would take the quorum.
+    // Changing `outAfter` restarts the MDS pods. Losing the node during a restart would cost the
+    // MDS its quorum.
     let generation = kubectl::field(engine::NAMESPACE, object, "{.metadata.generation}")?;
     let observed = "{.status.observedGeneration}";
     kubectl::wait_field(engine::NAMESPACE, object, observed, &generation, REBUILT)?;
@@ -65,7 +67,7 @@ fn a_lost_nodes_copysets_are_rebuilt_on_a_fourth_chunkserver() -> Result<()> {
         let whole = status["copysets_degraded"] == 0 && status["copysets_unavailable"] == 0;
         if whole { Ok(()) } else { Err(status["messages"].to_string()) }
     })?;
-    // With the node still gone: its MDS has been replaced on another node, and nothing is missing.
+    // The node is still down, but its MDS has been replaced elsewhere and no replica is missing.
     engine::wait_healthy(REBUILT)?;
     kubectl::wait_field(engine::NAMESPACE, object, degraded, "False", REBUILT)?;
     let status = engine::status()?;
@@ -81,7 +83,7 @@ fn a_lost_nodes_copysets_are_rebuilt_on_a_fourth_chunkserver() -> Result<()> {
     Ok(())
 }
 
-/// The number of a node other than `spared` that has an MDS to lose.
+/// The number of a node, other than `spared`, that runs an MDS.
 fn node_of_an_mds(spared: &str) -> Result<u8> {
     let pods = kubectl::pods(engine::NAMESPACE, &["-l", "app.kubernetes.io/component=mds"])?;
     let node = pods.iter().map(|pod| pod.node.as_str()).find(|node| *node != spared);
@@ -89,7 +91,8 @@ fn node_of_an_mds(spared: &str) -> Result<u8> {
     number.with_context(|| format!("no MDS runs beside {spared}: {pods:?}"))
 }
 
-/// Reason and version of every event of the cluster's namespace: a repeated one has a new version.
+/// The reason and version of every event in the cluster's namespace. A repeated event gets a new
+/// version.
 fn events() -> Result<BTreeSet<String>> {
     let path =
         "{range .items[*]}{.reason} {.metadata.name} {.metadata.resourceVersion}{\"\\n\"}{end}";

@@ -1,5 +1,5 @@
-//! Pods that share directories of a file system, on the local cluster: a CurveCluster of its own with
-//! metaservers, from its making to its destruction.
+//! Tests pods that share directories of a file system on the local cluster. Uses a dedicated
+//! CurveCluster with metaservers, from its creation to its destruction.
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,19 +18,19 @@ const SOON: Duration = Duration::from_secs(120);
 /// Longest pause of a file system whose metaservers were all killed.
 const BACK: Duration = Duration::from_secs(60);
 
-/// Where this machine is in the cluster's network.
+/// This machine's address in the cluster's network, with the S3 server's port.
 const S3_ADDRESS: &str = "10.77.0.254:19000";
 const READ_ONLY_ADDRESS: &str = "10.77.0.254:19001";
 const KEYS: [&str; 2] = ["curve", "secret"];
 const NEW_KEYS: [&str; 2] = ["curve", "renewed"];
 
-/// Pods with volumes that are written by hand, each with a claim of its own name.
+/// Pods with statically provisioned volumes. Each uses a claim with the same name as the pod.
 const BY_HAND: [&str; 3] = ["whole", "part", "odd"];
 
-/// Further pods with the directory in a bucket, and their nodes.
+/// Additional pods that mount the S3-backed volume, and their nodes.
 const READERS: [(&str, &str); 2] = [("historian", "node1"), ("librarian", "node2")];
 
-/// The smallest cluster with a file system, and a class of directories in it.
+/// Manifests of the smallest cluster with a file system, and of a StorageClass for it.
 fn cluster(ns: &str) -> String {
     format!(
         "apiVersion: curve.io/v1alpha1
@@ -69,7 +69,7 @@ spec:
     )
 }
 
-/// A directory of the file system as a volume that is written by hand, and its claim.
+/// Manifests of a static PersistentVolume for a directory of the file system, and of its claim.
 fn by_hand(ns: &str, name: &str, directory: Option<&str>, mode: &str, option: &str) -> String {
     let directory = directory.map_or_else(String::new, |path| format!(", directory: {path}"));
     format!(
@@ -110,7 +110,7 @@ stringData: {{AWS_ACCESS_KEY_ID: {access_key}, AWS_SECRET_ACCESS_KEY: {secret_ke
     )
 }
 
-/// Another file system, whose blocks are in a bucket.
+/// Manifest of another file system, which stores its blocks in a bucket.
 fn in_bucket(ns: &str, name: &str, endpoint: &str, bucket: &str, secret: &str) -> String {
     format!(
         "apiVersion: curve.io/v1alpha1
@@ -125,7 +125,8 @@ spec:
     )
 }
 
-/// A directory that may take more than its file system, of a class whose capacity the scheduler looks at.
+/// Manifests of a claim larger than its file system's quota, and of a StorageClass whose capacity
+/// the scheduler checks.
 fn archive(ns: &str) -> String {
     format!(
         "apiVersion: storage.k8s.io/v1
@@ -146,13 +147,13 @@ spec:
     )
 }
 
-/// Waits until the message of a file system's condition holds `words`.
+/// Waits until the message of a file system's condition contains `words`.
 fn wait_message(ns: &str, name: &str, condition: &str, words: &str) -> Result<()> {
     let path = format!(r#"jsonpath={{.status.conditions[?(@.type=="{condition}")].message}}"#);
     kubectl::wait_words(&["-n", ns, "get", "curvefilesystem", name, "-o", &path], &[words], SOON)
 }
 
-/// Waits until they are gone.
+/// Deletes the objects and waits until they are gone.
 fn delete(ns: &str, kind: &str, names: &[&str]) -> Result<()> {
     let args = ["-n", ns, "delete", "--ignore-not-found", "--timeout=240s", kind];
     kubectl::run(&[&args[..], names].concat()).map(drop)
@@ -250,7 +251,7 @@ fn shares(ns: &str) -> Result<()> {
     Ok(())
 }
 
-/// A claim takes what it asks for, and more once it has grown; so does the file system.
+/// A claim is limited to its requested size and can be expanded; so can the file system's quota.
 fn is_limited(ns: &str) -> Result<()> {
     let size = "df --block-size=1M --output=size /data | tail -n1";
     ensure!(kubectl::exec(ns, "whole", size)?.trim() == "256");
@@ -276,7 +277,8 @@ fn is_limited(ns: &str) -> Result<()> {
     Ok(())
 }
 
-/// A directory that is root's alone is all that a pod sees, and its `fsGroup` lets it write there.
+/// A pod that mounts a root-only subdirectory sees nothing else, and can write to it through its
+/// `fsGroup`.
 fn gives_a_part_to_a_group(ns: &str) -> Result<()> {
     kubectl::exec(ns, "one", "mkdir -m 700 /data/part && touch /data/part/old")?;
     let path = kubectl::exec(ns, "whole", "cd /data && echo /volumes/$(ls volumes)/part")?;
@@ -290,7 +292,7 @@ fn gives_a_part_to_a_group(ns: &str) -> Result<()> {
     Ok(())
 }
 
-/// What one pod has locked, the other gets when that lets go of it, whatever happens `meanwhile`.
+/// One pod's lock survives `meanwhile`, and the other pod gets it only after it is released.
 fn keeps_a_lock(ns: &str, meanwhile: impl FnOnce() -> Result<()>) -> Result<()> {
     let succeeds = |pod: &str, script: &str| {
         let run = || kubectl::exec(ns, pod, script).map_err(|error| error.to_string());
@@ -299,7 +301,7 @@ fn keeps_a_lock(ns: &str, meanwhile: impl FnOnce() -> Result<()>) -> Result<()> 
     let hold = "touch /tmp/held; while test -e /tmp/held; do sleep 1; done";
     kubectl::exec(ns, "one", &format!("flock /data/a/lock -c '{hold}' >/dev/null 2>&1 &"))?;
     succeeds("one", "test -e /tmp/held")?;
-    // Other failures have other codes.
+    // Exit code 42 distinguishes a lock conflict from other failures.
     let take = "flock --nonblock --conflict-exit-code 42 /data/a/lock true";
     let is_taken = || kubectl::exec(ns, "two", &format!("{take}; test $? = 42"));
     is_taken().context("the lock is taken")?;
@@ -318,7 +320,7 @@ fn outlives_its_metaservers(ns: &str) -> Result<()> {
     Ok(())
 }
 
-/// A file stays open in a pod, and gets what is written to it.
+/// A file that is open in a pod stays writable while the agents are killed and restarted.
 fn outlives_its_agents(ns: &str) -> Result<()> {
     let write = "(echo before; sleep 5; echo after) >/data/a/log 2>&1 & sleep 1";
     kubectl::exec(ns, "one", write)?;
@@ -343,7 +345,7 @@ fn may_be_in_a_bucket(ns: &str, endpoint: &str) -> Result<()> {
     kubectl::exec(ns, "archivist", "echo kept >/data/file && sync /data/file").map(drop)
 }
 
-/// From the Secret, while it is mounted.
+/// A mounted file system picks up new S3 keys from the Secret.
 fn takes_new_keys(ns: &str) -> Result<()> {
     kubectl::apply(&secret(ns, "keys", NEW_KEYS))?;
     wait::until("a write with the new keys", SOON, || {
@@ -352,7 +354,8 @@ fn takes_new_keys(ns: &str) -> Result<()> {
     })
 }
 
-/// Two pods on two nodes, while one metaserver dies: Kubernetes takes long to start another after it.
+/// Checks consistency between pods on two nodes. Only one metaserver is killed, because Kubernetes
+/// is slow to restart another one after it.
 fn keeps_its_promises(ns: &str, pods: [&str; 2], victim: u32) -> Result<()> {
     kubectl::wait_ready(ns, "files-metaserver", SOON)?;
     let [here, there] = pods.map(|pod| {
@@ -379,7 +382,7 @@ fn is_destroyed_once_unused(ns: &str) -> Result<()> {
     delete(ns, "curvefilesystem", &["archive"])
 }
 
-/// Kubelet asks only now and then, so this comes long after `is_limited` has filled the directory.
+/// Kubelet polls volume stats rarely, so this runs long after `is_limited` has filled the volume.
 fn is_measured(ns: &str) -> Result<()> {
     wait::until("kubelet to know the volume's use", READY, || {
         let bytes = workload::volume_stats(ns, "one").map_err(|error| error.to_string())?;
@@ -388,7 +391,7 @@ fn is_measured(ns: &str) -> Result<()> {
     })
 }
 
-/// Its files are retained, and no file system of that name can be elsewhere.
+/// A deleted file system's files are retained, so its name cannot be reused with another `data`.
 fn keeps_its_name(ns: &str, endpoint: &str) -> Result<()> {
     delete(ns, "curvefilesystem", &["shared"])?;
     kubectl::apply(&in_bucket(ns, "shared", endpoint, "files", "keys"))?;

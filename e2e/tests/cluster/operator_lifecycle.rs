@@ -1,5 +1,5 @@
-//! One cluster from its creation to its erasure: grown, brought to another image while it serves
-//! and its operator dies, deleted with its data kept and made again, deleted for good.
+//! Tests a cluster's lifecycle: creation, scale-out, a rolling update under load during which the
+//! operator dies, deletion with retained data, re-creation, and destruction.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use xtask::cluster::{Cluster, node};
 use xtask::deploy::RELEASE_NAMESPACE;
 
 const READY: Duration = Duration::from_secs(240);
-/// Each restart waits for the cluster to be whole and to have settled.
+/// Each restart waits for a healthy cluster and for the settle time.
 const ROLLED: Duration = Duration::from_secs(420);
 const OBJECT: &str = "curvecluster/small";
 const HOST_PATH: &str = "/var/lib/curve-e2e-small";
@@ -23,7 +23,7 @@ const ROLL_FIELDS: &str = "{.items[*].status.conditions[?(@.type==\"Ready\")].st
 
 /// What a rolling update changes.
 struct Version {
-    /// Fields of the spec's image; the operator's own without any.
+    /// Fields of `spec.image`; if empty, the cluster runs the operator's image.
     image: &'static str,
     cpu: &'static str,
 }
@@ -31,7 +31,7 @@ struct Version {
 const FIRST: Version = Version { image: "", cpu: "20m" };
 const SECOND: Version = Version { image: "tag: e2e-other", cpu: "25m" };
 
-/// Removes what outlives a namespace, also when a step failed.
+/// Deletes the objects that outlive a namespace on drop, even if a step failed.
 struct Leftovers<'a>(&'a str);
 
 impl Drop for Leftovers<'_> {
@@ -80,7 +80,7 @@ spec:
     Ok(())
 }
 
-/// Waits until the operator has carried the current spec out.
+/// Waits until the operator has reconciled the current spec.
 fn wait_ready(ns: &str, timeout: Duration) -> Result<()> {
     wait::until("the cluster to be ready", timeout, || {
         let fields = "{.metadata.generation} {.status.observedGeneration} {.status.phase} \
@@ -131,7 +131,7 @@ fn a_cluster_lives_grows_changes_and_ends_as_its_spec_says() -> Result<()> {
     destroy(ns)
 }
 
-/// A file on a volume of this cluster; returns its sum. Its pod is gone afterwards.
+/// Writes a file to a volume of this cluster, deletes the pod, and returns the file's checksum.
 fn store_something(ns: &str) -> Result<String> {
     kubectl::apply(&format!(
         "apiVersion: storage.k8s.io/v1
@@ -160,8 +160,8 @@ fn find_it_again(ns: &str, sum: &str) -> Result<()> {
     Ok(())
 }
 
-/// Another image and other resources reach every pod, one after the other, and no two are ever away together, though
-/// the operator that began it dies.
+/// A new image and new resources roll out to every pod, with at most one pod down at a time, even
+/// though the operator that started the rollout dies.
 fn roll(ns: &str) -> Result<()> {
     let deployment = "deployment/curve-operator";
     let own = "{.spec.template.spec.containers[0].image}";
@@ -199,7 +199,8 @@ fn roll(ns: &str) -> Result<()> {
     Ok(())
 }
 
-/// Without a chance to give the lease back, and its pod with it: the other replica takes over.
+/// Kills the leading operator before it can release its Lease, deletes its pod, and waits for the
+/// other replica to take over.
 fn kill_leading_operator() -> Result<()> {
     let holder =
         || kubectl::field(RELEASE_NAMESPACE, "lease/curve-operator", "{.spec.holderIdentity}");
@@ -215,7 +216,7 @@ fn kill_leading_operator() -> Result<()> {
     })
 }
 
-/// The spec says when scrubs run; one that makes no sense is refused, and says why.
+/// The spec sets the scrub schedule. An invalid schedule is rejected with the reason.
 fn scrub_in_windows(ns: &str) -> Result<()> {
     let set = |schedule: &str| {
         let scrub = serde_json::json!({"schedule": schedule});
@@ -237,7 +238,7 @@ fn scrub_in_windows(ns: &str) -> Result<()> {
     wait_ready(ns, READY)
 }
 
-/// Without a word about the data, deletion keeps it for the cluster that comes next.
+/// Without a `deletionPolicy`, deletion retains the data, and a re-created cluster reuses it.
 fn keep_and_return(ns: &str, id: &str) -> Result<()> {
     kubectl::run(&["-n", ns, "delete", OBJECT, "--timeout=120s"])?;
     wait::until("the pods to stop", READY, || match pods(ns, "{.items[*].metadata.name}") {
@@ -257,7 +258,7 @@ fn keep_and_return(ns: &str, id: &str) -> Result<()> {
     Ok(())
 }
 
-/// With the word, nothing is left: neither volumes nor directories.
+/// With `deletionPolicy: Destroy`, deletion leaves neither PersistentVolumes nor host directories.
 fn destroy(ns: &str) -> Result<()> {
     let patch = r#"{"spec":{"deletionPolicy":"Destroy","destroyConfirmation":"small"}}"#;
     kubectl::run(&["-n", ns, "patch", OBJECT, "--type=merge", "-p", patch])?;

@@ -1,4 +1,4 @@
-//! Programs that demand much of a file system, on two mounts of it, while processes of the cluster are killed.
+//! Runs demanding applications on two mounts of a file system while cluster processes are killed.
 
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt;
@@ -22,7 +22,7 @@ use serde_json::Value;
 use xtask::crates;
 use xtask::paths::Paths;
 
-/// Everything that it can do, on a file of a few blocks.
+/// Enables all fsx operations, on a file of a few blocks.
 const FSX_CONFIG: &str = "
 flen = 10000000
 [opsize]
@@ -43,16 +43,17 @@ truncate = 1
 write = 1
 ";
 const FSX_SECONDS: u64 = 30;
-/// The pool needs room for all that was overwritten within so many seconds, and some for the other applications.
+/// The pool needs space for the data overwritten in this many seconds, plus some for the other
+/// applications.
 const GARBAGE_SECONDS: u64 = 400;
 const FSX_MIB_PER_SECOND: u64 = 25;
-/// Those of stress-ng's class `filesystem` that use the directory which they are given.
+/// The stressors of stress-ng's `filesystem` class that use the directory they are given.
 const STRESSORS: &str = "access chdir chmod chown copy-file dentry dir dirdeep dirmany fallocate fcntl \
     filename flock fpunch hdd iomix locka lockf lockofd mknod open rename sync-file touch utime xattr";
 const STRESS_SHORT: &str = "--timeout=5 --chdir-dirs=64 --dir-dirs=64 --dentries=64 \
     --dirdeep-ops=50 --dirmany-ops=200 --open-max=64 --copy-file-bytes=128M --fallocate-bytes=16M \
     --hdd-bytes=16M --iomix-bytes=16M --sync-file-bytes=16M";
-/// The link stressors make and remove 8,192 names, whatever the timeout.
+/// The link stressors create and remove 8,192 names regardless of the timeout.
 const STRESS_LONG: &str = "--timeout=15 --link=1 --symlink=1";
 /// A crate that Curve depends on, and the directory of jemalloc's source in it.
 const C_PROJECT: (&str, &str) = ("tikv-jemalloc-sys", "jemalloc");
@@ -78,10 +79,12 @@ const BUILD_SMALL: &str = r#"
     make -q; git diff --exit-code
     LD_LIBRARY_PATH=. ./main"#;
 const S3_ADDRESSES: [&str; 2] = ["127.0.0.1:19010", "127.0.0.1:19011"];
-/// Between the kills of a metaserver and a chunkserver, and the next. Both are back long before.
+/// Interval between rounds that each kill a metaserver and a chunkserver. Both restart long before
+/// the next round.
 const KILL_PERIOD: Duration = Duration::from_secs(20);
 const DATABASE_UP: Duration = Duration::from_secs(60);
-/// Before the server is killed, with time for some processes to die.
+/// Transactions to commit before PostgreSQL is killed; enough for some cluster processes to be
+/// killed meanwhile.
 const TRANSACTIONS: usize = 300;
 const DATABASE_WRITTEN: Duration = Duration::from_secs(120);
 
@@ -122,17 +125,18 @@ fn so_they_do_in_buckets_of_two_servers_that_answer_wrongly() -> Result<()> {
     playground.stop()
 }
 
-/// A file system that has the name of its bucket, and reaches that through the proxy.
+/// Creates a bucket and a file system of the same name, which accesses it through the
+/// fault-injecting proxy.
 fn create_in_bucket(playground: &Playground, server: &S3Server, name: &str) -> Result<S3Proxy> {
     server.make_bucket(name)?;
-    // One request in so many meets a fault, which costs up to a second. The short form makes a few
-    // hundred requests and must still meet every kind.
+    // The proxy injects a fault into one request in N, and each fault costs up to a second. The
+    // short form makes a few hundred requests and must still hit every kind of fault.
     let proxy = S3Proxy::start(&server.address, short_or_long(10, 50), 1)?;
     create_file_system(playground, name, &proxy.endpoint())?;
     Ok(proxy)
 }
 
-/// On two new mounts of a file system; fsx runs on `more` mounts as well.
+/// Runs all applications on two new mounts of a file system. fsx also runs on the `more` mounts.
 fn run_all(playground: &Playground, directory: &Path, name: &str, more: &[&Path]) -> Result<()> {
     let mount = |at| Mount::new(playground, name, directory.join(at));
     let (one, other, is_over) = (mount("1")?, mount("2")?, AtomicBool::new(false));
@@ -162,7 +166,7 @@ fn run_all(playground: &Playground, directory: &Path, name: &str, more: &[&Path]
     [one, other].into_iter().try_for_each(Mount::unmount)
 }
 
-/// The metaserver that leads a file system's root, and each chunkserver in turn.
+/// Periodically kills the leader of the file system's root partition, and each chunkserver in turn.
 fn kill_again_and_again(playground: &Playground, name: &str, is_over: &AtomicBool) -> Result<()> {
     for number in (0..3).cycle() {
         let next = Instant::now() + KILL_PERIOD;
@@ -181,7 +185,8 @@ fn kill_again_and_again(playground: &Playground, name: &str, is_over: &AtomicBoo
     Ok(())
 }
 
-/// As long as no copyset was split, they are listed in the order of their shards.
+/// Returns the leader of the root partition. Relies on copysets being listed in shard order, which
+/// is true until one is split.
 fn leader_of_root(playground: &Playground, name: &str) -> Result<String> {
     let ask = |args: &[&str]| -> Result<Vec<Value>> {
         Ok(serde_json::from_str(&playground.curve(&[args, &["-o", "json"]].concat())?)?)
@@ -199,7 +204,7 @@ fn leader_of_root(playground: &Playground, name: &str) -> Result<String> {
     Ok(leader.and_then(|leader| leader["name"].as_str()).context("it has no leader")?.to_owned())
 }
 
-/// Each stressor checks what it is answered.
+/// Runs stress-ng with `--verify`, so that each stressor checks the results of its system calls.
 fn stress(mount: &Path) -> Result<()> {
     let at = mount.join("stress");
     fs::create_dir(&at)?;
@@ -218,7 +223,8 @@ fn fsx_seconds() -> Result<u64> {
     seconds.context("CURVE_FSX_SECONDS is no number")
 }
 
-/// fsx compares all that it reads with what it wrote before, by all the ways that there are. One on each mount.
+/// Runs one fsx on each mount. fsx verifies every read against its earlier writes, using all the IO
+/// methods that it supports.
 fn exercise(directory: &Path, mounts: &[&Path]) -> Result<()> {
     let seconds = fsx_seconds()?;
     let program = crates::FSX.install(&Paths::from_env()?)?;
@@ -243,7 +249,7 @@ fn exercise(directory: &Path, mounts: &[&Path]) -> Result<()> {
     Ok(())
 }
 
-/// SQLite relies on locks of ranges, and on seeing what was written under the last one.
+/// SQLite relies on byte-range locks, and on seeing the writes made under the previous lock.
 fn share_a_database(here: &Path, there: &Path) -> Result<()> {
     let sqlite = |mount: &Path, statement: &str| {
         let database = mount.join("shared.db");
@@ -268,7 +274,8 @@ fn share_a_database(here: &Path, there: &Path) -> Result<()> {
     Ok(())
 }
 
-/// git and linkers map files into memory, `configure` makes and removes thousands, `make` goes by their times.
+/// git and linkers use mmap, `configure` creates and removes thousands of files, and `make` relies
+/// on modification times.
 fn clone_and_build(directory: &Path, mount: &Path) -> Result<()> {
     let manifest = Paths::from_env()?.repo.join("Cargo.toml").display().to_string();
     let host = run("rustc", &["--print", "host-tuple"])?;
@@ -288,7 +295,8 @@ fn clone_and_build(directory: &Path, mount: &Path) -> Result<()> {
     Ok(())
 }
 
-/// PostgreSQL is killed while it works, and goes on through another mount, as it would on another node.
+/// Kills PostgreSQL under load and recovers it through another mount, as after a move to another
+/// node.
 fn recover_a_database(directory: &Path, here: &Path, there: &Path) -> Result<()> {
     let postgres = Postgres::new(directory)?;
     let data = here.join("postgres");
@@ -297,7 +305,7 @@ fn recover_a_database(directory: &Path, here: &Path, there: &Path) -> Result<()>
     postgres.run("initdb", &["--auth=trust", "-D", &data.to_string_lossy()])?;
     let mut server = postgres.serve(&data)?;
     postgres.run("pgbench", &["--initialize", "--quiet"])?;
-    // Without `-n` it would empty the history first.
+    // Without `-n`, pgbench would first truncate `pgbench_history`.
     let mut load = postgres.command("pgbench", &["-n", "--client=4", "--time=600", "--log"]);
     let mut load = Process(load.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?);
     let done = || postgres.run("psql", &["-Atc", "select count(*) from pgbench_history"]);
@@ -307,7 +315,7 @@ fn recover_a_database(directory: &Path, here: &Path, there: &Path) -> Result<()>
     })?;
     server.0.kill()?;
     server.0.wait()?;
-    // Its clients are told, and end.
+    // pgbench's clients lose their connections and exit.
     load.0.wait()?;
 
     let server = postgres.serve(&there.join("postgres"))?;
@@ -325,11 +333,11 @@ fn recover_a_database(directory: &Path, here: &Path, there: &Path) -> Result<()>
     Ok(())
 }
 
-/// Its programs refuse to be root.
+/// Runs PostgreSQL's programs as an unprivileged user, because they refuse to run as root.
 struct Postgres {
     user: User,
     programs: PathBuf,
-    /// Has the socket, and a line for each transaction that a client was told is done.
+    /// Contains the socket and pgbench's logs, which have one line per acknowledged transaction.
     directory: PathBuf,
 }
 
@@ -360,7 +368,8 @@ impl Postgres {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// Returns once it answers. What a killed one has left may keep it from starting for a moment.
+    /// Starts the server and waits until it responds. Leftovers of a killed server may briefly
+    /// prevent the start.
     fn serve(&self, data: &Path) -> Result<Process> {
         let (data, socket) = (data.to_string_lossy(), self.directory.to_string_lossy());
         let start = || {

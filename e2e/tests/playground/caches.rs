@@ -1,4 +1,4 @@
-//! What mounts, their kernels and metaservers keep in memory: for how long, and how much.
+//! Tests the caches of mounts, their kernels and metaservers: validity and memory use.
 
 use std::fs::{self, File, Permissions};
 use std::io::{Read, Write};
@@ -25,11 +25,11 @@ const NAME: &str = "models";
 const SOON: Duration = Duration::from_secs(20);
 const LISTED_WITHIN: Duration = Duration::from_secs(90);
 const MEMORY: u64 = 256 << 20;
-/// What docs/file-systems.md says to give it.
+/// The memory that docs/file-systems.md recommends for a metaserver.
 const METASERVER_MEMORY: u64 = 512 << 20;
-/// In one directory, unless `CURVE_FILES` says otherwise: more than a mount with that memory remembers.
+/// Files in one directory, unless `CURVE_FILES` is set: more than a mount can cache in `MEMORY`.
 const FILES: usize = 40_000;
-/// Together they write more than a mount may hold.
+/// Together, the writers write more data than a mount may buffer.
 const WRITERS: u8 = 24;
 const WRITTEN_MIB: usize = 14;
 
@@ -66,7 +66,8 @@ fn mounts_remember_what_the_docs_say_within_their_memory() -> Result<()> {
     playground.stop()
 }
 
-/// They are made as mounts make them, but without a kernel, which takes one at a time in a directory.
+/// Creates the entries with a mount's mutations, but bypasses the kernel, which serializes creates
+/// in a directory.
 #[test]
 #[ignore = "long: half an hour or more"]
 fn a_directory_has_ten_million_entries() -> Result<()> {
@@ -116,7 +117,7 @@ fn a_directory_has_ten_million_entries() -> Result<()> {
     playground.stop()
 }
 
-/// Processes in it are killed if they take more memory.
+/// A cgroup whose processes are killed if they exceed its memory limit.
 struct Cgroup(PathBuf);
 
 impl Cgroup {
@@ -138,7 +139,7 @@ impl Drop for Cgroup {
     }
 }
 
-/// A second `ls -l` asks the metaservers nothing, and the one after a change shows that.
+/// A repeated `ls -l` sends no queries to the metaservers, but a listing after a change shows it.
 fn listed(playground: &Playground, here: &Path, there: &Path) -> Result<()> {
     const LISTED: usize = 2500;
     let [ours, theirs] = [here, there].map(|at| at.join("listed"));
@@ -148,7 +149,7 @@ fn listed(playground: &Playground, here: &Path, there: &Path) -> Result<()> {
     let questions = || questions(playground);
     let (began, before, first) = (Instant::now(), questions()?, list()?);
     ensure!(questions()? > before && first.lines().count() == 1 + LISTED);
-    // A lease may run out on a busy machine, and what runs in the background asks now and then.
+    // Retry: a lease may expire on a busy machine, and background tasks send occasional queries.
     loop {
         let before = questions()?;
         ensure!(list()? == first, "the listing is another");
@@ -159,7 +160,7 @@ fn listed(playground: &Playground, here: &Path, there: &Path) -> Result<()> {
     }
     fs::set_permissions(theirs.join("7"), Permissions::from_mode(0o707))?;
     ensure!(list()?.matches("-rwx---rwx").count() == 1, "it shows the old mode");
-    // By the other mount, and then by this one, to which the directory is soon delegated.
+    // Rename through the other mount, then through this one, which soon acquires a delegation.
     for (round, at) in [&theirs, &ours, &ours, &ours, &ours, &ours, &theirs].into_iter().enumerate()
     {
         let (old, new) = (round.to_string(), format!("renamed {round}"));
@@ -172,10 +173,11 @@ fn listed(playground: &Playground, here: &Path, there: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Who looks up many names of a directory does not ask for each, and is told of changes to those it got unasked.
+/// Statahead: many lookups in a directory do not need a query each, and changes invalidate the
+/// prefetched entries.
 fn looked_up(playground: &Playground, here: &Path, there: &Path) -> Result<()> {
     const NAMES: usize = 1500;
-    // Another directory each time: a lease may run out on a busy machine.
+    // Retry in a new directory each time, because a lease may expire on a busy machine.
     for attempt in 0..5 {
         let [ours, theirs] = [here, there].map(|at| at.join(format!("looked up {attempt}")));
         fs::create_dir(&ours)?;
@@ -195,7 +197,7 @@ fn looked_up(playground: &Playground, here: &Path, there: &Path) -> Result<()> {
     bail!("most names are asked for one by one")
 }
 
-/// The first read after a change is noted, and changes nothing else.
+/// The first read after a change updates the atime, but not the ctime.
 fn accessed(here: &Path, without_atime: &Path, strict: &Path) -> Result<()> {
     let [ours, theirs] = [here, without_atime].map(|at| at.join("read"));
     let times = |path: &Path| fs::metadata(path).and_then(|m| Ok((m.accessed()?, m.ctime_nsec())));
@@ -217,7 +219,8 @@ fn accessed(here: &Path, without_atime: &Path, strict: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The kernel keeps a file's bytes until that changes, also if it has the same length and time afterwards.
+/// The page cache keeps a file's data until the file changes, and is invalidated even if the size
+/// and mtime stay the same.
 fn kept(mount: &Mount, there: &Path) -> Result<()> {
     const LEN: usize = 8 << 20;
     let given = || -> Result<usize> {
@@ -243,7 +246,7 @@ fn kept(mount: &Mount, there: &Path) -> Result<()> {
     Ok(())
 }
 
-/// With `actimeo`, names and attributes are seen late, and bytes as ever.
+/// With `actimeo`, names and attributes may be stale, but file data is as consistent as without it.
 fn late(here: &Path, lazy: &Path) -> Result<()> {
     let [ours, theirs] = [here, lazy].map(|at| at.join("late"));
     fs::write(&ours, "short")?;
@@ -257,7 +260,7 @@ fn late(here: &Path, lazy: &Path) -> Result<()> {
     })
 }
 
-/// Who writes with `actimeo` gets the file that has the name now.
+/// With `actimeo`, opening a path for writing gets the file that currently has that name.
 fn replaced(here: &Path, lazy: &Path) -> Result<()> {
     fs::write(lazy.join("log"), "old")?;
     fs::rename(here.join("log"), here.join("log.1"))?;
@@ -303,7 +306,7 @@ fn long_files(at: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Files that are open and idle do not keep all memory for writes to themselves.
+/// Idle open files do not monopolize the write buffer.
 fn room_is_made(here: &Path, there: &Path) -> Result<()> {
     const LEN: u64 = MEMORY / 16;
     let names = ["idle", "also idle", "busy"];
@@ -312,14 +315,14 @@ fn room_is_made(here: &Path, there: &Path) -> Result<()> {
     files[..2].iter_mut().try_for_each(|file| file.write_all(&vec![1; LEN as usize]))?;
     thread::sleep(Duration::from_millis(1100));
     files[2].write_all(b"x")?;
-    // Well before they are old.
+    // The timeout is well below the age at which dirty data is written back anyway.
     wait::until("idle files to be uploaded", Duration::from_secs(8), || {
         let lens = names.map(|name| fs::metadata(there.join(name)).map_or(0, |found| found.len()));
         if lens == [LEN, LEN, 1] { Ok(()) } else { Err(format!("{lens:?}")) }
     })
 }
 
-/// With their names and metrics.
+/// The name, process id and metrics of each metaserver.
 fn metaservers(playground: &Playground) -> Result<Vec<(String, Pid, Exposition)>> {
     let (tls, ports) = (playground.dir().join("tls/admin"), playground.ports()?);
     let all = playground.pids()?.into_iter().filter(|(name, _)| name.starts_with("meta"));
@@ -331,7 +334,7 @@ fn metaservers(playground: &Playground) -> Result<Vec<(String, Pid, Exposition)>
     .collect()
 }
 
-/// How many all of them were asked so far.
+/// The total number of queries that the metaservers have received.
 fn questions(playground: &Playground) -> Result<f64> {
     let all = metaservers(playground)?.into_iter();
     let all = all.map(|(_, _, metrics)| metrics.sum("curve_metaserver_questions_total", ""));
@@ -344,7 +347,7 @@ fn metaservers_are_small(playground: &Playground) -> Result<()> {
             .map(|what| found.sum(&format!("curve_metaserver_cache_{what}_total"), ""));
         let peak = memory_peak(pid)?;
         println!("{name} took {} MiB; its cache had {hits:?} hits, {misses:?} misses", peak >> 20);
-        // Both are 0 as long as all records are in the table that is written to.
+        // Hits and misses are both 0 while all records are still in the memtable.
         ensure!(peak <= METASERVER_MEMORY && hits >= misses && misses.is_some(), "see above");
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! A chunkserver of a playground is emptied on command, while a volume is written.
+//! Drains a playground's chunkserver while a volume is being written.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +28,7 @@ async fn a_disk_is_drained_under_load_and_then_replaced() -> Result<()> {
         disks.into_iter().find(|disk| disk["name"] == name).with_context(|| format!("no {name}"))
     };
     tokio::task::block_in_place(|| -> Result<()> {
-        // The pool may have been placed on the other three, and is balanced later.
+        // The pool may have been placed on the other three chunkservers; wait for rebalancing.
         wait::until("a replica on chunkserver-1", HEALTHY_WITHIN, || {
             match disk(&playground, "chunkserver-1") {
                 Ok(disk) if disk["replicas"] != 0 => Ok(()),
@@ -51,7 +51,7 @@ async fn a_disk_is_drained_under_load_and_then_replaced() -> Result<()> {
     volume.close();
     playground.stop()?;
 
-    // A blank disk takes its place.
+    // Replace the drained disk with a blank one.
     std::fs::remove_file(directory.path.join("playground/chunkserver-1/device"))
         .context("remove the device")?;
     playground = Playground::start(&directory, &[])?;

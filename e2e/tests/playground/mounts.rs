@@ -1,4 +1,4 @@
-//! Two mounts of one file system: what docs/consistency.md promises to those who share one.
+//! Tests the guarantees of docs/consistency.md with two mounts of one file system.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
@@ -20,9 +20,9 @@ use serde_json::Value;
 use tokio::runtime::Runtime;
 
 const NAME: &str = "models";
-/// Files that a mount makes one after the other.
+/// The number of files that a mount creates in sequence.
 const MANY: usize = 100;
-/// It takes milliseconds, unless the metaservers are electing a leader.
+/// Write-back takes milliseconds, unless the metaservers are electing a leader.
 const COMMITTED_WITHIN: Duration = Duration::from_secs(10);
 
 #[test]
@@ -66,7 +66,7 @@ fn what_was_synced_survives_the_death_of_every_process() -> Result<()> {
     File::open(at("many"))?.sync_all()?;
     fs::create_dir(at("made last"))?;
     File::open(&mount.at)?.sync_all()?;
-    // By SIGKILL, and all others right after it.
+    // Kill the mount with SIGKILL, and all other processes right after it.
     drop(mount);
     playground.kill_all()?;
 
@@ -82,7 +82,7 @@ fn what_was_synced_survives_the_death_of_every_process() -> Result<()> {
     playground.stop()
 }
 
-/// The rules of POSIX for file systems, as the suite of that name has them, all of them.
+/// Runs all of pjdfstest, the POSIX conformance suite.
 #[test]
 fn what_posix_says_holds() -> Result<()> {
     let directory = Directory::create("posix")?;
@@ -95,8 +95,8 @@ fn what_posix_says_holds() -> Result<()> {
     playground.stop()
 }
 
-/// A directory in which a mount has made files by itself is not lost to others if that mount stands still, nor is
-/// what either makes there.
+/// If a mount hangs while it has a directory's delegation, another mount can still use the
+/// directory, and the files that either creates there are not lost.
 fn taken(playground: &Playground, one: &Mount, other: &Mount) -> Result<()> {
     let [here, there] = [one, other].map(|mount| mount.at.join("mine"));
     fs::create_dir(&here)?;
@@ -107,7 +107,7 @@ fn taken(playground: &Playground, one: &Mount, other: &Mount) -> Result<()> {
         numbers.into_iter().try_for_each(|n| File::create_new(here.join(n.to_string())).map(|_| ()))
     };
     make(0..MANY)?;
-    // As the metaservers have it: this question has the mount tell them nothing.
+    // Query the metaservers directly: this query does not trigger the mount's write-back.
     wait::until("names to be committed unasked", COMMITTED_WITHIN, || {
         let facts = runtime.block_on(observer.query(ino.partition(), Kind::Inodes(ino.0)));
         match facts.map(|facts| facts.inodes.first().map(|found| found.size)) {
@@ -122,7 +122,7 @@ fn taken(playground: &Playground, one: &Mount, other: &Mount) -> Result<()> {
     let took = began.elapsed();
     kill(one.pid(), Signal::SIGCONT)?;
     ensure!(found? == MANY && made.is_ok(), "{made:?}");
-    // Six seconds, and six more if the metaservers get another leader.
+    // Revocation takes six seconds, and six more if the metaservers elect a new leader.
     ensure!(took < Duration::from_secs(20), "it took {took:?} to get the directory");
     make(MANY..2 * MANY)?;
     ensure!(fs::read_dir(&there)?.count() == 2 * MANY + 1);
@@ -132,7 +132,7 @@ fn taken(playground: &Playground, one: &Mount, other: &Mount) -> Result<()> {
     Ok(())
 }
 
-/// A direct write that fails takes nothing away that others have written.
+/// A failed direct write does not discard data that other mounts have written.
 fn refused(playground: &Playground, here: &Path, there: &Path) -> Result<()> {
     let [ours, theirs] = [here, there].map(|at| at.join("direct"));
     fs::write(&ours, "before")?;
@@ -152,8 +152,8 @@ fn refused(playground: &Playground, here: &Path, there: &Path) -> Result<()> {
     Ok(())
 }
 
-/// One mount gets the lock of another when that one is gone for a minute. From then
-/// on, whatever the other still had to write never reaches the file, and its mount ends.
+/// A mount gets another's lock once the owner has been unresponsive for a minute. The former owner
+/// is then fenced: its buffered writes never reach the file, and its mount process exits.
 fn locked(one: &mut Mount, other: &Mount) -> Result<()> {
     let open = |mount: &Mount| {
         OpenOptions::new().write(true).create(true).truncate(false).open(mount.at.join("locked"))

@@ -1,4 +1,4 @@
-//! A file system whose directories lie in several partitions, while mounts and metaservers die.
+//! Tests a file system whose directories span several partitions, while mounts and metaservers die.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -25,7 +25,7 @@ use nix::sys::stat::Mode;
 use tokio::runtime::Runtime;
 
 const NAME: &str = "models";
-/// Of three metaservers.
+/// The partition count of a file system on three metaservers.
 const PARTITIONS: u16 = 4;
 /// Every 30 s, metaservers resolve transactions older than 30 s. A kill restarts that timer.
 const SETTLED: Duration = Duration::from_secs(150);
@@ -40,7 +40,7 @@ async fn slices(files: &Files, path: &Path) -> Result<Vec<Slice>> {
     Ok(files.query(ino.partition(), read).await?.slices)
 }
 
-/// Makes a directory in each partition.
+/// Creates a directory in each partition.
 fn spread(at: &Path, name: &str) -> Result<Vec<PathBuf>> {
     let made: Vec<_> = (0..PARTITIONS).map(|n| at.join(format!("{name}{n}"))).collect();
     let mut partitions = BTreeSet::new();
@@ -60,7 +60,7 @@ fn several_partitions_are_one_file_system() -> Result<()> {
     let mount = |at: &str| Mount::new(&playground, NAME, directory.path.join(at));
     let (one, other, runtime) = (mount("one")?, mount("other")?, Runtime::new()?);
     let files = runtime.block_on(async { attach(&playground.mds()?, NAME, "dies").await })?;
-    // No mount accesses it for a while.
+    // No mount accesses these directories for a while, so the metaservers must finish the rename.
     let left = runtime.block_on(die_renaming(&files, &spread(&one.at, "left")?, 3))?;
     let (log, lines) = (left[1].with_file_name("log"), 2 * FRAGMENTED);
     let mut logging = File::create(&log)?;
@@ -98,8 +98,8 @@ fn several_partitions_are_one_file_system() -> Result<()> {
     playground.stop()
 }
 
-/// Takes so many steps of moving a file from the first directory to the second; the third decides. Returns both
-/// names, which the mount remembers as they were.
+/// Runs the first `steps` steps of a two-phase rename from the first directory to the second; step
+/// 3 is the commit point. Returns both paths, whose state before the rename the mount has cached.
 async fn die_renaming(files: &Files, directories: &[PathBuf], steps: u32) -> Result<[PathBuf; 2]> {
     let names = [0, 1].map(|n| directories[n].join("file"));
     fs::write(&names[0], "bytes")?;
@@ -136,7 +136,7 @@ async fn copies_share_blocks(files: &Files, directories: &[PathBuf]) -> Result<(
     Ok(())
 }
 
-/// Files grow in all partitions at once, until none can.
+/// Grows files in all partitions concurrently until the quota stops them all.
 fn a_quota_is_exact(playground: &Playground, at: &Path) -> Result<()> {
     fs::create_dir(at.join("team"))?;
     playground.curve(&["fs", "quota", NAME, "/team", "--size", "1Mi"])?;
@@ -160,7 +160,8 @@ fn a_quota_is_exact(playground: &Playground, at: &Path) -> Result<()> {
     Ok(fs::remove_dir_all(at.join("team"))?)
 }
 
-/// Two mounts move directories into each other at random. They have them open, so that neither kernel sees all of it.
+/// Two mounts move directories into each other at random. They use open directory descriptors, so
+/// that neither kernel sees the whole tree.
 fn moves_make_no_cycle(playground: &Playground, mounts: [&Mount; 2]) -> Result<()> {
     let names: Vec<String> = (0..PARTITIONS).map(|n| n.to_string()).collect();
     spread(&mounts[0].at.join("moves"), "")?;

@@ -37,7 +37,7 @@ metadata: {name: shared, namespace: curve}
 spec: {cluster: demo}
 ";
 
-/// The names of both images, which every node has.
+/// The names of both images, which are loaded on every node.
 pub struct Installation {
     pub released: String,
     pub head: String,
@@ -115,7 +115,7 @@ fn wait_for_image(namespace: &str, labels: &str, count: usize, image: &str) -> R
     let fields = r#"jsonpath={range .items[*]}{.spec.containers[0].image} {.status.containerStatuses[0].ready}{.metadata.deletionTimestamp};{end}"#;
     let wanted = format!("{image} true;").repeat(count);
     wait::until(&format!("{count} pods ({labels}) to run {image}"), ROLLED, || {
-        // Slowly: kubectl takes processor time from the cluster.
+        // Poll slowly: kubectl takes CPU time from the cluster.
         std::thread::sleep(Duration::from_secs(2));
         match kubectl::run(&["-n", namespace, "get", "pods", "-l", labels, "-o", fields]) {
             Ok(found) if found == wanted => Ok(()),
@@ -137,7 +137,7 @@ pub fn wait_for_agents(image: &str) -> Result<()> {
     wait_for_image(RELEASE_NAMESPACE, "app.kubernetes.io/component=agent", 3, image)
 }
 
-/// Waits until the resource shows the level, and this version for every role.
+/// Waits until the CurveCluster reports feature level `level`, and this version for every role.
 pub fn wait_for_level(level: u32, blocked_by: &str) -> Result<()> {
     let fields = "{.status.featureLevel};{.status.featureLevelBlockedBy};\
                   {.status.versions[*].role};{.status.versions[*].version}";

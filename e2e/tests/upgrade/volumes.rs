@@ -59,7 +59,7 @@ impl Volumes {
         Ok([block?, file?])
     }
 
-    /// Mounts on another node, which has nothing cached.
+    /// Verifies the files from a new pod on another node, which has nothing cached.
     fn verify_from_a_new_pod(&self) -> Result<()> {
         let ns = &self.namespace.0;
         workload::pod(ns, "reader", "file", "Filesystem", Some("node2"))?;

@@ -54,11 +54,11 @@ pub struct Selection {
     pub part: Part,
     /// Run only the tests whose `module::name` contains this.
     pub name: Option<String>,
-    /// Add the ignored tests, and repeat more.
+    /// Also run the ignored tests, and use more iterations.
     pub long: bool,
 }
 
-/// What the stages of one run share.
+/// State shared by the stages of one run.
 struct Run<'a> {
     paths: &'a Paths,
     selection: &'a Selection,
@@ -145,7 +145,7 @@ impl<'a> Run<'a> {
         })
     }
 
-    /// Long tests hold latencies to what the docs promise, which needs a quiet machine.
+    /// Long tests check latencies against the documented limits, which needs an idle machine.
     fn all_in_sequence(&self, with_cluster: bool) -> Result<()> {
         let _lock = with_cluster.then(ClusterLock::take).transpose()?;
         self.check(Priority::Normal)?;
@@ -169,7 +169,7 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// The programs and the test binaries of `e2e`, in one cargo run.
+    /// Builds the programs and the test binaries of `e2e` in one cargo run.
     fn build_programs(&self) -> Result<Binaries> {
         self.report.stage("build programs", || {
             let mut cargo = deploy::build_command(self.paths, false);

@@ -12,7 +12,7 @@ use super::{LONG_ENV, PROGRAMS_ENV, Run};
 use crate::command::{self, Priority};
 use crate::{check, deploy};
 
-/// Of the output of one failed test.
+/// The maximum number of output lines shown for one failed test.
 const FAILURE_LINES: usize = 40;
 
 /// A file that lists built test binaries. Running from it does not wait for cargo's build lock.
@@ -58,7 +58,7 @@ impl Run<'_> {
             let unset = suite.long_env.iter().filter(|(name, _)| std::env::var_os(name).is_none());
             run.envs(unset.copied());
         } else {
-            // It would be most of the playgrounds' disk traffic. Unit tests still prezero.
+            // Prezeroing would be most of the playgrounds' disk traffic. Unit tests still prezero.
             run.env("CURVE_NO_PREZERO", "1");
         }
         run.args(&self.selection.name);
@@ -78,7 +78,7 @@ impl Run<'_> {
         if totals.failed > 0 {
             outcome.failure = Some(format!("full log in {}\n{}", log.display(), failures(&text)));
         } else if !passed {
-            // It could not start, or no test has the selected name.
+            // nextest could not start, or no test matches the selected name.
             totals.failed = 1;
         }
         self.report.add_counted(outcome, totals);

@@ -37,7 +37,7 @@ impl Report {
         self.rows.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Runs a stage that later stages depend on. It counts only if it fails.
+    /// Runs a stage that later stages depend on. It is counted in the totals only if it fails.
     pub fn stage<T>(&self, name: &str, work: impl FnOnce() -> Result<T>) -> Result<T> {
         let started = Instant::now();
         let result = work();

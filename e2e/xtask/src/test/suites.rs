@@ -18,7 +18,7 @@ pub struct Suite {
 pub const UNIT: Suite = Suite {
     name: "unit and integration",
     filter: "not (package(curve-e2e) and kind(test))",
-    // Many of them wait for timers.
+    // Many unit tests wait for timers, so run more of them than there are processors.
     threads: Some(4),
     long_env: &[("CURVE_STORE_SEEDS", "2000")],
 };

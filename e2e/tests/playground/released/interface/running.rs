@@ -17,7 +17,7 @@ use crate::released::fixture::words;
 
 const AGENT_METRICS: &str = "127.0.0.1:19031";
 
-/// Commands with `-o json`, in an order in which each has something to show.
+/// Commands run with `-o json`, ordered so that each has non-empty output.
 const CREATE: &[&str] = &[
     "pool create spare",
     "pool set-overcommit spare 200",
@@ -99,7 +99,7 @@ pub fn observed(directory: &Directory) -> Result<Vec<(&'static str, Facts)>> {
         mount.unmount()?;
         metrics(&playground)
     })();
-    // Also after a failure: the device would outlive its cluster.
+    // Detach even after a failure, or the device would outlive its cluster.
     ask(&format!("volume detach data {state}"))?;
     let (metrics, scrapes) = metrics?;
     DELETE.iter().try_for_each(|line| ask(line))?;
@@ -110,7 +110,7 @@ pub fn observed(directory: &Directory) -> Result<Vec<(&'static str, Facts)>> {
         output.add(format!("{line} exits with {:?}", status.code().context("an exit status")?));
     }
     playground.stop()?;
-    // Recording fixtures runs a release's programs, which the manual may not describe.
+    // Recording fixtures runs a release's binaries, which the current docs may not describe.
     if std::env::var_os("CURVE_RELEASE_SOURCE").is_none() {
         reference::check_metrics_page(&scrapes)?;
     }
