@@ -26,7 +26,7 @@ pub enum StateError {
     Locked { path: PathBuf },
     #[error(
         "cannot resume {name:?} from the holder: {cause}. Nothing was changed, and IO stays paused: \
-         run the agent version that attached it, or restart the holder to end this node's volumes"
+         run the agent version that attached it, or restart the holder to disconnect this node's volumes"
     )]
     Unreadable { name: String, cause: String },
     #[error("clean up after the previous agent")]

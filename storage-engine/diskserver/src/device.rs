@@ -49,9 +49,9 @@ pub enum DeviceError {
          overwrite both with zeroes"
     )]
     Log { path: PathBuf, source: StoreError },
-    #[error("device {path} ({device} of cluster {cluster}) was not admitted")]
+    #[error("the MDS refused to register device {path} ({device} of cluster {cluster})")]
     Refused { path: PathBuf, device: DeviceId, cluster: ClusterId, source: MdsError },
-    #[error("no identity was granted to the blank device {path}")]
+    #[error("the MDS did not assign an ID to the blank device {path}")]
     NotGranted { path: PathBuf, source: MdsError },
     #[error("the MDS answered the registration with a malformed {field}")]
     Answer { field: &'static str },

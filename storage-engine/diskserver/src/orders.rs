@@ -96,9 +96,8 @@ impl<S: DiskServer> Orders<S> {
         for change in changes {
             let copyset = CopysetId(change.copyset);
             if change.mds_term < self.mds_term {
-                let known = self.mds_term;
                 tracing::warn!(
-                    %copyset, order = change.mds_term, known,
+                    %copyset, order_term = change.mds_term, current_term = self.mds_term,
                     "ignoring a membership change from a stale MDS term"
                 );
                 continue;
@@ -129,7 +128,7 @@ impl<S: DiskServer> Orders<S> {
             let copyset = CopysetId(copyset);
             if mds_term < self.mds_term {
                 tracing::warn!(
-                    %copyset, order = mds_term,
+                    %copyset, order_term = mds_term, current_term = self.mds_term,
                     "ignoring a recovery order from a stale MDS term"
                 );
                 continue;

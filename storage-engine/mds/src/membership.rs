@@ -127,7 +127,7 @@ pub async fn form_or_join(
                         .filter(|(_, description)| description.is_none())
                         .map(|(name, _)| name)
                         .collect();
-                    tracing::info!(?silent, "waiting for the other MDS processes");
+                    tracing::info!(unreachable = ?silent, "waiting for the other MDS processes");
                 }
                 waited += 1;
             }

@@ -131,7 +131,7 @@ async fn finish(files: &Files, intent: u64, participants: BTreeSet<u16>, writes:
         step(&files, Ino(intent).partition(), Kind::ForgetIntent(intent)).await
     };
     let steps = steps.inspect_err(move |error| {
-        tracing::warn!(%error, intent, "failed to finish a two-phase commit; a metaserver will");
+        tracing::warn!(%error, intent, "two-phase commit left for a metaserver to resolve");
     });
     tokio::spawn(steps.in_current_span());
     let _ = timeout(RELEASE_WAIT, released).await;
@@ -174,7 +174,7 @@ pub async fn run<F: Future<Output = Result<MutationReply, FsError>>>(
         needs.retain(|need| mutation.borrowed.iter().all(|has| has.key != need.key));
         if needs.is_empty() || mutation.borrowed.len() + needs.len() > REMOTE_LOCKS_MAX {
             // The reply carries EXDEV, which makes programs fall back to copying.
-            tracing::warn!(%ino, intent, "two-phase commit aborted: too many records to lock");
+            tracing::warn!(%ino, intent, "two-phase commit aborted: cannot lock its records");
             break;
         }
         for (partition, records) in by_partition(needs) {

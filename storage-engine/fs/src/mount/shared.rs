@@ -147,7 +147,7 @@ impl Periodic {
             while let Some(shared) = shared.upgrade().filter(|shared| !shared.attachment.is_ended())
             {
                 if let Err(error) = work(shared).await {
-                    tracing::warn!(%error, task, partition, "periodic task failed; will retry");
+                    tracing::warn!(%error, task, partition, "mount task failed; will retry");
                 }
                 sleep(period).await;
             }
