@@ -118,7 +118,8 @@ fn cited_paths_and_relative_links_exist() {
     let mut pages = vec![root.join("README.md"), architecture];
     find_files(&root.join("docs"), "md", &mut pages);
     for page in pages {
-        for link in prose(&page).split("](").skip(1) {
+        let without_code_spans: String = prose(&page).split('`').step_by(2).collect();
+        for link in without_code_spans.split("](").skip(1) {
             let target = link.split([')', '#']).next().unwrap_or_default();
             if !target.contains("://") && !page.with_file_name(target).exists() {
                 missing.push(format!("{}: {target}", page.display()));
