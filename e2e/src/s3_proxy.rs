@@ -46,6 +46,9 @@ enum Fault {
 const ANY: [Fault; 3] = [Fault::Refused, Fault::Late, Fault::Unanswered];
 const UPLOAD: [Fault; 2] = [Fault::DamagedUpload, Fault::WrongTag];
 const DOWNLOAD: [Fault; 2] = [Fault::Truncated, Fault::DamagedDownload];
+/// Every so many uploads or downloads get a fault that has not occurred yet, so that a short test
+/// meets all of them.
+const FIRST_FAULT_PERIOD: u64 = 5;
 
 pub struct S3Proxy {
     address: SocketAddr,
@@ -61,7 +64,11 @@ impl S3Proxy {
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0"))?;
         let address = listener.local_addr()?;
         let none = [&ANY[..], &UPLOAD, &DOWNLOAD].concat().into_iter().map(|fault| (fault, 0));
-        let chance = Mutex::new((Random(seed), none.collect()));
+        let chance = Mutex::new(Chance {
+            random: Random(seed),
+            counts: none.collect(),
+            requests: BTreeMap::new(),
+        });
         let way = Arc::new(Way { server: server.to_owned(), share, chance });
         runtime.spawn(serve(listener, way.clone()));
         Ok(Self { address, way, _runtime: runtime })
@@ -74,7 +81,7 @@ impl S3Proxy {
     /// Fails unless every kind of fault was injected at least once.
     pub fn ensure_harmful(&self) -> Result<()> {
         let chance = self.way.chance.lock().unwrap_or_else(PoisonError::into_inner);
-        ensure!(chance.1.values().all(|count| *count > 0), "{:?}", chance.1);
+        ensure!(chance.counts.values().all(|count| *count > 0), "{:?}", chance.counts);
         Ok(())
     }
 }
@@ -92,8 +99,15 @@ async fn serve(listener: TcpListener, way: Arc<Way>) {
 struct Way {
     server: String,
     share: u64,
-    /// The random number generator, and how often each fault was injected.
-    chance: Mutex<(Random, BTreeMap<Fault, u64>)>,
+    chance: Mutex<Chance>,
+}
+
+struct Chance {
+    random: Random,
+    /// How often each fault was injected.
+    counts: BTreeMap<Fault, u64>,
+    /// Requests so far, by the faults that only their kind can meet.
+    requests: BTreeMap<&'static [Fault], u64>,
 }
 
 impl Way {
@@ -151,11 +165,15 @@ impl Way {
             _ => &[],
         };
         let mut chance = self.chance.lock().unwrap_or_else(PoisonError::into_inner);
-        let (random, counts) = &mut *chance;
-        if random.below(self.share) > 0 {
-            return None;
-        }
-        let fault = *ANY.iter().chain(more).min_by_key(|fault| counts[*fault])?;
+        let Chance { random, counts, requests } = &mut *chance;
+        let number = requests.entry(more).or_default();
+        *number += 1;
+        let unused = more.iter().find(|fault| counts[*fault] == 0);
+        let fault = match unused {
+            Some(fault) if number.is_multiple_of(FIRST_FAULT_PERIOD) => *fault,
+            _ if random.below(self.share) > 0 => return None,
+            _ => *ANY.iter().chain(more).min_by_key(|fault| counts[*fault])?,
+        };
         *counts.entry(fault).or_default() += 1;
         Some(fault)
     }
@@ -168,7 +186,7 @@ impl Way {
 
     fn below(&self, end: usize) -> usize {
         let mut chance = self.chance.lock().unwrap_or_else(PoisonError::into_inner);
-        chance.0.below(end as u64) as usize
+        chance.random.below(end as u64) as usize
     }
 }
 
