@@ -16,12 +16,18 @@ use serde_json::Value;
 use xtask::deploy;
 use xtask::paths::Paths;
 
+use crate::length::short_or_long;
 use crate::wait;
 
 /// The name of the playground's parent process.
 const ITSELF: &str = "playground";
 const STOPPED: Duration = Duration::from_secs(30);
 const SERVING: Duration = Duration::from_secs(30);
+
+/// A smaller device has a smaller WAL, which is quicker to format and to scan.
+fn device_size() -> &'static str {
+    short_or_long("1Gi", "2Gi")
+}
 
 /// The `curve` binary of this checkout, in the profile of this test.
 pub fn binary() -> Result<&'static Path> {
@@ -170,12 +176,12 @@ impl Playground {
 
     /// Starts a playground with small devices, which suffice for the tests and are quick to create.
     pub fn start_small(directory: &Directory) -> Result<Self> {
-        Self::start(directory, &["--device-size", "1Gi"])
+        Self::start(directory, &["--device-size", device_size()])
     }
 
     /// Starts the smallest playground that supports file systems.
     pub fn start_with_files(directory: &Directory) -> Result<Self> {
-        let args = ["--device-size", "1Gi", "--mds", "1", "--metaservers", "3"];
+        let args = ["--device-size", device_size(), "--mds", "1", "--metaservers", "3"];
         Self::start(directory, &args)
     }
 

@@ -3,7 +3,7 @@
 //! The default run builds the programs first, then runs the cluster, playground and unit suites
 //! one after the other, while the unit tests compile and the lints and the simulator run at idle
 //! priority. Cluster and playgrounds do not overlap: together they saturate two processors, so that
-//! timing assertions fail, and their preallocated devices fill 70 GB.
+//! timing assertions fail, and their preallocated devices need too much disk.
 
 mod nextest;
 mod on_cluster;

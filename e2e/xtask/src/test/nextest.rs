@@ -14,6 +14,8 @@ use crate::{check, deploy};
 
 /// The maximum number of output lines shown for one failed test.
 const FAILURE_LINES: usize = 40;
+/// Long tests use larger devices, and more of them assert latencies.
+const LONG_THREADS_MAX: usize = 3;
 
 /// A file that lists built test binaries. Running from it does not wait for cargo's build lock.
 #[derive(Debug)]
@@ -51,6 +53,7 @@ impl Run<'_> {
         let mut run = self.nextest("run");
         run.arg("--binaries-metadata").arg(&binaries.0).args(["--filterset", suite.filter]);
         if let Some(threads) = suite.threads {
+            let threads = if self.selection.long { threads.min(LONG_THREADS_MAX) } else { threads };
             run.args(["--test-threads", &threads.to_string()]);
         }
         if self.selection.long {
