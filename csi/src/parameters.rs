@@ -67,8 +67,9 @@ impl Parameters {
 }
 
 /// Parameters of a VolumeSnapshotClass or VolumeGroupSnapshotClass: this driver has none.
+/// `deletionPolicy` is ignored: Kubernetes' storage suite repeats that field of a class among them.
 pub fn check_snapshot_parameters(map: &HashMap<String, String>) -> Result<(), CsiError> {
-    match unknown_keys(map, |_| false) {
+    match unknown_keys(map, |key| key == "deletionPolicy") {
         None => Ok(()),
         Some(unknown) => {
             let reason =
@@ -157,7 +158,8 @@ mod tests {
 
     #[test]
     fn a_snapshot_class_has_no_parameters_but_those_of_kubernetes() {
-        let given = map(&[("csi.storage.k8s.io/volumesnapshot/name", "s")]);
+        let given =
+            map(&[("csi.storage.k8s.io/volumesnapshot/name", "s"), ("deletionPolicy", "Delete")]);
         check_snapshot_parameters(&given).expect("Kubernetes' own");
         let error = check_snapshot_parameters(&map(&[("pool", "fast")])).expect_err("unknown");
         assert!(error.to_string().contains("unknown parameter pool"), "{error}");

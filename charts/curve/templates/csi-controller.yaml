@@ -64,7 +64,7 @@ spec:
         - {name: metrics-tls, mountPath: /etc/curve/metrics, readOnly: true}
       {{- $sidecars := .Values.sidecars }}
       {{- /* Volumes are accessible from every node, so there is no need to pin them to a topology. */}}
-      {{- $capacity := list "--enable-capacity" "--capacity-ownerref-level=2" "--capacity-poll-interval=1m" }}
+      {{- $capacity := list "--enable-capacity" "--capacity-for-immediate-binding" "--capacity-ownerref-level=2" "--capacity-poll-interval=1m" }}
       {{- $provision := concat (list "--extra-create-metadata" "--immediate-topology=false") $capacity }}
       {{- /* Volumes support online expansion. */}}
       {{- $resize := list "--handle-volume-inuse-error=false" }}

@@ -12,7 +12,7 @@ use super::report::Totals;
 use crate::cluster::{Cluster, images};
 use crate::image::archive::{Image, ImageSpec, Layer};
 use crate::image::debian_root;
-use crate::paths::Paths;
+use crate::paths::{Paths, write_atomically};
 use crate::progress::{Step, step};
 use crate::tools::{STORAGE_SUITE, Tools};
 use crate::{check, command};
@@ -91,9 +91,13 @@ fn stand_ins(paths: &Paths, programs: &Path, step: &mut Step) -> Result<Vec<Imag
     let dir = paths.cache.join("images");
     let agnhost = programs.join("agnhost");
     ensure!(agnhost.is_file(), "{} has not been built", agnhost.display());
+    // The specs' scripts use `let`, which BusyBox's shell has and Debian's lacks.
+    let shell = dir.join("stand-in-sh");
+    write_atomically(&shell, b"#!/bin/bash\nexec /bin/bash --posix \"$@\"\n")?;
+    let files = [("/agnhost".into(), agnhost), ("/usr/bin/sh".into(), shell)];
     let layers = [
         debian_root::layer(paths, STORAGE_SUITE, &["e2fsprogs", "mount", "procps"], step)?,
-        Layer::of_files(&dir.join("agnhost.layer.tar"), &[("/agnhost".into(), agnhost)])?,
+        Layer::of_files(&dir.join("agnhost.layer.tar"), &files)?,
     ];
     let image = |(name, tag, entrypoint): &(&str, &str, &[&str])| {
         let repository = &format!("localhost/{name}");
