@@ -9,6 +9,7 @@ use curve_client::pattern::{self, Ledger};
 use curve_client::{AttachOptions, BlockDevice, Volume};
 use tokio::task::JoinHandle;
 
+use crate::length::short_or_long;
 use crate::playground::Playground;
 
 const VOLUME_BYTES: u64 = 256 << 20;
@@ -17,6 +18,8 @@ const BLOCKS: u64 = VOLUME_BYTES / 4096;
 const WRITERS: u64 = 16;
 /// Length in blocks of every 16th write on average; the others have at most 16 blocks.
 const LONG: u64 = 96;
+/// Between two writes of one writer of a paced load.
+const PAUSE: Duration = Duration::from_millis(200);
 /// Timeout of [`Load::progress`].
 const STALLED: Duration = Duration::from_secs(60);
 
@@ -46,6 +49,15 @@ impl Load {
     /// With `tolerant`, a writer stops silently at its first error. The outcome of that write is
     /// indeterminate.
     pub fn start(volume: &Volume, ledger: Arc<Ledger>, tolerant: bool) -> Self {
+        Self::with_pause(volume, ledger, tolerant, Duration::ZERO)
+    }
+
+    /// For tests that mostly wait for the MDS: limits the rate of writes, except in the long run.
+    pub fn start_paced(volume: &Volume, ledger: Arc<Ledger>) -> Self {
+        Self::with_pause(volume, ledger, false, short_or_long(PAUSE, Duration::ZERO))
+    }
+
+    fn with_pause(volume: &Volume, ledger: Arc<Ledger>, tolerant: bool, pause: Duration) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let (acknowledged, slowest) = <(Arc<AtomicU64>, Arc<AtomicU64>)>::default();
         let writers = (0..WRITERS)
@@ -59,7 +71,7 @@ impl Load {
                     random: writer * 7919 + 1,
                     first: writer * (BLOCKS / WRITERS),
                 };
-                tokio::spawn(writer.run(tolerant))
+                tokio::spawn(writer.run(tolerant, pause))
             })
             .collect();
         Self { ledger, stop, acknowledged, slowest, writers }
@@ -112,7 +124,7 @@ struct Writer {
 }
 
 impl Writer {
-    async fn run(mut self, tolerant: bool) -> Result<()> {
+    async fn run(mut self, tolerant: bool, pause: Duration) -> Result<()> {
         while !self.stop.load(Ordering::SeqCst) {
             self.random = self.random.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(11);
             // Large payloads take a different path to the disk.
@@ -130,6 +142,9 @@ impl Writer {
                 }
                 Err(_) if tolerant => return Ok(()),
                 Err(error) => return Err(error).context("a write failed"),
+            }
+            if !pause.is_zero() {
+                tokio::time::sleep(pause).await;
             }
         }
         Ok(())

@@ -16,6 +16,7 @@ use nix::fcntl::{AT_FDCWD, AtFlags, Flock, FlockArg};
 use nix::libc;
 use nix::unistd::linkat;
 
+use crate::length::short_or_long;
 use crate::playground::run;
 
 const BLOCK: u64 = 4 << 20;
@@ -43,7 +44,7 @@ pub fn check(here: &Path, there: &Path, kill_metaserver: impl Fn(u32) -> Result<
 /// A create, rename or unlink is visible in the other mount at once, whatever that mount has
 /// cached.
 fn names(here: &Path, there: &Path) -> Result<()> {
-    for number in 0..50 {
+    for number in 0..short_or_long(10, 50) {
         let (changes, sees) = if number % 2 == 0 { (here, there) } else { (there, here) };
         let [old, new] = ["old", "new"].map(|name| (changes.join(name), sees.join(name)));
         ensure!(!old.1.exists() && !new.1.exists());
@@ -64,7 +65,7 @@ fn made_alone(here: &Path, there: &Path) -> Result<()> {
     fs::create_dir(&one)?;
     fs::set_permissions(&one, Permissions::from_mode(0o2775))?;
     let (mut expected, mut slowest) = (0, Duration::ZERO);
-    for round in 0..10 {
+    for round in 0..short_or_long(3, 10) {
         for number in 0..MANY {
             let [new, name] = ["new", ""].map(|kind| one.join(format!("{kind}{round} {number}")));
             File::create_new(&new)?;
@@ -87,7 +88,7 @@ fn made_alone(here: &Path, there: &Path) -> Result<()> {
         let times = [found.mtime_nsec(), found.ctime_nsec(), found.mtime(), found.ctime()];
         Ok((found.ino(), found.mode(), found.gid(), found.nlink(), found.size(), times))
     };
-    for name in ["9 0", "9 99", "9 other", ""] {
+    for name in ["2 0", "2 99", "2 other", ""] {
         let (here, there) = (told(&one.join(name))?, told(&other.join(name))?);
         ensure!(here == there, "{name:?}: {here:?} and {there:?}");
     }
@@ -108,13 +109,13 @@ fn attributes(
     there: &Path,
     kill_metaserver: impl Fn(u32) -> Result<()>,
 ) -> Result<()> {
-    const CHANGES: u32 = 300;
-    const LOOKS: u32 = 1000;
+    let (changes_per_kill, looks_min) = short_or_long((30, 300), (100, 1000));
+    let changes = 3 * changes_per_kill;
     let (shown, has_failed) = (AtomicU32::new(0), AtomicBool::new(false));
     // Changes continue until every reader has made enough `stat` calls, however slow it is.
     let watch = &|at: &Path| -> Result<()> {
         let (path, mut looks, mut owner) = (at.join("owned"), 0, 0);
-        while (looks < LOOKS || owner < CHANGES) && !has_failed.load(Ordering::SeqCst) {
+        while (looks < looks_min || owner < changes) && !has_failed.load(Ordering::SeqCst) {
             let before = shown.load(Ordering::SeqCst);
             owner = fs::metadata(&path)?.uid();
             ensure!(owner >= before, "stale owner {owner} after {before} was seen");
@@ -127,8 +128,8 @@ fn attributes(
     // Changes the owner, not the size: Linux reports the old size in the same mount until the
     // truncating call resumes.
     let change = |owner: u32| -> Result<()> {
-        if owner < CHANGES && owner % 100 == 50 {
-            kill_metaserver(owner / 100)?;
+        if owner < changes && owner % changes_per_kill == changes_per_kill / 2 {
+            kill_metaserver(owner / changes_per_kill)?;
         }
         fchown(&file, Some(owner), None)?;
         shown.fetch_max(owner, Ordering::SeqCst);
@@ -224,14 +225,13 @@ fn contents(here: &Path, there: &Path) -> Result<()> {
 
 /// Concurrent appends are neither lost nor torn.
 fn appended(here: &Path, there: &Path) -> Result<()> {
-    const LINES: usize = 200;
-    const LONG_LINES: usize = 4;
+    let (lines, long_lines): (usize, usize) = short_or_long((40, 2), (200, 4));
     let long = |line: &str| line[..1].repeat(999_999);
     let append = |at: &Path, line: &'static str| -> std::io::Result<()> {
         let mut file = OpenOptions::new().append(true).create(true).open(at.join("log"))?;
-        for number in 0..LINES {
+        for number in 0..lines {
             file.write_all(format!("{line}\n").as_bytes())?;
-            if number % (LINES / LONG_LINES) == 0 {
+            if number % (lines / long_lines) == 0 {
                 file.write_all(format!("{}\n", long(line)).as_bytes())?;
             }
             if number % 10 == 0 {
@@ -248,9 +248,9 @@ fn appended(here: &Path, there: &Path) -> Result<()> {
     for line in ["ours", "theirs"] {
         let count = |line: &str| text.lines().filter(|found| *found == line).count();
         let counts = (count(line), count(&long(line)));
-        ensure!(counts == (LINES, LONG_LINES), "{counts:?} of {line}");
+        ensure!(counts == (lines, long_lines), "{counts:?} of {line}");
     }
-    ensure!(text.lines().count() == 2 * (LINES + LONG_LINES));
+    ensure!(text.lines().count() == 2 * (lines + long_lines));
     Ok(())
 }
 
@@ -279,11 +279,11 @@ fn waited(here: &Path, there: &Path) -> Result<()> {
 /// A read under a lock sees all earlier writes under that lock, even through a descriptor that was
 /// already open.
 fn counted(here: &Path, there: &Path) -> Result<()> {
-    const TIMES: u32 = 50;
+    let times: u32 = short_or_long(10, 50);
     fs::write(here.join("count"), "0")?;
     let count = |at: &Path| -> Result<()> {
         let mut file = OpenOptions::new().read(true).write(true).open(at.join("count"))?;
-        for _ in 0..TIMES {
+        for _ in 0..times {
             let locked = lock(file, FlockArg::LockExclusive)?;
             let mut text = String::new();
             (&*locked).seek(SeekFrom::Start(0))?;
@@ -300,7 +300,7 @@ fn counted(here: &Path, there: &Path) -> Result<()> {
         counting.into_iter().try_for_each(|counting| counting.join().expect("no panic"))
     })?;
     let counted = fs::read_to_string(there.join("count"))?;
-    ensure!(counted == (TIMES * counts.len() as u32).to_string(), "{counted}");
+    ensure!(counted == (times * counts.len() as u32).to_string(), "{counted}");
     Ok(())
 }
 

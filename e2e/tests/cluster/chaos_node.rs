@@ -22,6 +22,7 @@ impl Drop for Stopped<'_> {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_lost_nodes_copysets_are_rebuilt_on_a_fourth_chunkserver() -> Result<()> {
     engine::wait_settled(REBUILT)?;
     let cluster = Cluster::open()?;

@@ -207,8 +207,10 @@ fn pods_on_two_nodes_share_a_directory() -> Result<()> {
     is_destroyed_once_unused(ns)?;
     server.wait_empty("files", SOON)?;
     is_measured(ns)?;
-    kubectl::exec(ns, "one", "rm /data/large")?;
-    keeps_its_promises(ns, ["one", "two"], 1)?;
+    if is_long() {
+        kubectl::exec(ns, "one", "rm /data/large")?;
+        keeps_its_promises(ns, ["one", "two"], 1)?;
+    }
 
     delete(ns, "pod", &[&BY_HAND[..], &["one", "two"]].concat())?;
     delete(ns, "pvc", &[&BY_HAND[..], &["shared"]].concat())?;

@@ -20,7 +20,7 @@ async fn a_disk_is_drained_under_load_and_then_replaced() -> Result<()> {
     playground.curve(&["volume", "create", "data", "--size", "256Mi"])?;
     let ledger: Arc<Ledger> = Arc::default();
     let volume = open(&playground).await?;
-    let mut load = Load::start(&volume, ledger.clone(), false);
+    let mut load = Load::start_paced(&volume, ledger.clone());
     load.progress(200).await?;
     let disk = |playground: &Playground, name: &str| -> Result<Value> {
         let disks: Vec<Value> =

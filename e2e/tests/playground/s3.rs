@@ -8,6 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use curve_e2e::length::is_long;
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground, binary, memory_peak};
 use curve_e2e::random::Random;
@@ -112,7 +113,7 @@ fn unusable_buckets_are_refused(
     Ok(())
 }
 
-/// Creates a file system in the bucket `name`, verifies data and POSIX conformance, and deletes it.
+/// Creates a file system in the bucket `name`, verifies its data, and deletes it.
 fn keeps_files(playground: &Playground, dir: &Path, name: &str, endpoint: &str) -> Result<()> {
     create_file_system(playground, name, endpoint)?;
     let writer = Mount::new(playground, name, dir.join("writer"))?;
@@ -127,7 +128,9 @@ fn keeps_files(playground: &Playground, dir: &Path, name: &str, endpoint: &str) 
         ensure!(found == expected, "{name}: {file} is not what was written");
     }
     ensure_small(&reader)?;
-    posix::check(&writer.at)?;
+    if is_long() {
+        posix::check(&writer.at)?;
+    }
     writer.unmount()?;
     reader.unmount()?;
     playground.curve(&["fs", "delete", name])?;

@@ -32,7 +32,7 @@ async fn copysets_are_split_for_new_chunkservers_under_load_and_through_kills() 
 
     playground = Playground::start(&directory, &["--chunkservers", "6", "--device-size", "1Gi"])?;
     let volume = open(&playground).await?;
-    let mut load = Load::start(&volume, ledger.clone(), false);
+    let mut load = Load::start_paced(&volume, ledger.clone());
     let copysets = |playground: &Playground| -> Result<u64> {
         let status = playground.status()?;
         let of = |field: &str| status[field].as_u64().with_context(|| format!("no {field}"));

@@ -30,18 +30,26 @@ fn run(seed: u64, bug: Option<&str>) -> String {
     report
 }
 
+fn assert_found(name: &str) {
+    let found = (1..=SEEDS).find_map(|seed| {
+        let report = run(seed, Some(name));
+        FINDINGS.iter().any(|finding| report.contains(finding)).then_some((seed, report))
+    });
+    let (seed, report) = found.unwrap_or_else(|| panic!("{name}: not within {SEEDS} seeds"));
+    println!("{name} is found with seed {seed}: {report}");
+    let sound = run(seed, None);
+    assert!(sound.ends_with("\"violations\":[]}"), "without a bug: {sound}");
+}
+
 #[test]
-fn planted_bugs_are_found() {
+fn a_planted_bug_is_found() {
+    assert_found("acknowledge-before-sync");
+}
+
+#[test]
+#[ignore = "long"]
+fn every_planted_bug_is_found() {
     // A run writes too little to reuse a freed block; the store's crash tests cover that bug.
     let bugs = Bug::ALL.iter().filter(|(_, bug)| *bug != Bug::ReuseBlockBeforeCheckpoint);
-    for (name, _) in bugs {
-        let found = (1..=SEEDS).find_map(|seed| {
-            let report = run(seed, Some(name));
-            FINDINGS.iter().any(|finding| report.contains(finding)).then_some((seed, report))
-        });
-        let (seed, report) = found.unwrap_or_else(|| panic!("{name}: not within {SEEDS} seeds"));
-        println!("{name} is found with seed {seed}: {report}");
-        let sound = run(seed, None);
-        assert!(sound.ends_with("\"violations\":[]}"), "without a bug: {sound}");
-    }
+    bugs.for_each(|(name, _)| assert_found(name));
 }

@@ -1039,6 +1039,7 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(crate::testing::clusters(64) as u32))]
     #[test]
     fn domains_stay_apart_and_repair_ends(
         hosts in prop::collection::vec(1u8..6, 3..8),

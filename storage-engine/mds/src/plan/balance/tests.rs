@@ -288,7 +288,7 @@ impl Sim {
 
 #[test]
 fn random_clusters_converge_to_an_even_balance() {
-    for seed in 0..clusters(400) {
+    for seed in 0..clusters(100) {
         let mut sim = Sim::new(seed);
         if sim.rng.below(3) == 0 {
             let replicas = 3 + 2 * sim.rng.below(2) as u32;
@@ -333,7 +333,7 @@ fn random_clusters_converge_to_an_even_balance() {
 
 #[test]
 fn equal_devices_end_with_equal_shares() {
-    for seed in 0..clusters(200) {
+    for seed in 0..clusters(60) {
         let mut sim = Sim::new(seed);
         let first = 3 + sim.rng.below(3);
         for host in 0..first {

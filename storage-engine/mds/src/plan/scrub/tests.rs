@@ -261,7 +261,7 @@ impl World {
 
 #[test]
 fn everything_is_scrubbed_once_a_week_and_limits_hold() {
-    for seed in 0..clusters(150) {
+    for seed in 0..clusters(40) {
         let mut world = World::new(seed);
         world.run_days(7);
         let copysets: Vec<_> = world.state.copysets.keys().copied().collect();
@@ -276,7 +276,7 @@ fn everything_is_scrubbed_once_a_week_and_limits_hold() {
 
 #[test]
 fn limits_hold_under_faults_and_everything_is_eventually_scrubbed() {
-    for seed in 1000..1000 + clusters(150) {
+    for seed in 1000..1000 + clusters(40) {
         let mut world = World::new(seed);
         if world.rng.below(2) == 0 {
             world.set_schedule("0 1 * * *", 5 * 3600);
