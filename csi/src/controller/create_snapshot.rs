@@ -30,7 +30,7 @@ pub async fn create_snapshot(
         Some(info) => info,
         None => take(&context, &cluster, &plan).await?,
     };
-    let snapshot = snapshots::created_to_csi(&context, cluster.id, &info).await?;
+    let snapshot = snapshots::with_restore_size(&context, cluster.id, &info).await?;
     Ok(CreateSnapshotResponse { snapshot: Some(snapshot) })
 }
 

@@ -75,9 +75,11 @@ async fn one(
         other => other?,
     };
     let of = VolumeHandle { cluster: cluster.id, volume: info.volume };
-    let wanted = source.is_none_or(|source| source == of);
-    let entries = wanted.then(|| entry(cluster.id, &info)).into_iter().collect();
-    Ok(ListSnapshotsResponse { entries, next_token: String::new() })
+    if source.is_some_and(|source| source != of) {
+        return Ok(ListSnapshotsResponse::default());
+    }
+    let snapshot = Some(snapshots::with_restore_size(context, cluster.id, &info).await?);
+    Ok(ListSnapshotsResponse { entries: vec![Entry { snapshot }], next_token: String::new() })
 }
 
 async fn pages(

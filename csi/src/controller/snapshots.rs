@@ -74,12 +74,13 @@ pub fn to_csi(cluster: ClusterId, info: &SnapshotInfo) -> csi::Snapshot {
     }
 }
 
-/// Converts a snapshot for the reply to its creation, whose size Kubernetes keeps as `restoreSize`.
+/// Converts a snapshot that was created or requested by ID. Kubernetes keeps the size of these
+/// replies as `restoreSize`.
 ///
 /// The provisioner refuses to restore into a claim that asks for less than that, and the source's
 /// claim may have been rounded up. So the size is at most what that claim requests. A restored
 /// volume still gets the snapshot's full size; see `SizeRange::plan_clone`.
-pub async fn created_to_csi(
+pub async fn with_restore_size(
     context: &Context,
     cluster: ClusterId,
     info: &SnapshotInfo,

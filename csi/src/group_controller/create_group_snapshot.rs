@@ -32,7 +32,8 @@ pub async fn create_group_snapshot(
     let found = snapshots::named(&context, &cluster, &names::member(&plan.group.name)).await?;
     let members =
         if is_done(&plan, &found)? { found } else { take(&context, &cluster, &plan).await? };
-    let created = members.iter().map(|info| snapshots::created_to_csi(&context, cluster.id, info));
+    let created =
+        members.iter().map(|info| snapshots::with_restore_size(&context, cluster.id, info));
     let created = try_join_all(created).await?;
     Ok(CreateVolumeGroupSnapshotResponse { group_snapshot: Some(to_csi(&plan.group, created)) })
 }

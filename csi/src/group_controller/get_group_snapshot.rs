@@ -1,6 +1,7 @@
 //! GetVolumeGroupSnapshot: the snapshots of one group.
 
 use csi_proto::csi::v1::{GetVolumeGroupSnapshotRequest, GetVolumeGroupSnapshotResponse};
+use futures::future::try_join_all;
 
 use super::{members, require_group_id, to_csi};
 use crate::controller::{Context, snapshots};
@@ -21,6 +22,8 @@ pub async fn get_group_snapshot(
     if members.is_empty() {
         return Err(missing(format!("group snapshot {group}")));
     }
-    let members = members.iter().map(|info| snapshots::to_csi(group.cluster, info)).collect();
+    let members =
+        members.iter().map(|info| snapshots::with_restore_size(context, cluster.id, info));
+    let members = try_join_all(members).await?;
     Ok(GetVolumeGroupSnapshotResponse { group_snapshot: Some(to_csi(&group, members)) })
 }

@@ -1,4 +1,4 @@
-//! The size that a new snapshot reports, which Kubernetes keeps as its `restoreSize`.
+//! The size that a snapshot reports, which Kubernetes keeps as its `restoreSize`.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -79,9 +79,13 @@ async fn the_request_of_the_source_is_reported_and_restores_all_of_it() {
             let restore = made_from(&name, request, snapshot(&taken.snapshot_id));
             assert_eq!(create(&mut driver, restore.clone()).await.expect("restored") as u64, size);
             id = driver.create(restore).await;
+            // A pre-provisioned VolumeSnapshot learns its size from one of these two calls.
+            let snapshot_id = taken.snapshot_id.clone();
+            let one = ListSnapshotsRequest { snapshot_id, ..Default::default() };
+            assert_eq!(list(&mut driver, one).await[0].size_bytes as u64, request);
             let get = GetSnapshotRequest { snapshot_id: taken.snapshot_id, ..Default::default() };
             let got = driver.controller.get_snapshot(get).await.expect("there").into_inner();
-            assert_eq!(got.snapshot.expect("snapshot").size_bytes as u64, size);
+            assert_eq!(got.snapshot.expect("snapshot").size_bytes as u64, request);
         }
         let listed = list(&mut driver, ListSnapshotsRequest::default()).await;
         assert!(listed.iter().map(|snapshot| snapshot.size_bytes as u64).eq([size, size]));
