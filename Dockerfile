@@ -44,7 +44,7 @@ COPY --from=build /out/ /
 FROM $RUNTIME_BASE AS image
 RUN apt-get update \
  && apt-get install --yes --no-install-recommends \
-      ca-certificates e2fsprogs mount util-linux xfsprogs \
+      ca-certificates e2fsprogs kmod mount util-linux xfsprogs \
  && rm -rf /var/lib/apt/lists/*
 COPY --from=programs / /usr/bin/
 ENV PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin

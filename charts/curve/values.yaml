@@ -96,9 +96,11 @@ csi:
 # The agent serves the volumes and file systems attached to its node. It runs wherever the node
 # plugin runs.
 agent:
-  # OnDelete or RollingUpdate. Use RollingUpdate only if all nodes run Linux 6.9 or later, where
-  # volumes and mounts survive an agent restart. On older kernels they fail when the agent exits:
-  # drain the node, then delete the agent pod manually.
+  # How volumes become block devices: nbd, fuse-loop, or auto for nbd on nodes that can load the
+  # module. Attached volumes keep their transport.
+  transport: auto
+  # OnDelete or RollingUpdate. A rolling update waits at a node whose volumes or mounts would not
+  # survive an agent restart, until you drain that node.
   updateStrategy: OnDelete
   # Node-local disk cache for reads from file systems stored in S3, for example
   # {hostPath: /mnt/cache, size: 100Gi, writeRate: 200Mi}. writeRate is an optional limit in bytes

@@ -1,5 +1,6 @@
 {{- $scope := dict "root" . "component" "agent" "values" .Values.agent }}
 {{- $plugin := printf "%s/plugins/block.csi.curve.io" .Values.csi.kubeletDir }}
+{{- $transport := .Values.agent.transport | default "auto" }}
 # The operator grants this account access to the nodes' connection Secrets, by name.
 apiVersion: v1
 kind: ServiceAccount
@@ -17,7 +18,12 @@ spec:
   selector:
     matchLabels:
       {{- include "curve.selector" $scope | nindent 6 }}
-  updateStrategy: {type: {{ .Values.agent.updateStrategy | default "OnDelete" }}}
+  {{- if eq (.Values.agent.updateStrategy | default "OnDelete") "RollingUpdate" }}
+  # The new pod waits beside the old one, and is ready only if it can take over without IO errors.
+  updateStrategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 1, maxUnavailable: 0}}
+  {{- else }}
+  updateStrategy: {type: OnDelete}
+  {{- end }}
   template:
     metadata:
       {{- include "curve.podMetadata" $scope | nindent 6 }}
@@ -41,6 +47,8 @@ spec:
         - /run/curve/holder.sock
         - --state-dir
         - {{ $plugin }}/agent
+        - --transport={{ $transport }}
+        - --host-netns=/host/ns/net
         - --namespace
         - $(POD_NAMESPACE)
         - --listen-metrics
@@ -58,9 +66,9 @@ spec:
         ports:
         - {name: metrics, containerPort: 7309}
         {{- /* The startup probe never gives up: a restart would only delay resuming the volumes. */}}
-        {{- $health := list "/usr/bin/curve" "health" "agent" "--socket" "/run/curve/agent.sock" }}
+        {{- $health := list "/usr/bin/curve" "health" "agent" "--socket" "/run/curve/agent.sock" "--replaceable" (printf "%s/agent" $plugin) }}
         {{- include "curve.probes" (dict "command" $health "startupAttempts" 2147483647) | nindent 8 }}
-        # Privileged: creates loop devices and FUSE mounts on the node.
+        # Privileged: loads the NBD module, and creates block devices and FUSE mounts on the node.
         securityContext:
           privileged: true
           readOnlyRootFilesystem: true
@@ -69,6 +77,10 @@ spec:
         volumeMounts:
         - {name: plugin, mountPath: {{ $plugin }}, mountPropagation: Bidirectional}
         - {name: dev, mountPath: /dev}
+        - {name: host-ns, mountPath: /host/ns, readOnly: true}
+        {{- if ne $transport "fuse-loop" }}
+        - {name: modules, mountPath: /lib/modules, readOnly: true}
+        {{- end }}
         - {name: socket, mountPath: /run/curve}
         - {name: metrics-tls, mountPath: /etc/curve/metrics, readOnly: true}
         - {name: tmp, mountPath: /tmp}
@@ -78,6 +90,10 @@ spec:
       volumes:
       - {name: plugin, hostPath: {path: {{ $plugin }}, type: DirectoryOrCreate}}
       - {name: dev, hostPath: {path: /dev, type: Directory}}
+      - {name: host-ns, hostPath: {path: /proc/1/ns}}
+      {{- if ne $transport "fuse-loop" }}
+      - {name: modules, hostPath: {path: /lib/modules}}
+      {{- end }}
       - {name: socket, hostPath: {path: /run/curve, type: DirectoryOrCreate}}
       - {name: metrics-tls, secret: {secretName: curve-system-metrics-tls, defaultMode: 0400}}
       - {name: tmp, emptyDir: {}}

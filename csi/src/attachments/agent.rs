@@ -66,6 +66,7 @@ impl AttachService for Agent {
         sharing: Sharing,
     ) -> Result<Attachment, AttachError> {
         let request = proto::AttachBlockRequest {
+            transport: String::new(),
             cluster: cluster.to_string(),
             volume_handle: handle.to_string(),
             read_only: sharing.read_only,

@@ -6,19 +6,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use curve_attach::fuse_loop::FuseLoop;
+use curve_attach::nbd::{KernelNbd, NbdDriver};
 use curve_client::{AttachOptions, MdsClient, Session, Volume, VolumeMetrics, VolumeOptions};
 use curve_types::{SessionId, VolumeId};
 use curve_wire::{proto, with_causes};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
+use crate::device::Device;
 use crate::holder::Holder;
+use crate::nbd_state::backend;
 use crate::record::{Record, StateDir};
 use crate::resume::{remove_from_holder, store_in_holder};
+use crate::transport::{Transport, Transports};
 use crate::{AgentError, ClusterName, VolumeHandle, blocking};
 
-/// The kind of block device, as reported to clients.
-const TRANSPORT: &str = "fuse-loop";
 /// How long IO waits for unavailable copysets. File systems and databases treat an IO error as a
 /// lost disk and then need manual repair, so this is longer than two nodes take to reboot at once.
 pub(crate) const IO_DEADLINE: Duration = Duration::from_secs(600);
@@ -41,14 +43,16 @@ pub(crate) struct AttachContext<'a> {
     pub state: &'a Arc<StateDir>,
     pub metrics: &'a VolumeMetrics,
     pub holder: Option<&'a Arc<Holder>>,
+    pub transports: &'a Transports,
 }
 
-/// The state stored in the holder, from which the next agent resumes an attachment.
+/// The state from which the next agent resumes an attachment.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Kept {
     pub wanted: AttachSpec,
-    session: Session,
-    device: PathBuf,
+    pub session: Session,
+    /// The loop device. Empty for an NBD device, which is found by its backend identifier.
+    pub device: PathBuf,
 }
 
 impl Kept {
@@ -63,12 +67,12 @@ impl Kept {
     }
 }
 
-/// An attached volume. Call `detach` to end it; if it is just dropped, its device fails all IO.
+/// An attached volume. Call `detach` to end it, or `leave`.
 pub(crate) struct Attachment {
     wanted: AttachSpec,
     mds: MdsClient,
     volume: Volume,
-    front: FuseLoop,
+    front: Device,
     state: Arc<StateDir>,
     /// Keeps the device open across agent restarts.
     holder: Option<Arc<Holder>>,
@@ -79,8 +83,12 @@ fn volume_options(metrics: &VolumeMetrics) -> VolumeOptions {
 }
 
 impl Attachment {
-    pub async fn open(wanted: AttachSpec, context: AttachContext<'_>) -> Result<Self, AgentError> {
-        let AttachContext { node, mds, state, metrics, holder } = context;
+    pub async fn open(
+        wanted: AttachSpec,
+        transport: Option<Transport>,
+        context: AttachContext<'_>,
+    ) -> Result<Self, AgentError> {
+        let AttachContext { node, mds, state, metrics, holder, transports } = context;
         let options = AttachOptions {
             node: node.to_owned(),
             read_only: wanted.read_only,
@@ -88,17 +96,21 @@ impl Attachment {
             force: false,
         };
         let session = mds.attach(wanted.handle.volume, &options).await?;
-        let (id, volume_id) = (session.id, session.volume);
-        let options = volume_options(metrics);
-        let opened = match Volume::open_with(mds.clone(), session, options).await {
-            Ok(volume) => make_device(&volume, &wanted, state).await.map(|front| (volume, front)),
-            Err(error) => Err(AgentError::Open(error)),
+        let opening = async {
+            let driver = transports.choose(transport, session.feature_level)?;
+            let volume = Volume::open_with(mds.clone(), session.clone(), volume_options(metrics));
+            let volume = volume.await.map_err(AgentError::Open)?;
+            let front = match driver {
+                Some(driver) => Device::Nbd(make_nbd(driver, &volume, &wanted, state).await?),
+                None => Device::FuseLoop(make_loop(&volume, &wanted, state).await?),
+            };
+            Ok((volume, front))
         };
-        let (volume, front) = match opened {
+        let (volume, front) = match opening.await {
             Ok(opened) => opened,
             Err(error) => {
-                end_session(&mds, id, volume_id).await;
-                remove_record(state, volume_id);
+                end_session(&mds, session.id, session.volume).await;
+                remove_record(state, &session);
                 return Err(error);
             }
         };
@@ -109,14 +121,14 @@ impl Attachment {
         Ok(attachment)
     }
 
-    /// Resumes a previous agent's attachment from its FUSE descriptor. That agent's in-flight
-    /// requests are rejected from now on.
+    /// Resumes a previous agent's attachment, with the FUSE descriptor if it is a loop device.
+    /// That agent's in-flight requests are rejected from now on.
     pub async fn resume(
         kept: &Kept,
-        held: &Arc<File>,
+        held: Option<&Arc<File>>,
         context: AttachContext<'_>,
     ) -> Result<Self, AgentError> {
-        let AttachContext { mds, state, metrics, holder, .. } = context;
+        let AttachContext { mds, state, metrics, holder, transports, .. } = context;
         let wanted = kept.wanted.clone();
         let options = volume_options(metrics);
         let volume = Volume::open_with(mds.clone(), kept.session.clone(), options).await;
@@ -125,12 +137,18 @@ impl Attachment {
         volume.refresh_size().await.map_err(AgentError::Size)?;
         let name = kept.session.volume;
         let (served, mount_point) = (Arc::new(volume.clone()), state.mount_point(name));
-        let (node, held) = (kept.device.clone(), held.try_clone().map_err(AgentError::Mount)?);
-        let front = blocking(move || {
-            let (name, runtime) = (name.to_string(), Handle::current());
-            FuseLoop::resume(served, &mount_point, &name, runtime, &node, held)
-        });
-        let front = front.await?;
+        let runtime = Handle::current();
+        let front = if let Some(held) = held {
+            let (node, held) = (kept.device.clone(), held.try_clone().map_err(AgentError::Mount)?);
+            let resume = move || {
+                FuseLoop::resume(served, &mount_point, &name.to_string(), runtime, &node, held)
+            };
+            Device::FuseLoop(blocking(resume).await?)
+        } else {
+            let (driver, backend) = (transports.nbd()?.clone(), backend(&kept.session));
+            let resume = move || KernelNbd::resume(&driver, &backend, served, &runtime);
+            Device::Nbd(blocking(resume).await?)
+        };
         let (state, holder) = (state.clone(), holder.cloned());
         let attachment = Self { wanted, mds, volume, front, state, holder };
         attachment.report("volume resumed");
@@ -139,7 +157,8 @@ impl Attachment {
 
     /// Gives the FUSE descriptor and the resume state to the holder.
     async fn hand_over(&self) {
-        let Some((holder, held)) = self.holder.as_ref().zip(self.front.descriptor()) else {
+        let Device::FuseLoop(front) = &self.front else { return };
+        let Some((holder, held)) = self.holder.as_ref().zip(front.descriptor()) else {
             return;
         };
         let kept = Kept {
@@ -166,6 +185,10 @@ impl Attachment {
         (self.mds.clone(), self.volume.clone())
     }
 
+    pub fn transport(&self) -> Transport {
+        self.front.transport()
+    }
+
     pub fn wanted(&self) -> &AttachSpec {
         &self.wanted
     }
@@ -176,7 +199,7 @@ impl Attachment {
         self.volume.is_ended()
     }
 
-    /// Whether the loop device still belongs to this volume. Other processes can detach it.
+    /// Whether the device still belongs to this volume. Other processes can detach it.
     pub fn has_device(&self) -> bool {
         self.front.serves()
     }
@@ -226,7 +249,7 @@ impl Attachment {
             remove_from_holder(holder, session.volume.to_string()).await;
         }
         end_session(&attachment.mds, session.id, session.volume).await;
-        remove_record(&attachment.state, session.volume);
+        remove_record(&attachment.state, session);
         Ok(())
     }
 
@@ -239,13 +262,35 @@ impl Attachment {
             size: self.volume.size(),
             epoch: self.volume.session().epoch.0,
             fenced: self.is_fenced(),
-            transport: TRANSPORT.to_owned(),
+            transport: self.transport().as_str().to_owned(),
             read_only: self.wanted.read_only,
         }
     }
 }
 
-async fn make_device(
+async fn make_nbd(
+    driver: &NbdDriver,
+    volume: &Volume,
+    wanted: &AttachSpec,
+    state: &Arc<StateDir>,
+) -> Result<KernelNbd, AgentError> {
+    let (driver, volume, wanted, state) =
+        (driver.clone(), volume.clone(), wanted.clone(), state.clone());
+    blocking(move || {
+        // Write the state first, so that a crash cannot leave a device that no agent resumes.
+        let next = volume.session().clone().next_incarnation();
+        state.nbd.write(&wanted, &next)?;
+        let attached =
+            KernelNbd::attach(&driver, &backend(&next), Arc::new(volume), &Handle::current());
+        if attached.is_err() {
+            state.nbd.clean_up(&driver, &next)?;
+        }
+        Ok(attached?)
+    })
+    .await
+}
+
+async fn make_loop(
     volume: &Volume,
     wanted: &AttachSpec,
     state: &Arc<StateDir>,
@@ -267,8 +312,9 @@ async fn make_device(
 }
 
 /// Best effort: a leftover record is removed by the next agent or overwritten by the next attach.
-fn remove_record(state: &StateDir, volume: VolumeId) {
-    if let Err(error) = state.remove(volume) {
+fn remove_record(state: &StateDir, session: &Session) {
+    let volume = session.volume;
+    if let Err(error) = state.remove(volume).and(state.nbd.remove(session)) {
         tracing::warn!(%volume, error = with_causes(&error), "failed to remove the attachment record");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use curve_attach::fuse_loop::FuseLoopError;
+use curve_attach::DeviceError;
 use curve_client::{BlockError, MdsError, MdsErrorKind};
 use curve_fs::FsError;
 use curve_types::ClusterId;
@@ -34,8 +34,12 @@ pub enum AgentError {
     OtherMode { handle: VolumeHandle, existing: &'static str },
     #[error("volume {0} is not attached on this node")]
     NotAttached(VolumeHandle),
-    #[error("manage the loop device")]
-    Device(#[from] FuseLoopError),
+    #[error("transport is {0:?}: expected auto, nbd or fuse-loop")]
+    UnknownTransport(String),
+    #[error("transport nbd is unavailable: {0}")]
+    NoNbd(String),
+    #[error("manage the block device")]
+    Device(#[from] DeviceError),
     #[error("attach the file system")]
     Files(#[from] FsError),
     #[error("look up {path}")]
@@ -77,6 +81,7 @@ impl AgentError {
             // The previous agent's state is unreadable.
             Self::Files(FsError::Refused(_)) => true,
             Self::Files(FsError::Mds(error)) => error.kind == MdsErrorKind::NotFound,
+            Self::Device(DeviceError::Nbd { .. }) => false,
             Self::Device(_) => true,
             _ => false,
         }
@@ -93,11 +98,14 @@ impl AgentError {
 
     fn code(&self) -> Code {
         match self {
-            Self::Name(_) | Self::MountOption(_) => Code::InvalidArgument,
+            Self::Name(_) | Self::MountOption(_) | Self::UnknownTransport(_) => {
+                Code::InvalidArgument
+            }
             Self::UnknownCluster(_) | Self::NotAttached(_) => Code::NotFound,
             Self::OtherCluster { .. }
             | Self::OtherMode { .. }
             | Self::OtherMount { .. }
+            | Self::NoNbd(_)
             | Self::InUse { .. } => Code::FailedPrecondition,
             Self::Source(error) => match error {
                 SourceError::Fetch { .. } => Code::Unavailable,
@@ -112,8 +120,8 @@ impl AgentError {
                 FsError::Block(error) => block_code(error),
                 FsError::Mds(error) => mds_code(error),
             },
-            Self::Device(FuseLoopError::Busy { .. }) => Code::FailedPrecondition,
-            Self::Device(FuseLoopError::Gone { .. }) => Code::NotFound,
+            Self::Device(DeviceError::Busy { .. }) => Code::FailedPrecondition,
+            Self::Device(DeviceError::Gone { .. }) => Code::NotFound,
             Self::Device(_) | Self::State(_) | Self::Mount(_) | Self::Lost(_) => Code::Internal,
             Self::Uncommitted { .. } | Self::Holder(_) | Self::Stopping => Code::Unavailable,
         }

@@ -6,13 +6,16 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use curve_attach::fuse;
-use curve_attach::fuse_loop::{self, FuseLoopError};
+use curve_attach::{DeviceError, fuse, fuse_loop};
 use curve_types::VolumeId;
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::nbd_state::{self, NbdState};
+
+const VOLUMES_DIR: &str = "volumes";
+const FILES_DIR: &str = "files";
 const LOCK_FILE: &str = "lock";
 const RECORD_FILE: &str = "record.json";
 const MOUNT_DIR: &str = "mount";
@@ -29,8 +32,13 @@ pub enum StateError {
          run the agent version that attached it, or restart the holder to disconnect this node's volumes"
     )]
     Unreadable { name: String, cause: String },
+    #[error(
+        "cannot resume the NBD device of {path}: {cause}. Nothing was changed, and IO stays paused: \
+         run the agent with the version and settings that attached it"
+    )]
+    NbdNotResumable { path: PathBuf, cause: String },
     #[error("clean up after the previous agent")]
-    CleanUp(#[source] FuseLoopError),
+    CleanUp(#[source] DeviceError),
 }
 
 /// Identifies an attachment's device for cleanup after a crash. Written before the device is
@@ -46,6 +54,7 @@ pub(crate) struct Record {
 #[derive(Debug)]
 pub(crate) struct StateDir {
     root: PathBuf,
+    pub nbd: NbdState,
     _lock: Flock<File>,
 }
 
@@ -59,14 +68,20 @@ impl StateDir {
         let opened = OpenOptions::new().create(true).truncate(false).write(true).open(&path);
         let file = opened.map_err(at("open", &path))?;
         match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
-            Ok(lock) => Ok(Self { root, _lock: lock }),
+            Ok(lock) => {
+                Ok(Self { nbd: NbdState::open(root.join(nbd_state::DIR))?, root, _lock: lock })
+            }
             Err((_, nix::errno::Errno::EWOULDBLOCK)) => Err(StateError::Locked { path: root }),
             Err((_, errno)) => Err(at("lock", &path)(errno.into())),
         }
     }
 
+    pub fn root(&self) -> &Path {
+        &self.root
+    }
+
     fn volumes(&self) -> PathBuf {
-        self.root.join("volumes")
+        self.root.join(VOLUMES_DIR)
     }
 
     fn dir(&self, volume: VolumeId) -> PathBuf {
@@ -99,7 +114,7 @@ impl StateDir {
     }
 
     fn files(&self) -> PathBuf {
-        self.root.join("files")
+        self.root.join(FILES_DIR)
     }
 
     /// Creates a mount point for a file system.
@@ -160,12 +175,26 @@ impl StateDir {
     }
 }
 
-fn at(step: &'static str, path: &Path) -> impl Fn(io::Error) -> StateError {
+/// The number of FUSE mounts in a state directory.
+pub(crate) struct FuseMounts {
+    pub volumes: usize,
+    pub files: usize,
+}
+
+impl FuseMounts {
+    pub fn count(root: &Path) -> Result<Self, StateError> {
+        let count =
+            |dir: PathBuf| std::fs::read_dir(&dir).map(Iterator::count).map_err(at("list", &dir));
+        Ok(Self { volumes: count(root.join(VOLUMES_DIR))?, files: count(root.join(FILES_DIR))? })
+    }
+}
+
+pub(crate) fn at(step: &'static str, path: &Path) -> impl Fn(io::Error) -> StateError {
     let path = path.to_owned();
     move |source| StateError::Io { step, path: path.clone(), source }
 }
 
-fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
+pub(crate) fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,

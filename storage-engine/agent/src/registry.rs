@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use curve_attach::fuse_fs;
+use curve_attach::{fuse, fuse_fs};
 use curve_client::{MdsClient, VolumeMetrics};
 use curve_fs::{DiskCache, DiskCacheOptions};
 use curve_wire::telemetry::Registry;
@@ -23,15 +23,17 @@ use crate::clusters::Clusters;
 use crate::files::{FileMounts, MountSpec};
 use crate::holder::Holder;
 use crate::record::StateDir;
+use crate::restart::Reporter;
 use crate::resume::AllKept;
 use crate::slots::{Slot, Slots};
+use crate::transport::{Transport, Transports};
 use crate::{
     AgentError, ClusterName, ConnectionSource, StateError, VolumeHandle, blocking, deleted_cluster,
     resume,
 };
 
 /// How often a new agent retries locking the state directory.
-const LOCK_POLL: Duration = Duration::from_millis(500);
+const LOCK_POLL: Duration = Duration::from_millis(100);
 /// How often unmounts with uncommitted changes are retried.
 const UNMOUNT_RETRY_PERIOD: Duration = Duration::from_secs(10);
 /// Delay before retrying to open the disk cache.
@@ -51,12 +53,15 @@ pub struct AgentOptions<'a> {
     pub node: String,
     pub state_dir: &'a Path,
     pub source: Arc<dyn ConnectionSource>,
-    /// The holder's socket. Without a holder, devices and mounts end when this agent exits.
+    /// The holder's socket. Without a holder, loop devices and mounts end when this agent exits.
     pub holder: Option<&'a Path>,
     /// Disk cache for file data stored in buckets.
     pub cache: Option<DiskCacheOptions>,
     /// Wait for another agent that still owns the state directory, instead of failing.
     pub wait_for_lock: bool,
+    pub transport: Transport,
+    /// The host's network namespace, if the agent runs in another one.
+    pub host_network: Option<PathBuf>,
 }
 
 /// Runs in the background: the cache disk may be slow or not mounted yet, and only file systems
@@ -72,6 +77,22 @@ async fn open_cache(cache: Arc<DiskCache>) {
     }
 }
 
+/// During a rolling update, this waits for as long as the previous agent cannot be replaced.
+async fn lock(state_dir: &Path, wait: bool) -> Result<StateDir, StateError> {
+    let mut is_logged = false;
+    loop {
+        match StateDir::open(state_dir) {
+            Err(StateError::Locked { path }) if wait => {
+                if !std::mem::replace(&mut is_logged, true) {
+                    tracing::info!(path = %path.display(), "waiting for the previous agent to exit");
+                }
+                tokio::time::sleep(LOCK_POLL).await;
+            }
+            opened => return opened,
+        }
+    }
+}
+
 /// Owner of all attachments of a node. Clones share it.
 #[derive(Clone)]
 pub struct Agent(Arc<Shared>);
@@ -81,6 +102,8 @@ pub(crate) struct Shared {
     pub(crate) state: Arc<StateDir>,
     pub(crate) clusters: Clusters,
     pub(crate) holder: Option<Arc<Holder>>,
+    pub(crate) transports: Transports,
+    reporter: Reporter,
     metrics: VolumeMetrics,
     /// Exported even when zero, which shows that the agent is up.
     attachments: Gauge,
@@ -93,21 +116,18 @@ pub(crate) struct Shared {
 }
 
 impl Agent {
-    /// Locks the state directory, starts resuming the attachments that the holder has, and cleans
-    /// up the previous agent's other attachments.
+    /// Locks the state directory, starts resuming the previous agent's attachments, and cleans up
+    /// those that cannot be resumed.
     pub async fn start(
         options: AgentOptions<'_>,
         registry: &mut Registry,
     ) -> Result<Self, StateError> {
-        let state = loop {
-            match StateDir::open(options.state_dir) {
-                Err(StateError::Locked { path }) if options.wait_for_lock => {
-                    tracing::info!(path = %path.display(), "waiting for the previous agent to exit");
-                    tokio::time::sleep(LOCK_POLL).await;
-                }
-                opened => break Arc::new(opened?),
-            }
-        };
+        let (setting, host_network) = (options.transport, options.host_network);
+        let transports =
+            blocking(move || Transports::detect(setting, host_network.as_deref())).await;
+        let can_resume_fuse = options.holder.is_some() && blocking(fuse::has_resend).await;
+        let state = Arc::new(lock(options.state_dir, options.wait_for_lock).await?);
+        let nbd = state.nbd.load(&transports)?;
         let holder = options.holder.map(|socket| Arc::new(Holder::new(socket)));
         let held = match &holder {
             Some(holder) => resume::load_from_holder(holder).await?,
@@ -126,12 +146,17 @@ impl Agent {
         let attachments = Gauge::default();
         let help = "Volumes attached to this node, including attachments in progress";
         registry.register("curve_agent_attachments", help, attachments.clone());
+        let reporter =
+            Reporter { transport: transports.preferred(), can_resume_fuse, state: state.clone() };
+        registry.register_collector(Box::new(reporter.clone()));
         let agent = Self(Arc::new(Shared {
             node: options.node,
             files: FileMounts::new(state.clone(), holder.clone(), cache),
             state,
             clusters: Clusters::new(options.source, options.holder),
             holder,
+            transports,
+            reporter,
             metrics: VolumeMetrics::register(registry),
             attachments,
             volumes: Slots::default(),
@@ -139,7 +164,7 @@ impl Agent {
             attached: watch::Sender::new(0),
             stopping: watch::Sender::new(false),
         }));
-        agent.0.resume(held);
+        agent.0.resume(held, nbd);
         if let Some(holder) = &agent.0.holder {
             tokio::spawn(resume::restore(Arc::downgrade(holder)));
         }
@@ -147,6 +172,10 @@ impl Agent {
         tokio::spawn(refresh_connections(Arc::downgrade(&agent.0)));
         tokio::spawn(deleted_cluster::close_volumes(Arc::downgrade(&agent.0)));
         Ok(agent)
+    }
+
+    pub fn report(&self) -> proto::NodeReport {
+        self.0.reporter.report()
     }
 
     /// Watches the number of attachments, including those in progress.
@@ -159,11 +188,13 @@ impl Agent {
         &self,
         request: proto::AttachBlockRequest,
     ) -> Result<proto::Attachment, AgentError> {
-        let proto::AttachBlockRequest { cluster, volume_handle, read_only, shared } = request;
+        let proto::AttachBlockRequest { cluster, volume_handle, read_only, shared, transport } =
+            request;
+        let transport = (!transport.is_empty()).then(|| transport.parse()).transpose()?;
         let (cluster, handle) = (cluster.parse()?, volume_handle.parse()?);
         let wanted = AttachSpec { cluster, handle, read_only, shared };
         let shared = self.0.clone();
-        run_to_end(volume_span(handle), async move { shared.attach(wanted).await }).await
+        run_to_end(volume_span(handle), async move { shared.attach(wanted, transport).await }).await
     }
 
     /// Succeeds if the volume is not attached.
@@ -214,7 +245,7 @@ impl Agent {
         .await
     }
 
-    /// Lists the attached volumes. Omits a volume whose loop device was detached externally,
+    /// Lists the attached volumes. Omits a volume whose device was detached externally,
     /// because the device number may belong to another volume by now.
     pub async fn list(&self) -> Vec<proto::Attachment> {
         let mut found = Vec::new();
@@ -231,28 +262,23 @@ impl Agent {
         found
     }
 
-    /// Rejects new attachments and shuts down. If the holder has all descriptors, devices and
-    /// mounts are left to the next agent. Otherwise unused volumes are detached, and the rest fail
-    /// their IO once the process exits.
+    /// Rejects new attachments and shuts down. If a successor is expected, NBD devices are left to
+    /// it, and so are loop devices and mounts that the holder has. Otherwise the unused ones are
+    /// detached; of the rest, NBD devices pause and the others fail.
     ///
     /// Fails if this agent has lost acknowledged changes to a file system.
-    pub async fn stop(&self) -> Result<(), AgentError> {
+    pub async fn stop(&self, expects_successor: bool) -> Result<(), AgentError> {
         let shared = &self.0;
         shared.stopping.send_replace(true);
         let is_kept = shared.is_kept().await;
-        if is_kept {
-            // This process reads FUSE requests until it exits. Keep the directory locked until
-            // then, so that the next agent does not read concurrently.
-            std::mem::forget(shared.state.clone());
-        }
+        // This process may serve requests until it exits, so the next agent must wait for that.
+        std::mem::forget(shared.state.clone());
         match is_kept {
             true => shared.files.leave().await,
             false => shared.files.stop().await,
         }
         let ended = shared.volumes.keys().into_iter().map(|handle| async move {
-            if is_kept {
-                shared.leave(handle).await;
-            } else if let Err(error) = self.detach(handle).await {
+            if !(expects_successor && shared.leave(handle, is_kept).await) && let Err(error) = self.detach(handle).await {
                 tracing::error!(%handle, error = with_causes(&error), "failed to detach at shutdown");
             }
         });
@@ -312,8 +338,8 @@ impl Shared {
     }
 
     pub(crate) fn context(&self, mds: MdsClient) -> AttachContext<'_> {
-        let Self { node, state, metrics, holder, .. } = self;
-        AttachContext { node, mds, state, metrics, holder: holder.as_ref() }
+        let Self { node, state, metrics, holder, transports, .. } = self;
+        AttachContext { node, mds, state, metrics, holder: holder.as_ref(), transports }
     }
 
     fn count(&self) {
@@ -327,9 +353,13 @@ impl Shared {
         self.count();
     }
 
-    async fn attach(&self, wanted: AttachSpec) -> Result<proto::Attachment, AgentError> {
+    async fn attach(
+        &self,
+        wanted: AttachSpec,
+        transport: Option<Transport>,
+    ) -> Result<proto::Attachment, AgentError> {
         let slot = self.slot(wanted.handle);
-        let result = self.attach_in(&mut *slot.lock().await, wanted).await;
+        let result = self.attach_in(&mut *slot.lock().await, wanted, transport).await;
         drop(slot);
         self.prune();
         result
@@ -339,6 +369,7 @@ impl Shared {
         &self,
         slot: &mut Option<Attachment>,
         wanted: AttachSpec,
+        transport: Option<Transport>,
     ) -> Result<proto::Attachment, AgentError> {
         if *self.stopping.borrow() {
             return Err(AgentError::Stopping);
@@ -366,7 +397,7 @@ impl Shared {
             return Err(AgentError::OtherCluster { handle, name, id });
         }
         let mds = self.clusters.client(&wanted.cluster, &connection)?;
-        let attachment = Attachment::open(wanted, self.context(mds)).await?;
+        let attachment = Attachment::open(wanted, transport, self.context(mds)).await?;
         Ok(slot.insert(attachment).describe())
     }
 

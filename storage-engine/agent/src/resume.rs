@@ -1,5 +1,5 @@
-//! Agent restarts: resumes the devices and mounts that the holder kept from the previous agent, and
-//! leaves them to the next one at shutdown. `files` resumes file system mounts.
+//! Agent restarts: resumes the devices and mounts of the previous agent, and leaves them
+//! to the next one at shutdown. `files` resumes file system mounts.
 
 mod files;
 
@@ -24,7 +24,7 @@ use crate::attachment::{Attachment, IO_DEADLINE, Kept};
 use crate::files::{KeptFiles, KeptMount};
 use crate::holder::{Held, Holder};
 use crate::registry::{Shared, volume_span};
-use crate::{AgentError, ClusterName, StateError, blocking};
+use crate::{AgentError, ClusterName, StateError, Transport, blocking};
 
 /// Delay between attempts to resume.
 const RESUME_POLL: Duration = Duration::from_millis(500);
@@ -49,18 +49,35 @@ fn has_timed_out(lost_since: &mut Option<Instant>, are_lost: bool) -> bool {
 /// The version of a held state, and of the spool that goes with it.
 #[derive(Deserialize)]
 struct Versioned {
-    /// Absent in format 0, the only one that this build reads.
+    /// Absent in format 0.
     #[serde(default)]
     format: u64,
+}
+
+/// The error says why this build cannot read `state`.
+pub(crate) fn check_format(state: &[u8], known: u64) -> Result<(), String> {
+    match serde_json::from_slice(state).map_err(|error| error.to_string())? {
+        Versioned { format } if format == known => Ok(()),
+        Versioned { format } => {
+            Err(format!("its format is {format}, but this build reads format {known}"))
+        }
+    }
 }
 
 /// Any state stored in the holder.
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum AnyKept {
+pub(crate) enum AnyKept {
     Volume(Kept),
     Files(KeptFiles),
     Mount(KeptMount),
+}
+
+impl AnyKept {
+    pub fn parse(state: &[u8]) -> Result<Self, String> {
+        check_format(state, 0)?;
+        serde_json::from_slice(state).map_err(|_| "its fields are unknown".to_owned())
+    }
 }
 
 /// The previous agent's states, each with its descriptor.
@@ -74,11 +91,7 @@ pub(crate) struct AllKept {
 impl AllKept {
     /// The error says why this build cannot resume from the state.
     fn add(&mut self, state: &[u8], device: File) -> Result<(), String> {
-        let Versioned { format } = serde_json::from_slice(state).map_err(|e| e.to_string())?;
-        if format != 0 {
-            return Err(format!("its format is {format}, but this build reads format 0"));
-        }
-        match serde_json::from_slice(state).map_err(|_| "its fields are unknown")? {
+        match AnyKept::parse(state)? {
             AnyKept::Volume(kept) => self.volumes.push((kept, device)),
             AnyKept::Mount(kept) => self.mounts.push((kept, device)),
             AnyKept::Files(kept) => {
@@ -177,20 +190,29 @@ impl Shared {
 
     /// Resumes all attachments in the background. Until one is resumed, its IO and attach calls
     /// wait.
-    pub(crate) fn resume(self: &Arc<Self>, kept: AllKept) {
+    pub(crate) fn resume(self: &Arc<Self>, kept: AllKept, nbd: Vec<Kept>) {
         let AllKept { volumes, files, mounts } = kept;
+        let loops = volumes.into_iter().map(|(kept, device)| (kept, Some(device)));
+        let mut volumes: Vec<_> = loops.chain(nbd.into_iter().map(|kept| (kept, None))).collect();
+        volumes.sort_by_key(|(kept, _)| std::cmp::Reverse(kept.session.id));
         volumes.into_iter().for_each(|(kept, device)| self.resume_volume(kept, device));
         self.resume_files(files, mounts);
     }
 
-    fn resume_volume(self: &Arc<Self>, kept: Kept, device: File) {
+    /// `device` is the FUSE descriptor of a loop device; an NBD device has none.
+    fn resume_volume(self: &Arc<Self>, kept: Kept, device: Option<File>) {
         let handle = kept.wanted.handle;
-        let slot = self.slot(handle).try_lock_owned().expect("no calls are served yet");
+        let Ok(slot) = self.slot(handle).try_lock_owned() else {
+            // A newer session of this volume is being resumed, so this one is fenced.
+            let shared = self.clone();
+            tokio::spawn(async move { shared.tear_down(kept, device.map(Arc::new)).await });
+            return;
+        };
         let (name, cancelled) = (handle.to_string(), CancellationToken::new());
         self.resuming.lock().insert(name.clone(), cancelled.clone());
         let shared = self.clone();
         let resume = async move {
-            shared.keep_resuming(kept, Arc::new(device), slot, cancelled).await;
+            shared.keep_resuming(kept, device.map(Arc::new), slot, cancelled).await;
             shared.resuming.lock().remove(&name);
         };
         tokio::spawn(resume.instrument(volume_span(handle)));
@@ -199,16 +221,16 @@ impl Shared {
     async fn keep_resuming(
         &self,
         mut kept: Kept,
-        device: Arc<File>,
+        device: Option<Arc<File>>,
         mut slot: OwnedMutexGuard<Option<Attachment>>,
         cancelled: CancellationToken,
     ) {
-        let (Some(holder), volume) = (&self.holder, kept.volume()) else { return };
+        let volume = kept.volume();
         let cluster = kept.wanted.cluster.clone();
         let wanted = (&cluster, volume);
         let (mut stopping, mut lost_since) = (self.stopping.subscribe(), None);
         loop {
-            match self.try_resume(holder, &mut kept, &device).await {
+            match self.try_resume(&mut kept, device.as_ref()).await {
                 // A stopping agent leaves the device to the next one.
                 Ok(attachment) if *stopping.borrow() => return attachment.leave(),
                 Ok(attachment) => {
@@ -229,26 +251,41 @@ impl Shared {
                 _ = stopping.wait_for(|stopping| *stopping) => return,
             }
         }
-        // Close every copy of the descriptor, or IO on the device would hang forever.
-        drop(device);
-        remove_from_holder(holder, volume.to_string()).await;
-        let state = self.state.clone();
-        if let Err(error) = blocking(move || state.clean_up_one(volume)).await {
+        self.tear_down(kept, device).await;
+    }
+
+    /// Fails the IO of a device that will not be resumed.
+    async fn tear_down(&self, kept: Kept, device: Option<Arc<File>>) {
+        let (state, volume) = (self.state.clone(), kept.volume());
+        let cleaned = if let Some((holder, device)) = self.holder.as_ref().zip(device) {
+            // Close every copy of the descriptor, or IO on the device would hang forever.
+            drop(device);
+            remove_from_holder(holder, volume.to_string()).await;
+            blocking(move || state.clean_up_one(volume)).await
+        } else {
+            let Ok(driver) = self.transports.nbd().cloned() else { return };
+            blocking(move || state.nbd.clean_up(&driver, &kept.session)).await
+        };
+        if let Err(error) = cleaned {
             tracing::warn!(%volume, error = with_causes(&error), "failed to clean up a stale device");
         }
     }
 
     async fn try_resume(
         &self,
-        holder: &Arc<Holder>,
         kept: &mut Kept,
-        device: &Arc<File>,
+        device: Option<&Arc<File>>,
     ) -> Result<Attachment, AgentError> {
         // Store the next incarnation before using this one. Two agents with the same incarnation
         // would reuse sequence numbers, and the second agent's writes would be taken for retries.
         let next = kept.next();
-        let kept_next = store_in_holder(holder, next.volume().to_string(), &next, device.clone());
-        kept_next.await.map_err(AgentError::Holder)?;
+        if let Some((holder, device)) = self.holder.as_ref().zip(device) {
+            let stored = store_in_holder(holder, next.volume().to_string(), &next, device.clone());
+            stored.await.map_err(AgentError::Holder)?;
+        } else {
+            let (state, next) = (self.state.clone(), next.clone());
+            blocking(move || state.nbd.write(&next.wanted, &next.session)).await?;
+        }
         let own = std::mem::replace(kept, next);
         let mds = self.clusters.client_to_resume(&own.wanted.cluster).await?;
         Attachment::resume(&own, device, self.context(mds)).await
@@ -262,14 +299,18 @@ impl Shared {
         }
     }
 
-    /// Leaves a device to the next agent.
-    pub(crate) async fn leave(&self, handle: crate::VolumeHandle) {
+    /// Leaves a device to the next agent. Returns false for a loop device that is not `is_kept`.
+    pub(crate) async fn leave(&self, handle: crate::VolumeHandle, is_kept: bool) -> bool {
         let slot = self.volumes.slot(&handle);
-        if let Ok(mut attachment) = tokio::time::timeout(LEAVE_TIMEOUT, slot.lock()).await
-            && let Some(attachment) = attachment.take()
+        let Ok(mut slot) = tokio::time::timeout(LEAVE_TIMEOUT, slot.lock()).await else {
+            return true;
+        };
+        if let Some(attachment) =
+            slot.take_if(|found| is_kept || found.transport() == Transport::Nbd)
         {
             attachment.leave();
         }
+        slot.is_none()
     }
 }
 

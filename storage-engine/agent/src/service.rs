@@ -102,6 +102,10 @@ impl AgentRpc for AgentService {
         let attachments = self.agent.list().await;
         let listen_metrics = self.listen_metrics.map(|address| address.to_string());
         let listen_metrics = listen_metrics.unwrap_or_default();
-        Ok(Response::new(ListAttachmentsResponse { attachments, listen_metrics }))
+        Ok(Response::new(ListAttachmentsResponse {
+            attachments,
+            listen_metrics,
+            node: Some(self.agent.report()),
+        }))
     }
 }

@@ -6,6 +6,7 @@
 
 mod reply;
 mod request;
+mod resend;
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -41,6 +42,7 @@ use zerocopy::IntoBytes;
 pub use fuse_abi::linux::{fuse_attr, fuse_file_lock, fuse_kstatfs};
 pub use reply::{DirEntry, Listing, Reply, Ttl};
 pub use request::{Operation, Request};
+pub use resend::has_resend;
 
 use reply::{Device, Pending};
 
@@ -287,8 +289,8 @@ pub fn unmount_lazily(mount_point: &Path) -> io::Result<()> {
     }
 }
 
-/// Handles `FUSE_INIT`, which negotiates the protocol version and capabilities.
-fn negotiate(device: &File, wanted: u32, wanted2: u32, max_background: u16) -> io::Result<()> {
+/// Reads the first request of a connection: its id and the kernel's offer.
+fn read_init(device: &File) -> io::Result<(u64, fuse_init_in)> {
     let mut buffer = vec![0; REQUEST_LEN_MAX];
     let len = nix::unistd::read(device, &mut buffer)?;
     let malformed = || io::Error::new(io::ErrorKind::InvalidData, "malformed FUSE_INIT request");
@@ -297,6 +299,12 @@ fn negotiate(device: &File, wanted: u32, wanted2: u32, max_background: u16) -> i
     let mut init = fuse_init_in::default();
     let known = body.len().min(size_of::<fuse_init_in>());
     init.as_mut_bytes()[..known].copy_from_slice(&body[..known]);
+    Ok((header.unique, init))
+}
+
+/// Handles `FUSE_INIT`, which negotiates the protocol version and capabilities.
+fn negotiate(device: &File, wanted: u32, wanted2: u32, max_background: u16) -> io::Result<()> {
+    let (unique, init) = read_init(device)?;
     let fuse_init_in { major, minor, flags, flags2, max_readahead, .. } = init;
     if major != FUSE_KERNEL_VERSION || minor < MINOR_VERSION_MIN {
         let what = format!("the kernel's FUSE {major}.{minor} is too old");
@@ -315,7 +323,7 @@ fn negotiate(device: &File, wanted: u32, wanted2: u32, max_background: u16) -> i
         max_pages: (IO_LEN_MAX / 4096) as u16,
         ..fuse_init_out::default()
     };
-    reply::write(device, header.unique, 0, &[agreed.as_bytes()])
+    reply::write(device, unique, 0, &[agreed.as_bytes()])
 }
 
 /// Reads and dispatches requests until a read fails, with `ENODEV` once the mount is gone.

@@ -1,5 +1,5 @@
 //! Exposes a volume as a block device, using one FUSE file (`file`) and a loop device over it
-//! (`device`), for kernels that have neither ublk nor NBD. Every call blocks and must not run on a
+//! (`device`), for kernels without the NBD driver. Every call blocks and must not run on a
 //! thread that serves the FUSE file.
 
 mod device;
@@ -14,39 +14,17 @@ use std::time::{Duration, Instant};
 
 use curve_client::BlockDevice;
 use curve_wire::with_causes;
-use thiserror::Error;
 use tokio::runtime::Handle;
 
 pub use device::LoopDevice;
 use file::VolumeFile;
 
+use crate::DeviceError;
 use crate::fuse::{self, Session};
 
 /// How long a detach waits for a busy device.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
-const RELEASE_POLL: Duration = Duration::from_millis(20);
-
-/// Why a device could not be attached, resized or detached.
-#[derive(Debug, Error)]
-pub enum FuseLoopError {
-    #[error("create {path}")]
-    CreateDir { path: PathBuf, source: io::Error },
-    #[error("mount the FUSE file at {path}")]
-    Mount { path: PathBuf, source: io::Error },
-    #[error("open the FUSE file {path}")]
-    OpenFile { path: PathBuf, source: io::Error },
-    #[error("find a free loop device")]
-    FindLoop { source: io::Error },
-    #[error("{step} {path}")]
-    Loop { step: &'static str, path: PathBuf, source: io::Error },
-    #[error("{path} is in use: unmount or close it first")]
-    Busy { path: PathBuf },
-    /// Another process detached the loop device.
-    #[error("{path} is no longer the volume's device: attach the volume again")]
-    Gone { path: PathBuf },
-    #[error("unmount {path}")]
-    Unmount { path: PathBuf, source: io::Error },
-}
+pub(crate) const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const RELEASE_POLL: Duration = Duration::from_millis(20);
 
 /// A volume's device node. Dropping it without `detach` leaves the loop device to fail its IO.
 pub struct FuseLoop {
@@ -61,7 +39,7 @@ impl FuseLoop {
     /// `name` must be unique on this machine, because it identifies the loop device after a crash.
     /// `persist` persists the device's path for crash cleanup before the device is configured. It
     /// may be called several times; the last call counts.
-    pub fn attach<E: From<FuseLoopError>>(
+    pub fn attach<E: From<DeviceError>>(
         volume: Arc<dyn BlockDevice>,
         mount_point: &Path,
         name: &str,
@@ -69,11 +47,11 @@ impl FuseLoop {
         persist: impl Fn(&Path) -> Result<(), E>,
     ) -> Result<Self, E> {
         std::fs::create_dir_all(mount_point)
-            .map_err(|source| FuseLoopError::CreateDir { path: mount_point.to_owned(), source })?;
+            .map_err(|source| DeviceError::CreateDir { path: mount_point.to_owned(), source })?;
         let read_only = volume.read_only();
         let served = VolumeFile { volume, name: name.to_owned() };
         let session = file::mount(served, mount_point, runtime)
-            .map_err(|source| FuseLoopError::Mount { path: mount_point.to_owned(), source })?;
+            .map_err(|source| DeviceError::Mount { path: mount_point.to_owned(), source })?;
         let file = mount_point.join(name);
         let device = LoopDevice::configure(&file, read_only, persist)?;
         Ok(Self { file, session: Some(session), device })
@@ -87,13 +65,13 @@ impl FuseLoop {
         runtime: Handle,
         node: &Path,
         fuse_device: File,
-    ) -> Result<Self, FuseLoopError> {
+    ) -> Result<Self, DeviceError> {
         let device = LoopDevice::at(node).filter(|device| device.has(name.as_ref()));
-        let device = device.ok_or_else(|| FuseLoopError::Gone { path: node.to_owned() })?;
+        let device = device.ok_or_else(|| DeviceError::Gone { path: node.to_owned() })?;
         let served = VolumeFile { volume, name: name.to_owned() };
         // Resending is safe: every operation on a volume file is idempotent.
         let session = Session::resume(served, fuse_device, mount_point, runtime)
-            .map_err(|source| FuseLoopError::Mount { path: mount_point.to_owned(), source })?;
+            .map_err(|source| DeviceError::Mount { path: mount_point.to_owned(), source })?;
         Ok(Self { file: mount_point.join(name), session: Some(session), device })
     }
 
@@ -115,10 +93,10 @@ impl FuseLoop {
     }
 
     /// Makes the kernel notice that the volume has grown.
-    pub fn resize(&self) -> Result<(), FuseLoopError> {
+    pub fn resize(&self) -> Result<(), DeviceError> {
         // A stat refreshes the kernel's cached file size.
         std::fs::metadata(&self.file)
-            .map_err(|source| FuseLoopError::OpenFile { path: self.file.clone(), source })?;
+            .map_err(|source| DeviceError::OpenFile { path: self.file.clone(), source })?;
         self.device.set_capacity(self.name())
     }
 
@@ -128,7 +106,7 @@ impl FuseLoop {
     }
 
     /// Like `serves`, but first cancels a pending lazy detach.
-    pub fn cancel_lazy_detach(&self) -> Result<bool, FuseLoopError> {
+    pub fn cancel_lazy_detach(&self) -> Result<bool, DeviceError> {
         self.device.cancel_lazy_detach(self.name())
     }
 
@@ -137,7 +115,7 @@ impl FuseLoop {
     }
 
     /// Detaches the device once it is idle. On `Busy` it stays attached.
-    pub fn detach(&mut self) -> Result<(), FuseLoopError> {
+    pub fn detach(&mut self) -> Result<(), DeviceError> {
         if let Err(error) = release(&self.device, self.name()) {
             // Cancel the lazy detach, or the last close would remove a device that the caller
             // believes to be attached.
@@ -149,23 +127,21 @@ impl FuseLoop {
         }
         let Some(mut session) = self.session.take() else { return Ok(()) };
         // The loop device drops the file a moment after it is reported free.
-        session
-            .unmount()
-            .map_err(|source| FuseLoopError::Unmount { path: self.file.clone(), source })
+        session.unmount().map_err(|source| DeviceError::Unmount { path: self.file.clone(), source })
     }
 }
 
 /// Detaches the loop device if its backing file is still `name`, and waits until it is free.
-fn release(device: &LoopDevice, name: &OsStr) -> Result<(), FuseLoopError> {
+fn release(device: &LoopDevice, name: &OsStr) -> Result<(), DeviceError> {
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     while device.has(name) {
         match device.clear(name) {
-            Err(FuseLoopError::Busy { .. }) if Instant::now() < deadline => {}
+            Err(DeviceError::Busy { .. }) if Instant::now() < deadline => {}
             cleared => cleared?,
         }
         if device.has(name) {
             if Instant::now() >= deadline {
-                return Err(FuseLoopError::Busy { path: device.path().to_owned() });
+                return Err(DeviceError::Busy { path: device.path().to_owned() });
             }
             std::thread::sleep(RELEASE_POLL);
         }
@@ -175,12 +151,12 @@ fn release(device: &LoopDevice, name: &OsStr) -> Result<(), FuseLoopError> {
 
 /// Removes a dead process's FUSE mount, and its loop device if the backing file is still `name`.
 /// Users of that device get IO errors in any case.
-pub fn clean_up(device: &Path, mount_point: &Path, name: &str) -> Result<(), FuseLoopError> {
+pub fn clean_up(device: &Path, mount_point: &Path, name: &str) -> Result<(), DeviceError> {
     if let Some(device) = LoopDevice::at(device) {
         device.clear_lazily(name.as_ref())?;
     }
     fuse::unmount_lazily(mount_point)
-        .map_err(|source| FuseLoopError::Unmount { path: mount_point.to_owned(), source })
+        .map_err(|source| DeviceError::Unmount { path: mount_point.to_owned(), source })
 }
 
 /// Converts a path for a system call.

@@ -1,5 +1,6 @@
 //! An in-memory block device for tests.
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use async_trait::async_trait;
@@ -97,5 +98,21 @@ impl BlockDevice for MemoryDevice {
 
     async fn write_zeroes(&self, offset: u64, len: u64) -> Result<(), BlockError> {
         self.with(offset, len, |part| part.fill(0))
+    }
+
+    /// Sectors of zeroes count as holes.
+    async fn allocated(&self, offset: u64, len: u64) -> Result<Vec<Range<u64>>, BlockError> {
+        let mut ranges: Vec<Range<u64>> = Vec::new();
+        self.with(offset, len, |part| {
+            for (at, sector) in (offset..).step_by(512).zip(part.chunks(512)) {
+                let end = at + sector.len() as u64;
+                match ranges.last_mut() {
+                    _ if sector == [0; 512] => {}
+                    Some(last) if last.end == at => last.end = end,
+                    _ => ranges.push(at..end),
+                }
+            }
+        })?;
+        Ok(ranges)
     }
 }

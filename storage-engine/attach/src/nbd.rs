@@ -1,14 +1,20 @@
-//! NBD server on a Unix socket over any `BlockDevice`: for qemu, nbdcopy, fio and the kernel's
-//! client. The protocol is in `protocol` and `negotiation` (pure), sockets are in `connection` and
-//! `server`.
+//! NBD over any `BlockDevice`: `server` listens on a Unix socket for qemu, nbdcopy and fio, and
+//! `kernel` serves a `/dev/nbdN`. The protocol is in `protocol` and `negotiation` (pure), the
+//! socket handling in `connection`.
 
+mod command;
 mod connection;
+mod driver;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
+mod kernel;
 mod negotiation;
+mod netlink;
 mod protocol;
 mod server;
 
+pub use driver::NbdDriver;
+pub use kernel::KernelNbd;
 pub use protocol::NbdErrno;
 pub use server::NbdServer;
 

@@ -1,5 +1,7 @@
 //! The block device as front ends see it.
 
+use std::ops::Range;
+
 use async_trait::async_trait;
 use bytes::Bytes;
 use thiserror::Error;
@@ -51,4 +53,6 @@ pub trait BlockDevice: Send + Sync {
     async fn discard(&self, offset: u64, len: u64) -> Result<(), BlockError>;
     /// Makes the range read as zeroes.
     async fn write_zeroes(&self, offset: u64, len: u64) -> Result<(), BlockError>;
+    /// The allocated parts of the range, sorted and not adjacent. The rest reads as zeroes.
+    async fn allocated(&self, offset: u64, len: u64) -> Result<Vec<Range<u64>>, BlockError>;
 }

@@ -28,6 +28,9 @@ pub struct Session {
     pub limits: VolumeLimits,
     #[serde(default)]
     pub stripe_unit: StripeUnit,
+    /// The cluster's feature level when the session was opened. Not stored.
+    #[serde(skip)]
+    pub feature_level: u32,
     /// 64 hexadecimal digits.
     key: String,
 }
@@ -69,6 +72,7 @@ impl TryFrom<proto::Session> for Session {
             read_only: from.read_only,
             limits: from.limits.unwrap_or_default().into(),
             stripe_unit,
+            feature_level: from.feature_level,
             key: Key(key).to_hex(),
         })
     }

@@ -24,8 +24,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use curve_types::{
-    BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE, ChunkIndex, ChunkKey, STRIPE_WIDTH, ShardRange,
-    VolumeId, chunk_shard,
+    BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE, ChunkIndex, ChunkKey, ShardRange, VolumeId,
+    chunk_shard,
 };
 use curve_wire::chunk::{
     Changes, ChunkRange, Command, KIND_CHANGES, KIND_PROPOSE, KIND_READ, Read, Writer,
@@ -115,17 +115,28 @@ impl Volume {
     /// snapshot of the same volume. Without `base`, returns the ranges that contain data. Ranges
     /// consist of whole blocks and may over-report, but never miss a change.
     pub async fn changes(&self, base: Option<VolumeId>) -> Result<Vec<Range<u64>>, BlockError> {
-        let size = self.shared.size.load(Ordering::Relaxed);
-        let chunks = self.shared.session.stripe_unit.split(0..size);
+        self.changes_in(0..self.size(), base).await
+    }
+
+    async fn changes_in(
+        &self,
+        within: Range<u64>,
+        base: Option<VolumeId>,
+    ) -> Result<Vec<Range<u64>>, BlockError> {
+        let chunks = self.shared.session.stripe_unit.split(within.clone());
         let asked = chunks.map(|span| self.shared.changes(span.index, base));
-        let mut sets = stream::iter(asked).buffered(PIECES_IN_FLIGHT).chunks(STRIPE_WIDTH as usize);
+        let mut answers = stream::iter(asked).buffered(PIECES_IN_FLIGHT).boxed();
         let mut ranges = Vec::new();
-        while let Some(answers) = sets.next().await {
-            let mut found = answers.into_iter().collect::<Result<Vec<_>, _>>()?.concat();
-            found.sort_unstable_by_key(|range| range.start);
-            found.into_iter().for_each(|range| join_range(&mut ranges, range));
+        while let Some(answer) = answers.next().await {
+            for range in answer? {
+                join_range(&mut ranges, range.start.max(within.start)..range.end.min(within.end));
+            }
         }
-        Ok(ranges)
+        // The chunks of a striped volume interleave.
+        ranges.sort_unstable_by_key(|range| range.start);
+        let mut joined = Vec::new();
+        ranges.into_iter().for_each(|range| join_range(&mut joined, range));
+        Ok(joined)
     }
 
     /// Opens a volume with default settings.
@@ -252,6 +263,10 @@ impl BlockDevice for Volume {
         let shared = &self.shared;
         let write_zeroes = shared.change(offset, len, Change::Zero);
         shared.measured(&shared.metrics.write_zeroes, len, write_zeroes).await
+    }
+
+    async fn allocated(&self, offset: u64, len: u64) -> Result<Vec<Range<u64>>, BlockError> {
+        self.changes_in(self.shared.check_range(offset, len)?, None).await
     }
 }
 

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use curve_agent::{
-    Agent, AgentOptions, AgentService, ConnectionDir, ConnectionSource, protect_from_reclaim,
+    Agent, AgentOptions, AgentService, ConnectionDir, ConnectionSource, Transport,
+    protect_from_reclaim,
 };
 use curve_attach::private_socket;
 use curve_wire::pki::Identity;
@@ -40,10 +41,18 @@ pub struct Args {
     /// Directory for mount points and attachment records.
     #[arg(long, value_name = "DIR")]
     state_dir: PathBuf,
-    /// Socket of this node's `curve holder`, which lets devices and mounts survive an agent
+    /// Socket of this node's `curve holder`, which lets loop devices and mounts survive an agent
     /// restart.
     #[arg(long, value_name = "PATH")]
     holder_socket: Option<PathBuf>,
+    /// How new attachments become block devices: nbd, fuse-loop, or auto for nbd where the kernel
+    /// has the driver.
+    #[arg(long, default_value = "auto")]
+    transport: Transport,
+    /// The host's network namespace, through which an agent in a container reaches the NBD driver
+    /// of older kernels.
+    #[arg(long, value_name = "PATH")]
+    host_netns: Option<PathBuf>,
     #[command(flatten)]
     cache: CacheArgs,
     /// Read cluster connections from DIR/NAMESPACE/NAME or DIR/NAMESPACE-NAME instead of from
@@ -88,6 +97,8 @@ async fn serve(args: Args) -> Result<()> {
         source,
         cache: args.cache.options(),
         wait_for_lock: !args.exit_when_idle,
+        transport: args.transport,
+        host_network: args.host_netns.clone(),
     };
     tokio::pin!(stop);
     let agent = tokio::select! {
@@ -96,7 +107,7 @@ async fn serve(args: Args) -> Result<()> {
     };
     let served = serve_node(&args, &agent, registry, stop).await;
     // Stop even after a failure, so that the next agent can resume the attachments.
-    let stopped = agent.stop().await;
+    let stopped = agent.stop(!args.exit_when_idle).await;
     served.and(stopped.map_err(Into::into))
 }
 
@@ -116,7 +127,7 @@ async fn serve_node(
         std::fs::create_dir_all(parent).with_context(|| format!("create {}", parent.display()))?;
     }
     let (listener, _socket) = private_socket::bind(&args.socket)?;
-    tracing::info!(node = args.node, socket = %args.socket.display(), "agent listening");
+    tracing::info!(node = args.node, socket = %args.socket.display(), report = ?agent.report(), "agent listening");
     let idle = async {
         if args.exit_when_idle { idle(agent).await } else { std::future::pending().await }
     };

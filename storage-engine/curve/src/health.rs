@@ -11,10 +11,12 @@ use curve_wire::proto::{DescribeRequest, ListAttachmentsRequest};
 use curve_wire::tls;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::transport::Endpoint;
 
+use crate::output::{self, OutputArgs};
 use crate::{agent, lifetime};
 
 /// Shorter than any probe period.
@@ -63,14 +65,26 @@ enum Process {
         #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:7209")]
         address: String,
     },
-    /// Check that the agent responds on its socket.
+    /// Check that the agent responds, and show its transport and what survives its restart.
     #[command(after_help = "Example:
   curve health agent")]
-    Agent {
-        /// Unix socket of the agent.
-        #[arg(long, value_name = "PATH", default_value = "/run/curve/agent.sock")]
-        socket: PathBuf,
-    },
+    Agent(AgentArgs),
+}
+
+#[derive(clap::Args)]
+struct AgentArgs {
+    /// Unix socket of the agent.
+    #[arg(long, value_name = "PATH", default_value = "/run/curve/agent.sock")]
+    socket: PathBuf,
+    /// The agent's state directory. If the agent runs under another host name, as in another pod,
+    /// fail unless its volumes and mounts would survive its replacement.
+    #[arg(long, value_name = "DIR")]
+    replaceable: Option<PathBuf>,
+    /// Socket of the holder, for --replaceable.
+    #[arg(long, value_name = "PATH", default_value = "/run/curve/holder.sock")]
+    holder_socket: PathBuf,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 pub fn run(args: Args) -> Result<()> {
@@ -82,7 +96,7 @@ pub fn run(args: Args) -> Result<()> {
                 | Process::Metaserver { tls_dir, address } => {
                     metrics(tls_dir, address, Role::Chunkserver).await
                 }
-                Process::Agent { socket } => agent(socket).await,
+                Process::Agent(args) => agent(args).await,
             }
         };
         tokio::time::timeout(TIMEOUT, probe).await.context("health check timed out")?
@@ -102,13 +116,28 @@ async fn mds(tls_dir: &Path, address: &str) -> Result<()> {
     Ok(())
 }
 
-async fn agent(socket: &Path) -> Result<()> {
-    let mut client = agent::client(socket, TIMEOUT);
-    client
-        .list_attachments(ListAttachmentsRequest {})
-        .await
-        .with_context(|| format!("query the agent at {}", socket.display()))?;
-    Ok(())
+async fn agent(args: &AgentArgs) -> Result<()> {
+    let AgentArgs { socket, replaceable, holder_socket, output } = args;
+    let reply = agent::client(socket, TIMEOUT).list_attachments(ListAttachmentsRequest {}).await;
+    let reply = reply.with_context(|| format!("query the agent at {}", socket.display()))?;
+    let report = reply.into_inner().node;
+    if let Some(state_dir) = replaceable
+        && report.as_ref().is_none_or(|report| report.hostname != curve_agent::hostname())
+    {
+        curve_agent::check_replaceable(state_dir, holder_socket).map_err(anyhow::Error::msg)?;
+    }
+    let Some(report) = report else { return Ok(()) };
+    let (volumes, mounts) = (report.volumes_survive_restart, report.mounts_survive_restart);
+    let transport = &report.transport;
+    output::print(
+        output.output,
+        || json!({"transport": transport, "volumes_survive_restart": volumes, "mounts_survive_restart": mounts}),
+        || {
+            let word = |survive| if survive { "survive" } else { "fail" };
+            let (volumes, mounts) = (word(volumes), word(mounts));
+            format!("transport {transport}; on a restart, volumes {volumes} and mounts {mounts}\n")
+        },
+    )
 }
 
 /// Requests /metrics, which a server only serves once it has started.

@@ -11,6 +11,7 @@ mod feature_level;
 mod file_system;
 mod health;
 mod holder;
+mod iscsi;
 mod lifetime;
 mod mds;
 mod metaserver;
@@ -70,6 +71,8 @@ enum Command {
     Agent(agent::Args),
     /// Run the holder, which keeps this node's devices and mounts open across agent restarts.
     Holder(holder::Args),
+    /// Serve volumes to iSCSI initiators.
+    Iscsi(iscsi::Args),
     /// Exit 0 if a local server is healthy; for readiness probes.
     Health(health::Args),
     /// Run a complete cluster on loopback, for evaluation, tests and benchmarks.
@@ -114,6 +117,7 @@ fn main() -> ExitCode {
         Command::Metaserver(args) => metaserver::run(*args),
         Command::Agent(args) => agent::run(args),
         Command::Holder(args) => holder::run(args),
+        Command::Iscsi(args) => iscsi::run(args),
         Command::Health(args) => health::run(args),
         Command::Playground(args) => playground::run(args),
         Command::Volume(args) => volume::run(args),

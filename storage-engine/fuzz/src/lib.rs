@@ -3,10 +3,13 @@
 //! `cargo xtask fuzz` runs them under libFuzzer, starting from `seeds/`. The tests here only mutate
 //! those seeds at random, which needs no instrumented build.
 
+mod device;
 mod frames;
+mod iscsi;
 mod nbd;
 
 pub use frames::frames;
+pub use iscsi::iscsi;
 pub use nbd::nbd;
 
 /// Opens a device whose WAL records come from the input.

@@ -30,6 +30,11 @@ fn no_nbd_client_does_harm() {
     run("nbd", crate::nbd);
 }
 
+#[test]
+fn no_iscsi_initiator_does_harm() {
+    run("iscsi", crate::iscsi);
+}
+
 fn run(name: &str, target: fn(&[u8])) {
     let seeds = seeds(name);
     for number in 0..INPUTS {

@@ -5,6 +5,7 @@
 mod backoff;
 mod duration;
 mod id;
+mod iscsi;
 mod layout;
 mod limits;
 mod mountinfo;
@@ -18,6 +19,7 @@ pub mod planted;
 pub use backoff::Backoff;
 pub use duration::parse_duration;
 pub use id::{ClusterId, CopysetId, DeviceId, Epoch, Ino, PoolId, SessionId, VolumeId};
+pub use iscsi::{ChapSecrets, ChapUser, ISCSI_PORT, ISCSI_TARGET_PREFIX, IscsiName, Portal};
 pub use layout::{
     BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE, ChunkIndex, ChunkKey, SHARDS_PER_POOL,
     SHARDS_PER_VOLUME, ShardId, ShardRange, chunk_shard,

@@ -11,6 +11,8 @@ use crate::proto::{Build, FeatureStatus};
 
 /// The MDS logs and stores the cluster's level.
 pub const STORED_LEVEL: u32 = 1;
+/// Agents attach through the NBD driver, whose devices version 0.1.0 cannot resume.
+pub const KERNEL_NBD_LEVEL: u32 = 1;
 /// The highest level that this build supports.
 pub const SUPPORTED: u32 = STORED_LEVEL;
 

@@ -23,7 +23,7 @@ const TEST: &str = "localhost/curve-test:dev";
 pub const CURVE_REPOSITORY: &str = "localhost/curve";
 
 pub const CURVE_PACKAGES: &[&str] =
-    &["ca-certificates", "e2fsprogs", "mount", "util-linux", "xfsprogs"];
+    &["ca-certificates", "e2fsprogs", "kmod", "mount", "util-linux", "xfsprogs"];
 const TEST_PACKAGES: &[&str] = &[
     "ca-certificates",
     "e2fsprogs",

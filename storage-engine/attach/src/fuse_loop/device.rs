@@ -8,7 +8,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use super::{FuseLoopError, c_path};
+use super::{DeviceError, c_path};
 
 const CONTROL: &str = "/dev/loop-control";
 /// Block major of loop devices.
@@ -85,7 +85,7 @@ pub struct LoopDevice {
 impl LoopDevice {
     /// Attaches a free loop device to `file`, with direct IO to avoid double caching. Calls
     /// `persist` with each candidate device before configuring it.
-    pub fn configure<E: From<FuseLoopError>>(
+    pub fn configure<E: From<DeviceError>>(
         file: &Path,
         read_only: bool,
         persist: impl Fn(&Path) -> Result<(), E>,
@@ -95,10 +95,10 @@ impl LoopDevice {
             .write(!read_only)
             .custom_flags(libc::O_DIRECT | libc::O_CLOEXEC)
             .open(file)
-            .map_err(|source| FuseLoopError::OpenFile { path: file.to_owned(), source })?;
+            .map_err(|source| DeviceError::OpenFile { path: file.to_owned(), source })?;
         let mut last = io::Error::from(io::ErrorKind::ResourceBusy);
         for _ in 0..ATTEMPTS {
-            let device = Self::free().map_err(|source| FuseLoopError::FindLoop { source })?;
+            let device = Self::free().map_err(|source| DeviceError::FindLoop { source })?;
             persist(&device.path)?;
             match device.try_configure(&backing, file, read_only) {
                 Ok(()) => return Ok(device),
@@ -106,7 +106,7 @@ impl LoopDevice {
                 Err(source) => return Err(device.error("configure", source).into()),
             }
         }
-        Err(FuseLoopError::FindLoop { source: last }.into())
+        Err(DeviceError::FindLoop { source: last }.into())
     }
 
     /// The device at a path like `/dev/loop3`; `None` if it is no such path.
@@ -156,9 +156,9 @@ impl LoopDevice {
     }
 
     /// Rereads the backing file's size. Fails with `Gone` unless the device serves the file `name`.
-    pub fn set_capacity(&self, name: &OsStr) -> Result<(), FuseLoopError> {
+    pub fn set_capacity(&self, name: &OsStr) -> Result<(), DeviceError> {
         let node = self.open_of(name, 0)?.filter(|_| self.serves(name));
-        let node = node.ok_or_else(|| FuseLoopError::Gone { path: self.path.clone() })?;
+        let node = node.ok_or_else(|| DeviceError::Gone { path: self.path.clone() })?;
         ioctl(&node, LOOP_SET_CAPACITY, 0).map_err(|e| self.error("resize", e))?;
         Ok(())
     }
@@ -187,7 +187,7 @@ impl LoopDevice {
     }
 
     /// Cancels a pending lazy detach. Returns false if the backing file is not `name`.
-    pub fn cancel_lazy_detach(&self, name: &OsStr) -> Result<bool, FuseLoopError> {
+    pub fn cancel_lazy_detach(&self, name: &OsStr) -> Result<bool, DeviceError> {
         if self.serves(name) {
             return Ok(true);
         }
@@ -204,7 +204,7 @@ impl LoopDevice {
     /// Syncs and detaches the device if its backing file is `name`. Fails with `Busy` if a mount or
     /// a stacked device has claimed it. If it is merely open, the kernel detaches it on the last
     /// close.
-    pub fn clear(&self, name: &OsStr) -> Result<(), FuseLoopError> {
+    pub fn clear(&self, name: &OsStr) -> Result<(), DeviceError> {
         let Some(node) = self.open_of(name, libc::O_EXCL)? else { return Ok(()) };
         // Fails if the volume is fenced, in which case the cached data cannot be saved.
         if let Err(error) = node.sync_all() {
@@ -214,11 +214,11 @@ impl LoopDevice {
     }
 
     /// Detaches the device on its last close, if its backing file is `name`.
-    pub fn clear_lazily(&self, name: &OsStr) -> Result<(), FuseLoopError> {
+    pub fn clear_lazily(&self, name: &OsStr) -> Result<(), DeviceError> {
         self.open_of(name, 0)?.map_or(Ok(()), |node| self.end(&node))
     }
 
-    fn end(&self, node: &File) -> Result<(), FuseLoopError> {
+    fn end(&self, node: &File) -> Result<(), DeviceError> {
         match ioctl(node, LOOP_CLR_FD, 0) {
             // Already detached.
             Err(error) if error.raw_os_error() == Some(libc::ENXIO) => Ok(()),
@@ -228,7 +228,7 @@ impl LoopDevice {
 
     /// Opens the device if its backing file is `name`. The backing file cannot change while the
     /// device is open. Read access suffices for the ioctls, and works on read-only devices.
-    fn open_of(&self, name: &OsStr, flags: i32) -> Result<Option<File>, FuseLoopError> {
+    fn open_of(&self, name: &OsStr, flags: i32) -> Result<Option<File>, DeviceError> {
         if !self.has(name) {
             return Ok(None);
         }
@@ -238,14 +238,14 @@ impl LoopDevice {
             Err(error) => match error.raw_os_error() {
                 // The device is being detached.
                 Some(libc::ENXIO) => Ok(None),
-                Some(libc::EBUSY) => Err(FuseLoopError::Busy { path: self.path.clone() }),
+                Some(libc::EBUSY) => Err(DeviceError::Busy { path: self.path.clone() }),
                 _ => Err(self.error("open", error)),
             },
         }
     }
 
-    fn error(&self, step: &'static str, source: io::Error) -> FuseLoopError {
-        FuseLoopError::Loop { step, path: self.path.clone(), source }
+    fn error(&self, step: &'static str, source: io::Error) -> DeviceError {
+        DeviceError::Loop { step, path: self.path.clone(), source }
     }
 }
 

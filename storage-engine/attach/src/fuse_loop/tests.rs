@@ -27,7 +27,7 @@ fn attach(size: u64, name: &str) -> Attached {
     let name = format!("{name}-{}", std::process::id());
     let mount_point = dir.path().join("mount");
     let handle = runtime.handle().clone();
-    let forget = |_: &Path| Ok::<(), FuseLoopError>(());
+    let forget = |_: &Path| Ok::<(), DeviceError>(());
     let front = FuseLoop::attach(device.clone(), &mount_point, &name, handle, forget);
     let front = front.expect("attach");
     Attached { device, front, dir, _runtime: runtime }
@@ -69,7 +69,7 @@ fn a_file_system_lives_on_the_device_and_checks_clean() {
     std::fs::write(at.join("a"), &bytes).expect("write");
     std::fs::write(at.join("b"), &bytes).expect("write");
     std::fs::remove_file(at.join("b")).expect("remove");
-    assert!(matches!(attached.front.detach(), Err(FuseLoopError::Busy { .. })), "it is mounted");
+    assert!(matches!(attached.front.detach(), Err(DeviceError::Busy { .. })), "it is mounted");
     run("fstrim", &[at_text]).expect("fstrim");
     run("umount", &[at_text]).expect("umount");
     assert!(attached.device.discarded.load(Ordering::SeqCst) > 0, "trim reaches the device");
@@ -134,7 +134,7 @@ fn fio_verifies_random_writes_through_the_device() {
 fn an_open_device_is_busy_and_stays_attached() {
     let mut attached = attach(16 * MIB, "held");
     let open_file = std::fs::File::open(attached.node()).expect("open");
-    assert!(matches!(attached.front.detach(), Err(FuseLoopError::Busy { .. })), "it is open");
+    assert!(matches!(attached.front.detach(), Err(DeviceError::Busy { .. })), "it is open");
     assert!(attached.front.serves(), "a lazy detach is still pending");
     drop(open_file);
     std::thread::sleep(RELEASE_POLL);
@@ -150,7 +150,7 @@ fn a_pending_lazy_detach_counts_as_detached_and_can_be_cancelled() {
     run("losetup", &["--detach", &node]).expect("losetup");
     assert!(attached.front.device.backing_name().is_some(), "it is still open");
     assert!(!attached.front.serves());
-    assert!(matches!(attached.front.resize(), Err(FuseLoopError::Gone { .. })));
+    assert!(matches!(attached.front.resize(), Err(DeviceError::Gone { .. })));
     assert!(attached.front.cancel_lazy_detach().expect("keep"));
     drop(open_file);
     assert!(attached.front.serves());
@@ -167,7 +167,7 @@ fn a_device_reused_by_another_volume_is_left_alone() {
     stale.front.device = other.front.device.clone();
     assert!(!stale.front.serves());
     assert!(!stale.front.cancel_lazy_detach().expect("look"));
-    assert!(matches!(stale.front.resize(), Err(FuseLoopError::Gone { .. })));
+    assert!(matches!(stale.front.resize(), Err(DeviceError::Gone { .. })));
     stale.front.detach().expect("nothing is left to detach");
     assert!(other.front.serves());
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use curve_client::{BlockDevice, BlockError};
+use curve_client::BlockDevice;
 use thiserror::Error;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -14,12 +14,13 @@ use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
+use super::command::execute;
 use super::negotiation::{Export, Negotiation, Step};
 use super::protocol::{
-    self, Action, CMD_DISC, OPTION_LEN, OptionHeader, Outcome, PAYLOAD_LEN_MAX, ProtocolError,
-    REP_ERR_TOO_BIG, REQUEST_LEN, Refusal, RequestHeader, put_option_reply, put_reply,
+    self, Action, CMD_DISC, NbdErrno, OPTION_LEN, OptionHeader, Outcome, PAYLOAD_LEN_MAX,
+    ProtocolError, REP_ERR_TOO_BIG, REQUEST_LEN, Refusal, RequestHeader, put_option_reply,
+    put_reply,
 };
-use crate::errno;
 
 /// Commands in flight per connection. fio and qemu queue up to 128; more would only wait elsewhere.
 const REQUESTS_IN_FLIGHT_MAX: usize = 256;
@@ -66,7 +67,28 @@ pub async fn serve(
         () = stop.cancelled() => return Ok(()),
         agreed = handshake => agreed.map_err(|_| ConnectionError::HandshakeTimeout)??,
     };
-    let Some(structured) = agreed else { return Ok(()) };
+    let Some(agreed) = agreed else { return Ok(()) };
+    transmit(stream, device, export.read_only, &agreed, stop).await.map(drop)
+}
+
+/// How the transmission phase ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum End {
+    /// The client sent `NBD_CMD_DISC`.
+    Requested,
+    /// The socket was closed, or the server is stopping.
+    Closed,
+}
+
+/// The transmission phase. No command of the connection is running any more when this returns.
+pub async fn transmit(
+    stream: UnixStream,
+    device: Arc<dyn BlockDevice>,
+    read_only: bool,
+    agreed: &Negotiation,
+    stop: CancellationToken,
+) -> Result<End, ConnectionError> {
+    let structured = agreed.structured_replies();
     let (read_half, write_half) = stream.into_split();
     let (replies, outbox) = mpsc::channel(REQUESTS_IN_FLIGHT_MAX);
     let slots = Arc::new(Semaphore::new(REQUESTS_IN_FLIGHT_MAX));
@@ -74,22 +96,25 @@ pub async fn serve(
     let intake = Intake {
         source: Source { half: read_half, buffer: BytesMut::with_capacity(READ_BUFFER) },
         device,
-        read_only: export.read_only,
-        slots,
+        read_only,
+        block_status: agreed.block_status(),
+        slots: slots.clone(),
         memory: Arc::new(Semaphore::new(MEMORY_MAX / MEMORY_UNIT)),
         replies,
     };
     let read = intake.run(stop).await;
     let written =
         writer.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()));
-    read.and(written)
+    // The writer ends early if the client is gone.
+    drop(slots.acquire_many(REQUESTS_IN_FLIGHT_MAX as u32).await);
+    read.and_then(|end| written.map(|()| end))
 }
 
-/// Returns whether structured replies were negotiated, or `None` if the connection should close.
+/// Returns `None` if the connection should close.
 async fn run_handshake(
     stream: &mut UnixStream,
     export: &Export,
-) -> Result<Option<bool>, ConnectionError> {
+) -> Result<Option<Negotiation>, ConnectionError> {
     stream.write_all(&Negotiation::greeting()).await.map_err(ConnectionError::Write)?;
     let mut flags = [0; 4];
     if !read_or_eof(stream, &mut flags).await? {
@@ -116,7 +141,7 @@ async fn run_handshake(
         stream.write_all(&out).await.map_err(ConnectionError::Write)?;
         match step {
             Step::Continue => {}
-            Step::Transmit => return Ok(Some(negotiation.structured_replies())),
+            Step::Transmit => return Ok(Some(negotiation)),
             Step::Close => return Ok(None),
         }
     }
@@ -201,41 +226,48 @@ struct Intake {
     source: Source,
     device: Arc<dyn BlockDevice>,
     read_only: bool,
+    block_status: bool,
     slots: Arc<Semaphore>,
     memory: Arc<Semaphore>,
     replies: mpsc::Sender<Reply>,
 }
 
 impl Intake {
-    async fn run(mut self, stop: CancellationToken) -> Result<(), ConnectionError> {
+    async fn run(mut self, stop: CancellationToken) -> Result<End, ConnectionError> {
         let replies = self.replies.clone();
         loop {
-            let accepted = tokio::select! {
+            let ended = tokio::select! {
                 biased;
                 // Without a client that reads replies no command can be answered.
-                () = replies.closed() => return Ok(()),
-                () = stop.cancelled() => return Ok(()),
-                accepted = self.accept() => accepted?,
+                () = replies.closed() => Some(End::Closed),
+                () = stop.cancelled() => Some(End::Closed),
+                ended = self.accept() => ended?,
             };
-            if !accepted {
-                return Ok(());
+            if let Some(end) = ended {
+                return Ok(end);
             }
         }
     }
 
-    /// Reads and starts one command. Returns false when the client has disconnected.
-    async fn accept(&mut self) -> Result<bool, ConnectionError> {
-        let Some(header) = self.source.header().await? else { return Ok(false) };
+    /// Reads and starts one command, unless the client has disconnected.
+    async fn accept(&mut self) -> Result<Option<End>, ConnectionError> {
+        let Some(header) = self.source.header().await? else { return Ok(Some(End::Closed)) };
         if header.command == CMD_DISC {
-            return Ok(false);
+            return Ok(Some(End::Requested));
         }
         let slot = self.slots.clone().acquire_owned().await.expect("never closed");
         let units = header.memory().div_ceil(MEMORY_UNIT) as u32;
         let memory = self.memory.clone().acquire_many_owned(units).await.expect("never closed");
         let Some(payload) = self.source.payload(header.payload_len()).await? else {
-            return Ok(false);
+            return Ok(Some(End::Closed));
         };
-        let action = protocol::validate(&header, self.device.size(), self.read_only);
+        let action = match protocol::validate(&header, self.device.size(), self.read_only) {
+            Ok(Action::BlockStatus { .. }) if !self.block_status => Err(Refusal {
+                errno: NbdErrno::Invalid,
+                message: "no metadata context is selected",
+            }),
+            validated => validated,
+        };
         let (device, replies) = (self.device.clone(), self.replies.clone());
         tokio::spawn(async move {
             let (outcome, data) = match action {
@@ -246,49 +278,8 @@ impl Intake {
             // Fails only if the client has disconnected.
             let _ = replies.send(reply).await;
         });
-        Ok(true)
+        Ok(None)
     }
-}
-
-async fn execute(device: &dyn BlockDevice, action: Action, payload: Bytes) -> (Outcome, Bytes) {
-    let result = match action {
-        Action::Read { offset, len } => match device.read(offset, len).await {
-            Ok(data) => return (Outcome::Data { offset, len: data.len() as u32 }, data),
-            Err(error) => Err(error),
-        },
-        Action::Flush => device.flush().await,
-        Action::Write { offset, fua } => {
-            let done = device.write(offset, payload).await;
-            then_flush(device, done, fua).await
-        }
-        Action::Discard { offset, len, fua } => {
-            let done = device.discard(offset, u64::from(len)).await;
-            then_flush(device, done, fua).await
-        }
-        Action::WriteZeroes { offset, len, fua } => {
-            let done = device.write_zeroes(offset, u64::from(len)).await;
-            then_flush(device, done, fua).await
-        }
-    };
-    let outcome = match result {
-        Ok(()) => Outcome::Done,
-        Err(error) => {
-            tracing::warn!(?action, %error, "NBD command failed");
-            Outcome::Failed(Refusal { errno: errno::to_nbd(&error), message: "volume IO failed" })
-        }
-    };
-    (outcome, Bytes::new())
-}
-
-/// A replicated volume has nothing to flush after an acknowledged write, but the contract of
-/// `BlockDevice` does not promise that.
-async fn then_flush(
-    device: &dyn BlockDevice,
-    done: Result<(), BlockError>,
-    fua: bool,
-) -> Result<(), BlockError> {
-    done?;
-    if fua { device.flush().await } else { Ok(()) }
 }
 
 /// Writes replies, as many per system call as are ready, until all senders are gone.

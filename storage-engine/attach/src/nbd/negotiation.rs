@@ -2,13 +2,14 @@
 //! options and returns reply bytes and the next step.
 
 use super::protocol::{
-    BLOCK_SIZE_MIN, BLOCK_SIZE_PREFERRED, EXPORT_CAN_MULTI_CONN, EXPORT_HAS_FLAGS,
-    EXPORT_READ_ONLY, EXPORT_SEND_DF, EXPORT_SEND_FAST_ZERO, EXPORT_SEND_FLUSH, EXPORT_SEND_FUA,
-    EXPORT_SEND_TRIM, EXPORT_SEND_WRITE_ZEROES, HANDSHAKE_FIXED_NEWSTYLE, HANDSHAKE_NO_ZEROES,
-    INFO_BLOCK_SIZE, INFO_DESCRIPTION, INFO_EXPORT, INFO_NAME, InfoRequest, MAGIC_INIT,
-    MAGIC_OPTION, OPT_ABORT, OPT_EXPORT_NAME, OPT_GO, OPT_INFO, OPT_LIST, OPT_STARTTLS,
-    OPT_STRUCTURED_REPLY, PAYLOAD_LEN_MAX, ProtocolError, REP_ACK, REP_ERR_INVALID,
-    REP_ERR_UNKNOWN, REP_ERR_UNSUP, REP_INFO, REP_SERVER, put_option_reply,
+    ALLOCATION_CONTEXT, ALLOCATION_CONTEXT_ID, BLOCK_SIZE_MIN, BLOCK_SIZE_PREFERRED,
+    ContextRequest, EXPORT_CAN_MULTI_CONN, EXPORT_HAS_FLAGS, EXPORT_READ_ONLY, EXPORT_SEND_DF,
+    EXPORT_SEND_FAST_ZERO, EXPORT_SEND_FLUSH, EXPORT_SEND_FUA, EXPORT_SEND_TRIM,
+    EXPORT_SEND_WRITE_ZEROES, HANDSHAKE_FIXED_NEWSTYLE, HANDSHAKE_NO_ZEROES, INFO_BLOCK_SIZE,
+    INFO_DESCRIPTION, INFO_EXPORT, INFO_NAME, InfoRequest, MAGIC_INIT, MAGIC_OPTION, OPT_ABORT,
+    OPT_EXPORT_NAME, OPT_GO, OPT_INFO, OPT_LIST, OPT_LIST_META_CONTEXT, OPT_SET_META_CONTEXT,
+    OPT_STARTTLS, OPT_STRUCTURED_REPLY, PAYLOAD_LEN_MAX, ProtocolError, REP_ACK, REP_ERR_INVALID,
+    REP_ERR_UNKNOWN, REP_ERR_UNSUP, REP_INFO, REP_META_CONTEXT, REP_SERVER, put_option_reply,
 };
 
 /// The export, available under its name and under the empty (default) name.
@@ -21,9 +22,8 @@ pub struct Export {
 }
 
 impl Export {
-    /// Transmission flags. FAST_ZERO always holds, because zeroing is one log entry without data.
-    /// So does CAN_MULTI_CONN, because a write acknowledged on any connection is on a majority of
-    /// disks.
+    /// Transmission flags. CAN_MULTI_CONN holds because a write acknowledged on any connection is
+    /// on a majority of disks.
     pub fn flags(&self, structured_replies: bool) -> u16 {
         let mut common = EXPORT_HAS_FLAGS | EXPORT_SEND_FLUSH | EXPORT_CAN_MULTI_CONN;
         if structured_replies {
@@ -55,11 +55,12 @@ pub enum Step {
     Close,
 }
 
-/// One client's negotiation state.
-#[derive(Debug)]
+/// One client's negotiation state. The default has no extensions.
+#[derive(Debug, Default)]
 pub struct Negotiation {
     no_zeroes: bool,
     structured_replies: bool,
+    block_status: bool,
 }
 
 impl Negotiation {
@@ -80,11 +81,16 @@ impl Negotiation {
             return Err(ProtocolError::ClientFlags(client_flags));
         }
         let no_zeroes = client_flags & u32::from(HANDSHAKE_NO_ZEROES) != 0;
-        Ok(Self { no_zeroes, structured_replies: false })
+        Ok(Self { no_zeroes, ..Self::default() })
     }
 
     pub fn structured_replies(&self) -> bool {
         self.structured_replies
+    }
+
+    /// Whether the client selected the allocation context.
+    pub fn block_status(&self) -> bool {
+        self.block_status
     }
 
     /// Answers one option.
@@ -98,6 +104,12 @@ impl Negotiation {
         match option {
             OPT_EXPORT_NAME => return self.on_export_name(export, data, out),
             OPT_GO | OPT_INFO => return self.on_info(export, option, data, out),
+            OPT_LIST_META_CONTEXT | OPT_SET_META_CONTEXT => {
+                let matched = self.on_contexts(export, option, data, out);
+                if option == OPT_SET_META_CONTEXT {
+                    self.block_status = matched;
+                }
+            }
             OPT_ABORT => {
                 put_option_reply(out, option, REP_ACK, &[]);
                 return Step::Close;
@@ -120,6 +132,30 @@ impl Negotiation {
             _ => put_option_reply(out, option, REP_ERR_UNSUP, b"option not supported"),
         }
         Step::Continue
+    }
+
+    /// Returns whether a query matched the allocation context.
+    fn on_contexts(&self, export: &Export, option: u32, data: &[u8], out: &mut Vec<u8>) -> bool {
+        let request = ContextRequest::parse(data).filter(|_| self.structured_replies);
+        let Some(ContextRequest { name, queries }) = request else {
+            let message = b"the option is malformed, or structured replies are not enabled";
+            put_option_reply(out, option, REP_ERR_INVALID, message);
+            return false;
+        };
+        if !export.is_named(name) {
+            put_option_reply(out, option, REP_ERR_UNKNOWN, b"no such export");
+            return false;
+        }
+        let is_list = option == OPT_LIST_META_CONTEXT;
+        let matched = queries.contains(&ALLOCATION_CONTEXT)
+            || is_list && (queries.is_empty() || queries.contains(&&b"base:"[..]));
+        if matched {
+            let id = if is_list { 0 } else { ALLOCATION_CONTEXT_ID };
+            let context = [&id.to_be_bytes(), ALLOCATION_CONTEXT].concat();
+            put_option_reply(out, option, REP_META_CONTEXT, &context);
+        }
+        put_option_reply(out, option, REP_ACK, &[]);
+        matched
     }
 
     /// The legacy option has no error reply, so an unknown name closes the connection.

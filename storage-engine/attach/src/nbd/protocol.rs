@@ -3,6 +3,9 @@
 //! Source: <https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md>. All numbers are
 //! big-endian.
 
+use std::ops::Range;
+
+use bytes::BufMut;
 use thiserror::Error;
 
 pub const MAGIC_INIT: u64 = 0x4e42_444d_4147_4943;
@@ -23,10 +26,13 @@ pub const OPT_STARTTLS: u32 = 5;
 pub const OPT_INFO: u32 = 6;
 pub const OPT_GO: u32 = 7;
 pub const OPT_STRUCTURED_REPLY: u32 = 8;
+pub const OPT_LIST_META_CONTEXT: u32 = 9;
+pub const OPT_SET_META_CONTEXT: u32 = 10;
 
 pub const REP_ACK: u32 = 1;
 pub const REP_SERVER: u32 = 2;
 pub const REP_INFO: u32 = 3;
+pub const REP_META_CONTEXT: u32 = 4;
 pub const REP_ERR_UNSUP: u32 = (1 << 31) + 1;
 pub const REP_ERR_INVALID: u32 = (1 << 31) + 3;
 pub const REP_ERR_UNKNOWN: u32 = (1 << 31) + 6;
@@ -54,16 +60,30 @@ pub const CMD_DISC: u16 = 2;
 pub const CMD_FLUSH: u16 = 3;
 pub const CMD_TRIM: u16 = 4;
 pub const CMD_WRITE_ZEROES: u16 = 6;
+pub const CMD_BLOCK_STATUS: u16 = 7;
 
 pub const CMD_FLAG_FUA: u16 = 1;
 pub const CMD_FLAG_NO_HOLE: u16 = 1 << 1;
 pub const CMD_FLAG_DF: u16 = 1 << 2;
+pub const CMD_FLAG_REQ_ONE: u16 = 1 << 3;
 pub const CMD_FLAG_FAST_ZERO: u16 = 1 << 4;
 
 const CHUNK_NONE: u16 = 0;
 const CHUNK_OFFSET_DATA: u16 = 1;
+const CHUNK_BLOCK_STATUS: u16 = 5;
 const CHUNK_ERROR: u16 = (1 << 15) + 1;
 const CHUNK_FLAG_DONE: u16 = 1;
+
+/// The only metadata context, and the id that this server gives it.
+pub const ALLOCATION_CONTEXT: &[u8] = b"base:allocation";
+pub const ALLOCATION_CONTEXT_ID: u32 = 1;
+/// `NBD_STATE_HOLE` and `NBD_STATE_ZERO`.
+const STATE_HOLE_OF_ZEROES: u32 = 3;
+/// Longest range that one status reply covers; the client asks again for the rest. Each 4 MiB
+/// costs a request to a chunkserver.
+const STATUS_LEN_MAX: u32 = 256 << 20;
+/// The same for a client that takes one extent per reply, and so asks far more often.
+const STATUS_OF_ONE_LEN_MAX: u32 = 32 << 20;
 
 /// Bytes of a request before its payload.
 pub const REQUEST_LEN: usize = 28;
@@ -87,6 +107,7 @@ pub enum NbdErrno {
     Io = 5,
     Invalid = 22,
     NoSpace = 28,
+    NotSupported = 95,
     Shutdown = 108,
 }
 
@@ -130,12 +151,7 @@ pub struct InfoRequest<'a> {
 impl<'a> InfoRequest<'a> {
     /// `None` if the lengths inside do not add up to the data.
     pub fn parse(data: &'a [u8]) -> Option<Self> {
-        let (len, rest) = data.split_first_chunk::<4>()?;
-        let len = u32::from_be_bytes(*len) as usize;
-        if len > NAME_LEN_MAX {
-            return None;
-        }
-        let (name, rest) = rest.split_at_checked(len)?;
+        let (name, rest) = split_string(data)?;
         let (count, rest) = rest.split_first_chunk::<2>()?;
         if rest.len() != usize::from(u16::from_be_bytes(*count)) * 2 {
             return None;
@@ -143,6 +159,35 @@ impl<'a> InfoRequest<'a> {
         let wanted = rest.chunks_exact(2).map(|pair| u16::from_be_bytes([pair[0], pair[1]]));
         Some(Self { name, wanted: wanted.collect() })
     }
+}
+
+/// The payload of LIST_META_CONTEXT and SET_META_CONTEXT.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ContextRequest<'a> {
+    pub name: &'a [u8],
+    pub queries: Vec<&'a [u8]>,
+}
+
+impl<'a> ContextRequest<'a> {
+    /// `None` if the lengths inside do not add up to the data.
+    pub fn parse(data: &'a [u8]) -> Option<Self> {
+        let (name, rest) = split_string(data)?;
+        let (count, mut rest) = rest.split_first_chunk::<4>()?;
+        let mut queries = Vec::new();
+        for _ in 0..u32::from_be_bytes(*count) {
+            let (query, after) = split_string(rest)?;
+            queries.push(query);
+            rest = after;
+        }
+        rest.is_empty().then_some(Self { name, queries })
+    }
+}
+
+/// Splits off a length-prefixed string.
+fn split_string(data: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (len, rest) = data.split_first_chunk::<4>()?;
+    let len = u32::from_be_bytes(*len) as usize;
+    rest.split_at_checked(len).filter(|_| len <= NAME_LEN_MAX)
 }
 
 /// Appends one reply to an option.
@@ -206,6 +251,8 @@ pub enum Action {
     Flush,
     Discard { offset: u64, len: u32, fua: bool },
     WriteZeroes { offset: u64, len: u32, fua: bool },
+    AllocateZeroes { offset: u64, len: u32, fua: bool },
+    BlockStatus { offset: u64, len: u32, only_one: bool },
 }
 
 /// An error reply. The connection stays open.
@@ -224,6 +271,7 @@ pub fn validate(header: &RequestHeader, size: u64, read_only: bool) -> Result<Ac
         CMD_READ => CMD_FLAG_DF | CMD_FLAG_FUA,
         CMD_WRITE | CMD_TRIM | CMD_FLUSH => CMD_FLAG_FUA,
         CMD_WRITE_ZEROES => CMD_FLAG_FUA | CMD_FLAG_NO_HOLE | CMD_FLAG_FAST_ZERO,
+        CMD_BLOCK_STATUS => CMD_FLAG_FUA | CMD_FLAG_REQ_ONE,
         _ => return invalid("unknown command"),
     };
     if flags & !allowed != 0 {
@@ -232,14 +280,15 @@ pub fn validate(header: &RequestHeader, size: u64, read_only: bool) -> Result<Ac
     if command == CMD_FLUSH {
         return Ok(Action::Flush);
     }
-    if read_only && command != CMD_READ {
+    if read_only && !matches!(command, CMD_READ | CMD_BLOCK_STATUS) {
         return Err(Refusal { errno: NbdErrno::Perm, message: "the export is read-only" });
     }
     if len == 0 || !(offset | u64::from(len)).is_multiple_of(u64::from(BLOCK_SIZE_MIN)) {
         return invalid("offset and length must be multiples of 512, length above 0");
     }
     if offset.checked_add(u64::from(len)).is_none_or(|end| end > size) {
-        let errno = if command == CMD_READ { NbdErrno::Invalid } else { NbdErrno::NoSpace };
+        let is_write = matches!(command, CMD_WRITE | CMD_WRITE_ZEROES);
+        let errno = if is_write { NbdErrno::NoSpace } else { NbdErrno::Invalid };
         return Err(Refusal { errno, message: "range exceeds the volume size" });
     }
     let fua = flags & CMD_FLAG_FUA != 0;
@@ -248,8 +297,33 @@ pub fn validate(header: &RequestHeader, size: u64, read_only: bool) -> Result<Ac
         CMD_READ => Ok(Action::Read { offset, len }),
         CMD_WRITE => Ok(Action::Write { offset, fua }),
         CMD_TRIM => Ok(Action::Discard { offset, len, fua }),
-        _ => Ok(Action::WriteZeroes { offset, len, fua }),
+        CMD_BLOCK_STATUS => {
+            let only_one = flags & CMD_FLAG_REQ_ONE != 0;
+            let len = len.min(if only_one { STATUS_OF_ONE_LEN_MAX } else { STATUS_LEN_MAX });
+            Ok(Action::BlockStatus { offset, len, only_one })
+        }
+        _ if flags & CMD_FLAG_NO_HOLE == 0 => Ok(Action::WriteZeroes { offset, len, fua }),
+        _ if flags & CMD_FLAG_FAST_ZERO == 0 => Ok(Action::AllocateZeroes { offset, len, fua }),
+        _ => Err(Refusal {
+            errno: NbdErrno::NotSupported,
+            message: "zeroing without a hole is no faster than writing",
+        }),
     }
+}
+
+/// The data of a status reply for `range`, of which the parts `allocated` are not holes.
+pub fn encode_extents(range: Range<u64>, allocated: &[Range<u64>], only_one: bool) -> Vec<u8> {
+    let ends =
+        allocated.iter().flat_map(|data| [(data.start, STATE_HOLE_OF_ZEROES), (data.end, 0)]);
+    let (mut out, mut at) = (ALLOCATION_CONTEXT_ID.to_be_bytes().to_vec(), range.start);
+    for (end, state) in ends.chain([(range.end, STATE_HOLE_OF_ZEROES)]) {
+        if end > at && (at == range.start || !only_one) {
+            out.put_u32((end - at) as u32);
+            out.put_u32(state);
+            at = end;
+        }
+    }
+    out
 }
 
 /// A reply without its data.
@@ -262,18 +336,22 @@ pub enum Outcome {
         offset: u64,
         len: u32,
     },
+    /// Done; `len` bytes from `encode_extents` follow the encoded head.
+    Extents {
+        len: u32,
+    },
     Failed(Refusal),
 }
 
 /// Appends a reply's header. The caller sends the data after it.
-pub fn put_reply(out: &mut impl bytes::BufMut, structured: bool, cookie: u64, outcome: Outcome) {
+pub fn put_reply(out: &mut impl BufMut, structured: bool, cookie: u64, outcome: Outcome) {
     // Without structured replies the protocol wants simple ones; with them, simple ones remain
     // allowed for everything but reads, and are shorter.
     let is_plain = matches!(outcome, Outcome::Done);
     if !structured || is_plain {
         let errno = match outcome {
             Outcome::Failed(refusal) => refusal.errno as u32,
-            Outcome::Done | Outcome::Data { .. } => 0,
+            Outcome::Done | Outcome::Data { .. } | Outcome::Extents { .. } => 0,
         };
         out.put_u32(MAGIC_SIMPLE_REPLY);
         out.put_u32(errno);
@@ -293,6 +371,11 @@ pub fn put_reply(out: &mut impl bytes::BufMut, structured: bool, cookie: u64, ou
             out.put_u64(cookie);
             out.put_u32(8 + len);
             out.put_u64(offset);
+        }
+        Outcome::Extents { len } => {
+            out.put_u16(CHUNK_BLOCK_STATUS);
+            out.put_u64(cookie);
+            out.put_u32(len);
         }
         Outcome::Failed(Refusal { errno, message }) => {
             out.put_u16(CHUNK_ERROR);

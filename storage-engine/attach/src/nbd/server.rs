@@ -21,7 +21,7 @@ use crate::private_socket::{self, BindError, SocketFile};
 /// Clients at a time; nbdcopy opens 4, qemu 1.
 const CONNECTIONS_MAX: usize = 16;
 /// With the default 208 KiB, server and client wake each other five times per 1 MiB read.
-const SEND_BUFFER: usize = 2 << 20;
+pub const SEND_BUFFER: usize = 2 << 20;
 /// Delay after a failed accept, which usually means that file descriptors ran out.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 /// How long clients get to read their last replies at shutdown.

@@ -9,6 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use curve_agent::Transport;
 use curve_client::MdsClient;
 use curve_wire::proto::{
     self, AttachBlockRequest, DetachBlockRequest, ListAttachmentsRequest, ListAttachmentsResponse,
@@ -33,6 +34,13 @@ pub struct Args {
     mode: Mode,
     #[command(flatten)]
     state: StateArgs,
+    /// The kind of block device: nbd, fuse-loop, or auto for nbd where the kernel has the driver.
+    #[arg(long)]
+    transport: Option<Transport>,
+    /// Allow other machines to attach the volume with --shared at the same time. Only for software
+    /// that coordinates access to a shared disk; ext4 and XFS do not.
+    #[arg(long)]
+    shared: bool,
     /// Have the background agent serve metrics over mutual TLS at this address, using the client
     /// certificate. Fails if an agent is already running without this address.
     #[arg(long, value_name = "ADDR")]
@@ -59,7 +67,7 @@ pub async fn attach(
     mds: &MdsClient,
     format: Format,
 ) -> Result<()> {
-    let Args { name, mode, state, listen_metrics } = args;
+    let Args { name, mode, state, transport, shared, listen_metrics } = args;
     ensure!(
         nix::unistd::geteuid().is_root(),
         "attaching a block device needs root: run it with sudo"
@@ -75,7 +83,8 @@ pub async fn attach(
         cluster: connection,
         volume_handle: handle,
         read_only: mode.read_only,
-        shared: false,
+        shared,
+        transport: transport.map_or("", Transport::as_str).to_owned(),
     };
     let attached = agent::client(&state.socket(), CALL_TIMEOUT).attach_block(request).await;
     let attached = attached.map_err(refusal)?.into_inner();
@@ -90,7 +99,20 @@ pub async fn attach(
 pub async fn detach(state: &StateArgs, mds: &MdsClient, name: &str) -> Result<()> {
     let volume = mds.get_volume(name).await?;
     let volume_handle = handle(mds, &volume).await?;
-    if !is_attached(state, &volume_handle).await {
+    // The NBD devices of a killed agent wait for its successor.
+    let was_orphaned = ask(&state.socket()).await.is_none()
+        && curve_agent::has_nbd_state(&state.state_dir, &id_text(&volume.id));
+    if was_orphaned {
+        start_agent(state, None).await?;
+        // Waits for the resume, which a detach would cancel even if the device is mounted.
+        let request = ResizeBlockRequest { volume_handle: volume_handle.clone() };
+        let resumed = agent::client(&state.socket(), CALL_TIMEOUT).resize_block(request).await;
+        if let Err(status) = resumed
+            && status.code() != tonic::Code::NotFound
+        {
+            return Err(refusal(status));
+        }
+    } else if !is_attached(state, &volume_handle).await {
         bail!("volume {name:?} is not attached by `curve volume attach` on this machine");
     }
     let mut agent = agent::client(&state.socket(), CALL_TIMEOUT);

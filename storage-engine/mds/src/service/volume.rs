@@ -1,7 +1,7 @@
 //! The `MdsVolume` service: volumes, publications and sessions.
 
 use bytes::Bytes;
-use curve_types::{Epoch, LimitsChange, SessionId, VolumeId};
+use curve_types::{Epoch, LimitsChange, Portal, SessionId, VolumeId};
 use curve_wire::auth::{Principal, session_key};
 use curve_wire::pki::Role;
 use curve_wire::proto::mds_volume_server::MdsVolume;
@@ -152,8 +152,9 @@ impl MdsVolume for Service {
         Caller::require(&request, &OWNERS)?;
         self.0.confirm_leadership().await?;
         let PublishRequest { volume, node, read_only, shared, request_id } = request.into_inner();
-        let volume_id = self.volume(volume.as_ref(), |id, _| id)?.to_wire();
-        let publish = log::Publish { volume_id, node, read_only, shared };
+        let id = self.volume(volume.as_ref(), |id, _| id)?;
+        self.refuse_exported(id)?;
+        let publish = log::Publish { volume_id: id.to_wire(), node, read_only, shared };
         self.0.mutate(&request_id, Kind::Publish(publish)).await?;
         Ok(Response::new(PublishResponse {}))
     }
@@ -310,6 +311,22 @@ impl Service {
         }
     }
 
+    /// A node that the volume is published to would fence the iSCSI gateway, and with it the
+    /// initiators.
+    fn refuse_exported(&self, id: VolumeId) -> Result<(), Status> {
+        let refusal = self.0.with_view(|view| {
+            let volume = view.state.volumes.get(&id)?;
+            let mut live =
+                volume.sessions.iter().filter(|(id, _)| view.soft_state.is_live(**id, view.now));
+            let portal = live.find_map(|(_, session)| Portal::of_node(&session.node))?;
+            let name = &volume.name;
+            Some(format!(
+                "volume {name:?} is served by the iSCSI gateway {portal}: stop exporting it first"
+            ))
+        });
+        refusal.map_or(Ok(()), |message| Err(Status::failed_precondition(message)))
+    }
+
     pub(super) async fn delete_volume(
         &self,
         id: VolumeId,
@@ -420,6 +437,7 @@ impl Service {
             key: Bytes::copy_from_slice(&key.0),
             limits: Some(self.share_of_limits(volume, id)),
             cluster_id: cluster_id(&state)?.to_wire(),
+            feature_level: state.feature_level,
             ..session_without_key(volume_id, volume, id, session, 0)
         }))
     }
@@ -458,6 +476,7 @@ fn session_without_key(
         stripe_unit: volume.stripe_unit.into(),
         cluster_id: Bytes::new(),
         rates: None,
+        feature_level: 0,
     }
 }
 

@@ -45,7 +45,7 @@ fn valid_requests_map_to_their_actions() {
             Action::Discard { offset: 0, len: SIZE as u32, fua: false },
         ),
         (
-            request(CMD_WRITE_ZEROES, CMD_FLAG_NO_HOLE | CMD_FLAG_FAST_ZERO, 512, 1024),
+            request(CMD_WRITE_ZEROES, CMD_FLAG_FAST_ZERO, 512, 1024),
             Action::WriteZeroes { offset: 512, len: 1024, fua: false },
         ),
     ];
@@ -65,6 +65,13 @@ fn invalid_requests_get_the_errno_that_the_protocol_specifies() {
         (request(CMD_READ, 0, 0, 0), false, NbdErrno::Invalid),
         (request(CMD_READ, CMD_FLAG_NO_HOLE, 0, 512), false, NbdErrno::Invalid),
         (request(CMD_WRITE, 0, 0, 512), true, NbdErrno::Perm),
+        (request(CMD_TRIM, 0, SIZE, 512), false, NbdErrno::Invalid),
+        (request(CMD_BLOCK_STATUS, 0, SIZE, 512), true, NbdErrno::Invalid),
+        (
+            request(CMD_WRITE_ZEROES, CMD_FLAG_NO_HOLE | CMD_FLAG_FAST_ZERO, 0, 512),
+            false,
+            NbdErrno::NotSupported,
+        ),
         (request(CMD_WRITE_ZEROES, 0, 0, 512), true, NbdErrno::Perm),
         (request(77, 0, 0, 512), false, NbdErrno::Invalid),
     ];

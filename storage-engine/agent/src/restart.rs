@@ -1,0 +1,83 @@
+//! Whether a node's volumes and mounts survive an agent restart. NBD devices always do. Loop
+//! devices and file systems are FUSE mounts, which need a holder and a kernel that resends requests.
+
+use std::fmt;
+use std::path::Path;
+use std::sync::Arc;
+
+use curve_attach::fuse;
+use curve_wire::proto::NodeReport;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::DescriptorEncoder;
+use prometheus_client::metrics::MetricType;
+
+use crate::holder::Holder;
+use crate::record::{FuseMounts, StateDir};
+use crate::resume::AnyKept;
+use crate::{Transport, nbd_state};
+
+/// Reports on the running agent, also as metrics.
+#[derive(Clone, Debug)]
+pub(crate) struct Reporter {
+    pub transport: Transport,
+    pub can_resume_fuse: bool,
+    pub state: Arc<StateDir>,
+}
+
+impl Reporter {
+    pub fn report(&self) -> NodeReport {
+        let only_nbd = || {
+            self.transport == Transport::Nbd
+                && FuseMounts::count(self.state.root()).is_ok_and(|mounts| mounts.volumes == 0)
+        };
+        NodeReport {
+            transport: self.transport.as_str().to_owned(),
+            volumes_survive_restart: self.can_resume_fuse || only_nbd(),
+            mounts_survive_restart: self.can_resume_fuse,
+            hostname: hostname(),
+        }
+    }
+}
+
+impl Collector for Reporter {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let report = self.report();
+        let (name, help) = ("curve_agent_transport", "1 for the transport of new attachments.");
+        let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+        metric.encode_family(&[("transport", self.transport.as_str())])?.encode_gauge(&1_i64)?;
+        let name = "curve_agent_survives_restart";
+        let help = "1 if the node's volumes or mounts survive a restart of the agent.";
+        let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+        for (kind, survive) in
+            [("volumes", report.volumes_survive_restart), ("mounts", report.mounts_survive_restart)]
+        {
+            metric.encode_family(&[("kind", kind)])?.encode_gauge(&i64::from(survive))?;
+        }
+        Ok(())
+    }
+}
+
+pub fn hostname() -> String {
+    nix::unistd::gethostname().unwrap_or_default().to_string_lossy().into_owned()
+}
+
+/// Explains what replacing the agent of `state_dir` would break. Does not ask that agent, so it
+/// works with every version. Blocks.
+pub fn check_replaceable(state_dir: &Path, holder_socket: &Path) -> Result<(), String> {
+    let FuseMounts { volumes, files } =
+        FuseMounts::count(state_dir).map_err(|error| curve_wire::with_causes(&error))?;
+    let held = Holder::new(holder_socket).all().unwrap_or_default();
+    let readable = held.iter().try_for_each(|held| AnyKept::parse(&held.state).map(drop));
+    let readable = readable.and_then(|()| nbd_state::check_readable(state_dir));
+    readable.map_err(|cause| format!("this version cannot resume the agent's state: {cause}"))?;
+    let cause = match volumes + files {
+        0 => return Ok(()),
+        _ if !fuse::has_resend() => "the kernel cannot resend FUSE requests (Linux 6.9 can)",
+        _ if held.len() < volumes + files => "the holder is not running or lacks their descriptors",
+        _ => return Ok(()),
+    };
+    Err(format!(
+        "replacing the agent would fail {volumes} loop devices and {files} file system mounts, \
+         because {cause}: drain this node"
+    ))
+}
