@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use curve_client::{CreatePool, FileStore};
-use curve_types::ByteSize;
+use curve_client::{CreatePool, FileStore, VolumeBy};
+use curve_types::{ByteSize, VolumeId};
 use curve_wire::pki::Identity;
 use curve_wire::proto::{ClusterStatus, FileSystem, MountDefaults};
 use thiserror::Error;
@@ -48,6 +48,12 @@ pub trait ClusterApi: Send + Sync + 'static {
     ) -> Result<(), ApiError>;
     /// Succeeds if the pool does not exist.
     async fn delete_pool(&self, target: &Target, name: &str) -> Result<(), ApiError>;
+    /// `None` if the volume does not exist.
+    async fn find_volume(
+        &self,
+        target: &Target,
+        volume: VolumeBy,
+    ) -> Result<Option<VolumeId>, ApiError>;
     /// Returns the named file system, creating it if needed. Updates its bucket credentials.
     async fn create_file_system(
         &self,

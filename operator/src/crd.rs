@@ -5,6 +5,7 @@
 
 mod cluster;
 mod file_system;
+mod iscsi_target;
 mod phase;
 mod pool;
 mod quantity;
@@ -18,6 +19,7 @@ pub use cluster::{
 pub use file_system::{
     CurveFileSystem, CurveFileSystemSpec, CurveFileSystemStatus, FileData, S3Data,
 };
+pub use iscsi_target::{CurveIscsiTarget, CurveIscsiTargetStatus, IscsiVolume, ServiceType};
 pub use phase::Phase;
 pub use pool::{CurvePool, CurvePoolSpec, CurvePoolStatus, FailureDomain};
 pub use quantity::Quantity;
@@ -35,6 +37,7 @@ pub fn definitions() -> Vec<(&'static str, CustomResourceDefinition)> {
     vec![
         ("curve.io_curveclusters.yaml", CurveCluster::crd()),
         ("curve.io_curvefilesystems.yaml", CurveFileSystem::crd()),
+        ("curve.io_curveiscsitargets.yaml", CurveIscsiTarget::crd()),
         ("curve.io_curvepools.yaml", CurvePool::crd()),
     ]
 }

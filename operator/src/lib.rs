@@ -1,5 +1,5 @@
-//! The Curve operator: turns `CurveCluster`, `CurvePool` and `CurveFileSystem` objects into running
-//! pods, pools and file systems.
+//! The Curve operator: turns Curve's custom resources into running pods, pools, file systems and
+//! iSCSI gateways.
 //!
 //! One directory per controller, each a pipeline: dereference (client) -> validate (pure) ->
 //! build (pure) -> apply (client) -> update_status.
@@ -12,6 +12,7 @@ pub mod crd;
 pub mod file_system;
 #[cfg(test)]
 mod fixtures;
+pub mod iscsi;
 pub mod metrics;
 mod object;
 mod patch;

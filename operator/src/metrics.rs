@@ -16,6 +16,7 @@ pub enum Controller {
     Cluster,
     Pool,
     FileSystem,
+    IscsiTarget,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]

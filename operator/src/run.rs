@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, bail};
 use futures::StreamExt;
-use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::runtime::controller::{Action, Config, Controller};
@@ -22,9 +22,9 @@ use tokio::sync::watch;
 use tracing::Instrument;
 
 use crate::context::{Context, Settings};
-use crate::crd::{CurveCluster, CurveFileSystem, CurvePool};
+use crate::crd::{CurveCluster, CurveFileSystem, CurveIscsiTarget, CurvePool};
 use crate::metrics::{Controller as Kind, Metrics};
-use crate::{cluster, file_system, pool};
+use crate::{cluster, file_system, iscsi, pool};
 
 /// Name of the Lease for leader election.
 const LEASE: &str = "curve-operator";
@@ -110,6 +110,7 @@ async fn work_while_leading(
         }
         () = run_clusters(client.clone(), context.clone()) => bail!("the cluster controller ended"),
         () = run_pools(client.clone(), context.clone()) => bail!("the pool controller ended"),
+        () = run_iscsi(client.clone(), context.clone()) => bail!("the iSCSI controller ended"),
         () = run_file_systems(client, context) => bail!("the file system controller ended"),
     }
 }
@@ -190,6 +191,25 @@ async fn run_file_systems(client: Client, context: Arc<Context>) {
         .run(reconcile_file_system, retry, context)
         .for_each(|_| std::future::ready(()))
         .await;
+}
+
+async fn run_iscsi(client: Client, context: Arc<Context>) {
+    let ours = || watcher::Config::default().labels(iscsi::LABEL_TARGET);
+    Controller::new(Api::<CurveIscsiTarget>::all(client.clone()), watcher::Config::default())
+        .with_config(Config::default().concurrency(CONCURRENCY).debounce(DEBOUNCE))
+        .owns(Api::<Deployment>::all(client.clone()), ours())
+        .owns(Api::<Service>::all(client), ours())
+        .run(reconcile_iscsi, retry, context)
+        .for_each(|_| std::future::ready(()))
+        .await;
+}
+
+async fn reconcile_iscsi(
+    target: Arc<CurveIscsiTarget>,
+    context: Arc<Context>,
+) -> Result<Action, iscsi::IscsiError> {
+    let name = format!("{}/{}", target.namespace().unwrap_or_default(), target.name_any());
+    observe(Kind::IscsiTarget, &name, &context, iscsi::reconcile(&target, &context)).await
 }
 
 async fn reconcile_file_system(

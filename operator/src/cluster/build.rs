@@ -83,7 +83,7 @@ impl AddressFamily {
     }
 
     /// `ADDRESS:PORT` of all interfaces.
-    fn listen(self, port: u16) -> String {
+    pub fn listen(self, port: u16) -> String {
         match self {
             Self::V4 => format!("0.0.0.0:{port}"),
             Self::V6 => format!("[::]:{port}"),
@@ -97,6 +97,14 @@ impl AddressFamily {
             Self::V6 => format!("[{address}]:{port}"),
         }
     }
+}
+
+/// The `imagePullSecrets` of a pod that runs the cluster's image in its namespace.
+pub fn image_pull_secrets(cluster: &ValidatedCluster, settings: &Settings) -> serde_json::Value {
+    let key = cluster.key();
+    let copied =
+        settings.pull_secrets.iter().map(|name| key.pull_secret(name, &settings.namespace));
+    super::job::pull_references(copied.chain(cluster.pods.pull_secrets.clone()))
 }
 
 /// Builds all objects.

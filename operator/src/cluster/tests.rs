@@ -2,10 +2,11 @@
 
 mod deletion;
 mod installation;
+mod iscsi;
 
 use async_trait::async_trait;
-use curve_client::{CreatePool, FileStore};
-use curve_types::ByteSize;
+use curve_client::{CreatePool, FileStore, VolumeBy};
+use curve_types::{ByteSize, VolumeId};
 use curve_wire::proto::{ClusterStatus, FileSystem, MountDefaults};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -57,6 +58,19 @@ impl ClusterApi for Service {
 
     async fn delete_pool(&self, _: &Target, _: &str) -> Result<(), ApiError> {
         Ok(())
+    }
+
+    /// Knows every id, and the name `Disk_1`.
+    async fn find_volume(
+        &self,
+        target: &Target,
+        volume: VolumeBy,
+    ) -> Result<Option<VolumeId>, ApiError> {
+        self.status(target).await?;
+        Ok(match volume {
+            VolumeBy::Id(id) => Some(id),
+            VolumeBy::Name(name) => (name == "Disk_1").then(|| VolumeId::from_bytes([1; 16])),
+        })
     }
 
     async fn set_mount_defaults(

@@ -20,7 +20,7 @@ use super::names::{ClusterKey, LABEL_COMPONENT};
 use super::teardown::{TeardownError, at};
 use super::validate::SetRole;
 use super::{ReconcileError, apply};
-use crate::crd::{CurveCluster, DeletionPolicy};
+use crate::crd::{CurveCluster, CurveIscsiTarget, DeletionPolicy};
 
 /// Maximum number of users in a message.
 const NAMED_MAX: usize = 5;
@@ -68,10 +68,22 @@ pub async fn hold(
     {
         holders.push(format!("{} mounts of file systems", status.mounts));
     }
+    holders.extend(iscsi_targets(client, key).await.map_err(at("list CurveIscsiTargets"))?);
     let destroy = cluster.spec.deletion_policy == DeletionPolicy::Destroy;
     let names: Vec<String> = candidates.volumes.iter().map(ResourceExt::name_any).collect();
     let refusal = dependents::refusal(&names, "this cluster").filter(|_| destroy);
     Ok(refusal.or_else(|| describe(&holders)))
+}
+
+async fn iscsi_targets(client: &Client, key: &ClusterKey) -> Result<Vec<String>, kube::Error> {
+    let api = Api::<CurveIscsiTarget>::namespaced(client.clone(), &key.namespace);
+    let all = match api.list(&ListParams::default()).await {
+        // Helm installs no new CRDs in an upgrade.
+        Err(kube::Error::Api(status)) if status.code == 404 => return Ok(Vec::new()),
+        listed => listed?,
+    };
+    let own = all.iter().filter(|target| target.spec.cluster == key.name);
+    Ok(own.map(|target| format!("CurveIscsiTarget {}", target.name_any())).collect())
 }
 
 /// A cluster that has stopped is of no use to its users, and holding it would only keep it from

@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 
 use async_trait::async_trait;
-use curve_client::{CreatePool, FileStore, MdsClient, MdsError, MdsErrorKind};
+use curve_client::{CreatePool, FileStore, MdsClient, MdsError, MdsErrorKind, VolumeBy};
 use curve_fs::{FsError, MetadataClient};
-use curve_types::{ByteSize, Ino};
+use curve_types::{ByteSize, Ino, VolumeId};
 use curve_wire::proto::{self, ClusterStatus, SetQuota};
 use parking_lot::Mutex;
 
@@ -57,6 +57,18 @@ impl ClusterApi for MdsConnections {
         match self.client(target)?.delete_pool(name).await {
             Err(error) if error.kind == MdsErrorKind::NotFound => Ok(()),
             answer => answer.map_err(to_api_error),
+        }
+    }
+
+    async fn find_volume(
+        &self,
+        target: &Target,
+        volume: VolumeBy,
+    ) -> Result<Option<VolumeId>, ApiError> {
+        match self.client(target)?.get_volume(volume).await {
+            Ok(found) => Ok(found.id[..].try_into().ok().map(VolumeId::from_bytes)),
+            Err(error) if error.kind == MdsErrorKind::NotFound => Ok(None),
+            Err(error) => Err(to_api_error(error)),
         }
     }
 

@@ -106,6 +106,7 @@ fn every_component_is_there() {
     for (kind, name) in [
         ("CustomResourceDefinition", "curveclusters.curve.io"),
         ("CustomResourceDefinition", "curvefilesystems.curve.io"),
+        ("CustomResourceDefinition", "curveiscsitargets.curve.io"),
         ("CustomResourceDefinition", "curvepools.curve.io"),
         ("Deployment", "curve-operator"),
         ("Deployment", "curve-csi-controller"),

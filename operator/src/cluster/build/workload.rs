@@ -11,8 +11,7 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{ResourceQuota, ServiceAccount};
 use serde_json::{Value, json};
 
-use super::{AddressFamily, BuildInputs, owner};
-use crate::cluster::job::pull_references;
+use super::{AddressFamily, BuildInputs, image_pull_secrets, owner};
 use crate::cluster::names::{
     ANNOTATION_ZONE, CHUNKSERVER_METRICS_PORT, CHUNKSERVER_PORT, LABEL_HOSTNAME, LABEL_ZONE,
     MDS_GRPC_PORT, MDS_METRICS_PORT, MDS_RAFT_PORT, claim_template,
@@ -180,14 +179,12 @@ fn claim(
 }
 
 fn pod_spec(cluster: &ValidatedCluster, set: &ValidatedSet, settings: &Settings) -> Value {
-    let (key, local) = (cluster.key(), set.storage.is_local());
+    let local = set.storage.is_local();
     let mut tolerations = set.tolerations.clone();
     tolerations.extend(pressure_tolerations());
     if local {
         tolerations.extend(local_tolerations());
     }
-    let copied =
-        settings.pull_secrets.iter().map(|name| key.pull_secret(name, &settings.namespace));
     json!({
         "serviceAccountName": format!("{}-{}", cluster.name, set.role.component()),
         "automountServiceAccountToken": false,
@@ -196,7 +193,7 @@ fn pod_spec(cluster: &ValidatedCluster, set: &ValidatedSet, settings: &Settings)
         "nodeSelector": if set.node_selector.is_empty() { Value::Null } else { json!(set.node_selector) },
         "tolerations": tolerations,
         "priorityClassName": priority_class(cluster, settings),
-        "imagePullSecrets": pull_references(copied.chain(cluster.pods.pull_secrets.clone())),
+        "imagePullSecrets": image_pull_secrets(cluster, settings),
         "topologySpreadConstraints": if local { Value::Null } else { spread(cluster, set) },
         "securityContext": {
             "runAsUser": 0,
