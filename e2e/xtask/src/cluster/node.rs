@@ -274,6 +274,9 @@ root = "/var/lib/containerd"
 state = "/run/containerd"
 [grpc]
   address = "{SOCKET}"
+[plugins."io.containerd.snapshotter.v1.overlayfs"]
+  # Otherwise the exit of each container syncs the machine's whole file system.
+  mount_options = ["volatile"]
 [plugins."io.containerd.cri.v1.images"]
   snapshotter = "overlayfs"
   [plugins."io.containerd.cri.v1.images".pinned_images]

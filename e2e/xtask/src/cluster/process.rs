@@ -80,6 +80,8 @@ pub fn start(paths: &Paths, launch: &Launch<'_>) -> Result<Identity> {
         .args(&launch.argv)
         .env_clear()
         .env("CGROUPS", groups.join(" "))
+        // Trades the Go programs' memory for their processor time.
+        .env("GOGC", "300")
         .env("HOME", "/root")
         .env("PATH", format!("{}:/usr/local/sbin:/usr/sbin:/usr/bin:/sbin:/bin", launch.path))
         .current_dir("/")

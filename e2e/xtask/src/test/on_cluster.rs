@@ -35,13 +35,20 @@ impl Run<'_> {
     }
 
     pub(super) fn end_to_end(&self, cluster: &Cluster, binaries: &Binaries) -> Result<()> {
-        let installed = self.install(cluster);
-        let tested = installed.and_then(|()| self.suite_on(cluster, &suites::CLUSTER, binaries));
-        // CI leaves the machine as it found it.
-        if is_ci() {
-            self.report.stage("remove Kubernetes", || self.remove_cluster())?;
+        self.cluster_suite(cluster, binaries).and(self.remove_cluster_in_ci())
+    }
+
+    pub(super) fn cluster_suite(&self, cluster: &Cluster, binaries: &Binaries) -> Result<()> {
+        self.install(cluster)?;
+        self.suite_on(cluster, &suites::CLUSTER, binaries).map(drop)
+    }
+
+    /// CI leaves the machine as it found it.
+    pub(super) fn remove_cluster_in_ci(&self) -> Result<()> {
+        if !is_ci() {
+            return Ok(());
         }
-        tested.map(drop)
+        self.report.stage("remove Kubernetes", || self.remove_cluster())
     }
 
     /// The other tests cannot use the cluster afterwards, so it is kept only after a failure.
