@@ -4,9 +4,11 @@
 pub mod engine;
 pub mod facts;
 pub mod history;
+pub mod iscsi;
 pub mod kubectl;
 pub mod length;
 pub mod load;
+pub mod manual;
 pub mod metrics;
 pub mod mount;
 pub mod node;
@@ -17,5 +19,6 @@ pub mod s3_proxy;
 pub mod s3_server;
 pub mod sharing;
 pub mod uncommitted;
+pub mod vm;
 pub mod wait;
 pub mod workload;

@@ -4,13 +4,24 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use curve_e2e::{engine, kubectl, kubectl::Namespace, wait, workload};
+use curve_e2e::{engine, kubectl, kubectl::Namespace, workload};
 use xtask::cluster::Cluster;
 
 const DETACHED: Duration = Duration::from_secs(180);
 
 /// Reconnects the node on drop, so that later tests find a healthy cluster even after a failure.
-struct Isolated<'a>(&'a Cluster, u8, String);
+pub struct Isolated<'a>(&'a Cluster, u8, String);
+
+impl<'a> Isolated<'a> {
+    /// Disconnects a node, and waits until it is NotReady.
+    pub fn new(cluster: &'a Cluster, index: u8) -> Result<Self> {
+        cluster.connect_node(index, false)?;
+        let isolated = Self(cluster, index, format!("node{index}"));
+        let ready = "{.status.conditions[?(@.type==\"Ready\")].status}";
+        kubectl::wait_field("default", &format!("node/node{index}"), ready, "Unknown", DETACHED)?;
+        Ok(isolated)
+    }
+}
 
 impl Drop for Isolated<'_> {
     fn drop(&mut self) {
@@ -57,15 +68,7 @@ fn a_moved_pod_finds_its_data_and_the_old_attachment_is_refused() -> Result<()> 
     let old_sum = write("old", "a")?;
 
     let cluster = Cluster::open()?;
-    cluster.connect_node(3, false)?;
-    let _isolated = Isolated(&cluster, 3, "node3".to_owned());
-    wait::until("node3 to be NotReady", DETACHED, || {
-        let path = "{.status.conditions[?(@.type==\"Ready\")].status}";
-        match kubectl::field("default", "node/node3", path) {
-            Ok(status) if status != "True" => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
-    })?;
+    let _isolated = Isolated::new(&cluster, 3)?;
     let taint = "node.kubernetes.io/out-of-service=nodeshutdown:NoExecute";
     kubectl::run(&["taint", "node", "node3", taint, "--overwrite"])?;
     workload::pod(ns, "new", "data", "Block", Some("node2"))?;

@@ -29,8 +29,7 @@ impl Manual {
             ensure!(page.contains(documented), "docs/install.md lacks {documented:?}");
             page = page.replace(documented, &here);
         }
-        let blocks = page.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
-        let blocks: Vec<String> = blocks.map(str::to_owned).collect();
+        let blocks = curve_e2e::manual::sh_blocks(&page);
         let Ok([build, pull_secret, install, first_volumes, delete_volumes, uninstall]) =
             <[String; 6]>::try_from(blocks)
         else {

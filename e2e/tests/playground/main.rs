@@ -13,6 +13,8 @@ mod failover;
 mod feature_level;
 mod files;
 mod history;
+mod iscsi;
+mod kernel;
 mod kills;
 mod metaservers;
 mod metrics;

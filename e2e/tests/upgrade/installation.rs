@@ -87,8 +87,7 @@ impl Manual {
     pub fn read(new_image: &str) -> Result<Self> {
         let repo = Paths::from_env()?.repo;
         let page = fs::read_to_string(repo.join("docs/upgrades.md"))?;
-        let blocks = page.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
-        let blocks: Vec<String> = blocks.map(str::to_owned).collect();
+        let blocks = curve_e2e::manual::sh_blocks(&page);
         let Ok([upgrade, replace_agents, roll_back, raise]) = <[String; 4]>::try_from(blocks)
         else {
             bail!("docs/upgrades.md must have four sh blocks: upgrade, agents, rollback, raise");

@@ -4,6 +4,7 @@ mod background;
 pub mod block;
 mod fio;
 pub mod fs;
+mod iscsi;
 mod neighbours;
 mod playground;
 mod processes;

@@ -398,7 +398,9 @@ fn unready_pods(api: &Api, namespace: &str) -> String {
 pub fn local_overrides() -> Vec<String> {
     // During development, a new build must reach all nodes immediately.
     let faster = ["--set", "operator.rolloutSettleSeconds=6,agent.updateStrategy=RollingUpdate"];
-    [local_sidecars(), faster.map(String::from).into()].concat()
+    // The tests find a volume's devices on all nodes among this machine's loop devices.
+    let transport = ["--set", "agent.transport=fuse-loop"];
+    [local_sidecars(), faster.map(String::from).into(), transport.map(String::from).into()].concat()
 }
 
 /// Selects the sidecar images that we built and loaded.

@@ -13,7 +13,7 @@ use crate::deploy::{self, cargo};
 use crate::paths::Paths;
 
 /// The fuzz targets in `storage-engine/fuzz`.
-const TARGETS: &[&str] = &["log", "checkpoint", "frames", "nbd"];
+const TARGETS: &[&str] = &["log", "checkpoint", "frames", "nbd", "iscsi"];
 /// Time and memory limits for one input.
 const INPUT_SECONDS_MAX: u32 = 20;
 const MEMORY_MIB_MAX: u32 = 2048;

@@ -21,4 +21,5 @@ pub mod ship;
 pub mod test;
 pub mod tools;
 pub mod up;
+pub mod vm;
 pub mod zig;

@@ -96,7 +96,7 @@ enum Commands {
     /// A failing input is written to ~/.cache/curve/log. Copy it to
     /// storage-engine/fuzz/seeds/TARGET, which every run tries first.
     Fuzz {
-        /// One of log, checkpoint, frames and nbd; all if none is given
+        /// One of log, checkpoint, frames, nbd and iscsi; all if none is given
         target: Option<String>,
         /// Duration for each target
         #[arg(long, default_value_t = 600)]

@@ -38,6 +38,8 @@ const PACKAGES: &[&str] = &[
 ];
 /// Applications that the tests run as file system workloads.
 const APPLICATIONS: &[&str] = &["git", "make", "postgresql", "sqlite3", "stress-ng"];
+/// iSCSI initiators, and the virtual machine for the kernel's NBD and iSCSI drivers.
+const INITIATORS: &[&str] = &["libiscsi-bin", "qemu-block-extra", "qemu-system-x86"];
 /// Unpacks the fixtures of releases.
 const FIXTURES: &[&str] = &["xz-utils"];
 
@@ -59,7 +61,9 @@ fn missing(wanted: &[&'static str]) -> Vec<&'static str> {
 
 /// Installs all packages for tests and benchmarks, as a separate progress step.
 pub fn install() -> Result<()> {
-    step("Debian packages", |step| ensure_all(&[PACKAGES, APPLICATIONS, FIXTURES].concat(), step))
+    step("Debian packages", |step| {
+        ensure_all(&[PACKAGES, APPLICATIONS, INITIATORS, FIXTURES].concat(), step)
+    })
 }
 
 pub fn ensure(step: &mut Step) -> Result<()> {

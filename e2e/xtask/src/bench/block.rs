@@ -13,7 +13,7 @@ use super::playground::{Playground, REPLICAS, Running};
 use super::processes::{self, Used};
 use super::report::{self, Round, Row, head};
 use super::scratch::Scratch;
-use super::{background, neighbours};
+use super::{background, iscsi, neighbours};
 
 const WORKS: [Work; 7] = [
     Work::new("4k write QD1", "randwrite", "4k", 1).synced(),
@@ -36,11 +36,13 @@ pub enum Part {
     Background,
     /// Latency of a lightly loaded volume next to a noisy neighbour
     Neighbours,
+    /// The iSCSI gateway next to tgt on an attached volume; only on request, and needs root
+    Iscsi,
 }
 
 /// Options of the block benchmark.
 pub struct Options {
-    /// Empty selects all parts.
+    /// Empty selects all parts but `Iscsi`.
     pub parts: Vec<Part>,
     /// Directory for the playground and the raw file. Must be on a real disk.
     pub dir: PathBuf,
@@ -80,6 +82,9 @@ pub fn run(mut options: Options) -> Result<()> {
     }
     if wanted(Part::Background) {
         background::measure(options, &playground, &socket)?;
+    }
+    if options.parts.contains(&Part::Iscsi) {
+        iscsi::measure(options, &playground)?;
     }
     drop((export, playground));
     Ok(())

@@ -138,8 +138,13 @@ impl Playground {
 
     /// Runs `curve` with these arguments for this cluster, and returns what it prints.
     pub fn curve(&self, args: &[&str]) -> Result<String> {
+        command::output(&mut self.command(args))
+    }
+
+    pub fn command(&self, args: &[&str]) -> Command {
         let mut curve = Command::new(&self.curve);
-        command::output(curve.args(args).env("CURVE_CONFIG", &self.config))
+        curve.args(args).env("CURVE_CONFIG", &self.config);
+        curve
     }
 
     /// Deletes the last chunkserver's device and kills it, so that it restarts with a blank device.

@@ -56,6 +56,11 @@ fn last_loaded_path(cluster: &Cluster) -> PathBuf {
 pub fn load(cluster: &Cluster, images: &[Image], step: &mut Step) -> Result<()> {
     let list = serde_json::to_vec_pretty(images).context("encode the list of images")?;
     write_atomically(&last_loaded_path(cluster), &list)?;
+    load_extra(cluster, images, step)
+}
+
+/// Like [`load`], but nodes that start later do not get the images.
+pub fn load_extra(cluster: &Cluster, images: &[Image], step: &mut Step) -> Result<()> {
     let nodes: Vec<u8> =
         (1..=cluster.node_count()?).filter(|index| node::is_running(cluster, *index)).collect();
     step.say(format!("loading {} images on {} nodes", images.len(), nodes.len()));

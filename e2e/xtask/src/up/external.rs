@@ -91,7 +91,7 @@ The data stays on the nodes unless the CurveCluster has `deletionPolicy: Destroy
 }
 
 /// The same commands as in docs/install.md, where the install test runs them.
-const UNINSTALL: &str = "  kubectl delete curvefilesystems --all --all-namespaces
+const UNINSTALL: &str = "  kubectl delete curveiscsitargets,curvefilesystems --all --all-namespaces
   kubectl delete curveclusters --all --all-namespaces
   kubectl delete curvepools --all --all-namespaces
   helm uninstall curve -n curve-system";

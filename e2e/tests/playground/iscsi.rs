@@ -1,0 +1,127 @@
+//! The iSCSI gateway against libiscsi and QEMU. `kernel` tests it against open-iscsi.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+
+use anyhow::{Result, bail, ensure};
+use curve_e2e::iscsi::{MUTUAL_PASSWORD, PASSWORD, TARGET, gateway, url};
+use curve_e2e::length::short_or_long;
+use curve_e2e::playground::{Directory, Frozen, Playground, run};
+use nix::unistd::Pid;
+use serde_json::Value;
+
+fn start(name: &str, more: &[&str]) -> Result<(Directory, Playground)> {
+    let directory = Directory::create(name)?;
+    let playground = Playground::start(&directory, &["--device-size", "1Gi", "--mds", "1"])?;
+    playground.curve(&[&["volume", "create", "data", "--size", "64Mi"], more].concat())?;
+    Ok((directory, playground))
+}
+
+fn refused<T: std::fmt::Debug>(result: Result<T>, words: &str) -> Result<()> {
+    match result {
+        Err(error) if format!("{error:#}").contains(words) => Ok(()),
+        other => bail!("expected {words:?}, got {other:?}"),
+    }
+}
+
+#[test]
+fn the_conformance_suite_of_libiscsi_passes() -> Result<()> {
+    let (directory, playground) = start("iscsi-suite", &[])?;
+    let _gateway = gateway(&directory, &playground, 3260, &[])?;
+    let tests = short_or_long(
+        "iSCSI,SCSI.Inquiry,SCSI.ModeSense6,SCSI.ReadCapacity16,SCSI.CompareAndWrite,SCSI.Unmap,\
+         SCSI.Read16,SCSI.WriteSame16",
+        "ALL",
+    );
+    // The second URL enables the tests with two sessions.
+    let report =
+        run("iscsi-test-cu", &["--dataloss", "--normal", "--test", tests, &url(3260), &url(3260)])?;
+    let summaries = report.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+    let summaries: Vec<_> = summaries.filter(|words| words.first() == Some(&"tests")).collect();
+    // The columns are total, ran, passed and failed.
+    ensure!(
+        !summaries.is_empty() && summaries.iter().all(|row| row[3] != "0" && row[4] == "0"),
+        "{report}"
+    );
+    println!("{summaries:?}");
+    Ok(())
+}
+
+#[test]
+fn only_listed_initiators_with_the_password_get_an_unused_volume() -> Result<()> {
+    let (directory, playground) = start("iscsi-login", &[])?;
+    refused(playground.curve(&["iscsi", "serve", "data"]), "--chap-dir")?;
+    refused(playground.curve(&["iscsi", "serve", "typo", "--no-auth"]), "typo")?;
+    let mut gateway =
+        gateway(&directory, &playground, 3260, &["--initiator", "IQN.2026-01.test:A"])?;
+    let as_listed = |program, url: &str| run(program, &["-i", "iqn.2026-01.test:a", url]);
+    let (inquire, url) = (|url: &str| as_listed("iscsi-inq", url), url(3260));
+
+    let mut export = playground.export("data", &directory.path.join("nbd.sock"))?;
+    refused(inquire(&url), "unavailable")?;
+    export.stop()?;
+    let mutual =
+        format!("{url}?target_user=curve&target_password={MUTUAL_PASSWORD}&header_digest=crc32c");
+    ensure!(inquire(&mutual)?.contains("Vendor:CURVE"));
+    refused(inquire(&mutual.replace(MUTUAL_PASSWORD, "another-secret")), "CHAP")?;
+    refused(inquire(&url.replace(PASSWORD, "another-secret")), "Authentication failure")?;
+    refused(run("iscsi-inq", &[&url]), "Authorization failure")?;
+    refused(inquire(&url.replace(":data", ":other")), "not found")?;
+    refused(as_listed("iscsi-ls", "iscsi://127.0.0.1"), "Authentication failure")?;
+    let found = as_listed("iscsi-ls", &format!("iscsi://host%{PASSWORD}@127.0.0.1"))?;
+    ensure!(found.trim() == format!("Target:{TARGET} Portal:127.0.0.1:3260,1"), "{found}");
+
+    let runtime = tokio::runtime::Runtime::new()?;
+    let publish =
+        async || Ok(playground.mds()?.publish_volume("data", "node", false, false).await?);
+    refused(runtime.block_on(publish()), "iSCSI gateway 127.0.0.1:3260")?;
+    gateway.stop()?;
+    runtime.block_on(publish())
+}
+
+#[test]
+fn a_sparse_image_survives_redirects_and_the_takeover_from_a_hung_gateway() -> Result<()> {
+    let (directory, playground) = start("iscsi-failover", &["--stripe-unit", "64Ki"])?;
+    let image = &directory.path.join("image.raw").display().to_string();
+    let file = File::create(image)?;
+    file.set_len(64 << 20)?;
+    let data: Vec<u8> = (0..5_u32 << 18).flat_map(|number| (!number).to_le_bytes()).collect();
+    file.write_all_at(&data, 30 << 20)?;
+    let first = gateway(&directory, &playground, 3260, &[])?;
+    let second = gateway(&directory, &playground, 3261, &[])?;
+    let compare = |port, owner: &str| {
+        run("qemu-img", &["compare", "-f", "raw", "-F", "raw", image, &url(port)])?;
+        let shown = playground.curve(&["volume", "show", "data"])?;
+        ensure!(shown.contains(owner), "{shown}");
+        Ok(())
+    };
+    run("qemu-img", &["convert", "-n", "-f", "raw", "-O", "raw", image, &url(3260)])?;
+    compare(3261, "iscsi_127.0.0.1_3260")?;
+
+    let hung = Frozen::new(Pid::from_raw(first.pid()))?;
+    for disk in [image, &url(3261)] {
+        run("qemu-io", &["-f", "raw", "-c", "write -P 7 31M 1M", disk])?;
+    }
+    drop(hung);
+    compare(3260, "iscsi_127.0.0.1_3261")?;
+
+    // NBD reports the holes. Zeroes make none unless the client allows it (`-u`).
+    drop((first, second));
+    let socket = directory.path.join("nbd.sock");
+    let _export = playground.export_with("data", &socket, &["--force"])?;
+    let nbd = format!("nbd+unix:///data?socket={}", socket.display());
+    run("qemu-io", &["-f", "raw", "-c", "write -z 0 2M", "-c", "write -z -u 30M 1M", &nbd])?;
+    let found = data_ranges(&nbd)?;
+    ensure!(found == [(0, 2 << 20), (31 << 20, 4 << 20)], "{found:?}");
+    let totals = run("nbdinfo", &["--map", "--totals", &nbd])?;
+    ensure!(totals.trim().starts_with(&(6 << 20).to_string()), "{totals}");
+    Ok(())
+}
+
+/// Offsets and lengths.
+fn data_ranges(disk: &str) -> Result<Vec<(u64, u64)>> {
+    let map: Vec<Value> =
+        serde_json::from_str(&run("qemu-img", &["map", "-f", "raw", "--output=json", disk])?)?;
+    let data = map.iter().filter(|extent| extent["data"] == true);
+    Ok(data.filter_map(|extent| extent["start"].as_u64().zip(extent["length"].as_u64())).collect())
+}
