@@ -66,7 +66,7 @@ spec:
         ports:
         - {name: metrics, containerPort: 7309}
         {{- /* The startup probe never gives up: a restart would only delay resuming the volumes. */}}
-        {{- $health := list "/usr/bin/curve" "health" "agent" "--socket" "/run/curve/agent.sock" "--replaceable" (printf "%s/agent" $plugin) }}
+        {{- $health := list "/usr/bin/curve" "health" "agent" "--replaceable" (printf "%s/agent" $plugin) "--socket" "/run/curve/agent.sock" }}
         {{- include "curve.probes" (dict "command" $health "startupAttempts" 2147483647) | nindent 8 }}
         # Privileged: loads the NBD module, and creates block devices and FUSE mounts on the node.
         securityContext:

@@ -61,7 +61,7 @@ fn discarded_and_zeroed_ranges_read_as_zeroes() -> Result<()> {
     let commands = [
         "write -P 0xaa 0 16M",
         "discard 4M 4M",
-        "write -z 9M 512k",
+        "write -z -u 9M 512k",
         "write -P 0xbb 512 512",
         "write -P 0xcc 16773632 1536",
         "flush",

@@ -164,7 +164,7 @@ fn the_notes_describe_what_was_installed() {
     for words in [
         "kubectl -n storage wait curvecluster/main",
         "pool fast of cluster storage/main",
-        "kubectl -n storage delete curvefilesystems --all",
+        "kubectl -n storage delete curveiscsitargets,curvefilesystems --all",
     ] {
         assert!(created.contains(words), "{words}: {created}");
     }

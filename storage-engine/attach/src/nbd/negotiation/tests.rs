@@ -58,7 +58,7 @@ fn an_unknown_export_is_named_in_the_refusal() {
 
 #[test]
 fn tls_and_unknown_options_are_declined_and_negotiation_continues() {
-    for option in [OPT_STARTTLS, 10, 11, 0xdead] {
+    for option in [OPT_STARTTLS, 11, 12, 0xdead] {
         let (step, replies) = ask(option, &[]);
         assert_eq!((step, replies[0].0), (Step::Continue, REP_ERR_UNSUP));
     }
