@@ -278,7 +278,9 @@ impl Agent {
             false => shared.files.stop().await,
         }
         let ended = shared.volumes.keys().into_iter().map(|handle| async move {
-            if !(expects_successor && shared.leave(handle, is_kept).await) && let Err(error) = self.detach(handle).await {
+            if !(expects_successor && shared.leave(handle, is_kept).await)
+                && let Err(error) = self.detach(handle).await
+            {
                 tracing::error!(%handle, error = with_causes(&error), "failed to detach at shutdown");
             }
         });

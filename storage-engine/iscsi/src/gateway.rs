@@ -77,7 +77,11 @@ impl Gateway {
     /// keeps pods away until the initiators have reached another gateway.
     pub async fn stop(&self) {
         join_all(self.exports.values().map(|export| async {
-            let Some((volume, _)) = export.attached.lock().await.take_if(|(_, lun)| lun.is_unused()) else { return };
+            let Some((volume, _)) =
+                export.attached.lock().await.take_if(|(_, lun)| lun.is_unused())
+            else {
+                return;
+            };
             volume.close();
             if let Err(error) = self.mds.detach(volume.session().id, export.id).await {
                 tracing::warn!(volume = %export.id, %error, "failed to close the session; it will expire");
