@@ -8,6 +8,7 @@ mod check;
 mod connection;
 mod error;
 mod layout;
+mod objects;
 mod settings;
 #[cfg(test)]
 mod tests;
@@ -31,6 +32,7 @@ use self::connection::{Connector, Environment};
 pub use self::error::BucketError;
 use self::error::{is_absent, is_misdirected_listing, is_transient, reason};
 pub use self::layout::Layout;
+pub use self::objects::{Object, Objects};
 use self::settings::{Settings, bad_certificates};
 pub use self::settings::{trim_access, trim_location};
 

@@ -1,0 +1,29 @@
+//! Errors of backups and restores.
+
+use curve_bucket::BucketError;
+use curve_client::{BlockError, MdsError};
+use thiserror::Error;
+
+#[derive(Debug, Error)]
+pub enum BackupError {
+    #[error(transparent)]
+    Bucket(#[from] BucketError),
+    #[error(transparent)]
+    Mds(#[from] MdsError),
+    #[error("access the volume")]
+    Volume(#[from] BlockError),
+    #[error("object {0} is missing from the bucket")]
+    Missing(String),
+    #[error("object {0} is malformed")]
+    Malformed(String),
+    #[error("{object} has format {format}, but this version reads only format 1: upgrade Curve")]
+    NewerFormat { object: String, format: u32 },
+    #[error("there is no backup {0}: see `curve backup list`")]
+    NotFound(String),
+    #[error("backup {0} exists and is of another snapshot: delete it, or use another name")]
+    NameTaken(String),
+    #[error("the backup stalled for so long that its data may have been collected: repeat it")]
+    Stalled,
+    #[error("volume {name:?} {problem}")]
+    Target { name: String, problem: String },
+}

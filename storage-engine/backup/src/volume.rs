@@ -1,0 +1,249 @@
+//! Backs up and restores the volumes of a cluster.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use curve_client::{
+    AttachOptions, BlockDevice, BlockError, CreateVolume, MdsClient, MdsError, MdsErrorKind,
+    Volume, VolumeBy, VolumeOptions,
+};
+use curve_types::{ByteSize, VolumeId, VolumeLimits};
+use curve_wire::proto;
+use futures::TryStreamExt;
+
+use crate::format::{random_run, short_hash};
+use crate::upload::{Source, upload};
+use crate::{Backup, BackupError, Manifest, Series};
+
+/// Concurrent writes of a restore. Each keeps up to one segment in memory.
+const WRITES_IN_FLIGHT: usize = 16;
+/// A restore waits this many seconds for the pool to free its staging volume.
+const RELEASE_SECONDS_MAX: usize = 120;
+/// A transfer of hours should outlast a restart of the cluster.
+const IO_DEADLINE: Duration = Duration::from_secs(600);
+
+#[derive(Clone, Debug)]
+pub struct BackupOptions {
+    /// Name of the backup if its snapshot is taken for it.
+    pub name: String,
+    /// The name of such a snapshot is this prefix and `name`. Only the latest one is kept.
+    pub snapshot_prefix: String,
+    /// Share no data with earlier backups.
+    pub full: bool,
+    /// If the volume has a backup with this ID, no other is made.
+    pub request_id: Option<String>,
+}
+
+/// Backs up a snapshot under its name, or a volume through a new snapshot.
+pub async fn back_up(
+    mds: &MdsClient,
+    series: &Series,
+    source: VolumeBy,
+    options: &BackupOptions,
+) -> Result<Backup, BackupError> {
+    let found = mds.get_volume(source).await?;
+    if let Some(info) = &found.snapshot {
+        return back_up_snapshot(mds, series, &found, &info.name, options).await;
+    }
+    let earlier = series.list().await?.backups;
+    let mut earlier = earlier.iter().filter(|backup| backup.manifest.volume_id == found.id);
+    let is_same =
+        |backup: &&Backup| Some(&backup.manifest.request_id) == options.request_id.as_ref();
+    if let Some(done) = earlier.clone().find(is_same) {
+        return Ok(done.clone());
+    }
+    let (volume, prefix) = (id_of(&found.id), &options.snapshot_prefix);
+    // Failing runs must not pile up snapshots.
+    let base = earlier.next_back().map(|backup| &backup.manifest.snapshot_id);
+    release_snapshots(mds, volume, prefix, base).await?;
+    let name = format!("{prefix}{}", options.name);
+    let snapshot = mds.create_snapshots([(volume.into(), name)]).await?.pop().unwrap_or_default();
+    let backup = back_up_snapshot(mds, series, &snapshot, &options.name, options).await?;
+    release_snapshots(mds, volume, prefix, Some(&snapshot.id)).await?;
+    Ok(backup)
+}
+
+async fn release_snapshots(
+    mds: &MdsClient,
+    volume: VolumeId,
+    prefix: &str,
+    except: Option<&Bytes>,
+) -> Result<(), MdsError> {
+    for found in mds.all_snapshots(Some(volume.into())).await? {
+        if Some(&found.id) != except
+            && found.snapshot.is_some_and(|info| info.name.starts_with(prefix))
+        {
+            match mds.delete_volume(id_of(&found.id)).await {
+                // Another backup is reading it.
+                Err(error) if error.kind == MdsErrorKind::FailedPrecondition => {}
+                deleted => deleted?,
+            }
+        }
+    }
+    Ok(())
+}
+
+async fn back_up_snapshot(
+    mds: &MdsClient,
+    series: &Series,
+    snapshot: &proto::Volume,
+    name: &str,
+    options: &BackupOptions,
+) -> Result<Backup, BackupError> {
+    match series.get(name.to_owned()).await? {
+        Some(done) if done.manifest.snapshot_id == snapshot.id => return Ok(done),
+        Some(_) => return Err(BackupError::NameTaken(format!("{}@{name}", series.name))),
+        None => {}
+    }
+    let volume_id = snapshot.snapshot.clone().unwrap_or_default().volume_id;
+    let siblings = optional(mds.all_snapshots(Some(id_of(&volume_id).into())).await)?;
+    let siblings = siblings.into_iter().flatten().filter(|_| !options.full);
+    let bases: Vec<Bytes> = siblings.map(|sibling| sibling.id).collect();
+    let manifest = Manifest {
+        volume_id,
+        snapshot_id: snapshot.id.clone(),
+        size: snapshot.size,
+        stripe_unit: snapshot.stripe_unit,
+        created_unix_ms: snapshot.created_unix_ms,
+        request_id: options.request_id.clone().unwrap_or_default(),
+        ..Manifest::default()
+    };
+    let backup = Backup { name: name.to_owned(), manifest };
+    let node = format!("backup.{:016x}", random_run());
+    let attach = AttachOptions { node, read_only: true, ..AttachOptions::default() };
+    attached(mds, snapshot, &attach, async |source| upload(series, source, backup, &bases).await)
+        .await
+}
+
+/// Creates the volume `name` from a backup. The data goes to a staging volume, of which `name` is
+/// a clone, so an interrupted restore never leaves a partial volume under that name.
+pub async fn restore_new(
+    mds: &MdsClient,
+    series: &Series,
+    manifest: &Manifest,
+    name: &str,
+    pool: &str,
+) -> Result<proto::Volume, BackupError> {
+    if optional(mds.get_volume(name).await)?.is_some() {
+        let problem = "exists: choose another name, or pass --overwrite".to_owned();
+        return Err(BackupError::Target { name: name.to_owned(), problem });
+    }
+    let staging =
+        format!("restoring-{:016x}", short_hash(&format!("{name} {pool} {}", manifest.run)));
+    let complete = format!("{staging}@complete");
+    let mut create = CreateVolume {
+        name: staging.clone(),
+        pool: pool.to_owned(),
+        size: manifest.size,
+        limits: VolumeLimits::default(),
+        stripe_unit: manifest.stripe_unit.try_into().unwrap_or_default(),
+        source: None,
+    };
+    if optional(mds.get_volume(&*complete).await)?.is_none() {
+        let volume = mds.create_volume(create.clone()).await?;
+        // No discard: an interrupted attempt has written only the same data.
+        if let Err(error) = write(mds, series, manifest, &volume, false).await {
+            let _ = mds.delete_volume(&*staging).await;
+            return Err(error);
+        }
+        mds.create_snapshots([(id_of(&volume.id).into(), "complete".to_owned())]).await?;
+    }
+    // First, because the pool may have no room to provision both volumes.
+    mds.delete_volume(&*staging).await?;
+    (create.name, create.source) = (name.to_owned(), Some(complete.as_str().into()));
+    let mut waits = 0..RELEASE_SECONDS_MAX;
+    let volume = loop {
+        match mds.create_volume(create.clone()).await {
+            Err(error) if error.kind == MdsErrorKind::Exhausted && waits.next().is_some() => {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+            created => break created?,
+        }
+    };
+    mds.delete_volume(&*complete).await?;
+    Ok(volume)
+}
+
+/// Replaces all data of an unused volume with a backup.
+pub async fn restore_over(
+    mds: &MdsClient,
+    series: &Series,
+    manifest: &Manifest,
+    name: &str,
+) -> Result<proto::Volume, BackupError> {
+    let volume = mds.get_volume(name).await?;
+    let problem = if let Some(node) = volume.published_nodes.first() {
+        format!("is published to {node}: stop its pods first")
+    } else if volume.size < manifest.size {
+        format!("has {}, but the backup needs {}", ByteSize(volume.size), ByteSize(manifest.size))
+    } else {
+        write(mds, series, manifest, &volume, true).await?;
+        return Ok(volume);
+    };
+    Err(BackupError::Target { name: name.to_owned(), problem })
+}
+
+async fn write(
+    mds: &MdsClient,
+    series: &Series,
+    manifest: &Manifest,
+    volume: &proto::Volume,
+    discards: bool,
+) -> Result<(), BackupError> {
+    let extents = series.read(manifest).await?;
+    // A fixed name, so that a repeated restore fences the interrupted one but no other user.
+    let attach = AttachOptions { node: "restore.cli".to_owned(), ..AttachOptions::default() };
+    let fill = async |target: &Volume| {
+        if discards {
+            target.write_zeroes(0, volume.size).await?;
+        }
+        let write = async |(offset, data)| Ok(target.write(offset, data).await?);
+        extents.try_for_each_concurrent(WRITES_IN_FLIGHT, write).await
+    };
+    attached(mds, volume, &attach, fill).await
+}
+
+async fn attached<T>(
+    mds: &MdsClient,
+    volume: &proto::Volume,
+    options: &AttachOptions,
+    work: impl AsyncFnOnce(&Volume) -> Result<T, BackupError>,
+) -> Result<T, BackupError> {
+    let session = mds.attach(id_of(&volume.id), options).await?;
+    let (id, volume) = (session.id, session.volume);
+    let options = VolumeOptions { io_deadline: IO_DEADLINE, ..VolumeOptions::default() };
+    let result =
+        async { work(&Volume::open_with(mds.clone(), session, options).await?).await }.await;
+    // Otherwise the session expires.
+    let _ = mds.detach(id, volume).await;
+    result
+}
+
+#[async_trait]
+impl Source for Volume {
+    async fn changes(
+        &self,
+        within: Range<u64>,
+        base: Option<&[u8]>,
+    ) -> Result<Vec<Range<u64>>, BlockError> {
+        self.changes_in(within, base.map(id_of)).await
+    }
+
+    async fn read(&self, range: Range<u64>) -> Result<Bytes, BlockError> {
+        BlockDevice::read(self, range.start, (range.end - range.start) as u32).await
+    }
+}
+
+/// An ID that the MDS has sent.
+fn id_of(id: &[u8]) -> VolumeId {
+    VolumeId::from_bytes(id.try_into().unwrap_or_default())
+}
+
+fn optional<T>(result: Result<T, MdsError>) -> Result<Option<T>, MdsError> {
+    match result {
+        Err(error) if error.kind == MdsErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}

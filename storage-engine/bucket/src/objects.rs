@@ -1,0 +1,125 @@
+//! Whole objects by key, for backups. The caller verifies what it reads.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use curve_wire::proto;
+use futures::TryStreamExt;
+use object_store::path::Path;
+use object_store::{Error, ObjectMeta, ObjectStore, ObjectStoreExt};
+
+use crate::connection::{Connector, Environment};
+use crate::error::is_transient;
+use crate::settings::Settings;
+use crate::{BucketError, RETRY_TIMEOUT, TRIES_MAX};
+
+/// How long the first request is retried. A failure then is more likely a typo than an outage.
+const FIRST_CONTACT: Duration = Duration::from_secs(5);
+
+/// A directory of a bucket. Keys are relative to it.
+#[derive(Clone)]
+pub struct Objects {
+    bucket: String,
+    store: Arc<dyn ObjectStore>,
+    root: Path,
+}
+
+pub struct Object {
+    pub key: String,
+    /// By the server's clock.
+    pub modified: SystemTime,
+}
+
+impl Objects {
+    /// Fails within seconds if the server is unreachable or refuses a listing.
+    pub async fn open(at: &proto::Bucket) -> Result<Self, BucketError> {
+        let (settings, environment) = (Settings::of_new(at)?, Environment::of_process());
+        let connect = |retry_timeout| {
+            let connector = Connector::new(&settings, &environment, retry_timeout);
+            let store = connector.and_then(|connector| connector.connect(&settings.url));
+            let (bucket, root) = (settings.name.clone(), settings.prefix.clone());
+            match store {
+                Ok(store) => Ok(Self { bucket, store: Arc::new(store), root }),
+                Err(error) => Err(BucketError::Request { bucket, error }),
+            }
+        };
+        connect(FIRST_CONTACT)?.directories().await?;
+        connect(RETRY_TIMEOUT)
+    }
+
+    pub fn new(store: Arc<dyn ObjectStore>) -> Self {
+        Self { bucket: store.to_string(), store, root: Path::default() }
+    }
+
+    pub fn directory(&self, key: &str) -> Self {
+        Self { root: self.path(key), ..self.clone() }
+    }
+
+    /// The full key of an object.
+    pub fn path(&self, key: &str) -> Path {
+        key.split('/').fold(self.root.clone(), Path::join)
+    }
+
+    pub async fn put(&self, key: &str, data: Bytes) -> Result<(), BucketError> {
+        let mut more = 1..TRIES_MAX;
+        loop {
+            match self.store.put(&self.path(key), data.clone().into()).await {
+                Err(error) if is_transient(&error) && more.next().is_some() => {}
+                done => return done.map(drop).map_err(|error| self.failed(error)),
+            }
+        }
+    }
+
+    /// `None` if the object is absent. Downloads it again if it is not `valid`.
+    pub async fn get(
+        &self,
+        key: &str,
+        valid: impl Fn(&[u8]) -> bool,
+    ) -> Result<Option<Bytes>, BucketError> {
+        let object = self.path(key);
+        for _ in 0..TRIES_MAX {
+            match async { self.store.get(&object).await?.bytes().await }.await {
+                Ok(data) if valid(&data) => return Ok(Some(data)),
+                Ok(_) => {}
+                Err(Error::NotFound { .. }) => return Ok(None),
+                Err(error) => return Err(self.failed(error)),
+            }
+        }
+        Err(BucketError::Damaged { object })
+    }
+
+    /// Succeeds if the object is absent.
+    pub async fn delete(&self, key: &str) -> Result<(), BucketError> {
+        match self.store.delete(&self.path(key)).await {
+            Ok(()) | Err(Error::NotFound { .. }) => Ok(()),
+            Err(error) => Err(self.failed(error)),
+        }
+    }
+
+    /// All objects, at any depth.
+    pub async fn list(&self) -> Result<Vec<Object>, BucketError> {
+        let describe = |found: ObjectMeta| Object {
+            key: self.relative(&found.location),
+            modified: found.last_modified.into(),
+        };
+        let found = self.store.list(Some(&self.root)).map_ok(describe);
+        found.try_collect().await.map_err(|error| self.failed(error))
+    }
+
+    /// The immediate subdirectories.
+    pub async fn directories(&self) -> Result<Vec<String>, BucketError> {
+        let found = self.store.list_with_delimiter(Some(&self.root)).await;
+        let found = found.map_err(|error| self.failed(error))?;
+        Ok(found.common_prefixes.iter().map(|path| self.relative(path)).collect())
+    }
+
+    fn relative(&self, path: &Path) -> String {
+        let key = path.as_ref().strip_prefix(self.root.as_ref()).unwrap_or(path.as_ref());
+        key.trim_start_matches('/').to_owned()
+    }
+
+    fn failed(&self, error: Error) -> BucketError {
+        BucketError::Request { bucket: self.bucket.clone(), error }
+    }
+}
