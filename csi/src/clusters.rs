@@ -1,5 +1,6 @@
 //! Resolves a cluster name or ID to a connected `VolumeService`. Clients are cached, and the
-//! connection settings are re-read when a cluster is unreachable or rejects the certificate.
+//! connection settings are re-read when a cluster is unreachable or rejects the certificate, and
+//! when the certificate is due for renewal.
 
 pub mod directory;
 pub mod secrets;
@@ -40,10 +41,7 @@ impl Connection {
 
     /// Whether both have the same addresses and certificates.
     fn same(&self, other: &Self) -> bool {
-        let pems = |identity: &Identity| {
-            [identity.ca_pem.clone(), identity.cert_pem.clone(), identity.key_pem.clone()]
-        };
-        self.mds == other.mds && pems(&self.identity) == pems(&other.identity)
+        self.mds == other.mds && self.identity == other.identity
     }
 }
 
@@ -115,7 +113,8 @@ impl Clusters {
     /// The cluster that a volume handle names.
     pub async fn by_id(&self, id: ClusterId) -> Result<Cluster, CsiError> {
         let connected = self.connected.lock().clone();
-        if let Some(cluster) = connected.into_values().find(|cluster| cluster.id == id) {
+        let cached = connected.into_values().find(|cluster| cluster.id == id);
+        if let Some(cluster) = cached.filter(|cluster| !cluster.connection.identity.is_due()) {
             return Ok(cluster);
         }
         let mut unreachable = None;

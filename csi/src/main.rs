@@ -26,8 +26,8 @@ use curve_csi::rpc::metrics::RpcMetrics;
 use curve_csi::server::{self, SocketAccess};
 use curve_csi::volumes::mds::MdsConnector;
 use curve_csi::{BLOCK_DRIVER, FILE_DRIVER, files, health, registration};
-use curve_wire::pki::Identity;
 use curve_wire::telemetry::{self, MetricsPort, Registry};
+use curve_wire::tls::Certificates;
 use tokio::net::UnixListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
@@ -221,7 +221,7 @@ impl MetricsArgs {
         let (Some(address), Some(dir)) = (self.listen_metrics, &self.metrics_tls_dir) else {
             return Ok(None);
         };
-        let identity = Identity::load(dir);
+        let identity = Certificates::load(dir);
         let identity =
             identity.with_context(|| format!("load the certificates of {}", dir.display()))?;
         Ok(Some(MetricsPort::bind(address, identity).await?))

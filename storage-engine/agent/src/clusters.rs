@@ -50,9 +50,9 @@ pub(crate) struct Clusters {
     dir: Option<PathBuf>,
     /// Serializes the writes to `dir`.
     saving: tokio::sync::Mutex<()>,
-    /// Each cluster's latest client, with the endpoints and certificate that it was made from. The
-    /// volumes of a cluster share its connections and its topology watch.
-    clients: Mutex<HashMap<ClusterName, (String, MdsClient)>>,
+    /// Each cluster's client, with the cluster's ID. The volumes of a cluster share its connections,
+    /// its certificates and its topology watch.
+    clients: Mutex<HashMap<ClusterName, (Option<ClusterId>, MdsClient)>>,
 }
 
 impl Clusters {
@@ -80,14 +80,16 @@ impl Clusters {
         matches!(timeout(LOOKUP_TIMEOUT, self.source.find(cluster)).await, Ok(Ok(None)))
     }
 
+    /// Also passes `to` on to the volumes that already use the cluster.
     pub fn client(&self, cluster: &ClusterName, to: &Connection) -> Result<MdsClient, AgentError> {
-        let key = format!("{}\n{}", to.mds.join(","), to.identity.cert_pem);
         let mut clients = self.clients.lock();
-        if let Some((_, client)) = clients.get(cluster).filter(|(known, _)| *known == key) {
+        if let Some((_, client)) = clients.get(cluster).filter(|(id, _)| *id == to.cluster) {
+            client.certificates().replace(&to.identity);
+            client.add_endpoints(&to.mds)?;
             return Ok(client.clone());
         }
         let client = MdsClient::connect(&to.mds, &to.identity)?;
-        clients.insert(cluster.clone(), (key, client.clone()));
+        clients.insert(cluster.clone(), (to.cluster, client.clone()));
         Ok(client)
     }
 
@@ -116,16 +118,19 @@ impl Clusters {
         Ok(connection)
     }
 
-    /// Updates the saved addresses of a cluster, which change when an MDS pod is recreated. With
-    /// `reread`, or if nothing is saved, the certificate is updated too.
+    /// Updates the saved addresses of a cluster, which change when an MDS pod is recreated. Updates
+    /// the certificates too with `reread`, or if they may be outdated.
     pub async fn refresh(&self, cluster: &ClusterName, reread: bool) {
-        if self.dir.is_none() {
-            return;
-        }
+        let client = self.clients.lock().get(cluster).map(|(_, client)| client.clone());
+        let is_outdated =
+            client.is_some_and(|mds| mds.take_failure() || mds.certificates().current().is_due());
         let mut connection = self.load(cluster).await.map(|saved| saved.connection());
-        if (reread || connection.is_none())
+        if (reread || is_outdated || connection.is_none() && self.dir.is_some())
             && let Ok(Ok(found)) = timeout(LOOKUP_TIMEOUT, self.find(cluster)).await
         {
+            if let Err(error) = self.client(cluster, &found) {
+                tracing::warn!(%cluster, error = with_causes(&error), "the connection is unusable");
+            }
             connection = Some(found);
         }
         if let Some(connection) = connection {
@@ -276,18 +281,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_rotated_certificate_replaces_the_saved_one_and_the_client() {
+    async fn a_rotated_certificate_is_saved_and_reaches_the_volumes_in_use() {
         let dir = tempfile::tempdir().expect("directory");
         let [old, new] = [(); 2].map(|()| connection(&["127.0.0.1:1"]));
+        let new = Connection { cluster: old.cluster, ..new };
         agent(&dir, Source::Has(old.clone())).refresh(&demo(), false).await;
         let clusters = agent(&dir, Source::Has(new.clone()));
+        let in_use = clusters.client(&demo(), &old).expect("client");
         for (reread, expected) in [(false, &old), (true, &new)] {
             clusters.refresh(&demo(), reread).await;
             let saved = clusters.load(&demo()).await.expect("saved");
             assert_eq!(saved.cert_pem, expected.identity.cert_pem);
-            clusters.client(&demo(), expected).expect("client");
-            let clients = clusters.clients.lock();
-            assert!(clients.len() == 1 && clients[&demo()].0.ends_with(&saved.cert_pem));
+            assert_eq!(in_use.certificates().current(), expected.identity);
         }
     }
 }

@@ -2,8 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use curve_wire::pki::{Identity, PkiError};
+use curve_wire::pki::PkiError;
 use curve_wire::proto;
+use curve_wire::tls::Certificates;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -79,9 +80,9 @@ impl ClientConfig {
         Ok(config)
     }
 
-    /// Loads the certificates from `tls_dir`.
-    pub fn identity(&self) -> Result<Identity, ConfigError> {
-        Identity::load(&self.tls_dir)
+    /// The certificates in `tls_dir`.
+    pub fn certificates(&self) -> Result<Certificates, ConfigError> {
+        Certificates::load(&self.tls_dir)
             .map_err(|source| ConfigError::Identity { tls_dir: self.tls_dir.clone(), source })
     }
 }

@@ -73,7 +73,7 @@ impl Connection {
         let invalid =
             |source| ConnectionError::Config { label: label.to_owned(), source: Box::new(source) };
         let config = ClientConfig::load(&dir.join(CLIENT_TOML)).map_err(invalid)?;
-        let identity = config.identity().map_err(invalid)?;
+        let identity = config.certificates().map_err(invalid)?.current();
         let path = dir.join(CLUSTER_UUID);
         let cluster = match std::fs::read_to_string(&path) {
             Ok(text) => Some(parse_cluster_id(label, text)?),

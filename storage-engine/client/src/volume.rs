@@ -118,7 +118,8 @@ impl Volume {
         self.changes_in(0..self.size(), base).await
     }
 
-    async fn changes_in(
+    /// Like `changes`, for a part of the snapshot.
+    pub async fn changes_in(
         &self,
         within: Range<u64>,
         base: Option<VolumeId>,

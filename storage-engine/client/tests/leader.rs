@@ -11,7 +11,6 @@ use curve_wire::proto::*;
 use curve_wire::tls;
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
-use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status};
 
 /// Answers each pool creation with the next status, then with success.
@@ -23,6 +22,13 @@ struct Script {
 
 #[tonic::async_trait]
 impl MdsAdmin for Script {
+    async fn fence_node(
+        &self,
+        _: Request<curve_wire::proto::FenceNodeRequest>,
+    ) -> Result<Response<curve_wire::proto::FenceNodeResponse>, Status> {
+        Err(Status::unimplemented("not scripted"))
+    }
+
     async fn create_pool(
         &self,
         request: Request<CreatePoolRequest>,
@@ -123,10 +129,8 @@ async fn serve(authority: &Authority, script: Script) -> String {
     let address = listener.local_addr().expect("bound").to_string();
     let identity = authority.issue(Role::Mds, "mds").expect("a certificate");
     let served = tonic::transport::Server::builder()
-        .tls_config(tls::server_config(&identity))
-        .expect("valid certificates")
         .add_service(MdsAdminServer::new(script))
-        .serve_with_incoming(TcpListenerStream::new(listener));
+        .serve_with_incoming(tls::Certificates::from(&identity).incoming(listener.into()));
     tokio::spawn(served);
     address
 }

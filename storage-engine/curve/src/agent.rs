@@ -13,9 +13,9 @@ use curve_agent::{
     protect_from_reclaim,
 };
 use curve_attach::private_socket;
-use curve_wire::pki::Identity;
 use curve_wire::proto::agent_client::AgentClient;
 use curve_wire::telemetry::{MetricsPort, Registry};
+use curve_wire::tls::Certificates;
 use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
 use tonic::transport::{Channel, Endpoint};
@@ -120,7 +120,7 @@ async fn serve_node(
 ) -> Result<()> {
     // Bind the metrics port first: attach requests can arrive as soon as the socket exists.
     let port = match args.listen_metrics.zip(args.metrics_tls_dir.as_deref()) {
-        Some((address, dir)) => Some(MetricsPort::bind(address, Identity::load(dir)?).await?),
+        Some((address, dir)) => Some(MetricsPort::bind(address, Certificates::load(dir)?).await?),
         None => None,
     };
     if let Some(parent) = args.socket.parent() {

@@ -44,6 +44,5 @@ impl ClusterArgs {
 }
 
 pub fn connect(config: &ClientConfig) -> Result<MdsClient> {
-    let identity = config.identity()?;
-    MdsClient::connect(&config.mds, &identity).context("create the MDS client")
+    MdsClient::connect(&config.mds, config.certificates()?).context("create the MDS client")
 }

@@ -1,6 +1,5 @@
 //! `curve fs`.
 
-pub mod bucket_access;
 mod gc;
 mod handover;
 mod mount;
@@ -17,7 +16,7 @@ use curve_wire::proto::{self, Bucket, FileQuota, SetQuota};
 use nix::libc;
 use serde_json::{Value, json};
 
-use self::bucket_access::{AccessArgs, source_name};
+use crate::bucket_access::{AccessArgs, source_name};
 use crate::cluster::{self, ClusterArgs};
 use crate::lifetime;
 use crate::output::{self, Format, OutputArgs, id_text, table, time_text};
@@ -36,7 +35,7 @@ pub struct Args {
 }
 
 #[derive(Subcommand)]
-enum Verb {
+pub enum Verb {
     /// Create a file system.
     #[command(after_help = "Example:
   curve fs create models
@@ -128,7 +127,7 @@ enum Verb {
 
 #[derive(clap::Args)]
 #[command(mut_group("AccessArgs", |group| group.requires("bucket")))]
-struct CreateArgs {
+pub struct CreateArgs {
     name: String,
     /// Pool that stores the file data. [default: the bucket in client.toml, else `default`]
     #[arg(long, conflicts_with = "bucket")]
@@ -173,7 +172,7 @@ impl CreateArgs {
 }
 
 #[derive(clap::Args)]
-struct QuotaArgs {
+pub struct QuotaArgs {
     name: String,
     /// Path within the file system.
     #[arg(default_value = "/")]

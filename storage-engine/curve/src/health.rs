@@ -1,20 +1,15 @@
 //! `curve health`: the client side of readiness probes.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use curve_wire::pki::{Identity, Role};
+use curve_wire::pki::Role;
 use curve_wire::proto::mds_peer_client::MdsPeerClient;
 use curve_wire::proto::{DescribeRequest, ListAttachmentsRequest};
-use curve_wire::tls;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use curve_wire::tls::{self, Certificates, Protocol};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tonic::transport::Endpoint;
 
 use crate::output::{self, OutputArgs};
 use crate::{agent, lifetime};
@@ -104,12 +99,8 @@ pub fn run(args: Args) -> Result<()> {
 }
 
 async fn mds(tls_dir: &Path, address: &str) -> Result<()> {
-    let identity = Identity::load(tls_dir)?;
-    let endpoint = Endpoint::from_shared(format!("https://{address}"))
-        .with_context(|| format!("address {address}"))?
-        .tls_config(tls::client_config(&identity, Role::Mds))
-        .context("configure TLS")?;
-    let mut client = MdsPeerClient::new(endpoint.connect_lazy());
+    let endpoint = tls::endpoint(address).with_context(|| format!("address {address}"))?;
+    let mut client = MdsPeerClient::new(Certificates::load(tls_dir)?.mds_channel(&endpoint));
     let answer = client.describe(DescribeRequest {}).await;
     let answer = answer.with_context(|| format!("query the MDS at {address}"))?.into_inner();
     ensure!(!answer.cluster_id.is_empty(), "the MDS does not belong to a cluster yet");
@@ -142,12 +133,8 @@ async fn agent(args: &AgentArgs) -> Result<()> {
 
 /// Requests /metrics, which a server only serves once it has started.
 async fn metrics(tls_dir: &Path, address: &str, role: Role) -> Result<()> {
-    let identity = Identity::load(tls_dir)?;
-    let connector = tokio_rustls::TlsConnector::from(Arc::new(client_tls(&identity)?));
-    let stream = TcpStream::connect(address).await;
-    let stream = stream.with_context(|| format!("connect to {address}"))?;
-    let name = ServerName::try_from(role.server_name()).context("server name")?;
-    let mut stream = connector.connect(name, stream).await.context("TLS handshake")?;
+    let stream = Certificates::load(tls_dir)?.connect(address, role, Protocol::Http1).await;
+    let mut stream = stream.with_context(|| format!("connect to {address}"))?;
     stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: curve\r\nConnection: close\r\n\r\n").await?;
     let mut start = [0; 15];
     stream.read_exact(&mut start).await.context("read the HTTP response")?;
@@ -155,17 +142,4 @@ async fn metrics(tls_dir: &Path, address: &str, role: Role) -> Result<()> {
         bail!("unexpected HTTP response {:?}", String::from_utf8_lossy(&start));
     }
     Ok(())
-}
-
-fn client_tls(identity: &Identity) -> Result<rustls::ClientConfig> {
-    let mut roots = rustls::RootCertStore::empty();
-    for cert in CertificateDer::pem_slice_iter(identity.ca_pem.as_bytes()) {
-        roots.add(cert.context("ca.crt")?)?;
-    }
-    let chain: Vec<_> = CertificateDer::pem_slice_iter(identity.cert_pem.as_bytes())
-        .collect::<Result<_, _>>()
-        .context("tls.crt")?;
-    let key = PrivateKeyDer::from_pem_slice(identity.key_pem.as_bytes()).context("tls.key")?;
-    let builder = rustls::ClientConfig::builder().with_root_certificates(roots);
-    builder.with_client_auth_cert(chain, key).context("configure TLS")
 }

@@ -99,7 +99,7 @@ async fn serve(args: Serve, cluster: &ClusterArgs) -> Result<()> {
     let volumes = resolve(&mds, &args.prefix, &args.volumes).await?;
     let stop = lifetime::stop_signal()?;
     let port = match args.listen_metrics {
-        Some(address) => Some(MetricsPort::bind(address, cluster.load()?.identity()?).await?),
+        Some(address) => Some(MetricsPort::bind(address, cluster.load()?.certificates()?).await?),
         None => None,
     };
     let listener =

@@ -2,6 +2,8 @@
 //! its own crate.
 
 mod agent;
+mod backup;
+mod bucket_access;
 mod chunkserver;
 mod cluster;
 mod copyset;
@@ -77,8 +79,10 @@ enum Command {
     Health(health::Args),
     /// Run a complete cluster on loopback, for evaluation, tests and benchmarks.
     Playground(playground::Args),
-    /// Create, list, resize, delete, export and attach volumes.
+    /// Create, list, resize, delete, export, attach, back up and restore volumes.
     Volume(volume::Args),
+    /// List, verify and delete the backups in an S3 bucket.
+    Backup(backup::Args),
     /// Create, list, mount and delete file systems.
     Fs(file_system::Args),
     /// Create, list and delete pools.
@@ -121,6 +125,7 @@ fn main() -> ExitCode {
         Command::Health(args) => health::run(args),
         Command::Playground(args) => playground::run(args),
         Command::Volume(args) => volume::run(args),
+        Command::Backup(args) => backup::run(args),
         Command::Fs(args) => file_system::run(args),
         Command::Pool(args) => pool::run(args),
         Command::Cluster(args) => restore::run(args),

@@ -6,7 +6,7 @@ use anyhow::Result;
 use curve_client::MdsClient;
 use curve_metaserver::MetaServerOptions;
 use curve_types::{ByteSize, METADATA_CLASS};
-use curve_wire::pki::Identity;
+use curve_wire::tls::Certificates;
 use tokio::sync::mpsc;
 
 use crate::disk_server::DiskServerArgs;
@@ -36,7 +36,7 @@ pub fn run(args: Args) -> Result<()> {
     let disk = disk.options(METADATA_CLASS.to_owned(), TABLE_MEMORY);
     lifetime::run_role(async {
         let stop = lifetime::stop_signal()?;
-        let mds = MdsClient::connect(&disk.mds, &Identity::load(&disk.tls_dir)?)?;
+        let mds = MdsClient::connect(&disk.mds, Certificates::load(&disk.tls_dir)?)?;
         let (gc_queue, due) = mpsc::channel(1);
         let gc = curve_fs::run_gc_scheduler(mds, disk.name.clone(), due);
         let options = MetaServerOptions { disk, records, cache, gc_queue };

@@ -22,8 +22,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use clap::Subcommand;
 use curve_types::ByteSize;
-use curve_wire::pki::Identity;
 use curve_wire::telemetry::{MetricsPort, Registry};
+use curve_wire::tls::Certificates;
 use nix::fcntl::{Flock, FlockArg};
 use serde::Serialize;
 use tokio::net::TcpListener;
@@ -144,7 +144,7 @@ async fn start(args: StartArgs) -> Result<()> {
     plan.make_device_dirs(&dir)?;
     pki::make_certificates(&dir, &plan)?;
     plan.write_client_toml(&dir)?;
-    let identity = Identity::load(&pki::tls_dir(&dir, pki::ADMIN))?;
+    let identity = Certificates::load(&pki::tls_dir(&dir, pki::ADMIN))?;
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, plan.metrics));
     let port = MetricsPort::bind(address, identity).await?;
     let mut registry = Registry::default();

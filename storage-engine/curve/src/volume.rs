@@ -1,6 +1,7 @@
 //! `curve volume`.
 
 mod attach;
+mod backup;
 mod export;
 mod limits;
 mod snapshot;
@@ -116,6 +117,18 @@ enum Verb {
         #[arg(value_name = "VOLUME@SNAPSHOT")]
         snapshot: SnapshotName,
     },
+    /// Copy volumes or snapshots to S3. Uploads only the blocks that changed since the latest backup
+    /// whose snapshot still exists.
+    #[command(after_help = "Example:
+  export AWS_ACCESS_KEY_ID=… AWS_SECRET_ACCESS_KEY=…
+  curve volume backup data --keep 7 --bucket backups --endpoint https://minio.example.com
+  curve volume backup data@before-upgrade --bucket backups")]
+    Backup(Box<backup::BackupArgs>),
+    /// Create a volume from a backup, which may be of another cluster.
+    #[command(after_help = "Example:
+  curve volume restore data --bucket backups
+  curve volume restore data@before-upgrade --name old-data --bucket backups")]
+    Restore(Box<backup::RestoreArgs>),
     /// Serve a volume over NBD until SIGTERM.
     #[command(after_help = "Example:
   curve volume export data --nbd unix:/tmp/data.sock
@@ -170,7 +183,7 @@ pub fn run(args: Args) -> Result<()> {
             Verb::List => list(format, &mds).await,
             Verb::Show { name } => {
                 let volume = mds.get_volume(&*name).await?;
-                let snapshots = snapshot::of(&mds, Some(VolumeBy::from(&*name))).await?;
+                let snapshots = mds.all_snapshots(Some(VolumeBy::from(&*name))).await?;
                 let used = usage(&mds).await.get(&volume.id).copied();
                 print_one(format, &volume, Some(&Data { snapshots, used }))
             }
@@ -190,6 +203,8 @@ pub fn run(args: Args) -> Result<()> {
                 let volume = mds.rollback_volume(&*snapshot.volume, &*name).await?;
                 print_one(format, &volume, None)
             }
+            Verb::Backup(args) => backup::back_up(*args, format, &mds).await,
+            Verb::Restore(args) => print_one(format, &backup::restore(*args, &mds).await?, None),
             Verb::Export(args) => export::run(args, &cluster, &mds).await,
             Verb::Attach(args) => attach::attach(args, &cluster, &mds, format).await,
             Verb::Detach { name, state } => attach::detach(&state, &mds, &name).await,
@@ -220,7 +235,7 @@ async fn list(format: Format, mds: &MdsClient) -> Result<()> {
             break;
         }
     }
-    let (snapshots, used) = (snapshot::of(mds, None).await?, usage(mds).await);
+    let (snapshots, used) = (mds.all_snapshots(None).await?, usage(mds).await);
     let data_of = |volume: &proto::Volume| Data {
         snapshots: snapshots
             .iter()

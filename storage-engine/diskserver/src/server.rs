@@ -11,10 +11,10 @@ use curve_raft::{GroupReport, HostError, RaftHost};
 use curve_store::{Store, StoreError};
 use curve_types::CopysetId;
 use curve_wire::net::{self, Listener};
-use curve_wire::pki::{Identity, PkiError};
+use curve_wire::pki::PkiError;
 use curve_wire::proto::{ScrubOrder, ScrubReport};
 use curve_wire::telemetry::{Registry, serve_metrics};
-use curve_wire::tls::TlsError;
+use curve_wire::tls::{Certificates, TlsError};
 use thiserror::Error;
 use tokio::sync::oneshot;
 use tracing::Instrument;
@@ -127,8 +127,8 @@ where
     S: DiskServer,
     F: Future<Output = Result<S, HostError>> + Send,
 {
-    let identity = Identity::load(&options.tls_dir)?;
-    let mds = MdsClient::connect(&options.mds, &identity)?;
+    let identity = Certificates::load(&options.tls_dir)?;
+    let mds = MdsClient::connect(&options.mds, identity.clone())?;
     tokio::pin!(shutdown);
     let span = tracing::info_span!("open_device", path = %options.device.display());
     let (opened, copy) = tokio::select! {
@@ -144,8 +144,9 @@ where
     server.register_metrics(&mut registry);
     let heartbeats = send_heartbeats(server.clone(), options.clone(), mds, Arc::new(copy))
         .instrument(tracing::info_span!("heartbeat", %device));
+    let mut data_plane = Box::pin(server.serve(listeners.data));
     let outcome = tokio::select! {
-        () = server.serve(listeners.data) => Ok(()),
+        () = &mut data_plane => return Ok(()),
         () = heartbeats => Ok(()),
         served = serve_metrics(listeners.metrics, &identity, Arc::new(registry)) => {
             served.map_err(DiskServerError::from)
@@ -159,8 +160,15 @@ where
     if let Err(error) = &outcome {
         let error = curve_wire::with_causes(error);
         tracing::error!(name = options.name, %device, error, "stopping after a fatal error");
+        drop(data_plane);
+        server.stop().await;
+    } else {
+        // The port stays open, to hear from the new leaders and to redirect clients to them.
+        tokio::select! {
+            () = server.stop() => {}
+            () = data_plane => {}
+        }
     }
-    server.stop().await;
     tracing::info!(name = options.name, "server stopped");
     outcome
 }

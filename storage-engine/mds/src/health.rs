@@ -78,6 +78,8 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
         copysets_whole: counts.healthy,
         copysets_degraded: counts.degraded,
         copysets_unavailable: counts.unavailable,
+        copysets_lagging: counts.lagging,
+        has_foreign_servers: foreign_servers_message(view).is_some(),
         attached_volumes: clients.volumes,
         mounts: clients.mounts,
         rates: Some(clients.rates),
@@ -146,6 +148,8 @@ impl Clients {
 #[derive(Default)]
 struct Counts {
     healthy: u32,
+    /// Of the healthy ones.
+    lagging: u32,
     degraded: u32,
     unavailable: u32,
 }
@@ -155,7 +159,10 @@ impl Counts {
         let mut counts = Self::default();
         for (id, copyset) in &view.state.copysets {
             match view.condition(*id, copyset) {
-                Condition::Healthy => counts.healthy += 1,
+                Condition::Healthy => {
+                    counts.healthy += 1;
+                    counts.lagging += u32::from(view.soft_state.is_lagging(*id, view.now));
+                }
                 Condition::Degraded { .. } => counts.degraded += 1,
                 Condition::Unavailable => counts.unavailable += 1,
             }

@@ -37,3 +37,4 @@ pub use options::{
     DEVICE_SIZE_DEFAULT, MdsOptions, OUT_AFTER_DEFAULT, OptionsError, ParsePeerError, Peer,
 };
 pub use run::{Listeners, RunError, run, serve};
+pub use state::validate_name;

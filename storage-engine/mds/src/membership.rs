@@ -1,16 +1,18 @@
-//! Bootstrap of the MDS group, and replacement of a wiped member.
+//! Bootstrap of the MDS group, replacement of a wiped member, and growth.
 //!
 //! An empty data directory gets a new Raft node id, so that it never votes as a node whose log it
 //! has lost. The group is formed only while every configured peer reports that it is blank: the
 //! first peer by name initializes a configuration with all their ids, and the others do the same
 //! when they see their own id in it. In every other case a blank process asks the leader to replace
-//! the member of the same name. It joins as a learner and is promoted once it has caught up.
+//! the member of the same name, or to add one. It joins as a learner and is promoted once it has
+//! caught up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use curve_raft::{ChangeError, GroupReport, HostError, RaftHost};
 use curve_types::{ClusterId, CopysetId, DeviceId};
+use curve_wire::feature_level::MDS_GROWTH_LEVEL;
 use curve_wire::proto::PeerDescription;
 use tokio::time::Instant;
 use tonic::Status;
@@ -182,13 +184,20 @@ fn name_voters(
     Some(members)
 }
 
-/// On the leader: replaces the member `name` with `id`. Callers must serialize calls.
+/// On the leader: makes `id` the member `name`. Callers must serialize calls.
 #[tracing::instrument(skip_all, fields(mds = name, device = %id))]
 pub async fn admit_member(node: &Node, name: &str, id: DeviceId) -> Result<ClusterId, Status> {
     node.confirm_leadership().await?;
     let (cluster, old) = {
         let state = node.state.read();
-        let old = *state.members.get(name).ok_or_else(|| not_found("mds", name))?;
+        let old = state.members.get(name).copied();
+        if old.is_none() && node.peers.names().all(|peer| peer != name) {
+            return Err(not_found("mds", name));
+        }
+        if old.is_none() && state.feature_level < MDS_GROWTH_LEVEL {
+            let message = format!("adding an MDS needs feature level {MDS_GROWTH_LEVEL}");
+            return Err(Status::failed_precondition(message));
+        }
         (cluster_id(&state)?, old)
     };
     node.peers.learn(id, name);
@@ -205,9 +214,9 @@ pub async fn admit_member(node: &Node, name: &str, id: DeviceId) -> Result<Clust
             voters_with(&report.voters, (name, id), &node.state.read().members, name_of)
         };
         change(node, &report, voters, BTreeSet::new()).await?;
-        tracing::info!(mds = name, device = %id, replaced = %old, "promoted an MDS to voter");
+        tracing::info!(mds = name, device = %id, replaced = ?old, "promoted an MDS to voter");
     }
-    if old != id {
+    if old != Some(id) {
         let member = log::MdsMember { name: name.to_owned(), device_id: id.to_wire() };
         node.command(Kind::ReplaceMds(member)).await?;
     }
@@ -243,7 +252,8 @@ pub async fn record_new_voters(node: &Node) -> Result<(), Status> {
         true => Some(node.device),
         false => DeviceId::from_wire(&node.peers.last_description(name)?.device_id),
     };
-    let missing = unrecorded(&node.state.read().members, &report.voters, reported_id);
+    let missing =
+        unrecorded(node.peers.names(), &node.state.read().members, &report.voters, reported_id);
     for (name, id) in missing {
         tracing::info!(mds = name, device = %id, "recording a new MDS voter");
         let member = log::MdsMember { name, device_id: id.to_wire() };
@@ -252,14 +262,16 @@ pub async fn record_new_voters(node: &Node) -> Result<(), Status> {
     Ok(())
 }
 
-/// Recorded members that are no longer voters, each with the voter that now reports its name.
-fn unrecorded(
+/// The names that have no recorded voter, each with the voter that now reports its name.
+fn unrecorded<'a>(
+    names: impl IntoIterator<Item = &'a str>,
     members: &BTreeMap<String, DeviceId>,
     voters: &BTreeSet<DeviceId>,
     reported_id: impl Fn(&str) -> Option<DeviceId>,
 ) -> Vec<(String, DeviceId)> {
-    let gone = members.iter().filter(|(_, id)| !voters.contains(id));
-    let now = gone.filter_map(|(name, _)| Some((name.clone(), reported_id(name)?)));
+    let gone =
+        names.into_iter().filter(|name| members.get(*name).is_none_or(|id| !voters.contains(id)));
+    let now = gone.filter_map(|name| Some((name.to_owned(), reported_id(name)?)));
     now.filter(|(_, id)| voters.contains(id)).collect()
 }
 

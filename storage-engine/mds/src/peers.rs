@@ -5,13 +5,12 @@ use std::time::{Duration, Instant};
 
 use curve_raft::Resolve;
 use curve_types::DeviceId;
-use curve_wire::pki::{Identity, Role};
 use curve_wire::proto::mds_peer_client::MdsPeerClient;
 use curve_wire::proto::{Build, DescribeRequest, JoinRequest, JoinResponse, PeerDescription};
-use curve_wire::{net, tls};
+use curve_wire::tls::{self, Certificates};
 use parking_lot::Mutex;
 use tonic::Status;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
 use crate::log::WireId;
 use crate::options::Peer;
@@ -34,6 +33,7 @@ pub struct Peers {
 }
 
 struct Member {
+    grpc: String,
     raft: String,
     client: MdsPeerClient<Channel>,
 }
@@ -55,8 +55,11 @@ pub struct PeerAddressError {
 
 impl Peers {
     /// Connections are opened lazily.
-    pub fn new(own: &str, peers: &[Peer], identity: &Identity) -> Result<Self, PeerAddressError> {
-        tls::install_crypto_provider();
+    pub fn new(
+        own: &str,
+        peers: &[Peer],
+        identity: &Certificates,
+    ) -> Result<Self, PeerAddressError> {
         let mut members = BTreeMap::new();
         for peer in peers {
             let error = |source| PeerAddressError {
@@ -64,8 +67,7 @@ impl Peers {
                 address: peer.grpc.clone(),
                 source,
             };
-            let endpoint = Endpoint::from_shared(format!("https://{}", peer.grpc))
-                .and_then(|endpoint| endpoint.tls_config(tls::client_config(identity, Role::Mds)))
+            let endpoint = tls::endpoint(&peer.grpc)
                 .map_err(error)?
                 .connect_timeout(DESCRIBE_TIMEOUT)
                 // After a partition a peer may be back at another address, while the connection to
@@ -73,8 +75,12 @@ impl Peers {
                 .http2_keep_alive_interval(POLL_INTERVAL)
                 .keep_alive_timeout(DESCRIBE_TIMEOUT)
                 .keep_alive_while_idle(true);
-            let channel = net::channel(&endpoint);
-            let member = Member { raft: peer.raft.clone(), client: MdsPeerClient::new(channel) };
+            let channel = identity.mds_channel(&endpoint);
+            let member = Member {
+                grpc: peer.grpc.clone(),
+                raft: peer.raft.clone(),
+                client: MdsPeerClient::new(channel),
+            };
             members.insert(peer.name.clone(), member);
         }
         Ok(Self { own: own.to_owned(), members, known: Mutex::new(Known::default()) })
@@ -83,6 +89,11 @@ impl Peers {
     /// All configured names, in order, this process's included.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.members.keys().map(String::as_str)
+    }
+
+    /// The value of `MDS_MEMBERS_HEADER`.
+    pub fn advertised(&self) -> String {
+        Vec::from_iter(self.members.values().map(|member| member.grpc.as_str())).join(",")
     }
 
     pub fn own_name(&self) -> &str {

@@ -13,9 +13,10 @@ use curve_raft::{
     Factory, GroupHandle, HostError, HostOptions, RaftHost, StateMachine, Timing, in_thread,
 };
 use curve_types::{ByteSize, ClusterId, CopysetId, DeviceId};
+use curve_wire::MDS_MEMBERS_HEADER;
 use curve_wire::auth::Key;
 use curve_wire::net::{self, Listener};
-use curve_wire::pki::{CLUSTER_KEY_FILE, Identity, PkiError};
+use curve_wire::pki::{CLUSTER_KEY_FILE, PkiError};
 use curve_wire::proto::mds_admin_server::MdsAdminServer;
 use curve_wire::proto::mds_device_server::MdsDeviceServer;
 use curve_wire::proto::mds_file_system_server::MdsFileSystemServer;
@@ -24,7 +25,7 @@ use curve_wire::proto::mds_topology_server::MdsTopologyServer;
 use curve_wire::proto::mds_volume_server::MdsVolumeServer;
 use curve_wire::rpc::{self, Replier, Request};
 use curve_wire::telemetry::{Registry, serve_metrics};
-use curve_wire::tls;
+use curve_wire::tls::{self, Certificates};
 use thiserror::Error;
 use tokio::sync::Mutex;
 use tonic::service::Routes;
@@ -121,7 +122,7 @@ pub async fn serve(
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), RunError> {
     options.validate()?;
-    let identity = Identity::load(&options.tls_dir)?;
+    let identity = Certificates::load(&options.tls_dir)?;
     let cluster_key = read_cluster_key(&options.tls_dir)?;
     let peers = Arc::new(Peers::new(&options.name, &options.peers, &identity)?);
     let hold = FeatureLevelHold::load(&options.data_dir, options.feature_level)
@@ -155,8 +156,12 @@ pub async fn serve(
     };
     let mds = Node::new(parts);
     let _ = node.set(mds.clone());
+    let Listeners { grpc, raft, metrics } = listeners;
+    // The Raft port stays open during the shutdown, to hear from the new leader.
+    let (mut raft_port, frames) = (tokio::task::JoinSet::new(), Arc::new(Frames(host.clone())));
+    raft_port.spawn(rpc::serve(raft, device, cluster_key.mds_peer_key(), frames));
     let outcome = tokio::select! {
-        served = serve_all(&mds, &host, listeners, &identity, cluster_key, peer_service) => served,
+        served = serve_all(&mds, &host, grpc, metrics, &identity, peer_service) => served,
         () = shutdown => Ok(()),
     };
     mds.end_serving();
@@ -164,6 +169,7 @@ pub async fn serve(
     if tokio::time::timeout(DRAIN_TIMEOUT, host.shutdown()).await.is_err() {
         tracing::warn!("timed out waiting for the Raft host to stop");
     }
+    raft_port.shutdown().await;
     tracing::info!(name = options.name, "MDS stopped");
     outcome
 }
@@ -172,9 +178,9 @@ pub async fn serve(
 async fn serve_all(
     node: &Arc<Node>,
     host: &RaftHost,
-    listeners: Listeners,
-    identity: &Identity,
-    cluster_key: Key,
+    grpc: Listener,
+    metrics_port: Listener,
+    identity: &Certificates,
     peer_service: PeerService,
 ) -> Result<(), RunError> {
     let metrics = Arc::new(Metrics::default());
@@ -182,18 +188,16 @@ async fn serve_all(
     metrics.register(&mut registry);
     host.register_metrics(&mut registry);
 
-    let frames = Arc::new(Frames(host.clone()));
-    let raft = rpc::serve(listeners.raft, node.device, cluster_key.mds_peer_key(), frames);
-    let scrapes = serve_metrics(listeners.metrics, identity, Arc::new(registry));
+    let scrapes = serve_metrics(metrics_port, identity, Arc::new(registry));
     let routes = leader_routes(node).add_service(MdsPeerServer::new(peer_service));
-    let grpc = serve_grpc(routes, listeners.grpc, identity);
+    let members = node.peers.advertised();
+    let grpc = serve_grpc(routes, grpc, identity, &members);
     let membership = async {
         form_or_join(host, node.device, &node.peers).await?;
         keep_polling(node).await;
         Ok::<(), HostError>(())
     };
     tokio::select! {
-        () = raft => Ok(()),
         served = scrapes => Ok(served?),
         served = grpc => Ok(served?),
         joined = membership => Ok(joined?),
@@ -215,15 +219,23 @@ pub(crate) fn leader_routes(node: &Arc<Node>) -> Routes {
 pub(crate) async fn serve_grpc(
     routes: Routes,
     listener: Listener,
-    identity: &Identity,
+    identity: &Certificates,
+    members: &str,
 ) -> Result<(), tonic::transport::Error> {
+    let members = http::HeaderValue::try_from(members).ok();
+    let advertise = move |mut response: http::Response<tonic::body::Body>| {
+        if let Some(members) = &members {
+            response.headers_mut().insert(MDS_MEMBERS_HEADER, members.clone());
+        }
+        response
+    };
     tonic::transport::Server::builder()
-        .tls_config(tls::server_config(identity))?
+        .layer(tower::util::MapResponseLayer::new(advertise))
         .concurrency_limit_per_connection(REQUESTS_MAX)
         .http2_keepalive_interval(Some(KEEPALIVE))
         .tcp_nodelay(true)
         .add_routes(routes)
-        .serve_with_incoming(listener.incoming())
+        .serve_with_incoming(identity.clone().incoming(listener))
         .await
 }
 

@@ -4,6 +4,7 @@ mod admin;
 mod caller;
 mod device;
 mod file_system;
+mod lost_node;
 mod peer;
 mod snapshot;
 mod topology;

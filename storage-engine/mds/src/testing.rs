@@ -18,7 +18,7 @@ use curve_wire::{proto, tls};
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
 use crate::leader::lead;
 use crate::log::WireId;
@@ -156,12 +156,12 @@ impl TestMds {
             out_after,
             cluster_key: cluster_key.clone(),
             state,
-            peers: Arc::new(Peers::new("mds-0", &[peer], &identity).expect("peers")),
+            peers: Arc::new(Peers::new("mds-0", &[peer], &(&identity).into()).expect("peers")),
             group: group.clone(),
         });
         let routes = leader_routes(&node);
         let serve = tokio::spawn(async move {
-            serve_grpc(routes, listener.into(), &identity).await.expect("serve");
+            serve_grpc(routes, listener.into(), &(&identity).into(), "").await.expect("serve");
         });
         let leading = tokio::spawn(lead(node.clone(), Arc::new(Metrics::default())));
         let chunkserver_key = cluster_key.chunkserver_peer_key();
@@ -199,10 +199,8 @@ impl TestMds {
 }
 
 pub fn channel(address: SocketAddr, identity: &Identity) -> Channel {
-    Endpoint::from_shared(format!("https://{address}"))
-        .and_then(|endpoint| endpoint.tls_config(tls::client_config(identity, Role::Mds)))
-        .expect("endpoint")
-        .connect_lazy()
+    let endpoint = tls::endpoint(&address.to_string()).expect("endpoint");
+    tls::Certificates::from(identity).mds_channel(&endpoint)
 }
 
 pub fn request_id() -> Bytes {

@@ -22,6 +22,9 @@ pub const SESSION_LEASE: Duration = Duration::from_secs(30);
 /// Grace period in which a copyset created by a split needs neither a leader nor reports.
 const SPLIT_GRACE: Duration = Duration::from_secs(5);
 
+/// A voter that is behind for longer is catching up. Under load, any voter is behind at times.
+const LAGGING_AFTER: Duration = Duration::from_secs(3);
+
 /// A monotonic timestamp: the time since the process started.
 pub type Moment = Duration;
 
@@ -109,6 +112,8 @@ pub struct SoftState {
     pub snapshots_in_progress: BTreeSet<VolumeId>,
     /// When each copyset was created by a split.
     pub split: BTreeMap<CopysetId, Moment>,
+    /// Since when each copyset's leader has continuously reported a voter that is behind.
+    pub behind: BTreeMap<CopysetId, Moment>,
     /// The latest state copy for chunkservers, and when it was made.
     pub copy: Option<(Moment, MdsCopy)>,
     pub foreign_servers: ForeignServers,
@@ -122,6 +127,13 @@ impl SoftState {
 
     pub fn on_heartbeat(&mut self, state: &State, id: DeviceId, now: Moment, heartbeat: Heartbeat) {
         let Heartbeat { capacity, used, commit, replicas } = heartbeat;
+        for (copyset, report) in replicas.iter().filter(|(_, report)| report.leader) {
+            if report.voters.iter().all(|voter| report.caught_up.contains(voter)) {
+                self.behind.remove(copyset);
+            } else {
+                self.behind.entry(*copyset).or_insert(now);
+            }
+        }
         // Compare latency only with disks of the same class.
         let class = |id: &DeviceId| state.devices.get(id).map(|device| &device.class);
         let same_class = |other: &DeviceId| *other != id && class(other) == class(&id);
@@ -134,6 +146,11 @@ impl SoftState {
             before.map(|seen| seen.latency).unwrap_or_default().after(commit, others, now);
         self.devices
             .insert(id, ObservedDevice { at: now, up_since, capacity, used, latency, replicas });
+    }
+
+    /// Whether a voter is catching up, so that stopping another one would pause the copyset.
+    pub fn is_lagging(&self, copyset: CopysetId, now: Moment) -> bool {
+        self.behind.get(&copyset).is_some_and(|since| now.saturating_sub(*since) > LAGGING_AFTER)
     }
 
     pub fn silence(&self, device: DeviceId, now: Moment) -> Duration {
@@ -191,6 +208,7 @@ impl SoftState {
         self.sessions.retain(|id, _| open.contains(id));
         self.device_builds.retain(|id, _| state.devices.contains_key(id));
         self.session_builds.retain(|id, _| open.contains(id));
+        self.behind.retain(|id, _| state.copysets.contains_key(id));
         self.split.retain(|id, _| state.copysets.contains_key(id));
     }
 }

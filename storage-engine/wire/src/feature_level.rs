@@ -13,6 +13,10 @@ use crate::proto::{Build, FeatureStatus};
 pub const STORED_LEVEL: u32 = 1;
 /// Agents attach through the NBD driver, whose devices version 0.1.0 cannot resume.
 pub const KERNEL_NBD_LEVEL: u32 = 1;
+/// The MDS group accepts additional members, and clients follow them.
+pub const MDS_GROWTH_LEVEL: u32 = 1;
+/// Every process reloads its certificates, so they may expire.
+pub const CERTIFICATE_ROTATION_LEVEL: u32 = 1;
 /// The highest level that this build supports.
 pub const SUPPORTED: u32 = STORED_LEVEL;
 

@@ -30,3 +30,6 @@ pub mod proto {
     )]
     tonic::include_proto!("curve.v1");
 }
+
+/// Header of every MDS response: `HOST:PORT` of all members, separated by commas.
+pub const MDS_MEMBERS_HEADER: &str = "curve-mds-members";

@@ -8,11 +8,9 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use hyper_util::rt::TokioIo;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::transport::server::{Connected, TcpConnectInfo};
-use tonic::transport::{Channel, Endpoint, Uri};
 
 /// A connection fails with `TimedOut` if the peer acknowledges nothing, or keeps its receive window
 /// closed, for this long. TCP's default takes a quarter of an hour to notice a host that lost
@@ -86,18 +84,6 @@ fn bind_dual_stack(port: u16) -> io::Result<tokio::net::TcpListener> {
     socket.set_reuseaddr(true)?;
     socket.bind((Ipv6Addr::UNSPECIFIED, port).into())?;
     socket.listen(BACKLOG)
-}
-
-/// A gRPC channel that is dialled when first used.
-pub fn channel(endpoint: &Endpoint) -> Channel {
-    if SIMULATED.get().is_none() {
-        return endpoint.connect_lazy();
-    }
-    let dial = |uri: Uri| async move {
-        let address = uri.authority().map_or("", |authority| authority.as_str()).to_owned();
-        connect(&address).await.map(TokioIo::new)
-    };
-    endpoint.connect_with_connector_lazy(tower::service_fn(dial))
 }
 
 pub type ReadHalf = Box<dyn AsyncRead + Send + Unpin>;
@@ -207,14 +193,6 @@ impl Listener {
                 Err(error) => crate::descriptors::back_off(&error).await,
             }
         }
-    }
-
-    /// The incoming connections as a stream, for a gRPC server.
-    pub fn incoming(self) -> impl futures::Stream<Item = io::Result<Stream>> {
-        futures::stream::unfold(self, |listener| async move {
-            let (stream, _) = listener.accept().await;
-            Some((Ok(stream), listener))
-        })
     }
 }
 

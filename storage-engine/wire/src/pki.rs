@@ -5,6 +5,7 @@
 
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -18,6 +19,48 @@ pub const CERT_FILE: &str = "tls.crt";
 pub const KEY_FILE: &str = "tls.key";
 /// In the same directory, for an MDS only: 64 hexadecimal digits.
 pub const CLUSTER_KEY_FILE: &str = "cluster.key";
+
+/// Certificates are backdated by this much, for machines whose clock is behind.
+const BACKDATE: Duration = Duration::from_secs(3600);
+
+/// When a certificate was issued, and for how long.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Validity {
+    pub issued: SystemTime,
+    pub lifetime: Duration,
+}
+
+impl Validity {
+    /// Of the first certificate in `pem`; `None` if it cannot be parsed.
+    pub fn of(pem: &str) -> Option<Self> {
+        let (_, pem) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).ok()?;
+        let certificate = pem.parse_x509().ok()?;
+        let time = |seconds: i64| UNIX_EPOCH + Duration::from_secs(seconds.max(0).unsigned_abs());
+        let issued = time(certificate.validity().not_before.timestamp()) + BACKDATE;
+        let expires = time(certificate.validity().not_after.timestamp());
+        Some(Self { issued, lifetime: expires.duration_since(issued).unwrap_or_default() })
+    }
+
+    pub fn age(self, now: SystemTime) -> Duration {
+        now.duration_since(self.issued).unwrap_or_default()
+    }
+
+    pub fn remaining(self, now: SystemTime) -> Duration {
+        self.lifetime.saturating_sub(self.age(now))
+    }
+
+    /// The operator renews a certificate after a third of its lifetime. The rest is for the new one
+    /// to reach its process, and for outages of the operator.
+    pub fn is_due(self, now: SystemTime) -> bool {
+        self.age(now) >= self.lifetime / 3
+    }
+
+    fn apply_to(self, params: &mut CertificateParams) {
+        let since_epoch = self.issued.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let issued = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(since_epoch.as_secs());
+        (params.not_before, params.not_after) = (issued - BACKDATE, issued + self.lifetime);
+    }
+}
 
 /// The kind of a process, which determines its permissions.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -87,13 +130,14 @@ pub enum PkiError {
 }
 
 /// A certificate authority. Its key never leaves the process or Secret that holds it.
+#[derive(Clone, PartialEq, Eq)]
 pub struct Authority {
     cert_pem: String,
     key_pem: String,
 }
 
-/// A process's certificate, private key and trusted CA, in PEM.
-#[derive(Clone)]
+/// A process's certificate, private key and trusted CAs, in PEM.
+#[derive(Clone, PartialEq, Eq)]
 pub struct Identity {
     pub ca_pem: String,
     pub cert_pem: String,
@@ -109,12 +153,18 @@ impl std::fmt::Debug for Identity {
 impl Authority {
     /// A new authority for the cluster of that name.
     pub fn generate(cluster: &str) -> Result<Self, PkiError> {
+        Self::generate_for(cluster, None)
+    }
+
+    /// Without a `validity`, the authority never expires.
+    pub fn generate_for(cluster: &str, validity: Option<Validity>) -> Result<Self, PkiError> {
         let key = KeyPair::generate()?;
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::OrganizationName, "curve");
         params.distinguished_name.push(DnType::CommonName, cluster);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
+        validity.into_iter().for_each(|validity| validity.apply_to(&mut params));
         let cert = params.self_signed(&key)?;
         Ok(Self { cert_pem: cert.pem(), key_pem: key.serialize_pem() })
     }
@@ -134,6 +184,16 @@ impl Authority {
 
     /// A certificate for `name` in `role`, valid for servers and clients.
     pub fn issue(&self, role: Role, name: &str) -> Result<Identity, PkiError> {
+        self.issue_for(role, name, None)
+    }
+
+    /// Without a `validity`, the certificate never expires.
+    pub fn issue_for(
+        &self,
+        role: Role,
+        name: &str,
+        validity: Option<Validity>,
+    ) -> Result<Identity, PkiError> {
         let issuer = Issuer::from_ca_cert_pem(&self.cert_pem, KeyPair::from_pem(&self.key_pem)?)?;
         let key = KeyPair::generate()?;
         let mut params = CertificateParams::new(vec![role.server_name()])?;
@@ -141,6 +201,7 @@ impl Authority {
         params.distinguished_name.push(DnType::CommonName, name);
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        validity.into_iter().for_each(|validity| validity.apply_to(&mut params));
         let cert = params.signed_by(&key, &issuer)?;
         Ok(Identity {
             ca_pem: self.cert_pem.clone(),
@@ -151,6 +212,11 @@ impl Authority {
 }
 
 impl Identity {
+    /// Whether the operator should have published a renewed certificate by now.
+    pub fn is_due(&self) -> bool {
+        Validity::of(&self.cert_pem).is_some_and(|validity| validity.is_due(SystemTime::now()))
+    }
+
     /// Reads `ca.crt`, `tls.crt` and `tls.key` of a directory.
     pub fn load(dir: &Path) -> Result<Self, PkiError> {
         let read = |name: &str| {

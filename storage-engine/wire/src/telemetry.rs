@@ -12,12 +12,10 @@ use hyper_util::rt::TokioIo;
 pub use prometheus_client::registry::Registry;
 use thiserror::Error;
 use tokio::sync::Semaphore;
-use tokio_rustls::TlsAcceptor;
 use tracing_subscriber::EnvFilter;
 
 use crate::net::{self, Listener, Stream};
-use crate::pki::Identity;
-use crate::tls::{TlsError, rustls_server_config};
+use crate::tls::{Certificates, Protocol, TlsError};
 
 /// Connections to the metrics port at a time; a scraper needs one.
 const SCRAPES_MAX: usize = 16;
@@ -56,11 +54,11 @@ pub enum MetricsError {
 /// before the process takes over any volume, so that a bad address cannot interrupt I/O.
 pub struct MetricsPort {
     listener: Listener,
-    identity: Identity,
+    identity: Certificates,
 }
 
 impl MetricsPort {
-    pub async fn bind(address: SocketAddr, identity: Identity) -> Result<Self, MetricsError> {
+    pub async fn bind(address: SocketAddr, identity: Certificates) -> Result<Self, MetricsError> {
         let listener = net::bind(address).await;
         let listener = listener.map_err(|source| MetricsError::Listen { address, source })?;
         Ok(Self { listener, identity })
@@ -78,18 +76,18 @@ impl MetricsPort {
 /// Serves `GET /metrics` over HTTPS to clients with a certificate of the cluster, until dropped.
 pub async fn serve_metrics(
     listener: Listener,
-    identity: &Identity,
+    identity: &Certificates,
     registry: Arc<Registry>,
 ) -> Result<(), TlsError> {
-    let acceptor = TlsAcceptor::from(rustls_server_config(identity)?);
+    identity.check()?;
     let slots = Arc::new(Semaphore::new(SCRAPES_MAX));
     loop {
         let slot = slots.clone().acquire_owned().await.expect("never closed");
         let (stream, address) = listener.accept().await;
-        let (acceptor, registry) = (acceptor.clone(), registry.clone());
+        let (identity, registry) = (identity.clone(), registry.clone());
         tokio::spawn(async move {
             let _slot = slot;
-            let scrape = serve_scrape(stream, address, acceptor, registry);
+            let scrape = serve_scrape(stream, address, identity, registry);
             let _ = tokio::time::timeout(SCRAPE_TIMEOUT, scrape).await;
         });
     }
@@ -98,10 +96,10 @@ pub async fn serve_metrics(
 async fn serve_scrape(
     stream: Stream,
     address: SocketAddr,
-    acceptor: TlsAcceptor,
+    identity: Certificates,
     registry: Arc<Registry>,
 ) {
-    let stream = match acceptor.accept(stream).await {
+    let stream = match identity.accept(stream, Protocol::Http1).await {
         Ok(stream) => stream,
         // Kubernetes TCP probes connect and close every few seconds.
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => return,

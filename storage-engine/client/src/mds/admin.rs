@@ -1,12 +1,14 @@
 //! Administrative calls: status, pools, schedulers, scrubs, recovery and chunkserver duties.
 
+use std::time::Duration;
+
 use curve_wire::proto::mds_admin_client::MdsAdminClient;
 use curve_wire::proto::{
     ClusterStatus, CopysetStatus, CreatePoolRequest, DeletePoolRequest, Duty, FailureDomain,
-    GetScrubsRequest, GetStatusRequest, HoldFeatureLevelRequest, ListCopysetsRequest,
-    ListPoolsRequest, PauseSchedulersRequest, Pool, PoolStatus, RecoverCopysetsRequest,
-    RestoreClusterRequest, Scrubs, SetDutyRequest, SetScrubScheduleRequest, StartScrubRequest,
-    VolumeRef,
+    FenceNodeRequest, GetScrubsRequest, GetStatusRequest, HoldFeatureLevelRequest,
+    ListCopysetsRequest, ListPoolsRequest, PauseSchedulersRequest, Pool, PoolStatus,
+    RecoverCopysetsRequest, RestoreClusterRequest, Scrubs, SetDutyRequest, SetScrubScheduleRequest,
+    StartScrubRequest, VolumeRef,
 };
 
 use super::leader::ANSWER_BYTES_MAX;
@@ -160,6 +162,25 @@ impl MdsClient {
             MdsAdminClient::new(channel).hold_feature_level(HoldFeatureLevelRequest { level }).await
         })
         .await
+    }
+
+    /// Returns how long all sessions of `node` have been silent, or `None` if it has none. With
+    /// `if_silent`, also fences them, or fails if they have not been silent for that long.
+    pub async fn fence_node(
+        &self,
+        node: &str,
+        if_silent: Option<Duration>,
+    ) -> Result<Option<Duration>, MdsError> {
+        let if_silent_ms = if_silent.map(|time| time.as_millis() as u64);
+        let request = FenceNodeRequest { node: node.to_owned(), if_silent_ms };
+        let send = |channel, request| async move {
+            MdsAdminClient::new(channel).fence_node(request).await
+        };
+        let answer = match if_silent {
+            Some(_) => self.call_fencing("fence node", request, send).await,
+            None => self.call("get the sessions of a node", request, send).await,
+        };
+        Ok(answer?.silent_ms.map(Duration::from_millis))
     }
 
     pub async fn delete_pool(&self, name: &str) -> Result<(), MdsError> {

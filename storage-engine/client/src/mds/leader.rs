@@ -1,16 +1,17 @@
 //! Finds the MDS leader and retries a call until it gets a response or reaches its deadline.
 
 use std::future::Future;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use curve_types::Backoff;
-use curve_wire::pki::{Identity, Role};
-use curve_wire::{net, tls, with_causes};
+use curve_wire::tls::{self, Certificates};
+use curve_wire::{MDS_MEMBERS_HEADER, with_causes};
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use tonic::transport::{Channel, Endpoint};
+use tonic::metadata::MetadataMap;
+use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use super::{MdsError, TopologyWatch};
@@ -40,13 +41,20 @@ pub struct MdsClient {
 }
 
 struct Inner {
-    members: Vec<Member>,
+    certificates: Certificates,
+    /// Never empty, and only grows.
+    members: Mutex<Vec<Member>>,
+    /// Size of the group according to the last response; 0 before the first.
+    advertised: AtomicUsize,
+    /// Set when a call reaches its deadline; see `take_failure`.
+    has_failed: AtomicBool,
     /// Index of the presumed leader in `members`.
     leader: AtomicUsize,
     /// One watch shared by all volumes of the process; dropped with its last user.
     topology: Mutex<Weak<TopologyWatch>>,
 }
 
+#[derive(Clone)]
 struct Member {
     address: String,
     channel: Channel,
@@ -54,7 +62,7 @@ struct Member {
 
 impl std::fmt::Debug for MdsClient {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let addresses: Vec<_> = self.inner.members.iter().map(|m| &m.address).collect();
+        let addresses: Vec<_> = self.inner.members().into_iter().map(|m| m.address).collect();
         write!(f, "MdsClient({addresses:?})")
     }
 }
@@ -62,20 +70,40 @@ impl std::fmt::Debug for MdsClient {
 impl MdsClient {
     /// A client of the MDS processes at `endpoints` (`HOST:PORT`). Must be called inside a tokio
     /// runtime; nothing is dialled yet.
-    pub fn connect(endpoints: &[String], identity: &Identity) -> Result<Self, MdsError> {
+    pub fn connect(
+        endpoints: &[String],
+        certificates: impl Into<Certificates>,
+    ) -> Result<Self, MdsError> {
         if endpoints.is_empty() {
             return Err(MdsError::config("no MDS endpoint was given".into()));
         }
-        tls::install_crypto_provider();
-        let members = endpoints
-            .iter()
-            .map(|address| {
-                Ok(Member { address: address.clone(), channel: channel(address, identity)? })
-            })
-            .collect::<Result<_, MdsError>>()?;
-        let leader = AtomicUsize::new(0);
-        let inner = Arc::new(Inner { members, leader, topology: Mutex::new(Weak::new()) });
-        Ok(Self { inner, deadline: DEADLINE })
+        let certificates = certificates.into();
+        certificates.check().map_err(|error| MdsError::config(with_causes(&error)))?;
+        let inner = Arc::new(Inner {
+            certificates,
+            members: Mutex::default(),
+            advertised: AtomicUsize::new(0),
+            has_failed: AtomicBool::new(false),
+            leader: AtomicUsize::new(0),
+            topology: Mutex::default(),
+        });
+        let client = Self { inner, deadline: DEADLINE };
+        client.add_endpoints(endpoints)?;
+        Ok(client)
+    }
+
+    /// Makes this client and its clones try these endpoints too.
+    pub fn add_endpoints(&self, endpoints: &[String]) -> Result<(), MdsError> {
+        endpoints.iter().try_for_each(|address| self.inner.add(address))
+    }
+
+    pub fn certificates(&self) -> &Certificates {
+        &self.inner.certificates
+    }
+
+    /// Whether a call has found no leader since the last time, possibly for outdated certificates.
+    pub fn take_failure(&self) -> bool {
+        self.inner.has_failed.swap(false, Ordering::Relaxed)
     }
 
     /// The same client, whose calls give up after `deadline`.
@@ -142,11 +170,15 @@ impl MdsClient {
         let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
         let mut tried = 0;
         loop {
-            let at = self.inner.leader.load(Ordering::Relaxed) % self.inner.members.len();
-            let member = &self.inner.members[at];
+            let at = self.inner.leader.load(Ordering::Relaxed);
+            let member = self.inner.members.lock()[at].clone();
             let left = deadline.saturating_duration_since(Instant::now());
             let attempt = send(member.channel.clone(), Request::new(request.clone()));
-            let last = match tokio::time::timeout(left.min(attempt_max), attempt).await {
+            let reply = tokio::time::timeout(left.min(attempt_max), attempt).await;
+            if let Ok(reply) = &reply {
+                self.inner.learn(reply.as_ref().map_or_else(Status::metadata, Response::metadata));
+            }
+            let last = match reply {
                 Ok(Ok(answer)) => return Ok(answer.into_inner()),
                 Ok(Err(status)) if !is_retryable(&status) => {
                     return Err(MdsError::of_status(step, &status));
@@ -157,9 +189,10 @@ impl MdsClient {
             self.inner.move_on_from(at);
             tried += 1;
             // Back off only after trying every member, which means that there is no leader now.
-            let round = tried % self.inner.members.len() == 0;
+            let round = tried % self.inner.members.lock().len() == 0;
             let pause = if round { jitter(backoff.next_delay()) } else { Duration::ZERO };
             if Instant::now() + pause >= deadline {
+                self.inner.has_failed.store(true, Ordering::Relaxed);
                 let waited = whole.as_secs_f32();
                 let message = format!("no MDS leader answered within {waited} s (last: {last})");
                 return Err(MdsError::unavailable(step, message));
@@ -178,7 +211,7 @@ impl MdsClient {
         Fut: Future<Output = Result<Response<A>, Status>>,
     {
         let mut results = Vec::new();
-        for Member { address, channel } in &self.inner.members {
+        for Member { address, channel } in self.inner.members() {
             let answer = tokio::time::timeout(ATTEMPT_MAX, send(channel.clone())).await;
             let answer = answer.unwrap_or_else(|_| Err(Status::unavailable("no answer")));
             results.push(answer.map(drop).map_err(|status| {
@@ -195,32 +228,55 @@ impl MdsClient {
 
     /// Channels of all members, the presumed leader first, for calls that any member can serve.
     pub(super) fn channels(&self) -> Vec<Channel> {
-        let count = self.inner.members.len();
         let first = self.inner.leader.load(Ordering::Relaxed);
-        (0..count).map(|i| self.inner.members[(first + i) % count].channel.clone()).collect()
+        let mut members = self.inner.members();
+        members.rotate_left(first);
+        members.into_iter().map(|member| member.channel).collect()
     }
 }
 
 impl Inner {
+    fn members(&self) -> Vec<Member> {
+        self.members.lock().clone()
+    }
+
+    /// Follows a group that has grown. Otherwise the advertised addresses are ignored: the
+    /// configured ones may be the only ones that this client can reach.
+    fn learn(&self, headers: &MetadataMap) {
+        let Some(Ok(all)) = headers.get(MDS_MEMBERS_HEADER).map(|all| all.to_str()) else { return };
+        let count = all.split(',').count();
+        let before = self.advertised.swap(count, Ordering::Relaxed);
+        if (1..count).contains(&before) || count > self.members.lock().len() {
+            all.split(',').for_each(|address| drop(self.add(address)));
+        }
+    }
+
+    fn add(&self, address: &str) -> Result<(), MdsError> {
+        let mut members = self.members.lock();
+        if members.iter().all(|member| member.address != address) {
+            let channel = channel(address, &self.certificates)?;
+            members.push(Member { address: address.to_owned(), channel });
+        }
+        Ok(())
+    }
+
     /// Tries the next member after the one at `at` failed, unless another caller has already moved
     /// on.
     fn move_on_from(&self, at: usize) {
-        let next = (at + 1) % self.members.len();
+        let next = (at + 1) % self.members.lock().len();
         let _ = self.leader.compare_exchange(at, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 }
 
-fn channel(address: &str, identity: &Identity) -> Result<Channel, MdsError> {
-    let endpoint = Endpoint::from_shared(format!("https://{address}"))
+fn channel(address: &str, certificates: &Certificates) -> Result<Channel, MdsError> {
+    let endpoint = tls::endpoint(address)
         .map_err(|error| MdsError::config(format!("endpoint {address:?}: {error}")))?
-        .tls_config(tls::client_config(identity, Role::Mds))
-        .map_err(|error| MdsError::config(format!("configure TLS: {error}")))?
         .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
         // Calls often time out before keep-alive would detect a dead connection.
         .keep_alive_while_idle(true);
-    Ok(net::channel(&endpoint))
+    Ok(certificates.mds_channel(&endpoint))
 }
 
 /// Whether a retry may succeed: the member is not the leader, or the connection failed (only a

@@ -161,6 +161,19 @@ impl MdsClient {
         .await
     }
 
+    /// All snapshots of `volume`, or of all volumes, in order of their names.
+    pub async fn all_snapshots(&self, volume: Option<VolumeBy>) -> Result<Vec<Volume>, MdsError> {
+        let mut snapshots: Vec<Volume> = Vec::new();
+        loop {
+            let last = snapshots.last().map_or("", |last| &last.name);
+            let page = self.list_snapshots(volume.clone(), last, 0).await?;
+            snapshots.extend(page.volumes);
+            if !page.more {
+                return Ok(snapshots);
+            }
+        }
+    }
+
     /// Rolls a volume back to one of its snapshots. The volume must not be in use.
     pub async fn rollback_volume(
         &self,

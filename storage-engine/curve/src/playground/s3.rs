@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::plan::{BadPlan, loopback};
-use crate::file_system::bucket_access::{SESSION_TOKEN, bucket_keys, session_token};
+use crate::bucket_access::{SESSION_TOKEN, bucket_keys, session_token};
 
 const EMBEDDED: &str = "embedded";
 const BUCKET: &str = "playground";

@@ -45,7 +45,7 @@ pub async fn run(args: Args, cluster: &ClusterArgs, mds: &MdsClient) -> Result<(
     let stop = lifetime::stop_signal()?;
     let Args { name, nbd, mode, listen_metrics } = args;
     let port = match listen_metrics {
-        Some(address) => Some(MetricsPort::bind(address, cluster.load()?.identity()?).await?),
+        Some(address) => Some(MetricsPort::bind(address, cluster.load()?.certificates()?).await?),
         None => None,
     };
     let Mode { force, read_only } = mode;

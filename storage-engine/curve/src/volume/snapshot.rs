@@ -84,7 +84,7 @@ pub async fn run(verb: Verb, format: Format, mds: &MdsClient) -> Result<()> {
             print(format, &mds.create_snapshots(wanted).await?)
         }
         Verb::List { volume } => {
-            print(format, &of(mds, volume.as_deref().map(VolumeBy::from)).await?)
+            print(format, &mds.all_snapshots(volume.as_deref().map(VolumeBy::from)).await?)
         }
         Verb::Changes { snapshot, since } => changes(format, mds, snapshot, since).await,
         Verb::Delete { snapshot } => Ok(mds.delete_volume(&*snapshot.to_string()).await?),
@@ -130,19 +130,6 @@ async fn changes(
 
 fn len(range: &Range<u64>) -> u64 {
     range.end - range.start
-}
-
-/// Lists the snapshots of `volume`, or of all volumes.
-pub async fn of(mds: &MdsClient, volume: Option<VolumeBy>) -> Result<Vec<proto::Volume>> {
-    let mut snapshots = Vec::new();
-    loop {
-        let last = snapshots.last().map(|found: &proto::Volume| found.name.clone());
-        let page = mds.list_snapshots(volume.clone(), &last.unwrap_or_default(), 0).await?;
-        snapshots.extend(page.volumes);
-        if !page.more {
-            return Ok(snapshots);
-        }
-    }
 }
 
 /// Compares IDs, because a deleted volume may have had the same name.

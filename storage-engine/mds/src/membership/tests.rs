@@ -77,7 +77,7 @@ fn an_unrecorded_voter_is_recorded_once_it_reports_its_name() {
     let members = members.map(|(name, id)| (name.to_owned(), id)).into();
     let found = |voters: &[u8], c: Option<u8>| {
         let voters = voters.iter().map(|n| id(*n)).collect();
-        unrecorded(&members, &voters, |name| c.filter(|_| name == "c").map(id))
+        unrecorded(["a", "b", "c"], &members, &voters, |name| c.filter(|_| name == "c").map(id))
     };
     assert_eq!(found(&[1, 2, 13], Some(13)), [("c".to_owned(), id(13))]);
     assert_eq!(found(&[1, 2, 13], None), [], "it is silent");

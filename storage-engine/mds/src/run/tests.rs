@@ -167,6 +167,25 @@ impl Cluster {
         }
     }
 
+    /// The feature level does not rise without one.
+    async fn register_a_chunkserver(&self) {
+        use curve_wire::proto::{Build, HeartbeatRequest, RegisterRequest, mds_device_client};
+        let (leader, _) = self.wait(|_| true).await;
+        let identity = self.authority.issue(Role::Chunkserver, "*").expect("identity");
+        let channel = channel(self.peers[leader].grpc.parse().expect("address"), &identity);
+        let mut client = mds_device_client::MdsDeviceClient::new(channel);
+        let (host, address) = ("h".to_owned(), "127.0.0.1:1".to_owned());
+        let build = Some(Build { version: "0.2.0".into(), feature_level: 1 });
+        let mut beat = HeartbeatRequest { host, address, build, ..Default::default() };
+        let HeartbeatRequest { host, address, build, .. } = beat.clone();
+        let (name, request_id) = ("cs-0".into(), vec![7; 16].into());
+        let register =
+            RegisterRequest { name, host, address, build, request_id, ..Default::default() };
+        beat.device_id =
+            client.register(register).await.expect("registered").into_inner().device_id;
+        client.heartbeat(beat).await.expect("a heartbeat");
+    }
+
     async fn create_pool(&self, leader: usize, name: &str) -> Pool {
         let request = CreatePoolRequest {
             name: name.to_owned(),
@@ -379,4 +398,39 @@ async fn unusable_settings_are_named() {
     write_private(&options.tls_dir.join(CLUSTER_KEY_FILE), "short").expect("write");
     let error = run(options, std::future::pending()).await.expect_err("refused").to_string();
     assert!(error.contains("cluster.key does not contain 64 hexadecimal digits"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_group_grows_to_five_and_its_first_client_follows() {
+    let mut cluster = Cluster::prepare(5).await;
+    let all = cluster.peers.clone();
+    let identity = cluster.authority.issue(Role::Admin, "me").expect("identity");
+    let client =
+        curve_client::MdsClient::connect(&[all[0].grpc.clone()], &identity).expect("client");
+    let mut ids = std::collections::BTreeSet::new();
+    for count in [1, 3, 5] {
+        cluster.peers = all[..count].to_vec();
+        for n in 0..count {
+            if cluster.running[n].is_some() {
+                cluster.stop(n).await;
+            }
+            cluster.start(n).await;
+        }
+        if count == 1 {
+            cluster.register_a_chunkserver().await;
+        }
+        let is_raised =
+            |status: &ClusterStatus| status.features.as_ref().is_some_and(|it| it.level > 0);
+        cluster
+            .wait(|status| {
+                is_raised(status) && status.mds.iter().filter(|mds| mds.up).count() == count
+            })
+            .await;
+        ids.insert(client.status().await.expect("status").cluster_id);
+    }
+    cluster.stop(0).await;
+    cluster.stop(1).await;
+    ids.insert(client.status().await.expect("three of five are a quorum").cluster_id);
+    assert_eq!(ids.len(), 1);
+    cluster.stop_all().await;
 }

@@ -5,12 +5,13 @@ use curve_types::{CopysetId, DeviceId, PoolId};
 use curve_wire::pki::Role;
 use curve_wire::proto::mds_admin_server::MdsAdmin;
 use curve_wire::proto::{
-    ClusterStatus, CreatePoolRequest, DeletePoolRequest, DeletePoolResponse, GetScrubsRequest,
-    GetStatusRequest, HoldFeatureLevelRequest, HoldFeatureLevelResponse, ListCopysetsRequest,
-    ListCopysetsResponse, ListPoolsRequest, ListPoolsResponse, PauseSchedulersRequest,
-    PauseSchedulersResponse, Pool, RecoverCopysetsRequest, RecoverCopysetsResponse,
-    RestoreClusterRequest, RestoreClusterResponse, Scrubs, SetDutyRequest, SetDutyResponse,
-    SetScrubScheduleRequest, SetScrubScheduleResponse, StartScrubRequest, StartScrubResponse,
+    ClusterStatus, CreatePoolRequest, DeletePoolRequest, DeletePoolResponse, FenceNodeRequest,
+    FenceNodeResponse, GetScrubsRequest, GetStatusRequest, HoldFeatureLevelRequest,
+    HoldFeatureLevelResponse, ListCopysetsRequest, ListCopysetsResponse, ListPoolsRequest,
+    ListPoolsResponse, PauseSchedulersRequest, PauseSchedulersResponse, Pool,
+    RecoverCopysetsRequest, RecoverCopysetsResponse, RestoreClusterRequest, RestoreClusterResponse,
+    Scrubs, SetDutyRequest, SetDutyResponse, SetScrubScheduleRequest, SetScrubScheduleResponse,
+    StartScrubRequest, StartScrubResponse,
 };
 use tonic::{Request, Response, Status};
 
@@ -213,6 +214,15 @@ impl MdsAdmin for Service {
             }
             _ => Ok(Response::new(HoldFeatureLevelResponse {})),
         }
+    }
+
+    async fn fence_node(
+        &self,
+        request: Request<FenceNodeRequest>,
+    ) -> Result<Response<FenceNodeResponse>, Status> {
+        Caller::require(&request, &WRITERS)?;
+        self.0.confirm_leadership().await?;
+        super::lost_node::fence(&self.0, request.into_inner()).await.map(Response::new)
     }
 
     async fn set_duty(

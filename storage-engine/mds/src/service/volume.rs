@@ -135,8 +135,13 @@ impl MdsVolume for Service {
         &self,
         request: Request<DeleteVolumeRequest>,
     ) -> Result<Response<DeleteVolumeResponse>, Status> {
-        Caller::require(&request, &OWNERS)?;
+        Caller::require(&request, &LISTERS)?;
         self.0.confirm_leadership().await?;
+        // The operator deletes only the snapshots that backups leave behind.
+        let is_snapshot = |_, volume: &Volume| volume.snapshot.is_some();
+        if !self.volume(request.get_ref().volume.as_ref(), is_snapshot).unwrap_or(false) {
+            Caller::require(&request, &OWNERS)?;
+        }
         let request = request.into_inner();
         if let Some(id) = self.volume_if_any(request.volume.as_ref())? {
             self.refuse_file_data(id)?;

@@ -114,7 +114,8 @@ impl State {
 
     fn replace_mds(&mut self, member: log::MdsMember) -> Applied {
         let device = device_id(&member.device_id)?;
-        if !self.members.contains_key(&member.name) {
+        let may_grow = self.feature_level >= curve_wire::feature_level::MDS_GROWTH_LEVEL;
+        if !may_grow && !self.members.contains_key(&member.name) {
             let known: Vec<&str> = self.members.keys().map(String::as_str).collect();
             let (name, known) = (&member.name, known.join(", "));
             let message = format!("name is {name:?}: expected an MDS of this cluster: {known}");

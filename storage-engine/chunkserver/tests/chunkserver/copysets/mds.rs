@@ -11,7 +11,6 @@ use curve_wire::proto::mds_volume_server::{MdsVolume, MdsVolumeServer};
 use curve_wire::proto::*;
 use curve_wire::tls;
 use tokio::net::TcpListener;
-use tokio_stream::wrappers::TcpListenerStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status};
 
@@ -38,10 +37,9 @@ impl FakeMds {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?.to_string();
         let served = tonic::transport::Server::builder()
-            .tls_config(tls::server_config(identity))?
             .add_service(MdsTopologyServer::new(Served(self.clone())))
             .add_service(MdsVolumeServer::new(Served(self)))
-            .serve_with_incoming(TcpListenerStream::new(listener));
+            .serve_with_incoming(tls::Certificates::from(identity).incoming(listener.into()));
         tokio::spawn(served);
         Ok(address)
     }

@@ -11,7 +11,7 @@ fn pool(name: &str, domain: FailureDomain) -> Kind {
 
 impl World {
     /// Records the zone of a heartbeat as the service does.
-    fn report_zone(&mut self, n: u8, zone: &str) {
+    pub fn report_zone(&mut self, n: u8, zone: &str) {
         let found = &self.state.devices[&device(n)];
         self.apply(Kind::ObserveDevice(log::DeviceFacts {
             device_id: device(n).to_wire(),
@@ -39,7 +39,7 @@ impl World {
     }
 }
 
-fn zoned(hosts: &[u8]) -> World {
+pub fn zoned(hosts: &[u8]) -> World {
     let mut world = World::new(hosts);
     world.apply(Kind::DeletePool("default".to_owned()));
     world.apply(pool("zoned", FailureDomain::Zone));

@@ -12,13 +12,13 @@ pub struct AccessArgs {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "true")]
     virtual_hosted: Option<bool>,
-    /// PEM file with the certificates of a private CA; '' for none. The MDS stores them.
+    /// PEM file with the certificates of a private CA; '' for none.
     #[arg(long, value_name = "FILE")]
     ca_file: Option<String>,
     /// HTTP proxy for all processes that use the bucket; '' for none.
     #[arg(long, value_name = "URL")]
     proxy: Option<String>,
-    /// Source of the bucket's credentials. A new file system defaults to `keys`.
+    /// Source of the bucket's credentials. Defaults to `keys`, or to a file system's current one.
     #[arg(long, value_name = "SOURCE")]
     credentials: Option<Source>,
     /// Role to assume with web identity; '' for each process's AWS_ROLE_ARN.
