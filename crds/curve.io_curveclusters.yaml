@@ -43,6 +43,25 @@ spec:
           spec:
             description: 'Desired state of a storage cluster: its metadata service (MDS), chunkservers and metaservers.'
             properties:
+              certificates:
+                description: Lifetimes of the certificates, which the operator renews.
+                nullable: true
+                properties:
+                  authorityLifetime:
+                    description: |-
+                      Of the CA: from four times `lifetime` to 3650d. A CA that is valid for longer is replaced. If
+                      unset, a new CA gets 3650d.
+                    maxLength: 10
+                    nullable: true
+                    pattern: ^[1-9][0-9]*[smhd]$
+                    type: string
+                  lifetime:
+                    description: 'Of server and client certificates: 3m to 900d. Defaults to 365d.'
+                    maxLength: 10
+                    nullable: true
+                    pattern: ^[1-9][0-9]*[smhd]$
+                    type: string
+                type: object
               deletionPolicy:
                 default: Retain
                 description: Whether data is retained or erased when this object is deleted.
@@ -253,14 +272,16 @@ spec:
                     type: object
                   replicas:
                     default: 3
-                    description: 'Number of MDS pods, which form one Raft group: 3, or 1 for no fault tolerance. Immutable.'
+                    description: |-
+                      Number of MDS pods, which form one Raft group: 3, 5, or 1 for no fault tolerance. Can only
+                      be increased.
                     format: int32
                     type: integer
                     x-kubernetes-validations:
-                    - message: mds.replicas must be 3, or 1 for no fault tolerance
-                      rule: self == 1 || self == 3
-                    - message: mds.replicas is immutable
-                      rule: self == oldSelf
+                    - message: mds.replicas must be 3, 5, or 1 for no fault tolerance
+                      rule: self == 1 || self == 3 || self == 5
+                    - message: mds.replicas cannot be lowered
+                      rule: self >= oldSelf
                   resources:
                     description: Compute resources of each pod.
                     nullable: true
@@ -301,13 +322,14 @@ spec:
                   storage:
                     description: |-
                       Storage of each MDS pod. Defaults to 1Gi of the same kind as the first node set's device,
-                      but never a raw disk: under `/var/lib/curve` beside `hostDevices`. Immutable.
+                      but never a raw disk: under `/var/lib/curve` beside `hostDevices`. Only its size can change.
                     nullable: true
                     properties:
                       hostDevices:
                         description: |-
                           One raw disk for each chunkserver, in the order of their ordinals; each is used whole.
-                          Append entries when raising `count`. Only for node sets.
+                          Add or remove entries at the end, with `count`. To change one, also name its pod in
+                          `replaceDisks`. Only for node sets.
                         items:
                           description: A raw disk of a node.
                           properties:
@@ -373,8 +395,6 @@ spec:
                         x-kubernetes-validations:
                         - message: size must be 1Gi or more
                           rule: '!has(self.size) || (type(self.size) == int ? self.size >= 1073741824 : !quantity(self.size).isLessThan(quantity(''1024Mi'')))'
-                        - message: 'the size of a device is immutable, and so is its unit: raise count for more capacity'
-                          rule: '!has(self.size) || !has(oldSelf.size) || (type(self.size) == int && type(oldSelf.size) == string ? quantity(oldSelf.size).sub(int(self.size)).compareTo(quantity(''0'')) == 0 : type(oldSelf.size) == int && type(self.size) == string ? quantity(self.size).sub(int(oldSelf.size)).compareTo(quantity(''0'')) == 0 : self.size == oldSelf.size)'
                         - message: 'storageClassName is immutable: add a node set to use other storage'
                           rule: has(self.storageClassName) == has(oldSelf.storageClassName) && (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)
                         - message: 'volumeMode is immutable: add a node set to use other storage'
@@ -391,19 +411,17 @@ spec:
                       rule: has(self.hostPath) == has(oldSelf.hostPath) && (!has(self.hostPath) || self.hostPath == oldSelf.hostPath)
                     - message: size must be 512Mi or more
                       rule: '!has(self.size) || (type(self.size) == int ? self.size >= 536870912 : !quantity(self.size).isLessThan(quantity(''512Mi'')))'
-                    - message: 'the size of a device is immutable, and so is its unit: raise count for more capacity'
-                      rule: '!has(self.size) || !has(oldSelf.size) || (type(self.size) == int && type(oldSelf.size) == string ? quantity(oldSelf.size).sub(int(self.size)).compareTo(quantity(''0'')) == 0 : type(oldSelf.size) == int && type(self.size) == string ? quantity(self.size).sub(int(oldSelf.size)).compareTo(quantity(''0'')) == 0 : self.size == oldSelf.size)'
                 type: object
                 x-kubernetes-validations:
-                - message: mds.storage is immutable
-                  rule: has(self.storage) == has(oldSelf.storage)
+                - message: mds.storage cannot be removed
+                  rule: has(self.storage) || !has(oldSelf.storage)
               metaserver:
                 description: The metaservers, which store file system metadata. Required only for CurveFileSystems.
                 nullable: true
                 properties:
                   count:
                     default: 3
-                    description: Number of metaservers, spread across nodes and zones. Can only be increased.
+                    description: Number of metaservers, spread across nodes and zones. Lowering it drains the last ones.
                     format: int32
                     maximum: 100.0
                     minimum: 3.0
@@ -482,13 +500,14 @@ spec:
                     description: |-
                       Storage for each metaserver's WAL and metadata. Defaults to 4Gi of the same kind as the
                       first node set's device, but never a raw disk: under `/var/lib/curve` beside `hostDevices`.
-                      Immutable.
+                      Only its size can change.
                     nullable: true
                     properties:
                       hostDevices:
                         description: |-
                           One raw disk for each chunkserver, in the order of their ordinals; each is used whole.
-                          Append entries when raising `count`. Only for node sets.
+                          Add or remove entries at the end, with `count`. To change one, also name its pod in
+                          `replaceDisks`. Only for node sets.
                         items:
                           description: A raw disk of a node.
                           properties:
@@ -554,8 +573,6 @@ spec:
                         x-kubernetes-validations:
                         - message: size must be 1Gi or more
                           rule: '!has(self.size) || (type(self.size) == int ? self.size >= 1073741824 : !quantity(self.size).isLessThan(quantity(''1024Mi'')))'
-                        - message: 'the size of a device is immutable, and so is its unit: raise count for more capacity'
-                          rule: '!has(self.size) || !has(oldSelf.size) || (type(self.size) == int && type(oldSelf.size) == string ? quantity(oldSelf.size).sub(int(self.size)).compareTo(quantity(''0'')) == 0 : type(oldSelf.size) == int && type(self.size) == string ? quantity(self.size).sub(int(oldSelf.size)).compareTo(quantity(''0'')) == 0 : self.size == oldSelf.size)'
                         - message: 'storageClassName is immutable: add a node set to use other storage'
                           rule: has(self.storageClassName) == has(oldSelf.storageClassName) && (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)
                         - message: 'volumeMode is immutable: add a node set to use other storage'
@@ -572,32 +589,29 @@ spec:
                       rule: has(self.hostPath) == has(oldSelf.hostPath) && (!has(self.hostPath) || self.hostPath == oldSelf.hostPath)
                     - message: size must be 512Mi or more
                       rule: '!has(self.size) || (type(self.size) == int ? self.size >= 536870912 : !quantity(self.size).isLessThan(quantity(''512Mi'')))'
-                    - message: 'the size of a device is immutable, and so is its unit: raise count for more capacity'
-                      rule: '!has(self.size) || !has(oldSelf.size) || (type(self.size) == int && type(oldSelf.size) == string ? quantity(oldSelf.size).sub(int(self.size)).compareTo(quantity(''0'')) == 0 : type(oldSelf.size) == int && type(self.size) == string ? quantity(self.size).sub(int(oldSelf.size)).compareTo(quantity(''0'')) == 0 : self.size == oldSelf.size)'
                 type: object
                 x-kubernetes-validations:
-                - message: 'count cannot shrink: the operator cannot drain a metaserver yet'
-                  rule: self.count >= oldSelf.count
-                - message: metaserver.storage is immutable
-                  rule: has(self.storage) == has(oldSelf.storage)
+                - message: metaserver.storage cannot be removed
+                  rule: has(self.storage) || !has(oldSelf.storage)
               nodeSets:
-                description: Groups of identically configured chunkservers.
+                description: Groups of identically configured chunkservers. Removing one drains it and erases its storage.
                 items:
                   description: A group of identically configured chunkservers with one device each.
                   properties:
                     count:
-                      description: Number of chunkservers, spread across nodes and zones. Can only be increased.
+                      description: Number of chunkservers, spread across nodes and zones. Lowering it drains the last ones.
                       format: int32
                       maximum: 1000.0
                       minimum: 1.0
                       type: integer
                     device:
-                      description: Storage for each chunkserver's data. Immutable.
+                      description: Storage for each chunkserver's data. Raising its size replaces the devices one at a time.
                       properties:
                         hostDevices:
                           description: |-
                             One raw disk for each chunkserver, in the order of their ordinals; each is used whole.
-                            Append entries when raising `count`. Only for node sets.
+                            Add or remove entries at the end, with `count`. To change one, also name its pod in
+                            `replaceDisks`. Only for node sets.
                           items:
                             description: A raw disk of a node.
                             properties:
@@ -663,8 +677,6 @@ spec:
                           x-kubernetes-validations:
                           - message: size must be 1Gi or more
                             rule: '!has(self.size) || (type(self.size) == int ? self.size >= 1073741824 : !quantity(self.size).isLessThan(quantity(''1024Mi'')))'
-                          - message: 'the size of a device is immutable, and so is its unit: raise count for more capacity'
-                            rule: '!has(self.size) || !has(oldSelf.size) || (type(self.size) == int && type(oldSelf.size) == string ? quantity(oldSelf.size).sub(int(self.size)).compareTo(quantity(''0'')) == 0 : type(oldSelf.size) == int && type(self.size) == string ? quantity(self.size).sub(int(oldSelf.size)).compareTo(quantity(''0'')) == 0 : self.size == oldSelf.size)'
                           - message: 'storageClassName is immutable: add a node set to use other storage'
                             rule: has(self.storageClassName) == has(oldSelf.storageClassName) && (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)
                           - message: 'volumeMode is immutable: add a node set to use other storage'
@@ -681,8 +693,6 @@ spec:
                         rule: has(self.hostPath) == has(oldSelf.hostPath) && (!has(self.hostPath) || self.hostPath == oldSelf.hostPath)
                       - message: size must be 512Mi or more
                         rule: '!has(self.size) || (type(self.size) == int ? self.size >= 536870912 : !quantity(self.size).isLessThan(quantity(''512Mi'')))'
-                      - message: 'the size of a device is immutable, and so is its unit: raise count for more capacity'
-                        rule: '!has(self.size) || !has(oldSelf.size) || (type(self.size) == int && type(oldSelf.size) == string ? quantity(oldSelf.size).sub(int(self.size)).compareTo(quantity(''0'')) == 0 : type(oldSelf.size) == int && type(self.size) == string ? quantity(self.size).sub(int(oldSelf.size)).compareTo(quantity(''0'')) == 0 : self.size == oldSelf.size)'
                     deviceClass:
                       description: Device class that pools can select, for example `ssd` or `hdd`. Immutable.
                       maxLength: 32
@@ -693,13 +703,14 @@ spec:
                     logDevice:
                       description: |-
                         Separate storage for each chunkserver's write-ahead log (WAL), typically on a faster disk.
-                        Must be of the same kind as `device`. Immutable.
+                        Must be of the same kind as `device`. Cannot be added or removed.
                       nullable: true
                       properties:
                         hostDevices:
                           description: |-
                             One raw disk for each chunkserver, in the order of their ordinals; each is used whole.
-                            Append entries when raising `count`. Only for node sets.
+                            Add or remove entries at the end, with `count`. To change one, also name its pod in
+                            `replaceDisks`. Only for node sets.
                           items:
                             description: A raw disk of a node.
                             properties:
@@ -765,8 +776,6 @@ spec:
                           x-kubernetes-validations:
                           - message: size must be 1Gi or more
                             rule: '!has(self.size) || (type(self.size) == int ? self.size >= 1073741824 : !quantity(self.size).isLessThan(quantity(''1024Mi'')))'
-                          - message: 'the size of a device is immutable, and so is its unit: raise count for more capacity'
-                            rule: '!has(self.size) || !has(oldSelf.size) || (type(self.size) == int && type(oldSelf.size) == string ? quantity(oldSelf.size).sub(int(self.size)).compareTo(quantity(''0'')) == 0 : type(oldSelf.size) == int && type(self.size) == string ? quantity(self.size).sub(int(oldSelf.size)).compareTo(quantity(''0'')) == 0 : self.size == oldSelf.size)'
                           - message: 'storageClassName is immutable: add a node set to use other storage'
                             rule: has(self.storageClassName) == has(oldSelf.storageClassName) && (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)
                           - message: 'volumeMode is immutable: add a node set to use other storage'
@@ -783,8 +792,6 @@ spec:
                         rule: has(self.hostPath) == has(oldSelf.hostPath) && (!has(self.hostPath) || self.hostPath == oldSelf.hostPath)
                       - message: size must be 512Mi or more
                         rule: '!has(self.size) || (type(self.size) == int ? self.size >= 536870912 : !quantity(self.size).isLessThan(quantity(''512Mi'')))'
-                      - message: 'the size of a device is immutable, and so is its unit: raise count for more capacity'
-                        rule: '!has(self.size) || !has(oldSelf.size) || (type(self.size) == int && type(oldSelf.size) == string ? quantity(oldSelf.size).sub(int(self.size)).compareTo(quantity(''0'')) == 0 : type(oldSelf.size) == int && type(self.size) == string ? quantity(self.size).sub(int(oldSelf.size)).compareTo(quantity(''0'')) == 0 : self.size == oldSelf.size)'
                     name:
                       description: |-
                         Name of the node set. Pods are named CLUSTER-NAME-ORDINAL. Dashes are not allowed, so that
@@ -878,8 +885,6 @@ spec:
                   - name
                   type: object
                   x-kubernetes-validations:
-                  - message: 'count cannot shrink: the operator cannot drain a chunkserver yet'
-                    rule: self.count >= oldSelf.count
                   - message: 'deviceClass is immutable: pools use it to place data'
                     rule: has(self.deviceClass) == has(oldSelf.deviceClass) && (!has(self.deviceClass) || self.deviceClass == oldSelf.deviceClass)
                   - message: 'logDevice is immutable: it is chosen when a device is formatted'
@@ -942,6 +947,22 @@ spec:
                 x-kubernetes-validations:
                 - message: recovery.bandwidthLimit must be 16Mi or more
                   rule: '!has(self.bandwidthLimit) || (type(self.bandwidthLimit) == int ? self.bandwidthLimit >= 16777216 : !quantity(self.bandwidthLimit).isLessThan(quantity(''16Mi'')))'
+              replaceDisks:
+                description: |-
+                  Names of pods whose storage is erased and rebuilt, one at a time. Each entry acts once: to
+                  replace the same disk again, remove the entry and add it back.
+                items:
+                  maxLength: 63
+                  type: string
+                maxItems: 100
+                type: array
+              runAsNonRoot:
+                description: |-
+                  Whether servers on claims run as user 65532 instead of root. By default existing sets keep
+                  their user, and new ones are non-root; those on Block claims only if the namespace enforces
+                  the `restricted` Pod Security level.
+                nullable: true
+                type: boolean
               scrub:
                 description: |-
                   Schedule for scrubs, which read all blocks to detect corruption. If unset, the schedule last
@@ -974,18 +995,24 @@ spec:
             - nodeSets
             type: object
             x-kubernetes-validations:
-            - message: 'a node set cannot be removed: the operator cannot drain it yet'
-              rule: oldSelf.nodeSets.all(o, self.nodeSets.exists(n, n.name == o.name))
-            - message: 'the first node set must stay first: mds.storage or metaserver.storage is unset and defaults to its kind of device'
-              rule: (has(self.mds.storage) && (!has(self.metaserver) || has(self.metaserver.storage))) || self.nodeSets[0].name == oldSelf.nodeSets[0].name
             - message: 'metaserver cannot be removed: it stores file system metadata'
               rule: has(self.metaserver) || !has(oldSelf.metaserver)
           status:
             description: Observed state of the cluster.
             nullable: true
             properties:
+              authorityExpires:
+                description: When the CA that signs certificates expires.
+                format: date-time
+                nullable: true
+                type: string
               capacity:
                 description: Raw capacity of all data devices, before replication.
+                type: string
+              certificatesExpire:
+                description: When the servers' certificates expire unless they are renewed.
+                format: date-time
+                nullable: true
                 type: string
               clusterId:
                 description: UUID of the cluster; part of every volume handle.
@@ -1109,9 +1136,50 @@ spec:
                 format: int64
                 nullable: true
                 type: integer
+              operations:
+                description: Changes to servers that are under way, waiting or refused.
+                items:
+                  description: A change to a server or a set of servers.
+                  properties:
+                    kind:
+                      description: What is being done.
+                      enum:
+                      - Add
+                      - Remove
+                      - Replace
+                      - Resize
+                      - Relocate
+                      type: string
+                    message:
+                      description: The progress, or the reason for waiting or refusing.
+                      type: string
+                    name:
+                      description: Name of the pod or StatefulSet.
+                      type: string
+                    state:
+                      description: How far it is.
+                      enum:
+                      - Refused
+                      - Discarding
+                      - Rebuilding
+                      - Draining
+                      - Waiting
+                      type: string
+                  required:
+                  - kind
+                  - message
+                  - name
+                  - state
+                  type: object
+                type: array
               phase:
                 description: Pending, Progressing, Ready, Failed or Deleting.
                 type: string
+              replacedClaims:
+                additionalProperties:
+                  type: string
+                description: For each entry of `spec.replaceDisks`, the UID of the claim that it discards.
+                type: object
               used:
                 description: Percentage of the capacity that is in use.
                 type: string

@@ -48,9 +48,27 @@ priorityClasses:
   # For the operator and the CSI controller.
   controller: system-cluster-critical
 
+# When a node is NotReady and its Curve attachments have been silent for `timeoutSeconds` (at least
+# 20), the operator fences them and deletes the pods that use them, so that they start elsewhere.
+nodeLoss:
+  enabled: true
+  timeoutSeconds: 30
+
+# Ingress NetworkPolicies for Curve's pods. They need a network plugin that enforces them.
+networkPolicies:
+  enabled: false
+  # Existing namespaces with CurveClusters. That of a cluster with `cluster.create` is always included.
+  namespaces: []
+  # NetworkPolicy peers that may reach the servers besides Curve's own pods, such as hosts with the CLI.
+  clients: []
+  # Peers that may reach the metrics ports, for example `[{namespaceSelector: {matchLabels: {team: ops}}}]`.
+  scrapers: []
+  # Peers that may reach iSCSI gateways. If it is empty, all may.
+  initiators: []
+
 operator:
   replicas: 2
-  # Seconds that a rolling update waits after a storage pod becomes ready before it restarts the
+  # Seconds that a rolling update waits after a server or agent becomes ready before it restarts the
   # next one: 6 to 3600. null means 15.
   rolloutSettleSeconds: null
   resources:
@@ -99,8 +117,8 @@ agent:
   # How volumes become block devices: nbd, fuse-loop, or auto for nbd on nodes that can load the
   # module. Attached volumes keep their transport.
   transport: auto
-  # OnDelete or RollingUpdate. A rolling update waits at a node whose volumes or mounts would not
-  # survive an agent restart, until you drain that node.
+  # OnDelete or RollingUpdate. A rolling update follows that of the servers. It waits at a node whose
+  # volumes or mounts would not survive an agent restart, until you drain that node.
   updateStrategy: OnDelete
   # Node-local disk cache for reads from file systems stored in S3, for example
   # {hostPath: /mnt/cache, size: 100Gi, writeRate: 200Mi}. writeRate is an optional limit in bytes

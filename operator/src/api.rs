@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use curve_client::{CreatePool, FileStore, VolumeBy};
 use curve_types::{ByteSize, VolumeId};
 use curve_wire::pki::Identity;
-use curve_wire::proto::{ClusterStatus, FileSystem, MountDefaults};
+use curve_wire::proto::{ClusterStatus, Duty, FileSystem, MountDefaults};
 use thiserror::Error;
 
 /// Deadline for one MDS call. After a timeout, the next reconciliation retries.
@@ -15,7 +15,7 @@ pub const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Address of a cluster's MDS and the identity to connect with.
 #[derive(Clone, Debug)]
 pub struct Target {
-    /// UID of the CurveCluster and hash of its CA. One connection is cached per key.
+    /// UID of the CurveCluster and hash of its first CA. One connection is cached per key.
     pub key: String,
     /// `HOST:PORT` of every member.
     pub endpoints: Vec<String>,
@@ -46,6 +46,30 @@ pub trait ClusterApi: Send + Sync + 'static {
         schedule: &str,
         window_secs: u64,
     ) -> Result<(), ApiError>;
+    /// Drains or removes chunkservers and metaservers, or returns them to service.
+    async fn set_duty(
+        &self,
+        target: &Target,
+        servers: Vec<String>,
+        duty: Duty,
+    ) -> Result<(), ApiError>;
+
+    /// See `MdsClient::fence_node`.
+    async fn fence_node(
+        &self,
+        target: &Target,
+        node: &str,
+        if_silent: Option<Duration>,
+    ) -> Result<Option<Duration>, ApiError>;
+
+    /// Deletes the snapshots whose names start with `prefix`, except those of these volumes.
+    async fn delete_snapshots(
+        &self,
+        target: &Target,
+        prefix: &str,
+        except: &[VolumeId],
+    ) -> Result<(), ApiError>;
+
     /// Succeeds if the pool does not exist.
     async fn delete_pool(&self, target: &Target, name: &str) -> Result<(), ApiError>;
     /// `None` if the volume does not exist.

@@ -27,6 +27,8 @@ pub struct Settings {
     pub family: AddressFamily,
     /// Time between a pod becoming ready and the next restart of a rollout.
     pub rollout_settle: SignedDuration,
+    /// Silence after which the pods of an unready node are released; `None` never releases them.
+    pub node_loss_timeout: Option<std::time::Duration>,
 }
 
 /// Shared by all reconciliations.
@@ -36,7 +38,7 @@ pub struct Context {
     pub api: Arc<dyn ClusterApi>,
     pub metrics: Metrics,
     pub history: History,
-    recorder: Recorder,
+    reporter: Reporter,
 }
 
 impl Context {
@@ -50,8 +52,7 @@ impl Context {
             controller: "curve-operator".into(),
             instance: std::env::var("POD_NAME").ok(),
         };
-        let recorder = Recorder::new(client.clone(), reporter);
-        Self { client, settings, api, metrics, history: History::default(), recorder }
+        Self { client, settings, api, metrics, history: History::default(), reporter }
     }
 
     /// Publishes events. A failure is only logged, so that it does not fail the reconciliation.
@@ -65,7 +66,9 @@ impl Context {
                 action: action.into(),
                 secondary: None,
             };
-            if let Err(error) = self.recorder.publish(&event, about).await {
+            // A shared recorder would count it as a repetition of any event with the same reason.
+            let recorder = Recorder::new(self.client.clone(), self.reporter.clone());
+            if let Err(error) = recorder.publish(&event, about).await {
                 tracing::warn!(object = about.name, reason, %error, "failed to publish event");
             }
         }

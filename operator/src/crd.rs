@@ -3,7 +3,9 @@
 //! Types, schemas and CEL rules only. Checks that need cluster state are made by the controllers
 //! and reported in conditions.
 
+mod backup;
 mod cluster;
+mod cluster_status;
 mod file_system;
 mod iscsi_target;
 mod phase;
@@ -11,10 +13,16 @@ mod pool;
 mod quantity;
 mod storage;
 
+pub use backup::{
+    BackupBucket, CurveBackupSchedule, CurveBackupScheduleStatus, CurveRestore, CurveRestoreStatus,
+};
 pub use cluster::{
-    CopysetCounts, CurveCluster, CurveClusterSpec, CurveClusterStatus, DefaultDomain,
-    DeletionPolicy, Image, Mds, Metaserver, NodeSet, NodeSetStatus, Placement, PullSecret,
-    Recovery, Scrub, VersionCount,
+    Certificates, CurveCluster, CurveClusterSpec, DefaultDomain, DeletionPolicy, Image, Mds,
+    Metaserver, NodeSet, Placement, PullSecret, Recovery, Scrub,
+};
+pub use cluster_status::{
+    CopysetCounts, CurveClusterStatus, NodeSetStatus, Operation, OperationKind, OperationState,
+    VersionCount,
 };
 pub use file_system::{
     CurveFileSystem, CurveFileSystemSpec, CurveFileSystemStatus, FileData, S3Data,
@@ -39,5 +47,7 @@ pub fn definitions() -> Vec<(&'static str, CustomResourceDefinition)> {
         ("curve.io_curvefilesystems.yaml", CurveFileSystem::crd()),
         ("curve.io_curveiscsitargets.yaml", CurveIscsiTarget::crd()),
         ("curve.io_curvepools.yaml", CurvePool::crd()),
+        ("curve.io_curvebackupschedules.yaml", CurveBackupSchedule::crd()),
+        ("curve.io_curverestores.yaml", CurveRestore::crd()),
     ]
 }

@@ -26,6 +26,7 @@ pub fn settings() -> Settings {
         priority_class: "system-node-critical".into(),
         family: AddressFamily::V4,
         rollout_settle: SignedDuration::from_secs(15),
+        node_loss_timeout: Some(std::time::Duration::from_secs(30)),
     }
 }
 
@@ -193,6 +194,5 @@ pub fn credentials() -> Credentials {
         admin: identity("admin"),
         csi: identity("csi"),
         agents: [("node1".to_owned(), identity("node1"))].into(),
-        operator: identity("operator"),
     }
 }

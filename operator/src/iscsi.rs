@@ -14,12 +14,12 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::jiff::Timestamp;
 use kube::runtime::controller::Action;
 use kube::{Resource, ResourceExt};
-use thiserror::Error;
 
 use crate::cluster::status::Notice;
 use crate::condition::{ConditionState, set_condition};
 use crate::context::Context;
 use crate::crd::{CurveIscsiTarget, CurveIscsiTargetStatus, Phase, ServiceType};
+use crate::not_ready::{NotReady, at};
 use crate::patch;
 
 /// The name of the CurveIscsiTarget that an object belongs to.
@@ -28,23 +28,7 @@ pub const LABEL_TARGET: &str = "curve.io/iscsi-target";
 const REQUEUE_INTERVAL: Duration = Duration::from_secs(30);
 const REQUEUE_INTERVAL_SHORT: Duration = Duration::from_secs(5);
 
-/// Why the gateways are not ready. Running gateways are left alone meanwhile.
-#[derive(Debug, Error)]
-pub enum IscsiError {
-    /// Needs a change by the user.
-    #[error("{0}")]
-    Invalid(String),
-    #[error("{0}")]
-    Waiting(String),
-    #[error("{step}")]
-    Api { step: &'static str, source: kube::Error },
-}
-
-fn at(step: &'static str) -> impl Fn(kube::Error) -> IscsiError {
-    move |source| IscsiError::Api { step, source }
-}
-
-pub async fn reconcile(target: &CurveIscsiTarget, context: &Context) -> Result<Action, IscsiError> {
+pub async fn reconcile(target: &CurveIscsiTarget, context: &Context) -> Result<Action, NotReady> {
     if target.metadata.deletion_timestamp.is_some() {
         return Ok(Action::await_change());
     }
@@ -57,7 +41,7 @@ pub async fn reconcile(target: &CurveIscsiTarget, context: &Context) -> Result<A
             let notice = Notice::normal("GatewaysReady", message.clone());
             (Phase::Ready, ConditionState::yes("Serving", message), Some(notice))
         }
-        Err(IscsiError::Invalid(message)) => {
+        Err(NotReady::Invalid(message)) => {
             let notice = Notice::warning("InvalidSpec", message.clone());
             (Phase::Failed, ConditionState::no("InvalidSpec", message), Some(notice))
         }
@@ -75,7 +59,7 @@ pub async fn reconcile(target: &CurveIscsiTarget, context: &Context) -> Result<A
     }
     match result {
         Ok(()) => Ok(Action::requeue(REQUEUE_INTERVAL)),
-        Err(error @ IscsiError::Api { .. }) => Err(error),
+        Err(error @ NotReady::Api { .. }) => Err(error),
         Err(_) => Ok(Action::requeue(REQUEUE_INTERVAL_SHORT)),
     }
 }
@@ -84,7 +68,7 @@ async fn converge(
     target: &CurveIscsiTarget,
     context: &Context,
     status: &mut CurveIscsiTargetStatus,
-) -> Result<(), IscsiError> {
+) -> Result<(), NotReady> {
     let found = dereference::dereference(target, context).await?;
     // A gateway must know the addresses of its Services when it starts.
     let services = apply::apply(&context.client, target, build::services(target)).await?;
@@ -101,13 +85,13 @@ async fn converge(
     match found.skipped.into_iter().next() {
         Some(skipped) => Err(skipped),
         None if ready < wanted => {
-            Err(IscsiError::Waiting(format!("{ready} of {wanted} gateways are ready")))
+            Err(NotReady::Waiting(format!("{ready} of {wanted} gateways are ready")))
         }
         None => Ok(()),
     }
 }
 
-fn address(service: &Service, kind: ServiceType) -> Result<Portal, IscsiError> {
+fn address(service: &Service, kind: ServiceType) -> Result<Portal, NotReady> {
     let host = || match kind {
         ServiceType::ClusterIp => service.spec.as_ref()?.cluster_ip.as_ref(),
         ServiceType::LoadBalancer => {
@@ -117,8 +101,8 @@ fn address(service: &Service, kind: ServiceType) -> Result<Portal, IscsiError> {
         }
     };
     let waiting =
-        || IscsiError::Waiting(format!("Service {} has no address yet", service.name_any()));
-    host().ok_or_else(waiting)?.parse().map_err(IscsiError::Invalid)
+        || NotReady::Waiting(format!("Service {} has no address yet", service.name_any()));
+    host().ok_or_else(waiting)?.parse().map_err(NotReady::Invalid)
 }
 
 fn is_ready(deployment: &Deployment) -> bool {

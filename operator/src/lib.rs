@@ -1,10 +1,12 @@
-//! The Curve operator: turns Curve's custom resources into running pods, pools, file systems and
-//! iSCSI gateways.
+//! The Curve operator: turns Curve's custom resources into running pods, pools, file systems,
+//! iSCSI gateways and backups. It also moves pods off lost nodes, and paces the update of agents.
 //!
 //! One directory per controller, each a pipeline: dereference (client) -> validate (pure) ->
 //! build (pure) -> apply (client) -> update_status.
 
+mod agents;
 pub mod api;
+mod backup;
 pub mod cluster;
 mod condition;
 pub mod context;
@@ -14,9 +16,12 @@ pub mod file_system;
 mod fixtures;
 pub mod iscsi;
 pub mod metrics;
+mod node_loss;
+pub mod not_ready;
 mod object;
 mod patch;
 pub mod pool;
 pub mod run;
 #[cfg(test)]
 mod scenario;
+mod security;

@@ -17,6 +17,10 @@ pub enum Controller {
     Pool,
     FileSystem,
     IscsiTarget,
+    BackupSchedule,
+    Restore,
+    Agents,
+    NodeLoss,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]

@@ -1,5 +1,6 @@
 //! An API server for tests, in memory: collections of JSON objects with get, list by label, create,
-//! server-side apply (as a merge), status, delete. It knows no schema and no controller.
+//! server-side apply (as a merge), status, delete. It knows no schema and no controller. It can
+//! inject faults.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -18,6 +19,8 @@ pub struct ApiServer {
     objects: Arc<Mutex<BTreeMap<String, Value>>>,
     /// Writes, in order: method and path.
     writes: Arc<Mutex<Vec<String>>>,
+    /// State of the generator that picks the requests to fail.
+    faults: Arc<Mutex<Option<u64>>>,
 }
 
 impl ApiServer {
@@ -25,7 +28,7 @@ impl ApiServer {
         let server = self.clone();
         let service = tower::service_fn(move |request: Request<Body>| {
             let server = server.clone();
-            async move { Ok::<_, std::convert::Infallible>(server.answer(request).await) }
+            async move { Ok::<_, std::convert::Infallible>(server.answer_or_fail(request).await) }
         });
         Client::new(service, "default")
     }
@@ -53,6 +56,39 @@ impl ApiServer {
         std::mem::take(&mut self.writes.lock())
     }
 
+    /// From now on, fails some requests with 429 or 409, and some writes after executing them.
+    pub fn inject_faults(&self, seed: u64) {
+        *self.faults.lock() = Some(seed);
+    }
+
+    pub fn stop_faults(&self) {
+        *self.faults.lock() = None;
+    }
+
+    async fn answer_or_fail(&self, request: Request<Body>) -> Response<Body> {
+        let draw = self.faults.lock().as_mut().map(|state| {
+            *state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            *state >> 33
+        });
+        // Most requests only read or apply, and a reconciliation must sometimes get past them.
+        let is_routine = request.method() == Method::GET
+            || request.uri().query().is_some_and(|query| query.contains("force"));
+        let is_routine = is_routine && !request.uri().path().ends_with("/status");
+        let code = match draw.map(|draw| draw % if is_routine { 500 } else { 10 }) {
+            Some(0) => 429,
+            Some(1) => 409,
+            Some(2) => {
+                self.answer(request).await;
+                504
+            }
+            _ => return self.answer(request).await,
+        };
+        Response::builder()
+            .status(code)
+            .body(Body::from(failure(code).to_string().into_bytes()))
+            .expect("a response")
+    }
+
     async fn answer(&self, request: Request<Body>) -> Response<Body> {
         let (parts, body) = request.into_parts();
         let body = body.collect().await.expect("a body").to_bytes();
@@ -71,6 +107,10 @@ impl ApiServer {
                 let query = parts.uri.query().unwrap_or_default();
                 (StatusCode::OK, list(&objects, &path, query))
             }
+            Method::POST if path.ends_with("/eviction") => {
+                objects.insert(format!("{path}/request"), body);
+                (StatusCode::CREATED, json!({"status": "Success", "code": 201}))
+            }
             Method::POST => {
                 let name = body["metadata"]["name"].as_str().unwrap_or_default();
                 let path = format!("{path}/{name}");
@@ -83,11 +123,20 @@ impl ApiServer {
                 let owner = path.strip_suffix("/status");
                 let object = objects.entry(owner.unwrap_or(&path).into()).or_insert(Value::Null);
                 // The operator is the only manager of a status, so a field that it omits is removed.
-                if owner.is_some() {
+                if owner.is_some() && path.contains("curve.io") {
                     object["status"] = Value::Null;
                 }
                 merge(object, body);
                 (StatusCode::OK, object.clone())
+            }
+            // Only its kubelet can finish the graceful deletion of a running pod.
+            Method::DELETE
+                if body["gracePeriodSeconds"] != 0
+                    && objects.get(&path).is_some_and(is_running_pod) =>
+            {
+                let pod = objects.get_mut(&path).expect("there");
+                pod["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+                (StatusCode::OK, pod.clone())
             }
             Method::DELETE => match objects.remove(&path) {
                 Some(object) => (StatusCode::OK, object),
@@ -98,6 +147,10 @@ impl ApiServer {
         let bytes = serde_json::to_vec(&answer).expect("JSON");
         Response::builder().status(status).body(Body::from(bytes)).expect("a response")
     }
+}
+
+fn is_running_pod(object: &Value) -> bool {
+    object["kind"] == "Pod" && object["spec"]["nodeName"].is_string()
 }
 
 /// Whether the path ends in a name and not in a resource.
@@ -122,12 +175,23 @@ fn list(objects: &BTreeMap<String, Value>, path: &str, query: &str) -> Value {
             })
         })
         .collect();
+    let node =
+        query.split('&').find_map(|part| part.strip_prefix("fieldSelector=spec.nodeName%3D"));
     let matches = |object: &Value| {
-        labels.iter().all(|(key, value)| object["metadata"]["labels"][key.as_str()] == *value)
+        node.is_none_or(|node| object["spec"]["nodeName"] == node)
+            && labels
+                .iter()
+                .all(|(key, value)| object["metadata"]["labels"][key.as_str()] == *value)
     };
     let inside =
         |key: &str| key.strip_prefix(path).is_some_and(|rest| rest.matches('/').count() == 1);
-    let items = objects.iter().filter(|(key, object)| inside(key) && matches(object));
+    let in_any_namespace = |key: &str| {
+        let (group, rest) = key.split_once("/namespaces/")?;
+        Some(inside(&format!("{group}/{}", rest.split_once('/')?.1)))
+    };
+    let items = objects.iter().filter(|(key, object)| {
+        (inside(key) || in_any_namespace(key) == Some(true)) && matches(object)
+    });
     let items: Vec<&Value> = items.map(|(_, object)| object).collect();
     json!({"apiVersion": "v1", "kind": "List", "metadata": {}, "items": items})
 }
@@ -137,6 +201,8 @@ fn failure(code: u16) -> Value {
     let reason = match code {
         404 => "NotFound",
         409 => "AlreadyExists",
+        429 => "TooManyRequests",
+        504 => "Timeout",
         _ => "MethodNotAllowed",
     };
     json!({

@@ -1,6 +1,7 @@
 {{- $scope := dict "root" . "component" "agent" "values" .Values.agent }}
 {{- $plugin := printf "%s/plugins/block.csi.curve.io" .Values.csi.kubeletDir }}
 {{- $transport := .Values.agent.transport | default "auto" }}
+{{- $rolls := eq (.Values.agent.updateStrategy | default "OnDelete") "RollingUpdate" }}
 # The operator grants this account access to the nodes' connection Secrets, by name.
 apiVersion: v1
 kind: ServiceAccount
@@ -18,7 +19,7 @@ spec:
   selector:
     matchLabels:
       {{- include "curve.selector" $scope | nindent 6 }}
-  {{- if eq (.Values.agent.updateStrategy | default "OnDelete") "RollingUpdate" }}
+  {{- if $rolls }}
   # The new pod waits beside the old one, and is ready only if it can take over without IO errors.
   updateStrategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 1, maxUnavailable: 0}}
   {{- else }}
@@ -30,6 +31,10 @@ spec:
     spec:
       serviceAccountName: curve-agent
       priorityClassName: {{ include "curve.priorityClass" (dict "root" . "key" "node") }}
+      {{- if $rolls }}
+      # The operator opens this gate when it is the pod's turn.
+      readinessGates: [{conditionType: curve.io/rollout}]
+      {{- end }}
       terminationGracePeriodSeconds: 60
       {{- include "curve.pullSecrets" . | nindent 6 }}
       containers:

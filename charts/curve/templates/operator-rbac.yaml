@@ -8,13 +8,14 @@ metadata:
     {{- include "curve.labels" $scope | nindent 4 }}
 rules:
 - apiGroups: [curve.io]
-  resources: [curveclusters, curvepools, curvefilesystems, curveiscsitargets]
+  resources: [curveclusters, curvepools, curvefilesystems, curveiscsitargets, curvebackupschedules, curverestores]
   verbs: [get, list, watch, patch]
 - apiGroups: [curve.io]
-  resources: [curveclusters/status, curvepools/status, curvefilesystems/status, curveiscsitargets/status]
+  resources: [curveclusters/status, curvepools/status, curvefilesystems/status, curveiscsitargets/status,
+    curvebackupschedules/status, curverestores/status]
   verbs: [patch]
 - apiGroups: [curve.io]
-  resources: [curveclusters/finalizers, curveiscsitargets/finalizers]
+  resources: [curveclusters/finalizers, curveiscsitargets/finalizers, curvebackupschedules/finalizers]
   verbs: [update]
 - apiGroups: [apps]
   resources: [statefulsets, deployments]
@@ -38,7 +39,7 @@ rules:
   verbs: [get, create, patch, delete]
 - apiGroups: [""]
   resources: [pods]
-  # delete: force-deletes the MDS pod of a lost node, whose kubelet cannot confirm the deletion.
+  # delete: servers whose storage is discarded, and the pods of a lost node.
   # patch: sets the zone annotation.
   verbs: [list, patch, delete]
 # A rolling update goes through eviction, so that it respects disruption budgets.
@@ -47,18 +48,30 @@ rules:
   verbs: [create]
 - apiGroups: [""]
   resources: [nodes]
-  verbs: [list, watch]
-# Local PersistentVolumes, and the claims that deletionPolicy Destroy deletes or that iSCSI serves.
+  verbs: [get, list, watch]
+{{- if dig "enabled" true (.Values.nodeLoss | default dict) }}
+# Detaching the fenced volumes of a lost node.
+- apiGroups: [""]
+  resources: [nodes/status]
+  verbs: [patch]
+- apiGroups: [storage.k8s.io]
+  resources: [volumeattachments]
+  verbs: [delete]
+{{- end }}
+# Local PersistentVolumes, the servers' claims, and those for iSCSI, backups and restores.
 - apiGroups: [""]
   resources: [persistentvolumes]
   verbs: [get, list, create, patch, delete]
 - apiGroups: [""]
   resources: [persistentvolumeclaims]
-  verbs: [get, list, delete]
-# Preparing and erasing storage. The Job for a claim runs in the claim's namespace.
+  verbs: [get, list, watch, create, patch, delete]
+- apiGroups: [storage.k8s.io]
+  resources: [storageclasses]
+  verbs: [get]
+# Preparing and erasing storage, backups and restores.
 - apiGroups: [batch]
-  resources: [jobs]
-  verbs: [list, create, patch, delete]
+  resources: [jobs, cronjobs]
+  verbs: [get, list, watch, create, patch, delete]
 # A cluster that is being deleted, alone or with its namespace, waits for its attached volumes.
 - apiGroups: [""]
   resources: [namespaces]
@@ -100,6 +113,16 @@ rules:
 - apiGroups: [rbac.authorization.k8s.io]
   resources: [roles, rolebindings]
   verbs: [get, list, create, patch, delete]
+# The readiness gate of the agents.
+- apiGroups: [apps]
+  resources: [daemonsets]
+  verbs: [list, watch]
+- apiGroups: [""]
+  resources: [pods]
+  verbs: [watch]
+- apiGroups: [""]
+  resources: [pods/status]
+  verbs: [patch]
 - apiGroups: [coordination.k8s.io]
   resources: [leases]
   verbs: [get, create, patch, update]

@@ -38,6 +38,9 @@ spec:
         {{- with .Values.operator.rolloutSettleSeconds }}
         - --rollout-settle-seconds={{ . }}
         {{- end }}
+        {{- if dig "enabled" true (.Values.nodeLoss | default dict) }}
+        - --node-loss-seconds={{ dig "timeoutSeconds" 30 (.Values.nodeLoss | default dict) }}
+        {{- end }}
         env:
         {{- include "curve.env" $scope | nindent 8 }}
         - name: CURVE_IMAGE

@@ -47,6 +47,11 @@ struct Args {
     /// one. At least 6, because the MDS takes 5 seconds to detect that a chunkserver is down.
     #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(i64).range(6..=3600))]
     rollout_settle_seconds: i64,
+
+    /// Release the pods that use Curve volumes from an unready node once its attachments have been
+    /// silent for this many seconds. At least 20, because they report every 10. Off by default.
+    #[arg(long, value_parser = clap::value_parser!(u64).range(20..=86400))]
+    node_loss_seconds: Option<u64>,
 }
 
 #[derive(Subcommand)]
@@ -56,6 +61,9 @@ enum Command {
     Erase {
         #[arg(required = true)]
         directories: Vec<PathBuf>,
+        /// Leave the directories in place, empty.
+        #[arg(long)]
+        keep: bool,
     },
 }
 
@@ -63,8 +71,8 @@ enum Command {
 async fn main() -> Result<()> {
     curve_wire::telemetry::init_logging();
     let args = Args::parse();
-    if let Some(Command::Erase { directories }) = &args.command {
-        return directories.iter().try_for_each(|directory| erase(directory));
+    if let Some(Command::Erase { directories, keep }) = &args.command {
+        return directories.iter().try_for_each(|directory| erase(directory, *keep));
     }
     let client = kube::Client::try_default().await.context("create the Kubernetes client")?;
     let api_server = std::env::var("KUBERNETES_SERVICE_HOST").unwrap_or_default();
@@ -83,21 +91,39 @@ async fn main() -> Result<()> {
         priority_class: args.priority_class,
         family,
         rollout_settle,
+        node_loss_timeout: args.node_loss_seconds.map(std::time::Duration::from_secs),
     };
     run::run(client, settings, listen_metrics).await
 }
 
-fn erase(directory: &Path) -> Result<()> {
-    match std::fs::remove_dir_all(directory) {
+fn erase(directory: &Path, keep: bool) -> Result<()> {
+    match empty(directory) {
         Ok(()) => println!("erased {}", directory.display()),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
             println!("{} does not exist", directory.display());
         }
-        Err(error) => {
-            return Err(error).with_context(|| format!("erase {}", directory.display()));
+        Err(error) => return Err(error).with_context(|| format!("erase {}", directory.display())),
+    }
+    if !keep {
+        // These fail harmlessly for a mount point, and for a parent that is not empty.
+        directory.ancestors().take(2).for_each(|path| _ = std::fs::remove_dir(path));
+    }
+    Ok(())
+}
+
+/// Fails before it removes anything if a server has locked its device file.
+fn empty(directory: &Path) -> std::io::Result<()> {
+    let entries = std::fs::read_dir(directory)?.collect::<Result<Vec<_>, _>>()?;
+    for entry in &entries {
+        if entry.file_type()?.is_file() {
+            std::fs::File::open(entry.path())?.try_lock()?;
         }
     }
-    // Fails harmlessly unless the parent is empty.
-    let _ = directory.parent().map(std::fs::remove_dir);
-    Ok(())
+    for entry in entries {
+        match entry.file_type()?.is_dir() {
+            true => std::fs::remove_dir_all(entry.path())?,
+            false => std::fs::remove_file(entry.path())?,
+        }
+    }
+    std::fs::File::open(directory)?.sync_all()
 }

@@ -1,16 +1,16 @@
 //! Writes the built objects with server-side apply. Objects that do not belong to the cluster are
 //! never modified.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
 use k8s_openapi::NamespaceResourceScope;
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Secret};
-use kube::api::{DeleteParams, EvictParams, Patch, PatchParams};
+use k8s_openapi::api::core::v1::{PersistentVolume, Pod, Secret};
+use kube::api::{DeleteParams, EvictParams, Patch, PatchParams, Preconditions};
 use kube::{Api, Client, Resource, ResourceExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::json;
+use serde_json::{Value, json};
 use thiserror::Error;
 
 use super::applied::{Applied, History};
@@ -118,7 +118,7 @@ pub async fn apply(
     Ok(())
 }
 
-fn namespaced<K>(client: &Client, object: &K) -> Api<K>
+pub fn namespaced<K>(client: &Client, object: &K) -> Api<K>
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope>,
 {
@@ -204,11 +204,12 @@ where
 pub async fn free_released_volumes(
     client: &Client,
     volumes: &[PersistentVolume],
+    except: &BTreeSet<String>,
 ) -> Result<(), ApplyError> {
     let api = Api::<PersistentVolume>::all(client.clone());
     for volume in volumes {
         let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
-        if phase != Some("Released") {
+        if phase != Some("Released") || except.contains(&volume.name_any()) {
             continue;
         }
         let name = volume.name_any();
@@ -253,26 +254,31 @@ pub async fn evict(client: &Client, namespace: &str, name: &str) -> Result<bool,
     }
 }
 
-/// Force-deletes a pod with its claim and local volume; its StatefulSet then recreates it. The
-/// claim and volume disappear only once unused, so the caller repeats this until they do.
-pub async fn force_delete_pod(
-    client: &Client,
-    namespace: &str,
-    pod: &str,
-    claim: &str,
-    volume: &str,
-) -> Result<(), ApplyError> {
-    let background = DeleteParams::background();
-    delete(
-        &Api::<PersistentVolumeClaim>::namespaced(client.clone(), namespace),
-        claim,
-        &background,
-    )
-    .await?;
-    delete(&Api::<PersistentVolume>::all(client.clone()), volume, &background).await?;
-    // The node's kubelet will not confirm it.
-    let now = DeleteParams::background().grace_period(0);
-    delete(&Api::<Pod>::namespaced(client.clone(), namespace), pod, &now).await
+/// Merges `annotations` into those of `object`. Fails if it has changed since it was read.
+pub async fn annotate<K>(api: &Api<K>, object: &K, annotations: Value) -> Result<(), ApplyError>
+where
+    K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned,
+{
+    let (kind, name) = (K::kind(&()).into_owned(), object.name_any());
+    let metadata =
+        json!({"resourceVersion": object.resource_version(), "annotations": annotations});
+    let patched = api
+        .patch(&name, &PatchParams::default(), &Patch::Merge(json!({"metadata": metadata})))
+        .await;
+    patched.map(drop).map_err(|source| ApplyError::Apply { kind, name, source })
+}
+
+/// Deletes `object`, and fails with a conflict if another one has taken its name.
+pub async fn delete_exactly<K>(
+    api: &Api<K>,
+    object: &K,
+    params: DeleteParams,
+) -> Result<(), ApplyError>
+where
+    K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned,
+{
+    let same = Preconditions { uid: object.uid(), resource_version: None };
+    delete(api, &object.name_any(), &params.preconditions(same)).await
 }
 
 /// Deletes an object if it exists.

@@ -1,13 +1,14 @@
 //! Builds the Kubernetes objects of a ValidatedCluster. Pure: never talks to the API server.
 
 mod access;
+mod claims;
 mod directories;
 mod network;
 mod secrets;
 mod volumes;
 mod workload;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::batch::v1::Job;
@@ -17,6 +18,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::rbac::v1::{Role, RoleBinding};
 use k8s_openapi::jiff::Timestamp;
+use kube::ResourceExt;
 use serde_json::{Value, json};
 
 use super::credentials::Credentials;
@@ -59,6 +61,10 @@ pub struct BuildInputs<'a> {
     pub credentials: &'a Credentials,
     /// Per set, in the order of `ValidatedCluster::sets`: bindings of local storage.
     pub bindings: &'a [Bindings],
+    /// Replicas of StatefulSets by name, where they differ from the spec during an operation.
+    pub held_replicas: &'a BTreeMap<String, u32>,
+    /// Local volumes that are left as they are.
+    pub volumes_in_transition: &'a BTreeSet<String>,
     /// Hostname label per node, for node affinity.
     pub hostnames: &'a BTreeMap<String, String>,
     pub disruptions: Disruptions,
@@ -116,8 +122,9 @@ pub fn build(cluster: &ValidatedCluster, inputs: &BuildInputs<'_>) -> ClusterObj
     let (roles, role_bindings) = build_access(&key, &connections, operator_namespace);
     let mut secrets = build_secrets(cluster, inputs.credentials);
     secrets.extend(build_pull_secrets(cluster, &inputs.observed.pull_secrets, operator_namespace));
-    let volumes =
+    let mut volumes =
         build_volumes(cluster, inputs.bindings, inputs.hostnames, &inputs.observed.volumes);
+    volumes.retain(|volume| !inputs.volumes_in_transition.contains(&volume.name_any()));
     ClusterObjects {
         service_accounts: build_service_accounts(cluster),
         secrets,

@@ -1,23 +1,27 @@
-//! Keys and certificates of a cluster. Existing ones are reused and missing ones are issued.
+//! Keys and certificates of a cluster. Existing ones are reused until `authority` renews them.
 //!
-//! Certificates have no expiry that would need rotation. Deleting the CA Secret generates a new CA
-//! and reissues every certificate. The pods then restart, because their template has the CA's hash
-//! as an annotation.
+//! Deleting the CA Secret generates a new CA and reissues every certificate. The pods then restart,
+//! because their template has the first CA's hash as an annotation.
 //!
 //! The CA and the cluster key are copied to the operator's namespace, because retained data
 //! outlives the cluster's own. A later CurveCluster of the same name starts from that copy.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime};
 
-use curve_wire::pki::{Authority, Identity, PkiError, Role, generate_cluster_key};
+use curve_wire::pki::{Identity, PkiError, Role, Validity, generate_cluster_key};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
-use kube::api::{ObjectMeta, PostParams};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use kube::api::{ObjectMeta, Patch, PatchParams, PostParams};
 use kube::{Api, Client, ResourceExt};
+use serde_json::json;
 use thiserror::Error;
 
+use super::authority::{Authorities, Lifetimes};
 use super::dereference::Observed;
 use super::names::{ClusterKey, Foreign};
+use super::validate::ValidatedCluster;
 
 /// Keys of the Secrets.
 const CA_CERT: &str = "ca.crt";
@@ -30,7 +34,7 @@ const OWNER_UID: &str = "owner-uid";
 /// The key material that the build step puts into Secrets.
 #[derive(Debug)]
 pub struct Credentials {
-    /// Hash of the CA certificate.
+    /// See `Authorities::origin`.
     pub authority: String,
     /// Certificate and key of the CA.
     pub authority_data: BTreeMap<String, ByteString>,
@@ -41,8 +45,6 @@ pub struct Credentials {
     pub csi: Identity,
     /// By node.
     pub agents: BTreeMap<String, Identity>,
-    /// The operator's own; lives in memory only.
-    pub operator: Identity,
 }
 
 /// Keys could not be read, generated or stored.
@@ -61,23 +63,30 @@ pub enum CredentialsError {
 }
 
 /// Returns the CA stored in Secret `name`. A missing one is restored from `retained`, or generated.
-/// The Secret is created but never overwritten, so racing operators end up with the same CA.
+/// Every write is conditional, so racing operators end up with the same CA.
 pub async fn ensure_authority(
-    client: &Client,
-    namespace: &str,
+    api: &Api<Secret>,
     name: &str,
     existing: Option<&Secret>,
     retained: Option<&Secret>,
     labels: BTreeMap<String, String>,
-) -> Result<Authority, CredentialsError> {
-    if let Some(secret) = existing {
-        return read_authority(name, secret);
-    }
+    lifetimes: Lifetimes,
+) -> Result<Authorities, CredentialsError> {
     let store = |source| CredentialsError::StoreAuthority { name: name.into(), source };
+    let generate = |source| CredentialsError::Issue(format!("CA {name}"), source);
+    if let Some(secret) = existing {
+        let old = read_authority(name, secret)?;
+        let new = old.clone().advance(name, lifetimes, SystemTime::now()).map_err(generate)?;
+        if new != old {
+            let metadata = json!({"resourceVersion": secret.resource_version()});
+            let patch = Patch::Merge(json!({"metadata": metadata, "data": new.entries()}));
+            api.patch(name, &PatchParams::default(), &patch).await.map_err(store)?;
+        }
+        return Ok(new);
+    }
     let authority = match retained {
         Some(secret) => read_authority(&secret.name_any(), secret)?,
-        None => Authority::generate(name)
-            .map_err(|source| CredentialsError::Issue(format!("CA {name}"), source))?,
+        None => Authorities::generate(name, lifetimes, SystemTime::now()).map_err(generate)?,
     };
     let secret = Secret {
         metadata: ObjectMeta {
@@ -86,10 +95,9 @@ pub async fn ensure_authority(
             ..ObjectMeta::default()
         },
         type_: Some("kubernetes.io/tls".into()),
-        data: Some(authority_data(&authority)),
+        data: Some(authority.data()),
         ..Secret::default()
     };
-    let api: Api<Secret> = Api::namespaced(client.clone(), namespace);
     match api.create(&PostParams::default(), &secret).await {
         Ok(_) => Ok(authority),
         Err(kube::Error::Api(status)) if status.code == 409 => {
@@ -99,13 +107,6 @@ pub async fn ensure_authority(
         }
         Err(source) => Err(store(source)),
     }
-}
-
-fn authority_data(authority: &Authority) -> BTreeMap<String, ByteString> {
-    BTreeMap::from([
-        (TLS_CERT.into(), bytes(authority.cert_pem())),
-        (TLS_KEY.into(), bytes(authority.key_pem())),
-    ])
 }
 
 /// The contents of the copy of the keys, for the CurveCluster with this UID.
@@ -118,62 +119,67 @@ pub fn kept_keys_data(credentials: &Credentials, uid: &str) -> BTreeMap<String, 
 
 /// The keys that an earlier CurveCluster of the same name left. A cluster's own copy does not
 /// count, so that deleting its CA Secret still replaces the CA.
-pub fn retained_keys<'a>(observed: &'a Observed, uid: &str) -> Option<&'a Secret> {
+fn retained_keys<'a>(observed: &'a Observed, uid: &str) -> Option<&'a Secret> {
     observed.kept_keys.as_ref().filter(|secret| text(secret, OWNER_UID).as_deref() != Some(uid))
 }
 
 /// Parses the CA in `secret`.
-pub fn read_authority(name: &str, secret: &Secret) -> Result<Authority, CredentialsError> {
-    let damaged = |key| CredentialsError::Damaged { name: name.into(), key };
-    let cert = text(secret, TLS_CERT).ok_or_else(|| damaged(TLS_CERT))?;
-    let key = text(secret, TLS_KEY).ok_or_else(|| damaged(TLS_KEY))?;
-    Ok(Authority::from_pem(&cert, &key))
+pub fn read_authority(name: &str, secret: &Secret) -> Result<Authorities, CredentialsError> {
+    Authorities::read(secret).map_err(|key| CredentialsError::Damaged { name: name.into(), key })
 }
 
-/// Collects the cluster's credentials, reusing those in `observed` that this CA issued.
-pub fn gather_credentials(
-    key: &ClusterKey,
-    authority: &Authority,
+/// Ensures the cluster's CA, and collects its credentials.
+pub async fn ensure(
+    client: &Client,
+    cluster: &ValidatedCluster,
     observed: &Observed,
+) -> Result<(Authorities, Credentials), CredentialsError> {
+    let (key, lifetimes) = (cluster.key(), cluster.lifetimes);
+    let (api, name) = (Api::namespaced(client.clone(), &key.namespace), key.ca_secret());
+    let (existing, retained) = (observed.secrets.get(&name), retained_keys(observed, &cluster.uid));
+    let authority =
+        ensure_authority(&api, &name, existing, retained, key.labels(), lifetimes).await?;
+    let credentials = gather_credentials(&key, &authority, observed, lifetimes.certificate)?;
+    Ok((authority, credentials))
+}
+
+/// Collects the cluster's credentials, reusing those in `observed` that are still fresh.
+fn gather_credentials(
+    key: &ClusterKey,
+    authority: &Authorities,
+    observed: &Observed,
+    lifetime: Option<Duration>,
 ) -> Result<Credentials, CredentialsError> {
-    let own = |name: String| observed.secrets.get(&name);
-    let remote = |name: String| observed.connections.get(&name);
-    let mds_secret = own(key.mds_secret());
+    let identity = |secret: String, role, name: &str| {
+        let secret = observed.secrets.get(&secret).or(observed.connections.get(&secret));
+        keep_or_issue(authority, secret, (role, name), lifetime)
+    };
     let mut agents = BTreeMap::new();
-    for node in &observed.nodes {
-        let node = node.name_any();
-        let identity =
-            keep_or_issue(authority, remote(key.node_secret(&node)), Role::Agent, &node)?;
-        agents.insert(node, identity);
+    for node in observed.nodes.iter().map(ResourceExt::name_any) {
+        agents.insert(node.clone(), identity(key.node_secret(&node), Role::Agent, &node)?);
     }
+    let mut with_key =
+        observed.secrets.get(&key.mds_secret()).into_iter().chain(&observed.kept_keys);
     Ok(Credentials {
-        authority: super::names::short_hash(authority.cert_pem()),
-        authority_data: authority_data(authority),
-        cluster_key: mds_secret
-            .into_iter()
-            .chain(&observed.kept_keys)
+        authority: authority.origin.clone(),
+        authority_data: authority.data(),
+        cluster_key: with_key
             .find_map(|secret| text(secret, CLUSTER_KEY))
             .unwrap_or_else(generate_cluster_key),
-        mds: keep_or_issue(authority, mds_secret, Role::Mds, "*")?,
-        chunkserver: keep_or_issue(
-            authority,
-            own(key.chunkserver_secret()),
-            Role::Chunkserver,
-            "*",
-        )?,
-        admin: keep_or_issue(authority, own(key.admin_secret()), Role::Admin, "admin")?,
-        csi: keep_or_issue(authority, remote(key.csi_secret()), Role::Csi, "curve-csi")?,
+        mds: identity(key.mds_secret(), Role::Mds, "*")?,
+        chunkserver: identity(key.chunkserver_secret(), Role::Chunkserver, "*")?,
+        admin: identity(key.admin_secret(), Role::Admin, "admin")?,
+        csi: identity(key.csi_secret(), Role::Csi, "curve-csi")?,
         agents,
-        operator: issue(authority, Role::Operator, "curve-operator")?,
     })
 }
 
-/// The identity in `secret` if this authority issued it, else a new one.
+/// The identity in `secret` if it is still fresh, else a new one.
 pub fn keep_or_issue(
-    authority: &Authority,
+    authority: &Authorities,
     secret: Option<&Secret>,
-    role: Role,
-    name: &str,
+    (role, name): (Role, &str),
+    lifetime: Option<Duration>,
 ) -> Result<Identity, CredentialsError> {
     let kept = secret.and_then(|secret| {
         Some(Identity {
@@ -182,16 +188,15 @@ pub fn keep_or_issue(
             key_pem: text(secret, TLS_KEY)?,
         })
     });
-    match kept {
-        Some(identity) if identity.ca_pem == authority.cert_pem() => Ok(identity),
-        _ => issue(authority, role, name),
-    }
+    authority
+        .keep_or_issue(kept, (role, name), lifetime, SystemTime::now())
+        .map_err(|source| CredentialsError::Issue(format!("{} {name}", role.as_str()), source))
 }
 
-fn issue(authority: &Authority, role: Role, name: &str) -> Result<Identity, CredentialsError> {
-    authority
-        .issue(role, name)
-        .map_err(|source| CredentialsError::Issue(format!("{} {name}", role.as_str()), source))
+/// When the first certificate in `pem` expires.
+pub fn expiry(pem: &str) -> Option<Time> {
+    let Validity { issued, lifetime } = Validity::of(pem)?;
+    (issued + lifetime).try_into().ok().map(Time)
 }
 
 /// The files of a TLS directory.
@@ -208,7 +213,7 @@ pub fn bytes(text: &str) -> ByteString {
     ByteString(text.as_bytes().to_vec())
 }
 
-fn text(secret: &Secret, key: &str) -> Option<String> {
+pub fn text(secret: &Secret, key: &str) -> Option<String> {
     let value = secret.data.as_ref()?.get(key)?;
     String::from_utf8(value.0.clone()).ok().filter(|text| !text.is_empty())
 }

@@ -1,13 +1,15 @@
 //! Finds the PersistentVolumes provisioned from a cluster or file system. They block its
 //! destruction, because pods may use them now or later.
 
-use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, PersistentVolume};
+use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, PersistentVolume, Pod};
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt};
 
 use super::names::ClusterKey;
+use crate::crd::CurveCluster;
 
-const DRIVERS: [&str; 2] = ["block.csi.curve.io", "file.csi.curve.io"];
+pub const BLOCK_DRIVER: &str = "block.csi.curve.io";
+const DRIVERS: [&str; 2] = [BLOCK_DRIVER, "file.csi.curve.io"];
 /// Maximum number of volume names in a message.
 const NAMED_MAX: usize = 5;
 
@@ -50,6 +52,31 @@ impl Scope<'_> {
         let all = volumes.list(&ListParams::default()).await?.items;
         Ok(all.into_iter().filter(is_here).collect())
     }
+}
+
+/// The CSI source of `volume`, if it was provisioned from `cluster`.
+pub fn source_on<'a>(
+    cluster: &CurveCluster,
+    volume: &'a PersistentVolume,
+) -> Option<&'a CSIPersistentVolumeSource> {
+    let cluster_id = cluster.status.as_ref().map_or("", |status| &status.cluster_id);
+    let scope = Scope { cluster: &ClusterKey::of(cluster), cluster_id, file_system: None };
+    volume.spec.as_ref()?.csi.as_ref().filter(|source| scope.has(source))
+}
+
+/// The claims that a pod uses, including those of its ephemeral volumes.
+pub fn claims_of(pod: &Pod) -> Vec<String> {
+    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    let claims = volumes.filter_map(|volume| {
+        let named = volume.persistent_volume_claim.as_ref().map(|own| own.claim_name.clone());
+        named.or(volume.ephemeral.as_ref().map(|_| format!("{}-{}", pod.name_any(), volume.name)))
+    });
+    claims.collect()
+}
+
+pub fn has_ended(pod: &Pod) -> bool {
+    let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
+    matches!(phase, Some("Succeeded" | "Failed"))
 }
 
 /// The message that explains why deletion is blocked, or `None` if there are no dependents.

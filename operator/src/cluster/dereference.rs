@@ -3,14 +3,17 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, Pod, Secret};
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::core::v1::{
+    Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, Secret,
+};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::rbac::v1::{Role, RoleBinding};
 use kube::api::ListParams;
 use kube::{Api, Client, Resource, ResourceExt};
 use thiserror::Error;
 
-use super::names::{ANNOTATION_NODE, ClusterKey, LABEL_COMPONENT};
+use super::names::{ANNOTATION_DISCARD, ANNOTATION_NODE, ClusterKey, LABEL_COMPONENT};
 use crate::context::Settings;
 use crate::crd::CurvePool;
 
@@ -19,6 +22,8 @@ use crate::crd::CurvePool;
 pub struct Observed {
     /// Whether the cluster's namespace is being deleted.
     pub namespace_terminating: bool,
+    /// Whether the namespace enforces the `restricted` Pod Security level.
+    pub namespace_restricted: bool,
     /// Read before `pods`: see `disruption`.
     pub disruption_budgets: Vec<PodDisruptionBudget>,
     pub nodes: Vec<Node>,
@@ -26,6 +31,12 @@ pub struct Observed {
     pub volumes: Vec<PersistentVolume>,
     pub stateful_sets: Vec<StatefulSet>,
     pub pods: Vec<Pod>,
+    /// Read after `pods`, so that a discarded claim is never seen beside its successor's pod.
+    pub claims: Vec<PersistentVolumeClaim>,
+    /// The volumes from other StorageClasses whose pod cannot be scheduled.
+    pub stranded_volumes: Vec<PersistentVolume>,
+    /// The cluster's Jobs on nodes. Read only while a local volume is being discarded.
+    pub jobs: Vec<Job>,
     /// CurvePools that refer to this cluster.
     pub pools: Vec<CurvePool>,
     /// This cluster's CA and certificate Secrets in its own namespace, by name.
@@ -86,7 +97,8 @@ pub async fn dereference(
     let roles = Api::namespaced(client.clone(), operator_namespace);
     let role_bindings = Api::namespaced(client.clone(), operator_namespace);
     let pools = list(Api::<CurvePool>::namespaced(client.clone(), namespace), &all, "CurvePools");
-    Ok(Observed {
+    let mut observed = Observed {
+        namespace_restricted: own_namespace.as_ref().is_some_and(is_restricted),
         namespace_terminating: own_namespace
             .is_some_and(|namespace| namespace.metadata.deletion_timestamp.is_some()),
         disruption_budgets: list(budgets, &mine, "PodDisruptionBudgets").await?,
@@ -94,6 +106,9 @@ pub async fn dereference(
         volumes: list(Api::all(client.clone()), &mine, "PersistentVolumes").await?,
         stateful_sets: stateful_sets(client, key).await?,
         pods: list(Api::namespaced(client.clone(), namespace), &mine, "Pods").await?,
+        claims: list(Api::namespaced(client.clone(), namespace), &mine, "claims").await?,
+        stranded_volumes: Vec::new(),
+        jobs: Vec::new(),
         pools: pools.await?.into_iter().filter(|pool| pool.spec.cluster == key.name).collect(),
         secrets: own_secrets,
         connections,
@@ -101,7 +116,41 @@ pub async fn dereference(
         pull_secrets,
         roles: list(roles, &mine, "Roles").await?,
         role_bindings: list(role_bindings, &mine, "RoleBindings").await?,
-    })
+    };
+    observed.stranded_volumes = stranded_volumes(client, &observed).await?;
+    if observed.volumes.iter().any(|volume| volume.annotations().contains_key(ANNOTATION_DISCARD)) {
+        observed.jobs =
+            list(Api::namespaced(client.clone(), operator_namespace), &mine, "Jobs").await?;
+    }
+    Ok(observed)
+}
+
+fn is_restricted(namespace: &Namespace) -> bool {
+    let level = namespace.labels().get("pod-security.kubernetes.io/enforce");
+    level.is_some_and(|level| level == "restricted")
+}
+
+async fn stranded_volumes(
+    client: &Client,
+    observed: &Observed,
+) -> Result<Vec<PersistentVolume>, DereferenceError> {
+    let (api, mut found) = (Api::all(client.clone()), Vec::new());
+    for claim in &observed.claims {
+        if observed.pod(pod_of_claim(claim)).is_some_and(|pod| node_of(pod).is_none())
+            && let Some(spec) =
+                claim.spec.as_ref().filter(|spec| spec.storage_class_name.as_deref() != Some(""))
+            && let Some(volume) = &spec.volume_name
+        {
+            found.extend(api.get_opt(volume).await.map_err(at("the volume of a claim"))?);
+        }
+    }
+    Ok(found)
+}
+
+/// A server's claims are named `TEMPLATE-POD`.
+pub fn pod_of_claim(claim: &PersistentVolumeClaim) -> &str {
+    let parts = claim.metadata.name.as_deref().and_then(|name| name.split_once('-'));
+    parts.map_or("", |(_, pod)| pod)
 }
 
 /// The StatefulSets of a cluster as they are now.
@@ -124,7 +173,7 @@ where
     Ok(api.list(params).await.map_err(at(what))?.items)
 }
 
-fn at(what: &'static str) -> impl Fn(kube::Error) -> DereferenceError {
+pub(super) fn at(what: &'static str) -> impl Fn(kube::Error) -> DereferenceError {
     move |source| DereferenceError { what, source }
 }
 
@@ -144,6 +193,10 @@ impl Observed {
     pub fn volume_paths(&self) -> BTreeMap<String, Option<String>> {
         let path = |volume| volume_path(volume).map(str::to_owned);
         self.volumes.iter().map(|volume| (volume.name_any(), path(volume))).collect()
+    }
+
+    pub fn stateful_set(&self, name: &str) -> Option<&StatefulSet> {
+        self.stateful_sets.iter().find(|set| set.metadata.name.as_deref() == Some(name))
     }
 
     pub fn pod(&self, name: &str) -> Option<&Pod> {

@@ -19,7 +19,7 @@ use super::validate::{SetRole, ValidatedCluster, VolumeKind};
 use crate::crd::CurveClusterStatus;
 
 /// How many pods a voluntary disruption may make unavailable.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Disruptions {
     pub mds: u32,
     pub metaservers: u32,
@@ -52,22 +52,24 @@ pub fn plan_disruptions(
         // The budget counts a permanently lost pod as unavailable, so add one for each.
         Ok(status) => (1, health::replaced(status).len() as u32),
     };
-    let mut exempt = Vec::new();
+    // MDS that do not answer, as after their CA was deleted, may need a restart.
+    let (mut mds, mut exempt) = (one.max(engine.is_err().into()), Vec::new());
     if one == 0 && was_closed(cluster, observed) && !cluster.shares_nodes() {
         let servers = servers(cluster, observed, engine.as_ref().ok());
         if let Some(node) = draining_node(&servers, observed)
             && damage_is_confined(&node, &servers, engine, old)
         {
+            mds = 1;
             let rest = servers.into_iter().filter(|server| server.node.as_ref() == Some(&node));
             exempt = rest.filter(|server| !server.is_mds).map(|server| server.name).collect();
         }
     }
-    Disruptions { mds: 1, metaservers: one, chunkservers: one + replaced, exempt }
+    Disruptions { mds, metaservers: one, chunkservers: one + replaced, exempt }
 }
 
 /// Whether evictions were already refused when the pods were read. Otherwise a second drain could
 /// have evicted a pod that still appears ready.
-fn was_closed(cluster: &ValidatedCluster, observed: &Observed) -> bool {
+pub fn was_closed(cluster: &ValidatedCluster, observed: &Observed) -> bool {
     let name = format!("{}-chunkserver", cluster.name);
     let budget = observed.disruption_budgets.iter().find(|budget| budget.name_any() == name);
     budget.and_then(|budget| budget.spec.as_ref()?.max_unavailable.as_ref())
@@ -98,11 +100,14 @@ fn servers(
         let mut members = status.iter().flat_map(|status| &status.mds);
         let reported_down = members.any(|mds| mds.name == name && !mds.up)
             || device.is_some_and(|device| !device.up);
-        let is_empty = device.is_none_or(|device| device.out && device.replicas == 0);
+        let is_empty = match is_mds {
+            true => status.is_some_and(|status| ordinal as usize >= status.mds.len()),
+            false => device.is_none_or(|device| device.out && device.replicas == 0),
+        };
         Server {
             node: node.cloned(),
             down: reported_down || !pod.is_some_and(is_serving),
-            expendable: status.is_some() && !is_mds && is_empty,
+            expendable: status.is_some() && is_empty,
             name,
             is_mds,
         }
@@ -110,12 +115,15 @@ fn servers(
     .collect()
 }
 
+pub fn cordoned(observed: &Observed) -> impl Iterator<Item = String> {
+    let nodes = observed.nodes.iter();
+    nodes
+        .filter(|node| node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true)))
+        .map(ResourceExt::name_any)
+}
+
 /// The one cordoned node that still runs servers and has every server that is down.
 fn draining_node(servers: &[Server], observed: &Observed) -> Option<String> {
-    let cordoned = observed
-        .nodes
-        .iter()
-        .filter(|node| node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true)));
     let has_all_damage = |node: &String| {
         let running =
             || servers.iter().filter(|server| !server.down && server.node.as_ref() == Some(node));
@@ -127,8 +135,7 @@ fn draining_node(servers: &[Server], observed: &Observed) -> Option<String> {
                 server.node.as_ref().map_or(server.is_mds && !has_mds, |own| own == node)
             })
     };
-    let mut found: BTreeSet<String> =
-        cordoned.map(ResourceExt::name_any).filter(has_all_damage).collect();
+    let mut found: BTreeSet<String> = cordoned(observed).filter(has_all_damage).collect();
     found.pop_first().filter(|_| found.is_empty())
 }
 
@@ -143,7 +150,11 @@ fn damage_is_confined(
         Ok(status) => {
             let down = status.devices.iter().filter(|device| !device.up && device.host == node);
             let explained: u32 = down.map(|device| device.replicas).sum();
+            // `servers` lacks those that are being removed.
+            let mut elsewhere = status.devices.iter().filter(|device| device.host != node);
             !health::has_pool_by_disk(status)
+                && elsewhere.all(|device| device.up || device.replicas == 0)
+                && status.copysets_lagging == 0
                 && status.copysets_unavailable == 0
                 && status.copysets_degraded <= explained
         }

@@ -81,6 +81,9 @@ pub fn reason_not_to_stop(status: &ClusterStatus) -> Option<String> {
             degraded + unavailable
         ));
     }
+    if status.copysets_lagging > 0 {
+        return Some(format!("replicas of {} copysets are catching up", status.copysets_lagging));
+    }
     let replaced = replaced(status);
     let missing: Vec<String> =
         down(status).into_keys().filter(|name| !replaced.contains(name)).collect();

@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use super::names::{ClusterKey, LABEL_COMPONENT};
 use crate::context::Settings;
+use crate::security;
 
 /// Retries before a Job is reported as failed.
 pub const ATTEMPTS: i32 = 4;
@@ -28,11 +29,7 @@ pub fn build_job(key: &ClusterKey, settings: &Settings, task: Task<'_>) -> Value
     container["resources"] = json!({"requests": {"cpu": "10m", "memory": "16Mi"}});
     container["terminationMessagePolicy"] = json!("FallbackToLogsOnError");
     if container["securityContext"].is_null() {
-        container["securityContext"] = json!({
-            "allowPrivilegeEscalation": false,
-            "readOnlyRootFilesystem": true,
-            "capabilities": {"drop": ["ALL"]},
-        });
+        container["securityContext"] = security::container();
     }
     let pull_secrets = settings.pull_secrets.iter().map(|name| match node {
         Some(_) => name.clone(),

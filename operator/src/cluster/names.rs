@@ -21,6 +21,13 @@ pub const LABEL_COMPONENT: &str = "app.kubernetes.io/component";
 pub const ANNOTATION_NODE: &str = "curve.io/node";
 /// On a pod: the zone of its node, which the server reads through the downward API.
 pub const ANNOTATION_ZONE: &str = "curve.io/zone";
+/// On a local volume: the bytes that its device was formatted for. Its capacity follows the spec.
+pub const ANNOTATION_DEVICE_SIZE: &str = "curve.io/device-size";
+/// On a server's local data volume, or else on its claim: its storage is being discarded. The value
+/// differs each time.
+pub const ANNOTATION_DISCARD: &str = "curve.io/discard";
+/// On a claim that was created for a non-root server.
+pub const LABEL_NON_ROOT: &str = "curve.io/non-root";
 /// Name suffix of a local WAL volume; see `ValidatedCluster::volume_name`.
 const LOG_SUFFIX: &str = ".log";
 pub const LABEL_HOSTNAME: &str = "kubernetes.io/hostname";
@@ -89,6 +96,10 @@ impl std::fmt::Display for ClusterKey {
 }
 
 impl ClusterKey {
+    pub fn of(cluster: &crate::crd::CurveCluster) -> Self {
+        Self { namespace: cluster.namespace().unwrap_or_default(), name: cluster.name_any() }
+    }
+
     pub fn ca_secret(&self) -> String {
         format!("{}-ca", self.name)
     }
@@ -210,7 +221,11 @@ impl ValidatedCluster {
     /// Cluster-scoped name of a pod's local volume. It is unique because neither namespaces nor our
     /// pod names contain dots.
     pub fn volume_name(&self, set: &ValidatedSet, kind: VolumeKind, ordinal: u32) -> String {
-        let name = format!("curve.{}.{}", self.namespace, self.pod_name(set, ordinal));
+        self.volume_of_pod(&self.pod_name(set, ordinal), kind)
+    }
+
+    pub fn volume_of_pod(&self, pod: &str, kind: VolumeKind) -> String {
+        let name = format!("curve.{}.{pod}", self.namespace);
         match kind {
             VolumeKind::Data => name,
             VolumeKind::Log => name + LOG_SUFFIX,

@@ -1,9 +1,8 @@
 //! Decides which node a pod with local storage belongs to. Pure.
 //!
-//! A binding is permanent, because the pod's data is on that node. A pod is therefore bound only to
-//! a ready node, an unready node is waited for instead of doubling up on another, and existing
-//! bindings never change. The exception is the MDS: it can restart empty on any node and copy its
-//! state from its peers, so it need not wait for a lost node.
+//! A binding lasts as long as the pod's local volume, which only `operations` deletes. A pod is
+//! therefore bound only to a ready node, and an unready node is waited for instead of doubling up on
+//! another.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,8 +12,9 @@ use k8s_openapi::api::core::v1::{Node, Taint, Toleration};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 
+use super::dereference::{Observed, node_of};
 use super::names::{LABEL_HOSTNAME, LABEL_ZONE};
-use super::validate::{SetRole, ValidatedSet, ValidatedStorage};
+use super::validate::{SetRole, ValidatedCluster, ValidatedSet, ValidatedStorage, VolumeKind};
 use crate::crd::HostDevice;
 
 /// Distinct nodes that must be used before two chunkservers of a set may share one: with fewer, a
@@ -34,6 +34,54 @@ pub struct SetPlacement {
     pub bindings: Bindings,
     /// Why not all pods were placed.
     pub shortage: Option<String>,
+}
+
+/// Returns the node that each pod of `set` is bound to by its data volume or, failing that, by its
+/// WAL volume.
+pub fn bound_of(
+    validated: &ValidatedCluster,
+    set: &ValidatedSet,
+    bound_nodes: &BTreeMap<String, String>,
+) -> Bindings {
+    let bound = (0..set.count).filter_map(|ordinal| {
+        let node = |kind| bound_nodes.get(&validated.volume_name(set, kind, ordinal));
+        let node = node(VolumeKind::Data).or_else(|| node(VolumeKind::Log))?;
+        Some((ordinal, node.clone()))
+    });
+    bound.collect()
+}
+
+/// Names of pods that run on, or are bound to, a node that is not ready or was deleted.
+pub fn pods_on_down_nodes(validated: &ValidatedCluster, observed: &Observed) -> BTreeSet<String> {
+    let bound_nodes = observed.bound_nodes();
+    let bound = validated.sets().flat_map(|set| {
+        let mut bound = bound_of(validated, set, &bound_nodes);
+        bound.retain(|_, node| is_down(node, &observed.nodes));
+        bound.into_keys().map(|ordinal| validated.pod_name(set, ordinal))
+    });
+    // A claim from another StorageClass may also pin a pod to its node.
+    let on_node = observed
+        .pods
+        .iter()
+        .filter(|pod| node_of(pod).is_some_and(|node| is_down(node, &observed.nodes)));
+    bound.chain(on_node.map(ResourceExt::name_any)).collect()
+}
+
+/// Binds pods with local storage to nodes. Returns the bindings of each set, and a message for each
+/// set that lacks nodes.
+pub fn place(validated: &ValidatedCluster, observed: &Observed) -> (Vec<Bindings>, Vec<String>) {
+    let bound_nodes = observed.bound_nodes();
+    let mut shortages = Vec::new();
+    let bindings = validated.sets().map(|set| {
+        if !set.storage.is_local() {
+            return Bindings::new();
+        }
+        let bound = bound_of(validated, set, &bound_nodes);
+        let placement = plan_placement(set, &bound, &observed.nodes);
+        shortages.extend(placement.shortage);
+        placement.bindings
+    });
+    (bindings.collect(), shortages)
 }
 
 /// Binds every ordinal of `set` that is not yet bound, as far as `nodes` allow.
@@ -81,22 +129,27 @@ fn place_on_devices(
     SetPlacement { bindings, shortage }
 }
 
-/// Returns the first ordinal whose node was deleted or has been unready for `timeout`, provided
-/// that another node can take the pod.
-pub fn stranded(
+/// Whether the node was deleted or has been unready for `timeout`.
+pub fn is_lost(name: &str, nodes: &[Node], timeout: Duration, now: Timestamp) -> bool {
+    let node = nodes.iter().find(|node| node.metadata.name.as_deref() == Some(name));
+    node.is_none_or(|node| !is_ready(node) && unready_for(node, now) >= timeout)
+}
+
+/// Whether a ready node, in `zone` if that is given, suits the set and has fewer than `share` of
+/// its servers. `taken` has the node of each.
+pub fn has_free_node(
     set: &ValidatedSet,
-    bound: &Bindings,
+    taken: &[&String],
+    share: usize,
+    zone: Option<&String>,
     nodes: &[Node],
-    timeout: Duration,
-    now: Timestamp,
-) -> Option<u32> {
-    let is_gone = |name: &String| {
-        let node = nodes.iter().find(|node| node.metadata.name.as_ref() == Some(name));
-        node.is_none_or(|node| !is_ready(node) && unready_for(node, now) >= timeout)
-    };
-    let (ordinal, _) = bound.iter().find(|(_, node)| is_gone(node))?;
-    let candidates: Vec<Candidate> = nodes.iter().filter_map(|n| candidate(set, n)).collect();
-    best_node(&candidates, bound, per_node_max(set, candidates.len())).map(|_| *ordinal)
+) -> bool {
+    let candidates: Vec<_> = nodes.iter().filter_map(|node| candidate(set, node)).collect();
+    let limit = share.min(per_node_max(set, candidates.len()) as usize);
+    candidates.iter().any(|c| {
+        let load = taken.iter().filter(|name| ***name == c.name).count();
+        c.ready && (set.shares_nodes || load < limit) && zone.is_none_or(|zone| *zone == c.zone)
+    })
 }
 
 /// Whether the node is not ready or was deleted.
@@ -106,7 +159,7 @@ pub fn is_down(name: &str, nodes: &[Node]) -> bool {
 }
 
 /// Time since the node's Ready condition last changed; zero if it has none.
-fn unready_for(node: &Node, now: Timestamp) -> Duration {
+pub fn unready_for(node: &Node, now: Timestamp) -> Duration {
     let conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
     let since =
         conditions.filter(|c| c.type_ == "Ready").filter_map(|c| c.last_transition_time.as_ref());

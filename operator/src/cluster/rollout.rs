@@ -1,5 +1,8 @@
 //! Decides which pod to restart next after a change of the spec. Pure.
 //!
+//! The order is MDS, metaservers, chunkservers, each by zone and node; `agents` follows. A server
+//! hands over its leaderships when it gets SIGTERM.
+//!
 //! Pods restart one at a time, and only while every pod is ready and all copysets are fully
 //! replicated. An outdated pod that cannot start (missing image, crash loop) is replaced
 //! immediately: it serves nothing, and waiting for it would make a bad spec impossible to fix. An
@@ -13,7 +16,9 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::ResourceExt;
 
+use super::dereference::node_of;
 use super::health::{self, EngineStatus};
+use super::names::{ANNOTATION_ZONE, LABEL_NODE_SET};
 
 /// A chunkserver whose last heartbeat precedes its pod's creation by this much had failed before
 /// the spec changed, for example from a bad disk. Longer than it takes to replace a pod.
@@ -96,7 +101,7 @@ pub fn plan_rollout(
     }
     // Restart the MDS leader last, because each leader restart costs an election.
     let leader = status.mds.iter().find(|mds| mds.leader).map(|mds| mds.name.as_str());
-    outdated.sort_by_key(|pod| (pod.order, leader == Some(pod.name.as_str())));
+    outdated.sort_by_key(|pod| (pod.order, leader == Some(pod.name.as_str()), &pod.place));
     // A pod on an unreachable node stays Terminating until the node returns.
     match outdated.iter().find(|pod| !pod.terminating) {
         Some(pod) => RolloutStep::Restart { pod: pod.name.clone() },
@@ -116,8 +121,10 @@ fn wait(reason: impl Into<String>) -> RolloutStep {
 struct PodView {
     name: String,
     made: Option<Timestamp>,
-    /// Sort key: true for chunkservers, which restart after the MDS and the metaservers.
-    order: bool,
+    /// Position of its role in the update.
+    order: u8,
+    /// Zone and node.
+    place: [Option<String>; 2],
     updated: bool,
     terminating: bool,
     stuck: bool,
@@ -138,7 +145,7 @@ impl PodView {
 }
 
 /// Whether the StatefulSet controller has seen the current template.
-fn is_observed(set: &StatefulSet) -> bool {
+pub fn is_observed(set: &StatefulSet) -> bool {
     let observed = set.status.as_ref().and_then(|status| status.observed_generation);
     observed.is_some() && observed >= set.metadata.generation
 }
@@ -151,7 +158,8 @@ fn views(set: &StatefulSet, pods: &[Pod]) -> Vec<PodView> {
     let view = |pod: &Pod| PodView {
         name: pod.name_any(),
         made: pod.metadata.creation_timestamp.as_ref().map(|time| time.0),
-        order: is_node_set(set),
+        order: order(set),
+        place: [pod.annotations().get(ANNOTATION_ZONE).cloned(), node_of(pod).cloned()],
         updated: pod.labels().get(REVISION_LABEL) == revision,
         terminating: pod.metadata.deletion_timestamp.is_some(),
         stuck: is_stuck(pod),
@@ -170,7 +178,8 @@ fn missing(set: &StatefulSet, views: &[PodView]) -> Vec<PodView> {
     let view = |name| PodView {
         name,
         made: None,
-        order: is_node_set(set),
+        order: order(set),
+        place: [None, None],
         updated: true,
         terminating: false,
         stuck: false,
@@ -179,8 +188,12 @@ fn missing(set: &StatefulSet, views: &[PodView]) -> Vec<PodView> {
     missing.map(view).collect()
 }
 
-fn is_node_set(set: &StatefulSet) -> bool {
-    set.labels().contains_key(super::names::LABEL_NODE_SET)
+fn order(set: &StatefulSet) -> u8 {
+    if set.labels().contains_key(LABEL_NODE_SET) {
+        2
+    } else {
+        u8::from(!set.name_any().ends_with("-mds"))
+    }
 }
 
 /// When the pod became ready, if it is.

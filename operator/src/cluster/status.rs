@@ -17,7 +17,10 @@ use super::health::{self, EngineStatus};
 use super::rollout::{self, RolloutStep};
 use super::validate::{Invalid, ValidatedCluster};
 use crate::condition::{ConditionState, set_condition, whole_seconds};
-use crate::crd::{CopysetCounts, CurveClusterStatus, NodeSetStatus, Phase, VersionCount};
+use crate::crd::{
+    CopysetCounts, CurveClusterStatus, NodeSetStatus, Operation, OperationKind, OperationState,
+    Phase, VersionCount,
+};
 
 pub use events::{Notice, plan_events};
 
@@ -46,6 +49,7 @@ pub struct StatusInputs<'a> {
     /// Why the MDS rejected `spec.scrub`.
     pub scrub_refused: Option<&'a str>,
     pub rollout: &'a RolloutStep,
+    pub operations: &'a [Operation],
 }
 
 /// The status of a cluster whose spec is valid.
@@ -54,6 +58,7 @@ pub fn summarize(cluster: &ValidatedCluster, inputs: &StatusInputs<'_>) -> Curve
     let old = CurveClusterStatus {
         observed_generation: context.generation,
         node_sets: node_sets(cluster, inputs),
+        operations: inputs.operations.to_vec(),
         ..context.old.clone()
     };
     let mut status = with_engine_status(old, context, Some(cluster.out_after));
@@ -211,7 +216,7 @@ fn update_from_engine(
         .collect();
 }
 
-/// Formats chunkservers as `UP/DESIRED`. The desired count never shrinks.
+/// Formats chunkservers as `UP/DESIRED`.
 fn disks(status: &CurveClusterStatus, context: &StatusContext<'_>) -> String {
     let serving = context.engine.as_ref().map_or(0, |engine| health::up(engine).len());
     let wanted: i32 = status.node_sets.iter().map(|set| set.count).sum();
@@ -277,6 +282,16 @@ fn progressing(cluster: &ValidatedCluster, inputs: &StatusInputs<'_>) -> Conditi
     }
     if let Some(why) = inputs.scrub_refused {
         return ConditionState::yes("ScrubRefused", format!("spec.scrub: {why}"));
+    }
+    // Waiting for a free node is no change of the spec; Degraded reports the missing server.
+    let is_idle = |one: &Operation| {
+        (one.kind, one.state) == (OperationKind::Relocate, OperationState::Waiting)
+    };
+    let operation =
+        inputs.operations.iter().filter(|one| !is_idle(one)).min_by_key(|one| one.state);
+    if let Some(operation) = operation.filter(|_| *inputs.rollout == RolloutStep::Done) {
+        let Notice { reason, message, .. } = events::describe(operation);
+        return ConditionState::yes(reason, message);
     }
     match inputs.rollout {
         RolloutStep::Done => {}

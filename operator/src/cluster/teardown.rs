@@ -6,7 +6,7 @@
 //! claims, volumes and keys are deleted. `plan_teardown` decides and `execute` acts; both repeat
 //! until nothing is left.
 
-mod erase;
+pub(super) mod erase;
 
 use std::collections::BTreeSet;
 
@@ -186,6 +186,7 @@ pub async fn execute(
     key: &ClusterKey,
     plan: &TeardownPlan,
     settings: &Settings,
+    is_restricted: bool,
 ) -> Result<(), TeardownError> {
     let operator_namespace = settings.namespace.as_str();
     let TeardownPlan {
@@ -206,7 +207,7 @@ pub async fn execute(
     delete_all::<Role>(client, operator_namespace, delete_roles).await?;
     delete_all::<Secret>(client, operator_namespace, delete_connections).await?;
     for target in erase {
-        let job = build_erase_job(key, target, settings);
+        let job = build_erase_job(key, target, settings, is_restricted);
         let jobs: Api<Job> = Api::namespaced(client.clone(), &job.namespace().unwrap_or_default());
         let manager = PatchParams::apply(FIELD_MANAGER).force();
         let name = job.name_any();

@@ -1,104 +1,27 @@
 //! Full reconciliations against an in-memory API server and a mock MDS.
 
+mod agents;
+mod backup;
 mod deletion;
 mod installation;
 mod iscsi;
+mod mds;
+mod node_loss;
+mod operations;
+mod world;
 
-use async_trait::async_trait;
-use curve_client::{CreatePool, FileStore, VolumeBy};
-use curve_types::{ByteSize, VolumeId};
-use curve_wire::proto::{ClusterStatus, FileSystem, MountDefaults};
-use parking_lot::Mutex;
+use curve_wire::proto::ClusterStatus;
 use serde_json::{Value, json};
 
+use self::mds::Service;
+use super::names::LABEL_COMPONENT;
+use super::validate::VolumeKind;
 use super::*;
-use crate::api::ApiError;
 use crate::fixtures::{OWN_IMAGE, engine, nodes, settings, short_form};
 use crate::metrics::Metrics;
 use crate::scenario::ApiServer;
 
 const CLUSTER: &str = "/apis/curve.io/v1alpha1/namespaces/curve/curveclusters/demo";
-
-/// A mock MDS that returns a preset status and records the changes requested of it.
-#[derive(Default)]
-struct Service {
-    status: Mutex<Option<ClusterStatus>>,
-    created: Mutex<Vec<CreatePool>>,
-    /// Each scrub schedule that was set, with its window in seconds.
-    scrubs: Mutex<Vec<(String, u64)>>,
-}
-
-#[async_trait]
-impl ClusterApi for Service {
-    async fn status(&self, _: &Target) -> Result<ClusterStatus, ApiError> {
-        let status = self.status.lock().clone();
-        status.ok_or_else(|| ApiError::Unreachable("refused".into()))
-    }
-
-    async fn create_pool(&self, _: &Target, pool: &CreatePool) -> Result<(), ApiError> {
-        self.created.lock().push(pool.clone());
-        Ok(())
-    }
-
-    async fn set_scrub_schedule(
-        &self,
-        _: &Target,
-        schedule: &str,
-        window_secs: u64,
-    ) -> Result<(), ApiError> {
-        if schedule.starts_with("99") {
-            return Err(ApiError::Refused(format!("schedule is {schedule:?}")));
-        }
-        self.scrubs.lock().push((schedule.to_owned(), window_secs));
-        let mut status = self.status.lock();
-        let status = status.as_mut().expect("who is asked answers");
-        (status.scrub_schedule, status.scrub_window_secs) = (schedule.to_owned(), window_secs);
-        Ok(())
-    }
-
-    async fn delete_pool(&self, _: &Target, _: &str) -> Result<(), ApiError> {
-        Ok(())
-    }
-
-    /// Knows every id, and the name `Disk_1`.
-    async fn find_volume(
-        &self,
-        target: &Target,
-        volume: VolumeBy,
-    ) -> Result<Option<VolumeId>, ApiError> {
-        self.status(target).await?;
-        Ok(match volume {
-            VolumeBy::Id(id) => Some(id),
-            VolumeBy::Name(name) => (name == "Disk_1").then(|| VolumeId::from_bytes([1; 16])),
-        })
-    }
-
-    async fn set_mount_defaults(
-        &self,
-        _: &Target,
-        _: &str,
-        _: MountDefaults,
-    ) -> Result<(), ApiError> {
-        Ok(())
-    }
-
-    async fn create_file_system(
-        &self,
-        _: &Target,
-        _: &str,
-        _: FileStore,
-    ) -> Result<FileSystem, ApiError> {
-        Ok(FileSystem::default())
-    }
-
-    async fn set_quota(&self, _: &Target, _: &str, _: Option<ByteSize>) -> Result<(), ApiError> {
-        Ok(())
-    }
-
-    async fn delete_file_system(&self, _: &Target, _: &str) -> Result<(), ApiError> {
-        Ok(())
-    }
-}
 
 struct Harness {
     server: ApiServer,
@@ -381,44 +304,6 @@ async fn a_chunkserver_whose_data_is_gone_stays_where_its_log_is() {
     harness.reconcile().await;
     assert_eq!(node(&harness, data), before);
     assert_eq!(node(&harness, &format!("{data}.log")), before);
-}
-
-#[tokio::test]
-async fn an_mds_on_a_lost_node_is_recreated_on_a_free_one() {
-    let harness = Harness::new(4);
-    harness.reconcile().await;
-    harness.start_pods();
-    harness.serve(engine());
-    harness.reconcile().await;
-    let volume = "/api/v1/persistentvolumes/curve.curve.demo-mds-1";
-    let node_of = |harness: &Harness| {
-        harness.server.get(volume).map(|v| v["metadata"]["annotations"]["curve.io/node"].clone())
-    };
-    let lost = node_of(&harness).expect("bound").as_str().expect("a node").to_owned();
-
-    let path = format!("/api/v1/nodes/{lost}");
-    let mut node = harness.server.get(&path).expect("there");
-    node["status"]["conditions"][0]["status"] = json!("Unknown");
-    node["status"]["conditions"][0]["lastTransitionTime"] = json!("2020-01-01T00:00:00Z");
-    harness.server.put(&path, node);
-    let mut two_of_three = engine();
-    two_of_three.mds[1].up = false;
-    two_of_three.mds[2].up = false;
-    harness.serve(two_of_three.clone());
-    harness.reconcile().await;
-    assert!(node_of(&harness).is_some(), "with another MDS down, this one is needed");
-
-    two_of_three.mds[2].up = true;
-    harness.serve(two_of_three);
-    harness.reconcile().await;
-    assert_eq!(node_of(&harness), None);
-    assert_eq!(harness.server.paths("/pods/demo-mds-1"), [] as [&str; 0]);
-    assert_eq!(harness.server.paths("/pods/demo-mds-").len(), 2);
-    harness.reconcile().await;
-    let now = node_of(&harness).expect("bound again");
-    assert!(now != json!(lost) && now.is_string(), "{now}");
-    // Chunkservers stay: their data was rebuilt elsewhere, or comes back with the node.
-    assert_eq!(harness.server.paths("/persistentvolumes/").len(), 6);
 }
 
 #[tokio::test]

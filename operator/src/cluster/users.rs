@@ -13,7 +13,7 @@ use k8s_openapi::api::storage::v1::VolumeAttachment;
 use kube::api::{DeleteParams, ListParams};
 use kube::{Api, Client, ResourceExt};
 
-use super::dependents::{self, Scope};
+use super::dependents::{self, Scope, claims_of, has_ended};
 use super::dereference::Observed;
 use super::health::EngineStatus;
 use super::names::{ClusterKey, LABEL_COMPONENT};
@@ -151,19 +151,7 @@ fn find_users(all: &Candidates, doomed: Option<&str>) -> Users {
 }
 
 fn mounts(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
-    let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    pod.metadata.namespace == claim.metadata.namespace
-        && volumes.any(|volume| {
-            let named = volume.persistent_volume_claim.as_ref().map(|own| own.claim_name.clone());
-            let ephemeral =
-                volume.ephemeral.as_ref().map(|_| format!("{}-{}", pod.name_any(), volume.name));
-            named.or(ephemeral) == Some(claim.name_any())
-        })
-}
-
-fn has_ended(pod: &Pod) -> bool {
-    let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
-    matches!(phase, Some("Succeeded" | "Failed"))
+    pod.metadata.namespace == claim.metadata.namespace && claims_of(pod).contains(&claim.name_any())
 }
 
 fn describe(holders: &[String]) -> Option<String> {

@@ -3,17 +3,19 @@
 //! The API server has already enforced the schema and CEL rules. This module rejects the remaining
 //! invalid specs; later steps never read the raw spec.
 
+mod certificates;
 mod pods;
 mod retained;
 mod storage;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use curve_types::{ByteSize, METADATA_CLASS, REPLICAS_MIN, parse_duration};
 use k8s_openapi::api::core::v1::{ResourceRequirements, Toleration};
 use thiserror::Error;
 
+use super::authority::Lifetimes;
 use super::names::ClusterKey;
 use crate::crd::{
     CLUSTER_NAME_MAX, CurveCluster, DefaultDomain, DeletionPolicy, Image, Metaserver, NodeSet,
@@ -60,6 +62,10 @@ pub struct ValidatedCluster {
     pub scrub: Option<ScrubWindows>,
     /// Upper bound on the cluster's feature level.
     pub feature_level: Option<u32>,
+    pub lifetimes: Lifetimes,
+    /// Names of pods whose storage is to be replaced.
+    pub replace_disks: BTreeSet<String>,
+    pub run_as_non_root: Option<bool>,
 }
 
 /// The scrub schedule. The MDS validates the cron expression.
@@ -75,6 +81,8 @@ pub struct ValidatedSet {
     pub role: SetRole,
     pub count: u32,
     pub storage: ValidatedStorage,
+    /// The spec names no storage, so `storage` follows the first node set.
+    pub has_default_storage: bool,
     /// Separate storage for the WAL, of the same kind as `storage`.
     pub log: Option<ValidatedStorage>,
     /// Whether raw disks with foreign signatures are formatted.
@@ -102,6 +110,11 @@ pub enum VolumeKind {
 }
 
 impl ValidatedSet {
+    /// A metaserver's records are plain files, which no size limits in a directory of the node.
+    pub fn grows_in_place(&self) -> bool {
+        self.role == SetRole::Metaserver && self.storage.is_local()
+    }
+
     /// The volumes of each pod.
     pub fn stores(&self) -> impl DoubleEndedIterator<Item = (VolumeKind, &ValidatedStorage)> {
         std::iter::once((VolumeKind::Data, &self.storage))
@@ -209,13 +222,16 @@ pub fn validate(cluster: &CurveCluster, own_image: &str) -> Result<ValidatedClus
         },
         scrub: spec.scrub.as_ref().map(validate_scrub).transpose()?,
         feature_level: spec.feature_level,
+        lifetimes: certificates::validate_lifetimes(cluster)?,
+        replace_disks: spec.replace_disks.iter().map(|name| name.trim().to_owned()).collect(),
+        run_as_non_root: spec.run_as_non_root,
     })
 }
 
 fn validate_mds(cluster: &CurveCluster, first: &ValidatedSet) -> Result<ValidatedSet, Invalid> {
     let mds = &cluster.spec.mds;
-    if mds.replicas != 1 && mds.replicas != 3 {
-        return invalid("spec.mds.replicas", format!("{} is neither 1 nor 3", mds.replicas));
+    if ![1, 3, 5].contains(&mds.replicas) {
+        return invalid("spec.mds.replicas", format!("{} is not 1, 3 or 5", mds.replicas));
     }
     let storage = match &mds.storage {
         Some(storage) => validate_directory(storage, "spec.mds.storage")?,
@@ -224,6 +240,7 @@ fn validate_mds(cluster: &CurveCluster, first: &ValidatedSet) -> Result<Validate
     let Placement { node_selector, tolerations } = mds.placement.clone().unwrap_or_default();
     Ok(ValidatedSet {
         role: SetRole::Mds,
+        has_default_storage: mds.storage.is_none(),
         count: mds.replicas.unsigned_abs(),
         storage,
         log: None,
@@ -255,6 +272,7 @@ fn validate_metaserver(
     let Placement { node_selector, tolerations } = placement.unwrap_or_default();
     Ok(ValidatedSet {
         role: SetRole::Metaserver,
+        has_default_storage: metaserver.storage.is_none(),
         count: count.unsigned_abs(),
         storage,
         log: None,
@@ -297,6 +315,7 @@ fn validate_node_set(
             device_class: set.device_class.clone(),
         },
         count: set.count.unsigned_abs(),
+        has_default_storage: false,
         storage,
         log,
         wipes: set.wipe_foreign_signatures == Some(true),

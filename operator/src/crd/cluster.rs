@@ -3,13 +3,12 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{EnvVar, ResourceRequirements, Toleration};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::quantity::at_least;
-use super::{Phase, Quantity, Storage};
+use super::{CurveClusterStatus, Quantity, Storage};
 
 /// Desired state of a storage cluster: its metadata service (MDS), chunkservers and metaservers.
 #[derive(CustomResource, KubeSchema, Clone, Debug, Deserialize, Serialize, PartialEq)]
@@ -43,15 +42,6 @@ use super::{Phase, Quantity, Storage};
 )]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[x_kube(
-    validation = Rule::new("oldSelf.nodeSets.all(o, self.nodeSets.exists(n, n.name == o.name))")
-        .message("a node set cannot be removed: the operator cannot drain it yet"),
-    validation = Rule::new(
-        "(has(self.mds.storage) && (!has(self.metaserver) || has(self.metaserver.storage))) || \
-         self.nodeSets[0].name == oldSelf.nodeSets[0].name"
-    ).message(
-        "the first node set must stay first: mds.storage or metaserver.storage is unset and \
-         defaults to its kind of device"
-    ),
     validation = Rule::new("has(self.metaserver) || !has(oldSelf.metaserver)")
         .message("metaserver cannot be removed: it stores file system metadata"),
 )]
@@ -100,12 +90,28 @@ pub struct CurveClusterSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metaserver: Option<Metaserver>,
 
-    /// Groups of identically configured chunkservers.
+    /// Groups of identically configured chunkservers. Removing one drains it and erases its storage.
     #[schemars(length(min = 1, max = 16), extend(
         "x-kubernetes-list-type" = "map",
         "x-kubernetes-list-map-keys" = ["name"]
     ))]
     pub node_sets: Vec<NodeSet>,
+
+    /// Names of pods whose storage is erased and rebuilt, one at a time. Each entry acts once: to
+    /// replace the same disk again, remove the entry and add it back.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 100), inner(length(max = 63)))]
+    pub replace_disks: Vec<String>,
+
+    /// Lifetimes of the certificates, which the operator renews.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub certificates: Option<Certificates>,
+
+    /// Whether servers on claims run as user 65532 instead of root. By default existing sets keep
+    /// their user, and new ones are non-root; those on Block claims only if the namespace enforces
+    /// the `restricted` Pod Security level.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub run_as_non_root: Option<bool>,
 
     /// When and how fast the replicas of a failed chunkserver are rebuilt.
     #[serde(default)]
@@ -131,6 +137,22 @@ pub struct CurveClusterSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 30))]
     pub destroy_confirmation: Option<String>,
+}
+
+/// Lifetimes of the certificates, which the operator renews.
+#[derive(JsonSchema, Clone, Debug, Default, Deserialize, Serialize, PartialEq)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct Certificates {
+    /// Of server and client certificates: 3m to 900d. Defaults to 365d.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 10), regex(pattern = r"^[1-9][0-9]*[smhd]$"))]
+    pub lifetime: Option<String>,
+
+    /// Of the CA: from four times `lifetime` to 3650d. A CA that is valid for longer is replaced. If
+    /// unset, a new CA gets 3650d.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 10), regex(pattern = r"^[1-9][0-9]*[smhd]$"))]
+    pub authority_lifetime: Option<String>,
 }
 
 /// A Secret with registry credentials.
@@ -173,20 +195,21 @@ pub struct Image {
 /// The metadata service (MDS), which manages pools, placement, volumes and sessions.
 #[derive(KubeSchema, Clone, Debug, Deserialize, Serialize, PartialEq)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-#[x_kube(validation = Rule::new("has(self.storage) == has(oldSelf.storage)")
-    .message("mds.storage is immutable"))]
+#[x_kube(validation = Rule::new("has(self.storage) || !has(oldSelf.storage)")
+    .message("mds.storage cannot be removed"))]
 pub struct Mds {
-    /// Number of MDS pods, which form one Raft group: 3, or 1 for no fault tolerance. Immutable.
+    /// Number of MDS pods, which form one Raft group: 3, 5, or 1 for no fault tolerance. Can only
+    /// be increased.
     #[serde(default = "Mds::default_replicas")]
     #[x_kube(
-        validation = Rule::new("self == 1 || self == 3")
-            .message("mds.replicas must be 3, or 1 for no fault tolerance"),
-        validation = Rule::new("self == oldSelf").message("mds.replicas is immutable"),
+        validation = Rule::new("self == 1 || self == 3 || self == 5")
+            .message("mds.replicas must be 3, 5, or 1 for no fault tolerance"),
+        validation = Rule::new("self >= oldSelf").message("mds.replicas cannot be lowered"),
     )]
     pub replicas: i32,
 
     /// Storage of each MDS pod. Defaults to 1Gi of the same kind as the first node set's device,
-    /// but never a raw disk: under `/var/lib/curve` beside `hostDevices`. Immutable.
+    /// but never a raw disk: under `/var/lib/curve` beside `hostDevices`. Only its size can change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage: Option<Storage>,
 
@@ -215,20 +238,18 @@ impl Default for Mds {
 #[derive(KubeSchema, Clone, Debug, Deserialize, Serialize, PartialEq)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[x_kube(
-    validation = Rule::new("self.count >= oldSelf.count")
-        .message("count cannot shrink: the operator cannot drain a metaserver yet"),
-    validation = Rule::new("has(self.storage) == has(oldSelf.storage)")
-        .message("metaserver.storage is immutable"),
+    validation = Rule::new("has(self.storage) || !has(oldSelf.storage)")
+        .message("metaserver.storage cannot be removed"),
 )]
 pub struct Metaserver {
-    /// Number of metaservers, spread across nodes and zones. Can only be increased.
+    /// Number of metaservers, spread across nodes and zones. Lowering it drains the last ones.
     #[serde(default = "Metaserver::default_count")]
     #[schemars(range(min = 3, max = 100))]
     pub count: i32,
 
     /// Storage for each metaserver's WAL and metadata. Defaults to 4Gi of the same kind as the
     /// first node set's device, but never a raw disk: under `/var/lib/curve` beside `hostDevices`.
-    /// Immutable.
+    /// Only its size can change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage: Option<Storage>,
 
@@ -251,9 +272,6 @@ impl Metaserver {
 #[derive(KubeSchema, Clone, Debug, Deserialize, Serialize, PartialEq)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[x_kube(
-    validation = Rule::new("self.count >= oldSelf.count").message(
-        "count cannot shrink: the operator cannot drain a chunkserver yet"
-    ),
     validation = Rule::new(
         "has(self.deviceClass) == has(oldSelf.deviceClass) && \
          (!has(self.deviceClass) || self.deviceClass == oldSelf.deviceClass)"
@@ -282,7 +300,7 @@ pub struct NodeSet {
         .message("\"mds\" and \"metaserver\" are reserved names"))]
     pub name: String,
 
-    /// Number of chunkservers, spread across nodes and zones. Can only be increased.
+    /// Number of chunkservers, spread across nodes and zones. Lowering it drains the last ones.
     #[schemars(range(min = 1, max = 1000))]
     pub count: i32,
 
@@ -291,11 +309,11 @@ pub struct NodeSet {
     #[schemars(length(min = 1, max = 32), regex(pattern = r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?$"))]
     pub device_class: Option<String>,
 
-    /// Storage for each chunkserver's data. Immutable.
+    /// Storage for each chunkserver's data. Raising its size replaces the devices one at a time.
     pub device: Storage,
 
     /// Separate storage for each chunkserver's write-ahead log (WAL), typically on a faster disk.
-    /// Must be of the same kind as `device`. Immutable.
+    /// Must be of the same kind as `device`. Cannot be added or removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_device: Option<Storage>,
 
@@ -391,107 +409,4 @@ pub enum DeletionPolicy {
     Retain,
     /// Erase all data.
     Destroy,
-}
-
-/// Observed state of the cluster.
-#[derive(JsonSchema, Clone, Debug, Default, Deserialize, Serialize, PartialEq)]
-#[serde(rename_all = "camelCase")]
-pub struct CurveClusterStatus {
-    /// Pending, Progressing, Ready, Failed or Deleting.
-    #[serde(default, skip_serializing_if = "Phase::is_unset")]
-    #[schemars(with = "String")]
-    pub phase: Phase,
-    /// Health reported by the MDS: OK, Warn, Error or Unknown.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub health: String,
-    /// Chunkservers that are up out of the desired number, for example `2/3`.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub disks: String,
-    /// Raw capacity of all data devices, before replication.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub capacity: String,
-    /// Percentage of the capacity that is in use.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub used: String,
-    /// Version of the MDS leader.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub version: String,
-    /// The cluster's feature level.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "Option<i32>")]
-    pub feature_level: Option<u32>,
-    /// Why the feature level is below the highest that the MDS leader supports.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub feature_level_blocked_by: String,
-    /// The versions that servers and clients run.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub versions: Vec<VersionCount>,
-    /// UUID of the cluster; part of every volume handle.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub cluster_id: String,
-    /// Whether volumes are attached or mounted. While it is true, deleting the namespace does not
-    /// stop the servers.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub in_use: bool,
-    /// Generation of the spec that this status describes.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub observed_generation: Option<i64>,
-    /// Conditions of type Available, Progressing and Degraded. With failure domain `disk`,
-    /// SurvivesNodeLoss is present and false.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(extend(
-        "x-kubernetes-list-type" = "map",
-        "x-kubernetes-list-map-keys" = ["type"]
-    ))]
-    pub conditions: Vec<Condition>,
-    /// Number of copysets (Raft groups that replicate data) in each state. Unset until a pool has
-    /// copysets.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub copysets: Option<CopysetCounts>,
-    /// Chunkservers that are down, each with the time it went down.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub down: BTreeMap<String, Time>,
-    /// Pod counts of each node set.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub node_sets: Vec<NodeSetStatus>,
-}
-
-/// The processes of one role that run one version.
-#[derive(JsonSchema, Clone, Debug, Default, Deserialize, Serialize, PartialEq, Eq)]
-pub struct VersionCount {
-    /// mds, chunkserver, metaserver or client.
-    pub role: String,
-    /// `unknown` for processes that are down.
-    pub version: String,
-    /// Number of processes.
-    #[schemars(with = "i32")]
-    pub count: u32,
-}
-
-/// Number of copysets in each state.
-#[derive(JsonSchema, Clone, Copy, Debug, Default, Deserialize, Serialize, PartialEq, Eq)]
-pub struct CopysetCounts {
-    /// Copysets with all replicas available.
-    #[schemars(with = "i32")]
-    pub whole: u32,
-    /// Copysets that have a quorum but are under-replicated.
-    #[schemars(with = "i32")]
-    pub degraded: u32,
-    /// Copysets without a quorum.
-    #[schemars(with = "i32")]
-    pub unavailable: u32,
-}
-
-/// Pod counts of a node set.
-#[derive(JsonSchema, Clone, Debug, Default, Deserialize, Serialize, PartialEq)]
-#[serde(rename_all = "camelCase")]
-pub struct NodeSetStatus {
-    /// Name of the node set.
-    pub name: String,
-    /// Desired number of chunkservers.
-    pub count: i32,
-    /// Pods that are ready.
-    pub ready: i32,
-    /// Pods that run the current spec and image.
-    pub updated: i32,
 }

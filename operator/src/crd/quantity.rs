@@ -63,20 +63,3 @@ pub(super) fn at_least(field: &str, mebibytes: u64) -> Rule {
          !quantity(self.{field}).isLessThan(quantity('{mebibytes}Mi')))"
     ))
 }
-
-/// Refuses a change of `field`. An integer and a string are compared by value. Two strings are
-/// compared as text, because parsing both exceeds the budget.
-pub(super) fn unchanged(field: &str) -> Rule {
-    let (new, old) = (format!("self.{field}"), format!("oldSelf.{field}"));
-    let mixed = |integer: &str, text: &str| {
-        format!(
-            "type({integer}) == int && type({text}) == string ? \
-             quantity({text}).sub(int({integer})).compareTo(quantity('0')) == 0"
-        )
-    };
-    Rule::new(format!(
-        "!has({new}) || !has({old}) || ({} : {} : {new} == {old})",
-        mixed(&new, &old),
-        mixed(&old, &new)
-    ))
-}

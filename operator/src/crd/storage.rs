@@ -5,13 +5,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Quantity;
-use super::quantity::{at_least, unchanged};
-
-const SIZE_IMMUTABLE: &str =
-    "the size of a device is immutable, and so is its unit: raise count for more capacity";
+use super::quantity::at_least;
 
 /// Storage of one pod: a directory on the node (`hostPath` with `size`), a raw disk of the node
-/// (`hostDevices`), or a volume from another StorageClass (`volumeClaimTemplate`). Immutable.
+/// (`hostDevices`), or a volume from another StorageClass (`volumeClaimTemplate`).
 #[derive(KubeSchema, Clone, Debug, Deserialize, Serialize, PartialEq)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[x_kube(
@@ -28,7 +25,6 @@ const SIZE_IMMUTABLE: &str =
          (!has(self.hostPath) || self.hostPath == oldSelf.hostPath)"
     ).message("hostPath is immutable: add a node set to use other storage"),
     validation = at_least("size", 512).message("size must be 512Mi or more"),
-    validation = unchanged("size").message(SIZE_IMMUTABLE),
 )]
 pub struct Storage {
     /// Directory on the node. Each pod stores its data in a subdirectory. Created if missing.
@@ -41,7 +37,8 @@ pub struct Storage {
     pub size: Option<Quantity>,
 
     /// One raw disk for each chunkserver, in the order of their ordinals; each is used whole.
-    /// Append entries when raising `count`. Only for node sets.
+    /// Add or remove entries at the end, with `count`. To change one, also name its pod in
+    /// `replaceDisks`. Only for node sets.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 1000))]
     pub host_devices: Option<Vec<HostDevice>>,
@@ -56,7 +53,6 @@ pub struct Storage {
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[x_kube(
     validation = at_least("size", 1024).message("size must be 1Gi or more"),
-    validation = unchanged("size").message(SIZE_IMMUTABLE),
     validation = Rule::new(
         "has(self.storageClassName) == has(oldSelf.storageClassName) && \
          (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)"

@@ -8,7 +8,7 @@ use kube::{Api, Client, Resource, ResourceExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{IscsiError, LABEL_TARGET, at};
+use super::{LABEL_TARGET, NotReady, at};
 use crate::cluster::names::FIELD_MANAGER;
 use crate::crd::CurveIscsiTarget;
 
@@ -17,7 +17,7 @@ pub async fn apply<K>(
     client: &Client,
     target: &CurveIscsiTarget,
     wanted: Vec<K>,
-) -> Result<Vec<K>, IscsiError>
+) -> Result<Vec<K>, NotReady>
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope>,
     K: Clone + Debug + Serialize + DeserializeOwned,
@@ -31,7 +31,7 @@ where
         if own.iter().all(|known| known.name_any() != name)
             && api.get_opt(&name).await.map_err(at("read a gateway's object"))?.is_some()
         {
-            return Err(IscsiError::Invalid(format!(
+            return Err(NotReady::Invalid(format!(
                 "{} {name} exists already: delete it, or rename this CurveIscsiTarget",
                 K::kind(&())
             )));

@@ -16,12 +16,12 @@ use crate::cluster::names::{LABEL_COMPONENT, LABEL_HOSTNAME};
 use crate::context::Settings;
 use crate::crd::CurveIscsiTarget;
 use crate::object::typed;
+use crate::security;
 
 const LABEL_GATEWAY: &str = "curve.io/iscsi-gateway";
 const METRICS_PORT: u16 = 7609;
 const CLIENT_DIR: &str = "/etc/curve/client";
 const CHAP_DIR: &str = "/etc/curve/chap";
-const USER: u32 = 65532;
 
 /// Selects one gateway, or all.
 fn selector(target: &CurveIscsiTarget, gateway: Option<i32>) -> Value {
@@ -144,13 +144,7 @@ fn pod_spec(
             "weight": 100,
             "podAffinityTerm": {"topologyKey": LABEL_HOSTNAME, "labelSelector": other_gateways},
         }]}},
-        "securityContext": {
-            "runAsNonRoot": true,
-            "runAsUser": USER,
-            "runAsGroup": USER,
-            "fsGroup": USER,
-            "seccompProfile": {"type": "RuntimeDefault"},
-        },
+        "securityContext": security::non_root_pod(false),
         "containers": [{
             "name": "iscsi",
             "image": cluster.image,
@@ -163,11 +157,7 @@ fn pod_spec(
             ],
             "resources": spec.resources.as_ref().map_or(default, |own| json!(own)),
             "readinessProbe": {"tcpSocket": {"port": ISCSI_PORT}, "periodSeconds": 2},
-            "securityContext": {
-                "allowPrivilegeEscalation": false,
-                "readOnlyRootFilesystem": true,
-                "capabilities": {"drop": ["ALL"]},
-            },
+            "securityContext": security::container(),
             "terminationMessagePolicy": "FallbackToLogsOnError",
             "volumeMounts": mounts,
         }],

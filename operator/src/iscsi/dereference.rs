@@ -6,7 +6,7 @@ use curve_wire::with_causes;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Secret};
 use kube::{Api, Client, ResourceExt};
 
-use super::IscsiError::{self, Invalid, Waiting};
+use super::NotReady::{self, Invalid, Waiting};
 use super::at;
 use crate::cluster::find_target;
 use crate::cluster::validate::{ValidatedCluster, validate};
@@ -20,7 +20,7 @@ pub struct Found {
     pub prefix: String,
     pub volumes: Vec<Served>,
     /// Why entries of `spec.volumes` are left out. They do not keep the others from being served.
-    pub skipped: Vec<IscsiError>,
+    pub skipped: Vec<NotReady>,
 }
 
 pub struct Served {
@@ -30,10 +30,7 @@ pub struct Served {
     pub target: IscsiName,
 }
 
-pub async fn dereference(
-    target: &CurveIscsiTarget,
-    context: &Context,
-) -> Result<Found, IscsiError> {
+pub async fn dereference(target: &CurveIscsiTarget, context: &Context) -> Result<Found, NotReady> {
     let (client, spec) = (&context.client, &target.spec);
     let namespace = target.namespace().unwrap_or_default();
     let initiators: Result<_, _> =
@@ -57,7 +54,7 @@ pub async fn dereference(
     for entry in &spec.volumes {
         let added = match identify(client, &namespace, entry).await {
             // A failed lookup must not take a volume away from its initiators.
-            Err(error @ IscsiError::Api { .. }) => return Err(error),
+            Err(error @ NotReady::Api { .. }) => return Err(error),
             Err(error) => Err(error),
             Ok((name, volume)) => {
                 let id = context.api.find_volume(&mds, volume).await;
@@ -70,7 +67,7 @@ pub async fn dereference(
 }
 
 impl Found {
-    fn add(&mut self, name: String, id: Option<VolumeId>) -> Result<(), IscsiError> {
+    fn add(&mut self, name: String, id: Option<VolumeId>) -> Result<(), NotReady> {
         let cluster = &self.cluster.name;
         let id = id.ok_or_else(|| {
             Waiting(format!("spec.volumes: {name} does not exist in cluster {cluster}"))
@@ -90,7 +87,7 @@ impl Found {
     }
 }
 
-async fn check_secret(client: &Client, namespace: &str, name: &str) -> Result<(), IscsiError> {
+async fn check_secret(client: &Client, namespace: &str, name: &str) -> Result<(), NotReady> {
     let secret = Api::<Secret>::namespaced(client.clone(), namespace).get_opt(name).await;
     let secret = secret.map_err(at("read the CHAP Secret"))?;
     let secret =
@@ -107,7 +104,7 @@ async fn identify(
     client: &Client,
     namespace: &str,
     entry: &IscsiVolume,
-) -> Result<(String, VolumeBy), IscsiError> {
+) -> Result<(String, VolumeBy), NotReady> {
     let Some(reference) = &entry.claim else {
         let name = entry.volume.clone().unwrap_or_default();
         return Ok((name.clone(), VolumeBy::Name(name)));

@@ -1,12 +1,13 @@
 //! `ClusterApi` implemented with `MdsClient`.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use curve_client::{CreatePool, FileStore, MdsClient, MdsError, MdsErrorKind, VolumeBy};
 use curve_fs::{FsError, MetadataClient};
 use curve_types::{ByteSize, Ino, VolumeId};
-use curve_wire::proto::{self, ClusterStatus, SetQuota};
+use curve_wire::proto::{self, ClusterStatus, Duty, SetQuota};
 use parking_lot::Mutex;
 
 use crate::api::{ApiError, CALL_TIMEOUT, ClusterApi, Target};
@@ -23,6 +24,7 @@ impl MdsConnections {
         if let Some((endpoints, client)) = known.get(&target.key)
             && *endpoints == target.endpoints
         {
+            client.certificates().replace(&target.identity);
             return Ok(client.clone());
         }
         let client = MdsClient::connect(&target.endpoints, &target.identity)
@@ -51,6 +53,41 @@ impl ClusterApi for MdsConnections {
     ) -> Result<(), ApiError> {
         let set = self.client(target)?.set_scrub_schedule(schedule, window_secs).await;
         set.map_err(to_api_error)
+    }
+
+    async fn set_duty(
+        &self,
+        target: &Target,
+        servers: Vec<String>,
+        duty: Duty,
+    ) -> Result<(), ApiError> {
+        self.client(target)?.set_duty(servers, duty).await.map_err(to_api_error)
+    }
+
+    async fn fence_node(
+        &self,
+        target: &Target,
+        node: &str,
+        if_silent: Option<Duration>,
+    ) -> Result<Option<Duration>, ApiError> {
+        self.client(target)?.fence_node(node, if_silent).await.map_err(to_api_error)
+    }
+
+    async fn delete_snapshots(
+        &self,
+        target: &Target,
+        prefix: &str,
+        except: &[VolumeId],
+    ) -> Result<(), ApiError> {
+        let client = self.client(target)?;
+        let id = |raw: &[u8]| VolumeId::from_bytes(raw.try_into().unwrap_or_default());
+        for found in client.all_snapshots(None).await.map_err(to_api_error)? {
+            let info = found.snapshot.unwrap_or_default();
+            if info.name.starts_with(prefix) && !except.contains(&id(&info.volume_id)) {
+                client.delete_volume(id(&found.id)).await.map_err(to_api_error)?;
+            }
+        }
+        Ok(())
     }
 
     async fn delete_pool(&self, target: &Target, name: &str) -> Result<(), ApiError> {

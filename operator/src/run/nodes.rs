@@ -10,6 +10,7 @@ use kube::runtime::WatchStreamExt;
 use kube::runtime::watcher::{self, Event};
 use kube::{Api, Client, ResourceExt};
 
+use super::lost_nodes::Readiness;
 use crate::cluster::placement::is_ready;
 
 /// What placement, disruption budgets and zones depend on.
@@ -61,14 +62,22 @@ impl KnownNodes {
     }
 }
 
-/// Signals every relevant change on `changes`. Never returns.
-pub async fn watch(client: Client, mut changes: mpsc::Sender<()>) {
+/// Signals every relevant change on `changes`, and keeps `readiness` current. Never returns.
+pub async fn watch(
+    client: Client,
+    mut changes: mpsc::Sender<()>,
+    readiness: tokio::sync::watch::Sender<Readiness>,
+) {
     let events = watcher::watcher(Api::<Node>::all(client), watcher::Config::default());
     let (mut events, mut known) = (events.default_backoff().boxed(), KnownNodes::default());
     while let Some(event) = events.next().await {
         match event.map(|event| known.on_event(event)) {
-            // If the channel is full, a signal is already waiting.
-            Ok(true) => _ = changes.try_send(()),
+            Ok(true) => {
+                // If the channel is full, a signal is already waiting.
+                let _ = changes.try_send(());
+                let all = known.0.iter().map(|(name, facts)| (name.clone(), facts.ready));
+                readiness.send_replace(all.collect());
+            }
             Ok(false) => {}
             Err(error) => tracing::warn!(%error, "failed to watch Nodes; will retry"),
         }

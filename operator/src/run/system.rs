@@ -4,19 +4,20 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result};
-use curve_wire::pki::{Identity, Role};
+use curve_wire::pki::{CERT_FILE, Identity, Role, Validity};
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{ObjectMeta, Patch, PatchParams};
 use kube::{Api, Client};
 
-use crate::cluster::credentials::{ensure_authority, keep_or_issue, tls_data};
+use crate::cluster::authority::{LIFETIME_DEFAULT, Lifetimes};
+use crate::cluster::credentials::{ensure_authority, keep_or_issue, text, tls_data};
 use crate::cluster::names::FIELD_MANAGER;
 
 const AUTHORITY: &str = "curve-system-ca";
 /// Mounted by the pods of the chart; a scraper may use it as its client certificate.
 const METRICS: &str = "curve-system-metrics-tls";
 
-/// Returns the identity shared by these metrics ports, issuing it on first use.
+/// Returns the identity shared by these metrics ports, issuing or renewing it if necessary.
 pub async fn ensure_metrics_identity(client: &Client, namespace: &str) -> Result<Identity> {
     let api: Api<Secret> = Api::namespaced(client.clone(), namespace);
     let there = api.get_opt(AUTHORITY).await.with_context(|| format!("read {AUTHORITY}"))?;
@@ -24,11 +25,16 @@ pub async fn ensure_metrics_identity(client: &Client, namespace: &str) -> Result
         ("app.kubernetes.io/name".into(), "curve".into()),
         ("app.kubernetes.io/managed-by".into(), "curve-operator".into()),
     ]);
+    let lifetimes = Lifetimes { certificate: Some(LIFETIME_DEFAULT), authority: None };
     let authority =
-        ensure_authority(client, namespace, AUTHORITY, there.as_ref(), None, labels.clone())
-            .await?;
+        ensure_authority(&api, AUTHORITY, there.as_ref(), None, labels.clone(), lifetimes).await?;
     let there = api.get_opt(METRICS).await.with_context(|| format!("read {METRICS}"))?;
-    let identity = keep_or_issue(&authority, there.as_ref(), Role::Metrics, "curve-system")?;
+    // A certificate of version 0.1.0 never expires, and stays: that version could not renew another.
+    let old = there.as_ref().and_then(|secret| Validity::of(&text(secret, CERT_FILE)?));
+    let lifetime =
+        lifetimes.certificate.filter(|wanted| old.is_none_or(|old| old.lifetime <= *wanted));
+    let identity =
+        keep_or_issue(&authority, there.as_ref(), (Role::Metrics, "curve-system"), lifetime)?;
     let wanted = Secret {
         metadata: ObjectMeta {
             name: Some(METRICS.into()),

@@ -2,6 +2,7 @@
 //! `helm` of the PATH.
 
 mod api_server;
+mod network;
 mod pods;
 mod resources;
 mod upgrade;
@@ -218,6 +219,20 @@ fn cache_values_reach_the_agent() {
     assert!(text.contains("\"--cache-size=1.5Ti\",\"--cache-write-rate=200000000\""), "{text}");
     let refused = render(&[place]).expect_err("no size");
     assert!(refused.contains("agent.cache") || refused.contains("/agent/cache"), "{refused}");
+}
+
+#[test]
+fn pods_leave_lost_nodes_unless_that_is_turned_off() {
+    for (values, is_on) in
+        [("{}", true), ("nodeLoss: null", true), ("nodeLoss: {enabled: false}", false)]
+    {
+        let objects = render_file(values).expect("renders");
+        let has = |kind, words| find(&objects, kind, "curve-operator").to_string().contains(words);
+        assert_eq!(
+            [has("Deployment", "--node-loss-seconds=30"), has("ClusterRole", "nodes/status")],
+            [is_on; 2]
+        );
+    }
 }
 
 #[test]

@@ -88,13 +88,16 @@ fn supported_changes_are_accepted() {
         "name": "more", "count": 1,
         "device": {"volumeClaimTemplate": {"storageClassName": "x", "size": "1Gi"}},
     });
-    let changes: [(&str, Value); 7] = [
+    let changes: [(&str, Value); 10] = [
         (&at("count"), json!(4)),
         (&at("resources"), json!({"requests": {"cpu": "1"}})),
         ("/spec/image", json!({"tag": "2"})),
         ("/spec/recovery/outAfter", json!("30s")),
         ("/spec/recovery/bandwidthLimit", json!("50Mi")),
         ("/spec/nodeSets/1", second),
+        ("/spec/nodeSets/0/count", json!(2)),
+        ("/spec/nodeSets/0/device/size", json!("20Gi")),
+        ("/spec/mds/replicas", json!(5)),
         ("/spec/mds/resources", json!({"requests": {"cpu": "1"}})),
     ];
     for (pointer, value) in changes {
@@ -111,7 +114,7 @@ fn impossible_values_are_refused_with_the_reason() {
     let cases: [(&str, Value, &str); 13] = [
         ("/metadata/name", json!("1-demo"), "begins with a letter"),
         ("/metadata/name", json!("a-name-that-is-much-longer-than-it-may-be"), "30 characters"),
-        ("/spec/mds/replicas", json!(2), "must be 3, or 1"),
+        ("/spec/mds/replicas", json!(2), "must be 3, 5, or 1"),
         ("/spec/recovery/outAfter", json!("1s"), "between 10s and 168h"),
         ("/spec/recovery/bandwidthLimit", json!("1Mi"), "16Mi or more"),
         ("/spec/deletionPolicy", json!("Destroy"), "confirm it by setting destroyConfirmation"),
@@ -133,22 +136,14 @@ fn impossible_values_are_refused_with_the_reason() {
 #[test]
 fn changes_that_would_lose_data_are_refused_with_the_reason() {
     let old = cluster(&[]);
-    let other = json!({
-        "name": "other", "count": 3, "device": {"hostPath": "/var/lib/curve", "size": "10Gi"},
-    });
     let claim = json!({"volumeClaimTemplate": {"size": "10Gi"}});
     let storage = json!({"hostPath": "/fast", "size": "1Gi"});
-    let cases: [(&str, Value, &str); 10] = [
-        (&at("count"), json!(2), "count cannot shrink"),
-        (&at("device/size"), json!("5Gi"), "raise count for more capacity"),
-        (&at("device/size"), json!("20Gi"), "raise count for more capacity"),
+    let cases: [(&str, Value, &str); 5] = [
         (&at("device/hostPath"), json!("/other"), "hostPath is immutable"),
         (&at("device"), claim, "hostPath is immutable"),
         (&at("deviceClass"), json!("ssd"), "deviceClass is immutable"),
-        (&at("logDevice"), storage.clone(), "logDevice is immutable"),
-        ("/spec/mds/replicas", json!(1), "mds.replicas is immutable"),
-        ("/spec/mds/storage", storage, "mds.storage is immutable"),
-        ("/spec/nodeSets/0", other, "a node set cannot be removed"),
+        (&at("logDevice"), storage, "logDevice is immutable"),
+        ("/spec/mds/replicas", json!(1), "mds.replicas cannot be lowered"),
     ];
     for (pointer, value, words) in cases {
         let new = cluster(&[(pointer, value.clone())]);
@@ -270,21 +265,6 @@ fn a_size_is_any_quantity_and_its_minimum_applies_to_every_spelling() {
     }
     for size in [json!("0.4Gi"), json!("5e8"), json!((1 << 29) - 1), json!(-1)] {
         assert_eq!(refusals("CurveCluster", &sized(&size), None), ["size must be 512Mi or more"]);
-    }
-}
-
-#[test]
-fn a_size_may_be_rewritten_as_the_same_number_of_bytes() {
-    let directory = |size| json!({"hostPath": "/data", "size": size});
-    let claim = |size| json!({"volumeClaimTemplate": {"size": size}});
-    for device in [directory as fn(Value) -> Value, claim] {
-        let sized = |size| cluster(&[(&at("device"), device(size))]);
-        let [text, same, more] = [json!("1Gi"), json!(1 << 30), json!((1 << 30) + 1)].map(sized);
-        for (new, old, refused) in
-            [(&text, &same, 0), (&same, &text, 0), (&more, &text, 1), (&more, &same, 1)]
-        {
-            assert_eq!(refusals("CurveCluster", new, Some(old)).len(), refused, "{new} {old}");
-        }
     }
 }
 

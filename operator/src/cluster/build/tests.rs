@@ -9,6 +9,8 @@ fn built(cluster: &ValidatedCluster, bindings: &[Bindings], family: AddressFamil
     let credentials = credentials();
     let inputs = BuildInputs {
         credentials: &credentials,
+        held_replicas: &BTreeMap::new(),
+        volumes_in_transition: &BTreeSet::new(),
         bindings,
         hostnames: &[("node1".to_owned(), "host-of-node1".to_owned())].into(),
         disruptions: Disruptions { mds: 1, metaservers: 1, chunkservers: 1, exempt: Vec::new() },
@@ -206,6 +208,8 @@ fn connections_wait_for_the_identity_of_the_cluster() {
     let credentials = credentials();
     let inputs = BuildInputs {
         credentials: &credentials,
+        held_replicas: &BTreeMap::new(),
+        volumes_in_transition: &BTreeSet::new(),
         bindings: &[],
         hostnames: &BTreeMap::new(),
         disruptions: Disruptions { mds: 1, metaservers: 1, chunkservers: 1, exempt: Vec::new() },

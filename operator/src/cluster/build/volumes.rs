@@ -10,7 +10,8 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use serde_json::json;
 
-use crate::cluster::names::{ANNOTATION_NODE, LABEL_HOSTNAME};
+use crate::cluster::inventory::formatted_size;
+use crate::cluster::names::{ANNOTATION_DEVICE_SIZE, ANNOTATION_NODE, LABEL_HOSTNAME};
 use crate::cluster::placement::Bindings;
 use crate::cluster::status::exact_quantity;
 use crate::cluster::validate::{ValidatedCluster, ValidatedSet, ValidatedStorage, VolumeKind};
@@ -62,13 +63,21 @@ fn build_volume(
         None => (cluster.feature_level == Some(0) && !storage.is_raw())
             .then(|| json!({"path": path, "type": "DirectoryOrCreate"})),
     };
+    let formatted = old.filter(|_| !set.grows_in_place()).and_then(formatted_size);
+    let formatted = formatted.map_or(storage.size(), |size| size.min(storage.size()));
+    let term = json!({"key": LABEL_HOSTNAME, "operator": "In", "values": [hostname]});
+    // Immutable, whatever becomes of the node and its labels.
+    let affinity = match old.and_then(|old| old.spec.as_ref()?.node_affinity.as_ref()) {
+        Some(affinity) => json!(affinity),
+        None => json!({"required": {"nodeSelectorTerms": [{"matchExpressions": [term]}]}}),
+    };
     Some(typed(json!({
         "apiVersion": "v1",
         "kind": "PersistentVolume",
         "metadata": {
             "name": name,
             "labels": cluster.set_labels(set),
-            "annotations": {ANNOTATION_NODE: node},
+            "annotations": {ANNOTATION_NODE: node, ANNOTATION_DEVICE_SIZE: formatted.0.to_string()},
         },
         "spec": {
             "accessModes": ["ReadWriteOnce"],
@@ -83,9 +92,7 @@ fn build_volume(
                 "namespace": cluster.namespace,
                 "name": cluster.claim_name(set, kind, ordinal),
             },
-            "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [
-                {"key": LABEL_HOSTNAME, "operator": "In", "values": [hostname]},
-            ]}]}},
+            "nodeAffinity": affinity,
         },
     })))
 }

@@ -1,9 +1,5 @@
 //! StatefulSets of the MDS, the metaservers and the chunkservers.
 //!
-//! Pods run as root because root owns host directories and device nodes, and `fsGroup` applies to
-//! neither hostPath volumes nor block devices. To compensate, they drop all capabilities, cannot
-//! escalate privileges, and have a read-only root file system and the runtime's seccomp profile.
-//!
 //! The update strategy is OnDelete: the operator restarts pods one at a time and checks cluster
 //! health in between, which the StatefulSet controller cannot do.
 
@@ -11,18 +7,18 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{ResourceQuota, ServiceAccount};
 use serde_json::{Value, json};
 
-use super::{AddressFamily, BuildInputs, image_pull_secrets, owner};
+use super::{AddressFamily, BuildInputs, claims, image_pull_secrets, owner};
 use crate::cluster::names::{
     ANNOTATION_ZONE, CHUNKSERVER_METRICS_PORT, CHUNKSERVER_PORT, LABEL_HOSTNAME, LABEL_ZONE,
     MDS_GRPC_PORT, MDS_METRICS_PORT, MDS_RAFT_PORT, claim_template,
 };
 use crate::cluster::placement::{Bindings, local_tolerations, pressure_tolerations};
-use crate::cluster::status::exact_quantity;
 use crate::cluster::validate::{
-    METASERVER_LOG_SIZE, SetRole, ValidatedCluster, ValidatedSet, ValidatedStorage, VolumeKind,
+    METASERVER_LOG_SIZE, SetRole, ValidatedCluster, ValidatedSet, VolumeKind,
 };
 use crate::context::Settings;
 use crate::object::typed;
+use crate::security;
 
 /// Default CPU request, small enough for three nodes that share two cores.
 const CPU_REQUEST: &str = "50m";
@@ -99,7 +95,11 @@ pub fn build_stateful_sets(
     cluster: &ValidatedCluster,
     inputs: &BuildInputs<'_>,
 ) -> Vec<StatefulSet> {
-    let sets = cluster.sets().zip(inputs.bindings);
+    // An apply could bring back a set that is being recreated, with its old claim templates.
+    let sets = cluster.sets().zip(inputs.bindings).filter(|(set, _)| {
+        let live = inputs.observed.stateful_set(&cluster.set_name(set));
+        live.is_none_or(|live| live.metadata.deletion_timestamp.is_none())
+    });
     sets.map(|(set, bound)| build_stateful_set(cluster, set, bound, inputs)).collect()
 }
 
@@ -134,52 +134,22 @@ fn build_stateful_set(
         },
         "spec": {
             "serviceName": cluster.set_name(set),
-            "replicas": replicas,
+            "replicas": inputs.held_replicas.get(&cluster.set_name(set)).unwrap_or(&replicas),
             "podManagementPolicy": "Parallel",
             "updateStrategy": {"type": "OnDelete"},
             "persistentVolumeClaimRetentionPolicy": {"whenDeleted": "Retain", "whenScaled": "Retain"},
             "selector": {"matchLabels": cluster.set_selector(set)},
             "template": {
                 "metadata": {"labels": labels, "annotations": annotations},
-                "spec": pod_spec(cluster, set, inputs.settings),
+                "spec": pod_spec(cluster, set, inputs),
             },
-            "volumeClaimTemplates": claims(cluster, set),
+            "volumeClaimTemplates": claims::templates(cluster, set, inputs.observed),
         },
     }))
 }
 
-fn claims(cluster: &ValidatedCluster, set: &ValidatedSet) -> Vec<Value> {
-    set.stores().map(|(kind, storage)| claim(cluster, set, kind, storage)).collect()
-}
-
-fn claim(
-    cluster: &ValidatedCluster,
-    set: &ValidatedSet,
-    kind: VolumeKind,
-    storage: &ValidatedStorage,
-) -> Value {
-    // An empty class binds to an existing volume: the one whose claimRef names this claim.
-    let class = match storage {
-        ValidatedStorage::HostPath { .. } | ValidatedStorage::HostDevices(_) => Some(String::new()),
-        ValidatedStorage::Claim { class, .. } | ValidatedStorage::BlockClaim { class, .. } => {
-            class.clone()
-        }
-    };
-    json!({
-        "apiVersion": "v1",
-        "kind": "PersistentVolumeClaim",
-        "metadata": {"name": claim_template(&set.role, kind), "labels": cluster.set_labels(set)},
-        "spec": {
-            "accessModes": ["ReadWriteOnce"],
-            "storageClassName": class,
-            "volumeMode": storage.volume_mode(),
-            "resources": {"requests": {"storage": exact_quantity(storage.size().0)}},
-        },
-    })
-}
-
-fn pod_spec(cluster: &ValidatedCluster, set: &ValidatedSet, settings: &Settings) -> Value {
-    let local = set.storage.is_local();
+fn pod_spec(cluster: &ValidatedCluster, set: &ValidatedSet, inputs: &BuildInputs<'_>) -> Value {
+    let (local, settings) = (set.storage.is_local(), inputs.settings);
     let mut tolerations = set.tolerations.clone();
     tolerations.extend(pressure_tolerations());
     if local {
@@ -195,11 +165,7 @@ fn pod_spec(cluster: &ValidatedCluster, set: &ValidatedSet, settings: &Settings)
         "priorityClassName": priority_class(cluster, settings),
         "imagePullSecrets": image_pull_secrets(cluster, settings),
         "topologySpreadConstraints": if local { Value::Null } else { spread(cluster, set) },
-        "securityContext": {
-            "runAsUser": 0,
-            "runAsGroup": 0,
-            "seccompProfile": {"type": "RuntimeDefault"},
-        },
+        "securityContext": claims::security_context(cluster, set, inputs.observed),
         "containers": [container(cluster, set, settings.family)],
         "volumes": pod_volumes(cluster, set),
     })
@@ -281,11 +247,7 @@ fn container(cluster: &ValidatedCluster, set: &ValidatedSet, family: AddressFami
             "timeoutSeconds": PROBE_TIMEOUT_SECONDS,
             "failureThreshold": 2,
         },
-        "securityContext": {
-            "allowPrivilegeEscalation": false,
-            "readOnlyRootFilesystem": true,
-            "capabilities": {"drop": ["ALL"]},
-        },
+        "securityContext": security::container(),
         "terminationMessagePolicy": "FallbackToLogsOnError",
         "volumeMounts": mounts,
         "volumeDevices": Some(disks).filter(|disks| !disks.is_empty()),

@@ -5,22 +5,27 @@ fn key() -> ClusterKey {
     ClusterKey { namespace: "curve".into(), name: "demo".into() }
 }
 
+fn generate() -> Authorities {
+    let lifetimes = Lifetimes { certificate: None, authority: None };
+    Authorities::generate("demo", lifetimes, SystemTime::now()).expect("an authority")
+}
+
 fn stored(identity: &Identity) -> Secret {
     Secret { data: Some(tls_data(identity)), ..Secret::default() }
 }
 
 #[test]
 fn existing_credentials_are_reused_and_missing_ones_are_issued() {
-    let authority = Authority::generate("demo").expect("an authority");
+    let authority = generate();
     let mut observed = Observed { nodes: nodes(2), ..Observed::default() };
-    let first = gather_credentials(&key(), &authority, &observed).expect("credentials");
+    let first = gather_credentials(&key(), &authority, &observed, None).expect("credentials");
     let mut mds = stored(&first.mds);
     mds.data.as_mut().expect("data").insert(CLUSTER_KEY.into(), bytes(&first.cluster_key));
     observed.secrets.insert("demo-mds-tls".into(), mds);
     observed
         .connections
         .insert("curve-curve-demo-node-node1".into(), stored(&first.agents["node1"]));
-    let second = gather_credentials(&key(), &authority, &observed).expect("credentials");
+    let second = gather_credentials(&key(), &authority, &observed, None).expect("credentials");
     assert_eq!(second.cluster_key, first.cluster_key);
     assert_eq!(second.mds.cert_pem, first.mds.cert_pem);
     assert_eq!(second.agents["node1"].cert_pem, first.agents["node1"].cert_pem);
@@ -29,15 +34,15 @@ fn existing_credentials_are_reused_and_missing_ones_are_issued() {
 
 #[test]
 fn a_new_ca_reissues_every_certificate_but_keeps_the_cluster_key() {
-    let before = Authority::generate("demo").expect("an authority");
+    let before = generate();
     let mut observed = Observed::default();
-    let first = gather_credentials(&key(), &before, &observed).expect("credentials");
+    let first = gather_credentials(&key(), &before, &observed, None).expect("credentials");
     let mut mds = stored(&first.mds);
     mds.data.as_mut().expect("data").insert(CLUSTER_KEY.into(), bytes(&first.cluster_key));
     observed.secrets.insert("demo-mds-tls".into(), mds);
-    let after = Authority::generate("demo").expect("an authority");
-    let second = gather_credentials(&key(), &after, &observed).expect("credentials");
-    assert_eq!(second.mds.ca_pem, after.cert_pem());
+    let after = generate();
+    let second = gather_credentials(&key(), &after, &observed, None).expect("credentials");
+    assert_eq!(bytes(&second.mds.ca_pem), after.data()[TLS_CERT]);
     assert_eq!(second.cluster_key, first.cluster_key);
     assert_ne!(second.authority, first.authority);
 }

@@ -4,7 +4,9 @@
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
 use super::{SURVIVES_NODE_LOSS, clock_time, conditions_by_type};
-use crate::crd::{CopysetCounts, CurveClusterStatus, Phase};
+use crate::crd::{
+    CopysetCounts, CurveClusterStatus, Operation, OperationKind, OperationState, Phase,
+};
 
 /// A Kubernetes event to publish.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,16 +55,72 @@ pub fn plan_events(old: &CurveClusterStatus, new: &CurveClusterStatus) -> Vec<No
         );
         notices.push(Notice::warning("ChunkserverDown", message));
     }
-    for name in old.down.keys().filter(|name| !new.down.contains_key(*name)) {
+    let is_removed = |name: &str| {
+        old.operations.iter().any(|one| one.name == name && one.kind == OperationKind::Remove)
+    };
+    for name in old.down.keys().filter(|name| !new.down.contains_key(*name) && !is_removed(name)) {
         notices.push(Notice::normal("ChunkserverUp", format!("chunkserver {name} is up again")));
     }
     notices.extend(copyset_change(old, new));
     notices.extend(alarms(old, new));
+    notices.extend(operation_changes(old, new));
+    let renewals = [
+        ("AuthorityRotated", "a new CA signs", &old.authority_expires, &new.authority_expires),
+        (
+            "CertificatesRenewed",
+            "new certificates",
+            &old.certificates_expire,
+            &new.certificates_expire,
+        ),
+    ];
+    for (reason, what, before, after) in renewals {
+        if let Some(time) = after.as_ref().filter(|_| before.is_some() && before != after) {
+            notices.push(Notice::normal(reason, format!("{what}, valid until {}", time.0)));
+        }
+    }
     if new.phase == Phase::Ready && old.phase != Phase::Ready {
         let message = format!("{} chunkservers are up, {} raw capacity", new.disks, new.capacity);
         notices.push(Notice::normal("Ready", message));
     }
     notices
+}
+
+/// An operation as an event or a condition.
+pub fn describe(Operation { name, kind, state, message }: &Operation) -> Notice {
+    let (reason, verb) = match kind {
+        OperationKind::Add => ("ScalingOut", "scale out"),
+        OperationKind::Remove => ("ScalingIn", "remove"),
+        OperationKind::Replace => ("ReplacingDisk", "replace the disk of"),
+        OperationKind::Resize => ("ResizingDisk", "resize"),
+        OperationKind::Relocate
+            if name.rsplit('-').nth(1) == Some("mds") && *state != OperationState::Waiting =>
+        {
+            ("MdsReplaced", "relocate")
+        }
+        OperationKind::Relocate => ("Relocating", "relocate"),
+    };
+    match state {
+        OperationState::Refused => {
+            Notice::warning("OperationRefused", format!("cannot {verb} {name}: {message}"))
+        }
+        _ => Notice::normal(reason, format!("{verb} {name} ({state:?}): {message}")),
+    }
+}
+
+fn operation_changes(old: &CurveClusterStatus, new: &CurveClusterStatus) -> Vec<Notice> {
+    let is_same = |a: &Operation, b: &Operation| (&a.name, a.kind) == (&b.name, b.kind);
+    let changed = new.operations.iter().filter(|now| {
+        !old.operations.iter().any(|was| is_same(was, now) && was.state == now.state)
+    });
+    let ended =
+        old.operations.iter().filter(|was| !new.operations.iter().any(|now| is_same(was, now)));
+    let ended = ended.map(|Operation { name, kind, state, .. }| match state {
+        OperationState::Discarding | OperationState::Rebuilding => {
+            Notice::normal("OperationDone", format!("{kind:?} {name} is done"))
+        }
+        _ => Notice::normal("OperationCancelled", format!("{kind:?} {name} is no longer needed")),
+    });
+    changed.map(describe).chain(ended).collect()
 }
 
 fn copyset_change(old: &CurveClusterStatus, new: &CurveClusterStatus) -> Option<Notice> {

@@ -40,6 +40,7 @@ impl Harness {
             misfits: &[],
             scrub_refused: None,
             rollout: &self.rollout,
+            operations: &[],
         };
         let status = summarize(&validated_with(json!({})), &inputs);
         let events = plan_events(&self.old, &status);

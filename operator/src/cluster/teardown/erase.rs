@@ -12,6 +12,7 @@ use crate::cluster::job::{Task, build_job};
 use crate::cluster::names::{ANNOTATION_NODE, ClusterKey, short_hash};
 use crate::context::Settings;
 use crate::object::typed;
+use crate::security;
 
 /// Component label of the Jobs that erase a claim. They run in the cluster's namespace.
 pub const CLAIM_COMPONENT: &str = "erase-claim";
@@ -116,8 +117,13 @@ fn is_disk(volume: &PersistentVolume) -> bool {
     volume.spec.as_ref().and_then(|spec| spec.volume_mode.as_deref()) == Some("Block")
 }
 
-/// The Job that erases `target`.
-pub fn build_erase_job(key: &ClusterKey, target: &EraseTarget, settings: &Settings) -> Job {
+/// The Job that erases `target`. `is_restricted` says that the cluster's namespace admits no root.
+pub fn build_erase_job(
+    key: &ClusterKey,
+    target: &EraseTarget,
+    settings: &Settings,
+    is_restricted: bool,
+) -> Job {
     let erase_disk = |id: &str| json!(["disk", "erase-device", DISK, "--cluster-id", id]);
     let (component, container, volume) = match target {
         EraseTarget::Directories { base, pods, .. } => {
@@ -154,5 +160,9 @@ pub fn build_erase_job(key: &ClusterKey, target: &EraseTarget, settings: &Settin
     };
     let (name, node) = (target.job_name(key), target.node());
     let task = Task { name, component, node, container, volumes: json!([volume]) };
-    typed(build_job(key, settings, task))
+    let mut job = build_job(key, settings, task);
+    if is_restricted && node.is_none() {
+        job["spec"]["template"]["spec"]["securityContext"] = security::non_root_pod(true);
+    }
+    typed(job)
 }

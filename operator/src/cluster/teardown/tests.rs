@@ -170,7 +170,7 @@ fn clusters_that_share_a_directory_erase_their_own_pods_data() {
         let volumes = build_volumes(&cluster, &[bound.clone(), bound], &Default::default(), &[]);
         let targets = directory_targets(&key, &volumes);
         assert_eq!(targets.len(), 3);
-        let jobs = targets.iter().map(|target| build_erase_job(&key, target, &settings()));
+        let jobs = targets.iter().map(|target| build_erase_job(&key, target, &settings(), false));
         let arguments = jobs.flat_map(|job| {
             let pod = job.spec.expect("spec").template.spec.expect("a pod");
             pod.containers[0].args.clone().expect("arguments").into_iter().skip(1)
@@ -198,7 +198,7 @@ fn destroy_erases_a_raw_disk_before_it_deletes_its_claim() {
     let mut leftovers = Leftovers { claims, ..Leftovers::default() };
     let plan = plan_teardown(&cluster, &key(), &observed, &leftovers);
     assert_eq!(plan.delete_claims, ["of-host-device"]);
-    let build = |target| build_erase_job(&key(), target, &settings());
+    let build = |target| build_erase_job(&key(), target, &settings(), false);
     leftovers.jobs = plan.erase.iter().map(build).collect();
     let [disk, claim] = &leftovers.jobs.iter().map(|job| json!(job)).collect::<Vec<_>>()[..] else {
         panic!("{plan:?}")

@@ -40,7 +40,7 @@ pub fn validate_retained_volumes(
             (Some(wanted), Some(path)) if wanted != path => {
                 let problem = format!(
                     "the data of this cluster is at {path} (PersistentVolume {name}), not at \
-                     {wanted}: restore the original path, or delete the volume to discard its data"
+                     {wanted}: restore the original path, or name the pod in spec.replaceDisks"
                 );
                 return invalid(field, problem);
             }
@@ -84,7 +84,7 @@ pub fn validate_device_nodes(
                         format!("spec.nodeSets[{index}].device.hostDevices[{ordinal}].node");
                     let problem = format!(
                         "is {:?}, but PersistentVolume {name} is on {node}: restore the entry, or \
-                         delete the volume to discard its data",
+                         name the pod in spec.replaceDisks",
                         device.node
                     );
                     return invalid(&field, problem);

@@ -64,6 +64,16 @@ impl ValidatedStorage {
         }
     }
 
+    /// Does nothing for host devices, which are used whole.
+    pub fn set_size(&mut self, new: ByteSize) {
+        if let Self::HostPath { size, .. }
+        | Self::Claim { size, .. }
+        | Self::BlockClaim { size, .. } = self
+        {
+            *size = new;
+        }
+    }
+
     /// A directory of `size` on the most similar kind of storage.
     pub(super) fn directory_of_size(&self, size: ByteSize) -> Self {
         match self {

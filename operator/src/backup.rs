@@ -1,0 +1,61 @@
+//! Controllers of `CurveBackupSchedule` and `CurveRestore`. Both run `curve` in Jobs in the
+//! cluster's namespace, where its credentials are.
+
+mod job;
+pub mod restore;
+pub mod schedule;
+
+use std::fmt::Debug;
+
+use k8s_openapi::NamespaceResourceScope;
+use kube::api::{Patch, PatchParams};
+use kube::{Api, Client, Resource, ResourceExt};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::cluster::apply::namespaced;
+use crate::cluster::names::FIELD_MANAGER;
+use crate::crd::CurveCluster;
+use crate::not_ready::{NotReady, at};
+
+/// The UID of the resource that an object was made for.
+pub const LABEL_OWNER: &str = "curve.io/backup-owner";
+const FINALIZER: &str = "curve.io/backup";
+
+fn has_finalizer(object: &impl Resource) -> bool {
+    object.finalizers().iter().any(|finalizer| finalizer == FINALIZER)
+}
+
+async fn read_cluster(
+    client: &Client,
+    namespace: &str,
+    name: &str,
+) -> Result<Option<CurveCluster>, NotReady> {
+    Api::namespaced(client.clone(), namespace)
+        .get_opt(name)
+        .await
+        .map_err(at("read the CurveCluster"))
+}
+
+/// Refuses to take over another's object. Returns the object as stored.
+async fn apply<K>(client: &Client, object: K) -> Result<K, NotReady>
+where
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope>,
+    K: Clone + Debug + Serialize + DeserializeOwned,
+{
+    let (api, name) = (namespaced(client, &object), object.name_any());
+    let there = api.get_opt(&name).await.map_err(at("read an object"))?;
+    if there.is_some_and(|there| !there.labels().contains_key(LABEL_OWNER)) {
+        return Err(NotReady::Invalid(format!(
+            "{} {name} exists already: delete it, or choose another name",
+            K::kind(&())
+        )));
+    }
+    match api.patch(&name, &PatchParams::apply(FIELD_MANAGER).force(), &Patch::Apply(object)).await
+    {
+        Err(kube::Error::Api(status)) if status.code == 422 => {
+            Err(NotReady::Invalid(status.message))
+        }
+        applied => applied.map_err(at("apply an object")),
+    }
+}

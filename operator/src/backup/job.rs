@@ -1,0 +1,160 @@
+//! The Jobs that run `curve volume backup` and `restore`, their S3 credentials, and their results.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::ByteString;
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::core::v1::{Pod, Secret};
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use kube::api::ListParams;
+use kube::{Api, Client, ResourceExt};
+use serde_json::{Value, json};
+
+use crate::cluster::build::image_pull_secrets;
+use crate::cluster::names::LABEL_COMPONENT;
+use crate::cluster::validate::validate;
+use crate::context::Settings;
+use crate::crd::{BackupBucket, CurveCluster};
+use crate::not_ready::{NotReady, at};
+use crate::security;
+
+const KEYS: [&str; 3] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", SESSION_TOKEN];
+const SESSION_TOKEN: &str = "AWS_SESSION_TOKEN";
+const CA: &str = "ca.crt";
+const LABEL_JOB_UID: &str = "batch.kubernetes.io/controller-uid";
+const RETRIES: u32 = 2;
+/// A Job whose pod cannot start never fails, and blocks the later runs of its schedule.
+const START_OVERDUE: SignedDuration = SignedDuration::from_mins(5);
+
+/// The entries of the bucket's Secrets that a Job uses.
+pub async fn read_secrets(
+    client: &Client,
+    namespace: &str,
+    s3: &BackupBucket,
+) -> Result<BTreeMap<String, ByteString>, NotReady> {
+    let (api, mut found) = (Api::<Secret>::namespaced(client.clone(), namespace), BTreeMap::new());
+    let ca = s3.ca_secret.as_ref().map(|name| (name, &[CA][..]));
+    for (name, keys) in [(&s3.credentials_secret, &KEYS[..])].into_iter().chain(ca) {
+        let waiting = |problem: &str| {
+            NotReady::Waiting(format!("spec.s3: Secret {namespace}/{name} {problem}"))
+        };
+        let secret = api.get_opt(name).await.map_err(at("read a Secret"))?;
+        let mut data = secret.ok_or_else(|| waiting("does not exist"))?.data.unwrap_or_default();
+        for key in keys {
+            match data.remove_entry(*key) {
+                None if *key != SESSION_TOKEN => return Err(waiting(&format!("has no {key}"))),
+                entry => found.extend(entry),
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// The spec of a Job that runs `curve volume ARGS`, in which `$(JOB_UID)` is the Job's UID.
+pub fn spec(
+    cluster: &CurveCluster,
+    s3: &BackupBucket,
+    mut args: Vec<String>,
+    settings: &Settings,
+) -> Result<Value, NotReady> {
+    let invalid =
+        |error| NotReady::Waiting(format!("CurveCluster {}: {error}", cluster.name_any()));
+    let cluster = validate(cluster, &settings.image).map_err(invalid)?;
+    let BackupBucket {
+        bucket,
+        endpoint,
+        region,
+        prefix,
+        virtual_hosted,
+        ca_secret,
+        proxy,
+        credentials_secret,
+    } = s3;
+    let texts = [
+        ("bucket", bucket),
+        ("endpoint", endpoint),
+        ("region", region),
+        ("prefix", prefix),
+        ("proxy", proxy),
+    ];
+    let texts = texts.into_iter().filter(|(_, text)| !text.is_empty());
+    // Kubelet would expand `$(NAME)`.
+    args.extend(texts.map(|(flag, text)| format!("--{flag}={}", text.replace('$', "$$"))));
+    args.extend(virtual_hosted.then(|| "--virtual-hosted".to_owned()));
+    args.extend(ca_secret.as_ref().map(|_| format!("--ca-file=/etc/curve/s3/{CA}")));
+    let key = |name| {
+        let entry = json!({"name": credentials_secret, "key": name, "optional": true});
+        json!({"name": name, "valueFrom": {"secretKeyRef": entry}})
+    };
+    let mut env = KEYS.map(key).to_vec();
+    let uid = json!({"fieldPath": format!("metadata.labels['{LABEL_JOB_UID}']")});
+    env.push(json!({"name": "JOB_UID", "valueFrom": {"fieldRef": uid}}));
+    env.push(json!({"name": "CURVE_CONFIG", "value": "/etc/curve/client/client.toml"}));
+    let secrets = [("client", Some(cluster.key().admin_secret())), ("s3", ca_secret.clone())];
+    let mount = |(name, secret): (&str, Option<String>)| {
+        let volume = json!({"name": name, "secret": {"secretName": secret?, "defaultMode": 0o440}});
+        Some((
+            volume,
+            json!({"name": name, "mountPath": format!("/etc/curve/{name}"), "readOnly": true}),
+        ))
+    };
+    let (volumes, mounts): (Vec<_>, Vec<_>) = secrets.into_iter().filter_map(mount).unzip();
+    Ok(json!({
+        "backoffLimit": RETRIES,
+        "template": {
+            "metadata": {"labels": {"app.kubernetes.io/name": "curve", LABEL_COMPONENT: "backup"}},
+            "spec": {
+                "restartPolicy": "Never",
+                "automountServiceAccountToken": false,
+                "tolerations": cluster.mds.tolerations,
+                "enableServiceLinks": false,
+                "imagePullSecrets": image_pull_secrets(&cluster, settings),
+                "securityContext": security::non_root_pod(false),
+                "containers": [{
+                    "name": "backup",
+                    "image": cluster.image,
+                    "imagePullPolicy": cluster.pull_policy,
+                    "command": ["/usr/bin/curve", "volume"],
+                    "args": args,
+                    "env": env,
+                    "resources": {"requests": {"cpu": "50m", "memory": "256Mi"}},
+                    "securityContext": security::container(),
+                    "terminationMessagePolicy": "FallbackToLogsOnError",
+                    "volumeMounts": mounts,
+                }],
+                "volumes": volumes,
+            },
+        },
+    }))
+}
+
+/// Whether the Job has succeeded. If it has given up, the error has the reason from its last pod.
+pub async fn has_succeeded(client: &Client, job: &Job) -> Result<bool, NotReady> {
+    let conditions = job.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let is = |kind| conditions.clone().any(|one| one.type_ == kind && one.status == "True");
+    let (namespace, name) = (job.namespace().unwrap_or_default(), job.name_any());
+    if !is("Failed") {
+        let idle = job.status.as_ref().filter(|own| own.ready.max(own.succeeded).unwrap_or(0) == 0);
+        let started = idle.and_then(|own| own.start_time.as_ref());
+        if started.is_some_and(|time| Timestamp::now().duration_since(time.0) > START_OVERDUE) {
+            let advice = "see its events, and delete it once the cause is corrected";
+            return Err(NotReady::JobFailed(format!(
+                "Job {namespace}/{name} has no running pod: {advice}"
+            )));
+        }
+        return Ok(is("Complete"));
+    }
+    let own =
+        ListParams::default().labels(&format!("{LABEL_JOB_UID}={}", job.uid().unwrap_or_default()));
+    let pods = Api::<Pod>::namespaced(client.clone(), &namespace)
+        .list(&own)
+        .await
+        .map_err(at("list a Job's pods"))?;
+    let last = pods.into_iter().max_by_key(ResourceExt::creation_timestamp);
+    let log =
+        last.and_then(|pod| pod.status?.container_statuses?.pop()?.state?.terminated?.message);
+    let reason =
+        log.iter().flat_map(|log| log.lines()).find_map(|line| line.strip_prefix("error: "));
+    let reason = reason.unwrap_or("see its pods");
+    Err(NotReady::JobFailed(format!("Job {namespace}/{name} failed: {reason}")))
+}

@@ -1,0 +1,136 @@
+//! Fits a valid spec to the objects that its cluster already has. A change that cannot be made is
+//! left out and reported, so that the rest of the spec still applies. Pure.
+
+use curve_wire::feature_level::MDS_GROWTH_LEVEL;
+
+use super::dereference::{Observed, volume_path};
+use super::inventory::{self, Server, claim_templates, mds_peers, pod_template, requested_size};
+use super::placement;
+use super::validate::{
+    self, Invalid, SetRole, ValidatedCluster, ValidatedSet, ValidatedStorage, VolumeKind,
+};
+use crate::crd::{CurveClusterStatus, Operation, OperationKind, OperationState};
+
+pub struct Adapted {
+    pub cluster: ValidatedCluster,
+    /// One message for each set whose new placement excludes nodes that store its data.
+    pub misfits: Vec<String>,
+    pub refusals: Vec<Operation>,
+}
+
+pub fn adapt(
+    wanted: &ValidatedCluster,
+    observed: &Observed,
+    old: &CurveClusterStatus,
+) -> Result<Adapted, Invalid> {
+    let (servers, mut bound_nodes) = (inventory::servers(wanted, observed), observed.bound_nodes());
+    let (mut cluster, mut misfits, mut refusals) = (wanted.clone(), Vec::new(), Vec::new());
+    let sets =
+        [&mut cluster.mds].into_iter().chain(&mut cluster.metaserver).chain(&mut cluster.node_sets);
+    for set in sets {
+        let name = wanted.set_name(set);
+        let own: Vec<&Server<'_>> =
+            servers.iter().filter(|server| server.set_name == name).collect();
+        let live = observed.stateful_set(&name);
+        let templates = live.map(claim_templates).unwrap_or_default();
+        keep_kind_of_storage(wanted, set, &own, templates)?;
+        // If the placement is unchanged, the node's labels or taints changed: nothing to revert.
+        if let Some(before) = live.and_then(|live| placement::with_old_placement(set, live)) {
+            let bound = placement::bound_of(wanted, set, &bound_nodes);
+            if let Some(misfit) = placement::misfits(set, &bound, &observed.nodes) {
+                misfits.push(misfit);
+                *set = before;
+            }
+        }
+        let refused = |kind, message| Operation {
+            name: name.clone(),
+            kind,
+            state: OperationState::Refused,
+            message,
+        };
+        refusals.extend(
+            keep_sizes(set, &own, templates).map(|why| refused(OperationKind::Resize, why)),
+        );
+        let peers = live.and_then(pod_template).map_or(0, mds_peers);
+        let level = old.feature_level.unwrap_or(0);
+        if (1..set.count).contains(&peers) && level < MDS_GROWTH_LEVEL {
+            let why = format!(
+                "more MDS need feature level {MDS_GROWTH_LEVEL}; the cluster is at {level}"
+            );
+            refusals.push(refused(OperationKind::Add, why));
+            set.count = peers;
+        }
+    }
+    let (changing, mut paths) =
+        (inventory::volumes_in_transition(&cluster, observed, old), observed.volume_paths());
+    paths.retain(|name, _| !changing.contains(name));
+    bound_nodes.retain(|name, _| !changing.contains(name));
+    validate::validate_retained_volumes(&cluster, &paths)?;
+    validate::validate_device_nodes(&cluster, &bound_nodes)?;
+    Ok(Adapted { cluster, misfits, refusals })
+}
+
+type Templates = [k8s_openapi::api::core::v1::PersistentVolumeClaim];
+
+/// The default storage of the MDS and the metaservers follows the first node set only until they
+/// exist, since that set can be removed.
+fn keep_kind_of_storage(
+    cluster: &ValidatedCluster,
+    set: &mut ValidatedSet,
+    servers: &[&Server<'_>],
+    templates: &Templates,
+) -> Result<(), Invalid> {
+    if matches!(set.role, SetRole::Chunkserver { .. }) {
+        return Ok(());
+    }
+    let (size, directory) = (set.storage.size(), format!("/{}/", cluster.key().host_directory()));
+    let local =
+        servers.iter().find_map(|server| volume_path(server.data.volume?)?.rsplit_once(&directory));
+    let claim = templates.first().or_else(|| servers.iter().find_map(|server| server.data.claim));
+    let class = claim.and_then(|claim| Some(claim.spec.as_ref()?.storage_class_name.clone()));
+    let (place, existing) = match (local, class) {
+        (Some((path, _)), _) => {
+            (format!("hostPath {path}"), ValidatedStorage::HostPath { path: path.into(), size })
+        }
+        (None, Some(class)) if class.as_deref() != Some("") => {
+            let place =
+                format!("claims with storageClassName {}", class.as_deref().unwrap_or("unset"));
+            (place, ValidatedStorage::Claim { class, size })
+        }
+        _ => return Ok(()),
+    };
+    if set.has_default_storage {
+        set.storage = existing;
+    } else if set.storage != existing && !templates.is_empty() {
+        let problem = format!("the servers use {place}, and only the size can change");
+        return Err(Invalid { field: format!("spec.{}.storage", set.role.suffix()), problem });
+    }
+    Ok(())
+}
+
+/// Reverts a size below that of the smallest device. Down to that, a mistyped increase can be undone.
+fn keep_sizes(
+    set: &mut ValidatedSet,
+    servers: &[&Server<'_>],
+    templates: &Templates,
+) -> Option<String> {
+    let stores = [(VolumeKind::Data, Some(&mut set.storage)), (VolumeKind::Log, set.log.as_mut())];
+    let mut refusal = None;
+    for (index, (kind, storage)) in stores.into_iter().enumerate() {
+        let smallest = servers.iter().filter_map(|server| server.store(kind).size()).min();
+        let Some((storage, mut least)) = storage.zip(smallest) else { continue };
+        if !storage.is_local() {
+            // Claims may have been expanded by hand.
+            least =
+                least.min(templates.get(index).and_then(requested_size).unwrap_or(storage.size()));
+        }
+        if storage.size() < least {
+            refusal = Some(format!(
+                "size is {}, but devices cannot shrink: expected {least} or more",
+                storage.size()
+            ));
+            storage.set_size(least);
+        }
+    }
+    refusal
+}

@@ -1,0 +1,81 @@
+//! A set's claim templates, and the user that can access its storage.
+//!
+//! Servers on local storage run as root, which owns host directories and device nodes. Existing
+//! servers on claims keep their user, because not every volume type honours `fsGroup`.
+
+use kube::ResourceExt;
+use serde_json::{Value, json};
+
+use crate::cluster::dereference::Observed;
+use crate::cluster::inventory::{claim_templates, pod_template};
+use crate::cluster::names::{LABEL_NON_ROOT, claim_template};
+use crate::cluster::status::exact_quantity;
+use crate::cluster::validate::{ValidatedCluster, ValidatedSet, ValidatedStorage, VolumeKind};
+use crate::security;
+
+/// Those of an existing StatefulSet are immutable.
+pub fn templates(cluster: &ValidatedCluster, set: &ValidatedSet, observed: &Observed) -> Value {
+    if let Some(live) = observed.stateful_set(&cluster.set_name(set)) {
+        return json!(claim_templates(live));
+    }
+    let non_root = is_non_root(cluster, set, observed);
+    set.stores().map(|(kind, storage)| claim(cluster, set, kind, storage, non_root)).collect()
+}
+
+pub fn security_context(
+    cluster: &ValidatedCluster,
+    set: &ValidatedSet,
+    observed: &Observed,
+) -> Value {
+    match is_non_root(cluster, set, observed) {
+        true => security::non_root_pod(has_raw_disk(set)),
+        false => security::root_pod(cluster.run_as_non_root.is_some() && !set.storage.is_local()),
+    }
+}
+
+fn has_raw_disk(set: &ValidatedSet) -> bool {
+    set.stores().any(|(_, storage)| storage.is_raw())
+}
+
+fn is_non_root(cluster: &ValidatedCluster, set: &ValidatedSet, observed: &Observed) -> bool {
+    let live = observed.stateful_set(&cluster.set_name(set)).and_then(pod_template);
+    let live = live.or_else(|| observed.pod(&cluster.pod_name(set, 0))?.spec.as_ref());
+    let live =
+        live.and_then(|pod| pod.security_context.as_ref()?.run_as_user).map(|user| user != 0);
+    let first = cluster.claim_name(set, VolumeKind::Data, 0);
+    let retained = observed.claims.iter().find(|claim| claim.name_any() == first);
+    let retained = retained.map(|claim| claim.labels().contains_key(LABEL_NON_ROOT));
+    // Version 0.1.0 could not open the files, and the owner of a raw disk depends on the node.
+    let default =
+        observed.namespace_restricted || cluster.feature_level != Some(0) && !has_raw_disk(set);
+    !set.storage.is_local() && cluster.run_as_non_root.or(live).or(retained).unwrap_or(default)
+}
+
+fn claim(
+    cluster: &ValidatedCluster,
+    set: &ValidatedSet,
+    kind: VolumeKind,
+    storage: &ValidatedStorage,
+    non_root: bool,
+) -> Value {
+    // An empty class binds to an existing volume: the one whose claimRef names this claim.
+    let class = match storage {
+        ValidatedStorage::HostPath { .. } | ValidatedStorage::HostDevices(_) => Some(String::new()),
+        ValidatedStorage::Claim { class, .. } | ValidatedStorage::BlockClaim { class, .. } => {
+            class.clone()
+        }
+    };
+    let mut labels = cluster.set_labels(set);
+    labels.extend(non_root.then(|| (LABEL_NON_ROOT.into(), "true".into())));
+    json!({
+        "apiVersion": "v1",
+        "kind": "PersistentVolumeClaim",
+        "metadata": {"name": claim_template(&set.role, kind), "labels": labels},
+        "spec": {
+            "accessModes": ["ReadWriteOnce"],
+            "storageClassName": class,
+            "volumeMode": storage.volume_mode(),
+            "resources": {"requests": {"storage": exact_quantity(storage.size().0)}},
+        },
+    })
+}

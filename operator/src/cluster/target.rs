@@ -1,0 +1,87 @@
+//! Finds and queries a cluster's MDS.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use curve_wire::pki::Role;
+use k8s_openapi::api::core::v1::{Pod, Secret};
+use kube::api::ListParams;
+use kube::{Api, ResourceExt};
+use thiserror::Error;
+
+use super::authority::Authorities;
+use super::health::EngineStatus;
+use super::names::{ClusterKey, LABEL_COMPONENT, MDS_GRPC_PORT};
+use super::validate::SetRole;
+use super::{credentials, dereference};
+use crate::api::Target;
+use crate::context::Context;
+use crate::crd::CurveCluster;
+
+/// The operator's certificate is issued for each reconciliation, and never stored.
+const OWN_LIFETIME: Duration = Duration::from_secs(3600);
+
+/// Why the address or credentials of a cluster's MDS could not be determined.
+#[derive(Debug, Error)]
+pub enum FindTargetError {
+    #[error("the CurveCluster has not started yet")]
+    NotYet,
+    #[error(transparent)]
+    Dereference(#[from] dereference::DereferenceError),
+    #[error(transparent)]
+    Credentials(#[from] credentials::CredentialsError),
+}
+
+/// Targets the MDS pods by IP address, which works even while cluster DNS is down.
+pub fn mds_target(
+    uid: &str,
+    authority: &Authorities,
+    pods: &[Pod],
+) -> Result<Target, credentials::CredentialsError> {
+    let mds = pods.iter().filter(|pod| {
+        pod.labels().get(LABEL_COMPONENT).is_some_and(|label| label == SetRole::Mds.component())
+    });
+    let address = |pod: &Pod| {
+        let ip: IpAddr = pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()?;
+        Some(SocketAddr::new(ip, MDS_GRPC_PORT).to_string())
+    };
+    let own = (Role::Operator, "curve-operator");
+    Ok(Target {
+        key: format!("{uid} {}", authority.origin),
+        endpoints: mds.filter_map(address).collect(),
+        identity: credentials::keep_or_issue(authority, None, own, Some(OWN_LIFETIME))?,
+    })
+}
+
+/// Resolves the MDS from the existing Secret and pods, even if the spec is invalid.
+pub async fn find_target(
+    cluster: &CurveCluster,
+    context: &Context,
+) -> Result<Target, FindTargetError> {
+    let (key, client) = (ClusterKey::of(cluster), &context.client);
+    let secret =
+        Api::<Secret>::namespaced(client.clone(), &key.namespace).get_opt(&key.ca_secret()).await;
+    let secret =
+        secret.map_err(dereference::at("the CA Secret"))?.filter(|secret| key.owns(secret));
+    let authority =
+        credentials::read_authority(&key.ca_secret(), &secret.ok_or(FindTargetError::NotYet)?)?;
+    let mds = ListParams::default().labels(&format!("{},{LABEL_COMPONENT}=mds", key.selector()));
+    let pods = Api::<Pod>::namespaced(client.clone(), &key.namespace).list(&mds).await;
+    let pods = pods.map_err(dereference::at("the MDS pods"))?.items;
+    let target = mds_target(&cluster.uid().unwrap_or_default(), &authority, &pods)?;
+    if target.endpoints.is_empty() { Err(FindTargetError::NotYet) } else { Ok(target) }
+}
+
+/// Queries the MDS of a cluster that cannot be reconciled, so that its reported health stays
+/// current.
+pub async fn query_existing_engine(cluster: &CurveCluster, context: &Context) -> EngineStatus {
+    let target = find_target(cluster, context).await;
+    query_engine(&target.map_err(|error| curve_wire::with_causes(&error))?, context).await
+}
+
+pub async fn query_engine(target: &Target, context: &Context) -> EngineStatus {
+    if target.endpoints.is_empty() {
+        return Err("no mds pod has an address yet".into());
+    }
+    context.api.status(target).await.map_err(|error| error.to_string())
+}

@@ -1,0 +1,125 @@
+//! A mock MDS that returns a preset status and records the changes requested of it.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use curve_client::{CreatePool, FileStore, VolumeBy};
+use curve_types::{ByteSize, VolumeId};
+use curve_wire::proto::{ClusterStatus, Duty, FileSystem, MountDefaults};
+use parking_lot::Mutex;
+
+use crate::api::{ApiError, ClusterApi, Target};
+
+#[derive(Default)]
+pub struct Service {
+    /// Of the sessions of any node; `None` once they are fenced.
+    pub silence: Mutex<Option<Duration>>,
+    /// The volumes that the last `delete_snapshots` spared.
+    pub spared: Mutex<Option<Vec<VolumeId>>>,
+    pub status: Mutex<Option<ClusterStatus>>,
+    pub created: Mutex<Vec<CreatePool>>,
+    /// Each scrub schedule that was set, with its window in seconds.
+    pub scrubs: Mutex<Vec<(String, u64)>>,
+}
+
+#[async_trait]
+impl ClusterApi for Service {
+    async fn status(&self, _: &Target) -> Result<ClusterStatus, ApiError> {
+        let status = self.status.lock().clone();
+        status.ok_or_else(|| ApiError::Unreachable("refused".into()))
+    }
+
+    async fn create_pool(&self, _: &Target, pool: &CreatePool) -> Result<(), ApiError> {
+        self.created.lock().push(pool.clone());
+        Ok(())
+    }
+
+    async fn set_scrub_schedule(
+        &self,
+        _: &Target,
+        schedule: &str,
+        window_secs: u64,
+    ) -> Result<(), ApiError> {
+        if schedule.starts_with("99") {
+            return Err(ApiError::Refused(format!("schedule is {schedule:?}")));
+        }
+        self.scrubs.lock().push((schedule.to_owned(), window_secs));
+        let mut status = self.status.lock();
+        let status = status.as_mut().expect("who is asked answers");
+        (status.scrub_schedule, status.scrub_window_secs) = (schedule.to_owned(), window_secs);
+        Ok(())
+    }
+
+    async fn set_duty(&self, _: &Target, servers: Vec<String>, duty: Duty) -> Result<(), ApiError> {
+        let mut status = self.status.lock();
+        let devices = status.iter_mut().flat_map(|status| &mut status.devices);
+        devices
+            .filter(|device| servers.contains(&device.name))
+            .for_each(|device| device.set_duty(duty));
+        Ok(())
+    }
+
+    async fn fence_node(
+        &self,
+        target: &Target,
+        _: &str,
+        if_silent: Option<Duration>,
+    ) -> Result<Option<Duration>, ApiError> {
+        self.status(target).await?;
+        let mut silence = self.silence.lock();
+        Ok(if if_silent.is_some() { silence.take() } else { *silence })
+    }
+
+    async fn delete_snapshots(
+        &self,
+        _: &Target,
+        _: &str,
+        except: &[VolumeId],
+    ) -> Result<(), ApiError> {
+        *self.spared.lock() = Some(except.to_vec());
+        Ok(())
+    }
+
+    async fn delete_pool(&self, _: &Target, _: &str) -> Result<(), ApiError> {
+        Ok(())
+    }
+
+    /// Knows every id, and the name `Disk_1`.
+    async fn find_volume(
+        &self,
+        target: &Target,
+        volume: VolumeBy,
+    ) -> Result<Option<VolumeId>, ApiError> {
+        self.status(target).await?;
+        Ok(match volume {
+            VolumeBy::Id(id) => Some(id),
+            VolumeBy::Name(name) => (name == "Disk_1").then(|| VolumeId::from_bytes([1; 16])),
+        })
+    }
+
+    async fn set_mount_defaults(
+        &self,
+        _: &Target,
+        _: &str,
+        _: MountDefaults,
+    ) -> Result<(), ApiError> {
+        Ok(())
+    }
+
+    async fn create_file_system(
+        &self,
+        _: &Target,
+        _: &str,
+        _: FileStore,
+    ) -> Result<FileSystem, ApiError> {
+        Ok(FileSystem::default())
+    }
+
+    async fn set_quota(&self, _: &Target, _: &str, _: Option<ByteSize>) -> Result<(), ApiError> {
+        Ok(())
+    }
+
+    async fn delete_file_system(&self, _: &Target, _: &str) -> Result<(), ApiError> {
+        Ok(())
+    }
+}

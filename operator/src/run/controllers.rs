@@ -1,0 +1,126 @@
+//! What each controller watches.
+
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::{LocalBoxFuture, select_all};
+use futures::{FutureExt, StreamExt};
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
+use k8s_openapi::api::batch::v1::CronJob;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Service};
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use kube::runtime::controller::{Action, Config, Controller};
+use kube::runtime::reflector::ObjectRef;
+use kube::runtime::watcher;
+use kube::{Api, Resource, ResourceExt};
+use serde::de::DeserializeOwned;
+
+use super::{lost_nodes, nodes, observe};
+use crate::backup::{self, restore, schedule};
+use crate::context::Context;
+use crate::crd::{CurveBackupSchedule, CurveIscsiTarget, CurvePool, CurveRestore};
+use crate::metrics::Controller as Kind;
+use crate::{agents, cluster, file_system, iscsi, pool};
+
+/// Objects of one kind that are reconciled at a time; a slow one must not hold up the others.
+const CONCURRENCY: u16 = 4;
+/// Changes to one object within this interval trigger a single reconciliation.
+const DEBOUNCE: Duration = Duration::from_millis(500);
+/// One waiting signal covers any number of changes to Nodes.
+const NODE_SIGNALS_MAX: usize = 1;
+/// Wait before a failed reconciliation is tried again.
+const RETRY: Duration = Duration::from_secs(5);
+
+trait Object:
+    Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static
+{
+}
+impl<K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static>
+    Object for K
+{
+}
+
+/// Returns only if a controller ends.
+pub async fn run(context: Arc<Context>) {
+    let (client, namespace) = (|| context.client.clone(), &context.settings.namespace);
+    let labelled = |labels| watcher::Config::default().labels(labels);
+    let ours = || labelled("app.kubernetes.io/managed-by=curve-operator");
+    let (signal, node_changes) = futures::channel::mpsc::channel(NODE_SIGNALS_MAX);
+    let (publish, readiness) = tokio::sync::watch::channel(Default::default());
+    let clusters = of_all(&context)
+        .owns(Api::<StatefulSet>::all(client()), ours())
+        .owns(Api::<Service>::all(client()), ours())
+        .owns(Api::<PodDisruptionBudget>::all(client()), ours())
+        // A new node may resolve a shortage, and needs its own connection Secret.
+        .reconcile_all_on(node_changes)
+        // The existence of a CurvePool decides whether the default pool is created.
+        .watches(Api::<CurvePool>::all(client()), watcher::Config::default(), |pool| {
+            let cluster = pool::cluster_of(&pool);
+            Some(ObjectRef::new(&cluster.name).within(&cluster.namespace))
+        });
+    let gateways = of_all::<CurveIscsiTarget>(&context)
+        .owns(Api::<Deployment>::all(client()), labelled(iscsi::LABEL_TARGET))
+        .owns(Api::<Service>::all(client()), labelled(iscsi::LABEL_TARGET));
+    let schedules = of_all::<CurveBackupSchedule>(&context)
+        .owns(Api::<CronJob>::all(client()), labelled(backup::LABEL_OWNER));
+    let restore_of = |claim: PersistentVolumeClaim| {
+        Some(ObjectRef::new(restore::source_of(&claim)?).within(&claim.namespace()?))
+    };
+    let restores = of_all::<CurveRestore>(&context).watches(
+        Api::all(client()),
+        watcher::Config::default(),
+        restore_of,
+    );
+    let agent_sets = Controller::new(
+        Api::<DaemonSet>::namespaced(client(), namespace),
+        labelled(agents::SELECTOR),
+    )
+    .owns(Api::<Pod>::namespaced(client(), namespace), labelled(agents::SELECTOR));
+    select_all([
+        drive(Kind::Cluster, clusters, &context, cluster::reconcile),
+        drive(Kind::Pool, of_all(&context), &context, pool::reconcile),
+        drive(Kind::FileSystem, of_all(&context), &context, file_system::reconcile),
+        drive(Kind::IscsiTarget, gateways, &context, async |it, context| {
+            iscsi::reconcile(&it, &context).await
+        }),
+        drive(Kind::BackupSchedule, schedules, &context, async |it, context| {
+            schedule::reconcile(&it, &context).await
+        }),
+        drive(Kind::Restore, restores, &context, async |it, context| {
+            restore::reconcile(&it, &context).await
+        }),
+        drive(Kind::Agents, agent_sets, &context, async |it, context| {
+            agents::reconcile(&it, &context).await
+        }),
+        nodes::watch(client(), signal, publish).boxed_local(),
+        lost_nodes::run(readiness, &context).boxed_local(),
+    ])
+    .await;
+}
+
+fn of_all<K: Object>(context: &Context) -> Controller<K> {
+    Controller::new(Api::all(context.client.clone()), watcher::Config::default())
+}
+
+fn drive<K: Object, E, F>(
+    kind: Kind,
+    controller: Controller<K>,
+    context: &Arc<Context>,
+    reconcile: impl Fn(Arc<K>, Arc<Context>) -> F + 'static,
+) -> LocalBoxFuture<'static, ()>
+where
+    E: std::error::Error + Send + 'static,
+    F: Future<Output = Result<Action, E>> + Send + 'static,
+{
+    let observed = move |object: Arc<K>, context: Arc<Context>| {
+        let name = format!("{}/{}", object.namespace().unwrap_or_default(), object.name_any());
+        let work = Box::pin(reconcile(object, context.clone()));
+        async move { observe(kind, &name, &context, work).await }
+    };
+    controller
+        .with_config(Config::default().concurrency(CONCURRENCY).debounce(DEBOUNCE))
+        .run(observed, |_, _, _| Action::requeue(RETRY), context.clone())
+        .for_each(|_| std::future::ready(()))
+        .boxed_local()
+}

@@ -1,0 +1,37 @@
+//! Security contexts that meet the `restricted` Pod Security level.
+
+use serde_json::{Value, json};
+
+/// The `nonroot` user of distroless images, which the chart's pods use too.
+const USER: u32 = 65532;
+/// Most distributions give block devices to the group `disk`, and containers get the host's owner.
+const DISK_GROUP: u32 = 6;
+
+pub fn non_root_pod(has_raw_disk: bool) -> Value {
+    json!({
+        "runAsNonRoot": true,
+        "runAsUser": USER,
+        "runAsGroup": USER,
+        "fsGroup": USER,
+        "supplementalGroups": has_raw_disk.then_some([DISK_GROUP]),
+        "seccompProfile": {"type": "RuntimeDefault"},
+    })
+}
+
+/// Root has no capabilities here, so it needs the group to use the files of a non-root pod.
+pub fn root_pod(after_non_root: bool) -> Value {
+    json!({
+        "runAsUser": 0,
+        "runAsGroup": 0,
+        "fsGroup": after_non_root.then_some(USER),
+        "seccompProfile": {"type": "RuntimeDefault"},
+    })
+}
+
+pub fn container() -> Value {
+    json!({
+        "allowPrivilegeEscalation": false,
+        "readOnlyRootFilesystem": true,
+        "capabilities": {"drop": ["ALL"]},
+    })
+}
