@@ -67,6 +67,11 @@ pub fn busiest_leader() -> Result<String> {
 /// Kills with SIGKILL every process of `program` in the pods of `namespace` whose arguments contain
 /// all of `words`; returns how many.
 pub fn kill_processes(namespace: &str, program: &str, words: &[&str]) -> Result<usize> {
+    Ok(kill_all(find_processes(namespace, program, words)?))
+}
+
+/// The processes that `kill_processes` would kill.
+pub fn find_processes(namespace: &str, program: &str, words: &[&str]) -> Result<Vec<Pid>> {
     let uids = ["-n", namespace, "get", "pods", "-o", "jsonpath={.items[*].metadata.uid}"];
     let uids = kubectl::run(&uids)?;
     let chosen = |process: &Path, args: &[&[u8]]| {
@@ -75,7 +80,7 @@ pub fn kill_processes(namespace: &str, program: &str, words: &[&str]) -> Result<
         words.iter().all(|word| args.contains(&word.as_bytes()))
             && uids.split_whitespace().any(|uid| cgroups.contains(uid))
     };
-    Ok(kill_all(processes(program, chosen)?))
+    processes(program, chosen)
 }
 
 /// Kills with SIGKILL the processes of `program` in the pod of that name; returns how many.

@@ -19,6 +19,7 @@ pub mod s3_proxy;
 pub mod s3_server;
 pub mod sharing;
 pub mod uncommitted;
+pub mod verifier;
 pub mod vm;
 pub mod wait;
 pub mod workload;

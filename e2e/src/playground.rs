@@ -198,7 +198,7 @@ impl Playground {
     /// Returns an MDS client. Must be called within a tokio runtime.
     pub fn mds(&self) -> Result<MdsClient> {
         let config = ClientConfig::load(&self.config())?;
-        Ok(MdsClient::connect(&config.mds, &config.identity()?)?)
+        Ok(MdsClient::connect(&config.mds, config.certificates()?)?)
     }
 
     pub fn dir(&self) -> &Path {
@@ -260,6 +260,13 @@ impl Playground {
     /// Sends SIGKILL to a child and waits until it has exited. The playground restarts it.
     pub fn kill_child(&self, name: &str) -> Result<()> {
         self.kill_children(&[name])
+    }
+
+    /// Sends SIGTERM to a child and waits until it has exited. The playground restarts it.
+    pub fn stop_child(&self, name: &str) -> Result<()> {
+        let pid = self.pid_of(name)?;
+        kill(pid, Signal::SIGTERM).with_context(|| format!("stop {name}"))?;
+        wait_gone(&[(name.to_owned(), pid.as_raw())])
     }
 
     /// Kills several children at once, so that none of them sees another's restarted process.

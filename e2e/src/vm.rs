@@ -39,7 +39,7 @@ impl Vm {
             (directory.path.join("vm"), ClientConfig::load(&playground.config())?);
         fs::create_dir_all(&files)?;
         fs::copy(binary()?, files.join("curve"))?;
-        config.identity()?.save(&files)?;
+        config.certificates()?.current().save(&files)?;
         fs::write(
             files.join("client.toml"),
             format!("mds = {}\ntls_dir = \".\"", json!(config.mds)),

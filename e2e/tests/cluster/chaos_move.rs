@@ -1,22 +1,25 @@
-//! A pod that moves to another node keeps its data, and the old attachment is fenced.
+//! The pods of a lost node move without a taint and keep their data, and the old attachment is
+//! fenced. A node whose IO is healthy keeps its pods.
 
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use curve_e2e::{engine, kubectl, kubectl::Namespace, workload};
-use xtask::cluster::Cluster;
+use curve_e2e::playground::Frozen;
+use curve_e2e::{engine, kubectl, kubectl::Namespace, verifier, workload};
+use nix::unistd::Pid;
+use xtask::cluster::{Cluster, process};
 
 const DETACHED: Duration = Duration::from_secs(180);
 
 /// Reconnects the node on drop, so that later tests find a healthy cluster even after a failure.
-pub struct Isolated<'a>(&'a Cluster, u8, String);
+pub struct Isolated<'a>(&'a Cluster, u8);
 
 impl<'a> Isolated<'a> {
     /// Disconnects a node, and waits until it is NotReady.
     pub fn new(cluster: &'a Cluster, index: u8) -> Result<Self> {
         cluster.connect_node(index, false)?;
-        let isolated = Self(cluster, index, format!("node{index}"));
+        let isolated = Self(cluster, index);
         let ready = "{.status.conditions[?(@.type==\"Ready\")].status}";
         kubectl::wait_field("default", &format!("node/node{index}"), ready, "Unknown", DETACHED)?;
         Ok(isolated)
@@ -26,7 +29,6 @@ impl<'a> Isolated<'a> {
 impl Drop for Isolated<'_> {
     fn drop(&mut self) {
         let _ = self.0.connect_node(self.1, true);
-        let _ = kubectl::run(&["taint", "node", &self.2, "node.kubernetes.io/out-of-service-"]);
     }
 }
 
@@ -67,19 +69,31 @@ fn a_moved_pod_finds_its_data_and_the_old_attachment_is_refused() -> Result<()> 
     };
     let old_sum = write("old", "a")?;
 
+    // Blocks during the partition, and would go through when it ends.
+    kubectl::exec(
+        ns,
+        "old",
+        "(while dd if=/dev/urandom of=/dev/data bs=4k seek=1024 count=1 oflag=direct; do sleep 0.2; done) >/dev/null 2>&1 &",
+    )?;
     let cluster = Cluster::open()?;
     let _isolated = Isolated::new(&cluster, 3)?;
-    let taint = "node.kubernetes.io/out-of-service=nodeshutdown:NoExecute";
-    kubectl::run(&["taint", "node", "node3", taint, "--overwrite"])?;
+    let unready = Instant::now();
     workload::pod(ns, "new", "data", "Block", Some("node2"))?;
     workload::wait_running(ns, "new")?;
+    let took = unready.elapsed();
+    println!("the pod ran {took:.0?} after NotReady");
+    ensure!(took < Duration::from_secs(45), "the move took {took:?}");
+    kubectl::wait_event(ns, "old", &["node node3 is lost"], DETACHED)?;
+    let others = kubectl::pods(engine::NAMESPACE, &["--field-selector", "spec.nodeName=node3"])?;
+    ensure!(!others.is_empty() && others.iter().all(|pod| !pod.ending), "{others:?}");
     let read = "dd if=/dev/data bs=1M count=4 iflag=direct 2>/dev/null | md5sum";
     let moved = kubectl::exec(ns, "new", read)?;
     ensure!(
         old_sum.lines().last() == moved.lines().last(),
         "data changed while moving: {old_sum} became {moved}"
     );
-    let new_sum = write("new", "b")?;
+    write("new", "b")?;
+    let new_sum = workload::sum_of(ns, "new", "/dev/data", 5)?;
 
     // After the node rejoins, a write to its stale device must fail and change nothing.
     cluster.connect_node(3, true)?;
@@ -92,7 +106,40 @@ fn a_moved_pod_finds_its_data_and_the_old_attachment_is_refused() -> Result<()> 
     let said = String::from_utf8_lossy(&revived.stderr);
     ensure!(!revived.status.success(), "a fenced attachment accepted a write");
     ensure!(said.contains("Input/output error"), "a fenced write ended with {said}");
-    let kept = kubectl::exec(ns, "new", read)?;
-    ensure!(new_sum.lines().last() == kept.lines().last(), "a fenced write changed the volume");
+    let kept = workload::sum_of(ns, "new", "/dev/data", 5)?;
+    ensure!(new_sum == kept, "a fenced write changed the volume");
     Ok(())
+}
+
+#[test]
+#[ignore = "long: it waits for nothing to happen"]
+fn neither_a_dead_kubelet_nor_a_control_plane_outage_evicts_a_pod() -> Result<()> {
+    engine::wait_settled(DETACHED)?;
+    let (cluster, namespace) = (Cluster::open()?, Namespace::create("chaos-stay")?);
+    let ns = &namespace.0;
+    workload::start(ns, "user", "Filesystem", "64Mi")?;
+    let node = engine::node_of(ns, "user")?;
+    let wait_ready = |wanted| {
+        let ready = "{.status.conditions[?(@.type==\"Ready\")].status}";
+        kubectl::wait_field(ns, &format!("node/{node}"), ready, wanted, DETACHED)
+    };
+    let freeze = |name: &str| {
+        Frozen::new(Pid::from_raw(
+            process::recorded(&cluster.paths, name).context("no such process")?.pid,
+        ))
+    };
+    verifier::start(ns, "user")?;
+    let kubelet = freeze(&format!("{node}-kubelet"))?;
+    wait_ready("Unknown")?;
+    std::thread::sleep(Duration::from_secs(45));
+    let api_server = freeze("kube-apiserver")?;
+    std::thread::sleep(Duration::from_secs(45));
+    drop(api_server);
+    // Long enough for an operator to lead again, while the node is still unready.
+    std::thread::sleep(Duration::from_secs(30));
+    drop(kubelet);
+    wait_ready("True")?;
+    engine::wait_settled(DETACHED)?;
+    ensure!(kubectl::field(ns, "pod/user", "{.metadata.deletionTimestamp}")?.is_empty());
+    verifier::stop(ns, "user").map(drop)
 }

@@ -75,8 +75,11 @@ fn postgresql_is_restored_from_a_snapshot_and_fails_over_without_losing_commits(
     load()?;
     let node = engine::node_of(ns, "postgres-0")?;
     sql("insert into marks values (100)")?;
-    let isolated = Isolated::new(&cluster, node.trim_start_matches("node").parse()?)?;
-    manual::run(fail_over)?;
+    let isolated = std::thread::scope(|scope| {
+        let waiting = scope.spawn(|| manual::run(fail_over));
+        let isolated = Isolated::new(&cluster, node.trim_start_matches("node").parse()?);
+        waiting.join().expect("no panic").and(isolated)
+    })?;
     ensure!(engine::node_of(ns, "postgres-0")? != node);
     ensure!(sql("select sum(mark) from marks")? == "101\n" && sql(IS_CONSISTENT)? == "t\n");
     drop(isolated);

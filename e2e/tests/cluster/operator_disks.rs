@@ -61,8 +61,13 @@ impl Drop for Disk {
     }
 }
 
-/// Uses a volume across a restart of the chunkservers, then destroys the cluster.
-fn use_and_destroy(cluster: &OwnCluster, disks: &[Disk]) -> Result<()> {
+/// Uses a volume across a change of the spec and a restart of the chunkservers, then destroys the
+/// cluster. `disks` are those after the change.
+fn use_and_destroy(
+    cluster: &OwnCluster,
+    disks: &[Disk],
+    change: impl FnOnce() -> Result<()>,
+) -> Result<()> {
     let ns = cluster.ns.as_str();
     let blank = || -> Result<usize> {
         let heads = disks.iter().map(Disk::head).collect::<Result<Vec<_>>>()?;
@@ -70,6 +75,7 @@ fn use_and_destroy(cluster: &OwnCluster, disks: &[Disk]) -> Result<()> {
     };
     cluster.wait_ready()?;
     let sum = cluster.start_user(ns, None)?;
+    change()?;
     ensure!(blank()? == 0, "a disk was not formatted");
     kubectl::run(&["-n", ns, "delete", "pods", "-l", "curve.io/node-set", "--timeout=120s"])?;
     OwnCluster::verify(ns, &sum)?;
@@ -87,12 +93,13 @@ fn host_devices_are_wiped_only_on_request_and_erased_with_the_cluster() -> Resul
         Disk::create(&directory, "host1", 512, "512")?,
         Disk::create(&directory, "host2", 512, "4096")?,
         Disk::create(&directory, "host3", 512, "512")?,
+        Disk::create(&directory, "spare", 512, "512")?,
     ];
     run("mkfs.ext4", &["-q", &disks[2].device])?;
     let foreign = disks[2].head()?;
     let cluster = OwnCluster::prepare("operator-devices")?;
     let device = |(n, disk): (u8, &Disk)| json!({"node": format!("node{n}"), "path": disk.link});
-    let devices: Vec<Value> = (1..).zip(&disks).map(device).collect();
+    let devices: Vec<Value> = (1..=3).zip(&disks).map(device).collect();
     let mut spec = json!({
         "mds": {"replicas": 1, "storage": OwnCluster::directory()},
         "nodeSets": [{"name": "raw", "count": 3, "device": {"hostDevices": devices}}],
@@ -105,7 +112,14 @@ fn host_devices_are_wiped_only_on_request_and_erased_with_the_cluster() -> Resul
 
     spec["nodeSets"][0]["wipeForeignSignatures"] = json!(true);
     cluster.apply(&spec)?;
-    use_and_destroy(&cluster, &disks)
+    spec["nodeSets"][0]["device"]["hostDevices"][0]["path"] = json!(disks[3].link);
+    spec["replaceDisks"] = json!(["small-raw-0", "small-raw-1"]);
+    use_and_destroy(&cluster, &disks[1..], || {
+        let before = disks[1].head()?;
+        cluster.change("a new disk, and one in place", &spec, || Ok(()))?;
+        ensure!(disks[1].head()? != before, "the disk was not formatted again");
+        Ok(())
+    })
 }
 
 /// A StorageClass with static `local` volumes. Removed on drop, with `directory` on the host.
@@ -133,7 +147,7 @@ impl StaticClass {
             "apiVersion": "v1", "kind": "PersistentVolume",
             "metadata": {"name": format!("{}-{name}", self.name), "labels": {"class": self.name}},
             "spec": {
-                "accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"},
+                "accessModes": ["ReadWriteOnce"], "capacity": {"storage": "2Gi"},
                 "storageClassName": self.name, "volumeMode": mode, "local": {"path": path},
                 "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [on_node]}]}},
             },
@@ -153,7 +167,7 @@ impl Drop for StaticClass {
 
 #[test]
 #[ignore = "long"]
-fn claims_in_both_volume_modes_store_a_cluster() -> Result<()> {
+fn claims_in_both_volume_modes_store_a_cluster_without_root_and_grow() -> Result<()> {
     let directory = Directory::create("block-claims")?;
     let disks = [
         Disk::create(&directory, "claim2", 1024, "512")?,
@@ -161,11 +175,14 @@ fn claims_in_both_volume_modes_store_a_cluster() -> Result<()> {
     ];
     let class = StaticClass::create()?;
     // One for the MDS, which takes its kind of storage from the first node set.
-    for name in ["a", "b"] {
+    for name in ["a", "b", "larger"] {
         fs::create_dir_all(class.directory.join(name))?;
         class.add(name, "node1", "Filesystem", &format!("{DIRECTORY}/{name}"))?;
     }
     for (node, disk) in ["node2", "node3"].into_iter().zip(&disks) {
+        // As udev would.
+        run("chgrp", &["6", &disk.device])?;
+        run("chmod", &["g+rw", &disk.device])?;
         class.add(node, node, "Block", &disk.link)?;
     }
     let cluster = OwnCluster::prepare("operator-claims")?;
@@ -175,6 +192,7 @@ fn claims_in_both_volume_modes_store_a_cluster() -> Result<()> {
     };
     let mut spec = json!({
         "mds": {"replicas": 1},
+        "runAsNonRoot": true,
         "nodeSets": [
             {"name": "raw", "count": 2, "device": claim("Block", json!(1 << 30))},
             {"name": "files", "count": 1, "device": claim("Filesystem", json!("1.0Gi"))},
@@ -183,5 +201,15 @@ fn claims_in_both_volume_modes_store_a_cluster() -> Result<()> {
     cluster.apply(&spec)?;
     spec["nodeSets"][0]["device"] = claim("Block", json!("1Gi"));
     cluster.apply(&spec).context("write the same size as a string")?;
-    use_and_destroy(&cluster, &disks)
+    spec["nodeSets"][1]["device"] = claim("Filesystem", json!("2Gi"));
+    use_and_destroy(&cluster, &disks, || {
+        // The test's own pod runs as root, so the level applies only from here on.
+        let level = "pod-security.kubernetes.io/enforce=restricted";
+        kubectl::run(&["label", "namespace", &cluster.ns, level])?;
+        cluster.change("a larger claim", &spec, || Ok(()))?;
+        let sizes = crate::operator_changes::devices(&cluster, "capacity")?;
+        ensure!(sizes["small-files-0"].as_u64() > Some(1 << 30), "{sizes:?}");
+        ensure!(kubectl::exec(&cluster.ns, "small-mds-0", "id -u")? == "65532\n");
+        Ok(())
+    })
 }

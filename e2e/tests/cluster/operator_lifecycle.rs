@@ -216,7 +216,7 @@ fn roll(ns: &str) -> Result<()> {
 
 /// Kills the leading operator before it can release its Lease, deletes its pod, and waits for the
 /// other replica to take over.
-fn kill_leading_operator() -> Result<()> {
+pub fn kill_leading_operator() -> Result<()> {
     let holder =
         || kubectl::field(RELEASE_NAMESPACE, "lease/curve-operator", "{.spec.holderIdentity}");
     let leader = holder()?;

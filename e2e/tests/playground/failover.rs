@@ -22,6 +22,8 @@ const WRITES: u64 = 200;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Fault {
+    /// It hands over its leaderships on SIGTERM, as in a rolling update.
+    ChunkserverStopped,
     /// Its connections close, so the other replicas start an election at once.
     ChunkserverKilled,
     /// The process is stopped, which is detected only by the election timeout.
@@ -38,7 +40,7 @@ impl Fault {
         match self {
             Fault::ChunkserverKilled => Duration::from_secs(2),
             Fault::ChunkserverSilent | Fault::HostDead => Duration::from_secs(5),
-            Fault::MdsKilled => Duration::from_millis(500),
+            Fault::ChunkserverStopped | Fault::MdsKilled => Duration::from_millis(500),
         }
     }
 }
@@ -90,6 +92,11 @@ async fn longest_wait(
         Fault::ChunkserverKilled => playground.kill_child(&chunkserver)?,
         Fault::ChunkserverSilent => frozen = Some(playground.freeze_child(&chunkserver)?),
         Fault::HostDead => dead = Some(playground.kill_host_of(&chunkserver)?),
+        Fault::ChunkserverStopped => {
+            let began = Instant::now();
+            playground.stop_child(&chunkserver)?;
+            ensure!(began.elapsed() < Duration::from_secs(3), "the leadership transfers timed out");
+        }
         Fault::MdsKilled => playground.kill_child(&mds)?,
     }
     load.progress(WRITES).await?;
@@ -117,7 +124,7 @@ async fn measure() -> Result<()> {
     let volume = open(&playground).await?;
     let ledger: Arc<Ledger> = Arc::default();
     let chunkservers = [Fault::ChunkserverKilled, Fault::ChunkserverSilent, Fault::HostDead];
-    for fault in chunkservers.into_iter().chain([Fault::MdsKilled]) {
+    for fault in chunkservers.into_iter().chain([Fault::ChunkserverStopped, Fault::MdsKilled]) {
         let mut waits = Vec::new();
         for _ in 0..rounds {
             waits.push(longest_wait(&playground, &volume, &ledger, fault).await?);

@@ -2,6 +2,7 @@
 
 mod agent;
 mod applications;
+mod backup;
 mod bench;
 mod bucket;
 mod caches;

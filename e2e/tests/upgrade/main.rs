@@ -26,7 +26,9 @@ fn pods_keep_their_data_through_upgrade_rollback_and_a_raised_level() -> Result<
         let during = volumes.verify_during(|| {
             manual.run(commands)?;
             installation::wait_for_servers(image)?;
-            manual.run(&manual.replace_agents)?;
+            if image == released {
+                manual.run(&manual.replace_agents)?;
+            }
             installation::wait_for_agents(image)
         });
         pauses.push((step, during?));

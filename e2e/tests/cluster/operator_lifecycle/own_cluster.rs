@@ -1,10 +1,10 @@
 //! A CurveCluster that one test has to itself.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use curve_e2e::kubectl::{self, Namespace};
-use curve_e2e::workload;
+use curve_e2e::{verifier, workload};
 use serde_json::{Value, json};
 
 use super::{Leftovers, OBJECT, READY, wait_ready};
@@ -48,6 +48,34 @@ impl OwnCluster {
     /// Allows for a rolling update.
     pub fn wait_ready(&self) -> Result<()> {
         wait_ready(&self.ns, READY + Duration::from_secs(120))
+    }
+
+    /// Applies `spec` while the pod `user` verifies its IO, runs `meanwhile`, and waits for the end.
+    /// Returns the slowest IO.
+    pub fn change(
+        &self,
+        what: &str,
+        spec: &Value,
+        meanwhile: impl FnOnce() -> Result<()>,
+    ) -> Result<Duration> {
+        let began = Instant::now();
+        verifier::start(&self.ns, "user")?;
+        self.apply(spec)?;
+        meanwhile()?;
+        wait_ready(&self.ns, 3 * READY)?;
+        let pause = verifier::stop(&self.ns, "user")?;
+        println!("{what}: {:.0?}, slowest IO {pause:.1?}", began.elapsed());
+        Ok(pause)
+    }
+
+    pub fn wait_operation(&self, words: &[&str]) -> Result<()> {
+        let operations = ["-n", &self.ns, "get", OBJECT, "-o", "jsonpath={.status.operations}"];
+        kubectl::wait_words(&operations, words, READY)
+    }
+
+    /// `curve status -o json`.
+    pub fn status(&self) -> Result<Value> {
+        Ok(serde_json::from_str(&kubectl::exec(&self.ns, "small-mds-0", "curve status -o json")?)?)
     }
 
     /// Starts the pod `user` on a new claim in `ns`, writes a file, and returns its checksum.

@@ -104,7 +104,9 @@ pub fn start(cluster: &Cluster, index: u8) -> Result<()> {
     let pid = launch("hold", Enter::Network(&node_netns(index)), hold(cluster, index))?.pid;
     wait_for(cluster, index, "hold", &format!("/proc/{pid}/root/run/ready"))?;
     let node = Enter::Node(pid);
-    launch("containerd", node, words("containerd --config /var/lib/containerd/config.toml"))?;
+    // systemd's default soft limit, which containers inherit.
+    let containerd = "prlimit --nofile=1024: containerd --config /var/lib/containerd/config.toml";
+    launch("containerd", node, words(containerd))?;
     wait_for(cluster, index, "containerd", &format!("/proc/{pid}/root{SOCKET}"))?;
     images::load_at_start(cluster, index)?;
     let hostname = name(index);

@@ -1,0 +1,35 @@
+//! A light fio load in a pod that verifies `/data/load` until it is stopped.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+
+use crate::{kubectl, wait};
+
+const STOPPED: Duration = Duration::from_secs(120);
+const FIO: &str = "fio --name=verify --filename=/data/load --size=8M --rw=randwrite --bs=4k \
+    --iodepth=4 --ioengine=libaio --direct=1 --rate_iops=40 --verify=crc32c --verify_backlog=64 \
+    --verify_fatal=1 --time_based --runtime=3600 --output-format=json --output=/tmp/fio.json";
+
+pub fn start(ns: &str, pod: &str) -> Result<()> {
+    let job = format!("rm -f /tmp/fio.*; ({FIO}; touch /tmp/fio.ended) >/tmp/fio.log 2>&1 &");
+    kubectl::exec(ns, pod, &job).map(drop)
+}
+
+/// Fails unless fio was still running and saw no error or mismatch; returns its slowest IO.
+pub fn stop(ns: &str, pod: &str) -> Result<Duration> {
+    let interrupt =
+        "test ! -e /tmp/fio.ended && pkill -INT -o -x fio || { cat /tmp/fio.* >&2; false; }";
+    kubectl::exec(ns, pod, interrupt).with_context(|| format!("fio in {pod} ended early"))?;
+    let text = wait::until("fio to end", STOPPED, || {
+        kubectl::exec(ns, pod, "cat /tmp/fio.ended /tmp/fio.json")
+            .map_err(|error| error.to_string())
+    })?;
+    let report: Value = serde_json::from_str(&text[text.find('{').context("fio's report")?..])?;
+    let job = &report["jobs"][0];
+    let has_verified = job["read"]["total_ios"].as_u64() > Some(0);
+    ensure!(job["error"] == 0 && has_verified, "fio in {pod}: {text}");
+    let slowest = ["read", "write"].map(|kind| job[kind]["lat_ns"]["max"].as_u64());
+    Ok(Duration::from_nanos(slowest.into_iter().max().flatten().context("fio's latencies")?))
+}

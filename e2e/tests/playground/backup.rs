@@ -1,0 +1,144 @@
+//! Backups of a striped volume to a real S3 server, restored into another cluster.
+
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use curve_client::{BlockDevice, Volume};
+use curve_e2e::load::attach;
+use curve_e2e::playground::{Directory, Playground, binary};
+use curve_e2e::s3_server::{KEYS, S3Server, env};
+use serde_json::Value;
+
+const ADDRESS: &str = "127.0.0.1:19300";
+const MIB: usize = 1 << 20;
+/// The last block is partial.
+const SIZE: usize = 40 * MIB + 512;
+
+fn words(line: &str) -> Vec<String> {
+    let line = format!("{line} --bucket backups --prefix a/b/ --endpoint http://{ADDRESS} -o json");
+    line.split(' ').map(String::from).collect()
+}
+
+fn curve(playground: &Playground, line: &str) -> Result<Value> {
+    let text = playground
+        .curve_with(&env(KEYS), &Vec::from_iter(words(line).iter().map(String::as_str)))?;
+    Ok(serde_json::from_str(&text).unwrap_or_default())
+}
+
+fn refuses(playground: &Playground, line: &str, reason: &str) -> Result<()> {
+    let result = format!("{:?}", curve(playground, line));
+    ensure!(result.contains(reason), "{line}: {result}");
+    Ok(())
+}
+
+async fn write(volume: &Volume, model: &mut [u8], at: usize, len: usize, seed: u8) -> Result<()> {
+    for (block, n) in model[at..at + len].chunks_mut(512).zip(0_u64..) {
+        block.fill(seed);
+        block[..8].copy_from_slice(&n.to_le_bytes());
+    }
+    Ok(volume.write(at as u64, model[at..at + len].to_vec().into()).await?)
+}
+
+async fn check(playground: &Playground, name: &str, model: &[u8]) -> Result<()> {
+    let volume = attach(playground, name).await?;
+    ensure!(
+        volume.size() == SIZE as u64 && volume.read(0, SIZE as u32).await? == model,
+        "{name} differs"
+    );
+    Ok(playground.mds()?.detach(volume.session().id, volume.session().volume).await?)
+}
+
+/// Kills a full backup once it has uploaded something.
+fn interrupt_a_backup(playground: &Playground, server: &S3Server) -> Result<()> {
+    let count = || Ok::<_, anyhow::Error>(server.objects("backups")?.len());
+    let (before, mut command) = (count()?, Command::new(binary()?));
+    command.args(words("volume backup data --full")).envs(env(KEYS));
+    let mut child = command.env("CURVE_CONFIG", playground.config()).spawn()?;
+    while count().is_ok_and(|now| now < before + 2) && child.try_wait()?.is_none() {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    child.kill()?;
+    Ok(child.wait().map(drop)?)
+}
+
+async fn back_up_and_restore(
+    start: fn(&std::path::Path, &str, [&str; 2]) -> Result<S3Server>,
+) -> Result<()> {
+    let directory = Directory::create("backup")?;
+    let server = start(&directory.path, ADDRESS, KEYS)?;
+    server.make_bucket("backups")?;
+    let playground = Playground::start_small(&directory)?;
+    playground.curve(&[
+        "volume",
+        "create",
+        "data",
+        "--size",
+        &SIZE.to_string(),
+        "--stripe-unit",
+        "64Ki",
+    ])?;
+    let (volume, mut model) = (attach(&playground, "data").await?, vec![0; SIZE]);
+    write(&volume, &mut model, MIB, 32 * MIB, 1).await?;
+    curve(&playground, "volume backup data")?;
+    write(&volume, &mut model, SIZE - 1024, 1024, 2).await?;
+    playground.curve(&["volume", "snapshot", "create", "data@monday"])?;
+    let monday = model.clone();
+    curve(&playground, "volume backup data@monday")?;
+
+    write(&volume, &mut model, 4 * MIB - 512, 1024, 3).await?;
+    volume.discard(7 * MIB as u64, 6 * MIB as u64).await?;
+    model[7 * MIB..13 * MIB].fill(0);
+    let last = curve(&playground, "volume backup data --keep 2 --request-id 7")?;
+    ensure!(last[0]["uploaded"].as_u64().is_some_and(|bytes| bytes < 16 << 10), "{last}");
+    ensure!(curve(&playground, "volume backup data --request-id 7")? == last);
+    let listed = curve(&playground, "backup list")?;
+    ensure!(
+        listed[0]["name"] == "monday" && listed[1] == last[0] && listed[2].is_null(),
+        "{listed}"
+    );
+    ensure!(playground.mds()?.all_snapshots(None).await?.len() == 2, "an old snapshot was kept");
+    interrupt_a_backup(&playground, &server)?;
+    let config = playground.config();
+    playground.kill_all()?;
+    std::fs::remove_dir_all(config.parent().context("its directory")?)?;
+
+    let playground = Playground::start_small(&directory)?;
+    curve(&playground, "volume restore data")?;
+    check(&playground, "data", &model).await?;
+    refuses(&playground, "volume restore data@monday", "exists: choose another name")?;
+    refuses(&playground, "volume restore data@sunday --name x", "there is no backup data@sunday")?;
+    curve(&playground, "volume restore data@monday --name data --overwrite")?;
+    check(&playground, "data", &monday).await?;
+    curve(&playground, "backup delete data@monday")?;
+    curve(&playground, "backup verify data")?;
+
+    // MinIO detects such damage itself, and reports it as a temporary failure.
+    for object in server.objects("backups")?.iter().filter(|path| path.ends_with("5")) {
+        let mut data = std::fs::read(object)?;
+        *data.last_mut().context("empty")? ^= 1;
+        std::fs::write(object, data)?;
+    }
+    if server.objects("backups")?.iter().any(|path| path.ends_with("5")) {
+        refuses(&playground, "volume restore data --name damaged", "/5 is corrupt")?;
+        refuses(&playground, "volume restore data --name data --overwrite", "/5 is corrupt")?;
+        check(&playground, "data", &monday).await?;
+    }
+    let mds = playground.mds()?;
+    ensure!(
+        mds.list_volumes("", 0).await?.volumes.len() == 1
+            && mds.all_snapshots(None).await?.is_empty()
+    );
+    playground.stop()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn incremental_backups_restore_into_another_cluster() -> Result<()> {
+    back_up_and_restore(S3Server::start).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: a second S3 server"]
+async fn backups_work_with_minio() -> Result<()> {
+    back_up_and_restore(S3Server::start_minio).await
+}
