@@ -156,7 +156,11 @@ fn the_mds_grow_from_one_to_three_to_five() -> Result<()> {
 #[test]
 #[ignore = "long"]
 fn certificates_and_the_ca_rotate_without_restarts() -> Result<()> {
-    let mut spec = json!({"mds": {"replicas": 1}, "certificates": {"lifetime": "3m"}, "nodeSets": [set("disks", 3)]});
+    let mut spec = json!({
+        "mds": {"replicas": 1},
+        "certificates": {"lifetime": "3m"},
+        "nodeSets": [set("disks", 3)],
+    });
     let (cluster, sum) = start("operator-rotate", &spec)?;
     let ns = cluster.ns.as_str();
     let containers =

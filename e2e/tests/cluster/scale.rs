@@ -40,7 +40,14 @@ fn grow(ns: &str, claims: Range<usize>) -> Result<[Duration; 2]> {
         "accessModes": ["ReadWriteOnce"], "volumeMode": "Block", "storageClassName": ns,
         "resources": {"requests": {"storage": "1Mi"}},
     });
-    let claim = |n| json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata(n), "spec": spec});
+    let claim = |n| {
+        json!({
+            "apiVersion": "v1",
+            "kind": "PersistentVolumeClaim",
+            "metadata": metadata(n),
+            "spec": spec,
+        })
+    };
     let provisioned = create(ns, claims.clone().map(claim).collect(), "pvc", "Bound", claims.end)?;
     let pod = |first: usize| {
         let names = (first..first + VOLUMES_PER_POD).map(|n| format!("n{n}"));

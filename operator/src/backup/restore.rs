@@ -144,7 +144,12 @@ async fn populate(
         data_source_ref: None,
         ..claim.spec.clone().unwrap_or_default()
     };
-    let mut staging = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": spec});
+    let mut staging = json!({
+        "apiVersion": "v1",
+        "kind": "PersistentVolumeClaim",
+        "metadata": metadata,
+        "spec": spec,
+    });
     staging["metadata"]["annotations"] =
         json!({SELECTED_NODE: claim.annotations().get(SELECTED_NODE)});
     let staging: PersistentVolumeClaim = apply(client, typed(staging)).await?;

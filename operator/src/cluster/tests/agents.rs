@@ -6,18 +6,34 @@ use super::*;
 async fn an_agent_waits_for_the_operator_the_servers_and_the_agents_before_it() {
     let harness = Harness::running().await;
     let path = |name: &str| format!("/api/v1/namespaces/curve-system/pods/{name}");
-    let container = |ready| json!([{"name": "agent", "ready": ready, "state": {"running": {"startedAt": "2020-01-01T00:00:00Z"}}}]);
+    let container = |ready| {
+        json!([{
+            "name": "agent",
+            "ready": ready,
+            "state": {"running": {"startedAt": "2020-01-01T00:00:00Z"}},
+        }])
+    };
     for (name, node, revision) in
         [("first", "node1", "new"), ("old", "node2", "old"), ("second", "node2", "new")]
     {
-        let labels = json!({"app.kubernetes.io/name": "curve", LABEL_COMPONENT: "agent", "controller-revision-hash": revision});
+        let labels = json!({
+            "app.kubernetes.io/name": "curve",
+            LABEL_COMPONENT: "agent",
+            "controller-revision-hash": revision,
+        });
         let gates = (revision == "new").then(|| json!([{"conditionType": "curve.io/rollout"}]));
         let spec = json!({"nodeName": node, "readinessGates": gates});
-        let pod = json!({"metadata": {"name": name, "labels": labels}, "spec": spec, "status": {"containerStatuses": container(false)}});
+        let pod = json!({
+            "metadata": {"name": name, "labels": labels},
+            "spec": spec,
+            "status": {"containerStatuses": container(false)},
+        });
         harness.server.put(&path(name), pod);
     }
     let gate = async |name: &str, image: &str| {
-        let set = json!({"spec": {"template": {"spec": {"containers": [{"name": "agent", "image": image}]}}}});
+        let set = json!({
+            "spec": {"template": {"spec": {"containers": [{"name": "agent", "image": image}]}}},
+        });
         crate::agents::reconcile(&serde_json::from_value(set).expect("a set"), &harness.context)
             .await
             .expect("reconciles");

@@ -28,7 +28,12 @@ async fn a_schedule_follows_its_claims_and_leaves_no_snapshots() {
     {
         add_claim(&harness, name, driver);
     }
-    let spec = json!({"cluster": "demo", "selector": {}, "schedule": "@daily", "s3": s3(&harness, "curve")});
+    let spec = json!({
+        "cluster": "demo",
+        "selector": {},
+        "schedule": "@daily",
+        "s3": s3(&harness, "curve"),
+    });
     harness.server.put(
         SCHEDULE,
         json!({"metadata": {"name": "nightly", "namespace": "curve", "uid": "s"}, "spec": spec}),
@@ -72,7 +77,13 @@ async fn a_claim_gets_its_volume_only_after_the_restore_has_succeeded() {
         json!({"metadata": metadata("old"), "spec": {"backup": "a/b", "s3": s3(&harness, "app")}}),
     );
     let source = json!({"apiGroup": "curve.io", "kind": "CurveRestore", "name": "old"});
-    server.put(claim, json!({"metadata": metadata("data"), "spec": {"storageClassName": "block", "dataSourceRef": source}}));
+    server.put(
+        claim,
+        json!({
+            "metadata": metadata("data"),
+            "spec": {"storageClassName": "block", "dataSourceRef": source},
+        }),
+    );
     let phase = async || {
         server.inject_faults(1);
         for round in 0..10 {

@@ -101,7 +101,11 @@ async fn the_attachments_of_a_deleted_node_are_deleted() {
     harness.server.remove(NODE);
     let path = |node| format!("/apis/storage.k8s.io/v1/volumeattachments/{node}");
     for node in ["node1", "node2"] {
-        let spec = json!({"attacher": "block.csi.curve.io", "nodeName": node, "source": {"persistentVolumeName": "block"}});
+        let spec = json!({
+            "attacher": "block.csi.curve.io",
+            "nodeName": node,
+            "source": {"persistentVolumeName": "block"},
+        });
         harness.server.put(&path(node), json!({"metadata": {"name": node}, "spec": spec}));
     }
     assert!(!is_done(&harness).await && is_done(&harness).await);

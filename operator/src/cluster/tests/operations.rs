@@ -7,7 +7,12 @@ use super::*;
 
 fn set(name: &str, count: u32) -> Value {
     let directory = |path: &str| json!({"hostPath": format!("/{path}/{name}"), "size": "10Gi"});
-    json!({"name": name, "count": count, "device": directory("data"), "logDevice": directory("log")})
+    json!({
+        "name": name,
+        "count": count,
+        "device": directory("data"),
+        "logDevice": directory("log"),
+    })
 }
 
 fn duties(world: &World) -> Vec<Duty> {

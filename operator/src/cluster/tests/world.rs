@@ -135,13 +135,21 @@ impl World {
             (pod["apiVersion"], pod["kind"]) = (json!("v1"), json!("Pod"));
             (pod["metadata"]["name"], pod["metadata"]["namespace"]) = (json!(name), json!("curve"));
             pod["metadata"]["labels"]["controller-revision-hash"] = json!(revision);
-            pod["metadata"]["ownerReferences"] = json!([{"apiVersion": "apps/v1", "kind": "StatefulSet", "name": owner, "uid": owner}]);
+            pod["metadata"]["ownerReferences"] = json!([{
+                "apiVersion": "apps/v1",
+                "kind": "StatefulSet",
+                "name": owner,
+                "uid": owner,
+            }]);
             let templates = set["spec"]["volumeClaimTemplates"].as_array().expect("templates");
             let nodes: Vec<_> =
                 templates.iter().map(|template| self.bind(template, &name)).collect();
             if nodes.iter().all(|node| node.is_some() && *node == nodes[0]) {
                 pod["spec"]["nodeName"] = json!(nodes[0]);
-                pod["status"] = json!({"podIP": "10.0.0.1", "conditions": [{"type": "Ready", "status": "True"}]});
+                pod["status"] = json!({
+                    "podIP": "10.0.0.1",
+                    "conditions": [{"type": "Ready", "status": "True"}],
+                });
             }
             server.put(&path, pod);
         }

@@ -25,7 +25,9 @@ fn each_port_is_open_only_to_its_users() {
     assert_eq!(render_file("{}").expect("renders").iter().filter(is_policy).count(), 0);
     let scraper =
         json!({"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "ops"}}});
-    let values = json!({"networkPolicies": {"enabled": true, "namespaces": ["curve"], "scrapers": [scraper]}});
+    let values = json!({
+        "networkPolicies": {"enabled": true, "namespaces": ["curve"], "scrapers": [scraper]},
+    });
     let objects = render_file(&values.to_string()).expect("renders");
     let open_ports = |namespace: &Value, labels: &Value| {
         let is_peer = |peer: &Value| {
