@@ -33,9 +33,43 @@ struct Failure {
     why: String,
 }
 
-/// Shorter than a request attempt, which would otherwise be cancelled before the timeout is cached.
+/// A request then tries another replica while the dial continues. The address of a deleted pod does
+/// not refuse connections, and its leaderships have already moved.
+const CONNECT_WAIT: Duration = Duration::from_millis(250);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const TIMEOUT_BACKOFF: Duration = Duration::from_secs(2);
+
+impl State {
+    async fn connect(
+        &mut self,
+        credentials: &Credentials,
+        device: DeviceId,
+        address: String,
+        asked: Instant,
+    ) -> Result<Arc<Connection>, String> {
+        if let Some(open) = self.open.as_ref().filter(|open| !open.is_closed()) {
+            return Ok(open.clone());
+        }
+        self.open = None;
+        let known = self.failed.as_ref().filter(|failed| failed.address == address);
+        if let Some(failed) = known.filter(|failed| failed.until >= asked) {
+            return Err(failed.why.clone());
+        }
+        let dial = Connection::open(&address, credentials, device);
+        let (until, why) = match tokio::time::timeout(CONNECT_TIMEOUT, dial).await {
+            Ok(Ok(connection)) => {
+                self.failed = None;
+                return Ok(self.open.insert(Arc::new(connection)).clone());
+            }
+            Ok(Err(error)) => (Instant::now(), with_causes(&error)),
+            Err(_) => {
+                (Instant::now() + TIMEOUT_BACKOFF, format!("connection to {address} timed out"))
+            }
+        };
+        self.failed = Some(Failure { address, until, why: why.clone() });
+        Err(why)
+    }
+}
 
 impl Connections {
     pub fn new(credentials: Credentials) -> Self {
@@ -50,34 +84,20 @@ impl Connections {
     /// Returns the open connection to `device`, or connects to `address`. The error is a display
     /// message.
     pub async fn get(&self, device: DeviceId, address: &str) -> Result<Arc<Connection>, String> {
-        let asked = Instant::now();
-        let slot = self.slot(device);
-        let mut state = slot.lock().await;
-        if let Some(open) = state.open.as_ref().filter(|open| !open.is_closed()) {
-            return Ok(open.clone());
+        let (asked, slot) = (Instant::now(), self.slot(device));
+        let open = slot.try_lock().ok().and_then(|state| state.open.clone());
+        if let Some(open) = open.filter(|open| !open.is_closed()) {
+            return Ok(open);
         }
-        state.open = None;
-        let known = state.failed.as_ref().filter(|failed| failed.address == address);
-        if let Some(failed) = known.filter(|failed| failed.until >= asked) {
-            return Err(failed.why.clone());
-        }
-        // Boxed: connecting is rare, and this future would enlarge that of every request.
-        let dial = Box::pin(Connection::open(address, &self.credentials, device));
-        let (until, why) = match tokio::time::timeout(CONNECT_TIMEOUT, dial).await {
-            Ok(Ok(connection)) => {
-                let connection = Arc::new(connection);
-                state.open = Some(connection.clone());
-                state.failed = None;
-                return Ok(connection);
-            }
-            Ok(Err(error)) => (Instant::now(), with_causes(&error)),
-            Err(_) => {
-                (Instant::now() + TIMEOUT_BACKOFF, format!("connection to {address} timed out"))
-            }
+        let connected = async {
+            let mut state = slot.lock_owned().await;
+            let (credentials, address) = (self.credentials.clone(), address.to_owned());
+            let dial = async move { state.connect(&credentials, device, address, asked).await };
+            tokio::spawn(dial).await.unwrap_or_else(|error| Err(error.to_string()))
         };
-        let address = address.to_owned();
-        state.failed = Some(Failure { address, until, why: why.clone() });
-        Err(why)
+        // Boxed: connecting is rare, and this future would enlarge that of every request.
+        let waited = Box::pin(tokio::time::timeout(CONNECT_WAIT, connected)).await;
+        waited.unwrap_or_else(|_| Err(format!("connection to {address} timed out")))
     }
 
     /// Drops the connections to devices that have left the topology.
