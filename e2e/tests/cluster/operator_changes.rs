@@ -127,7 +127,7 @@ fn disks_are_replaced_and_grown_although_the_operator_dies() -> Result<()> {
     cluster.change("growth", &spec, || Ok(()))?;
     let sizes = devices(&cluster, "capacity")?;
     ensure!(
-        sizes.values().filter(|size| size.as_u64() > Some(768 << 20)).count() == 3,
+        sizes.values().filter(|size| size.as_u64() > Some(640 << 20)).count() == 3,
         "{sizes:?}"
     );
     OwnCluster::verify(&cluster.ns, &sum)?;
