@@ -65,8 +65,14 @@ fn all_nodes_are_replaced_one_after_another_without_losing_data() -> Result<()> 
 
 fn replace(local: &Cluster, cluster: &OwnCluster, index: u8) -> Result<()> {
     let (ns, node) = (cluster.ns.as_str(), format!("node{index}"));
-    let mut drain =
-        vec!["drain", &node, "--ignore-daemonsets", "--delete-emptydir-data", "--force", "--timeout=5m"];
+    let mut drain = vec![
+        "drain",
+        &node,
+        "--ignore-daemonsets",
+        "--delete-emptydir-data",
+        "--force",
+        "--timeout=5m",
+    ];
     // The local cluster has only one DNS server.
     drain.extend((index == 3).then_some("--pod-selector=k8s-app"));
     kubectl::run(&drain)?;
