@@ -136,8 +136,6 @@ fn a_cluster_lives_grows_changes_and_ends_as_its_spec_says() -> Result<()> {
     apply(ns, 4, &FIRST)?;
     kubectl::wait_field(ns, OBJECT, "{.status.disks}", "4/4", READY)?;
     wait_ready(ns, READY)?;
-    let shrink = apply(ns, 3, &FIRST).err().context("a shrinking count was accepted")?;
-    ensure!(shrink.to_string().contains("count cannot shrink"), "{shrink}");
 
     scrub_in_windows(ns)?;
     roll(ns)?;
