@@ -35,6 +35,7 @@ const PACKAGES: &[&str] = &[
     "libnbd-bin",
     "python3",
     "qemu-utils",
+    "util-linux-extra",
 ];
 /// Applications that the tests run as file system workloads.
 const APPLICATIONS: &[&str] = &["git", "make", "postgresql", "sqlite3", "stress-ng"];

@@ -389,7 +389,7 @@ struct Dispatcher<'a, S> {
     server: &'a Arc<S>,
     runtime: &'a Handle,
     memory: RequestMemory,
-    /// Blocking lock requests by request ID, so that `FUSE_INTERRUPT` can cancel them.
+    /// The unanswered requests by ID, for `FUSE_INTERRUPT`.
     waiting: Arc<Mutex<HashMap<u64, CancellationToken>>>,
 }
 
@@ -428,29 +428,24 @@ impl<S: Server> Dispatcher<'_, S> {
             request.operation,
             Operation::Setlk { .. } | Operation::Flush(_) | Operation::Release(_)
         );
-        let waits = match &request.operation {
-            Operation::Setlk { interrupted, .. } => interrupted.clone(),
-            _ => None,
-        };
-        let waits = waits.map(|interrupted| {
-            waiting.lock().insert(header.unique, interrupted);
-            waiting.clone()
-        });
+        let interrupted = request.interrupted.clone();
         let server = (*server).clone();
         let handler = Box::pin(async move {
             if permit.is_none() {
                 permit = memory.acquire_many_owned(bytes).await.ok();
             }
-            let reply = server.handle(request).await;
-            if let Some(waiting) = waits {
-                waiting.lock().remove(&header.unique);
-            }
-            pending.reply(reply);
+            pending.reply(server.handle(request).await);
             drop(permit);
         });
         let is_begun = is_ordered || inline && size <= SMALL_REQUEST;
         let left = if is_begun { poll_once(handler, runtime) } else { Some(handler) };
-        left.map(|left| runtime.spawn(left)).is_none()
+        let (Some(left), waiting) = (left, waiting.clone()) else { return true };
+        waiting.lock().insert(header.unique, interrupted);
+        runtime.spawn(async move {
+            left.await;
+            waiting.lock().remove(&header.unique);
+        });
+        false
     }
 }
 

@@ -1,5 +1,7 @@
 //! A file system, or a directory of one, as a FUSE mount.
 
+mod attributes;
+mod caller;
 mod convert;
 mod options;
 
@@ -12,7 +14,7 @@ use bytes::Bytes;
 use curve_fs::{FileSystem, FsError, RequestMemory};
 use curve_types::{Ino, parse_mountinfo};
 use curve_wire::proto::{
-    CopyRange, FileAttributes, LinkFile, MakeFile, RenameFile, SetAttributes, SetXattr,
+    CopyRange, FileAttributes, FileOwner, LinkFile, MakeFile, RenameFile, SetAttributes, SetXattr,
 };
 use fuse_abi::linux::{
     FOPEN_KEEP_CACHE, FUSE_RELEASE_FLOCK_UNLOCK, FUSE_ROOT_ID, fuse_copy_file_range_in,
@@ -25,8 +27,9 @@ use nix::sys::statfs::{FUSE_SUPER_MAGIC, statfs};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
+use self::caller::{Caller, Until};
 use self::convert::{
-    PERMISSIONS, allocation, listing, lock, set_attributes, to_attr, to_lock, to_statfs, value,
+    PERMISSIONS, allocation, listing, lock, to_attr, to_lock, to_statfs, to_statx, value,
 };
 pub use self::options::Options;
 use crate::errno;
@@ -159,7 +162,7 @@ impl Server for Mount {
 
     async fn handle(&self, request: Request) -> Result<Reply, Errno> {
         let inode = self.ino(request.inode).0;
-        self.execute(request).await.map_err(|error| to_errno(&self.fs, inode, error))
+        self.execute_interruptibly(request).await.map_err(|error| to_errno(&self.fs, inode, error))
     }
 
     fn memory(&self) -> RequestMemory {
@@ -204,7 +207,9 @@ impl Mount {
             };
             fs.set_attributes(empty).await?;
         }
-        let is_kept = fs.may_keep_pages(ino).await?;
+        let view = fs.view(ino).await?;
+        attributes::check_open(&view.attributes, args.flags as i32)?;
+        let is_kept = fs.may_keep_pages(ino, view.pages);
         if !is_kept {
             self.revalidate(fs, ino);
         } else if args.flags as i32 & (libc::O_WRONLY | libc::O_NOATIME) == 0 {
@@ -212,15 +217,55 @@ impl Mount {
             self.note_access(fs, ino, false).await;
         }
         let flags = if is_kept { FOPEN_KEEP_CACHE } else { 0 };
-        Ok(Reply::Opened { handle: fs.open_file(ino)?, flags })
+        let handle = fs.open_file(ino)?;
+        if is_kept {
+            fs.show_to_kernel(ino, view.pages);
+        }
+        Ok(Reply::Opened { handle, flags })
     }
 
-    async fn execute(&self, request: Request) -> Result<Reply, FsError> {
-        let Request { id, is_resent, inode, uid, gid, operation } = request;
+    /// A change cannot be interrupted once it is sent, because it could still execute later. The
+    /// write-back before it can.
+    async fn execute_interruptibly(&self, request: Request) -> Result<Reply, FsError> {
+        use Operation::*;
+        let caller = Caller::of(&request);
+        let until = match request.operation {
+            Flush(_) => Until::Exiting,
+            // A page fault would turn the error into SIGBUS.
+            Read(args) if args.flags as i32 & libc::O_DIRECT == 0 => Until::Killed,
+            Read(_) | Fsync(_) | Fsyncdir | Lseek(_) | Getlk(_) | Readlink | Statfs | Statx => {
+                Until::Terminated
+            }
+            Lookup { .. }
+            | Getattr { .. }
+            | Readdir { .. }
+            | Getxattr { .. }
+            | Listxattr { .. } => Until::Terminated,
+            Setattr(_) | Fallocate(_) | CopyFileRange(_) if !request.is_resent => {
+                let (fs, ino) =
+                    (self.fs.for_request(self.number, request.id, false), self.ino(request.inode));
+                let write_back = async move {
+                    fs.write_back(ino).await;
+                    Ok(())
+                };
+                caller.wait(Until::Terminated, write_back).await?;
+                return self.clone().execute(request).await;
+            }
+            _ => return self.clone().execute(request).await,
+        };
+        let (ino, is_flush) =
+            (self.ino(request.inode), matches!(request.operation, Flush(_) | Fsync(_) | Fsyncdir));
+        match caller.wait(until, Box::pin(self.clone().execute(request))).await {
+            Err(FsError::Refused(libc::EINTR)) => Err(FsError::Refused(libc::EINTR)),
+            done if is_flush => self.fs.report_failure(ino).and(done),
+            done => done,
+        }
+    }
+
+    async fn execute(self, request: Request) -> Result<Reply, FsError> {
+        let caller = &Caller::of(&request);
+        let Request { id, is_resent, inode, uid, gid, operation, .. } = request;
         let (fs, ino) = (&self.fs.for_request(self.number, id, is_resent), self.ino(inode));
-        let cached_for = self.options.cached_for();
-        let attribute_ttl =
-            |found: &_| if cached_for.is_zero() { fs.grant_to_kernel(found) } else { cached_for };
         let ttl = |mode| self.options.ttl(mode);
         let entry = |found: FileAttributes| Reply::Entry(to_attr(&found), ttl(found.mode));
 
@@ -229,19 +274,18 @@ impl Mount {
             MakeFile { parent, name, mode, umask, uid, gid, ..MakeFile::default() }
         };
         match operation {
-            Operation::Lookup { name } => {
-                let found = fs.look_up(ino, name).await?;
-                let attributes = attribute_ttl(&found);
-                Ok(Reply::Entry(to_attr(&found), Ttl { attributes, ..ttl(found.mode) }))
+            Operation::Lookup { name } => self.look_up(fs, ino, name).await,
+            Operation::Getattr { handle } => {
+                let (found, ttl) = self.get_attributes(fs, ino, handle).await?;
+                Ok(Reply::Attributes(to_attr(&found), ttl))
             }
-            Operation::Getattr => {
-                let found = fs.attributes(ino).await?;
-                fs.note_kernel_reference(ino);
-                Ok(Reply::Attributes(to_attr(&found), attribute_ttl(&found)))
+            Operation::Statx => {
+                let (found, ttl) = self.get_attributes(fs, ino, None).await?;
+                Ok(Reply::Statx(Box::new(to_statx(&found)), ttl))
             }
             Operation::Setattr(args) => {
-                let changed = fs.set_attributes(set_attributes(ino.0, uid, &args)).await?;
-                Ok(Reply::Attributes(to_attr(&changed), cached_for))
+                let changed = attributes::set(fs, ino, caller, &args).await?;
+                Ok(Reply::Attributes(to_attr(&changed), self.options.cached_for()))
             }
             Operation::Readlink => {
                 self.note_access(fs, ino, false).await;
@@ -259,18 +303,14 @@ impl Mount {
                 fs.make(new(name, libc::S_IFDIR | mode & PERMISSIONS, umask)).await.map(entry)
             }
             Operation::Create { args: fuse_create_in { flags, mode, umask, .. }, name } => {
-                create(
-                    fs,
-                    new(name, libc::S_IFREG | mode & PERMISSIONS, umask),
-                    flags,
-                    ttl(libc::S_IFREG),
-                )
-                .await
+                let args = new(name, libc::S_IFREG | mode & PERMISSIONS, umask);
+                create(fs, args, flags, ttl(libc::S_IFREG)).await
             }
             Operation::Unlink { name } => fs.unlink(ino, name).await.map(done),
             Operation::Rmdir { name } => fs.rmdir(ino, name).await.map(done),
             Operation::Rename { name, new_parent, new_name, flags } => {
-                rename(fs, (ino, name), (self.ino(new_parent), new_name), flags).await.map(done)
+                let to = (self.ino(new_parent), new_name);
+                rename(fs, (ino, name), to, flags, FileOwner { uid, gid }).await.map(done)
             }
             Operation::Link { existing, name } => {
                 let args = LinkFile { ino: existing, new_parent: ino.0, new_name: name };
@@ -285,7 +325,7 @@ impl Mount {
             }
             Operation::Releasedir(fuse_release_in { fh, .. }) => fs.close_file(fh).await.map(done),
             Operation::Statfs => fs.space(ino).await.map(|space| Reply::Space(to_statfs(space))),
-            other => self.execute_on_content(fs, ino, other).await,
+            other => self.execute_on_content(fs, ino, caller, other).await,
         }
     }
 
@@ -294,6 +334,7 @@ impl Mount {
         &self,
         fs: &FileSystem,
         ino: Ino,
+        caller: &Caller,
         operation: Operation,
     ) -> Result<Reply, FsError> {
         match operation {
@@ -306,7 +347,7 @@ impl Mount {
                 fs.read(ino, offset, size).await.map(Reply::Data)
             }
             Operation::Write { offset, flags, is_direct, data } => {
-                write(fs, ino, offset, (flags as i32, is_direct), &data).await
+                write(fs, ino, caller, offset, (flags as i32, is_direct), &data).await
             }
             Operation::Flush(args) => flush(fs, ino, args).await.map(done),
             Operation::Fsync(_) | Operation::Fsyncdir => fs.sync(ino).await.map(done),
@@ -319,8 +360,8 @@ impl Mount {
                 let blocker = fs.find_lock(lock(ino.0, &args)).await?;
                 Ok(Reply::Lock(to_lock(blocker)))
             }
-            Operation::Setlk { args, interrupted } => {
-                take_lock(fs, ino, &args, interrupted).await?;
+            Operation::Setlk { args, waits } => {
+                take_lock(fs, ino, &args, waits.then(|| caller.interrupted.clone())).await?;
                 self.revalidate(fs, ino);
                 Ok(Reply::Done)
             }
@@ -342,6 +383,9 @@ impl Mount {
                 value(text.into(), size)
             }
             Operation::Removexattr { name } => fs.remove_xattr(ino, name).await.map(done),
+            Operation::Ioctl { command, input, output_len } => {
+                attributes::ioctl(fs, ino, command, &input, output_len).await
+            }
             _ => Err(FsError::Refused(libc::ENOSYS)),
         }
     }
@@ -357,6 +401,8 @@ async fn create(fs: &FileSystem, args: MakeFile, flags: u32, ttl: Ttl) -> Result
         error => error,
     })?;
     let handle = fs.open_file(Ino(made.ino))?;
+    fs.may_keep_pages(Ino(made.ino), made.version());
+    fs.show_to_kernel(Ino(made.ino), made.version());
     Ok(Reply::Created { attributes: to_attr(&made), ttl, handle })
 }
 
@@ -365,14 +411,13 @@ async fn rename(
     (parent, name): (Ino, Bytes),
     (new_parent, new_name): (Ino, Bytes),
     flags: u32,
+    owner: FileOwner,
 ) -> Result<(), FsError> {
     let exchange = flags & libc::RENAME_EXCHANGE != 0;
     let no_replace = flags & libc::RENAME_NOREPLACE != 0;
-    if flags & libc::RENAME_WHITEOUT != 0 {
-        return Err(FsError::Refused(libc::EINVAL));
-    }
+    let whiteout = (flags & libc::RENAME_WHITEOUT != 0).then_some(owner);
     let (parent, new_parent) = (parent.0, new_parent.0);
-    let args = RenameFile { parent, name, new_parent, new_name, exchange, no_replace };
+    let args = RenameFile { parent, name, new_parent, new_name, exchange, no_replace, whiteout };
     fs.rename(args).await
 }
 
@@ -385,23 +430,38 @@ async fn rename(
 async fn write(
     fs: &FileSystem,
     ino: Ino,
+    caller: &Caller,
     offset: u64,
     (flags, is_direct): (i32, bool),
     data: &[u8],
 ) -> Result<Reply, FsError> {
-    let wants_direct = flags & libc::O_DIRECT != 0;
+    let (wants_direct, failure) = (flags & libc::O_DIRECT != 0, fs.failure(ino));
     if wants_direct
         && !is_direct
-        && let Some(errno) = fs.failure(ino)
+        && let Some(errno) = failure
     {
         return Err(FsError::Refused(errno));
     }
+    let (len, is_append) = (data.len(), flags & libc::O_APPEND != 0);
     let written = async {
-        match flags & libc::O_APPEND {
-            0 => fs.write(ino, offset, data).await?,
-            _ => fs.append(ino, data).await?,
+        let own = fs.clone();
+        caller
+            .wait(Until::Terminated, async move { own.make_room(ino, len, is_append).await })
+            .await?;
+        if fs.write(ino, (!is_append).then_some(offset), data).await? && !wants_direct {
+            return Ok(());
         }
-        if wants_direct { fs.try_write_back(ino).await } else { Ok(()) }
+        // The data is buffered now, so an append must not be repeated.
+        let until = if wants_direct && is_append { Until::Killed } else { Until::Terminated };
+        let own = fs.clone();
+        match caller.wait(until, async move { own.try_write_back(ino).await }).await {
+            Err(FsError::Refused(libc::EINTR)) if is_append || !wants_direct => Ok(()),
+            // A background write-back may have taken the data first.
+            Ok(()) if failure.is_none() => {
+                fs.failure(ino).map_or(Ok(()), |errno| Err(FsError::Refused(errno)))
+            }
+            done => done,
+        }
     };
     match written.await {
         Err(_) if is_direct => Ok(Reply::Written(0)),
@@ -427,7 +487,7 @@ async fn copy(
 /// Provides close-to-open consistency: a later open sees everything written before this close.
 async fn flush(fs: &FileSystem, ino: Ino, args: fuse_flush_in) -> Result<(), FsError> {
     let unlocked = fs.release_ranges(ino, args.fh, args.lock_owner).await;
-    fs.flush(ino).await.and(unlocked)
+    fs.try_write_back(ino).await.and(unlocked)
 }
 
 async fn release_handle(fs: &FileSystem, ino: Ino, args: fuse_release_in) -> Result<(), FsError> {

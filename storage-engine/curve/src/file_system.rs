@@ -1,5 +1,6 @@
 //! `curve fs`.
 
+pub mod background;
 mod gc;
 mod handover;
 mod mount;
@@ -79,6 +80,12 @@ pub enum Verb {
         memory: Option<ByteSize>,
         #[command(flatten)]
         cache: CacheArgs,
+        /// Return once it is mounted, and serve from another process.
+        #[arg(long)]
+        background: bool,
+        /// The file to which that process appends its log.
+        #[arg(long, value_name = "PATH", requires = "background", default_value = background::LOG_DEFAULT)]
+        log_file: PathBuf,
     },
     /// Unmount a directory unless it is in use, and wait until its changes are committed.
     #[command(after_help = "Example:
@@ -221,6 +228,11 @@ pub fn run(args: Args) -> Result<()> {
         _ => {}
     }
     cluster.path()?;
+    if let Verb::Mount { background: true, log_file, .. } = &verb
+        && !background::enter()
+    {
+        return background::start(log_file);
+    }
     lifetime::run_command(async move {
         let config = cluster.load()?;
         let mds = cluster::connect(&config)?;
@@ -241,7 +253,7 @@ pub fn run(args: Args) -> Result<()> {
                 return gc::run(&mds, &name, dry_run, output.output).await;
             }
             Verb::Quota(args) => return quota(&mds, args, output.output).await,
-            Verb::Mount { name, directory, options, memory, cache } => {
+            Verb::Mount { name, directory, options, memory, cache, .. } => {
                 return mount::run(&mds, &name, &directory, &options, memory, cache.options())
                     .await;
             }

@@ -108,7 +108,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let cli = Cli::parse_from(file_system::background::arguments());
     if let Some(parent) = cli.parent_pid
         && let Err(error) = lifetime::end_with_parent(parent)
     {

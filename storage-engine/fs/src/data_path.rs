@@ -145,7 +145,8 @@ impl DataPath {
         let (at, end) = (first.at, slice_end(last));
         let data = self.fetch(&before, at, end).await?;
         let after = Some(self.upload(request, ino.partition(), at, data).await?);
-        let compact = CompactFile { ino: ino.0, before, after };
+        let updates_inode = self.session.placement.has_extended_inodes();
+        let compact = CompactFile { ino: ino.0, before, after, updates_inode };
         match self.session.mutate(request, ino, mutation::Kind::Compact(compact)).await {
             // EAGAIN: another client changed the part, and saw the same fragmentation in doing so.
             Ok(_) | Err(FsError::Refused(libc::EAGAIN)) => Ok(()),

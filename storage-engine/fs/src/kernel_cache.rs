@@ -39,7 +39,7 @@ struct State {
     sweep_at: usize,
     /// Each file's ctime when the kernel last dropped its pages. The cached pages are no older.
     pages: HashMap<(u16, Ino), i64>,
-    /// The same by handle, until it is closed: the kernel drops the pages after the reply to
+    /// The same by handle, until it is used: the kernel drops the pages after the reply to
     /// `open`, and may not have finished.
     dropping: HashMap<u64, i64>,
 }
@@ -130,6 +130,11 @@ impl KernelCache {
             state.dropping.insert(handle, changed_ns);
         }
         is_kept
+    }
+
+    /// Records a request through a handle, which shows that its `open` has finished.
+    pub fn note_use(&self, handle: u64, ino: Ino) {
+        self.close(handle, ino, false);
     }
 
     /// With `has_lost_writes`, the page cache may hold data that never reached the file.

@@ -40,5 +40,5 @@ pub use kernel_cache::Invalidate;
 pub use maintenance::{Fault, Garbage, Maintenance, run_gc_scheduler};
 pub use memory::RequestMemory;
 pub use metadata::{MetadataClient, Space};
-pub use mount::FileSystem;
+pub use mount::{FileSystem, View};
 pub use request::MOUNTS_MAX;

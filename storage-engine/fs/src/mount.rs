@@ -7,7 +7,7 @@
 //! * `resume`: recovers the state of a previous process from its spool.
 //! * `namespace` (names and attributes) and `locks` (`flock` and `fcntl`).
 //! * `file_io` (reads and write-back of data), `name_writeback` and `atime`.
-//! * `open_files`, then `write_buffer` and `uncommitted`.
+//! * `open_files`, then `own_writes`, `write_buffer` and `uncommitted`.
 
 mod atime;
 mod file_io;
@@ -15,6 +15,7 @@ mod locks;
 mod name_writeback;
 mod namespace;
 mod open_files;
+mod own_writes;
 mod resume;
 mod shared;
 mod uncommitted;
@@ -30,13 +31,15 @@ use curve_bucket::DiskCache;
 use curve_client::{BlockError, MdsClient, VolumeBy};
 use curve_types::Ino;
 use curve_wire::proto::{
-    self, AllocateFile, CopyRange, DirectoryEntry, FileAttributes, LinkFile, ListDirectory,
-    LockFile, MakeFile, RenameFile, SetAttributes, SetXattr,
+    self, AllocateFile, CopyRange, DirectoryEntry, FileAttributes, FileVersion, LinkFile,
+    ListDirectory, LockFile, MakeFile, RenameFile, SetAttributes, SetXattr,
 };
+use futures::TryFutureExt;
 use futures::future::join_all;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+pub use self::own_writes::View;
 use self::resume::InitialState;
 use self::shared::Shared;
 use crate::attachment::{Attachment, Sessions};
@@ -223,27 +226,41 @@ impl FileSystem {
 
     /// Whether the kernel may keep the cached pages of a file that it is opening, because the file
     /// is unchanged since it last dropped them. Otherwise it must drop them now.
-    pub async fn may_keep_pages(&self, ino: Ino) -> Result<bool, FsError> {
-        let changed_ns = self.attributes(ino).await?.changed_ns;
+    pub fn may_keep_pages(&self, ino: Ino, pages: FileVersion) -> bool {
         let kernel_cache = &self.shared.session.kernel_cache;
-        Ok(self.failure(ino).is_none() && kernel_cache.open(self.request.id, ino, changed_ns))
+        self.failure(ino).is_none() && kernel_cache.open(self.request.id, ino, pages.changed_ns)
+    }
+
+    pub fn note_handle_use(&self, handle: u64, ino: Ino) {
+        if self.failure(ino).is_none() {
+            self.shared.session.kernel_cache.note_use(handle, ino);
+        }
+    }
+
+    /// Records that the kernel gets attributes of this page version. Returns false if the file is
+    /// open and the kernel may have another.
+    pub fn show_to_kernel(&self, ino: Ino, pages: FileVersion) -> bool {
+        let file = self.shared.open_files.get(ino);
+        file.is_none_or(|file| file.show(self.request.mount(), pages))
     }
 }
 
 /// Names and attributes.
 impl FileSystem {
-    /// An inode's attributes, including the effects of this mount's buffered writes and reads.
-    pub async fn attributes(&self, ino: Ino) -> Result<FileAttributes, FsError> {
-        self.shared.namespace.attributes(self.request, ino).await
+    pub async fn view(&self, ino: Ino) -> Result<View, FsError> {
+        self.shared.namespace.view(self.request, ino).await
     }
 
-    pub async fn look_up(&self, parent: Ino, name: Bytes) -> Result<FileAttributes, FsError> {
+    pub async fn look_up(&self, parent: Ino, name: Bytes) -> Result<View, FsError> {
         self.shared.namespace.look_up(self.request, parent, name).await
     }
 
     /// The directory at a path from the root. Symbolic links are not followed.
     pub async fn directory(&self, path: &str) -> Result<Ino, FsError> {
-        tree::resolve_directory(path, |parent, name| self.look_up(parent, name)).await
+        tree::resolve_directory(path, |parent, name| {
+            self.look_up(parent, name).map_ok(|view| view.attributes)
+        })
+        .await
     }
 
     /// The entries after `cookie`, which is 0 at the start. `count` is how many the caller has room
@@ -325,7 +342,7 @@ impl FileSystem {
         Ok(self.request.id)
     }
 
-    /// Closing a file's last handle discards its buffered writes: call [`Self::flush`] first.
+    /// Closing a file's last handle discards its buffered writes: write them back first.
     pub async fn close_file(&self, handle: u64) -> Result<(), FsError> {
         self.shared.open_files.close(handle).await
     }
@@ -335,17 +352,18 @@ impl FileSystem {
         self.shared.io.read(self.request, ino, at, len).await
     }
 
-    /// Buffers a write to an open file.
-    pub async fn write(&self, ino: Ino, at: u64, data: &[u8]) -> Result<(), FsError> {
+    /// Waits until [`Self::write`] is unlikely to.
+    pub async fn make_room(&self, ino: Ino, len: usize, is_append: bool) -> Result<(), FsError> {
+        self.shared.io.make_room(self.request, ino, len, is_append).await
+    }
+
+    /// Buffers a write to an open file. Without an offset it is an append, which cannot overwrite
+    /// those of other mounts. Returns false if memory is short: the caller must then write back.
+    pub async fn write(&self, ino: Ino, at: Option<u64>, data: &[u8]) -> Result<bool, FsError> {
         self.shared.io.write(self.request, ino, at, data).await
     }
 
-    /// Buffers an append to an open file. It cannot overwrite concurrent appends by other mounts.
-    pub async fn append(&self, ino: Ino, data: &[u8]) -> Result<(), FsError> {
-        self.shared.io.append(self.request, ino, data).await
-    }
-
-    /// Commits a file's buffered writes. The next [`Self::flush`] reports a failure.
+    /// Commits a file's buffered writes. [`Self::report_failure`] reports a failure.
     pub async fn write_back(&self, ino: Ino) {
         self.shared.io.write_back(self.request, ino).await;
     }
@@ -355,15 +373,16 @@ impl FileSystem {
         self.shared.io.try_write_back(self.request, ino).await
     }
 
-    /// Commits a file's buffered writes. Fails if any write since the file was opened is lost.
-    pub async fn flush(&self, ino: Ino) -> Result<(), FsError> {
-        self.shared.io.flush(self.request, ino).await
+    /// `fsync`: commits the name changes and the buffered writes of a file or directory.
+    pub async fn sync(&self, ino: Ino) -> Result<(), FsError> {
+        // The writes first: they can share a command with the creation.
+        let written = self.try_write_back(ino).await;
+        self.shared.session.writeback(ino).flush(&[ino]).await.and(written)
     }
 
-    /// `fsync`: like [`Self::flush`], after committing the name changes of the file or directory.
-    pub async fn sync(&self, ino: Ino) -> Result<(), FsError> {
-        self.shared.session.writeback(ino).flush(&[ino]).await?;
-        self.flush(ino).await
+    /// Fails if any write since the file was opened is lost. The error must reach the application.
+    pub fn report_failure(&self, ino: Ino) -> Result<(), FsError> {
+        self.shared.io.report_failure(ino)
     }
 
     /// The errno of the latest write-back failure since the file was opened.

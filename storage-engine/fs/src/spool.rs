@@ -222,6 +222,11 @@ impl Spool {
         Ok(spooled.memory() - before)
     }
 
+    /// Replaces data within an entry. A kill can tear this, but the kernel then resends the write.
+    pub fn overwrite(&self, spooled: &Spooled, at: u64, data: &[u8]) -> io::Result<()> {
+        self.file.write_all_at(data, spooled.data() + (at - spooled.entry.at))
+    }
+
     fn set(&self, spooled: &mut Spooled, entry: Entry) -> io::Result<()> {
         self.file.write_all_at(&entry.encode(), spooled.slot * ENTRY_LEN as u64)?;
         spooled.entry = entry;

@@ -75,7 +75,7 @@ pub fn write(
             return Err(Errno::EINVAL.into());
         }
         let slice = PartSlice { at: start as u32, len, block, offset };
-        overlay(t, now, ino, number, start as u32..start as u32 + len, &[slice])?;
+        overlay(t, now, (ino, &mut inode), number, start as u32..start as u32 + len, &[slice])?;
         inode.size = inode.size.max(end);
     }
     // The mtime must always change: kernels use it to invalidate their page cache.
@@ -117,6 +117,7 @@ pub fn copy(
     let CopyRange { ino, at, new_ino, new_at, len } = *request;
     let (from, to) = (Ino(ino), Ino(new_ino));
     let (source, mut target) = (t.inode(from)?, t.inode(to)?);
+    t.check_flags(target.flags)?;
     let len = len.min(source.size.saturating_sub(at));
     let is_file = |inode: &Inode| inode.mode & TYPE == libc::S_IFREG;
     let overlaps = from == to && at.abs_diff(new_at) < len;
@@ -141,7 +142,7 @@ pub fn copy(
         let next = (copied + PART_LEN - start).min(len);
         let slices = rebased_slices(t, from, at + copied..at + next, start as u32)?;
         let range = start as u32..(start + next - copied) as u32;
-        let added = match overlay(t, now, to, number, range, &slices) {
+        let added = match overlay(t, now, (to, &mut target), number, range, &slices) {
             // Too many slices. The caller falls back to writing the data, which takes one slice.
             Err(Abort::Refused(Errno::ENOSPC)) => break,
             added => added?,
@@ -204,13 +205,18 @@ fn take_free_batch(
 
 /// Truncates a file towards `size`, working from its end, and returns the size reached. A large
 /// file takes several mutations.
-pub fn truncate(t: &mut Transaction<'_>, now: i64, ino: Ino, size: u64) -> Result<u64, Abort> {
+pub fn truncate(
+    t: &mut Transaction<'_>,
+    now: i64,
+    (ino, inode): (Ino, &mut Inode),
+    size: u64,
+) -> Result<u64, Abort> {
     let behind = t.range(Key::Part(ino, size / PART_LEN)).rev();
     let (parts, has_more) = take_free_batch(behind)?;
     let end = parts.last().filter(|_| has_more).map_or(size, |(number, _)| number * PART_LEN);
     for (number, _) in parts {
         let from = end.saturating_sub(number * PART_LEN) as u32;
-        overlay(t, now, ino, number, from..PART_LEN as u32, &[])?;
+        overlay(t, now, (ino, inode), number, from..PART_LEN as u32, &[])?;
     }
     Ok(end)
 }
@@ -219,7 +225,7 @@ pub fn truncate(t: &mut Transaction<'_>, now: i64, ino: Ino, size: u64) -> Resul
 pub fn punch_hole(
     t: &mut Transaction<'_>,
     now: i64,
-    ino: Ino,
+    (ino, inode): (Ino, &mut Inode),
     range: Range<u64>,
 ) -> Result<(), Abort> {
     let parts: Vec<u64> = t
@@ -230,7 +236,7 @@ pub fn punch_hole(
     for number in parts {
         let start = number * PART_LEN;
         let within = |at: u64| at.saturating_sub(start).min(PART_LEN) as u32;
-        overlay(t, now, ino, number, within(range.start)..within(range.end), &[])?;
+        overlay(t, now, (ino, inode), number, within(range.start)..within(range.end), &[])?;
     }
     Ok(())
 }
@@ -261,8 +267,12 @@ pub fn compact(
     let at = (at % PART_LEN) as u32;
     commit(t, ino.partition(), session, block)?;
     let slice = PartSlice { at, len, block, offset };
-    overlay(t, now, ino, number, at..at + len, &[slice])?;
-    Ok(())
+    // Version 0.1.0 does not read the inode, so a record lock on it must not block its commands.
+    let mut inode = if request.updates_inode { t.inode(ino)? } else { Inode::default() };
+    let data_len = inode.data_len;
+    overlay(t, now, (ino, &mut inode), number, at..at + len, &[slice])?;
+    // It may have filled holes.
+    if inode.data_len == data_len { Ok(()) } else { t.put_inode(ino, &inode) }
 }
 
 /// Frees a deleted file's blocks, up to the per-mutation limit. Returns whether all are freed.
@@ -277,11 +287,11 @@ pub fn delete(t: &mut Transaction<'_>, now: i64, ino: Ino) -> Result<bool, Abort
 }
 
 /// Replaces a range of a part by `new` slices; gaps become holes. Returns the blocks that the part
-/// newly references.
+/// newly references. The caller stores the inode.
 fn overlay(
     t: &mut Transaction<'_>,
     now: i64,
-    ino: Ino,
+    (ino, inode): (Ino, &mut Inode),
     number: u64,
     range: Range<u32>,
     new: &[PartSlice],
@@ -291,7 +301,8 @@ fn overlay(
     let blocks = |slices: &[PartSlice]| -> BTreeSet<u64> {
         slices.iter().map(|slice| slice.block).collect()
     };
-    let before = blocks(&slices);
+    let total = |slices: &[PartSlice]| slices.iter().map(|slice| u64::from(slice.len)).sum::<u64>();
+    let (before, len_before) = (blocks(&slices), total(&slices));
     let mut left: Vec<PartSlice> = Vec::with_capacity(slices.len() + 2);
     for slice in slices {
         let end = slice.at + slice.len;
@@ -312,6 +323,9 @@ fn overlay(
     left.sort_unstable_by_key(|slice| slice.at);
     if left.len() > SLICES_MAX {
         return Err(Errno::ENOSPC.into());
+    }
+    if inode.born_ns != 0 {
+        inode.data_len = (inode.data_len + total(&left)).saturating_sub(len_before);
     }
     let after = blocks(&left);
     discard(t, now, ino.partition(), &before - &after)?;

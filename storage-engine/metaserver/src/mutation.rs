@@ -1,10 +1,10 @@
 //! Executes one mutation against a partition's records, and implements create, setattr and xattrs.
 
 use curve_types::Ino;
-use curve_wire::file::PARTITIONS_MAX;
+use curve_wire::file::{APPEND_ONLY, IMMUTABLE, PARTITIONS_MAX};
 use curve_wire::proto::{
-    AllocateFile, FileName, MakeFile, Mutation, MutationReply, NoteAccess, SetAttributes, SetQuota,
-    SetXattr, mutation::Kind,
+    AllocateFile, FileName, MakeFile, Mutation, MutationReply, NoteAccess, RenameFile,
+    SetAttributes, SetQuota, SetXattr, mutation::Kind,
 };
 
 use crate::namespace::{self, check_name, update_directory};
@@ -40,7 +40,7 @@ pub fn execute(
         }
         Kind::Unlink(request) => namespace::unlink(t, now, &request),
         Kind::Rmdir(request) => namespace::rmdir(t, now, &request),
-        Kind::Rename(request) => namespace::rename(t, now, request),
+        Kind::Rename(request) => rename(t, now, request, next_ino),
         Kind::Link(request) => namespace::link(t, now, request),
         Kind::SetAttributes(request) => set_attributes(t, now, &request),
         Kind::NoteAccess(request) => note_access(t, now, &request),
@@ -98,6 +98,19 @@ pub fn execute(
     Ok((reply, all.into_write_set()))
 }
 
+fn rename(
+    t: &mut Transaction<'_>,
+    now: i64,
+    request: RenameFile,
+    next_ino: Ino,
+) -> Result<(), Abort> {
+    let (parent, name, whiteout) = (request.parent, request.name.clone(), request.whiteout);
+    namespace::rename(t, now, request)?;
+    let Some(owner) = whiteout else { return Ok(()) };
+    let (mode, uid, gid) = (libc::S_IFCHR, owner.uid, owner.gid);
+    make(t, now, MakeFile { parent, name, mode, uid, gid, ..MakeFile::default() }, next_ino)
+}
+
 fn make_root(t: &mut Transaction<'_>, now: i64, permissions: u32) -> Result<(), Abort> {
     match t.inode(Ino::ROOT) {
         Err(Abort::Refused(Errno::ESTALE)) => {}
@@ -139,7 +152,7 @@ pub fn make(
     request: MakeFile,
     next_ino: Ino,
 ) -> Result<(), Abort> {
-    let MakeFile { parent, name, mode, uid, gid, device, target, umask, partition: _ } = request;
+    let MakeFile { parent, name, mode, uid, gid, device, target, umask, is_extended, .. } = request;
     let (kind, parent) = (mode & TYPE, Ino(parent));
     let is_directory = kind == libc::S_IFDIR;
     let has_name = !name.is_empty() || kind != libc::S_IFREG;
@@ -181,6 +194,9 @@ pub fn make(
         // may never use it again.
         delegated: if is_directory && t.ignores_quotas { directory.delegated } else { 0 },
         maker: if is_directory { t.records().session() } else { 0 },
+        born_ns: if is_extended { now } else { 0 },
+        data_len: 0,
+        flags: 0,
     };
     if directory.mode & libc::S_ISGID != 0 {
         inode.gid = directory.gid;
@@ -219,6 +235,17 @@ fn inherited(
 fn set_attributes(t: &mut Transaction<'_>, now: i64, request: &SetAttributes) -> Result<(), Abort> {
     let ino = Ino(request.ino);
     let mut inode = t.inode(ino)?;
+    // `touch` works on an append-only file.
+    let others = SetAttributes { ino: 0, flags: None, ..*request };
+    let is_empty = |request| request == SetAttributes::default();
+    if !is_empty(others) {
+        let is_touch = is_empty(SetAttributes { accessed_ns: None, modified_ns: None, ..others });
+        t.check_flags(inode.flags & if is_touch { IMMUTABLE } else { IMMUTABLE | APPEND_ONLY })?;
+    }
+    inode.flags = request.flags.unwrap_or(inode.flags);
+    if inode.flags & !(IMMUTABLE | APPEND_ONLY) != 0 {
+        return Err(Errno::EOPNOTSUPP.into());
+    }
     if let Some(size) = request.size {
         match inode.mode & TYPE {
             libc::S_IFREG if i64::try_from(size).is_err() => return Err(Errno::EFBIG.into()),
@@ -226,7 +253,7 @@ fn set_attributes(t: &mut Transaction<'_>, now: i64, request: &SetAttributes) ->
             libc::S_IFDIR => return Err(Errno::EISDIR.into()),
             _ => return Err(Errno::EINVAL.into()),
         }
-        let end = content::truncate(t, now, ino, size)?;
+        let end = content::truncate(t, now, (ino, &mut inode), size)?;
         inode.size = if end == size { size } else { inode.size.min(end) };
         inode.modified_ns = now;
     }
@@ -289,8 +316,9 @@ fn allocate(t: &mut Transaction<'_>, now: i64, request: &AllocateFile) -> Result
     if clear && len > HOLE_LEN_MAX {
         return Err(Errno::EINVAL.into());
     }
+    t.check_flags(if clear { inode.flags } else { inode.flags & IMMUTABLE })?;
     if clear {
-        content::punch_hole(t, now, ino, at..end)?;
+        content::punch_hole(t, now, (ino, &mut inode), at..end)?;
     }
     if !keep_size {
         inode.size = inode.size.max(end);
@@ -306,6 +334,7 @@ fn set_xattr(t: &mut Transaction<'_>, now: i64, request: SetXattr) -> Result<(),
     }
     let ino = Ino(ino);
     let mut inode = t.inode(ino)?;
+    t.check_flags(inode.flags)?;
     let (mode, value) = acl::set(inode.mode, &name, value)?;
     inode.mode = mode;
     if drop_set_group_id && name == acl::ACCESS {
@@ -334,6 +363,7 @@ fn set_xattr(t: &mut Transaction<'_>, now: i64, request: SetXattr) -> Result<(),
 fn remove_xattr(t: &mut Transaction<'_>, now: i64, request: &FileName) -> Result<(), Abort> {
     let ino = Ino(request.ino);
     let mut inode = t.inode(ino)?;
+    t.check_flags(inode.flags)?;
     let mut all = t.xattrs(ino)?;
     match all.xattrs.binary_search_by(|xattr| xattr.name.cmp(&request.name)) {
         Ok(at) => drop(all.xattrs.remove(at)),

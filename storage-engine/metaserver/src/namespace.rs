@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use curve_types::Ino;
+use curve_wire::file::IMMUTABLE;
 use curve_wire::proto::{LinkFile, RemoveFile, RenameFile};
 
 use crate::key::NameHash;
@@ -42,6 +43,7 @@ pub fn update_directory(
     if inode.links == 0 {
         return Err(Errno::ENOENT.into());
     }
+    t.check_flags(if entries < 0 { inode.flags } else { inode.flags & IMMUTABLE })?;
     inode.size = inode.size.saturating_add_signed(entries);
     inode.links = inode.links.saturating_add_signed(directories);
     (inode.modified_ns, inode.changed_ns) = (now, now);
@@ -59,13 +61,17 @@ pub fn unlink(t: &mut Transaction<'_>, now: i64, request: &RemoveFile) -> Result
     if entry.is_directory() {
         return Err(Errno::EISDIR.into());
     }
+    check_removable(t, &entry)?;
     drop_link(t, now, &entry)?;
     t.remove_entry(directory, &request.name)?;
     update_directory(t, now, directory, -1, 0)
 }
 
 pub fn rmdir(t: &mut Transaction<'_>, now: i64, request: &RemoveFile) -> Result<(), Abort> {
-    check_empty(t, &existing(t, Ino(request.parent), &request.name)?)?;
+    let entry = existing(t, Ino(request.parent), &request.name)?;
+    if entry.is_directory() {
+        check_removable(t, &entry)?;
+    }
     remove_tree(t, now, request)
 }
 
@@ -81,7 +87,8 @@ pub fn remove_tree(t: &mut Transaction<'_>, now: i64, request: &RemoveFile) -> R
     update_directory(t, now, directory, -1, -1)
 }
 
-fn check_empty(t: &Transaction<'_>, entry: &Entry) -> Result<(), Abort> {
+fn check_removable(t: &Transaction<'_>, entry: &Entry) -> Result<(), Abort> {
+    t.check_flags(t.stored_inode(entry.ino())?.flags)?;
     match entry.is_directory() && t.inode(entry.ino())?.size > 0 {
         true => Err(Errno::ENOTEMPTY.into()),
         false => Ok(()),
@@ -159,6 +166,7 @@ pub fn link(t: &mut Transaction<'_>, now: i64, request: LinkFile) -> Result<(), 
         _ => {}
     }
     check_quota(t, ino, directory)?;
+    t.check_flags(inode.flags)?;
     inode.links += 1;
     inode.changed_ns = now;
     t.put_inode(ino, &inode)?;
@@ -170,7 +178,7 @@ pub fn link(t: &mut Transaction<'_>, now: i64, request: LinkFile) -> Result<(), 
 }
 
 pub fn rename(t: &mut Transaction<'_>, now: i64, request: RenameFile) -> Result<(), Abort> {
-    let RenameFile { parent, name, new_parent, new_name, exchange, no_replace } = request;
+    let RenameFile { parent, name, new_parent, new_name, exchange, no_replace, .. } = request;
     let (from, to) = (Ino(parent), Ino(new_parent));
     check_name(&name)?;
     check_name(&new_name)?;
@@ -218,7 +226,7 @@ pub fn rename(t: &mut Transaction<'_>, now: i64, request: RenameFile) -> Result<
             (false, true) => return Err(Errno::EISDIR.into()),
             _ => {}
         }
-        check_empty(t, &target)?;
+        check_removable(t, &target)?;
         drop_link(t, now, &target)?;
         take_entry(t, now, &target, to, &new_name)?;
     }
@@ -278,6 +286,7 @@ pub fn put_entry(
     name: bytes::Bytes,
 ) -> Result<(), Abort> {
     let mut inode = t.inode(entry.ino())?;
+    t.check_flags(inode.flags)?;
     if inode.is_directory() {
         inode.parent = directory.0;
     }

@@ -29,6 +29,9 @@ impl Inode {
             device: self.device,
             has_xattrs: self.has_xattrs,
             has_quota: self.quota == ino.0,
+            born_ns: self.born_ns,
+            data_len: self.data_len,
+            flags: self.flags,
         }
     }
 }

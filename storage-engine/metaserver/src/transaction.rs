@@ -171,6 +171,11 @@ impl<'a> Transaction<'a> {
         }
     }
 
+    /// Fails if any of these inode flags is set, unless the change is an accomplished fact.
+    pub fn check_flags(&self, flags: u32) -> Result<(), Abort> {
+        if flags == 0 || self.ignores_quotas { Ok(()) } else { Err(Errno::EPERM.into()) }
+    }
+
     /// Writes an inode and charges its quota. Fails with `EDQUOT` if that exceeds a limit.
     pub fn put_inode(&mut self, ino: Ino, inode: &Inode) -> Result<(), Abort> {
         if inode.quota != 0 {

@@ -74,11 +74,20 @@ fn attempt(
     next_ino: Ino,
 ) -> Result<(MutationReply, WriteSet), Abort> {
     let view = RecordView::new(records, std::mem::take(&mut mutation.borrowed))?;
-    let (reply, written) = match mutation.done {
+    let target = match &mutation.kind {
+        Some(Kind::Write(request)) => Some(request.ino),
+        Some(Kind::Allocate(request)) => Some(request.ino),
+        Some(Kind::SetAttributes(request)) => Some(request.ino),
+        _ => None,
+    };
+    let (mut reply, written) = match mutation.done {
         Some(done) => delegation::apply_write_back(&view, mutation, &done, next_ino),
         None => mutation::execute(&view, mutation, next_ino),
     }?;
     view.check_written(&written)?;
+    if let Some(ino) = target {
+        reply.before = Some(crate::attributes(&view, Ino(ino))?.version());
+    }
     Ok((reply, written))
 }
 

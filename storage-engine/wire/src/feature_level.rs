@@ -17,6 +17,8 @@ pub const KERNEL_NBD_LEVEL: u32 = 1;
 pub const MDS_GROWTH_LEVEL: u32 = 1;
 /// Every process reloads its certificates, so they may expire.
 pub const CERTIFICATE_ROTATION_LEVEL: u32 = 1;
+/// Inodes have a birth time, an allocated size and flags, and a rename can leave a whiteout.
+pub const EXTENDED_INODE_LEVEL: u32 = 1;
 /// The highest level that this build supports.
 pub const SUPPORTED: u32 = STORED_LEVEL;
 

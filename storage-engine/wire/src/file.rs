@@ -13,7 +13,7 @@ use prost::{DecodeError, Message};
 use thiserror::Error;
 
 use crate::chunk::{ChunkMessageError, ChunkRange, Read};
-use crate::proto::{Mutation, MutationReply, Query, mutation, query};
+use crate::proto::{FileAttributes, FileVersion, Mutation, MutationReply, Query, mutation, query};
 
 /// How far a session's newest mutation may be ahead of its oldest in-flight one. This many replies
 /// are cached per session.
@@ -50,6 +50,10 @@ pub const FRAGMENTED: usize = 16;
 /// The smallest memory budget of a mount, in bytes.
 pub const MOUNT_MEMORY_MIN: u64 = 256 << 20;
 
+/// The inode flags of `chattr +i` and `chattr +a`, with Linux's values.
+pub const IMMUTABLE: u32 = 0x10;
+pub const APPEND_ONLY: u32 = 0x20;
+
 /// Frame kind of a partition query.
 pub const KIND_QUERY: u16 = 0x0205;
 
@@ -68,6 +72,12 @@ impl From<query::Kind> for Query {
 impl From<mutation::Kind> for Mutation {
     fn from(kind: mutation::Kind) -> Self {
         Self { kind: Some(kind), ..Self::default() }
+    }
+}
+
+impl FileAttributes {
+    pub fn version(&self) -> FileVersion {
+        FileVersion { modified_ns: self.modified_ns, changed_ns: self.changed_ns }
     }
 }
 

@@ -2,11 +2,12 @@
 //! interleaved with the same workload on the local file system.
 //!
 //! `metadata` measures many small files and directories using `worker` processes, `io` one large
-//! file, and `listing` `ls -lR`. `rates` formats the results.
+//! file, `listing` `ls -lR`, and `programs` everyday tools. `rates` formats the results.
 
 mod io;
 mod listing;
 mod metadata;
+mod programs;
 mod rates;
 pub mod worker;
 
@@ -35,11 +36,15 @@ pub enum Part {
     Cache,
     /// `ls -lR`
     Listing,
+    /// tar, grep, appends, and a file that is rewritten
+    Programs,
+    /// pgbench; runs only if it is named
+    Postgres,
 }
 
 /// Options of the file system benchmark.
 pub struct Options {
-    /// Empty selects all parts.
+    /// Empty selects all parts but PostgreSQL.
     pub parts: Vec<Part>,
     /// Directory for the playground and the baseline files. Must be on a real disk.
     pub dir: PathBuf,
@@ -61,7 +66,8 @@ impl Options {
     /// Garbage blocks are kept for minutes, so a device must hold everything ever written, and as
     /// much again for the log, checkpoints and a volume.
     fn device_size(&self) -> u64 {
-        let written = self.file_size + metadata::bytes_written(self.files);
+        let database = if self.parts.contains(&Part::Postgres) { 1 << 30 } else { 0 };
+        let written = self.file_size.max(database) + metadata::bytes_written(self.files);
         (2 * (u64::from(self.rounds) * written + self.file_size)).max(1 << 30)
     }
 }
@@ -120,6 +126,12 @@ pub fn run(options: Options) -> Result<()> {
     }
     if wanted(Part::Listing) {
         rows.extend(listing::measure(&bench)?);
+    }
+    if wanted(Part::Programs) {
+        rows.extend(programs::measure(&bench)?);
+    }
+    if parts.contains(&Part::Postgres) {
+        rows.extend(programs::measure_postgres(&bench)?);
     }
     json.as_ref().map_or(Ok(()), |path| report::write(path, &rows))
 }

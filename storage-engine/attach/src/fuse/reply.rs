@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fuse_abi::linux::{
-    fuse_attr, fuse_attr_out, fuse_entry_out, fuse_file_lock, fuse_getxattr_out, fuse_kstatfs,
-    fuse_lk_out, fuse_lseek_out, fuse_notify_code, fuse_notify_inval_inode_out, fuse_open_out,
-    fuse_out_header, fuse_write_out,
+    fuse_attr, fuse_attr_out, fuse_entry_out, fuse_file_lock, fuse_getxattr_out, fuse_ioctl_out,
+    fuse_kstatfs, fuse_lk_out, fuse_lseek_out, fuse_notify_code, fuse_notify_inval_inode_out,
+    fuse_open_out, fuse_out_header, fuse_statx, fuse_statx_out, fuse_write_out,
 };
 use nix::errno::Errno;
 use zerocopy::IntoBytes;
@@ -27,6 +27,9 @@ pub enum Reply {
     /// The result of a lookup.
     Entry(fuse_attr, Ttl),
     Attributes(fuse_attr, Duration),
+    Statx(Box<fuse_statx>, Duration),
+    /// The output of an ioctl that succeeded.
+    Ioctl(Vec<u8>),
     /// Flags are `FOPEN_…`; the kernel passes the handle back on release.
     Opened {
         handle: u64,
@@ -117,6 +120,17 @@ impl Pending {
             Ok(Reply::Attributes(attr, ttl)) => {
                 self.write(&[attributes(attr, ttl).as_bytes()]);
             }
+            Ok(Reply::Statx(stat, ttl)) => {
+                let (attr_valid, attr_valid_nsec) = (ttl.as_secs(), ttl.subsec_nanos());
+                let out = fuse_statx_out {
+                    attr_valid,
+                    attr_valid_nsec,
+                    stat: *stat,
+                    ..Default::default()
+                };
+                self.write(&[out.as_bytes()]);
+            }
+            Ok(Reply::Ioctl(data)) => self.write(&[fuse_ioctl_out::default().as_bytes(), &data]),
             Ok(Reply::Opened { handle, flags }) => self.write(&[opened(handle, flags).as_bytes()]),
             Ok(Reply::Created { attributes, ttl, handle }) => {
                 let entry = entry(attributes, ttl);

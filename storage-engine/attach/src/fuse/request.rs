@@ -2,10 +2,11 @@
 
 use bytes::Bytes;
 use fuse_abi::linux::{
-    FUSE_SETXATTR_ACL_KILL_SGID, FUSE_WRITE_LOCKOWNER, fuse_copy_file_range_in, fuse_create_in,
-    fuse_fallocate_in, fuse_flush_in, fuse_fsync_in, fuse_getxattr_in, fuse_in_header,
-    fuse_interrupt_in, fuse_lk_in, fuse_lseek_in, fuse_mkdir_in, fuse_mknod_in, fuse_opcode,
-    fuse_open_in, fuse_read_in, fuse_release_in, fuse_rename2_in, fuse_setattr_in, fuse_write_in,
+    FUSE_GETATTR_FH, FUSE_SETXATTR_ACL_KILL_SGID, FUSE_WRITE_LOCKOWNER, fuse_copy_file_range_in,
+    fuse_create_in, fuse_fallocate_in, fuse_flush_in, fuse_fsync_in, fuse_getattr_in,
+    fuse_getxattr_in, fuse_in_header, fuse_interrupt_in, fuse_ioctl_in, fuse_lk_in, fuse_lseek_in,
+    fuse_mkdir_in, fuse_mknod_in, fuse_opcode, fuse_open_in, fuse_read_in, fuse_release_in,
+    fuse_rename2_in, fuse_setattr_in, fuse_write_in,
 };
 use tokio_util::sync::CancellationToken;
 use zerocopy::FromBytes;
@@ -20,6 +21,10 @@ pub struct Request {
     /// The caller's credentials; may be `UNKNOWN_ID` unless the request creates an inode.
     pub uid: u32,
     pub gid: u32,
+    /// The calling thread; 0 if it is outside this process's PID namespace.
+    pub pid: u32,
+    /// Cancelled when the caller gets its first signal.
+    pub interrupted: CancellationToken,
     pub operation: Operation,
 }
 
@@ -27,7 +32,17 @@ pub enum Operation {
     Lookup {
         name: Bytes,
     },
-    Getattr,
+    /// With a handle, the kernel asks for itself, as before a read.
+    Getattr {
+        handle: Option<u64>,
+    },
+    /// A `Getattr` whose caller also wants the birth time (Linux 6.6).
+    Statx,
+    Ioctl {
+        command: u32,
+        input: Bytes,
+        output_len: u32,
+    },
     Setattr(fuse_setattr_in),
     Readlink,
     Symlink {
@@ -82,10 +97,10 @@ pub enum Operation {
     Lseek(fuse_lseek_in),
     /// Finds a conflicting lock.
     Getlk(fuse_lk_in),
-    /// With `interrupted` set (`SETLKW`), waits for the lock until the token is cancelled.
+    /// With `waits` (`SETLKW`), waits for the lock until the request is interrupted.
     Setlk {
         args: fuse_lk_in,
-        interrupted: Option<CancellationToken>,
+        waits: bool,
     },
     Fallocate(fuse_fallocate_in),
     /// Copies from the request's inode to another.
@@ -182,7 +197,7 @@ impl Request {
     /// Returns `None` for an unsupported or malformed request.
     pub fn parse(raw: Bytes) -> Option<Self> {
         let mut body = Body(raw);
-        let fuse_in_header { unique, opcode, nodeid, uid, gid, .. } = body.take()?;
+        let fuse_in_header { unique, opcode, nodeid, uid, gid, pid, .. } = body.take()?;
         let opcode = match opcode {
             // The reply has the same bytes on little-endian machines. Do not reply ENOSYS: after
             // two concurrent rejections, some kernels stop sending either opcode.
@@ -193,7 +208,16 @@ impl Request {
         };
         let operation = Operation::parse(opcode, body)?;
         let (id, is_resent) = (unique & !RESENT, unique & RESENT != 0);
-        Some(Self { id, is_resent, inode: nodeid, uid, gid, operation })
+        Some(Self {
+            id,
+            is_resent,
+            inode: nodeid,
+            uid,
+            gid,
+            pid,
+            interrupted: CancellationToken::new(),
+            operation,
+        })
     }
 
     /// Bytes that the request occupies while in flight. `len` is its size as received.
@@ -209,7 +233,15 @@ impl Operation {
     fn parse(opcode: fuse_opcode, mut body: Body) -> Option<Self> {
         Some(match opcode {
             fuse_opcode::FUSE_LOOKUP => Self::Lookup { name: body.name()? },
-            fuse_opcode::FUSE_GETATTR => Self::Getattr,
+            fuse_opcode::FUSE_GETATTR => {
+                let fuse_getattr_in { getattr_flags, fh, .. } = body.take()?;
+                Self::Getattr { handle: (getattr_flags & FUSE_GETATTR_FH != 0).then_some(fh) }
+            }
+            fuse_opcode::FUSE_STATX => Self::Statx,
+            fuse_opcode::FUSE_IOCTL => {
+                let fuse_ioctl_in { cmd: command, in_size, out_size, .. } = body.take()?;
+                Self::Ioctl { command, input: body.bytes(in_size)?, output_len: out_size }
+            }
             fuse_opcode::FUSE_SETATTR => Self::Setattr(body.take()?),
             fuse_opcode::FUSE_READLINK => Self::Readlink,
             fuse_opcode::FUSE_SYMLINK => Self::Symlink { name: body.name()?, target: body.name()? },
@@ -228,6 +260,12 @@ impl Operation {
             fuse_opcode::FUSE_LINK => Self::Link { existing: body.take()?, name: body.name()? },
             fuse_opcode::FUSE_CREATE => Self::Create { args: body.take()?, name: body.name()? },
             fuse_opcode::FUSE_TMPFILE => Self::Create { args: body.take()?, name: Bytes::new() },
+            _ => return Self::parse_on_content(opcode, body),
+        })
+    }
+
+    fn parse_on_content(opcode: fuse_opcode, mut body: Body) -> Option<Self> {
+        Some(match opcode {
             fuse_opcode::FUSE_OPEN => Self::Open(body.take()?),
             fuse_opcode::FUSE_READ => Self::Read(body.take()?),
             fuse_opcode::FUSE_WRITE => {
@@ -240,11 +278,8 @@ impl Operation {
             fuse_opcode::FUSE_RELEASE => Self::Release(body.take()?),
             fuse_opcode::FUSE_LSEEK => Self::Lseek(body.take()?),
             fuse_opcode::FUSE_GETLK => Self::Getlk(body.take()?),
-            fuse_opcode::FUSE_SETLK => Self::Setlk { args: body.take()?, interrupted: None },
-            fuse_opcode::FUSE_SETLKW => {
-                let interrupted = Some(CancellationToken::new());
-                Self::Setlk { args: body.take()?, interrupted }
-            }
+            fuse_opcode::FUSE_SETLK => Self::Setlk { args: body.take()?, waits: false },
+            fuse_opcode::FUSE_SETLKW => Self::Setlk { args: body.take()?, waits: true },
             fuse_opcode::FUSE_FALLOCATE => Self::Fallocate(body.take()?),
             fuse_opcode::FUSE_COPY_FILE_RANGE => Self::CopyFileRange(body.take()?),
             fuse_opcode::FUSE_OPENDIR => Self::Opendir,

@@ -36,7 +36,9 @@ impl Server for Owners {
         let directory =
             |ino| fuse_attr { ino, mode: libc::S_IFDIR | 0o777, nlink: 2, ..Default::default() };
         match request.operation {
-            Operation::Getattr => Ok(Reply::Attributes(directory(request.inode), Duration::ZERO)),
+            Operation::Getattr { .. } => {
+                Ok(Reply::Attributes(directory(request.inode), Duration::ZERO))
+            }
             Operation::Lookup { .. } => Err(Errno::ENOENT),
             Operation::Mkdir { .. } => {
                 self.0.lock().push((request.uid, request.gid));

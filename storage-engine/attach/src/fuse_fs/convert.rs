@@ -7,7 +7,8 @@ use curve_wire::file::now_ns;
 use curve_wire::proto::{AllocateFile, DirectoryEntry, FileAttributes, LockFile, SetAttributes};
 use fuse_abi::linux::{
     FATTR_ATIME, FATTR_ATIME_NOW, FATTR_GID, FATTR_MODE, FATTR_MTIME, FATTR_MTIME_NOW, FATTR_SIZE,
-    FATTR_UID, FUSE_LK_FLOCK, fuse_fallocate_in, fuse_lk_in, fuse_setattr_in,
+    FATTR_UID, FUSE_LK_FLOCK, fuse_fallocate_in, fuse_lk_in, fuse_setattr_in, fuse_statx,
+    fuse_sx_time,
 };
 
 use super::Options;
@@ -25,6 +26,40 @@ fn nanoseconds(seconds: u64, rest: u32) -> i64 {
     (seconds as i64).saturating_mul(1_000_000_000).saturating_add(i64::from(rest))
 }
 
+/// Holes count in the files that were created below feature level 1.
+fn allocated(inode: &FileAttributes) -> u64 {
+    let is_known = inode.born_ns != 0 && inode.mode & libc::S_IFMT == libc::S_IFREG;
+    if is_known { inode.data_len } else { inode.size }
+}
+
+pub fn to_statx(from: &FileAttributes) -> fuse_statx {
+    let fuse_attr { ino, size, blocks, nlink, uid, gid, blksize, .. } = to_attr(from);
+    let times = [from.accessed_ns, from.born_ns, from.changed_ns, from.modified_ns].map(time);
+    let [atime, btime, ctime, mtime] = times.map(|(seconds, tv_nsec)| fuse_sx_time {
+        tv_sec: seconds as i64,
+        tv_nsec,
+        ..Default::default()
+    });
+    fuse_statx {
+        mask: libc::STATX_BASIC_STATS | if from.born_ns == 0 { 0 } else { libc::STATX_BTIME },
+        mode: from.mode as u16,
+        rdev_major: libc::major(from.device),
+        rdev_minor: libc::minor(from.device),
+        ino,
+        size,
+        blocks,
+        nlink,
+        uid,
+        gid,
+        blksize,
+        atime,
+        btime,
+        ctime,
+        mtime,
+        ..Default::default()
+    }
+}
+
 pub fn to_attr(from: &FileAttributes) -> fuse_attr {
     let (atime, atimensec) = time(from.accessed_ns);
     let (mtime, mtimensec) = time(from.modified_ns);
@@ -32,7 +67,7 @@ pub fn to_attr(from: &FileAttributes) -> fuse_attr {
     fuse_attr {
         ino: from.ino,
         size: from.size,
-        blocks: from.size.div_ceil(512),
+        blocks: allocated(from).div_ceil(512),
         atime,
         mtime,
         ctime,
@@ -66,6 +101,7 @@ pub fn set_attributes(ino: u64, caller: u32, args: &fuse_setattr_in) -> SetAttri
         uid,
         gid,
         size,
+        flags: None,
         accessed_ns: time(FATTR_ATIME, FATTR_ATIME_NOW, args.atime, args.atimensec),
         modified_ns: time(FATTR_MTIME, FATTR_MTIME_NOW, args.mtime, args.mtimensec),
         // The kernel clears set-user-ID and set-group-ID only if it has seen them, but another

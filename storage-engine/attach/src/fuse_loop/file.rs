@@ -68,7 +68,9 @@ impl Server for VolumeFile {
                 Ok(Reply::Entry(self.attributes(FILE), Ttl::default()))
             }
             Operation::Lookup { .. } => Err(Errno::ENOENT),
-            Operation::Getattr => Ok(Reply::Attributes(self.attributes(inode), Duration::ZERO)),
+            Operation::Getattr { .. } => {
+                Ok(Reply::Attributes(self.attributes(inode), Duration::ZERO))
+            }
             Operation::Open(args) => self.open(inode, args),
             Operation::Opendir => Ok(Reply::Opened { handle: 0, flags: 0 }),
             Operation::Readdir { cookie, size, with_attributes } => {

@@ -77,7 +77,10 @@ impl State {
         }
         // First, because this can reset the cache.
         self.charge(ENTRIES_PER_MUTATION);
-        let attributes = self.valid(directory)?.attributes.filter(|found| found.links > 0)?;
+        let attributes = self
+            .valid(directory)?
+            .attributes
+            .filter(|found| found.links > 0 && found.flags == 0)?;
         *self.delegated.get_mut(&directory)? = now();
         Some(attributes)
     }
@@ -95,7 +98,7 @@ impl State {
             true => self.delegated.contains_key(&ino),
             false => found.links == 1,
         };
-        is_own.then_some(found)
+        (is_own && found.flags == 0).then_some(found)
     }
 
     fn set_name(&mut self, directory: u64, name: &Bytes, ino: Option<Ino>) {
@@ -158,6 +161,9 @@ fn new_attributes(
         device: args.device,
         has_xattrs: false,
         has_quota: false,
+        born_ns: if args.is_extended { time } else { 0 },
+        data_len: 0,
+        flags: 0,
     }
 }
 

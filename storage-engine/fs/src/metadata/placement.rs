@@ -1,6 +1,7 @@
 //! The file system as the MDS last described it, and the choice of a partition for new directories.
 
 use curve_types::SessionId;
+use curve_wire::feature_level::EXTENDED_INODE_LEVEL;
 use curve_wire::proto;
 use parking_lot::Mutex;
 
@@ -24,6 +25,10 @@ impl Placement {
 
     pub fn update(&self, info: proto::FileSystem) {
         self.0.lock().info = info;
+    }
+
+    pub fn has_extended_inodes(&self) -> bool {
+        self.0.lock().info.feature_level >= EXTENDED_INODE_LEVEL
     }
 
     pub fn partition_count(&self) -> u16 {

@@ -1,6 +1,8 @@
 //! Reads and writes. Writes are buffered until the buffer is full or old, or the file is flushed.
 //! Write-back then uploads their blocks, and commits them to the file once they are durable.
 
+mod read;
+
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
@@ -8,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use curve_types::Ino;
-use curve_wire::proto::{AllocateFile, CopyRange, QueryReply, Slice, WriteFile, mutation, query};
+use curve_wire::proto::{AllocateFile, CopyRange, Slice, WriteFile, mutation, query};
 use futures::future::try_join_all;
 use futures::{StreamExt, stream};
 
@@ -22,8 +24,6 @@ use crate::metadata::MetadataSession;
 use crate::request::Request;
 use crate::spool::Spooled;
 
-/// For files up to this size, the whole slice list is fetched and cached.
-const SLICE_CACHE_FILE_SIZE_MAX: u64 = 4 << 30;
 /// The longest range that a metaserver clears in one mutation.
 const CLEAR_LEN_MAX: u64 = 1 << 30;
 /// Files that background write-back commits concurrently.
@@ -51,72 +51,67 @@ impl FileIo {
         Self { session, data, open_files, uncommitted }
     }
 
+    /// Buffers a write at an offset, or else an append. Returns false if that exceeds the memory
+    /// budget.
     pub async fn write(
         self: &Arc<Self>,
         request: Request,
         ino: Ino,
-        at: u64,
+        at: Option<u64>,
         data: &[u8],
-    ) -> Result<(), FsError> {
-        let file = self.open_files.get(ino).ok_or(FsError::Refused(libc::EBADF))?;
-        let mut buffer = file.buffer.lock().await;
-        self.uncommitted.check_may_buffer()?;
-        let (spool, mut before) = (&self.uncommitted.spool, buffer.memory());
-        if !buffer.add(spool, ino, at, data)? {
-            self.commit(request, ino, &file, &mut buffer).await?;
-            before = 0;
-            buffer.add(spool, ino, at, data)?;
-        }
-        self.charge_dirty(request, ino, &file, &mut buffer, before).await
-    }
-
-    pub async fn append(
-        self: &Arc<Self>,
-        request: Request,
-        ino: Ino,
-        data: &[u8],
-    ) -> Result<(), FsError> {
+    ) -> Result<bool, FsError> {
         let file = self.open_files.get(ino).ok_or(FsError::Refused(libc::EBADF))?;
         let mut buffer = file.buffer.lock().await;
         if request.is_resent && buffer.was_appended(request.id) {
-            return file.failure().map_or(Ok(()), |errno| Err(FsError::Refused(errno)));
+            return file.failure().map_or(Ok(true), |errno| Err(FsError::Refused(errno)));
         }
         self.uncommitted.check_may_buffer()?;
-        let (spool, mut before) = (&self.uncommitted.spool, buffer.memory());
-        if !buffer.append(spool, ino, data, request.id)? {
+        if !buffer.has_room(data.len(), at.is_none()) {
             self.commit(request, ino, &file, &mut buffer).await?;
-            before = 0;
-            buffer.append(spool, ino, data, request.id)?;
         }
-        self.charge_dirty(request, ino, &file, &mut buffer, before).await
+        let (spool, before) = (&self.uncommitted.spool, buffer.memory());
+        buffer.note_writer(request.mount());
+        let added = match at {
+            Some(at) => buffer.add(spool, ino, at, data),
+            None => buffer.append(spool, ino, data, request.id),
+        };
+        let is_within_budget = self.session.memory.add_dirty(buffer.memory() - before);
+        added?;
+        if !is_within_budget {
+            // Otherwise idle files would keep the budget, and each write to the others would be
+            // uploaded on its own.
+            let this = self.clone();
+            let reclaim = async move { this.write_back_older_than(DIRTY_AGE_UNDER_PRESSURE).await };
+            self.session.tasks.spawn(reclaim);
+        }
+        Ok(is_within_budget)
     }
 
-    /// Charges the growth of a buffer from `before` bytes to the memory budget. Applies
-    /// back-pressure by committing the buffer if the budget is exceeded.
-    async fn charge_dirty(
-        self: &Arc<Self>,
+    pub async fn make_room(
+        &self,
         request: Request,
         ino: Ino,
-        file: &OpenFile,
-        buffer: &mut WriteBuffer,
-        before: usize,
+        len: usize,
+        is_append: bool,
     ) -> Result<(), FsError> {
-        if self.session.memory.add_dirty(buffer.memory() - before) {
-            return Ok(());
+        let file = self.open_files.get(ino).ok_or(FsError::Refused(libc::EBADF))?;
+        let mut buffer = file.buffer.lock().await;
+        // A resent append may be in the buffer already.
+        match request.is_resent || buffer.has_room(len, is_append) {
+            true => Ok(()),
+            false => self.commit(request, ino, &file, &mut buffer).await,
         }
-        // Otherwise idle files would keep the budget, and each write to the others would be
-        // uploaded on its own.
-        let this = self.clone();
-        let reclaim = async move { this.write_back_older_than(DIRTY_AGE_UNDER_PRESSURE).await };
-        self.session.tasks.spawn(reclaim);
-        self.commit(request, ino, file, buffer).await
     }
 
     /// Commits a file's buffered writes. Fails if any write since the file was opened is lost.
     pub async fn flush(&self, request: Request, ino: Ino) -> Result<(), FsError> {
-        let Some(file) = self.open_files.get(ino) else { return Ok(()) };
-        self.write_back(request, ino).await;
-        file.report_failure().map_or(Ok(()), |errno| Err(FsError::Refused(errno)))
+        let written = self.try_write_back(request, ino).await;
+        self.report_failure(ino).and(written)
+    }
+
+    pub fn report_failure(&self, ino: Ino) -> Result<(), FsError> {
+        let failure = self.open_files.get(ino).and_then(|file| file.report_failure());
+        failure.map_or(Ok(()), |errno| Err(FsError::Refused(errno)))
     }
 
     pub async fn flush_all(&self, request: Request) -> Result<(), FsError> {
@@ -222,7 +217,13 @@ impl FileIo {
                             .compact_parts(request, ino, parts.iter().copied().collect())
                             .await;
                     }
-                    reply => return Ok(reply?.crowded),
+                    reply => {
+                        let reply = reply?;
+                        batch
+                            .writer
+                            .inspect(|mount| self.open_files.own_writes.record(*mount, &reply));
+                        return Ok(reply.crowded);
+                    }
                 }
             }
             Err(FsError::Refused(libc::ENOSPC))
@@ -250,7 +251,7 @@ impl FileIo {
         Ok(reply.attributes.ok_or_else(malformed)?.size)
     }
 
-    /// Pipelined: each block is in flight while the next is read from the spool.
+    /// Uploads one block for each part. Each is in flight while the next is read from the spool.
     async fn upload_written(
         &self,
         request: Request,
@@ -258,17 +259,21 @@ impl FileIo {
         written: Vec<(&Spooled, Range<u64>)>,
     ) -> Result<Vec<Slice>, FsError> {
         let (reading, mut uploads) = (tokio::sync::Mutex::new(()), Vec::new());
-        for (run, piece) in written {
+        for part in written.chunk_by(|a, b| a.1.start / BLOCK_LEN_MAX == b.1.start / BLOCK_LEN_MAX)
+        {
             uploads.push(async {
                 let guard = reading.lock().await;
                 // The connection tasks may have no other thread to run on.
                 tokio::task::yield_now().await;
-                let (at, data) = (piece.start, self.uncommitted.spool.read_range(run, piece)?);
+                let spool = &self.uncommitted.spool;
+                let data = part.iter().map(|(run, piece)| spool.read_range(run, piece.clone()));
+                let data = concat(data.collect::<Result<_, _>>()?);
                 drop(guard);
-                self.data.upload(request, ino.partition(), at, data).await
+                let block = self.data.upload(request, ino.partition(), 0, data).await?.block;
+                Ok::<_, FsError>(pack(block, part.iter().map(|(_, piece)| piece.clone())))
             });
         }
-        try_join_all(uploads).await
+        Ok(try_join_all(uploads).await?.concat())
     }
 
     async fn upload_all(
@@ -279,90 +284,6 @@ impl FileIo {
     ) -> Result<Vec<Slice>, FsError> {
         let upload = |(at, data)| self.data.upload(request, ino.partition(), at, data);
         try_join_all(pieces.into_iter().map(upload)).await
-    }
-
-    pub async fn read(
-        &self,
-        request: Request,
-        ino: Ino,
-        at: u64,
-        len: u32,
-    ) -> Result<Bytes, FsError> {
-        self.write_back(request, ino).await;
-        let (mut data, mut from) = (Vec::new(), at);
-        let mut end = at.saturating_add(u64::from(len));
-        while from < end {
-            let reply = self.cached_slices(request, ino, from, end).await?;
-            end = end.min(reply.attributes.ok_or_else(malformed)?.size.max(at));
-            // The reply covers whole parts.
-            let last = reply.slices.last().map(slice_end);
-            let covered_to = last.map_or(end, |last| last.next_multiple_of(BLOCK_LEN_MAX)).min(end);
-            if from < covered_to {
-                data.push(self.data.fetch(&reply.slices, from, covered_to).await?);
-            }
-            from = covered_to.max(from + 1);
-        }
-        Ok(if let [whole] = &data[..] { whole.clone() } else { data.concat().into() })
-    }
-
-    /// The slices of a range, from the cache if possible.
-    async fn cached_slices(
-        &self,
-        request: Request,
-        ino: Ino,
-        from: u64,
-        to: u64,
-    ) -> Result<QueryReply, FsError> {
-        let cache = self.session.cache(ino);
-        if let Some(cached) = cache.slices(ino, from, to) {
-            return Ok(cached);
-        }
-        if !cache.lacks_slices(ino, SLICE_CACHE_FILE_SIZE_MAX) {
-            return self.data.slices(request, ino, from, to).await;
-        }
-        let all = self.data.slices(request, ino, 0, u64::MAX).await?;
-        match cache.slices(ino, from, to) {
-            Some(cached) => Ok(cached),
-            // There are too many to cache, or they have just been invalidated.
-            None if from == 0 => Ok(all),
-            None => self.data.slices(request, ino, from, to).await,
-        }
-    }
-
-    pub async fn seek(
-        &self,
-        request: Request,
-        ino: Ino,
-        from: u64,
-        wants_data: bool,
-    ) -> Result<u64, FsError> {
-        self.write_back(request, ino).await;
-        let mut at = from;
-        loop {
-            let reply = self.data.slices(request, ino, at, u64::MAX).await?;
-            let size = reply.attributes.ok_or_else(malformed)?.size;
-            if from >= size || (wants_data && (at >= size || reply.slices.is_empty())) {
-                return Err(FsError::Refused(libc::ENXIO));
-            }
-            if at >= size || reply.slices.is_empty() {
-                return Ok(at.min(size));
-            }
-            for Slice { at: start, len, .. } in reply.slices {
-                let end = start + u64::from(len);
-                if end > at && (wants_data || start > at) {
-                    return Ok(if wants_data { at.max(start) } else { at });
-                }
-                at = at.max(end);
-            }
-            // No match among these slices. The rest of their last part is a hole, and later parts
-            // need another query.
-            if !at.is_multiple_of(BLOCK_LEN_MAX) {
-                if !wants_data {
-                    return Ok(at.min(size));
-                }
-                at = at.next_multiple_of(BLOCK_LEN_MAX);
-            }
-        }
     }
 
     pub async fn copy_range(
@@ -395,7 +316,9 @@ impl FileIo {
         let (ino, end) = (Ino(args.ino), args.at.saturating_add(args.len));
         self.write_back_before_mutation(request, ino).await;
         let allocate = async |step| {
-            self.session.mutate_once(request, ino, mutation::Kind::Allocate(step)).await.map(drop)
+            let reply =
+                self.session.mutate_once(request, ino, mutation::Kind::Allocate(step)).await;
+            reply.map(|reply| self.open_files.own_writes.record(request.mount(), &reply))
         };
         if !args.clear || args.len <= CLEAR_LEN_MAX {
             return allocate(args).await;
@@ -413,6 +336,25 @@ impl FileIo {
             false => allocate(AllocateFile { at, len: end - at, clear: false, ..args }).await,
         }
     }
+}
+
+/// Does not copy a single piece.
+fn concat(pieces: Vec<Bytes>) -> Bytes {
+    if let [whole] = &pieces[..] { whole.clone() } else { pieces.concat().into() }
+}
+
+/// The slices of a block that holds these ranges of a file, one after another.
+fn pack(block: u64, pieces: impl Iterator<Item = Range<u64>>) -> Vec<Slice> {
+    let (mut slices, mut offset) = (Vec::<Slice>::new(), 0);
+    for Range { start: at, end } in pieces {
+        let len = (end - at) as u32;
+        match slices.last_mut().filter(|last| slice_end(last) == at) {
+            Some(last) => last.len += len,
+            None => slices.push(Slice { at, len, block, offset }),
+        }
+        offset += len;
+    }
+    slices
 }
 
 /// Moves the uploaded slices of an append to the file's current end, `size`, and cuts those that

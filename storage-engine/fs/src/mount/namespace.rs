@@ -15,6 +15,7 @@ use super::atime::AccessTimes;
 use super::file_io::FileIo;
 use super::name_writeback::NameWriteback;
 use super::open_files::OpenFiles;
+use super::own_writes::View;
 use crate::error::FsError;
 use crate::inode::NAME_LEN_MAX;
 use crate::metadata::{MetadataSession, delegation, tree};
@@ -39,18 +40,36 @@ impl Namespace {
         Self { session, open_files, io, atime, writeback }
     }
 
-    pub async fn attributes(&self, request: Request, ino: Ino) -> Result<FileAttributes, FsError> {
+    pub async fn view(&self, request: Request, ino: Ino) -> Result<View, FsError> {
         let file = self.open_files.get(ino);
         // A write-back during the query would be counted twice or not at all.
         let mut buffer = match &file {
             Some(file) => Some(file.buffer.lock().await),
             None => None,
         };
-        let mut attributes = tree::attributes(&self.session, request, ino).await?;
+        let mut view = self.view_of(request, tree::attributes(&self.session, request, ino).await?);
         if let Some(buffer) = &mut buffer {
-            buffer.overlay(&mut attributes);
+            buffer.overlay(&mut view.attributes);
+            if !buffer.is_only_from(request.mount()) {
+                view.pages = view.attributes.version();
+            }
         }
-        Ok(self.atime.overlay(attributes))
+        // The pages have writes that the file has not, so they are of no version of it.
+        if file.as_ref().is_some_and(|file| file.failure().is_some()) {
+            view.pages.modified_ns = view.attributes.modified_ns.wrapping_add(1);
+        }
+        Ok(view)
+    }
+
+    fn view_of(&self, request: Request, committed: FileAttributes) -> View {
+        let own_writes = &self.open_files.own_writes;
+        let pages = own_writes.page_version(request.mount(), committed.ino, committed.version());
+        View { attributes: self.atime.overlay(committed), pages }
+    }
+
+    /// Fails with `errno` below the feature level.
+    fn require_extended_inodes(&self, errno: i32) -> Result<(), FsError> {
+        self.session.placement.has_extended_inodes().then_some(()).ok_or(FsError::Refused(errno))
     }
 
     pub async fn look_up(
@@ -58,12 +77,12 @@ impl Namespace {
         request: Request,
         parent: Ino,
         name: Bytes,
-    ) -> Result<FileAttributes, FsError> {
+    ) -> Result<View, FsError> {
         match tree::look_up(&self.session, request, parent, name).await? {
             (_, Some(attributes)) if self.open_files.get(Ino(attributes.ino)).is_none() => {
-                Ok(self.atime.overlay(attributes))
+                Ok(self.view_of(request, attributes))
             }
-            (ino, _) => self.attributes(request, ino).await,
+            (ino, _) => self.view(request, ino).await,
         }
     }
 
@@ -88,13 +107,16 @@ impl Namespace {
         let entries = reply.entries.into_iter().map(|mut entry| {
             let committed =
                 entry.attributes.filter(|_| self.open_files.get(Ino(entry.ino)).is_none());
-            entry.attributes = committed.map(|committed| self.atime.overlay(committed));
+            let view = committed.map(|committed| self.view_of(request, committed));
+            entry.attributes =
+                view.filter(|view| !view.has_own_writes()).map(|view| view.attributes);
             entry
         });
         Ok(dots.chain(entries).collect())
     }
 
     pub async fn make(&self, request: Request, args: MakeFile) -> Result<FileAttributes, FsError> {
+        let args = MakeFile { is_extended: self.session.placement.has_extended_inodes(), ..args };
         let parent = Ino(args.parent);
         let enqueue = |done, kind| self.writeback.enqueue(request, done, kind);
         if (1..=NAME_LEN_MAX).contains(&args.name.len())
@@ -131,7 +153,9 @@ impl Namespace {
     pub async fn rename(&self, request: Request, args: RenameFile) -> Result<(), FsError> {
         let parent = Ino(args.parent);
         let enqueue = |done, kind| self.writeback.enqueue(request, done, kind);
-        if args.parent == args.new_parent
+        if args.whiteout.is_some() {
+            self.require_extended_inodes(libc::EINVAL)?;
+        } else if args.parent == args.new_parent
             && !args.exchange
             && (1..=NAME_LEN_MAX).contains(&args.new_name.len())
             && self.writeback.admit(request, parent).await
@@ -160,6 +184,9 @@ impl Namespace {
         args: SetAttributes,
     ) -> Result<FileAttributes, FsError> {
         let ino = Ino(args.ino);
+        if args.flags.is_some() {
+            self.require_extended_inodes(libc::EOPNOTSUPP)?;
+        }
         self.io.write_back_before_mutation(request, ino).await;
         if args.accessed_ns.is_some() {
             self.atime.discard(ino);
@@ -180,14 +207,19 @@ impl Namespace {
         ino: Ino,
         kind: Kind,
     ) -> Result<FileAttributes, FsError> {
+        // Flags are set with an ioctl.
+        let is_setattr = matches!(kind, Kind::SetAttributes(args) if args.flags.is_none());
         let reply = self.session.mutate_once(request, ino, kind).await?;
+        if is_setattr {
+            self.open_files.record_setattr(request.mount(), ino, &reply);
+        }
         Ok(self.atime.overlay(tree::target_attributes(&reply)?))
     }
 
     pub async fn note_access(&self, request: Request, ino: Ino, is_strict: bool) {
         // The read itself reports any error.
-        if let Ok(current) = self.attributes(request, ino).await {
-            self.atime.on_read(&current, is_strict);
+        if let Ok(current) = self.view(request, ino).await {
+            self.atime.on_read(&current.attributes, is_strict);
         }
     }
 

@@ -4,19 +4,27 @@
 use std::collections::{BTreeMap, HashMap, btree_map, hash_map};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use curve_types::Ino;
+use curve_wire::proto::{FileVersion, MutationReply};
 use parking_lot::Mutex;
 
+use super::own_writes::OwnWrites;
 use super::uncommitted::Uncommitted;
 use super::write_buffer::WriteBuffer;
+use crate::clock::now;
 use crate::error::FsError;
 use crate::kernel_cache::KernelCache;
 use crate::memory::MemoryBudget;
 use crate::request::mount_of;
 use crate::spool::{Entry, Kind, Spooled};
 
+/// Until the caller has woken up and processed a reply, an invalidation makes it discard the reply.
+const SHOWN_AFTER: Duration = Duration::from_secs(2);
+
 pub struct OpenFiles {
+    pub own_writes: OwnWrites,
     table: Mutex<Table>,
     uncommitted: Arc<Uncommitted>,
     kernel_cache: Arc<KernelCache>,
@@ -35,6 +43,8 @@ pub struct Table {
 #[derive(Default)]
 pub struct OpenFile {
     handles: AtomicUsize,
+    /// By mount: the page version that the kernel was last given, and when it will have it.
+    shown: Mutex<BTreeMap<u16, (FileVersion, Duration)>>,
     /// A lock on it was requested through this attachment.
     may_have_locks: AtomicBool,
     /// Locked for the whole duration of a write-back.
@@ -46,6 +56,17 @@ pub struct OpenFile {
 }
 
 impl OpenFile {
+    /// Records a page version for the kernel. Returns whether the kernel has it already.
+    pub fn show(&self, mount: u16, pages: FileVersion) -> bool {
+        let mut all = self.shown.lock();
+        let is_known = all.contains_key(&mount);
+        let shown = all.entry(mount).or_insert((pages, Duration::ZERO));
+        if shown.0 != pages {
+            *shown = (pages, now() + SHOWN_AFTER);
+        }
+        is_known && shown.1 <= now()
+    }
+
     pub fn add_handle(&self) {
         self.handles.fetch_add(1, Ordering::Relaxed);
     }
@@ -90,7 +111,13 @@ impl OpenFiles {
         kernel_cache: Arc<KernelCache>,
         memory: Arc<MemoryBudget>,
     ) -> Self {
-        Self { table: Mutex::new(table), uncommitted, kernel_cache, memory }
+        Self {
+            own_writes: OwnWrites::default(),
+            table: Mutex::new(table),
+            uncommitted,
+            kernel_cache,
+            memory,
+        }
     }
 
     /// Does nothing if the handle exists, which is the case for a resent request.
@@ -131,6 +158,16 @@ impl OpenFiles {
                 Ok(buffer.close(spool)?)
             }
             None => Ok(()),
+        }
+    }
+
+    pub fn record_setattr(&self, mount: u16, ino: Ino, reply: &MutationReply) {
+        let file = self.get(ino);
+        let mut shown = file.as_ref().map(|file| file.shown.lock());
+        let shown = shown.as_mut().and_then(|shown| Some(&mut shown.get_mut(&mount)?.0));
+        self.own_writes.record_setattr(mount, reply, shown.as_deref().copied());
+        if let Some((shown, changed)) = shown.zip(reply.changed.first()) {
+            shown.modified_ns = changed.modified_ns;
         }
     }
 

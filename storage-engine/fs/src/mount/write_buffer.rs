@@ -38,6 +38,8 @@ pub struct Batch {
     runs: BTreeMap<u64, Spooled>,
     appended: Vec<Spooled>,
     pub memory: usize,
+    /// The mount of all writes. `None` for appends, whose offset the kernel does not know.
+    pub writer: Option<u16>,
     /// Times of the first and the last write.
     since_ns: i64,
     until_ns: i64,
@@ -60,7 +62,7 @@ impl Batch {
         self.appended.last().map_or(0, Spooled::end)
     }
 
-    /// The blocks to upload, each as its run and its range in the file.
+    /// The pieces to upload, in order, each as its run and its range in the file.
     pub fn written(&self) -> Vec<(&Spooled, Range<u64>)> {
         let runs = self.runs.iter();
         runs.flat_map(|(at, run)| split_at_parts(*at..run.end()).map(move |piece| (run, piece)))
@@ -78,37 +80,82 @@ impl Batch {
 }
 
 impl WriteBuffer {
-    /// Buffers a write. Returns false if the buffer must be committed first: it is full, it holds
-    /// appends, or the write touches a run other than by extending it. That keeps overlapping
-    /// writes in order.
-    pub fn add(&mut self, spool: &Spool, ino: Ino, at: u64, data: &[u8]) -> io::Result<bool> {
-        let batch = self.begin(spool);
-        if batch.memory + data.len() > DIRTY_MAX || !batch.appended.is_empty() {
+    /// Whether a write can be buffered without a commit. Appends and other writes do not mix.
+    pub fn has_room(&self, len: usize, is_append: bool) -> bool {
+        let Batch { runs, appended, memory, .. } = &self.batch;
+        let is_alike = if is_append { runs.is_empty() } else { appended.is_empty() };
+        is_alike && memory + len <= DIRTY_MAX && runs.len() < RUNS_MAX
+    }
+
+    /// Call before [`Self::add`].
+    pub fn note_writer(&mut self, mount: u16) {
+        self.batch.writer = self.is_only_from(mount).then_some(mount);
+    }
+
+    /// Whether the page cache of this mount has all of the buffered writes.
+    pub fn is_only_from(&self, mount: u16) -> bool {
+        self.batch.is_empty() || self.batch.writer == Some(mount)
+    }
+
+    /// Buffers a write. Returns false if the buffer must be committed first.
+    pub fn add(
+        &mut self,
+        spool: &Spool,
+        ino: Ino,
+        mut at: u64,
+        mut data: &[u8],
+    ) -> io::Result<bool> {
+        if !self.has_room(data.len(), false) {
             return Ok(false);
         }
-        let has_room = batch.runs.len() < RUNS_MAX;
-        let before = batch.runs.range_mut(..=at + data.len() as u64).next_back();
-        match before.map(|(_, run)| run).filter(|run| run.end() >= at) {
-            Some(run) if run.end() == at => batch.memory += spool.extend(run, data, 0)?,
-            Some(_) => return Ok(false),
-            None if !has_room => return Ok(false),
-            None => {
-                let entry =
-                    Entry { batch: batch.number, at, ..Entry::marker(Kind::Written, ino, 0) };
-                let run = spool.put(entry, data)?;
-                batch.memory += run.memory();
-                batch.runs.insert(at, run);
+        let batch = self.begin(spool);
+        while !data.is_empty() {
+            let next = batch.runs.range(at + 1..).next().map_or(u64::MAX, |(start, _)| *start);
+            let run = batch.runs.range_mut(..=at).next_back().map(|(_, run)| run);
+            let end = run.as_ref().map(|run| run.end()).filter(|end| *end > at).unwrap_or(next);
+            let (piece, rest) = data.split_at((end - at).min(data.len() as u64) as usize);
+            match run {
+                Some(run) if run.end() > at => spool.overwrite(run, at, piece)?,
+                Some(run) if run.end() == at => batch.memory += spool.extend(run, piece, 0)?,
+                _ => {
+                    let entry =
+                        Entry { batch: batch.number, at, ..Entry::marker(Kind::Written, ino, 0) };
+                    let run = spool.put(entry, piece)?;
+                    batch.memory += run.memory();
+                    batch.runs.insert(at, run);
+                }
             }
+            (at, data) = (at + piece.len() as u64, rest);
         }
         Ok(true)
     }
 
+    pub fn has_appends(&self) -> bool {
+        !self.batch.appended.is_empty()
+    }
+
+    /// The end of the last buffered write that is no append, or 0.
+    pub fn end(&self) -> u64 {
+        self.batch.runs.last_key_value().map_or(0, |(_, run)| run.end())
+    }
+
+    /// The buffered data within a range, with its offsets.
+    pub fn read(&self, spool: &Spool, range: Range<u64>) -> io::Result<Vec<(u64, Bytes)>> {
+        let runs = self.batch.runs.range(..range.end).rev();
+        let pieces = runs.take_while(|(_, run)| run.end() > range.start).map(|(at, run)| {
+            let start = range.start.max(*at);
+            Ok((start, spool.read_range(run, start..range.end.min(run.end()))?))
+        });
+        pieces.collect()
+    }
+
     /// Like [`Self::add`], for an append by request `id`. Its offset is chosen at commit time.
     pub fn append(&mut self, spool: &Spool, ino: Ino, data: &[u8], id: u64) -> io::Result<bool> {
-        let batch = self.begin(spool);
-        if batch.memory + data.len() > DIRTY_MAX || !batch.runs.is_empty() {
+        if !self.has_room(data.len(), true) {
             return Ok(false);
         }
+        let batch = self.begin(spool);
+        batch.writer = None;
         // The kernel serializes the appends to a file within a mount, so only the last one can be
         // resent.
         let same_mount = |run: &&mut Spooled| mount_of(run.entry.id) == mount_of(id);
@@ -149,12 +196,12 @@ impl WriteBuffer {
 
     /// Applies the buffered writes to a file's committed size and times.
     pub fn overlay(&mut self, attributes: &mut FileAttributes) {
-        let batch = &mut self.batch;
+        let (last, batch) = (self.end(), &mut self.batch);
         if batch.is_empty() {
             return;
         }
-        let last = batch.runs.last_key_value().map_or(0, |(_, run)| run.end());
         attributes.size = attributes.size.max(last) + batch.appended_len();
+        attributes.data_len = attributes.size.min(attributes.data_len + batch.memory as u64);
         batch.before_ns.get_or_insert(attributes.modified_ns);
         if let Some((reported, _)) = batch.reported_mtime() {
             attributes.modified_ns = attributes.modified_ns.max(reported);
@@ -255,17 +302,21 @@ mod tests {
     }
 
     #[test]
-    fn writes_share_a_batch_only_if_their_order_does_not_matter() -> io::Result<()> {
+    fn later_writes_replace_earlier_ones_and_do_not_mix_with_appends() -> io::Result<()> {
         let (spool, mut buffer) = (Spool::new()?, WriteBuffer::default());
         for (at, data) in [(10, "abc"), (13, "de"), (100, "x")] {
             assert!(buffer.add(&spool, INO, at, data.as_bytes())?);
         }
-        for (at, data) in [(12, "z"), (8, "zz"), (5, "zzzzzz")] {
-            assert!(!buffer.add(&spool, INO, at, data.as_bytes())?);
+        for (at, data) in [(12, "Z"), (8, "123"), (99, "456")] {
+            assert!(buffer.add(&spool, INO, at, data.as_bytes())?);
         }
+        assert_eq!(buffer.read(&spool, 9..13)?, [(10, "3bZ".into()), (9, "2".into())]);
         assert!(!buffer.append(&spool, INO, b"z", 1)?);
         let batch = buffer.take();
-        assert_eq!(written(&batch, &spool)?, [(10, "abcde".into()), (100, "x".into())]);
+        assert_eq!(
+            written(&batch, &spool)?,
+            [(8, "12".into()), (10, "3bZde".into()), (99, "4".into()), (100, "56".into())]
+        );
         assert!(buffer.append(&spool, INO, b"a", 1)? && buffer.append(&spool, INO, b"b", 2)?);
         assert!(!buffer.add(&spool, INO, 1000, b"z")?);
         let batch = buffer.take();
@@ -335,7 +386,6 @@ mod tests {
             added += 1;
         }
         assert_eq!(added, RUNS_MAX as u64);
-        assert!(buffer.add(&spool, INO, added * 2 - 1, b"x")?, "the last run can still grow");
         Ok(())
     }
 

@@ -251,6 +251,7 @@ fn describe(
         created_unix_ms,
         mounts: sessions,
         open_partitions,
+        feature_level: view.state.feature_level,
         mount_defaults: Some(MountDefaults { memory, options }),
         data_volume: data_volume.map(VolumeId::to_wire).unwrap_or_default(),
         capacity: fill.map_or(unknown, |fill| fill.capacity),

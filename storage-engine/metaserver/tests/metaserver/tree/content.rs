@@ -66,7 +66,7 @@ impl File {
         }
         let block = self.upload(value);
         let after = Some(Slice { at, len: (end - at) as u32, block, offset: 0 });
-        let asked = CompactFile { ino: self.ino.0, before, after };
+        let asked = CompactFile { updates_inode: true, ino: self.ino.0, before, after };
         self.memory.change(Kind::Compact(asked.clone())).expect("compact");
         assert_eq!(self.memory.change(Kind::Compact(asked)).map(|_| ()), Err(Errno::EAGAIN));
     }
@@ -78,7 +78,12 @@ impl File {
         self.write(self.size, 10, 7);
         let block = self.upload(7);
         let after = Some(Slice { len: first.len + second.len, block, offset: 0, ..first });
-        let asked = CompactFile { ino: self.ino.0, before: vec![first, second], after };
+        let asked = CompactFile {
+            updates_inode: true,
+            ino: self.ino.0,
+            before: vec![first, second],
+            after,
+        };
         self.memory.change(Kind::Compact(asked)).expect("compact");
     }
 
@@ -98,6 +103,8 @@ impl File {
             }
         }
         assert_eq!(bytes, self.bytes);
+        let attributes = curve_metaserver::attributes(&self.memory, self.ino).expect("attributes");
+        assert_eq!(attributes.data_len, bytes.len() as u64);
         let used: BTreeSet<u64> = all.iter().map(|slice| slice.block).collect();
         let unused = refusal(garbage(&self.memory, 0, 0, i64::MAX, usize::MAX)).expect("list");
         let unused: BTreeSet<u64> = unused.into_iter().collect();

@@ -125,7 +125,7 @@ impl Files {
         let content = moved(content, at..end, 0);
         let block = self.upload(content);
         let after = Some(Slice { at, len: (end - at) as u32, block, offset: 0 });
-        let asked = CompactFile { ino, before, after };
+        let asked = CompactFile { updates_inode: true, ino, before, after };
         self.memory.change(Kind::Compact(asked)).expect("compact");
     }
 

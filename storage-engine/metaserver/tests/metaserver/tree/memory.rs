@@ -141,7 +141,14 @@ pub fn making(parent: Ino, name: &str, mode: u32) -> Kind {
     let name = Bytes::copy_from_slice(name.as_bytes());
     let is_link = mode & libc::S_IFMT == libc::S_IFLNK;
     let target = Bytes::from_static(if is_link { b"nowhere" } else { b"" });
-    Kind::Make(MakeFile { parent: parent.0, name, mode, target, ..MakeFile::default() })
+    Kind::Make(MakeFile {
+        parent: parent.0,
+        name,
+        mode,
+        target,
+        is_extended: true,
+        ..MakeFile::default()
+    })
 }
 
 pub fn done(answer: MutationReply) -> Result<MutationReply, Errno> {

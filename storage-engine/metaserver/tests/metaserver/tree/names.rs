@@ -101,6 +101,7 @@ fn asked(memory: &Memory, step: &Step) -> Result<Kind, Errno> {
             new_name: bytes(new_name),
             exchange: flags.contains(RenameFlags::RENAME_EXCHANGE),
             no_replace: flags.contains(RenameFlags::RENAME_NOREPLACE),
+            whiteout: None,
         }),
     })
 }

@@ -140,6 +140,7 @@ fn take(memory: &mut Memory, directories: &mut Vec<Ino>, step: Step) {
                 new_name: name(new_name),
                 exchange,
                 no_replace: false,
+                whiteout: None,
             }));
         }
         Step::Unlink(parent, n) => drop(memory.change(Kind::Unlink(removed(parent, n)))),

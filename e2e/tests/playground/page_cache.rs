@@ -1,0 +1,89 @@
+//! A mount keeps its cached pages across its own writes, and drops them after those of others.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use anyhow::{Result, ensure};
+use curve_e2e::mount::Mount;
+use curve_e2e::playground::{Directory, Playground, run};
+
+const SIZE: usize = 5 << 20;
+
+fn open(path: &Path) -> Result<File> {
+    Ok(File::options().read(true).write(true).create(true).truncate(false).open(path)?)
+}
+
+/// `fincore` looks the file up, opens it and calls `fstat`, each of which could drop the pages.
+fn cached(path: &Path) -> Result<usize> {
+    Ok(run("fincore", &["-bno", "RES", &path.to_string_lossy()])?.trim().parse()?)
+}
+
+#[test]
+fn only_the_writes_of_other_mounts_invalidate_pages() -> Result<()> {
+    let directory = Directory::create("page-cache")?;
+    let playground = Playground::start_with_files(&directory)?;
+    playground.curve(&["fs", "create", "data"])?;
+    let one = Mount::new(&playground, "data", directory.path.join("one"))?;
+    let other = Mount::new(&playground, "data", directory.path.join("other"))?;
+    own_writes(&one.at.join("own"), &other.at.join("own"))?;
+    buffered_reads(&one.at.join("buffered"), &other.at.join("buffered"))?;
+    [one, other].into_iter().try_for_each(Mount::unmount)?;
+    playground.stop()
+}
+
+fn own_writes(here: &Path, there: &Path) -> Result<()> {
+    let (file, mut byte) = (open(here)?, [0]);
+    file.write_all_at(&vec![1; SIZE], 0)?;
+    for round in 0..4 {
+        let before = file.metadata()?.modified()?;
+        file.write_all_at(&[2; 8192], round << 20)?;
+        if round % 2 == 0 {
+            file.sync_all()?;
+        }
+        file.read_exact_at(&mut byte, 0)?;
+        ensure!(file.metadata()?.modified()? > before, "stat does not show the write");
+        ensure!(cached(here)? == SIZE, "round {round}: {} bytes are cached", cached(here)?);
+    }
+    ensure!(file.metadata()?.modified()? == fs::metadata(there)?.modified()?);
+
+    // An own write, buffered or committed, must not hide an earlier one of another mount.
+    for value in 3..7 {
+        open(there)?.write_all_at(&[value], 99_999)?;
+        file.write_all_at(&[2], 0)?;
+        if value % 2 == 0 {
+            file.sync_all()?;
+        }
+        file.read_exact_at(&mut byte, 99_999)?;
+        ensure!(byte == [value], "read {byte:?} instead of {value}");
+    }
+    Ok(())
+}
+
+/// Overlapping writes around a part boundary and past the end, read back without the page cache.
+fn buffered_reads(here: &Path, there: &Path) -> Result<()> {
+    const BASE: usize = (4 << 20) - 50_000;
+    let (file, mut model) = (open(here)?, vec![9; BASE + 30_000]);
+    file.write_all_at(&model, 0)?;
+    file.sync_all()?;
+    for n in 1..200 {
+        let (at, data) = (BASE + n * n * 7919 % 200_000, vec![n as u8; n * 331 % 5000 + 1]);
+        file.write_all_at(&data, at as u64)?;
+        model.resize(model.len().max(at + data.len()), 0);
+        model[at..][..data.len()].copy_from_slice(&data);
+        nix::fcntl::posix_fadvise(
+            &file,
+            0,
+            0,
+            nix::fcntl::PosixFadviseAdvice::POSIX_FADV_DONTNEED,
+        )?;
+        let mut found = vec![0; model.len() - BASE];
+        file.read_exact_at(&mut found, BASE as u64)?;
+        ensure!(found == model[BASE..], "after write {n}");
+        let is_buffered = n > 5 || fs::metadata(there)?.len() == BASE as u64 + 30_000;
+        ensure!(is_buffered, "a read has committed the writes");
+    }
+    drop(file);
+    ensure!(fs::read(there)? == model);
+    Ok(())
+}

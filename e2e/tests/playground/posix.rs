@@ -1,0 +1,124 @@
+//! Holes, birth times, inode flags, set-group-ID, whiteouts, signals and `mount.curve`, as seen by
+//! everyday tools.
+
+use std::os::unix::fs::symlink;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use curve_e2e::mount::Mount;
+use curve_e2e::playground::{Directory, Playground, binary};
+use curve_e2e::wait;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+/// The scripts run beside the mounts `a` and `b`.
+const HOLES: &str = r#"
+truncate -s 100G a/image
+head -c 3M /dev/urandom | dd of=a/image bs=1M seek=5000 conv=notrunc
+[ $(stat -c %b b/image) = 6144 ]
+fallocate -p -o 5001M -l 1M b/image
+cp a/image a/copy
+[ $(stat -c %b b/copy) = 4096 ]
+touch -d 2020-01-01 a/image
+[ $(stat -c %W b/image) -gt $(($(date +%s) - 600)) ]
+"#;
+
+const FLAGS: &str = r#"
+refused() { for c; do sh -c "$c" 2>&1 | grep -q 'not permitted'; done; }
+mkdir a/d; echo x >a/d/f; touch a/d/{1,2,3,4}
+for flag in i a; do
+  chattr +$flag a/d/f; lsattr b/d/f | grep -q -- -$flag-
+  for d in a/d b/d; do
+    refused "rm $d/f" "mv $d/f $d/g" "mv $d/1 $d/f" "ln $d/f $d/g" "chmod 0 $d/f" "echo 1<>$d/f"
+  done
+  if [ $flag = i ]; then refused "echo >>b/d/f" "touch b/d/f"; else echo y >>b/d/f; fi
+  chattr -$flag b/d/f; chattr +$flag a/d
+  refused "rm a/d/1" "mv b/d/1 b/1" "mv a/d a/e"
+  if [ $flag = i ]; then refused "touch a/d/new"; else touch a/d/new; fi
+  chattr -$flag a/d
+done
+[ "$(cat a/d/f)" = $'x\ny' ]
+chown 1000 a/d/f; refused "setpriv --reuid 1000 chattr +i a/d/f"
+rm -r b/d
+"#;
+
+const SET_GROUP_ID: &str = r#"
+for change in 'echo x >>a/s' 'truncate -s 9 a/s' 'fallocate -l 99 a/s'; do
+  for case in 7:2666 8:666; do
+    install -g 7 -m 2666 /dev/null a/s
+    setpriv --reuid 1000 --regid 1000 --groups ${case%:*} sh -c "$change"
+    [ $(stat -c %a b/s) = ${case#*:} ]
+  done
+done
+"#;
+
+const OVERLAY: &str = r#"
+mkdir -p lower merged a/o/{upper,work}; echo x >lower/old
+unshare -m sh -ec 'mount -t overlay -o lowerdir=lower,upperdir=a/o/upper,workdir=a/o/work o merged
+  mv merged/old merged/new; [ "$(ls merged)" = new ]'
+[ -c b/o/upper/old ]
+"#;
+
+const HELPER: &str = r#"
+mkdir c; options=rw,_netdev,nofail,x-systemd.automount,config=playground/client.toml,log-file=log
+./mount.curve missing c -o $options 2>&1 | grep -q missing
+./mount.curve data c -o $options,fast 2>&1 | grep -q 'not a supported mount option'
+./mount.curve data c -n -o $options,noatime 2>&1 | cat
+trap '$(readlink mount.curve) fs umount c' EXIT
+findmnt -O noatime c; cmp a/s c/s
+"#;
+
+#[test]
+fn everyday_tools_work_as_on_a_local_file_system() -> Result<()> {
+    let directory = Directory::create("posix")?;
+    let playground = Playground::start_with_bucket(&directory)?;
+    playground.curve(&["fs", "create", "data"])?;
+    let a = Mount::new(&playground, "data", directory.path.join("a"))?;
+    let b = Mount::new(&playground, "data", directory.path.join("b"))?;
+    symlink(binary()?, directory.path.join("mount.curve"))?;
+    for script in [HOLES, FLAGS, SET_GROUP_ID, OVERLAY, HELPER] {
+        let mut bash = Command::new("bash");
+        xtask::command::output(bash.args(["-exc", script]).current_dir(&directory.path))?;
+    }
+    signals_end_waits_without_losing_data(&playground, &directory)?;
+    [a, b].into_iter().try_for_each(Mount::unmount)?;
+    playground.stop()
+}
+
+fn signals_end_waits_without_losing_data(
+    playground: &Playground,
+    directory: &Directory,
+) -> Result<()> {
+    let frozen = playground.freeze_child("s3")?;
+    let programs = [
+        (Signal::SIGKILL, "if=a/image of=/dev/null skip=5000 count=1 iflag=direct"),
+        (Signal::SIGKILL, "if=/dev/urandom of=a/long"),
+        (Signal::SIGTERM, "if=/dev/urandom of=a/closed count=1"),
+        (Signal::SIGINT, "if=/dev/urandom of=a/synced count=1 conv=fsync"),
+        // It only prints its progress.
+        (Signal::SIGUSR1, "if=/dev/urandom of=a/patient count=1"),
+    ];
+    let start = |(_, args): &(_, &str)| {
+        let mut dd = Command::new("env");
+        dd.args(["--default-signal", "dd", "bs=1M"]).args(args.split(' '));
+        dd.current_dir(&directory.path).spawn()
+    };
+    let mut children = programs.iter().map(start).collect::<Result<Vec<_>, _>>()?;
+    std::thread::sleep(Duration::from_secs(3));
+    for ((signal, _), child) in programs.iter().zip(&children) {
+        kill(Pid::from_raw(child.id() as i32), *signal)?;
+    }
+    wait::until("all but the last program to end", Duration::from_secs(15), || {
+        let ended =
+            Vec::from_iter(children.iter_mut().map(|dd| matches!(dd.try_wait(), Ok(Some(_)))));
+        (ended == [true, true, true, true, false]).then_some(()).ok_or(format!("{ended:?}"))
+    })?;
+    drop(frozen);
+    ensure!(children[4].wait()?.success());
+    for name in ["closed", "synced"] {
+        let read = |mount| std::fs::read(directory.path.join(mount).join(name));
+        ensure!(read("a")?.len() == 1 << 20 && read("a")? == read("b")?, "{name} has lost data");
+    }
+    Ok(())
+}

@@ -1,0 +1,126 @@
+//! Requests for attributes and inode flags.
+//!
+//! The kernel drops a file's pages whenever it sees another mtime (`FUSE_AUTO_INVAL_DATA`), also
+//! after its own writes. So replies that only the kernel uses have the mtime of the page version,
+//! and are not cached. `stat` gets the true mtime in a reply that the kernel passes on but does not
+//! store, because an invalidation has overtaken it.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use curve_fs::{FileSystem, FsError, View};
+use curve_types::Ino;
+use curve_wire::file::{APPEND_ONLY, IMMUTABLE};
+use curve_wire::proto::{FileAttributes, SetAttributes};
+use fuse_abi::linux::fuse_setattr_in;
+
+use super::Mount;
+use super::caller::Caller;
+use super::convert::{PERMISSIONS, set_attributes, to_attr};
+use crate::fuse::{Reply, Ttl};
+
+const GET_FLAGS: u32 = libc::FS_IOC_GETFLAGS as u32;
+const SET_FLAGS: u32 = libc::FS_IOC_SETFLAGS as u32;
+/// `FS_IOC_FSGETXATTR`, which the kernel sends before it sets flags.
+const GET_EXTENDED_FLAGS: u32 = 0x801c_581f;
+
+impl Mount {
+    pub(super) async fn look_up(
+        &self,
+        fs: &FileSystem,
+        ino: Ino,
+        name: Bytes,
+    ) -> Result<Reply, FsError> {
+        let (found, attributes) = self.for_kernel(fs, fs.look_up(ino, name).await?);
+        Ok(Reply::Entry(to_attr(&found), Ttl { attributes, ..self.options.ttl(found.mode) }))
+    }
+
+    pub(super) async fn get_attributes(
+        &self,
+        fs: &FileSystem,
+        ino: Ino,
+        handle: Option<u64>,
+    ) -> Result<(FileAttributes, Duration), FsError> {
+        let view = fs.view(ino).await?;
+        fs.note_kernel_reference(ino);
+        handle.inspect(|handle| fs.note_handle_use(*handle, ino));
+        if handle.is_some() || !view.has_own_writes() {
+            return Ok(self.for_kernel(fs, view));
+        }
+        // The kernel must store the reply if it has missed a change by another mount.
+        if fs.show_to_kernel(ino, view.pages) {
+            fs.invalidate_in_kernel(ino);
+        }
+        Ok((view.attributes, Duration::ZERO))
+    }
+
+    fn for_kernel(&self, fs: &FileSystem, view: View) -> (FileAttributes, Duration) {
+        fs.show_to_kernel(Ino(view.attributes.ino), view.pages);
+        let ttl = match self.options.cached_for() {
+            _ if view.has_own_writes() => Duration::ZERO,
+            Duration::ZERO => fs.grant_to_kernel(&view.attributes),
+            fixed => fixed,
+        };
+        (FileAttributes { modified_ns: view.pages.modified_ns, ..view.attributes }, ttl)
+    }
+}
+
+/// Linux clears set-group-ID without group-execute when a user outside the group changes the file,
+/// but its FUSE client does not. Before a write or an allocation it sends an empty request instead.
+pub async fn set(
+    fs: &FileSystem,
+    ino: Ino,
+    caller: &Caller,
+    args: &fuse_setattr_in,
+) -> Result<FileAttributes, FsError> {
+    let mut args = set_attributes(ino.0, caller.uid, args);
+    let sets_times = args.size.is_none() && args.accessed_ns.or(args.modified_ns).is_some();
+    if !sets_times
+        && caller.uid != 0
+        && args.permissions.is_none_or(|mode| mode & libc::S_ISGID != 0)
+    {
+        let FileAttributes { mode, gid, .. } = fs.view(ino).await?.attributes;
+        let is_chmod = args.permissions.is_some() && args.size.is_none();
+        if mode & (libc::S_IFMT | libc::S_ISGID | libc::S_IXGRP) == libc::S_IFREG | libc::S_ISGID
+            && !caller.acts_for_group(gid).unwrap_or(is_chmod)
+        {
+            args.permissions =
+                Some(args.permissions.unwrap_or(mode & PERMISSIONS) & !libc::S_ISGID);
+        }
+    }
+    fs.set_attributes(args).await
+}
+
+/// Fails if the inode's flags forbid these open flags. The metaservers check all other changes.
+pub fn check_open(inode: &FileAttributes, flags: i32) -> Result<(), FsError> {
+    let forbidding = match () {
+        () if flags & libc::O_ACCMODE == libc::O_RDONLY => 0,
+        () if flags & libc::O_APPEND != 0 => IMMUTABLE,
+        () => IMMUTABLE | APPEND_ONLY,
+    };
+    if inode.flags & forbidding == 0 { Ok(()) } else { Err(FsError::Refused(libc::EPERM)) }
+}
+
+/// `lsattr` and `chattr`. From Linux 5.13 the kernel checks the caller's privileges and sends four
+/// bytes. Earlier ones check nothing and send eight, which are refused.
+pub async fn ioctl(
+    fs: &FileSystem,
+    ino: Ino,
+    command: u32,
+    input: &[u8],
+    output_len: u32,
+) -> Result<Reply, FsError> {
+    let flags = match (command, input.try_into(), output_len) {
+        (GET_FLAGS, _, 4) => fs.view(ino).await?.attributes.flags,
+        // `FS_XFLAG_IMMUTABLE` and `FS_XFLAG_APPEND` are one bit lower.
+        (GET_EXTENDED_FLAGS, ..) => fs.view(ino).await?.attributes.flags >> 1,
+        (SET_FLAGS, Ok(flags), _) => {
+            let (ino, flags) = (ino.0, Some(u32::from_ne_bytes(flags)));
+            fs.set_attributes(SetAttributes { ino, flags, ..SetAttributes::default() }).await?.flags
+        }
+        _ => return Err(FsError::Refused(libc::ENOTTY)),
+    };
+    let mut output = flags.to_ne_bytes().to_vec();
+    output.resize(output_len as usize, 0);
+    Ok(Reply::Ioctl(output))
+}

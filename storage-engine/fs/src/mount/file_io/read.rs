@@ -1,0 +1,133 @@
+//! Reads: the committed slices of a file, overlaid with its buffered writes.
+
+use bytes::Bytes;
+use curve_types::Ino;
+use curve_wire::proto::{QueryReply, Slice};
+
+use super::{FileIo, concat};
+use crate::blocks::BLOCK_LEN_MAX;
+use crate::data_path::slice_end;
+use crate::error::{FsError, malformed};
+use crate::request::Request;
+
+/// For files up to this size, the whole slice list is fetched and cached.
+const SLICE_CACHE_FILE_SIZE_MAX: u64 = 4 << 30;
+
+impl FileIo {
+    pub async fn read(
+        &self,
+        request: Request,
+        ino: Ino,
+        at: u64,
+        len: u32,
+    ) -> Result<Bytes, FsError> {
+        let end = at.saturating_add(u64::from(len));
+        // The buffer first: its data may be committed at any time.
+        let (mut buffered, mut size_min) = (Vec::new(), 0);
+        if let Some(file) = self.open_files.get(ino) {
+            let mut buffer = file.buffer.lock().await;
+            // An append has no offset until then.
+            if buffer.has_appends() {
+                let _ = self.commit(request, ino, &file, &mut buffer).await;
+            }
+            (buffered, size_min) = (buffer.read(&self.uncommitted.spool, at..end)?, buffer.end());
+        }
+        let covered: usize = buffered.iter().map(|(_, data)| data.len()).sum();
+        let committed = match covered == len as usize {
+            true => Bytes::new(),
+            false => self.read_committed(request, ino, at, end).await?,
+        };
+        let len = committed.len().max(size_min.min(end).saturating_sub(at) as usize);
+        if covered == 0 && len == committed.len() {
+            return Ok(committed);
+        }
+        let mut data = Vec::from(committed);
+        data.resize(len, 0);
+        for (start, piece) in buffered {
+            data[(start - at) as usize..][..piece.len()].copy_from_slice(&piece);
+        }
+        Ok(data.into())
+    }
+
+    async fn read_committed(
+        &self,
+        request: Request,
+        ino: Ino,
+        at: u64,
+        mut end: u64,
+    ) -> Result<Bytes, FsError> {
+        let (mut data, mut from) = (Vec::new(), at);
+        while from < end {
+            let reply = self.cached_slices(request, ino, from, end).await?;
+            end = end.min(reply.attributes.ok_or_else(malformed)?.size.max(at));
+            // The reply covers whole parts.
+            let last = reply.slices.last().map(slice_end);
+            let covered_to = last.map_or(end, |last| last.next_multiple_of(BLOCK_LEN_MAX)).min(end);
+            if from < covered_to {
+                data.push(self.data.fetch(&reply.slices, from, covered_to).await?);
+            }
+            from = covered_to.max(from + 1);
+        }
+        Ok(concat(data))
+    }
+
+    /// The slices of a range, from the cache if possible.
+    async fn cached_slices(
+        &self,
+        request: Request,
+        ino: Ino,
+        from: u64,
+        to: u64,
+    ) -> Result<QueryReply, FsError> {
+        let cache = self.session.cache(ino);
+        if let Some(cached) = cache.slices(ino, from, to) {
+            return Ok(cached);
+        }
+        if !cache.lacks_slices(ino, SLICE_CACHE_FILE_SIZE_MAX) {
+            return self.data.slices(request, ino, from, to).await;
+        }
+        let all = self.data.slices(request, ino, 0, u64::MAX).await?;
+        match cache.slices(ino, from, to) {
+            Some(cached) => Ok(cached),
+            // There are too many to cache, or they have just been invalidated.
+            None if from == 0 => Ok(all),
+            None => self.data.slices(request, ino, from, to).await,
+        }
+    }
+
+    pub async fn seek(
+        &self,
+        request: Request,
+        ino: Ino,
+        from: u64,
+        wants_data: bool,
+    ) -> Result<u64, FsError> {
+        self.write_back(request, ino).await;
+        let mut at = from;
+        loop {
+            let reply = self.data.slices(request, ino, at, u64::MAX).await?;
+            let size = reply.attributes.ok_or_else(malformed)?.size;
+            if from >= size || (wants_data && (at >= size || reply.slices.is_empty())) {
+                return Err(FsError::Refused(libc::ENXIO));
+            }
+            if at >= size || reply.slices.is_empty() {
+                return Ok(at.min(size));
+            }
+            for Slice { at: start, len, .. } in reply.slices {
+                let end = start + u64::from(len);
+                if end > at && (wants_data || start > at) {
+                    return Ok(if wants_data { at.max(start) } else { at });
+                }
+                at = at.max(end);
+            }
+            // No match among these slices. The rest of their last part is a hole, and later parts
+            // need another query.
+            if !at.is_multiple_of(BLOCK_LEN_MAX) {
+                if !wants_data {
+                    return Ok(at.min(size));
+                }
+                at = at.next_multiple_of(BLOCK_LEN_MAX);
+            }
+        }
+    }
+}
