@@ -60,37 +60,16 @@ pub fn spec(
     let invalid =
         |error| NotReady::Waiting(format!("CurveCluster {}: {error}", cluster.name_any()));
     let cluster = validate(cluster, &settings.image).map_err(invalid)?;
-    let BackupBucket {
-        bucket,
-        endpoint,
-        region,
-        prefix,
-        virtual_hosted,
-        ca_secret,
-        proxy,
-        credentials_secret,
-    } = s3;
-    let texts = [
-        ("bucket", bucket),
-        ("endpoint", endpoint),
-        ("region", region),
-        ("prefix", prefix),
-        ("proxy", proxy),
-    ];
-    let texts = texts.into_iter().filter(|(_, text)| !text.is_empty());
-    // Kubelet would expand `$(NAME)`.
-    args.extend(texts.map(|(flag, text)| format!("--{flag}={}", text.replace('$', "$$"))));
-    args.extend(virtual_hosted.then(|| "--virtual-hosted".to_owned()));
-    args.extend(ca_secret.as_ref().map(|_| format!("--ca-file=/etc/curve/s3/{CA}")));
+    args.extend(bucket_flags(s3));
     let key = |name| {
-        let entry = json!({"name": credentials_secret, "key": name, "optional": true});
+        let entry = json!({"name": s3.credentials_secret, "key": name, "optional": true});
         json!({"name": name, "valueFrom": {"secretKeyRef": entry}})
     };
     let mut env = KEYS.map(key).to_vec();
     let uid = json!({"fieldPath": format!("metadata.labels['{LABEL_JOB_UID}']")});
     env.push(json!({"name": "JOB_UID", "valueFrom": {"fieldRef": uid}}));
     env.push(json!({"name": "CURVE_CONFIG", "value": "/etc/curve/client/client.toml"}));
-    let secrets = [("client", Some(cluster.key().admin_secret())), ("s3", ca_secret.clone())];
+    let secrets = [("client", Some(cluster.key().admin_secret())), ("s3", s3.ca_secret.clone())];
     let mount = |(name, secret): (&str, Option<String>)| {
         let volume = json!({"name": name, "secret": {"secretName": secret?, "defaultMode": 0o440}});
         Some((
@@ -126,6 +105,25 @@ pub fn spec(
             },
         },
     }))
+}
+
+fn bucket_flags(s3: &BackupBucket) -> Vec<String> {
+    let BackupBucket { bucket, endpoint, region, prefix, virtual_hosted, ca_secret, proxy, .. } =
+        s3;
+    let texts = [
+        ("bucket", bucket),
+        ("endpoint", endpoint),
+        ("region", region),
+        ("prefix", prefix),
+        ("proxy", proxy),
+    ];
+    let texts = texts.into_iter().filter(|(_, text)| !text.is_empty());
+    // Kubelet would expand `$(NAME)`.
+    let mut args =
+        Vec::from_iter(texts.map(|(flag, text)| format!("--{flag}={}", text.replace('$', "$$"))));
+    args.extend(virtual_hosted.then(|| "--virtual-hosted".to_owned()));
+    args.extend(ca_secret.as_ref().map(|_| format!("--ca-file=/etc/curve/s3/{CA}")));
+    args
 }
 
 /// Whether the Job has succeeded. If it has given up, the error has the reason from its last pod.

@@ -139,20 +139,8 @@ async fn populate(
             .await?;
     let mut metadata =
         json!({"name": name, "namespace": namespace, "labels": {LABEL_OWNER: restore.uid()}});
-    let spec = PersistentVolumeClaimSpec {
-        data_source: None,
-        data_source_ref: None,
-        ..claim.spec.clone().unwrap_or_default()
-    };
-    let mut staging = json!({
-        "apiVersion": "v1",
-        "kind": "PersistentVolumeClaim",
-        "metadata": metadata,
-        "spec": spec,
-    });
-    staging["metadata"]["annotations"] =
-        json!({SELECTED_NODE: claim.annotations().get(SELECTED_NODE)});
-    let staging: PersistentVolumeClaim = apply(client, typed(staging)).await?;
+    let staging: PersistentVolumeClaim =
+        apply(client, typed(staging_claim(claim, &metadata))).await?;
     let Some(volume_name) = staging.spec.as_ref().and_then(|spec| spec.volume_name.as_ref()) else {
         return Ok(format!(
             "the staging claim {namespace}/{name} is not bound yet: see its events"
@@ -200,6 +188,24 @@ async fn populate(
     });
     let patched = volumes.patch(volume_name, &PatchParams::default(), &Patch::Merge(patch)).await;
     patched.map(|_| "binding".into()).map_err(at("bind the PersistentVolume to the claim"))
+}
+
+/// Like `claim`, but for an empty volume.
+fn staging_claim(claim: &PersistentVolumeClaim, metadata: &serde_json::Value) -> serde_json::Value {
+    let spec = PersistentVolumeClaimSpec {
+        data_source: None,
+        data_source_ref: None,
+        ..claim.spec.clone().unwrap_or_default()
+    };
+    let mut staging = json!({
+        "apiVersion": "v1",
+        "kind": "PersistentVolumeClaim",
+        "metadata": metadata,
+        "spec": spec,
+    });
+    staging["metadata"]["annotations"] =
+        json!({SELECTED_NODE: claim.annotations().get(SELECTED_NODE)});
+    staging
 }
 
 async fn cluster_of(
