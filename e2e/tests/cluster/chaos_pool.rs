@@ -23,6 +23,14 @@ impl Drop for Deleted<'_> {
     }
 }
 
+/// The local cluster has one DNS server, which is pinned to a node.
+fn move_dns(node: &str) -> Result<()> {
+    let pod = json!({"spec": {"nodeSelector": {"kubernetes.io/hostname": node}}});
+    let patch = json!({"spec": {"template": pod}}).to_string();
+    kubectl::run(&["-n", "kube-system", "patch", "deploy/coredns", "-p", &patch])?;
+    kubectl::run(&["-n", "kube-system", "rollout", "status", "deploy/coredns"]).map(drop)
+}
+
 #[test]
 #[ignore = "long"]
 fn all_nodes_are_replaced_one_after_another_without_losing_data() -> Result<()> {
@@ -48,12 +56,14 @@ fn all_nodes_are_replaced_one_after_another_without_losing_data() -> Result<()> 
     let moved_sum = workload::write_random(ns, "doomed", "/data/x", 8)?;
     let before = devices(&cluster, "device_id")?;
 
+    move_dns("node4")?;
     verifier::start(ns, "files")?;
     for index in 1..=3 {
         cluster.change(&format!("node{index}"), &spec, || replace(&local, &cluster, index))?;
         engine::wait_settled(REBUILT)?;
     }
     verifier::stop(ns, "files")?;
+    move_dns("node1")?;
     let after = devices(&cluster, "device_id")?;
     ensure!(after.len() == 6 && after.iter().all(|(name, id)| before[name] != *id), "{after:?}");
     OwnCluster::verify(ns, &sum)?;
@@ -65,17 +75,10 @@ fn all_nodes_are_replaced_one_after_another_without_losing_data() -> Result<()> 
 
 fn replace(local: &Cluster, cluster: &OwnCluster, index: u8) -> Result<()> {
     let (ns, node) = (cluster.ns.as_str(), format!("node{index}"));
-    let mut drain = vec![
-        "drain",
-        &node,
-        "--ignore-daemonsets",
-        "--delete-emptydir-data",
-        "--force",
-        "--timeout=5m",
-    ];
-    // The local cluster has only one DNS server.
-    drain.extend((index == 3).then_some("--pod-selector=k8s-app"));
-    kubectl::run(&drain)?;
+    if index < 3 {
+        let flags = ["--ignore-daemonsets", "--delete-emptydir-data", "--force", "--timeout=5m"];
+        kubectl::run(&[&["drain", &node][..], &flags].concat())?;
+    }
     local.stop_node(index)?;
     let (_deleted, began) = (Deleted(local, index), Instant::now());
     kubectl::run(&["delete", "node", &node])?;

@@ -126,13 +126,14 @@ fn time_memory_and_descriptors_grow_no_faster_than_the_claims() -> Result<()> {
     let (rest, many) = (grow(ns, 100..1000)?, usage(ns)?);
     let total = [0, 1].map(|n| first[n] + rest[n]);
     println!("1,000 claims, 200 attached: {total:.0?}; MiB and descriptors: {many:?}");
-    for kind in ["pods", "persistentvolumeclaims"] {
-        kubectl::run(&[
-            "delete",
-            "--raw",
-            &format!("/api/v1/namespaces/{ns}/{kind}?labelSelector=scale"),
-        ])?;
+    // One request for all claims would time out.
+    for first in (0..1000).step_by(50) {
+        let names = Vec::from_iter((first..first + 50).map(|n| format!("pvc/n{n}")));
+        let mut args = vec!["-n", ns, "delete", "--wait=false"];
+        args.extend(names.iter().map(String::as_str));
+        kubectl::run(&args)?;
     }
+    kubectl::run(&["-n", ns, "delete", "--wait=false", "pods", "-l", "scale"])?;
     for n in 0..2 {
         ensure!(total[n] <= first[n] * TIME_FACTOR_MAX);
         ensure!(many.iter().all(|(kind, usage)| usage[n] <= few[kind][n] * 10));
