@@ -92,6 +92,13 @@ pub struct Directory {
 }
 
 impl Directory {
+    /// Runs a Bash script in the directory. `$CURVE` is the CLI for its playground.
+    pub fn bash(&self, script: &str) -> Result<String> {
+        let mut bash = Command::new("bash");
+        bash.env("CURVE", binary()?).env("CURVE_CONFIG", self.path.join("playground/client.toml"));
+        xtask::command::output(bash.args(["-exc", script]).current_dir(&self.path))
+    }
+
     pub fn create(name: &str) -> Result<Self> {
         static TURN: Mutex<()> = Mutex::new(());
         let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);

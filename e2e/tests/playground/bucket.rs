@@ -247,7 +247,8 @@ fn only_what_is_left_over_is_deleted(
     let (mds, files, reserved) = runtime.block_on(async {
         let mds = playground.mds()?;
         let files = attach(&mds, NAME, "forgetful").await?;
-        let forget = mutation::Kind::ForgetBlocks(ForgetBlocks { blocks: vec![block] });
+        let forget =
+            mutation::Kind::ForgetBlocks(ForgetBlocks { may_reuse: false, blocks: vec![block] });
         files.mutate(Ino::ROOT.partition(), forget).await?;
         let reserve = mutation::Kind::ReserveBlocks(ReserveBlocks {});
         let answer = files.mutate(Ino::ROOT.partition(), reserve).await?;

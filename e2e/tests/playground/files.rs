@@ -38,7 +38,13 @@ async fn damage(files: &Files, name: &'static str) -> Result<()> {
 async fn names(files: &Files) -> Result<BTreeSet<String>> {
     let (mut found, mut cookie) = (BTreeSet::new(), 0);
     loop {
-        let asked = ListDirectory { ino: ROOT.0, cookie, count_max: 1000, with_attributes: false };
+        let asked = ListDirectory {
+            ino: ROOT.0,
+            cookie,
+            count_max: 1000,
+            with_attributes: false,
+            with_contents: false,
+        };
         let facts = files.query(ROOT.partition(), query::Kind::List(asked)).await?;
         ensure!(facts.errno == 0, "{facts:?}");
         let Some(last) = facts.entries.last() else { return Ok(found) };

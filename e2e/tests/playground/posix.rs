@@ -60,6 +60,14 @@ unshare -m sh -ec 'mount -t overlay -o lowerdir=lower,upperdir=a/o/upper,workdir
 [ -c b/o/upper/old ]
 "#;
 
+const LOST_OBJECT: &str = r#"
+$CURVE fs check data
+yes to be lost | head -c 1M >a/lost
+rm $(grep -rl 'to be lost' playground/s3)
+$CURVE fs check data | grep "inode $(stat -c %i a/lost) has 1 missing"
+$CURVE fs check data --metadata-only
+"#;
+
 const HELPER: &str = r#"
 mkdir c; options=rw,_netdev,nofail,x-systemd.automount,config=playground/client.toml,log-file=log
 ./mount.curve missing c -o $options 2>&1 | grep -q missing
@@ -67,6 +75,18 @@ mkdir c; options=rw,_netdev,nofail,x-systemd.automount,config=playground/client.
 ./mount.curve data c -n -o $options,noatime 2>&1 | cat
 trap '$(readlink mount.curve) fs umount c' EXIT
 findmnt -O noatime c; cmp a/s c/s
+"#;
+
+/// Each process locks one file and then waits for the other's. Exactly one must be refused.
+const DEADLOCK: &str = r#"
+lock() { timeout 20 perl -MFcntl -e '
+  for $name (@ARGV) {
+    open $file{$name}, ">>", $name;
+    fcntl $file{$name}, F_SETLKW, $lock = pack "s x30", F_WRLCK or die "$!\n";
+    select undef, undef, undef, 0.05 until $_++ > 10 && -e $ARGV[1];
+  } print "done\n"' "$@" 2>&1; }
+mkdir a/x a/y
+[ "$({ lock a/x/f a/y/f & lock b/y/f b/x/f; } | LC_ALL=C sort)" = $'Resource deadlock avoided\ndone' ]
 "#;
 
 #[test]
@@ -77,11 +97,11 @@ fn everyday_tools_work_as_on_a_local_file_system() -> Result<()> {
     let a = Mount::new(&playground, "data", directory.path.join("a"))?;
     let b = Mount::new(&playground, "data", directory.path.join("b"))?;
     symlink(binary()?, directory.path.join("mount.curve"))?;
-    for script in [HOLES, FLAGS, SET_GROUP_ID, OVERLAY, HELPER] {
-        let mut bash = Command::new("bash");
-        xtask::command::output(bash.args(["-exc", script]).current_dir(&directory.path))?;
+    for script in [HOLES, FLAGS, SET_GROUP_ID, OVERLAY, HELPER, DEADLOCK] {
+        directory.bash(script)?;
     }
     signals_end_waits_without_losing_data(&playground, &directory)?;
+    directory.bash(LOST_OBJECT)?;
     [a, b].into_iter().try_for_each(Mount::unmount)?;
     playground.stop()
 }

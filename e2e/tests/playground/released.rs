@@ -50,6 +50,13 @@ fn takes_new_writes(playground: &Playground, directory: &Directory) -> Result<()
         std::fs::write(mount.at.join("first/new"), "new")?;
         std::fs::remove_file(mount.at.join("second/large"))?;
         mount.unmount()?;
+        ensure!(playground.curve(&["fs", "show", name, "-o", "json"])?.contains(r#""format": 0"#));
+        ensure!(
+            playground.curve(&["fs", "upgrade", name, "-o", "json"])?.contains(r#""format": 1"#)
+        );
+        let mount = Mount::new(playground, name, directory.path.join("mount"))?;
+        ensure!(directory.bash("printf er >>mount/first/new; cat mount/first/new")? == "newer");
+        mount.unmount()?;
         playground.curve(&["fs", "check", name]).with_context(|| format!("check {name}"))?;
     }
     Ok(())

@@ -245,7 +245,7 @@ impl Mount {
                 let (fs, ino) =
                     (self.fs.for_request(self.number, request.id, false), self.ino(request.inode));
                 let write_back = async move {
-                    fs.write_back(ino).await;
+                    let _ = fs.start_write_back(ino).await;
                     Ok(())
                 };
                 caller.wait(Until::Terminated, write_back).await?;
@@ -265,7 +265,8 @@ impl Mount {
     async fn execute(self, request: Request) -> Result<Reply, FsError> {
         let caller = &Caller::of(&request);
         let Request { id, is_resent, inode, uid, gid, operation, .. } = request;
-        let (fs, ino) = (&self.fs.for_request(self.number, id, is_resent), self.ino(inode));
+        let fs = self.fs.for_request(self.number, id, is_resent);
+        let (fs, ino) = (&fs.with_write_back(self.options.writeback), self.ino(inode));
         let ttl = |mode| self.options.ttl(mode);
         let entry = |found: FileAttributes| Reply::Entry(to_attr(&found), ttl(found.mode));
 
@@ -401,6 +402,7 @@ async fn create(fs: &FileSystem, args: MakeFile, flags: u32, ttl: Ttl) -> Result
         error => error,
     })?;
     let handle = fs.open_file(Ino(made.ino))?;
+    fs.set_new(Ino(made.ino), true);
     fs.may_keep_pages(Ino(made.ino), made.version());
     fs.show_to_kernel(Ino(made.ino), made.version());
     Ok(Reply::Created { attributes: to_attr(&made), ttl, handle })
@@ -443,12 +445,11 @@ async fn write(
         return Err(FsError::Refused(errno));
     }
     let (len, is_append) = (data.len(), flags & libc::O_APPEND != 0);
+    let at = (!is_append).then_some(offset);
     let written = async {
         let own = fs.clone();
-        caller
-            .wait(Until::Terminated, async move { own.make_room(ino, len, is_append).await })
-            .await?;
-        if fs.write(ino, (!is_append).then_some(offset), data).await? && !wants_direct {
+        caller.wait(Until::Terminated, async move { own.make_room(ino, at, len).await }).await?;
+        if fs.write(ino, at, data).await? && !wants_direct {
             return Ok(());
         }
         // The data is buffered now, so an append must not be repeated.
@@ -487,7 +488,7 @@ async fn copy(
 /// Provides close-to-open consistency: a later open sees everything written before this close.
 async fn flush(fs: &FileSystem, ino: Ino, args: fuse_flush_in) -> Result<(), FsError> {
     let unlocked = fs.release_ranges(ino, args.fh, args.lock_owner).await;
-    fs.try_write_back(ino).await.and(unlocked)
+    fs.publish(ino).await.and(unlocked)
 }
 
 async fn release_handle(fs: &FileSystem, ino: Ino, args: fuse_release_in) -> Result<(), FsError> {
@@ -500,7 +501,7 @@ async fn release_handle(fs: &FileSystem, ino: Ino, args: fuse_release_in) -> Res
     // Release both kinds of lock first and together: the kernel may reuse the lock owner ID.
     let (whole, ranges) = tokio::join!(whole, fs.release_description(args.fh));
     // The kernel ignores the result, so a failure counts as unreported.
-    fs.write_back(ino).await;
+    let _ = fs.publish(ino).await;
     fs.close_file(args.fh).await?;
     whole.and(ranges)
 }

@@ -143,6 +143,24 @@ impl Bucket {
         self.within(RETRY_TIMEOUT, got).await
     }
 
+    /// Whether a block exists and has at least `len` bytes. Verifies only the last of them.
+    pub async fn has(&self, block: u64, len: u32) -> Result<bool, BucketError> {
+        match self.get(block, len - 1, 1, None).await {
+            Ok(_) => Ok(true),
+            Err(
+                BucketError::Damaged { .. }
+                | BucketError::Request { error: object_store::Error::NotFound { .. }, .. },
+            ) => Ok(false),
+            // A range beyond the end has no error of its own.
+            Err(error) => match self.store.head(&self.object(block)).await {
+                Ok(found) if found.size <= Part::new(block, len - 1, 1).object_range().start => {
+                    Ok(false)
+                }
+                _ => Err(error),
+            },
+        }
+    }
+
     /// Reads and verifies a range. Returns the data, and the raw bytes with their checksums.
     async fn get_verified(&self, part: &Part) -> Result<(Bytes, Bytes), BucketError> {
         let object = self.object(part.block);

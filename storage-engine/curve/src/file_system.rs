@@ -71,7 +71,7 @@ pub enum Verb {
     Mount {
         name: String,
         directory: PathBuf,
-        /// Mount options, as in mount(8): ro, nosuid, nodev, noexec, noatime, actimeo=SECONDS, …
+        /// Mount options, as in mount(8): ro, nosuid, nodev, noatime, writeback, actimeo=SECONDS, …
         #[arg(long, value_name = "OPTION,…", value_delimiter = ',')]
         options: Vec<String>,
         /// Total memory for write buffers, read-ahead and the metadata cache. [default: the file
@@ -103,8 +103,14 @@ pub enum Verb {
   curve fs quota models /team-a --size 500Gi
   curve fs quota models /team-a")]
     Quota(QuotaArgs),
-    /// Check the consistency of inodes and directory entries. Works while the file system is in
-    /// use.
+    /// Raise a file system that version 0.1.0 created to the newest format.
+    ///
+    /// Small files get faster, and deleted data is freed sooner. It may be mounted. This cannot be
+    /// undone, and clients of version 0.1.0 can no longer mount it.
+    #[command(after_help = "Example:
+  curve fs upgrade models")]
+    Upgrade { name: String },
+    /// Check inodes, directory entries and data blocks. Works while the file system is in use.
     #[command(after_help = "Example:
   curve fs check models
   curve fs check models --repair")]
@@ -113,6 +119,9 @@ pub enum Verb {
         /// Repair inconsistencies. Disconnected files and directories are linked into /lost+found.
         #[arg(long)]
         repair: bool,
+        /// Skip the data blocks, each of which costs a request.
+        #[arg(long)]
+        metadata_only: bool,
     },
     /// Run garbage collection: delete or list orphan inodes and unreferenced blocks.
     ///
@@ -246,8 +255,9 @@ pub fn run(args: Args) -> Result<()> {
                 let wanted = access.apply(found.bucket.unwrap_or_default())?;
                 vec![mds.set_bucket_access(&name, wanted).await?]
             }
-            Verb::Check { name, repair } => {
-                return check(&mds, &name, repair, output.output).await;
+            Verb::Upgrade { name } => vec![mds.upgrade_file_system(&name).await?],
+            Verb::Check { name, repair, metadata_only } => {
+                return check(&mds, &name, repair, metadata_only, output.output).await;
             }
             Verb::Gc { name, dry_run } => {
                 return gc::run(&mds, &name, dry_run, output.output).await;
@@ -268,21 +278,29 @@ pub fn run(args: Args) -> Result<()> {
 }
 
 /// Fails if any inconsistency remains.
-async fn check(mds: &MdsClient, name: &str, repair: bool, format: Format) -> Result<()> {
+async fn check(
+    mds: &MdsClient,
+    name: &str,
+    repair: bool,
+    metadata_only: bool,
+    format: Format,
+) -> Result<()> {
     let file_system = Maintenance::attach_briefly(mds, name, &node_name()?).await?;
     let work = async {
-        let (faults, inodes) = file_system.check().await?;
-        if !repair || faults.is_empty() {
-            return Ok((Vec::new(), faults, inodes));
+        let ((mut faults, mut inodes), mut repairs) = (file_system.check().await?, Vec::new());
+        if repair && !faults.is_empty() {
+            repairs = file_system.repair(&faults).await;
+            (faults, inodes) = file_system.check().await?;
         }
-        let repairs = file_system.repair(&faults).await;
-        let (left, inodes) = file_system.check().await?;
-        Ok((repairs, left, inodes))
+        let mut faults: Vec<_> = faults.iter().map(ToString::to_string).collect();
+        if !metadata_only {
+            faults.extend(file_system.check_blocks().await?);
+        }
+        Ok((repairs, faults, inodes))
     };
     let checked: Result<_, FsError> = work.await;
     file_system.detach().await;
     let (repairs, faults, inodes) = checked?;
-    let faults: Vec<_> = faults.iter().map(ToString::to_string).collect();
     let is_sound = faults.is_empty();
     output::print(
         format,
@@ -396,6 +414,7 @@ fn to_json(file_system: &proto::FileSystem) -> Value {
         "pool": file_system.data_pool,
         "bucket": bucket,
         "partitions": file_system.partitions,
+        "format": file_system.format,
         "created": time_text(file_system.created_unix_ms),
         "mounted_on": mounts(file_system),
     })

@@ -67,6 +67,10 @@ impl BlockStore {
         Ok(bucket.check_credentials().await?)
     }
 
+    pub fn is_pool(&self) -> bool {
+        matches!(self, Self::Pool(_))
+    }
+
     pub fn session(&self) -> Option<&Session> {
         match self {
             Self::Pool(volume) => Some(volume.session()),
@@ -127,6 +131,17 @@ impl BlockStore {
                     bucket.get(block, offset, len, cache).await
                 };
                 open.request(get).await
+            }
+        }
+    }
+
+    /// Whether a block exists and has at least `len` bytes.
+    pub async fn has(&self, block: u64, len: u32) -> Result<bool, FsError> {
+        let end = block * BLOCK_LEN_MAX + u64::from(len);
+        match self {
+            Self::Pool(volume) => Ok(!volume.changes_in(end - 1..end, None).await?.is_empty()),
+            Self::Bucket(open) => {
+                open.request(|bucket| async move { bucket.has(block, len).await }).await
             }
         }
     }

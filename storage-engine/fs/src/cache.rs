@@ -5,7 +5,9 @@
 //! module does no I/O: `metadata` feeds it with replies.
 
 mod delegation;
+mod eviction;
 mod listing;
+mod local_changes;
 mod mutation_guard;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -28,7 +30,7 @@ pub use self::mutation_guard::MutationGuard;
 use crate::blocks::BLOCK_LEN_MAX;
 use crate::clock::now;
 use crate::kernel_cache::KernelCache;
-use crate::memory::MemoryBudget;
+use crate::memory::{CACHE_ENTRY_LEN, MemoryBudget};
 use crate::tasks::wait_until;
 
 /// The part of a lease that is relied on. Clock rates may differ by a tenth, and the kernel uses
@@ -40,8 +42,7 @@ const LEASE_USABLE_FOR: Duration = LEASE.saturating_sub(Duration::from_millis(12
 const KERNEL_CACHE_MARGIN: Duration = Duration::from_millis(200);
 /// A cache that is unused for this long releases its lease.
 const IDLE: Duration = Duration::from_secs(5);
-/// The number of entries that a metaserver tracks for a lease. Beyond it, the cache is emptied.
-const CACHED_MAX: usize = 100_000;
+
 /// Wildcard for a mutation whose affected inodes are not known.
 pub const ANY: Ino = Ino(u64::MAX);
 
@@ -68,16 +69,19 @@ struct State {
     /// Number of the last invalidation processed.
     seen: u64,
     inodes: HashMap<Ino, CachedInode>,
-    /// Directories delegated to this mount, and when each was last used. Their cached state is
-    /// newer than any reply.
-    delegated: HashMap<Ino, Duration>,
+    /// The highest `min_index` of an evicted inode, with which new entries start.
+    evicted_index: u64,
+    /// The last renewal said that the partition has room for inline data.
+    accepts_inline: bool,
+    /// Inodes delegated to this mount. Their cached state is newer than any reply.
+    delegated: HashMap<Ino, Delegation>,
     /// Delegations that this mount no longer uses and must return.
     to_return: BTreeSet<Ino>,
     /// Delegations whose return is in flight.
     returning: BTreeSet<Ino>,
     /// Unused inode numbers for creates in delegated directories.
     inode_numbers: Range<u64>,
-    /// Entries added under this lease.
+    /// Entries at the last eviction, plus those added since.
     entry_count: usize,
     /// The number of in-flight mutations of each inode.
     mutating: HashMap<Ino, usize>,
@@ -86,6 +90,12 @@ struct State {
     last_mutation: u64,
     /// A mutation with at most this number was abandoned but may still execute. 0 if there is none.
     in_doubt: u64,
+}
+
+struct Delegation {
+    used_at: Duration,
+    /// Files created in the directory under this delegation have at least this number.
+    first_ino: u64,
 }
 
 #[derive(Default)]
@@ -105,6 +115,14 @@ struct CachedInode {
     slices: Slices,
     /// Mutations of this inode that await write-back.
     unflushed: u32,
+    /// The directory in which this mount created the file locally, while it has no name elsewhere.
+    created_in: Option<Ino>,
+    /// The cost of the writes queued since the last synchronous one; see `local_changes`.
+    queued_cost: usize,
+    /// The directory and the cookie of a listing that included the inode.
+    listed_at: Option<(Ino, u64)>,
+    /// For a directory: the cookie of the entry that was last read or prefetched.
+    read_to: u64,
     /// A directory's recent name changes by this mount, with none by others in between, and the
     /// time of the last one.
     changes: u32,
@@ -118,8 +136,8 @@ struct CachedInode {
 impl CachedInode {
     /// Drops the cached data, but keeps the staleness bound and the record of other mounts' use.
     fn invalidate(&mut self) {
-        let Self { min_index, shared_until, shared_at, .. } = *self;
-        *self = Self { min_index, shared_until, shared_at, ..Self::default() };
+        let Self { min_index, shared_until, unflushed, shared_at, .. } = *self;
+        *self = Self { min_index, unflushed, shared_until, shared_at, ..Self::default() };
     }
 
     /// `Some(None)` if the name is known not to exist, `None` on a cache miss.
@@ -158,29 +176,31 @@ impl State {
         self.lease += 1;
         self.memory.remove_cached(self.entry_count);
         (self.expires_at, self.seen, self.entry_count) = (None, 0, 0);
-        self.inodes = HashMap::new();
+        (self.inodes, self.evicted_index) = (HashMap::new(), 0);
         self.to_return.extend(self.delegated.drain().map(|(directory, _)| directory));
         self.kernel_cache.invalidate_all();
     }
 
-    /// Counts new entries against the limits, and resets the cache if they are exceeded.
+    /// Counts new entries against the memory budget, and evicts others if it is exceeded.
     fn charge(&mut self, count: usize) {
         self.entry_count += count;
-        if !self.memory.add_cached(count, self.entry_count) || self.entry_count > CACHED_MAX {
-            self.reset();
+        if !self.memory.add_cached(count, self.entry_count) {
+            self.make_room(count);
         }
     }
 
-    /// Whether optional entries should be left out of the cache.
-    fn is_under_pressure(&self) -> bool {
-        self.entry_count > CACHED_MAX / 2 || self.memory.is_under_pressure()
+    fn entry(&mut self, ino: Ino) -> &mut CachedInode {
+        let min_index = self.evicted_index;
+        self.inodes
+            .entry(ino)
+            .or_insert_with(|| CachedInode { min_index, ..CachedInode::default() })
     }
 
     /// The entry to update from a reply at a log index. `None` if the reply is stale or the inode
     /// belongs to another partition.
     fn entry_at(&mut self, ino: u64, index: u64) -> Option<&mut CachedInode> {
-        let cached = self.inodes.entry(Ino(ino)).or_default();
-        (cached.min_index <= index && Ino(ino).partition() == self.partition).then_some(cached)
+        let (is_local, cached) = (Ino(ino).partition() == self.partition, self.entry(Ino(ino)));
+        (cached.min_index <= index && is_local).then_some(cached)
     }
 
     /// An inode's entry, if the lease is valid and no mutation by this mount can be changing it.
@@ -242,13 +262,17 @@ impl Cache {
         self.state().valid(directory)?.named(name)
     }
 
+    pub fn accepts_inline(&self) -> bool {
+        self.state().accepts_inline
+    }
+
     /// The slices of a range, if they are cached.
     pub fn slices(&self, ino: Ino, from: u64, to: u64) -> Option<QueryReply> {
         let mut state = self.state();
         let cached = state.valid(ino)?;
         let Slices::All(all) = &cached.slices else { return None };
         let first = all.partition_point(|slice| slice.at + u64::from(slice.len) <= from);
-        let slices = all[first..].iter().take_while(|slice| slice.at < to).copied().collect();
+        let slices = all[first..].iter().take_while(|slice| slice.at < to).cloned().collect();
         Some(QueryReply { attributes: Some(cached.attributes?), slices, ..QueryReply::default() })
     }
 
@@ -283,16 +307,18 @@ impl Cache {
         if !reply.is_leased || lease != state.lease {
             return;
         }
-        state.charge(reply.entries.len() + 1);
+        let contents: usize = reply.entries.iter().map(|entry| entry.contents.len()).sum();
+        state.charge(reply.entries.len() + 1 + contents / CACHE_ENTRY_LEN);
         if lease != state.lease {
             return;
         }
         let listed = reply.entries.iter().filter_map(|entry| entry.attributes);
         for attributes in reply.attributes.into_iter().chain(listed) {
             let is_delegated = state.delegated.contains_key(&Ino(attributes.ino));
-            if let Some(cached) = state.entry_at(attributes.ino, reply.index) {
-                let is_newer = is_delegated || cached.unflushed > 0;
-                cached.attributes = cached.attributes.filter(|_| is_newer).or(Some(attributes));
+            if let Some(cached) = state.entry_at(attributes.ino, reply.index)
+                && cached.unflushed == 0
+            {
+                cached.attributes = cached.attributes.filter(|_| is_delegated).or(Some(attributes));
             }
         }
         match args {
@@ -311,17 +337,21 @@ impl Cache {
                 for entry in &reply.entries {
                     cached.names.entry(entry.name.clone()).or_insert(Some(Ino(entry.ino)));
                 }
-                cached.has_all_names |= page.cookie == 0 && reply.entries.len() < ENTRIES_MAX;
+                cached.has_all_names |= page.cookie == 0
+                    && reply.entries.len() < ENTRIES_MAX.min(page.count_max as usize);
                 cached.insert_page(page, reply);
+                state.insert_listed(Ino(page.ino), reply);
             }
             Kind::Read(ReadFile { ino, at: 0, len: u64::MAX }) if reply.errno == 0 => {
                 let size = reply.attributes.map_or(0, |attributes| attributes.size);
                 let last = reply.slices.last().map_or(0, |last| last.at / BLOCK_LEN_MAX + 1);
-                let Some(cached) = state.entry_at(*ino, reply.index) else { return };
+                let cached =
+                    state.entry_at(*ino, reply.index).filter(|cached| cached.unflushed == 0);
+                let Some(cached) = cached else { return };
                 // Unless the reply reaches the file's last part, it may be truncated.
                 if last == size.div_ceil(BLOCK_LEN_MAX) {
                     cached.slices = Slices::All(reply.slices.clone());
-                    state.charge(reply.slices.len());
+                    state.charge(eviction::weight(&reply.slices));
                 } else {
                     cached.slices = Slices::TooMany;
                 }
@@ -394,6 +424,7 @@ impl Cache {
             resolves_doubt,
             returns_delegation,
             keeps_slices,
+            is_write: matches!(kind, Kind::Write(_)),
             has_reply: false,
         }
     }
@@ -448,7 +479,7 @@ impl Cache {
         for Dropped { number, ino, index, is_wanted } in reply.dropped {
             let ino = Ino(ino);
             state.seen = state.seen.max(number);
-            let cached = state.inodes.entry(ino).or_default();
+            let cached = state.entry(ino);
             cached.min_index = cached.min_index.max(index);
             cached.shared_at = cached.shared_at.max(index);
             if is_wanted {
@@ -460,6 +491,8 @@ impl Cache {
             }
         }
         state.expires_at = Some(sent_at + LEASE_USABLE_FOR);
+        state.accepts_inline = reply.accepts_inline;
+        state.charge(dropped.len());
         recalled
     }
 }

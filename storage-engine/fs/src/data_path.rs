@@ -1,14 +1,17 @@
 //! Moves file data to and from the block store. A file is divided into *parts* of 4 MiB, and each
-//! part is a list of *slices* that map byte ranges to immutable blocks. Nothing is buffered here.
+//! part is a list of *slices* that map byte ranges to immutable blocks or hold the data inline.
+//! Nothing is buffered here.
 
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use curve_types::Ino;
 use curve_wire::file::{PARTITIONS_MAX, RESERVATION_TTL};
-use curve_wire::proto::{CompactFile, QueryReply, ReadFile, ReserveBlocks, Slice, mutation, query};
+use curve_wire::proto::{
+    CompactFile, FileSlices, MutationReply, PackFiles, QueryReply, ReadFile, ReserveBlocks, Slice,
+    mutation, query,
+};
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::Mutex;
 
@@ -18,13 +21,15 @@ use crate::error::FsError;
 use crate::metadata::MetadataSession;
 use crate::request::Request;
 
-/// Block numbers that a partition reserves at a time.
-const RESERVATION_LEN: u64 = 64;
 /// A reservation is used for only half its lifetime, so that no upload can outlast it.
 const RESERVATION_USABLE_FOR: Duration = Duration::from_secs(RESERVATION_TTL.as_secs() / 2);
 /// Concurrent reads for one part. It can have thousands of slices, and each read from a bucket
 /// fetches at least 64 KiB.
 const FETCH_CONCURRENCY: usize = 64;
+
+/// In format 1, a block is kept for twice this long after the last reader can have got its slice.
+/// A slower read must check that the file still has the slice.
+pub const SLICES_VALID_FOR: Duration = Duration::from_secs(5);
 
 pub struct DataPath {
     session: Arc<MetadataSession>,
@@ -35,19 +40,22 @@ pub struct DataPath {
 
 /// Unused block numbers for uploads.
 struct Reservation {
-    numbers: Range<u64>,
+    first: u64,
+    /// Bit n stands for `first + n`.
+    unused: u64,
     since: Duration,
 }
 
 impl Reservation {
     fn next(&mut self) -> Option<u64> {
         let is_expired = now().saturating_sub(self.since) > RESERVATION_USABLE_FOR;
-        if is_expired { None } else { self.numbers.next() }
+        if is_expired || self.unused == 0 {
+            return None;
+        }
+        let lowest = self.unused.trailing_zeros();
+        self.unused &= self.unused - 1;
+        Some(self.first + u64::from(lowest))
     }
-}
-
-pub fn slice_end(slice: &Slice) -> u64 {
-    slice.at + u64::from(slice.len)
 }
 
 impl DataPath {
@@ -71,22 +79,34 @@ impl DataPath {
 
     /// Reads a range. Bytes that no slice covers are zeroes.
     pub async fn fetch(&self, slices: &[Slice], from: u64, to: u64) -> Result<Bytes, FsError> {
-        let wanted = slices.iter().filter_map(|slice| clip(*slice, from, to));
+        let wanted = slices.iter().filter_map(|slice| slice.clip(from..to));
         let wanted: Vec<Slice> = wanted.collect();
-        if let [Slice { at, len, block, offset }] = wanted[..]
-            && (at, at + u64::from(len)) == (from, to)
+        if let [slice] = &wanted[..]
+            && (slice.at, slice.end()) == (from, to)
         {
-            return self.blocks.get(block, offset, len).await;
+            return self.get(slice).await;
         }
         let mut data = BytesMut::zeroed((to - from) as usize);
-        let reads = wanted.into_iter().map(|Slice { at, len, block, offset }| async move {
-            Ok::<_, FsError>((at, self.blocks.get(block, offset, len).await?))
-        });
+        let reads = wanted
+            .into_iter()
+            .map(|slice| async move { Ok::<_, FsError>((slice.at, self.get(&slice).await?)) });
         let mut reads = stream::iter(reads).buffer_unordered(FETCH_CONCURRENCY);
         while let Some((at, read)) = reads.try_next().await? {
             data[(at - from) as usize..][..read.len()].copy_from_slice(&read);
         }
         Ok(data.freeze())
+    }
+
+    async fn get(&self, slice: &Slice) -> Result<Bytes, FsError> {
+        match slice.is_inline() {
+            true => Ok(slice.data.clone()),
+            false => self.blocks.get(slice.block, slice.offset, slice.len).await,
+        }
+    }
+
+    /// In a pool a deleted block reads as zeroes; in a bucket the read fails.
+    pub fn is_in_pool(&self) -> bool {
+        self.blocks.is_pool()
     }
 
     /// Stores `data` durably as a new block. Returns its slice at file offset `at`, which the
@@ -101,7 +121,7 @@ impl DataPath {
         let block = self.next_block(request, partition).await?;
         let len = data.len() as u32;
         self.blocks.put(block, data).await?;
-        Ok(Slice { at, len, block, offset: 0 })
+        Ok(Slice { at, len, block, ..Slice::default() })
     }
 
     fn reservation(&self, partition: u16) -> &Mutex<Option<Reservation>> {
@@ -115,15 +135,48 @@ impl DataPath {
 
     async fn next_block(&self, request: Request, partition: u16) -> Result<u64, FsError> {
         let mut reservation = self.reservation(partition).lock().await;
-        if let Some(block) = reservation.as_mut().and_then(Reservation::next) {
-            return Ok(block);
+        loop {
+            if let Some(block) = reservation.as_mut().and_then(Reservation::next) {
+                return Ok(block);
+            }
+            let (since, reserve) = (now(), mutation::Kind::ReserveBlocks(ReserveBlocks {}));
+            let reply = self.session.mutate(request, Ino::new(partition, 0), reserve).await?;
+            *reservation = Some(Reservation {
+                first: reply.first_block,
+                unused: !reply.skipped_blocks,
+                since,
+            });
         }
-        let since = now();
-        let reserve = mutation::Kind::ReserveBlocks(ReserveBlocks {});
-        let first =
-            self.session.mutate(request, Ino::new(partition, 0), reserve).await?.first_block;
-        *reservation = Some(Reservation { numbers: first + 1..first + RESERVATION_LEN, since });
-        Ok(first)
+    }
+
+    /// Moves inline slices of one partition's files into a new block.
+    pub async fn pack(&self, request: Request, files: Vec<FileSlices>) -> Result<(), FsError> {
+        let data: Vec<&[u8]> =
+            files.iter().flat_map(|file| &file.slices).map(|slice| &slice.data[..]).collect();
+        let Some(ino) = files.first().map(|file| Ino(file.ino)).filter(|_| !data.is_empty()) else {
+            return Ok(());
+        };
+        let block = self.upload(request, ino.partition(), 0, data.concat().into()).await?.block;
+        self.session
+            .mutate(request, ino, mutation::Kind::Pack(PackFiles { block, files }))
+            .await
+            .map(drop)
+    }
+
+    /// Compacts and packs the parts that the reply to a write lists. Failures are only logged.
+    pub async fn tidy(&self, request: Request, ino: Ino, reply: MutationReply) {
+        self.compact_parts(request, ino, reply.crowded).await;
+        for at in reply.to_pack {
+            let packed = async {
+                let mut slices = self.slices(request, ino, at, at + 1).await?.slices;
+                slices.retain(Slice::is_inline);
+                self.pack(request, vec![FileSlices { ino: ino.0, slices }]).await
+            };
+            if let Err(error) = packed.await {
+                let span = self.session.tasks.span();
+                tracing::warn!(parent: span, %error, %ino, at, "failed to pack inline data");
+            }
+        }
     }
 
     /// Compacts the parts that contain these offsets. Failures are only logged.
@@ -142,7 +195,7 @@ impl DataPath {
         let before = self.slices(request, ino, at, at + 1).await?.slices;
         // Another client may have compacted it already.
         let [first, .., last] = &before[..] else { return Ok(()) };
-        let (at, end) = (first.at, slice_end(last));
+        let (at, end) = (first.at, last.end());
         let data = self.fetch(&before, at, end).await?;
         let after = Some(self.upload(request, ino.partition(), at, data).await?);
         let updates_inode = self.session.placement.has_extended_inodes();
@@ -152,30 +205,5 @@ impl DataPath {
             Ok(_) | Err(FsError::Refused(libc::EAGAIN)) => Ok(()),
             Err(error) => Err(error),
         }
-    }
-}
-
-/// The intersection of a slice with a range of the file.
-fn clip(slice: Slice, from: u64, to: u64) -> Option<Slice> {
-    let at = slice.at.max(from);
-    let end = slice_end(&slice).min(to);
-    (at < end).then(|| Slice {
-        at,
-        len: (end - at) as u32,
-        offset: slice.offset + (at - slice.at) as u32,
-        ..slice
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_slice_is_read_from_where_the_range_begins() {
-        let slice = Slice { at: 100, len: 50, block: 7, offset: 3 };
-        assert_eq!(clip(slice, 120, 130), Some(Slice { at: 120, len: 10, block: 7, offset: 23 }));
-        assert_eq!(clip(slice, 0, 1000), Some(slice));
-        assert_eq!(clip(slice, 150, 1000), None);
     }
 }

@@ -148,6 +148,11 @@ impl KernelCache {
         }
     }
 
+    /// Makes the next `open` of any file drop its pages.
+    pub fn forget_pages(&self) {
+        self.state().pages.clear();
+    }
+
     pub fn invalidate_all(&self) {
         let mut state = self.state();
         let granted = state

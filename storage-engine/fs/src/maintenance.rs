@@ -1,10 +1,12 @@
 //! Online maintenance of a file system: fsck, garbage collection and compaction. All of it runs as
 //! an ordinary client, concurrently with mounts.
 
+mod block_check;
 mod compaction;
 mod fsck;
 mod gc;
 mod gc_scan;
+mod prompt_gc;
 mod scheduler;
 
 use curve_client::{MdsClient, VolumeBy};
@@ -39,6 +41,11 @@ impl Maintenance {
     /// Returns the inconsistencies between directory entries and inodes, and the number of inodes.
     pub async fn check(&self) -> Result<(Vec<Fault>, usize), FsError> {
         fsck::check(self.client.session()).await
+    }
+
+    /// Returns one line for each file whose blocks are missing. That cannot be repaired.
+    pub async fn check_blocks(&self) -> Result<Vec<String>, FsError> {
+        block_check::check(self.client.session(), self.client.blocks()).await
     }
 
     /// Repairs the faults that [`Self::check`] found, except in inodes that have changed since.

@@ -21,7 +21,7 @@ const DEFAULT: u64 = 1 << 30;
 const REQUESTS_MAX: usize = 64 << 20;
 /// Bytes per cached name with attributes, counting hash tables that have just grown and the reply
 /// that carried it.
-const CACHE_ENTRY_LEN: usize = 1024;
+pub const CACHE_ENTRY_LEN: usize = 1024;
 
 /// One permit per byte of in-flight requests. Reads and writes have separate pools: while a write
 /// waits, no further request is read from its mount, so it must not wait for reads from a slow
@@ -81,7 +81,7 @@ impl MemoryBudget {
     }
 
     /// Charges new cache entries of a partition that now has `own` entries. Returns false if its
-    /// cache must be emptied.
+    /// cache must shrink.
     ///
     /// A quarter of the share is divided evenly, so that one partition cannot take it all. The rest
     /// is first come, first served.

@@ -2,12 +2,13 @@
 //! file data.
 //!
 //! `session` routes queries and mutations to partitions, using `batch`, `placement`, `two_phase`
-//! and `writeback`. On top of it are `tree` and `quota`, then `delegation`, `lease` and
+//! and `writeback`. On top of it are `tree` and `quota`, then `delegation`, `grants`, `lease` and
 //! `lifecycle`. `client` is the public interface for callers that do not mount.
 
 mod batch;
 mod client;
 pub mod delegation;
+pub mod grants;
 pub mod lease;
 pub mod lifecycle;
 mod placement;

@@ -6,13 +6,12 @@
 //! * `shared`: builds the components and runs their periodic tasks.
 //! * `resume`: recovers the state of a previous process from its spool.
 //! * `namespace` (names and attributes) and `locks` (`flock` and `fcntl`).
-//! * `file_io` (reads and write-back of data), `name_writeback` and `atime`.
+//! * `file_io` (reads and write-back of data), then `writeback` and `atime`.
 //! * `open_files`, then `own_writes`, `write_buffer` and `uncommitted`.
 
 mod atime;
 mod file_io;
 mod locks;
-mod name_writeback;
 mod namespace;
 mod open_files;
 mod own_writes;
@@ -20,10 +19,12 @@ mod resume;
 mod shared;
 mod uncommitted;
 mod write_buffer;
+mod writeback;
 
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::sync::Arc;
+
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -105,8 +106,14 @@ impl FileSystem {
     /// and `is_resent` says that a previous process may have received it. If that process executed
     /// the request, its result is returned instead of executing it again.
     pub fn for_request(&self, mount: u16, number: u64, is_resent: bool) -> Self {
-        let request = Request { id: request_id(mount, number), is_resent };
+        let request = Request { id: request_id(mount, number), is_resent, is_write_back: false };
         Self { shared: self.shared.clone(), request }
+    }
+
+    /// Lets `close` and changes of attributes return before their commit, under a delegation.
+    pub fn with_write_back(mut self, is_write_back: bool) -> Self {
+        self.request.is_write_back = is_write_back;
+        self
     }
 
     /// The sessions with which the next process can resume this attachment.
@@ -195,6 +202,7 @@ impl FileSystem {
         let data_flushed = io.flush_all(self.request).await;
         let atimes = session.used_partitions().map(|partition| atime.flush(session, partition));
         let _ = timeout(DETACH_STEP_TIMEOUT, join_all(atimes)).await;
+        let _ = timeout(DETACH_STEP_TIMEOUT, io.grants.return_all()).await;
         lifecycle::close(session).await;
         attachment.close().await;
         uncommitted.check_losses().and(data_flushed).and(names_flushed)
@@ -272,7 +280,13 @@ impl FileSystem {
         count: u32,
         with_attributes: bool,
     ) -> Result<Vec<DirectoryEntry>, FsError> {
-        let args = ListDirectory { ino: ino.0, cookie, count_max: count, with_attributes };
+        let args = ListDirectory {
+            ino: ino.0,
+            cookie,
+            count_max: count,
+            with_attributes,
+            with_contents: false,
+        };
         self.shared.namespace.list(self.request, args).await
     }
 
@@ -353,12 +367,12 @@ impl FileSystem {
     }
 
     /// Waits until [`Self::write`] is unlikely to.
-    pub async fn make_room(&self, ino: Ino, len: usize, is_append: bool) -> Result<(), FsError> {
-        self.shared.io.make_room(self.request, ino, len, is_append).await
+    pub async fn make_room(&self, ino: Ino, at: Option<u64>, len: usize) -> Result<(), FsError> {
+        self.shared.io.make_room(self.request, ino, at, len).await
     }
 
     /// Buffers a write to an open file. Without an offset it is an append, which cannot overwrite
-    /// those of other mounts. Returns false if memory is short: the caller must then write back.
+    /// those of other mounts. Returns false if space is short: the caller must then write back.
     pub async fn write(&self, ino: Ino, at: Option<u64>, data: &[u8]) -> Result<bool, FsError> {
         self.shared.io.write(self.request, ino, at, data).await
     }
@@ -373,8 +387,29 @@ impl FileSystem {
         self.shared.io.try_write_back(self.request, ino).await
     }
 
+    /// Records whether an open file is being created. While it is, changes of its
+    /// attributes are committed together with its data.
+    pub fn set_new(&self, ino: Ino, is_new: bool) {
+        self.shared.open_files.get(ino).inspect(|file| file.set_new(is_new));
+    }
+
+    /// Uploads a file's buffered writes. Their commit may still be queued.
+    pub async fn start_write_back(&self, ino: Ino) -> Result<(), FsError> {
+        self.shared.io.start_write_back(self.request, ino).await
+    }
+
+    /// `close`: every later `open` sees the file's writes.
+    pub async fn publish(&self, ino: Ino) -> Result<(), FsError> {
+        self.set_new(ino, false);
+        match self.request.is_write_back {
+            true => self.start_write_back(ino).await,
+            false => self.try_write_back(ino).await,
+        }
+    }
+
     /// `fsync`: commits the name changes and the buffered writes of a file or directory.
     pub async fn sync(&self, ino: Ino) -> Result<(), FsError> {
+        self.set_new(ino, false);
         // The writes first: they can share a command with the creation.
         let written = self.try_write_back(ino).await;
         self.shared.session.writeback(ino).flush(&[ino]).await.and(written)

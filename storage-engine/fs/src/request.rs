@@ -14,12 +14,14 @@ pub struct Request {
     pub id: u64,
     /// The kernel resent the request, so a previous process may have executed it.
     pub is_resent: bool,
+    /// The mount has the `writeback` option.
+    pub is_write_back: bool,
 }
 
 impl Request {
     /// Work that no kernel asked for. It is never resent, never written back asynchronously, and
     /// its replies are not cached.
-    pub const INTERNAL: Self = Self { id: 0, is_resent: false };
+    pub const INTERNAL: Self = Self { id: 0, is_resent: false, is_write_back: false };
 
     pub fn is_internal(self) -> bool {
         self.id == 0

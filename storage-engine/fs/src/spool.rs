@@ -44,7 +44,8 @@ pub enum Kind {
     Appended = 3,
     /// An append that has left the buffer, kept while request `id` may be resent.
     AppendDone = 4,
-    /// An acknowledged change to the file was lost; `id` is the errno.
+    /// An acknowledged change to the file was lost; `id` is the errno. With `at` 1, the entry is
+    /// kept until the file has been opened and closed.
     Lost = 5,
     /// A `Mutation` by request `id` that awaits write-back. `at` is its sequence number.
     Mutation = 6,

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use curve_types::{ByteSize, PoolId};
 use curve_wire::proto::Health;
 
+use crate::plan::FULL_PERCENT;
 use crate::view::ClusterView;
 
 /// Warning threshold: leaves time to order and add devices.
@@ -24,6 +25,20 @@ pub struct PoolUsage {
     pub provisioned: u64,
     /// Worst-case usage: all volumes and snapshots fully written, with no shared blocks.
     pub possible: u64,
+}
+
+/// The bytes that can be written evenly to a pool of this capacity before its fullest device
+/// refuses writes.
+pub fn room(view: ClusterView<'_>, pool: PoolId, capacity: u64) -> Option<u64> {
+    let devices =
+        view.soft_state.devices.iter().filter(|(id, _)| {
+            view.state.copysets_on(**id).any(|(_, copyset)| copyset.pool == pool)
+        });
+    let rooms = devices.filter_map(|(_, seen)| {
+        let free = (seen.capacity / 100 * FULL_PERCENT).saturating_sub(seen.used);
+        (u128::from(capacity) * u128::from(free)).checked_div(seen.capacity.into())
+    });
+    rooms.min().map(|room| room as u64)
 }
 
 impl PoolUsage {

@@ -163,6 +163,8 @@ pub struct Volume {
     pub bucket: Option<log::Bucket>,
     /// Set only for a file system.
     pub mount_defaults: Option<log::MountDefaults>,
+    /// For a file system: the feature level that its clients need.
+    pub format: u32,
 }
 
 /// A point-in-time image of a volume. Its chunks are in the same copysets as the volume's.

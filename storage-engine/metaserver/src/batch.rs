@@ -146,6 +146,7 @@ fn execute_one(records: &dyn Records, mutation: Mutation, next_ino: Ino) -> io::
             });
         }
         Err(Abort::Refused(errno)) => MutationReply { asked, ..refused(errno) },
+        Err(Abort::Reserved) => MutationReply { is_reserved: true, ..refused(Errno::EDQUOT) },
         Err(Abort::Remote(_)) => MutationReply { asked, ..refused(Errno::EXDEV) },
         // The mount retries these, so `asked` stays unset.
         Err(Abort::Delegated(ino)) => MutationReply { delegated: ino.0, ..refused(Errno::EBUSY) },

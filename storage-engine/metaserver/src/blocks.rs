@@ -9,15 +9,16 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use curve_types::Ino;
 use curve_wire::file::RESERVATION_TTL;
+use curve_wire::proto::ForgetBlocks;
 use prost::Message;
 
 use crate::key::of_partition;
 use crate::record::{BlockCounter, Garbage, Reservation, Shared};
 use crate::transaction::{Abort, Records, Transaction};
-use crate::{Errno, Key};
+use crate::{Errno, Key, free_blocks};
 
 /// Blocks per reservation: one for each bit of its bitmap.
-const RESERVATION_LEN: u64 = u64::BITS as u64;
+pub const RESERVATION_LEN: u64 = u64::BITS as u64;
 /// The partition that initially owns all block numbers.
 const SOURCE: u16 = Ino::ROOT.partition();
 /// Block numbers per grant to another partition: enough for a few seconds of small files.
@@ -43,14 +44,15 @@ impl Reservation {
     }
 }
 
-/// Reserves block numbers for a session's uploads and returns the first. Unused blocks of expired
-/// reservations become garbage: their mounts are gone or have newer reservations.
+/// Reserves block numbers for a session's uploads. Returns the first of 64, and a bitmap of those
+/// reserved. Unused blocks of expired reservations become garbage: their mounts are gone or have
+/// newer reservations.
 pub fn reserve(
     t: &mut Transaction<'_>,
     now: i64,
     partition: u16,
     session: u64,
-) -> Result<u64, Abort> {
+) -> Result<(u64, u64), Abort> {
     let oldest = t.range::<Reservation>(Key::Reservation(of_partition(partition), 0));
     let kept_ns = RESERVATION_TTL.as_nanos() as i64;
     let is_expired = |found: &Result<(u64, Reservation), Abort>| match found {
@@ -63,10 +65,13 @@ pub fn reserve(
         discard(t, now, partition, reservation.blocks(first).collect())?;
         t.put::<Reservation>(Key::Reservation(of_partition(partition), first), None);
     }
-    let first = allocate(t, partition, RESERVATION_LEN)?;
-    let reservation = Reservation { session, open: u64::MAX, since_ns: now };
+    let (first, open) = match free_blocks::take(t, now)? {
+        Some(reused) => reused,
+        None => (allocate(t, partition, RESERVATION_LEN)?, u64::MAX),
+    };
+    let reservation = Reservation { session, open, since_ns: now };
     t.put(Key::Reservation(of_partition(partition), first), Some(&reservation));
-    Ok(first)
+    Ok((first, open))
 }
 
 /// Allocates `count` consecutive block numbers and returns the first.
@@ -225,8 +230,15 @@ pub fn shared(
 }
 
 /// Removes the garbage records of deleted blocks, and returns borrowed blocks to their lenders.
-pub fn forget(t: &mut Transaction<'_>, now: i64, blocks: &[u64]) -> Result<(), Abort> {
+pub fn forget(t: &mut Transaction<'_>, now: i64, request: &ForgetBlocks) -> Result<(), Abort> {
+    let ForgetBlocks { blocks, may_reuse } = request;
     let borrowed = borrowed(t.records(), blocks)?;
+    for block in blocks.iter().filter(|block| *may_reuse && **block >= free_blocks::REUSED_FROM) {
+        let is_own = borrowed.iter().all(|(other, _)| other != block);
+        if is_own && t.get::<Garbage>(garbage_key(t.partition(), *block))?.is_some() {
+            free_blocks::add(t, now, *block)?;
+        }
+    }
     t.require(borrowed.iter().map(|(block, lender)| shared_key(*lender, *block)))?;
     for (block, lender) in borrowed {
         t.put::<Shared>(shared_key(t.partition(), block), None);

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use curve_types::{CHUNK_SIZE, Ino};
-use curve_wire::file::FRAGMENTED;
-use curve_wire::proto::{CompactFile, CopyRange, Slice, WriteFile};
+use curve_wire::file::{FRAGMENTED, INLINE_LEN_MAX};
+use curve_wire::proto::{CompactFile, CopyRange, MutationReply, Slice, WriteFile};
 
 use crate::blocks::{commit, discard, share, shared_key};
 use crate::record::{Inode, Part, PartSlice, TYPE};
 use crate::transaction::{Abort, Records, Transaction};
-use crate::{Errno, Key, fragmented};
+use crate::{Errno, Key, fragmented, grants, inline};
 
 /// Bytes of a file covered by one record, and the maximum size of a block.
 const PART_LEN: u64 = CHUNK_SIZE;
@@ -32,21 +32,47 @@ pub fn is_within_skew(now: i64, shown: i64) -> bool {
     now.abs_diff(shown) < CLOCK_SKEW_MAX_NS
 }
 
-impl PartSlice {
-    fn of_file(&self, part: u64) -> Slice {
-        let Self { at, len, block, offset } = *self;
-        Slice { at: part * PART_LEN + u64::from(at), len, block, offset }
+impl Part {
+    /// The slices of the nth part, with file offsets.
+    pub(crate) fn of_file(self, number: u64) -> Vec<Slice> {
+        let slices = self.slices.into_iter().map(|PartSlice { at, len, block, offset, data }| {
+            let at = number * PART_LEN + u64::from(at);
+            if data.is_empty() {
+                Slice { at, len, block, offset, data }
+            } else {
+                Slice::inline(at, data)
+            }
+        });
+        slices.collect()
+    }
+
+    /// Inverse of `of_file`.
+    fn of_slices(slices: Vec<Slice>) -> Self {
+        let slices = slices.into_iter().map(|Slice { at, len, block, offset, data }| {
+            let block = if data.is_empty() { block } else { 0 };
+            PartSlice { at: (at % PART_LEN) as u32, len, block, offset, data }
+        });
+        Self { slices: slices.collect() }
     }
 }
 
-/// Overlays uploaded blocks on a file; each reserved block can be committed only once. Returns the
-/// offsets of the parts that now need compaction.
+/// The slices of the part that contains a file offset.
+pub fn part_at(t: &Transaction<'_>, ino: Ino, at: u64) -> Result<Vec<Slice>, Abort> {
+    Ok(t.get::<Part>(Key::Part(ino, at / PART_LEN))?.unwrap_or_default().of_file(at / PART_LEN))
+}
+
+fn blocks_of(slices: &[Slice]) -> BTreeSet<u64> {
+    slices.iter().filter(|slice| !slice.is_inline()).map(|slice| slice.block).collect()
+}
+
+/// Overlays inline data and uploaded blocks on a file; each reserved block can be committed only
+/// once. The reply lists the parts that now need compaction or packing.
 pub fn write(
     t: &mut Transaction<'_>,
     now: i64,
     session: u64,
-    request: WriteFile,
-) -> Result<Vec<u64>, Abort> {
+    mut request: WriteFile,
+) -> Result<MutationReply, Abort> {
     let ino = Ino(request.ino);
     let mut inode = t.inode(ino)?;
     if inode.mode & TYPE != libc::S_IFREG {
@@ -55,28 +81,33 @@ pub fn write(
     if request.if_size.is_some_and(|size| size != inode.size) {
         return Err(Errno::EAGAIN.into());
     }
+    let size = inode.size;
+    let (appended, boundary) =
+        (Slice::inline(size, request.appended), size.next_multiple_of(PART_LEN));
+    request.slices.extend(
+        [0..boundary, boundary..u64::MAX].into_iter().filter_map(|side| appended.clip(side)),
+    );
+    if inline::len(&request.slices) > INLINE_LEN_MAX {
+        return Err(Errno::EINVAL.into());
+    }
     // A new block may appear in only one part, because only copies are refcounted.
-    let mut parts = BTreeMap::new();
-    for Slice { at, block, .. } in &request.slices {
-        if *parts.entry(*block).or_insert(at / PART_LEN) != at / PART_LEN {
+    let mut blocks = BTreeMap::new();
+    for Slice { at, block, .. } in request.slices.iter().filter(|slice| !slice.is_inline()) {
+        if *blocks.entry(*block).or_insert(at / PART_LEN) != at / PART_LEN {
             return Err(Errno::EINVAL.into());
         }
     }
-    for block in parts.keys() {
+    for block in blocks.keys() {
         commit(t, ino.partition(), session, *block)?;
     }
+    let parts: BTreeSet<u64> = request.slices.iter().map(|slice| slice.at / PART_LEN).collect();
     for slice in request.slices {
-        let Slice { at, len, block, offset } = slice;
-        let (number, start) = (at / PART_LEN, at % PART_LEN);
-        let end = at.checked_add(u64::from(len)).filter(|end| i64::try_from(*end).is_ok());
-        let end = end.ok_or(Errno::EFBIG)?;
-        let fits = |from: u64| from + u64::from(len) <= PART_LEN;
-        if len == 0 || !fits(start) || !fits(u64::from(offset)) {
-            return Err(Errno::EINVAL.into());
-        }
-        let slice = PartSlice { at: start as u32, len, block, offset };
-        overlay(t, now, (ino, &mut inode), number, start as u32..start as u32 + len, &[slice])?;
-        inode.size = inode.size.max(end);
+        check_slice(&slice)?;
+        inode.size = inode.size.max(slice.end());
+        overlay(t, now, (ino, &mut inode), slice.at..slice.end(), &[slice])?;
+    }
+    if let Some(reserved) = request.reserved {
+        grants::release(t, now, inode.quota, reserved.max(inode.size - size))?;
     }
     // The mtime must always change: kernels use it to invalidate their page cache.
     let WriteFile { shown_ns, before_ns, .. } = request;
@@ -84,36 +115,49 @@ pub fn write(
     inode.modified_ns = if is_as_shown { shown_ns } else { now };
     inode.changed_ns = if is_as_shown { shown_ns.max(inode.changed_ns + 1) } else { now };
     t.put_inode(ino, &inode)?;
-    let parts: BTreeSet<u64> = parts.into_values().collect();
+    let (reply, is_fragmented) = review(t, ino, parts)?;
     // Copies are not marked: compaction would unshare their blocks.
-    if !with_more_slices(t, ino, parts.iter().copied(), FRAGMENTED)?.is_empty() {
+    if is_fragmented {
         fragmented::mark(t, now, ino);
     }
-    with_more_slices(t, ino, parts, CROWDED)
+    Ok(reply)
 }
 
-/// Returns the file offsets of the given parts that have more than `count` slices.
-fn with_more_slices(
+fn check_slice(slice: &Slice) -> Result<(), Errno> {
+    i64::try_from(slice.end()).map_err(|_| Errno::EFBIG)?;
+    let fits = |from: u64| from + u64::from(slice.len) <= PART_LEN;
+    let has_len = slice.len > 0 && (!slice.is_inline() || slice.data.len() == slice.len as usize);
+    (has_len && fits(slice.at % PART_LEN) && fits(slice.offset.into()))
+        .then_some(())
+        .ok_or(Errno::EINVAL)
+}
+
+/// Lists the parts that their writer must compact or pack. Also returns whether any is fragmented.
+fn review(
     t: &Transaction<'_>,
     ino: Ino,
     numbers: impl IntoIterator<Item = u64>,
-    count: usize,
-) -> Result<Vec<u64>, Abort> {
-    let mut found = Vec::new();
-    for number in numbers {
-        let part: Part = t.get(Key::Part(ino, number))?.unwrap_or_default();
-        found.extend((part.slices.len() > count).then_some(number * PART_LEN));
+) -> Result<(MutationReply, bool), Abort> {
+    let (mut reply, mut is_fragmented) = (MutationReply::default(), false);
+    for at in numbers.into_iter().map(|number| number * PART_LEN) {
+        let slices = part_at(t, ino, at)?;
+        is_fragmented |= slices.len() > FRAGMENTED;
+        if slices.len() > CROWDED {
+            reply.crowded.push(at);
+        } else if inline::len(&slices) > inline::PART_BYTES {
+            reply.to_pack.push(at);
+        }
     }
-    Ok(found)
+    Ok((reply, is_fragmented))
 }
 
-/// Copies a range between files, or within one, by sharing blocks. Returns the number of bytes
-/// copied and the offsets of the parts that need compaction.
+/// Copies a range between files, or within one, by sharing blocks. The reply has the number of
+/// bytes copied, and the parts that need compaction or packing.
 pub fn copy(
     t: &mut Transaction<'_>,
     now: i64,
     request: &CopyRange,
-) -> Result<(u64, Vec<u64>), Abort> {
+) -> Result<MutationReply, Abort> {
     let CopyRange { ino, at, new_ino, new_at, len } = *request;
     let (from, to) = (Ino(ino), Ino(new_ino));
     let (source, mut target) = (t.inode(from)?, t.inode(to)?);
@@ -133,20 +177,23 @@ pub fn copy(
         t.require(
             (at / PART_LEN..(at + len).div_ceil(PART_LEN)).map(|part| Key::Part(from, part)),
         )?;
-        let slices = rebased_slices(t, from, at..at + len, 0)?.into_iter();
-        t.require(slices.map(|slice| shared_key(from.partition(), slice.block)))?;
+        let blocks = blocks_of(&rebased_slices(t, from, at..at + len, 0)?).into_iter();
+        t.require(blocks.map(|block| shared_key(from.partition(), block)))?;
     }
-    let mut copied = 0;
-    while copied < len && t.len() < COPY_RECORDS_MAX {
-        let (number, start) = ((new_at + copied) / PART_LEN, (new_at + copied) % PART_LEN);
-        let next = (copied + PART_LEN - start).min(len);
-        let slices = rebased_slices(t, from, at + copied..at + next, start as u32)?;
-        let range = start as u32..(start + next - copied) as u32;
-        let added = match overlay(t, now, (to, &mut target), number, range, &slices) {
-            // Too many slices. The caller falls back to writing the data, which takes one slice.
-            Err(Abort::Refused(Errno::ENOSPC)) => break,
-            added => added?,
-        };
+    let (mut copied, mut inline_len) = (0, 0);
+    while copied < len && t.len() < COPY_RECORDS_MAX && inline_len < inline::BATCH_BYTES {
+        let next = (copied + PART_LEN - (new_at + copied) % PART_LEN).min(len);
+        let slices = rebased_slices(t, from, at + copied..at + next, new_at + copied)?;
+        inline_len += inline::len(&slices);
+        if inline_len > 0 && !inline::has_room(t.records())? {
+            break;
+        }
+        let added =
+            match overlay(t, now, (to, &mut target), new_at + copied..new_at + next, &slices) {
+                // Too many slices. The caller falls back to writing the data, which takes one slice.
+                Err(Abort::Refused(Errno::ENOSPC)) => break,
+                added => added?,
+            };
         added.into_iter().try_for_each(|block| share(t, from.partition(), block))?;
         copied = next;
     }
@@ -156,32 +203,22 @@ pub fn copy(
         t.put_inode(to, &target)?;
     }
     let parts = new_at / PART_LEN..(new_at + copied).div_ceil(PART_LEN);
-    Ok((copied, with_more_slices(t, to, parts, CROWDED)?))
+    Ok(MutationReply { copied, ..review(t, to, parts)?.0 })
 }
 
-/// Returns the slices of a short file range, rebased to offset `start` of the target part.
+/// Returns the slices of a short file range, moved to offset `start`.
 fn rebased_slices(
     t: &Transaction<'_>,
     ino: Ino,
     range: Range<u64>,
-    start: u32,
-) -> Result<Vec<PartSlice>, Abort> {
+    start: u64,
+) -> Result<Vec<Slice>, Abort> {
     let mut found = Vec::new();
     for number in range.start / PART_LEN..range.end.div_ceil(PART_LEN) {
-        let Part { slices } = t.get(Key::Part(ino, number))?.unwrap_or_default();
-        for slice in slices {
-            let begins = number * PART_LEN + u64::from(slice.at);
-            let from = begins.max(range.start);
-            let to = (begins + u64::from(slice.len)).min(range.end);
-            if from < to {
-                found.push(PartSlice {
-                    at: start + (from - range.start) as u32,
-                    len: (to - from) as u32,
-                    offset: slice.offset + (from - begins) as u32,
-                    ..slice
-                });
-            }
-        }
+        let slices = part_at(t, ino, number * PART_LEN)?
+            .into_iter()
+            .filter_map(|slice| slice.clip(range.clone()));
+        found.extend(slices.map(|slice| Slice { at: slice.at - range.start + start, ..slice }));
     }
     Ok(found)
 }
@@ -215,8 +252,7 @@ pub fn truncate(
     let (parts, has_more) = take_free_batch(behind)?;
     let end = parts.last().filter(|_| has_more).map_or(size, |(number, _)| number * PART_LEN);
     for (number, _) in parts {
-        let from = end.saturating_sub(number * PART_LEN) as u32;
-        overlay(t, now, (ino, inode), number, from..PART_LEN as u32, &[])?;
+        overlay(t, now, (ino, inode), end.max(number * PART_LEN)..(number + 1) * PART_LEN, &[])?;
     }
     Ok(end)
 }
@@ -235,8 +271,13 @@ pub fn punch_hole(
         .collect::<Result<_, Abort>>()?;
     for number in parts {
         let start = number * PART_LEN;
-        let within = |at: u64| at.saturating_sub(start).min(PART_LEN) as u32;
-        overlay(t, now, (ino, inode), number, within(range.start)..within(range.end), &[])?;
+        overlay(
+            t,
+            now,
+            (ino, inode),
+            range.start.max(start)..range.end.min(start + PART_LEN),
+            &[],
+        )?;
     }
     Ok(())
 }
@@ -250,13 +291,15 @@ pub fn compact(
     request: &CompactFile,
 ) -> Result<(), Abort> {
     let (ino, before) = (Ino(request.ino), &request.before);
-    let Slice { at, len, block, offset } = request.after.ok_or(Errno::EINVAL)?;
+    let after = request.after.clone().filter(|after| !after.is_inline()).ok_or(Errno::EINVAL)?;
+    let Slice { at, len, block, offset, .. } = after;
     let (first, last) = (before.first().ok_or(Errno::EINVAL)?, before.last());
-    let number = at / PART_LEN;
-    let Part { slices } = t.get(Key::Part(ino, number))?.unwrap_or_default();
-    let left = slices.iter().map(|slice| slice.of_file(number));
+    // An inline slice grows when its neighbor is written.
+    let clip =
+        |slice: Slice| if slice.is_inline() { slice.clip(at..after.end()) } else { Some(slice) };
+    let left = part_at(t, ino, at)?.into_iter().filter_map(clip);
     let left = left.skip_while(|slice| slice.at < first.at).take(before.len());
-    if left.ne(before.iter().copied()) {
+    if left.ne(before.iter().cloned()) {
         return Err(Errno::EAGAIN.into());
     }
     let covers = first.at == at
@@ -264,13 +307,13 @@ pub fn compact(
     if !covers || u64::from(offset) + u64::from(len) > PART_LEN {
         return Err(Errno::EINVAL.into());
     }
-    let at = (at % PART_LEN) as u32;
+
     commit(t, ino.partition(), session, block)?;
-    let slice = PartSlice { at, len, block, offset };
+
     // Version 0.1.0 does not read the inode, so a record lock on it must not block its commands.
     let mut inode = if request.updates_inode { t.inode(ino)? } else { Inode::default() };
     let data_len = inode.data_len;
-    overlay(t, now, (ino, &mut inode), number, at..at + len, &[slice])?;
+    overlay(t, now, (ino, &mut inode), at..after.end(), &[after])?;
     // It may have filled holes.
     if inode.data_len == data_len { Ok(()) } else { t.put_inode(ino, &inode) }
 }
@@ -278,58 +321,42 @@ pub fn compact(
 /// Frees a deleted file's blocks, up to the per-mutation limit. Returns whether all are freed.
 pub fn delete(t: &mut Transaction<'_>, now: i64, ino: Ino) -> Result<bool, Abort> {
     let (parts, has_more) = take_free_batch(t.range(Key::Part(ino, 0)))?;
-    for (number, Part { slices }) in parts {
-        let blocks = slices.iter().map(|slice| slice.block).collect();
-        discard(t, now, ino.partition(), blocks)?;
+    for (number, part) in parts {
+        let slices = part.of_file(number);
+        discard(t, now, ino.partition(), blocks_of(&slices))?;
+        inline::count(t, now, ino, inline::len(&slices), 0)?;
         t.put::<Part>(Key::Part(ino, number), None);
     }
     Ok(!has_more)
 }
 
-/// Replaces a range of a part by `new` slices; gaps become holes. Returns the blocks that the part
-/// newly references. The caller stores the inode.
-fn overlay(
+/// Replaces a range within one part by `new` slices; gaps become holes. Returns the blocks that the
+/// part newly references. The caller stores the inode.
+pub fn overlay(
     t: &mut Transaction<'_>,
     now: i64,
     (ino, inode): (Ino, &mut Inode),
-    number: u64,
-    range: Range<u32>,
-    new: &[PartSlice],
+    range: Range<u64>,
+    new: &[Slice],
 ) -> Result<BTreeSet<u64>, Abort> {
-    let key = Key::Part(ino, number);
-    let Part { slices } = t.get(key)?.unwrap_or_default();
-    let blocks = |slices: &[PartSlice]| -> BTreeSet<u64> {
-        slices.iter().map(|slice| slice.block).collect()
-    };
-    let total = |slices: &[PartSlice]| slices.iter().map(|slice| u64::from(slice.len)).sum::<u64>();
-    let (before, len_before) = (blocks(&slices), total(&slices));
-    let mut left: Vec<PartSlice> = Vec::with_capacity(slices.len() + 2);
-    for slice in slices {
-        let end = slice.at + slice.len;
-        if slice.at < range.start {
-            left.push(PartSlice { len: end.min(range.start) - slice.at, ..slice });
-        }
-        if end > range.end {
-            let at = slice.at.max(range.end);
-            left.push(PartSlice {
-                at,
-                len: end - at,
-                offset: slice.offset + at - slice.at,
-                ..slice
-            });
-        }
-    }
+    let (key, slices) = (Key::Part(ino, range.start / PART_LEN), part_at(t, ino, range.start)?);
+    let total = |slices: &[Slice]| slices.iter().map(|slice| u64::from(slice.len)).sum::<u64>();
+    let (before, len_before) = (blocks_of(&slices), total(&slices));
+    let mut left = Vec::with_capacity(slices.len() + 2);
+    left.extend(slices.iter().filter_map(|slice| slice.clip(0..range.start)));
     left.extend_from_slice(new);
-    left.sort_unstable_by_key(|slice| slice.at);
+    left.extend(slices.iter().filter_map(|slice| slice.clip(range.end..u64::MAX)));
+    inline::merge(&mut left);
     if left.len() > SLICES_MAX {
         return Err(Errno::ENOSPC.into());
     }
+    inline::count(t, now, ino, inline::len(&slices), inline::len(&left))?;
     if inode.born_ns != 0 {
         inode.data_len = (inode.data_len + total(&left)).saturating_sub(len_before);
     }
-    let after = blocks(&left);
+    let after = blocks_of(&left);
     discard(t, now, ino.partition(), &before - &after)?;
-    t.put(key, (!left.is_empty()).then_some(&Part { slices: left }));
+    t.put(key, (!left.is_empty()).then_some(&Part::of_slices(left)));
     Ok(&after - &before)
 }
 
@@ -344,14 +371,17 @@ pub fn slices(
     let t = Transaction::new(records);
     let size = t.inode(ino)?.size;
     let end = at.saturating_add(len).min(size);
-    let mut found = Vec::new();
+    let (mut found, mut inline_len) = (Vec::new(), 0);
     for part in t.range::<Part>(Key::Part(ino, at / PART_LEN)) {
-        let (number, Part { slices }) = part?;
-        let start = number * PART_LEN;
-        if start >= end || (!found.is_empty() && found.len() + slices.len() > count_max) {
+        let (number, part) = part?;
+        let is_full =
+            found.len() + part.slices.len() > count_max || inline_len >= inline::BATCH_BYTES;
+        if number * PART_LEN >= end || (is_full && !found.is_empty()) {
             break;
         }
-        found.extend(slices.iter().map(|slice| slice.of_file(number)));
+        let slices = part.of_file(number);
+        inline_len += inline::len(&slices);
+        found.extend(slices);
     }
     Ok(found)
 }

@@ -1,22 +1,25 @@
-//! Directory delegations. The owning session creates, renames and removes entries locally and
-//! writes the mutations back later. Other sessions can neither read nor modify the directory until
-//! the delegation is returned, or revoked from an unresponsive owner.
+//! Delegations of directories and files. The owning session changes the inode locally, along with
+//! the files that it creates in it, and writes the mutations back later. Other sessions can neither
+//! read nor modify it until the delegation is returned, or revoked from an unresponsive owner.
 
 use curve_types::{Ino, SessionId};
 use curve_wire::file::BATCH_MUTATIONS_MAX;
-use curve_wire::proto::{Done, Mutation, MutationReply, mutation::Kind};
+use curve_wire::proto::{Done, Mutation, MutationReply, WriteFile, mutation::Kind};
 use prost::Message;
 
 use crate::content::is_within_skew;
 use crate::key::of_partition;
-use crate::mutation::make;
-use crate::record::{Inode, Told};
+use crate::mutation::{make, set_attributes};
+use crate::record::{Inode, TYPE, Told};
 use crate::transaction::{Abort, Records, Transaction, WriteSet};
-use crate::{Errno, Key, file_locks, namespace, orphans, quota};
+use crate::{Errno, Key, content, file_locks, namespace, orphans, quota};
 
-/// Delegates a directory to the requesting session.
-pub fn begin(t: &mut Transaction<'_>, directory: Ino) -> Result<(), Abort> {
-    let mut inode = t.directory(directory)?;
+/// Delegates a directory or a regular file to the requesting session.
+pub fn begin(t: &mut Transaction<'_>, ino: Ino) -> Result<(), Abort> {
+    let mut inode = t.inode(ino)?;
+    if !matches!(inode.mode & TYPE, libc::S_IFDIR | libc::S_IFREG) {
+        return Err(Errno::ENOTDIR.into());
+    }
     if inode.links == 0 {
         return Err(Errno::ENOENT.into());
     }
@@ -25,7 +28,7 @@ pub fn begin(t: &mut Transaction<'_>, directory: Ino) -> Result<(), Abort> {
         return Err(Errno::EOPNOTSUPP.into());
     }
     inode.delegated = t.records().session();
-    t.put_inode(directory, &inode)
+    t.put_inode(ino, &inode)
 }
 
 /// Ends the delegation of the requesting session or, if `silent` is nonzero, revokes that
@@ -116,6 +119,14 @@ pub fn apply_write_back(
             check_name_of(t, request.parent, &request.name, ino)?;
             namespace::rename(t, now, request)
         }
+        Kind::Write(request) if request.ino == ino.0 => {
+            check_unwritten(t, &request)?;
+            content::write(t, now, mutation.session, request).map(drop)
+        }
+        Kind::SetAttributes(request) if request.ino == ino.0 => {
+            check_unchanged(t, done)?;
+            set_attributes(t, now, &request)
+        }
         _ => Err(Errno::EINVAL.into()),
     }?;
     // The inode may be an open orphan now. Start its keep-alive from the server's clock.
@@ -124,6 +135,26 @@ pub fn apply_write_back(
     let (changed, exceeds_quota) = (vec![t.inode(ino)?.attributes(ino)], t.exceeds_quota);
     let reply = MutationReply { changed, exceeds_quota, ..MutationReply::default() };
     Ok((reply, all.into_write_set()))
+}
+
+/// A write-back only extends its file, so data in its range was written after a revocation.
+fn check_unwritten(t: &Transaction<'_>, request: &WriteFile) -> Result<(), Abort> {
+    for new in &request.slices {
+        if content::part_at(t, Ino(request.ino), new.at)?
+            .iter()
+            .any(|old| old.clip(new.at..new.end()).is_some())
+        {
+            return Err(Errno::ESTALE.into());
+        }
+    }
+    Ok(())
+}
+
+/// Fails if the delegation was revoked and the inode has a later change.
+fn check_unchanged(t: &Transaction<'_>, done: &Done) -> Result<(), Abort> {
+    let is_stale = t.inode(Ino(done.ino))?.changed_ns > done.at_ns
+        && owner(t.records(), Ino(done.delegation))? != Some(SessionId(t.records().session()));
+    if is_stale { Err(Errno::ESTALE.into()) } else { Ok(()) }
 }
 
 /// Fails if the name now refers to another inode, which can happen after a revocation.

@@ -27,6 +27,7 @@ errnos!(
     EACCES,
     EAGAIN,
     EBUSY,
+    EDEADLK,
     EDQUOT,
     EEXIST,
     EFBIG,

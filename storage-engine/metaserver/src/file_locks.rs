@@ -208,13 +208,13 @@ pub fn is_contended(records: &dyn Records, request: &LockFile) -> Result<bool, A
     Ok(conflicting_lock(records, BEFORE_ANY_TIMEOUT_NS, session, request)?.is_some())
 }
 
-/// Finds a lock that conflicts with the request, as `F_GETLK` does.
+/// Finds a lock that conflicts with the request, as `F_GETLK` does, and its session.
 pub fn conflicting_lock(
     records: &dyn Records,
     now: i64,
     session: u64,
     request: &LockFile,
-) -> Result<Option<LockFile>, Abort> {
+) -> Result<Option<(LockFile, u64)>, Abort> {
     let (t, ino) = (Transaction::new(records), Ino(request.ino));
     let new = Lock::new(session, request);
     let Locks { locks } = t.get(Key::Locks(ino))?.unwrap_or_default();
@@ -222,7 +222,10 @@ pub fn conflicting_lock(
         if !is_breakable(&t, now, ino, &lock, session)? {
             let Lock { owner, first, last, whole, exclusive, pid, .. } = lock;
             let (ino, release) = (ino.0, false);
-            return Ok(Some(LockFile { ino, owner, first, last, whole, exclusive, release, pid }));
+            return Ok(Some((
+                LockFile { ino, owner, first, last, whole, exclusive, release, pid },
+                lock.session,
+            )));
         }
     }
     Ok(None)

@@ -7,22 +7,29 @@ use std::time::Duration;
 
 use curve_raft::{RaftHost, in_thread};
 use curve_types::VolumeId;
-use curve_wire::file::{ABANDONED_AFTER_S, now_ns};
+use curve_wire::file::{ABANDONED_AFTER_S, ORPHAN_REPORT_PERIOD, now_ns};
 use curve_wire::proto::UnnamedFile;
 use curve_wire::with_causes;
 use tokio::sync::mpsc;
 
-use crate::service::{GRACE_S, Replicas, seconds_ago};
+use crate::query::seconds_ago;
+use crate::service::Replicas;
+use crate::space::Space;
 use crate::table::Table;
 use crate::transaction::Abort;
-use crate::{fragmented, garbage, orphans, unfinished};
+use crate::{fragmented, garbage, grants, orphans, packable, unfinished};
 
-const PERIOD: Duration = Duration::from_secs(30);
+const PERIOD: Duration = Duration::from_secs(10);
 /// Pause after each batch of removed records, to leave disk bandwidth for requests.
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// Periodically sends each partition that this device leads and that has work due to `gc_queue`.
-pub async fn scan(host: &RaftHost, replicas: &Replicas, gc_queue: &mpsc::Sender<(VolumeId, u16)>) {
+pub async fn scan(
+    host: &RaftHost,
+    replicas: &Replicas,
+    space: &Space,
+    gc_queue: &mpsc::Sender<(VolumeId, u16)>,
+) {
     while !gc_queue.is_closed() {
         tokio::time::sleep(PERIOD).await;
         for led in host.reports().into_iter().filter(|report| report.is_leader) {
@@ -32,7 +39,8 @@ pub async fn scan(host: &RaftHost, replicas: &Replicas, gc_queue: &mpsc::Sender<
             {
                 tracing::warn!(copyset = %led.id, %error, "failed to read metadata records");
             }
-            let found = in_thread(move || partitions(&replica.table())).await;
+            let inline_bytes_max = space.inline_bytes_max();
+            let found = in_thread(move || partitions(&replica.table(), inline_bytes_max)).await;
             match found {
                 Ok(found) => {
                     for partition in found {
@@ -73,14 +81,18 @@ async fn remove_deleted(table: Table) -> io::Result<()> {
     Ok(())
 }
 
-fn partitions(table: &Table) -> Result<Vec<(VolumeId, u16)>, Abort> {
+fn partitions(table: &Table, inline_bytes_max: u64) -> Result<Vec<(VolumeId, u16)>, Abort> {
     let (now, mut found) = (now_ns(), Vec::new());
-    let unused_since = seconds_ago(GRACE_S);
+    // An orphan with a newer keep-alive is open.
+    let kept_since = seconds_ago(ORPHAN_REPORT_PERIOD.as_secs() as u32 + 1);
     for (file_system, number) in table.partitions().map_err(Abort::Read)? {
         let partition = table.partition(file_system, number);
-        let due_or_failed =
-            |file: &Result<UnnamedFile, Abort>| !file.as_ref().is_ok_and(|f| !f.is_due);
-        let is_due = !garbage(&partition, number, 0, unused_since, 1)?.is_empty()
+        let due_or_failed = |file: &Result<UnnamedFile, Abort>| {
+            !file.as_ref().is_ok_and(|file| file.kept_ns > kept_since)
+        };
+        let is_due = !garbage(&partition, number, 0, i64::MAX, 1)?.is_empty()
+            || !packable(&partition, now, inline_bytes_max)?.is_empty()
+            || !grants::expired(&partition, now)?.is_empty()
             || !unfinished(&partition, seconds_ago(ABANDONED_AFTER_S))?.is_empty()
             || !fragmented(&partition, now, 1)?.is_empty()
             || orphans(&partition, number, 0, now).find(due_or_failed).transpose()?.is_some();

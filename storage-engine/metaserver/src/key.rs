@@ -40,6 +40,12 @@ pub enum Key {
     Holds(Ino),
     /// A file marked for compaction, by inode number.
     Fragmented(Ino, u64),
+    /// A file with inline data, by inode number; 0 for the partition's total.
+    Inline(Ino, u64),
+    /// The quota that a session has reserved.
+    Grants(Ino, u64),
+    /// Reusable block numbers, by the first of 64; 0 for the cursor.
+    FreeBlocks(Ino, u64),
 }
 
 /// The pseudo-inode under which partition-wide records are stored.
@@ -69,6 +75,9 @@ const QUOTA_SHARE: u8 = 13;
 const INTENT: u8 = 14;
 const HOLDS: u8 = 15;
 const FRAGMENTED: u8 = 16;
+const INLINE: u8 = 17;
+const GRANTS: u8 = 18;
+const FREE_BLOCKS: u8 = 19;
 /// Cookie bits that distinguish colliding names.
 const SLOT_BITS: u32 = 3;
 /// Most names with the same hash in one directory.
@@ -121,6 +130,9 @@ impl Key {
             | Self::Intent(ino, _)
             | Self::Holds(ino)
             | Self::Fragmented(ino, _)
+            | Self::Inline(ino, _)
+            | Self::Grants(ino, _)
+            | Self::FreeBlocks(ino, _)
             | Self::Told(ino, _) => *ino,
         }
     }
@@ -144,6 +156,9 @@ impl Key {
             | Self::QuotaShare(_, number)
             | Self::Intent(_, number)
             | Self::Fragmented(_, number)
+            | Self::Inline(_, number)
+            | Self::Grants(_, number)
+            | Self::FreeBlocks(_, number)
             | Self::Told(_, number) => *number,
         }
     }
@@ -168,6 +183,9 @@ impl Key {
             Self::Intent(..) => (INTENT, true),
             Self::Holds(_) => (HOLDS, false),
             Self::Fragmented(..) => (FRAGMENTED, true),
+            Self::Inline(..) => (INLINE, true),
+            Self::Grants(..) => (GRANTS, true),
+            Self::FreeBlocks(..) => (FREE_BLOCKS, true),
         };
         let mut out = Vec::with_capacity(17);
         out.extend_from_slice(&self.ino().0.to_be_bytes());
@@ -222,6 +240,9 @@ impl Key {
             Self::QuotaShare(ino, _) => Self::QuotaShare(ino, u64::MAX),
             Self::Intent(ino, _) => Self::Intent(ino, u64::MAX),
             Self::Fragmented(ino, _) => Self::Fragmented(ino, u64::MAX),
+            Self::Inline(ino, _) => Self::Inline(ino, u64::MAX),
+            Self::Grants(ino, _) => Self::Grants(ino, u64::MAX),
+            Self::FreeBlocks(ino, _) => Self::FreeBlocks(ino, u64::MAX),
             alone => alone,
         }
     }

@@ -17,12 +17,15 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::LOCK_TIMEOUT_NS;
+use crate::{LOCK_TIMEOUT_NS, ORPHAN_TIMEOUT_NS};
 
 /// Longest delay of a renewal's reply. Well within a lease, so that the next renewal is in time.
 const LONG_POLL_MAX: Duration = Duration::from_millis(300);
-/// Inodes that one mount may cache. Beyond this it must drop its cache and start a new lease.
+/// Inodes that are tracked for one mount, and then ranges of inodes. Beyond both, it must drop its
+/// cache and start a new lease.
 const CACHED_MAX: usize = 100_000;
+/// Inode numbers per range.
+const RANGE_LEN: u64 = 1024;
 /// Length of the history of recently modified inodes.
 const RECENT_MAX: usize = 4096;
 /// How long the state of an expired lease is kept.
@@ -52,6 +55,8 @@ struct State {
     grace_until: Option<Instant>,
     /// Since when this leader has served requests without an outage.
     serving_since: Option<Instant>,
+    /// This leader has served without an outage since before the first mutation.
+    is_first: bool,
     leases: HashMap<SessionId, Lease>,
     /// Number of the latest invalidation, across all leases.
     last_invalidation: u64,
@@ -68,6 +73,8 @@ struct Lease {
     volume: VolumeId,
     until: Instant,
     cached: HashSet<Ino>,
+    /// Once `cached` is full: ranges in which every change is sent to the mount.
+    cached_ranges: HashSet<u64>,
     /// Invalidations and recalls that the mount has not acknowledged.
     pending: VecDeque<Dropped>,
     /// Recalled directories, each with the time of its recall.
@@ -103,11 +110,20 @@ impl State {
             let now = Instant::now();
             self.leases.retain(|_, entry| entry.until + EXPIRED_KEPT_FOR > now);
             let (cached, pending, recalls) = (HashSet::new(), VecDeque::new(), HashMap::new());
-            let lease = Lease { number, volume, until, cached, pending, recalls, is_last };
+            let lease = Lease {
+                number,
+                volume,
+                until,
+                cached,
+                cached_ranges: HashSet::new(),
+                pending,
+                recalls,
+                is_last,
+            };
             self.leases.insert(session, lease);
         }
         let entry = self.leases.get_mut(&session).filter(|entry| entry.number == number)?;
-        if entry.cached.len() >= CACHED_MAX {
+        if entry.cached_ranges.len() >= CACHED_MAX {
             return None;
         }
         entry.until = entry.until.max(until);
@@ -136,6 +152,7 @@ impl Leases {
                 was_leader,
                 grace_until,
                 recent_floor,
+                is_first: recent_floor == 0,
                 last_mutation,
                 ..State::default()
             };
@@ -150,7 +167,15 @@ impl Leases {
 
     /// Records that a request failed for lack of a quorum. A leader may outlast that in its term.
     pub fn note_outage(&self) {
-        self.state.lock().serving_since = None;
+        let mut state = self.state.lock();
+        (state.serving_since, state.is_first) = (None, false);
+    }
+
+    /// Whether every mount with open files has had the time to make itself known to this leader.
+    pub fn knows_all_mounts(&self) -> bool {
+        let (state, timeout) =
+            (self.state.lock(), Duration::from_nanos(ORPHAN_TIMEOUT_NS.unsigned_abs()));
+        state.is_first || state.serving_since.is_some_and(|since| since.elapsed() >= timeout)
     }
 
     /// Whether file locks are kept regardless of keep-alives, because their holders have not had a
@@ -182,7 +207,7 @@ impl Leases {
         let before = *last_invalidation;
         for (_, lease) in leases.iter_mut().filter(|(owner, _)| **owner != session) {
             for ino in inos.iter().filter(|_| lease.volume == volume) {
-                if lease.cached.remove(ino) {
+                if lease.cached.remove(ino) || lease.cached_ranges.contains(&(ino.0 / RANGE_LEN)) {
                     *last_invalidation += 1;
                     let number = *last_invalidation;
                     lease.pending.push_back(Dropped {
@@ -218,10 +243,15 @@ impl Leases {
             return false;
         }
         let entry = state.leases.get_mut(&session).filter(|entry| entry.number == lease);
-        let Some(entry) = entry.filter(|entry| entry.cached.len() < CACHED_MAX) else {
+        let Some(entry) = entry.filter(|entry| entry.cached_ranges.len() < CACHED_MAX) else {
             return false;
         };
-        entry.cached.extend(inos);
+        if entry.cached.len() < CACHED_MAX {
+            entry.cached.extend(inos);
+        } else {
+            let untracked = inos.iter().filter(|ino| !entry.cached.contains(ino));
+            entry.cached_ranges.extend(untracked.map(|ino| ino.0 / RANGE_LEN));
+        }
         true
     }
 

@@ -2,28 +2,34 @@
 //!
 //! Server: `server` wires it up, `service` handles requests from mounts, `leases` keeps their
 //! caches coherent, `machine` is the Raft state machine, `table` its LSM tree, `gc` finds
-//! background work.
+//! background work. The leader keeps `orphan_reports` and `deadlocks` in memory.
 //!
 //! Operations are pure functions over a `transaction` of `key`s and `record`s, and do not know
 //! which partition stores a record. A command passes through `batch`, `two_phase` (with
 //! `record_locks`) and `mutation`, which dispatches to `namespace`, `content`, `blocks`, `quota`
-//! and the rest. `delegation` applies write-backs, and `read` serves queries.
+//! and the rest. `delegation` applies write-backs, and `query` and `read` serve queries.
 
 mod acl;
 mod batch;
 mod blocks;
 mod content;
+mod deadlocks;
 mod delegation;
 mod errno;
 mod file_locks;
 mod fragmented;
+mod free_blocks;
 mod gc;
+mod grants;
+mod inline;
 mod key;
 mod leases;
 mod machine;
 mod mutation;
 mod namespace;
+mod orphan_reports;
 mod orphans;
+mod query;
 mod quota;
 mod read;
 mod record;
@@ -31,6 +37,7 @@ mod record_locks;
 mod repair;
 mod server;
 mod service;
+mod space;
 mod table;
 mod transaction;
 mod two_phase;
@@ -41,6 +48,9 @@ pub use content::slices;
 pub use errno::Errno;
 pub use file_locks::{ABANDONED_LOCK_TIMEOUT_NS, LOCK_TIMEOUT_NS, conflicting_lock};
 pub use fragmented::{COMPACTION_DELAY_NS, fragmented};
+pub use free_blocks::{QUARANTINE_NS, REUSED_FROM};
+pub use grants::GRANT_TIMEOUT_NS;
+pub use inline::{COLD_AFTER_NS, inline_bytes, packable};
 pub use key::{Key, NameHash};
 pub use orphans::{ORPHAN_TIMEOUT_NS, orphans, orphans_among};
 pub use quota::{quota_of, quota_share};

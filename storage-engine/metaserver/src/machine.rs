@@ -19,10 +19,12 @@ use curve_wire::chunk::{ChunkError, ChunkMessageError, ChunkReply, Command, Writ
 use curve_wire::feature_level::unknown_command;
 use curve_wire::file::MUTATION_WINDOW;
 use curve_wire::proto::{Mutation, MutationReply, mutation::Kind};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use prost::Message;
 
+use crate::deadlocks::WaitGraph;
 use crate::leases::Leases;
+use crate::orphan_reports::OrphanReports;
 use crate::table::{Effect, SnapshotParts, Table, Tables};
 use crate::{Key, Outcome, execute_command};
 
@@ -31,6 +33,8 @@ use crate::{Key, Outcome, execute_command};
 pub struct Replica {
     pub state: Arc<RwLock<CopysetState>>,
     pub leases: Arc<Leases>,
+    pub orphan_reports: Arc<Mutex<OrphanReports>>,
+    pub lock_waits: Arc<Mutex<WaitGraph>>,
     table: Arc<RwLock<Table>>,
 }
 
@@ -73,7 +77,13 @@ impl MetadataMachine {
         let state =
             blob.map_or_else(|| Ok(CopysetState::default()), |blob| decode(blob, &table))?;
         let (state, table) = (Arc::new(RwLock::new(state)), Arc::new(RwLock::new(table)));
-        let replica = Replica { state, leases: Arc::default(), table };
+        let replica = Replica {
+            state,
+            leases: Arc::default(),
+            orphan_reports: Arc::default(),
+            lock_waits: Arc::default(),
+            table,
+        };
         Ok(Self { copyset, tables, replica, is_unsynced: AtomicBool::new(false) })
     }
 

@@ -11,8 +11,8 @@ use crate::namespace::{self, check_name, update_directory};
 use crate::record::{Inode, PERMISSIONS, TYPE, Xattr, Xattrs};
 use crate::transaction::{Abort, Records, Transaction, WriteSet};
 use crate::{
-    Errno, acl, blocks, content, delegation, file_locks, fragmented, orphans, quota, repair,
-    two_phase,
+    Errno, acl, blocks, content, delegation, file_locks, fragmented, grants, inline, orphans,
+    quota, repair, two_phase,
 };
 
 /// Longest symbolic link target: Linux's `PATH_MAX` without the NUL.
@@ -29,11 +29,10 @@ pub fn execute(
 ) -> Result<(MutationReply, WriteSet), Abort> {
     let mut all = Transaction::new(records);
     let (t, now) = (&mut all, mutation.now_ns);
-    let (partition, mut first_block, mut crowded) = (next_ino.partition(), 0, Vec::new());
-    let (mut copied, mut first_inode) = (0, 0);
+    let (partition, mut reply) = (next_ino.partition(), MutationReply::default());
     file_locks::check_session(t, partition, mutation.session)?;
     let kind = mutation.kind.ok_or(Errno::EINVAL)?;
-    let is_deletion = matches!(kind, Kind::DeleteUnnamed(_));
+    let is_deletion = matches!(kind, Kind::DeleteUnnamed(_) | Kind::DeleteClosed(_));
     match kind {
         Kind::Make(request) => {
             place(t, &request, next_ino).and_then(|ino| make(t, now, request, ino))
@@ -47,21 +46,18 @@ pub fn execute(
         Kind::SetXattr(request) => set_xattr(t, now, request),
         Kind::RemoveXattr(request) => remove_xattr(t, now, &request),
         Kind::MakeRoot(permissions) => make_root(t, now, permissions),
-        Kind::ReserveBlocks(_) => {
-            first_block = blocks::reserve(t, now, partition, mutation.session)?;
-            Ok(())
-        }
+        Kind::ReserveBlocks(_) => blocks::reserve(t, now, partition, mutation.session)
+            .map(|(first, open)| (reply.first_block, reply.skipped_blocks) = (first, !open)),
         Kind::Write(request) => {
-            crowded = content::write(t, now, mutation.session, request)?;
-            Ok(())
+            content::write(t, now, mutation.session, request).map(|done| reply = done)
         }
+        Kind::Pack(request) => inline::pack(t, now, request),
+        Kind::ReserveQuota(request) => grants::reserve(t, now, request).map(|n| reply.granted = n),
+        Kind::ExpireGrants(_) => grants::expire(t, now),
         Kind::Compact(request) => content::compact(t, now, mutation.session, &request),
         Kind::ForgetFragmented(file) => fragmented::unmark(t, &file),
-        Kind::CopyRange(request) => {
-            (copied, crowded) = content::copy(t, now, &request)?;
-            Ok(())
-        }
-        Kind::ForgetBlocks(request) => blocks::forget(t, now, &request.blocks),
+        Kind::CopyRange(request) => content::copy(t, now, &request).map(|done| reply = done),
+        Kind::ForgetBlocks(request) => blocks::forget(t, now, &request),
         Kind::Allocate(request) => allocate(t, now, &request),
         Kind::Lock(request) => file_locks::set(t, now, mutation.partitions, &request),
         Kind::KeepLocks(_) => file_locks::keep_alive(t, now, partition, mutation.session),
@@ -72,12 +68,13 @@ pub fn execute(
         }
         Kind::KeepUnnamed(request) => orphans::keep_alive(t, now, &request.inos),
         Kind::DeleteUnnamed(request) => orphans::delete(t, now, &request.inos),
+        Kind::DeleteClosed(request) => orphans::delete_closed(t, now, &request.files),
         Kind::SetQuota(request) => quota::set(t, now, &request),
         Kind::RemoveTree(request) => namespace::remove_tree(t, now, &request),
         Kind::RepairInode(request) => repair::inode(t, now, &request, next_ino),
         Kind::RepairEntry(request) => repair::entry(t, now, request),
         Kind::Delegate(directory) => {
-            first_inode = next_ino.0;
+            reply.first_inode = next_ino.0;
             delegation::begin(t, Ino(directory))
         }
         Kind::GiveBack(directory) => delegation::end(t, Ino(directory), mutation.silent),
@@ -93,9 +90,7 @@ pub fn execute(
     // No mount needs the attributes of a deleted tree's inodes, and there may be many.
     let changed = if is_deletion { &[] } else { all.changed() };
     let changed = changed.iter().map(attributes).collect::<Result<_, Abort>>()?;
-    let numbers = MutationReply { first_block, first_inode, copied, ..MutationReply::default() };
-    let reply = MutationReply { changed, crowded, ..numbers };
-    Ok((reply, all.into_write_set()))
+    Ok((MutationReply { changed, ..reply }, all.into_write_set()))
 }
 
 fn rename(
@@ -232,7 +227,11 @@ fn inherited(
     }
 }
 
-fn set_attributes(t: &mut Transaction<'_>, now: i64, request: &SetAttributes) -> Result<(), Abort> {
+pub fn set_attributes(
+    t: &mut Transaction<'_>,
+    now: i64,
+    request: &SetAttributes,
+) -> Result<(), Abort> {
     let ino = Ino(request.ino);
     let mut inode = t.inode(ino)?;
     // `touch` works on an append-only file.

@@ -98,10 +98,12 @@ fn check_removable(t: &Transaction<'_>, entry: &Entry) -> Result<(), Abort> {
 /// Decrements the link count of an entry's inode. The inode stays, as a mount may have it open.
 fn drop_link(t: &mut Transaction<'_>, now: i64, entry: &Entry) -> Result<(), Abort> {
     let ino = entry.ino();
-    // Ignore delegations: the contents of a removed directory no longer matter.
-    let mut inode = t.stored_inode(ino)?;
-    inode.links = if inode.is_directory() { 0 } else { inode.links.saturating_sub(1) };
-    inode.delegated = 0;
+    let mut inode = match t.stored_inode(ino)? {
+        // The contents of a removed directory no longer matter, so its delegation just ends.
+        inode if inode.is_directory() => Inode { links: 0, delegated: 0, ..inode },
+        Inode { links: ..=1, .. } => Inode { links: 0, delegated: 0, ..t.inode(ino)? },
+        inode => Inode { links: inode.links - 1, ..t.inode(ino)? },
+    };
     inode.changed_ns = now;
     t.put_inode(ino, &inode)?;
     if inode.links > 0 {

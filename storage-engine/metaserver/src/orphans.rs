@@ -1,5 +1,6 @@
 //! Orphans: inodes without links that a mount may still have open, stored as `Unnamed` records.
-//! Mounts send keep-alives for the orphans they have open; the others are deleted after a timeout.
+//! Mounts send keep-alives for the orphans they have open; the others are deleted after a timeout,
+//! or once `orphan_reports` shows that no keep-alive is outstanding.
 
 use curve_types::Ino;
 use curve_wire::proto::UnnamedFile;
@@ -93,6 +94,22 @@ pub fn delete(t: &mut Transaction<'_>, now: i64, inos: &[u64]) -> Result<(), Abo
     Ok(())
 }
 
+/// Like `delete`, for orphans that have had no keep-alive since they were listed.
+pub fn delete_closed(
+    t: &mut Transaction<'_>,
+    now: i64,
+    files: &[UnnamedFile],
+) -> Result<(), Abort> {
+    for file in files {
+        let key = key(Ino(file.ino));
+        if let Some(orphan) = t.get::<Unnamed>(key)?.filter(|orphan| orphan.kept_ns == file.kept_ns)
+        {
+            t.put(key, Some(&Unnamed { kept_ns: DELETING, is_new: false, ..orphan }));
+        }
+    }
+    delete(t, now, &Vec::from_iter(files.iter().map(|file| file.ino)))
+}
+
 /// Returns the orphans among `inos`.
 pub fn orphans_among(
     records: &dyn Records,
@@ -103,7 +120,11 @@ pub fn orphans_among(
     let mut found = Vec::new();
     for ino in inos.iter().copied() {
         let orphan = t.get::<Unnamed>(key(Ino(ino)))?;
-        found.extend(orphan.map(|orphan| UnnamedFile { ino, is_due: is_due(now, &orphan) }));
+        found.extend(orphan.map(|orphan| UnnamedFile {
+            ino,
+            is_due: is_due(now, &orphan),
+            kept_ns: orphan.kept_ns,
+        }));
     }
     Ok(found)
 }
@@ -119,6 +140,6 @@ pub fn orphans(
     Transaction::new(records).range::<Unnamed>(first).map(move |found| {
         let (number, orphan) = found?;
         let ino = Ino::new(partition, number).0;
-        Ok(UnnamedFile { ino, is_due: is_due(now, &orphan) })
+        Ok(UnnamedFile { ino, is_due: is_due(now, &orphan), kept_ns: orphan.kept_ns })
     })
 }

@@ -6,7 +6,7 @@
 //!
 //! Each partition tracks usage in its own *share*, which holds part of the remaining headroom
 //! (O'Neil's escrow method). A mutation that needs more reads all shares and redistributes the
-//! headroom, so limits are exact.
+//! headroom, so limits are exact. Bytes in `grants` take headroom, but are not usage.
 
 use curve_types::Ino;
 use curve_wire::proto::{QuotaShare, SetQuota};
@@ -14,7 +14,7 @@ use curve_wire::proto::{QuotaShare, SetQuota};
 use crate::key::of_partition;
 use crate::record::{Inode, Quota, TYPE};
 use crate::transaction::{Abort, Records, Transaction};
-use crate::{Errno, Key, orphans};
+use crate::{Errno, Key, grants, orphans};
 
 /// Maximum nesting depth; a mutation updates every level.
 const NESTED_MAX: usize = 256;
@@ -55,14 +55,14 @@ pub fn count(
     let (bytes, inodes) = usage(t, ino, after)?;
     let (old_bytes, old_inodes) = before.map_or(Ok((0, 0)), |before| usage(t, ino, before))?;
     let directory = charged_to(t, ino, after)?;
-    add(t, directory, bytes - old_bytes, inodes - old_inodes)
+    add(t, directory, bytes - old_bytes, inodes - old_inodes, 0)
 }
 
 /// Releases the usage of an orphan that is being deleted.
 pub fn forget(t: &mut Transaction<'_>, ino: Ino) -> Result<(), Abort> {
     let inode = t.inode(ino)?;
     let (bytes, inodes) = usage(t, ino, &inode)?;
-    add(t, inode.quota, -bytes, -inodes)
+    add(t, inode.quota, -bytes, -inodes, 0)
 }
 
 /// All shares of a quota, starting with the one in the directory's partition.
@@ -95,6 +95,10 @@ impl Shares {
         })
     }
 
+    fn reserved(&self) -> i64 {
+        self.0.iter().fold(0, |sum, (_, share)| sum.wrapping_add(share.reserved))
+    }
+
     /// Redistributes the headroom under these limits: half evenly, the rest to this partition.
     /// Returns the total headroom in bytes and inodes, negative if a limit is exceeded.
     fn redistribute(self, t: &mut Transaction<'_>, bytes_max: u64, inodes_max: u64) -> (i64, i64) {
@@ -103,7 +107,8 @@ impl Shares {
             _ => i64::try_from(max).unwrap_or(i64::MAX) - used.max(0),
         };
         let (used, count, outer) = (self.used(), self.0.len() as i64, self.0[0].1.outer);
-        let (bytes, inodes) = (left(bytes_max, used.0), left(inodes_max, used.1));
+        let (bytes, inodes) =
+            (left(bytes_max, used.0.saturating_add(self.reserved())), left(inodes_max, used.1));
         for (key, share) in self.0 {
             let is_local = key.ino().partition() == t.partition();
             let [bytes_room, inodes_room] = [bytes, inodes].map(|room| {
@@ -133,14 +138,38 @@ fn own_share(t: &mut Transaction<'_>, directory: Ino) -> Result<Option<Quota>, A
     Ok(Some(Quota { outer, bytes_max, inodes_max, ..Quota::default() }))
 }
 
-fn add(t: &mut Transaction<'_>, directory: u64, bytes: i64, inodes: i64) -> Result<(), Abort> {
-    let mut next = Ino(if (bytes, inodes) == (0, 0) { 0 } else { directory });
+/// Changes the bytes that are set aside for buffered writes.
+pub fn reserve(t: &mut Transaction<'_>, directory: u64, bytes: i64) -> Result<(), Abort> {
+    add(t, directory, 0, 0, bytes)
+}
+
+/// The bytes that this partition can charge to a quota without consulting the others.
+pub fn local_room(t: &Transaction<'_>, mut directory: u64) -> Result<u64, Abort> {
+    let mut room = i64::MAX;
+    for _ in 0..NESTED_MAX {
+        let Some(share) = t.get::<Quota>(key(t.partition(), Ino(directory)))? else { break };
+        room = if share.bytes_max == 0 { room } else { room.min(share.bytes_room) };
+        directory = share.outer;
+    }
+    Ok(room.max(0) as u64)
+}
+
+fn add(
+    t: &mut Transaction<'_>,
+    directory: u64,
+    bytes: i64,
+    inodes: i64,
+    reserved: i64,
+) -> Result<(), Abort> {
+    let mut next = Ino(if (bytes, inodes, reserved) == (0, 0, 0) { 0 } else { directory });
     for _ in 0..NESTED_MAX {
         // A missing quota belongs to a removed tree, whose usage has already been released.
         let share = if next.0 == 0 { None } else { own_share(t, next)? };
         let Some(mut share) = share else { return Ok(()) };
         share.bytes = share.bytes.wrapping_add(bytes);
         share.inodes = share.inodes.wrapping_add(inodes);
+        share.reserved = share.reserved.wrapping_add(reserved);
+        let bytes = bytes.saturating_add(reserved);
         share.bytes_room = share.bytes_room.saturating_sub(bytes);
         share.inodes_room = share.inodes_room.saturating_sub(inodes);
         t.put(key(t.partition(), next), Some(&share));
@@ -152,10 +181,16 @@ fn add(t: &mut Transaction<'_>, directory: u64, bytes: i64, inodes: i64) -> Resu
         if is_over((bytes_room, inodes_room)) {
             if t.ignores_quotas {
                 t.exceeds_quota = true;
-            } else if let Some(shares) = Shares::of(t, next)?
-                && is_over(shares.redistribute(t, bytes_max, inodes_max))
-            {
-                return Err(Errno::EDQUOT.into());
+            } else if let Some(shares) = Shares::of(t, next)? {
+                // A session that asks for more has used up its own grant.
+                let own = if reserved > 0 { grants::own(t, directory)? as i64 } else { 0 };
+                let returnable = shares.reserved().saturating_sub(own);
+                let room = shares.redistribute(t, bytes_max, inodes_max);
+                if is_over((room.0.saturating_add(returnable), room.1)) {
+                    return Err(Errno::EDQUOT.into());
+                } else if is_over(room) {
+                    return Err(Abort::Reserved);
+                }
             }
         }
         next = Ino(outer);
@@ -187,9 +222,12 @@ pub fn set(t: &mut Transaction<'_>, now: i64, request: &SetQuota) -> Result<(), 
         None if inode.size > 0 => return Err(Errno::ENOTEMPTY.into()),
         None => Shares(vec![(Key::Quota(ino), Quota { outer: inode.quota, ..Quota::default() })]),
     };
+    let reserved = shares.reserved();
     let (bytes_room, inodes_room) = shares.redistribute(t, bytes_max, inodes_max);
-    if bytes_room < 0 || inodes_room < 0 {
+    if bytes_room.saturating_add(reserved) < 0 || inodes_room < 0 {
         return Err(Errno::EDQUOT.into());
+    } else if bytes_room < 0 {
+        return Err(Abort::Reserved);
     }
     (inode.quota, inode.changed_ns) = (ino.0, now);
     t.put_inode(ino, &inode)
@@ -200,7 +238,13 @@ pub fn remove(t: &mut Transaction<'_>, ino: Ino) -> Result<(), Abort> {
     let Some(shares) = Shares::of(t, ino)? else { return Ok(()) };
     let (bytes, inodes) = shares.used();
     shares.0.iter().for_each(|(key, _)| t.put::<Quota>(*key, None));
-    add(t, shares.0[0].1.outer, bytes.wrapping_neg(), inodes.wrapping_neg())
+    add(
+        t,
+        shares.0[0].1.outer,
+        bytes.wrapping_neg(),
+        inodes.wrapping_neg(),
+        shares.reserved().wrapping_neg(),
+    )
 }
 
 /// The quota directory that applies to a file, or to a directory's contents; 0 if none.

@@ -82,7 +82,7 @@ pub fn list(
                 name: entry.name,
                 ino: entry.ino,
                 mode: entry.mode,
-                attributes: None,
+                ..DirectoryEntry::default()
             });
         }
     }

@@ -32,6 +32,7 @@ impl Inode {
             born_ns: self.born_ns,
             data_len: self.data_len,
             flags: self.flags,
+            quota: self.quota,
         }
     }
 }

@@ -23,7 +23,8 @@ use tokio::sync::mpsc;
 use crate::gc;
 use crate::machine::MetadataMachine;
 use crate::service::{FileService, Replicas};
-use crate::table::{CacheMetrics, Tables};
+use crate::space::Space;
+use crate::table::{TableMetrics, Tables};
 
 /// An open device with its copysets. The caller supplies the listener.
 pub struct MetaServer {
@@ -33,6 +34,7 @@ pub struct MetaServer {
     host: RaftHost,
     replicas: Replicas,
     tables: Arc<Tables>,
+    space: Arc<Space>,
     addresses: Arc<AddressBook>,
     gc_queue: mpsc::Sender<(VolumeId, u16)>,
     queries: Counter,
@@ -50,6 +52,7 @@ impl MetaServer {
         gc_queue: mpsc::Sender<(VolumeId, u16)>,
     ) -> Result<Self, HostError> {
         let OpenDevice { device, peer_key, store, recovered } = opened;
+        let space = Arc::new(Space(dir.clone()));
         let tables = in_thread(move || Tables::open(&dir, cache.0)).await;
         let tables = Arc::new(tables.map_err(HostError::Records)?);
         let (replicas, addresses) = (Replicas::default(), Arc::new(AddressBook::default()));
@@ -64,7 +67,18 @@ impl MetaServer {
         };
         let host = RaftHost::start(options, factory(replicas.clone(), tables.clone())).await?;
         let queries = Counter::default();
-        Ok(Self { device, peer_key, store, host, replicas, tables, addresses, gc_queue, queries })
+        Ok(Self {
+            device,
+            peer_key,
+            store,
+            host,
+            replicas,
+            tables,
+            space,
+            addresses,
+            gc_queue,
+            queries,
+        })
     }
 }
 
@@ -91,7 +105,7 @@ impl DiskServer for MetaServer {
 
     fn register_metrics(&self, registry: &mut Registry) {
         self.host.register_metrics(registry);
-        registry.register_collector(Box::new(CacheMetrics(self.replicas.clone())));
+        registry.register_collector(Box::new(TableMetrics(self.replicas.clone())));
         let help = "Metadata queries from mounts and background tasks, excluding lease renewals";
         registry.register("curve_metaserver_questions", help, self.queries.clone());
     }
@@ -102,11 +116,12 @@ impl DiskServer for MetaServer {
         let service = FileService {
             host: self.host.clone(),
             replicas: self.replicas.clone(),
+            space: self.space.clone(),
             queries: self.queries.clone(),
         };
         tokio::join!(
             rpc::serve(listener, self.device, self.peer_key.clone(), Arc::new(service)),
-            gc::scan(&self.host, &self.replicas, &self.gc_queue),
+            gc::scan(&self.host, &self.replicas, &self.space, &self.gc_queue),
             gc::purge_deleted(&self.host, &self.replicas),
         );
     }

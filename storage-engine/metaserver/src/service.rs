@@ -10,14 +10,13 @@ use tokio::time::Instant;
 use bytes::Bytes;
 use curve_diskserver::{authorize, leader};
 use curve_raft::{GroupHandle, RaftHost, in_thread};
-use curve_types::{ChunkKey, CopysetId, Ino, SessionId, VolumeId};
+use curve_types::{ChunkKey, CopysetId, Ino, SessionId};
 use curve_wire::auth::Principal;
 use curve_wire::chunk::{ChunkError, Command, KIND_PROPOSE, decode_reply, encode_reply};
-use curve_wire::file::{BATCH_MUTATIONS_MAX, ENTRIES_MAX, KIND_QUERY, QueryRequest, now_ns};
+use curve_wire::file::{BATCH_MUTATIONS_MAX, KIND_QUERY, QueryRequest, now_ns};
 use curve_wire::frame::Frame;
 use curve_wire::proto::{
-    FileName, ListDirectory, LockFile, Mutation, MutationReply, Query, QueryReply, ReadFile,
-    mutation::Kind as MutationKind, query::Kind,
+    LockFile, Mutation, MutationReply, QueryReply, mutation::Kind as MutationKind, query::Kind,
 };
 use curve_wire::rpc::{Replier, Request, Service};
 use curve_wire::with_causes;
@@ -26,26 +25,13 @@ use prometheus_client::metrics::counter::Counter;
 use prost::Message;
 
 use crate::delegation::owner;
-use crate::file_locks::{BEFORE_ANY_TIMEOUT_NS, is_contended};
+use crate::file_locks::is_contended;
 use crate::machine::Replica;
-use crate::table::{Partition, Table};
-use crate::transaction::{Abort, Records};
-use crate::{
-    Errno, RecordView, attributes, borrowed, conflicting_lock, fragmented, garbage, list, look_up,
-    orphans, orphans_among, parent, quota_of, quota_share, reserved, shared, slices,
-    stored_attributes, target, unfinished, xattr, xattr_names,
-};
 
-/// Slices per reply. A part is never split across replies.
-const SLICES_MAX: usize = 4096;
-const BLOCKS_MAX: usize = 4096;
-const FILES_MAX: usize = 256;
-/// Delay before an unreferenced block is deleted. Longer than the timeout of a bucket read.
-pub const GRACE_S: u32 = 300;
-
-pub fn seconds_ago(seconds: u32) -> i64 {
-    now_ns() - i64::from(seconds) * 1_000_000_000
-}
+use crate::query::{Conditions, cached_replies, run_query, subject};
+use crate::space::Space;
+use crate::transaction::Abort;
+use crate::{Errno, inline};
 
 /// The replicas on this device, for the request handlers.
 #[derive(Clone, Default)]
@@ -78,6 +64,7 @@ impl Replicas {
 pub struct FileService {
     pub host: RaftHost,
     pub replicas: Replicas,
+    pub space: Arc<Space>,
     /// Counts queries, excluding lease renewals.
     pub queries: Counter,
 }
@@ -156,6 +143,9 @@ impl FileService {
             {
                 return Err(ChunkError::BadRequest);
             }
+            if let Some(MutationKind::EndSession(_)) = mutation.kind {
+                replica.orphan_reports.lock().on_idle(range.key, writer.session);
+            }
             origin = Some((range.key.volume, writer.session, mutation.lease));
             let mut mutation = Mutation { silent: 0, ..mutation };
             if let Some(MutationKind::Want(directory)) = mutation.kind
@@ -199,6 +189,54 @@ impl FileService {
         Ok(reply)
     }
 
+    /// Handles the queries that report to the leader instead of reading records.
+    async fn update_leader_state(
+        &self,
+        replica: &Replica,
+        request: &QueryRequest,
+        now: Instant,
+    ) -> Option<QueryReply> {
+        let QueryRequest { partition, session, .. } = *request;
+        let (reports, mut reply) = (&replica.orphan_reports, QueryReply::default());
+        match *request.query.kind.as_ref()? {
+            Kind::Renew(renew) => {
+                if !renew.is_last {
+                    reports.lock().on_use(now, partition, session);
+                }
+                let dropped = replica.leases.renew(partition.volume, session, renew, now).await;
+                (reply.is_leased, reply.dropped) = (dropped.is_some(), dropped.unwrap_or_default());
+                let records = replica.table().partition(partition.volume, partition.index.0 as u16);
+                reply.accepts_inline =
+                    !self.space.is_short() && inline::has_room(&records).unwrap_or(false);
+            }
+            Kind::ReportedOrphans(0) => reports.lock().on_idle(partition, session),
+            Kind::ReportedOrphans(number) => {
+                reports.lock().on_report(now, partition, session, number)
+            }
+            Kind::LockWait(wait) => {
+                if replica.lock_waits.lock().on_wait(now, session.0, wait) {
+                    reply.errno = Errno::EDEADLK.0 as u32;
+                }
+            }
+            _ => return None,
+        }
+        Some(reply)
+    }
+
+    fn conditions(&self, replica: &Replica, request: &QueryRequest) -> Conditions {
+        let mut conditions = Conditions::default();
+        match request.query.kind {
+            Some(Kind::Lock(_)) => conditions.is_in_lock_grace = replica.leases.is_in_lock_grace(),
+            Some(Kind::Packable(_)) => conditions.inline_bytes_max = self.space.inline_bytes_max(),
+            Some(Kind::Unnamed(_)) if replica.leases.knows_all_mounts() => {
+                let age = replica.orphan_reports.lock().age(Instant::now(), request.partition);
+                conditions.reported_ago_ms = Some(age.as_millis() as u64);
+            }
+            _ => {}
+        }
+        conditions
+    }
+
     async fn query(
         &self,
         principal: &Principal,
@@ -222,23 +260,20 @@ impl FileService {
         let number =
             u16::try_from(request.partition.index.0).map_err(|_| ChunkError::BadRequest)?;
         let (table, lease) = (replica.table(), request.query.lease);
-        if let Some(Kind::Renew(renew)) = request.query.kind {
-            let dropped = replica.leases.renew(volume, request.session, renew, received_at).await;
-            let (is_leased, dropped) = (dropped.is_some(), dropped.unwrap_or_default());
-            return Ok(QueryReply { is_leased, dropped, ..QueryReply::default() });
+        if let Some(reply) = self.update_leader_state(&replica, &request, received_at).await {
+            return Ok(reply);
         }
         self.queries.inc();
         let subject = subject(&request.query);
         let is_point_read =
             matches!(request.query.kind, Some(Kind::LookUp(_) | Kind::Attributes(_)));
-        let is_in_grace =
-            matches!(request.query.kind, Some(Kind::Lock(_))) && replica.leases.is_in_lock_grace();
+        let conditions = self.conditions(&replica, &request);
         let find = move || {
             let partition = table.partition(volume, number).for_session(request.session);
             let index = partition.applied().map_err(Abort::Read)?;
             let found = match request.query.kind {
                 Some(Kind::Answered(_)) => cached_replies(&table, volume, request.session),
-                _ => run_query(&partition, request.query, is_in_grace),
+                _ => run_query(&partition, request.query, conditions),
             };
             let refused =
                 |errno: Errno| QueryReply { errno: errno.0 as u32, index, ..QueryReply::default() };
@@ -265,7 +300,7 @@ impl FileService {
                 Ok(reply)
             }
             // `find` has turned these into replies.
-            Err(Abort::Refused(_) | Abort::Delegated(_) | Abort::Locked(_)) => {
+            Err(Abort::Refused(_) | Abort::Delegated(_) | Abort::Locked(_) | Abort::Reserved) => {
                 Err(ChunkError::BadRequest)
             }
             // Mounts must send a query to the inode's own partition.
@@ -377,116 +412,4 @@ fn register_in_lease(replica: &Replica, session: SessionId, lease: u64, raw: Byt
 fn read_failed(copyset: CopysetId, error: &io::Error) -> ChunkError {
     tracing::error!(%copyset, %error, "failed to read metadata records");
     ChunkError::Damaged
-}
-
-/// The inode that a query is about, if its reply is cacheable.
-fn subject(query: &Query) -> Option<Ino> {
-    match &query.kind {
-        Some(Kind::LookUp(FileName { ino, .. }) | Kind::Attributes(ino)) => Some(Ino(*ino)),
-        Some(Kind::Read(ReadFile { ino, .. }) | Kind::List(ListDirectory { ino, .. })) => {
-            Some(Ino(*ino))
-        }
-        _ => None,
-    }
-}
-
-/// A session's cached replies. An agent that resumes the mount must give the kernel the same
-/// results.
-fn cached_replies(
-    table: &Table,
-    volume: VolumeId,
-    session: SessionId,
-) -> Result<QueryReply, Abort> {
-    let answers = table.replies(volume, session).map_err(Abort::Read)?;
-    let last_change = answers.last_key_value().map_or(0, |(number, _)| *number);
-    let mut answered = Vec::new();
-    for reply in answers.into_values() {
-        let reply = MutationReply::decode(reply);
-        let mut reply = reply.map_err(|error| Abort::Read(io::Error::other(error)))?;
-        let several = std::mem::take(&mut reply.answers);
-        let all = [reply].into_iter().chain(several).filter(|reply| reply.asked != 0);
-        // Keep only the target inode, so that all replies fit into one frame.
-        answered.extend(all.map(|mut reply| {
-            reply.changed.truncate(1);
-            reply.records.clear();
-            reply
-        }));
-    }
-    Ok(QueryReply { answered, last_change, ..QueryReply::default() })
-}
-
-/// Runs a query against a snapshot of a partition.
-fn run_query(
-    stored: &Partition,
-    query: Query,
-    is_in_lock_grace: bool,
-) -> Result<QueryReply, Abort> {
-    let (partition, number) = (&RecordView::new(stored, Vec::new())?, stored.partition());
-    let known = |ino| match attributes(partition, ino) {
-        Ok(attributes) => Ok(Some(attributes)),
-        Err(Abort::Remote(_) | Abort::Delegated(_) | Abort::Locked(_)) => Ok(None),
-        Err(error) => Err(error),
-    };
-    let mut reply = QueryReply::default();
-    match query.kind.ok_or(Errno::EINVAL)? {
-        Kind::LookUp(FileName { ino, name }) => {
-            let found = look_up(partition, Ino(ino), &name)?;
-            (reply.ino, reply.attributes) = (found.0, known(found)?);
-        }
-        Kind::Attributes(ino) => reply.attributes = Some(attributes(partition, Ino(ino))?),
-        Kind::List(ListDirectory { ino, cookie, count_max, with_attributes }) => {
-            let count_max = count_max.clamp(1, ENTRIES_MAX as u32) as usize;
-            reply.ino = parent(partition, Ino(ino))?.0;
-            // The mount uses the directory's timestamp to tell whether pages are consistent.
-            reply.attributes = Some(attributes(partition, Ino(ino))?);
-            reply.entries = list(partition, Ino(ino), cookie, count_max)?;
-            for entry in reply.entries.iter_mut().filter(|_| with_attributes) {
-                entry.attributes = known(Ino(entry.ino))?;
-            }
-        }
-        Kind::Target(ino) => reply.value = target(partition, Ino(ino))?,
-        Kind::Xattr(FileName { ino, name }) => reply.value = xattr(partition, Ino(ino), &name)?,
-        Kind::XattrNames(ino) => reply.names = xattr_names(partition, Ino(ino))?,
-        Kind::Read(ReadFile { ino, at, len }) => {
-            reply.attributes = Some(attributes(partition, Ino(ino))?);
-            reply.slices = slices(partition, Ino(ino), at, len, SLICES_MAX)?;
-        }
-        Kind::Garbage(from) => {
-            let since_ns = seconds_ago(GRACE_S);
-            reply.blocks = garbage(partition, number, from, since_ns, BLOCKS_MAX)?;
-            let borrowed = borrowed(partition, &reply.blocks)?;
-            reply.borrowed_blocks = borrowed.into_iter().map(|(block, _)| block).collect();
-        }
-        Kind::Waiting(from) => {
-            reply.blocks = garbage(partition, number, from, i64::MAX, BLOCKS_MAX)?;
-        }
-        Kind::Reserved(from) => {
-            reply.blocks = reserved(partition, number, from, BLOCKS_MAX)?;
-        }
-        Kind::Shared(from) => {
-            reply.blocks = shared(partition, number, from, BLOCKS_MAX)?;
-        }
-        Kind::Lock(request) => {
-            let now = if is_in_lock_grace { BEFORE_ANY_TIMEOUT_NS } else { now_ns() };
-            reply.lock = conflicting_lock(partition, now, stored.session(), &request)?
-        }
-        Kind::Answered(_) | Kind::Renew(_) => return Err(Errno::EINVAL.into()),
-        Kind::Inodes(from) => {
-            let inos = stored.inodes(Ino(from), ENTRIES_MAX)?;
-            reply.inodes = inos
-                .into_iter()
-                .map(|ino| stored_attributes(stored, ino))
-                .collect::<Result<_, _>>()?;
-        }
-        Kind::Quota(ino) => reply.ino = quota_of(partition, Ino(ino))?,
-        Kind::QuotaShare(ino) => reply.quota_share = quota_share(partition, Ino(ino))?,
-        Kind::Unfinished(age_s) => reply.intents = unfinished(stored, seconds_ago(age_s))?,
-        Kind::Fragmented(_) => reply.fragmented = fragmented(partition, now_ns(), FILES_MAX)?,
-        Kind::UnnamedOf(request) => reply.unnamed = orphans_among(stored, now_ns(), &request.inos)?,
-        Kind::Unnamed(from) => {
-            let found = orphans(partition, number, from, now_ns());
-            reply.unnamed = found.take(FILES_MAX).collect::<Result<_, _>>()?;
-        }
-    }
-    Ok(reply)
 }

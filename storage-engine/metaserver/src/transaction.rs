@@ -23,7 +23,9 @@ pub enum Abort {
     Remote(Vec<Key>),
     #[error("record is locked by intent {0}")]
     Locked(u64),
-    #[error("directory {0} is delegated to another session")]
+    #[error("the rest of the quota is reserved")]
+    Reserved,
+    #[error("inode {0} is delegated to another session")]
     Delegated(Ino),
     #[error("read a record")]
     Read(#[source] io::Error),

@@ -19,6 +19,11 @@ pub const MDS_GROWTH_LEVEL: u32 = 1;
 pub const CERTIFICATE_ROTATION_LEVEL: u32 = 1;
 /// Inodes have a birth time, an allocated size and flags, and a rename can leave a whiteout.
 pub const EXTENDED_INODE_LEVEL: u32 = 1;
+/// Mounts reserve quota, and write back data and attributes under a delegation.
+pub const DATA_WRITEBACK_LEVEL: u32 = 1;
+/// File system format 1: inline data, prompt garbage collection and reused block numbers. Unlike
+/// the other features, these need the support of every client of the file system.
+pub const INLINE_DATA_LEVEL: u32 = 1;
 /// The highest level that this build supports.
 pub const SUPPORTED: u32 = STORED_LEVEL;
 

@@ -5,6 +5,7 @@
 //! a `MutationReply`. A query is a `chunk::Read` of the partition followed by a `Query`; the reply
 //! is a `QueryReply`.
 
+use std::ops::Range;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -13,7 +14,9 @@ use prost::{DecodeError, Message};
 use thiserror::Error;
 
 use crate::chunk::{ChunkMessageError, ChunkRange, Read};
-use crate::proto::{FileAttributes, FileVersion, Mutation, MutationReply, Query, mutation, query};
+use crate::proto::{
+    FileAttributes, FileVersion, Mutation, MutationReply, Query, Slice, mutation, query,
+};
 
 /// How far a session's newest mutation may be ahead of its oldest in-flight one. This many replies
 /// are cached per session.
@@ -47,6 +50,14 @@ pub const RESERVATION_TTL: Duration = Duration::from_secs(3600);
 /// request and may keep a whole block from being deleted.
 pub const FRAGMENTED: usize = 16;
 
+/// The most inline data in one write. A full batch of them must fit into a command of 4 MiB.
+pub const INLINE_LEN_MAX: usize = 32 << 10;
+/// Directory entries per reply with contents: 1 MiB.
+pub const CONTENTS_MAX: u32 = 32;
+/// How often a mount reports its open orphans.
+pub const ORPHAN_REPORT_PERIOD: Duration = Duration::from_secs(4);
+/// The block number of inline slices. No store has it, so a client that ignores `data` fails.
+const NO_BLOCK: u64 = 1 << 40;
 /// The smallest memory budget of a mount, in bytes.
 pub const MOUNT_MEMORY_MIN: u64 = 256 << 20;
 
@@ -78,6 +89,34 @@ impl From<mutation::Kind> for Mutation {
 impl FileAttributes {
     pub fn version(&self) -> FileVersion {
         FileVersion { modified_ns: self.modified_ns, changed_ns: self.changed_ns }
+    }
+}
+
+impl Slice {
+    pub fn inline(at: u64, data: Bytes) -> Self {
+        Self { at, len: data.len() as u32, block: NO_BLOCK, offset: 0, data }
+    }
+
+    pub fn is_inline(&self) -> bool {
+        !self.data.is_empty()
+    }
+
+    /// The file offset after its last byte.
+    pub fn end(&self) -> u64 {
+        self.at.saturating_add(self.len.into())
+    }
+
+    /// The intersection with a range of the file.
+    pub fn clip(&self, range: Range<u64>) -> Option<Self> {
+        let (at, end) = (self.at.max(range.start), self.end().min(range.end));
+        let (skipped, len) =
+            ((at - self.at) as usize, end.checked_sub(at).filter(|len| *len > 0)? as usize);
+        Some(match self.is_inline() {
+            true => Self::inline(at, self.data.slice(skipped..skipped + len)),
+            false => {
+                Self { at, len: len as u32, offset: self.offset + skipped as u32, ..self.clone() }
+            }
+        })
     }
 }
 

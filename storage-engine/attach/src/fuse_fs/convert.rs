@@ -163,7 +163,7 @@ pub fn listing(
     options: Options,
 ) -> Listing {
     let mut listing = Listing::new(size, with_attributes);
-    for DirectoryEntry { cookie, name, ino, mode, attributes } in entries {
+    for DirectoryEntry { cookie, name, ino, mode, attributes, .. } in entries {
         let attributes = attributes.as_ref().map(|known| (to_attr(known), options.ttl(*mode)));
         let entry = DirEntry { inode: *ino, cookie: *cookie, mode: *mode, name, attributes };
         if !listing.add(&entry) {

@@ -32,6 +32,9 @@ pub struct Options {
     flags: u64,
     /// Seconds for which the kernel caches entries and attributes without invalidation, as in NFS.
     actimeo: Option<u64>,
+    /// `close` may return before the commit.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) writeback: bool,
 }
 
 impl Options {
@@ -42,12 +45,13 @@ impl Options {
             let seconds = word.strip_prefix("actimeo=").and_then(|seconds| seconds.parse().ok());
             match (FLAGS.iter().find(|(name, _)| *name == word), seconds) {
                 (Some((_, flag)), _) => options.flags |= flag.bits(),
+                _ if word == "writeback" => options.writeback = true,
                 (_, Some(..=ACTIMEO_MAX)) => options.actimeo = seconds,
                 _ => {
                     let names = FLAGS.map(|(name, _)| name).join(", ");
                     return Err(format!(
                         "{word:?} is not a supported mount option: expected rw, {names}, \
-                         actimeo=SECONDS (0 to {ACTIMEO_MAX})"
+                         writeback, actimeo=SECONDS (0 to {ACTIMEO_MAX})"
                     ));
                 }
             }
@@ -60,7 +64,11 @@ impl Options {
         let defaults = Self::parse(defaults)?;
         let replaced = if self.flags().intersects(ATIME) { ATIME.bits() } else { 0 };
         let flags = self.flags | defaults.flags & !replaced;
-        Ok(Self { flags, actimeo: self.actimeo.or(defaults.actimeo) })
+        Ok(Self {
+            flags,
+            actimeo: self.actimeo.or(defaults.actimeo),
+            writeback: self.writeback || defaults.writeback,
+        })
     }
 
     pub(super) fn flags(self) -> MsFlags {

@@ -140,6 +140,15 @@ impl MdsClient {
         .await
     }
 
+    /// Raises a file system to the newest format, which older clients cannot use.
+    pub async fn upgrade_file_system(&self, name: &str) -> Result<FileSystem, MdsError> {
+        let request = FileSystemRef { name: name.to_owned(), ..FileSystemRef::default() };
+        self.call("upgrade file system", request, |channel, request| async move {
+            MdsFileSystemClient::new(channel).upgrade(request).await
+        })
+        .await
+    }
+
     pub async fn get_file_system(&self, by: impl Into<VolumeBy>) -> Result<FileSystem, MdsError> {
         let request = match by.into() {
             VolumeBy::Id(id) => FileSystemRef { id: id_bytes(id), ..FileSystemRef::default() },

@@ -12,7 +12,7 @@ use curve_wire::proto::{
 };
 use tokio::time::timeout;
 
-use super::{Cache, CachedInode, Slices, State};
+use super::{Cache, CachedInode, Delegation, Slices, State};
 use crate::clock::now;
 use crate::inode::is_directory;
 use crate::tasks::wait_until;
@@ -32,7 +32,7 @@ const UNUSED_FOR: Duration = Duration::from_secs(2);
 /// Cache entries charged for a local mutation: a name and an inode.
 const ENTRIES_PER_MUTATION: usize = 2;
 /// This many hashes of evicted names use the memory of one entry.
-const EVICTED_AS_ONE: usize = 64;
+pub(super) const EVICTED_AS_ONE: usize = 64;
 
 impl CachedInode {
     pub(super) fn count_change(&mut self) {
@@ -57,8 +57,8 @@ impl State {
         reply: &MutationReply,
         is_leased: bool,
     ) {
-        let cached = self.inodes.entry(directory).or_default();
-        if !is_leased || cached.shared_at >= reply.index || self.returning.contains(&directory) {
+        let (is_returning, cached) = (self.returning.contains(&directory), self.entry(directory));
+        if !is_leased || cached.shared_at >= reply.index || is_returning {
             if !self.delegated.contains_key(&directory) {
                 self.to_return.insert(directory);
             }
@@ -66,7 +66,8 @@ impl State {
         }
         cached.shared_until = Duration::ZERO;
         self.inode_numbers = reply.first_inode..reply.first_inode + DELEGATED_INODES;
-        self.delegated.insert(directory, now());
+        self.delegated
+            .insert(directory, Delegation { used_at: now(), first_ino: reply.first_inode });
         self.to_return.remove(&directory);
     }
 
@@ -81,7 +82,7 @@ impl State {
             .valid(directory)?
             .attributes
             .filter(|found| found.links > 0 && found.flags == 0)?;
-        *self.delegated.get_mut(&directory)? = now();
+        self.delegated.get_mut(&directory)?.used_at = now();
         Some(attributes)
     }
 
@@ -102,14 +103,14 @@ impl State {
     }
 
     fn set_name(&mut self, directory: u64, name: &Bytes, ino: Option<Ino>) {
-        let cached = self.inodes.entry(Ino(directory)).or_default();
+        let cached = self.entry(Ino(directory));
         cached.names.insert(name.clone(), ino);
     }
 
     /// Updates a directory's times, and adds to its counts of entries and subdirectories.
     fn set_directory(&mut self, was: FileAttributes, time: i64, entries: i64, directories: i32) {
         self.kernel_cache.invalidate(&[Ino(was.ino)]);
-        let cached = self.inodes.entry(Ino(was.ino)).or_default();
+        let cached = self.entry(Ino(was.ino));
         cached.attributes = Some(FileAttributes {
             size: was.size.saturating_add_signed(entries),
             links: was.links.saturating_add_signed(directories),
@@ -122,7 +123,7 @@ impl State {
     /// Updates an inode after a local rename or removal, and counts the pending write-back.
     fn set_links(&mut self, was: FileAttributes, time: i64, links: u32) {
         self.kernel_cache.invalidate(&[Ino(was.ino)]);
-        let cached = self.inodes.entry(Ino(was.ino)).or_default();
+        let cached = self.entry(Ino(was.ino));
         cached.unflushed += 1;
         cached.attributes = Some(FileAttributes { links, changed_ns: time, ..was });
     }
@@ -130,7 +131,7 @@ impl State {
 
 /// The write-back queue assigns the sequence number.
 fn done_at(at_ns: i64, ino: u64) -> Done {
-    Done { number: 0, at_ns, ino }
+    Done { number: 0, at_ns, ino, delegation: 0 }
 }
 
 /// The timestamp for a local mutation: later than the ctime of both inodes.
@@ -164,6 +165,7 @@ fn new_attributes(
         born_ns: if args.is_extended { time } else { 0 },
         data_len: 0,
         flags: 0,
+        quota: directory.quota,
     }
 }
 
@@ -199,14 +201,18 @@ impl Cache {
     pub fn lacks_names(&self, directory: Ino) -> bool {
         let state = self.state();
         let cached = state.inodes.get(&directory).filter(|cached| !cached.has_all_names);
-        let size = cached.and_then(|cached| cached.attributes).map(|attributes| attributes.size);
+        let size = cached
+            .and_then(|cached| cached.attributes)
+            .filter(|found| is_directory(found.mode))
+            .map(|attributes| attributes.size);
         state.delegated.contains_key(&directory) && size.is_some_and(|size| size < LISTED_MAX)
     }
 
     /// Up to `count_max` delegations that should be returned.
     pub fn unused_delegations(&self, count_max: usize) -> Vec<Ino> {
         let (state, now) = (self.state(), now());
-        let unused = state.delegated.iter().filter(|(_, used_at)| **used_at + UNUSED_FOR < now);
+        let unused =
+            state.delegated.iter().filter(|(_, delegation)| delegation.used_at + UNUSED_FOR < now);
         let unused = unused.map(|(directory, _)| directory).chain(&state.to_return);
         unused.take(count_max).copied().collect()
     }
@@ -240,7 +246,7 @@ impl Cache {
         let created = new_attributes(args, &directory, ino, time);
         let is_directory = is_directory(created.mode);
         if is_directory {
-            state.delegated.insert(Ino(ino), now());
+            state.delegated.insert(Ino(ino), Delegation { used_at: now(), first_ino: ino });
         }
         let (attributes, slices, has_all_names) =
             (Some(created), Slices::All(Vec::new()), is_directory);
@@ -249,6 +255,7 @@ impl Cache {
             slices,
             has_all_names,
             unflushed: 1,
+            created_in: (!is_directory).then_some(parent),
             ..CachedInode::default()
         };
         state.inodes.insert(Ino(ino), cached);
@@ -306,14 +313,15 @@ impl Cache {
         Ok(true)
     }
 
-    /// Whether new files in a directory should be evicted after write-back. A full cache is reset,
-    /// and this directory is too large to list again, so every later create would need a lookup.
+    /// Whether new files in a directory should be evicted after write-back. A full cache evicts no
+    /// delegated names, so it is reset. This directory is too large to list again, so every later
+    /// create would need a lookup.
     pub fn outgrows_memory(&self, directory: Ino) -> bool {
         let state = self.state();
         let complete = state.inodes.get(&directory).filter(|cached| cached.has_all_names);
         let size =
             complete.and_then(|cached| cached.attributes).map_or(0, |attributes| attributes.size);
-        size > LISTED_MAX && state.is_under_pressure()
+        size > LISTED_MAX && state.memory.is_under_pressure()
     }
 
     /// Evicts a file whose creation was committed at `index`, keeping only the hash of its name,
@@ -348,15 +356,15 @@ impl Cache {
         if reply.errno != 0 || reply.exceeds_quota {
             return state.reset();
         }
-        if !state.delegated.contains_key(&parent) {
+        if parent != ino && !state.delegated.contains_key(&parent) {
             // Replies that were cached in the meantime may not include this mutation.
-            let cached = state.inodes.entry(parent).or_default();
+            let cached = state.entry(parent);
             cached.min_index = cached.min_index.max(reply.index);
             cached.invalidate();
         }
         let is_leased = reply.is_leased && lease == state.lease;
         let is_delegated = state.delegated.contains_key(&ino);
-        let cached = state.inodes.entry(ino).or_default();
+        let cached = state.entry(ino);
         let is_cached = is_leased && cached.min_index <= reply.index;
         (cached.unflushed, cached.min_index) =
             (cached.unflushed.saturating_sub(1), cached.min_index.max(reply.index));

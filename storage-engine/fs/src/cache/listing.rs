@@ -5,18 +5,21 @@
 //! invalidation of its own.
 //!
 //! When a process looks up many entries of one directory, as a training job does from its index,
-//! whole pages are prefetched with their attributes. Lustre calls this statahead.
+//! whole pages are prefetched with their attributes. Lustre calls this statahead. When it reads small
+//! files in the order of the listing, their inline contents are prefetched likewise.
 
 use bytes::Bytes;
 use curve_types::Ino;
-use curve_wire::file::ENTRIES_MAX;
-use curve_wire::proto::{DirectoryEntry, ListDirectory, QueryReply};
+use curve_wire::file::{CONTENTS_MAX, ENTRIES_MAX, INLINE_LEN_MAX};
+use curve_wire::proto::{DirectoryEntry, ListDirectory, QueryReply, Slice};
 
-use super::{Cache, CachedInode, State};
+use super::{Cache, CachedInode, Slices, State};
 
 /// A page costs about as much as this many single lookups, so a useless prefetch at most doubles
 /// the work.
 const MISSES_PER_PAGE: u32 = 32;
+/// A reader that skips fewer entries than this is walking the directory.
+const WALK_GAP: usize = 8;
 
 /// A prefix of a directory's entries, or all of them.
 pub struct Listing {
@@ -45,6 +48,23 @@ impl CachedInode {
         // The entries of a removed directory are deleted without a change to its ctime.
         let changed_ns = self.attributes.filter(|cached| cached.links > 0)?.changed_ns;
         self.listing.as_deref().filter(|listing| listing.changed_ns == changed_ns)
+    }
+
+    /// Evicts at least `count` names, or all, and returns their inodes. The start of the listing
+    /// is kept, because a page is of no use without those before it.
+    pub(super) fn evict_names(&mut self, count: usize) -> Vec<Ino> {
+        let kept = self.names.len().saturating_sub(count) / ENTRIES_MAX * ENTRIES_MAX;
+        let mut evicted = std::mem::take(&mut self.names);
+        (self.has_all_names, self.evicted) = Default::default();
+        self.listing = self.listing.take().filter(|_| kept > 0);
+        if let Some(listing) = &mut self.listing {
+            listing.is_complete &= listing.entries.len() <= kept;
+            listing.entries.truncate(kept);
+            self.names.extend(
+                listing.entries.iter().filter_map(|entry| evicted.remove_entry(&entry.name)),
+            );
+        }
+        evicted.into_values().flatten().collect()
     }
 
     /// Caches a page if it starts the listing, or continues it with the same ctime.
@@ -86,7 +106,7 @@ impl Cache {
             name: name.clone(),
             ino,
             mode,
-            attributes: None,
+            ..DirectoryEntry::default()
         });
         let (mut entries, parent, partition) =
             (Vec::from_iter(page), listing.parent, state.partition);
@@ -105,6 +125,33 @@ impl Cache {
             || self.state().valid(directory).and_then(CachedInode::listing).is_some_and(is_next)
     }
 
+    /// Call when a file's slices are not cached. If the reader is walking its directory, returns a
+    /// page that starts with the file.
+    pub fn page_with_contents(&self, ino: Ino) -> Option<ListDirectory> {
+        let mut state = self.state();
+        let file = state.valid(ino)?;
+        let (size, (directory, cookie)) = (file.attributes?.size, file.listed_at?);
+        let cached = state.inodes.get_mut(&directory)?;
+        let entries = &cached.listing()?.entries;
+        let [at, last] = [cookie, cached.read_to]
+            .map(|cookie| entries.partition_point(|entry| entry.cookie < cookie));
+        let is_walk =
+            cookie > cached.read_to && at - last < WALK_GAP && size <= INLINE_LEN_MAX as u64;
+        let before = entries[..at].last().map_or(0, |entry| entry.cookie);
+        let page_end = entries[at..].iter().take(CONTENTS_MAX as usize).next_back()?.cookie;
+        // A miss within the last page is for a file that is not inline.
+        if is_walk || !(at..at + CONTENTS_MAX as usize).contains(&last) {
+            cached.read_to = if is_walk { page_end } else { cookie };
+        }
+        is_walk.then_some(ListDirectory {
+            ino: directory.0,
+            cookie: before,
+            count_max: CONTENTS_MAX,
+            with_attributes: true,
+            with_contents: true,
+        })
+    }
+
     /// Counts a cache miss for an entry. Returns a page of its directory if a prefetch is
     /// worthwhile.
     pub fn count_miss(&self, directory: Ino, ino: Ino) -> Option<ListDirectory> {
@@ -116,16 +163,33 @@ impl Cache {
         // exponentially.
         let is_due = *misses >= MISSES_PER_PAGE && misses.is_power_of_two();
         let cookie = is_due.then(|| state.useful_page(directory, ino))??;
-        Some(ListDirectory { ino: directory.0, cookie, count_max: u32::MAX, with_attributes: true })
+        Some(ListDirectory {
+            ino: directory.0,
+            cookie,
+            count_max: u32::MAX,
+            with_attributes: true,
+            with_contents: false,
+        })
     }
 }
 
 impl State {
+    /// Caches the position and the contents of each inode that a page has attributes for.
+    pub(super) fn insert_listed(&mut self, directory: Ino, reply: &QueryReply) {
+        for entry in reply.entries.iter().filter(|entry| entry.attributes.is_some()) {
+            let Some(cached) = self.entry_at(entry.ino, reply.index) else { continue };
+            cached.listed_at = Some((directory, entry.cookie));
+            if !entry.contents.is_empty() && cached.unflushed == 0 {
+                cached.slices = Slices::All(vec![Slice::inline(0, entry.contents.clone())]);
+            }
+        }
+    }
+
     /// The cookie of a page of uncached entries that are likely to be needed after this one.
     fn useful_page(&self, directory: Ino, ino: Ino) -> Option<u64> {
         let cached = self.inodes.get(&directory)?;
-        // A speculative prefetch must not cause a reset of the cache.
-        let has_room = !self.is_under_pressure();
+        // A speculative prefetch must not cause evictions.
+        let has_room = !self.memory.is_under_pressure();
         // Do not restart a stale listing, or a changing directory's first page would be fetched
         // over and over.
         let Some(Listing { entries, is_complete, .. }) = cached.listing() else {
@@ -147,14 +211,13 @@ impl State {
 mod tests {
     use curve_wire::proto::{FileAttributes, query};
 
-    use super::super::CACHED_MAX;
     use super::super::tests::cache;
     use super::*;
 
     const DIRECTORY: u64 = 6;
 
     fn page(cookie: u64) -> ListDirectory {
-        ListDirectory { ino: DIRECTORY, cookie, count_max: 2, with_attributes: false }
+        ListDirectory { ino: DIRECTORY, cookie, count_max: 2, ..ListDirectory::default() }
     }
 
     /// Caches a page with these entries after `cookie`, at this ctime.
@@ -224,7 +287,7 @@ mod tests {
     fn name_misses_prefetch_nothing_under_memory_pressure() {
         let cache = cache();
         insert(&cache, 0, &[10, 20], 1);
-        cache.state().charge(CACHED_MAX / 2);
+        cache.state().charge(50_000);
         assert_eq!(pages_for_misses(&cache, 30, 8), [0; 0]);
     }
 

@@ -22,6 +22,7 @@ pub struct MutationGuard {
     /// The mutation returns the delegation of `inos[0]`.
     pub(super) returns_delegation: bool,
     pub(super) keeps_slices: bool,
+    pub(super) is_write: bool,
     pub(super) has_reply: bool,
 }
 
@@ -36,7 +37,7 @@ impl MutationGuard {
         self.has_reply = true;
         let mut state = self.cache.state();
         if self.returns_delegation {
-            let cached = state.inodes.entry(self.inos[0]).or_default();
+            let cached = state.entry(self.inos[0]);
             cached.shared_at = cached.shared_at.max(reply.index);
         }
         if self.resolves_doubt && self.number > state.in_doubt {
@@ -52,12 +53,24 @@ impl MutationGuard {
         }
         let changed = reply.changed.iter().map(|changed| Ino(changed.ino));
         for ino in self.inos.iter().copied().chain(changed).filter(|ino| *ino != ANY) {
-            let cached = state.inodes.entry(ino).or_default();
-            if !is_leased || cached.min_index > reply.index {
+            let is_stale = !is_leased || state.entry(ino).min_index > reply.index;
+            // A file may be changed locally only while its name is cached.
+            if is_stale && let Some(delegation) = state.delegated.get_mut(&ino) {
+                delegation.first_ino = u64::MAX;
+            }
+            let cached = state.entry(ino);
+            if is_stale {
                 // The rest of the entry may be stale too.
                 cached.invalidate();
             }
             cached.min_index = cached.min_index.max(reply.index);
+            if !self.names.is_empty() {
+                cached.created_in = None;
+            }
+            if self.is_write {
+                cached.queued_cost = 0;
+                cached.count_change();
+            }
             if !self.keeps_slices && matches!(cached.slices, Slices::All(_)) {
                 cached.slices = Slices::Unknown;
             }

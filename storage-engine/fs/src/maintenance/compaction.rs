@@ -12,7 +12,7 @@ use curve_wire::proto::{Slice, mutation, query};
 use tokio::time::{Instant, sleep};
 
 use crate::blocks::BLOCK_LEN_MAX;
-use crate::data_path::{DataPath, slice_end};
+use crate::data_path::DataPath;
 use crate::error::FsError;
 use crate::metadata::MetadataSession;
 use crate::request::Request;
@@ -26,7 +26,7 @@ const ROUND: Duration = Duration::from_secs(25);
 /// must not be larger than the data.
 fn is_worth_compacting(slices: &[Slice]) -> bool {
     let data: u64 = slices.iter().map(|slice| u64::from(slice.len)).sum();
-    slices.len() > FRAGMENTED && slice_end(&slices[slices.len() - 1]) - slices[0].at <= 2 * data
+    slices.len() > FRAGMENTED && slices[slices.len() - 1].end() - slices[0].at <= 2 * data
 }
 
 /// Runs one round. Files that it does not finish stay due. A part whose compaction fails is not
@@ -54,6 +54,24 @@ pub async fn compact_partition(
     Ok(())
 }
 
+/// Packs the inline data of cold files into shared blocks while the partition has too much of it.
+pub async fn pack_partition(
+    session: &MetadataSession,
+    data: &DataPath,
+    partition: u16,
+) -> Result<(), FsError> {
+    let (target, deadline) = (Ino::new(partition, 0), Instant::now() + ROUND);
+    while session.placement.has_format_1() && Instant::now() < deadline {
+        let files =
+            session.query(Request::INTERNAL, target, query::Kind::Packable(true)).await?.packable;
+        if files.is_empty() {
+            break;
+        }
+        data.pack(Request::INTERNAL, files).await?;
+    }
+    Ok(())
+}
+
 /// Returns `Break` if the deadline has passed.
 async fn compact_file(
     data: &DataPath,
@@ -64,7 +82,7 @@ async fn compact_file(
     loop {
         let slices = data.slices(Request::INTERNAL, ino, at, u64::MAX).await?.slices;
         let Some(last) = slices.last() else { return Ok(ControlFlow::Continue(())) };
-        at = slice_end(last).next_multiple_of(BLOCK_LEN_MAX);
+        at = last.end().next_multiple_of(BLOCK_LEN_MAX);
         let parts = slices.chunk_by(|a, b| a.at / BLOCK_LEN_MAX == b.at / BLOCK_LEN_MAX);
         let fragmented = parts.filter(|part| is_worth_compacting(part));
         for part_at in fragmented.map(|part| part[0].at).collect::<Vec<_>>() {
@@ -84,7 +102,7 @@ mod tests {
     #[test]
     fn parts_with_few_or_sparse_slices_are_not_compacted() {
         let is_worth = |count: usize, step: u64| {
-            let slice = |n| Slice { at: n * step, len: 100, block: n, offset: 0 };
+            let slice = |n| Slice { at: n * step, len: 100, block: n, ..Slice::default() };
             is_worth_compacting(&(0..count as u64).map(slice).collect::<Vec<_>>())
         };
         assert!(is_worth(FRAGMENTED + 1, 100) && is_worth(FRAGMENTED + 1, 200));

@@ -289,7 +289,7 @@ async fn list(session: &MetadataSession, directory: Ino) -> Result<Listed, FsErr
     let mut listed = Listed { directory, parent: None, entries: Vec::new() };
     let (ino, mut cookie) = (directory.0, 0);
     loop {
-        let args = ListDirectory { ino, cookie, count_max: u32::MAX, with_attributes: false };
+        let args = ListDirectory { ino, cookie, count_max: u32::MAX, ..ListDirectory::default() };
         let reply = match session.query(Request::INTERNAL, directory, query::Kind::List(args)).await
         {
             // The directory was removed during the scan.

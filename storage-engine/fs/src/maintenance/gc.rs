@@ -9,12 +9,15 @@ use curve_wire::proto::{ForgetBlocks, Inos, QueryReply, mutation, query};
 use futures::TryStreamExt;
 
 use crate::blocks::BlockStore;
+use crate::clock::now;
 use crate::error::FsError;
 use crate::metadata::{KEEPALIVE_PERIOD, MetadataSession, two_phase};
 use crate::request::Request;
 
 /// Within this time every live mount has reported its open orphans.
 const GRACE_PERIOD: Duration = Duration::from_secs(2 * KEEPALIVE_PERIOD.as_secs());
+/// A day after another collector has deleted a block, its number may be in use again.
+const LIST_USABLE_FOR: Duration = Duration::from_secs(3600);
 /// Low enough not to disturb foreground I/O.
 const DELETE_CONCURRENCY: usize = 8;
 
@@ -60,18 +63,38 @@ async fn collect_blocks(
     let target = Ino::new(partition, 0);
     let mut from = 0;
     loop {
-        let QueryReply { mut blocks, borrowed_blocks, .. } =
-            session.query(Request::INTERNAL, target, query::Kind::Garbage(from)).await?;
-        // Releasing a block that another partition owns locks two records there.
-        blocks.truncate(REMOTE_LOCKS_MAX / 2);
-        let Some(last) = blocks.last() else { return Ok(()) };
+        let listed_at = now();
+        let page = session.query(Request::INTERNAL, target, query::Kind::Garbage(from)).await?;
+        let Some(last) = page.blocks.last() else { return Ok(()) };
         from = last + 1;
-        let mut own = blocks.clone();
-        own.retain(|block| !borrowed_blocks.contains(block));
-        delete_blocks(store, own.into_iter()).await?;
-        let forget = mutation::Kind::ForgetBlocks(ForgetBlocks { blocks });
+        delete_page(session, store, target, page, listed_at).await?;
+    }
+}
+
+/// Deletes the blocks in the reply to a query for garbage, and then their records.
+pub async fn delete_page(
+    session: &MetadataSession,
+    store: &BlockStore,
+    target: Ino,
+    page: QueryReply,
+    listed_at: Duration,
+) -> Result<(), FsError> {
+    let may_reuse = store.is_pool() && session.placement.has_format_1();
+    let is_fresh = || now() < listed_at + LIST_USABLE_FOR;
+    // Releasing a block that another partition owns locks two records there.
+    for blocks in page.blocks.chunks(REMOTE_LOCKS_MAX / 2) {
+        let mut own = blocks.to_vec();
+        own.retain(|block| !page.borrowed_blocks.contains(block));
+        let mut own = own.into_iter();
+        delete_blocks(store, std::iter::from_fn(|| own.next().filter(|_| is_fresh()))).await?;
+        if !is_fresh() {
+            break;
+        }
+        let forget =
+            mutation::Kind::ForgetBlocks(ForgetBlocks { blocks: blocks.to_vec(), may_reuse });
         session.mutate(Request::INTERNAL, target, forget).await?;
     }
+    Ok(())
 }
 
 pub async fn delete_blocks(

@@ -11,7 +11,6 @@ use curve_wire::proto::{ReadFile, UnnamedFile};
 use futures::{StreamExt, TryStreamExt, stream};
 
 use crate::blocks::{BLOCK_LEN_MAX, BlockStore};
-use crate::data_path::slice_end;
 use crate::error::FsError;
 use crate::inode::is_directory;
 use crate::metadata::MetadataSession;
@@ -107,13 +106,17 @@ async fn mark_file_blocks(
         let scans = stream::iter(files.map(|inode| blocks_of_file(session, Ino(inode.ino))));
         let mut scans = scans.buffer_unordered(SCAN_CONCURRENCY);
         while let Some(blocks) = scans.try_next().await? {
-            live.extend(blocks);
+            live.extend(blocks.into_keys());
         }
     }
 }
 
-async fn blocks_of_file(session: &MetadataSession, ino: Ino) -> Result<Vec<u64>, FsError> {
-    let (mut blocks, mut at) = (Vec::new(), 0);
+/// A file's blocks, each with the length that the file needs of it.
+pub async fn blocks_of_file(
+    session: &MetadataSession,
+    ino: Ino,
+) -> Result<BTreeMap<u64, u32>, FsError> {
+    let (mut blocks, mut at) = (BTreeMap::new(), 0);
     loop {
         let rest = Kind::Read(ReadFile { ino: ino.0, at, len: u64::MAX - at });
         let slices = match session.query(Request::INTERNAL, ino, rest).await {
@@ -122,8 +125,11 @@ async fn blocks_of_file(session: &MetadataSession, ino: Ino) -> Result<Vec<u64>,
             reply => reply?.slices,
         };
         let Some(last) = slices.last() else { return Ok(blocks) };
-        at = slice_end(last).next_multiple_of(BLOCK_LEN_MAX);
-        blocks.extend(slices.into_iter().map(|slice| slice.block));
+        at = last.end().next_multiple_of(BLOCK_LEN_MAX);
+        for slice in slices.iter().filter(|slice| !slice.is_inline()) {
+            let len = blocks.entry(slice.block).or_default();
+            *len = (slice.offset + slice.len).max(*len);
+        }
     }
 }
 

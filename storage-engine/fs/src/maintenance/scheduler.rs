@@ -3,15 +3,17 @@
 use std::collections::HashSet;
 
 use curve_client::MdsClient;
-use curve_types::VolumeId;
+use curve_types::{Ino, VolumeId};
+use curve_wire::proto::mutation::Kind;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tracing::Instrument;
 
-use super::{compaction, gc};
+use super::{compaction, gc, prompt_gc};
 use crate::data_path::DataPath;
 use crate::error::FsError;
-use crate::metadata::MetadataClient;
+use crate::metadata::{MetadataClient, MetadataSession};
+use crate::request::Request;
 
 /// Resolves abandoned intents, collects garbage and compacts files in each `(file system,
 /// partition)` received from `due`, unless that is already in progress. Each runs in its own task,
@@ -58,9 +60,21 @@ async fn maintain(
 ) -> Result<(), FsError> {
     let client = MetadataClient::attach(mds, file_system, &format!("{node}.{partition}")).await?;
     let (session, blocks) = (client.session(), client.blocks());
-    let collected = gc::collect(session, blocks, partition).await;
     let data = DataPath::new(session.clone(), blocks.clone());
-    let compacted = compaction::compact_partition(session, &data, partition).await;
+    let results = [
+        expire_grants(session, partition).await,
+        prompt_gc::collect(session, blocks, partition).await,
+        gc::collect(session, blocks, partition).await,
+        compaction::pack_partition(session, &data, partition).await,
+        compaction::compact_partition(session, &data, partition).await,
+    ];
     client.detach().await;
-    collected.and(compacted)
+    results.into_iter().collect()
+}
+
+async fn expire_grants(session: &MetadataSession, partition: u16) -> Result<(), FsError> {
+    if session.placement.has_data_writeback() {
+        session.mutate(Request::INTERNAL, Ino::new(partition, 0), Kind::ExpireGrants(true)).await?;
+    }
+    Ok(())
 }

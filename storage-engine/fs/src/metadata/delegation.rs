@@ -1,5 +1,5 @@
-//! Acquires and returns directory delegations. A delegation lets a mount change names locally and
-//! write them back later. It is returned when it is unused or another mount recalls it.
+//! Acquires and returns delegations, which let a mount change a directory or a file locally and
+//! write it back later. It is returned when it is unused or another mount recalls it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,8 +17,8 @@ use crate::request::Request;
 /// Several times as long as it takes to acquire a delegation and list the directory.
 const ACQUIRE_WAIT: Duration = Duration::from_millis(100);
 
-/// Call after a synchronous name change. Requests a delegation if this mount appears to be the only
-/// one that changes the directory.
+/// Call after a synchronous change. Requests a delegation if this mount appears to be the only
+/// one that changes the inode.
 ///
 /// While the caller waits, the kernel starts no other mutation in the directory, which would make
 /// the reply stale. The wait is short: the caller's own mutation has committed, and the partition
@@ -36,7 +36,7 @@ pub async fn acquire_if_useful(session: &Arc<MetadataSession>, request: Request,
         let _ = transfer(&this, request, &[directory], Kind::Delegate).await;
         if this.cache(directory).lacks_names(directory) {
             let (ino, count_max) = (directory.0, u32::MAX);
-            let all = ListDirectory { ino, cookie: 0, count_max, with_attributes: false };
+            let all = ListDirectory { ino, cookie: 0, count_max, ..ListDirectory::default() };
             let _ = tree::list(&this, request, all).await;
         }
     });

@@ -1,7 +1,7 @@
 //! The file system as the MDS last described it, and the choice of a partition for new directories.
 
 use curve_types::SessionId;
-use curve_wire::feature_level::EXTENDED_INODE_LEVEL;
+use curve_wire::feature_level::{DATA_WRITEBACK_LEVEL, EXTENDED_INODE_LEVEL, INLINE_DATA_LEVEL};
 use curve_wire::proto;
 use parking_lot::Mutex;
 
@@ -29,6 +29,21 @@ impl Placement {
 
     pub fn has_extended_inodes(&self) -> bool {
         self.0.lock().info.feature_level >= EXTENDED_INODE_LEVEL
+    }
+
+    pub fn has_data_writeback(&self) -> bool {
+        self.0.lock().info.feature_level >= DATA_WRITEBACK_LEVEL
+    }
+
+    /// Whether all clients read inline data and check slow reads.
+    pub fn has_format_1(&self) -> bool {
+        self.0.lock().info.format >= INLINE_DATA_LEVEL
+    }
+
+    /// The data pool's room and capacity, in bytes.
+    pub fn pool_room(&self) -> Option<(u64, u64)> {
+        let info = &self.0.lock().info;
+        Some((info.room?, info.capacity))
     }
 
     pub fn partition_count(&self) -> u16 {

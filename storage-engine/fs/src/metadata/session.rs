@@ -4,6 +4,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use curve_client::{Files, MdsClient};
 use curve_types::Ino;
@@ -23,6 +24,10 @@ use crate::kernel_cache::KernelCache;
 use crate::memory::MemoryBudget;
 use crate::request::Request;
 use crate::tasks::Tasks;
+
+/// How long a mutation waits for other mounts to return quota: over twice their period.
+const RESERVED_POLLS: u32 = 25;
+const RESERVED_POLL: Duration = Duration::from_millis(100);
 
 /// Starts the periodic tasks of a partition. Runs while the partition is being initialized, so it
 /// must not call [`MetadataSession::partition`] itself.
@@ -177,8 +182,18 @@ impl MetadataSession {
             if !is_unchanged {
                 self.writeback(ino).flush(&[ino]).await?;
             }
+            if matches!(kind, query::Kind::LookUp(_) | query::Kind::List(_)) {
+                self.writeback(ino).flush_delegated_inodes().await?;
+            }
             let query = Query { lease, kind: Some(kind.clone()) };
-            let reply = self.files.query(ino.partition(), query).await?;
+            let mut reply = self.files.query(ino.partition(), query).await?;
+            // Or one cached name or file would keep the whole reply in memory.
+            if reply.entries.iter().any(|entry| !entry.contents.is_empty()) {
+                for entry in &mut reply.entries {
+                    (entry.name, entry.contents) =
+                        (entry.name.to_vec().into(), entry.contents.to_vec().into());
+                }
+            }
             if reply.delegated == 0 && reply.held_by == 0 {
                 self.cache(ino).insert_reply(lease, &kind, &reply);
                 return check_errno(reply.errno, reply);
@@ -230,7 +245,7 @@ impl MetadataSession {
             self.used_partitions().any(|used| self.partition(used).writeback.has_unflushed());
         let partitions = self.placement.partition_count().into();
         let mutation = Mutation { asked: id, partitions, ..kind.into() };
-        let mut retry = ConflictRetry::default();
+        let (mut retry, mut polls) = (ConflictRetry::default(), 0..RESERVED_POLLS);
         loop {
             let (from, reply) = match self.send(request, ino, mutation.clone()).await? {
                 reply if reply.intent == 0 => (ino.partition(), reply),
@@ -245,6 +260,8 @@ impl MetadataSession {
             } else if reply.errno == libc::EDQUOT as u32 && std::mem::take(&mut has_unflushed) {
                 // Queued removals may free enough quota.
                 self.flush_writeback().await?;
+            } else if reply.is_reserved && polls.next().is_some() {
+                tokio::time::sleep(RESERVED_POLL).await;
             } else {
                 return check_errno(reply.errno, reply);
             }

@@ -1,4 +1,4 @@
-//! The write-back queue of a partition. In a delegated directory a mount creates, renames and
+//! The write-back queue of a partition. Under a delegation a mount creates, changes and
 //! removes files locally and acknowledges them at once. The mutations are sent to the metaserver
 //! asynchronously and in order; `fsync` and operations that depend on them wait for them.
 
@@ -22,6 +22,8 @@ use crate::tasks::wait_until;
 
 /// With this many mutations queued, further ones are sent synchronously.
 const QUEUED_MAX: usize = 1024;
+/// The same for writes, which are larger: 8 MiB of inline data.
+const QUEUED_WRITES_MAX: usize = 256;
 /// How long a mutation without a waiter is delayed to fill a batch. Every command is replicated
 /// and synced, however few mutations it has.
 const LINGER: Duration = Duration::from_millis(20);
@@ -49,6 +51,10 @@ struct State {
     awaited: u64,
     /// Sequence number of the last unflushed mutation of each inode, or in each directory.
     last_by_inode: HashMap<Ino, u64>,
+    /// The same for changes of data and attributes only.
+    last_change: HashMap<Ino, u64>,
+    /// The last such change to an inode that has a delegation of its own.
+    last_of_delegated: u64,
     has_flusher: bool,
 }
 
@@ -57,19 +63,20 @@ pub fn is_valid(mutation: &Mutation) -> bool {
     parent(mutation).is_some() && mutation.done.is_some()
 }
 
-/// The directory of a mutation, if its kind supports write-back.
+/// The delegated inode of a mutation, if its kind supports write-back.
 fn parent(mutation: &Mutation) -> Option<u64> {
     match &mutation.kind {
         Some(Kind::Make(args)) => Some(args.parent),
+        Some(Kind::Write(_) | Kind::SetAttributes(_)) => mutation.done.map(|done| done.delegation),
         Some(Kind::Rename(args)) => Some(args.parent),
         Some(Kind::Unlink(args) | Kind::Rmdir(args)) => Some(args.parent),
         _ => None,
     }
 }
 
-/// The directory and the inode that a queued mutation affects.
+/// The delegated inode and the target of a queued mutation, which may be the same.
 pub fn affected(mutation: &Mutation) -> [Ino; 2] {
-    let parent = parent(mutation).expect("only creates, renames and removals are written back");
+    let parent = parent(mutation).expect("its kind supports write-back");
     [parent, mutation.done.unwrap_or_default().ino].map(Ino)
 }
 
@@ -90,6 +97,10 @@ impl WritebackQueue {
         self.state.lock().queued.len() < QUEUED_MAX
     }
 
+    pub fn has_room_for_write(&self) -> bool {
+        self.state.lock().queued.len() < QUEUED_WRITES_MAX
+    }
+
     /// Sequence number of the last unflushed mutation that affects an inode.
     pub fn last_unflushed(&self, ino: Ino) -> Option<u64> {
         self.state.lock().last_by_inode.get(&ino).copied()
@@ -107,6 +118,12 @@ impl WritebackQueue {
         let (mutation, spooled) = spool(number)?;
         state.last = number;
         state.last_by_inode.extend(affected(&mutation).map(|ino| (ino, number)));
+        if let Some(done) = mutation.done.filter(|done| done.delegation != 0) {
+            state.last_change.insert(Ino(done.ino), number);
+            if done.delegation == done.ino {
+                state.last_of_delegated = number;
+            }
+        }
         state.queued.push_back((mutation, spooled));
         if state.queued.len() == BATCH_MUTATIONS_MAX {
             self.expedited.notify_waiters();
@@ -117,22 +134,36 @@ impl WritebackQueue {
         Ok(())
     }
 
-    /// Has the mutations queued so far for these inodes and directories sent without lingering.
-    /// Returns the sequence number of the last of them.
-    pub fn expedite(&self, inos: &[Ino]) -> u64 {
-        let mut state = self.state.lock();
-        let last = inos.iter().filter_map(|ino| state.last_by_inode.get(ino)).max();
-        let last = if inos.contains(&ANY) { state.last } else { last.copied().unwrap_or(0) };
-        if last > state.awaited {
-            state.awaited = last;
-            self.expedited.notify_waiters();
-        }
-        last
+    /// Waits until the mutations queued so far for these inodes and directories have been committed
+    /// or lost.
+    pub async fn flush(&self, inos: &[Ino]) -> Result<(), FsError> {
+        self.flush_to(|state| match inos.contains(&ANY) {
+            true => Some(state.last),
+            false => inos.iter().filter_map(|ino| state.last_by_inode.get(ino)).max().copied(),
+        })
+        .await
     }
 
-    /// Like [`Self::expedite`], and waits until the mutations have been committed or lost.
-    pub async fn flush(&self, inos: &[Ino]) -> Result<(), FsError> {
-        let last = self.expedite(inos);
+    /// Like [`Self::flush`], for a file's data and attributes but not its names.
+    pub async fn flush_changes(&self, ino: Ino) -> Result<(), FsError> {
+        self.flush_to(|state| state.last_change.get(&ino).copied()).await
+    }
+
+    /// Flushes the changes that a query to any directory could miss.
+    pub async fn flush_delegated_inodes(&self) -> Result<(), FsError> {
+        self.flush_to(|state| Some(state.last_of_delegated)).await
+    }
+
+    async fn flush_to(&self, last: impl FnOnce(&State) -> Option<u64>) -> Result<(), FsError> {
+        let last = {
+            let mut state = self.state.lock();
+            let Some(last) = last(&state).filter(|last| *last > state.flushed) else {
+                return Ok(());
+            };
+            state.awaited = state.awaited.max(last);
+            last
+        };
+        self.expedited.notify_waiters();
         let waiting = wait_until(&self.flushed, || self.state.lock().flushed >= last);
         timeout(FLUSH_TIMEOUT, waiting).await.map_err(|_| {
             let last = "timed out waiting for metadata write-back".to_owned();
@@ -158,6 +189,7 @@ impl WritebackQueue {
         state.flushed += count as u64;
         let flushed = state.flushed;
         state.last_by_inode.retain(|_, last| *last > flushed);
+        state.last_change.retain(|_, last| *last > flushed);
         drop(state);
         self.flushed.notify_waiters();
     }
@@ -209,5 +241,10 @@ async fn send_remaining(
 /// Logs an acknowledged mutation that was not committed.
 pub fn log_lost(mutation: &Mutation, reply: &MutationReply) {
     let error = io::Error::from_raw_os_error(reply.errno as i32);
-    tracing::warn!(?mutation, %error, "an acknowledged create, rename or removal is lost");
+    match mutation.done.filter(|done| done.delegation != 0) {
+        Some(done) => tracing::warn!(done.ino, %error, "an acknowledged change to a file is lost"),
+        None => {
+            tracing::warn!(?mutation, %error, "an acknowledged create, rename or removal is lost")
+        }
+    }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use curve_client::BlockError;
 use curve_types::{Backoff, Ino};
 use curve_wire::file::PARTITIONS_MAX;
-use curve_wire::proto::{KeepLocks, LockFile, mutation, query};
+use curve_wire::proto::{KeepLocks, LockFile, LockWait, mutation, query};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -191,11 +191,34 @@ impl Locks {
             if std::mem::take(&mut may_have_shared) {
                 self.set(request, LockFile { release: true, ..lock }).await?;
             }
+            let delay = backoff.next_delay();
+            if !lock.whole && delay >= RETRY_MAX / 2 && self.is_deadlocked(request, lock).await {
+                return Err(FsError::Refused(libc::EDEADLK));
+            }
             tokio::select! {
                 () = interrupted.cancelled() => return Err(FsError::Refused(libc::EINTR)),
-                () = tokio::time::sleep(backoff.next_delay()) => {}
+                () = tokio::time::sleep(delay) => {}
             }
         }
+    }
+
+    /// Reports which owner blocks the lock. Best effort: the root's partition may be unavailable.
+    async fn is_deadlocked(&self, request: Request, lock: LockFile) -> bool {
+        let report = async {
+            let found = self.session.query(request, Ino(lock.ino), query::Kind::Lock(lock)).await?;
+            let Some(holder) = found.lock else { return Ok(found) };
+            let wait = LockWait {
+                owner: lock.owner,
+                request: request.id,
+                holder_session: found.lock_session,
+                holder_owner: holder.owner,
+            };
+            self.session.query(Request::INTERNAL, Ino::ROOT, query::Kind::LockWait(wait)).await
+        };
+        matches!(
+            tokio::time::timeout(2 * RETRY_MAX, Box::pin(report)).await,
+            Ok(Err(FsError::Refused(libc::EDEADLK)))
+        )
     }
 
     /// Adds the unlock to `pending` if the partition is unavailable.

@@ -13,9 +13,9 @@ use curve_wire::proto::{
 
 use super::atime::AccessTimes;
 use super::file_io::FileIo;
-use super::name_writeback::NameWriteback;
 use super::open_files::OpenFiles;
 use super::own_writes::View;
+use super::writeback::Writeback;
 use crate::error::FsError;
 use crate::inode::NAME_LEN_MAX;
 use crate::metadata::{MetadataSession, delegation, tree};
@@ -26,7 +26,7 @@ pub struct Namespace {
     open_files: Arc<OpenFiles>,
     io: Arc<FileIo>,
     atime: Arc<AccessTimes>,
-    writeback: NameWriteback,
+    writeback: Writeback,
 }
 
 impl Namespace {
@@ -35,7 +35,7 @@ impl Namespace {
         open_files: Arc<OpenFiles>,
         io: Arc<FileIo>,
         atime: Arc<AccessTimes>,
-        writeback: NameWriteback,
+        writeback: Writeback,
     ) -> Self {
         Self { session, open_files, io, atime, writeback }
     }
@@ -44,7 +44,7 @@ impl Namespace {
         let file = self.open_files.get(ino);
         // A write-back during the query would be counted twice or not at all.
         let mut buffer = match &file {
-            Some(file) => Some(file.buffer.lock().await),
+            Some(file) => Some(file.settled_buffer().await),
             None => None,
         };
         let mut view = self.view_of(request, tree::attributes(&self.session, request, ino).await?);
@@ -101,7 +101,7 @@ impl Namespace {
                 name: name.into(),
                 ino,
                 mode: libc::S_IFDIR,
-                attributes: None,
+                ..DirectoryEntry::default()
             });
         // Open files may have buffered writes. The kernel requests their attributes separately.
         let entries = reply.entries.into_iter().map(|mut entry| {
@@ -116,7 +116,7 @@ impl Namespace {
     }
 
     pub async fn make(&self, request: Request, args: MakeFile) -> Result<FileAttributes, FsError> {
-        let args = MakeFile { is_extended: self.session.placement.has_extended_inodes(), ..args };
+        let args = MakeFile { is_extended: self.session.placement.has_format_1(), ..args };
         let parent = Ino(args.parent);
         let enqueue = |done, kind| self.writeback.enqueue(request, done, kind);
         if (1..=NAME_LEN_MAX).contains(&args.name.len())
@@ -209,7 +209,14 @@ impl Namespace {
     ) -> Result<FileAttributes, FsError> {
         // Flags are set with an ioctl.
         let is_setattr = matches!(kind, Kind::SetAttributes(args) if args.flags.is_none());
-        let reply = self.session.mutate_once(request, ino, kind).await?;
+        // The attributes of a new file are part of its creation, and `close` waits for them.
+        let is_new = self.open_files.get(ino).is_some_and(|file| file.is_new());
+        let may_queue = is_setattr && !request.is_resent && (is_new || request.is_write_back);
+        let reply =
+            match may_queue.then(|| self.writeback.try_change(request, ino, &kind)).flatten() {
+                Some(reply) => reply,
+                None => self.session.mutate_once(request, ino, kind).await?,
+            };
         if is_setattr {
             self.open_files.record_setattr(request.mount(), ino, &reply);
         }

@@ -23,6 +23,9 @@ use crate::spool::{Entry, Kind, Spooled};
 /// Until the caller has woken up and processed a reply, an invalidation makes it discard the reply.
 const SHOWN_AFTER: Duration = Duration::from_secs(2);
 
+/// Time for a program to write a small file and set its attributes.
+const NEW_FOR: Duration = Duration::from_secs(1);
+
 pub struct OpenFiles {
     pub own_writes: OwnWrites,
     table: Mutex<Table>,
@@ -35,6 +38,8 @@ pub struct OpenFiles {
 pub struct Table {
     pub files: HashMap<Ino, Arc<OpenFile>>,
     pub handles: HashMap<u64, Spooled>,
+    /// Files that have lost a queued change. The next user to close one has had the error.
+    pub lost: HashMap<Ino, Spooled>,
     /// Owners that have requested byte-range locks, by handle and owner.
     pub lock_owners: BTreeMap<(u64, u64), Spooled>,
 }
@@ -47,7 +52,9 @@ pub struct OpenFile {
     shown: Mutex<BTreeMap<u16, (FileVersion, Duration)>>,
     /// A lock on it was requested through this attachment.
     may_have_locks: AtomicBool,
-    /// Locked for the whole duration of a write-back.
+    /// Until when it counts as being created, unless it is closed or synced.
+    new_until: Mutex<Duration>,
+    /// Locked for the whole duration of a write-back, unless that runs in the background.
     pub buffer: tokio::sync::Mutex<WriteBuffer>,
     /// The errno of the latest write-back failure, or 0. Every later `fsync` and `close` gets it.
     errno: AtomicI32,
@@ -65,6 +72,22 @@ impl OpenFile {
             *shown = (pages, now() + SHOWN_AFTER);
         }
         is_known && shown.1 <= now()
+    }
+
+    /// Locks the buffer, once no batch is being committed in the background.
+    pub async fn settled_buffer(&self) -> tokio::sync::MutexGuard<'_, WriteBuffer> {
+        let mut buffer = self.buffer.lock().await;
+        // The file has recorded any failure.
+        let _ = buffer.wait_for_upload().await;
+        buffer
+    }
+
+    pub fn set_new(&self, is_new: bool) {
+        *self.new_until.lock() = if is_new { now() + NEW_FOR } else { Duration::ZERO };
+    }
+
+    pub fn is_new(&self) -> bool {
+        now() < *self.new_until.lock()
     }
 
     pub fn add_handle(&self) {
@@ -123,10 +146,14 @@ impl OpenFiles {
     /// Does nothing if the handle exists, which is the case for a resent request.
     pub fn open(&self, handle: u64, ino: Ino) -> Result<(), FsError> {
         let mut table = self.table.lock();
-        let Table { files, handles, .. } = &mut *table;
+        let Table { files, handles, lost, .. } = &mut *table;
         if let hash_map::Entry::Vacant(new) = handles.entry(handle) {
             new.insert(self.uncommitted.spool.put(Entry::marker(Kind::Handle, ino, handle), &[])?);
-            files.entry(ino).or_default().add_handle();
+            let file = files.entry(ino).or_default();
+            file.add_handle();
+            if lost.contains_key(&ino) {
+                file.note_failure(libc::EIO);
+            }
         }
         Ok(())
     }
@@ -148,16 +175,40 @@ impl OpenFiles {
             // Under the lock, so that `detach` sees either the open file or the loss.
             if closed.as_ref().is_some_and(|file| file.has_unreported_failure()) {
                 self.uncommitted.add_lost_file();
+            } else if is_last && let Some(marker) = table.lost.remove(&ino) {
+                spool.remove(marker)?;
             }
             closed
         };
         match closed {
             Some(file) => {
-                let mut buffer = file.buffer.lock().await;
+                let mut buffer = file.settled_buffer().await;
                 self.memory.remove_dirty(buffer.memory());
                 Ok(buffer.close(spool)?)
             }
             None => Ok(()),
+        }
+    }
+
+    /// Records the loss of a queued write or change of attributes, for the file's next `fsync`.
+    pub fn note_lost_change(&self, ino: Ino) {
+        self.kernel_cache.forget_pages();
+        let mut table = self.table.lock();
+        match table.files.get(&ino) {
+            Some(file) => file.note_failure(libc::EIO),
+            None => self.uncommitted.add_lost_file(),
+        }
+        if let hash_map::Entry::Vacant(new) = table.lost.entry(ino) {
+            match self
+                .uncommitted
+                .spool
+                .put(Entry { at: 1, ..Entry::marker(Kind::Lost, ino, libc::EIO as u64) }, &[])
+            {
+                Ok(marker) => {
+                    new.insert(marker);
+                }
+                Err(error) => tracing::warn!(%error, %ino, "spool write failed"),
+            }
         }
     }
 

@@ -82,7 +82,17 @@ impl InitialState {
         }
         let committed = replies.iter().filter(|reply| reply.errno == 0).map(|reply| reply.asked);
         let committed: HashSet<u64> = committed.collect();
+        buffered.sort_by_key(|spooled| spooled.entry.batch);
         for spooled in buffered {
+            if let Entry { kind: Kind::Lost, at: 1, ino, .. } = spooled.entry {
+                state.open.files.get(&ino).inspect(|file| file.note_failure(libc::EIO));
+                state
+                    .open
+                    .lost
+                    .insert(ino, spooled)
+                    .map_or(Ok(()), |twin| state.spool.remove(twin))?;
+                continue;
+            }
             let Some(file) = state.open.files.get_mut(&spooled.entry.ino) else {
                 // The process died while closing the file.
                 state.spool.remove(spooled)?;
@@ -127,7 +137,16 @@ async fn replay(
         for (mutation, reply) in batch.iter().zip(&replies).filter(|(_, reply)| reply.errno != 0) {
             writeback::log_lost(mutation, reply);
             for ino in writeback::affected(mutation) {
-                entries.push(spool.put(Entry::marker(Kind::Lost, ino, libc::EIO as u64), &[])?);
+                let at = mutation
+                    .done
+                    .is_some_and(|done| done.delegation != 0 && done.ino == ino.0)
+                    .into();
+                entries.push(
+                    spool.put(
+                        Entry { at, ..Entry::marker(Kind::Lost, ino, libc::EIO as u64) },
+                        &[],
+                    )?,
+                );
             }
         }
         all_replies.extend(replies);

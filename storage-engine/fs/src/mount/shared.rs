@@ -1,22 +1,25 @@
 //! Builds the components of a mount and runs their periodic tasks.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use curve_types::Ino;
+use curve_wire::file::ORPHAN_REPORT_PERIOD;
 use curve_wire::proto::{self, Inos, mutation, query};
 use tokio::time::sleep;
 
 use super::atime::AccessTimes;
 use super::file_io::FileIo;
 use super::locks::Locks;
-use super::name_writeback::NameWriteback;
 use super::namespace::Namespace;
 use super::open_files::OpenFiles;
 use super::resume::InitialState;
 use super::uncommitted::Uncommitted;
+use super::writeback::Writeback;
 use crate::attachment::Attachment;
+use crate::clock::now;
 use crate::data_path::DataPath;
 use crate::error::FsError;
 use crate::metadata::{KEEPALIVE_PERIOD, MetadataSession, delegation, lifecycle};
@@ -50,7 +53,11 @@ impl Shared {
     ) -> Arc<Self> {
         let resumed_in: BTreeSet<u16> =
             state.open.files.keys().map(|ino| ino.partition()).collect();
+        let has_writes = state.dirty_bytes > 0;
         let shared = Arc::new_cyclic(|this| Self::new(this, attachment, info, state, &resumed_in));
+        if has_writes && shared.session.placement.has_data_writeback() {
+            shared.io.commit_recovered();
+        }
         // Partitions with open files need keepalives, even if no request goes to them.
         for partition in resumed_in {
             shared.session.partition(partition);
@@ -78,18 +85,33 @@ impl Shared {
         let (kernel_cache, memory) = (session.kernel_cache.clone(), session.memory.clone());
         let open_files = Arc::new(OpenFiles::new(open, uncommitted.clone(), kernel_cache, memory));
         let data = DataPath::new(session.clone(), attachment.blocks.clone());
-        let io =
-            Arc::new(FileIo::new(session.clone(), data, open_files.clone(), uncommitted.clone()));
+        let writeback = Writeback::new(session.clone(), open_files.clone(), uncommitted.clone());
+        let io = Arc::new(FileIo::new(
+            session.clone(),
+            data,
+            open_files.clone(),
+            uncommitted.clone(),
+            writeback.clone(),
+        ));
         let atime = Arc::new(AccessTimes::default());
-        let names = NameWriteback::new(session.clone(), open_files.clone(), uncommitted.clone());
-        let namespace =
-            Namespace::new(session.clone(), open_files.clone(), io.clone(), atime.clone(), names);
+        let namespace = Namespace::new(
+            session.clone(),
+            open_files.clone(),
+            io.clone(),
+            atime.clone(),
+            writeback,
+        );
         let locks = Locks::new(session.clone(), open_files.clone(), io.clone(), resumed_in);
         Self { attachment, session, uncommitted, open_files, io, atime, namespace, locks }
     }
 
     /// Tells a partition which of its orphans are open here, so that it does not delete them.
-    async fn keep_open_orphans(&self, partition: u16) -> Result<(), FsError> {
+    /// `was_active` is what the last report said.
+    async fn keep_open_orphans(
+        &self,
+        partition: u16,
+        was_active: &AtomicBool,
+    ) -> Result<(), FsError> {
         let (session, target) = (&self.session, Ino::new(partition, 0));
         let open = self.open_files.all().into_iter().map(|(ino, _)| ino);
         let open: Vec<u64> =
@@ -102,6 +124,15 @@ impl Shared {
                 let keep = mutation::Kind::KeepUnnamed(Inos { inos });
                 session.mutate(Request::INTERNAL, target, keep).await?;
             }
+        }
+        let is_active = !open.is_empty() || session.cache(target).is_used();
+        // Also in format 0, which may be upgraded at any time.
+        if session.placement.has_data_writeback()
+            && (is_active || was_active.load(Ordering::Relaxed))
+        {
+            let number = if is_active { now().as_millis() as u64 } else { 0 };
+            session.query(Request::INTERNAL, target, query::Kind::ReportedOrphans(number)).await?;
+            was_active.store(is_active, Ordering::Relaxed);
         }
         Ok(())
     }
@@ -119,9 +150,12 @@ impl Periodic {
         self.repeat("lock keepalive", partition, KEEPALIVE_PERIOD, move |shared| async move {
             shared.locks.keep_alive(partition).await
         });
-        let name = "orphan keepalive and unlock retry";
-        self.repeat(name, partition, KEEPALIVE_PERIOD, move |shared| async move {
-            shared.keep_open_orphans(partition).await?;
+        let was_active = Arc::new(AtomicBool::new(true));
+        self.repeat("orphan keepalive", partition, ORPHAN_REPORT_PERIOD, move |shared| {
+            let was_active = was_active.clone();
+            async move { shared.keep_open_orphans(partition, &was_active).await }
+        });
+        self.repeat("unlock retry", partition, KEEPALIVE_PERIOD, move |shared| async move {
             shared.locks.retry_unlocks(partition).await
         });
         self.repeat("delegation return", partition, WRITEBACK_PERIOD, move |shared| async move {

@@ -10,8 +10,11 @@ use bytes::{Bytes, BytesMut};
 use curve_types::Ino;
 use curve_wire::file::now_ns;
 use curve_wire::proto::FileAttributes;
+use tokio::task::JoinHandle;
 
 use crate::blocks::BLOCK_LEN_MAX;
+use crate::error::FsError;
+use crate::metadata::grants::Claim;
 use crate::request::mount_of;
 use crate::spool::{Entry, Kind, RUN_LEN_MAX, Spool, Spooled};
 
@@ -20,10 +23,16 @@ const DIRTY_MAX: usize = RUN_LEN_MAX as usize;
 /// The most runs per batch. Each run can split an existing slice in two, and metaservers keep at
 /// most 4,096 slices per part.
 const RUNS_MAX: usize = 1024;
+/// The same for a batch that is uploaded in the background. A resume merges it with the next one.
+const BACKGROUND_RUNS_MAX: usize = 64;
+
+type Upload = JoinHandle<(WriteBuffer, Result<(), FsError>)>;
 
 #[derive(Default)]
 pub struct WriteBuffer {
     batch: Batch,
+    /// The previous batch, while it is committed in the background: its end, and the task.
+    upload: Option<(u64, Upload)>,
     /// Spool entries for finished appends and for lost writes, kept while a request may be resent.
     markers: Vec<Spooled>,
     /// Append requests that a previous process executed.
@@ -38,6 +47,8 @@ pub struct Batch {
     runs: BTreeMap<u64, Spooled>,
     appended: Vec<Spooled>,
     pub memory: usize,
+    /// Quota for the growth of the file.
+    pub claim: Option<Claim>,
     /// The mount of all writes. `None` for appends, whose offset the kernel does not know.
     pub writer: Option<u16>,
     /// Times of the first and the last write.
@@ -83,8 +94,40 @@ impl WriteBuffer {
     /// Whether a write can be buffered without a commit. Appends and other writes do not mix.
     pub fn has_room(&self, len: usize, is_append: bool) -> bool {
         let Batch { runs, appended, memory, .. } = &self.batch;
-        let is_alike = if is_append { runs.is_empty() } else { appended.is_empty() };
+        let is_alike =
+            if is_append { runs.is_empty() && self.upload.is_none() } else { appended.is_empty() };
         is_alike && memory + len <= DIRTY_MAX && runs.len() < RUNS_MAX
+    }
+
+    pub fn may_upload_in_background(&self) -> bool {
+        (1..=BACKGROUND_RUNS_MAX).contains(&self.batch.runs.len())
+    }
+
+    /// Moves the batch to a buffer of its own, which `spawn` commits. Only one may be in flight.
+    pub fn start_upload(&mut self, spawn: impl FnOnce(Self) -> Upload) {
+        self.upload = Some((self.end(), spawn(Self { batch: self.take(), ..Self::default() })));
+    }
+
+    /// Until this has returned, the buffer and the committed file together may lack writes.
+    pub async fn wait_for_upload(&mut self) -> Result<(), FsError> {
+        let Some((_, task)) = &mut self.upload else { return Ok(()) };
+        let joined = task.await;
+        self.upload = None;
+        let (done, result) = joined.map_err(|_| FsError::Refused(libc::EIO))?;
+        self.markers.extend(done.markers);
+        result
+    }
+
+    /// How much the batch would add to a file of `size` bytes, with one more write or append.
+    pub fn growth(&self, size: u64, at: Option<u64>, len: u64) -> u64 {
+        let size = self.upload.as_ref().map_or(size, |(end, _)| size.max(*end));
+        at.map_or(self.batch.appended_len() + len, |at| {
+            self.end().max(at + len).saturating_sub(size)
+        })
+    }
+
+    pub fn claim(&mut self) -> &mut Option<Claim> {
+        &mut self.batch.claim
     }
 
     /// Call before [`Self::add`].
@@ -98,16 +141,20 @@ impl WriteBuffer {
     }
 
     /// Buffers a write. Returns false if the buffer must be committed first.
-    pub fn add(
+    pub fn add(&mut self, spool: &Spool, ino: Ino, at: u64, data: &[u8]) -> io::Result<bool> {
+        if !self.has_room(data.len(), false) {
+            return Ok(false);
+        }
+        self.overwrite(spool, ino, at, data).map(|()| true)
+    }
+
+    fn overwrite(
         &mut self,
         spool: &Spool,
         ino: Ino,
         mut at: u64,
         mut data: &[u8],
-    ) -> io::Result<bool> {
-        if !self.has_room(data.len(), false) {
-            return Ok(false);
-        }
+    ) -> io::Result<()> {
         let batch = self.begin(spool);
         while !data.is_empty() {
             let next = batch.runs.range(at + 1..).next().map_or(u64::MAX, |(start, _)| *start);
@@ -116,7 +163,11 @@ impl WriteBuffer {
             let (piece, rest) = data.split_at((end - at).min(data.len() as u64) as usize);
             match run {
                 Some(run) if run.end() > at => spool.overwrite(run, at, piece)?,
-                Some(run) if run.end() == at => batch.memory += spool.extend(run, piece, 0)?,
+                Some(run)
+                    if run.end() == at && run.entry.len + piece.len() as u64 <= RUN_LEN_MAX =>
+                {
+                    batch.memory += spool.extend(run, piece, 0)?
+                }
                 _ => {
                     let entry =
                         Entry { batch: batch.number, at, ..Entry::marker(Kind::Written, ino, 0) };
@@ -127,7 +178,7 @@ impl WriteBuffer {
             }
             (at, data) = (at + piece.len() as u64, rest);
         }
-        Ok(true)
+        Ok(())
     }
 
     pub fn has_appends(&self) -> bool {
@@ -252,7 +303,7 @@ impl WriteBuffer {
     }
 
     /// Adopts a spool entry of a previous process. `is_committed` says whether the entry's batch
-    /// reached the file.
+    /// reached the file. Entries must come in the order of their batches.
     pub fn resume(&mut self, spool: &Spool, found: Spooled, is_committed: bool) -> io::Result<()> {
         let Entry { kind, id, batch, at, .. } = found.entry;
         if matches!(kind, Kind::Appended | Kind::AppendDone) {
@@ -261,6 +312,11 @@ impl WriteBuffer {
         match kind {
             Kind::Written if is_committed => return spool.remove(found),
             Kind::Appended if is_committed => self.markers.push(spool.finish_append(found)?),
+            // The previous batch was being committed in the background.
+            Kind::Written if !self.batch.is_empty() && self.batch.number != batch => {
+                self.overwrite(spool, found.entry.ino, at, &spool.read(&found)?)?;
+                spool.remove(found)?;
+            }
             Kind::Written | Kind::Appended => {
                 let now = now_ns();
                 (self.batch.since_ns, self.batch.until_ns) = (now, now);

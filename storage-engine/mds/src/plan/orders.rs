@@ -19,7 +19,7 @@ const UPTIME_MIN: Duration = Duration::from_secs(20);
 
 /// A device this full accepts no more writes. Pools use up to 95 % (`capacity`); the last 2 %
 /// absorb writes until the device's report has reached the leaders of its copysets.
-const FULL_PERCENT: u64 = 98;
+pub const FULL_PERCENT: u64 = 98;
 
 /// `term` is this MDS leader's term; replicas reject orders from an older one.
 pub fn heartbeat_response(

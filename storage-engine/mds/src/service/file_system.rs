@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use curve_bucket::{Bucket, BucketError};
 use curve_types::{CHUNK_SIZE, DeviceId, PoolId, SessionId, VolumeId};
+use curve_wire::feature_level::INLINE_DATA_LEVEL;
 use curve_wire::pki::Role;
 use curve_wire::proto::mds_file_system_server::MdsFileSystem;
 use curve_wire::proto::{
@@ -22,7 +23,7 @@ use super::caller::Caller;
 use super::volume::{page_limit, volume_to_proto};
 use crate::log::{self, WireId, answer, command::Kind};
 use crate::node::{not_found, status};
-use crate::pool_usage::PoolUsage;
+use crate::pool_usage::{PoolUsage, room};
 use crate::state::{Copyset, DEFAULT_POOL, Volume, validate_name};
 use crate::view::ClusterView;
 
@@ -77,11 +78,13 @@ impl MdsFileSystem for Service {
         let id =
             if id.is_empty() { self.id_of_file_system(&name)? } else { super::volume_id(&id)? };
         let found = self.file_system(id)?;
-        // Every mount, resumed or new, opens its bucket with this reply.
+        // Every mount, resumed or new, starts with this reply.
+        let (client, build) =
+            (format!("{} {}", caller.role.as_str(), caller.name), Build::reported(build));
         if let Some(bucket) = &found.get_ref().bucket {
-            let client = format!("{} {}", caller.role.as_str(), caller.name);
-            bucket::admit(bucket, &client, &Build::reported(build))?;
+            bucket::admit(bucket, &client, &build)?;
         }
+        admit_format(found.get_ref().format, &client, &build)?;
         Ok(found)
     }
 
@@ -123,7 +126,7 @@ impl MdsFileSystem for Service {
             let level_before = bucket::level_needed(&old);
             let planned = bucket::plan_change(old, request, self.feature_level())?;
             if bucket::level_needed(&planned) > level_before {
-                self.admit_mounts(id, &planned)?;
+                self.admit_mounts(id, |node, build| bucket::admit(&planned, node, build))?;
             }
             Bucket::check_existing(&planned, &name).await.map_err(unusable)?;
             new = planned.into();
@@ -149,6 +152,25 @@ impl MdsFileSystem for Service {
         self.file_system(id)
     }
 
+    async fn upgrade(
+        &self,
+        request: Request<FileSystemRef>,
+    ) -> Result<Response<proto::FileSystem>, Status> {
+        Caller::require(&request, &OWNERS)?;
+        self.0.confirm_leadership().await?;
+        let (id, level) = (self.id_of_file_system(&request.get_ref().name)?, self.feature_level());
+        if level < INLINE_DATA_LEVEL {
+            return Err(Status::failed_precondition(format!(
+                "the cluster is at feature level {level}: expected {INLINE_DATA_LEVEL}; see \
+                 `curve feature-level show`"
+            )));
+        }
+        self.admit_mounts(id, |node, build| admit_format(INLINE_DATA_LEVEL, node, build))?;
+        // Idempotent, so any request id will do.
+        self.0.mutate(&VolumeId::random().to_wire(), Kind::UpgradeFileSystem(id.to_wire())).await?;
+        self.file_system(id)
+    }
+
     async fn delete(
         &self,
         request: Request<DeleteFileSystemRequest>,
@@ -170,22 +192,41 @@ impl MdsFileSystem for Service {
     }
 }
 
+fn admit_format(format: u32, client: &str, build: &Build) -> Result<(), Status> {
+    if format <= build.feature_level {
+        return Ok(());
+    }
+    Err(Status::failed_precondition(format!(
+        "{client} runs version {}, which cannot use file system format {format}: upgrade Curve \
+         there",
+        build.version
+    )))
+}
+
 impl Service {
     fn feature_level(&self) -> u32 {
         self.0.state.read().feature_level
     }
 
-    /// Refuses settings that a client with a live session could not follow.
-    fn admit_mounts(&self, id: VolumeId, bucket: &proto::Bucket) -> Result<(), Status> {
+    /// Refuses settings that a client with a session could not follow.
+    fn admit_mounts(
+        &self,
+        id: VolumeId,
+        admit: impl Fn(&str, &Build) -> Result<(), Status>,
+    ) -> Result<(), Status> {
         self.0.with_view(|view| {
             let sessions = view.state.volumes.get(&id).into_iter().flat_map(|v| &v.sessions);
-            for (id, session) in sessions.filter(|(id, _)| view.soft_state.is_live(**id, view.now))
-            {
+            // A client that has fallen silent may continue at any time.
+            let may_run = |id: &SessionId| {
+                view.soft_state.is_live(*id, view.now)
+                    || view.soft_state.session_builds.contains_key(id)
+            };
+            for (id, session) in sessions.filter(|(id, _)| may_run(id)) {
                 let node = &session.node;
                 let build = view.soft_state.session_builds.get(id).ok_or_else(|| {
                     Status::unavailable(format!("{node} has not reported its version yet"))
                 })?;
-                bucket::admit(bucket, node, build)?;
+                admit(node, build)?;
             }
             Ok(())
         })
@@ -252,6 +293,8 @@ fn describe(
         mounts: sessions,
         open_partitions,
         feature_level: view.state.feature_level,
+        format: volume.format,
+        room: pool.zip(fill).and_then(|(pool, fill)| room(view, pool, fill.capacity)),
         mount_defaults: Some(MountDefaults { memory, options }),
         data_volume: data_volume.map(VolumeId::to_wire).unwrap_or_default(),
         capacity: fill.map_or(unknown, |fill| fill.capacity),

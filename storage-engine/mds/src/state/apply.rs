@@ -66,6 +66,7 @@ impl State {
             Kind::CreateFileSystem(create) => self.create_file_system(create, now_unix_ms),
             Kind::ChangeKeys(change) => self.change_keys(change),
             Kind::SetMountDefaults(set) => self.set_mount_defaults(set),
+            Kind::UpgradeFileSystem(id) => self.upgrade_file_system(id),
             Kind::ForgetBucket(id) => self.forget_bucket(volume_id(&id)?),
             Kind::ResizeVolume(resize) => self.resize_volume(resize),
             Kind::DeleteVolume(delete) => self.delete_volume(delete),
@@ -233,5 +234,6 @@ fn kind_tag(kind: &Kind) -> u32 {
         Kind::ForgetBucket(_) => 63,
         Kind::SetMountDefaults(_) => 64,
         Kind::RaiseFeatureLevel(_) => 65,
+        Kind::UpgradeFileSystem(_) => 66,
     }
 }

@@ -304,6 +304,7 @@ fn store_volume((id, volume): (&VolumeId, &Volume)) -> log::StoredVolume {
         restoring_at: volume.restoring_at.unwrap_or_default().0,
         bucket: volume.bucket.clone(),
         mount_defaults: volume.mount_defaults.clone(),
+        format: volume.format,
     }
 }
 
@@ -353,6 +354,7 @@ fn load_volume(stored: log::StoredVolume) -> Result<(VolumeId, Volume), DecodeEr
         restoring_at: (stored.restoring_at > 0).then_some(Epoch(stored.restoring_at)),
         bucket: stored.bucket,
         mount_defaults: stored.mount_defaults,
+        format: stored.format,
     };
     Ok((VolumeId::from_wire(&stored.id).ok_or(field("volume id"))?, volume))
 }

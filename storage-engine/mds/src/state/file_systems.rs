@@ -3,10 +3,12 @@
 //! file block; a file system in a bucket has no data volume. Sessions, fencing and deletion work as
 //! for any volume.
 
+use bytes::Bytes;
 use curve_types::{
     ByteSize, CHUNK_SIZE, ChunkIndex, ChunkKey, CopysetId, METADATA_CLASS, PoolId, VolumeId,
     chunk_shard,
 };
+use curve_wire::feature_level::INLINE_DATA_LEVEL;
 use curve_wire::file::{MOUNT_MEMORY_MIN, PARTITIONS_MAX};
 
 use super::apply::{Applied, done, validate_name, volume_id};
@@ -124,7 +126,13 @@ impl State {
         let size = self.partitions_wanted(id, pool) * CHUNK_SIZE;
         let volume =
             Volume::empty(VolumeKind::FileSystem.stored_name(&name), pool, size, now_unix_ms);
-        Ok(self.insert_volume(id, Volume { bucket, ..volume }))
+        let format = self.feature_level.min(INLINE_DATA_LEVEL);
+        Ok(self.insert_volume(id, Volume { bucket, format, ..volume }))
+    }
+
+    pub(super) fn upgrade_file_system(&mut self, id: Bytes) -> Applied {
+        self.live_volume(volume_id(&id)?)?.format = INLINE_DATA_LEVEL;
+        Ok(answer::Kind::VolumeId(id))
     }
 
     pub(super) fn change_keys(&mut self, change: log::ChangeKeys) -> Applied {

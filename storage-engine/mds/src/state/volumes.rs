@@ -283,6 +283,7 @@ impl Volume {
             source: None,
             bucket: None,
             mount_defaults: None,
+            format: 0,
         }
     }
 

@@ -6,7 +6,8 @@ use std::io;
 use fjall::Readable;
 
 use super::{APPLIED, GAPS, LAST_INODE, Partition, RECORD, Table, io_error, key, number};
-use crate::blocks;
+use crate::key::of_partition;
+use crate::{Key, Records, blocks};
 
 /// Inode numbers skipped: far more than a partition allocates before a lost quorum is noticed.
 pub(super) const INODES: u64 = 1 << 32;
@@ -60,6 +61,12 @@ impl Table {
             let (counter, next) =
                 blocks::after_gap(&partition, number).map_err(io::Error::other)?;
             batch.insert(&self.records, key(RECORD, volume, &[&counter.encode()]), next);
+            // They may also have reused any free number.
+            let free = |first| Key::FreeBlocks(of_partition(number), first);
+            for found in partition.range(free(0)) {
+                let (first, _) = found.map_err(io::Error::other)?;
+                batch.remove(&self.records, key(RECORD, volume, &[&free(first).encode()]));
+            }
         }
         self.commit(batch)
     }

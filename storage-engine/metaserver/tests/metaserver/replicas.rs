@@ -232,7 +232,13 @@ impl Rig {
         let (mut found, mut cookie) = (BTreeMap::new(), 0);
         loop {
             let ino = Ino::ROOT.0;
-            let asked = ListDirectory { ino, cookie, count_max: 7, with_attributes: true };
+            let asked = ListDirectory {
+                ino,
+                cookie,
+                count_max: 7,
+                with_attributes: true,
+                with_contents: false,
+            };
             let reply = self.query(query::Kind::List(asked)).await?;
             let Some(last) = reply.entries.last() else { return Ok(found) };
             cookie = last.cookie;

@@ -4,6 +4,8 @@ mod acl;
 mod content;
 mod copy;
 mod delegation;
+mod free_blocks;
+mod inline;
 mod locks;
 mod memory;
 mod names;

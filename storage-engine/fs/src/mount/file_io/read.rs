@@ -2,11 +2,12 @@
 
 use bytes::Bytes;
 use curve_types::Ino;
-use curve_wire::proto::{QueryReply, Slice};
+use curve_wire::proto::{QueryReply, Slice, query};
 
 use super::{FileIo, concat};
 use crate::blocks::BLOCK_LEN_MAX;
-use crate::data_path::slice_end;
+use crate::clock::now;
+use crate::data_path::SLICES_VALID_FOR;
 use crate::error::{FsError, malformed};
 use crate::request::Request;
 
@@ -25,10 +26,10 @@ impl FileIo {
         // The buffer first: its data may be committed at any time.
         let (mut buffered, mut size_min) = (Vec::new(), 0);
         if let Some(file) = self.open_files.get(ino) {
-            let mut buffer = file.buffer.lock().await;
+            let mut buffer = file.settled_buffer().await;
             // An append has no offset until then.
             if buffer.has_appends() {
-                let _ = self.commit(request, ino, &file, &mut buffer).await;
+                let _ = self.submit(request, ino, &file, &mut buffer).await;
             }
             (buffered, size_min) = (buffer.read(&self.uncommitted.spool, at..end)?, buffer.end());
         }
@@ -58,13 +59,26 @@ impl FileIo {
     ) -> Result<Bytes, FsError> {
         let (mut data, mut from) = (Vec::new(), at);
         while from < end {
+            let valid_until = now() + SLICES_VALID_FOR;
             let reply = self.cached_slices(request, ino, from, end).await?;
             end = end.min(reply.attributes.ok_or_else(malformed)?.size.max(at));
             // The reply covers whole parts.
-            let last = reply.slices.last().map(slice_end);
+            let last = reply.slices.last().map(Slice::end);
             let covered_to = last.map_or(end, |last| last.next_multiple_of(BLOCK_LEN_MAX)).min(end);
             if from < covered_to {
-                data.push(self.data.fetch(&reply.slices, from, covered_to).await?);
+                let fetched = self.data.fetch(&reply.slices, from, covered_to).await;
+                if now() > valid_until && (fetched.is_err() || self.data.is_in_pool()) {
+                    let clipped = |slices: Vec<Slice>| {
+                        Vec::from_iter(
+                            slices.iter().filter_map(|slice| slice.clip(from..covered_to)),
+                        )
+                    };
+                    let current = self.data.slices(request, ino, from, covered_to).await?.slices;
+                    if clipped(current) != clipped(reply.slices) {
+                        continue;
+                    }
+                }
+                data.push(fetched?);
             }
             from = covered_to.max(from + 1);
         }
@@ -81,6 +95,13 @@ impl FileIo {
     ) -> Result<QueryReply, FsError> {
         let cache = self.session.cache(ino);
         if let Some(cached) = cache.slices(ino, from, to) {
+            return Ok(cached);
+        }
+        if self.session.placement.has_format_1()
+            && let Some(page) = cache.page_with_contents(ino)
+            && self.session.query(request, Ino(page.ino), query::Kind::List(page)).await.is_ok()
+            && let Some(cached) = cache.slices(ino, from, to)
+        {
             return Ok(cached);
         }
         if !cache.lacks_slices(ino, SLICE_CACHE_FILE_SIZE_MAX) {

@@ -70,4 +70,17 @@ async fn options_are_not_added_while_the_first_release_has_a_mount() {
     let mut client = MdsFileSystemClient::new(mds.channel(Role::Admin, "me"));
     let refused = client.change_keys(change).await.expect_err("an old mount");
     assert!(refused.message().contains("node1 runs version 0.1.0"), "{refused}");
+    let upgraded = client.upgrade(FileSystemRef { name: "a".into(), ..Default::default() }).await;
+    assert!(upgraded.expect_err("an old mount").message().contains("node1 runs version 0.1.0"));
+}
+
+#[tokio::test]
+async fn an_upgraded_file_system_refuses_the_first_release() {
+    let (mds, _) = with_file_system(0, None).await;
+    let (mut client, old) = (
+        MdsFileSystemClient::new(mds.channel(Role::Admin, "me")),
+        FileSystemRef { name: "a".into(), ..Default::default() },
+    );
+    assert_eq!(client.upgrade(old.clone()).await.expect("no mounts").get_ref().format, 1);
+    assert_eq!(client.get(old).await.expect_err("too old").code(), Code::FailedPrecondition);
 }

@@ -42,7 +42,13 @@ impl File {
         while from < at + len {
             let to = ((from / CHUNK_SIZE + 1) * CHUNK_SIZE).min(at + len);
             let block = self.upload(value);
-            found.push(Slice { at: from, len: (to - from) as u32, block, offset: 7 });
+            found.push(Slice {
+                at: from,
+                len: (to - from) as u32,
+                block,
+                offset: 7,
+                ..Slice::default()
+            });
             from = to;
         }
         let asked = WriteFile { ino: self.ino.0, slices: found, ..WriteFile::default() };
@@ -65,7 +71,8 @@ impl File {
             return;
         }
         let block = self.upload(value);
-        let after = Some(Slice { at, len: (end - at) as u32, block, offset: 0 });
+        let after =
+            Some(Slice { at, len: (end - at) as u32, block, offset: 0, ..Slice::default() });
         let asked = CompactFile { updates_inode: true, ino: self.ino.0, before, after };
         self.memory.change(Kind::Compact(asked.clone())).expect("compact");
         assert_eq!(self.memory.change(Kind::Compact(asked)).map(|_| ()), Err(Errno::EAGAIN));
@@ -74,16 +81,11 @@ impl File {
     /// Compacts two slices while a third is appended.
     fn compact_beside_an_append(&mut self) {
         let found = refusal(slices(&self.memory, self.ino, 0, CHUNK_SIZE, 9)).expect("read");
-        let [first, second] = found[..] else { panic!("{found:?}") };
+        let [first, second] = &found[..] else { panic!("{found:?}") };
         self.write(self.size, 10, 7);
         let block = self.upload(7);
-        let after = Some(Slice { len: first.len + second.len, block, offset: 0, ..first });
-        let asked = CompactFile {
-            updates_inode: true,
-            ino: self.ino.0,
-            before: vec![first, second],
-            after,
-        };
+        let after = Some(Slice { len: first.len + second.len, block, offset: 0, ..first.clone() });
+        let asked = CompactFile { updates_inode: true, ino: self.ino.0, before: found, after };
         self.memory.change(Kind::Compact(asked)).expect("compact");
     }
 
@@ -193,7 +195,7 @@ fn an_uploaded_block_is_garbage_only_once_its_reservation_expires() {
         file.memory.now_ns += later;
         file.memory.change(Kind::ReserveBlocks(ReserveBlocks {})).expect("reserve");
         let unused = refusal(garbage(&file.memory, 0, 0, i64::MAX, usize::MAX)).expect("list");
-        let slices = vec![Slice { at: 0, len: 5, block, offset: 0 }];
+        let slices = vec![Slice { at: 0, len: 5, block, offset: 0, ..Slice::default() }];
         let asked = WriteFile { ino: file.ino.0, slices, ..WriteFile::default() };
         let is_refused = file.memory.change(Kind::Write(asked)).is_err();
         assert_eq!((unused.contains(&block), is_refused), (is_over, is_over));
@@ -205,9 +207,9 @@ fn a_file_keeps_the_reported_mtime_unless_another_mount_changed_it() {
     let mut file = File::new();
     let mut write = |before_ns, shown_ns| {
         let block = file.upload(1);
-        let slices = vec![Slice { at: 0, len: 5, block, offset: 0 }];
+        let slices = vec![Slice { at: 0, len: 5, block, offset: 0, ..Slice::default() }];
         let ino = file.ino.0;
-        let asked = WriteFile { ino, slices, if_size: None, shown_ns, before_ns };
+        let asked = WriteFile { ino, slices, shown_ns, before_ns, ..WriteFile::default() };
         let changed = file.memory.change(Kind::Write(asked)).expect("write").changed[0];
         assert!(changed.changed_ns >= changed.modified_ns);
         changed.modified_ns
@@ -224,7 +226,13 @@ fn a_file_keeps_the_reported_mtime_unless_another_mount_changed_it() {
 fn only_reserved_blocks_can_be_committed_and_only_once() {
     let mut file = File::new();
     let write = |file: &mut File, slices: &[(u64, u64)]| {
-        let slice = |(at, block): &(u64, u64)| Slice { at: *at, len: 5, block: *block, offset: 0 };
+        let slice = |(at, block): &(u64, u64)| Slice {
+            at: *at,
+            len: 5,
+            block: *block,
+            offset: 0,
+            ..Slice::default()
+        };
         let asked = WriteFile {
             ino: file.ino.0,
             slices: slices.iter().map(slice).collect(),
@@ -242,6 +250,8 @@ fn only_reserved_blocks_can_be_committed_and_only_once() {
     file.resize(0);
     let listed = |file: &File| refusal(garbage(&file.memory, 0, 0, i64::MAX, 10)).expect("list");
     assert_eq!(listed(&file), [block]);
-    file.memory.change(Kind::ForgetBlocks(ForgetBlocks { blocks: vec![block] })).expect("deleted");
+    file.memory
+        .change(Kind::ForgetBlocks(ForgetBlocks { may_reuse: false, blocks: vec![block] }))
+        .expect("deleted");
     assert!(listed(&file).is_empty());
 }

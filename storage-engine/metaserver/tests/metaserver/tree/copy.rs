@@ -76,7 +76,13 @@ impl Files {
         while from < at + len {
             let to = ((from / CHUNK_SIZE + 1) * CHUNK_SIZE).min(at + len);
             let block = self.upload(moved(&written, from..to, 7));
-            slices.push(Slice { at: from, len: (to - from) as u32, block, offset: 7 });
+            slices.push(Slice {
+                at: from,
+                len: (to - from) as u32,
+                block,
+                offset: 7,
+                ..Slice::default()
+            });
             from = to;
         }
         let asked = WriteFile { ino: self.files[file].ino.0, slices, ..WriteFile::default() };
@@ -124,7 +130,8 @@ impl Files {
         let (at, end) = (first.at, last.at + u64::from(last.len));
         let content = moved(content, at..end, 0);
         let block = self.upload(content);
-        let after = Some(Slice { at, len: (end - at) as u32, block, offset: 0 });
+        let after =
+            Some(Slice { at, len: (end - at) as u32, block, offset: 0, ..Slice::default() });
         let asked = CompactFile { updates_inode: true, ino, before, after };
         self.memory.change(Kind::Compact(asked)).expect("compact");
     }
@@ -152,7 +159,7 @@ impl Files {
         let mut parts = BTreeSet::new();
         for File { ino, size, content } in &self.files {
             let mut found = Content::new();
-            for Slice { at, len, block, offset } in self.slices(*ino) {
+            for Slice { at, len, block, offset, .. } in self.slices(*ino) {
                 let offset = u64::from(offset);
                 found.extend(moved(&self.blocks[&block], offset..offset + u64::from(len), at));
                 parts.insert((block, *ino, at / CHUNK_SIZE));

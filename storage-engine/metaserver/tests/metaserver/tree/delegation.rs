@@ -30,7 +30,7 @@ fn delegated() -> (Memory, Ino, u64) {
 
 /// A write-back with this sequence number.
 fn done(number: u64, ino: u64, kind: Kind) -> Mutation {
-    let done = Some(Done { number, at_ns: 1_000_000 + number as i64, ino });
+    let done = Some(Done { delegation: 0, number, at_ns: 1_000_000 + number as i64, ino });
     Mutation { done, ..kind.into() }
 }
 

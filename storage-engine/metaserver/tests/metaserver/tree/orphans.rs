@@ -25,14 +25,18 @@ fn a_removed_file_stays_while_it_is_open_and_then_goes_with_its_blocks() {
     let found = |memory: &Memory| refusal(attributes(memory, ino)).map(|found| found.links);
 
     memory.now_ns += ORPHAN_TIMEOUT_NS - 10;
-    assert_eq!(listed(&memory), [UnnamedFile { ino: ino.0, is_due: false }]);
+    assert!(
+        matches!(listed(&memory)[..], [file @ UnnamedFile { is_due: false, .. }] if file.ino == ino.0)
+    );
     memory.change(Kind::KeepUnnamed(inos())).expect("keep");
     memory.now_ns += ORPHAN_TIMEOUT_NS - 10;
     delete(&mut memory);
     assert_eq!(found(&memory), Ok(0), "it was open lately");
 
     memory.now_ns += 10;
-    assert_eq!(listed(&memory), [UnnamedFile { ino: ino.0, is_due: true }]);
+    assert!(
+        matches!(listed(&memory)[..], [file @ UnnamedFile { is_due: true, .. }] if file.ino == ino.0)
+    );
     delete(&mut memory);
     assert_eq!(found(&memory), Ok(0), "some of it is left");
     memory.change(Kind::KeepUnnamed(inos())).expect("too late");

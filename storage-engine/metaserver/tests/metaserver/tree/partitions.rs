@@ -256,8 +256,8 @@ fn a_block_is_deleted_once_by_its_own_partition_when_no_copy_needs_it() {
     let may_come =
         [1, 2].map(|at| reserved(&cluster.0[at], at as u16, 0, usize::MAX).expect("read"));
     assert!(firsts[0] + 64 <= may_come[0][0] && may_come[0].last() < may_come[1].first());
-    let slice = Slice { at: 0, len: 100, block: firsts[1], offset: 0 };
-    let write = WriteFile { ino: files[1].0, slices: vec![slice], ..WriteFile::default() };
+    let slice = Slice { at: 0, len: 100, block: firsts[1], offset: 0, ..Slice::default() };
+    let write = WriteFile { ino: files[1].0, slices: vec![slice.clone()], ..WriteFile::default() };
     cluster.change(files[1], Kind::Write(write));
     let copy = |cluster: &mut Cluster, from: usize, to: usize| {
         let (ino, new_ino) = (files[from].0, files[to].0);
@@ -265,7 +265,10 @@ fn a_block_is_deleted_once_by_its_own_partition_when_no_copy_needs_it() {
             files[to],
             Kind::CopyRange(CopyRange { ino, new_ino, len: 100, at: 0, new_at: 0 }),
         );
-        assert_eq!(slices(&cluster.0[to], files[to], 0, 100, 9).expect("read"), [slice]);
+        assert_eq!(
+            slices(&cluster.0[to], files[to], 0, 100, 9).expect("read"),
+            std::slice::from_ref(&slice)
+        );
     };
     let empty =
         |cluster: &mut Cluster, at: usize| drop(cluster.change(files[at], resizing(files[at], 0)));
@@ -276,7 +279,8 @@ fn a_block_is_deleted_once_by_its_own_partition_when_no_copy_needs_it() {
             if borrowed(&cluster.0[at], &blocks).expect("read").is_empty() {
                 deleted.extend(blocks.iter().map(|block| (at, *block)));
             }
-            cluster.change(files[at], Kind::ForgetBlocks(ForgetBlocks { blocks }));
+            cluster
+                .change(files[at], Kind::ForgetBlocks(ForgetBlocks { may_reuse: false, blocks }));
         }
         deleted
     };

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use curve_metaserver::{Errno, ORPHAN_TIMEOUT_NS, attributes, list, orphans};
+use curve_metaserver::{Errno, GRANT_TIMEOUT_NS, ORPHAN_TIMEOUT_NS, attributes, list, orphans};
 use curve_types::Ino;
 use curve_wire::proto::{
-    FileQuota, Inos, LinkFile, RemoveFile, RenameFile, SetAttributes, SetQuota, mutation::Kind,
+    FileQuota, Inos, LinkFile, RemoveFile, RenameFile, ReserveQuota, SetAttributes, SetQuota,
+    WriteFile, mutation::Kind,
 };
 use proptest::prelude::*;
 
@@ -23,6 +24,45 @@ fn resize(memory: &mut Memory, ino: Ino, size: u64) -> Result<(), Errno> {
 
 fn quota(memory: &Memory, ino: Ino) -> FileQuota {
     memory.quota(ino)
+}
+
+#[test]
+fn a_grant_keeps_room_for_its_session_until_it_expires() {
+    let mut memory = Memory::new();
+    set(&mut memory, Ino::ROOT, 1000, 0).expect("it is empty");
+    let inner = memory.make(Ino::ROOT, "inner", libc::S_IFDIR).expect("make");
+    set(&mut memory, inner, 0, 0).expect("it is empty");
+    let [own, other] =
+        [inner, Ino::ROOT].map(|at| memory.make(at, "file", libc::S_IFREG).expect("make"));
+    let mut reserve = |session, needed| {
+        memory.session = session;
+        let args = ReserveQuota { quota: inner.0, needed, wanted: 999, released: 0 };
+        let reply = memory.execute(Kind::ReserveQuota(args).into());
+        (reply.granted, reply.is_reserved)
+    };
+    assert_eq!(
+        [reserve(1, 600), reserve(1, 301), reserve(2, 301)],
+        [(700, false), (0, false), (0, true)]
+    );
+    assert_eq!(
+        [301, 300].map(|size| resize(&mut memory, other, size)),
+        [Err(Errno::EDQUOT), Ok(())]
+    );
+
+    memory.session = 1;
+    let write = WriteFile {
+        ino: own.0,
+        appended: vec![1; 600].into(),
+        reserved: Some(600),
+        ..WriteFile::default()
+    };
+    memory.change(Kind::Write(write)).expect("it is reserved");
+    assert_eq!(quota(&memory, other).bytes, 900);
+    for expected in [Err(Errno::EDQUOT), Ok(())] {
+        memory.change(Kind::ExpireGrants(true)).expect("expire");
+        assert_eq!(resize(&mut memory, other, 400), expected);
+        memory.now_ns += GRANT_TIMEOUT_NS;
+    }
 }
 
 #[test]

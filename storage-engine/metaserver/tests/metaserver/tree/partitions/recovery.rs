@@ -13,7 +13,7 @@ use crate::tree::memory::making;
 fn a_block_that_is_given_back_twice_stays_for_its_own_file() {
     let (mut cluster, _, [own, copy, _]) = spread();
     let block = cluster.change(own, Kind::ReserveBlocks(ReserveBlocks {})).first_block;
-    let slices = vec![Slice { at: 0, len: 100, block, offset: 0 }];
+    let slices = vec![Slice { at: 0, len: 100, block, offset: 0, ..Slice::default() }];
     cluster.change(own, Kind::Write(WriteFile { ino: own.0, slices, ..WriteFile::default() }));
     let copying = CopyRange { ino: own.0, new_ino: copy.0, len: 100, at: 0, new_at: 0 };
     cluster.change(copy, Kind::CopyRange(copying));
@@ -21,7 +21,10 @@ fn a_block_that_is_given_back_twice_stays_for_its_own_file() {
     let before = cluster.0[1].clone();
     for _ in 0..2 {
         cluster.0[1] = before.clone();
-        cluster.change(copy, Kind::ForgetBlocks(ForgetBlocks { blocks: vec![block] }));
+        cluster.change(
+            copy,
+            Kind::ForgetBlocks(ForgetBlocks { may_reuse: false, blocks: vec![block] }),
+        );
         assert!(garbage(&cluster.0[0], 0, 0, i64::MAX, 9).expect("read").is_empty());
     }
 }

@@ -1,11 +1,11 @@
-//! Feeds and drains the partitions' write-back queues. A create, rename or removal in a delegated
-//! directory is spooled before it is acknowledged, and a flusher task sends it later.
+//! Feeds and drains the partitions' write-back queues. A local change under a delegation is
+//! spooled before it is acknowledged, and a flusher task sends it later.
 
 use std::io;
 use std::sync::Arc;
 
 use curve_types::Ino;
-use curve_wire::proto::{Done, Mutation, mutation::Kind};
+use curve_wire::proto::{Done, Mutation, MutationReply, mutation::Kind};
 use prost::Message;
 
 use super::open_files::OpenFiles;
@@ -15,13 +15,13 @@ use crate::request::Request;
 use crate::spool::{self, Entry};
 
 #[derive(Clone)]
-pub struct NameWriteback {
+pub struct Writeback {
     session: Arc<MetadataSession>,
     open_files: Arc<OpenFiles>,
     uncommitted: Arc<Uncommitted>,
 }
 
-impl NameWriteback {
+impl Writeback {
     pub fn new(
         session: Arc<MetadataSession>,
         open_files: Arc<OpenFiles>,
@@ -43,6 +43,15 @@ impl NameWriteback {
         is_admitted
     }
 
+    /// Applies a write or a change of attributes locally and queues it, if a delegation allows.
+    pub fn try_change(&self, request: Request, ino: Ino, kind: &Kind) -> Option<MutationReply> {
+        let is_admitted = self.session.placement.has_data_writeback()
+            && self.session.writeback(ino).has_room_for_write();
+        self.session.cache(ino).change(ino, kind, |done| {
+            is_admitted && self.enqueue(request, done, kind.clone()).is_ok()
+        })
+    }
+
     /// Spools a mutation, so that it survives a crash of this process, and queues it.
     pub fn enqueue(&self, request: Request, done: Done, kind: Kind) -> io::Result<()> {
         let partition = Ino(done.ino).partition();
@@ -60,6 +69,17 @@ impl NameWriteback {
         self.session.partition(partition).writeback.push(spool, start_flusher)
     }
 
+    fn note_loss(&self, mutation: &Mutation) {
+        let affected = writeback::affected(mutation);
+        if mutation.done.is_some_and(|done| done.delegation != 0) {
+            return self.open_files.note_lost_change(affected[1]);
+        }
+        self.uncommitted.add_lost_name();
+        for file in affected.iter().filter_map(|ino| self.open_files.get(*ino)) {
+            file.note_failure(libc::EIO);
+        }
+    }
+
     /// Runs until the partition's queue is empty.
     async fn run_flusher(self, partition: u16) {
         let Partition { writeback: queue, cache, .. } = self.session.partition(partition);
@@ -73,10 +93,7 @@ impl NameWriteback {
                 let affected = writeback::affected(mutation);
                 if reply.errno != 0 {
                     writeback::log_lost(mutation, reply);
-                    self.uncommitted.add_lost_name();
-                    for file in affected.iter().filter_map(|ino| self.open_files.get(*ino)) {
-                        file.note_failure(libc::EIO);
-                    }
+                    self.note_loss(mutation);
                 }
                 cache.on_written_back(affected, lease, reply);
                 if let (Some(Kind::Make(args)), true) = (&mutation.kind, evicts) {

@@ -1,0 +1,111 @@
+//! Inline data, the `writeback` mount option, and uploads in the background.
+
+use anyhow::{Context, Result, ensure};
+use curve_e2e::metrics::scrape;
+use curve_e2e::mount::Mount;
+use curve_e2e::playground::{Directory, Playground};
+use curve_e2e::wait;
+use curve_wire::pki::Role;
+
+const ARCHIVE: &str = r#"
+mkdir -p tree/d; for n in {1..200}; do head -c $((n * 150)) /dev/urandom >tree/d/$n; done
+tar -cf tree.tar --owner 7 --group 8 --mode 2751 --mtime 2020-01-01 tree
+"#;
+
+/// Mount `w` has the option. The others must see each change as soon as it has returned.
+const COHERENCE: &str = r#"
+for m in a w; do
+  mkdir -p $m/new-$m/d; touch $m/new-$m/d/{1..5}
+  exec 7>$m/new-$m/d/f; echo data >&7; chmod 600 $m/new-$m/d/f; ln $m/new-$m/d/f $m/link-$m
+  stat b/link-$m; chmod 640 $m/new-$m/d/f; [ $(stat -c %a b/link-$m) = 640 ]; exec 7>&-
+done
+set +x
+for n in {1..3000}; do
+  printf '%050d\n' $n >>w/log
+  case $n in
+    100) [ $(ls -l w | awk '$9 == "log" {print $5}') = 5100 ]; cp w/log w/copy;;
+    2000) [ $(wc -l <b/log) = 2000 ]; echo other >>b/log;;
+  esac
+done
+{ seq -f %050g 2000; echo other; seq -f %050g 2001 3000; } | cmp - b/log
+seq -f %050g 100 | cmp - b/copy
+"#;
+
+fn metaserver_sum(playground: &Playground, metric: &str) -> Result<f64> {
+    let ports = playground
+        .ports()?
+        .into_iter()
+        .filter(|port| port.process.starts_with("metaserver") && port.kind == "metrics");
+    let tls = playground.dir().join("tls/admin");
+    ports
+        .map(|port| {
+            scrape(port.address, Role::Chunkserver, &tls)?.sum(metric, "").context("no such metric")
+        })
+        .sum()
+}
+
+#[test]
+fn small_files_need_no_blocks_and_other_mounts_see_them_whole() -> Result<()> {
+    let directory = Directory::create("small-files")?;
+    let playground = Playground::start_with_bucket(&directory)?;
+    playground.curve(&["fs", "create", "data"])?;
+    let mount = |at, options| {
+        Mount::with_options(&playground, "data", directory.path.join(at), &["--options", options])
+    };
+    let mounts = [mount("a", "rw")?, mount("b", "noatime")?, mount("w", "writeback")?];
+    directory.bash(ARCHIVE)?;
+    // Per file, on each of three replicas.
+    for (at, commands_max) in [("a", 1.7), ("w", 0.7)] {
+        let before = metaserver_sum(&playground, "curve_raft_apply_seconds_count")?;
+        directory.bash(&format!("mkdir {at}/{at}; tar -xf tree.tar -C {at}/{at}"))?;
+        let commands =
+            (metaserver_sum(&playground, "curve_raft_apply_seconds_count")? - before) / 600.0;
+        ensure!(commands < commands_max, "{commands} commands per file through {at}");
+        let before = metaserver_sum(&playground, "curve_metaserver_questions_total")?;
+        directory.bash(&format!("grep -rc . b/{at}"))?;
+        let queries = metaserver_sum(&playground, "curve_metaserver_questions_total")? - before;
+        ensure!(queries < 100.0, "{queries} queries for 200 files");
+        directory.bash(&format!("tar -df tree.tar -C b/{at}"))?;
+    }
+    ensure!(metaserver_sum(&playground, "curve_metaserver_inline_bytes")? > 15e6);
+    directory.bash(COHERENCE)?;
+
+    // More than one write buffer is accepted while no upload can finish.
+    let frozen = playground.freeze_child("s3")?;
+    let (mut file, data) =
+        (std::fs::File::create(mounts[0].at.join("large"))?, b"0123456".repeat(4 << 20));
+    std::io::Write::write_all(&mut file, &data)?;
+    drop((frozen, file));
+    ensure!(std::fs::read(mounts[1].at.join("large"))? == data);
+    mounts.into_iter().try_for_each(Mount::unmount)?;
+    playground.stop()
+}
+
+#[test]
+#[ignore = "long: fills a partition with inline data"]
+fn inline_data_is_bounded_and_cold_files_are_packed() -> Result<()> {
+    let directory = Directory::create("packing")?;
+    let playground = Playground::start_with_bucket(&directory)?;
+    playground.curve(&["fs", "create", "data"])?;
+    let mount = Mount::with_options(
+        &playground,
+        "data",
+        directory.path.join("w"),
+        &["--options", "writeback"],
+    )?;
+    directory.bash("mkdir w/d; head -c 200M /dev/urandom >all; split -a 3 -b 32k all w/d/")?;
+    let mebibytes = || {
+        metaserver_sum(&playground, "curve_metaserver_inline_bytes")
+            .map(|sum| (sum as u64 / 3) >> 20)
+    };
+    ensure!(mebibytes()? < 170, "{:?} MiB", mebibytes());
+    wait::until("the packing", std::time::Duration::from_secs(120), || match mebibytes() {
+        Ok(60..=64) => Ok(()),
+        other => Err(format!("{other:?} MiB")),
+    })?;
+    mount.unmount()?;
+    let mount = Mount::new(&playground, "data", directory.path.join("b"))?;
+    directory.bash("LC_ALL=C; cat b/d/* | cmp - all; $CURVE fs check data")?;
+    mount.unmount()?;
+    playground.stop()
+}

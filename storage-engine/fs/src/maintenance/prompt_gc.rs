@@ -1,0 +1,107 @@
+//! Frees space within seconds in a file system of format 1; `gc` waits for timeouts of minutes.
+//!
+//! Each step lists its candidates, waits until no mount can be using them, and deletes them. No
+//! clocks of different machines are compared.
+
+use std::time::Duration;
+
+use curve_types::Ino;
+use curve_wire::file::ORPHAN_REPORT_PERIOD;
+use curve_wire::proto::{ClosedFiles, Inos, mutation, query::Kind};
+use tokio::time::{Instant, sleep};
+
+use super::gc::delete_page;
+use crate::blocks::BlockStore;
+use crate::clock::now;
+use crate::data_path::SLICES_VALID_FOR;
+use crate::error::FsError;
+use crate::metadata::MetadataSession;
+use crate::request::Request;
+
+/// Pages of candidates per round: 65,536 orphans, or a million blocks.
+const PAGES_MAX: usize = 256;
+/// For an `open` that has looked up the file just before its removal.
+const OPEN_WITHIN: Duration = Duration::from_secs(2);
+const POLL: Duration = Duration::from_secs(1);
+/// The `kept_ns` of an orphan whose deletion has begun.
+const DELETING: i64 = i64::MIN;
+
+pub async fn collect(
+    session: &MetadataSession,
+    store: &BlockStore,
+    partition: u16,
+) -> Result<(), FsError> {
+    if !session.placement.has_format_1() {
+        return Ok(());
+    }
+    let target = Ino::new(partition, 0);
+    let deleted = collect_orphans(session, target).await;
+    collect_blocks(session, store, target).await.and(deleted)
+}
+
+async fn collect_orphans(session: &MetadataSession, target: Ino) -> Result<(), FsError> {
+    let query = |kind| session.query(Request::INTERNAL, target, kind);
+    let (mut pages, mut from) = (Vec::new(), 0);
+    while pages.len() < PAGES_MAX {
+        let page = query(Kind::Unnamed(from)).await?.unnamed;
+        let Some(last) = page.last() else { break };
+        from = Ino(last.ino).number() + 1;
+        pages.push(page);
+    }
+    if pages.is_empty() || !wait_for_reports(session, target).await? {
+        return Ok(());
+    }
+    for mut files in pages {
+        // Large files are deleted in several steps.
+        while !files.is_empty() {
+            let inos = files.iter().map(|file| file.ino).collect();
+            session
+                .mutate(
+                    Request::INTERNAL,
+                    target,
+                    mutation::Kind::DeleteClosed(ClosedFiles { files }),
+                )
+                .await?;
+            files = query(Kind::UnnamedOf(Inos { inos })).await?.unnamed;
+            files.retain(|file| file.kept_ns == DELETING);
+        }
+    }
+    Ok(())
+}
+
+/// Whether every mount sends keep-alives, from now on, for all orphans that it has open.
+async fn wait_for_reports(session: &MetadataSession, target: Ino) -> Result<bool, FsError> {
+    let since = Instant::now();
+    while since.elapsed() < 4 * ORPHAN_REPORT_PERIOD {
+        sleep(POLL).await;
+        let waited = since.elapsed();
+        let reply =
+            session.query(Request::INTERNAL, target, Kind::Unnamed(Ino::NUMBER_MAX)).await?;
+        let Some(ago) = reply.reported_ago_ms.map(Duration::from_millis) else { break };
+        if ago.max(ORPHAN_REPORT_PERIOD) + OPEN_WITHIN < waited {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+async fn collect_blocks(
+    session: &MetadataSession,
+    store: &BlockStore,
+    target: Ino,
+) -> Result<(), FsError> {
+    let (mut pages, mut from, listed_at) = (Vec::new(), 0, now());
+    while pages.len() < PAGES_MAX {
+        let page = session.query(Request::INTERNAL, target, Kind::Waiting(from)).await?;
+        let Some(last) = page.blocks.last() else { break };
+        from = last + 1;
+        pages.push(page);
+    }
+    if !pages.is_empty() {
+        sleep(2 * SLICES_VALID_FOR).await;
+    }
+    for page in pages {
+        delete_page(session, store, target, page, listed_at).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,24 @@
+//! Free space on the disk of the records, which decides how much inline data they may hold.
+
+use std::path::PathBuf;
+
+use nix::sys::statvfs::statvfs;
+
+use crate::inline::PARTITION_BYTES;
+
+/// Left for inodes and for the compaction of the LSM trees.
+const FREE_MIN: u64 = 1 << 30;
+
+pub struct Space(pub PathBuf);
+
+impl Space {
+    pub fn is_short(&self) -> bool {
+        !statvfs(&self.0)
+            .is_ok_and(|disk| disk.blocks_available() * disk.fragment_size() >= FREE_MIN)
+    }
+
+    /// The inline data of a partition above which its cold files are packed.
+    pub fn inline_bytes_max(&self) -> u64 {
+        if self.is_short() { 0 } else { PARTITION_BYTES }
+    }
+}
