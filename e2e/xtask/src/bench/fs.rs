@@ -2,13 +2,15 @@
 //! interleaved with the same workload on the local file system.
 //!
 //! `metadata` measures many small files and directories using `worker` processes, `io` one large
-//! file, `listing` `ls -lR`, and `programs` everyday tools. `rates` formats the results.
+//! file, `listing` `ls -lR`, `programs` everyday tools, and `scaling` more metaservers.
+//! `rates` formats the results.
 
 mod io;
 mod listing;
 mod metadata;
 mod programs;
 mod rates;
+mod scaling;
 pub mod worker;
 
 use std::fs::{self, File};
@@ -40,11 +42,13 @@ pub enum Part {
     Programs,
     /// pgbench; runs only if it is named
     Postgres,
+    /// Three and six metaservers with capped CPU; runs only if it is named
+    Scaling,
 }
 
 /// Options of the file system benchmark.
 pub struct Options {
-    /// Empty selects all parts but PostgreSQL.
+    /// Empty selects all parts but `Postgres` and `Scaling`.
     pub parts: Vec<Part>,
     /// Directory for the playground and the baseline files. Must be on a real disk.
     pub dir: PathBuf,
@@ -63,7 +67,7 @@ pub struct Options {
 }
 
 impl Options {
-    /// Garbage blocks are kept for minutes, so a device must hold everything ever written, and as
+    /// Garbage blocks are kept for a while, so a device must hold everything ever written, and as
     /// much again for the log, checkpoints and a volume.
     fn device_size(&self) -> u64 {
         let database = if self.parts.contains(&Part::Postgres) { 1 << 30 } else { 0 };
@@ -132,6 +136,9 @@ pub fn run(options: Options) -> Result<()> {
     }
     if parts.contains(&Part::Postgres) {
         rows.extend(programs::measure_postgres(&bench)?);
+    }
+    if parts.contains(&Part::Scaling) {
+        rows.extend(scaling::measure(&bench)?);
     }
     json.as_ref().map_or(Ok(()), |path| report::write(path, &rows))
 }

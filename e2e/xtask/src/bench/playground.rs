@@ -122,8 +122,13 @@ impl Playground {
     }
 
     pub fn chunkservers(&self) -> Result<Vec<u32>> {
+        self.servers("chunkserver")
+    }
+
+    /// The process ids of the servers of one kind.
+    pub fn servers(&self, kind: &str) -> Result<Vec<u32>> {
         let named = self.pids()?.into_iter();
-        Ok(named.filter(|(name, _)| name.starts_with("chunkserver")).map(|(_, pid)| pid).collect())
+        Ok(named.filter(|(name, _)| name.starts_with(kind)).map(|(_, pid)| pid).collect())
     }
 
     fn used_by_servers(&self) -> Result<Used> {

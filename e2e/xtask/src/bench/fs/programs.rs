@@ -8,8 +8,8 @@ use std::time::Instant;
 
 use anyhow::{Context, Result};
 
-use super::Bench;
 use super::rates::{Round, Row, print};
+use super::{Bench, NAME};
 use crate::command;
 
 const FILES_PER_DIRECTORY: u32 = 12;
@@ -49,24 +49,33 @@ fn make_archive(bench: &Bench) -> Result<()> {
 pub fn measure(bench: &Bench) -> Result<Vec<Row>> {
     make_archive(bench)?;
     let count = bench.options.files;
+    let (untar, append) = (
+        "tar -xf ../tree.tar; sync -f tree",
+        format!("for n in $(seq {count}); do echo $n >>tree/log; done"),
+    );
     let programs = [
-        ("untar", "tar -xf ../tree.tar; sync -f tree"),
-        ("grep -r, cold", "grep -rc line tree"),
-        ("ls -lR of a tree, cold", "ls -lR tree"),
-        ("echo >> log", &format!("for n in $(seq {count}); do echo $n >>tree/log; done")),
-        ("rm -r", "rm -r tree"),
+        ("untar", "rw", untar),
+        ("grep -r, cold", "rw", "grep -rc line tree"),
+        ("ls -lR of a tree, cold", "rw", "ls -lR tree"),
+        ("echo >> log", "rw", &append),
+        ("echo >> log, writeback", "writeback", &append),
+        ("rm -r", "rw", "rm -r tree"),
+        ("untar, writeback", "writeback", untar),
     ];
-    let mut rows = Vec::from(programs.map(|(name, _)| Row::new(name, "per second")));
+    let mut rows = Vec::from(programs.map(|(name, ..)| Row::new(name, "per second")));
     let mut rewrites = Row::new("8 KiB write + read", "per second");
     for _ in bench.rounds("programs") {
-        for ((_, script), row) in programs.iter().zip(&mut rows) {
+        for ((_, options, script), row) in programs.iter().zip(&mut rows) {
             let rate = |directory: &Path| {
                 let began = Instant::now();
                 shell(directory, script).map(|_| f64::from(count) / began.elapsed().as_secs_f64())
             };
-            let curve = rate(&bench.mount("mount")?.at)?;
+            let curve = rate(
+                &bench.playground.mount(NAME, bench.dir.join("mount"), &["--options", options])?.at,
+            )?;
             row.add(1, Round { curve, beside: rate(&bench.local)? });
         }
+        shell(&bench.mount("mount")?.at, "rm -r tree ../local/tree")?;
         let curve = rewrite(bench, &bench.mount("mount")?.at)?;
         rewrites.add(1, Round { curve, beside: rewrite(bench, &bench.local)? });
     }

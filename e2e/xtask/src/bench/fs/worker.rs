@@ -3,7 +3,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{ChildStdin, ChildStdout, Command, Stdio};
 use std::time::Instant;
 
@@ -73,13 +73,18 @@ pub fn run(task: Task) -> Result<()> {
 /// Runs `task` in concurrent processes, each in its own directory below `at`. Returns the total
 /// operations per second.
 pub fn measure(task: Task, processes: usize, at: &Path) -> Result<f64> {
-    let start = |number: usize| Worker::start(task, &at.join(number.to_string()));
-    let mut workers = (0..processes).map(start).collect::<Result<Vec<_>>>()?;
+    measure_in(task, &Vec::from_iter((0..processes).map(|number| at.join(number.to_string()))))
+}
+
+/// Like `measure`, with one process in each of these directories.
+pub fn measure_in(task: Task, directories: &[PathBuf]) -> Result<f64> {
+    let mut workers =
+        directories.iter().map(|at| Worker::start(task, at)).collect::<Result<Vec<_>>>()?;
     workers.iter_mut().try_for_each(Worker::wait)?;
     let started = Instant::now();
     workers.iter_mut().try_for_each(Worker::begin)?;
     workers.iter_mut().try_for_each(Worker::wait)?;
-    let done = f64::from(task.count) * f64::from(task.times) * processes as f64;
+    let done = f64::from(task.count) * f64::from(task.times) * directories.len() as f64;
     Ok(done / started.elapsed().as_secs_f64())
 }
 
