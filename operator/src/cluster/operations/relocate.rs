@@ -11,11 +11,14 @@ use super::{Inputs, Plan};
 use crate::cluster::inventory::Server;
 use crate::cluster::placement;
 use crate::cluster::validate::ValidatedStorage;
-use crate::crd::OperationKind::Relocate;
-use crate::crd::OperationState::Waiting;
+use crate::crd::OperationKind::{Relocate, Replace};
+use crate::crd::OperationState::{Rebuilding, Waiting};
 
 /// A restarting server, or that of a Node deleted by mistake, has this long to return with its data.
 const GRACE: Duration = Duration::from_secs(60);
+
+/// A blank MDS joins its group within seconds.
+const JOIN_SECONDS_MAX: i64 = 120;
 
 pub fn plan<'a>(inputs: &Inputs<'a>, plan: &mut Plan<'a>) {
     let lost = inputs.servers.iter().filter(|server| server.set.is_some() && !plan.has(server));
@@ -34,6 +37,27 @@ pub fn plan<'a>(inputs: &Inputs<'a>, plan: &mut Plan<'a>) {
         };
         plan.report(&server.name, Relocate, progress);
     }
+    for server in inputs.servers {
+        if !plan.has(server) && fails_to_join(inputs, server) {
+            // As another kind of operation, so that this happens only once.
+            let progress = plan
+                .mark(server, "it does not join; erasing its directory, which may be an old one");
+            plan.report(&server.name, Replace, progress);
+        }
+    }
+}
+
+/// An MDS that moves to a node that it once left finds the state of a member that has been replaced.
+fn fails_to_join(inputs: &Inputs<'_>, server: &Server<'_>) -> bool {
+    let started = server.pod.and_then(|pod| pod.status.as_ref()?.start_time.as_ref());
+    server.is_mds()
+        && !server.is_ready()
+        && inputs
+            .recorded(server)
+            .is_some_and(|old| (old.kind, old.state) == (Relocate, Rebuilding))
+        && started
+            .is_some_and(|time| inputs.now.duration_since(time.0).as_secs() > JOIN_SECONDS_MAX)
+        && inputs.check_dispensable(server).is_ok()
 }
 
 /// The node that the server's storage is tied to, if it is lost.
