@@ -344,14 +344,16 @@ fn may_be_in_a_bucket(ns: &str, endpoint: &str) -> Result<()> {
     kubectl::wait_words(&["get", "csistoragecapacities", "-A", "-o", &path], &["64Mi"], SOON)?;
     workload::pod(ns, "archivist", "archive", "Filesystem", None)?;
     workload::wait_running(ns, "archivist")?;
-    kubectl::exec(ns, "archivist", "echo kept >/data/file && sync /data/file").map(drop)
+    // Too large to be inline.
+    kubectl::exec(ns, "archivist", "yes kept | head -n 9999 >/data/file && sync /data/file")
+        .map(drop)
 }
 
 /// A mounted file system picks up new S3 keys from the Secret.
 fn takes_new_keys(ns: &str) -> Result<()> {
     kubectl::apply(&secret(ns, "keys", NEW_KEYS))?;
     wait::until("a write with the new keys", SOON, || {
-        let write = "echo more | dd of=/data/more conv=fsync";
+        let write = "dd if=/dev/zero of=/data/more bs=64k count=1 conv=fsync";
         kubectl::exec(ns, "archivist", write).map(drop).map_err(|error| error.to_string())
     })
 }
@@ -377,7 +379,7 @@ fn is_destroyed_once_unused(ns: &str) -> Result<()> {
     kubectl::run(&["-n", ns, "delete", "curvefilesystem", "archive", "--wait=false"])?;
     let volume = kubectl::field(ns, "pvc/archive", "{.spec.volumeName}")?;
     wait_message(ns, "archive", "Ready", &format!("still use this file system ({volume})"))?;
-    ensure!(kubectl::exec(ns, "archivist", "cat /data/file")? == "kept\n");
+    ensure!(kubectl::exec(ns, "archivist", "cat /data/file")? == "kept\n".repeat(9999));
     delete(ns, "pod", &["archivist", READERS[0].0, READERS[1].0])?;
     delete(ns, "pvc", &["archive"])?;
     kubectl::run(&["delete", "storageclass", &format!("{ns}-archive")])?;

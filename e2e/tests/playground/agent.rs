@@ -258,17 +258,18 @@ import ctypes, mmap, os, sys
 libc = ctypes.CDLL(None)
 libc.mmap.restype = ctypes.c_void_p
 file = os.open(sys.argv[1], os.O_RDWR)
-at = libc.mmap(None, ctypes.c_size_t(6), 3, mmap.MAP_SHARED, file, ctypes.c_long(0))
+at = libc.mmap(None, ctypes.c_size_t(60000), 3, mmap.MAP_SHARED, file, ctypes.c_long(0))
 os.close(file)
-ctypes.memmove(at, b'mapped', 6)
+ctypes.memmove(at, b'mapped' * 10000, 60000)
 ";
     let path = node.mount("second")?.join("mapped");
-    fs::write(&path, "before")?;
+    // Too large to be inline.
+    fs::write(&path, "before".repeat(10_000))?;
     // Stopping the chunkservers stalls the upload, while the metaservers still respond.
     let freeze = |number| playground.freeze_child(&format!("chunkserver-{number}"));
     let mut writer = Command::new("python3");
     // Fills the page cache before the chunkservers stop.
-    ensure!(fs::read(&path)? == b"before");
+    ensure!(fs::read(&path)? == b"before".repeat(10_000));
     let chunkservers = (0..3).map(freeze).collect::<Result<Vec<_>>>()?;
     ensure!(writer.args(["-c", WRITE_AFTER_CLOSE]).arg(&path).status()?.success());
     let refused = node.unmount("second").err().context("unmounted with uncommitted writes")?;
@@ -276,7 +277,7 @@ ctypes.memmove(at, b'mapped', 6)
     drop(chunkservers);
     wait::until("the unmount", SERVING, || node.unmount("second").map_err(|e| e.to_string()))?;
     let other = Mount::new(playground, "shared", PathBuf::from(node.at("other")))?;
-    ensure!(fs::read(other.at.join("mapped"))? == b"mapped");
+    ensure!(fs::read(other.at.join("mapped"))? == b"mapped".repeat(10_000));
     other.unmount()
 }
 

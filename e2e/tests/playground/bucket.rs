@@ -14,7 +14,7 @@ use curve_e2e::playground::{Directory, Playground, binary};
 use curve_e2e::s3_server::{KEYS, S3Server, create_file_system, env};
 use curve_e2e::wait;
 use curve_types::Ino;
-use curve_wire::file::RESERVATION_TTL;
+use curve_wire::file::{INLINE_LEN_MAX, RESERVATION_TTL};
 use curve_wire::proto::{ForgetBlocks, ReserveBlocks, mutation};
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use nix::libc::EIO;
@@ -29,9 +29,8 @@ const ADDRESS: &str = "127.0.0.1:19000";
 const NEW_KEYS: [&str; 2] = ["curve", "second secret"];
 /// Timeout for the removal of a deleted file system's objects.
 const DELETED: Duration = Duration::from_secs(30);
-/// Garbage collection keeps an unlinked file for two minutes and its blocks for five more.
-/// Metaservers scan every 30 seconds.
-const COLLECTED: Duration = Duration::from_secs(11 * 60);
+/// Includes the timeout of orphans, which applies after a change of leader.
+const COLLECTED: Duration = Duration::from_secs(4 * 60);
 
 #[test]
 fn files_in_a_bucket_are_as_safe_as_in_a_pool() -> Result<()> {
@@ -112,7 +111,7 @@ fn files_in_a_bucket_are_as_safe_as_in_a_pool() -> Result<()> {
 }
 
 #[test]
-#[ignore = "long: ten minutes"]
+#[ignore = "long: two minutes"]
 fn garbage_collection_frees_only_unreferenced_blocks() -> Result<()> {
     let directory = Directory::create("garbage")?;
     let server = S3Server::start(&directory.path, ADDRESS, KEYS)?;
@@ -189,7 +188,7 @@ fn a_write_eventually_fails_if_s3_rejects_the_keys_or_stays_down() -> Result<()>
     let mount = Mount::new(&playground, "files", directory.path.join("mount"))?;
     let write = |name: &str| {
         let mut file = File::create(mount.at.join(name))?;
-        file.write_all(name.as_bytes()).and_then(|()| file.sync_all())
+        file.write_all(&[1; INLINE_LEN_MAX + 1]).and_then(|()| file.sync_all())
     };
     let fails_after = |name: &str, minutes: u64| {
         let began = Instant::now();
@@ -237,10 +236,11 @@ fn only_what_is_left_over_is_deleted(
     mount: &Path,
 ) -> Result<()> {
     let (before, path) = (server.objects("files")?, mount.join("short-lived"));
-    fs::write(&path, "short-lived")?;
+    fs::write(&path, [1; INLINE_LEN_MAX + 1])?;
     let left = server.objects("files")?.into_iter().find(|object| !before.contains(object));
     let left = left.context("its object")?;
-    fs::write(&path, "")?;
+    // Kept open, or the metaservers would soon delete it.
+    let _open = File::create(&path)?;
     fs::remove_file(&path)?;
     let block = left.file_name().and_then(|name| name.to_str()).context("its name")?.parse()?;
     let runtime = tokio::runtime::Runtime::new()?;

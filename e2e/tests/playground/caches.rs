@@ -56,8 +56,9 @@ fn mounts_remember_what_the_docs_say_within_their_memory() -> Result<()> {
     late(&one.at, &lazy.at)?;
     replaced(&one.at, &writing.at)?;
     many_files(&one.at)?;
-    long_files(&one.at)?;
+    // Before the long files fill the pool so far that writes become synchronous.
     room_is_made(&one.at, &other.at)?;
+    long_files(&one.at)?;
     let peak = memory_peak(one.pid())?;
     println!("the mount took {} MiB", peak >> 20);
     ensure!(peak <= MEMORY, "the mount took {peak} bytes");

@@ -78,7 +78,7 @@ fn system_calls_behave_as_documented_across_two_mounts() -> Result<()> {
     description_locked(both("description"))?;
     interrupted(both("interrupted"))?;
     limited(&playground, &one.at, &other.at)?;
-    not_uploaded(&playground, &one.at)?;
+    not_uploaded(&playground, &one.at, &other.at)?;
     left_alone(&one.at, &other)?;
     unanswered(&one.at, &other)?;
     name_lost(&playground, &one, &other.at)?;
@@ -440,12 +440,17 @@ fn limited(playground: &Playground, here: &Path, there: &Path) -> Result<()> {
 }
 
 /// A write-back error is reported on every open descriptor of the file in that mount.
-fn not_uploaded(playground: &Playground, here: &Path) -> Result<()> {
+fn not_uploaded(playground: &Playground, here: &Path, there: &Path) -> Result<()> {
     fs::create_dir(here.join("small"))?;
     playground.curve(&["fs", "quota", NAME, "/small", "--size", "4Ki"])?;
     let path = here.join("small/file");
     let (mut writer, idle, reader) = (open(&path)?, open(&path)?, File::open(&path)?);
-    writer.write_all(&[1; 8192])?;
+    fails(writer.write_all(&[1; 8192]), libc::EDQUOT)?;
+    // An overwrite reserves nothing, so the other mount can take its room away.
+    writer.set_len(4096)?;
+    writer.write_all(&[1; 4096])?;
+    fs::write(there.join("small/file"), "")?;
+    fs::write(there.join("small/other"), [1; 4096])?;
     for file in [idle, writer, reader] {
         fails(file.sync_all(), libc::EDQUOT)?;
         fails(close(file), libc::EDQUOT)?;

@@ -15,7 +15,7 @@ use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::random::Random;
 use curve_e2e::wait;
 use curve_types::Ino;
-use curve_wire::file::FRAGMENTED;
+use curve_wire::file::{FRAGMENTED, INLINE_LEN_MAX};
 use curve_wire::proto::{
     IntentRecords, Mutation, ReadFile, RenameFile, Slice, mutation::Kind, query,
 };
@@ -63,8 +63,9 @@ fn several_partitions_are_one_file_system() -> Result<()> {
     // No mount accesses these directories for a while, so the metaservers must finish the rename.
     let left = runtime.block_on(die_renaming(&files, &spread(&one.at, "left")?, 3))?;
     let (log, lines) = (left[1].with_file_name("log"), 2 * FRAGMENTED);
-    let mut logging = File::create(&log)?;
-    (0..lines).try_for_each(|_| logging.write_all(b"line\n").and_then(|()| logging.sync_all()))?;
+    let (mut logging, line) = (File::create(&log)?, "line\n".repeat(INLINE_LEN_MAX / 4));
+    (0..lines)
+        .try_for_each(|_| logging.write_all(line.as_bytes()).and_then(|()| logging.sync_all()))?;
     drop(logging);
     ensure!(runtime.block_on(slices(&files, &log))?.len() == lines);
     for steps in 1..=4 {
@@ -92,7 +93,7 @@ fn several_partitions_are_one_file_system() -> Result<()> {
             other => Err(format!("{other:?}")),
         }
     })?;
-    ensure!(fs::read_to_string(&log)? == "line\n".repeat(lines));
+    ensure!(fs::read_to_string(&log)? == line.repeat(lines));
     playground.curve(&["fs", "check", NAME])?;
     [one, other].into_iter().try_for_each(Mount::unmount)?;
     playground.stop()

@@ -263,7 +263,7 @@ fn directories_with_xattrs_or_inode_quotas_are_not_delegated() {
     let ask = |memory: &mut Memory, ino: Ino| memory.change(Kind::Delegate(ino.0)).map(|_| ());
     assert_eq!(ask(&mut memory, limited), Err(Errno::EOPNOTSUPP));
     assert_eq!(ask(&mut memory, listed), Err(Errno::EOPNOTSUPP));
-    assert_eq!(ask(&mut memory, file), Err(Errno::ENOTDIR));
+    assert_eq!(ask(&mut memory, file), Ok(()));
     memory.change(Kind::RemoveXattr(FileName { ino: listed.0, name })).expect("removed");
     assert_eq!(ask(&mut memory, listed), Ok(()));
 }
