@@ -65,6 +65,8 @@ fn a_full_pool_refuses_writes_and_has_room_within_a_minute_of_a_removal() -> Res
     let open = File::open(b.at.join("open"))?;
     let (_, len) = fill(&a.at.join("large"), ErrorKind::StorageFull);
     ensure!(fs::metadata(b.at.join("large"))?.len() == len, "accepted data is lost");
+    // A new cluster balances its leaders, and a new leader waits two minutes for unknown mounts.
+    thread::sleep(Duration::from_secs(160));
     let removed_at = Instant::now();
     directory.bash("rm a/open a/large")?;
     wait::until("room", Duration::from_secs(60), || {
