@@ -52,6 +52,7 @@ fn fails_to_join(inputs: &Inputs<'_>, server: &Server<'_>) -> bool {
     let started = server.pod.and_then(|pod| pod.status.as_ref()?.start_time.as_ref());
     server.is_mds()
         && !server.is_ready()
+        && !inputs.is_up(server)
         && inputs
             .recorded(server)
             .is_some_and(|old| (old.kind, old.state) == (Relocate, Rebuilding))
