@@ -7,7 +7,7 @@ use bytes::Bytes;
 use curve_types::Ino;
 use curve_wire::proto::MutationReply;
 
-use super::{ANY, Cache, CachedInode, NameAfter, Slices};
+use super::{ANY, Cache, CachedInode, NameAfter, Slices, State};
 use crate::inode::is_directory;
 
 /// While this exists, the inodes that the mutation affects bypass the cache. Dropping it without a
@@ -83,6 +83,10 @@ impl MutationGuard {
                 cached.attributes = Some(*changed);
             }
         }
+        self.update_names(&mut state, reply);
+    }
+
+    fn update_names(&self, state: &mut State, reply: &MutationReply) {
         let created = reply.changed.first();
         let directories: BTreeSet<Ino> = self.names.iter().map(|(at, ..)| *at).collect();
         for directory in directories {
