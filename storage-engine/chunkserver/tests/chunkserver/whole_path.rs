@@ -560,7 +560,10 @@ async fn a_volume_keeps_to_its_limits_and_to_changed_ones_while_it_is_written() 
     volume.refresh_size().await?;
     let waiting = tokio::spawn({
         let volume = volume.clone();
-        async move { volume.write(0, fill(3, 4096)).await }
+        // Several, because the first may find a token.
+        async move {
+            futures::future::try_join_all((0..30).map(|_| volume.write(0, fill(3, 4096)))).await
+        }
     });
     tokio::time::sleep(Duration::from_millis(100)).await;
     volume.close();

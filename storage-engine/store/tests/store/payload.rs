@@ -262,6 +262,8 @@ fn a_full_wal_keeps_payloads_dropped_by_its_last_batch() {
     let (store, _) = open_with(&disk, StoreOptions { idle_mark_after, ..strict() });
     let [group, dropped] = [GROUP, CopysetId(2)]
         .map(|id| durable(|done| store.create_group(id, done)).expect("create"));
+    // Pins the tail, or the removal would let maintenance make room for the mark.
+    append(&group, &blocks_entry(0, 1));
     append(&dropped, &blocks_entry(0, 2));
     let mut votes = (0u64..).map(|term| {
         durable(|done| {
@@ -275,5 +277,5 @@ fn a_full_wal_keeps_payloads_dropped_by_its_last_batch() {
     // Let the writer attempt the mark.
     std::thread::sleep(Duration::from_millis(50));
     durable(|done| group.append(Vec::new(), done)).expect("nothing");
-    assert_eq!(store.usage().data_blocks_logged, 2);
+    assert_eq!(store.usage().data_blocks_logged, 1 + 2);
 }
