@@ -101,6 +101,10 @@ impl Node {
     /// Mounts the file system `shared` and returns the mount point. A volume must be attached
     /// already: its attachment identifies the cluster.
     pub fn mount(&self, handle: &str) -> Result<PathBuf> {
+        self.mount_with(handle, &[])
+    }
+
+    pub fn mount_with(&self, handle: &str, options: &[&str]) -> Result<PathBuf> {
         Runtime::new()?.block_on(async {
             let mut agent = AgentClient::connect(self.endpoint()).await?;
             let known = agent.list_attachments(ListAttachmentsRequest {}).await?.into_inner();
@@ -108,6 +112,7 @@ impl Node {
                 volume_handle: handle.into(),
                 cluster: known.attachments[0].cluster.clone(),
                 file_system: "shared".into(),
+                options: options.iter().map(ToString::to_string).collect(),
                 ..MountFilesRequest::default()
             };
             Ok(agent.mount_files(request).await?.into_inner().path.into())

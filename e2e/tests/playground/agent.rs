@@ -173,6 +173,22 @@ fn append_lines(at: &Path, until: Instant) -> Result<()> {
     Ok(())
 }
 
+/// Writes files that are large enough to be uploaded while the writer continues.
+fn write_large_files(at: &Path, until: Instant) -> Result<()> {
+    let path = at.join("large");
+    for round in (0..=u8::MAX).cycle().take_while(|_| Instant::now() < until) {
+        let data = Vec::from_iter((0..40).map(|mib| vec![round ^ mib; 1 << 20])).concat();
+        fs::write(&path, &data)?;
+        let file = File::open(&path)?;
+        file.sync_all()?;
+        rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
+        ensure!(fs::read(&path)? == data, "wrong contents in round {round}");
+        // The pool must not fill up with garbage.
+        thread::sleep(UNDER_LOAD);
+    }
+    Ok(fs::remove_file(path)?)
+}
+
 /// Writes and reads an unlinked file.
 fn use_unnamed(at: &Path, until: Instant) -> Result<()> {
     const LEN: usize = 1 << 20;
@@ -202,7 +218,7 @@ fn use_files() -> Result<()> {
     let at = &PathBuf::from(env::var_os("CURVE_TEST_MOUNT").context("CURVE_TEST_MOUNT")?);
     let until = Instant::now() + LOAD;
     thread::scope(|scope| {
-        let jobs = [change_names, make_files, append_lines, use_unnamed]
+        let jobs = [change_names, make_files, append_lines, use_unnamed, write_large_files]
             .map(|job| scope.spawn(move || job(at, until)));
         jobs.into_iter().try_for_each(|job| job.join().expect("no panic"))
     })
@@ -210,6 +226,16 @@ fn use_files() -> Result<()> {
 
 #[test]
 fn file_io_survives_agent_crashes_and_restarts() -> Result<()> {
+    restart_under_file_load(&[])
+}
+
+#[test]
+#[ignore = "long"]
+fn write_back_survives_agent_crashes_and_restarts() -> Result<()> {
+    restart_under_file_load(&["writeback"])
+}
+
+fn restart_under_file_load(options: &[&str]) -> Result<()> {
     let directory = Directory::create("agent-files")?;
     let playground = Playground::start_with_files(&directory)?;
     playground.curve(&["fs", "create", "shared"])?;
@@ -220,7 +246,7 @@ fn file_io_survives_agent_crashes_and_restarts() -> Result<()> {
     let state = node.at("");
     playground.curve(&["volume", "attach", "data", "--state-dir", &state])?;
 
-    let mounted = node.mount("test")?;
+    let mounted = node.mount_with("test", options)?;
     let load = Command::new(env::current_exe()?)
         .args(["--ignored", "--exact", "agent::use_files"])
         .env("CURVE_TEST_MOUNT", &mounted)

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use curve_types::Ino;
+use curve_wire::file::DELETING;
 use curve_wire::file::IMMUTABLE;
 use curve_wire::proto::{LinkFile, RemoveFile, RenameFile};
 
@@ -114,7 +115,7 @@ fn drop_link(t: &mut Transaction<'_>, now: i64, entry: &Entry) -> Result<(), Abo
     }
     // A removed tree's contents can be deleted without waiting for the directory to be closed.
     let has_entries = inode.is_directory() && inode.size > 0;
-    orphans::add(t, if has_entries { orphans::DELETING } else { now }, ino, inode.size);
+    orphans::add(t, if has_entries { DELETING } else { now }, ino, inode.size);
     Ok(())
 }
 

@@ -3,6 +3,7 @@
 //! or once `orphan_reports` shows that no keep-alive is outstanding.
 
 use curve_types::Ino;
+use curve_wire::file::DELETING;
 use curve_wire::proto::UnnamedFile;
 
 use crate::key::of_partition;
@@ -14,9 +15,6 @@ use crate::{Key, content, namespace, quota};
 pub const ORPHAN_TIMEOUT_NS: i64 = 120_000_000_000;
 /// A mutation stops deleting after this many writes; it stalls the partition meanwhile.
 const WRITTEN_MAX: usize = 1024;
-
-/// The `kept_ns` of an orphan whose deletion has begun. Keep-alives cannot revive it.
-pub const DELETING: i64 = i64::MIN;
 
 pub fn key(ino: Ino) -> Key {
     Key::Unnamed(of_partition(ino.partition()), ino.number())

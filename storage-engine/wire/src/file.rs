@@ -52,6 +52,8 @@ pub const FRAGMENTED: usize = 16;
 
 /// The most inline data in one write. A full batch of them must fit into a command of 4 MiB.
 pub const INLINE_LEN_MAX: usize = 32 << 10;
+/// The `kept_ns` of an orphan whose deletion has begun. Keep-alives cannot revive it.
+pub const DELETING: i64 = i64::MIN;
 /// Directory entries per reply with contents: 1 MiB.
 pub const CONTENTS_MAX: u32 = 32;
 /// How often a mount reports its open orphans.

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use curve_types::Ino;
+use curve_wire::file::DELETING;
 use curve_wire::file::ORPHAN_REPORT_PERIOD;
 use curve_wire::proto::{ClosedFiles, Inos, mutation, query::Kind};
 use tokio::time::{Instant, sleep};
@@ -23,8 +24,6 @@ const PAGES_MAX: usize = 256;
 /// For an `open` that has looked up the file just before its removal.
 const OPEN_WITHIN: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_secs(1);
-/// The `kept_ns` of an orphan whose deletion has begun.
-const DELETING: i64 = i64::MIN;
 
 pub async fn collect(
     session: &MetadataSession,

@@ -140,21 +140,8 @@ impl WriteBuffer {
         self.batch.is_empty() || self.batch.writer == Some(mount)
     }
 
-    /// Buffers a write. Returns false if the buffer must be committed first.
-    pub fn add(&mut self, spool: &Spool, ino: Ino, at: u64, data: &[u8]) -> io::Result<bool> {
-        if !self.has_room(data.len(), false) {
-            return Ok(false);
-        }
-        self.overwrite(spool, ino, at, data).map(|()| true)
-    }
-
-    fn overwrite(
-        &mut self,
-        spool: &Spool,
-        ino: Ino,
-        mut at: u64,
-        mut data: &[u8],
-    ) -> io::Result<()> {
+    /// Buffers a write. The caller has checked `has_room`.
+    pub fn add(&mut self, spool: &Spool, ino: Ino, mut at: u64, mut data: &[u8]) -> io::Result<()> {
         let batch = self.begin(spool);
         while !data.is_empty() {
             let next = batch.runs.range(at + 1..).next().map_or(u64::MAX, |(start, _)| *start);
@@ -201,10 +188,7 @@ impl WriteBuffer {
     }
 
     /// Like [`Self::add`], for an append by request `id`. Its offset is chosen at commit time.
-    pub fn append(&mut self, spool: &Spool, ino: Ino, data: &[u8], id: u64) -> io::Result<bool> {
-        if !self.has_room(data.len(), true) {
-            return Ok(false);
-        }
+    pub fn append(&mut self, spool: &Spool, ino: Ino, data: &[u8], id: u64) -> io::Result<()> {
         let batch = self.begin(spool);
         batch.writer = None;
         // The kernel serializes the appends to a file within a mount, so only the last one can be
@@ -212,14 +196,14 @@ impl WriteBuffer {
         let same_mount = |run: &&mut Spooled| mount_of(run.entry.id) == mount_of(id);
         if let Some(run) = batch.appended.last_mut().filter(same_mount) {
             batch.memory += spool.extend(run, data, id)?;
-            return Ok(true);
+            return Ok(());
         }
         let (number, at) = (batch.number, batch.appended_len());
         let entry = Entry { batch: number, at, ..Entry::marker(Kind::Appended, ino, id) };
         let run = spool.put(entry, data)?;
         batch.memory += run.memory();
         batch.appended.push(run);
-        Ok(true)
+        Ok(())
     }
 
     /// Whether a previous process executed this append. Returns true only once.
@@ -314,7 +298,7 @@ impl WriteBuffer {
             Kind::Appended if is_committed => self.markers.push(spool.finish_append(found)?),
             // The previous batch was being committed in the background.
             Kind::Written if !self.batch.is_empty() && self.batch.number != batch => {
-                self.overwrite(spool, found.entry.ino, at, &spool.read(&found)?)?;
+                self.add(spool, found.entry.ino, at, &spool.read(&found)?)?;
                 spool.remove(found)?;
             }
             Kind::Written | Kind::Appended => {
@@ -361,20 +345,21 @@ mod tests {
     fn later_writes_replace_earlier_ones_and_do_not_mix_with_appends() -> io::Result<()> {
         let (spool, mut buffer) = (Spool::new()?, WriteBuffer::default());
         for (at, data) in [(10, "abc"), (13, "de"), (100, "x")] {
-            assert!(buffer.add(&spool, INO, at, data.as_bytes())?);
+            buffer.add(&spool, INO, at, data.as_bytes())?;
         }
         for (at, data) in [(12, "Z"), (8, "123"), (99, "456")] {
-            assert!(buffer.add(&spool, INO, at, data.as_bytes())?);
+            buffer.add(&spool, INO, at, data.as_bytes())?;
         }
         assert_eq!(buffer.read(&spool, 9..13)?, [(10, "3bZ".into()), (9, "2".into())]);
-        assert!(!buffer.append(&spool, INO, b"z", 1)?);
+        assert!(!buffer.has_room(1, true));
         let batch = buffer.take();
         assert_eq!(
             written(&batch, &spool)?,
             [(8, "12".into()), (10, "3bZde".into()), (99, "4".into()), (100, "56".into())]
         );
-        assert!(buffer.append(&spool, INO, b"a", 1)? && buffer.append(&spool, INO, b"b", 2)?);
-        assert!(!buffer.add(&spool, INO, 1000, b"z")?);
+        buffer.append(&spool, INO, b"a", 1)?;
+        buffer.append(&spool, INO, b"b", 2)?;
+        assert!(!buffer.has_room(1, false));
         let batch = buffer.take();
         assert_eq!((batch.appended(&spool)?, written(&batch, &spool)?), ("ab".into(), vec![]));
         Ok(())
@@ -395,22 +380,20 @@ mod tests {
     fn the_next_process_commits_buffered_appends_exactly_once() -> io::Result<()> {
         let (spool, mut buffer) = (Spool::new()?, WriteBuffer::default());
         let other_mount = request_id(1, 2);
-        assert!(
-            buffer.append(&spool, INO, b"a", 1)?
-                && buffer.append(&spool, INO, b"b", other_mount)?
-        );
+        buffer.append(&spool, INO, b"a", 1)?;
+        buffer.append(&spool, INO, b"b", other_mount)?;
         let (spool, mut resumed) = next(&spool, &[])?;
         assert!(resumed.was_appended(1) && resumed.was_appended(other_mount));
         assert!(!resumed.was_appended(1) && !resumed.was_appended(3));
         assert_eq!(resumed.batch.appended(&spool)?, "ab");
-        assert!(resumed.append(&spool, INO, b"c", 3)?);
+        resumed.append(&spool, INO, b"c", 3)?;
         // The process dies after the commit, before it receives the reply.
         let number = resumed.take().number;
         let (spool, mut resumed) = next(&spool, &[number])?;
         assert!(resumed.batch.is_empty() && resumed.was_appended(other_mount));
         assert!(resumed.was_appended(3));
         // Requests before the last batch have been answered.
-        assert!(resumed.append(&spool, INO, b"d", 4)?);
+        resumed.append(&spool, INO, b"d", 4)?;
         let batch = resumed.take();
         resumed.finish(&spool, INO, batch, Some(libc::ENOSPC))?;
         let (spool, mut resumed) = next(&spool, &[])?;
@@ -425,7 +408,7 @@ mod tests {
     fn an_append_keeps_the_markers_of_other_mounts() -> io::Result<()> {
         let (spool, mut buffer) = (Spool::new()?, WriteBuffer::default());
         for id in [1, request_id(1, 2)] {
-            assert!(buffer.append(&spool, INO, b"a", id)?);
+            buffer.append(&spool, INO, b"a", id)?;
             let batch = buffer.take();
             buffer.finish(&spool, INO, batch, None)?;
         }
@@ -438,7 +421,8 @@ mod tests {
     fn the_number_of_runs_in_a_batch_is_limited() -> io::Result<()> {
         let (spool, mut buffer) = (Spool::new()?, WriteBuffer::default());
         let mut added = 0;
-        while buffer.add(&spool, INO, added * 2, b"x")? {
+        while buffer.has_room(1, false) {
+            buffer.add(&spool, INO, added * 2, b"x")?;
             added += 1;
         }
         assert_eq!(added, RUNS_MAX as u64);
@@ -449,7 +433,7 @@ mod tests {
     fn runs_are_split_at_part_boundaries() -> io::Result<()> {
         let (spool, mut buffer) = (Spool::new()?, WriteBuffer::default());
         let whole = Bytes::from(vec![7; BLOCK_LEN_MAX as usize]);
-        assert!(buffer.add(&spool, INO, BLOCK_LEN_MAX - 1, &[b"a", &whole[..], b"z"].concat())?);
+        buffer.add(&spool, INO, BLOCK_LEN_MAX - 1, &[b"a", &whole[..], b"z"].concat())?;
         let expected = [
             (BLOCK_LEN_MAX - 1, "a".into()),
             (BLOCK_LEN_MAX, whole),
