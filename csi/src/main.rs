@@ -210,10 +210,10 @@ fn identity(driver: &'static str, rpcs: Rpcs, readiness: Arc<dyn Readiness>) -> 
     Server::builder().add_service(IdentityServer::new(service))
 }
 
-fn instruments() -> (Rpcs, Arc<Registry>) {
+fn instruments() -> (Rpcs, Registry) {
     let mut registry = Registry::default();
     let rpcs = Rpcs::new(RpcMetrics::register(&mut registry));
-    (rpcs, Arc::new(registry))
+    (rpcs, registry)
 }
 
 impl MetricsArgs {

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use curve_client::{CreatePool, FileStore, VolumeBy};
 use curve_types::{ByteSize, VolumeId};
 use curve_wire::pki::Identity;
-use curve_wire::proto::{ClusterStatus, Duty, FileSystem, MountDefaults};
+use curve_wire::proto::{ClusterStatus, Duty, FileSystem, MountDefaults, VolumeClaim};
 use thiserror::Error;
 
 /// Deadline for one MDS call. After a timeout, the next reconciliation retries.
@@ -53,6 +53,9 @@ pub trait ClusterApi: Send + Sync + 'static {
         servers: Vec<String>,
         duty: Duty,
     ) -> Result<(), ApiError>;
+
+    /// Tells every MDS that can be reached which claims use the volumes.
+    async fn set_claims(&self, target: &Target, claims: &[VolumeClaim]) -> Result<(), ApiError>;
 
     /// See `MdsClient::fence_node`.
     async fn fence_node(

@@ -18,7 +18,7 @@ mod operations;
 pub mod placement;
 pub mod rollout;
 pub mod status;
-mod target;
+pub(crate) mod target;
 pub mod teardown;
 mod users;
 pub mod validate;

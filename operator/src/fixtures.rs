@@ -192,6 +192,8 @@ pub fn credentials() -> Credentials {
         mds: identity("mds"),
         chunkserver: identity("chunkserver"),
         admin: identity("admin"),
+        viewer: identity("viewer"),
+        scraper: identity("scraper"),
         csi: identity("csi"),
         agents: [("node1".to_owned(), identity("node1"))].into(),
     }

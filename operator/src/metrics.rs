@@ -1,14 +1,18 @@
 //! Metrics of the operator.
 
-use std::sync::Arc;
+mod resources;
+
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use curve_wire::telemetry::{Registry, on_scrape};
 use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
-use prometheus_client::registry::Registry;
+
+pub use self::resources::Resources;
 
 /// A controller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
@@ -35,11 +39,13 @@ pub struct Metrics {
     failures: Family<Labels, Counter>,
     seconds: Family<Labels, Histogram>,
     leading: Gauge,
+    /// Set once this replica is the leader.
+    resources: Arc<OnceLock<Resources>>,
 }
 
 impl Metrics {
     /// Registers everything in a new registry.
-    pub fn register() -> (Self, Arc<Registry>) {
+    pub fn register() -> (Self, Registry) {
         let metrics = Self {
             reconciles: Family::default(),
             failures: Family::default(),
@@ -47,14 +53,17 @@ impl Metrics {
                 Histogram::new(exponential_buckets(0.01, 4.0, 8))
             }),
             leading: Gauge::default(),
+            resources: Arc::default(),
         };
-        let mut registry = Registry::with_prefix("curve_operator");
+        let (mut all, resources) = (Registry::default(), metrics.resources.clone());
+        on_scrape(&mut all, move |out| resources.get().map_or(Ok(()), |known| known.write(out)));
+        let registry = all.sub_registry_with_prefix("curve_operator");
         registry.register("reconciles", "Reconciliations run", metrics.reconciles.clone());
         registry.register("failures", "Reconciliations that failed", metrics.failures.clone());
         let help = "Duration of reconciliations";
         registry.register("reconcile_seconds", help, metrics.seconds.clone());
         registry.register("leading", "1 if this replica is the leader", metrics.leading.clone());
-        (metrics, Arc::new(registry))
+        (metrics, all)
     }
 
     /// Counts one reconciliation.
@@ -65,6 +74,10 @@ impl Metrics {
         if failed {
             self.failures.get_or_create(&labels).inc();
         }
+    }
+
+    pub fn report(&self, resources: Resources) {
+        let _ = self.resources.set(resources);
     }
 
     pub fn set_leading(&self, leading: bool) {

@@ -61,7 +61,7 @@ rules:
 # Local PersistentVolumes, the servers' claims, and those for iSCSI, backups and restores.
 - apiGroups: [""]
   resources: [persistentvolumes]
-  verbs: [get, list, create, patch, delete]
+  verbs: [get, list, watch, create, patch, delete]
 - apiGroups: [""]
   resources: [persistentvolumeclaims]
   verbs: [get, list, watch, create, patch, delete]

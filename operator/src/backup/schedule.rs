@@ -164,7 +164,7 @@ fn build(
         job["template"]["spec"]["nodeSelector"] = json!(placement.node_selector);
         job["template"]["spec"]["tolerations"] = json!(placement.tolerations);
     }
-    let labels = json!({LABEL_OWNER: schedule.uid()});
+    let labels = json!({"app.kubernetes.io/name": "curve", LABEL_OWNER: schedule.uid()});
     Ok(typed(json!({
         "apiVersion": "batch/v1",
         "kind": "CronJob",

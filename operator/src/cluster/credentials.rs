@@ -42,6 +42,8 @@ pub struct Credentials {
     pub mds: Identity,
     pub chunkserver: Identity,
     pub admin: Identity,
+    pub viewer: Identity,
+    pub scraper: Identity,
     pub csi: Identity,
     /// By node.
     pub agents: BTreeMap<String, Identity>,
@@ -169,6 +171,8 @@ fn gather_credentials(
         mds: identity(key.mds_secret(), Role::Mds, "*")?,
         chunkserver: identity(key.chunkserver_secret(), Role::Chunkserver, "*")?,
         admin: identity(key.admin_secret(), Role::Admin, "admin")?,
+        viewer: identity(key.viewer_secret(), Role::Viewer, "viewer")?,
+        scraper: identity(key.scraper_secret(), Role::Metrics, "scraper")?,
         csi: identity(key.csi_secret(), Role::Csi, "curve-csi")?,
         agents,
     })

@@ -69,7 +69,14 @@ pub async fn dereference(
     let (namespace, operator_namespace) = (key.namespace.as_str(), settings.namespace.as_str());
     let mine = ListParams::default().labels(&key.selector());
     let all = ListParams::default();
-    let named = [key.ca_secret(), key.mds_secret(), key.chunkserver_secret(), key.admin_secret()];
+    let named = [
+        key.ca_secret(),
+        key.mds_secret(),
+        key.chunkserver_secret(),
+        key.admin_secret(),
+        key.viewer_secret(),
+        key.scraper_secret(),
+    ];
     let secrets: Api<Secret> = Api::namespaced(client.clone(), namespace);
     let mut own_secrets = BTreeMap::new();
     for name in named {

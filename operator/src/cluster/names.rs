@@ -112,9 +112,19 @@ impl ClusterKey {
         format!("{}-chunkserver-tls", self.name)
     }
 
-    /// Credentials for the CLI, used by administrators and `kubectl exec`.
+    /// Credentials for the CLI, used by administrators and `kubectl curve`.
     pub fn admin_secret(&self) -> String {
         format!("{}-admin", self.name)
+    }
+
+    /// Read-only credentials for `kubectl curve`.
+    pub fn viewer_secret(&self) -> String {
+        format!("{}-viewer-tls", self.name)
+    }
+
+    /// The client certificate for Prometheus.
+    pub fn scraper_secret(&self) -> String {
+        format!("{}-scraper-tls", self.name)
     }
 
     /// In the operator's namespace. Also the name of the Role that grants access to it.

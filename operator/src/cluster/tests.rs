@@ -124,6 +124,8 @@ async fn everything_that_is_wanted_is_applied() {
         "/secrets/demo-mds-tls".into(),
         "/secrets/demo-chunkserver-tls".into(),
         "/secrets/demo-admin".into(),
+        "/secrets/demo-viewer-tls".into(),
+        "/secrets/demo-scraper-tls".into(),
         "/serviceaccounts/demo-mds".into(),
         "/serviceaccounts/demo-chunkserver".into(),
         "/poddisruptionbudgets/demo-mds".into(),

@@ -18,6 +18,8 @@ use crate::crd::CurveIscsiTarget;
 use crate::object::typed;
 use crate::security;
 
+/// Tells a scraper which cluster's certificate to use.
+const LABEL_CLIENT_OF: &str = "curve.io/client-of";
 const LABEL_GATEWAY: &str = "curve.io/iscsi-gateway";
 const METRICS_PORT: u16 = 7609;
 const CLIENT_DIR: &str = "/etc/curve/client";
@@ -33,6 +35,7 @@ fn labels(target: &CurveIscsiTarget, gateway: Option<i32>) -> Value {
     let mut labels = selector(target, gateway);
     labels["app.kubernetes.io/name"] = json!("curve");
     labels[LABEL_COMPONENT] = json!("iscsi");
+    labels[LABEL_CLIENT_OF] = json!(target.spec.cluster);
     labels
 }
 

@@ -16,11 +16,11 @@ use kube::runtime::watcher;
 use kube::{Api, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
 
-use super::{lost_nodes, nodes, observe};
+use super::{claims, lost_nodes, nodes, observe};
 use crate::backup::{self, restore, schedule};
 use crate::context::Context;
 use crate::crd::{CurveBackupSchedule, CurveIscsiTarget, CurvePool, CurveRestore};
-use crate::metrics::Controller as Kind;
+use crate::metrics::{Controller as Kind, Resources};
 use crate::{agents, cluster, file_system, iscsi, pool};
 
 /// Objects of one kind that are reconciled at a time; a slow one must not hold up the others.
@@ -77,7 +77,13 @@ pub async fn run(context: Arc<Context>) {
         labelled(agents::SELECTOR),
     )
     .owns(Api::<Pod>::namespaced(client(), namespace), labelled(agents::SELECTOR));
+    context.metrics.report(Resources {
+        clusters: clusters.store(),
+        schedules: schedules.store(),
+        agents: agent_sets.store(),
+    });
     select_all([
+        claims::run(clusters.store(), &context).boxed_local(),
         drive(Kind::Cluster, clusters, &context, cluster::reconcile),
         drive(Kind::Pool, of_all(&context), &context, pool::reconcile),
         drive(Kind::FileSystem, of_all(&context), &context, file_system::reconcile),

@@ -12,7 +12,7 @@ use std::time::Duration;
 use curve_attach::fuse::Session;
 use curve_attach::fuse_fs::{Mount, Options};
 use curve_client::MdsClient;
-use curve_fs::{DiskCache, FileSystem, FsError, MOUNTS_MAX, Sessions};
+use curve_fs::{DiskCache, FileSystem, FileSystemMetrics, FsError, MOUNTS_MAX, Sessions};
 use curve_types::Ino;
 use curve_wire::with_causes;
 use futures::future::join_all;
@@ -216,6 +216,7 @@ pub(crate) struct FileMounts {
     state: Arc<StateDir>,
     holder: Option<Arc<Holder>>,
     cache: Option<Arc<DiskCache>>,
+    metrics: FileSystemMetrics,
     /// Keyed by the name that the CSI node plugin gives each mount.
     pub mounted: Slots<String, Mounted>,
     /// An attachment ends with its last mount.
@@ -229,9 +230,10 @@ impl FileMounts {
         state: Arc<StateDir>,
         holder: Option<Arc<Holder>>,
         cache: Option<Arc<DiskCache>>,
+        metrics: FileSystemMetrics,
     ) -> Self {
         let (mounted, attached) = (Slots::default(), Slots::default());
-        Self { state, holder, cache, mounted, attached, lossy: AtomicUsize::new(0) }
+        Self { state, holder, cache, metrics, mounted, attached, lossy: AtomicUsize::new(0) }
     }
 
     pub fn count_loss(&self) {
@@ -246,8 +248,9 @@ impl FileMounts {
         }
     }
 
-    /// Enables the disk cache, if there is one and the file system stores its data in a bucket.
-    pub fn use_cache(&self, file_system: &FileSystem) {
+    /// Adds a new attachment to the node's metrics, and gives it the disk cache if there is one.
+    pub fn set_up(&self, file_system: &FileSystem) {
+        self.metrics.add(file_system.metrics());
         if let Some(cache) = &self.cache {
             file_system.use_disk_cache(cache.clone());
         }
@@ -364,7 +367,7 @@ impl FileMounts {
             return Ok(existing);
         }
         let file_system = FileSystem::attach(mds, &*wanted.file_system, node).await?;
-        self.use_cache(&file_system);
+        self.set_up(&file_system);
         let attached = Arc::new(Attached::new(key, file_system, MountNumbers::default()));
         *slot = Some(Arc::downgrade(&attached));
         Ok(attached)

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use curve_attach::{fuse, fuse_fs};
 use curve_client::{MdsClient, VolumeMetrics};
-use curve_fs::{DiskCache, DiskCacheOptions};
+use curve_fs::{DiskCache, DiskCacheOptions, FileSystemMetrics};
 use curve_wire::telemetry::Registry;
 use curve_wire::{proto, with_causes};
 use futures::future::join_all;
@@ -151,7 +151,12 @@ impl Agent {
         registry.register_collector(Box::new(reporter.clone()));
         let agent = Self(Arc::new(Shared {
             node: options.node,
-            files: FileMounts::new(state.clone(), holder.clone(), cache),
+            files: FileMounts::new(
+                state.clone(),
+                holder.clone(),
+                cache,
+                FileSystemMetrics::register(registry),
+            ),
             state,
             clusters: Clusters::new(options.source, options.holder),
             holder,

@@ -3,12 +3,14 @@
 mod attributes;
 mod caller;
 mod convert;
+mod metrics;
 mod options;
 
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
 use curve_fs::{FileSystem, FsError, RequestMemory};
@@ -162,7 +164,13 @@ impl Server for Mount {
 
     async fn handle(&self, request: Request) -> Result<Reply, Errno> {
         let inode = self.ino(request.inode).0;
-        self.execute_interruptibly(request).await.map_err(|error| to_errno(&self.fs, inode, error))
+        let (op, began) = (metrics::classify(&request.operation), Instant::now());
+        let reply = self
+            .execute_interruptibly(request)
+            .await
+            .map_err(|error| to_errno(&self.fs, inode, error));
+        metrics::record(self.fs.metrics(), op, began, &reply);
+        reply
     }
 
     fn memory(&self) -> RequestMemory {

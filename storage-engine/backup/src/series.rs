@@ -1,6 +1,7 @@
 //! The backups of one volume in a bucket: listing, reading, deletion and garbage collection.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,6 +24,7 @@ pub struct Series {
     pub(crate) manifests: Objects,
     pub(crate) data: Objects,
     pub(crate) markers: Objects,
+    pub(crate) progress: Progress,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -30,6 +32,9 @@ pub struct Backup {
     pub name: String,
     pub manifest: Manifest,
 }
+
+/// Receives the position and the length of a transfer, in bytes.
+type Progress = Arc<dyn Fn(u64, u64) + Send + Sync>;
 
 /// The manifests of a series.
 #[derive(Default)]
@@ -50,7 +55,17 @@ impl Listing {
 impl Series {
     pub fn new(bucket: &Objects, name: SeriesName) -> Self {
         let part = |part| bucket.directory(&format!("{name}/{part}"));
-        Self { manifests: part(MANIFESTS), data: part("_data"), markers: part("_running"), name }
+        Self {
+            progress: Arc::new(|_, _| ()),
+            manifests: part(MANIFESTS),
+            data: part("_data"),
+            markers: part("_running"),
+            name,
+        }
+    }
+
+    pub fn with_progress(self, report: impl Fn(u64, u64) + Send + Sync + 'static) -> Self {
+        Self { progress: Arc::new(report), ..self }
     }
 
     /// All series, or those at and below `under`, by name.
@@ -126,8 +141,13 @@ impl Series {
         &self,
         manifest: &Manifest,
     ) -> Result<impl Stream<Item = Result<(u64, Bytes), BackupError>>, BackupError> {
-        let segments = stream::iter(self.index(manifest).await?.segments);
-        let segments = segments.map(|segment| self.read_segment(segment, manifest.size));
+        let segments = self.index(manifest).await?.segments;
+        let total = segments.len() as u64 * SEGMENT;
+        let segments =
+            stream::iter(segments.into_iter().zip(0..)).map(move |(segment, started)| {
+                (self.progress)(started * SEGMENT, total);
+                self.read_segment(segment, manifest.size)
+            });
         let extents = segments.buffer_unordered(SEGMENTS_IN_FLIGHT);
         Ok(extents.map_ok(|extents| stream::iter(extents).map(Ok)).try_flatten())
     }

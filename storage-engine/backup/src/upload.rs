@@ -161,6 +161,7 @@ impl<'a> Upload<'a> {
 
     async fn segment(&self, number: u64, mut changed: Ranges) -> Result<Segment, BackupError> {
         let whole = number * SEGMENT..self.size.min((number + 1) * SEGMENT);
+        (self.series.progress)(whole.start, self.size);
         let mut layers = self.inherited.get(&number).cloned().unwrap_or_default();
         let is_intact = layers.iter().all(|old| self.stored.contains(&layer_key(old.run, number)));
         if changed.is_empty() && is_intact {

@@ -17,6 +17,7 @@ use object_store::{
 use reqwest::Url;
 
 use crate::error::{NoCredentials, reason};
+use crate::metrics::{BucketMetrics, CountingConnector};
 use crate::settings::{Credentials, Settings, are_sendable, parse_url};
 
 /// Enough for one block at full concurrency over 10 Mbit/s.
@@ -30,12 +31,13 @@ const TOKEN_FILE: &str = "AWS_WEB_IDENTITY_TOKEN_FILE";
 const ROLE_ARN: &str = "AWS_ROLE_ARN";
 const METADATA_ENDPOINT: &str = "AWS_EC2_METADATA_SERVICE_ENDPOINT";
 
-/// The settings that differ between the processes that use a bucket.
+/// What differs between the processes that use a bucket.
 #[derive(Clone, Default)]
 pub struct Environment {
     pub token_file: Option<String>,
     pub role_arn: Option<String>,
     pub metadata_endpoint: Option<String>,
+    pub metrics: Arc<BucketMetrics>,
 }
 
 impl Environment {
@@ -48,6 +50,7 @@ impl Environment {
             token_file: read(TOKEN_FILE),
             role_arn: read(ROLE_ARN),
             metadata_endpoint: read(METADATA_ENDPOINT),
+            metrics: Arc::default(),
         }
     }
 }
@@ -81,6 +84,7 @@ impl Connector {
             .with_bucket_name(&settings.name)
             .with_region(&settings.region)
             .with_client_options(options)
+            .with_http_connector(CountingConnector(environment.metrics.clone()))
             // Makes it use the endpoint as the URL of the bucket, whatever the addressing style.
             .with_virtual_hosted_style_request(true)
             // Not every server supports bulk deletes.

@@ -8,6 +8,7 @@ mod check;
 mod connection;
 mod error;
 mod layout;
+mod metrics;
 mod objects;
 mod settings;
 #[cfg(test)]
@@ -32,6 +33,7 @@ use self::connection::{Connector, Environment};
 pub use self::error::BucketError;
 use self::error::{is_absent, is_misdirected_listing, is_transient, reason};
 pub use self::layout::Layout;
+pub use self::metrics::{BucketMetrics, RequestMetrics};
 pub use self::objects::{Object, Objects};
 use self::settings::{Settings, bad_certificates};
 pub use self::settings::{trim_access, trim_location};
@@ -50,6 +52,7 @@ const TRIES_MAX: usize = 3;
 pub struct Bucket {
     name: String,
     connector: Connector,
+    metrics: Arc<BucketMetrics>,
     store: Arc<dyn ObjectStore>,
     /// The common prefix of its objects.
     root: Path,
@@ -63,7 +66,16 @@ pub struct Bucket {
 impl Bucket {
     /// Does not contact the server.
     pub fn open(at: &proto::Bucket, file_system: VolumeId) -> Result<Self, BucketError> {
-        let (settings, environment) = (Settings::of_stored(at)?, Environment::of_process());
+        Self::open_with_metrics(at, file_system, Arc::default())
+    }
+
+    pub fn open_with_metrics(
+        at: &proto::Bucket,
+        file_system: VolumeId,
+        metrics: Arc<BucketMetrics>,
+    ) -> Result<Self, BucketError> {
+        let settings = Settings::of_stored(at)?;
+        let environment = Environment { metrics, ..Environment::of_process() };
         Self::connect(settings, &environment, &file_system.to_string(), file_system, RETRY_TIMEOUT)
     }
 
@@ -85,6 +97,7 @@ impl Bucket {
         Ok(Self {
             name,
             connector,
+            metrics: environment.metrics.clone(),
             store: Arc::new(LimitStore::new(store, REQUESTS_MAX)),
             root: prefix.join(directory),
             layout,
@@ -134,8 +147,10 @@ impl Bucket {
             let found = found.and_then(|sealed| self.unseal(&part, sealed));
             cache.record_lookup(found.is_some(), len);
             if let Some(data) = found {
+                self.metrics.cache_hit_bytes.inc_by(len.into());
                 return Ok(data);
             }
+            self.metrics.cache_miss_bytes.inc_by(len.into());
             let (data, sealed) = self.get_verified(&part).await?;
             cache.insert(id, part.object_range().start, sealed).await;
             Ok(data)

@@ -75,6 +75,8 @@ pub(crate) struct Metrics {
     stopped: Gauge,
     serving: Gauge,
     repairs: Family<RepairLabels, Counter>,
+    /// The sum of `repairs`. It exists from the start, so that `increase` sees the first one.
+    corrupt: Counter,
     differing: Counter,
     scrubbed: Counter,
     scrub_walks: Counter,
@@ -109,6 +111,7 @@ impl Default for Metrics {
             stopped: Gauge::default(),
             serving: Gauge::default(),
             repairs: Family::default(),
+            corrupt: Counter::default(),
             differing: Counter::default(),
             scrubbed: Counter::default(),
             scrub_walks: Counter::default(),
@@ -151,6 +154,11 @@ impl Metrics {
         );
         let help = "Repairs of corrupt blocks, by detecting operation and outcome";
         registry.register("block_repairs", help, self.repairs.clone());
+        registry.register(
+            "corrupt_blocks",
+            "Times that a block was found corrupt or unreadable",
+            self.corrupt.clone(),
+        );
         let help = "Bytes read by scrubs";
         registry.register_with_unit("scrubbed", help, Unit::Bytes, self.scrubbed.clone());
         let help = "Completed scrub passes over a replica";
@@ -196,6 +204,7 @@ impl Metrics {
     pub fn repair(&self, found_by: FoundBy, outcome: &Outcome) {
         let labels = RepairLabels { found_by: found_by.as_str(), outcome: outcome.as_str() };
         self.repairs.get_or_create(&labels).inc();
+        self.corrupt.inc();
     }
 
     pub fn scrubbed(&self, bytes: u64) {

@@ -9,6 +9,7 @@ mod devices;
 mod error;
 mod file_systems;
 mod leader;
+mod monitoring;
 mod topology;
 mod volumes;
 

@@ -31,6 +31,9 @@ pub struct Session {
     /// The cluster's feature level when the session was opened. Not stored.
     #[serde(skip)]
     pub feature_level: u32,
+    /// Labels the metrics until the first renewal. Not stored.
+    #[serde(skip)]
+    pub claim: Option<Box<proto::VolumeClaim>>,
     /// 64 hexadecimal digits.
     key: String,
 }
@@ -73,6 +76,7 @@ impl TryFrom<proto::Session> for Session {
             limits: from.limits.unwrap_or_default().into(),
             stripe_unit,
             feature_level: from.feature_level,
+            claim: from.claim.map(Box::new),
             key: Key(key).to_hex(),
         })
     }

@@ -107,7 +107,7 @@ struct Shared {
     in_flight: Semaphore,
     in_flight_blocks_max: u32,
     submitter: Submitter,
-    metrics: OneVolume,
+    metrics: Arc<OneVolume>,
 }
 
 impl Volume {
@@ -171,6 +171,7 @@ impl Volume {
         let refused = |error: crate::SessionError| BlockError::Refused { why: error.to_string() };
         let credentials = session.credentials().map_err(refused)?;
         let metrics = options.metrics.of(session.volume);
+        metrics.set_claim(session.claim.as_deref());
         let topology = mds.topology();
         let submitter =
             Submitter::new(session.pool, topology, credentials, metrics.retries.clone());

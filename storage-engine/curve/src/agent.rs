@@ -137,7 +137,7 @@ async fn serve_node(
     let service = AgentService::new(agent.clone(), args.listen_metrics);
     tokio::select! {
         served = service.serve(listener, ended) => served.context("serve the agent's socket"),
-        failed = MetricsPort::serve(port, Arc::new(registry)) => Ok(failed?),
+        failed = MetricsPort::serve(port, registry) => Ok(failed?),
     }
 }
 

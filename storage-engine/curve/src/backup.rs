@@ -10,6 +10,7 @@ use serde_json::json;
 use crate::bucket_access::AccessArgs;
 use crate::lifetime;
 use crate::output::{self, Format, OutputArgs, id_text, print_error, table, time_text};
+use crate::progress;
 
 #[derive(clap::Args)]
 #[command(after_help = "Example:
@@ -96,8 +97,9 @@ pub fn run(Args { output, verb }: Args) -> Result<()> {
             Verb::Verify { backup: BackupRef { series, name }, bucket } => {
                 let series = Series::new(&bucket.open().await?, series);
                 let backup = series.find(name.as_deref()).await?;
-                series.verify(&backup.manifest).await?;
-                print(output.output, &[(series.name, backup)])
+                let name = series.name.clone();
+                series.with_progress(progress::transfer("verify")).verify(&backup.manifest).await?;
+                print(output.output, &[(name, backup)])
             }
             Verb::Delete { backup: BackupRef { series, name }, bucket } => {
                 let name =

@@ -51,9 +51,8 @@ enum Verb {
 
 pub fn run(args: Args) -> Result<()> {
     let Args { cluster, output, verb } = args;
-    cluster.path()?;
     lifetime::run_command(async move {
-        let mds = cluster.connect()?;
+        let mds = cluster.connect().await?;
         let known = mds.list_copysets().await?;
         let (asked, all, accepted) = match verb {
             Verb::List => {
@@ -122,7 +121,7 @@ fn replica_text(replica: &ReplicaStatus) -> String {
     format!("{}{mark}", replica.name)
 }
 
-fn list(copysets: &[CopysetStatus]) -> String {
+pub fn list(copysets: &[CopysetStatus]) -> String {
     let row = |copyset: &CopysetStatus| {
         let replicas: Vec<String> = copyset.replicas.iter().map(replica_text).collect();
         let state = match copyset.health() {
@@ -137,7 +136,7 @@ fn list(copysets: &[CopysetStatus]) -> String {
     table(&["ID", "POOL", "SHARDS", "STATE", "REPLICAS"], &rows)
 }
 
-fn copyset_json(copyset: &CopysetStatus) -> Value {
+pub fn copyset_json(copyset: &CopysetStatus) -> Value {
     let replica = |replica: &ReplicaStatus| json!({"name": replica.name, "up": replica.up, "leader": replica.leader});
     json!({
         "id": copyset.id,

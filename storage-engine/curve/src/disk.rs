@@ -1,6 +1,5 @@
 //! `curve disk`.
 
-use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -8,18 +7,21 @@ use anyhow::{Result, bail};
 use clap::Subcommand;
 use curve_client::MdsClient;
 use curve_types::{ByteSize, ClusterId};
-use curve_wire::proto::{DeviceStatus, Duty};
+use curve_wire::proto::{Backlog, DeviceStatus, Duty};
 
 use crate::cluster::ClusterArgs;
 use crate::lifetime;
 use crate::output::{self, OutputArgs, table};
-use crate::status::device_json;
+use crate::progress;
+use crate::status::{backlog_text, device_json};
 
 /// Polling interval of `--wait`.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a drain must stay stuck before `--wait` fails. A newly elected MDS leader has not heard
 /// from any chunkserver yet, and a chunkserver may be restarting.
 const STUCK_AFTER: Duration = Duration::from_secs(15);
+/// For the progress bar: the membership change of a replica takes about as long as copying this.
+const REPLICA_WORK_BYTES: u64 = 64 << 20;
 
 #[derive(clap::Args)]
 #[command(after_help = "Example:
@@ -92,9 +94,8 @@ pub fn run(args: Args) -> Result<()> {
             return Ok(curve_diskserver::erase_device(&path, ClusterId(cluster_id))?);
         }
         Verb::List => {
-            cluster.path()?;
             return lifetime::run_command(async move {
-                let disks = cluster.connect()?.status().await?.devices;
+                let disks = cluster.connect().await?.status().await?.devices;
                 let json = || disks.iter().map(device_json).collect();
                 output::print(output.output, json, || list(&disks))
             });
@@ -103,9 +104,8 @@ pub fn run(args: Args) -> Result<()> {
         Verb::Undrain { names } => (names, Duty::Serve, false),
         Verb::Replace { names, wait } => (names, Duty::Leave, wait),
     };
-    cluster.path()?;
     lifetime::run_command(async move {
-        let mds = cluster.connect()?;
+        let mds = cluster.connect().await?;
         mds.set_duty(names.clone(), duty).await?;
         if wait { wait_until_empty(&mds, &names, duty).await } else { Ok(()) }
     })
@@ -114,7 +114,7 @@ pub fn run(args: Args) -> Result<()> {
 /// Waits until the disks hold no replicas and, for `Duty::Leave`, are removed. Fails if the drain
 /// is stuck or its duty is changed.
 async fn wait_until_empty(mds: &MdsClient, names: &[String], duty: Duty) -> Result<()> {
-    let terminal = std::io::stderr().is_terminal();
+    let bar = progress::percent("drain");
     let mut stuck_since = None;
     loop {
         let status = mds.status().await?;
@@ -124,13 +124,13 @@ async fn wait_until_empty(mds: &MdsClient, names: &[String], duty: Duty) -> Resu
             bail!("{}: the drain was cancelled or changed by another client", disk.name);
         }
         let left: u32 = own.iter().map(|disk| disk.replicas).sum();
-        if terminal {
-            eprint!("\r{left} replicas left ");
-        }
+        let bytes = own.iter().map(|disk| disk.bytes_to_copy).sum();
+        let work = bytes + u64::from(left) * REPLICA_WORK_BYTES;
+        let total = bar.length().unwrap_or(0).max(work);
+        bar.set_length(total);
+        bar.set_position(total - work);
+        bar.set_message(backlog_text(Backlog { replicas: left, bytes }));
         if left == 0 && (duty == Duty::Drain || own.is_empty()) {
-            if terminal {
-                eprintln!();
-            }
             return Ok(());
         }
         let stuck = own.iter().find(|disk| disk.stuck);

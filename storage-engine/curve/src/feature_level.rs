@@ -45,9 +45,8 @@ enum Verb {
 
 pub fn run(args: Args) -> Result<()> {
     let Args { cluster, output: OutputArgs { output: format }, verb } = args;
-    cluster.path()?;
     lifetime::run_command(async move {
-        let mds = cluster.connect()?;
+        let mds = cluster.connect().await?;
         match verb {
             Verb::Show => {
                 let status = features(&mds).await?;

@@ -6,6 +6,7 @@ mod handover;
 mod mount;
 mod warmup;
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -18,7 +19,7 @@ use nix::libc;
 use serde_json::{Value, json};
 
 use crate::bucket_access::{AccessArgs, source_name};
-use crate::cluster::{self, ClusterArgs};
+use crate::cluster::ClusterArgs;
 use crate::lifetime;
 use crate::output::{self, Format, OutputArgs, id_text, table, time_text};
 use crate::volume::node_name;
@@ -80,6 +81,9 @@ pub enum Verb {
         memory: Option<ByteSize>,
         #[command(flatten)]
         cache: CacheArgs,
+        /// Serve metrics over mutual TLS at this address, using the client certificate.
+        #[arg(long, value_name = "ADDR")]
+        listen_metrics: Option<SocketAddr>,
         /// Return once it is mounted, and serve from another process.
         #[arg(long)]
         background: bool,
@@ -234,21 +238,21 @@ pub fn run(args: Args) -> Result<()> {
             let at = || format!("unmount {}", directory.display());
             return mount::unmount(directory).with_context(at);
         }
+        Verb::Mount { .. } => _ = cluster.path()?,
         _ => {}
     }
-    cluster.path()?;
     if let Verb::Mount { background: true, log_file, .. } = &verb
         && !background::enter()
     {
         return background::start(log_file);
     }
     lifetime::run_command(async move {
-        let config = cluster.load()?;
-        let mds = cluster::connect(&config)?;
+        let mds = cluster.connect().await?;
         let found = match verb {
             Verb::Create(args) => {
                 let name = args.name.clone();
-                vec![mds.create_file_system(&name, args.store(config.bucket.as_ref())?).await?]
+                let bucket = cluster.load().ok().and_then(|config| config.bucket);
+                vec![mds.create_file_system(&name, args.store(bucket.as_ref())?).await?]
             }
             Verb::SetKeys { name, access } => {
                 let found = mds.get_file_system(&*name).await?;
@@ -263,9 +267,17 @@ pub fn run(args: Args) -> Result<()> {
                 return gc::run(&mds, &name, dry_run, output.output).await;
             }
             Verb::Quota(args) => return quota(&mds, args, output.output).await,
-            Verb::Mount { name, directory, options, memory, cache, .. } => {
-                return mount::run(&mds, &name, &directory, &options, memory, cache.options())
-                    .await;
+            Verb::Mount { name, directory, options, memory, cache, listen_metrics, .. } => {
+                return mount::run(
+                    &mds,
+                    &name,
+                    &directory,
+                    &options,
+                    memory,
+                    cache.options(),
+                    listen_metrics,
+                )
+                .await;
             }
             Verb::Show { name } => vec![mds.get_file_system(&*name).await?],
             Verb::List => all(&mds).await?,
@@ -367,7 +379,7 @@ fn explain_quota(error: FsError, directory: &str, before: &FileQuota) -> anyhow:
     }
 }
 
-async fn all(mds: &MdsClient) -> Result<Vec<proto::FileSystem>> {
+pub async fn all(mds: &MdsClient) -> Result<Vec<proto::FileSystem>> {
     let mut found: Vec<proto::FileSystem> = Vec::new();
     loop {
         let after = found.last().map_or("", |last| &last.name);

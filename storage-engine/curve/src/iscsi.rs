@@ -95,13 +95,10 @@ async fn serve(args: Serve, cluster: &ClusterArgs) -> Result<()> {
         args.authentication.chap_dir.map_or(Authentication::None, Authentication::Chap);
     let access = Access { authentication, initiators: args.initiator };
     access.secrets().map_err(Error::msg)?;
-    let mds = cluster.connect()?;
+    let mds = crate::cluster::connect(&cluster.load()?)?;
     let volumes = resolve(&mds, &args.prefix, &args.volumes).await?;
     let stop = lifetime::stop_signal()?;
-    let port = match args.listen_metrics {
-        Some(address) => Some(MetricsPort::bind(address, cluster.load()?.certificates()?).await?),
-        None => None,
-    };
+    let port = MetricsPort::optional(args.listen_metrics, mds.certificates()).await?;
     let listener =
         TcpListener::bind(listen).await.with_context(|| format!("listen on {listen}"))?;
     let portal = args.advertise.unwrap_or(listener.local_addr()?.into());
@@ -117,7 +114,7 @@ async fn serve(args: Serve, cluster: &ClusterArgs) -> Result<()> {
     let ended = tokio::select! {
         () = stop => Ok(()),
         () = &mut serving => Ok(()),
-        failed = MetricsPort::serve(port, Arc::new(registry)) => failed,
+        failed = MetricsPort::serve(port, registry) => failed,
     };
     gateway.stop().await;
     Ok(ended?)

@@ -7,23 +7,29 @@ mod bucket_access;
 mod chunkserver;
 mod cluster;
 mod copyset;
+mod dashboard;
 mod disk;
 mod disk_server;
 mod feature_level;
 mod file_system;
 mod health;
 mod holder;
+mod inventory;
 mod iscsi;
 mod lifetime;
 mod mds;
 mod metaserver;
+mod must_gather;
 mod output;
 mod playground;
+mod plugin;
 mod pool;
+mod progress;
 mod restore;
 mod scheduler;
 mod scrub;
 mod status;
+mod top;
 mod volume;
 
 use std::process::ExitCode;
@@ -101,6 +107,12 @@ enum Command {
     FeatureLevel(feature_level::Args),
     /// Show cluster health, capacity and IO rates.
     Status(status::Args),
+    /// Show the busiest volumes and file systems, with their claims and pods.
+    Top(top::Args),
+    /// Serve a read-only web page of the cluster on this machine.
+    Dashboard(dashboard::Args),
+    /// Write a support bundle with status, metrics and logs, and without secrets.
+    MustGather(must_gather::Args),
     /// Print a shell completion script.
     #[command(after_help = "Example:
   source <(curve completion bash)")]
@@ -108,7 +120,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let cli = Cli::parse_from(file_system::background::arguments());
+    let cli: Cli = plugin::parse(file_system::background::arguments());
     if let Some(parent) = cli.parent_pid
         && let Err(error) = lifetime::end_with_parent(parent)
     {
@@ -135,6 +147,9 @@ fn main() -> ExitCode {
         Command::Scrub(args) => scrub::run(args),
         Command::FeatureLevel(args) => feature_level::run(args),
         Command::Status(args) => status::run(args),
+        Command::Top(args) => top::run(args),
+        Command::Dashboard(args) => dashboard::run(args),
+        Command::MustGather(args) => must_gather::run(args),
         Command::Completion { shell } => {
             clap_complete::generate(shell, &mut Cli::command(), "curve", &mut std::io::stdout());
             Ok(())

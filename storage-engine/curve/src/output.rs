@@ -50,14 +50,25 @@ pub fn count_text(count: u64) -> String {
     }
 }
 
+/// Quotes text for a shell.
+pub fn shell_word(text: &str) -> String {
+    format!("'{}'", text.replace('\'', r"'\''"))
+}
+
+/// Empty for 0, which means that there was no IO.
+pub fn latency_text(micros: u64) -> String {
+    if micros == 0 { String::new() } else { format!("{:.1} ms", micros as f64 / 1e3) }
+}
+
 pub fn rates_json(rates: &IoRates) -> Value {
-    let IoRates { reads, read_bytes, writes, written_bytes, write_us_p99 } = rates;
+    let IoRates { reads, read_bytes, writes, written_bytes, write_us_p99, read_us_p99 } = rates;
     json!({
         "reads": reads,
         "read_bytes": read_bytes,
         "writes": writes,
         "written_bytes": written_bytes,
         "write_us_p99": write_us_p99,
+        "read_us_p99": read_us_p99,
     })
 }
 

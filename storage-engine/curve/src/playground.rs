@@ -8,6 +8,7 @@ mod child;
 mod metrics;
 mod pki;
 mod plan;
+mod prometheus;
 mod ready;
 mod s3;
 mod s3_server;
@@ -16,7 +17,6 @@ use std::fs::{File, OpenOptions};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -144,6 +144,7 @@ async fn start(args: StartArgs) -> Result<()> {
     plan.make_device_dirs(&dir)?;
     pki::make_certificates(&dir, &plan)?;
     plan.write_client_toml(&dir)?;
+    prometheus::write_config(&dir, &plan)?;
     let identity = Certificates::load(&pki::tls_dir(&dir, pki::ADMIN))?;
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, plan.metrics));
     let port = MetricsPort::bind(address, identity).await?;
@@ -164,7 +165,7 @@ async fn start(args: StartArgs) -> Result<()> {
         () = stop => Ok(()),
         failed = run_until_failure(&dir, &plan, &pids) => failed,
         Some(failed) = children.join_next() => failed.context("join a child's supervisor task")?,
-        failed = MetricsPort::serve(Some(port), Arc::new(registry)) => Ok(failed?),
+        failed = MetricsPort::serve(Some(port), registry) => Ok(failed?),
     };
     ending.send_replace(true);
     let ended = async { while children.join_next().await.is_some() {} };

@@ -95,9 +95,8 @@ pub fn domain_name(domain: i32) -> &'static str {
 
 pub fn run(args: Args) -> Result<()> {
     let Args { cluster, output, verb } = args;
-    cluster.path()?;
     lifetime::run_command(async move {
-        let mds = cluster.connect()?;
+        let mds = cluster.connect().await?;
         match verb {
             Verb::Create { name, replicas, failure_domain, device_class, overcommit_percent } => {
                 let failure_domain = failure_domain.into();

@@ -39,9 +39,8 @@ enum Verb {
 
 pub fn run(args: Args) -> Result<()> {
     let Args { cluster, output, verb: Verb::Restore { accept_data_loss } } = args;
-    cluster.path()?;
     lifetime::run_command(async move {
-        cluster.connect()?.restore_cluster(accept_data_loss).await?;
+        cluster.connect().await?.restore_cluster(accept_data_loss).await?;
         let text = || "cluster restored; check its health with `curve status`\n".to_owned();
         output::print(output.output, || json!({"restored": true}), text)
     })

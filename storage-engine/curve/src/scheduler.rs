@@ -70,9 +70,8 @@ impl Scheduler {
 
 pub fn run(args: Args) -> Result<()> {
     let Args { cluster, output, verb } = args;
-    cluster.path()?;
     lifetime::run_command(async move {
-        let mds = cluster.connect()?;
+        let mds = cluster.connect().await?;
         let names = |schedulers: Vec<Scheduler>| schedulers.into_iter().map(Scheduler::name);
         match verb {
             Verb::Pause { schedulers } => {

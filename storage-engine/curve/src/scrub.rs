@@ -1,6 +1,5 @@
 //! `curve scrub`.
 
-use std::io::IsTerminal;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -15,6 +14,7 @@ use serde_json::{Value, json};
 use crate::cluster::ClusterArgs;
 use crate::lifetime;
 use crate::output::{self, OutputArgs, id_text, table, time_text};
+use crate::progress;
 
 /// Polling interval of `--wait`.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -73,9 +73,8 @@ enum Verb {
 
 pub fn run(args: Args) -> Result<()> {
     let Args { cluster, output, verb } = args;
-    cluster.path()?;
     lifetime::run_command(async move {
-        let mds = cluster.connect()?;
+        let mds = cluster.connect().await?;
         let print = |scrubs: Scrubs| {
             output::print(output.output, || scrubs_json(&scrubs), || scrubs_text(&scrubs))
         };
@@ -104,21 +103,20 @@ fn parse_window(text: &str) -> Result<u64, String> {
 }
 
 async fn wait_for_end(mds: &MdsClient, volume: Option<&str>) -> Result<Scrubs> {
-    let terminal = std::io::stderr().is_terminal();
+    let bar = progress::percent("scrub");
     loop {
         let scrubs = mds.scrubs(volume).await?;
         let asked = |scrub: &&CopysetScrub| {
             scrub.requested || scrub.running.as_ref().is_some_and(|running| running.requested)
         };
         let left: Vec<_> = scrubs.copysets.iter().filter(asked).collect();
-        if terminal {
-            let all = scrubs.copysets.len();
-            eprint!("\r{} of {all} copysets scrubbed ", all - left.len());
-        }
+        let (all, running) =
+            (scrubs.copysets.len(), left.iter().filter_map(|scrub| scrub.running.as_ref()));
+        let done = all - left.len();
+        bar.set_length(100 * all as u64);
+        bar.set_position(100 * done as u64 + running.map(percent_read).sum::<u64>());
+        bar.set_message(format!("{done} of {all} copysets"));
         if left.is_empty() {
-            if terminal {
-                eprintln!();
-            }
             return Ok(scrubs);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -137,7 +135,7 @@ fn state(scrubs: &Scrubs, scrub: &CopysetScrub) -> &'static str {
 }
 
 /// Percentage of chunks read, averaged over the replicas.
-fn progress(running: &RunningScrub) -> u64 {
+fn percent_read(running: &RunningScrub) -> u64 {
     let parts = running.replicas.iter().map(|replica| match replica.report {
         Some(report) if report.ended => 100,
         Some(report) => (report.chunks_read * 100).checked_div(report.chunks).unwrap_or(0),
@@ -185,7 +183,7 @@ fn scrubs_text(scrubs: &Scrubs) -> String {
 }
 
 fn row(scrubs: &Scrubs, scrub: &CopysetScrub) -> Vec<String> {
-    let done = scrub.running.as_ref().map(|running| format!("{} %", progress(running)));
+    let done = scrub.running.as_ref().map(|running| format!("{} %", percent_read(running)));
     let mut row = vec![
         scrub.copyset.to_string(),
         scrub.pool.clone(),
@@ -207,7 +205,7 @@ fn row(scrubs: &Scrubs, scrub: &CopysetScrub) -> Vec<String> {
     row
 }
 
-fn scrubs_json(scrubs: &Scrubs) -> Value {
+pub fn scrubs_json(scrubs: &Scrubs) -> Value {
     let schedule = (!scrubs.schedule.is_empty())
         .then(|| json!({"cron": scrubs.schedule, "window_secs": scrubs.window_secs}));
     let copyset = |scrub: &CopysetScrub| {
@@ -244,7 +242,7 @@ fn running_json(running: &RunningScrub) -> Value {
     json!({
         "began_unix_ms": running.began_unix_ms,
         "requested": running.requested,
-        "percent": progress(running),
+        "percent": percent_read(running),
         "by_replica": running.replicas.iter().map(replica).collect::<Vec<_>>(),
     })
 }

@@ -28,9 +28,8 @@ pub struct Args {
 }
 
 pub fn run(args: Args) -> Result<()> {
-    args.cluster.path()?;
     lifetime::run_command(async move {
-        let status = args.cluster.connect()?.with_deadline(DEADLINE).status().await?;
+        let status = args.cluster.connect().await?.with_deadline(DEADLINE).status().await?;
         output::print(args.output.output, || status_json(&status), || status_text(&status))
     })
 }
@@ -71,12 +70,23 @@ fn status_text(status: &proto::ClusterStatus) -> String {
     if !drained.is_empty() {
         lines.push(format!("drain      {}", drained.join(", ")));
     }
+    for (kind, left) in [("rebuild", status.rebuild), ("moves", status.moves)] {
+        lines.extend(
+            left.filter(|left| left.replicas > 0)
+                .map(|left| format!("{kind:<10} {}", backlog_text(left))),
+        );
+    }
     for pool in &status.pools {
         lines.push(pool_line(pool));
     }
     lines.push(clients_line(status));
     lines.extend(status.features.as_ref().map(feature_level::summary));
     lines.join("\n") + "\n"
+}
+
+pub fn backlog_text(proto::Backlog { replicas, bytes }: proto::Backlog) -> String {
+    let noun = if replicas == 1 { "replica" } else { "replicas" };
+    format!("{replicas} {noun} left, about {}", ByteSize(bytes))
 }
 
 fn clients_line(status: &proto::ClusterStatus) -> String {
@@ -112,7 +122,7 @@ fn pool_line(status: &proto::PoolStatus) -> String {
     )
 }
 
-fn status_json(status: &proto::ClusterStatus) -> Value {
+pub fn status_json(status: &proto::ClusterStatus) -> Value {
     let mds = status.mds.iter().map(|mds| {
         json!({
             "name": mds.name,
@@ -121,6 +131,7 @@ fn status_json(status: &proto::ClusterStatus) -> Value {
             "leader": mds.leader,
         })
     });
+    let backlog = |left: proto::Backlog| json!({"replicas": left.replicas, "bytes": left.bytes});
     json!({
         "cluster": status.cluster_name,
         "cluster_id": id_text(&status.cluster_id),
@@ -135,6 +146,8 @@ fn status_json(status: &proto::ClusterStatus) -> Value {
         "copysets_unavailable": status.copysets_unavailable,
         "attached_volumes": status.attached_volumes,
         "mounts": status.mounts,
+        "rebuild": status.rebuild.map(backlog),
+        "moves": status.moves.map(backlog),
         "rates": rates_json(&status.rates.unwrap_or_default()),
         "paused_schedulers": status.paused_schedulers,
         "features": status.features.as_ref().map(feature_level::to_json),
@@ -158,6 +171,7 @@ pub fn device_json(device: &proto::DeviceStatus) -> Value {
         "leaders": device.leaders,
         "duty": duty_name(device.duty),
         "stuck": device.stuck,
+        "slow": device.slow,
     })
 }
 

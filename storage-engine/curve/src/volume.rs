@@ -4,6 +4,7 @@ mod attach;
 mod backup;
 mod export;
 mod limits;
+mod locate;
 mod snapshot;
 
 use std::collections::HashMap;
@@ -20,7 +21,10 @@ use self::limits::LimitArgs;
 use self::snapshot::SnapshotName;
 use crate::cluster::ClusterArgs;
 use crate::lifetime;
-use crate::output::{self, Format, OutputArgs, count_text, id_text, rates_json, table};
+use crate::output::{
+    self, Format, OutputArgs, count_text, id_text, latency_text, rates_json, table,
+};
+use crate::plugin::NamespaceOf;
 
 #[derive(clap::Args)]
 #[command(after_help = "Example:
@@ -69,6 +73,14 @@ enum Verb {
     #[command(after_help = "Example:
   curve volume show data")]
     Show { name: String },
+    /// Show the replicas, leaders and attachments of a claim, volume or file system.
+    #[command(after_help = "Example:
+  kubectl curve volume locate shop/data-postgres-0
+  curve volume locate data")]
+    Locate {
+        #[arg(value_name = "[NAMESPACE/]NAME")]
+        name: String,
+    },
     /// Expand a volume, and its block device if it is attached on this machine.
     #[command(after_help = "Example:
   curve volume resize data --size 20Gi")]
@@ -167,9 +179,15 @@ fn whole_sectors(size: ByteSize) -> u64 {
 pub fn run(args: Args) -> Result<()> {
     let Args { cluster, output, verb } = args;
     let format = output.output;
-    cluster.path()?;
+    if matches!(verb, Verb::Attach(_) | Verb::Detach { .. }) {
+        cluster.path()?;
+    }
     lifetime::run_command(async move {
-        let mds = cluster.connect()?;
+        let is_about_claim = matches!(verb, Verb::Locate { .. });
+        let found = cluster
+            .open(if is_about_claim { NamespaceOf::Claims } else { NamespaceOf::Cluster })
+            .await?;
+        let mds = found.mds.clone();
         match verb {
             Verb::Create { name, size, pool, from, stripe_unit, limits } => {
                 let limits = limits.change().apply_to(VolumeLimits::default());
@@ -180,6 +198,7 @@ pub fn run(args: Args) -> Result<()> {
                 let volume = mds.create_volume(volume).await?;
                 print_one(format, &volume, None)
             }
+            Verb::Locate { name } => locate::run(&found, &name, format).await,
             Verb::List => list(format, &mds).await,
             Verb::Show { name } => {
                 let volume = mds.get_volume(&*name).await?;
@@ -205,7 +224,7 @@ pub fn run(args: Args) -> Result<()> {
             }
             Verb::Backup(args) => backup::back_up(*args, format, &mds).await,
             Verb::Restore(args) => print_one(format, &backup::restore(*args, &mds).await?, None),
-            Verb::Export(args) => export::run(args, &cluster, &mds).await,
+            Verb::Export(args) => export::run(args, &mds).await,
             Verb::Attach(args) => attach::attach(args, &cluster, &mds, format).await,
             Verb::Detach { name, state } => attach::detach(&state, &mds, &name).await,
         }
@@ -220,21 +239,25 @@ struct Data {
 }
 
 /// Used bytes by volume ID. Best effort: a listing without usage is better than an error.
-async fn usage(mds: &MdsClient) -> HashMap<Bytes, u64> {
+pub async fn usage(mds: &MdsClient) -> HashMap<Bytes, u64> {
     let usage = mds.volume_usage().await.unwrap_or_default().into_iter();
     usage.map(|volume| (volume.id, volume.used)).collect()
 }
 
-async fn list(format: Format, mds: &MdsClient) -> Result<()> {
+pub async fn all(mds: &MdsClient) -> Result<Vec<proto::Volume>> {
     let mut volumes = Vec::new();
     loop {
         let after = volumes.last().map(|v: &proto::Volume| v.name.clone()).unwrap_or_default();
         let page = mds.list_volumes(&after, 0).await?;
         volumes.extend(page.volumes);
         if !page.more {
-            break;
+            return Ok(volumes);
         }
     }
+}
+
+async fn list(format: Format, mds: &MdsClient) -> Result<()> {
+    let volumes = all(mds).await?;
     let (snapshots, used) = (mds.all_snapshots(None).await?, usage(mds).await);
     let data_of = |volume: &proto::Volume| Data {
         snapshots: snapshots
@@ -280,10 +303,11 @@ fn rates_text(volume: &proto::Volume) -> [String; 2] {
     if rates.is_empty() {
         return Default::default();
     }
-    let sum = |of: fn(&IoRates) -> u64| count_text(rates.iter().map(of).sum());
-    let p99 = rates.iter().map(|rates| rates.write_us_p99).max().unwrap_or_default();
-    let p99 = if p99 == 0 { String::new() } else { format!("{:.1} ms", p99 as f64 / 1e3) };
-    [format!("{}/{}", sum(|rates| rates.reads), sum(|rates| rates.writes)), p99]
+    let sum: IoRates = rates.into_iter().sum();
+    [
+        format!("{}/{}", count_text(sum.reads), count_text(sum.writes)),
+        latency_text(sum.write_us_p99),
+    ]
 }
 
 fn print_one(format: Format, volume: &proto::Volume, data: Option<&Data>) -> Result<()> {

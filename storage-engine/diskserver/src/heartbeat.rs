@@ -131,6 +131,7 @@ fn request(
         commit_us: commit.map_or(0, |commit| commit.as_micros().max(1) as u64),
         copy_version,
         build: Some(Build::own()),
+        listen_metrics: options.listen_metrics.to_string(),
     }
 }
 
@@ -159,6 +160,7 @@ fn replica(report: &GroupReport, scrub: Option<ScrubReport>) -> ReplicaReport {
             config_index: report.newest_config.unwrap_or(0),
         }),
         left: Vec::new(),
+        snapshot_received: report.snapshot_received,
     }
 }
 

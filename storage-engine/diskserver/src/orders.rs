@@ -342,6 +342,7 @@ mod tests {
     fn an_order_without_voters_only_adds_learners() {
         let [a, b, c, d] = [(); 4].map(|()| DeviceId::random());
         let report = GroupReport {
+            snapshot_received: 0,
             id: CopysetId(1),
             term: 1,
             leader: Some(a),

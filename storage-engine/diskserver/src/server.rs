@@ -148,7 +148,7 @@ where
     let outcome = tokio::select! {
         () = &mut data_plane => return Ok(()),
         () = heartbeats => Ok(()),
-        served = serve_metrics(listeners.metrics, &identity, Arc::new(registry)) => {
+        served = serve_metrics(listeners.metrics, &identity, registry) => {
             served.map_err(DiskServerError::from)
         }
         error = device_failure(server.store()) => Err(DiskServerError::DeviceFailed(error)),

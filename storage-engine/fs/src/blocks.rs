@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use curve_bucket::{Bucket, BucketError, DiskCache};
+use curve_bucket::{Bucket, BucketError, BucketMetrics, DiskCache};
 use curve_client::{AttachOptions, BlockDevice, BlockError, MdsClient, Session, Volume};
 use curve_types::{CHUNK_SIZE, VolumeId};
 use curve_wire::proto;
@@ -65,6 +65,13 @@ impl BlockStore {
         let Self::Bucket(open) = self else { return Ok(()) };
         let bucket = open.current.read().1.clone();
         Ok(bucket.check_credentials().await?)
+    }
+
+    pub fn bucket_metrics(&self) -> Option<Arc<BucketMetrics>> {
+        match self {
+            Self::Pool(_) => None,
+            Self::Bucket(open) => Some(open.metrics.clone()),
+        }
     }
 
     pub fn is_pool(&self) -> bool {
@@ -165,17 +172,23 @@ pub struct OpenBucket {
     /// When the keys were last fetched from the MDS.
     refreshed_at: tokio::sync::Mutex<Option<Instant>>,
     cache: OnceLock<Arc<DiskCache>>,
+    metrics: Arc<BucketMetrics>,
 }
 
 impl OpenBucket {
     fn new(mds: MdsClient, id: VolumeId, at: &proto::Bucket) -> Result<Self, BucketError> {
-        let current = RwLock::new((at.clone(), Arc::new(Bucket::open(at, id)?)));
+        let metrics = Arc::<BucketMetrics>::default();
+        let current = RwLock::new((
+            at.clone(),
+            Arc::new(Bucket::open_with_metrics(at, id, metrics.clone())?),
+        ));
         Ok(Self {
             mds,
             id,
             current,
             refreshed_at: tokio::sync::Mutex::default(),
             cache: OnceLock::new(),
+            metrics,
         })
     }
 
@@ -232,7 +245,8 @@ impl OpenBucket {
         let found = self.mds.get_file_system(self.id).await?.bucket.unwrap_or_default();
         let mut current = self.current.write();
         if current.0 != found {
-            let bucket = Arc::new(Bucket::open(&found, self.id)?);
+            let bucket =
+                Arc::new(Bucket::open_with_metrics(&found, self.id, self.metrics.clone())?);
             *current = (found, bucket);
         }
         Ok(())

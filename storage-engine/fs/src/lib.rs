@@ -13,7 +13,7 @@
 //! 2. `data_path`: reads, uploads and compacts the blocks of a file.
 //! 3. `metadata`: queries and mutations, batching, write-back, two-phase commit, leases.
 //! 4. `attachment` (MDS sessions) and `cache` (attributes and directory entries).
-//! 5. `blocks`, `kernel_cache`, `memory` and `spool`.
+//! 5. `blocks`, `kernel_cache`, `memory`, `metrics` and `spool`.
 //! 6. `volume`, then `clock`, `error`, `inode`, `request` and `tasks`.
 
 mod attachment;
@@ -27,6 +27,7 @@ mod kernel_cache;
 mod maintenance;
 mod memory;
 mod metadata;
+mod metrics;
 mod mount;
 mod request;
 mod spool;
@@ -40,5 +41,6 @@ pub use kernel_cache::Invalidate;
 pub use maintenance::{Fault, Garbage, Maintenance, run_gc_scheduler};
 pub use memory::RequestMemory;
 pub use metadata::{MetadataClient, Space};
+pub use metrics::{AttachmentMetrics, FileSystemMetrics, Op};
 pub use mount::{FileSystem, View};
 pub use request::MOUNTS_MAX;

@@ -49,6 +49,7 @@ use crate::kernel_cache::Invalidate;
 use crate::memory::RequestMemory;
 use crate::metadata::lifecycle::{self, DETACH_STEP_TIMEOUT};
 use crate::metadata::{Space, lease, quota, tree};
+use crate::metrics::AttachmentMetrics;
 use crate::request::{Request, request_id, root_handle};
 
 /// A handle to an attached file system, which several kernel mounts can share. Cheap to clone.
@@ -145,6 +146,10 @@ impl FileSystem {
     /// The file system's default mount options, as last fetched from the MDS.
     pub fn mount_options(&self) -> Vec<String> {
         self.shared.session.placement.default_mount_options()
+    }
+
+    pub fn metrics(&self) -> &Arc<AttachmentMetrics> {
+        &self.shared.session.metrics
     }
 
     /// The memory budget for in-flight requests, which all mounts of the attachment share.

@@ -5,7 +5,6 @@
 
 use std::collections::BTreeSet;
 
-use curve_types::METADATA_CLASS;
 use curve_wire::feature_level::SUPPORTED;
 use curve_wire::proto::{Build, FeatureStatus, MemberBuild};
 use tonic::Status;
@@ -84,10 +83,9 @@ fn members(view: ClusterView<'_>, mds: &[Member]) -> Vec<MemberBuild> {
     for (id, device) in &state.devices {
         let is_replaced = view.is_out(*id) && state.copysets_on(*id).next().is_none();
         if !device.superseded && !is_replaced {
-            let role = if device.class == METADATA_CLASS { "metaserver" } else { "chunkserver" };
             // A server that is down may come back with another version.
             let build = soft_state.device_builds.get(id).filter(|_| view.is_up(*id));
-            all.push(member(role, &device.name, build));
+            all.push(member(device.component(), &device.name, build));
         }
     }
     let mut listed = BTreeSet::new();

@@ -7,6 +7,7 @@ use std::time::Duration;
 use curve_types::{ByteSize, CopysetId, DeviceId, PoolId, SessionId};
 use curve_wire::proto;
 
+use crate::backlog::Backlogs;
 use crate::feature_level;
 use crate::log::WireId;
 use crate::plan::can_evacuate;
@@ -54,6 +55,7 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
     let nearly_full = pools.iter().any(|pool| pool.fill() == proto::Health::Error);
     let (scrub_schedule, scrub_window_secs) = state.scrubs.windows();
     let clients = Clients::count(view);
+    let backlogs = Backlogs::of(view);
     let health = if is_awaiting_heartbeats(view) {
         messages = vec!["a new MDS leader is waiting for the chunkservers to report".to_owned()];
         proto::Health::Unknown
@@ -73,13 +75,17 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
         health: health.into(),
         messages,
         mds: members.iter().map(mds_status).collect(),
-        devices: current(state).map(|(id, device)| device_status(view, id, device)).collect(),
+        devices: current(state)
+            .map(|(id, device)| device_status(view, id, device, &backlogs))
+            .collect(),
         pools,
         copysets_whole: counts.healthy,
         copysets_degraded: counts.degraded,
         copysets_unavailable: counts.unavailable,
         copysets_lagging: counts.lagging,
         has_foreign_servers: foreign_servers_message(view).is_some(),
+        rebuild: Some(backlogs.rebuild),
+        moves: Some(backlogs.moves),
         attached_volumes: clients.volumes,
         mounts: clients.mounts,
         rates: Some(clients.rates),
@@ -134,12 +140,8 @@ impl Clients {
                 continue;
             }
             all.volumes += u32::from(!live.is_empty() && !volume.belongs_to_file_system());
-            for rates in live.iter().filter_map(|(id, _)| view.soft_state.rates(**id, view.now)) {
-                all.rates.reads += rates.reads;
-                all.rates.read_bytes += rates.read_bytes;
-                all.rates.writes += rates.writes;
-                all.rates.written_bytes += rates.written_bytes;
-            }
+            let rates = live.iter().filter_map(|(id, _)| view.soft_state.rates(**id, view.now));
+            all.rates = rates.chain([all.rates]).sum();
         }
         all
     }
@@ -377,7 +379,12 @@ fn mds_status(member: &Member) -> proto::MdsStatus {
     }
 }
 
-fn device_status(view: ClusterView<'_>, id: DeviceId, device: &Device) -> proto::DeviceStatus {
+fn device_status(
+    view: ClusterView<'_>,
+    id: DeviceId,
+    device: &Device,
+    backlogs: &Backlogs,
+) -> proto::DeviceStatus {
     let seen = view.soft_state.devices.get(&id);
     let leads = |copyset: &CopysetId| {
         view.soft_state.leader_of(*copyset, view.now).is_some_and(|(leader, _)| leader == id)
@@ -398,6 +405,8 @@ fn device_status(view: ClusterView<'_>, id: DeviceId, device: &Device) -> proto:
         address: device.address.clone(),
         duty: device.duty.code() as i32,
         stuck: is_stuck(view, id),
+        slow: view.is_up(id) && view.slow(id).is_some(),
+        bytes_to_copy: backlogs.bytes.get(&id).copied().unwrap_or(0),
     }
 }
 

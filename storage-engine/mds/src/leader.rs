@@ -18,7 +18,6 @@ use crate::chunkservers::{self, CommitError};
 use crate::feature_level;
 use crate::log::{self, WireId, command::Kind, ids_to_wire};
 use crate::membership;
-use crate::metrics::Metrics;
 use crate::node::{Node, not_found};
 use crate::plan::{device_map, plan};
 use crate::state::{Copyset, Volume};
@@ -40,15 +39,14 @@ const SPLIT_TIMEOUT: Duration = Duration::from_secs(20);
 const SPLIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs until dropped.
-pub async fn lead(node: Arc<Node>, metrics: Arc<Metrics>) {
+pub async fn lead(node: Arc<Node>) {
     let mut leadership = node.group.leadership();
     loop {
         let now = *leadership.borrow_and_update();
         if now.is_leader {
             tracing::info!(term = now.term, "became the MDS leader");
-            serve_term(&node, now.term, &metrics).await;
+            serve_term(&node, now.term).await;
             node.end_serving();
-            metrics.on_follower();
             tracing::info!(term = now.term, "lost MDS leadership");
         } else if leadership.changed().await.is_err() {
             return;
@@ -57,16 +55,16 @@ pub async fn lead(node: Arc<Node>, metrics: Arc<Metrics>) {
 }
 
 /// Returns when the term is over.
-async fn serve_term(node: &Arc<Node>, term: u64, metrics: &Metrics) {
+async fn serve_term(node: &Arc<Node>, term: u64) {
     let mut leadership = node.group.leadership();
     let over = |now: &curve_raft::Leadership| !now.is_leader || now.term != term;
     tokio::select! {
         _ = leadership.wait_for(over) => {}
-        () = serve_as_leader(node, term, metrics) => {}
+        () = serve_as_leader(node, term) => {}
     }
 }
 
-async fn serve_as_leader(node: &Arc<Node>, term: u64, metrics: &Metrics) {
+async fn serve_as_leader(node: &Arc<Node>, term: u64) {
     loop {
         let ready = match node.group.read_barrier().await {
             Ok(()) if node.state.read().cluster.is_none() => membership::form_cluster(node).await,
@@ -89,7 +87,6 @@ async fn serve_as_leader(node: &Arc<Node>, term: u64, metrics: &Metrics) {
         versions += 1;
         let term_of_cluster = node.state.read().term_of_cluster(term);
         publish_topology(node, term_of_cluster << 32 | versions);
-        node.with_view(|view| metrics.on_leader(term, view));
         tokio::select! {
             () = node.wake.notified() => {}
             () = tokio::time::sleep(TICK) => {}

@@ -5,9 +5,12 @@
 //! heartbeats, `plan` the pure schedulers, `leader` the loop that executes their plans, `service`
 //! the gRPC services, and `membership` the bootstrap of the group itself.
 
+mod backlog;
 mod capacity;
 mod chunkservers;
+mod claims;
 mod copysets;
+mod discovery;
 mod feature_level;
 mod feature_level_hold;
 mod health;

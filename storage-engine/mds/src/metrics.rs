@@ -1,180 +1,229 @@
-//! MDS metrics, set by the leader loop. A follower reports only that it is a follower, so that sums
-//! over all processes are correct.
+//! MDS metrics, computed for each scrape. A follower reports only that it is a follower, so that
+//! sums over all processes are correct.
 
-use std::sync::atomic::AtomicU64;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
 
-use prometheus_client::encoding::EncodeLabelSet;
-use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::registry::{Registry, Unit};
+use curve_types::VolumeId;
+use curve_wire::proto::{ClusterStatus, DeviceStatus, Duty, Health, PoolStatus};
+use curve_wire::telemetry::{Exposition, Labels, Registry, on_scrape};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
 
-use crate::pool_usage::PoolUsage;
-use crate::state::{Comparison, EndedScrub, Volume};
-use crate::view::{ClusterView, Condition};
+use crate::chunkservers;
+use crate::health::cluster_status;
+use crate::node::Node;
+use crate::state::{Comparison, Volume};
+use crate::view::ClusterView;
 
-#[derive(Clone, PartialEq, Eq, Hash, Debug, EncodeLabelSet)]
-struct StateLabel {
-    state: &'static str,
-}
+/// The shortest time between two usage queries, each of which visits every chunk of the cluster.
+const USAGE_PAUSE: Duration = Duration::from_secs(30);
 
-#[derive(Clone, PartialEq, Eq, Hash, Debug, EncodeLabelSet)]
-struct PoolLabel {
-    pool: String,
-}
-
-#[derive(Clone, PartialEq, Eq, Hash, Debug, EncodeLabelSet)]
-struct ChunkserverLabel {
-    chunkserver: String,
-}
-
-#[derive(Clone, PartialEq, Eq, Hash, Debug, EncodeLabelSet)]
-struct KindLabel {
-    kind: &'static str,
-}
-
-type Bytes = Gauge<u64, AtomicU64>;
-
+/// The bytes that each volume uses. A scrape starts the query whose result the next one reports.
 #[derive(Default)]
-pub struct Metrics {
-    leader: Gauge,
-    term: Gauge,
-    chunkservers: Family<StateLabel, Gauge>,
-    draining: Family<ChunkserverLabel, Gauge>,
-    copysets: Family<StateLabel, Gauge>,
-    volumes: Family<StateLabel, Gauge>,
-    pool_capacity: Family<PoolLabel, Bytes>,
-    pool_used: Family<PoolLabel, Bytes>,
-    pool_provisioned: Family<PoolLabel, Bytes>,
-    pool_provisioned_limit: Family<PoolLabel, Bytes>,
-    scrubs: Family<StateLabel, Gauge>,
-    scrub_findings: Family<KindLabel, Gauge>,
-    oldest_scrub: Gauge,
+pub struct Usage {
+    bytes: Mutex<BTreeMap<VolumeId, u64>>,
+    scraped: Notify,
 }
 
-impl Metrics {
-    pub fn register(&self, registry: &mut Registry) {
-        let registry = registry.sub_registry_with_prefix("curve_mds");
-        registry.register("leader", "1 on the MDS leader, 0 on followers", self.leader.clone());
-        registry.register("term", "Raft term on the MDS leader, 0 on followers", self.term.clone());
-        registry.register("chunkservers", "Chunkservers by state", self.chunkservers.clone());
-        let help = "Replicas remaining on a draining chunkserver";
-        registry.register("draining_replicas", help, self.draining.clone());
-        registry.register("copysets", "Copysets by state", self.copysets.clone());
-        registry.register("volumes", "Volumes by state", self.volumes.clone());
-        let capacity = self.pool_capacity.clone();
-        let help = "Logical capacity of a pool, before replication";
-        registry.register_with_unit("pool_capacity", help, Unit::Bytes, capacity);
-        let used = self.pool_used.clone();
-        let help = "Logical bytes used in a pool, before replication";
-        registry.register_with_unit("pool_used", help, Unit::Bytes, used);
-        let provisioned = self.pool_provisioned.clone();
-        let help = "Sum of the sizes of a pool's volumes";
-        registry.register_with_unit("pool_provisioned", help, Unit::Bytes, provisioned);
-        let limit = self.pool_provisioned_limit.clone();
-        let help = "Limit on the total size of a pool's volumes: capacity times overcommit";
-        registry.register_with_unit("pool_provisioned_limit", help, Unit::Bytes, limit);
-        registry.register(
-            "scrubs",
-            "Copysets with a requested or running scrub, by state",
-            self.scrubs.clone(),
-        );
-        let help = "Findings of each copyset's last scrub: corrupt blocks by outcome, and \
-                    copysets whose replicas differ";
-        registry.register("scrub_findings", help, self.scrub_findings.clone());
-        let help = "Age of the oldest last scrub among all copysets, measured from its start";
-        let oldest = self.oldest_scrub.clone();
-        registry.register_with_unit("oldest_scrub_age", help, Unit::Seconds, oldest);
-    }
-
-    pub fn on_follower(&self) {
-        self.leader.set(0);
-        self.term.set(0);
-        self.chunkservers.clear();
-        self.draining.clear();
-        self.copysets.clear();
-        self.volumes.clear();
-        self.clear_pools();
-        self.scrubs.clear();
-        self.scrub_findings.clear();
-        self.oldest_scrub.set(0);
-    }
-
-    pub fn on_leader(&self, term: u64, view: ClusterView<'_>) {
-        self.leader.set(1);
-        self.term.set(i64::try_from(term).unwrap_or(i64::MAX));
-        let state = view.state;
-        let current = || state.devices.iter().filter(|(_, device)| !device.superseded);
-        let up = current().filter(|(id, _)| view.is_up(**id)).count();
-        set(&self.chunkservers, "up", up);
-        set(&self.chunkservers, "down", current().count() - up);
-        self.draining.clear();
-        for (id, device) in current().filter(|(_, device)| device.is_drained()) {
-            let left = i64::try_from(state.copysets_on(*id).count()).unwrap_or(i64::MAX);
-            let label = ChunkserverLabel { chunkserver: device.name.clone() };
-            self.draining.get_or_create(&label).set(left);
+impl Usage {
+    /// Runs until dropped.
+    pub async fn refresh(&self, node: &Arc<Node>) {
+        loop {
+            self.scraped.notified().await;
+            if node.leader_term().is_ok() {
+                *self.bytes.lock() = chunkservers::usage(node).await;
+                tokio::time::sleep(USAGE_PAUSE).await;
+            } else {
+                self.bytes.lock().clear();
+            }
         }
-
-        let conditions = || {
-            let all = state.copysets.iter();
-            all.map(|(id, copyset)| view.condition(*id, copyset))
-        };
-        let count = |wanted: fn(&Condition) -> bool| conditions().filter(wanted).count();
-        set(&self.copysets, "whole", count(|c| *c == Condition::Healthy));
-        set(&self.copysets, "degraded", count(|c| matches!(c, Condition::Degraded { .. })));
-        set(&self.copysets, "unavailable", count(|c| *c == Condition::Unavailable));
-
-        let snapshots = state.volumes.values().filter(|v| v.snapshot.is_some() && !v.deleting);
-        set(&self.volumes, "snapshot", snapshots.count());
-        let is_volume =
-            |v: &&Volume| !v.belongs_to_file_system() && (v.snapshot.is_none() || v.deleting);
-        let volumes = || state.volumes.values().filter(is_volume);
-        let attached = volumes().filter(|volume| !volume.sessions.is_empty()).count();
-        let deleting = volumes().filter(|volume| volume.deleting).count();
-        set(&self.volumes, "attached", attached);
-        set(&self.volumes, "deleting", deleting);
-        set(&self.volumes, "idle", volumes().count() - attached - deleting);
-        self.observe_pools(view);
-        self.observe_scrubs(view);
-    }
-
-    fn observe_pools(&self, view: ClusterView<'_>) {
-        for (id, fill) in PoolUsage::of_pools(view) {
-            let Some(pool) = view.state.pools.get(&id) else { continue };
-            let label = PoolLabel { pool: pool.name.clone() };
-            let limit = view.state.provisioned_limit(id);
-            self.pool_capacity.get_or_create(&label).set(fill.capacity);
-            self.pool_used.get_or_create(&label).set(fill.used);
-            self.pool_provisioned.get_or_create(&label).set(fill.provisioned);
-            self.pool_provisioned_limit.get_or_create(&label).set(limit);
-        }
-    }
-
-    fn clear_pools(&self) {
-        self.pool_capacity.clear();
-        self.pool_used.clear();
-        self.pool_provisioned.clear();
-        self.pool_provisioned_limit.clear();
-    }
-
-    fn observe_scrubs(&self, view: ClusterView<'_>) {
-        let scrubs = || view.state.scrubs.copysets.values();
-        set(&self.scrubs, "requested", scrubs().filter(|scrub| scrub.requested).count());
-        set(&self.scrubs, "running", scrubs().filter(|scrub| scrub.running.is_some()).count());
-        let last = || scrubs().filter_map(|scrub| scrub.last.as_ref());
-        let differ = |last: &&EndedScrub| last.comparison() == Comparison::Differ;
-        let found = |kind: &'static str, count: u64| {
-            let gauge = self.scrub_findings.get_or_create(&KindLabel { kind });
-            gauge.set(i64::try_from(count).unwrap_or(i64::MAX));
-        };
-        found("repaired", last().map(|last| last.total(|found| found.repaired)).sum());
-        found("lost", last().map(|last| last.total(|found| found.lost)).sum());
-        found("unrepaired", last().map(|last| last.total(|found| found.unrepaired)).sum());
-        found("differing", last().filter(differ).count() as u64);
-        let ages = last().map(|last| view.now_unix_ms.saturating_sub(last.began_unix_ms) / 1000);
-        self.oldest_scrub.set(i64::try_from(ages.max().unwrap_or(0)).unwrap_or(i64::MAX));
     }
 }
 
-fn set(family: &Family<StateLabel, Gauge>, state: &'static str, count: usize) {
-    family.get_or_create(&StateLabel { state }).set(i64::try_from(count).unwrap_or(i64::MAX));
+pub fn register(node: &Arc<Node>, registry: &mut Registry) -> Arc<Usage> {
+    let (node, usage) = (node.clone(), Arc::<Usage>::default());
+    let shared = usage.clone();
+    on_scrape(registry, move |out| {
+        usage.scraped.notify_one();
+        // A leader without a quorum keeps its role, but accepts no heartbeats.
+        let has_quorum = node.group.report().is_some_and(|report| report.has_quorum());
+        let term = node.leader_term().ok().filter(|_| has_quorum).unwrap_or(0);
+        out.gauge("curve_mds_leader", "1 on the MDS leader, 0 on followers.", term.min(1))?;
+        out.gauge("curve_mds_term", "Raft term on the MDS leader, 0 on followers.", term)?;
+        let help = "Age of the oldest last scrub among all copysets, measured from its start.";
+        let age = if term == 0 { 0 } else { node.with_view(oldest_scrub_age_secs) };
+        out.gauge("curve_mds_oldest_scrub_age_seconds", help, age)?;
+        if term == 0 {
+            return Ok(());
+        }
+        let members = node.members();
+        let status = node.with_view(|view| cluster_status(view, &members));
+        // Otherwise the servers have not reported to this leader yet.
+        if status.health() != Health::Unknown {
+            write_replication(out, &status)?;
+            write_servers(out, &status)?;
+            write_pools(out, &status.pools)?;
+        }
+        node.with_view(|view| write_scrubs(out, view).and(write_volume_counts(out, view)))?;
+        write_volumes(out, &node, &usage)
+    });
+    shared
+}
+
+fn count<T>(all: impl IntoIterator<Item = T>, wanted: impl Fn(T) -> bool) -> u64 {
+    all.into_iter().map(|one| u64::from(wanted(one))).sum()
+}
+
+fn write_replication(out: &mut Exposition<'_>, status: &ClusterStatus) -> fmt::Result {
+    let copysets = [
+        ("whole", status.copysets_whole.into()),
+        ("degraded", status.copysets_degraded.into()),
+        ("unavailable", status.copysets_unavailable.into()),
+    ];
+    out.gauges_by("curve_mds_copysets", "Copysets by state.", "state", copysets)?;
+    let backlogs = [
+        ("rebuild", status.rebuild.unwrap_or_default()),
+        ("move", status.moves.unwrap_or_default()),
+    ];
+    out.gauges_by(
+        "curve_mds_rebuild_remaining_replicas",
+        "Replicas that remain to be rebuilt or moved.",
+        "kind",
+        backlogs.map(|(kind, left)| (kind, left.replicas.into())),
+    )?;
+    out.gauges_by(
+        "curve_mds_rebuild_remaining_bytes",
+        "Estimated bytes that remain to be rebuilt or moved.",
+        "kind",
+        backlogs.map(|(kind, left)| (kind, left.bytes)),
+    )
+}
+
+fn write_servers(out: &mut Exposition<'_>, status: &ClusterStatus) -> fmt::Result {
+    let (devices, states) = (&status.devices, [("up", true), ("down", false)]);
+    let mds = states.map(|(state, up)| (state, count(&status.mds, |mds| mds.up == up)));
+    out.gauges_by("curve_mds_members", "MDS by state.", "state", mds)?;
+    let servers = states.map(|(state, up)| (state, count(devices, |device| device.up == up)));
+    out.gauges_by("curve_mds_chunkservers", "Chunkservers by state.", "state", servers)?;
+    let draining = devices.iter().filter(|device| device.duty() != Duty::Serve);
+    out.gauges_by(
+        "curve_mds_draining_replicas",
+        "Replicas remaining on a draining chunkserver.",
+        "chunkserver",
+        draining.map(|device| (device.name.as_str(), device.replicas.into())),
+    )?;
+    let mut each = |name, help, of: fn(&DeviceStatus) -> u64| {
+        let labels =
+            |it: &DeviceStatus| vec![("server", it.name.clone()), ("host", it.host.clone())];
+        out.gauges(name, help, devices.iter().map(|device| (labels(device), of(device))))
+    };
+    each("curve_mds_server_up", "1 if a chunkserver or metaserver sends heartbeats.", |it| {
+        it.up.into()
+    })?;
+    each("curve_mds_server_slow", "1 if a server's disk is much slower than the others.", |it| {
+        it.slow.into()
+    })
+}
+
+pub fn write_pools(out: &mut Exposition<'_>, pools: &[PoolStatus]) -> fmt::Result {
+    let mut each = |name, help, of: fn(&PoolStatus) -> u64| {
+        let series = pools.iter().filter_map(|it| Some((it.pool.as_ref()?.name.as_str(), of(it))));
+        out.gauges_by(name, help, "pool", series)
+    };
+    each(
+        "curve_mds_pool_capacity_bytes",
+        "Logical capacity of a pool, before replication.",
+        |it| it.logical_capacity,
+    )?;
+    each("curve_mds_pool_used_bytes", "Logical bytes used in a pool, before replication.", |it| {
+        it.used
+    })?;
+    each("curve_mds_pool_provisioned_bytes", "Sum of the sizes of a pool's volumes.", |it| {
+        it.provisioned
+    })?;
+    each(
+        "curve_mds_pool_provisioned_limit_bytes",
+        "Limit on the total size of a pool's volumes: capacity times overcommit.",
+        |it| it.provisioned_limit,
+    )?;
+    each(
+        "curve_mds_pool_fill_level",
+        "For a pool that can run out of space: 1 from 75 % used, 2 from 90 %. Otherwise 0.",
+        |it| match it.fill() {
+            Health::Error => 2,
+            Health::Warn => 1,
+            Health::Ok | Health::Unknown => 0,
+        },
+    )
+}
+
+fn write_volume_counts(out: &mut Exposition<'_>, view: ClusterView<'_>) -> fmt::Result {
+    let state_of = |volume: &Volume| match volume {
+        Volume { deleting: true, .. } => "deleting",
+        Volume { snapshot: Some(_), .. } => "snapshot",
+        _ if volume.sessions.is_empty() => "idle",
+        _ => "attached",
+    };
+    let volumes = view.state.volumes.values().filter(|volume| !volume.belongs_to_file_system());
+    let counts = ["attached", "idle", "deleting", "snapshot"]
+        .map(|state| (state, count(volumes.clone(), |volume| state_of(volume) == state)));
+    out.gauges_by("curve_mds_volumes", "Volumes by state.", "state", counts)
+}
+
+fn write_volumes(out: &mut Exposition<'_>, node: &Node, usage: &Usage) -> fmt::Result {
+    let state = node.state.read();
+    let volumes = state
+        .volumes
+        .iter()
+        .filter(|(_, it)| !it.belongs_to_file_system() && it.snapshot.is_none() && !it.deleting);
+    let volumes = volumes.map(|(id, volume)| {
+        let claim = node.claims.of(*id).unwrap_or_default();
+        let labels = vec![
+            ("volume", id.to_string()),
+            ("name", volume.name.clone()),
+            ("pool", state.pools[&volume.pool].name.clone()),
+            ("namespace", claim.namespace),
+            ("claim", claim.name),
+        ];
+        (*id, labels, volume.size)
+    });
+    let volumes: Vec<(VolumeId, Labels, u64)> = volumes.collect();
+    drop(state);
+    let sizes = volumes.iter().map(|(_, labels, size)| (labels.clone(), *size));
+    out.gauges("curve_mds_volume_size_bytes", "Size of a volume.", sizes)?;
+    let bytes = usage.bytes.lock();
+    let used = volumes.into_iter().filter_map(|(id, labels, _)| Some((labels, *bytes.get(&id)?)));
+    out.gauges(
+        "curve_mds_volume_used_bytes",
+        "Bytes that a volume stores, before replication.",
+        used,
+    )
+}
+
+fn write_scrubs(out: &mut Exposition<'_>, view: ClusterView<'_>) -> fmt::Result {
+    let scrubs = || view.state.scrubs.copysets.values();
+    let states = [
+        ("requested", count(scrubs(), |scrub| scrub.requested)),
+        ("running", count(scrubs(), |scrub| scrub.running.is_some())),
+    ];
+    let help = "Copysets with a requested or running scrub, by state.";
+    out.gauges_by("curve_mds_scrubs", help, "state", states)?;
+    let last = || scrubs().filter_map(|scrub| scrub.last.as_ref());
+    let findings = [
+        ("repaired", last().map(|last| last.total(|found| found.repaired)).sum()),
+        ("lost", last().map(|last| last.total(|found| found.lost)).sum()),
+        ("unrepaired", last().map(|last| last.total(|found| found.unrepaired)).sum()),
+        ("differing", count(last(), |last| last.comparison() == Comparison::Differ)),
+    ];
+    let help = "Findings of each copyset's last scrub: corrupt blocks by outcome, and copysets \
+                whose replicas differ.";
+    out.gauges_by("curve_mds_scrub_findings", help, "kind", findings)
+}
+
+fn oldest_scrub_age_secs(view: ClusterView<'_>) -> u64 {
+    let last = view.state.scrubs.copysets.values().filter_map(|scrub| scrub.last.as_ref());
+    last.map(|last| view.now_unix_ms.saturating_sub(last.began_unix_ms) / 1000).max().unwrap_or(0)
 }

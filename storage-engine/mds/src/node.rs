@@ -17,6 +17,7 @@ use tokio::sync::{Mutex as AsyncMutex, Notify, OwnedMutexGuard, watch};
 use tonic::{Code, Status};
 
 use crate::chunkservers::Chunkservers;
+use crate::claims::Claims;
 use crate::feature_level_hold::FeatureLevelHold;
 use crate::health::Member;
 use crate::log::{Answer, Command, WireId, answer, command::Kind};
@@ -35,6 +36,7 @@ pub struct Node {
     pub state: SharedState,
     pub peers: Arc<Peers>,
     pub chunkservers: Chunkservers,
+    pub claims: Claims,
     pub group: Arc<dyn Replication>,
     pub topology: watch::Sender<Option<Arc<proto::Topology>>>,
     /// Wakes the leader's loop before its next tick.
@@ -76,6 +78,7 @@ impl Node {
             state,
             peers,
             group,
+            claims: Claims::default(),
             topology: watch::Sender::new(None),
             wake: Notify::new(),
             soft_state: Mutex::new(SoftState::default()),

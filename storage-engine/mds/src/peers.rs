@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use crate::discovery::Discovery;
 use crate::log::WireId;
 use crate::options::Peer;
 
@@ -30,6 +31,7 @@ pub struct Peers {
     own: String,
     members: BTreeMap<String, Member>,
     known: Mutex<Known>,
+    pub discovery: Discovery,
 }
 
 struct Member {
@@ -83,7 +85,12 @@ impl Peers {
             };
             members.insert(peer.name.clone(), member);
         }
-        Ok(Self { own: own.to_owned(), members, known: Mutex::new(Known::default()) })
+        Ok(Self {
+            own: own.to_owned(),
+            members,
+            known: Mutex::new(Known::default()),
+            discovery: Discovery::default(),
+        })
     }
 
     /// All configured names, in order, this process's included.
@@ -94,6 +101,10 @@ impl Peers {
     /// The value of `MDS_MEMBERS_HEADER`.
     pub fn advertised(&self) -> String {
         Vec::from_iter(self.members.values().map(|member| member.grpc.as_str())).join(",")
+    }
+
+    pub fn grpc_address(&self, name: &str) -> Option<&str> {
+        Some(&self.members.get(name)?.grpc)
     }
 
     pub fn own_name(&self) -> &str {
@@ -148,7 +159,7 @@ impl Peers {
         }
     }
 
-    fn on_description(&self, name: &str, description: PeerDescription) {
+    fn on_description(&self, name: &str, mut description: PeerDescription) {
         if description.name != name {
             tracing::error!(
                 expected = name,
@@ -160,6 +171,7 @@ impl Peers {
         if let Some(id) = DeviceId::from_wire(&description.device_id) {
             self.learn(id, name);
         }
+        self.discovery.merge(std::mem::take(&mut description.metrics_listeners));
         self.known.lock().last_description.insert(name.to_owned(), (Instant::now(), description));
     }
 

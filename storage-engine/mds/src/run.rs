@@ -20,11 +20,12 @@ use curve_wire::pki::{CLUSTER_KEY_FILE, PkiError};
 use curve_wire::proto::mds_admin_server::MdsAdminServer;
 use curve_wire::proto::mds_device_server::MdsDeviceServer;
 use curve_wire::proto::mds_file_system_server::MdsFileSystemServer;
+use curve_wire::proto::mds_monitoring_server::MdsMonitoringServer;
 use curve_wire::proto::mds_peer_server::MdsPeerServer;
 use curve_wire::proto::mds_topology_server::MdsTopologyServer;
 use curve_wire::proto::mds_volume_server::MdsVolumeServer;
 use curve_wire::rpc::{self, Replier, Request};
-use curve_wire::telemetry::{Registry, serve_metrics};
+use curve_wire::telemetry::{Registry, serve_metrics_and_json};
 use curve_wire::tls::{self, Certificates};
 use thiserror::Error;
 use tokio::sync::Mutex;
@@ -33,12 +34,12 @@ use tonic::service::Routes;
 use crate::feature_level_hold::FeatureLevelHold;
 use crate::leader::lead;
 use crate::membership::{form_or_join, keep_polling};
-use crate::metrics::Metrics;
 use crate::node::{Node, Parts};
 use crate::options::{MdsOptions, OptionsError};
 use crate::peers::{PeerAddressError, Peers};
 use crate::service::{PeerService, Service};
 use crate::state_machine::{Machine, RaftGroup, SharedState};
+use crate::{discovery, metrics};
 
 /// The device file in the data directory.
 const DEVICE_FILE: &str = "mds.device";
@@ -46,6 +47,8 @@ const DEVICE_FILE: &str = "mds.device";
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(6);
 /// Limit on concurrent requests per connection.
 const REQUESTS_MAX: usize = 256;
+/// Enough for 100,000 claims with names of the greatest length.
+const CLAIMS_BYTES_MAX: usize = 64 << 20;
 /// A peer that vanished without closing its connection is noticed after two of these.
 const KEEPALIVE: Duration = Duration::from_secs(10);
 
@@ -129,6 +132,7 @@ pub async fn serve(
         .map_err(|source| RunError::Hold { path: options.data_dir.clone(), source })?;
     let state = SharedState::default();
     let (host, device) = start_host(&options, &peers, &cluster_key, &state).await?;
+    peers.discovery.record(device, &options.listen_metrics.to_string());
     tracing::info!(name = options.name, %device, "MDS started");
 
     let node = Arc::new(OnceLock::new());
@@ -183,12 +187,13 @@ async fn serve_all(
     identity: &Certificates,
     peer_service: PeerService,
 ) -> Result<(), RunError> {
-    let metrics = Arc::new(Metrics::default());
     let mut registry = Registry::default();
-    metrics.register(&mut registry);
+    let usage = metrics::register(node, &mut registry);
     host.register_metrics(&mut registry);
 
-    let scrapes = serve_metrics(metrics_port, identity, Arc::new(registry));
+    let own = node.clone();
+    let documents = Box::new(move |path: &str| discovery::document(&own, path));
+    let scrapes = serve_metrics_and_json(metrics_port, identity, registry, documents);
     let routes = leader_routes(node).add_service(MdsPeerServer::new(peer_service));
     let members = node.peers.advertised();
     let grpc = serve_grpc(routes, grpc, identity, &members);
@@ -201,7 +206,8 @@ async fn serve_all(
         served = scrapes => Ok(served?),
         served = grpc => Ok(served?),
         joined = membership => Ok(joined?),
-        () = lead(node.clone(), metrics) => Ok(()),
+        () = lead(node.clone()) => Ok(()),
+        () = usage.refresh(node) => Ok(()),
         failure = replica_failure(node) => Err(RunError::ReplicaFailed(failure)),
     }
 }
@@ -212,6 +218,9 @@ pub(crate) fn leader_routes(node: &Arc<Node>) -> Routes {
     Routes::new(MdsDeviceServer::new(service.clone()))
         .add_service(MdsTopologyServer::new(service.clone()))
         .add_service(MdsAdminServer::new(service.clone()))
+        .add_service(
+            MdsMonitoringServer::new(service.clone()).max_decoding_message_size(CLAIMS_BYTES_MAX),
+        )
         .add_service(MdsVolumeServer::new(service.clone()))
         .add_service(MdsFileSystemServer::new(service))
 }

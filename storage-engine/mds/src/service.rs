@@ -5,6 +5,7 @@ mod caller;
 mod device;
 mod file_system;
 mod lost_node;
+mod monitoring;
 mod peer;
 mod snapshot;
 mod topology;
@@ -14,6 +15,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use curve_types::VolumeId;
+use curve_wire::pki::Role;
 use curve_wire::proto::{VolumeRef, volume_ref};
 use tonic::Status;
 
@@ -22,6 +24,9 @@ use crate::node::{Node, not_found};
 use crate::state::Volume;
 
 pub use peer::PeerService;
+
+/// The roles that may make requests that change nothing and reveal no key.
+const VIEWERS: [Role; 4] = [Role::Admin, Role::Operator, Role::Csi, Role::Viewer];
 
 /// Implements all services that only the leader serves.
 #[derive(Clone)]

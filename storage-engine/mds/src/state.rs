@@ -20,9 +20,9 @@ mod volumes;
 use std::collections::{BTreeMap, BTreeSet};
 
 use curve_types::{
-    ChunkIndex, ChunkKey, ClusterId, CopysetId, DeviceId, Epoch, METADATA_CLASS, PoolId,
-    SHARDS_PER_VOLUME, SessionId, ShardRange, StripeUnit, VolumeId, VolumeLimits, ZONE_UNKNOWN,
-    chunk_shard,
+    CHUNK_SIZE, ChunkIndex, ChunkKey, ClusterId, CopysetId, DeviceId, Epoch, METADATA_CLASS,
+    PoolId, SHARDS_PER_VOLUME, SessionId, ShardRange, StripeUnit, VolumeId, VolumeLimits,
+    ZONE_UNKNOWN, chunk_shard,
 };
 
 use crate::log;
@@ -335,7 +335,24 @@ impl State {
 
     /// Every copyset that may store a chunk of the volume, regardless of its size.
     pub fn copysets_of_volume(&self, volume: VolumeId, pool: PoolId) -> BTreeSet<CopysetId> {
-        let shards: Vec<_> = (0..SHARDS_PER_VOLUME)
+        self.copysets_of_chunks(volume, pool, SHARDS_PER_VOLUME)
+    }
+
+    /// Like `copysets_of_volume`, but omits those that a small volume does not reach.
+    pub fn copysets_with_data(&self, id: VolumeId, pool: PoolId) -> BTreeSet<CopysetId> {
+        let unstriped =
+            self.volumes.get(&id).filter(|volume| volume.stripe_unit == StripeUnit::default());
+        let chunks = unstriped.and_then(|volume| volume.size.div_ceil(CHUNK_SIZE).try_into().ok());
+        self.copysets_of_chunks(id, pool, chunks.unwrap_or(u32::MAX).min(SHARDS_PER_VOLUME))
+    }
+
+    fn copysets_of_chunks(
+        &self,
+        volume: VolumeId,
+        pool: PoolId,
+        count: u32,
+    ) -> BTreeSet<CopysetId> {
+        let shards: Vec<_> = (0..count)
             .map(|index| chunk_shard(ChunkKey { volume, index: ChunkIndex(index) }))
             .collect();
         self.copysets_of(pool)
@@ -381,6 +398,10 @@ impl Copyset {
 }
 
 impl Device {
+    pub fn component(&self) -> &'static str {
+        if self.class == METADATA_CLASS { "metaserver" } else { "chunkserver" }
+    }
+
     pub fn domain(&self, kind: FailureDomain) -> &str {
         match kind {
             FailureDomain::Host => &self.host,

@@ -22,7 +22,7 @@ use tonic::transport::Channel;
 
 use crate::leader::lead;
 use crate::log::WireId;
-use crate::metrics::Metrics;
+
 use crate::node::{Node, Parts};
 use crate::options::Peer;
 use crate::peers::Peers;
@@ -83,6 +83,7 @@ impl Replication for SingleNodeGroup {
 
     fn report(&self) -> Option<GroupReport> {
         Some(GroupReport {
+            snapshot_received: 0,
             id: CopysetId::MDS,
             term: 1,
             leader: Some(self.device),
@@ -163,7 +164,7 @@ impl TestMds {
         let serve = tokio::spawn(async move {
             serve_grpc(routes, listener.into(), &(&identity).into(), "").await.expect("serve");
         });
-        let leading = tokio::spawn(lead(node.clone(), Arc::new(Metrics::default())));
+        let leading = tokio::spawn(lead(node.clone()));
         let chunkserver_key = cluster_key.chunkserver_peer_key();
         let mds =
             Self { authority, address, node, chunkserver_key, group, tasks: vec![serve, leading] };

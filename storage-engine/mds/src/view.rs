@@ -47,6 +47,8 @@ pub struct Report {
     pub scrub: Option<ScrubReport>,
     /// `None` for a blank replica.
     pub log_end: Option<LogEnd>,
+    /// Bytes of the latest Raft snapshot that have arrived.
+    pub snapshot_received: u64,
 }
 
 /// The last entry of a replica's log. Of two logs, the one with the greater `LogEnd` contains every

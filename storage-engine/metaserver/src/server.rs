@@ -17,6 +17,7 @@ use curve_wire::auth::Key;
 use curve_wire::net::Listener;
 use curve_wire::rpc;
 use curve_wire::telemetry::Registry;
+use curve_wire::telemetry::on_scrape;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::mpsc;
 
@@ -105,6 +106,8 @@ impl DiskServer for MetaServer {
 
     fn register_metrics(&self, registry: &mut Registry) {
         self.host.register_metrics(registry);
+        let space = self.space.clone();
+        on_scrape(registry, move |out| space.write_metrics(out));
         registry.register_collector(Box::new(TableMetrics(self.replicas.clone())));
         let help = "Metadata queries from mounts and background tasks, excluding lease renewals";
         registry.register("curve_metaserver_questions", help, self.queries.clone());

@@ -213,6 +213,7 @@ impl GroupCore {
             caught_up: members().filter(caught_up).map(|id| id.0).collect(),
             reachable: members().filter(reachable).map(|id| id.0).collect(),
             failure: m.running_state.err().map(|error| error.to_string()),
+            snapshot_received: self.snapshots.received_bytes(),
         }
     }
 

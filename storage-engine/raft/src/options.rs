@@ -102,6 +102,8 @@ pub struct GroupReport {
     pub reachable: BTreeSet<DeviceId>,
     /// The error that stopped this replica, if any.
     pub failure: Option<String>,
+    /// Bytes of the latest snapshot that have arrived.
+    pub snapshot_received: u64,
 }
 
 impl GroupReport {

@@ -139,7 +139,7 @@ fn end_when_stuck() {
 fn simulate(seed: u64, dir: &std::path::Path) -> Result<Report> {
     let devices = Devices::default();
     curve_store::simulate::simulate(Box::new(devices.clone()));
-    curve_wire::net::simulate(Box::new(network::Simulated));
+    curve_wire::net::replace(Box::new(network::Simulated));
     let witnesses = Witnesses::default();
     curve_raft::witness::observe(Box::new(witnesses.clone()));
     let distrusts_clocks = seed.is_multiple_of(READ_INDEX_EVERY);

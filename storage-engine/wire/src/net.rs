@@ -1,4 +1,4 @@
-//! TCP connections behind a trait, so that a simulation can replace the network.
+//! TCP connections behind a trait, so that a simulation or a tunnel can replace the network.
 
 use std::io;
 use std::net::{Ipv6Addr, SocketAddr};
@@ -21,20 +21,30 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Connections that wait to be accepted; every client reconnects at once after a restart.
 const BACKLOG: u32 = 1024;
 
-/// A real or simulated network.
+/// A replacement for TCP.
 #[async_trait]
 pub trait Network: Send + Sync + 'static {
     /// Connects to `HOST:PORT`.
     async fn connect(&self, address: &str) -> io::Result<Stream>;
     async fn bind(&self, address: SocketAddr) -> io::Result<Listener>;
+
+    /// How much longer than on a LAN it may take to connect.
+    fn setup_time(&self) -> Duration {
+        Duration::ZERO
+    }
 }
 
-static SIMULATED: OnceLock<Box<dyn Network>> = OnceLock::new();
+static REPLACEMENT: OnceLock<Box<dyn Network>> = OnceLock::new();
 
 /// Permanently replaces the network for this process. Call it before any connection is made.
 /// Returns false if the network was already replaced.
-pub fn simulate(network: Box<dyn Network>) -> bool {
-    SIMULATED.set(network).is_ok()
+pub fn replace(network: Box<dyn Network>) -> bool {
+    REPLACEMENT.set(network).is_ok()
+}
+
+/// To be added to a timeout for `connect`.
+pub fn setup_time() -> Duration {
+    REPLACEMENT.get().map_or(Duration::ZERO, |network| network.setup_time())
 }
 
 /// Disables Nagle's algorithm and enables dead-peer detection.
@@ -49,7 +59,7 @@ fn set_up(stream: &tokio::net::TcpStream) -> io::Result<()> {
 
 /// Connects to `HOST:PORT`.
 pub async fn connect(address: &str) -> io::Result<Stream> {
-    if let Some(network) = SIMULATED.get() {
+    if let Some(network) = REPLACEMENT.get() {
         return network.connect(address).await;
     }
     let stream = tokio::net::TcpStream::connect(address).await?;
@@ -59,7 +69,7 @@ pub async fn connect(address: &str) -> io::Result<Stream> {
 
 /// Listens on `address`. `0.0.0.0` and `[::]` both accept IPv4 and, if the host has it, IPv6.
 pub async fn bind(address: SocketAddr) -> io::Result<Listener> {
-    match SIMULATED.get() {
+    match REPLACEMENT.get() {
         Some(network) => network.bind(address).await,
         None => Ok(bind_tcp(address).await?.into()),
     }

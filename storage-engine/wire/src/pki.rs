@@ -72,18 +72,21 @@ pub enum Role {
     Operator,
     /// An administrator using the CLI.
     Admin,
+    /// May read the status and list volumes and file systems, but not their data or keys.
+    Viewer,
     /// May read metrics, nothing else.
     Metrics,
 }
 
 impl Role {
-    const ALL: [Self; 7] = [
+    const ALL: [Self; 8] = [
         Self::Mds,
         Self::Chunkserver,
         Self::Agent,
         Self::Csi,
         Self::Operator,
         Self::Admin,
+        Self::Viewer,
         Self::Metrics,
     ];
 
@@ -95,6 +98,7 @@ impl Role {
             Self::Csi => "csi",
             Self::Operator => "operator",
             Self::Admin => "admin",
+            Self::Viewer => "viewer",
             Self::Metrics => "metrics",
         }
     }
@@ -125,7 +129,9 @@ pub enum PkiError {
     Write { path: PathBuf, source: std::io::Error },
     #[error("the peer's certificate cannot be parsed")]
     Parse,
-    #[error("role {0:?} is not one of mds, chunkserver, agent, csi, operator, admin, metrics")]
+    #[error(
+        "role {0:?} is not one of mds, chunkserver, agent, csi, operator, admin, viewer, metrics"
+    )]
     UnknownRole(String),
 }
 

@@ -24,8 +24,11 @@ pub fn build_secrets(cluster: &ValidatedCluster, credentials: &Credentials) -> V
     let key = cluster.key();
     let mut mds = tls_data(&credentials.mds);
     mds.insert(CLUSTER_KEY.into(), bytes(&credentials.cluster_key));
-    let mut admin = tls_data(&credentials.admin);
-    admin.insert(CLIENT_TOML.into(), bytes(&client_toml(cluster)));
+    let for_cli = |identity| {
+        let mut data = tls_data(identity);
+        data.insert(CLIENT_TOML.into(), bytes(&client_toml(cluster)));
+        data
+    };
     let owned = |name, data| {
         let mut secret = secret(cluster, &cluster.namespace, name, "credentials", data);
         secret.metadata.owner_references = from_value(owner(cluster)).ok();
@@ -34,7 +37,9 @@ pub fn build_secrets(cluster: &ValidatedCluster, credentials: &Credentials) -> V
     vec![
         secret(cluster, &cluster.namespace, key.mds_secret(), "credentials", mds),
         owned(key.chunkserver_secret(), tls_data(&credentials.chunkserver)),
-        owned(key.admin_secret(), admin),
+        owned(key.admin_secret(), for_cli(&credentials.admin)),
+        owned(key.viewer_secret(), for_cli(&credentials.viewer)),
+        owned(key.scraper_secret(), tls_data(&credentials.scraper)),
     ]
 }
 

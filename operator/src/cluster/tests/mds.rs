@@ -5,7 +5,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use curve_client::{CreatePool, FileStore, VolumeBy};
 use curve_types::{ByteSize, VolumeId};
-use curve_wire::proto::{ClusterStatus, Duty, FileSystem, MountDefaults};
+use curve_wire::proto::{ClusterStatus, Duty, FileSystem, MountDefaults, VolumeClaim};
 use parking_lot::Mutex;
 
 use crate::api::{ApiError, ClusterApi, Target};
@@ -57,6 +57,10 @@ impl ClusterApi for Service {
             .filter(|device| servers.contains(&device.name))
             .for_each(|device| device.set_duty(duty));
         Ok(())
+    }
+
+    async fn set_claims(&self, _: &Target, _: &[VolumeClaim]) -> Result<(), ApiError> {
+        unreachable!("no reconciler sets claims")
     }
 
     async fn fence_node(

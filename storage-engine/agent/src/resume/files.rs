@@ -155,7 +155,7 @@ impl Shared {
             let last = "timed out replaying the previous agent's changes".to_owned();
             FsError::Block(BlockError::Unavailable { last })
         })??;
-        self.files.use_cache(&resumed);
+        self.files.set_up(&resumed);
         Ok(resumed)
     }
 

@@ -23,6 +23,7 @@ impl Cloud {
             token_file: Some(directory.path().join("token").display().to_string()),
             role_arn: Some(ROLE.into()),
             metadata_endpoint: Some(metadata.url.clone()),
+            ..Environment::default()
         };
         Self { server: Server::start_with_tls().await, metadata, environment, directory }
     }

@@ -88,8 +88,16 @@ impl MdsClient {
     }
 
     pub async fn list_copysets(&self) -> Result<Vec<CopysetStatus>, MdsError> {
+        self.copysets(None).await
+    }
+
+    /// The copysets of a volume, or all.
+    pub async fn copysets(
+        &self,
+        volume: Option<VolumeRef>,
+    ) -> Result<Vec<CopysetStatus>, MdsError> {
         let answer = self
-            .call("list copysets", ListCopysetsRequest {}, |channel, request| async move {
+            .call("list copysets", ListCopysetsRequest { volume }, |channel, request| async move {
                 let client = MdsAdminClient::new(channel);
                 client.max_decoding_message_size(ANSWER_BYTES_MAX).list_copysets(request).await
             })

@@ -271,7 +271,7 @@ impl Inner {
 fn channel(address: &str, certificates: &Certificates) -> Result<Channel, MdsError> {
     let endpoint = tls::endpoint(address)
         .map_err(|error| MdsError::config(format!("endpoint {address:?}: {error}")))?
-        .connect_timeout(CONNECT_TIMEOUT)
+        .connect_timeout(CONNECT_TIMEOUT + curve_wire::net::setup_time())
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
         // Calls often time out before keep-alive would detect a dead connection.

@@ -56,16 +56,18 @@ impl State {
             return Err(failed.why.clone());
         }
         let dial = Connection::open(&address, credentials, device);
-        let (until, why) = match tokio::time::timeout(CONNECT_TIMEOUT, dial).await {
-            Ok(Ok(connection)) => {
-                self.failed = None;
-                return Ok(self.open.insert(Arc::new(connection)).clone());
-            }
-            Ok(Err(error)) => (Instant::now(), with_causes(&error)),
-            Err(_) => {
-                (Instant::now() + TIMEOUT_BACKOFF, format!("connection to {address} timed out"))
-            }
-        };
+        let (until, why) =
+            match tokio::time::timeout(CONNECT_TIMEOUT + curve_wire::net::setup_time(), dial).await
+            {
+                Ok(Ok(connection)) => {
+                    self.failed = None;
+                    return Ok(self.open.insert(Arc::new(connection)).clone());
+                }
+                Ok(Err(error)) => (Instant::now(), with_causes(&error)),
+                Err(_) => {
+                    (Instant::now() + TIMEOUT_BACKOFF, format!("connection to {address} timed out"))
+                }
+            };
         self.failed = Some(Failure { address, until, why: why.clone() });
         Err(why)
     }

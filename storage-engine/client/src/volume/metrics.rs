@@ -1,162 +1,102 @@
 //! Prometheus metrics of open volumes, and the IO rates reported to the MDS.
 
-use std::sync::atomic::AtomicU64;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use curve_wire::proto::IoRates;
+use curve_types::VolumeId;
+use curve_wire::proto::{IoRates, VolumeClaim};
+use curve_wire::telemetry::{Exposition, Labels, Registry, on_scrape};
 use hdrhistogram::Histogram as Percentiles;
 use parking_lot::Mutex;
-use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
-use prometheus_client::registry::{Registry, Unit};
-
-use curve_types::VolumeId;
 use tokio::time::Instant;
 
 use super::qos::ThrottleMetrics;
 
-#[derive(Clone, PartialEq, Eq, Hash, Debug, EncodeLabelSet)]
-struct OpLabels {
-    volume: String,
-    op: &'static str,
-}
-
-#[derive(Clone, PartialEq, Eq, Hash, Debug, EncodeLabelSet)]
-struct VolumeLabels {
-    volume: String,
-}
-
 /// Metrics of all volumes that one process has open. Register once, pass to each `Volume::open`.
-#[derive(Clone)]
-pub struct VolumeMetrics {
-    operations: Family<OpLabels, Counter>,
-    errors: Family<OpLabels, Counter>,
-    bytes: Family<OpLabels, Counter>,
-    latency: Family<OpLabels, Histogram, fn() -> Histogram>,
-    retries: Family<VolumeLabels, Counter>,
-    in_flight_bytes: Family<VolumeLabels, Gauge>,
-    fenced: Family<VolumeLabels, Gauge>,
-    throttled: Family<VolumeLabels, Counter>,
-    throttled_seconds: Family<VolumeLabels, Counter<f64, AtomicU64>>,
-}
-
-impl std::fmt::Debug for VolumeMetrics {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("VolumeMetrics(…)")
-    }
-}
+#[derive(Clone, Debug, Default)]
+pub struct VolumeMetrics(Arc<Mutex<BTreeMap<VolumeId, Weak<OneVolume>>>>);
 
 /// Seconds, from a cached read to an IO that waited for an election.
 const LATENCY_BOUNDS: [f64; 14] = [
     0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.5, 1.0, 5.0, 30.0,
 ];
 
-fn latency_histogram() -> Histogram {
-    Histogram::new(LATENCY_BOUNDS)
-}
-
-impl Default for VolumeMetrics {
-    /// Metrics that are not registered anywhere.
-    fn default() -> Self {
-        Self {
-            operations: Family::default(),
-            errors: Family::default(),
-            bytes: Family::default(),
-            latency: Family::new_with_constructor(latency_histogram),
-            retries: Family::default(),
-            in_flight_bytes: Family::default(),
-            fenced: Family::default(),
-            throttled: Family::default(),
-            throttled_seconds: Family::default(),
-        }
-    }
-}
-
 impl VolumeMetrics {
     pub fn register(registry: &mut Registry) -> Self {
-        let metrics = Self::default();
-        let Self {
-            operations,
-            errors,
-            bytes,
-            latency,
-            retries,
-            in_flight_bytes,
-            fenced,
-            throttled,
-            throttled_seconds,
-        } = &metrics;
-        registry.register(
-            "curve_volume_operations",
-            "Block operations completed",
-            operations.clone(),
-        );
-        registry.register("curve_volume_errors", "Block operations that failed", errors.clone());
-        registry.register_with_unit(
-            "curve_volume_transferred",
-            "Bytes read, written, zeroed or discarded",
-            Unit::Bytes,
-            bytes.clone(),
-        );
-        registry.register_with_unit(
-            "curve_volume_latency",
-            "Block operation latency",
-            Unit::Seconds,
-            latency.clone(),
-        );
-        registry.register("curve_volume_retries", "Request retries", retries.clone());
-        registry.register_with_unit(
-            "curve_volume_in_flight",
-            "Bytes of in-flight operations",
-            Unit::Bytes,
-            in_flight_bytes.clone(),
-        );
-        registry.register("curve_volume_fenced", "1 once the attachment is fenced", fenced.clone());
-        registry.register(
-            "curve_volume_throttled_operations",
-            "Block operations delayed by the volume's rate limits",
-            throttled.clone(),
-        );
-        registry.register_with_unit(
-            "curve_volume_throttled",
-            "Time that block operations waited for the volume's rate limits",
-            Unit::Seconds,
-            throttled_seconds.clone(),
-        );
-        metrics
+        let all = Self::default();
+        let own = all.clone();
+        on_scrape(registry, move |out| own.write(out));
+        all
     }
 
-    pub(super) fn of(&self, volume: VolumeId) -> OneVolume {
-        let name = volume.to_string();
-        let op = |op| {
-            let labels = OpLabels { volume: name.clone(), op };
-            OpMetrics {
-                operations: self.operations.get_or_create_owned(&labels),
-                errors: self.errors.get_or_create_owned(&labels),
-                bytes: self.bytes.get_or_create_owned(&labels),
-                latency: self.latency.get_or_create_owned(&labels),
-                recent: Mutex::new(Recent::begin()),
-            }
-        };
-        let labels = VolumeLabels { volume: name.clone() };
-        OneVolume {
-            read: op("read"),
-            write: op("write"),
-            discard: op("discard"),
-            write_zeroes: op("write_zeroes"),
-            retries: self.retries.get_or_create_owned(&labels),
-            in_flight_bytes: self.in_flight_bytes.get_or_create_owned(&labels),
-            fenced: self.fenced.get_or_create_owned(&labels),
-            throttled: ThrottleMetrics {
-                operations: self.throttled.get_or_create_owned(&labels),
-                seconds: self.throttled_seconds.get_or_create_owned(&labels),
-            },
-            all: self.clone(),
-            name,
-        }
+    pub(super) fn of(&self, volume: VolumeId) -> Arc<OneVolume> {
+        let (mut all, new) = (self.0.lock(), Arc::default());
+        all.retain(|_, open| open.strong_count() > 0);
+        all.insert(volume, Arc::downgrade(&new));
+        new
+    }
+
+    fn write(&self, out: &mut Exposition<'_>) -> fmt::Result {
+        let open = Vec::from_iter(self.0.lock().iter().filter_map(|(id, it)| {
+            let volume = it.upgrade()?;
+            let VolumeClaim { namespace, name, .. } = volume.claim.lock().clone();
+            Some((
+                vec![("volume", id.to_string()), ("namespace", namespace), ("claim", name)],
+                volume,
+            ))
+        }));
+        let volumes = || open.iter().cloned();
+        let ops = || open.iter().flat_map(|(labels, volume)| volume.operations(labels));
+        out.family(
+            "curve_volume_operations",
+            "Block operations completed.",
+            ops().map(|(labels, it)| (labels, it.operations.clone())),
+        )?;
+        out.family(
+            "curve_volume_errors",
+            "Block operations that failed.",
+            ops().map(|(labels, it)| (labels, it.errors.clone())),
+        )?;
+        out.family(
+            "curve_volume_transferred_bytes",
+            "Bytes read, written, zeroed or discarded.",
+            ops().map(|(labels, it)| (labels, it.bytes.clone())),
+        )?;
+        out.family(
+            "curve_volume_latency_seconds",
+            "Block operation latency.",
+            ops().map(|(labels, it)| (labels, it.latency.clone())),
+        )?;
+        out.family(
+            "curve_volume_retries",
+            "Request retries.",
+            volumes().map(|(labels, it)| (labels, it.retries.clone())),
+        )?;
+        out.family(
+            "curve_volume_in_flight_bytes",
+            "Bytes of in-flight operations.",
+            volumes().map(|(labels, it)| (labels, it.in_flight_bytes.clone())),
+        )?;
+        out.family(
+            "curve_volume_fenced",
+            "1 once the attachment is fenced.",
+            volumes().map(|(labels, it)| (labels, it.fenced.clone())),
+        )?;
+        out.family(
+            "curve_volume_throttled_operations",
+            "Block operations delayed by the volume's rate limits.",
+            volumes().map(|(labels, it)| (labels, it.throttled.operations.clone())),
+        )?;
+        out.family(
+            "curve_volume_throttled_seconds",
+            "Time that block operations waited for the volume's rate limits.",
+            volumes().map(|(labels, it)| (labels, it.throttled.seconds.clone())),
+        )
     }
 }
 
@@ -193,6 +133,19 @@ impl Recent {
     }
 }
 
+impl Default for OpMetrics {
+    fn default() -> Self {
+        let (operations, errors, bytes) = Default::default();
+        Self {
+            operations,
+            errors,
+            bytes,
+            latency: Histogram::new(LATENCY_BOUNDS),
+            recent: Mutex::new(Recent::begin()),
+        }
+    }
+}
+
 impl OpMetrics {
     pub fn record(&self, ok: bool, bytes: u64, took: Duration) {
         self.operations.inc();
@@ -208,6 +161,7 @@ impl OpMetrics {
 }
 
 /// The time series of one volume; removed on drop.
+#[derive(Default)]
 pub(super) struct OneVolume {
     pub read: OpMetrics,
     pub write: OpMetrics,
@@ -217,11 +171,29 @@ pub(super) struct OneVolume {
     pub in_flight_bytes: Gauge,
     pub fenced: Gauge,
     pub throttled: ThrottleMetrics,
-    all: VolumeMetrics,
-    name: String,
+    claim: Mutex<VolumeClaim>,
 }
 
 impl OneVolume {
+    /// Keeps the previous claim if the MDS knows none, as after its restart.
+    pub fn set_claim(&self, claim: Option<&VolumeClaim>) {
+        if let Some(claim) = claim {
+            self.claim.lock().clone_from(claim);
+        }
+    }
+
+    fn operations(&self, labels: &Labels) -> [(Labels, &OpMetrics); 4] {
+        [
+            ("read", &self.read),
+            ("write", &self.write),
+            ("discard", &self.discard),
+            ("write_zeroes", &self.write_zeroes),
+        ]
+        .map(|(op, metrics)| {
+            ([&labels[..1], &[("op", op.to_owned())], &labels[1..]].concat(), metrics)
+        })
+    }
+
     /// Returns and resets the rates since the last call; `None` if that was too recent.
     pub fn take_rates(&self) -> Option<IoRates> {
         let [mut read, mut write, mut discard, mut zero] =
@@ -236,41 +208,13 @@ impl OneVolume {
             writes: write.rate(write.took.len() + discard.took.len() + zero.took.len()),
             written_bytes: write.rate(write.bytes),
             write_us_p99: write.took.value_at_quantile(0.99),
+            read_us_p99: read.took.value_at_quantile(0.99),
         };
         for recent in [&mut read, &mut write, &mut discard, &mut zero] {
             recent.took.reset();
             (recent.since, recent.bytes) = (Instant::now(), 0);
         }
         Some(rates)
-    }
-}
-
-impl Drop for OneVolume {
-    fn drop(&mut self) {
-        let VolumeMetrics {
-            operations,
-            errors,
-            bytes,
-            latency,
-            retries,
-            in_flight_bytes,
-            fenced,
-            throttled,
-            throttled_seconds,
-        } = &self.all;
-        for op in ["read", "write", "discard", "write_zeroes"] {
-            let labels = OpLabels { volume: self.name.clone(), op };
-            operations.remove(&labels);
-            errors.remove(&labels);
-            bytes.remove(&labels);
-            latency.remove(&labels);
-        }
-        let labels = VolumeLabels { volume: self.name.clone() };
-        retries.remove(&labels);
-        in_flight_bytes.remove(&labels);
-        fenced.remove(&labels);
-        throttled.remove(&labels);
-        throttled_seconds.remove(&labels);
     }
 }
 

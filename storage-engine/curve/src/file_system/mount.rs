@@ -1,15 +1,16 @@
 //! `curve fs mount` and `curve fs umount`.
 
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, Error, Result, ensure};
 use curve_attach::fuse_fs::{self, Mount};
 use curve_client::MdsClient;
-use curve_fs::{DiskCache, DiskCacheOptions, FileSystem};
+use curve_fs::{DiskCache, DiskCacheOptions, FileSystem, FileSystemMetrics};
 use curve_types::{ByteSize, Ino};
 use curve_wire::file::MOUNT_MEMORY_MIN;
-use curve_wire::telemetry;
+use curve_wire::telemetry::{self, MetricsPort, Registry};
 
 use super::handover::{Claim, MountPoint, Process};
 use crate::lifetime;
@@ -23,6 +24,7 @@ pub async fn run(
     options: &[String],
     memory: Option<ByteSize>,
     cache: Option<DiskCacheOptions>,
+    listen_metrics: Option<SocketAddr>,
 ) -> Result<()> {
     telemetry::init_logging();
     let options = fuse_fs::Options::parse(options).map_err(Error::msg)?;
@@ -31,9 +33,12 @@ pub async fn run(
         ensure!(memory.0 >= min.0, "--memory is {memory}: expected {min} or more");
     }
     let mut claim = claim(directory)?;
+    let port = MetricsPort::optional(listen_metrics, mds.certificates()).await?;
+    let mut registry = Registry::default();
     let cache = cache.map(|options| Arc::new(DiskCache::new(options)));
     if let Some(cache) = &cache {
         cache.open().context("open the disk cache in --cache-dir")?;
+        cache.register_metrics(&mut registry);
     }
     let stop = lifetime::stop_signal()?;
     let mut found = mds.get_file_system(name).await?;
@@ -43,6 +48,7 @@ pub async fn run(
     // Attaching fences an earlier session of the same name, whose process must be dead.
     let node = format!("{}.{:016x}", node_name()?, claim.id);
     let file_system = FileSystem::attach_with_info(mds, &found, &node).await?;
+    FileSystemMetrics::register(&mut registry).add(file_system.metrics());
     let served = async {
         if let Some(cache) = &cache {
             let is_used = file_system.use_disk_cache(cache.clone());
@@ -58,6 +64,7 @@ pub async fn run(
                 () = stop => Ok(()),
                 () = session.ended() => Ok(()),
                 error = file_system.ended() => Err(error.into()),
+                failed = MetricsPort::serve(port, registry) => Ok(failed?),
             }
         };
         let outcome = claim.answer_during(serve, || session.is_connected()).await;

@@ -1,5 +1,6 @@
 //! A playground's certificates, issued once: `DIR/tls/NAME/` per process and `DIR/tls/admin/` for
-//! the CLI and the playground itself. The CA key is in `DIR/tls/`.
+//! the CLI and the playground itself. `DIR/tls/scraper/` is for Prometheus. The CA key is in
+//! `DIR/tls/`.
 
 use std::path::{Path, PathBuf};
 
@@ -37,6 +38,7 @@ pub fn make_certificates(dir: &Path, plan: &Plan) -> Result<()> {
         issue(Role::Chunkserver, &server.name)?;
     }
     issue(Role::Admin, ADMIN)?;
+    issue(Role::Metrics, "scraper")?;
     Ok(())
 }
 

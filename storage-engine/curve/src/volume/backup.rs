@@ -11,6 +11,7 @@ use curve_wire::proto;
 
 use crate::backup::{BucketArgs, print};
 use crate::output::{Format, print_error};
+use crate::progress;
 
 #[derive(clap::Args)]
 pub struct BackupArgs {
@@ -79,7 +80,8 @@ pub async fn back_up(args: BackupArgs, format: Format, mds: &MdsClient) -> Resul
             full,
             request_id: request_id.clone(),
         };
-        let series = Series::new(&objects, name.clone());
+        let series = Series::new(&objects, name.clone())
+            .with_progress(progress::transfer(&format!("back up {name}")));
         let work = async {
             if keep.is_some() {
                 // Failed runs may have filled the bucket. An error here recurs below.
@@ -106,7 +108,8 @@ pub async fn restore(args: RestoreArgs, mds: &MdsClient) -> Result<proto::Volume
     let name = name.as_deref().or(path.rsplit('/').next()).unwrap_or_default();
     // The MDS would see the name only after the download.
     curve_mds::validate_name("--name", name).map_err(|refusal| anyhow!(refusal.message))?;
-    let series = Series::new(&bucket.open().await?, backup.series);
+    let series = Series::new(&bucket.open().await?, backup.series)
+        .with_progress(progress::transfer("restore"));
     let manifest = series.find(backup.name.as_deref()).await?.manifest;
     if overwrite && !no_verify {
         mds.get_volume(name).await?;

@@ -12,7 +12,6 @@ use curve_wire::telemetry::{self, MetricsPort, Registry};
 use tokio_util::sync::CancellationToken;
 
 use super::{Mode, node_name};
-use crate::cluster::ClusterArgs;
 use crate::lifetime;
 
 /// If detaching takes longer, the session is left to expire.
@@ -40,14 +39,11 @@ fn parse_address(text: &str) -> Result<PathBuf, String> {
 }
 
 /// Serves until SIGTERM or SIGINT, or until the volume is fenced.
-pub async fn run(args: Args, cluster: &ClusterArgs, mds: &MdsClient) -> Result<()> {
+pub async fn run(args: Args, mds: &MdsClient) -> Result<()> {
     telemetry::init_logging();
     let stop = lifetime::stop_signal()?;
     let Args { name, nbd, mode, listen_metrics } = args;
-    let port = match listen_metrics {
-        Some(address) => Some(MetricsPort::bind(address, cluster.load()?.certificates()?).await?),
-        None => None,
-    };
+    let port = MetricsPort::optional(listen_metrics, mds.certificates()).await?;
     let Mode { force, read_only } = mode;
     let options = AttachOptions { node: node_name()?, read_only, shared: false, force };
     let session = mds.attach(&*name, &options).await?;
@@ -80,7 +76,7 @@ async fn serve(
     let ended = tokio::select! {
         () = stop => Ok(()),
         error = volume.ended() => Err(anyhow!("export of {name:?} ended: {error}")),
-        failed = MetricsPort::serve(port, Arc::new(registry)) => Ok(failed?),
+        failed = MetricsPort::serve(port, registry) => Ok(failed?),
     };
     token.cancel();
     let _ = serving.await;

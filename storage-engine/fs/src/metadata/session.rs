@@ -22,6 +22,7 @@ use crate::cache::{ANY, Cache};
 use crate::error::{FsError, check_errno, malformed};
 use crate::kernel_cache::KernelCache;
 use crate::memory::MemoryBudget;
+use crate::metrics::AttachmentMetrics;
 use crate::request::Request;
 use crate::tasks::Tasks;
 
@@ -42,6 +43,7 @@ pub struct MetadataSession {
     partitions: Vec<OnceLock<Box<Partition>>>,
     pub kernel_cache: Arc<KernelCache>,
     pub memory: Arc<MemoryBudget>,
+    pub metrics: Arc<AttachmentMetrics>,
     prior_replies: PriorReplies,
     /// Once set, no lease is renewed and no delegation is requested.
     are_leases_stopped: AtomicBool,
@@ -97,6 +99,11 @@ impl MetadataSession {
             partitions: (0..PARTITIONS_MAX).map(|_| OnceLock::new()).collect(),
             kernel_cache: Arc::default(),
             memory: Arc::new(MemoryBudget::new(memory)),
+            metrics: AttachmentMetrics::new(
+                attachment.files.session().volume,
+                &info.name,
+                attachment.blocks.bucket_metrics(),
+            ),
             prior_replies,
             are_leases_stopped: AtomicBool::new(false),
             tasks,

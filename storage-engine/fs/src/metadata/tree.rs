@@ -19,7 +19,7 @@ pub async fn attributes(
     request: Request,
     ino: Ino,
 ) -> Result<FileAttributes, FsError> {
-    if let Some(cached) = session.cache(ino).attributes(ino) {
+    if let Some(cached) = session.metrics.count_lookup(session.cache(ino).attributes(ino)) {
         return Ok(cached);
     }
     let reply = session.query(request, ino, query::Kind::Attributes(ino.0)).await?;
@@ -36,7 +36,7 @@ pub async fn look_up(
     if name.len() > NAME_LEN_MAX {
         return Err(FsError::Refused(libc::ENAMETOOLONG));
     }
-    match session.cache(parent).look_up(parent, &name) {
+    match session.metrics.count_lookup(session.cache(parent).look_up(parent, &name)) {
         Some(Some(ino)) => {
             if session.cache(ino).attributes(ino).is_none() {
                 stat_ahead(session, request, parent, ino);
@@ -69,7 +69,7 @@ pub async fn list(
     args: ListDirectory,
 ) -> Result<QueryReply, FsError> {
     let ino = Ino(args.ino);
-    if let Some(cached) = session.cache(ino).list(&args) {
+    if let Some(cached) = session.metrics.count_lookup(session.cache(ino).list(&args)) {
         return Ok(cached);
     }
     let count_max =

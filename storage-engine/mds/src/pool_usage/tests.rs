@@ -152,24 +152,45 @@ fn a_status_carries_limit_and_fill_of_each_pool() {
 }
 
 #[test]
-fn metrics_show_each_pool_for_as_long_as_this_process_leads() {
+fn metrics_show_each_pool() {
     let cluster = Cluster::new(200).with_volume(7, 30 * GIB).storing(15 * GIB);
-    let metrics = crate::metrics::Metrics::default();
-    let mut registry = curve_wire::telemetry::Registry::default();
-    metrics.register(&mut registry);
-    metrics.on_leader(7, cluster.view());
-    let text = || {
-        let mut text = String::new();
-        prometheus_client::encoding::text::encode(&mut text, &registry).expect("text");
-        text
-    };
-    let shown = text();
+    let pools = cluster_status(cluster.view(), &[]).pools;
+    let (mut registry, mut shown) = (Default::default(), String::new());
+    curve_wire::telemetry::on_scrape(&mut registry, move |out| {
+        crate::metrics::write_pools(out, &pools)
+    });
+    prometheus_client::encoding::text::encode(&mut shown, &registry).expect("text");
     for (name, gib) in
         [("capacity", 19), ("used", 15), ("provisioned", 30), ("provisioned_limit", 38)]
     {
         let line = format!("curve_mds_pool_{name}_bytes{{pool=\"default\"}} {}\n", gib * GIB);
         assert!(shown.contains(&line), "{line}{shown}");
     }
-    metrics.on_follower();
-    assert!(!text().contains("pool=\"default\""));
+    assert!(shown.contains("curve_mds_pool_fill_level{pool=\"default\"} 1\n"), "{shown}");
+}
+
+#[test]
+fn the_bytes_left_to_rebuild_fall_as_the_snapshot_arrives() {
+    let mut cluster = Cluster::new(100).storing(8 * GIB);
+    let left = |cluster: &Cluster| {
+        let left = cluster_status(cluster.view(), &[]).rebuild.expect("always set");
+        (left.replicas, left.bytes / GIB)
+    };
+    assert_eq!(left(&cluster), (0, 0));
+    cluster.state.devices.get_mut(&device(3)).expect("known").superseded = true;
+    assert_eq!(left(&cluster), (1, 8));
+    cluster.state.copysets.get_mut(&CopysetId(1)).expect("known").joining =
+        Some(crate::state::Joining { add: device(4), remove: device(3) });
+    for (received, expected) in [(3, 5), (9, 0)] {
+        let replicas =
+            [(CopysetId(1), Report { snapshot_received: received * GIB, ..Report::default() })]
+                .into();
+        cluster.soft_state.on_heartbeat(
+            &cluster.state,
+            device(4),
+            Duration::ZERO,
+            Heartbeat { replicas, ..Heartbeat::default() },
+        );
+        assert_eq!(left(&cluster), (1, expected));
+    }
 }

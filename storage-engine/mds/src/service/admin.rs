@@ -16,6 +16,7 @@ use curve_wire::proto::{
 use tonic::{Request, Response, Status};
 
 use super::Service;
+use super::VIEWERS;
 use super::caller::Caller;
 use crate::copysets::copyset_statuses;
 use crate::health::{cluster_status, pool_statuses, pool_to_proto};
@@ -25,7 +26,6 @@ use crate::scrubs::scrubs;
 use crate::state_copy::plan_restoration;
 use crate::view::ClusterView;
 
-const READERS: [Role; 3] = [Role::Admin, Role::Operator, Role::Csi];
 const WRITERS: [Role; 2] = [Role::Admin, Role::Operator];
 
 #[tonic::async_trait]
@@ -34,7 +34,7 @@ impl MdsAdmin for Service {
         &self,
         request: Request<GetStatusRequest>,
     ) -> Result<Response<ClusterStatus>, Status> {
-        Caller::require(&request, &READERS)?;
+        Caller::require(&request, &VIEWERS)?;
         self.0.confirm_leadership().await?;
         let members = self.0.members();
         Ok(Response::new(self.0.with_view(|view| cluster_status(view, &members))))
@@ -68,7 +68,7 @@ impl MdsAdmin for Service {
         &self,
         request: Request<ListPoolsRequest>,
     ) -> Result<Response<ListPoolsResponse>, Status> {
-        Caller::require(&request, &READERS)?;
+        Caller::require(&request, &VIEWERS)?;
         self.0.confirm_leadership().await?;
         let pools = self.0.with_view(pool_statuses);
         Ok(Response::new(ListPoolsResponse { pools }))
@@ -117,7 +117,7 @@ impl MdsAdmin for Service {
         &self,
         request: Request<GetScrubsRequest>,
     ) -> Result<Response<Scrubs>, Status> {
-        Caller::require(&request, &READERS)?;
+        Caller::require(&request, &VIEWERS)?;
         self.0.confirm_leadership().await?;
         let volume = request.into_inner().volume;
         let volume =
@@ -141,9 +141,14 @@ impl MdsAdmin for Service {
         &self,
         request: Request<ListCopysetsRequest>,
     ) -> Result<Response<ListCopysetsResponse>, Status> {
-        Caller::require(&request, &READERS)?;
+        Caller::require(&request, &VIEWERS)?;
         self.0.confirm_leadership().await?;
-        let copysets = self.0.with_view(copyset_statuses);
+        let mut copysets = self.0.with_view(copyset_statuses);
+        if let Some(volume) = request.into_inner().volume {
+            let (id, pool) = self.volume(Some(&volume), |id, volume| (id, volume.pool))?;
+            let own = self.0.state.read().copysets_with_data(id, pool);
+            copysets.retain(|copyset| own.contains(&CopysetId(copyset.id)));
+        }
         Ok(Response::new(ListCopysetsResponse { copysets }))
     }
 

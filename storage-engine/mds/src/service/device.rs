@@ -129,6 +129,7 @@ impl MdsDevice for Service {
             self.0.command(Kind::ObserveDevice(facts_to_wire(id, facts))).await?;
         }
         self.0.soft_state().device_builds.insert(id, build);
+        self.0.peers.discovery.record(id, &beat.listen_metrics);
         self.record_heartbeat(id, heartbeat);
         let term = self.0.state.read().term_of_cluster(term);
         let (mut response, copy) = self.0.with_view(|view| {
@@ -243,6 +244,7 @@ fn reports_from_wire(raw: Vec<ReplicaReport>) -> Result<BTreeMap<CopysetId, Repo
             leader_id: DeviceId::from_wire(&replica.leader_id),
             scrub: replica.scrub,
             log_end: replica.log_end.map(log_end),
+            snapshot_received: replica.snapshot_received,
         };
         reports.insert(CopysetId(replica.copyset), report);
     }

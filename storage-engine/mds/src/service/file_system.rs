@@ -19,6 +19,7 @@ use curve_wire::proto::{
 use tonic::{Request, Response, Status};
 
 use super::Service;
+use super::VIEWERS;
 use super::caller::Caller;
 use super::volume::{page_limit, volume_to_proto};
 use crate::log::{self, WireId, answer, command::Kind};
@@ -28,7 +29,8 @@ use crate::state::{Copyset, DEFAULT_POOL, Volume, validate_name};
 use crate::view::ClusterView;
 
 const OWNERS: [Role; 3] = [Role::Csi, Role::Admin, Role::Operator];
-const READERS: [Role; 5] = [Role::Csi, Role::Admin, Role::Operator, Role::Agent, Role::Chunkserver];
+const READERS: [Role; 6] =
+    [Role::Csi, Role::Admin, Role::Operator, Role::Agent, Role::Chunkserver, Role::Viewer];
 
 /// Nominal capacity of a bucket: S3 reports none, but `df` needs a number.
 const BUCKET_CAPACITY: u64 = 1 << 50;
@@ -77,7 +79,10 @@ impl MdsFileSystem for Service {
         let FileSystemRef { name, id, build } = request.into_inner();
         let id =
             if id.is_empty() { self.id_of_file_system(&name)? } else { super::volume_id(&id)? };
-        let found = self.file_system(id)?;
+        let mut found = self.file_system(id)?;
+        if caller.role == Role::Viewer {
+            found.get_mut().bucket.iter_mut().for_each(bucket::redact);
+        }
         // Every mount, resumed or new, starts with this reply.
         let (client, build) =
             (format!("{} {}", caller.role.as_str(), caller.name), Build::reported(build));
@@ -92,7 +97,7 @@ impl MdsFileSystem for Service {
         &self,
         request: Request<ListFileSystemsRequest>,
     ) -> Result<Response<ListFileSystemsResponse>, Status> {
-        Caller::require(&request, &OWNERS)?;
+        Caller::require(&request, &VIEWERS)?;
         self.0.confirm_leadership().await?;
         let ListFileSystemsRequest { after_name, limit } = request.into_inner();
         let (file_systems, more) = self.0.with_view(|view| {
@@ -282,6 +287,9 @@ fn describe(
     sessions.retain(|session| !is_background(session.id));
     let data_volume = view.state.data_volume(volume);
     let pool = data_volume.and_then(|id| Some(view.state.volumes.get(&id)?.pool));
+    let rates = data_volume.and_then(|id| view.state.volumes.get(&id)).map(|data| {
+        data.sessions.keys().filter_map(|id| view.soft_state.rates(*id, view.now)).sum()
+    });
     let fill = pool.and_then(|id| usages.get(&id));
     let data_pool = pool.and_then(|id| view.state.pools.get(&id));
     let unknown = if volume.bucket.is_some() { BUCKET_CAPACITY } else { 0 };
@@ -291,6 +299,7 @@ fn describe(
         partitions: (size / CHUNK_SIZE) as u32,
         created_unix_ms,
         mounts: sessions,
+        rates,
         open_partitions,
         feature_level: view.state.feature_level,
         format: volume.format,

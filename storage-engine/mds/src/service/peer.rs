@@ -12,6 +12,7 @@ use tonic::{Request, Response, Status};
 
 use super::bad_id;
 use super::caller::Caller;
+use crate::discovery;
 use crate::feature_level;
 use crate::log::{WireId, ids_to_wire};
 use crate::membership;
@@ -49,6 +50,11 @@ impl MdsPeer for PeerService {
             voters: ids_to_wire(&voters),
             build: Some(Build::own()),
             feature_level_hold: self.node.get().and_then(|node| node.hold.level()),
+            metrics_listeners: self
+                .node
+                .get()
+                .map(|node| discovery::for_peers(node))
+                .unwrap_or_default(),
         }))
     }
 

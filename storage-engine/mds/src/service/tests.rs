@@ -389,7 +389,9 @@ async fn the_data_volume_of_a_file_system_cannot_be_deleted_or_snapshotted() {
 #[tokio::test]
 async fn roles_are_kept_apart() {
     let mds = TestMds::start(OUT_AFTER).await;
-    for role in [Role::Agent, Role::Chunkserver, Role::Metrics, Role::Operator, Role::Mds] {
+    for role in
+        [Role::Agent, Role::Chunkserver, Role::Metrics, Role::Operator, Role::Mds, Role::Viewer]
+    {
         let create = proto::CreateVolumeRequest { request_id: request_id(), ..Default::default() };
         let refused = volumes(&mds, role, "x").create(create).await;
         expect_refusal(refused, Code::PermissionDenied, "allowed roles are csi, admin");

@@ -16,7 +16,7 @@ use curve_wire::proto::{
 use tonic::{Code, Request, Response, Status};
 
 use super::caller::Caller;
-use super::{Service, volume_id};
+use super::{Service, VIEWERS, volume_id};
 use crate::chunkservers;
 use crate::leader::{finish_fence, finish_restoration};
 use crate::log::{self, WireId, answer, command::Kind};
@@ -29,12 +29,12 @@ use crate::view::{ClusterView, SESSION_LEASE};
 const LIST_MAX: u32 = 1000;
 
 const OWNERS: [Role; 2] = [Role::Csi, Role::Admin];
-const LISTERS: [Role; 3] = [Role::Csi, Role::Admin, Role::Operator];
+const SNAPSHOT_DELETERS: [Role; 3] = [Role::Csi, Role::Admin, Role::Operator];
 /// The last three roles attach only file systems: to create directories, set quotas and collect
 /// garbage.
 const ATTACHERS: [Role; 5] =
     [Role::Agent, Role::Admin, Role::Csi, Role::Operator, Role::Chunkserver];
-const READERS: [Role; 4] = [Role::Csi, Role::Admin, Role::Operator, Role::Agent];
+const READERS: [Role; 5] = [Role::Csi, Role::Admin, Role::Operator, Role::Agent, Role::Viewer];
 
 #[tonic::async_trait]
 impl MdsVolume for Service {
@@ -82,7 +82,7 @@ impl MdsVolume for Service {
         &self,
         request: Request<ListVolumesRequest>,
     ) -> Result<Response<ListVolumesResponse>, Status> {
-        Caller::require(&request, &LISTERS)?;
+        Caller::require(&request, &VIEWERS)?;
         self.0.confirm_leadership().await?;
         let ListVolumesRequest { after_name, limit } = request.into_inner();
         let (volumes, more) = self.0.with_view(|view| {
@@ -98,7 +98,7 @@ impl MdsVolume for Service {
         &self,
         request: Request<GetUsageRequest>,
     ) -> Result<Response<GetUsageResponse>, Status> {
-        Caller::require(&request, &LISTERS)?;
+        Caller::require(&request, &VIEWERS)?;
         self.0.confirm_leadership().await?;
         let used = chunkservers::usage(&self.0).await.into_iter();
         let volumes = used.map(|(id, used)| VolumeUsage { id: id.to_wire(), used }).collect();
@@ -135,7 +135,7 @@ impl MdsVolume for Service {
         &self,
         request: Request<DeleteVolumeRequest>,
     ) -> Result<Response<DeleteVolumeResponse>, Status> {
-        Caller::require(&request, &LISTERS)?;
+        Caller::require(&request, &SNAPSHOT_DELETERS)?;
         self.0.confirm_leadership().await?;
         // The operator deletes only the snapshots that backups leave behind.
         let is_snapshot = |_, volume: &Volume| volume.snapshot.is_some();
@@ -249,7 +249,12 @@ impl MdsVolume for Service {
         self.0.soft_state().on_renewal(session, now, request.rates);
         self.0.soft_state().session_builds.insert(session, proto::Build::reported(request.build));
         let lease_ms = SESSION_LEASE.as_millis() as u64;
-        Ok(Response::new(RenewSessionResponse { size, lease_ms, limits }))
+        Ok(Response::new(RenewSessionResponse {
+            size,
+            lease_ms,
+            limits,
+            claim: self.0.claims.of(id),
+        }))
     }
 
     async fn detach(
@@ -285,7 +290,7 @@ impl MdsVolume for Service {
         &self,
         request: Request<ListSnapshotsRequest>,
     ) -> Result<Response<ListVolumesResponse>, Status> {
-        Caller::require(&request, &LISTERS)?;
+        Caller::require(&request, &VIEWERS)?;
         self.0.confirm_leadership().await?;
         self.snapshots_page(request.into_inner()).map(Response::new)
     }
@@ -443,6 +448,7 @@ impl Service {
             limits: Some(self.share_of_limits(volume, id)),
             cluster_id: cluster_id(&state)?.to_wire(),
             feature_level: state.feature_level,
+            claim: self.0.claims.of(volume_id),
             ..session_without_key(volume_id, volume, id, session, 0)
         }))
     }
@@ -482,6 +488,7 @@ fn session_without_key(
         cluster_id: Bytes::new(),
         rates: None,
         feature_level: 0,
+        claim: None,
     }
 }
 

@@ -3,7 +3,7 @@
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use curve_store::Install;
@@ -60,8 +60,15 @@ pub(crate) struct Receiver {
     /// The current transfer, if any; a new one replaces it. Late frames of the old transfer, which
     /// arrive on another connection, must not disturb the new one.
     current: Mutex<Option<(Option<u64>, mpsc::Sender<Delivery>)>>,
+    progress: Arc<Progress>,
+}
+
+/// Updated by the task of each transfer.
+#[derive(Default)]
+struct Progress {
     /// The last snapshot did not match the local state, so the next must be a full one.
-    needs_full: Arc<AtomicBool>,
+    needs_full: AtomicBool,
+    received_bytes: AtomicU64,
 }
 
 impl Receiver {
@@ -81,11 +88,12 @@ impl Receiver {
             let (sender, inbox) = mpsc::channel(PARTS_IN_FLIGHT + 1);
             *current = Some((transfer, sender));
             let (target, metrics) = (target.clone(), metrics.clone());
-            let needs_full = self.needs_full.clone();
+            let progress = self.progress.clone();
+            progress.received_bytes.store(0, Ordering::Relaxed);
             let span = tracing::info_span!("receive_snapshot", group = %target.id(), %from);
             let task = async move {
                 let opening = Opening { from, head: frame.body, replier };
-                if let Err(error) = receive(&target, &metrics, &needs_full, opening, inbox).await {
+                if let Err(error) = receive(&target, &metrics, &progress, opening, inbox).await {
                     tracing::warn!(error, "failed to receive a snapshot");
                 }
             };
@@ -104,6 +112,11 @@ impl Receiver {
             _ => (delivery.2, Refusal::Snapshot),
         };
         refuse(refused.0, refused.1);
+    }
+
+    /// Of the latest transfer, finished or not.
+    pub fn received_bytes(&self) -> u64 {
+        self.progress.received_bytes.load(Ordering::Relaxed)
     }
 
     /// Aborts the current transfer, if any.
@@ -168,7 +181,7 @@ impl Incoming {
 async fn receive<T: Target>(
     target: &Arc<T>,
     metrics: &Metrics,
-    needs_full: &AtomicBool,
+    Progress { needs_full, received_bytes }: &Progress,
     Opening { from, head, replier }: Opening,
     inbox: mpsc::Receiver<Delivery>,
 ) -> Result<(), String> {
@@ -232,6 +245,7 @@ async fn receive<T: Target>(
         match result {
             Ok((len, answer)) => {
                 metrics.snapshot_received_bytes.inc_by(len as u64);
+                received_bytes.fetch_add(len as u64, Ordering::Relaxed);
                 replier.reply(answer, Bytes::new()).await;
             }
             Err(error) => {

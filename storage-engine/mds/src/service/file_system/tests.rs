@@ -84,3 +84,16 @@ async fn an_upgraded_file_system_refuses_the_first_release() {
     assert_eq!(client.upgrade(old.clone()).await.expect("no mounts").get_ref().format, 1);
     assert_eq!(client.get(old).await.expect_err("too old").code(), Code::FailedPrecondition);
 }
+
+#[tokio::test]
+async fn a_viewer_gets_no_credentials_of_a_bucket() {
+    let token = log::BucketOptions { session_token: "hunter2".into(), ..Default::default() };
+    let (mds, _) = with_file_system(1, Some(token)).await;
+    for role in [Role::Admin, Role::Viewer] {
+        let request =
+            FileSystemRef { name: "a".into(), build: Some(Build::own()), ..Default::default() };
+        let found =
+            MdsFileSystemClient::new(mds.channel(role, "me")).get(request).await.expect("get");
+        assert_eq!(format!("{found:?}").contains("hunter2"), role == Role::Admin);
+    }
+}

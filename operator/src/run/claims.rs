@@ -1,0 +1,81 @@
+//! Tells each cluster's MDS which claims are bound to its volumes, for metrics and the CLI.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use curve_types::VolumeId;
+use curve_wire::proto::VolumeClaim;
+use futures::StreamExt;
+use futures::future::join_all;
+use k8s_openapi::api::core::v1::PersistentVolume;
+use kube::runtime::reflector::{self, Store};
+use kube::runtime::{WatchStreamExt, watcher};
+use kube::{Api, ResourceExt};
+use tokio::sync::Notify;
+
+use crate::cluster::dependents::source_on;
+use crate::cluster::target::find_target;
+use crate::context::Context;
+use crate::crd::CurveCluster;
+
+/// An MDS keeps the claims in memory, so it lacks them for this long after a restart.
+const PERIOD: Duration = Duration::from_secs(30);
+/// Combines the changes of a burst of provisioning.
+const PAUSE: Duration = Duration::from_secs(2);
+
+/// Never returns.
+pub async fn run(clusters: Store<CurveCluster>, context: &Context) {
+    let ((volumes, writer), changed) = (reflector::store(), Notify::new());
+    let watch =
+        watcher(Api::<PersistentVolume>::all(context.client.clone()), watcher::Config::default())
+            .default_backoff()
+            .modify(|volume| volume.managed_fields_mut().clear())
+            .reflect(writer)
+            .for_each(async |event| match event {
+                Ok(_) => changed.notify_one(),
+                Err(error) => tracing::warn!(%error, "failed to watch PersistentVolumes"),
+            });
+    let publish_all = async {
+        // An incomplete list would remove claims.
+        let _ = volumes.wait_until_ready().await;
+        loop {
+            let volumes = volumes.state();
+            join_all(clusters.state().iter().map(async |cluster| {
+                // The cluster's status reports an MDS that is down.
+                if let Err(error) = publish(cluster, &volumes, context).await {
+                    tracing::debug!(cluster = cluster.name_any(), %error, "failed to publish claims");
+                }
+            })).await;
+            tokio::time::sleep(PAUSE).await;
+            let _ = tokio::time::timeout(PERIOD, changed.notified()).await;
+        }
+    };
+    tokio::join!(watch, publish_all);
+}
+
+async fn publish(
+    cluster: &CurveCluster,
+    volumes: &[Arc<PersistentVolume>],
+    context: &Context,
+) -> anyhow::Result<()> {
+    let claims = Vec::from_iter(volumes.iter().filter_map(|volume| claim_of(cluster, volume)));
+    Ok(context.api.set_claims(&find_target(cluster, context).await?, &claims).await?)
+}
+
+fn claim_of(cluster: &CurveCluster, volume: &PersistentVolume) -> Option<VolumeClaim> {
+    // The handles of both drivers start with `1/CLUSTER/ID`.
+    let id: VolumeId = source_on(cluster, volume)?.volume_handle.split('/').nth(2)?.parse().ok()?;
+    // A released volume still refers to its deleted claim, whose name may be in use again.
+    let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
+    let claim = volume
+        .spec
+        .as_ref()?
+        .claim_ref
+        .clone()
+        .filter(|_| matches!(phase, Some("Pending" | "Bound")))?;
+    Some(VolumeClaim {
+        volume_id: id.to_bytes().to_vec().into(),
+        namespace: claim.namespace?,
+        name: claim.name?,
+    })
+}

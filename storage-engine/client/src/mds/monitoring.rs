@@ -1,0 +1,36 @@
+//! Calls of the `MdsMonitoring` service.
+
+use curve_wire::proto::mds_monitoring_client::MdsMonitoringClient;
+use curve_wire::proto::{
+    ListClaimsRequest, ListScrapeTargetsRequest, ScrapeTarget, VolumeClaim, VolumeClaims,
+};
+
+use super::leader::ANSWER_BYTES_MAX;
+use super::{MdsClient, MdsError};
+
+impl MdsClient {
+    /// Replaces the claims on every MDS, and returns the result of each.
+    pub async fn set_claims(&self, claims: &[VolumeClaim]) -> Vec<Result<(), MdsError>> {
+        self.call_each("set the claims", |channel| {
+            let request = VolumeClaims { claims: claims.to_vec() };
+            async move { MdsMonitoringClient::new(channel).set_claims(request).await }
+        })
+        .await
+    }
+
+    pub async fn claims(&self) -> Result<Vec<VolumeClaim>, MdsError> {
+        let reply = self.call("list claims", ListClaimsRequest {}, |channel, request| async move {
+            let client = MdsMonitoringClient::new(channel);
+            client.max_decoding_message_size(ANSWER_BYTES_MAX).list_claims(request).await
+        });
+        Ok(reply.await?.claims)
+    }
+
+    pub async fn scrape_targets(&self) -> Result<Vec<ScrapeTarget>, MdsError> {
+        let request = ListScrapeTargetsRequest {};
+        let reply = self.call("list scrape targets", request, |channel, request| async move {
+            MdsMonitoringClient::new(channel).list_scrape_targets(request).await
+        });
+        Ok(reply.await?.targets)
+    }
+}
