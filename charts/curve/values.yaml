@@ -66,6 +66,23 @@ networkPolicies:
   # Peers that may reach iSCSI gateways. If it is empty, all may.
   initiators: []
 
+# Objects for the Prometheus operator, whose CRDs must be installed, and for Grafana.
+monitoring:
+  # Labels by which Prometheus selects PodMonitors and rules, for example `{release: prometheus}`.
+  labels: {}
+  podMonitors:
+    enabled: false
+    # CurveClusters to scrape, as NAMESPACE/NAME, in existing namespaces. One with `cluster.create` is
+    # always included. With neither, it is `storageClass.cluster`.
+    clusters: []
+    interval: 30s
+  # A PrometheusRule with the alerts.
+  rules:
+    enabled: false
+  # A ConfigMap with the label `grafana_dashboard`, from which Grafana's sidecar loads dashboards.
+  dashboards:
+    enabled: false
+
 operator:
   replicas: 2
   # Seconds that a rolling update waits after a server or agent becomes ready before it restarts the

@@ -12,6 +12,11 @@ pub fn sh_blocks(page: &str) -> Vec<String> {
     blocks.map(str::to_owned).collect()
 }
 
+/// Reads a file of the checkout.
+pub fn read(path: &str) -> Result<String> {
+    Ok(std::fs::read_to_string(Paths::from_env()?.repo.join(path))?)
+}
+
 /// Runs commands in the checkout, and returns their output.
 pub fn run(commands: &str) -> Result<String> {
     command::output(Command::new("sh").args(["-ec", commands]).current_dir(Paths::from_env()?.repo))

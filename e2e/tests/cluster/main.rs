@@ -15,6 +15,8 @@ mod csi_shared_disk;
 mod csi_snapshots;
 mod csi_volumes;
 mod databases;
+mod kubectl_plugin;
+mod monitoring;
 mod operator_access;
 mod operator_backup;
 mod operator_changes;

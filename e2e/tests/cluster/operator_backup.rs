@@ -57,6 +57,9 @@ fn a_scheduled_backup_fills_a_new_claim() -> Result<()> {
     };
     kubectl::apply(&manifests[0].replace("0 2 * * *", "0 25 * * *"))?;
     says(engine::NAMESPACE, SCHEDULE, "spec.schedule: Invalid value")?;
+    let prometheus =
+        crate::monitoring::from_example(&directory.path, engine::NAMESPACE, engine::CLUSTER)?;
+    prometheus.wait_for("curve_operator_backup_ready{schedule='nightly'} == 0")?;
     kubectl::apply(&manifests[1].replace("/data", "/misspelt"))?;
     kubectl::apply(&manifests[0].replace("0 2 * * *", "* * * * *"))?;
     says(engine::NAMESPACE, SCHEDULE, "succeeded")?;
@@ -72,6 +75,9 @@ fn a_scheduled_backup_fills_a_new_claim() -> Result<()> {
         "--from=cronjob/nightly-backup",
     ])?;
     says(engine::NAMESPACE, SCHEDULE, "Job now succeeded")?;
+    prometheus.wait_for(
+        "curve_operator_backup_ready == 1 and curve_operator_backup_success_timestamp_seconds",
+    )?;
     verifier::stop(ns, "data")?;
     let objects = format!("{:?}", server.objects("backups")?);
     ensure!(objects.matches("_backups/").count() == 1, "{objects}");

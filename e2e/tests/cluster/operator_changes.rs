@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use curve_e2e::playground::Directory;
 use curve_e2e::{engine, kubectl, verifier, wait, workload};
 use serde_json::{Value, json};
 use xtask::cluster::Cluster;
@@ -80,11 +81,16 @@ fn servers_and_sets_are_drained_and_removed_although_the_operator_dies() -> Resu
 
     spec["nodeSets"] = json!([set("new", 3)]);
     spec["metaserver"] = json!({"count": 3, "storage": {"hostPath": HOST_PATH, "size": "3Gi"}});
+    let directory = Directory::create("scale-in")?;
+    let prometheus = crate::monitoring::from_example(&directory.path, ns, "small")?;
+    prometheus.wait_for("up{instance='small-old-0'} == 1")?;
+    prometheus.wait_for("curve_fs_transferred_bytes_total{file_system='files'} > 0")?;
     verifier::start(ns, "files")?;
     cluster.change("scale-in", &spec, || {
         cluster.wait_operation(&["Draining"]).and_then(|()| kill_leading_operator())
     })?;
     verifier::stop(ns, "files")?;
+    prometheus.wait_for("absent(up{instance='small-old-0'})")?;
     kubectl::wait_event(ns, "small", &["Remove small-old-0 is done"], Duration::from_secs(10))?;
     let label = format!("curve.io/cluster-namespace={ns}");
     let mut left =

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use curve_e2e::kubectl::{self, Namespace};
+use curve_e2e::playground::Directory;
 use curve_e2e::{engine, wait, workload};
 use serde_json::json;
 use xtask::cluster::{Cluster, node};
@@ -130,12 +131,20 @@ fn a_cluster_lives_grows_changes_and_ends_as_its_spec_says() -> Result<()> {
     wait_ready(ns, READY)?;
     let table = kubectl::run(&["-n", ns, "get", "curveclusters"])?;
     ensure!(table.contains("3/3"), "{table}");
+    let directory = Directory::create("scale-out")?;
+    let prometheus = crate::monitoring::from_example(&directory.path, ns, "small")?;
     let sum = store_something(ns)?;
     let id = kubectl::field(ns, OBJECT, "{.status.clusterId}")?;
 
+    let scraped = |count: u32| {
+        prometheus.wait_for(&format!("sum(up{{curve_cluster='{ns}/small'}}) == {count}"))
+    };
+    scraped(6)?;
     apply(ns, 4, &FIRST)?;
     kubectl::wait_field(ns, OBJECT, "{.status.disks}", "4/4", READY)?;
     wait_ready(ns, READY)?;
+    scraped(7)?;
+    drop(prometheus);
 
     scrub_in_windows(ns)?;
     roll(ns)?;

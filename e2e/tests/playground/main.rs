@@ -19,6 +19,7 @@ mod kernel;
 mod kills;
 mod metaservers;
 mod metrics;
+mod monitoring;
 mod mounts;
 mod page_cache;
 mod partitions;

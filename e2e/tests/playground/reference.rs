@@ -29,6 +29,8 @@ const METRIC_SECTIONS: &[(&str, &str)] = &[
     ("Raft (MDS, chunkserver and metaserver)", "curve_raft_"),
     ("Agent", "curve_agent_"),
     ("Volumes (agent and `curve volume export`)", "curve_volume_"),
+    ("File systems (agent and `curve fs mount`)", "curve_fs_"),
+    ("Certificates (all processes)", "curve_certificate_"),
     ("Playground", "curve_playground_"),
 ];
 const HAND_WRITTEN: &str = "<!-- The rest of this page is written by hand and preserved. -->\n";
@@ -245,10 +247,9 @@ pub fn check_metrics_page(scrapes: &[Exposition]) -> Result<()> {
     }
     metrics.retain(|name, _| !by_hand.contains(&format!("\n| `{name}` |")));
 
-    let mut body =
-        "\n[Operations](../operations.md#metrics) explains how to scrape. A metric with \
+    let mut body = "\n[Monitoring](../monitoring.md) explains how to scrape. A metric with \
                     labels appears with its first sample.\n"
-            .to_owned();
+        .to_owned();
     for (title, prefix) in METRIC_SECTIONS {
         writeln!(body, "\n## {title}\n\n| Metric | Type | Labels | Help |\n|---|---|---|---|")?;
         let section = metrics.values().filter(|metric| metric.name.starts_with(prefix));

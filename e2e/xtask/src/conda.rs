@@ -12,6 +12,8 @@ use crate::paths::Paths;
 
 pub const ACTIONLINT: Package = Package { name: "actionlint", version: "1.7.12" };
 pub const MINIO: Package = Package { name: "minio-server", version: "2025.01.20.14.49.07" };
+/// Debian's build lacks Kubernetes service discovery.
+pub const PROMETHEUS: Package = Package { name: "prometheus", version: "2.34.0" };
 
 #[derive(Debug, Clone, Copy)]
 pub struct Package {

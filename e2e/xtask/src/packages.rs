@@ -41,6 +41,8 @@ const PACKAGES: &[&str] = &[
 const APPLICATIONS: &[&str] = &["git", "make", "postgresql", "sqlite3", "stress-ng"];
 /// iSCSI initiators, and the virtual machine for the kernel's NBD and iSCSI drivers.
 const INITIATORS: &[&str] = &["libiscsi-bin", "qemu-block-extra", "qemu-system-x86"];
+/// For the tests of metrics, alerts and dashboards.
+const MONITORING: &[&str] = &["chromium", "fonts-dejavu-core", "prometheus"];
 /// Unpacks the fixtures of releases.
 const FIXTURES: &[&str] = &["xz-utils"];
 
@@ -63,7 +65,7 @@ fn missing(wanted: &[&'static str]) -> Vec<&'static str> {
 /// Installs all packages for tests and benchmarks, as a separate progress step.
 pub fn install() -> Result<()> {
     step("Debian packages", |step| {
-        ensure_all(&[PACKAGES, APPLICATIONS, INITIATORS, FIXTURES].concat(), step)
+        ensure_all(&[PACKAGES, APPLICATIONS, INITIATORS, MONITORING, FIXTURES].concat(), step)
     })
 }
 

@@ -2,6 +2,7 @@
 //! `helm` of the PATH.
 
 mod api_server;
+mod monitoring;
 mod network;
 mod pods;
 mod resources;

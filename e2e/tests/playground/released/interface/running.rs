@@ -16,6 +16,7 @@ use crate::reference;
 use crate::released::fixture::words;
 
 const AGENT_METRICS: &str = "127.0.0.1:19031";
+const MOUNT_METRICS: &str = "127.0.0.1:19032";
 
 /// Commands run with `-o json`, ordered so that each has non-empty output.
 const CREATE: &[&str] = &[
@@ -68,6 +69,8 @@ const EXITS: &[&str] = &[
 
 pub fn observed(directory: &Directory) -> Result<Vec<(&'static str, Facts)>> {
     let playground = Playground::start_with_bucket(directory)?;
+    // Recording fixtures runs a release's binaries, which the current docs may not describe.
+    let is_checkout = std::env::var_os("CURVE_RELEASE_SOURCE").is_none();
     let mut output = Facts::default();
     output.add_types("playground start ", &playground.ready);
     let mut ask = |line: &str| -> Result<()> {
@@ -92,12 +95,20 @@ pub fn observed(directory: &Directory) -> Result<Vec<(&'static str, Facts)>> {
             "qemu-io",
             &["-f", "raw", "-t", "none", "-c", "write 0 64k", "-c", "read 0 64k", device.trim()],
         )?;
-        let mount = Mount::new(&playground, "files", directory.path.join("mount"))?;
+        let flags: &[&str] = if is_checkout { &["--listen-metrics", MOUNT_METRICS] } else { &[] };
+        let mount = Mount::with_options(&playground, "files", directory.path.join("mount"), flags)?;
         std::fs::write(mount.at.join("file"), "data")?;
         wait_for_rates(&playground)?;
         WHILE_ATTACHED.iter().try_for_each(|line| ask(line))?;
-        mount.unmount()?;
-        metrics(&playground)
+        let (facts, mut scrapes) = metrics(&playground)?;
+        if is_checkout {
+            scrapes.push(scrape(
+                MOUNT_METRICS.parse()?,
+                Role::Admin,
+                &playground.dir().join("tls/admin"),
+            )?);
+        }
+        mount.unmount().map(|()| (facts, scrapes))
     })();
     // Detach even after a failure, or the device would outlive its cluster.
     ask(&format!("volume detach data {state}"))?;
@@ -110,8 +121,7 @@ pub fn observed(directory: &Directory) -> Result<Vec<(&'static str, Facts)>> {
         output.add(format!("{line} exits with {:?}", status.code().context("an exit status")?));
     }
     playground.stop()?;
-    // Recording fixtures runs a release's binaries, which the current docs may not describe.
-    if std::env::var_os("CURVE_RELEASE_SOURCE").is_none() {
+    if is_checkout {
         reference::check_metrics_page(&scrapes)?;
     }
     Ok(vec![("output.txt", output), ("metrics.txt", metrics)])

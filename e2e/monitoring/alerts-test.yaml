@@ -1,0 +1,277 @@
+# For `promtool test rules`. In each case the input is healthy for an hour, and then is not.
+rule_files: [../../charts/curve/files/alerts.yaml]
+tests:
+- interval: 1m
+  input_series:
+  - {series: 'curve_mds_copysets{curve_cluster="a/b",state="unavailable"}', values: 0+0x59 2+0x60}
+  alert_rule_test:
+  - {alertname: CurveDataUnavailable, eval_time: 60m}
+  - alertname: CurveDataUnavailable
+    eval_time: 66m
+    exp_alerts:
+    - exp_labels: {severity: critical, curve_cluster: a/b}
+      exp_annotations:
+        summary: a/b has copysets without a quorum, and IO to them waits.
+        runbook: docs/alerts.md#curvedataunavailable
+- interval: 1m
+  input_series:
+  - {series: 'curve_mds_copysets{curve_cluster="a/b",state="degraded"}', values: 0+0x59 2+0x60}
+  alert_rule_test:
+  - {alertname: CurveDataDegraded, eval_time: 74m}
+  - alertname: CurveDataDegraded
+    eval_time: 80m
+    exp_alerts:
+    - exp_labels: {severity: warning, curve_cluster: a/b}
+      exp_annotations:
+        summary: a/b has copysets that lack replicas.
+        runbook: docs/alerts.md#curvedatadegraded
+- interval: 1m
+  input_series:
+  - {series: 'curve_mds_server_up{curve_cluster="a/b",server="cs-1",host="n1"}', values: 1+0x59 0+0x60}
+  alert_rule_test:
+  - {alertname: CurveServerDown, eval_time: 64m}
+  - alertname: CurveServerDown
+    eval_time: 70m
+    exp_alerts:
+    - exp_labels: {severity: warning, curve_cluster: a/b, server: cs-1, host: n1}
+      exp_annotations:
+        summary: cs-1 on n1 is down.
+        runbook: docs/alerts.md#curveserverdown
+- interval: 1m
+  input_series:
+  - {series: 'up{curve_cluster="a/b",curve_component="mds"}', values: 1+0x59 stale}
+  - {series: 'curve_mds_leader{curve_cluster="a/b"}', values: 1+0x59 stale}
+  - {series: 'curve_operator_updated_chunkservers{curve_cluster="a/b"}', values: 3+0x120}
+  alert_rule_test:
+  - {alertname: CurveMdsQuorumLost, eval_time: 61m}
+  - alertname: CurveMdsQuorumLost
+    eval_time: 67m
+    exp_alerts:
+    - exp_labels: {severity: critical, curve_cluster: a/b}
+      exp_annotations:
+        summary: a/b has no MDS leader, so volumes cannot be created or attached.
+        runbook: docs/alerts.md#curvemdsquorumlost
+- interval: 1m
+  input_series:
+  - {series: 'curve_mds_members{curve_cluster="a/b",state="down"}', values: 0+0x59 1+0x60}
+  alert_rule_test:
+  - {alertname: CurveMdsDown, eval_time: 69m}
+  - alertname: CurveMdsDown
+    eval_time: 75m
+    exp_alerts:
+    - exp_labels: {severity: warning, curve_cluster: a/b}
+      exp_annotations:
+        summary: An MDS of a/b is down.
+        runbook: docs/alerts.md#curvemdsdown
+- interval: 1m
+  input_series:
+  - {series: 'curve_mds_pool_fill_level{curve_cluster="a/b",pool="p"}', values: 0+0x59 1+0x60}
+  alert_rule_test:
+  - {alertname: CurvePoolFilling, eval_time: 74m}
+  - alertname: CurvePoolFilling
+    eval_time: 80m
+    exp_alerts:
+    - exp_labels: {severity: warning, curve_cluster: a/b, pool: p}
+      exp_annotations:
+        summary: Pool p of a/b is over 75% full.
+        runbook: docs/alerts.md#curvepoolfilling
+- interval: 1m
+  input_series:
+  - {series: 'curve_mds_pool_fill_level{curve_cluster="a/b",pool="p"}', values: 1+0x59 2+0x60}
+  alert_rule_test:
+  - {alertname: CurvePoolNearlyFull, eval_time: 60m}
+  - alertname: CurvePoolNearlyFull
+    eval_time: 66m
+    exp_alerts:
+    - exp_labels: {severity: critical, curve_cluster: a/b, pool: p}
+      exp_annotations:
+        summary: Pool p of a/b is over 90% full, and writes will fail soon.
+        runbook: docs/alerts.md#curvepoolnearlyfull
+- interval: 1m
+  input_series:
+  - {series: 'curve_chunkserver_used_bytes{curve_cluster="a/b",instance="cs-1"}', values: 80+0x59 90+0x60}
+  - {series: 'curve_chunkserver_capacity_bytes{curve_cluster="a/b",instance="cs-1"}', values: 100+0x120}
+  alert_rule_test:
+  - {alertname: CurveDiskFilling, eval_time: 89m}
+  - alertname: CurveDiskFilling
+    eval_time: 95m
+    exp_alerts:
+    - exp_labels: {severity: warning, curve_cluster: a/b, instance: cs-1}
+      exp_annotations:
+        summary: The disk of cs-1 is over 85% full.
+        runbook: docs/alerts.md#curvediskfilling
+- interval: 1m
+  input_series:
+  - {series: 'curve_metaserver_disk_available_bytes{curve_cluster="a/b",instance="cs-1"}', values: 25+0x59 15+0x60}
+  - {series: 'curve_metaserver_disk_size_bytes{curve_cluster="a/b",instance="cs-1"}', values: 100+0x120}
+  alert_rule_test:
+  - {alertname: CurveMetaserverFilling, eval_time: 74m}
+  - alertname: CurveMetaserverFilling
+    eval_time: 80m
+    exp_alerts:
+    - exp_labels: {severity: warning, curve_cluster: a/b, instance: cs-1}
+      exp_annotations:
+        summary: The disk of cs-1 is over 80% full.
+        runbook: docs/alerts.md#curvemetaserverfilling
+- interval: 1m
+  input_series:
+  - {series: 'curve_mds_server_slow{curve_cluster="a/b",server="cs-1",host="n1"}', values: 0+0x59 1+0x60}
+  alert_rule_test:
+  - {alertname: CurveDiskSlow, eval_time: 69m}
+  - alertname: CurveDiskSlow
+    eval_time: 75m
+    exp_alerts:
+    - exp_labels: {severity: warning, curve_cluster: a/b, server: cs-1, host: n1}
+      exp_annotations:
+        summary: The disk of cs-1 on n1 is much slower than the others.
+        runbook: docs/alerts.md#curvediskslow
+- interval: 1m
+  input_series:
+  - {series: 'curve_chunkserver_corrupt_blocks_total{curve_cluster="a/b",instance="cs-1"}', values: 0+0x59 1+0x60}
+  alert_rule_test:
+  - {alertname: CurveDiskFailing, eval_time: 59m}
+  - alertname: CurveDiskFailing
+    eval_time: 65m
+    exp_alerts:
+    - exp_labels: {severity: warning, curve_cluster: a/b, instance: cs-1}
+      exp_annotations:
+        summary: cs-1 has found corrupt or unreadable blocks on its disk.
+        runbook: docs/alerts.md#curvediskfailing
+- interval: 1m
+  input_series:
+  - {series: 'curve_mds_scrub_findings{curve_cluster="a/b",kind="lost"}', values: 0+0x59 1+0x60}
+  - {series: 'curve_mds_scrub_findings{curve_cluster="a/b",kind="repaired"}', values: 5+0x120}
+  alert_rule_test:
+  - {alertname: CurveScrubFindings, eval_time: 60m}
+  - alertname: CurveScrubFindings
+    eval_time: 66m
+    exp_alerts:
+    - exp_labels: {severity: critical, curve_cluster: a/b, kind: lost}
+      exp_annotations:
+        summary: A scrub of a/b has found lost data.
+        runbook: docs/alerts.md#curvescrubfindings
+- interval: 1m
+  input_series:
+  - {series: 'curve_certificate_expiry_timestamp_seconds{curve_cluster="a/b",curve_component="mds"}', values: 60000+0x59 25000+0x60}
+  - {series: 'curve_certificate_lifetime_seconds{curve_cluster="a/b",curve_component="mds"}', values: 90000+0x120}
+  alert_rule_test:
+  - {alertname: CurveCertificateExpiring, eval_time: 74m}
+  - alertname: CurveCertificateExpiring
+    eval_time: 80m
+    exp_alerts:
+    - exp_labels: {severity: warning, curve_cluster: a/b, curve_component: mds}
+      exp_annotations:
+        summary: The certificate of mds is in the last third of its lifetime.
+        runbook: docs/alerts.md#curvecertificateexpiring
+- interval: 1m
+  input_series:
+  - {series: 'curve_fs_s3_errors_total{file_system="f",id="1",op="put"}', values: 0+1x59 60+50x60}
+  - {series: 'curve_fs_s3_requests_total{file_system="f",id="1",op="put"}', values: 0+100x120}
+  alert_rule_test:
+  - {alertname: CurveS3Errors, eval_time: 69m}
+  - alertname: CurveS3Errors
+    eval_time: 75m
+    exp_alerts:
+    - exp_labels: {severity: warning, file_system: f, id: "1", op: put}
+      exp_annotations:
+        summary: Over 5% of the S3 put requests of file system f fail.
+        runbook: docs/alerts.md#curves3errors
+- interval: 1m
+  input_series:
+  - {series: 'curve_operator_cluster_progressing{curve_cluster="a/b",reason="WaitingForHealth"}', values: 1+0x120}
+  - {series: 'curve_operator_updated_chunkservers{curve_cluster="a/b"}', values: 0+1x59 59+0x60}
+  alert_rule_test:
+  - {alertname: CurveUpgradeStuck, eval_time: 89m}
+  - alertname: CurveUpgradeStuck
+    eval_time: 95m
+    exp_alerts:
+    - exp_labels: {severity: warning, curve_cluster: a/b}
+      exp_annotations:
+        summary: The rolling update of a/b is making no progress.
+        runbook: docs/alerts.md#curveupgradestuck
+- interval: 1m
+  input_series:
+  - {series: 'curve_operator_outdated_agents', values: 60-1x59 1+0x60}
+  alert_rule_test:
+  - {alertname: CurveAgentUpgradeStuck, eval_time: 89m}
+  - alertname: CurveAgentUpgradeStuck
+    eval_time: 95m
+    exp_alerts:
+    - exp_labels: {severity: warning}
+      exp_annotations:
+        summary: The rolling update of the agents is making no progress.
+        runbook: docs/alerts.md#curveagentupgradestuck
+- interval: 1m
+  input_series:
+  - {series: 'curve_operator_backup_ready{namespace="a",schedule="s"}', values: 1+0x59 0+0x60}
+  alert_rule_test:
+  - {alertname: CurveBackupFailed, eval_time: 69m}
+  - alertname: CurveBackupFailed
+    eval_time: 75m
+    exp_alerts:
+    - exp_labels: {severity: warning, namespace: a, schedule: s}
+      exp_annotations:
+        summary: Backup schedule a/s has failed or cannot run.
+        runbook: docs/alerts.md#curvebackupfailed
+- interval: 1m
+  input_series:
+  - {series: 'up{curve_cluster="a/b",instance="cs-1",curve_component="chunkserver"}', values: 1+0x59 0+0x60}
+  alert_rule_test:
+  - {alertname: CurveTargetDown, eval_time: 74m}
+  - alertname: CurveTargetDown
+    eval_time: 80m
+    exp_alerts:
+    - exp_labels: {severity: warning, curve_cluster: a/b, instance: cs-1, curve_component: chunkserver}
+      exp_annotations:
+        summary: Prometheus cannot scrape cs-1.
+        runbook: docs/alerts.md#curvetargetdown
+- interval: 1m
+  input_series:
+  - {series: 'curve_chunkserver_block_repairs_total{curve_cluster="a/b",outcome="lost"}', values: _x60 1+0x60}
+  alert_rule_test:
+  - {alertname: CurveBlockLost, eval_time: 59m}
+  - alertname: CurveBlockLost
+    eval_time: 65m
+    exp_alerts:
+    - exp_labels: {severity: critical, curve_cluster: a/b}
+      exp_annotations:
+        summary: A block is corrupt on all replicas.
+        runbook: docs/alerts.md#curveblocklost
+- interval: 1m
+  input_series:
+  - {series: 'curve_operator_backup_success_timestamp_seconds{namespace="a",schedule="s"}', values: -687600+0x120}
+  alert_rule_test:
+  - {alertname: CurveBackupOverdue, eval_time: 59m}
+  - alertname: CurveBackupOverdue
+    eval_time: 65m
+    exp_alerts:
+    - exp_labels: {severity: warning, namespace: a, schedule: s}
+      exp_annotations:
+        summary: A backup schedule has had no successful run for eight days.
+        runbook: docs/alerts.md#curvebackupoverdue
+- interval: 1m
+  input_series:
+  - {series: 'curve_operator_updated_chunkservers{curve_cluster="a/b"}', values: 3+0x120}
+  - {series: 'up{curve_cluster="a/b",curve_component="mds"}', values: 1+0x59 stale}
+  alert_rule_test:
+  - {alertname: CurveClusterNotScraped, eval_time: 89m}
+  - alertname: CurveClusterNotScraped
+    eval_time: 95m
+    exp_alerts:
+    - exp_labels: {severity: warning, curve_cluster: a/b}
+      exp_annotations:
+        summary: Prometheus has no targets for a CurveCluster, so its alerts cannot fire.
+        runbook: docs/alerts.md#curveclusternotscraped
+- interval: 1m
+  input_series:
+  - {series: 'up{curve_component="agent"}', values: 1+0x120}
+  - {series: 'curve_operator_leading', values: 1+0x59 stale}
+  alert_rule_test:
+  - {alertname: CurveOperatorDown, eval_time: 74m}
+  - alertname: CurveOperatorDown
+    eval_time: 80m
+    exp_alerts:
+    - exp_labels: {severity: warning}
+      exp_annotations:
+        summary: No Curve operator is the leader.
+        runbook: docs/alerts.md#curveoperatordown
