@@ -19,11 +19,15 @@ pub fn from_example(directory: &Path, namespace: &str, name: &str) -> Result<Pro
         .find(|pod| pod.ready);
     fs::write(
         directory.join("resolv.conf"),
-        format!("nameserver {}\n", dns.and_then(|pod| pod.ip).context("a CoreDNS pod")?),
+        format!(
+            "nameserver {}\nsearch cluster.local\noptions ndots:5\n",
+            dns.and_then(|pod| pod.ip).context("a CoreDNS pod")?
+        ),
     )?;
     let mut command = Command::new("unshare");
     command.args([
         "--mount",
+        "--propagation=slave",
         "sh",
         "-ec",
         "mount --bind resolv.conf /etc/resolv.conf; exec prometheus \"$@\"",
