@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 use curve_client::{ClientConfig, MdsClient};
 
+use crate::no_cluster::NoCluster;
 use crate::plugin::{self, NamespaceOf, Target};
 
 /// Selects the cluster that a command talks to.
@@ -14,18 +15,6 @@ pub struct ClusterArgs {
     #[arg(long, env = "CURVE_CONFIG", value_name = "FILE", global = true)]
     config: Option<PathBuf>,
 }
-
-/// Usage error: the command line does not select one cluster.
-#[derive(Debug)]
-pub struct NoCluster(pub String);
-
-impl std::fmt::Display for NoCluster {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for NoCluster {}
 
 pub struct Cluster {
     pub mds: MdsClient,

@@ -19,9 +19,10 @@ use nix::libc;
 use serde_json::{Value, json};
 
 use crate::bucket_access::{AccessArgs, source_name};
-use crate::cluster::ClusterArgs;
+use crate::cluster::{self, ClusterArgs};
 use crate::lifetime;
 use crate::output::{self, Format, OutputArgs, id_text, table, time_text};
+use crate::plugin;
 use crate::volume::node_name;
 
 #[derive(clap::Args)]
@@ -247,11 +248,15 @@ pub fn run(args: Args) -> Result<()> {
         return background::start(log_file);
     }
     lifetime::run_command(async move {
-        let mds = cluster.connect().await?;
+        let config = plugin::flags().is_none().then(|| cluster.load()).transpose()?;
+        let mds = match &config {
+            Some(config) => cluster::connect(config)?,
+            None => cluster.connect().await?,
+        };
         let found = match verb {
             Verb::Create(args) => {
                 let name = args.name.clone();
-                let bucket = cluster.load().ok().and_then(|config| config.bucket);
+                let bucket = config.and_then(|config| config.bucket);
                 vec![mds.create_file_system(&name, args.store(bucket.as_ref())?).await?]
             }
             Verb::SetKeys { name, access } => {
@@ -268,13 +273,14 @@ pub fn run(args: Args) -> Result<()> {
             }
             Verb::Quota(args) => return quota(&mds, args, output.output).await,
             Verb::Mount { name, directory, options, memory, cache, listen_metrics, .. } => {
+                let cache = cache.options();
                 return mount::run(
                     &mds,
                     &name,
                     &directory,
                     &options,
                     memory,
-                    cache.options(),
+                    cache,
                     listen_metrics,
                 )
                 .await;

@@ -20,6 +20,7 @@ mod lifetime;
 mod mds;
 mod metaserver;
 mod must_gather;
+mod no_cluster;
 mod output;
 mod playground;
 mod plugin;
@@ -37,7 +38,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 
-use crate::cluster::NoCluster;
+use crate::no_cluster::NoCluster;
 use crate::output::print_error;
 use crate::playground::BadPlan;
 
