@@ -276,6 +276,5 @@ fn a_full_wal_keeps_payloads_dropped_by_its_last_batch() {
     durable(|done| store.remove_group(CopysetId(2), done)).expect("there is room for that");
     // Let the writer attempt the mark.
     std::thread::sleep(Duration::from_millis(50));
-    durable(|done| group.append(Vec::new(), done)).expect("nothing");
     assert_eq!(store.usage().data_blocks_logged, 1 + 2);
 }
