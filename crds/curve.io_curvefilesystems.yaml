@@ -42,20 +42,40 @@ spec:
             properties:
               cache:
                 description: |-
-                  Memory cache on each node. The disk cache is shared by all file systems and is configured
-                  with the chart value `agent.cache`.
+                  The memory cache and the shared cache. The disk cache of each node is configured with the
+                  chart value `agent.cache`.
                 nullable: true
                 properties:
                   memory:
                     description: |-
                       Memory per node for write buffers, read-ahead, directory entries and attributes; 1Gi if
-                      `cache` is unset. A change takes effect on a node once all its mounts of the file system
+                      unset. A change takes effect on a node once all its mounts of the file system
                       have been unmounted.
                     maxLength: 32
+                    nullable: true
                     pattern: ^\+?([0-9]+(\.[0-9]*)?|\.[0-9]+)([KMGTPE]i|[numkMGTPE]|[eE][+-]?[0-9]{1,2})?$
                     x-kubernetes-int-or-string: true
-                required:
-                - memory
+                  pool:
+                    description: A pool that caches the bucket for all nodes.
+                    nullable: true
+                    properties:
+                      name:
+                        description: Name of a pool of the cluster. In another pool the cache starts empty.
+                        maxLength: 40
+                        minLength: 1
+                        type: string
+                      size:
+                        description: Size before replication. It counts as provisioned space of the pool.
+                        maxLength: 32
+                        pattern: ^\+?([0-9]+(\.[0-9]*)?|\.[0-9]+)([KMGTPE]i|[numkMGTPE]|[eE][+-]?[0-9]{1,2})?$
+                        x-kubernetes-int-or-string: true
+                    required:
+                    - name
+                    - size
+                    type: object
+                    x-kubernetes-validations:
+                    - message: size must be 16Mi or more
+                      rule: '!has(self.size) || (type(self.size) == int ? self.size >= 16777216 : !quantity(self.size).isLessThan(quantity(''16Mi'')))'
                 type: object
                 x-kubernetes-validations:
                 - message: memory must be 256Mi or more
@@ -68,8 +88,8 @@ spec:
               data:
                 default: {}
                 description: |-
-                  Where file data is stored: a pool or an S3 bucket. Immutable, except for a bucket's
-                  credentials, addressing, CA and proxy.
+                  Where file data is stored: a pool, an S3 bucket, or a pool from which lifecycle rules move it
+                  to a bucket. A bucket can be added, and its credentials, addressing, CA and proxy changed.
                 properties:
                   pool:
                     description: Name of a pool of the cluster. Defaults to `default` unless `s3` is set.
@@ -152,9 +172,6 @@ spec:
                     - message: s3 needs exactly one of credentialsSecret, webIdentity and instanceMetadata
                       rule: '(has(self.credentialsSecret) ? 1 : 0) + (has(self.webIdentity) ? 1 : 0) + (has(self.instanceMetadata) && self.instanceMetadata ? 1 : 0) == 1'
                 type: object
-                x-kubernetes-validations:
-                - message: 'data sets both pool and s3: choose one of them'
-                  rule: '!(has(self.pool) && has(self.s3))'
               deletionPolicy:
                 default: Retain
                 description: |-
@@ -164,6 +181,56 @@ spec:
                 - Retain
                 - Destroy
                 type: string
+              lifecycle:
+                description: Rules that move old data to the bucket, or expire files.
+                nullable: true
+                properties:
+                  bytesPerSecond:
+                    description: Bandwidth of moves. Defaults to 32Mi.
+                    maxLength: 32
+                    nullable: true
+                    pattern: ^\+?([0-9]+(\.[0-9]*)?|\.[0-9]+)([KMGTPE]i|[numkMGTPE]|[eE][+-]?[0-9]{1,2})?$
+                    x-kubernetes-int-or-string: true
+                  rules:
+                    description: If several apply to a file, expiry wins.
+                    items:
+                      description: One lifecycle rule.
+                      properties:
+                        action:
+                          description: '`move` the contents from the pool to the bucket, or `expire` the file to the trash.'
+                          pattern: ^([Mm]ove|[Ee]xpire)$
+                          type: string
+                        after:
+                          description: The age from which the rule applies, such as `12h` or `30d`. Required.
+                          maxLength: 32
+                          type: string
+                        name:
+                          description: A unique name.
+                          maxLength: 63
+                          minLength: 1
+                          type: string
+                        path:
+                          description: The files at and below this absolute path. `*` matches within a name, as in `/volumes/*/tmp`.
+                          maxLength: 4096
+                          type: string
+                        since:
+                          description: Whether the age counts from the last `modification` (the default) or `access`.
+                          nullable: true
+                          pattern: ^([Mm]odification|[Aa]ccess)$
+                          type: string
+                      required:
+                      - action
+                      - name
+                      - path
+                      type: object
+                      x-kubernetes-validations:
+                      - messageExpression: '''rule '' + self.name + '': path must be absolute, such as /runs'''
+                        rule: self.path.startsWith('/')
+                      - messageExpression: '''rule '' + self.name + '': after must be an age in s, m (minutes), h, d or w, such as 30d'''
+                        rule: has(self.after) && self.after.matches('^([0-9.]+ ?(s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?|w|weeks?) ?)+$')
+                    maxItems: 64
+                    type: array
+                type: object
               mountOptions:
                 description: |-
                   Default mount options, in addition to those of each volume. A change affects only new
@@ -179,20 +246,46 @@ spec:
                 nullable: true
                 pattern: ^\+?([0-9]+(\.[0-9]*)?|\.[0-9]+)([KMGTPE]i|[numkMGTPE]|[eE][+-]?[0-9]{1,2})?$
                 x-kubernetes-int-or-string: true
+              tenant:
+                description: |-
+                  The CurveTenant whose namespaces may use the file system. If unset, the owner is unchanged; at
+                  first that is `default`.
+                maxLength: 40
+                minLength: 1
+                nullable: true
+                type: string
+              trash:
+                description: Keeps expired files for a time, and optionally removed ones.
+                nullable: true
+                properties:
+                  onDelete:
+                    default: false
+                    description: '`rm` moves files to the trash too.'
+                    type: boolean
+                  retention:
+                    description: How long files stay in the trash. Defaults to `7d`.
+                    maxLength: 32
+                    nullable: true
+                    pattern: ^([0-9.]+ ?(s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?|w|weeks?) ?)+$
+                    type: string
+                type: object
             required:
             - cluster
             type: object
             x-kubernetes-validations:
-            - message: 'cluster and data are immutable: create another file system and copy the files'
-              rule: self.cluster == oldSelf.cluster && (has(self.data.s3) && has(oldSelf.data.s3) || self.data == oldSelf.data)
+            - message: cluster and data are immutable, except that s3 can be added beside pool
+              rule: 'self.cluster == oldSelf.cluster && (has(self.data.s3) || !has(oldSelf.data.s3)) && (has(self.data.pool) ? self.data.pool : has(self.data.s3) ? '''' : ''default'') == (has(oldSelf.data.pool) ? oldSelf.data.pool : has(oldSelf.data.s3) ? '''' : ''default'')'
             - message: quota must be 1Mi or more
               rule: '!has(self.quota) || (type(self.quota) == int ? self.quota >= 1048576 : !quantity(self.quota).isLessThan(quantity(''1Mi'')))'
           status:
             description: Observed state of the file system.
             nullable: true
             properties:
+              cache:
+                description: Usage of the shared cache.
+                type: string
               conditions:
-                description: Conditions of type Ready and QuotaSet.
+                description: Conditions of type Ready, QuotaSet and, with a shared cache, rules or a trash, PolicySet.
                 items:
                   description: Condition contains details for one aspect of the current state of this API Resource.
                   properties:
@@ -235,6 +328,9 @@ spec:
                 type: string
               id:
                 description: UUID of the file system. It changes if the file system is recreated.
+                type: string
+              lifecycle:
+                description: The result of the last run of the lifecycle rules.
                 type: string
               mounts:
                 description: Number of nodes that have the file system mounted.

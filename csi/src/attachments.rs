@@ -6,6 +6,7 @@ pub mod agent;
 use std::path::PathBuf;
 
 use async_trait::async_trait;
+use curve_wire::proto::CheckNamespaceRequest;
 use thiserror::Error;
 
 use crate::capability::Sharing;
@@ -66,6 +67,12 @@ pub trait AttachService: Send + Sync {
     /// Resizes the device to the volume's current size, and returns that size in bytes.
     async fn resize(&self, handle: VolumeHandle) -> Result<u64, AttachError>;
     async fn list(&self) -> Result<Vec<Attachment>, AttachError>;
+    /// `Refused` unless the namespace's tenant owns the volume or file system.
+    async fn check_access(
+        &self,
+        cluster: &ClusterName,
+        check: CheckNamespaceRequest,
+    ) -> Result<(), AttachError>;
     /// Returns the agent's mount point.
     async fn mount(&self, files: FileMount<'_>) -> Result<PathBuf, AttachError>;
     /// Succeeds if the volume is not mounted.

@@ -21,13 +21,18 @@ use async_trait::async_trait;
 use csi_proto::csi::v1::node_server::Node;
 use csi_proto::csi::v1::node_service_capability::rpc::Type as Capability;
 use csi_proto::csi::v1::{self as csi, NodeServiceCapability, node_service_capability};
+use curve_wire::proto::CheckNamespaceRequest;
 use tonic::{Request, Response, Status};
 
 use crate::attachments::{AttachService, Attachment};
 use crate::error::CsiError;
 use crate::handle::VolumeHandle;
 use crate::identity::Readiness;
+use crate::parameters::{CLUSTER, parse_cluster};
 use crate::rpc::{Rpcs, change};
+
+/// Kubelet sets this key of the volume context, overriding the PersistentVolume's attributes.
+const POD_NAMESPACE: &str = "csi.storage.k8s.io/pod.namespace";
 
 /// State shared by the node RPCs.
 pub struct Context {
@@ -38,6 +43,24 @@ pub struct Context {
 }
 
 impl Context {
+    /// Refuses a pod of another tenant. `storage` names the volume or file system.
+    pub(crate) async fn check_tenant(
+        &self,
+        request: &csi::NodePublishVolumeRequest,
+        storage: CheckNamespaceRequest,
+    ) -> Result<(), CsiError> {
+        let Some(namespace) = request.volume_context.get(POD_NAMESPACE).cloned() else {
+            return Ok(());
+        };
+        let cluster = parse_cluster(
+            "volume_context",
+            request.volume_context.get(CLUSTER).map_or("", String::as_str),
+        )?;
+        let checked =
+            self.agent.check_access(&cluster, CheckNamespaceRequest { namespace, ..storage });
+        checked.await.map_err(CsiError::attach("admit the pod"))
+    }
+
     /// The volume's attachment, if it is attached to this node.
     async fn attachment(&self, handle: VolumeHandle) -> Result<Option<Attachment>, CsiError> {
         let all = self.agent.list().await.map_err(CsiError::attach("list its attachments"))?;

@@ -12,6 +12,8 @@ use crate::limits;
 pub const CLUSTER: &str = "cluster";
 /// Key of the pool parameter.
 pub const POOL: &str = "pool";
+/// The provisioner adds this parameter.
+pub const CLAIM_NAMESPACE: &str = "csi.storage.k8s.io/pvc/namespace";
 const STRIPE_UNIT: &str = "stripeUnit";
 /// The pool that the operator creates for a cluster without any CurvePool.
 const POOL_DEFAULT: &str = "default";

@@ -73,6 +73,8 @@ pub struct NewVolume<'a> {
     pub stripe_unit: StripeUnit,
     /// Snapshot to clone. It must be in the same pool and no larger than `size`.
     pub source: Option<VolumeId>,
+    /// Of the claim; selects the tenant.
+    pub namespace: Option<&'a str>,
 }
 
 /// Volumes in the order of their names.
@@ -196,8 +198,13 @@ pub trait VolumeService: Send + Sync {
     /// Bytes that can still be written to a file system: within its quota, and within its pool.
     async fn free_bytes(&self, file_system: VolumeId) -> Result<u64, VolumeError>;
     /// Creates a directory with a quota of `size` bytes. Returns its quota, which may differ if the
-    /// directory already existed.
-    async fn create_directory(&self, at: &Directory, size: u64) -> Result<u64, VolumeError>;
+    /// directory already existed. `namespace` is that of the claim.
+    async fn create_directory(
+        &self,
+        at: &Directory,
+        size: u64,
+        namespace: Option<&str>,
+    ) -> Result<u64, VolumeError>;
     /// The directory's quota in bytes.
     async fn directory_size(&self, at: &Directory) -> Result<u64, VolumeError>;
     async fn resize_directory(&self, at: &Directory, size: u64) -> Result<(), VolumeError>;

@@ -7,6 +7,7 @@ use curve_client::{CreatePool, FileStore, VolumeBy};
 use curve_types::{ByteSize, VolumeId};
 use curve_wire::pki::Identity;
 use curve_wire::proto::{ClusterStatus, Duty, FileSystem, MountDefaults, VolumeClaim};
+use curve_wire::proto::{Tenant, TenantStatus, owner, policy_change};
 use thiserror::Error;
 
 /// Deadline for one MDS call. After a timeout, the next reconciliation retries.
@@ -88,6 +89,28 @@ pub trait ClusterApi: Send + Sync + 'static {
         name: &str,
         store: FileStore,
     ) -> Result<FileSystem, ApiError>;
+    async fn file_system(&self, target: &Target, name: &str) -> Result<FileSystem, ApiError>;
+
+    async fn change_policy(
+        &self,
+        target: &Target,
+        file_system: &FileSystem,
+        change: policy_change::Kind,
+    ) -> Result<(), ApiError>;
+
+    async fn set_tenant(&self, target: &Target, tenant: Tenant) -> Result<TenantStatus, ApiError>;
+
+    /// Succeeds if the tenant does not exist.
+    async fn delete_tenant(&self, target: &Target, name: &str) -> Result<(), ApiError>;
+
+    /// Gives a volume or file system to a tenant.
+    async fn assign(
+        &self,
+        target: &Target,
+        volume: VolumeBy,
+        owner: owner::By,
+    ) -> Result<(), ApiError>;
+
     /// Affects only new mounts.
     async fn set_mount_defaults(
         &self,

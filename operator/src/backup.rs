@@ -9,13 +9,13 @@ use std::fmt::Debug;
 
 use k8s_openapi::NamespaceResourceScope;
 use kube::api::{Patch, PatchParams};
-use kube::{Api, Client, Resource, ResourceExt};
+use kube::{Client, Resource, ResourceExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::cluster::apply::namespaced;
 use crate::cluster::names::FIELD_MANAGER;
-use crate::crd::CurveCluster;
+use crate::not_ready::read_cluster;
 use crate::not_ready::{NotReady, at};
 
 /// The UID of the resource that an object was made for.
@@ -24,17 +24,6 @@ const FINALIZER: &str = "curve.io/backup";
 
 fn has_finalizer(object: &impl Resource) -> bool {
     object.finalizers().iter().any(|finalizer| finalizer == FINALIZER)
-}
-
-async fn read_cluster(
-    client: &Client,
-    namespace: &str,
-    name: &str,
-) -> Result<Option<CurveCluster>, NotReady> {
-    Api::namespaced(client.clone(), namespace)
-        .get_opt(name)
-        .await
-        .map_err(at("read the CurveCluster"))
 }
 
 /// Refuses to take over another's object. Returns the object as stored.

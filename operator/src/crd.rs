@@ -6,12 +6,15 @@
 mod backup;
 mod cluster;
 mod cluster_status;
+mod data_policy;
 mod file_system;
 mod iscsi_target;
 mod phase;
 mod pool;
 mod quantity;
 mod storage;
+mod tenant;
+mod warmup;
 
 pub use backup::{
     BackupBucket, CurveBackupSchedule, CurveBackupScheduleStatus, CurveRestore, CurveRestoreStatus,
@@ -32,6 +35,8 @@ pub use phase::Phase;
 pub use pool::{CurvePool, CurvePoolSpec, CurvePoolStatus, FailureDomain};
 pub use quantity::Quantity;
 pub use storage::{HostDevice, Storage, VolumeClaimTemplate, VolumeMode};
+pub use tenant::{CurveTenant, CurveTenantStatus, TenantUsed};
+pub use warmup::{CurveWarmup, CurveWarmupStatus};
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::CustomResourceExt;
@@ -49,5 +54,7 @@ pub fn definitions() -> Vec<(&'static str, CustomResourceDefinition)> {
         ("curve.io_curvepools.yaml", CurvePool::crd()),
         ("curve.io_curvebackupschedules.yaml", CurveBackupSchedule::crd()),
         ("curve.io_curverestores.yaml", CurveRestore::crd()),
+        ("curve.io_curvetenants.yaml", CurveTenant::crd()),
+        ("curve.io_curvewarmups.yaml", CurveWarmup::crd()),
     ]
 }

@@ -3,13 +3,17 @@
 //! As with pools, build and apply are one MDS call. The pure logic is in `plan`.
 
 mod plan;
+mod policy;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use curve_client::FileStore;
+use curve_types::VolumeId;
+use curve_wire::policy::tenant_name;
 use curve_wire::proto::FileSystem;
+use curve_wire::proto::owner;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::jiff::Timestamp;
 use kube::runtime::controller::Action;
@@ -79,11 +83,23 @@ pub async fn reconcile(
     if status.phase != old.phase {
         context.publish(&file_system.object_ref(&()), "Reconcile", &notice(&status)).await;
     }
+    if let Outcome::Created { refused_policy: Some(reason), .. } = &outcome
+        && old.conditions.iter().all(|old| old.message != *reason)
+    {
+        context
+            .publish(
+                &file_system.object_ref(&()),
+                "Reconcile",
+                &[Notice::warning("InvalidSpec", reason.clone())],
+            )
+            .await;
+    }
     if status != old {
         let written = patch::write_status(client, &*file_system, &status).await;
         written.map_err(|source| FileSystemError::Status { name, source })?;
     }
-    let settled = status.phase == Phase::Ready;
+    let settled = status.phase == Phase::Ready
+        && matches!(outcome, Outcome::Created { refused_policy: None, .. });
     Ok(Action::requeue(if settled { REQUEUE_INTERVAL } else { REQUEUE_INTERVAL_SHORT }))
 }
 
@@ -135,7 +151,7 @@ async fn execute(
         let deleted = context.api.delete_file_system(&target, &name).await;
         // The stored credentials may have expired. Pass on the current ones for the next attempt.
         if let Err(ApiError::Refused(_)) = deleted
-            && let Ok(store @ FileStore::Bucket(_)) =
+            && let Ok(store @ FileStore { bucket: Some(_), .. }) =
                 find_store(&spec.data, &namespace, context).await?
             && let Err(error) = context.api.create_file_system(&target, &name, store).await
         {
@@ -163,6 +179,13 @@ async fn create(
 ) -> Result<Outcome, ApiError> {
     let name = file_system.name_any();
     let found = context.api.create_file_system(target, &name, store).await?;
+    if let Some(tenant) =
+        file_system.spec.tenant.clone().filter(|it| it != tenant_name(&found.tenant))
+    {
+        let id = VolumeId::from_bytes(found.id[..].try_into().unwrap_or_default());
+        context.api.assign(target, id.into(), owner::By::Tenant(tenant)).await?;
+    }
+    let refused_policy = policy::apply(&file_system.spec, &found, target, context).await?;
     let defaults = plan::mount_defaults(file_system).map_err(ApiError::Refused)?;
     if found.mount_defaults.clone().unwrap_or_default() != defaults {
         context.api.set_mount_defaults(target, &name, defaults).await?;
@@ -171,7 +194,7 @@ async fn create(
         Err(ApiError::Refused(reason)) => Some(reason),
         done => done.map(|()| None)?,
     };
-    Ok(Outcome::Created { found: found.into(), refused_quota })
+    Ok(Outcome::Created { found: found.into(), refused_quota, refused_policy })
 }
 
 /// Applies the quota, unless the status shows that it is already set.
@@ -199,7 +222,8 @@ async fn find_store(
     context: &Context,
 ) -> Result<Result<FileStore, String>, FileSystemError> {
     let Some(s3) = &data.s3 else {
-        return Ok(Ok(FileStore::Pool(data.pool.clone().unwrap_or_else(|| DEFAULT_POOL.into()))));
+        let pool = data.pool.clone().or_else(|| Some(DEFAULT_POOL.into()));
+        return Ok(Ok(FileStore { pool, bucket: None }));
     };
     let api: Api<Secret> = Api::namespaced(context.client.clone(), namespace);
     let mut secrets = BTreeMap::new();
@@ -209,5 +233,6 @@ async fn find_store(
             found.map_err(|source| FileSystemError::ReadSecret { name: name.clone(), source })?;
         secrets.extend(found.map(|secret| (name.clone(), secret)));
     }
-    Ok(plan::bucket(s3, &secrets).map(FileStore::Bucket))
+    Ok(plan::bucket(s3, &secrets)
+        .map(|bucket| FileStore { pool: data.pool.clone(), bucket: Some(bucket) }))
 }

@@ -1,5 +1,6 @@
 //! The Curve operator: turns Curve's custom resources into running pods, pools, file systems,
-//! iSCSI gateways and backups. It also moves pods off lost nodes, and paces the update of agents.
+//! tenants, warm-ups, iSCSI gateways and backups. It also moves pods off lost nodes, and paces the
+//! update of agents.
 //!
 //! One directory per controller, each a pipeline: dereference (client) -> validate (pure) ->
 //! build (pure) -> apply (client) -> update_status.
@@ -25,3 +26,5 @@ pub mod run;
 #[cfg(test)]
 mod scenario;
 mod security;
+mod tenant;
+mod warmup;

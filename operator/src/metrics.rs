@@ -23,6 +23,8 @@ pub enum Controller {
     IscsiTarget,
     BackupSchedule,
     Restore,
+    Tenant,
+    Warmup,
     Agents,
     NodeLoss,
 }

@@ -3,12 +3,16 @@
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use k8s_openapi::jiff::Timestamp;
 use kube::Resource;
+use kube::{Api, Client};
 use thiserror::Error;
 
+use crate::api::ApiError;
 use crate::cluster::apply::ApplyError;
 use crate::cluster::status::Notice;
+use crate::cluster::target::FindTargetError;
 use crate::condition::{ConditionState, set_condition};
 use crate::context::Context;
+use crate::crd::CurveCluster;
 use crate::crd::Phase;
 
 #[derive(Debug, Error)]
@@ -25,6 +29,32 @@ pub enum NotReady {
     Apply(#[from] ApplyError),
     #[error("{step}")]
     Api { step: &'static str, source: kube::Error },
+}
+
+impl From<ApiError> for NotReady {
+    fn from(error: ApiError) -> Self {
+        match error {
+            ApiError::Unreachable(reason) => Self::Waiting(reason),
+            ApiError::Refused(reason) => Self::Invalid(reason),
+        }
+    }
+}
+
+impl From<FindTargetError> for NotReady {
+    fn from(error: FindTargetError) -> Self {
+        Self::Waiting(curve_wire::with_causes(&error))
+    }
+}
+
+pub(crate) async fn read_cluster(
+    client: &Client,
+    namespace: &str,
+    name: &str,
+) -> Result<Option<CurveCluster>, NotReady> {
+    Api::namespaced(client.clone(), namespace)
+        .get_opt(name)
+        .await
+        .map_err(at("read the CurveCluster"))
 }
 
 pub(crate) fn at(step: &'static str) -> impl Fn(kube::Error) -> NotReady {

@@ -31,6 +31,23 @@ where
     api_of(client, object).patch(&object.name_any(), &manager, &Patch::Apply(patch)).await.map(drop)
 }
 
+/// Like `set_finalizer`, but makes no request if the object is as wanted.
+pub async fn ensure_finalizer<K>(
+    client: &Client,
+    object: &K,
+    finalizer: &str,
+    present: bool,
+) -> Result<(), kube::Error>
+where
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope>,
+    K: Clone + Debug + DeserializeOwned,
+{
+    if object.finalizers().iter().any(|own| own == finalizer) == present {
+        return Ok(());
+    }
+    set_finalizer(client, object, finalizer, present).await
+}
+
 /// Uses a merge patch, because after a restore from backup the finalizer belongs to another field
 /// manager and server-side apply would not remove it.
 async fn remove_finalizer<K>(

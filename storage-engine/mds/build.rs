@@ -2,7 +2,12 @@
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo::rerun-if-changed=proto");
-    let descriptors = protox::compile(["log.proto"], ["proto"])?;
-    tonic_prost_build::configure().bytes(".").compile_fds(descriptors)?;
+    println!("cargo::rerun-if-changed=../wire/proto");
+    let descriptors = protox::compile(["log.proto"], ["proto", "../wire/proto"])?;
+    tonic_prost_build::configure()
+        .bytes(".")
+        .btree_map(".")
+        .extern_path(".curve.v1", "::curve_wire::proto")
+        .compile_fds(descriptors)?;
     Ok(())
 }

@@ -8,7 +8,8 @@ metadata:
     {{- include "curve.labels" (dict "root" . "component" "csi") | nindent 4 }}
 spec:
   attachRequired: true
-  podInfoOnMount: false
+  # The pod's namespace selects its tenant.
+  podInfoOnMount: true
   fsGroupPolicy: File
   storageCapacity: true
   seLinuxMount: true
@@ -23,7 +24,8 @@ metadata:
 spec:
   # Any node may mount a file volume at any time.
   attachRequired: false
-  podInfoOnMount: false
+  # The pod's namespace selects its tenant.
+  podInfoOnMount: true
   fsGroupPolicy: File
   storageCapacity: true
   volumeLifecycleModes: [Persistent]

@@ -8,11 +8,12 @@ metadata:
     {{- include "curve.labels" $scope | nindent 4 }}
 rules:
 - apiGroups: [curve.io]
-  resources: [curveclusters, curvepools, curvefilesystems, curveiscsitargets, curvebackupschedules, curverestores]
+  resources: [curveclusters, curvepools, curvefilesystems, curveiscsitargets, curvebackupschedules, curverestores,
+    curvetenants, curvewarmups]
   verbs: [get, list, watch, patch]
 - apiGroups: [curve.io]
   resources: [curveclusters/status, curvepools/status, curvefilesystems/status, curveiscsitargets/status,
-    curvebackupschedules/status, curverestores/status]
+    curvebackupschedules/status, curverestores/status, curvetenants/status, curvewarmups/status]
   verbs: [patch]
 - apiGroups: [curve.io]
   resources: [curveclusters/finalizers, curveiscsitargets/finalizers, curvebackupschedules/finalizers]

@@ -103,6 +103,20 @@ impl AttachService for Agent {
         response.attachments.into_iter().map(read).collect()
     }
 
+    async fn check_access(
+        &self,
+        cluster: &ClusterName,
+        check: proto::CheckNamespaceRequest,
+    ) -> Result<(), AttachError> {
+        let request =
+            proto::CheckAccessRequest { cluster: cluster.to_string(), check: Some(check) };
+        match self.client.clone().check_access(request).await {
+            // An agent of version 0.1.0, during an upgrade.
+            Err(status) if status.code() == Code::Unimplemented => Ok(()),
+            response => response.map(drop).map_err(|status| self.error(&status)),
+        }
+    }
+
     async fn mount(&self, files: FileMount<'_>) -> Result<PathBuf, AttachError> {
         let FileMount { volume, cluster, file_system, directory, options } = files;
         let request = proto::MountFilesRequest {

@@ -13,6 +13,7 @@ use crate::capability::{Access, FsType};
 use crate::clusters::Cluster;
 use crate::error::CsiError;
 use crate::handle::VolumeHandle;
+use crate::parameters::CLAIM_NAMESPACE;
 use crate::parameters::{CLUSTER, Parameters};
 use crate::size::SizeRange;
 use crate::volumes::{NewVolume, VolumeError, VolumeInfo};
@@ -26,6 +27,7 @@ struct Plan {
     range: SizeRange,
     fs_type: Option<FsType>,
     source: Option<Source>,
+    namespace: Option<String>,
 }
 
 impl Plan {
@@ -64,7 +66,16 @@ fn plan(request: &CreateVolumeRequest) -> Result<Plan, CsiError> {
     let parameters = Parameters::require(&request.parameters)?;
     let range = SizeRange::parse(request.capacity_range)?;
     let fs_type = accesses.iter().find_map(Access::fs_type);
-    Ok(Plan { name: names::volume(&request.name), parameters, mutable, range, fs_type, source })
+    let namespace = request.parameters.get(CLAIM_NAMESPACE).cloned();
+    Ok(Plan {
+        name: names::volume(&request.name),
+        parameters,
+        mutable,
+        range,
+        fs_type,
+        source,
+        namespace,
+    })
 }
 
 /// There is only one topology segment, so it is either allowed or the request fails.
@@ -93,8 +104,10 @@ async fn create_or_find(
         .call(cluster, "create the volume", |service| async move {
             let (name, pool) = (plan.name.as_str(), plan.parameters.pool.as_str());
             let limits = plan.limits(VolumeLimits::default());
-            let stripe_unit = plan.parameters.stripe_unit;
-            service.create(NewVolume { name, pool, size, limits, stripe_unit, source }).await
+            let (stripe_unit, namespace) = (plan.parameters.stripe_unit, plan.namespace.as_deref());
+            service
+                .create(NewVolume { name, pool, size, limits, stripe_unit, source, namespace })
+                .await
         })
         .await;
     let found = match created {

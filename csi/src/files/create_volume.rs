@@ -10,6 +10,7 @@ use super::{DIRECTORY, FILE_SYSTEM, FileSystemRef, MountAccess, SINGLE_NODE};
 use crate::error::CsiError;
 use crate::handle::DirectoryHandle;
 use crate::names;
+use crate::parameters::CLAIM_NAMESPACE;
 use crate::parameters::CLUSTER;
 use crate::size::SizeRange;
 use crate::volumes::Directory;
@@ -34,9 +35,9 @@ pub async fn create_volume(
         service.file_system(file_system).await
     });
     let directory = Directory { file_system: found.await.map_err(CsiError::or_not_yet)?, name };
-    let at = &directory;
+    let (at, namespace) = (&directory, request.parameters.get(CLAIM_NAMESPACE).map(String::as_str));
     let made = context.clusters.call(&cluster, "create the directory", |service| async move {
-        service.create_directory(at, size).await
+        service.create_directory(at, size, namespace).await
     });
     let quota = made.await?;
     // The directory may exist from an earlier call with a different size.

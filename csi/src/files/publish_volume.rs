@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use csi_proto::csi::v1::{NodePublishVolumeRequest, NodePublishVolumeResponse};
+use curve_wire::proto::CheckNamespaceRequest;
 
 use super::node::Context;
 use super::staging::Staged;
@@ -28,6 +29,11 @@ pub async fn publish_volume(
         request.volume_capability.as_ref(),
         &request.volume_context,
     )?;
+    let file_system = staged.place.file_system.clone();
+    context
+        .node
+        .check_tenant(&request, CheckNamespaceRequest { file_system, ..Default::default() })
+        .await?;
     let at = staged.ensure(&context.node).await?;
     let Staged { path: staging, wanted, .. } = staged;
     let mounted = blocking(move || {

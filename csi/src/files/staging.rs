@@ -26,7 +26,7 @@ const REREADS_MAX: usize = 20;
 /// The validated request fields that staging and publishing share.
 pub struct Staged {
     volume: String,
-    place: FileSystemRef,
+    pub(super) place: FileSystemRef,
     directory: String,
     /// Only one node may mount the volume at a time.
     single_node: bool,

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use csi_proto::csi::v1::{
     NodePublishVolumeRequest, NodePublishVolumeResponse, NodeStageVolumeRequest,
 };
+use curve_wire::proto::CheckNamespaceRequest;
 
 use super::mount_options::MountOptions;
 use super::mounts::{self, DeviceNumber, Mount, MountPoint, MountTable};
@@ -38,6 +39,10 @@ pub async fn publish_volume(
     request: NodePublishVolumeRequest,
 ) -> Result<NodePublishVolumeResponse, CsiError> {
     let plan = parse(&request)?;
+    let volume_id = plan.handle.volume.to_bytes().to_vec().into();
+    context
+        .check_tenant(&request, CheckNamespaceRequest { volume_id, ..Default::default() })
+        .await?;
     let mut attached = context.attachment(plan.handle).await?;
     if matches!(plan.form, VolumeMode::Mount { .. }) && is_stale(&plan, attached.as_ref()).await? {
         // Kubelet does not stage again when one pod replaces another on the same node.

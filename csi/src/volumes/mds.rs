@@ -45,10 +45,11 @@ impl VolumeService for Mds {
     }
 
     async fn create(&self, volume: NewVolume<'_>) -> Result<VolumeInfo, VolumeError> {
-        let NewVolume { name, pool, size, limits, stripe_unit, source } = volume;
+        let NewVolume { name, pool, size, limits, stripe_unit, source, namespace } = volume;
+        let owner = namespace.map(|name| proto::owner::By::Namespace(name.to_owned()));
         let (name, pool) = (name.to_owned(), pool.to_owned());
         let source = source.map(VolumeBy::from);
-        let volume = CreateVolume { name, pool, size, limits, stripe_unit, source };
+        let volume = CreateVolume { name, pool, size, limits, stripe_unit, source, owner };
         volume_info(self.client.create_volume(volume).await.map_err(error)?)
     }
 
@@ -159,7 +160,16 @@ impl VolumeService for Mds {
         attached.end(free).await?.ok_or_else(silent)
     }
 
-    async fn create_directory(&self, at: &Directory, size: u64) -> Result<u64, VolumeError> {
+    async fn create_directory(
+        &self,
+        at: &Directory,
+        size: u64,
+        namespace: Option<&str>,
+    ) -> Result<u64, VolumeError> {
+        self.client
+            .charge_directory(at.file_system, &at.name, size, namespace)
+            .await
+            .map_err(error)?;
         let attached = Attached::new(&self.client, at.file_system).await?;
         let created = attached.create(&at.name, size).await;
         attached.end(created).await
@@ -172,6 +182,7 @@ impl VolumeService for Mds {
     }
 
     async fn resize_directory(&self, at: &Directory, size: u64) -> Result<(), VolumeError> {
+        self.client.charge_directory(at.file_system, &at.name, size, None).await.map_err(error)?;
         let attached = Attached::new(&self.client, at.file_system).await?;
         let resized = attached.resize(at, size).await;
         attached.end(resized).await
@@ -184,7 +195,8 @@ impl VolumeService for Mds {
             attached => attached?,
         };
         let deleted = attached.delete(&at.name).await;
-        attached.end(deleted).await
+        attached.end(deleted).await?;
+        self.client.charge_directory(at.file_system, &at.name, 0, None).await.map_err(error)
     }
 }
 

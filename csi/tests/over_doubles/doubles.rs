@@ -40,6 +40,7 @@ use curve_csi::volumes::{
 use curve_csi::{BLOCK_DRIVER, FILE_DRIVER};
 use curve_types::{ClusterId, LimitsChange, VolumeId, VolumeLimits};
 use curve_wire::pki::Identity;
+use curve_wire::proto::CheckNamespaceRequest;
 use parking_lot::Mutex;
 use tonic::transport::{Channel, Endpoint, Server};
 
@@ -208,7 +209,7 @@ impl VolumeService for MemoryMds {
 
     async fn create(&self, volume: NewVolume<'_>) -> Result<VolumeInfo, VolumeError> {
         self.begin("create")?;
-        let NewVolume { name, pool, size, limits, stripe_unit, source } = volume;
+        let NewVolume { name, pool, size, limits, stripe_unit, source, .. } = volume;
         if pool != "default" {
             return Err(VolumeError::Missing(format!("pool is {pool:?}: expected one of default")));
         }
@@ -373,7 +374,12 @@ impl VolumeService for MemoryMds {
         Ok(GIB)
     }
 
-    async fn create_directory(&self, at: &Directory, size: u64) -> Result<u64, VolumeError> {
+    async fn create_directory(
+        &self,
+        at: &Directory,
+        size: u64,
+        _: Option<&str>,
+    ) -> Result<u64, VolumeError> {
         Ok(*self.directories.lock().entry(at.clone()).or_insert(size))
     }
 
@@ -485,6 +491,14 @@ impl LoopAgent {
 
 #[async_trait]
 impl AttachService for LoopAgent {
+    async fn check_access(
+        &self,
+        _: &ClusterName,
+        _: CheckNamespaceRequest,
+    ) -> Result<(), AttachError> {
+        Ok(())
+    }
+
     async fn attach(
         &self,
         _cluster: &ClusterName,

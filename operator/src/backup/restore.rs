@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use curve_backup::BackupRef;
 use curve_types::ClusterName;
+use curve_wire::proto::owner;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{
     PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec, Secret,
@@ -21,6 +22,7 @@ use serde_json::json;
 use super::{FINALIZER, LABEL_OWNER, apply, has_finalizer, job, read_cluster};
 use crate::cluster::apply::{delete_exactly, namespaced};
 use crate::cluster::dependents::BLOCK_DRIVER;
+use crate::cluster::find_target;
 use crate::cluster::inventory::is_bound;
 use crate::cluster::names::short_hash;
 use crate::context::Context;
@@ -164,6 +166,12 @@ async fn populate(
     let run = Api::<Job>::namespaced(client.clone(), &namespace).get_opt(&name).await;
     let progress = format!("Job {namespace}/{name} is restoring");
     let Some(run) = run.map_err(at("read the Job"))? else {
+        // The staging claim's namespace has another tenant than the user's.
+        let (target, owner) = (
+            find_target(&cluster, context).await?,
+            owner::By::Namespace(claim.namespace().unwrap_or_default()),
+        );
+        context.api.assign(&target, volume_name.as_str().into(), owner).await?;
         let s3 = restore.spec.s3.clone();
         let s3 = BackupBucket {
             ca_secret: s3.ca_secret.and(Some(name.clone())),

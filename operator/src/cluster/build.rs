@@ -4,7 +4,7 @@ mod access;
 mod claims;
 mod directories;
 mod network;
-mod secrets;
+pub(crate) mod secrets;
 mod volumes;
 mod workload;
 

@@ -53,18 +53,25 @@ pub fn mds_target(
     })
 }
 
+pub async fn find_authority(
+    key: &ClusterKey,
+    context: &Context,
+) -> Result<Authorities, FindTargetError> {
+    let secret = Api::<Secret>::namespaced(context.client.clone(), &key.namespace)
+        .get_opt(&key.ca_secret())
+        .await;
+    let secret =
+        secret.map_err(dereference::at("the CA Secret"))?.filter(|secret| key.owns(secret));
+    Ok(credentials::read_authority(&key.ca_secret(), &secret.ok_or(FindTargetError::NotYet)?)?)
+}
+
 /// Resolves the MDS from the existing Secret and pods, even if the spec is invalid.
 pub async fn find_target(
     cluster: &CurveCluster,
     context: &Context,
 ) -> Result<Target, FindTargetError> {
     let (key, client) = (ClusterKey::of(cluster), &context.client);
-    let secret =
-        Api::<Secret>::namespaced(client.clone(), &key.namespace).get_opt(&key.ca_secret()).await;
-    let secret =
-        secret.map_err(dereference::at("the CA Secret"))?.filter(|secret| key.owns(secret));
-    let authority =
-        credentials::read_authority(&key.ca_secret(), &secret.ok_or(FindTargetError::NotYet)?)?;
+    let authority = find_authority(&key, context).await?;
     let mds = ListParams::default().labels(&format!("{},{LABEL_COMPONENT}=mds", key.selector()));
     let pods = Api::<Pod>::namespaced(client.clone(), &key.namespace).list(&mds).await;
     let pods = pods.map_err(dereference::at("the MDS pods"))?.items;

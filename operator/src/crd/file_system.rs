@@ -5,6 +5,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::data_policy::{CachePool, FileLifecycle, FileTrash};
 use super::quantity::at_least;
 use super::{DeletionPolicy, Phase, Quantity};
 
@@ -37,9 +38,11 @@ const MOUNT_OPTION: &str =
 #[x_kube(
     validation = Rule::new(
         "self.cluster == oldSelf.cluster && \
-         (has(self.data.s3) && has(oldSelf.data.s3) || self.data == oldSelf.data)"
+         (has(self.data.s3) || !has(oldSelf.data.s3)) && \
+         (has(self.data.pool) ? self.data.pool : has(self.data.s3) ? '' : 'default') == \
+         (has(oldSelf.data.pool) ? oldSelf.data.pool : has(oldSelf.data.s3) ? '' : 'default')"
     )
-        .message("cluster and data are immutable: create another file system and copy the files"),
+        .message("cluster and data are immutable, except that s3 can be added beside pool"),
     validation = at_least("quota", 1).message("quota must be 1Mi or more"),
 )]
 pub struct CurveFileSystemSpec {
@@ -47,8 +50,8 @@ pub struct CurveFileSystemSpec {
     #[schemars(length(min = 1, max = 30))]
     pub cluster: String,
 
-    /// Where file data is stored: a pool or an S3 bucket. Immutable, except for a bucket's
-    /// credentials, addressing, CA and proxy.
+    /// Where file data is stored: a pool, an S3 bucket, or a pool from which lifecycle rules move it
+    /// to a bucket. A bucket can be added, and its credentials, addressing, CA and proxy changed.
     #[serde(default)]
     pub data: FileData,
 
@@ -56,10 +59,21 @@ pub struct CurveFileSystemSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota: Option<Quantity>,
 
-    /// Memory cache on each node. The disk cache is shared by all file systems and is configured
-    /// with the chart value `agent.cache`.
+    /// The memory cache and the shared cache. The disk cache of each node is configured with the
+    /// chart value `agent.cache`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cache: Option<FileCache>,
+    /// Rules that move old data to the bucket, or expire files.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lifecycle: Option<FileLifecycle>,
+    /// Keeps expired files for a time, and optionally removed ones.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trash: Option<FileTrash>,
+    /// The CurveTenant whose namespaces may use the file system. If unset, the owner is unchanged; at
+    /// first that is `default`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(min = 1, max = 40))]
+    pub tenant: Option<String>,
 
     /// Default mount options, in addition to those of each volume. A change affects only new
     /// mounts.
@@ -73,24 +87,24 @@ pub struct CurveFileSystemSpec {
     pub deletion_policy: DeletionPolicy,
 }
 
-/// Memory cache of a file system on each node.
+/// Caches of a file system.
 #[derive(KubeSchema, Clone, Debug, Deserialize, Serialize, PartialEq)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[x_kube(validation = at_least("memory", 256).message("memory must be 256Mi or more"))]
 pub struct FileCache {
     /// Memory per node for write buffers, read-ahead, directory entries and attributes; 1Gi if
-    /// `cache` is unset. A change takes effect on a node once all its mounts of the file system
+    /// unset. A change takes effect on a node once all its mounts of the file system
     /// have been unmounted.
-    pub memory: Quantity,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory: Option<Quantity>,
+    /// A pool that caches the bucket for all nodes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<CachePool>,
 }
 
 /// Where file data is stored.
 #[derive(KubeSchema, Clone, Debug, Default, Deserialize, Serialize, PartialEq)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-#[x_kube(
-    validation = Rule::new("!(has(self.pool) && has(self.s3))")
-        .message("data sets both pool and s3: choose one of them"),
-)]
 pub struct FileData {
     /// Name of a pool of the cluster. Defaults to `default` unless `s3` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -204,6 +218,12 @@ pub struct CurveFileSystemStatus {
     /// The quota that was last applied from this object.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota: Option<String>,
+    /// Usage of the shared cache.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub cache: String,
+    /// The result of the last run of the lifecycle rules.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub lifecycle: String,
     /// Number of nodes that have the file system mounted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<i32>")]
@@ -211,7 +231,7 @@ pub struct CurveFileSystemStatus {
     /// Generation of the spec that this status describes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
-    /// Conditions of type Ready and QuotaSet.
+    /// Conditions of type Ready, QuotaSet and, with a shared cache, rules or a trash, PolicySet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(extend(
         "x-kubernetes-list-type" = "map",

@@ -30,6 +30,14 @@ impl Quantity {
     pub fn bytes(&self) -> Result<ByteSize, ParseSizeError> {
         self.to_string().parse()
     }
+
+    /// The bytes of an optional field. The error names it.
+    pub fn of_field(field: &str, value: Option<&Self>) -> Result<Option<u64>, String> {
+        value
+            .map(|value| value.bytes().map(|size| size.0))
+            .transpose()
+            .map_err(|error| format!("{field}: {error}"))
+    }
 }
 
 impl fmt::Display for Quantity {

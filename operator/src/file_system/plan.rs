@@ -9,6 +9,7 @@ use k8s_openapi::jiff::Timestamp;
 
 use crate::cluster::status::quantity;
 use crate::condition::{ConditionState, set_condition};
+use crate::crd::Quantity;
 use crate::crd::{CurveFileSystem, CurveFileSystemStatus, Phase, S3Data};
 
 /// Result of talking to the metadata service.
@@ -21,6 +22,8 @@ pub enum Outcome {
         found: Box<FileSystem>,
         /// Why the MDS rejected the new quota.
         refused_quota: Option<String>,
+        /// Why the shared cache, the lifecycle rules or the trash could not be set.
+        refused_policy: Option<String>,
     },
     Deleted,
 }
@@ -81,12 +84,11 @@ pub fn quota(file_system: &CurveFileSystem) -> String {
 /// Builds the mount defaults for the MDS. Fails if `cache.memory` is invalid.
 pub fn mount_defaults(file_system: &CurveFileSystem) -> Result<MountDefaults, String> {
     let spec = &file_system.spec;
-    let memory = spec.cache.as_ref().map(|cache| cache.memory.bytes()).transpose();
-    let memory = memory.map_err(|error| format!("cache.memory: {error}"))?;
-    Ok(MountDefaults {
-        memory: memory.map_or(0, |size| size.0),
-        options: spec.mount_options.clone(),
-    })
+    let memory = Quantity::of_field(
+        "cache.memory",
+        spec.cache.as_ref().and_then(|cache| cache.memory.as_ref()),
+    )?;
+    Ok(MountDefaults { memory: memory.unwrap_or(0), options: spec.mount_options.clone() })
 }
 
 /// The status after one reconciliation.
@@ -114,12 +116,12 @@ pub fn summarize(
         Outcome::Deleted => {
             (Phase::Deleting, ConditionState::no("Deleted", "the file system is deleted"))
         }
-        Outcome::Created { found, refused_quota } => {
+        Outcome::Created { found, refused_quota, .. } => {
             let nodes: BTreeSet<&str> =
                 found.mounts.iter().map(|mount| mount.node.as_str()).collect();
             let free = match found.bucket {
-                Some(_) => String::new(),
-                None => quantity(found.capacity.saturating_sub(found.used)),
+                Some(_) if found.data_pool.is_empty() => String::new(),
+                _ => quantity(found.capacity.saturating_sub(found.used)),
             };
             let message = format!("mounted on {} nodes", nodes.len());
             (status.free, status.mounts) = (free, Some(nodes.len() as u32));
@@ -140,6 +142,9 @@ pub fn summarize(
     set_condition(&mut status.conditions, "Ready", state, generation, now);
     if let Some(state) = quota_set {
         set_condition(&mut status.conditions, "QuotaSet", state, generation, now);
+    }
+    if let Outcome::Created { found, refused_policy, .. } = outcome {
+        super::policy::summarize(file_system, found, refused_policy.as_deref(), &mut status, now);
     }
     status
 }
@@ -165,7 +170,7 @@ mod tests {
     }
 
     fn created(found: FileSystem) -> Outcome {
-        Outcome::Created { found: found.into(), refused_quota: None }
+        Outcome::Created { found: found.into(), refused_quota: None, refused_policy: None }
     }
 
     #[test]
@@ -173,7 +178,11 @@ mod tests {
         let set = status_after(created(FileSystem::default()));
         assert_eq!((set.phase.as_str(), set.quota.as_deref()), ("Ready", Some("unlimited")));
         let why = "quota 8 MiB is below current usage".to_owned();
-        let refused = Outcome::Created { found: Box::default(), refused_quota: Some(why.clone()) };
+        let refused = Outcome::Created {
+            found: Box::default(),
+            refused_quota: Some(why.clone()),
+            refused_policy: None,
+        };
         let refused = status_after(refused);
         assert_eq!((refused.phase.as_str(), refused.quota), ("Ready", None));
         let [ready, quota] = &refused.conditions[..] else { panic!("two") };

@@ -22,6 +22,7 @@ use crate::context::Context;
 use crate::crd::{CurveBackupSchedule, CurveIscsiTarget, CurvePool, CurveRestore};
 use crate::metrics::{Controller as Kind, Resources};
 use crate::{agents, cluster, file_system, iscsi, pool};
+use crate::{tenant, warmup};
 
 /// Objects of one kind that are reconciled at a time; a slow one must not hold up the others.
 const CONCURRENCY: u16 = 4;
@@ -87,6 +88,8 @@ pub async fn run(context: Arc<Context>) {
         drive(Kind::Cluster, clusters, &context, cluster::reconcile),
         drive(Kind::Pool, of_all(&context), &context, pool::reconcile),
         drive(Kind::FileSystem, of_all(&context), &context, file_system::reconcile),
+        drive(Kind::Tenant, of_all(&context), &context, tenant::reconcile),
+        drive(Kind::Warmup, of_all(&context), &context, warmup::reconcile),
         drive(Kind::IscsiTarget, gateways, &context, async |it, context| {
             iscsi::reconcile(&it, &context).await
         }),

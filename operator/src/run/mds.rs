@@ -8,6 +8,7 @@ use curve_client::{CreatePool, FileStore, MdsClient, MdsError, MdsErrorKind, Vol
 use curve_fs::{FsError, MetadataClient};
 use curve_types::{ByteSize, Ino, VolumeId};
 use curve_wire::proto::{self, ClusterStatus, Duty, SetQuota, VolumeClaim};
+use curve_wire::proto::{Tenant, TenantStatus, owner, policy_change};
 use parking_lot::Mutex;
 
 use crate::api::{ApiError, CALL_TIMEOUT, ClusterApi, Target};
@@ -128,18 +129,61 @@ impl ClusterApi for MdsConnections {
             found => found.map_err(to_api_error)?,
         };
         let there = FileStore::of(&found);
+        if let (None, Some(bucket)) = (&there.bucket, &store.bucket)
+            && there.pool == store.pool
+        {
+            return client.add_bucket(name, bucket.clone()).await.map_err(to_api_error);
+        }
         if !there.is_same_place(&store) {
             return Err(ApiError::Refused(format!(
                 "data is {store}, but file system {name} is stored in {there} and cannot be moved"
             )));
         }
         let is_current = there.has_same_access(&store);
-        match store {
-            FileStore::Bucket(bucket) if !is_current => {
+        match store.bucket {
+            Some(bucket) if !is_current => {
                 client.set_bucket_access(name, bucket).await.map_err(to_api_error)
             }
             _ => Ok(found),
         }
+    }
+
+    async fn file_system(
+        &self,
+        target: &Target,
+        name: &str,
+    ) -> Result<proto::FileSystem, ApiError> {
+        self.client(target)?.get_file_system(name).await.map_err(to_api_error)
+    }
+
+    async fn change_policy(
+        &self,
+        target: &Target,
+        file_system: &proto::FileSystem,
+        change: policy_change::Kind,
+    ) -> Result<(), ApiError> {
+        self.client(target)?
+            .change_policy(&file_system.id, change)
+            .await
+            .map(drop)
+            .map_err(to_api_error)
+    }
+
+    async fn set_tenant(&self, target: &Target, tenant: Tenant) -> Result<TenantStatus, ApiError> {
+        self.client(target)?.set_tenant(tenant).await.map_err(to_api_error)
+    }
+
+    async fn delete_tenant(&self, target: &Target, name: &str) -> Result<(), ApiError> {
+        self.client(target)?.delete_tenant(name).await.map_err(to_api_error)
+    }
+
+    async fn assign(
+        &self,
+        target: &Target,
+        volume: VolumeBy,
+        owner: owner::By,
+    ) -> Result<(), ApiError> {
+        self.client(target)?.assign(volume, owner).await.map_err(to_api_error)
     }
 
     async fn set_mount_defaults(

@@ -26,8 +26,14 @@ fn generated_files_are_current_in_both_places() {
 fn the_examples_are_valid_objects() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the repository");
     let mut clusters = 0;
-    for name in ["cluster.yaml", "one-node.yaml", "raw-disks.yaml", "pool.yaml", "file-system.yaml"]
-    {
+    for name in [
+        "cluster.yaml",
+        "one-node.yaml",
+        "raw-disks.yaml",
+        "pool.yaml",
+        "file-system.yaml",
+        "training.yaml",
+    ] {
         let text = fs::read_to_string(root.join("examples").join(name)).expect("an example");
         for document in serde_yaml::Deserializer::from_str(&text) {
             let value: serde_json::Value = serde::Deserialize::deserialize(document).expect("YAML");

@@ -214,7 +214,7 @@ fn file_system(data: Value) -> Value {
 }
 
 #[test]
-fn file_data_has_one_immutable_location() {
+fn file_data_can_only_gain_a_bucket_beside_its_pool() {
     let bucket = json!({"bucket": "files", "credentialsSecret": "keys"});
     let good = [json!({}), json!({"pool": "fast"}), json!({"s3": bucket})].map(file_system);
     for (n, new) in good.iter().enumerate() {
@@ -223,7 +223,9 @@ fn file_data_has_one_immutable_location() {
         assert!(refusals("CurveFileSystem", new, Some(other))[0].contains("data are immutable"));
     }
     let both = file_system(json!({"pool": "fast", "s3": bucket}));
-    assert!(refusals("CurveFileSystem", &both, None)[0].contains("choose one of them"));
+    let is_allowed = |new, old| refusals("CurveFileSystem", new, Some(old)).is_empty();
+    assert_eq!(good.each_ref().map(|old| is_allowed(&both, old)), [false, true, false]);
+    assert_eq!(good.each_ref().map(|new| is_allowed(new, &both)), [false; 3]);
 }
 
 #[test]

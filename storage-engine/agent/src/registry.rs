@@ -239,6 +239,13 @@ impl Agent {
         .await
     }
 
+    /// Fails unless the namespace's tenant owns the volume or file system.
+    pub async fn check_access(&self, request: proto::CheckAccessRequest) -> Result<(), AgentError> {
+        let (clusters, cluster) = (&self.0.clusters, request.cluster.parse()?);
+        let mds = clusters.client(&cluster, &clusters.connection(&cluster).await?)?;
+        Ok(mds.check_namespace(request.check.unwrap_or_default()).await?)
+    }
+
     /// Succeeds if there is no such mount.
     pub async fn unmount_files(&self, volume_handle: String) -> Result<(), AgentError> {
         let shared = self.0.clone();

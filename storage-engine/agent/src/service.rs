@@ -8,6 +8,7 @@ use curve_wire::proto::{
     ListAttachmentsRequest, ListAttachmentsResponse, MountFilesRequest, MountFilesResponse,
     ResizeBlockRequest, ResizeBlockResponse, UnmountFilesRequest, UnmountFilesResponse,
 };
+use curve_wire::proto::{CheckAccessRequest, CheckAccessResponse};
 use tokio::net::UnixListener;
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::{Request, Response, Status};
@@ -93,6 +94,14 @@ impl AgentRpc for AgentService {
     ) -> Result<Response<UnmountFilesResponse>, Status> {
         self.agent.unmount_files(request.into_inner().volume_handle).await?;
         Ok(Response::new(UnmountFilesResponse {}))
+    }
+
+    async fn check_access(
+        &self,
+        request: Request<CheckAccessRequest>,
+    ) -> Result<Response<CheckAccessResponse>, Status> {
+        self.agent.check_access(request.into_inner()).await?;
+        Ok(Response::new(CheckAccessResponse {}))
     }
 
     async fn list_attachments(

@@ -427,7 +427,16 @@ async fn rename(
     let no_replace = flags & libc::RENAME_NOREPLACE != 0;
     let whiteout = (flags & libc::RENAME_WHITEOUT != 0).then_some(owner);
     let (parent, new_parent) = (parent.0, new_parent.0);
-    let args = RenameFile { parent, name, new_parent, new_name, exchange, no_replace, whiteout };
+    let args = RenameFile {
+        parent,
+        name,
+        new_parent,
+        new_name,
+        exchange,
+        no_replace,
+        whiteout,
+        expected: None,
+    };
     fs.rename(args).await
 }
 

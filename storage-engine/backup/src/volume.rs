@@ -134,6 +134,7 @@ pub async fn restore_new(
         format!("restoring-{:016x}", short_hash(&format!("{name} {pool} {}", manifest.run)));
     let complete = format!("{staging}@complete");
     let mut create = CreateVolume {
+        owner: None,
         name: staging.clone(),
         pool: pool.to_owned(),
         size: manifest.size,

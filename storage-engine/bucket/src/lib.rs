@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use curve_types::CHUNK_SIZE;
 use curve_types::{VolumeId, crc32c};
 use curve_wire::proto;
 use futures::stream::{self, BoxStream};
@@ -139,9 +140,29 @@ impl Bucket {
         len: u32,
         cache: Option<&Arc<DiskCache>>,
     ) -> Result<Bytes, BucketError> {
+        self.get_via(block, (offset, len), cache, |_| async { None }).await
+    }
+
+    /// Like `get`, but asks `shared` for a byte range of the object before it asks the server. The
+    /// answer is verified like any other.
+    pub async fn get_via<F: Future<Output = Option<Bytes>>>(
+        &self,
+        block: u64,
+        (offset, len): (u32, u32),
+        cache: Option<&Arc<DiskCache>>,
+        shared: impl FnOnce(Range<u64>) -> F,
+    ) -> Result<Bytes, BucketError> {
         let part = Part::new(block, offset, len);
+        let fetch = async {
+            if let Some(sealed) = shared(part.object_range()).await
+                && let Some(data) = self.unseal(&part, sealed.to_vec())
+            {
+                return Ok((data, sealed));
+            }
+            self.get_verified(&part).await
+        };
         let got = async {
-            let Some(cache) = cache else { return Ok(self.get_verified(&part).await?.0) };
+            let Some(cache) = cache else { return Ok(fetch.await?.0) };
             let id = (self.file_system, block);
             let found = cache.read(id, part.object_range()).await;
             let found = found.and_then(|sealed| self.unseal(&part, sealed));
@@ -151,11 +172,17 @@ impl Bucket {
                 return Ok(data);
             }
             self.metrics.cache_miss_bytes.inc_by(len.into());
-            let (data, sealed) = self.get_verified(&part).await?;
+            let (data, sealed) = fetch.await?;
             cache.insert(id, part.object_range().start, sealed).await;
             Ok(data)
         };
         self.within(RETRY_TIMEOUT, got).await
+    }
+
+    /// Reads and verifies a block's whole object, and returns it with its checksums.
+    pub async fn get_object(&self, block: u64) -> Result<Bytes, BucketError> {
+        let whole = Part { bytes: 0..1, ..Part::new(block, 0, CHUNK_SIZE as u32) };
+        Ok(self.within(RETRY_TIMEOUT, self.get_verified(&whole)).await?.1)
     }
 
     /// Whether a block exists and has at least `len` bytes. Verifies only the last of them.

@@ -49,6 +49,8 @@ pub struct BucketMetrics {
     pub other: RequestMetrics,
     pub cache_hit_bytes: Counter,
     pub cache_miss_bytes: Counter,
+    pub shared_hit_bytes: Counter,
+    pub shared_miss_bytes: Counter,
 }
 
 #[derive(Debug)]

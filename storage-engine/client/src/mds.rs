@@ -10,6 +10,7 @@ mod error;
 mod file_systems;
 mod leader;
 mod monitoring;
+mod tenants;
 mod topology;
 mod volumes;
 

@@ -34,6 +34,9 @@ pub struct Session {
     /// Labels the metrics until the first renewal. Not stored.
     #[serde(skip)]
     pub claim: Option<Box<proto::VolumeClaim>>,
+    /// In effect until the first renewal. Not stored.
+    #[serde(skip)]
+    pub tenant_rates: Option<Box<proto::TenantRates>>,
     /// 64 hexadecimal digits.
     key: String,
 }
@@ -77,6 +80,7 @@ impl TryFrom<proto::Session> for Session {
             stripe_unit,
             feature_level: from.feature_level,
             claim: from.claim.map(Box::new),
+            tenant_rates: from.tenant_rates.map(Box::new),
             key: Key(key).to_hex(),
         })
     }

@@ -10,6 +10,7 @@ mod qos;
 mod range_lock;
 mod sequence;
 mod submit;
+mod tenant_throttle;
 mod termination;
 
 pub use files::Files;
@@ -42,6 +43,7 @@ use self::qos::{Admission, Direction, Throttle};
 use self::range_lock::{RangeGuard, RangeLock};
 use self::sequence::{Sequence, Ticket};
 use self::submit::{Outcome, Outgoing, Submitter};
+use self::tenant_throttle::TenantThrottle;
 use self::termination::Termination;
 use crate::{BlockDevice, BlockError, MdsClient, Session};
 
@@ -101,6 +103,7 @@ struct Shared {
     size: AtomicU64,
     termination: Termination,
     throttle: Throttle,
+    tenant_throttle: TenantThrottle,
     sequence: Sequence,
     writes: RangeLock,
     /// In units of blocks, since a semaphore counts in 32 bits on some machines.
@@ -180,6 +183,7 @@ impl Volume {
             size: AtomicU64::new(session.size),
             termination: Termination::new(),
             throttle: Throttle::new(session.limits, metrics.throttled.clone()),
+            tenant_throttle: TenantThrottle::new(&mds, session.volume, metrics.throttled.clone()),
             sequence: Sequence::default(),
             writes: RangeLock::default(),
             in_flight: Semaphore::new(blocks as usize),
@@ -190,6 +194,7 @@ impl Volume {
             submitter,
             metrics,
         });
+        shared.tenant_throttle.set(shared.session.tenant_rates.as_deref().copied());
         shared.submitter.ready(Instant::now() + shared.open_timeout()).await?;
         let Session { volume, id, .. } = shared.session;
         let span = tracing::warn_span!(parent: None, "session", %volume, session = %id);
@@ -387,9 +392,14 @@ impl Shared {
     /// Waits for the volume's rate limits. This comes first, so that a throttled request holds no
     /// memory, range lock or sequence number.
     async fn admit(&self, direction: Direction, bytes: u64) -> Result<Admission<'_>, BlockError> {
+        let both = async {
+            let admission = self.throttle.admit(direction, bytes).await;
+            self.tenant_throttle.admit(1, bytes).await;
+            admission
+        };
         tokio::select! {
             biased;
-            admission = self.throttle.admit(direction, bytes) => Ok(admission),
+            admission = both => Ok(admission),
             error = self.termination.ended() => Err(error),
         }
     }

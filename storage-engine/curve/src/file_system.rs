@@ -1,19 +1,26 @@
 //! `curve fs`.
 
 pub mod background;
+mod cache;
+mod create;
+mod du;
 mod gc;
 mod handover;
+mod lifecycle;
 mod mount;
+mod trash;
 mod warmup;
 
 use std::net::SocketAddr;
+use std::path::Path;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::Subcommand;
-use curve_client::{BucketConfig, FileStore, MdsClient};
+use curve_client::{FileStore, MdsClient};
 use curve_fs::{DiskCacheOptions, FsError, Maintenance, MetadataClient};
 use curve_types::{ByteSize, Ino};
+use curve_wire::policy::tenant_name;
 use curve_wire::proto::{self, Bucket, FileQuota, SetQuota};
 use nix::libc;
 use serde_json::{Value, json};
@@ -44,7 +51,44 @@ pub enum Verb {
   curve fs create models
   export AWS_ACCESS_KEY_ID=… AWS_SECRET_ACCESS_KEY=…
   curve fs create archive --bucket curve --endpoint https://minio.example.com")]
-    Create(CreateArgs),
+    Create(create::CreateArgs),
+    /// Give a file system in a pool a bucket, to which lifecycle rules can move data.
+    ///
+    /// Works while it is mounted, and cannot be undone. Defaults to the bucket in client.toml.
+    #[command(after_help = "Example:
+  curve fs add-bucket models --bucket cold --endpoint https://minio.example.com")]
+    AddBucket {
+        name: String,
+        #[command(flatten)]
+        bucket: create::BucketArgs,
+    },
+    /// Manage and warm up the cache that all nodes share, a pool in front of the bucket.
+    #[command(
+        subcommand,
+        after_help = "Example:
+  curve fs cache set archive --pool nvme --size 500Gi
+  curve fs cache warm archive /datasets/images"
+    )]
+    Cache(cache::Verb),
+    /// Show, change, preview or run the rules that move old data to the bucket or expire files.
+    #[command(after_help = "Example:
+  curve fs lifecycle models --rule cold --path /runs --after 30d --action move --dry-run
+  curve fs lifecycle models --rule cold --path /runs --after 30d --action move
+  curve fs lifecycle models --remove cold")]
+    Lifecycle(lifecycle::Args),
+    /// List, restore and delete expired or removed files.
+    #[command(
+        subcommand,
+        after_help = "Example:
+  curve fs trash restore models /runs/42"
+    )]
+    Trash(trash::Verb),
+    /// Show the size of directories, and how much of it is in the pool and in the bucket.
+    ///
+    /// Directories with a quota, and the root, are not walked.
+    #[command(after_help = "Example:
+  curve fs du models /volumes --depth 1")]
+    Du(du::Args),
     /// Change the keys or options of a file system's bucket. Works while it is mounted.
     ///
     /// Options that are not given keep their values.
@@ -97,6 +141,8 @@ pub enum Verb {
   curve fs umount /mnt/models")]
     Umount { directory: PathBuf },
     /// Prefetch all files under the directories into the mount's disk cache.
+    ///
+    /// To fill the shared cache without a mount, use `curve fs cache warm`.
     #[command(after_help = "Example:
   curve fs warmup /mnt/archive/images")]
     Warmup {
@@ -144,52 +190,6 @@ pub enum Verb {
     #[command(after_help = "Example:
   curve fs delete models")]
     Delete { name: String },
-}
-
-#[derive(clap::Args)]
-#[command(mut_group("AccessArgs", |group| group.requires("bucket")))]
-pub struct CreateArgs {
-    name: String,
-    /// Pool that stores the file data. [default: the bucket in client.toml, else `default`]
-    #[arg(long, conflicts_with = "bucket")]
-    pool: Option<String>,
-    /// S3 bucket that stores the file data instead of a pool. The MDS stores its access keys.
-    #[arg(long)]
-    bucket: Option<String>,
-    /// S3 endpoint. Defaults to Amazon S3.
-    #[arg(long, value_name = "URL", requires = "bucket")]
-    endpoint: Option<String>,
-    /// Region of the bucket. [default: us-east-1]
-    #[arg(long, requires = "bucket")]
-    region: Option<String>,
-    /// Prefix for all object keys.
-    #[arg(long, requires = "bucket")]
-    prefix: Option<String>,
-    #[command(flatten)]
-    access: AccessArgs,
-}
-
-impl CreateArgs {
-    /// `default_bucket` is the bucket from client.toml, used when neither a pool nor a bucket is given.
-    fn store(self, default_bucket: Option<&BucketConfig>) -> Result<FileStore> {
-        let Self { name: file_system, pool, bucket, endpoint, region, prefix, access } = self;
-        let Some(name) = bucket else {
-            return Ok(match (pool, default_bucket) {
-                (None, Some(bucket)) => FileStore::Bucket(bucket.at(&file_system)),
-                (pool, _) => FileStore::Pool(pool.unwrap_or_else(|| "default".to_owned())),
-            });
-        };
-        let mut bucket = Bucket {
-            name,
-            endpoint: endpoint.unwrap_or_default(),
-            region: region.unwrap_or_default(),
-            prefix: prefix.unwrap_or_default(),
-            ..Bucket::default()
-        };
-        // An MDS of version 0.1.0 does not trim.
-        curve_bucket::trim_location(&mut bucket);
-        Ok(FileStore::Bucket(access.apply(bucket)?))
-    }
 }
 
 #[derive(clap::Args)]
@@ -253,12 +253,16 @@ pub fn run(args: Args) -> Result<()> {
             Some(config) => cluster::connect(config)?,
             None => cluster.connect().await?,
         };
+        let (default_bucket, format) = (config.and_then(|config| config.bucket), output.output);
         let found = match verb {
-            Verb::Create(args) => {
-                let name = args.name.clone();
-                let bucket = config.and_then(|config| config.bucket);
-                vec![mds.create_file_system(&name, args.store(bucket.as_ref())?).await?]
+            Verb::Create(args) => vec![create::create(&mds, args, default_bucket).await?],
+            Verb::AddBucket { name, bucket } => {
+                vec![create::add_bucket(&mds, &name, bucket, default_bucket).await?]
             }
+            Verb::Cache(verb) => return cache::run(&mds, verb, format).await,
+            Verb::Lifecycle(args) => return lifecycle::run(&mds, args, format).await,
+            Verb::Trash(verb) => return trash::run(&mds, verb, format).await,
+            Verb::Du(args) => return du::run(&mds, args, format).await,
             Verb::SetKeys { name, access } => {
                 let found = mds.get_file_system(&*name).await?;
                 let wanted = access.apply(found.bucket.unwrap_or_default())?;
@@ -266,12 +270,12 @@ pub fn run(args: Args) -> Result<()> {
             }
             Verb::Upgrade { name } => vec![mds.upgrade_file_system(&name).await?],
             Verb::Check { name, repair, metadata_only } => {
-                return check(&mds, &name, repair, metadata_only, output.output).await;
+                return check(&mds, &name, repair, metadata_only, format).await;
             }
             Verb::Gc { name, dry_run } => {
-                return gc::run(&mds, &name, dry_run, output.output).await;
+                return gc::run(&mds, &name, dry_run, format).await;
             }
-            Verb::Quota(args) => return quota(&mds, args, output.output).await,
+            Verb::Quota(args) => return quota(&mds, args, format).await,
             Verb::Mount { name, directory, options, memory, cache, listen_metrics, .. } => {
                 let cache = cache.options();
                 return mount::run(
@@ -295,6 +299,24 @@ pub fn run(args: Args) -> Result<()> {
     })
 }
 
+/// Attaches a file system for the duration of `work`.
+async fn maintain<T>(
+    mds: &MdsClient,
+    name: &str,
+    work: impl AsyncFnOnce(&Maintenance) -> Result<T>,
+) -> Result<T> {
+    let file_system = Maintenance::attach_briefly(mds, name, &node_name()?).await?;
+    let done = work(&file_system).await;
+    file_system.detach().await;
+    done
+}
+
+/// A path for a table, in which a name cannot start a line or control the terminal.
+fn path_text(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    if text.contains(char::is_control) { format!("{path:?}") } else { text.into_owned() }
+}
+
 /// Fails if any inconsistency remains.
 async fn check(
     mds: &MdsClient,
@@ -303,8 +325,7 @@ async fn check(
     metadata_only: bool,
     format: Format,
 ) -> Result<()> {
-    let file_system = Maintenance::attach_briefly(mds, name, &node_name()?).await?;
-    let work = async {
+    let work = async |file_system: &Maintenance| {
         let ((mut faults, mut inodes), mut repairs) = (file_system.check().await?, Vec::new());
         if repair && !faults.is_empty() {
             repairs = file_system.repair(&faults).await;
@@ -316,9 +337,8 @@ async fn check(
         }
         Ok((repairs, faults, inodes))
     };
-    let checked: Result<_, FsError> = work.await;
-    file_system.detach().await;
-    let (repairs, faults, inodes) = checked?;
+
+    let (repairs, faults, inodes) = maintain(mds, name, work).await?;
     let is_sound = faults.is_empty();
     output::print(
         format,
@@ -433,6 +453,7 @@ fn to_json(file_system: &proto::FileSystem) -> Value {
         "bucket": bucket,
         "partitions": file_system.partitions,
         "format": file_system.format,
+        "tenant": tenant_name(&file_system.tenant),
         "created": time_text(file_system.created_unix_ms),
         "mounted_on": mounts(file_system),
     })

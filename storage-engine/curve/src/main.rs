@@ -30,6 +30,7 @@ mod restore;
 mod scheduler;
 mod scrub;
 mod status;
+mod tenant;
 mod top;
 mod volume;
 
@@ -94,6 +95,8 @@ enum Command {
     Fs(file_system::Args),
     /// Create, list and delete pools.
     Pool(pool::Args),
+    /// Manage tenants: their namespaces, quotas, rate limits and credentials.
+    Tenant(tenant::Args),
     /// Restore a cluster after all MDS have lost their data.
     Cluster(restore::Args),
     /// List copysets, and recover those that have permanently lost their quorum.
@@ -141,6 +144,7 @@ fn main() -> ExitCode {
         Command::Backup(args) => backup::run(args),
         Command::Fs(args) => file_system::run(args),
         Command::Pool(args) => pool::run(args),
+        Command::Tenant(args) => tenant::run(args),
         Command::Cluster(args) => restore::run(args),
         Command::Copyset(args) => copyset::run(args),
         Command::Disk(args) => disk::run(args),

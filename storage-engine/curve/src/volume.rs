@@ -14,6 +14,7 @@ use bytes::Bytes;
 use clap::{ArgGroup, Subcommand};
 use curve_client::{CreateVolume, MdsClient, VolumeBy};
 use curve_types::{ByteSize, Epoch, StripeUnit, VolumeLimits};
+use curve_wire::policy::tenant_name;
 use curve_wire::proto::{self, IoRates};
 use serde_json::{Value, json};
 
@@ -62,6 +63,9 @@ enum Verb {
         /// from 64Ki to 4Mi (the default).
         #[arg(long, value_name = "SIZE", conflicts_with = "from")]
         stripe_unit: Option<StripeUnit>,
+        /// Owner. Defaults to the tenant of the credential or of the snapshot.
+        #[arg(long)]
+        tenant: Option<String>,
         #[command(flatten)]
         limits: LimitArgs,
     },
@@ -189,12 +193,13 @@ pub fn run(args: Args) -> Result<()> {
             .await?;
         let mds = found.mds.clone();
         match verb {
-            Verb::Create { name, size, pool, from, stripe_unit, limits } => {
+            Verb::Create { name, size, pool, from, stripe_unit, tenant, limits } => {
+                let owner = tenant.map(proto::owner::By::Tenant);
                 let limits = limits.change().apply_to(VolumeLimits::default());
                 let source = from.map(|snapshot| VolumeBy::from(&*snapshot.to_string()));
                 let (pool, size) = (pool.unwrap_or_default(), size.map_or(0, whole_sectors));
                 let stripe_unit = stripe_unit.unwrap_or_default();
-                let volume = CreateVolume { name, pool, size, limits, stripe_unit, source };
+                let volume = CreateVolume { name, pool, size, limits, stripe_unit, source, owner };
                 let volume = mds.create_volume(volume).await?;
                 print_one(format, &volume, None)
             }
@@ -318,6 +323,9 @@ fn print_one(format: Format, volume: &proto::Volume, data: Option<&Data>) -> Res
             let size = ByteSize(volume.size);
             let mut text = format!("{}  {size}  pool {}", volume.name, volume.pool_name);
             text += &format!("\nid           {}", id_text(&volume.id));
+            if !volume.tenant.is_empty() {
+                text += &format!("\ntenant       {}", volume.tenant);
+            }
             if volume.stripe_unit != 0 {
                 text += &format!("\nstripe unit  {}", ByteSize(volume.stripe_unit));
             }
@@ -365,6 +373,7 @@ fn volume_json(volume: &proto::Volume, data: Option<&Data>) -> Value {
         "id": id_text(&volume.id),
         "size": volume.size,
         "pool": volume.pool_name,
+        "tenant": tenant_name(&volume.tenant),
         "epoch": volume.epoch,
         "sessions": sessions.collect::<Vec<_>>(),
         "published_nodes": volume.published_nodes,

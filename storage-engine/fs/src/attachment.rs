@@ -62,7 +62,7 @@ impl Attachment {
         match attach_files(mds, volume_id(&info.id)?, &options).await {
             Ok(files) => Ok(Self { mds: mds.clone(), files, blocks: Arc::new(blocks) }),
             Err(error) => {
-                blocks.detach(mds).await;
+                blocks.detach().await;
                 Err(error)
             }
         }
@@ -102,7 +102,7 @@ impl Attachment {
 
     pub async fn close(&self) {
         end_session(&self.mds, self.files.session()).await;
-        self.blocks.detach(&self.mds).await;
+        self.blocks.detach().await;
     }
 }
 

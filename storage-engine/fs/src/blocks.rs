@@ -1,31 +1,36 @@
-//! Stores file data. Each block is a chunk of a hidden volume, or an object in an S3 bucket.
+//! Stores file data. Each block is a chunk of a hidden volume, or an object in an S3 bucket. In a
+//! file system with both, the block's number tells which.
 
+mod cache_volume;
+mod open_bucket;
+
+use std::ops::Range;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use curve_bucket::{Bucket, BucketError, BucketMetrics, DiskCache};
+use curve_bucket::{Bucket, BucketMetrics, DiskCache};
 use curve_client::{AttachOptions, BlockDevice, BlockError, MdsClient, Session, Volume};
 use curve_types::{CHUNK_SIZE, VolumeId};
+use curve_wire::file::MOVED_BLOCK;
 use curve_wire::proto;
-use parking_lot::RwLock;
 
-use crate::error::FsError;
+pub use self::cache_volume::{CACHE_TIMEOUT, CacheAttachment, CacheVolume, stored_len};
+use self::open_bucket::OpenBucket;
+use crate::error::{FsError, malformed};
 use crate::volume::{end_session, volume_id};
 
-/// How long denied requests are retried. During a key rotation, the S3 server may get the new keys
-/// before the MDS does.
-const DENIED_MAX: Duration = Duration::from_secs(60);
-const DENIED_PAUSE: Duration = Duration::from_secs(1);
-/// How often a stalled request looks for new settings. A replaced CA or proxy causes connection
-/// errors, which the bucket retries for minutes.
-const STALLED_POLL: Duration = Duration::from_secs(10);
 /// The largest block, and the size of a part of a file.
 pub const BLOCK_LEN_MAX: u64 = CHUNK_SIZE;
 
-pub enum BlockStore {
-    Pool(Volume),
-    Bucket(Box<OpenBucket>),
+pub struct BlockStore {
+    mds: MdsClient,
+    id: VolumeId,
+    pool: Option<Volume>,
+    /// A bucket can be added while the file system is mounted.
+    bucket: OnceLock<OpenBucket>,
+    pub bucket_metrics: Arc<OnceLock<Arc<BucketMetrics>>>,
+    disk_cache: OnceLock<Arc<DiskCache>>,
+    pub shared_cache: CacheAttachment,
 }
 
 impl BlockStore {
@@ -34,9 +39,9 @@ impl BlockStore {
         file_system: &proto::FileSystem,
         options: &AttachOptions,
     ) -> Result<Self, FsError> {
-        let session = match file_system.bucket {
-            Some(_) => None,
-            None => Some(mds.attach(volume_id(&file_system.data_volume)?, options).await?),
+        let session = match &file_system.data_volume[..] {
+            [] => None,
+            id => Some(mds.attach(volume_id(id)?, options).await?),
         };
         let opened = Self::open(mds, file_system, session.clone()).await;
         if let (Err(_), Some(session)) = (&opened, &session) {
@@ -45,210 +50,145 @@ impl BlockStore {
         opened
     }
 
-    /// `session` is the data volume's, or `None` for a bucket.
+    /// `session` is the data volume's, if there is one.
     pub async fn open(
         mds: &MdsClient,
         file_system: &proto::FileSystem,
         session: Option<Session>,
     ) -> Result<Self, FsError> {
-        if let Some(session) = session {
-            return Ok(Self::Pool(Volume::open(mds.clone(), session).await?));
+        let pool = match session {
+            Some(session) => Some(Volume::open(mds.clone(), session).await?),
+            None => None,
+        };
+        let store = Self {
+            mds: mds.clone(),
+            id: volume_id(&file_system.id)?,
+            pool,
+            bucket: OnceLock::new(),
+            bucket_metrics: Arc::default(),
+            disk_cache: OnceLock::new(),
+            shared_cache: CacheAttachment::new(mds.clone()),
+        };
+        if let Some(at) = &file_system.bucket {
+            store.open_bucket(at)?;
         }
-        let (id, at) = (volume_id(&file_system.id)?, file_system.bucket.clone());
-        let open = OpenBucket::new(mds.clone(), id, &at.unwrap_or_default())?;
-        Ok(Self::Bucket(Box::new(open)))
+        Ok(store)
+    }
+
+    fn open_bucket(&self, at: &proto::Bucket) -> Result<&OpenBucket, FsError> {
+        let new = OpenBucket::new(self.mds.clone(), self.id, at)?;
+        let open = self.bucket.get_or_init(|| new);
+        self.bucket_metrics.get_or_init(|| open.metrics.clone());
+        Ok(open)
+    }
+
+    pub async fn bucket(&self) -> Result<&OpenBucket, FsError> {
+        if let Some(open) = self.bucket.get() {
+            return Ok(open);
+        }
+        let info = Box::pin(self.mds.get_file_system(self.id)).await?;
+        self.open_bucket(&info.bucket.ok_or_else(malformed)?)
     }
 
     /// Fails if this process cannot get credentials for the bucket. Without this check, a mount
     /// would buffer writes that it can never upload.
     pub async fn check_credentials(&self) -> Result<(), FsError> {
-        let Self::Bucket(open) = self else { return Ok(()) };
-        let bucket = open.current.read().1.clone();
-        Ok(bucket.check_credentials().await?)
+        let Some(open) = self.bucket.get() else { return Ok(()) };
+        Ok(open.current().check_credentials().await?)
     }
 
-    pub fn bucket_metrics(&self) -> Option<Arc<BucketMetrics>> {
-        match self {
-            Self::Pool(_) => None,
-            Self::Bucket(open) => Some(open.metrics.clone()),
-        }
+    pub fn has_pool(&self) -> bool {
+        self.pool.is_some()
     }
 
-    pub fn is_pool(&self) -> bool {
-        matches!(self, Self::Pool(_))
+    pub fn has_bucket(&self) -> bool {
+        self.bucket.get().is_some()
+    }
+
+    pub fn is_in_bucket(&self, block: u64) -> bool {
+        self.volume_of(block).is_none()
+    }
+
+    fn volume_of(&self, block: u64) -> Option<&Volume> {
+        self.pool.as_ref().filter(|_| block & MOVED_BLOCK == 0)
     }
 
     pub fn session(&self) -> Option<&Session> {
-        match self {
-            Self::Pool(volume) => Some(volume.session()),
-            Self::Bucket(_) => None,
-        }
+        self.pool.as_ref().map(Volume::session)
     }
 
-    /// Returns false, and caches nothing, if the blocks are not in a bucket or a cache is already
-    /// set.
+    /// Returns false if there is no bucket to cache yet, or a cache is already set.
     pub fn use_cache(&self, cache: Arc<DiskCache>) -> bool {
-        match self {
-            Self::Pool(_) => false,
-            Self::Bucket(open) => open.cache.set(cache).is_ok(),
-        }
+        self.disk_cache.set(cache).is_ok() && self.has_bucket()
     }
 
-    pub async fn detach(&self, mds: &MdsClient) {
-        if let Self::Pool(volume) = self {
-            end_session(mds, volume.session()).await;
+    pub async fn detach(&self) {
+        self.shared_cache.detach().await;
+        if let Some(session) = self.session() {
+            end_session(&self.mds, session).await;
         }
     }
 
     /// Whether the store has failed permanently.
     pub fn is_ended(&self) -> bool {
-        matches!(self, Self::Pool(volume) if volume.is_ended())
+        self.pool.as_ref().is_some_and(Volume::is_ended)
     }
 
     /// Resolves with the cause once the store has failed permanently.
     pub async fn ended(&self) -> BlockError {
-        match self {
-            Self::Pool(volume) => volume.ended().await,
-            Self::Bucket(_) => std::future::pending().await,
+        match &self.pool {
+            Some(volume) => volume.ended().await,
+            None => std::future::pending().await,
         }
     }
 
     /// Returns once the block is durable.
     pub async fn put(&self, block: u64, data: Bytes) -> Result<(), FsError> {
-        match self {
-            Self::Pool(volume) => Ok(volume.write(block * BLOCK_LEN_MAX, data).await?),
-            Self::Bucket(open) => {
-                let put = |bucket: Arc<Bucket>| {
-                    let data = data.clone();
-                    async move { bucket.put(block, data).await }
-                };
-                open.request(put).await
-            }
+        if let Some(volume) = self.volume_of(block) {
+            return Ok(volume.write(block * BLOCK_LEN_MAX, data).await?);
         }
+        let data = &data;
+        self.bucket()
+            .await?
+            .request(|bucket| async move { bucket.put(block, data.clone()).await })
+            .await
     }
 
-    pub async fn get(&self, block: u64, offset: u32, len: u32) -> Result<Bytes, FsError> {
-        match self {
-            Self::Pool(volume) => {
-                Ok(volume.read(block * BLOCK_LEN_MAX + u64::from(offset), len).await?)
-            }
-            Self::Bucket(open) => {
-                let cache = open.cache.get();
-                let get = |bucket: Arc<Bucket>| async move {
-                    bucket.get(block, offset, len, cache).await
-                };
-                open.request(get).await
-            }
+    /// `shared` reads a range of the block's object from the shared cache.
+    pub async fn get<F: Future<Output = Option<Bytes>>>(
+        &self,
+        block: u64,
+        (offset, len): (u32, u32),
+        shared: impl Fn(Range<u64>) -> F + Copy,
+    ) -> Result<Bytes, FsError> {
+        if let Some(volume) = self.volume_of(block) {
+            return Ok(volume.read(block * BLOCK_LEN_MAX + u64::from(offset), len).await?);
         }
+        let cache = self.disk_cache.get();
+        let get = |bucket: Arc<Bucket>| async move {
+            bucket.get_via(block, (offset, len), cache, shared).await
+        };
+        Box::pin(self.bucket().await?.request(get)).await
+    }
+
+    /// A block's whole object, with its checksums.
+    pub async fn get_object(&self, block: u64) -> Result<Bytes, FsError> {
+        self.bucket().await?.request(|bucket| async move { bucket.get_object(block).await }).await
     }
 
     /// Whether a block exists and has at least `len` bytes.
     pub async fn has(&self, block: u64, len: u32) -> Result<bool, FsError> {
-        let end = block * BLOCK_LEN_MAX + u64::from(len);
-        match self {
-            Self::Pool(volume) => Ok(!volume.changes_in(end - 1..end, None).await?.is_empty()),
-            Self::Bucket(open) => {
-                open.request(|bucket| async move { bucket.has(block, len).await }).await
-            }
+        if let Some(volume) = self.volume_of(block) {
+            let end = block * BLOCK_LEN_MAX + u64::from(len);
+            return Ok(!volume.changes_in(end - 1..end, None).await?.is_empty());
         }
+        self.bucket().await?.request(|bucket| async move { bucket.has(block, len).await }).await
     }
 
     pub async fn delete(&self, block: u64) -> Result<(), FsError> {
-        match self {
-            Self::Pool(volume) => Ok(volume.discard(block * BLOCK_LEN_MAX, BLOCK_LEN_MAX).await?),
-            Self::Bucket(open) => {
-                open.request(|bucket| async move { bucket.delete(block).await }).await
-            }
+        if let Some(volume) = self.volume_of(block) {
+            return Ok(volume.discard(block * BLOCK_LEN_MAX, BLOCK_LEN_MAX).await?);
         }
-    }
-}
-
-/// A bucket whose credentials and options can change while it is in use.
-pub struct OpenBucket {
-    mds: MdsClient,
-    id: VolumeId,
-    /// The client, and the configuration from the MDS that it was opened with.
-    current: RwLock<(proto::Bucket, Arc<Bucket>)>,
-    /// When the keys were last fetched from the MDS.
-    refreshed_at: tokio::sync::Mutex<Option<Instant>>,
-    cache: OnceLock<Arc<DiskCache>>,
-    metrics: Arc<BucketMetrics>,
-}
-
-impl OpenBucket {
-    fn new(mds: MdsClient, id: VolumeId, at: &proto::Bucket) -> Result<Self, BucketError> {
-        let metrics = Arc::<BucketMetrics>::default();
-        let current = RwLock::new((
-            at.clone(),
-            Arc::new(Bucket::open_with_metrics(at, id, metrics.clone())?),
-        ));
-        Ok(Self {
-            mds,
-            id,
-            current,
-            refreshed_at: tokio::sync::Mutex::default(),
-            cache: OnceLock::new(),
-            metrics,
-        })
-    }
-
-    /// Runs a request. While it is denied or stalls, retries it with the MDS's current settings.
-    pub async fn request<T, R>(&self, request: impl Fn(Arc<Bucket>) -> R) -> Result<T, FsError>
-    where
-        R: Future<Output = Result<T, BucketError>>,
-    {
-        let mut denied_since = None;
-        loop {
-            let bucket = self.current.read().1.clone();
-            let done = tokio::select! {
-                biased;
-                done = request(bucket.clone()) => done,
-                () = self.replaced(&bucket) => continue,
-            };
-            match done {
-                Err(error) if error.is_denied() => {
-                    if denied_since.get_or_insert_with(Instant::now).elapsed() > DENIED_MAX {
-                        return Err(error.into());
-                    }
-                    tracing::warn!(
-                        %error, file_system = %self.id,
-                        "bucket access denied; retrying with the current keys from the MDS"
-                    );
-                }
-                done => return Ok(done?),
-            }
-            tokio::time::sleep(DENIED_PAUSE).await;
-            self.refresh_keys().await?;
-        }
-    }
-
-    /// Resolves once `bucket` is no longer the current client.
-    async fn replaced(&self, bucket: &Arc<Bucket>) {
-        loop {
-            tokio::time::sleep(STALLED_POLL).await;
-            if let Err(error) = self.refresh_keys().await {
-                tracing::debug!(%error, file_system = %self.id, "failed to fetch bucket settings");
-            }
-            if !Arc::ptr_eq(&self.current.read().1, bucket) {
-                return;
-            }
-        }
-    }
-
-    /// Fetches the keys and options, once for all concurrent callers.
-    async fn refresh_keys(&self) -> Result<(), FsError> {
-        let mut refreshed_at = self.refreshed_at.lock().await;
-        if refreshed_at.is_some_and(|refreshed_at| refreshed_at.elapsed() < DENIED_PAUSE) {
-            return Ok(());
-        }
-        *refreshed_at = Some(Instant::now());
-        let found = self.mds.get_file_system(self.id).await?.bucket.unwrap_or_default();
-        let mut current = self.current.write();
-        if current.0 != found {
-            let bucket =
-                Arc::new(Bucket::open_with_metrics(&found, self.id, self.metrics.clone())?);
-            *current = (found, bucket);
-        }
-        Ok(())
+        self.bucket().await?.request(|bucket| async move { bucket.delete(block).await }).await
     }
 }

@@ -12,14 +12,18 @@ use curve_wire::proto::{
     CompactFile, FileSlices, MutationReply, PackFiles, QueryReply, ReadFile, ReserveBlocks, Slice,
     mutation, query,
 };
+use futures::FutureExt;
+use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::Mutex;
 
+use crate::blocks::BLOCK_LEN_MAX;
 use crate::blocks::BlockStore;
 use crate::clock::now;
 use crate::error::FsError;
 use crate::metadata::MetadataSession;
 use crate::request::Request;
+use crate::shared_cache::SharedCache;
 
 /// A reservation is used for only half its lifetime, so that no upload can outlast it.
 const RESERVATION_USABLE_FOR: Duration = Duration::from_secs(RESERVATION_TTL.as_secs() / 2);
@@ -34,6 +38,9 @@ pub const SLICES_VALID_FOR: Duration = Duration::from_secs(5);
 pub struct DataPath {
     session: Arc<MetadataSession>,
     blocks: Arc<BlockStore>,
+    pub shared_cache: Arc<SharedCache>,
+    /// Uploads go to the bucket of a file system that also has a pool.
+    is_for_moves: bool,
     /// Indexed by partition.
     reservations: Vec<Mutex<Option<Reservation>>>,
 }
@@ -61,7 +68,12 @@ impl Reservation {
 impl DataPath {
     pub fn new(session: Arc<MetadataSession>, blocks: Arc<BlockStore>) -> Self {
         let reservations = (0..PARTITIONS_MAX).map(|_| Mutex::default()).collect();
-        Self { session, blocks, reservations }
+        let shared_cache = SharedCache::new(session.clone(), blocks.clone());
+        Self { session, blocks, shared_cache, is_for_moves: false, reservations }
+    }
+
+    pub fn for_moves(session: Arc<MetadataSession>, blocks: Arc<BlockStore>) -> Self {
+        Self { is_for_moves: true, ..Self::new(session, blocks) }
     }
 
     /// Queries a file's attributes and the slices of a range. The reply has whole parts, and may
@@ -75,6 +87,16 @@ impl DataPath {
     ) -> Result<QueryReply, FsError> {
         let read = ReadFile { ino: ino.0, at: from, len: to - from };
         self.session.query(request, ino, query::Kind::Read(read)).await
+    }
+
+    /// All slices of a file, in pages of whole parts.
+    pub fn slice_pages(&self, ino: Ino) -> BoxStream<'_, Result<Vec<Slice>, FsError>> {
+        let page = move |at| async move {
+            let slices = self.slices(Request::INTERNAL, ino, at, u64::MAX).await?.slices;
+            let next = slices.last().map(|last| last.end().next_multiple_of(BLOCK_LEN_MAX));
+            Ok(next.map(|next| (slices, next)))
+        };
+        stream::try_unfold(0, page).boxed()
     }
 
     /// Reads a range. Bytes that no slice covers are zeroes.
@@ -98,15 +120,16 @@ impl DataPath {
     }
 
     async fn get(&self, slice: &Slice) -> Result<Bytes, FsError> {
-        match slice.is_inline() {
-            true => Ok(slice.data.clone()),
-            false => self.blocks.get(slice.block, slice.offset, slice.len).await,
+        if slice.is_inline() {
+            return Ok(slice.data.clone());
         }
+        let shared = |range| self.shared_cache.read(slice.block, range).boxed();
+        self.blocks.get(slice.block, (slice.offset, slice.len), shared).await
     }
 
     /// In a pool a deleted block reads as zeroes; in a bucket the read fails.
     pub fn is_in_pool(&self) -> bool {
-        self.blocks.is_pool()
+        self.blocks.has_pool()
     }
 
     /// Stores `data` durably as a new block. Returns its slice at file offset `at`, which the
@@ -139,7 +162,10 @@ impl DataPath {
             if let Some(block) = reservation.as_mut().and_then(Reservation::next) {
                 return Ok(block);
             }
-            let (since, reserve) = (now(), mutation::Kind::ReserveBlocks(ReserveBlocks {}));
+            let (since, reserve) = (
+                now(),
+                mutation::Kind::ReserveBlocks(ReserveBlocks { for_move: self.is_for_moves }),
+            );
             let reply = self.session.mutate(request, Ino::new(partition, 0), reserve).await?;
             *reservation = Some(Reservation {
                 first: reply.first_block,
@@ -189,21 +215,34 @@ impl DataPath {
         }
     }
 
-    /// Rewrites a part as one block. The new slice replaces the old ones atomically and only if
-    /// they are unchanged, so neither a concurrent write nor a crash loses data.
     async fn compact_part(&self, request: Request, ino: Ino, at: u64) -> Result<(), FsError> {
         let before = self.slices(request, ino, at, at + 1).await?.slices;
-        // Another client may have compacted it already.
-        let [first, .., last] = &before[..] else { return Ok(()) };
+        // Another client may have compacted it already. If one changes it meanwhile, that client
+        // sees the same fragmentation.
+        if before.len() > 1 {
+            self.rewrite(request, ino, before).await?;
+        }
+        Ok(())
+    }
+
+    /// Rewrites consecutive slices of a part as one block. The new slice replaces the old ones
+    /// atomically and only if they are unchanged, so neither a concurrent write nor a crash loses
+    /// data. Returns whether it did.
+    pub async fn rewrite(
+        &self,
+        request: Request,
+        ino: Ino,
+        before: Vec<Slice>,
+    ) -> Result<bool, FsError> {
+        let (Some(first), Some(last)) = (before.first(), before.last()) else { return Ok(false) };
         let (at, end) = (first.at, last.end());
         let data = self.fetch(&before, at, end).await?;
         let after = Some(self.upload(request, ino.partition(), at, data).await?);
         let updates_inode = self.session.placement.has_extended_inodes();
         let compact = CompactFile { ino: ino.0, before, after, updates_inode };
         match self.session.mutate(request, ino, mutation::Kind::Compact(compact)).await {
-            // EAGAIN: another client changed the part, and saw the same fragmentation in doing so.
-            Ok(_) | Err(FsError::Refused(libc::EAGAIN)) => Ok(()),
-            Err(error) => Err(error),
+            Err(FsError::Refused(libc::EAGAIN)) => Ok(false),
+            done => done.map(|_| true),
         }
     }
 }

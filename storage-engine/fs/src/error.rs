@@ -26,6 +26,11 @@ pub enum FsError {
 }
 
 impl FsError {
+    /// Whether a name or an inode does not exist, or no longer does.
+    pub fn is_missing(&self) -> bool {
+        matches!(self, Self::Refused(libc::ENOENT | libc::ESTALE | libc::ENOTDIR))
+    }
+
     /// The closest Linux errno.
     pub(crate) fn errno(&self) -> i32 {
         match self {
@@ -49,6 +54,14 @@ pub fn check_errno<T>(errno: u32, reply: T) -> Result<T, FsError> {
     match errno {
         0 => Ok(reply),
         errno => Err(FsError::Refused(errno as i32)),
+    }
+}
+
+/// `None` for a name or an inode that does not exist.
+pub fn if_exists<T>(result: Result<T, FsError>) -> Result<Option<T>, FsError> {
+    match result {
+        Err(error) if error.is_missing() => Ok(None),
+        result => result.map(Some),
     }
 }
 

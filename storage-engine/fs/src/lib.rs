@@ -5,12 +5,12 @@
 //! |---|---|---|
 //! | [`MetadataClient`] | operator, CSI controller, CLI | directories and quotas |
 //! | [`FileSystem`] | the FUSE server | a mount: namespace, file I/O, locks, crash recovery |
-//! | [`Maintenance`] | metaservers, CLI | fsck, garbage collection, compaction |
+//! | [`Maintenance`] | metaservers, CLI | fsck, garbage collection, compaction, data policies |
 //!
 //! A module imports only from the layers listed after its own:
 //!
 //! 1. `mount` and `maintenance`, which do not import each other.
-//! 2. `data_path`: reads, uploads and compacts the blocks of a file.
+//! 2. `data_path`: reads, uploads and compacts the blocks of a file; below it, `shared_cache`.
 //! 3. `metadata`: queries and mutations, batching, write-back, two-phase commit, leases.
 //! 4. `attachment` (MDS sessions) and `cache` (attributes and directory entries).
 //! 5. `blocks`, `kernel_cache`, `memory`, `metrics` and `spool`.
@@ -30,6 +30,7 @@ mod metadata;
 mod metrics;
 mod mount;
 mod request;
+mod shared_cache;
 mod spool;
 mod tasks;
 mod volume;
@@ -38,8 +39,11 @@ pub use attachment::Sessions;
 pub use curve_bucket::{DiskCache, DiskCacheOptions};
 pub use error::FsError;
 pub use kernel_cache::Invalidate;
-pub use maintenance::{Fault, Garbage, Maintenance, run_gc_scheduler};
+pub use maintenance::{
+    Fault, Garbage, Maintenance, Trashed, TreeUsage, listed_paths, run_gc_scheduler, run_jobs,
+};
 pub use memory::RequestMemory;
+pub use metadata::paths::Entry;
 pub use metadata::{MetadataClient, Space};
 pub use metrics::{AttachmentMetrics, FileSystemMetrics, Op};
 pub use mount::{FileSystem, View};

@@ -1,24 +1,40 @@
-//! Online maintenance of a file system: fsck, garbage collection and compaction. All of it runs as
-//! an ordinary client, concurrently with mounts.
+//! Online maintenance of a file system: fsck, garbage collection, compaction and the jobs of its
+//! data policy. All of it runs as an ordinary client, concurrently with mounts.
 
 mod block_check;
 mod compaction;
 mod fsck;
 mod gc;
 mod gc_scan;
+mod jobs;
+mod lifecycle;
 mod prompt_gc;
+mod rate_limit;
+mod rules;
 mod scheduler;
+mod trash;
+mod usage;
+mod warmup;
+
+use std::path::Path;
 
 use curve_client::{MdsClient, VolumeBy};
+use curve_wire::proto::{Lifecycle, LifecycleRule, LifecycleRun};
 use futures::future::try_join_all;
+use futures::stream::BoxStream;
 
 pub use self::fsck::Fault;
 pub use self::gc_scan::Garbage;
+pub use self::jobs::run_jobs;
 pub use self::scheduler::run_gc_scheduler;
+pub use self::trash::Trashed;
+pub use self::usage::TreeUsage;
+pub use self::warmup::listed_paths;
 use crate::error::FsError;
 use crate::metadata::MetadataClient;
+use crate::metadata::paths::Entry;
 
-/// A file system that is attached for a check or a garbage collection on demand.
+/// A file system that is attached for maintenance on demand.
 pub struct Maintenance {
     client: MetadataClient,
 }
@@ -52,6 +68,41 @@ impl Maintenance {
     /// Returns one line per fault that describes the outcome.
     pub async fn repair(&self, faults: &[Fault]) -> Vec<String> {
         fsck::repair(self.client.session(), faults).await
+    }
+
+    /// The files that a lifecycle rule applies to now, each with that rule.
+    pub fn due_files<'a>(
+        &'a self,
+        rules: &'a [LifecycleRule],
+    ) -> BoxStream<'a, Result<(Entry, LifecycleRule), FsError>> {
+        lifecycle::due_files(&self.client, rules)
+    }
+
+    pub async fn run_lifecycle(&self, lifecycle: &Lifecycle) -> LifecycleRun {
+        lifecycle::run(&self.client, lifecycle).await
+    }
+
+    /// The files in the trash that were at or below a path, by path and then newest first.
+    pub async fn list_trash(&self, under: &Path) -> Result<Vec<Trashed>, FsError> {
+        trash::list(&self.client, under).await
+    }
+
+    /// Fails with `EEXIST` if the original path is in use.
+    pub async fn restore(&self, trashed: &Trashed, rules: &[LifecycleRule]) -> Result<(), FsError> {
+        trash::restore(&self.client, trashed, rules).await
+    }
+
+    pub async fn empty_trash(&self) -> Result<(), FsError> {
+        trash::purge(&self.client, i64::MAX).await
+    }
+
+    /// The usage of the directories down to `depth` levels below a path, which comes first.
+    pub async fn usage(
+        &self,
+        path: &Path,
+        depth: usize,
+    ) -> Result<Vec<(Entry, TreeUsage)>, FsError> {
+        usage::by_directory(&self.client, path, depth).await
     }
 
     pub async fn find_garbage(&self) -> Result<Garbage, FsError> {

@@ -2,8 +2,8 @@
 //! file data.
 //!
 //! `session` routes queries and mutations to partitions, using `batch`, `placement`, `two_phase`
-//! and `writeback`. On top of it are `tree` and `quota`, then `delegation`, `grants`, `lease` and
-//! `lifecycle`. `client` is the public interface for callers that do not mount.
+//! and `writeback`. On top of it are `tree` and `quota`, then `paths`, `trash`, `delegation`,
+//! `grants`, `lease` and `lifecycle`. `client` is the interface for callers that do not mount.
 
 mod batch;
 mod client;
@@ -11,9 +11,11 @@ pub mod delegation;
 pub mod grants;
 pub mod lease;
 pub mod lifecycle;
+pub mod paths;
 mod placement;
 pub mod quota;
 mod session;
+pub mod trash;
 pub mod tree;
 pub mod two_phase;
 pub mod writeback;

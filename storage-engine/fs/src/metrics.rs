@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::OnceLock;
 use std::sync::{Arc, Weak};
 
 use curve_bucket::{BucketMetrics, RequestMetrics};
@@ -41,7 +42,8 @@ const OP_NAMES: [&str; Op::Other as usize + 1] = [
 pub struct AttachmentMetrics {
     id: VolumeId,
     name: String,
-    bucket: Option<Arc<BucketMetrics>>,
+    /// Set once the file system is known to have a bucket.
+    bucket: Arc<OnceLock<Arc<BucketMetrics>>>,
     operations: [RequestMetrics; OP_NAMES.len()],
     pub read_bytes: Counter,
     pub written_bytes: Counter,
@@ -50,7 +52,11 @@ pub struct AttachmentMetrics {
 }
 
 impl AttachmentMetrics {
-    pub(crate) fn new(id: VolumeId, name: &str, bucket: Option<Arc<BucketMetrics>>) -> Arc<Self> {
+    pub(crate) fn new(
+        id: VolumeId,
+        name: &str,
+        bucket: Arc<OnceLock<Arc<BucketMetrics>>>,
+    ) -> Arc<Self> {
         Arc::new(Self { id, name: name.to_owned(), bucket, ..Self::default() })
     }
 
@@ -134,7 +140,7 @@ fn write_operations(out: &mut Exposition<'_>, all: &[Arc<AttachmentMetrics>]) ->
 }
 
 fn write_buckets(out: &mut Exposition<'_>, all: &[Arc<AttachmentMetrics>]) -> fmt::Result {
-    let buckets = || all.iter().filter_map(|fs| Some((fs, fs.bucket.as_ref()?)));
+    let buckets = || all.iter().filter_map(|fs| Some((fs, fs.bucket.get()?)));
     let ops = || {
         buckets().flat_map(|(fs, it)| {
             [("get", &it.get), ("put", &it.put), ("other", &it.other)]
@@ -158,7 +164,10 @@ fn write_buckets(out: &mut Exposition<'_>, all: &[Arc<AttachmentMetrics>]) -> fm
     )?;
     let bytes =
         buckets().flat_map(|(fs, it)| results(fs, &it.cache_hit_bytes, &it.cache_miss_bytes));
-    out.family("curve_fs_disk_cache_bytes", "Bytes requested from the disk cache.", bytes)
+    out.family("curve_fs_disk_cache_bytes", "Bytes requested from the disk cache.", bytes)?;
+    let bytes =
+        buckets().flat_map(|(fs, it)| results(fs, &it.shared_hit_bytes, &it.shared_miss_bytes));
+    out.family("curve_fs_shared_cache_bytes", "Bytes requested from the shared cache.", bytes)
 }
 
 fn results(fs: &AttachmentMetrics, hits: &Counter, misses: &Counter) -> [(Labels, Counter); 2] {

@@ -40,6 +40,7 @@ use futures::future::join_all;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+use self::namespace::Namespace;
 pub use self::own_writes::View;
 use self::resume::InitialState;
 use self::shared::Shared;
@@ -208,6 +209,7 @@ impl FileSystem {
         let atimes = session.used_partitions().map(|partition| atime.flush(session, partition));
         let _ = timeout(DETACH_STEP_TIMEOUT, join_all(atimes)).await;
         let _ = timeout(DETACH_STEP_TIMEOUT, io.grants.return_all()).await;
+        let _ = timeout(DETACH_STEP_TIMEOUT, io.data.shared_cache.flush()).await;
         lifecycle::close(session).await;
         attachment.close().await;
         uncommitted.check_losses().and(data_flushed).and(names_flushed)
@@ -260,6 +262,12 @@ impl FileSystem {
 
 /// Names and attributes.
 impl FileSystem {
+    /// Charges one metadata operation to the tenant's limit.
+    async fn throttled(&self) -> &Namespace {
+        self.shared.session.files.throttle(1, 0).await;
+        &self.shared.namespace
+    }
+
     pub async fn view(&self, ino: Ino) -> Result<View, FsError> {
         self.shared.namespace.view(self.request, ino).await
     }
@@ -296,27 +304,27 @@ impl FileSystem {
     }
 
     pub async fn make(&self, args: MakeFile) -> Result<FileAttributes, FsError> {
-        self.shared.namespace.make(self.request, args).await
+        self.throttled().await.make(self.request, args).await
     }
 
     pub async fn unlink(&self, parent: Ino, name: Bytes) -> Result<(), FsError> {
-        self.shared.namespace.remove(self.request, parent, name, false).await
+        self.throttled().await.remove(self.request, parent, name, false).await
     }
 
     pub async fn rmdir(&self, parent: Ino, name: Bytes) -> Result<(), FsError> {
-        self.shared.namespace.remove(self.request, parent, name, true).await
+        self.throttled().await.remove(self.request, parent, name, true).await
     }
 
     pub async fn rename(&self, args: RenameFile) -> Result<(), FsError> {
-        self.shared.namespace.rename(self.request, args).await
+        self.throttled().await.rename(self.request, args).await
     }
 
     pub async fn link(&self, args: LinkFile) -> Result<FileAttributes, FsError> {
-        self.shared.namespace.link(self.request, args).await
+        self.throttled().await.link(self.request, args).await
     }
 
     pub async fn set_attributes(&self, args: SetAttributes) -> Result<FileAttributes, FsError> {
-        self.shared.namespace.set_attributes(self.request, args).await
+        self.throttled().await.set_attributes(self.request, args).await
     }
 
     /// Records a read of an inode, with `strictatime` or else `relatime` semantics.
@@ -338,11 +346,11 @@ impl FileSystem {
     }
 
     pub async fn set_xattr(&self, args: SetXattr) -> Result<(), FsError> {
-        self.shared.namespace.set_xattr(self.request, args).await
+        self.throttled().await.set_xattr(self.request, args).await
     }
 
     pub async fn remove_xattr(&self, ino: Ino, name: Bytes) -> Result<(), FsError> {
-        self.shared.namespace.remove_xattr(self.request, ino, name).await
+        self.throttled().await.remove_xattr(self.request, ino, name).await
     }
 
     /// The space at an inode, limited by its enclosing quotas and by the file system's capacity.
@@ -368,11 +376,14 @@ impl FileSystem {
 
     /// Reads up to `len` bytes; fewer at the end of the file.
     pub async fn read(&self, ino: Ino, at: u64, len: u32) -> Result<Bytes, FsError> {
-        self.shared.io.read(self.request, ino, at, len).await
+        let data = self.shared.io.read(self.request, ino, at, len).await?;
+        self.shared.session.files.throttle(0, data.len() as u64).await;
+        Ok(data)
     }
 
     /// Waits until [`Self::write`] is unlikely to.
     pub async fn make_room(&self, ino: Ino, at: Option<u64>, len: usize) -> Result<(), FsError> {
+        self.shared.session.files.throttle(0, len as u64).await;
         self.shared.io.make_room(self.request, ino, at, len).await
     }
 

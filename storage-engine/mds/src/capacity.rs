@@ -19,12 +19,16 @@ const USABLE_PERCENT: u128 = 95;
 
 impl State {
     /// Sum of the sizes of a pool's volumes, including those being deleted. Snapshots share blocks
-    /// with their volumes and are not counted; neither are file systems.
+    /// with their volumes and are not counted; neither are file systems, but their shared caches are.
     pub fn provisioned(&self, pool: PoolId) -> u64 {
         let counts = |volume: &&Volume| {
             volume.pool == pool && volume.snapshot.is_none() && !volume.belongs_to_file_system()
         };
-        self.volumes.values().filter(counts).map(|volume| volume.size).sum()
+        let name = self.pools.get(&pool).map(|pool| &pool.name);
+        let caches =
+            self.file_systems_after("").filter_map(|(_, it)| it.policy.as_ref()?.cache.as_ref());
+        let caches = caches.filter(|cache| Some(&cache.pool) == name).map(|cache| cache.size);
+        self.volumes.values().filter(counts).map(|volume| volume.size).chain(caches).sum()
     }
 
     /// Limit on the total size of a pool's volumes.

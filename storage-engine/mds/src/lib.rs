@@ -31,6 +31,7 @@ mod snapshots;
 mod state;
 mod state_copy;
 mod state_machine;
+mod tenant_rates;
 #[cfg(test)]
 mod testing;
 mod view;

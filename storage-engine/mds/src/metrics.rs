@@ -1,6 +1,8 @@
 //! MDS metrics, computed for each scrape. A follower reports only that it is a follower, so that
 //! sums over all processes are correct.
 
+mod policies;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
@@ -68,6 +70,7 @@ pub fn register(node: &Arc<Node>, registry: &mut Registry) -> Arc<Usage> {
             write_pools(out, &status.pools)?;
         }
         node.with_view(|view| write_scrubs(out, view).and(write_volume_counts(out, view)))?;
+        policies::write(out, &node.state.read())?;
         write_volumes(out, &node, &usage)
     });
     shared

@@ -22,6 +22,7 @@ use curve_wire::proto::mds_device_server::MdsDeviceServer;
 use curve_wire::proto::mds_file_system_server::MdsFileSystemServer;
 use curve_wire::proto::mds_monitoring_server::MdsMonitoringServer;
 use curve_wire::proto::mds_peer_server::MdsPeerServer;
+use curve_wire::proto::mds_tenant_server::MdsTenantServer;
 use curve_wire::proto::mds_topology_server::MdsTopologyServer;
 use curve_wire::proto::mds_volume_server::MdsVolumeServer;
 use curve_wire::rpc::{self, Replier, Request};
@@ -222,6 +223,7 @@ pub(crate) fn leader_routes(node: &Arc<Node>) -> Routes {
             MdsMonitoringServer::new(service.clone()).max_decoding_message_size(CLAIMS_BYTES_MAX),
         )
         .add_service(MdsVolumeServer::new(service.clone()))
+        .add_service(MdsTenantServer::new(service.clone()))
         .add_service(MdsFileSystemServer::new(service))
 }
 

@@ -7,7 +7,10 @@ mod file_system;
 mod lost_node;
 mod monitoring;
 mod peer;
+mod policy;
+mod scope;
 mod snapshot;
+mod tenant;
 mod topology;
 mod volume;
 

@@ -6,6 +6,7 @@ mod codec;
 mod devices;
 mod file_systems;
 mod limits;
+mod policies;
 mod pools;
 mod recovery;
 mod reply_cache;
@@ -14,6 +15,7 @@ mod schedule;
 mod schedulers;
 mod scrubs;
 mod snapshots;
+mod tenants;
 mod volume_kind;
 mod volumes;
 
@@ -24,6 +26,7 @@ use curve_types::{
     PoolId, SHARDS_PER_VOLUME, SessionId, ShardRange, StripeUnit, VolumeId, VolumeLimits,
     ZONE_UNKNOWN, chunk_shard,
 };
+use curve_wire::proto::{DataPolicy, Tenant};
 
 use crate::log;
 
@@ -125,7 +128,7 @@ pub struct Joining {
     pub remove: DeviceId,
 }
 
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Debug)]
 pub struct Volume {
     pub name: String,
     pub pool: PoolId,
@@ -159,12 +162,18 @@ pub struct Volume {
     pub restoring_at: Option<Epoch>,
     /// The snapshot that it was cloned from, which may have been deleted.
     pub source: Option<VolumeId>,
-    /// Stores the blocks of a file system that has no data volume.
+    /// Stores all blocks of a file system that has no data volume, else the moved ones.
     pub bucket: Option<log::Bucket>,
     /// Set only for a file system.
     pub mount_defaults: Option<log::MountDefaults>,
     /// For a file system: the feature level that its clients need.
     pub format: u32,
+    /// Empty for the default tenant.
+    pub tenant: String,
+    /// Set once a file system has had a policy or a tenant. A metaserver then runs its jobs.
+    pub policy: Option<Box<DataPolicy>>,
+    /// The sizes of the file volumes that were provisioned in a tenant's file system.
+    pub directories: BTreeMap<String, u64>,
 }
 
 /// A point-in-time image of a volume. Its chunks are in the same copysets as the volume's.
@@ -237,7 +246,7 @@ impl Refusal {
     }
 }
 
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Debug)]
 pub struct State {
     pub cluster: Option<Cluster>,
     /// The MDS group itself: process name to Raft node id.
@@ -248,6 +257,8 @@ pub struct State {
     pub pools: BTreeMap<PoolId, Pool>,
     pub copysets: BTreeMap<CopysetId, Copyset>,
     pub volumes: BTreeMap<VolumeId, Volume>,
+    /// Without the default tenant.
+    pub tenants: BTreeMap<String, Tenant>,
     /// Paused schedulers start no new work.
     pub paused: BTreeSet<Scheduler>,
     pub scrubs: Scrubs,
@@ -275,6 +286,7 @@ impl Default for State {
             pools: BTreeMap::new(),
             copysets: BTreeMap::new(),
             volumes: BTreeMap::new(),
+            tenants: BTreeMap::new(),
             paused: BTreeSet::new(),
             scrubs: Scrubs::default(),
             version: 0,

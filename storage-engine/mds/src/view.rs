@@ -11,6 +11,7 @@ use curve_wire::proto::{Build, IoRates, MdsCopy, ScrubReport};
 use crate::slow_disk::CommitLatency;
 use crate::state::{Copyset, Device, Joining, Pool, Scheduler, State};
 use crate::state_copy::ForeignServers;
+use crate::tenant_rates::TokenClocks;
 
 /// Time without a heartbeat after which a device is down. Devices report every second, so three
 /// heartbeats are missing and a fourth is late.
@@ -119,6 +120,7 @@ pub struct SoftState {
     /// The latest state copy for chunkservers, and when it was made.
     pub copy: Option<(Moment, MdsCopy)>,
     pub foreign_servers: ForeignServers,
+    pub token_clocks: TokenClocks,
 }
 
 impl SoftState {
@@ -212,6 +214,7 @@ impl SoftState {
         self.session_builds.retain(|id, _| open.contains(id));
         self.behind.retain(|id, _| state.copysets.contains_key(id));
         self.split.retain(|id, _| state.copysets.contains_key(id));
+        self.token_clocks.retain_known(state);
     }
 }
 

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use curve_types::Ino;
+use curve_wire::file::MOVED_BLOCK;
 use curve_wire::file::RESERVATION_TTL;
 use curve_wire::proto::ForgetBlocks;
 use prost::Message;
@@ -50,10 +51,11 @@ impl Reservation {
 pub fn reserve(
     t: &mut Transaction<'_>,
     now: i64,
-    partition: u16,
     session: u64,
+    for_move: bool,
 ) -> Result<(u64, u64), Abort> {
-    let oldest = t.range::<Reservation>(Key::Reservation(of_partition(partition), 0));
+    let (partition, tier) = (t.partition(), if for_move { MOVED_BLOCK } else { 0 });
+    let oldest = t.range::<Reservation>(Key::Reservation(of_partition(partition), tier));
     let kept_ns = RESERVATION_TTL.as_nanos() as i64;
     let is_expired = |found: &Result<(u64, Reservation), Abort>| match found {
         Ok((_, reservation)) => reservation.since_ns.saturating_add(kept_ns) <= now,
@@ -65,9 +67,11 @@ pub fn reserve(
         discard(t, now, partition, reservation.blocks(first).collect())?;
         t.put::<Reservation>(Key::Reservation(of_partition(partition), first), None);
     }
-    let (first, open) = match free_blocks::take(t, now)? {
+    // Objects are cached by number, so theirs are never reused.
+    let reused = if for_move { None } else { free_blocks::take(t, now)? };
+    let (first, open) = match reused {
         Some(reused) => reused,
-        None => (allocate(t, partition, RESERVATION_LEN)?, u64::MAX),
+        None => (allocate(t, partition, RESERVATION_LEN)? | tier, u64::MAX),
     };
     let reservation = Reservation { session, open, since_ns: now };
     t.put(Key::Reservation(of_partition(partition), first), Some(&reservation));
@@ -126,13 +130,16 @@ pub fn reserved(
     let first = Key::Reservation(of_partition(partition), from / RESERVATION_LEN * RESERVATION_LEN);
     for reservation in t.range::<Reservation>(first) {
         if found.len() >= count_max {
-            return Ok(found);
+            break;
         }
         let (first, reservation) = reservation?;
         found.extend(reservation.blocks(first).filter(|block| *block >= from));
     }
     let end = if partition == SOURCE { next + 1 } else { end };
     found.extend((next.max(from)..end).take(count_max));
+    // Reservations for moves lie above the unreserved range.
+    found.sort_unstable();
+    found.truncate(count_max);
     Ok(found)
 }
 
@@ -233,7 +240,8 @@ pub fn shared(
 pub fn forget(t: &mut Transaction<'_>, now: i64, request: &ForgetBlocks) -> Result<(), Abort> {
     let ForgetBlocks { blocks, may_reuse } = request;
     let borrowed = borrowed(t.records(), blocks)?;
-    for block in blocks.iter().filter(|block| *may_reuse && **block >= free_blocks::REUSED_FROM) {
+    let reusable = free_blocks::REUSED_FROM..MOVED_BLOCK;
+    for block in blocks.iter().filter(|block| *may_reuse && reusable.contains(block)) {
         let is_own = borrowed.iter().all(|(other, _)| other != block);
         if is_own && t.get::<Garbage>(garbage_key(t.partition(), *block))?.is_some() {
             free_blocks::add(t, now, *block)?;

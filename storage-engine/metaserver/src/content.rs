@@ -61,6 +61,10 @@ pub fn part_at(t: &Transaction<'_>, ino: Ino, at: u64) -> Result<Vec<Slice>, Abo
     Ok(t.get::<Part>(Key::Part(ino, at / PART_LEN))?.unwrap_or_default().of_file(at / PART_LEN))
 }
 
+fn moved_len(slices: &[Slice]) -> u64 {
+    slices.iter().filter(|slice| slice.is_moved()).map(|slice| u64::from(slice.len)).sum()
+}
+
 fn blocks_of(slices: &[Slice]) -> BTreeSet<u64> {
     slices.iter().filter(|slice| !slice.is_inline()).map(|slice| slice.block).collect()
 }
@@ -312,10 +316,14 @@ pub fn compact(
 
     // Version 0.1.0 does not read the inode, so a record lock on it must not block its commands.
     let mut inode = if request.updates_inode { t.inode(ino)? } else { Inode::default() };
-    let data_len = inode.data_len;
+    let lengths = (inode.data_len, inode.moved_len);
     overlay(t, now, (ino, &mut inode), at..after.end(), &[after])?;
-    // It may have filled holes.
-    if inode.data_len == data_len { Ok(()) } else { t.put_inode(ino, &inode) }
+    // It may have filled holes, or moved data.
+    if !request.updates_inode || (inode.data_len, inode.moved_len) == lengths {
+        Ok(())
+    } else {
+        t.put_inode(ino, &inode)
+    }
 }
 
 /// Frees a deleted file's blocks, up to the per-mutation limit. Returns whether all are freed.
@@ -354,6 +362,7 @@ pub fn overlay(
     if inode.born_ns != 0 {
         inode.data_len = (inode.data_len + total(&left)).saturating_sub(len_before);
     }
+    inode.moved_len = (inode.moved_len + moved_len(&left)).saturating_sub(moved_len(&slices));
     let after = blocks_of(&left);
     discard(t, now, ino.partition(), &before - &after)?;
     t.put(key, (!left.is_empty()).then_some(&Part::of_slices(left)));

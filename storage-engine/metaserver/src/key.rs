@@ -46,6 +46,10 @@ pub enum Key {
     Grants(Ino, u64),
     /// Reusable block numbers, by the first of 64; 0 for the cursor.
     FreeBlocks(Ino, u64),
+    /// A block in the shared cache, by a hash of its number; 0 for the total.
+    Cached(Ino, u64),
+    /// A trash directory, by its inode.
+    Trash(Ino, u64),
 }
 
 /// The pseudo-inode under which partition-wide records are stored.
@@ -78,6 +82,8 @@ const FRAGMENTED: u8 = 16;
 const INLINE: u8 = 17;
 const GRANTS: u8 = 18;
 const FREE_BLOCKS: u8 = 19;
+const CACHED: u8 = 20;
+const TRASH: u8 = 21;
 /// Cookie bits that distinguish colliding names.
 const SLOT_BITS: u32 = 3;
 /// Most names with the same hash in one directory.
@@ -133,6 +139,8 @@ impl Key {
             | Self::Inline(ino, _)
             | Self::Grants(ino, _)
             | Self::FreeBlocks(ino, _)
+            | Self::Cached(ino, _)
+            | Self::Trash(ino, _)
             | Self::Told(ino, _) => *ino,
         }
     }
@@ -159,6 +167,8 @@ impl Key {
             | Self::Inline(_, number)
             | Self::Grants(_, number)
             | Self::FreeBlocks(_, number)
+            | Self::Cached(_, number)
+            | Self::Trash(_, number)
             | Self::Told(_, number) => *number,
         }
     }
@@ -186,6 +196,8 @@ impl Key {
             Self::Inline(..) => (INLINE, true),
             Self::Grants(..) => (GRANTS, true),
             Self::FreeBlocks(..) => (FREE_BLOCKS, true),
+            Self::Cached(..) => (CACHED, true),
+            Self::Trash(..) => (TRASH, true),
         };
         let mut out = Vec::with_capacity(17);
         out.extend_from_slice(&self.ino().0.to_be_bytes());
@@ -243,6 +255,8 @@ impl Key {
             Self::Inline(ino, _) => Self::Inline(ino, u64::MAX),
             Self::Grants(ino, _) => Self::Grants(ino, u64::MAX),
             Self::FreeBlocks(ino, _) => Self::FreeBlocks(ino, u64::MAX),
+            Self::Cached(ino, _) => Self::Cached(ino, u64::MAX),
+            Self::Trash(ino, _) => Self::Trash(ino, u64::MAX),
             alone => alone,
         }
     }

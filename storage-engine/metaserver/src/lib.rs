@@ -2,7 +2,7 @@
 //!
 //! Server: `server` wires it up, `service` handles requests from mounts, `leases` keeps their
 //! caches coherent, `machine` is the Raft state machine, `table` its LSM tree, `gc` finds
-//! background work. The leader keeps `orphan_reports` and `deadlocks` in memory.
+//! background work. The leader keeps `orphan_reports`, `deadlocks` and `fetch_claims` in memory.
 //!
 //! Operations are pure functions over a `transaction` of `key`s and `record`s, and do not know
 //! which partition stores a record. A command passes through `batch`, `two_phase` (with
@@ -12,10 +12,12 @@
 mod acl;
 mod batch;
 mod blocks;
+mod cache_index;
 mod content;
 mod deadlocks;
 mod delegation;
 mod errno;
+mod fetch_claims;
 mod file_locks;
 mod fragmented;
 mod free_blocks;
@@ -40,10 +42,12 @@ mod service;
 mod space;
 mod table;
 mod transaction;
+mod trash;
 mod two_phase;
 
 pub use batch::{Outcome, execute_command};
 pub use blocks::{borrowed, garbage, reserved, shared};
+pub use cache_index::list_cached;
 pub use content::slices;
 pub use errno::Errno;
 pub use file_locks::{ABANDONED_LOCK_TIMEOUT_NS, LOCK_TIMEOUT_NS, conflicting_lock};

@@ -23,6 +23,7 @@ use parking_lot::{Mutex, RwLock};
 use prost::Message;
 
 use crate::deadlocks::WaitGraph;
+use crate::fetch_claims::FetchClaims;
 use crate::leases::Leases;
 use crate::orphan_reports::OrphanReports;
 use crate::table::{Effect, SnapshotParts, Table, Tables};
@@ -35,6 +36,7 @@ pub struct Replica {
     pub leases: Arc<Leases>,
     pub orphan_reports: Arc<Mutex<OrphanReports>>,
     pub lock_waits: Arc<Mutex<WaitGraph>>,
+    pub fetch_claims: Arc<Mutex<FetchClaims>>,
     table: Arc<RwLock<Table>>,
 }
 
@@ -82,6 +84,7 @@ impl MetadataMachine {
             leases: Arc::default(),
             orphan_reports: Arc::default(),
             lock_waits: Arc::default(),
+            fetch_claims: Arc::default(),
             table,
         };
         Ok(Self { copyset, tables, replica, is_unsynced: AtomicBool::new(false) })

@@ -14,6 +14,7 @@ use crate::{
     Errno, acl, blocks, content, delegation, file_locks, fragmented, grants, inline, orphans,
     quota, repair, two_phase,
 };
+use crate::{cache_index, trash};
 
 /// Longest symbolic link target: Linux's `PATH_MAX` without the NUL.
 const TARGET_LEN_MAX: usize = 4095;
@@ -46,7 +47,7 @@ pub fn execute(
         Kind::SetXattr(request) => set_xattr(t, now, request),
         Kind::RemoveXattr(request) => remove_xattr(t, now, &request),
         Kind::MakeRoot(permissions) => make_root(t, now, permissions),
-        Kind::ReserveBlocks(_) => blocks::reserve(t, now, partition, mutation.session)
+        Kind::ReserveBlocks(request) => blocks::reserve(t, now, mutation.session, request.for_move)
             .map(|(first, open)| (reply.first_block, reply.skipped_blocks) = (first, !open)),
         Kind::Write(request) => {
             content::write(t, now, mutation.session, request).map(|done| reply = done)
@@ -70,6 +71,10 @@ pub fn execute(
         Kind::DeleteUnnamed(request) => orphans::delete(t, now, &request.inos),
         Kind::DeleteClosed(request) => orphans::delete_closed(t, now, &request.files),
         Kind::SetQuota(request) => quota::set(t, now, &request),
+        Kind::SetCeiling(ceiling) => quota::set_ceiling(t, ceiling),
+        Kind::AdmitCached(request) => cache_index::admit(t, now, request),
+        Kind::ForgetCached(request) => cache_index::forget(t, &request.blocks),
+        Kind::RegisterTrash(request) => trash::register(t, request),
         Kind::RemoveTree(request) => namespace::remove_tree(t, now, &request),
         Kind::RepairInode(request) => repair::inode(t, now, &request, next_ino),
         Kind::RepairEntry(request) => repair::entry(t, now, request),
@@ -191,6 +196,7 @@ pub fn make(
         maker: if is_directory { t.records().session() } else { 0 },
         born_ns: if is_extended { now } else { 0 },
         data_len: 0,
+        moved_len: 0,
         flags: 0,
     };
     if directory.mode & libc::S_ISGID != 0 {

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use curve_types::Ino;
 use curve_wire::file::DELETING;
 use curve_wire::file::IMMUTABLE;
+use curve_wire::proto::ExpectedFile;
 use curve_wire::proto::{LinkFile, RemoveFile, RenameFile};
 
 use crate::key::NameHash;
@@ -181,7 +182,8 @@ pub fn link(t: &mut Transaction<'_>, now: i64, request: LinkFile) -> Result<(), 
 }
 
 pub fn rename(t: &mut Transaction<'_>, now: i64, request: RenameFile) -> Result<(), Abort> {
-    let RenameFile { parent, name, new_parent, new_name, exchange, no_replace, .. } = request;
+    let RenameFile { parent, name, new_parent, new_name, exchange, no_replace, expected, .. } =
+        request;
     let (from, to) = (Ino(parent), Ino(new_parent));
     check_name(&name)?;
     check_name(&new_name)?;
@@ -195,6 +197,7 @@ pub fn rename(t: &mut Transaction<'_>, now: i64, request: RenameFile) -> Result<
         Key::Inode(source.ino()),
     ])?;
     t.directory(to)?;
+    expected.map_or(Ok(()), |expected| check_unchanged(t, source.ino(), expected))?;
     let target = t.entry(to, &new_name)?;
     match &target {
         Some(_) if no_replace => return Err(Errno::EEXIST.into()),
@@ -238,6 +241,12 @@ pub fn rename(t: &mut Transaction<'_>, now: i64, request: RenameFile) -> Result<
     }
     take_entry(t, now, &source, from, &name)?;
     put_entry(t, now, &source, to, new_name)
+}
+
+fn check_unchanged(t: &Transaction<'_>, ino: Ino, expected: ExpectedFile) -> Result<(), Abort> {
+    let Inode { changed_ns, accessed_ns, .. } = t.inode(ino)?;
+    let found = ExpectedFile { ino: ino.0, changed_ns, accessed_ns };
+    if found == expected { Ok(()) } else { Err(Errno::EAGAIN.into()) }
 }
 
 /// Whether `directory` is `ancestor` or a descendant of it. `parent` is the parent of `ancestor`.

@@ -18,6 +18,7 @@ use crate::{
     look_up, orphans, orphans_among, parent, quota_of, quota_share, reserved, shared, slices,
     stored_attributes, target, unfinished, xattr, xattr_names,
 };
+use crate::{list_cached, trash};
 
 /// Slices per reply. A part is never split across replies.
 const SLICES_MAX: usize = 4096;
@@ -116,9 +117,15 @@ pub fn run_query(
                 (reply.lock, reply.lock_session) = (Some(lock), session);
             }
         }
-        Kind::Answered(_) | Kind::Renew(_) | Kind::ReportedOrphans(_) | Kind::LockWait(_) => {
+        Kind::Answered(_)
+        | Kind::Renew(_)
+        | Kind::ReportedOrphans(_)
+        | Kind::LockWait(_)
+        | Kind::ClaimFetch(_) => {
             return Err(Errno::EINVAL.into());
         }
+        Kind::Cached(request) => return list_cached(partition, now_ns(), &request),
+        Kind::Trashes(from) => reply.blocks = trash::list(partition, from, BLOCKS_MAX)?,
         Kind::Inodes(from) => {
             let inos = stored.inodes(Ino(from), ENTRIES_MAX)?;
             reply.inodes = inos

@@ -9,9 +9,12 @@
 //! headroom, so limits are exact. Bytes in `grants` take headroom, but are not usage.
 
 use curve_types::Ino;
+use curve_wire::file::lower_limit;
+use curve_wire::proto::QuotaCeiling;
 use curve_wire::proto::{QuotaShare, SetQuota};
 
 use crate::key::of_partition;
+use crate::record::Ceiling;
 use crate::record::{Inode, Quota, TYPE};
 use crate::transaction::{Abort, Records, Transaction};
 use crate::{Errno, Key, grants, orphans};
@@ -26,13 +29,44 @@ fn key(partition: u16, directory: Ino) -> Key {
     }
 }
 
-/// The bytes and inodes that an inode is charged for.
-fn usage(t: &Transaction<'_>, ino: Ino, inode: &Inode) -> Result<(i64, i64), Abort> {
-    let is_file = inode.mode & TYPE == libc::S_IFREG;
+/// Counters of a share, or a change of them.
+#[derive(Clone, Copy, Default, PartialEq)]
+struct Usage {
+    bytes: i64,
+    inodes: i64,
+    reserved: i64,
+    hole_bytes: i64,
+    moved_bytes: i64,
+}
+
+impl Usage {
+    fn of(share: &Quota) -> Self {
+        let Quota { bytes, inodes, reserved, hole_bytes, moved_bytes, .. } = *share;
+        Self { bytes, inodes, reserved, hole_bytes, moved_bytes }
+    }
+
+    fn minus(self, other: Self) -> Self {
+        Self {
+            bytes: self.bytes.wrapping_sub(other.bytes),
+            inodes: self.inodes.wrapping_sub(other.inodes),
+            reserved: self.reserved.wrapping_sub(other.reserved),
+            hole_bytes: self.hole_bytes.wrapping_sub(other.hole_bytes),
+            moved_bytes: self.moved_bytes.wrapping_sub(other.moved_bytes),
+        }
+    }
+}
+
+/// What an inode is charged for.
+fn usage(t: &Transaction<'_>, ino: Ino, inode: &Inode) -> Result<Usage, Abort> {
+    let (is_file, none) = (inode.mode & TYPE == libc::S_IFREG, Usage::default());
+    let holes = if inode.born_ns == 0 { 0 } else { inode.size.saturating_sub(inode.data_len) };
+    let [bytes, hole_bytes, moved_bytes] =
+        [inode.size, holes, inode.moved_len].map(|len| len as i64);
     Ok(match inode.links {
-        0 if is_file => (orphans::growth(t, ino, inode.size)? as i64, 0),
-        0 => (0, 0),
-        _ => (if is_file { inode.size as i64 } else { 0 }, 1),
+        0 if is_file => Usage { bytes: orphans::growth(t, ino, inode.size)? as i64, ..none },
+        0 => none,
+        _ if is_file => Usage { bytes, inodes: 1, hole_bytes, moved_bytes, ..none },
+        _ => Usage { inodes: 1, ..none },
     })
 }
 
@@ -52,17 +86,15 @@ pub fn count(
     before: Option<&Inode>,
     after: &Inode,
 ) -> Result<(), Abort> {
-    let (bytes, inodes) = usage(t, ino, after)?;
-    let (old_bytes, old_inodes) = before.map_or(Ok((0, 0)), |before| usage(t, ino, before))?;
-    let directory = charged_to(t, ino, after)?;
-    add(t, directory, bytes - old_bytes, inodes - old_inodes, 0)
+    let new = usage(t, ino, after)?;
+    let old = before.map_or(Ok(Usage::default()), |before| usage(t, ino, before))?;
+    add(t, charged_to(t, ino, after)?, new.minus(old))
 }
 
 /// Releases the usage of an orphan that is being deleted.
 pub fn forget(t: &mut Transaction<'_>, ino: Ino) -> Result<(), Abort> {
     let inode = t.inode(ino)?;
-    let (bytes, inodes) = usage(t, ino, &inode)?;
-    add(t, inode.quota, -bytes, -inodes, 0)
+    add(t, inode.quota, Usage::default().minus(usage(t, ino, &inode)?))
 }
 
 /// All shares of a quota, starting with the one in the directory's partition.
@@ -140,7 +172,7 @@ fn own_share(t: &mut Transaction<'_>, directory: Ino) -> Result<Option<Quota>, A
 
 /// Changes the bytes that are set aside for buffered writes.
 pub fn reserve(t: &mut Transaction<'_>, directory: u64, bytes: i64) -> Result<(), Abort> {
-    add(t, directory, 0, 0, bytes)
+    add(t, directory, Usage { reserved: bytes, ..Usage::default() })
 }
 
 /// The bytes that this partition can charge to a quota without consulting the others.
@@ -154,14 +186,9 @@ pub fn local_room(t: &Transaction<'_>, mut directory: u64) -> Result<u64, Abort>
     Ok(room.max(0) as u64)
 }
 
-fn add(
-    t: &mut Transaction<'_>,
-    directory: u64,
-    bytes: i64,
-    inodes: i64,
-    reserved: i64,
-) -> Result<(), Abort> {
-    let mut next = Ino(if (bytes, inodes, reserved) == (0, 0, 0) { 0 } else { directory });
+fn add(t: &mut Transaction<'_>, directory: u64, change: Usage) -> Result<(), Abort> {
+    let Usage { bytes, inodes, reserved, hole_bytes, moved_bytes } = change;
+    let mut next = Ino(if change == Usage::default() { 0 } else { directory });
     for _ in 0..NESTED_MAX {
         // A missing quota belongs to a removed tree, whose usage has already been released.
         let share = if next.0 == 0 { None } else { own_share(t, next)? };
@@ -169,6 +196,8 @@ fn add(
         share.bytes = share.bytes.wrapping_add(bytes);
         share.inodes = share.inodes.wrapping_add(inodes);
         share.reserved = share.reserved.wrapping_add(reserved);
+        share.hole_bytes = share.hole_bytes.wrapping_add(hole_bytes);
+        share.moved_bytes = share.moved_bytes.wrapping_add(moved_bytes);
         let bytes = bytes.saturating_add(reserved);
         share.bytes_room = share.bytes_room.saturating_sub(bytes);
         share.inodes_room = share.inodes_room.saturating_sub(inodes);
@@ -222,29 +251,56 @@ pub fn set(t: &mut Transaction<'_>, now: i64, request: &SetQuota) -> Result<(), 
         None if inode.size > 0 => return Err(Errno::ENOTEMPTY.into()),
         None => Shares(vec![(Key::Quota(ino), Quota { outer: inode.quota, ..Quota::default() })]),
     };
-    let reserved = shares.reserved();
+    let (reserved, ceiling) = (shares.reserved(), shares.0[0].1.ceiling);
     let (bytes_room, inodes_room) = shares.redistribute(t, bytes_max, inodes_max);
     if bytes_room.saturating_add(reserved) < 0 || inodes_room < 0 {
         return Err(Errno::EDQUOT.into());
     } else if bytes_room < 0 {
         return Err(Abort::Reserved);
     }
+    if let Some(ceiling) = ceiling {
+        apply_ceiling(
+            t,
+            Ceiling { own_bytes_max: bytes_max, own_inodes_max: inodes_max, ..ceiling },
+        )?;
+    }
     (inode.quota, inode.changed_ns) = (ino.0, now);
     t.put_inode(ino, &inode)
+}
+
+/// Sets the tenant's limits on the whole file system. They may be below its usage.
+pub fn set_ceiling(t: &mut Transaction<'_>, ceiling: QuotaCeiling) -> Result<(), Abort> {
+    let (own_bytes_max, own_inodes_max) =
+        own_limits(&t.get(Key::Quota(Ino::ROOT))?.ok_or(Errno::ESTALE)?);
+    let QuotaCeiling { bytes_max, inodes_max } = ceiling;
+    apply_ceiling(t, Ceiling { bytes_max, inodes_max, own_bytes_max, own_inodes_max })
+}
+
+fn apply_ceiling(t: &mut Transaction<'_>, ceiling: Ceiling) -> Result<(), Abort> {
+    let mut shares = Shares::of(t, Ino::ROOT)?.ok_or(Errno::ESTALE)?;
+    shares.0[0].1.ceiling = Some(ceiling);
+    shares.redistribute(
+        t,
+        lower_limit(ceiling.bytes_max, ceiling.own_bytes_max),
+        lower_limit(ceiling.inodes_max, ceiling.own_inodes_max),
+    );
+    Ok(())
+}
+
+/// Bytes and inodes, without a ceiling.
+fn own_limits(share: &Quota) -> (u64, u64) {
+    share
+        .ceiling
+        .map_or((share.bytes_max, share.inodes_max), |it| (it.own_bytes_max, it.own_inodes_max))
 }
 
 /// Deletes the quota of a removed directory and releases its usage from the enclosing quotas.
 pub fn remove(t: &mut Transaction<'_>, ino: Ino) -> Result<(), Abort> {
     let Some(shares) = Shares::of(t, ino)? else { return Ok(()) };
-    let (bytes, inodes) = shares.used();
+    let change =
+        shares.0.iter().fold(Usage::default(), |sum, (_, share)| sum.minus(Usage::of(share)));
     shares.0.iter().for_each(|(key, _)| t.put::<Quota>(*key, None));
-    add(
-        t,
-        shares.0[0].1.outer,
-        bytes.wrapping_neg(),
-        inodes.wrapping_neg(),
-        shares.reserved().wrapping_neg(),
-    )
+    add(t, shares.0[0].1.outer, change)
 }
 
 /// The quota directory that applies to a file, or to a directory's contents; 0 if none.
@@ -255,7 +311,22 @@ pub fn quota_of(records: &dyn Records, ino: Ino) -> Result<u64, Abort> {
 /// This partition's share of a directory's quota.
 pub fn quota_share(records: &dyn Records, directory: Ino) -> Result<Option<QuotaShare>, Abort> {
     let share = Transaction::new(records).get(key(records.partition(), directory))?;
-    Ok(share.map(|Quota { outer, bytes_max, inodes_max, bytes, inodes, partitions, .. }| {
-        QuotaShare { outer, bytes_max, inodes_max, bytes, inodes, partitions }
+    Ok(share.map(|share| {
+        let (bytes_max, inodes_max) = own_limits(&share);
+        let Quota { outer, bytes, inodes, partitions, hole_bytes, moved_bytes, ceiling, .. } =
+            share;
+        let ceiling =
+            ceiling.map(|it| QuotaCeiling { bytes_max: it.bytes_max, inodes_max: it.inodes_max });
+        QuotaShare {
+            outer,
+            bytes_max,
+            inodes_max,
+            bytes,
+            inodes,
+            partitions,
+            hole_bytes,
+            moved_bytes,
+            ceiling,
+        }
     }))
 }

@@ -31,6 +31,7 @@ impl Inode {
             has_quota: self.quota == ino.0,
             born_ns: self.born_ns,
             data_len: self.data_len,
+            moved_len: self.moved_len,
             flags: self.flags,
             quota: self.quota,
         }

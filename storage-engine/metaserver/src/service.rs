@@ -218,6 +218,11 @@ impl FileService {
                     reply.errno = Errno::EDEADLK.0 as u32;
                 }
             }
+            Kind::ClaimFetch(claim) => {
+                let claimed =
+                    replica.fetch_claims.lock().on_claim(now, partition.volume, session, claim);
+                reply.errno = claimed.err().map_or(0, |errno| errno.0 as u32);
+            }
             _ => return None,
         }
         Some(reply)

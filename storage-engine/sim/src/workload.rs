@@ -132,6 +132,7 @@ async fn retry(step: &str, what: impl AsyncFn() -> Result<()>) {
 
 async fn make(mds: &MdsClient) -> Result<()> {
     let volume = CreateVolume {
+        owner: None,
         name: VOLUME.to_owned(),
         pool: POOL.to_owned(),
         size: CHUNKS * CHUNK_SIZE,

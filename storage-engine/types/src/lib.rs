@@ -26,7 +26,9 @@ pub use layout::{
 };
 pub use limits::{LimitError, LimitKind, LimitsChange, VolumeLimits};
 pub use mountinfo::{MountInfo, parse_mountinfo};
-pub use names::{ClusterName, HANDLE_VERSION, ParseNameError, VolumeHandle, require_canonical};
+pub use names::{
+    ClusterName, HANDLE_VERSION, ParseNameError, VolumeHandle, is_dns_label, require_canonical,
+};
 pub use payload::{BlockSums, Payload, crc32c};
 pub use size::{ByteSize, ParseSizeError};
 pub use stripe::{ChunkSpan, STRIPE_WIDTH, StripeUnit, StripeUnitError};

@@ -24,6 +24,8 @@ pub const DATA_WRITEBACK_LEVEL: u32 = 1;
 /// File system format 1: inline data, prompt garbage collection and reused block numbers. Unlike
 /// the other features, these need the support of every client of the file system.
 pub const INLINE_DATA_LEVEL: u32 = 1;
+/// Tenants, and the data policies of file systems of format 1.
+pub const POLICY_LEVEL: u32 = 1;
 /// The highest level that this build supports.
 pub const SUPPORTED: u32 = STORED_LEVEL;
 

@@ -60,6 +60,10 @@ pub const CONTENTS_MAX: u32 = 32;
 pub const ORPHAN_REPORT_PERIOD: Duration = Duration::from_secs(4);
 /// The block number of inline slices. No store has it, so a client that ignores `data` fails.
 const NO_BLOCK: u64 = 1 << 40;
+/// In a file system with a pool and a bucket, the blocks in the bucket have this bit.
+pub const MOVED_BLOCK: u64 = 1 << 48;
+/// How long a client has to fetch a block for the shared cache, and again to write it there.
+pub const FILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The smallest memory budget of a mount, in bytes.
 pub const MOUNT_MEMORY_MIN: u64 = 256 << 20;
 
@@ -74,6 +78,11 @@ pub const KIND_QUERY: u16 = 0x0205;
 pub fn now_ns() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since.as_nanos()).unwrap_or(i64::MAX)
+}
+
+/// The stricter of two quota limits, where 0 means unlimited.
+pub fn lower_limit(one: u64, other: u64) -> u64 {
+    if one == 0 || other == 0 { one.max(other) } else { one.min(other) }
 }
 
 impl From<query::Kind> for Query {
@@ -101,6 +110,10 @@ impl Slice {
 
     pub fn is_inline(&self) -> bool {
         !self.data.is_empty()
+    }
+
+    pub fn is_moved(&self) -> bool {
+        self.block & MOVED_BLOCK != 0
     }
 
     /// The file offset after its last byte.

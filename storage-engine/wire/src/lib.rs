@@ -15,6 +15,7 @@ pub mod frame;
 mod limits;
 pub mod net;
 pub mod pki;
+pub mod policy;
 mod rates;
 pub mod rpc;
 pub mod telemetry;

@@ -76,10 +76,12 @@ pub enum Role {
     Viewer,
     /// May read metrics, nothing else.
     Metrics,
+    /// May use the volumes and file systems of one tenant.
+    Tenant,
 }
 
 impl Role {
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 9] = [
         Self::Mds,
         Self::Chunkserver,
         Self::Agent,
@@ -88,6 +90,7 @@ impl Role {
         Self::Admin,
         Self::Viewer,
         Self::Metrics,
+        Self::Tenant,
     ];
 
     pub fn as_str(self) -> &'static str {
@@ -100,6 +103,7 @@ impl Role {
             Self::Admin => "admin",
             Self::Viewer => "viewer",
             Self::Metrics => "metrics",
+            Self::Tenant => "tenant",
         }
     }
 
@@ -130,7 +134,8 @@ pub enum PkiError {
     #[error("the peer's certificate cannot be parsed")]
     Parse,
     #[error(
-        "role {0:?} is not one of mds, chunkserver, agent, csi, operator, admin, viewer, metrics"
+        "role {0:?} is not one of mds, chunkserver, agent, csi, operator, admin, viewer, metrics, \
+         tenant"
     )]
     UnknownRole(String),
 }

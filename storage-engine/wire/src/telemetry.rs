@@ -20,6 +20,7 @@ use tracing_subscriber::EnvFilter;
 pub use self::exposition::{Exposition, Labels, on_scrape};
 use crate::net::{self, Listener, Stream};
 use crate::pki::Validity;
+use crate::pki::{Role, peer_identity};
 use crate::tls::{Certificates, Protocol, TlsError};
 
 /// Connections to the metrics port at a time; a scraper needs one.
@@ -88,7 +89,7 @@ impl MetricsPort {
     }
 }
 
-/// Serves `GET /metrics` over HTTPS to clients with a certificate of the cluster, until dropped.
+/// Serves `GET /metrics` over HTTPS to all roles of the cluster but tenants, until dropped.
 pub async fn serve_metrics(
     listener: Listener,
     identity: &Certificates,
@@ -162,6 +163,11 @@ async fn serve_scrape(
             return;
         }
     };
+    // Metrics name the volumes of all tenants.
+    let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+    if certificate.is_some_and(|der| matches!(peer_identity(der), Ok((Role::Tenant, _)))) {
+        return;
+    }
     let service = service_fn(move |request: Request<Incoming>| {
         let response = answer(&request, &site);
         async move { Ok::<_, std::convert::Infallible>(response) }

@@ -22,6 +22,7 @@ use curve_csi::node::mounts::{self, MountTable};
 use curve_csi::rpc::Rpcs;
 use curve_csi::rpc::metrics::RpcMetrics;
 use curve_types::VolumeId;
+use curve_wire::proto::CheckNamespaceRequest;
 use parking_lot::Mutex;
 use tonic::{Code, Request, Status};
 
@@ -43,6 +44,14 @@ struct Agent {
 
 #[async_trait]
 impl AttachService for Agent {
+    async fn check_access(
+        &self,
+        _: &ClusterName,
+        _: CheckNamespaceRequest,
+    ) -> Result<(), AttachError> {
+        Ok(())
+    }
+
     async fn attach(
         &self,
         _: &ClusterName,

@@ -118,6 +118,6 @@ fn secret(
 }
 
 /// The client configuration. The certificates are in the same directory.
-fn client_toml(cluster: &ValidatedCluster) -> String {
+pub fn client_toml(cluster: &ValidatedCluster) -> String {
     format!("mds = {}\ntls_dir = \".\"\n", json!(cluster.mds_endpoints()))
 }

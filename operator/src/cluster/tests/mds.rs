@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use curve_client::{CreatePool, FileStore, VolumeBy};
 use curve_types::{ByteSize, VolumeId};
 use curve_wire::proto::{ClusterStatus, Duty, FileSystem, MountDefaults, VolumeClaim};
+use curve_wire::proto::{Tenant, TenantStatus, owner, policy_change};
 use parking_lot::Mutex;
 
 use crate::api::{ApiError, ClusterApi, Target};
@@ -17,6 +18,7 @@ pub struct Service {
     /// The volumes that the last `delete_snapshots` spared.
     pub spared: Mutex<Option<Vec<VolumeId>>>,
     pub status: Mutex<Option<ClusterStatus>>,
+    pub assigned_to: Mutex<Option<owner::By>>,
     pub created: Mutex<Vec<CreatePool>>,
     /// Each scrub schedule that was set, with its window in seconds.
     pub scrubs: Mutex<Vec<(String, u64)>>,
@@ -117,6 +119,32 @@ impl ClusterApi for Service {
         _: FileStore,
     ) -> Result<FileSystem, ApiError> {
         Ok(FileSystem::default())
+    }
+
+    async fn file_system(&self, _: &Target, _: &str) -> Result<FileSystem, ApiError> {
+        Ok(FileSystem::default())
+    }
+
+    async fn change_policy(
+        &self,
+        _: &Target,
+        _: &FileSystem,
+        _: policy_change::Kind,
+    ) -> Result<(), ApiError> {
+        Ok(())
+    }
+
+    async fn set_tenant(&self, _: &Target, tenant: Tenant) -> Result<TenantStatus, ApiError> {
+        Ok(TenantStatus { tenant: Some(tenant), usage: None })
+    }
+
+    async fn delete_tenant(&self, _: &Target, _: &str) -> Result<(), ApiError> {
+        Ok(())
+    }
+
+    async fn assign(&self, _: &Target, _: VolumeBy, owner: owner::By) -> Result<(), ApiError> {
+        *self.assigned_to.lock() = Some(owner);
+        Ok(())
     }
 
     async fn set_quota(&self, _: &Target, _: &str, _: Option<ByteSize>) -> Result<(), ApiError> {

@@ -220,6 +220,7 @@ impl Cluster {
         self.client.create_pool(pool).await?;
         self.wait_whole().await?;
         let volume = CreateVolume {
+            owner: None,
             name: "v".into(),
             pool: "default".into(),
             size,

@@ -45,7 +45,11 @@ impl MdsError {
                 MdsErrorKind::Internal
             }
         };
-        Self { step, kind, message: status.message().to_owned() }
+        let message = match status.code() {
+            Code::Unimplemented => "this MDS version does not support the call",
+            _ => status.message(),
+        };
+        Self { step, kind, message: message.to_owned() }
     }
 
     pub(crate) fn malformed(step: &'static str, what: impl std::fmt::Display) -> Self {

@@ -2,11 +2,15 @@
 
 use std::fmt;
 
+use bytes::Bytes;
 use curve_wire::proto::mds_file_system_client::MdsFileSystemClient;
 use curve_wire::proto::{
     Bucket, BucketOptions, Build, ChangeKeysRequest, CreateFileSystemRequest,
     DeleteFileSystemRequest, FileSystem, FileSystemRef, ListFileSystemsRequest,
     ListFileSystemsResponse, MountDefaults, SetMountDefaultsRequest,
+};
+use curve_wire::proto::{
+    ChangePolicyRequest, FileSystemJobs, ListJobsRequest, PolicyChange, policy_change,
 };
 
 use super::leader::ANSWER_BYTES_MAX;
@@ -18,55 +22,49 @@ const BUCKET_LAYOUT: u32 = 1;
 /// The feature level from which every MDS stores `BucketOptions`.
 const BUCKET_OPTIONS_LEVEL: u32 = 1;
 
-/// The backend that stores a file system's file data.
+/// Where a file system stores its data: a pool, a bucket, or a pool from which lifecycle rules move
+/// it to a bucket.
 #[derive(Clone, PartialEq)]
-#[expect(clippy::large_enum_variant, reason = "one value per request")]
-pub enum FileStore {
-    Pool(String),
-    Bucket(Bucket),
+pub struct FileStore {
+    pub pool: Option<String>,
+    pub bucket: Option<Bucket>,
 }
 
 impl FileStore {
     pub fn of(file_system: &FileSystem) -> Self {
-        let pool = || Self::Pool(file_system.data_pool.clone());
-        file_system.bucket.clone().map_or_else(pool, Self::Bucket)
+        let pool = Some(file_system.data_pool.clone()).filter(|pool| !pool.is_empty());
+        Self { pool, bucket: file_system.bucket.clone() }
     }
 
-    /// Whether both name the same pool or objects. The MDS trims the values that it is given.
+    /// Whether both name the same pool and objects. The MDS trims the values that it is given.
     pub fn is_same_place(&self, other: &Self) -> bool {
         fn place(Bucket { name, endpoint, region, prefix, .. }: &Bucket) -> [&str; 4] {
             [name, endpoint, region, prefix].map(|value| value.trim())
         }
-        match (self, other) {
-            (Self::Bucket(one), Self::Bucket(other)) => place(one) == place(other),
-            _ => self == other,
-        }
+        self.pool == other.pool
+            && self.bucket.as_ref().map(place) == other.bucket.as_ref().map(place)
     }
 
-    /// Whether both have the same keys and options, or are pools.
+    /// Whether both have the same keys and options, or no bucket.
     pub fn has_same_access(&self, other: &Self) -> bool {
-        let access = |store: &Self| match store.clone() {
-            Self::Pool(_) => None,
-            Self::Bucket(at) => {
-                Some((at.access_key, at.secret_key, at.options.unwrap_or_default()))
-            }
-        };
-        access(self) == access(other)
+        let access = |at: Bucket| (at.access_key, at.secret_key, at.options.unwrap_or_default());
+        self.bucket.clone().map(access) == other.bucket.clone().map(access)
     }
 }
 
-/// `pool default`, or `s3://BUCKET/PREFIX at ENDPOINT in REGION`. Omits the credentials.
+/// `pool default`, `s3://BUCKET/PREFIX at ENDPOINT in REGION`, or both. Omits the credentials.
 impl fmt::Display for FileStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Pool(name) => write!(f, "pool {name}"),
-            Self::Bucket(Bucket { name, prefix, endpoint, region, .. }) => {
-                write!(f, "s3://{name}/{prefix}")?;
-                let more = [("at", endpoint), ("in", region)];
-                let mut given = more.into_iter().filter(|(_, value)| !value.is_empty());
-                given.try_for_each(|(word, value)| write!(f, " {word} {value}"))
-            }
+        if let Some(name) = &self.pool {
+            write!(f, "pool {name}{}", if self.bucket.is_some() { " and " } else { "" })?;
         }
+        let Some(Bucket { name, prefix, endpoint, region, .. }) = &self.bucket else {
+            return Ok(());
+        };
+        write!(f, "s3://{name}/{prefix}")?;
+        let more = [("at", endpoint), ("in", region)];
+        let mut given = more.into_iter().filter(|(_, value)| !value.is_empty());
+        given.try_for_each(|(word, value)| write!(f, " {word} {value}"))
     }
 }
 
@@ -76,19 +74,61 @@ impl MdsClient {
         name: &str,
         store: FileStore,
     ) -> Result<FileSystem, MdsError> {
-        let (data_pool, bucket) = match store {
-            FileStore::Pool(name) => (name, None),
-            FileStore::Bucket(bucket) => {
-                self.require_options("create file system", &bucket).await?;
-                (String::new(), Some(Bucket { layout: BUCKET_LAYOUT, ..bucket }))
-            }
-        };
+        if let Some(bucket) = &store.bucket {
+            self.require_options("create file system", bucket).await?;
+        }
+        let data_pool = store.pool.unwrap_or_default();
+        let bucket = store.bucket.map(|bucket| Bucket { layout: BUCKET_LAYOUT, ..bucket });
         let (name, request_id) = (name.to_owned(), request_id());
         let request = CreateFileSystemRequest { name, request_id, data_pool, bucket };
         self.call("create file system", request, |channel, request| async move {
             MdsFileSystemClient::new(channel).create(request).await
         })
         .await
+    }
+
+    /// Gives a file system in a pool a bucket for lifecycle moves.
+    pub async fn add_bucket(&self, name: &str, bucket: Bucket) -> Result<FileSystem, MdsError> {
+        let (name, bucket) = (name.to_owned(), Some(Bucket { layout: BUCKET_LAYOUT, ..bucket }));
+        let request = CreateFileSystemRequest {
+            name,
+            request_id: request_id(),
+            data_pool: String::new(),
+            bucket,
+        };
+        self.call("add bucket", request, |channel, request| async move {
+            MdsFileSystemClient::new(channel).add_bucket(request).await
+        })
+        .await
+    }
+
+    /// `id` is that of the file system.
+    pub async fn change_policy(
+        &self,
+        id: &Bytes,
+        change: policy_change::Kind,
+    ) -> Result<FileSystem, MdsError> {
+        let change = Some(PolicyChange { kind: Some(change) });
+        let request = ChangePolicyRequest { id: id.clone(), request_id: request_id(), change };
+        self.call("change the file system", request, |channel, request| async move {
+            MdsFileSystemClient::new(channel).change_policy(request).await
+        })
+        .await
+    }
+
+    /// The background jobs that a metaserver is to run.
+    pub async fn file_system_jobs(
+        &self,
+        metaserver: &str,
+    ) -> Result<Vec<FileSystemJobs>, MdsError> {
+        let request = ListJobsRequest { metaserver: metaserver.to_owned() };
+        let reply = self.call("list jobs", request, |channel, request| async move {
+            MdsFileSystemClient::new(channel)
+                .max_decoding_message_size(ANSWER_BYTES_MAX)
+                .list_jobs(request)
+                .await
+        });
+        Ok(reply.await?.file_systems)
     }
 
     /// Changes the keys and options of a file system's bucket to those of `wanted`. Mounts switch
@@ -191,14 +231,18 @@ impl MdsClient {
 mod tests {
     use super::*;
 
+    fn in_bucket(bucket: Bucket) -> FileStore {
+        FileStore { pool: None, bucket: Some(bucket) }
+    }
+
     #[test]
     fn a_request_is_compared_with_what_the_mds_stores_for_it() {
         let bucket = Bucket { endpoint: "https://a".into(), ..Bucket::default() };
-        let stored = FileStore::Bucket(Bucket { layout: BUCKET_LAYOUT, ..bucket.clone() });
+        let stored = in_bucket(Bucket { layout: BUCKET_LAYOUT, ..bucket.clone() });
         let compare = |change: fn(&mut Bucket)| {
             let mut wanted = bucket.clone();
             change(&mut wanted);
-            let wanted = FileStore::Bucket(wanted);
+            let wanted = in_bucket(wanted);
             (stored.is_same_place(&wanted), stored.has_same_access(&wanted))
         };
         assert_eq!(compare(|at| at.endpoint += " "), (true, true));

@@ -10,6 +10,7 @@ use curve_wire::proto::{
     ResizeVolumeRequest, RollbackRequest, SetLimitsRequest, UnpublishRequest, Volume, VolumeRef,
     VolumeUsage, volume_ref,
 };
+use curve_wire::proto::{Owner, owner};
 
 use super::leader::ANSWER_BYTES_MAX;
 use super::{MdsClient, MdsError, request_id};
@@ -60,6 +61,8 @@ pub struct CreateVolume {
     pub stripe_unit: StripeUnit,
     /// The snapshot to clone.
     pub source: Option<VolumeBy>,
+    /// By default the tenant of the caller or of the source.
+    pub owner: Option<owner::By>,
 }
 
 /// How a volume is attached.
@@ -76,7 +79,7 @@ pub struct AttachOptions {
 impl MdsClient {
     /// Creates a volume, or returns the existing one if name and properties match.
     pub async fn create_volume(&self, volume: CreateVolume) -> Result<Volume, MdsError> {
-        let CreateVolume { name, pool, size, limits, stripe_unit, source } = volume;
+        let CreateVolume { name, pool, size, limits, stripe_unit, source, owner } = volume;
         let (limits, source) = (Some(limits.into()), source.map(VolumeRef::from));
         let request_id = request_id();
         let request = CreateVolumeRequest {
@@ -87,6 +90,7 @@ impl MdsClient {
             limits,
             stripe_unit: stripe_unit.into(),
             source,
+            owner: owner.map(|by| Owner { by: Some(by) }),
         };
         self.call_fencing("create volume", request, |channel, request| async move {
             MdsVolumeClient::new(channel).create(request).await

@@ -97,6 +97,11 @@ impl Files {
         self.volume.shared.end(BlockError::Fenced);
     }
 
+    /// Waits for the tenant's limits on metadata operations and on bandwidth.
+    pub async fn throttle(&self, operations: u64, bytes: u64) {
+        self.volume.shared.tenant_throttle.admit(operations, bytes).await;
+    }
+
     /// Queries a partition. The reply reflects all mutations that completed earlier.
     pub async fn query(
         &self,

@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 use curve_client::MdsClient;
-use curve_fs::{FsError, Garbage, Maintenance};
+use curve_fs::{Garbage, Maintenance};
 use curve_types::ByteSize;
 use serde_json::{Value, json};
 
 use crate::output::{self, Format, table};
-use crate::volume::node_name;
 
 /// One category of garbage.
 struct Sort {
@@ -49,17 +48,14 @@ impl Sort {
 /// Finds garbage and prints a summary. Lists it if `is_dry`; otherwise deletes the items that are
 /// due.
 pub async fn run(mds: &MdsClient, name: &str, is_dry: bool, format: Format) -> Result<()> {
-    let file_system = Maintenance::attach_briefly(mds, name, &node_name()?).await?;
-    let work = async {
+    let work = async |file_system: &Maintenance| {
         let found = file_system.find_garbage().await?;
         if !is_dry {
             file_system.delete_garbage(&found).await?;
         }
         Ok(found)
     };
-    let found: Result<Garbage, FsError> = work.await;
-    file_system.detach().await;
-    let sorts = Sort::all(found?);
+    let sorts = Sort::all(super::maintain(mds, name, work).await?);
     output::print(format, || to_json(&sorts, is_dry), || to_text(&sorts, is_dry))
 }
 

@@ -37,8 +37,10 @@ const NAMESPACED: [(&str, &[&str], &str); 6] = [
     ("apis/policy/v1", &["poddisruptionbudgets"], OURS),
 ];
 /// API path, resource, and the field with its CSI driver: other drivers' objects may hold passwords.
-const CLUSTER_WIDE: [(&str, &str, Option<&str>); 5] = [
+const CLUSTER_WIDE: [(&str, &str, Option<&str>); 7] = [
     (CURVE_API, "curverestores", None),
+    (CURVE_API, "curvetenants", None),
+    (CURVE_API, "curvewarmups", None),
     ("api/v1", "nodes", None),
     ("api/v1", "persistentvolumes", Some("/spec/csi/driver")),
     (STORAGE_API, "storageclasses", Some("/provisioner")),

@@ -164,6 +164,7 @@ fn new_attributes(
         has_quota: false,
         born_ns: if args.is_extended { time } else { 0 },
         data_len: 0,
+        moved_len: 0,
         flags: 0,
         quota: directory.quota,
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use curve_types::Ino;
 use curve_wire::file::FRAGMENTED;
 use curve_wire::proto::{Slice, mutation, query};
+use futures::TryStreamExt;
 use tokio::time::{Instant, sleep};
 
 use crate::blocks::BLOCK_LEN_MAX;
@@ -26,7 +27,9 @@ const ROUND: Duration = Duration::from_secs(25);
 /// must not be larger than the data.
 fn is_worth_compacting(slices: &[Slice]) -> bool {
     let data: u64 = slices.iter().map(|slice| u64::from(slice.len)).sum();
-    slices.len() > FRAGMENTED && slices[slices.len() - 1].end() - slices[0].at <= 2 * data
+    slices.len() > FRAGMENTED
+        && !slices.iter().all(Slice::is_moved)
+        && slices[slices.len() - 1].end() - slices[0].at <= 2 * data
 }
 
 /// Runs one round. Files that it does not finish stay due. A part whose compaction fails is not
@@ -78,11 +81,8 @@ async fn compact_file(
     ino: Ino,
     deadline: Instant,
 ) -> Result<ControlFlow<()>, FsError> {
-    let mut at = 0;
-    loop {
-        let slices = data.slices(Request::INTERNAL, ino, at, u64::MAX).await?.slices;
-        let Some(last) = slices.last() else { return Ok(ControlFlow::Continue(())) };
-        at = last.end().next_multiple_of(BLOCK_LEN_MAX);
+    let mut pages = data.slice_pages(ino);
+    while let Some(slices) = pages.try_next().await? {
         let parts = slices.chunk_by(|a, b| a.at / BLOCK_LEN_MAX == b.at / BLOCK_LEN_MAX);
         let fragmented = parts.filter(|part| is_worth_compacting(part));
         for part_at in fragmented.map(|part| part[0].at).collect::<Vec<_>>() {
@@ -93,6 +93,7 @@ async fn compact_file(
             }
         }
     }
+    Ok(ControlFlow::Continue(()))
 }
 
 #[cfg(test)]

@@ -1,9 +1,11 @@
 //! Garbage collection in one partition: deletes orphans (inodes without a directory entry) that no
 //! mount has open, and blocks that no file references. Concurrent collectors are harmless.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use curve_types::Ino;
+use curve_wire::file::MOVED_BLOCK;
 use curve_wire::file::{ABANDONED_AFTER_S, REMOTE_LOCKS_MAX};
 use curve_wire::proto::{ForgetBlocks, Inos, QueryReply, mutation, query};
 use futures::TryStreamExt;
@@ -13,6 +15,7 @@ use crate::clock::now;
 use crate::error::FsError;
 use crate::metadata::{KEEPALIVE_PERIOD, MetadataSession, two_phase};
 use crate::request::Request;
+use crate::shared_cache::CacheStore;
 
 /// Within this time every live mount has reported its open orphans.
 const GRACE_PERIOD: Duration = Duration::from_secs(2 * KEEPALIVE_PERIOD.as_secs());
@@ -23,8 +26,8 @@ const DELETE_CONCURRENCY: usize = 8;
 
 /// Resolves the intents of dead mounts, then deletes the orphans and blocks that are due.
 pub async fn collect(
-    session: &MetadataSession,
-    blocks: &BlockStore,
+    session: &Arc<MetadataSession>,
+    blocks: &Arc<BlockStore>,
     partition: u16,
 ) -> Result<(), FsError> {
     let resolved = two_phase::resolve_all(&session.files, partition, ABANDONED_AFTER_S).await;
@@ -56,8 +59,8 @@ async fn collect_orphans(session: &MetadataSession, partition: u16) -> Result<()
 }
 
 async fn collect_blocks(
-    session: &MetadataSession,
-    store: &BlockStore,
+    session: &Arc<MetadataSession>,
+    store: &Arc<BlockStore>,
     partition: u16,
 ) -> Result<(), FsError> {
     let target = Ino::new(partition, 0);
@@ -73,18 +76,24 @@ async fn collect_blocks(
 
 /// Deletes the blocks in the reply to a query for garbage, and then their records.
 pub async fn delete_page(
-    session: &MetadataSession,
-    store: &BlockStore,
+    session: &Arc<MetadataSession>,
+    store: &Arc<BlockStore>,
     target: Ino,
     page: QueryReply,
     listed_at: Duration,
 ) -> Result<(), FsError> {
-    let may_reuse = store.is_pool() && session.placement.has_format_1();
+    let may_reuse = store.has_pool() && session.placement.has_format_1();
     let is_fresh = || now() < listed_at + LIST_USABLE_FOR;
     // Releasing a block that another partition owns locks two records there.
-    for blocks in page.blocks.chunks(REMOTE_LOCKS_MAX / 2) {
+    // Those in the pool come first and apart, so that they do not wait for the bucket.
+    let (first, moved) =
+        page.blocks.split_at(page.blocks.partition_point(|block| *block < MOVED_BLOCK));
+    for blocks in first.chunks(REMOTE_LOCKS_MAX / 2).chain(moved.chunks(REMOTE_LOCKS_MAX / 2)) {
         let mut own = blocks.to_vec();
         own.retain(|block| !page.borrowed_blocks.contains(block));
+        if let Err(error) = CacheStore::new(session.clone(), store.clone()).forget(&own).await {
+            tracing::debug!(%error, "deleted blocks stay in the shared cache until their eviction");
+        }
         let mut own = own.into_iter();
         delete_blocks(store, std::iter::from_fn(|| own.next().filter(|_| is_fresh()))).await?;
         if !is_fresh() {

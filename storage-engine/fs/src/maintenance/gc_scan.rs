@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use curve_types::Ino;
+use curve_wire::file::MOVED_BLOCK;
 use curve_wire::file::RESERVATION_TTL;
 use curve_wire::proto::query::Kind;
 use curve_wire::proto::{ReadFile, UnnamedFile};
@@ -74,9 +75,12 @@ async fn find_leaked(
     store: &BlockStore,
 ) -> Result<BTreeMap<u64, u64>, FsError> {
     // A pool cannot leak: chunkservers reject late writes from a fenced client.
-    let BlockStore::Bucket(bucket) = store else { return Ok(BTreeMap::new()) };
+    if !store.has_bucket() {
+        return Ok(BTreeMap::new());
+    }
     // Numbers from here on may be reserved during the scan.
-    let end = list_blocks(session, Ino::ROOT.partition(), Kind::Reserved).await?.pop().unwrap_or(0);
+    let reserved = list_blocks(session, Ino::ROOT.partition(), Kind::Reserved).await?;
+    let end = reserved.into_iter().rfind(|block| *block < MOVED_BLOCK).unwrap_or(0);
     let mut live = BTreeSet::new();
     // Count the partitions after reading `end`: one that is added later has no number below it.
     for partition in 0..session.refresh_placement().await? {
@@ -85,11 +89,19 @@ async fn find_leaked(
         live.extend(list_blocks(session, partition, Kind::Shared).await?);
         live.extend(list_blocks(session, partition, Kind::Waiting).await?);
     }
-    let is_live = |block| block >= end || live.contains(&block);
+    let is_live = |block: u64| {
+        // A number gets the bit only when it is reserved.
+        let plain = block & !MOVED_BLOCK;
+        plain >= end || live.contains(&plain) || live.contains(&block)
+    };
     // A second safeguard, as deletion is irreversible: no upload that can still commit is this old.
     let age = RESERVATION_TTL * 2;
     // List the bucket last, because other collectors delete objects during the scan.
-    bucket.request(|bucket| async move { bucket.list_leaked(age, is_live).await }).await
+    store
+        .bucket()
+        .await?
+        .request(|bucket| async move { bucket.list_leaked(age, is_live).await })
+        .await
 }
 
 async fn mark_file_blocks(
@@ -133,8 +145,8 @@ pub async fn blocks_of_file(
     }
 }
 
-/// All pages of a query for block numbers. `query` takes the number to start from.
-async fn list_blocks(
+/// All pages of a query for numbers. `query` takes the number to start from.
+pub async fn list_blocks(
     session: &MetadataSession,
     partition: u16,
     query: fn(u64) -> Kind,

@@ -3,6 +3,7 @@
 //! Each step lists its candidates, waits until no mount can be using them, and deletes them. No
 //! clocks of different machines are compared.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use curve_types::Ino;
@@ -26,8 +27,8 @@ const OPEN_WITHIN: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_secs(1);
 
 pub async fn collect(
-    session: &MetadataSession,
-    store: &BlockStore,
+    session: &Arc<MetadataSession>,
+    store: &Arc<BlockStore>,
     partition: u16,
 ) -> Result<(), FsError> {
     if !session.placement.has_format_1() {
@@ -85,8 +86,8 @@ async fn wait_for_reports(session: &MetadataSession, target: Ino) -> Result<bool
 }
 
 async fn collect_blocks(
-    session: &MetadataSession,
-    store: &BlockStore,
+    session: &Arc<MetadataSession>,
+    store: &Arc<BlockStore>,
     target: Ino,
 ) -> Result<(), FsError> {
     let (mut pages, mut from, listed_at) = (Vec::new(), 0, now());

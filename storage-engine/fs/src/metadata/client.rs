@@ -7,6 +7,7 @@ use curve_client::{MdsClient, VolumeBy};
 use curve_types::Ino;
 use curve_wire::proto::{FileAttributes, FileQuota, MakeFile, RemoveFile, SetQuota, mutation};
 
+use super::paths;
 use super::quota::{self, Space};
 use super::session::{MetadataSession, PriorReplies};
 use super::{delegation, lifecycle, tree};
@@ -67,10 +68,7 @@ impl MetadataClient {
     }
 
     pub async fn look_up(&self, parent: Ino, name: Bytes) -> Result<FileAttributes, FsError> {
-        match tree::look_up(self.session(), Request::INTERNAL, parent, name).await? {
-            (_, Some(attributes)) => Ok(attributes),
-            (ino, None) => tree::attributes(self.session(), Request::INTERNAL, ino).await,
-        }
+        paths::child(self.session(), Request::INTERNAL, parent, name).await
     }
 
     /// The directory at a path from the root. Symbolic links are not followed.

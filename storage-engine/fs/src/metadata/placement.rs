@@ -46,6 +46,21 @@ impl Placement {
         Some((info.room?, info.capacity))
     }
 
+    pub fn shared_cache(&self) -> Option<proto::SharedCache> {
+        self.0.lock().info.policy.as_ref()?.cache.clone()
+    }
+
+    /// Whether `unlink` moves files to the trash.
+    pub fn deletes_to_trash(&self) -> bool {
+        self.0
+            .lock()
+            .info
+            .policy
+            .as_ref()
+            .and_then(|policy| policy.trash)
+            .is_some_and(|trash| trash.on_delete)
+    }
+
     pub fn partition_count(&self) -> u16 {
         partition_count(&self.0.lock().info)
     }

@@ -2,6 +2,7 @@
 //! is the sum of the shares.
 
 use curve_types::Ino;
+use curve_wire::file::lower_limit;
 use curve_wire::proto::{self, FileQuota, QuotaShare, query};
 use futures::future::try_join_all;
 
@@ -65,8 +66,11 @@ async fn enclosing(
     let mut next = Ino(session.query(request, ino, query::Kind::Quota(ino.0)).await?.ino);
     let mut quotas = Vec::new();
     while next.0 != 0
-        && let Some(first) = share(session, request, next.partition(), next).await?
+        && let Some(mut first) = share(session, request, next.partition(), next).await?
     {
+        let ceiling = first.ceiling.unwrap_or_default();
+        first.bytes_max = lower_limit(first.bytes_max, ceiling.bytes_max);
+        first.inodes_max = lower_limit(first.inodes_max, ceiling.inodes_max);
         let directory = std::mem::replace(&mut next, Ino(first.outer));
         if (first.bytes_max, first.inodes_max) != (0, 0) {
             quotas.push(sum_shares(session, request, directory, first).await?);
@@ -92,12 +96,20 @@ async fn sum_shares(
     directory: Ino,
     first: QuotaShare,
 ) -> Result<FileQuota, FsError> {
-    let QuotaShare { bytes_max, inodes_max, mut bytes, mut inodes, partitions, .. } = first;
     let others =
-        partitions.into_iter().map(|other| share(session, request, other as u16, directory));
-    for other in try_join_all(others).await?.into_iter().flatten() {
-        (bytes, inodes) = (bytes.wrapping_add(other.bytes), inodes.wrapping_add(other.inodes));
-    }
-    let (bytes, inodes) = (bytes.max(0) as u64, inodes.max(0) as u64);
-    Ok(FileQuota { ino: directory.0, bytes_max, inodes_max, bytes, inodes })
+        first.partitions.iter().map(|other| share(session, request, *other as u16, directory));
+    let others = try_join_all(others).await?;
+    let sum = |of: fn(&QuotaShare) -> i64| {
+        others.iter().flatten().map(of).fold(of(&first), i64::wrapping_add).max(0) as u64
+    };
+    Ok(FileQuota {
+        ino: directory.0,
+        bytes_max: first.bytes_max,
+        inodes_max: first.inodes_max,
+        ceiling: first.ceiling,
+        bytes: sum(|it| it.bytes),
+        inodes: sum(|it| it.inodes),
+        hole_bytes: sum(|it| it.hole_bytes),
+        moved_bytes: sum(|it| it.moved_bytes),
+    })
 }

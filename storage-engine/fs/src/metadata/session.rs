@@ -102,7 +102,7 @@ impl MetadataSession {
             metrics: AttachmentMetrics::new(
                 attachment.files.session().volume,
                 &info.name,
-                attachment.blocks.bucket_metrics(),
+                attachment.blocks.bucket_metrics.clone(),
             ),
             prior_replies,
             are_leases_stopped: AtomicBool::new(false),
@@ -151,7 +151,7 @@ impl MetadataSession {
         self.are_leases_stopped.load(Ordering::SeqCst)
     }
 
-    pub(super) async fn fetch_info(&self) -> Result<proto::FileSystem, FsError> {
+    pub async fn fetch_info(&self) -> Result<proto::FileSystem, FsError> {
         Ok(self.mds.get_file_system(self.files.session().volume).await?)
     }
 

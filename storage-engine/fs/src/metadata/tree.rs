@@ -48,6 +48,8 @@ pub async fn look_up(
     }
     let args = FileName { ino: parent.0, name };
     let reply = session.query(request, parent, query::Kind::LookUp(args)).await?;
+    // Charged afterwards, because a lookup that fails is usually part of a create.
+    session.files.throttle((!request.is_internal()).into(), 0).await;
     stat_ahead(session, request, parent, Ino(reply.ino));
     Ok((Ino(reply.ino), reply.attributes))
 }
@@ -72,6 +74,7 @@ pub async fn list(
     if let Some(cached) = session.metrics.count_lookup(session.cache(ino).list(&args)) {
         return Ok(cached);
     }
+    session.files.throttle(1, 0).await;
     let count_max =
         if session.cache(ino).keeps_page(ino, args.cookie) { u32::MAX } else { args.count_max };
     session.query(request, ino, query::Kind::List(ListDirectory { count_max, ..args })).await

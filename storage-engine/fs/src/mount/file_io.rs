@@ -42,7 +42,7 @@ pub struct FileIo {
     pool_room: PoolRoom,
     writeback: Writeback,
     session: Arc<MetadataSession>,
-    data: DataPath,
+    pub data: DataPath,
     open_files: Arc<OpenFiles>,
     uncommitted: Arc<Uncommitted>,
 }

@@ -2,6 +2,8 @@
 //! and pending access times. Name changes use write-back where the directory is delegated, and are
 //! synchronous otherwise.
 
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,7 +19,11 @@ use super::open_files::OpenFiles;
 use super::own_writes::View;
 use super::writeback::Writeback;
 use crate::error::FsError;
+use crate::error::if_exists;
 use crate::inode::NAME_LEN_MAX;
+use crate::inode::is_directory;
+use crate::metadata::paths::{self, Entry, PathFinder};
+use crate::metadata::trash;
 use crate::metadata::{MetadataSession, delegation, tree};
 use crate::request::Request;
 
@@ -27,6 +33,7 @@ pub struct Namespace {
     io: Arc<FileIo>,
     atime: Arc<AccessTimes>,
     writeback: Writeback,
+    paths: PathFinder,
 }
 
 impl Namespace {
@@ -37,7 +44,7 @@ impl Namespace {
         atime: Arc<AccessTimes>,
         writeback: Writeback,
     ) -> Self {
-        Self { session, open_files, io, atime, writeback }
+        Self { session, open_files, io, atime, writeback, paths: PathFinder::default() }
     }
 
     pub async fn view(&self, request: Request, ino: Ino) -> Result<View, FsError> {
@@ -78,12 +85,16 @@ impl Namespace {
         parent: Ino,
         name: Bytes,
     ) -> Result<View, FsError> {
-        match tree::look_up(&self.session, request, parent, name).await? {
+        let view = match tree::look_up(&self.session, request, parent, name.clone()).await? {
             (_, Some(attributes)) if self.open_files.get(Ino(attributes.ino)).is_none() => {
-                Ok(self.view_of(request, attributes))
+                self.view_of(request, attributes)
             }
-            (ino, _) => self.view(request, ino).await,
+            (ino, _) => self.view(request, ino).await?,
+        };
+        if is_directory(view.attributes.mode) && self.session.placement.deletes_to_trash() {
+            self.paths.hint(Ino(view.attributes.ino), parent, &name);
         }
+        Ok(view)
     }
 
     pub async fn list(
@@ -137,6 +148,14 @@ impl Namespace {
         name: Bytes,
         is_rmdir: bool,
     ) -> Result<(), FsError> {
+        // For a request that was executed, the code below returns the recorded reply.
+        if !is_rmdir
+            && self.session.placement.deletes_to_trash()
+            && !self.session.was_executed(request)
+            && Box::pin(self.move_to_trash(request, parent, &name)).await?
+        {
+            return Ok(());
+        }
         let args = RemoveFile { parent: parent.0, name };
         let enqueue = |done, kind| self.writeback.enqueue(request, done, kind);
         if self.writeback.admit(request, parent).await
@@ -148,6 +167,29 @@ impl Namespace {
         self.session.mutate_once(request, parent, kind).await?;
         delegation::acquire_if_useful(&self.session, request, parent).await;
         Ok(())
+    }
+
+    /// Returns false for a file that is in the trash already.
+    async fn move_to_trash(
+        &self,
+        request: Request,
+        parent: Ino,
+        name: &[u8],
+    ) -> Result<bool, FsError> {
+        let path = self.paths.path_of(&self.session, request, parent).await?;
+        let (directory, mut ancestors) =
+            if_exists(paths::resolve(&self.session, request, &path).await)?
+                // An ancestor was just renamed. The kernel repeats the call.
+                .filter(|(directory, _)| directory.ino() == parent)
+                .ok_or(FsError::Refused(libc::ESTALE))?;
+        ancestors.push(directory);
+        let attributes =
+            paths::child(&self.session, request, parent, Bytes::copy_from_slice(name)).await?;
+        let file = Entry { path: path.join(OsStr::from_bytes(name)), attributes };
+        if file.is_directory() || trash::is_in_trash(&file.path) {
+            return Ok(false);
+        }
+        trash::put(&self.session, request, &file, &ancestors, None).await.map(|()| true)
     }
 
     pub async fn rename(&self, request: Request, args: RenameFile) -> Result<(), FsError> {

@@ -34,10 +34,20 @@ impl MdsAdmin for Service {
         &self,
         request: Request<GetStatusRequest>,
     ) -> Result<Response<ClusterStatus>, Status> {
-        Caller::require(&request, &VIEWERS)?;
-        self.0.confirm_leadership().await?;
+        let (caller, _) = self.admit(&request, &VIEWERS).await?;
         let members = self.0.members();
-        Ok(Response::new(self.0.with_view(|view| cluster_status(view, &members))))
+        let mut status = self.0.with_view(|view| cluster_status(view, &members));
+        if caller.role == Role::Tenant {
+            let ClusterStatus { cluster_name, cluster_id, version, health, .. } = status;
+            status = ClusterStatus {
+                cluster_name,
+                cluster_id,
+                version,
+                health,
+                ..ClusterStatus::default()
+            };
+        }
+        Ok(Response::new(status))
     }
 
     async fn create_pool(

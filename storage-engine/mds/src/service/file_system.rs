@@ -21,6 +21,7 @@ use tonic::{Request, Response, Status};
 use super::Service;
 use super::VIEWERS;
 use super::caller::Caller;
+use super::policy;
 use super::volume::{page_limit, volume_to_proto};
 use crate::log::{self, WireId, answer, command::Kind};
 use crate::node::{not_found, status};
@@ -34,6 +35,7 @@ const READERS: [Role; 6] =
 
 /// Nominal capacity of a bucket: S3 reports none, but `df` needs a number.
 const BUCKET_CAPACITY: u64 = 1 << 50;
+const TIERED: &str = "file systems with both a pool and a bucket";
 
 #[tonic::async_trait]
 impl MdsFileSystem for Service {
@@ -42,43 +44,91 @@ impl MdsFileSystem for Service {
         request: Request<CreateFileSystemRequest>,
     ) -> Result<Response<proto::FileSystem>, Status> {
         Caller::require(&request, &OWNERS)?;
-        let CreateFileSystemRequest { name, request_id, data_pool, mut bucket } =
-            request.into_inner();
+        let CreateFileSystemRequest { name, request_id, data_pool, bucket } = request.into_inner();
         let id = VolumeId::random();
-        if let Some(requested) = bucket {
-            if !data_pool.is_empty() {
-                let message =
-                    format!("data_pool is {data_pool:?}: expected none when a bucket is given");
-                return Err(Status::invalid_argument(message));
+        let (bucket, for_moves) = match bucket {
+            None => (None, None),
+            Some(bucket) if data_pool.is_empty() => {
+                (Some(self.plan_bucket(&name, bucket).await?), None)
             }
-            validate_name("name of the file system", &name).map_err(status)?;
-            self.0.confirm_leadership().await?;
-            let planned = bucket::plan_new(requested, self.feature_level())?;
-            Bucket::check(&planned, &name).await.map_err(unusable)?;
-            bucket = Some(planned);
-        }
+            Some(bucket) => {
+                self.require_policy_level(TIERED).await?;
+                (None, Some(self.plan_bucket(&name, bucket).await?))
+            }
+        };
         let create = log::CreateFileSystem {
             volume_id: id.to_wire(),
             name,
             data_volume_id: VolumeId::random().to_wire(),
             data_pool: if data_pool.is_empty() { DEFAULT_POOL.to_owned() } else { data_pool },
-            bucket: bucket.map(log::Bucket::from),
+            bucket,
         };
-        match self.0.mutate(&request_id, Kind::CreateFileSystem(create)).await? {
-            answer::Kind::VolumeId(id) => self.file_system(super::volume_id(&id)?),
-            _ => Err(Status::internal("unexpected reply from the MDS state machine")),
+        let answer::Kind::VolumeId(id) =
+            self.0.mutate(&request_id, Kind::CreateFileSystem(create)).await?
+        else {
+            return Err(Status::internal("unexpected reply from the MDS state machine"));
+        };
+        if for_moves.is_some() {
+            self.0
+                .command(Kind::AddBucket(log::AddBucket {
+                    volume_id: id.clone(),
+                    bucket: for_moves,
+                }))
+                .await?;
         }
+        self.file_system(super::volume_id(&id)?)
+    }
+
+    async fn add_bucket(
+        &self,
+        request: Request<CreateFileSystemRequest>,
+    ) -> Result<Response<proto::FileSystem>, Status> {
+        Caller::require(&request, &OWNERS)?;
+        self.require_policy_level(TIERED).await?;
+        let CreateFileSystemRequest { name, request_id, bucket, .. } = request.into_inner();
+        let id = self.id_of_file_system(&name)?;
+        let bucket = Some(self.plan_bucket(&name, bucket.unwrap_or_default()).await?);
+        self.0
+            .mutate(
+                &request_id,
+                Kind::AddBucket(log::AddBucket { volume_id: id.to_wire(), bucket }),
+            )
+            .await?;
+        self.file_system(id)
+    }
+
+    async fn change_policy(
+        &self,
+        request: Request<proto::ChangePolicyRequest>,
+    ) -> Result<Response<proto::FileSystem>, Status> {
+        self.file_system(self.log_policy_change(request).await?)
+    }
+
+    async fn list_jobs(
+        &self,
+        request: Request<proto::ListJobsRequest>,
+    ) -> Result<Response<proto::ListJobsResponse>, Status> {
+        Caller::require(&request, &[Role::Chunkserver])?;
+        self.0.confirm_leadership().await?;
+        let file_systems =
+            self.0.with_view(|view| policy::jobs_of(view, &request.get_ref().metaserver));
+        Ok(Response::new(proto::ListJobsResponse { file_systems }))
     }
 
     async fn get(
         &self,
         request: Request<FileSystemRef>,
     ) -> Result<Response<proto::FileSystem>, Status> {
-        let caller = Caller::require(&request, &READERS)?;
-        self.0.confirm_leadership().await?;
+        let (caller, scope) = self.admit(&request, &READERS).await?;
         let FileSystemRef { name, id, build } = request.into_inner();
         let id =
             if id.is_empty() { self.id_of_file_system(&name)? } else { super::volume_id(&id)? };
+        if !self.is_in_scope(&scope, id) {
+            return Err(not_found(
+                "file system",
+                if name.is_empty() { id.to_string() } else { format!("{name:?}") },
+            ));
+        }
         let mut found = self.file_system(id)?;
         if caller.role == Role::Viewer {
             found.get_mut().bucket.iter_mut().for_each(bucket::redact);
@@ -97,12 +147,12 @@ impl MdsFileSystem for Service {
         &self,
         request: Request<ListFileSystemsRequest>,
     ) -> Result<Response<ListFileSystemsResponse>, Status> {
-        Caller::require(&request, &VIEWERS)?;
-        self.0.confirm_leadership().await?;
+        let (_, scope) = self.admit(&request, &VIEWERS).await?;
         let ListFileSystemsRequest { after_name, limit } = request.into_inner();
         let (file_systems, more) = self.0.with_view(|view| {
             let usages = PoolUsage::of_pools(view);
-            let mut after = view.state.file_systems_after(&after_name);
+            let mut after =
+                view.state.file_systems_after(&after_name).filter(|(_, it)| scope.has(it));
             let page = after.by_ref().take(page_limit(limit));
             let found = page.map(|(id, volume)| {
                 let mut found = describe(view, &usages, id, volume);
@@ -213,6 +263,15 @@ impl Service {
         self.0.state.read().feature_level
     }
 
+    /// Checks that the bucket is usable.
+    async fn plan_bucket(&self, name: &str, bucket: proto::Bucket) -> Result<log::Bucket, Status> {
+        validate_name("name of the file system", name).map_err(status)?;
+        self.0.confirm_leadership().await?;
+        let planned = bucket::plan_new(bucket, self.feature_level())?;
+        Bucket::check(&planned, name).await.map_err(unusable)?;
+        Ok(planned.into())
+    }
+
     /// Refuses settings that a client with a session could not follow.
     fn admit_mounts(
         &self,
@@ -237,7 +296,7 @@ impl Service {
         })
     }
 
-    fn id_of_file_system(&self, name: &str) -> Result<VolumeId, Status> {
+    pub(super) fn id_of_file_system(&self, name: &str) -> Result<VolumeId, Status> {
         let found = self.0.state.read().file_system_by_name(name).map(|(id, _)| id);
         found.ok_or_else(|| not_found("file system", format_args!("{name:?}")))
     }
@@ -303,6 +362,8 @@ fn describe(
         open_partitions,
         feature_level: view.state.feature_level,
         format: volume.format,
+        tenant: volume.tenant.clone(),
+        policy: policy::summary(volume),
         room: pool.zip(fill).and_then(|(pool, fill)| room(view, pool, fill.capacity)),
         mount_defaults: Some(MountDefaults { memory, options }),
         data_volume: data_volume.map(VolumeId::to_wire).unwrap_or_default(),

@@ -7,6 +7,7 @@ use curve_wire::proto::{
 };
 use tonic::Status;
 
+use super::scope::Scope;
 use super::volume::{page_limit, volume_to_proto};
 use super::{Service, volume_id};
 use crate::log::{self, WireId, command::Kind};
@@ -18,12 +19,14 @@ impl Service {
     /// Idempotent by snapshot name: a retry returns the snapshots of the first attempt.
     pub(super) async fn take_snapshots(
         &self,
+        scope: &Scope,
         request: CreateSnapshotsRequest,
     ) -> Result<CreateSnapshotsResponse, Status> {
         let CreateSnapshotsRequest { snapshots, request_id } = request;
         validate_request_id(&request_id)?;
         let mut wanted = Vec::new();
-        for NewSnapshot { volume, name } in snapshots {
+        for NewSnapshot { mut volume, name } in snapshots {
+            self.confine(scope, volume.as_mut())?;
             let id = self.volume(volume.as_ref(), |id, _| id)?;
             self.refuse_file_data(id)?;
             wanted.push((id, name));
@@ -35,13 +38,15 @@ impl Service {
 
     pub(super) fn snapshots_page(
         &self,
+        scope: &Scope,
         request: ListSnapshotsRequest,
     ) -> Result<ListVolumesResponse, Status> {
         let ListSnapshotsRequest { volume, after_name, limit } = request;
         let origin = self.origin(volume.as_ref())?;
         Ok(self.0.with_view(|view| {
             let all = view.state.snapshots_after(&after_name);
-            let mut after = all.filter(|(.., snapshot)| origin.matches(snapshot));
+            let mut after =
+                all.filter(|(_, it, snapshot)| scope.has(it) && origin.matches(snapshot));
             let page = after.by_ref().take(page_limit(limit));
             let volumes = page.map(|(id, volume, _)| volume_to_proto(view, id, volume)).collect();
             ListVolumesResponse { volumes, more: after.next().is_some() }

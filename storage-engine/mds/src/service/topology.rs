@@ -10,7 +10,6 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status};
 
 use super::Service;
-use super::caller::Caller;
 
 const WATCHERS: [Role; 5] =
     [Role::Agent, Role::Admin, Role::Csi, Role::Operator, Role::Chunkserver];
@@ -25,8 +24,7 @@ impl MdsTopology for Service {
         &self,
         request: Request<WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        Caller::require(&request, &WATCHERS)?;
-        self.0.confirm_leadership().await?;
+        self.admit(&request, &WATCHERS).await?;
         let mut over = false;
         let stream = WatchStream::new(self.0.topology.subscribe())
             .map(|topology| match topology {

@@ -23,6 +23,7 @@ use crate::log::{self, WireId, answer, command::Kind};
 use crate::node::{check_cluster, cluster_id, not_found};
 use crate::state::VolumeKind;
 use crate::state::{DEFAULT_POOL, Session, Volume};
+use crate::tenant_rates;
 use crate::view::{ClusterView, SESSION_LEASE};
 
 /// Largest page of a list reply.
@@ -42,9 +43,10 @@ impl MdsVolume for Service {
         &self,
         request: Request<CreateVolumeRequest>,
     ) -> Result<Response<proto::Volume>, Status> {
-        Caller::require(&request, &OWNERS)?;
-        let request = request.into_inner();
-        let source = self.source_id(request.source.as_ref()).await?;
+        let (_, scope) = self.admit(&request, &OWNERS).await?;
+        let mut request = request.into_inner();
+        self.confine(&scope, request.source.as_mut())?;
+        let source = self.source_id(request.source.as_ref())?;
         let pool = match source {
             None if request.pool.is_empty() => DEFAULT_POOL.to_owned(),
             _ => request.pool,
@@ -58,13 +60,17 @@ impl MdsVolume for Service {
             size: request.size,
             limits: request.limits.map(|limits| LimitsChange::from(limits).into()),
             source_id: source.map(VolumeId::to_wire).unwrap_or_default(),
+            tenant: self.tenant_for(&scope, request.owner, source)?,
         };
         self.restored_answer(&request.request_id, Kind::CreateVolume(create)).await
     }
 
-    async fn get(&self, request: Request<VolumeRef>) -> Result<Response<proto::Volume>, Status> {
-        let caller = Caller::require(&request, &READERS)?;
-        self.0.confirm_leadership().await?;
+    async fn get(
+        &self,
+        mut request: Request<VolumeRef>,
+    ) -> Result<Response<proto::Volume>, Status> {
+        let (caller, scope) = self.admit(&request, &READERS).await?;
+        self.confine(&scope, Some(request.get_mut()))?;
         let id = self.volume(Some(request.get_ref()), |id, volume| {
             let own = volume.publications.contains_key(&caller.name)
                 || volume.sessions.values().any(|session| session.node == caller.name);
@@ -82,11 +88,10 @@ impl MdsVolume for Service {
         &self,
         request: Request<ListVolumesRequest>,
     ) -> Result<Response<ListVolumesResponse>, Status> {
-        Caller::require(&request, &VIEWERS)?;
-        self.0.confirm_leadership().await?;
+        let (_, scope) = self.admit(&request, &VIEWERS).await?;
         let ListVolumesRequest { after_name, limit } = request.into_inner();
         let (volumes, more) = self.0.with_view(|view| {
-            let mut after = view.state.volumes_after(&after_name);
+            let mut after = view.state.volumes_after(&after_name).filter(|(_, it)| scope.has(it));
             let page = after.by_ref().take(page_limit(limit));
             let volumes = page.map(|(id, volume)| volume_to_proto(view, id, volume)).collect();
             (volumes, after.next().is_some())
@@ -98,9 +103,9 @@ impl MdsVolume for Service {
         &self,
         request: Request<GetUsageRequest>,
     ) -> Result<Response<GetUsageResponse>, Status> {
-        Caller::require(&request, &VIEWERS)?;
-        self.0.confirm_leadership().await?;
+        let (_, scope) = self.admit(&request, &VIEWERS).await?;
         let used = chunkservers::usage(&self.0).await.into_iter();
+        let used = used.filter(|(id, _)| self.is_in_scope(&scope, *id));
         let volumes = used.map(|(id, used)| VolumeUsage { id: id.to_wire(), used }).collect();
         Ok(Response::new(GetUsageResponse { volumes }))
     }
@@ -109,9 +114,9 @@ impl MdsVolume for Service {
         &self,
         request: Request<ResizeVolumeRequest>,
     ) -> Result<Response<proto::Volume>, Status> {
-        Caller::require(&request, &OWNERS)?;
-        self.0.confirm_leadership().await?;
-        let request = request.into_inner();
+        let (_, scope) = self.admit(&request, &OWNERS).await?;
+        let mut request = request.into_inner();
+        self.confine(&scope, request.volume.as_mut())?;
         let id = self.volume(request.volume.as_ref(), |id, _| id)?;
         self.refuse_file_data(id)?;
         let resize = log::ResizeVolume { volume_id: id.to_wire(), size: request.size };
@@ -135,16 +140,23 @@ impl MdsVolume for Service {
         &self,
         request: Request<DeleteVolumeRequest>,
     ) -> Result<Response<DeleteVolumeResponse>, Status> {
-        Caller::require(&request, &SNAPSHOT_DELETERS)?;
-        self.0.confirm_leadership().await?;
+        let (_, scope) = self.admit(&request, &SNAPSHOT_DELETERS).await?;
         // The operator deletes only the snapshots that backups leave behind.
         let is_snapshot = |_, volume: &Volume| volume.snapshot.is_some();
-        if !self.volume(request.get_ref().volume.as_ref(), is_snapshot).unwrap_or(false) {
+        if scope.0.is_none()
+            && !self.volume(request.get_ref().volume.as_ref(), is_snapshot).unwrap_or(false)
+        {
             Caller::require(&request, &OWNERS)?;
         }
         let request = request.into_inner();
-        if let Some(id) = self.volume_if_any(request.volume.as_ref())? {
+        let id = self.volume_if_any(request.volume.as_ref())?;
+        if let Some(id) = id.filter(|id| self.is_in_scope(&scope, *id)) {
             self.refuse_file_data(id)?;
+            if scope.0.is_some()
+                && self.volume(request.volume.as_ref(), |_, it| it.is_file_system())?
+            {
+                return Err(Status::permission_denied("a tenant may not delete a file system"));
+            }
             self.delete_volume(id, &request.request_id).await?;
         }
         Ok(Response::new(DeleteVolumeResponse {}))
@@ -184,11 +196,17 @@ impl MdsVolume for Service {
         &self,
         request: Request<AttachRequest>,
     ) -> Result<Response<proto::Session>, Status> {
-        let caller = Caller::require(&request, &ATTACHERS)?;
-        self.0.confirm_leadership().await?;
-        let request = request.into_inner();
+        let (caller, scope) = self.admit(&request, &ATTACHERS).await?;
+        let mut request = request.into_inner();
+        self.confine(&scope, request.volume.as_mut())?;
         if caller.role == Role::Agent {
             caller.require_name("node", &request.node)?;
+        }
+        // No Kubernetes node has such a name, so a tenant cannot keep a lost one looking alive.
+        if let Some(prefix) = scope.0.map(|tenant| tenant + "_")
+            && !request.node.starts_with(&prefix)
+        {
+            request.node.insert_str(0, &prefix);
         }
         let (volume, belongs_to_file_system, stripe_unit) = self
             .volume(request.volume.as_ref(), |id, volume| {
@@ -210,7 +228,8 @@ impl MdsVolume for Service {
             shared: request.shared,
             force: request.force,
             // File systems are shared and need no publication per node.
-            unpublished_allowed: caller.role == Role::Admin || belongs_to_file_system,
+            unpublished_allowed: matches!(caller.role, Role::Admin | Role::Tenant)
+                || belongs_to_file_system,
             live: self.live_sessions(volume),
             background,
         };
@@ -230,20 +249,28 @@ impl MdsVolume for Service {
         &self,
         request: Request<RenewSessionRequest>,
     ) -> Result<Response<RenewSessionResponse>, Status> {
-        let caller = Caller::require(&request, &ATTACHERS)?;
-        self.0.confirm_leadership().await?;
+        let (caller, scope) = self.admit(&request, &ATTACHERS).await?;
         let request = request.into_inner();
         let (id, session) = (volume_id(&request.volume_id)?, SessionId(request.session));
-        let (size, limits) = {
+        let (size, limits, tenant_rates) = {
             let state = self.0.state.read();
             check_cluster(&state, &request.cluster_id)?;
-            let volume = state.volumes.get(&id).ok_or_else(|| fenced(session, None))?;
+            let volume = state
+                .volumes
+                .get(&id)
+                .filter(|it| scope.has(it))
+                .ok_or_else(|| fenced(session, None))?;
             let open = volume.sessions.get(&session);
             let open = open.ok_or_else(|| fenced(session, Some(volume)))?;
             if caller.role == Role::Agent {
                 caller.require_name("node of the session", &open.node)?;
             }
-            (volume.size, Some(self.share_of_limits(volume, session)))
+            let rates = tenant_rates::of(&state, &self.0.soft_state(), self.0.now(), volume);
+            (
+                volume.size,
+                Some(self.share_of_limits(volume, session)),
+                rates.filter(|_| !open.background),
+            )
         };
         let now = self.0.now();
         self.0.soft_state().on_renewal(session, now, request.rates);
@@ -254,6 +281,7 @@ impl MdsVolume for Service {
             lease_ms,
             limits,
             claim: self.0.claims.of(id),
+            tenant_rates,
         }))
     }
 
@@ -261,8 +289,7 @@ impl MdsVolume for Service {
         &self,
         request: Request<DetachRequest>,
     ) -> Result<Response<DetachResponse>, Status> {
-        let caller = Caller::require(&request, &ATTACHERS)?;
-        self.0.confirm_leadership().await?;
+        let (caller, scope) = self.admit(&request, &ATTACHERS).await?;
         let request = request.into_inner();
         let (id, session) = (volume_id(&request.volume_id)?, SessionId(request.session));
         if caller.role == Role::Agent {
@@ -271,6 +298,9 @@ impl MdsVolume for Service {
             if let Some(open) = open {
                 caller.require_name("node of the session", &open.node)?;
             }
+        }
+        if !self.is_in_scope(&scope, id) {
+            return Ok(Response::new(DetachResponse {}));
         }
         let close = log::CloseSession { volume_id: id.to_wire(), session: session.0 };
         self.0.mutate(&request.request_id, Kind::CloseSession(close)).await?;
@@ -281,27 +311,26 @@ impl MdsVolume for Service {
         &self,
         request: Request<CreateSnapshotsRequest>,
     ) -> Result<Response<CreateSnapshotsResponse>, Status> {
-        Caller::require(&request, &OWNERS)?;
-        self.0.confirm_leadership().await?;
-        self.take_snapshots(request.into_inner()).await.map(Response::new)
+        let (_, scope) = self.admit(&request, &OWNERS).await?;
+        self.take_snapshots(&scope, request.into_inner()).await.map(Response::new)
     }
 
     async fn list_snapshots(
         &self,
         request: Request<ListSnapshotsRequest>,
     ) -> Result<Response<ListVolumesResponse>, Status> {
-        Caller::require(&request, &VIEWERS)?;
-        self.0.confirm_leadership().await?;
-        self.snapshots_page(request.into_inner()).map(Response::new)
+        let (_, scope) = self.admit(&request, &VIEWERS).await?;
+        self.snapshots_page(&scope, request.into_inner()).map(Response::new)
     }
 
     async fn rollback(
         &self,
         request: Request<RollbackRequest>,
     ) -> Result<Response<proto::Volume>, Status> {
-        Caller::require(&request, &OWNERS)?;
-        self.0.confirm_leadership().await?;
-        let request = request.into_inner();
+        let (_, scope) = self.admit(&request, &OWNERS).await?;
+        let mut request = request.into_inner();
+        self.confine(&scope, request.volume.as_mut())?;
+        self.confine(&scope, request.snapshot.as_mut())?;
         let command = self.rollback_command(&request)?;
         self.restored_answer(&request.request_id, command).await
     }
@@ -314,9 +343,11 @@ impl Service {
         let state = self.0.state.read();
         let live = state.volumes.get(&id).filter(|volume| !volume.deleting);
         match live.map(|volume| VolumeKind::parse(&volume.name)) {
-            Some((VolumeKind::FileData, name)) => Err(Status::invalid_argument(format!(
-                "volume {id} holds the data of file system {name:?}: use `curve fs`"
-            ))),
+            Some((VolumeKind::FileData | VolumeKind::FileCache, name)) => {
+                Err(Status::invalid_argument(format!(
+                    "volume {id} holds the data of file system {name:?}: use `curve fs`"
+                )))
+            }
             _ => Ok(()),
         }
     }
@@ -375,9 +406,8 @@ impl Service {
 
     /// The snapshot to clone. A source given by id need not exist: on a retry the clone may already
     /// exist and its source be deleted.
-    async fn source_id(&self, source: Option<&VolumeRef>) -> Result<Option<VolumeId>, Status> {
+    fn source_id(&self, source: Option<&VolumeRef>) -> Result<Option<VolumeId>, Status> {
         let Some(reference) = source else { return Ok(None) };
-        self.0.confirm_leadership().await?;
         match &reference.by {
             Some(volume_ref::By::Id(raw)) => volume_id(raw).map(Some),
             _ => self.volume(source, |id, _| Some(id)),
@@ -443,12 +473,14 @@ impl Service {
             read_only: session.read_only,
         };
         let key = session_key(&self.0.chunkserver_key, &principal);
+        let rates = tenant_rates::of(&state, &self.0.soft_state(), self.0.now(), volume);
         Ok(Response::new(proto::Session {
             key: Bytes::copy_from_slice(&key.0),
             limits: Some(self.share_of_limits(volume, id)),
             cluster_id: cluster_id(&state)?.to_wire(),
             feature_level: state.feature_level,
             claim: self.0.claims.of(volume_id),
+            tenant_rates: rates.filter(|_| !session.background),
             ..session_without_key(volume_id, volume, id, session, 0)
         }))
     }
@@ -489,6 +521,7 @@ fn session_without_key(
         rates: None,
         feature_level: 0,
         claim: None,
+        tenant_rates: None,
     }
 }
 
@@ -518,6 +551,7 @@ pub(super) fn volume_to_proto(
         published_nodes: volume.publications.keys().cloned().collect(),
         created_unix_ms: volume.created_unix_ms,
         deleting: volume.deleting,
+        tenant: volume.tenant.clone(),
         limits: Some(volume.limits.into()),
         stripe_unit: volume.stripe_unit.into(),
         snapshot: volume.snapshot.as_ref().map(|snapshot| proto::SnapshotInfo {

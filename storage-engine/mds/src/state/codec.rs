@@ -58,6 +58,7 @@ impl State {
             scrubs: self.scrubs.copysets.iter().map(store_scrub).collect(),
             version: self.version,
             restorations: self.restorations.clone(),
+            tenants: self.tenants.values().cloned().collect(),
         };
         stored.encode_to_vec().into()
     }
@@ -82,6 +83,7 @@ impl State {
             next_session: stored.next_session,
             version: stored.version,
             restorations: stored.restorations,
+            tenants: stored.tenants.into_iter().map(|it| (it.name.clone(), it)).collect(),
             ..Self::default()
         };
         if !stored.cluster_id.is_empty() {
@@ -305,6 +307,9 @@ fn store_volume((id, volume): (&VolumeId, &Volume)) -> log::StoredVolume {
         bucket: volume.bucket.clone(),
         mount_defaults: volume.mount_defaults.clone(),
         format: volume.format,
+        tenant: volume.tenant.clone(),
+        policy: volume.policy.as_deref().cloned(),
+        directories: volume.directories.clone(),
     }
 }
 
@@ -355,6 +360,9 @@ fn load_volume(stored: log::StoredVolume) -> Result<(VolumeId, Volume), DecodeEr
         bucket: stored.bucket,
         mount_defaults: stored.mount_defaults,
         format: stored.format,
+        tenant: stored.tenant,
+        policy: stored.policy.map(Box::new),
+        directories: stored.directories,
     };
     Ok((VolumeId::from_wire(&stored.id).ok_or(field("volume id"))?, volume))
 }

@@ -16,7 +16,7 @@ use super::{Pool, Reason, Refusal, State, Volume, VolumeKind};
 use crate::log::{self, answer};
 
 /// Size of a data volume. Block numbers are never reused, so it spans the whole chunk index range.
-const DATA_SIZE: u64 = CHUNK_SIZE << u32::BITS;
+pub(super) const DATA_SIZE: u64 = CHUNK_SIZE << u32::BITS;
 /// The metaservers' pool, created when the first one registers.
 pub(super) const METADATA_POOL: &str = "metadata";
 /// Limit on the total length of the default mount options: several times that of all existing
@@ -87,6 +87,16 @@ impl State {
         self.volume_by_name(&name).map(|(id, _)| id)
     }
 
+    /// The data and cache volumes of a file system; none for other volumes.
+    pub(super) fn hidden_volumes(&self, id: VolumeId) -> Vec<VolumeId> {
+        let Some(volume) = self.volumes.get(&id).filter(|volume| volume.is_file_system()) else {
+            return Vec::new();
+        };
+        let names = [VolumeKind::FileData, VolumeKind::FileCache]
+            .map(|kind| kind.stored_name(volume.display_name()));
+        names.iter().filter_map(|name| self.names.get(name).copied()).collect()
+    }
+
     /// Live file systems in name order, starting after `name`.
     pub fn file_systems_after<'a>(
         &'a self,
@@ -133,6 +143,17 @@ impl State {
     pub(super) fn upgrade_file_system(&mut self, id: Bytes) -> Applied {
         self.live_volume(volume_id(&id)?)?.format = INLINE_DATA_LEVEL;
         Ok(answer::Kind::VolumeId(id))
+    }
+
+    pub(super) fn add_bucket(&mut self, add: log::AddBucket) -> Applied {
+        let volume = self.live_volume(volume_id(&add.volume_id)?)?;
+        volume.check_format()?;
+        if volume.bucket.is_some() && volume.bucket != add.bucket {
+            let message = format!("file system {:?} has a bucket already", volume.display_name());
+            return Err(Refusal::new(Reason::AlreadyExists, message));
+        }
+        volume.bucket = add.bucket;
+        done()
     }
 
     pub(super) fn change_keys(&mut self, change: log::ChangeKeys) -> Applied {
@@ -190,11 +211,21 @@ impl Volume {
         }
     }
 
+    /// Requires a file system whose clients all follow policies and tenant limits.
+    pub(super) fn check_format(&self) -> Result<(), Refusal> {
+        if self.format >= INLINE_DATA_LEVEL {
+            return Ok(());
+        }
+        let name = self.display_name();
+        let message = format!("file system {name:?} has format 0: run `curve fs upgrade {name}`");
+        Err(Refusal::new(Reason::Precondition, message))
+    }
+
     pub fn kind(&self) -> VolumeKind {
         VolumeKind::parse(&self.name).0
     }
 
-    /// Whether this is a file system or its data volume. These do not count as provisioned space.
+    /// Whether this is a file system or one of its hidden volumes.
     pub fn belongs_to_file_system(&self) -> bool {
         self.kind() != VolumeKind::Block
     }
@@ -207,7 +238,7 @@ impl Volume {
     pub fn display_name(&self) -> &str {
         match VolumeKind::parse(&self.name) {
             (VolumeKind::FileSystem, name) => name,
-            (VolumeKind::Block | VolumeKind::FileData, _) => &self.name,
+            _ => &self.name,
         }
     }
 }

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use curve_types::{ByteSize, Epoch, PoolId, VolumeId};
+use curve_wire::proto::TenantUsage;
 
 use super::apply::{Applied, done, malformed, validate_name, volume_id};
 use super::{Reason, Refusal, Snapshot, State, Volume};
@@ -27,7 +28,15 @@ impl State {
         if !existing.is_empty() {
             return self.answer_existing(&wanted, &existing);
         }
-        wanted.iter().try_for_each(|(_, snapshot)| self.check_snapshot_count(snapshot))?;
+        for (_, snapshot) in &wanted {
+            self.check_snapshot_count(snapshot)?;
+            let snapshots =
+                wanted.iter().filter(|(_, it)| it.tenant == snapshot.tenant).count() as u64;
+            self.check_quota(
+                &snapshot.tenant,
+                TenantUsage { snapshots, ..TenantUsage::default() },
+            )?;
+        }
         let ids = wanted.iter().map(|(id, _)| id.to_wire()).collect();
         for (id, snapshot) in wanted {
             self.names.insert(snapshot.name.clone(), id);
@@ -98,10 +107,11 @@ impl State {
         wanted: &[(VolumeId, Volume)],
         found: &[(VolumeId, &Volume)],
     ) -> Applied {
-        let origins: Vec<_> = wanted.iter().map(|(_, record)| record.origin()).collect();
+        let origins: Vec<_> =
+            wanted.iter().map(|(_, record)| (record.origin(), &record.tenant)).collect();
         for (_, volume) in found {
             let name = &volume.name;
-            let refusal = if !origins.contains(&volume.origin()) {
+            let refusal = if !origins.contains(&(volume.origin(), &volume.tenant)) {
                 let message = format!(
                     "snapshot {name:?} exists and belongs to an earlier volume of that name: \
                      delete it, or choose another name"
@@ -288,7 +298,7 @@ impl State {
         found.map_or_else(|| id.to_string(), |volume| format!("{:?}", volume.name))
     }
 
-    fn found(&self, id: VolumeId) -> Result<&Volume, Refusal> {
+    pub(super) fn found(&self, id: VolumeId) -> Result<&Volume, Refusal> {
         let missing = || Refusal::new(Reason::NotFound, format!("volume {id} does not exist"));
         self.volumes.get(&id).filter(|volume| !volume.deleting).ok_or_else(missing)
     }
@@ -296,7 +306,7 @@ impl State {
 
 impl Volume {
     /// The volume that this is a snapshot of.
-    fn origin(&self) -> Option<VolumeId> {
+    pub(super) fn origin(&self) -> Option<VolumeId> {
         self.snapshot.as_ref().map(|snapshot| snapshot.volume)
     }
 
@@ -312,6 +322,11 @@ impl Volume {
     fn snapshot_record(&self, id: VolumeId, name: String) -> Self {
         let empty = Self::empty(format!("{}@{name}", self.name), self.pool, self.size, 0);
         let snapshot = Snapshot { volume: id, volume_name: self.name.clone(), name, ready: false };
-        Self { snapshot: Some(snapshot), stripe_unit: self.stripe_unit, ..empty }
+        Self {
+            snapshot: Some(snapshot),
+            stripe_unit: self.stripe_unit,
+            tenant: self.tenant.clone(),
+            ..empty
+        }
     }
 }

@@ -11,12 +11,14 @@ pub enum VolumeKind {
     FileSystem,
     /// The file blocks of a file system, stored as `data/NAME`.
     FileData,
+    /// The shared cache of a file system, stored as `cache/NAME`.
+    FileCache,
 }
 
 impl VolumeKind {
     /// Splits a stored name into its kind and the name that the user chose.
     pub fn parse(stored: &str) -> (Self, &str) {
-        [Self::FileSystem, Self::FileData]
+        [Self::FileSystem, Self::FileData, Self::FileCache]
             .into_iter()
             .find_map(|kind| Some((kind, stored.strip_prefix(kind.prefix())?)))
             .unwrap_or((Self::Block, stored))
@@ -32,6 +34,7 @@ impl VolumeKind {
             Self::Block => "",
             Self::FileSystem => "fs/",
             Self::FileData => "data/",
+            Self::FileCache => "cache/",
         }
     }
 }

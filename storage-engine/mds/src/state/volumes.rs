@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use curve_types::{
     ByteSize, Epoch, PoolId, SessionId, StripeUnit, VOLUME_SIZE_MAX, VolumeId, VolumeLimits,
 };
+use curve_wire::proto::TenantUsage;
 
 use super::apply::{Applied, done, validate_name, volume_id};
 use super::limits::{load_limits, validate_limits};
@@ -32,6 +33,7 @@ impl State {
             true => None,
             false => Some(volume_id(&create.source_id)?),
         };
+        self.check_new_owner(&create, source)?;
         // On a retried clone the source may be gone, so take defaults from the existing volume.
         let cloned = self
             .volume_by_name(&create.name)
@@ -68,6 +70,10 @@ impl State {
             return Err(Refusal::new(Reason::AlreadyExists, message));
         }
         self.check_ready(pool)?;
+        self.check_quota(
+            &create.tenant,
+            TenantUsage { bytes: size, volumes: 1, ..TenantUsage::default() },
+        )?;
         self.check_capacity(pool, size)?;
         let volume = Volume {
             // Like an attachment, a restore has its own epoch.
@@ -76,6 +82,7 @@ impl State {
             stripe_unit,
             restoring: source,
             source,
+            tenant: create.tenant,
             ..Volume::empty(create.name, pool, size, now_ms)
         };
         Ok(self.insert_volume(id, volume))
@@ -110,6 +117,10 @@ impl State {
         }
         let (pool, more) = (volume.pool, resize.size - volume.size);
         if more > 0 {
+            self.check_quota(
+                &self.volumes[&id].tenant,
+                TenantUsage { bytes: more, ..TenantUsage::default() },
+            )?;
             self.check_capacity(pool, more)?;
         }
         self.live_volume(id)?.size = resize.size;
@@ -122,10 +133,10 @@ impl State {
         let id = volume_id(&delete.volume_id)?;
         let Ok(volume) = self.live_volume(id) else { return done() };
         volume.check_unused(&delete.live_sessions)?;
-        let data = volume.is_file_system().then(|| volume.clone());
+
         self.check_not_restored_from(id)?;
-        if let Some(data) = data.and_then(|volume| self.data_volume(&volume)) {
-            self.begin_deletion(data);
+        for hidden in self.hidden_volumes(id) {
+            self.begin_deletion(hidden);
         }
         self.begin_deletion(id);
         done()
@@ -135,6 +146,7 @@ impl State {
     pub(super) fn begin_deletion(&mut self, id: VolumeId) {
         if let Ok(volume) = self.live_volume(id) {
             volume.deleting = true;
+            volume.policy = None;
             volume.sessions.clear();
             let name = volume.name.clone();
             self.names.remove(&name);
@@ -284,6 +296,9 @@ impl Volume {
             bucket: None,
             mount_defaults: None,
             format: 0,
+            tenant: String::new(),
+            policy: None,
+            directories: BTreeMap::new(),
         }
     }
 

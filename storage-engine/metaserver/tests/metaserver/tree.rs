@@ -11,5 +11,6 @@ mod memory;
 mod names;
 mod orphans;
 mod partitions;
+mod policies;
 mod quota;
 mod repair;

@@ -55,6 +55,7 @@ async fn one(rng: &mut StdRng, mds: &MdsClient, shared: &Shared) -> Result<()> {
 /// Clones a snapshot, writes to the clone, rolls it back, and deletes it.
 async fn copy(name: &str, snapshot: &str, mds: &MdsClient, shared: &Shared) -> Result<()> {
     let volume = CreateVolume {
+        owner: None,
         name: name.to_owned(),
         pool: String::new(),
         size: 0,

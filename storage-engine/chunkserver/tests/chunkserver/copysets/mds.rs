@@ -66,7 +66,13 @@ impl MdsVolume for Served {
         _: Request<RenewSessionRequest>,
     ) -> Result<Response<RenewSessionResponse>, Status> {
         let size = self.0.size.load(Ordering::Relaxed);
-        Ok(Response::new(RenewSessionResponse { claim: None, size, lease_ms: 3000, limits: None }))
+        Ok(Response::new(RenewSessionResponse {
+            tenant_rates: None,
+            claim: None,
+            size,
+            lease_ms: 3000,
+            limits: None,
+        }))
     }
 
     async fn create(&self, _: Request<CreateVolumeRequest>) -> Result<Response<Volume>, Status> {

@@ -193,7 +193,7 @@ fn an_uploaded_block_is_garbage_only_once_its_reservation_expires() {
     for (block, later, is_over) in [(blocks[0], reserved_for - 100, false), (blocks[1], 100, true)]
     {
         file.memory.now_ns += later;
-        file.memory.change(Kind::ReserveBlocks(ReserveBlocks {})).expect("reserve");
+        file.memory.change(Kind::ReserveBlocks(ReserveBlocks::default())).expect("reserve");
         let unused = refusal(garbage(&file.memory, 0, 0, i64::MAX, usize::MAX)).expect("list");
         let slices = vec![Slice { at: 0, len: 5, block, offset: 0, ..Slice::default() }];
         let asked = WriteFile { ino: file.ino.0, slices, ..WriteFile::default() };

@@ -16,7 +16,7 @@ fn numbers_are_reused_only_a_day_after_their_deletion() {
     let ino = memory.make(Ino::ROOT, "file", libc::S_IFREG).expect("make").0;
     let mut usable_from = BTreeMap::new();
     for round in 0..200 {
-        let reply = memory.change(Kind::ReserveBlocks(ReserveBlocks {})).expect("reserve");
+        let reply = memory.change(Kind::ReserveBlocks(ReserveBlocks::default())).expect("reserve");
         let reserved = (0..64).filter(|n| reply.skipped_blocks & 1 << n == 0);
         for (nth, block) in reserved.map(|n| reply.first_block + n).enumerate() {
             assert!(usable_from.insert(block, i64::MAX).is_none_or(|from| from <= memory.now_ns));

@@ -66,7 +66,14 @@ impl Memory {
         let ino = refusal(quota_of(self, ino)).expect("it exists");
         let share = refusal(quota_share(self, Ino(ino))).expect("read").expect("a quota");
         let QuotaShare { bytes_max, inodes_max, bytes, inodes, .. } = share;
-        FileQuota { ino, bytes_max, inodes_max, bytes: bytes as u64, inodes: inodes as u64 }
+        FileQuota {
+            ino,
+            bytes_max,
+            inodes_max,
+            bytes: bytes as u64,
+            inodes: inodes as u64,
+            ..FileQuota::default()
+        }
     }
 
     pub fn change(&mut self, change: impl Into<Mutation>) -> Result<MutationReply, Errno> {
@@ -111,7 +118,7 @@ impl Memory {
     /// Takes the next reserved block number, as a mount does.
     pub fn next_block(&mut self) -> u64 {
         self.blocks.next().unwrap_or_else(|| {
-            let answer = self.change(Kind::ReserveBlocks(ReserveBlocks {}));
+            let answer = self.change(Kind::ReserveBlocks(ReserveBlocks::default()));
             let first = answer.expect("reserve").first_block;
             self.blocks = first + 1..first + 64;
             first

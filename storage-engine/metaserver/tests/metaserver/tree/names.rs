@@ -95,6 +95,7 @@ fn asked(memory: &Memory, step: &Step) -> Result<Kind, Errno> {
             Kind::Link(LinkFile { ino, new_parent, new_name: bytes(new_name) })
         }
         Step::Rename((path, name), (to, new_name), flags) => Kind::Rename(RenameFile {
+            expected: None,
             parent: memory.resolve(path)?.0,
             name: bytes(name),
             new_parent: memory.resolve(to)?.0,

@@ -251,8 +251,8 @@ fn a_tree_that_one_mount_makes_stays_together() {
 #[test]
 fn a_block_is_deleted_once_by_its_own_partition_when_no_copy_needs_it() {
     let (mut cluster, _, files) = spread();
-    let firsts =
-        files.map(|at| cluster.change(at, Kind::ReserveBlocks(ReserveBlocks {})).first_block);
+    let firsts = files
+        .map(|at| cluster.change(at, Kind::ReserveBlocks(ReserveBlocks::default())).first_block);
     let may_come =
         [1, 2].map(|at| reserved(&cluster.0[at], at as u16, 0, usize::MAX).expect("read"));
     assert!(firsts[0] + 64 <= may_come[0][0] && may_come[0].last() < may_come[1].first());

@@ -174,6 +174,7 @@ fn take(memory: &mut Memory, directories: &mut Vec<Ino>, step: Step) {
         }
         Step::Rename(parent, n, new_parent, new_name, exchange) => {
             let _ = memory.change(Kind::Rename(RenameFile {
+                expected: None,
                 parent: at(parent).0,
                 name: name(n),
                 new_parent: at(new_parent).0,

@@ -12,7 +12,7 @@ use crate::tree::memory::making;
 #[test]
 fn a_block_that_is_given_back_twice_stays_for_its_own_file() {
     let (mut cluster, _, [own, copy, _]) = spread();
-    let block = cluster.change(own, Kind::ReserveBlocks(ReserveBlocks {})).first_block;
+    let block = cluster.change(own, Kind::ReserveBlocks(ReserveBlocks::default())).first_block;
     let slices = vec![Slice { at: 0, len: 100, block, offset: 0, ..Slice::default() }];
     cluster.change(own, Kind::Write(WriteFile { ino: own.0, slices, ..WriteFile::default() }));
     let copying = CopyRange { ino: own.0, new_ino: copy.0, len: 100, at: 0, new_at: 0 };

@@ -1,0 +1,84 @@
+//! The parts of a `CurveFileSystem` about its shared cache, lifecycle rules and trash.
+
+use kube::KubeSchema;
+use kube::core::{Message, Rule};
+use serde::{Deserialize, Serialize};
+
+use super::quantity::{Quantity, at_least};
+
+/// Numbers with units from seconds to weeks.
+const AGE: &str =
+    "^([0-9.]+ ?(s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?|w|weeks?) ?)+$";
+
+/// A cache of the bucket that all nodes share.
+#[derive(KubeSchema, Clone, Debug, Deserialize, Serialize, PartialEq)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[x_kube(validation = at_least("size", 16).message("size must be 16Mi or more"))]
+pub struct CachePool {
+    /// Name of a pool of the cluster. In another pool the cache starts empty.
+    #[schemars(length(min = 1, max = 40))]
+    pub name: String,
+    /// Size before replication. It counts as provisioned space of the pool.
+    pub size: Quantity,
+}
+
+/// Rules that move or expire old files.
+#[derive(KubeSchema, Clone, Debug, Default, Deserialize, Serialize, PartialEq)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct FileLifecycle {
+    /// If several apply to a file, expiry wins.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 64))]
+    pub rules: Vec<FileRule>,
+    /// Bandwidth of moves. Defaults to 32Mi.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bytes_per_second: Option<Quantity>,
+}
+
+/// A check whose message starts with the rule's name.
+fn named(check: &str, problem: &str) -> Rule {
+    Rule::new(check).message(Message::Expression(format!("'rule ' + self.name + ': {problem}'")))
+}
+
+/// One lifecycle rule.
+#[derive(KubeSchema, Clone, Debug, Default, Deserialize, Serialize, PartialEq)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[x_kube(
+    validation = named("self.path.startsWith('/')", "path must be absolute, such as /runs"),
+    validation = named(
+        &format!("has(self.after) && self.after.matches('{AGE}')"),
+        "after must be an age in s, m (minutes), h, d or w, such as 30d",
+    ),
+)]
+pub struct FileRule {
+    /// A unique name.
+    #[schemars(length(min = 1, max = 63))]
+    pub name: String,
+    /// The files at and below this absolute path. `*` matches within a name, as in `/volumes/*/tmp`.
+    #[schemars(length(max = 4096))]
+    pub path: String,
+    /// The age from which the rule applies, such as `12h` or `30d`. Required.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 32))]
+    pub after: String,
+    /// Whether the age counts from the last `modification` (the default) or `access`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(regex(pattern = "^([Mm]odification|[Aa]ccess)$"))]
+    pub since: Option<String>,
+    /// `move` the contents from the pool to the bucket, or `expire` the file to the trash.
+    #[schemars(regex(pattern = "^([Mm]ove|[Ee]xpire)$"))]
+    pub action: String,
+}
+
+/// Where expired files go, and optionally removed ones.
+#[derive(KubeSchema, Clone, Debug, Default, Deserialize, Serialize, PartialEq)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct FileTrash {
+    /// How long files stay in the trash. Defaults to `7d`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 32), regex(pattern = AGE))]
+    pub retention: Option<String>,
+    /// `rm` moves files to the trash too.
+    #[serde(default)]
+    pub on_delete: bool,
+}

@@ -1,0 +1,122 @@
+//! Enforces the rate limits that all sessions of a tenant share.
+//!
+//! Tokens come from the MDS in batches that follow this session's demand, so one busy volume can
+//! use the whole limit. While the MDS is unreachable, each session uses an equal share.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use curve_types::VolumeId;
+use curve_wire::proto::TenantRates;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep};
+
+use super::qos::ThrottleMetrics;
+use crate::MdsClient;
+
+/// A batch is at most this fraction of a second's limit, which bounds the wait behind each session.
+const BATCHES_PER_SECOND: u64 = 50;
+/// A batch that is used up sooner is doubled; otherwise it is halved.
+const BATCH_LASTS: Duration = Duration::from_millis(250);
+const MDS_TIMEOUT: Duration = Duration::from_millis(500);
+const MDS_RETRY: Duration = Duration::from_secs(5);
+
+pub(super) struct TenantThrottle {
+    mds: MdsClient,
+    volume: VolumeId,
+    /// Operations, then bytes.
+    limits: [Limit; 2],
+    sessions: AtomicU64,
+    metrics: ThrottleMetrics,
+}
+
+struct Limit {
+    /// Per second; 0: unlimited.
+    rate: AtomicU64,
+    /// Also the FIFO queue of waiting requests.
+    stock: Mutex<Stock>,
+}
+
+struct Stock {
+    tokens: u64,
+    batch: u64,
+    refilled_at: Instant,
+    ask_mds_at: Instant,
+    /// Without the MDS: when the tokens taken so far will have accrued.
+    paid_at: Instant,
+}
+
+impl TenantThrottle {
+    pub fn new(mds: &MdsClient, volume: VolumeId, metrics: ThrottleMetrics) -> Self {
+        let now = Instant::now();
+        let stock = || {
+            Mutex::new(Stock {
+                tokens: 0,
+                batch: 0,
+                refilled_at: now,
+                ask_mds_at: now,
+                paid_at: now,
+            })
+        };
+        let limits = [(); 2].map(|()| Limit { rate: AtomicU64::new(0), stock: stock() });
+        Self {
+            mds: mds.with_deadline(MDS_TIMEOUT),
+            volume,
+            limits,
+            sessions: AtomicU64::new(1),
+            metrics,
+        }
+    }
+
+    pub fn set(&self, rates: Option<TenantRates>) {
+        let TenantRates { operations, bytes, sessions } = rates.unwrap_or_default();
+        self.limits[0].rate.store(operations, Ordering::Relaxed);
+        self.limits[1].rate.store(bytes, Ordering::Relaxed);
+        self.sessions.store(sessions.max(1), Ordering::Relaxed);
+    }
+
+    pub async fn admit(&self, operations: u64, bytes: u64) {
+        for (is_bytes, cost) in [(false, operations), (true, bytes)] {
+            if cost > 0 && self.limits[usize::from(is_bytes)].rate.load(Ordering::Relaxed) > 0 {
+                // Boxed, because it would enlarge the future of every request.
+                Box::pin(self.take(is_bytes, cost)).await;
+            }
+        }
+    }
+
+    async fn take(&self, is_bytes: bool, cost: u64) {
+        let limit = &self.limits[usize::from(is_bytes)];
+        let mut stock = limit.stock.lock().await;
+        let rate = limit.rate.load(Ordering::Relaxed);
+        if stock.tokens < cost && rate > 0 {
+            let used_in = stock.refilled_at.elapsed();
+            let batch = if used_in < BATCH_LASTS { stock.batch * 2 } else { stock.batch / 2 };
+            stock.batch = batch.min(rate / BATCHES_PER_SECOND).max(cost - stock.tokens);
+            let wait = self.ask_mds(is_bytes, &mut stock).await.unwrap_or_else(|| {
+                let share = rate as f64 / self.sessions.load(Ordering::Relaxed) as f64;
+                let (now, cost) =
+                    (Instant::now(), Duration::from_secs_f64(stock.batch as f64 / share));
+                stock.paid_at = stock.paid_at.max(now - MDS_TIMEOUT) + cost;
+                stock.paid_at.saturating_duration_since(now)
+            });
+            if !wait.is_zero() {
+                self.metrics.operations.inc();
+                self.metrics.seconds.inc_by(wait.as_secs_f64());
+                sleep(wait).await;
+            }
+            (stock.tokens, stock.refilled_at) = (stock.tokens + stock.batch, Instant::now());
+        }
+        stock.tokens = stock.tokens.saturating_sub(cost);
+    }
+
+    async fn ask_mds(&self, is_bytes: bool, stock: &mut Stock) -> Option<Duration> {
+        if Instant::now() < stock.ask_mds_at {
+            return None;
+        }
+        let wait = self.mds.take_tokens(self.volume, is_bytes, stock.batch).await;
+        wait.inspect_err(|error| {
+            tracing::warn!(volume = %self.volume, %error, "using an equal share of the tenant's rate limit");
+            stock.ask_mds_at = Instant::now() + MDS_RETRY;
+        }).ok()
+    }
+}

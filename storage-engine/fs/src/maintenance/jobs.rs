@@ -1,0 +1,229 @@
+//! Executes data policies inside a metaserver: warm-ups, lifecycle rules, purges of the trash, and
+//! the accounting for tenants. The MDS assigns the file systems and stores the reports.
+//!
+//! No job keeps state of its own. After a crash or a change of leader, it starts over.
+
+use std::collections::HashMap;
+use std::future::pending;
+use std::time::Duration;
+
+use bytes::Bytes;
+use curve_client::MdsClient;
+use curve_types::Ino;
+use curve_wire::proto::policy_change::Kind as Report;
+use curve_wire::proto::{
+    DataPolicy, FileSystemJobs, FileSystemUsage, Lifecycle, SharedCache, Trash, Warmup,
+    WarmupProgress, mutation,
+};
+use jiff::Timestamp;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::sleep;
+use tracing::Instrument;
+
+use super::warmup::{self, WarmupError};
+use super::{lifecycle, trash};
+use crate::error::FsError;
+use crate::metadata::MetadataClient;
+use crate::request::Request;
+use crate::shared_cache::CacheStore;
+use crate::volume::volume_id;
+
+/// Of polls and reports.
+const PERIOD: Duration = Duration::from_secs(2);
+const RETRY: Duration = Duration::from_secs(10);
+const WARMUP_ATTEMPTS: u32 = 5;
+
+/// The pause between scans for things of this age.
+fn scan_pause(age_secs: u64) -> Duration {
+    Duration::from_secs((age_secs / 10).clamp(5, 3600))
+}
+
+/// Never returns.
+pub async fn run_jobs(mds: MdsClient, metaserver: String) {
+    let mut running: HashMap<Bytes, watch::Sender<FileSystemJobs>> = HashMap::new();
+    loop {
+        sleep(PERIOD).await;
+        // Without the MDS all jobs stop, because their rules may have been withdrawn.
+        let assigned = mds.file_system_jobs(&metaserver).await.unwrap_or_default();
+        running.retain(|id, jobs| !jobs.is_closed() && assigned.iter().any(|it| it.id == id));
+        for jobs in assigned {
+            let start = || {
+                let (sender, jobs) = watch::channel(jobs.clone());
+                tokio::spawn(serve(mds.clone(), format!("{metaserver}.jobs"), jobs));
+                sender
+            };
+            running.entry(jobs.id.clone()).or_insert_with(start).send_replace(jobs);
+        }
+    }
+}
+
+/// Until the sender is dropped or the attachment ends.
+async fn serve(mds: MdsClient, node: String, mut jobs: watch::Receiver<FileSystemJobs>) {
+    let Ok(file_system) = volume_id(&jobs.borrow().id) else { return };
+    let client = match MetadataClient::attach(&mds, file_system, &node).await {
+        Ok(client) => client,
+        Err(error) => {
+            tracing::warn!(%file_system, %error, "failed to attach for background jobs");
+            return sleep(RETRY).await;
+        }
+    };
+    let runner = Runner { mds, client, jobs: jobs.clone() };
+    let all = async {
+        tokio::select! {
+            _ = jobs.wait_for(|_| false) => {}
+            _ = runner.client.session().files.ended() => {}
+            _ = runner.client.blocks().ended() => {}
+            () = runner.follow(|policy| Some((next_warmup(policy)?.id, policy.cache.clone())), |_| runner.warm_up()) => {}
+            () = runner.follow(|policy| policy.lifecycle.clone(), |it| runner.apply_rules(it)) => {}
+            () = runner.follow(|policy| policy.trash, |it| runner.purge(it)) => {}
+            () = runner.follow(|policy| policy.cache.clone(), |it| runner.shrink_cache(it)) => {}
+            () = runner.keep_accounts() => {}
+        }
+    };
+    Box::pin(all).instrument(tracing::info_span!("jobs", %file_system)).await;
+    runner.client.detach().await;
+}
+
+fn next_warmup(policy: &DataPolicy) -> Option<&Warmup> {
+    policy.warmups.iter().find(|it| !it.has_ended())
+}
+
+struct Runner {
+    mds: MdsClient,
+    client: MetadataClient,
+    jobs: watch::Receiver<FileSystemJobs>,
+}
+
+impl Runner {
+    fn policy(&self) -> DataPolicy {
+        self.jobs.borrow().policy.clone().unwrap_or_default()
+    }
+
+    fn cache_store(&self) -> CacheStore {
+        CacheStore::new(self.client.session().clone(), self.client.blocks().clone())
+    }
+
+    /// Runs `job` with a setting, and cancels and restarts it whenever that changes.
+    async fn follow<T: PartialEq + Clone, F: Future<Output = ()>>(
+        &self,
+        setting: fn(&DataPolicy) -> Option<T>,
+        job: impl Fn(T) -> F,
+    ) {
+        let mut jobs = self.jobs.clone();
+        loop {
+            let current = setting(&self.policy());
+            let work = async {
+                if let Some(current) = current.clone() {
+                    Box::pin(job(current)).await;
+                }
+                pending().await
+            };
+            tokio::select! {
+                changed = jobs.wait_for(|jobs| jobs.policy.as_ref().and_then(setting) != current) => if changed.is_err() { return },
+                () = work => {}
+            }
+        }
+    }
+
+    async fn report(&self, report: Report) {
+        let id = self.jobs.borrow().id.clone();
+        while let Err(error) = self.mds.change_policy(&id, report.clone()).await {
+            tracing::warn!(%error, "failed to report a background job to the MDS");
+            sleep(RETRY).await;
+        }
+    }
+
+    async fn warm_up(&self) {
+        let policy = self.policy();
+        let Some(warmup) = next_warmup(&policy) else { return };
+        for attempt in 1.. {
+            let progress =
+                Mutex::new(WarmupProgress { id: warmup.id, ..WarmupProgress::default() });
+            let reports = async {
+                loop {
+                    sleep(PERIOD).await;
+                    let current = progress.lock().clone();
+                    self.report(Report::Progress(current)).await;
+                }
+            };
+            let error = tokio::select! {
+                done = warmup::run(&self.client, &policy, warmup, &progress) => done.err(),
+                never = reports => never,
+            };
+            let has_ended =
+                attempt == WARMUP_ATTEMPTS || !matches!(error, Some(WarmupError::Transient(_)));
+            let error = error.map(|error| error.to_string()).unwrap_or_default();
+            self.report(Report::Progress(WarmupProgress {
+                has_ended,
+                error,
+                ..progress.into_inner()
+            }))
+            .await;
+            if has_ended {
+                return;
+            }
+            sleep(RETRY * attempt).await;
+        }
+    }
+
+    async fn apply_rules(&self, lifecycle: Lifecycle) {
+        while let Some(age_secs) = lifecycle.rules.iter().map(|rule| rule.after_secs).min() {
+            let run = lifecycle::run(&self.client, &lifecycle).await;
+            if !run.error.is_empty() {
+                tracing::warn!(%run, "lifecycle rules failed");
+            }
+            self.report(Report::LastRun(run)).await;
+            sleep(scan_pause(age_secs)).await;
+        }
+    }
+
+    async fn purge(&self, trash: Trash) {
+        loop {
+            let before = Timestamp::now().as_second().saturating_sub_unsigned(trash.kept_secs());
+            if let Err(error) = trash::purge(&self.client, before).await {
+                tracing::warn!(%error, "failed to purge the trash");
+            }
+            sleep(scan_pause(trash.kept_secs())).await;
+        }
+    }
+
+    /// Mounts evict only when they insert, and learn a new size late.
+    async fn shrink_cache(&self, cache: SharedCache) {
+        let store = self.cache_store();
+        loop {
+            let is_over = store.used_bytes(&cache).await.is_ok_and(|used| used > cache.size);
+            if !is_over || !store.make_room(&cache, 0).await.unwrap_or(false) {
+                sleep(PERIOD).await;
+            }
+        }
+    }
+
+    async fn keep_accounts(&self) {
+        let mut jobs = self.jobs.clone();
+        while jobs.changed().await.is_ok() {
+            if let Err(error) = self.account().await {
+                tracing::warn!(%error, "failed to update the usage and the quota ceiling");
+            }
+        }
+    }
+
+    async fn account(&self) -> Result<(), FsError> {
+        let (policy, ceiling) = (self.policy(), self.jobs.borrow().ceiling.unwrap_or_default());
+        let root = self.client.quota(Ino::ROOT).await?.unwrap_or_default();
+        if root.ceiling.unwrap_or_default() != ceiling {
+            self.client
+                .session()
+                .mutate(Request::INTERNAL, Ino::ROOT, mutation::Kind::SetCeiling(ceiling))
+                .await?;
+        }
+        let mut usage = FileSystemUsage { bytes: root.bytes, inodes: root.inodes, cached_bytes: 0 };
+        if let Some(cache) = &policy.cache {
+            usage.cached_bytes = self.cache_store().used_bytes(cache).await?;
+        }
+        if policy.usage != Some(usage) {
+            self.report(Report::Usage(usage)).await;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,215 @@
+//! Loads files into the shared cache. A repeated run downloads only what is missing.
+
+use std::ffi::OsStr;
+use std::future::ready;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bytes::Bytes;
+use curve_types::ByteSize;
+use curve_wire::file::FILL_TIMEOUT;
+use curve_wire::proto::{DataPolicy, SharedCache, Warmup, WarmupProgress};
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryStreamExt};
+use parking_lot::Mutex;
+use thiserror::Error;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep};
+
+use super::gc_scan::blocks_of_file;
+use super::rate_limit::RateLimit;
+use super::rules::data_len;
+use crate::data_path::DataPath;
+use crate::error::{FsError, if_exists};
+use crate::inode::is_regular;
+use crate::metadata::MetadataClient;
+use crate::metadata::paths::{Entry, resolve, walk};
+use crate::metadata::trash::is_in_trash;
+use crate::request::Request;
+use crate::shared_cache::CacheStore;
+
+/// Files in progress, and objects in memory.
+const CONCURRENCY: usize = 16;
+/// Some two million paths. The list is kept in memory.
+const FILE_LIST_LEN_MAX: u64 = 128 << 20;
+const ROOM_POLL: Duration = Duration::from_millis(250);
+
+#[derive(Debug, Error)]
+pub enum WarmupError {
+    /// A retry would not help.
+    #[error("{0}")]
+    Final(String),
+    #[error(transparent)]
+    Transient(#[from] FsError),
+}
+
+/// The paths of a list with one per line. Also accepts a byte order mark, CRLF and empty lines.
+pub fn listed_paths(list: &[u8]) -> impl Iterator<Item = PathBuf> {
+    let lines = list
+        .strip_prefix("\u{feff}".as_bytes())
+        .unwrap_or(list)
+        .split(|byte| b"\r\n".contains(byte));
+    lines.filter(|line| !line.trim_ascii().is_empty()).map(|line| OsStr::from_bytes(line).into())
+}
+
+struct Run<'a> {
+    client: &'a MetadataClient,
+    policy: &'a DataPolicy,
+    cache: &'a SharedCache,
+    warmup: &'a Warmup,
+    progress: &'a Mutex<WarmupProgress>,
+    store: CacheStore,
+    rate: RateLimit,
+    slots: Semaphore,
+    /// The number of paths that do not exist, and one of them.
+    missing: Mutex<(u64, PathBuf)>,
+}
+
+pub async fn run(
+    client: &MetadataClient,
+    policy: &DataPolicy,
+    warmup: &Warmup,
+    progress: &Mutex<WarmupProgress>,
+) -> Result<(), WarmupError> {
+    let Some(cache) = &policy.cache else { return Ok(()) };
+    let store = CacheStore::new(client.session().clone(), client.blocks().clone());
+    let (rate, slots) = (RateLimit::new(warmup.bytes_per_second), Semaphore::new(CONCURRENCY));
+    let run = Run {
+        client,
+        policy,
+        cache,
+        warmup,
+        progress,
+        store,
+        rate,
+        slots,
+        missing: Mutex::default(),
+    };
+    let list = run.read_list().await?;
+    let mut files = run.files(&list);
+    while let Some(file) = files.try_next().await? {
+        let mut progress = progress.lock();
+        progress.total_files += 1;
+        progress.total_bytes = progress.total_bytes.saturating_add(run.bucket_len(&file));
+    }
+    let ((count, example), total) = (run.missing.lock().clone(), progress.lock().total_bytes);
+    if total > cache.size {
+        let (total, size) = (ByteSize(total), ByteSize(cache.size));
+        return Err(WarmupError::Final(format!(
+            "the files have {total}, but the cache has only {size}"
+        )));
+    }
+    run.files(&list)
+        .err_into()
+        .try_for_each_concurrent(CONCURRENCY, |file| run.load_file(file))
+        .await?;
+    match count {
+        0 => Ok(()),
+        _ => Err(WarmupError::Final(format!(
+            "{count} of the paths do not exist in the file system, such as {example:?}"
+        ))),
+    }
+}
+
+impl Run<'_> {
+    fn bucket_len(&self, file: &Entry) -> u64 {
+        if self.client.blocks().has_pool() {
+            file.attributes.moved_len
+        } else {
+            data_len(&file.attributes)
+        }
+    }
+
+    async fn find(&self, path: PathBuf) -> Result<Option<Entry>, FsError> {
+        let found = match resolve(self.client.session(), Request::INTERNAL, &path).await {
+            Err(FsError::Refused(libc::ENAMETOOLONG | libc::EINVAL)) => None,
+            found => if_exists(found)?,
+        };
+        if found.is_none() {
+            let mut missing = self.missing.lock();
+            *missing =
+                (missing.0 + 1, String::from_iter(path.to_string_lossy().chars().take(256)).into());
+        }
+        Ok(found.map(|(entry, _)| entry))
+    }
+
+    async fn read_list(&self) -> Result<Bytes, WarmupError> {
+        let path = &self.warmup.file_list;
+        if path.is_empty() {
+            return Ok(Bytes::new());
+        }
+        let found = self.find(path.into()).await?;
+        let Some(file) = found
+            .filter(|it| is_regular(it.attributes.mode) && it.attributes.size <= FILE_LIST_LEN_MAX)
+        else {
+            let max = ByteSize(FILE_LIST_LEN_MAX);
+            return Err(WarmupError::Final(format!(
+                "file list is {path:?}: expected a file of at most {max} in the file system"
+            )));
+        };
+        let data = DataPath::new(self.client.session().clone(), self.client.blocks().clone());
+        let slices = data.slice_pages(file.ino()).try_concat().await?;
+        Ok(data.fetch(&slices, 0, file.attributes.size).await?)
+    }
+
+    /// Relative paths in the list start at its directory.
+    fn files<'a>(&'a self, list: &'a [u8]) -> BoxStream<'a, Result<Entry, FsError>> {
+        let base = Path::new(&self.warmup.file_list).parent().unwrap_or(Path::new("/"));
+        let given = self.warmup.paths.iter().map(|path| PathBuf::from(OsStr::from_bytes(path)));
+        let paths = given.chain(listed_paths(list).map(|path| base.join(path)));
+        let tops = stream::iter(paths)
+            .map(|path| self.find(path))
+            .buffered(CONCURRENCY)
+            .try_filter_map(|top| ready(Ok(top)));
+        let all = tops
+            .map_ok(|top| walk(self.client.session(), top, |it| !is_in_trash(&it.path)))
+            .try_flatten();
+        all.try_filter(|entry| ready(is_regular(entry.attributes.mode))).boxed()
+    }
+
+    async fn load_file(&self, file: Entry) -> Result<(), WarmupError> {
+        let (session, mut uncounted) = (self.client.session(), self.bucket_len(&file));
+        let mut blocks = blocks_of_file(session, file.ino()).await?;
+        blocks.retain(|block, _| self.client.blocks().is_in_bucket(*block));
+        let file = &file;
+        let loads = stream::iter(blocks).map(|(block, len)| async move {
+            match self.load_block(block, len.into()).await {
+                // The file was overwritten or deleted meanwhile.
+                Err(_) if !blocks_of_file(session, file.ino()).await?.contains_key(&block) => Ok(0),
+                loaded => loaded.map(|()| u64::from(len)),
+            }
+        });
+        let mut loads = loads.buffer_unordered(CONCURRENCY);
+        while let Some(len) = loads.try_next().await? {
+            self.progress.lock().bytes += len.min(uncounted);
+            uncounted = uncounted.saturating_sub(len);
+        }
+        let mut progress = self.progress.lock();
+        (progress.files, progress.bytes) = (progress.files + 1, progress.bytes + uncounted);
+        Ok(())
+    }
+
+    async fn load_block(&self, block: u64, len: u64) -> Result<(), WarmupError> {
+        let (_slot, cache) = (self.slots.acquire().await, self.cache);
+        let Some(pins) = self.store.pin(cache, self.policy, block, self.warmup.id).await? else {
+            return Ok(());
+        };
+        self.rate.admit(len).await;
+        // Makes mounts wait for this download. One that was first only causes a duplicate.
+        let _ = self.store.claim(block, false).await;
+        let object = self.client.blocks().get_object(block).await?;
+        // By then, the blocks that were too new to be evicted no longer are.
+        let deadline = Instant::now() + FILL_TIMEOUT * 3 / 2;
+        while !self.store.insert(cache, block, &object, &pins).await? {
+            if Instant::now() > deadline {
+                return Err(WarmupError::Final(format!(
+                    "the cache of {} or its pool is full: enlarge it, or remove a pinned warm-up",
+                    ByteSize(cache.size)
+                )));
+            }
+            sleep(ROOM_POLL).await;
+        }
+        Ok(())
+    }
+}

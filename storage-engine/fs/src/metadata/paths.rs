@@ -1,0 +1,225 @@
+//! Paths from the root of a file system: resolving them, finding that of a directory, and walking a
+//! tree. Symbolic links are never followed.
+
+use std::collections::VecDeque;
+use std::ffi::OsStr;
+use std::num::NonZero;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use curve_types::Ino;
+use curve_wire::file::ENTRIES_MAX;
+use curve_wire::proto::{DirectoryEntry, FileAttributes, ListDirectory, query};
+use futures::stream::{self, BoxStream, StreamExt};
+use lru::LruCache;
+use parking_lot::Mutex;
+
+use super::{MetadataSession, tree};
+use crate::error::{FsError, if_exists};
+use crate::inode::is_directory;
+use crate::request::Request;
+
+const HINTS_MAX: NonZero<usize> = NonZero::new(4096).expect("not zero");
+/// Concurrent renames could otherwise lead a search for the root in circles.
+const DEPTH_MAX: usize = 4096;
+
+/// A file or directory with its absolute path.
+#[derive(Clone, Debug)]
+pub struct Entry {
+    pub path: PathBuf,
+    pub attributes: FileAttributes,
+}
+
+impl Entry {
+    pub fn ino(&self) -> Ino {
+        Ino(self.attributes.ino)
+    }
+
+    pub fn name(&self) -> Bytes {
+        Bytes::copy_from_slice(self.path.file_name().unwrap_or_default().as_bytes())
+    }
+
+    pub fn is_directory(&self) -> bool {
+        is_directory(self.attributes.mode)
+    }
+}
+
+pub fn names(path: &Path) -> impl Iterator<Item = &OsStr> {
+    let is_name = |part: &Component<'_>| !matches!(part, Component::RootDir | Component::CurDir);
+    path.components().filter(is_name).map(Component::as_os_str)
+}
+
+pub async fn child(
+    session: &Arc<MetadataSession>,
+    request: Request,
+    parent: Ino,
+    name: Bytes,
+) -> Result<FileAttributes, FsError> {
+    match tree::look_up(session, request, parent, name).await? {
+        (_, Some(attributes)) => Ok(attributes),
+        (ino, None) => tree::attributes(session, request, ino).await,
+    }
+}
+
+/// The entry at a path, and its ancestors from the root down.
+pub async fn resolve(
+    session: &Arc<MetadataSession>,
+    request: Request,
+    path: &Path,
+) -> Result<(Entry, Vec<Entry>), FsError> {
+    let attributes = tree::attributes(session, request, Ino::ROOT).await?;
+    let (mut entry, mut ancestors) = (Entry { path: "/".into(), attributes }, Vec::new());
+    for name in Vec::from_iter(names(path)) {
+        let attributes =
+            child(session, request, entry.ino(), Bytes::copy_from_slice(name.as_bytes())).await?;
+        let path = entry.path.join(name);
+        ancestors.push(std::mem::replace(&mut entry, Entry { path, attributes }));
+    }
+    Ok((entry, ancestors))
+}
+
+/// Finds the paths of directories. An inode does not know its name, so that takes a scan of its
+/// parent, unless the name was seen recently.
+pub struct PathFinder(Mutex<LruCache<Ino, (Ino, Bytes)>>);
+
+impl Default for PathFinder {
+    fn default() -> Self {
+        Self(Mutex::new(LruCache::new(HINTS_MAX)))
+    }
+}
+
+impl PathFinder {
+    pub fn hint(&self, directory: Ino, parent: Ino, name: &[u8]) {
+        self.0.lock().put(directory, (parent, Bytes::copy_from_slice(name)));
+    }
+
+    pub async fn path_of(
+        &self,
+        session: &Arc<MetadataSession>,
+        request: Request,
+        mut directory: Ino,
+    ) -> Result<PathBuf, FsError> {
+        let mut names: Vec<Bytes> = Vec::new();
+        while names.len() < DEPTH_MAX {
+            if directory == Ino::ROOT {
+                let names = names.iter().rev().map(|name| OsStr::from_bytes(name));
+                return Ok(Path::new("/").iter().chain(names).collect());
+            }
+            let (parent, name) = self.name_of(session, request, directory).await?;
+            names.push(name);
+            directory = parent;
+        }
+        Err(FsError::Refused(libc::ELOOP))
+    }
+
+    async fn name_of(
+        &self,
+        session: &Arc<MetadataSession>,
+        request: Request,
+        directory: Ino,
+    ) -> Result<(Ino, Bytes), FsError> {
+        let hint = self.0.lock().get(&directory).cloned();
+        if let Some((parent, name)) = hint
+            && let Some((found, _)) =
+                if_exists(tree::look_up(session, request, parent, name.clone()).await)?
+            && found == directory
+        {
+            return Ok((parent, name));
+        }
+        let first = ListDirectory { ino: directory.0, count_max: 1, ..ListDirectory::default() };
+        let parent =
+            Ino(session.query(Request::INTERNAL, directory, query::Kind::List(first)).await?.ino);
+        let mut listing = Listing::of(parent);
+        while let Some(entry) = listing.next(session).await? {
+            if entry.ino == directory.0 {
+                self.hint(directory, parent, &entry.name);
+                return Ok((parent, entry.name));
+            }
+        }
+        Err(FsError::Refused(libc::ENOENT))
+    }
+}
+
+/// The entries of a directory, which end early if it is removed.
+struct Listing {
+    directory: Ino,
+    page: VecDeque<DirectoryEntry>,
+    /// Of the next page, if there may be one.
+    cookie: Option<u64>,
+}
+
+impl Listing {
+    fn of(directory: Ino) -> Self {
+        Self { directory, page: VecDeque::new(), cookie: Some(0) }
+    }
+
+    async fn next(&mut self, session: &MetadataSession) -> Result<Option<DirectoryEntry>, FsError> {
+        if let Some(cookie) = self.cookie.take_if(|_| self.page.is_empty()) {
+            let (ino, count_max) = (self.directory.0, ENTRIES_MAX as u32);
+            let list = ListDirectory {
+                ino,
+                cookie,
+                count_max,
+                with_attributes: true,
+                with_contents: false,
+            };
+            let reply =
+                session.query(Request::INTERNAL, self.directory, query::Kind::List(list)).await;
+            self.page = if_exists(reply)?.unwrap_or_default().entries.into();
+            self.cookie =
+                self.page.back().map(|last| last.cookie).filter(|_| self.page.len() >= ENTRIES_MAX);
+        }
+        Ok(self.page.pop_front())
+    }
+}
+
+/// `top`, and everything in the directories that `descends` accepts, depth first.
+pub fn walk<'a>(
+    session: &'a MetadataSession,
+    top: Entry,
+    descends: impl Fn(&Entry) -> bool + Send + Sync + Copy + 'a,
+) -> BoxStream<'a, Result<Entry, FsError>> {
+    let step = move |(top, mut open): (Option<Entry>, Vec<(PathBuf, Listing)>)| async move {
+        let Some(entry) =
+            (if top.is_some() { top } else { next_entry(session, &mut open).await? })
+        else {
+            return Ok(None);
+        };
+        if entry.is_directory() && descends(&entry) {
+            open.push((entry.path.clone(), Listing::of(entry.ino())));
+        }
+        Ok(Some((entry, (None, open))))
+    };
+    stream::try_unfold((Some(top), Vec::new()), step).boxed()
+}
+
+/// The entries of one directory.
+pub fn children(
+    session: &MetadataSession,
+    directory: Entry,
+) -> BoxStream<'_, Result<Entry, FsError>> {
+    let top = directory.ino();
+    walk(session, directory, move |entry| entry.ino() == top).skip(1).boxed()
+}
+
+async fn next_entry(
+    session: &MetadataSession,
+    open: &mut Vec<(PathBuf, Listing)>,
+) -> Result<Option<Entry>, FsError> {
+    while let Some((path, listing)) = open.last_mut() {
+        let Some(entry) = listing.next(session).await? else {
+            open.pop();
+            continue;
+        };
+        let attributes = match entry.attributes {
+            None => if_exists(tree::attributes(session, Request::INTERNAL, Ino(entry.ino)).await)?,
+            listed => listed,
+        };
+        if let Some(attributes) = attributes {
+            return Ok(Some(Entry { path: path.join(OsStr::from_bytes(&entry.name)), attributes }));
+        }
+    }
+    Ok(None)
+}

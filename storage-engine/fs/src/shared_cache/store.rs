@@ -1,0 +1,211 @@
+//! Inserts into the shared cache and evicts from it, keeping its index and its volume in step.
+//!
+//! Eviction is random. Epochs over a data set 10 % larger than the cache then hit about 80 %, where
+//! LRU hits nothing, and a hit need not be reported to the index.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use curve_client::BlockError;
+use curve_types::Ino;
+use curve_wire::proto::{
+    AdmitCached, CachedBlock, CachedBlocks, ClaimFetch, DataPolicy, ListCached, QueryReply,
+    SharedCache, mutation, query,
+};
+use futures::future::try_join_all;
+use tokio::time::{error::Elapsed, timeout};
+
+use crate::blocks::{BlockStore, CACHE_TIMEOUT, CacheVolume, stored_len};
+use crate::error::FsError;
+use crate::metadata::MetadataSession;
+use crate::request::Request;
+
+const INDEX: Ino = Ino::new(Ino::ROOT.partition(), 0);
+/// Candidates per eviction.
+const SAMPLE: u32 = 128;
+/// An eviction frees up to this fraction of the cache in advance, to share its round trips.
+const HEADROOM_DIVISOR: u64 = 128;
+/// Other nodes may take the freed space first, and a sample may have only pinned blocks.
+const ATTEMPTS_MAX: usize = 8;
+
+pub struct CacheStore {
+    session: Arc<MetadataSession>,
+    blocks: Arc<BlockStore>,
+    evicting: tokio::sync::Mutex<()>,
+}
+
+fn timed_out(_: Elapsed) -> FsError {
+    BlockError::Unavailable { last: "the shared cache did not answer".to_owned() }.into()
+}
+
+/// A warm-up also pins its blocks while it runs, so that it does not evict its own.
+fn is_active(policy: &DataPolicy, pin: u64) -> bool {
+    let warmup = policy.warmups.iter().find(|warmup| warmup.id == pin);
+    warmup.is_some_and(|it| it.pin || !it.has_ended())
+}
+
+impl CacheStore {
+    pub fn new(session: Arc<MetadataSession>, blocks: Arc<BlockStore>) -> Self {
+        Self { session, blocks, evicting: tokio::sync::Mutex::default() }
+    }
+
+    async fn volume(&self, cache: &SharedCache) -> Result<CacheVolume, FsError> {
+        self.blocks.shared_cache.volume(cache, &self.session.files.session().node).await
+    }
+
+    async fn query(&self, kind: query::Kind) -> Result<QueryReply, FsError> {
+        timeout(CACHE_TIMEOUT, self.session.query(Request::INTERNAL, INDEX, kind))
+            .await
+            .map_err(timed_out)?
+    }
+
+    /// The timeout keeps the write after an admission within `FILL_TIMEOUT` of it.
+    async fn mutate(&self, kind: mutation::Kind) -> Result<(), FsError> {
+        timeout(CACHE_TIMEOUT, self.session.mutate(Request::INTERNAL, INDEX, kind))
+            .await
+            .map_err(timed_out)?
+            .map(drop)
+    }
+
+    async fn list(
+        &self,
+        cache: &SharedCache,
+        blocks: &[u64],
+        count_max: u32,
+    ) -> Result<QueryReply, FsError> {
+        let (generation, blocks) = (cache.generation, blocks.to_vec());
+        self.query(query::Kind::Cached(ListCached {
+            generation,
+            blocks,
+            position: rand::random(),
+            count_max,
+        }))
+        .await
+    }
+
+    pub async fn claim(&self, block: u64, give_up: bool) -> Result<(), FsError> {
+        self.query(query::Kind::ClaimFetch(ClaimFetch { block, give_up })).await.map(drop)
+    }
+
+    pub async fn read(
+        &self,
+        cache: &SharedCache,
+        block: u64,
+        range: Range<u64>,
+    ) -> Result<Option<Bytes>, FsError> {
+        self.volume(cache).await?.read(block, range).await
+    }
+
+    pub async fn used_bytes(&self, cache: &SharedCache) -> Result<u64, FsError> {
+        Ok(self.list(cache, &[], 0).await?.cached_bytes)
+    }
+
+    /// Returns false if there is no room.
+    pub async fn insert(
+        &self,
+        cache: &SharedCache,
+        block: u64,
+        object: &[u8],
+        pins: &[u64],
+    ) -> Result<bool, FsError> {
+        let volume = self.volume(cache).await?;
+        if !self.admit(cache, block, stored_len(object), pins).await? {
+            return Ok(false);
+        }
+        match timeout(CACHE_TIMEOUT, volume.write(block, object)).await.map_err(timed_out)? {
+            Err(FsError::Block(BlockError::NoSpace)) => Ok(false),
+            written => written.map(|()| true),
+        }
+    }
+
+    /// Pins a block if it is cached. Otherwise returns the pins to insert it with.
+    pub async fn pin(
+        &self,
+        cache: &SharedCache,
+        policy: &DataPolicy,
+        block: u64,
+        pin: u64,
+    ) -> Result<Option<Vec<u64>>, FsError> {
+        let CachedBlock { bytes, mut pins, .. } =
+            self.list(cache, &[block], 0).await?.cached.pop().unwrap_or_default();
+        pins.retain(|other| *other != pin && is_active(policy, *other));
+        pins.push(pin);
+        let is_cached = bytes > 0
+            && self.admit(cache, block, bytes, &pins).await?
+            && self.read(cache, block, 0..bytes).await?.is_some();
+        Ok((!is_cached).then_some(pins))
+    }
+
+    async fn admit(
+        &self,
+        cache: &SharedCache,
+        block: u64,
+        bytes: u64,
+        pins: &[u64],
+    ) -> Result<bool, FsError> {
+        let admit = AdmitCached {
+            generation: cache.generation,
+            block,
+            bytes,
+            bytes_max: cache.size,
+            pins: pins.to_vec(),
+        };
+        for _ in 0..ATTEMPTS_MAX {
+            match self.mutate(mutation::Kind::AdmitCached(admit.clone())).await {
+                Err(FsError::Refused(libc::ENOSPC)) if self.make_room(cache, bytes).await? => {}
+                Err(FsError::Refused(libc::ENOSPC)) => break,
+                admitted => return admitted.map(|()| true),
+            }
+        }
+        Ok(false)
+    }
+
+    /// Evicts towards room for `bytes`. Returns false if nothing in its sample could be evicted.
+    pub async fn make_room(&self, cache: &SharedCache, bytes: u64) -> Result<bool, FsError> {
+        let _one_at_a_time = self.evicting.lock().await;
+        let QueryReply { cached: mut victims, cached_bytes, .. } =
+            self.list(cache, &[], SAMPLE).await?;
+        let mut excess = match (cached_bytes + bytes).saturating_sub(cache.size) {
+            0 => return Ok(true),
+            excess => excess + cache.size / HEADROOM_DIVISOR,
+        };
+        victims.retain(|victim| !victim.is_new);
+        if victims.iter().any(|victim| !victim.pins.is_empty()) {
+            // Fetched after the sample, so it has every warm-up that can have pinned them.
+            let Ok(Ok(info)) = timeout(CACHE_TIMEOUT, self.session.fetch_info()).await else {
+                return Ok(false);
+            };
+            let policy = info.policy.unwrap_or_default();
+            victims.retain(|victim| !victim.pins.iter().any(|pin| is_active(&policy, *pin)));
+        }
+        victims.retain(|victim| {
+            let left = excess.saturating_sub(victim.bytes);
+            std::mem::replace(&mut excess, left) > 0
+        });
+        self.evict(cache, victims).await
+    }
+
+    /// Evicts blocks that were deleted from the bucket, even if they are pinned.
+    pub async fn forget(&self, blocks: &[u64]) -> Result<(), FsError> {
+        let Some(cache) = self.session.placement.shared_cache() else { return Ok(()) };
+        let blocks =
+            Vec::from_iter(blocks.iter().copied().filter(|block| self.blocks.is_in_bucket(*block)));
+        for blocks in blocks.chunks(SAMPLE as usize) {
+            let mut victims = self.list(&cache, blocks, 0).await?.cached;
+            victims.retain(|victim| !victim.is_new);
+            self.evict(&cache, victims).await?;
+        }
+        Ok(())
+    }
+
+    async fn evict(&self, cache: &SharedCache, blocks: Vec<CachedBlock>) -> Result<bool, FsError> {
+        if blocks.is_empty() {
+            return Ok(false);
+        }
+        let volume = self.volume(cache).await?;
+        let discards = try_join_all(blocks.iter().map(|it| volume.discard(it.block, it.bytes)));
+        timeout(CACHE_TIMEOUT, discards).await.map_err(timed_out)??;
+        self.mutate(mutation::Kind::ForgetCached(CachedBlocks { blocks })).await.map(|()| true)
+    }
+}

@@ -1,0 +1,69 @@
+//! Confines a tenant's credential to what the tenant owns. Everything else looks absent to it.
+
+use curve_types::VolumeId;
+use curve_wire::pki::Role;
+use curve_wire::proto::{VolumeRef, volume_ref};
+use tonic::{Request, Status};
+
+use super::Service;
+use super::caller::Caller;
+use crate::log::WireId;
+use crate::node::not_found;
+use crate::state::Volume;
+
+/// The tenant that a caller is confined to, if any.
+pub struct Scope(pub Option<String>);
+
+impl Scope {
+    pub fn has(&self, volume: &Volume) -> bool {
+        self.0.as_ref().is_none_or(|tenant| *tenant == volume.tenant)
+    }
+}
+
+impl Service {
+    /// Admits the roles and all tenants, and confirms leadership.
+    pub(super) async fn admit<T: Sync>(
+        &self,
+        request: &Request<T>,
+        roles: &[Role],
+    ) -> Result<(Caller, Scope), Status> {
+        let caller = Caller::require(request, &[roles, &[Role::Tenant]].concat())?;
+        self.0.confirm_leadership().await?;
+        self.scope(&caller).map(|scope| (caller, scope))
+    }
+
+    pub(super) fn scope(&self, caller: &Caller) -> Result<Scope, Status> {
+        if caller.role != Role::Tenant {
+            return Ok(Scope(None));
+        }
+        let name = caller.name.split('/').next().unwrap_or_default();
+        match self.0.state.read().tenants.get(name) {
+            Some(tenant) if tenant.subject() == caller.name => Ok(Scope(Some(name.to_owned()))),
+            _ => Err(Status::permission_denied(format!(
+                "this credential's tenant {name:?} was deleted"
+            ))),
+        }
+    }
+
+    pub(super) fn is_in_scope(&self, scope: &Scope, id: VolumeId) -> bool {
+        scope.0.is_none() || self.0.state.read().volumes.get(&id).is_some_and(|it| scope.has(it))
+    }
+
+    /// Checks a tenant's reference and turns it into an id, because a name could come to mean
+    /// another volume during the request.
+    pub(super) fn confine(
+        &self,
+        scope: &Scope,
+        reference: Option<&mut VolumeRef>,
+    ) -> Result<(), Status> {
+        let Some(reference) = reference.filter(|_| scope.0.is_some()) else { return Ok(()) };
+        match (self.volume(Some(reference), |id, volume| (id, scope.has(volume)))?, &reference.by) {
+            ((id, true), _) => reference.by = Some(volume_ref::By::Id(id.to_wire())),
+            (_, Some(volume_ref::By::Name(name))) => {
+                return Err(not_found("volume", format_args!("{name:?}")));
+            }
+            ((id, false), _) => return Err(not_found("volume", id)),
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,71 @@
+//! The rate limits that all sessions of a tenant share. The MDS leader keeps one token bucket for
+//! each, as a virtual clock (GCRA), and clients take tokens from it in batches.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use curve_wire::proto::TenantRates;
+
+use crate::state::{State, Volume, VolumeKind};
+use crate::view::{Moment, SoftState};
+
+/// Covers the round trips to the MDS, during which a client takes no tokens.
+const BURST: Duration = Duration::from_millis(200);
+/// The most that one request can cost: 32 MiB at the lowest rate.
+const COST_SECS_MAX: f64 = 128.0;
+
+/// Operations and bytes per second; 0: unlimited.
+fn limits(state: &State, volume: &Volume) -> [u64; 2] {
+    let limits = state.tenants.get(&volume.tenant).and_then(|it| it.limits).unwrap_or_default();
+    match volume.kind() {
+        VolumeKind::Block => [limits.iops, limits.bytes],
+        VolumeKind::FileSystem => [limits.metadata_operations, limits.file_bytes],
+        VolumeKind::FileData | VolumeKind::FileCache => [0, 0],
+    }
+}
+
+/// The limits of a volume's sessions, if it has any.
+pub fn of(
+    state: &State,
+    soft_state: &SoftState,
+    now: Moment,
+    volume: &Volume,
+) -> Option<TenantRates> {
+    let [operations, bytes] = Some(limits(state, volume)).filter(|limits| *limits != [0, 0])?;
+    let alike = state.owned_by(&volume.tenant).filter(|other| other.kind() == volume.kind());
+    let sessions = alike.flat_map(|other| &other.sessions);
+    let live =
+        sessions.filter(|(id, session)| !session.background && soft_state.is_live(**id, now));
+    Some(TenantRates { operations, bytes, sessions: live.count() as u64 })
+}
+
+/// When the tokens taken so far will have accrued: by tenant, whether for file systems, and whether
+/// for bytes.
+#[derive(Clone, Debug, Default)]
+pub struct TokenClocks(BTreeMap<(String, bool, bool), Moment>);
+
+impl TokenClocks {
+    /// Returns how long the caller must wait before it uses the tokens.
+    pub fn take(
+        &mut self,
+        state: &State,
+        now: Moment,
+        volume: &Volume,
+        is_bytes: bool,
+        count: u64,
+    ) -> Duration {
+        let rate = limits(state, volume)[usize::from(is_bytes)];
+        if rate == 0 {
+            return Duration::ZERO;
+        }
+        let paid =
+            self.0.entry((volume.tenant.clone(), volume.is_file_system(), is_bytes)).or_default();
+        let cost = Duration::from_secs_f64((count as f64 / rate as f64).min(COST_SECS_MAX));
+        *paid = now.saturating_sub(BURST).max(*paid) + cost;
+        paid.saturating_sub(now)
+    }
+
+    pub fn retain_known(&mut self, state: &State) {
+        self.0.retain(|(tenant, ..), _| state.tenants.contains_key(tenant));
+    }
+}
