@@ -24,6 +24,14 @@ const ITSELF: &str = "playground";
 const STOPPED: Duration = Duration::from_secs(30);
 const SERVING: Duration = Duration::from_secs(30);
 
+/// `refused TEXT COMMAND…` requires a failure with this text, `holds FILTER ARGS…` a jq filter to be
+/// true for a command of the CLI, and `soon COMMAND…` success within a minute.
+const SHELL_FUNCTIONS: &str = r#"
+    refused() { local said; ! said=$("${@:2}" 2>&1) && grep -qF -- "$1" <<<"$said"; }
+    holds() { local said; said=$($CURVE "${@:2}" -o json) && jq -e "$1" <<<"$said" >/dev/null; }
+    soon() { for _ in $(seq 120); do "$@" 2>/dev/null && return; sleep 0.5; done; "$@"; }
+"#;
+
 /// A smaller device has a smaller WAL, which is quicker to format and to scan.
 fn device_size() -> &'static str {
     short_or_long("1Gi", "2Gi")
@@ -92,11 +100,14 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// Runs a Bash script in the directory. `$CURVE` is the CLI for its playground.
+    /// Runs a Bash script in the directory. `$CURVE` is the CLI for its playground; see also
+    /// `SHELL_FUNCTIONS`.
     pub fn bash(&self, script: &str) -> Result<String> {
         let mut bash = Command::new("bash");
         bash.env("CURVE", binary()?).env("CURVE_CONFIG", self.path.join("playground/client.toml"));
-        xtask::command::output(bash.args(["-exc", script]).current_dir(&self.path))
+        xtask::command::output(
+            bash.args(["-exc", &[SHELL_FUNCTIONS, script].concat()]).current_dir(&self.path),
+        )
     }
 
     pub fn create(name: &str) -> Result<Self> {

@@ -27,3 +27,4 @@ mod operator_lifecycle;
 mod operator_metrics;
 mod operator_refusals;
 mod scale;
+mod tenants;

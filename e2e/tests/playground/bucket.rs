@@ -250,7 +250,7 @@ fn only_what_is_left_over_is_deleted(
         let forget =
             mutation::Kind::ForgetBlocks(ForgetBlocks { may_reuse: false, blocks: vec![block] });
         files.mutate(Ino::ROOT.partition(), forget).await?;
-        let reserve = mutation::Kind::ReserveBlocks(ReserveBlocks {});
+        let reserve = mutation::Kind::ReserveBlocks(ReserveBlocks::default());
         let answer = files.mutate(Ino::ROOT.partition(), reserve).await?;
         ensure!(answer.errno == 0, "{answer:?}");
         anyhow::Ok((mds, files, answer.first_block))

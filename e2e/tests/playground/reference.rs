@@ -161,7 +161,10 @@ fn items(value: &Value) -> impl Iterator<Item = &Value> {
 /// Appends the messages of a schema's CEL rules. They state the ranges of sizes and durations.
 fn add_rules(body: &mut String, indent: &str, schema: &Value) -> Result<()> {
     for rule in items(&schema["x-kubernetes-validations"]) {
-        writeln!(body, "{indent}* Rule: {}", prose(text(&rule["message"])))?;
+        // An expression ends with its fixed text.
+        let computed = text(&rule["messageExpression"]).rsplit("': ").next().unwrap_or_default();
+        let message = rule["message"].as_str().unwrap_or(computed.trim_end_matches('\''));
+        writeln!(body, "{indent}* Rule: {}", prose(message))?;
     }
     Ok(())
 }

@@ -10,3 +10,4 @@ mod playground;
 mod processes;
 mod report;
 mod scratch;
+pub mod train;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::{ArgGroup, Parser, Subcommand};
 use xtask::bench::fs::worker;
+use xtask::bench::train;
 use xtask::bench::{block, fs};
 use xtask::check::{self, Outcome};
 use xtask::cluster::record::ClusterLock;
@@ -164,6 +165,13 @@ enum BenchCommand {
         /// Measure only this; may be given several times
         #[arg(long = "part", value_name = "PART")]
         parts: Vec<fs::Part>,
+    },
+    /// Training epochs over a slow S3 bucket, next to `rclone mount`; needs root
+    Train {
+        #[command(flatten)]
+        args: BenchArgs,
+        #[command(flatten)]
+        sizes: train::Sizes,
     },
     /// Worker process of `bench fs`
     #[command(hide = true)]
@@ -347,6 +355,9 @@ fn bench(command: BenchCommand) -> Result<()> {
                 json,
                 curve,
             })
+        }
+        BenchCommand::Train { args, sizes } => {
+            train::run(&args.measured()?, &args.dir, args.rounds, &sizes, args.json.as_deref())
         }
         BenchCommand::Worker(task) => worker::run(task),
     }

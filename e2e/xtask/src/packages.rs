@@ -32,6 +32,7 @@ const PACKAGES: &[&str] = &[
     "curl",
     "fio",
     "fuse3",
+    "jq",
     "libnbd-bin",
     "python3",
     "qemu-utils",

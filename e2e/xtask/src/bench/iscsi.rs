@@ -1,7 +1,7 @@
 //! The iSCSI gateway next to Debian's tgt, which serves an attached volume with direct IO. The
 //! initiator is `qemu-img bench`, because Debian's fio lacks libiscsi.
 
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -41,10 +41,11 @@ pub fn measure(options: &Options, playground: &Playground) -> Result<()> {
         "--listen",
         "127.0.0.1:13260",
     ]);
-    let _gateway = start(&mut serve)?;
+    let _gateway = Running::start(&mut serve)?;
     let state = format!("--state-dir={}/agent", options.dir.display());
-    let mut tgtd =
-        start(Command::new("tgtd").args("-f -C 13261 --iscsi portal=127.0.0.1:13261".split(' ')))?;
+    let mut tgtd = Running::start(
+        Command::new("tgtd").args("-f -C 13261 --iscsi portal=127.0.0.1:13261".split(' ')),
+    )?;
     let attached = playground.curve(&["volume", "attach", "tgt", &state]);
     let measured = attached
         .and_then(|device| configure_tgt(device.trim()))
@@ -53,11 +54,6 @@ pub fn measure(options: &Options, playground: &Playground) -> Result<()> {
     tgtd.0.kill().context("kill tgtd")?;
     drop(tgtd);
     measured.and(playground.curve(&["volume", "detach", "tgt", &state]).map(drop))
-}
-
-fn start(command: &mut Command) -> Result<Running> {
-    let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-    child.map(Running).with_context(|| format!("start {}", command::describe(command)))
 }
 
 fn configure_tgt(device: &str) -> Result<()> {

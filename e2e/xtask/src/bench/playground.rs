@@ -18,6 +18,14 @@ use crate::{command, mount};
 /// A child process that gets SIGTERM and is reaped on drop.
 pub struct Running(pub Child);
 
+impl Running {
+    /// Discards its output.
+    pub fn start(command: &mut Command) -> Result<Self> {
+        let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+        child.map(Self).with_context(|| format!("start {}", command::describe(command)))
+    }
+}
+
 impl Drop for Running {
     fn drop(&mut self) {
         let _ = kill(Pid::from_raw(self.0.id() as i32), Signal::SIGTERM);
@@ -28,7 +36,7 @@ impl Drop for Running {
 /// A mount that is unmounted on drop.
 pub struct Mount {
     pub at: PathBuf,
-    _process: Running,
+    pub _process: Running,
 }
 
 impl Drop for Mount {

@@ -1,0 +1,112 @@
+//! Lifecycle rules, the trash and `curve fs du`, on a file system with a pool and a bucket.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use curve_e2e::mount::Mount;
+use curve_e2e::playground::{Directory, Playground};
+use curve_e2e::random::Random;
+
+const MOVES: &str = r#"
+    mkdir -p src/{old,new} a/q; $CURVE fs quota data /q --size 1Gi
+    head -c 5M /dev/urandom >src/old/large; head -c 1K /dev/urandom >src/old/tiny
+    head -c 64K /dev/urandom | tee src/new/file >src/old/sparse
+    dd if=src/new/file of=src/old/sparse bs=1M seek=2
+    touch -d '40 days ago' src/old/*; cp -a --sparse=always src/* a/q
+    before=$(stat -c '%i %s %b %y %z' a/q/old/*)
+    cold='fs lifecycle data --rule cold --path /q --after 30d --action move'
+    refused 'rule "cold": action is move, which needs' $CURVE $cold
+    $CURVE fs add-bucket data
+    refused 'rule "x": after is missing' $CURVE fs lifecycle data --rule x --path /q --action move
+    holds 'map(.path) == ["/q/old/large", "/q/old/sparse", "/q/old/tiny"]' $cold --dry-run
+    holds '.rules == []' fs lifecycle data
+    $CURVE $cold
+    soon holds '.[0].pool_bytes == 65536' fs du data
+    holds 'map([.path, .walked, .bucket_bytes / 1024])
+        == [["/q", false, 5249], ["/q/new", true, 0], ["/q/old", true, 5249]]' fs du data /q -d1
+    test "$before" = "$(stat -c '%i %s %b %y %z' b/q/old/*)"; diff -r src b/q
+    for at in src a/q; do truncate -s 1M $at/old/large; echo more 1<>$at/old/large; done
+    diff -r src b/q; holds '.[0].bucket_bytes == 1153 * 1024 - 5' fs du data /q
+    holds '.left_over.found == 0' fs gc data --dry-run
+"#;
+
+const TRASH: &str = r#"
+    $CURVE fs lifecycle data --rule drop --path '/*/old' --after 5w --action expire --run
+    test "$(ls b/q/old)" = large; cmp src/old/tiny b/q/.curve-trash/*/old/tiny
+    $CURVE fs trash restore data /q/old; $CURVE fs lifecycle data --run; diff -r {src,b/q}/old
+
+    install -d -o nobody -m 700 a/home a/home/private
+    for version in 1 2; do echo $version >a/home/private/file; rm b/home/private/file; done
+    rm -r a/home
+    test "$(stat -c %U%a a/.curve-trash/*/home/private | uniq)" = nobody700
+    holds 'map(.path) == ["/home/private/file", "/home/private/file"]' fs trash list data
+    $CURVE fs trash restore data /home
+    test "$(cat b/home/private/file) $(stat -c %U%a b/home)" = '2 nobody700'
+    refused 'paths are in use' $CURVE fs trash restore data /home
+
+    mkdir -p a/.curve-trash/{2020-01-01T0000Z/old,mine}; $CURVE fs trash set data --retention 1h
+    soon test ! -e b/.curve-trash/2020-01-01T0000Z
+    holds 'length == 1' fs trash list data; rm -r a/.curve-trash/2*
+    rm a/q/new/file; $CURVE fs trash empty data; holds '. == []' fs trash list data
+    test -d b/.curve-trash/mine; $CURVE fs check data
+"#;
+
+fn start(directory: &Directory, setup: &str) -> Result<(Playground, [Mount; 2])> {
+    let playground = Playground::start_with_bucket(directory)?;
+    directory.bash(&format!("$CURVE fs create data --pool default; $CURVE {setup}"))?;
+    let [a, b] = ["a", "b"].map(|at| Mount::new(&playground, "data", directory.path.join(at)));
+    Ok((playground, [a?, b?]))
+}
+
+#[test]
+fn old_files_move_unnoticed_or_go_to_the_trash_and_return() -> Result<()> {
+    let directory = Directory::create("lifecycle")?;
+    let (playground, mounts) = start(&directory, "fs trash set data --on-delete")?;
+    directory.bash(MOVES)?;
+    directory.bash(TRASH)?;
+    mounts.into_iter().try_for_each(Mount::unmount)?;
+    playground.stop()
+}
+
+#[test]
+#[ignore = "long: kills movers for minutes"]
+fn moves_are_throttled_and_lose_nothing_to_writers_and_crashes() -> Result<()> {
+    let directory = Directory::create("lifecycle-kills")?;
+    let (playground, [a, b]) = start(&directory, "fs add-bucket data")?;
+    directory.bash(
+        "head -c 24M /dev/urandom >a/file; touch -d 2020-01-01 a/file; SECONDS=0
+        $CURVE fs lifecycle data --rule all --path / --after 1s --action move --rate 2Mi
+        soon holds '.[0].pool_bytes == 0' fs du data; test $SECONDS -ge 10
+        $CURVE fs lifecycle data --rate 64Mi",
+    )?;
+    let (mut model, mut random) = (fs::read(a.at.join("file"))?, Random(44));
+    for round in 0..40 {
+        let mover = format!(
+            "timeout -s KILL 0.{} $CURVE fs lifecycle data --run || true",
+            10 + random.below(80)
+        );
+        std::thread::scope(|scope| {
+            let mover = scope.spawn(|| directory.bash(&mover));
+            let file = File::options().write(true).open(a.at.join("file"))?;
+            for _ in 0..6 {
+                std::thread::sleep(Duration::from_millis(random.below(100)));
+                let (at, len) = (random.below(23 << 20), random.below(100_000) as usize);
+                model[at as usize..][..len].fill(round);
+                file.write_all_at(&vec![round; len], at)?;
+                file.set_modified(std::time::UNIX_EPOCH)?;
+            }
+            mover.join().expect("no panic")
+        })?;
+        if round % 5 == 4 {
+            playground.wait_healthy(Duration::from_secs(60))?;
+            playground.kill_child(&format!("metaserver-{}", round % 3))?;
+        }
+        ensure!(fs::read(b.at.join("file"))? == model, "round {round}");
+    }
+    directory
+        .bash("soon holds '.[0].bucket_bytes == .[0].bytes' fs du data; $CURVE fs check data")?;
+    [a, b].into_iter().try_for_each(Mount::unmount)?;
+    playground.stop()
+}
