@@ -50,7 +50,16 @@ const TRASH: &str = r#"
     soon test ! -e b/.curve-trash/2020-01-01T0000Z
     holds 'length == 1' fs trash list data; rm -r a/.curve-trash/2*
     rm a/q/new/file; $CURVE fs trash empty data; holds '. == []' fs trash list data
-    test -d b/.curve-trash/mine; $CURVE fs check data
+    test -d b/.curve-trash/mine
+
+    install -d -o daemon a/.curve-trash/2100-01-01T0000Z/home; touch a/.curve-trash/2100-01-01T0000Z/home/planted
+    refused 'other permissions' $CURVE fs trash restore data /home/planted
+    rm -r a/.curve-trash; touch a/.curve-trash; mkdir a/team; setfacl -m u:daemon:rwx,d:u:bin:r a/team
+    getfacl a/team >acl; for n in {1..12}; do echo $n >a/team/lock; rm a/team/lock; done; rmdir a/team
+    holds 'length <= 8' fs trash list data /team; $CURVE fs trash restore data /team
+    getfacl a/team | cmp - acl; grep -qx 12 a/team/lock
+    mkdir a/full; $CURVE fs quota data /full --inodes 1; touch a/full/file; rm a/full/file
+    $CURVE fs check data
 "#;
 
 fn start(directory: &Directory, setup: &str) -> Result<(Playground, [Mount; 2])> {

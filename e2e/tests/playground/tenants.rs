@@ -30,6 +30,7 @@ const SETUP: &str = "
 
 const REFUSALS: &str = r#"
     refused 'belongs to tenant "red"' $CURVE tenant set blue --namespaces red-ns
+    refused 'tenant assign' $CURVE fs create blue --tenant red
     refused 'still owns' $CURVE tenant delete red
     $CURVE tenant create gone; $CURVE tenant credential gone --ca-dir playground/tls --out gone
     $CURVE tenant delete gone; $CURVE tenant create gone
@@ -39,7 +40,7 @@ const REFUSALS: &str = r#"
     holds 'length == 1' volume snapshot list; holds '.devices == []' status
     mkdir -p m
     for command in 'volume show blue' 'volume show common' 'volume resize blue --size 1Gi' \
-        'volume export blue --force --nbd unix:s' 'volume export blue@one --read-only --nbd unix:s' \
+        'volume export blue --force --nbd unix:/proc/self/cwd/s' 'volume export blue@one --read-only --nbd unix:/proc/self/cwd/s' \
         'volume create copy --from blue@one' 'volume snapshot create blue@two' \
         'volume rollback blue@one' 'fs show blue' 'fs mount blue m' 'fs quota blue'
     do refused 'does not exist' $CURVE $command; done
@@ -177,7 +178,8 @@ fn storms_are_held_to_the_limits_over_all_sessions() -> Result<()> {
     let mounts = [a?, b?];
     let path = |worker: usize, n| mounts[worker % 2].at.join(format!("{worker}-{n}"));
     is_held_to("creates", 100.0, |worker, n| Ok(File::create_new(path(worker, n)).map(drop)?))?;
-    is_held_to("file writes", 32.0, |worker, _| {
+    is_held_to("missing names", 100.0, |worker, n| Ok(path(worker, !n).try_exists().map(drop)?))?;
+is_held_to("file writes", 32.0, |worker, _| {
         Ok(std::fs::write(path(worker, 0), vec![1; 128 << 10])?)
     })?;
     is_held_to("file reads", 32.0, |worker, _| {

@@ -25,7 +25,9 @@ pub async fn apply(
         [plan_trash(spec, &policy), plan_lifecycle(spec, &policy), plan_cache(spec, &policy)]
     {
         let done = match planned {
-            Ok(Some(change)) => context.api.change_policy(target, found, change).await,
+            // Files must not expire to a trash that keeps them for less than was asked.
+Ok(Some(Change::Lifecycle(new))) if refusal.is_some() && new.rules.iter().any(|rule| rule.expires) => Ok(()),
+Ok(Some(change)) => context.api.change_policy(target, found, change).await,
             other => other.map(drop).map_err(ApiError::Refused),
         };
         match done {

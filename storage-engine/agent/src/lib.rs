@@ -6,6 +6,7 @@
 //! previous agent through the `holder` and `nbd_state`. `record` is the state directory.
 //! `connection` locates clusters, and `clusters` has their MDS clients.
 
+mod access;
 mod attachment;
 mod clusters;
 mod connection;

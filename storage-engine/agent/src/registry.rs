@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, Span};
 
+use crate::access::AccessChecks;
 use crate::attachment::{AttachContext, AttachSpec, Attachment};
 use crate::clusters::Clusters;
 use crate::files::{FileMounts, MountSpec};
@@ -98,6 +99,7 @@ async fn lock(state_dir: &Path, wait: bool) -> Result<StateDir, StateError> {
 pub struct Agent(Arc<Shared>);
 
 pub(crate) struct Shared {
+    access: AccessChecks,
     node: String,
     pub(crate) state: Arc<StateDir>,
     pub(crate) clusters: Clusters,
@@ -150,6 +152,7 @@ impl Agent {
             Reporter { transport: transports.preferred(), can_resume_fuse, state: state.clone() };
         registry.register_collector(Box::new(reporter.clone()));
         let agent = Self(Arc::new(Shared {
+            access: AccessChecks::default(),
             node: options.node,
             files: FileMounts::new(
                 state.clone(),
@@ -243,7 +246,7 @@ impl Agent {
     pub async fn check_access(&self, request: proto::CheckAccessRequest) -> Result<(), AgentError> {
         let (clusters, cluster) = (&self.0.clusters, request.cluster.parse()?);
         let mds = clusters.client(&cluster, &clusters.connection(&cluster).await?)?;
-        Ok(mds.check_namespace(request.check.unwrap_or_default()).await?)
+        Ok(self.0.access.check(&mds, request).await?)
     }
 
     /// Succeeds if there is no such mount.

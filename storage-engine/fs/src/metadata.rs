@@ -11,6 +11,7 @@ pub mod delegation;
 pub mod grants;
 pub mod lease;
 pub mod lifecycle;
+pub mod access;
 pub mod paths;
 mod placement;
 pub mod quota;

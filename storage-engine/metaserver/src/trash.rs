@@ -1,10 +1,17 @@
 //! The list of a file system's trash directories, which saves a search of the whole tree for them.
 
-use curve_wire::proto::RegisterTrash;
+use curve_wire::proto::{MakeFile, RegisterTrash};
 
 use crate::key::{Key, of_partition};
-use crate::record::Trash;
+use crate::record::{TYPE, Trash};
 use crate::transaction::{Abort, Records, Transaction};
+
+/// Directories that the trash may have beyond an inode quota, so that `rm` still works there.
+const INODE_SLACK: i64 = 1024;
+
+pub fn inode_slack(request: &MakeFile) -> i64 {
+    if request.for_trash && request.mode & TYPE == libc::S_IFDIR { INODE_SLACK } else { 0 }
+}
 
 pub fn register(t: &mut Transaction<'_>, request: RegisterTrash) -> Result<(), Abort> {
     t.put(

@@ -9,7 +9,7 @@ use std::time::Duration;
 use curve_types::VolumeId;
 use curve_wire::proto::TenantRates;
 use tokio::sync::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::qos::ThrottleMetrics;
 use crate::MdsClient;
@@ -18,6 +18,7 @@ use crate::MdsClient;
 const BATCHES_PER_SECOND: u64 = 50;
 /// A batch that is used up sooner is doubled; otherwise it is halved.
 const BATCH_LASTS: Duration = Duration::from_millis(250);
+const PREPAID_MAX: u64 = 64;
 const MDS_TIMEOUT: Duration = Duration::from_millis(500);
 const MDS_RETRY: Duration = Duration::from_secs(5);
 
@@ -27,6 +28,8 @@ pub(super) struct TenantThrottle {
     /// Operations, then bytes.
     limits: [Limit; 2],
     sessions: AtomicU64,
+/// See `prepay`.
+prepaid: AtomicU64,
     metrics: ThrottleMetrics,
 }
 
@@ -63,7 +66,7 @@ impl TenantThrottle {
             mds: mds.with_deadline(MDS_TIMEOUT),
             volume,
             limits,
-            sessions: AtomicU64::new(1),
+            sessions: AtomicU64::new(1), prepaid: AtomicU64::new(0),
             metrics,
         }
     }
@@ -75,7 +78,18 @@ impl TenantThrottle {
         self.sessions.store(sessions.max(1), Ordering::Relaxed);
     }
 
-    pub async fn admit(&self, operations: u64, bytes: u64) {
+    /// Charges an operation that makes the next one free.
+pub async fn prepay(&self) {
+self.charge(1, 0).await;
+let _ = self.prepaid.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| Some(PREPAID_MAX.min(count + 1)));
+}
+
+pub async fn admit(&self, operations: u64, bytes: u64) {
+let paid = self.prepaid.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| count.checked_sub(operations));
+self.charge(if paid.is_ok() { 0 } else { operations }, bytes).await;
+}
+
+async fn charge(&self, operations: u64, bytes: u64) {
         for (is_bytes, cost) in [(false, operations), (true, bytes)] {
             if cost > 0 && self.limits[usize::from(is_bytes)].rate.load(Ordering::Relaxed) > 0 {
                 // Boxed, because it would enlarge the future of every request.
@@ -113,7 +127,9 @@ impl TenantThrottle {
         if Instant::now() < stock.ask_mds_at {
             return None;
         }
-        let wait = self.mds.take_tokens(self.volume, is_bytes, stock.batch).await;
+        // The deadline does not cut an attempt short.
+        let wait = timeout(MDS_TIMEOUT, self.mds.take_tokens(self.volume, is_bytes, stock.batch)).await;
+        let wait = wait.map_err(|error| error.to_string()).and_then(|it| it.map_err(|error| error.to_string()));
         wait.inspect_err(|error| {
             tracing::warn!(volume = %self.volume, %error, "using an equal share of the tenant's rate limit");
             stock.ask_mds_at = Instant::now() + MDS_RETRY;

@@ -90,7 +90,7 @@ async fn restore(
     found.dedup_by(|older, newer| older.original == newer.original);
     for trashed in &found {
         match fs.restore(trashed, rules).await {
-            Err(FsError::Refused(libc::EEXIST | libc::ENOTDIR)) => {
+            Err(FsError::Refused(libc::EEXIST | libc::ENOTDIR | libc::EPERM)) => {
                 kept.push(path_text(&trashed.original))
             }
             done => done.with_context(|| format!("restore {:?}", trashed.original))?,
@@ -104,7 +104,8 @@ async fn restore(
     )?;
     ensure!(
         kept.is_empty(),
-        "{} files stay in the trash because their paths are in use, such as {}",
+        "{} files stay in the trash because their paths are in use or have other permissions now, \
+         such as {}",
         kept.len(),
         kept[0]
     );

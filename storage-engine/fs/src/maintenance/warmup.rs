@@ -24,7 +24,7 @@ use crate::data_path::DataPath;
 use crate::error::{FsError, if_exists};
 use crate::inode::is_regular;
 use crate::metadata::MetadataClient;
-use crate::metadata::paths::{Entry, resolve, walk};
+use crate::metadata::paths::{Entry, follow, resolve, walk};
 use crate::metadata::trash::is_in_trash;
 use crate::request::Request;
 use crate::shared_cache::CacheStore;
@@ -100,7 +100,10 @@ pub async fn run(
             "the files have {total}, but the cache has only {size}"
         )));
     }
-    run.files(&list)
+    if total + run.store.used_bytes(cache).await? > cache.size {
+run.files(&list).try_for_each_concurrent(CONCURRENCY, |file| run.pin_cached(file)).await?;
+}
+run.files(&list)
         .err_into()
         .try_for_each_concurrent(CONCURRENCY, |file| run.load_file(file))
         .await?;
@@ -110,6 +113,13 @@ pub async fn run(
             "{count} of the paths do not exist in the file system, such as {example:?}"
         ))),
     }
+}
+
+fn if_resolved(found: Result<Entry, FsError>) -> Result<Option<Entry>, FsError> {
+match found {
+Err(FsError::Refused(libc::ENAMETOOLONG | libc::EINVAL | libc::ELOOP)) => Ok(None),
+found => if_exists(found),
+}
 }
 
 impl Run<'_> {
@@ -122,16 +132,15 @@ impl Run<'_> {
     }
 
     async fn find(&self, path: PathBuf) -> Result<Option<Entry>, FsError> {
-        let found = match resolve(self.client.session(), Request::INTERNAL, &path).await {
-            Err(FsError::Refused(libc::ENAMETOOLONG | libc::EINVAL)) => None,
-            found => if_exists(found)?,
-        };
+        let session = self.client.session();
+let found = async { follow(session, resolve(session, Request::INTERNAL, &path).await?.0).await };
+let found = if_resolved(found.await)?;
         if found.is_none() {
             let mut missing = self.missing.lock();
             *missing =
                 (missing.0 + 1, String::from_iter(path.to_string_lossy().chars().take(256)).into());
         }
-        Ok(found.map(|(entry, _)| entry))
+        Ok(found)
     }
 
     async fn read_list(&self) -> Result<Bytes, WarmupError> {
@@ -165,10 +174,19 @@ impl Run<'_> {
         let all = tops
             .map_ok(|top| walk(self.client.session(), top, |it| !is_in_trash(&it.path)))
             .try_flatten();
-        all.try_filter(|entry| ready(is_regular(entry.attributes.mode))).boxed()
+        let all = all.try_filter_map(move |entry| async move { if_resolved(follow(self.client.session(), entry).await) });
+all.try_filter(|entry| ready(is_regular(entry.attributes.mode))).boxed()
     }
 
-    async fn load_file(&self, file: Entry) -> Result<(), WarmupError> {
+    /// Comes before any load, whose eviction could otherwise race with the pin.
+async fn pin_cached(&self, file: Entry) -> Result<(), FsError> {
+for block in blocks_of_file(self.client.session(), file.ino()).await?.into_keys() {
+self.store.pin(self.cache, self.policy, block, self.warmup.id).await?;
+}
+Ok(())
+}
+
+async fn load_file(&self, file: Entry) -> Result<(), WarmupError> {
         let (session, mut uncounted) = (self.client.session(), self.bucket_len(&file));
         let mut blocks = blocks_of_file(session, file.ino()).await?;
         blocks.retain(|block, _| self.client.blocks().is_in_bucket(*block));

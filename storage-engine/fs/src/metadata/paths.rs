@@ -1,5 +1,5 @@
 //! Paths from the root of a file system: resolving them, finding that of a directory, and walking a
-//! tree. Symbolic links are never followed.
+//! tree. Only `follow` follows symbolic links.
 
 use std::collections::VecDeque;
 use std::ffi::OsStr;
@@ -24,6 +24,8 @@ use crate::request::Request;
 const HINTS_MAX: NonZero<usize> = NonZero::new(4096).expect("not zero");
 /// Concurrent renames could otherwise lead a search for the root in circles.
 const DEPTH_MAX: usize = 4096;
+/// As in Linux.
+const LINKS_MAX: usize = 40;
 
 /// A file or directory with its absolute path.
 #[derive(Clone, Debug)]
@@ -71,13 +73,26 @@ pub async fn resolve(
 ) -> Result<(Entry, Vec<Entry>), FsError> {
     let attributes = tree::attributes(session, request, Ino::ROOT).await?;
     let (mut entry, mut ancestors) = (Entry { path: "/".into(), attributes }, Vec::new());
-    for name in Vec::from_iter(names(path)) {
+    for name in Vec::from_iter(names(path)) { if name == ".." { entry = ancestors.pop().unwrap_or(entry); continue; }
         let attributes =
             child(session, request, entry.ino(), Bytes::copy_from_slice(name.as_bytes())).await?;
         let path = entry.path.join(name);
         ancestors.push(std::mem::replace(&mut entry, Entry { path, attributes }));
     }
     Ok((entry, ancestors))
+}
+
+/// The target of a symbolic link, or any other entry itself.
+pub async fn follow(session: &Arc<MetadataSession>, mut entry: Entry) -> Result<Entry, FsError> {
+    for _ in 0..LINKS_MAX {
+        if entry.attributes.mode & libc::S_IFMT != libc::S_IFLNK {
+            return Ok(entry);
+        }
+        let target = session.query(Request::INTERNAL, entry.ino(), query::Kind::Target(entry.ino().0)).await?.value;
+        let path = entry.path.with_file_name(OsStr::from_bytes(&target));
+        entry = resolve(session, Request::INTERNAL, &path).await?.0;
+    }
+    Err(FsError::Refused(libc::ELOOP))
 }
 
 /// Finds the paths of directories. An inode does not know its name, so that takes a scan of its

@@ -1,7 +1,7 @@
 //! Moves files to the trash: `TOP/a/b` becomes `TOP/.curve-trash/BATCH/a/b` in one rename.
 //!
 //! `TOP` is the nearest directory with a quota, because a file cannot leave its quota and a pod
-//! sees only its own volume. `BATCH` is the minute. The directories below it copy the owner and mode
+//! sees only its own volume. `BATCH` is the minute. The directories below it copy the access rights
 //! of the originals, so the trash shows no user more than the tree did.
 
 use std::path::Path;
@@ -11,10 +11,11 @@ use bytes::Bytes;
 use curve_types::Ino;
 use curve_wire::proto::mutation::Kind;
 use curve_wire::proto::{
-    ExpectedFile, FileAttributes, MakeFile, RegisterTrash, RenameFile, SetAttributes,
+    ExpectedFile, RegisterTrash, RenameFile
 };
 use jiff::{Timestamp, civil::DateTime, tz::TimeZone};
 
+use super::access::Access;
 use super::paths::{Entry, child};
 use super::{MetadataSession, tree};
 use crate::error::{FsError, if_exists};
@@ -26,6 +27,9 @@ pub const TRASH: &str = ".curve-trash";
 pub const REGISTRY: Ino = Ino::new(Ino::ROOT.partition(), 0);
 const BATCH_FORMAT: &str = "%Y-%m-%dT%H%MZ";
 const BATCH_SECS: i64 = 60;
+/// Versions of one path per minute. Further ones replace the last, so that a lock file or a
+/// database's journal does not fill the file system.
+const VERSIONS_MAX: usize = 4;
 
 pub fn is_in_trash(path: &Path) -> bool {
     path.iter().any(|name| name == TRASH)
@@ -49,22 +53,25 @@ pub async fn put(
         &ancestors[ancestors.iter().rposition(|it| it.attributes.has_quota).unwrap_or(0)..];
     let parent = ancestors.last().ok_or(FsError::Refused(libc::EISDIR))?.ino();
     let minute = Timestamp::now().strftime(BATCH_FORMAT).to_string();
-    // The second is for a path that is already in the first.
-    for batch in [minute.clone(), format!("{minute}.{:08x}", rand::random::<u32>())] {
-        let Some(Ino(new_parent)) = mirror(session, request, ancestors, batch.into()).await? else {
-            continue;
-        };
-        if if_exists(tree::look_up(session, request, Ino(new_parent), file.name()).await)?.is_some()
-        {
-            continue;
-        }
-        let (name, new_name) = (file.name(), file.name());
+    let trash = ensure_trash(session, request, &ancestors[0]).await?;
+for version in 1..=VERSIONS_MAX + 1 {
+let batch = match version {
+1 => minute.clone(),
+..=VERSIONS_MAX => format!("{minute}.{version}"),
+// The others have different directories on this path.
+_ => format!("{minute}.{:08x}", rand::random::<u32>()),
+};
+let Some(Ino(new_parent)) = mirror(session, request, ancestors, trash, batch.into()).await? else { continue };
+let earlier = if_exists(child(session, request, Ino(new_parent), file.name()).await)?;
+// A rename between two links of one file would do nothing.
+if earlier.is_some_and(|it| version < VERSIONS_MAX || is_directory(it.mode) || it.ino == file.attributes.ino) { continue; }
+let (name, new_name) = (file.name(), file.name());
         let rename = RenameFile {
             parent: parent.0,
             name,
             new_parent,
             new_name,
-            no_replace: true,
+            no_replace: earlier.is_none(),
             expected,
             ..RenameFile::default()
         };
@@ -73,80 +80,37 @@ pub async fn put(
     Err(FsError::Refused(libc::EPERM))
 }
 
+/// A user may have taken the name first.
+async fn ensure_trash(session: &Arc<MetadataSession>, request: Request, top: &Entry) -> Result<Ino, FsError> {
+    let access = Access::of(session, request, &top.attributes).await?;
+    loop {
+        let found = access.ensure_directory(session, request, top.ino(), TRASH.into()).await?;
+        if is_directory(found.mode) {
+            return Ok(Ino(access.apply_to(session, request, found).await?.ino));
+        }
+        let (Ino(parent), new_name) = (top.ino(), format!("{TRASH}.{:08x}", rand::random::<u32>()).into());
+        let aside = RenameFile { parent, name: TRASH.into(), new_parent: parent, new_name, no_replace: true, ..RenameFile::default() };
+        session.mutate(request, top.ino(), Kind::Rename(aside)).await?;
+    }
+}
+
 /// Copies the directories into a batch. `None` if it has different ones of these names.
-async fn mirror(
-    session: &Arc<MetadataSession>,
-    request: Request,
-    ancestors: &[Entry],
-    batch: Bytes,
-) -> Result<Option<Ino>, FsError> {
-    let top = &ancestors[0];
-    let mut at = Ino(ensure_directory(session, request, top.ino(), TRASH.into(), &top.attributes)
-        .await?
-        .ino);
-    if if_exists(tree::look_up(session, request, at, batch.clone()).await)?.is_none() {
-        let register = Kind::RegisterTrash(RegisterTrash { ino: at.0, remove: false });
+async fn mirror(session: &Arc<MetadataSession>, request: Request, ancestors: &[Entry], trash: Ino, batch: Bytes) -> Result<Option<Ino>, FsError> {
+    if if_exists(tree::look_up(session, request, trash, batch.clone()).await)?.is_none() {
+        let register = Kind::RegisterTrash(RegisterTrash { ino: trash.0, remove: false });
         session.mutate(request, REGISTRY, register).await?;
     }
+    let mut at = trash;
     for (depth, original) in ancestors.iter().enumerate() {
-        let (name, like) =
-            (if depth == 0 { batch.clone() } else { original.name() }, &original.attributes);
-        let found = ensure_directory(session, request, at, name, like).await?;
-        if !is_directory(found.mode) || access(&found) != (copied_mode(like), like.uid, like.gid) {
+        let name = if depth == 0 { batch.clone() } else { original.name() };
+        let access = Access::of(session, request, &original.attributes).await?;
+        let found = access.ensure_directory(session, request, at, name).await?;
+        if Access::of(session, request, &found).await? != access {
             return Ok(None);
         }
         at = Ino(found.ino);
     }
     Ok(Some(at))
-}
-
-fn access(directory: &FileAttributes) -> (u32, u32, u32) {
-    (directory.mode & !libc::S_IFMT, directory.uid, directory.gid)
-}
-
-/// An ACL is not copied, and may be stricter than the mode.
-fn copied_mode(original: &FileAttributes) -> u32 {
-    original.mode & if original.has_xattrs { libc::S_IRWXU } else { !libc::S_IFMT }
-}
-
-/// Returns the entry of this name, or creates a directory with the owner and mode of `like`.
-pub async fn ensure_directory(
-    session: &Arc<MetadataSession>,
-    request: Request,
-    parent: Ino,
-    name: Bytes,
-    like: &FileAttributes,
-) -> Result<FileAttributes, FsError> {
-    if let Some(found) = if_exists(child(session, request, parent, name.clone()).await)? {
-        return Ok(found);
-    }
-    let wanted @ (mode, uid, gid) = (copied_mode(like), like.uid, like.gid);
-    let make = MakeFile {
-        parent: parent.0,
-        name: name.clone(),
-        mode: libc::S_IFDIR | mode,
-        uid,
-        gid,
-        is_extended: true,
-        ..MakeFile::default()
-    };
-    let made = match session.mutate(request, parent, Kind::Make(make)).await {
-        Err(FsError::Refused(libc::EEXIST)) => return child(session, request, parent, name).await,
-        made => tree::target_attributes(&made?)?,
-    };
-    if access(&made) == wanted {
-        return Ok(made);
-    }
-    // It has inherited from its parent.
-    let set = SetAttributes {
-        ino: made.ino,
-        permissions: Some(mode),
-        gid: Some(gid),
-        ..SetAttributes::default()
-    };
-    tree::target_attributes(
-        &session.mutate(request, Ino(made.ino), Kind::SetAttributes(set)).await?,
-    )
 }
 
 #[cfg(test)]

@@ -47,9 +47,13 @@ pub async fn look_up(
         None => {}
     }
     let args = FileName { ino: parent.0, name };
-    let reply = session.query(request, parent, query::Kind::LookUp(args)).await?;
-    // Charged afterwards, because a lookup that fails is usually part of a create.
-    session.files.throttle((!request.is_internal()).into(), 0).await;
+    let reply = session.query(request, parent, query::Kind::LookUp(args)).await;
+match reply {
+_ if request.is_internal() => {}
+Ok(_) => session.files.throttle(1, 0).await,
+Err(_) => session.files.throttle_miss().await,
+}
+let reply = reply?;
     stat_ahead(session, request, parent, Ino(reply.ino));
     Ok((Ino(reply.ino), reply.attributes))
 }

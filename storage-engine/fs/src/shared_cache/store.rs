@@ -39,10 +39,14 @@ fn timed_out(_: Elapsed) -> FsError {
     BlockError::Unavailable { last: "the shared cache did not answer".to_owned() }.into()
 }
 
-/// A warm-up also pins its blocks while it runs, so that it does not evict its own.
+/// A warm-up also pins its blocks while it runs, so that it does not evict its own. One that
+/// failed half-way pins nothing: it may have filled the cache.
 fn is_active(policy: &DataPolicy, pin: u64) -> bool {
     let warmup = policy.warmups.iter().find(|warmup| warmup.id == pin);
-    warmup.is_some_and(|it| it.pin || !it.has_ended())
+    warmup.is_some_and(|it| match &it.progress {
+Some(done) if done.has_ended => it.pin && (done.error.is_empty() || done.files >= done.total_files),
+_ => true,
+})
 }
 
 impl CacheStore {

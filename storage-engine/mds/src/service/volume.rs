@@ -208,15 +208,20 @@ impl MdsVolume for Service {
         {
             request.node.insert_str(0, &prefix);
         }
-        let (volume, belongs_to_file_system, stripe_unit) = self
+        let (volume, belongs_to_file_system, stripe_unit, has_tenant) = self
             .volume(request.volume.as_ref(), |id, volume| {
-                (id, volume.belongs_to_file_system(), volume.stripe_unit)
+                (id, volume.belongs_to_file_system(), volume.stripe_unit, !volume.tenant.is_empty())
             })?;
         if stripe_unit.is_striped() && !request.knows_stripes {
             let message = format!("the volume is striped: upgrade Curve on {}", request.node);
             return Err(Status::failed_precondition(message));
         }
-        let background = [Role::Csi, Role::Operator, Role::Chunkserver].contains(&caller.role);
+        // Version 0.1.0 checks no namespaces and keeps to no limits of a tenant.
+if has_tenant && request.build.is_none() {
+let message = format!("the volume belongs to a tenant: upgrade Curve on {}", request.node);
+return Err(Status::failed_precondition(message));
+}
+let background = [Role::Csi, Role::Operator, Role::Chunkserver].contains(&caller.role);
         if background && !belongs_to_file_system {
             let message = format!("role {} may attach only file systems", caller.role.as_str());
             return Err(Status::permission_denied(message));
