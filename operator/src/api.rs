@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use curve_client::{CreatePool, FileStore, VolumeBy};
 use curve_types::{ByteSize, VolumeId};
 use curve_wire::pki::Identity;
-use curve_wire::proto::{ClusterStatus, Duty, FileSystem, MountDefaults, VolumeClaim};
+use curve_wire::proto::{ClusterStatus, Duty, FileSystem, MountDefaults, VolumeClaims};
 use curve_wire::proto::{Tenant, TenantStatus, owner, policy_change};
 use thiserror::Error;
 
@@ -56,7 +56,7 @@ pub trait ClusterApi: Send + Sync + 'static {
     ) -> Result<(), ApiError>;
 
     /// Tells every MDS that can be reached which claims use the volumes.
-    async fn set_claims(&self, target: &Target, claims: &[VolumeClaim]) -> Result<(), ApiError>;
+    async fn set_claims(&self, target: &Target, claims: &VolumeClaims) -> Result<(), ApiError>;
 
     /// See `MdsClient::fence_node`.
     async fn fence_node(

@@ -1,6 +1,6 @@
 //! Runs the operator: waits for the lease, starts the controllers, serves metrics.
 
-mod claims;
+pub(crate) mod claims;
 mod controllers;
 mod lost_nodes;
 mod mds;

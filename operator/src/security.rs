@@ -35,3 +35,34 @@ pub fn container() -> Value {
         "capabilities": {"drop": ["ALL"]},
     })
 }
+
+/// Parses `NodeSet::seccomp_profile`. Only `Unconfined` leaves the `restricted` level.
+pub fn seccomp_profile(text: &str) -> Result<Value, String> {
+    let text = text.trim();
+    match ["RuntimeDefault", "Unconfined"].into_iter().find(|kind| kind.eq_ignore_ascii_case(text))
+    {
+        Some(kind) => Ok(json!({"type": kind})),
+        None if text.ends_with(".json")
+            && text.split('/').all(|name| !["", ".."].contains(&name)) =>
+        {
+            Ok(json!({"type": "Localhost", "localhostProfile": text}))
+        }
+        None => Err(format!(
+            "{text:?} must be RuntimeDefault, Unconfined, or the relative path of a .json file"
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_seccomp_profile_is_a_type_or_a_relative_path() {
+        assert_eq!(seccomp_profile("unconfined"), Ok(json!({"type": "Unconfined"})));
+        assert_eq!(seccomp_profile("a/b.json").unwrap()["localhostProfile"], "a/b.json");
+        for bad in ["Localhost", "/a.json", "../a.json", ""] {
+            assert!(seccomp_profile(bad).is_err(), "{bad}");
+        }
+    }
+}

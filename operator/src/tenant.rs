@@ -20,7 +20,7 @@ use crate::cluster::status::quantity;
 use crate::cluster::target::{FindTargetError, find_authority, find_target};
 use crate::cluster::validate::validate;
 use crate::context::Context;
-use crate::crd::{CurveCluster, CurveTenant, CurveTenantStatus, Quantity, TenantUsed};
+use crate::crd::{CurveCluster, CurveTenant, CurveTenantStatus, Phase, Quantity, TenantUsed};
 use crate::not_ready::NotReady::{self, Invalid, Waiting};
 use crate::not_ready::{at, read_cluster, record};
 use crate::patch::{ensure_finalizer, write_status};
@@ -83,6 +83,11 @@ async fn converge(
     let missing =
         || Waiting(format!("CurveCluster {} not found in this namespace", tenant.spec.cluster));
     let (wanted, cluster) = (plan(tenant).map_err(Invalid)?, cluster.ok_or_else(missing)?);
+    let is_current =
+        status.conditions.iter().all(|it| it.observed_generation == tenant.metadata.generation);
+    if !is_current || status.phase != Phase::Ready {
+        publish_claims(&cluster, context).await?;
+    }
     let found = context.api.set_tenant(&find_target(&cluster, context).await?, wanted).await?;
     let TenantUsage { bytes, volumes, snapshots, inodes } = found.usage.unwrap_or_default();
     let [volumes, snapshots, inodes] = [volumes, snapshots, inodes].map(|count| count as i64);
@@ -90,6 +95,16 @@ async fn converge(
     let subject = found.tenant.unwrap_or_default().subject();
     status.credential_secret = issue_credential(tenant, &subject, &cluster, context).await?;
     Ok(("TenantReady", format!("{} namespaces", tenant.spec.namespaces.len())))
+}
+
+/// The tenant takes over the volumes of the claims that the MDS knows, which after its restart are none.
+async fn publish_claims(cluster: &CurveCluster, context: &Context) -> Result<(), NotReady> {
+    let volumes = kube::Api::all(context.client.clone()).list(&Default::default()).await;
+    let volumes =
+        Vec::from_iter(volumes.map_err(at("list PersistentVolumes"))?.into_iter().map(Arc::new));
+    // This fails if any MDS is down, but only the leader matters.
+    let _ = crate::run::claims::publish(cluster, &volumes, &[], context).await;
+    Ok(())
 }
 
 fn plan(tenant: &CurveTenant) -> Result<Tenant, String> {

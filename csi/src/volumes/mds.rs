@@ -173,11 +173,11 @@ impl VolumeService for Mds {
         let attached = Attached::new(&self.client, at.file_system).await?;
         let created = attached.create(&at.name, size).await;
         let created = attached.end(created).await;
-if matches!(created, Err(VolumeError::Full(_) | VolumeError::Refused(_))) {
-// No DeleteVolume follows a final failure.
-self.client.charge_directory(at.file_system, &at.name, 0, None).await.map_err(error)?;
-}
-created
+        if matches!(created, Err(VolumeError::Full(_) | VolumeError::Refused(_))) {
+            // No DeleteVolume follows a final failure.
+            self.client.charge_directory(at.file_system, &at.name, 0, None).await.map_err(error)?;
+        }
+        created
     }
 
     async fn directory_size(&self, at: &Directory) -> Result<u64, VolumeError> {

@@ -56,7 +56,8 @@ fn start_volume(playground: &Playground, claim: &str) -> Result<[Running; 2]> {
             namespace: "shop".into(),
             name: claim.into(),
         };
-        anyhow::Ok(mds.set_claims(&[claim]).await.into_iter().collect::<Result<(), _>>()?)
+        let claims = curve_wire::proto::VolumeClaims { claims: vec![claim], ..Default::default() };
+        anyhow::Ok(mds.set_claims(&claims).await.into_iter().collect::<Result<(), _>>()?)
     })?;
     let socket = playground.dir().join("nbd");
     let export = playground.export_with("data", &socket, &["--listen-metrics", EXPORT_METRICS])?;

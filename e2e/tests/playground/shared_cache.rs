@@ -97,8 +97,11 @@ fn eviction_keeps_the_size_the_pins_and_most_of_a_larger_scan() -> Result<()> {
     }
     ensure!(rig.gets(&["a"], "diff -r {src,a}/pinned")? == 0);
     rig.gets(&[], "refused 'is full' $CURVE fs cache warm data /scan --pin")?;
-rig.gets(&["a"], "mkdir a/links; ln -rs a/scan/* a/links
-        $CURVE fs cache unpin data keep; $CURVE fs cache warm data /links; rm -r a/links")?;
+    rig.gets(
+        &["a"],
+        "mkdir a/links; ln -rs a/scan/* a/links
+        $CURVE fs cache unpin data keep; $CURVE fs cache warm data /links; rm -r a/links",
+    )?;
     ensure!(rig.gets(&["a"], "diff -r {src,a}/scan")? == 0);
 
     let mount = Mount::new(&rig.playground, "data", rig.directory.path.join("a"))?;

@@ -179,7 +179,7 @@ fn storms_are_held_to_the_limits_over_all_sessions() -> Result<()> {
     let path = |worker: usize, n| mounts[worker % 2].at.join(format!("{worker}-{n}"));
     is_held_to("creates", 100.0, |worker, n| Ok(File::create_new(path(worker, n)).map(drop)?))?;
     is_held_to("missing names", 100.0, |worker, n| Ok(path(worker, !n).try_exists().map(drop)?))?;
-is_held_to("file writes", 32.0, |worker, _| {
+    is_held_to("file writes", 32.0, |worker, _| {
         Ok(std::fs::write(path(worker, 0), vec![1; 128 << 10])?)
     })?;
     is_held_to("file reads", 32.0, |worker, _| {

@@ -87,6 +87,7 @@ pub struct ValidatedSet {
     pub log: Option<ValidatedStorage>,
     /// Whether raw disks with foreign signatures are formatted.
     pub wipes: bool,
+    pub seccomp_profile: Option<serde_json::Value>,
     /// Whether all pods of the set may run on one node.
     pub shares_nodes: bool,
     pub node_selector: BTreeMap<String, String>,
@@ -245,6 +246,7 @@ fn validate_mds(cluster: &CurveCluster, first: &ValidatedSet) -> Result<Validate
         storage,
         log: None,
         wipes: false,
+        seccomp_profile: None,
         shares_nodes: first.shares_nodes,
         node_selector,
         tolerations,
@@ -277,6 +279,7 @@ fn validate_metaserver(
         storage,
         log: None,
         wipes: false,
+        seccomp_profile: None,
         shares_nodes: first.shares_nodes,
         node_selector,
         tolerations,
@@ -308,6 +311,12 @@ fn validate_node_set(
     let log_field = format!("{field}.logDevice");
     let log = set.log_device.as_ref().map(|log| validate_log(log, &storage, &log_field));
     let log = log.transpose()?;
+    let seccomp_profile = set
+        .seccomp_profile
+        .as_deref()
+        .map(crate::security::seccomp_profile)
+        .transpose()
+        .or_else(|problem| invalid(&format!("{field}.seccompProfile"), problem))?;
     let Placement { node_selector, tolerations } = set.placement.clone().unwrap_or_default();
     Ok(ValidatedSet {
         role: SetRole::Chunkserver {
@@ -319,6 +328,7 @@ fn validate_node_set(
         storage,
         log,
         wipes: set.wipe_foreign_signatures == Some(true),
+        seccomp_profile,
         shares_nodes,
         node_selector,
         tolerations,

@@ -322,6 +322,11 @@ pub struct NodeSet {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wipe_foreign_signatures: Option<bool>,
 
+    /// Replaces the container runtime's default seccomp profile, which blocks io_uring: `Unconfined`,
+    /// or the path of a profile in each kubelet's seccomp directory, such as `profiles/io-uring.json`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seccomp_profile: Option<String>,
+
     /// Node selector and tolerations of the pods.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub placement: Option<Placement>,

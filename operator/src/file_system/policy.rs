@@ -26,8 +26,12 @@ pub async fn apply(
     {
         let done = match planned {
             // Files must not expire to a trash that keeps them for less than was asked.
-Ok(Some(Change::Lifecycle(new))) if refusal.is_some() && new.rules.iter().any(|rule| rule.expires) => Ok(()),
-Ok(Some(change)) => context.api.change_policy(target, found, change).await,
+            Ok(Some(Change::Lifecycle(new)))
+                if refusal.is_some() && new.rules.iter().any(|rule| rule.expires) =>
+            {
+                Ok(())
+            }
+            Ok(Some(change)) => context.api.change_policy(target, found, change).await,
             other => other.map(drop).map_err(ApiError::Refused),
         };
         match done {

@@ -1,19 +1,21 @@
-//! Tells each cluster's MDS which claims are bound to its volumes, for metrics and the CLI.
+//! Tells each cluster's MDS which claims are bound to its volumes, for metrics, the CLI and
+//! tenants, and in which zone each node is, for reads from near replicas.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use curve_types::VolumeId;
-use curve_wire::proto::VolumeClaim;
+use curve_wire::proto::{VolumeClaim, VolumeClaims};
 use futures::StreamExt;
 use futures::future::join_all;
-use k8s_openapi::api::core::v1::PersistentVolume;
+use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use kube::runtime::reflector::{self, Store};
 use kube::runtime::{WatchStreamExt, watcher};
 use kube::{Api, ResourceExt};
 use tokio::sync::Notify;
 
 use crate::cluster::dependents::source_on;
+use crate::cluster::names::LABEL_ZONE;
 use crate::cluster::target::find_target;
 use crate::context::Context;
 use crate::crd::CurveCluster;
@@ -35,14 +37,25 @@ pub async fn run(clusters: Store<CurveCluster>, context: &Context) {
                 Ok(_) => changed.notify_one(),
                 Err(error) => tracing::warn!(%error, "failed to watch PersistentVolumes"),
             });
+    let (nodes, writer) = reflector::store();
+    let watch_nodes = watcher(
+        Api::<Node>::all(context.client.clone()),
+        watcher::Config::default().labels(LABEL_ZONE),
+    )
+    .default_backoff()
+    .modify(|node| (node.status, node.metadata.managed_fields) = (None, None))
+    .reflect(writer)
+    .for_each(async |event| {
+        _ = event.inspect_err(|error| tracing::warn!(%error, "failed to watch nodes"))
+    });
     let publish_all = async {
         // An incomplete list would remove claims.
         let _ = volumes.wait_until_ready().await;
         loop {
-            let volumes = volumes.state();
+            let (volumes, nodes) = (volumes.state(), nodes.state());
             join_all(clusters.state().iter().map(async |cluster| {
                 // The cluster's status reports an MDS that is down.
-                if let Err(error) = publish(cluster, &volumes, context).await {
+                if let Err(error) = publish(cluster, &volumes, &nodes, context).await {
                     tracing::debug!(cluster = cluster.name_any(), %error, "failed to publish claims");
                 }
             })).await;
@@ -50,15 +63,20 @@ pub async fn run(clusters: Store<CurveCluster>, context: &Context) {
             let _ = tokio::time::timeout(PERIOD, changed.notified()).await;
         }
     };
-    tokio::join!(watch, publish_all);
+    tokio::join!(watch, watch_nodes, publish_all);
 }
 
-async fn publish(
+pub async fn publish(
     cluster: &CurveCluster,
     volumes: &[Arc<PersistentVolume>],
+    nodes: &[Arc<Node>],
     context: &Context,
 ) -> anyhow::Result<()> {
     let claims = Vec::from_iter(volumes.iter().filter_map(|volume| claim_of(cluster, volume)));
+    let zones = nodes
+        .iter()
+        .filter_map(|node| Some((node.name_any(), node.labels().get(LABEL_ZONE)?.clone())));
+    let claims = VolumeClaims { claims, node_zones: zones.collect() };
     Ok(context.api.set_claims(&find_target(cluster, context).await?, &claims).await?)
 }
 

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use curve_client::{CreatePool, FileStore, MdsClient, MdsError, MdsErrorKind, VolumeBy};
 use curve_fs::{FsError, MetadataClient};
 use curve_types::{ByteSize, Ino, VolumeId};
-use curve_wire::proto::{self, ClusterStatus, Duty, SetQuota, VolumeClaim};
+use curve_wire::proto::{self, ClusterStatus, Duty, SetQuota, VolumeClaims};
 use curve_wire::proto::{Tenant, TenantStatus, owner, policy_change};
 use parking_lot::Mutex;
 
@@ -65,7 +65,7 @@ impl ClusterApi for MdsConnections {
         self.client(target)?.set_duty(servers, duty).await.map_err(to_api_error)
     }
 
-    async fn set_claims(&self, target: &Target, claims: &[VolumeClaim]) -> Result<(), ApiError> {
+    async fn set_claims(&self, target: &Target, claims: &VolumeClaims) -> Result<(), ApiError> {
         let results = self.client(target)?.set_claims(claims).await;
         results.into_iter().try_for_each(|result| result.map_err(to_api_error))
     }

@@ -1,5 +1,5 @@
-//! The data plane: authorizes requests and executes them on the leader replica. Raft frames are
-//! passed to the host.
+//! The data plane: authorizes requests and executes them, mostly on the leader replica. Raft frames
+//! are passed to the host.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,11 +9,15 @@ use bytes::Bytes;
 use curve_diskserver::{authorize, leader};
 use curve_raft::{GroupHandle, RaftHost};
 use curve_store::{BegunRead, Group, StoreError};
+use curve_types::planted::{self, Bug};
 use curve_types::{BLOCK_SIZE, ChunkKey, CopysetId, Payload};
 use curve_wire::auth::Principal;
 use curve_wire::chunk::{
     Changes, ChunkError, ChunkMessageError, ChunkRange, Command, KIND_CHANGES, KIND_PEER_READ,
     KIND_PROPOSE, KIND_READ, KIND_USAGE, PeerRead, Read, Usage, Writer, decode_reply, encode_reply,
+};
+use curve_wire::follower_read::{
+    KIND_FOLLOWER_READ, KIND_READ_INDEX, LEASE, required_index, with_index,
 };
 use curve_wire::frame::Frame;
 use curve_wire::rpc::{Replier, Request, Service};
@@ -142,41 +146,45 @@ impl Inner {
         principal: Principal,
         frame: Frame,
         replier: &Replier,
-    ) -> (Bytes, Bytes) {
-        let began = Instant::now();
-        let copyset = CopysetId(frame.header.group);
-        let (operation, answer, bytes) = match frame.header.kind {
+    ) -> (Bytes, Payload) {
+        let (began, copyset, len) =
+            (Instant::now(), CopysetId(frame.header.group), frame.body.len());
+        let plain = |reply: Result<Bytes, ChunkError>| reply.map(Payload::from);
+        let (operation, data) = match frame.header.kind {
             KIND_PROPOSE => {
-                let bytes = frame.body.len();
-                (Operation::Propose, self.propose(principal, copyset, frame, replier).await, bytes)
+                let reply = self.propose(principal, copyset, frame, replier).await;
+                self.metrics.record(
+                    Operation::Propose,
+                    reply.as_ref().err(),
+                    len as u64,
+                    began.elapsed(),
+                );
+                return (
+                    reply.unwrap_or_else(|error| encode_reply(&Err(error)).0),
+                    Payload::default(),
+                );
             }
-            KIND_READ => {
-                let read = self.read(principal, copyset, &frame.body).await;
-                let bytes = read.as_ref().map_or(0, Bytes::len);
-                (Operation::Read, read.map(|data| encode_reply(&Ok(data))), bytes)
+            KIND_READ | KIND_FOLLOWER_READ | KIND_READ_INDEX => {
+                (Operation::Read, self.read(principal, copyset, &frame).await)
             }
             KIND_PEER_READ => {
-                let read = self.peer_read(principal, copyset, &frame.body).await;
-                let bytes = read.as_ref().map_or(0, Bytes::len);
-                (Operation::PeerRead, read.map(|data| encode_reply(&Ok(data))), bytes)
+                (Operation::PeerRead, plain(self.peer_read(principal, copyset, &frame.body).await))
             }
             KIND_CHANGES => {
-                let changes = self.changes(principal, copyset, &frame.body).await;
-                let bytes = changes.as_ref().map_or(0, Bytes::len);
-                (Operation::Changes, changes.map(|data| encode_reply(&Ok(data))), bytes)
+                (Operation::Changes, plain(self.changes(principal, copyset, &frame.body).await))
             }
-            KIND_USAGE => {
-                let usage = self.usage(principal, copyset).await;
-                let bytes = usage.as_ref().map_or(0, Bytes::len);
-                (Operation::Usage, usage.map(|data| encode_reply(&Ok(data))), bytes)
-            }
+            KIND_USAGE => (Operation::Usage, plain(self.usage(principal, copyset).await)),
             kind => {
                 tracing::warn!(?principal, %copyset, kind, "rejected a frame of unknown kind");
-                (Operation::Unknown, Err(ChunkError::BadRequest), 0)
+                (Operation::Unknown, Err(ChunkError::BadRequest))
             }
         };
-        self.metrics.record(operation, answer.as_ref().err(), bytes as u64, began.elapsed());
-        answer.unwrap_or_else(|error| encode_reply(&Err(error)))
+        let (status, data) = match data {
+            Ok(data) => (Ok(Bytes::new()), data),
+            Err(error) => (Err(error), Payload::default()),
+        };
+        self.metrics.record(operation, status.as_ref().err(), data.len() as u64, began.elapsed());
+        (encode_reply(&status).0, data)
     }
 
     fn group(&self, copyset: CopysetId) -> Result<(GroupHandle, Replica), ChunkError> {
@@ -192,7 +200,7 @@ impl Inner {
         copyset: CopysetId,
         frame: Frame,
         replier: &Replier,
-    ) -> Result<(Bytes, Bytes), ChunkError> {
+    ) -> Result<Bytes, ChunkError> {
         let malformed = |error: ChunkMessageError| {
             tracing::warn!(?principal, %copyset, %error, "rejected a malformed command");
             ChunkError::BadRequest
@@ -245,29 +253,41 @@ impl Inner {
                 answer
             }
         };
-        Ok((answer, Bytes::new()))
+        let has_written =
+            matches!((principal, decode_reply(&answer)), (Principal::Session { .. }, Ok(Ok(_))));
+        Ok(if has_written { with_index(&answer, group.applied_index()) } else { answer })
     }
 
     async fn read(
         &self,
         principal: Principal,
         copyset: CopysetId,
-        body: &[u8],
-    ) -> Result<Bytes, ChunkError> {
-        let read = Read::decode(body).map_err(|error| {
+        frame: &Frame,
+    ) -> Result<Payload, ChunkError> {
+        let read = Read::decode(&frame.body).map_err(|error| {
             tracing::warn!(?principal, %copyset, %error, "rejected a malformed read");
             ChunkError::BadRequest
         })?;
         authorize::read(&principal, &read)?;
         let (group, replica) = self.group(copyset)?;
+        let required = match frame.header.kind {
+            KIND_READ_INDEX => {
+                admit_read(&group, &replica, read, None).await?;
+                replica.check_moved(read.range.key)?;
+                return Ok(with_index(&[], group.applied_index()).into());
+            }
+            KIND_FOLLOWER_READ => Some(required_index(&frame.body).ok_or(ChunkError::BadRequest)?),
+            _ => None,
+        };
         let (volume, len) = (read.range.key.volume, u64::from(read.range.len));
-        let mut permit = match group.is_leader() {
+        let mut permit = match required.is_some() || group.is_leader() {
             true => Some(self.fairness.read(volume, len).await),
             false => None,
         };
         // Each iteration repairs at least one block, unless the device corrupts them just as fast.
         for _ in 0..=u64::from(read.range.len).div_ceil(BLOCK_SIZE) + 1 {
-            let error = match self.read_once(&group, &replica, read).await? {
+            admit_read(&group, &replica, read, required).await?;
+            let error = match self.read_once(&replica, read.range).await? {
                 Ok(bytes) => {
                     if let Some(permit) = &mut permit {
                         permit.complete().await;
@@ -297,16 +317,9 @@ impl Inner {
     /// The inner error comes from the store and may be repairable.
     async fn read_once(
         &self,
-        group: &GroupHandle,
         replica: &Replica,
-        read: Read,
-    ) -> Result<Result<Bytes, StoreError>, ChunkError> {
-        leader::barrier(group).await?;
-        let Read { range, session, epoch } = read;
-        {
-            let state = replica.state.read();
-            state.check_read(range.key.volume, session, epoch)?;
-        }
+        range: ChunkRange,
+    ) -> Result<Result<Payload, StoreError>, ChunkError> {
         let _slot = self.reads.acquire().await.expect("never closed");
         let stored = read_stored(replica.group.clone(), range).await;
         // Check after the read: a chunk that a split has just moved reads as a hole.
@@ -416,25 +429,44 @@ async fn propose_in_pieces(
     Ok(answer)
 }
 
-async fn read_stored(group: Group, range: ChunkRange) -> Result<Bytes, StoreError> {
+/// Checks that the session is not fenced, and that this replica is current for it: the leader, or a
+/// follower that has applied `required`.
+async fn admit_read(
+    group: &GroupHandle,
+    replica: &Replica,
+    read: Read,
+    required: Option<u64>,
+) -> Result<(), ChunkError> {
+    match required {
+        None => leader::barrier(group).await?,
+        Some(index) if !group.follows_at(index, LEASE) && !planted::has(Bug::IgnoreReadIndex) => {
+            return Err(ChunkError::NotLeader { leader: group.leader() });
+        }
+        Some(_) if planted::has(Bug::EndlessFollowerReads) => return Ok(()),
+        Some(_) => {}
+    }
+    replica.state.read().check_read(read.range.key.volume, read.session, read.epoch)
+}
+
+async fn read_stored(group: Group, range: ChunkRange) -> Result<Payload, StoreError> {
     let ChunkRange { key, offset, len } = range;
     let (answer, answered) = oneshot::channel();
     let fetched = Box::new(move |fetched| drop(answer.send(fetched)));
     match group.begin_read(key, offset, len, fetched)? {
-        BegunRead::Ready(bytes) => return Ok(bytes),
+        BegunRead::Ready(bytes) => return Ok(bytes.into()),
         BegunRead::Pending(reads) => {
             // Let other ready tasks queue their reads, so that one system call submits all.
             if reads.has_multiple_pending() {
                 tokio::task::yield_now().await;
             }
             reads.submit();
-            if let Some(bytes) = answered.await.map_err(|_| stopping())?.into_bytes()? {
+            if let Some(bytes) = answered.await.map_err(|_| stopping())?.verify()? {
                 return Ok(bytes);
             }
         }
         BegunRead::Declined => {}
     }
-    blocking(&group, move |group| group.read(key, offset, len)).await
+    blocking(&group, move |group| group.read(key, offset, len)).await.map(Payload::from)
 }
 
 fn chunk_error(error: &StoreError) -> ChunkError {

@@ -37,6 +37,9 @@ pub struct Session {
     /// In effect until the first renewal. Not stored.
     #[serde(skip)]
     pub tenant_rates: Option<Box<proto::TenantRates>>,
+    /// In effect until the first renewal. Not stored.
+    #[serde(skip)]
+    pub near: Box<proto::NearDevices>,
     /// 64 hexadecimal digits.
     key: String,
 }
@@ -81,6 +84,7 @@ impl TryFrom<proto::Session> for Session {
             feature_level: from.feature_level,
             claim: from.claim.map(Box::new),
             tenant_rates: from.tenant_rates.map(Box::new),
+            near: Box::new(from.near.unwrap_or_default()),
             key: Key(key).to_hex(),
         })
     }

@@ -1,8 +1,10 @@
 //! A volume as a block device. Rate-limits IO, splits it at chunk boundaries, numbers writes,
 //! serializes overlapping writes, and sends each piece to its copyset's leader (`submit`).
 
+mod changes;
 mod connections;
 mod files;
+mod follower_reads;
 mod leader_cache;
 mod lease;
 mod metrics;
@@ -12,6 +14,7 @@ mod sequence;
 mod submit;
 mod tenant_throttle;
 mod termination;
+mod write_tracker;
 
 pub use files::Files;
 pub use metrics::VolumeMetrics;
@@ -24,20 +27,18 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
-use curve_types::{
-    BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE, ChunkIndex, ChunkKey, ShardRange, VolumeId,
-    chunk_shard,
-};
-use curve_wire::chunk::{
-    Changes, ChunkRange, Command, KIND_CHANGES, KIND_PROPOSE, KIND_READ, Read, Writer,
-};
+use curve_types::{BLOCK_SIZE, CHUNK_SIZE, ChunkIndex, ChunkKey, ShardRange, chunk_shard};
+use curve_wire::chunk::{ChunkRange, Command, KIND_PROPOSE, KIND_READ, Read, Writer};
+use curve_wire::follower_read::decode_index;
 use futures::future::{join_all, ready};
 use futures::{StreamExt, stream};
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tracing::Instrument;
 
+use self::follower_reads::FollowerReads;
 use self::metrics::{OneVolume, OpMetrics};
 use self::qos::{Admission, Direction, Throttle};
 use self::range_lock::{RangeGuard, RangeLock};
@@ -110,39 +111,11 @@ struct Shared {
     in_flight: Semaphore,
     in_flight_blocks_max: u32,
     submitter: Submitter,
+    followers: Mutex<FollowerReads>,
     metrics: Arc<OneVolume>,
 }
 
 impl Volume {
-    /// For an open snapshot, returns the sorted byte ranges that may differ from `base`, another
-    /// snapshot of the same volume. Without `base`, returns the ranges that contain data. Ranges
-    /// consist of whole blocks and may over-report, but never miss a change.
-    pub async fn changes(&self, base: Option<VolumeId>) -> Result<Vec<Range<u64>>, BlockError> {
-        self.changes_in(0..self.size(), base).await
-    }
-
-    /// Like `changes`, for a part of the snapshot.
-    pub async fn changes_in(
-        &self,
-        within: Range<u64>,
-        base: Option<VolumeId>,
-    ) -> Result<Vec<Range<u64>>, BlockError> {
-        let chunks = self.shared.session.stripe_unit.split(within.clone());
-        let asked = chunks.map(|span| self.shared.changes(span.index, base));
-        let mut answers = stream::iter(asked).buffered(PIECES_IN_FLIGHT).boxed();
-        let mut ranges = Vec::new();
-        while let Some(answer) = answers.next().await {
-            for range in answer? {
-                join_range(&mut ranges, range.start.max(within.start)..range.end.min(within.end));
-            }
-        }
-        // The chunks of a striped volume interleave.
-        ranges.sort_unstable_by_key(|range| range.start);
-        let mut joined = Vec::new();
-        ranges.into_iter().for_each(|range| join_range(&mut joined, range));
-        Ok(joined)
-    }
-
     /// Opens a volume with default settings.
     pub async fn open(mds: MdsClient, session: Session) -> Result<Self, BlockError> {
         Self::open_with(mds, session, VolumeOptions::default()).await
@@ -185,6 +158,7 @@ impl Volume {
             throttle: Throttle::new(session.limits, metrics.throttled.clone()),
             tenant_throttle: TenantThrottle::new(&mds, session.volume, metrics.throttled.clone()),
             sequence: Sequence::default(),
+            followers: Mutex::default(),
             writes: RangeLock::default(),
             in_flight: Semaphore::new(blocks as usize),
             in_flight_blocks_max: blocks as u32,
@@ -195,6 +169,7 @@ impl Volume {
             metrics,
         });
         shared.tenant_throttle.set(shared.session.tenant_rates.as_deref().copied());
+        shared.followers.lock().near = *shared.session.near.clone();
         shared.submitter.ready(Instant::now() + shared.open_timeout()).await?;
         let Session { volume, id, .. } = shared.session;
         let span = tracing::warn_span!(parent: None, "session", %volume, session = %id);
@@ -295,15 +270,6 @@ impl Change {
             Self::Zero => Command::WriteZeroes { range, writer },
             Self::Discard => Command::Discard { range, writer },
         }
-    }
-}
-
-/// Appends a range, merging it with the last one if they are adjacent.
-fn join_range(ranges: &mut Vec<Range<u64>>, next: Range<u64>) {
-    match ranges.last_mut() {
-        _ if next.is_empty() => {}
-        Some(last) if last.end == next.start => last.end = next.end,
-        _ => ranges.push(next),
     }
 }
 
@@ -432,38 +398,15 @@ impl Shared {
         Ok(data.freeze())
     }
 
-    async fn changes(
-        &self,
-        index: ChunkIndex,
-        base: Option<VolumeId>,
-    ) -> Result<Vec<Range<u64>>, BlockError> {
-        self.termination.check()?;
-        let Session { id: session, epoch, volume, .. } = self.session;
-        let key = ChunkKey { volume, index };
-        let head = Changes { key, base, session, epoch }.encode();
-        let request = Outgoing { kind: KIND_CHANGES, key, head, payload: Bytes::new() };
-        let bitmap =
-            self.submitter.submit(&request, self.deadline(), &self.termination).await.answer?;
-        if bitmap.len() != Changes::BITMAP_LEN {
-            let why = format!("changed-block bitmap has invalid length {}", bitmap.len());
-            return Err(BlockError::Refused { why });
-        }
-        let size = self.size.load(Ordering::Relaxed);
-        let set = |block: &u64| bitmap[(block / 8) as usize] >> (block % 8) & 1 != 0;
-        let mut ranges: Vec<Range<u64>> = Vec::new();
-        for block in (0..BLOCKS_PER_CHUNK).filter(set) {
-            let at = self.session.stripe_unit.volume_offset(index, (block * BLOCK_SIZE) as u32);
-            join_range(&mut ranges, at..size.min(at + BLOCK_SIZE));
-        }
-        Ok(ranges)
-    }
-
     async fn read_piece(&self, piece: &Piece, deadline: Instant) -> Result<Bytes, BlockError> {
         let Session { id: session, epoch, .. } = self.session;
         let head = Read { range: piece.range, session, epoch }.encode();
         let key = piece.range.key;
         let request = Outgoing { kind: KIND_READ, key, head, payload: Bytes::new() };
-        let data = self.submitter.submit(&request, deadline, &self.termination).await.answer?;
+        let data = match self.read_from_follower(&request, deadline).await {
+            Some(data) => data,
+            None => self.submitter.submit(&request, deadline, &self.termination).await.answer?,
+        };
         if data.len() != piece.range.len as usize {
             let why = format!("read returned {} bytes, expected {}", data.len(), piece.range.len);
             return Err(BlockError::Refused { why });
@@ -512,11 +455,15 @@ impl Shared {
         let mut ticket = self.sequence.begin(chunk_shard(key), self.submitter.copyset_shards(key));
         ticket.keep_locked(locked.clone());
         let command = change.command(piece.range, piece.at, self.writer(&ticket));
+        self.followers.lock().writes.begin(key.index);
         let outcome = self.propose(&command, key, self.deadline()).await;
         if outcome.is_settled {
             ticket.settled();
         }
-        outcome.answer.map(|_| ())
+        if let Some(index) = decode_index(&outcome.answer?) {
+            self.followers.lock().writes.acknowledge(key.index, index);
+        }
+        Ok(())
     }
 
     fn writer(&self, ticket: &Ticket<'_>) -> Writer {

@@ -185,10 +185,14 @@ fn list(disks: &[DeviceStatus]) -> String {
             format!("{percent} %"),
             disk.replicas.to_string(),
             disk.leaders.to_string(),
+            disk.io_path.clone(),
         ]
     };
     let rows: Vec<_> = disks.iter().map(row).collect();
-    table(&["NAME", "STATE", "HOST", "CLASS", "CAPACITY", "USED", "REPLICAS", "LEADERS"], &rows)
+    table(
+        &["NAME", "STATE", "HOST", "CLASS", "CAPACITY", "USED", "REPLICAS", "LEADERS", "IO"],
+        &rows,
+    )
 }
 
 #[cfg(test)]

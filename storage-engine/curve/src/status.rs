@@ -172,6 +172,7 @@ pub fn device_json(device: &proto::DeviceStatus) -> Value {
         "duty": duty_name(device.duty),
         "stuck": device.stuck,
         "slow": device.slow,
+        "io_path": device.io_path,
     })
 }
 

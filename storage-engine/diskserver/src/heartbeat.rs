@@ -132,6 +132,7 @@ fn request(
         copy_version,
         build: Some(Build::own()),
         listen_metrics: options.listen_metrics.to_string(),
+        io_path: server.store().io_path().to_owned(),
     }
 }
 

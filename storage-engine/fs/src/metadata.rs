@@ -5,13 +5,13 @@
 //! and `writeback`. On top of it are `tree` and `quota`, then `paths`, `trash`, `delegation`,
 //! `grants`, `lease` and `lifecycle`. `client` is the interface for callers that do not mount.
 
+pub mod access;
 mod batch;
 mod client;
 pub mod delegation;
 pub mod grants;
 pub mod lease;
 pub mod lifecycle;
-pub mod access;
 pub mod paths;
 mod placement;
 pub mod quota;

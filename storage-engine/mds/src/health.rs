@@ -405,6 +405,7 @@ fn device_status(
         address: device.address.clone(),
         duty: device.duty.code() as i32,
         stuck: is_stuck(view, id),
+        io_path: seen.map(|seen| seen.io_path.clone()).unwrap_or_default(),
         slow: view.is_up(id) && view.slow(id).is_some(),
         bytes_to_copy: backlogs.bytes.get(&id).copied().unwrap_or(0),
     }

@@ -15,6 +15,7 @@ mod feature_level;
 mod feature_level_hold;
 mod health;
 mod leader;
+mod locality;
 mod log;
 mod membership;
 mod metrics;

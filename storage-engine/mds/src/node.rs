@@ -11,6 +11,7 @@ use curve_raft::{ProposeError, ReadError};
 use curve_types::{DeviceId, VolumeId};
 use curve_wire::auth::Key;
 use curve_wire::proto;
+use parking_lot::RwLock;
 use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use tokio::sync::{Mutex as AsyncMutex, Notify, OwnedMutexGuard, watch};
@@ -37,6 +38,8 @@ pub struct Node {
     pub peers: Arc<Peers>,
     pub chunkservers: Chunkservers,
     pub claims: Claims,
+    /// The zones of Kubernetes nodes, as the operator last reported them.
+    pub node_zones: RwLock<std::collections::BTreeMap<String, String>>,
     pub group: Arc<dyn Replication>,
     pub topology: watch::Sender<Option<Arc<proto::Topology>>>,
     /// Wakes the leader's loop before its next tick.
@@ -79,6 +82,7 @@ impl Node {
             peers,
             group,
             claims: Claims::default(),
+            node_zones: Default::default(),
             topology: watch::Sender::new(None),
             wake: Notify::new(),
             soft_state: Mutex::new(SoftState::default()),

@@ -74,6 +74,7 @@ pub struct ObservedDevice {
     pub capacity: u64,
     pub used: u64,
     pub latency: CommitLatency,
+    pub io_path: String,
     pub replicas: BTreeMap<CopysetId, Report>,
 }
 
@@ -130,7 +131,7 @@ impl SoftState {
     }
 
     pub fn on_heartbeat(&mut self, state: &State, id: DeviceId, now: Moment, heartbeat: Heartbeat) {
-        let Heartbeat { capacity, used, commit, replicas } = heartbeat;
+        let Heartbeat { capacity, used, commit, io_path, replicas } = heartbeat;
         for (copyset, report) in replicas.iter().filter(|(_, report)| report.leader) {
             if report.voters.iter().all(|voter| report.caught_up.contains(voter)) {
                 self.behind.remove(copyset);
@@ -148,8 +149,10 @@ impl SoftState {
         let up_since = before.map_or(now, |seen| seen.up_since);
         let latency =
             before.map(|seen| seen.latency).unwrap_or_default().after(commit, others, now);
-        self.devices
-            .insert(id, ObservedDevice { at: now, up_since, capacity, used, latency, replicas });
+        self.devices.insert(
+            id,
+            ObservedDevice { at: now, up_since, capacity, used, latency, io_path, replicas },
+        );
     }
 
     /// Whether a voter is catching up, so that stopping another one would pause the copyset.
@@ -225,6 +228,7 @@ pub struct Heartbeat {
     pub used: u64,
     /// Average commit latency since the last heartbeat.
     pub commit: Option<Duration>,
+    pub io_path: String,
     pub replicas: BTreeMap<CopysetId, Report>,
 }
 

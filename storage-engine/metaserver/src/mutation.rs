@@ -35,7 +35,8 @@ pub fn execute(
     let kind = mutation.kind.ok_or(Errno::EINVAL)?;
     let is_deletion = matches!(kind, Kind::DeleteUnnamed(_) | Kind::DeleteClosed(_));
     match kind {
-        Kind::Make(request) => { t.inode_slack = trash::inode_slack(&request);
+        Kind::Make(request) => {
+            t.inode_slack = trash::inode_slack(&request);
             place(t, &request, next_ino).and_then(|ino| make(t, now, request, ino))
         }
         Kind::Unlink(request) => namespace::unlink(t, now, &request),

@@ -203,7 +203,8 @@ fn add(t: &mut Transaction<'_>, directory: u64, change: Usage) -> Result<(), Abo
         share.inodes_room = share.inodes_room.saturating_sub(inodes);
         t.put(key(t.partition(), next), Some(&share));
         let Quota { outer, bytes_max, inodes_max, bytes_room, inodes_room, .. } = share;
-        let inode_slack = t.inode_slack; let is_over = |(bytes_room, inodes_room): (i64, i64)| {
+        let inode_slack = t.inode_slack;
+        let is_over = |(bytes_room, inodes_room): (i64, i64)| {
             (bytes > 0 && bytes_max != 0 && (bytes_room < 0 || bytes as u64 > bytes_max))
                 || (inodes > 0 && inodes_max != 0 && inodes_room < -inode_slack)
         };

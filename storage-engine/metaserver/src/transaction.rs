@@ -72,8 +72,8 @@ pub(crate) struct Transaction<'a> {
     pub ignores_quotas: bool,
     /// A limit was exceeded while `ignores_quotas` was set.
     pub exceeds_quota: bool,
-/// Inodes allowed beyond a quota.
-pub inode_slack: i64,
+    /// Inodes allowed beyond a quota.
+    pub inode_slack: i64,
 }
 
 impl<'a> Transaction<'a> {
@@ -83,7 +83,8 @@ impl<'a> Transaction<'a> {
             written: WriteSet::new(),
             changed: Vec::new(),
             ignores_quotas: false,
-            exceeds_quota: false, inode_slack: 0,
+            exceeds_quota: false,
+            inode_slack: 0,
         }
     }
 

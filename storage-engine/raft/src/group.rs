@@ -239,6 +239,19 @@ impl GroupHandle {
         confirmed.await.unwrap_or(Err(ReadError::NoQuorum))
     }
 
+    /// After a proposal or a read barrier, an index that includes it.
+    pub fn applied_index(&self) -> u64 {
+        let reported = self.core.with_metrics(|m| m.last_applied.map_or(0, |id| id.index));
+        reported.max(self.core.replica.last_entry())
+    }
+
+    /// Whether this is a follower that has applied `index` and has heard from a leader `within` this time.
+    pub fn follows_at(&self, index: u64, within: Duration) -> bool {
+        self.core.with_metrics(|m| m.state == ServerState::Follower && m.running_state.is_ok())
+            && self.applied_index() >= index
+            && self.core.vote_guard.last_heard().is_some_and(|heard| heard.elapsed() < within)
+    }
+
     /// Runs a ReadIndex round and waits until a quorum acknowledges a message sent after `asked`.
     fn confirm(&self, asked: Instant) -> BoxFuture<'_, Result<(), ReadError>> {
         boxed(self.ask_members(asked))

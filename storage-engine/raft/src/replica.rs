@@ -5,6 +5,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -48,6 +49,8 @@ struct Applied {
 pub(crate) struct Replica {
     group: Group,
     applied: Mutex<Applied>,
+    /// Index of the last entry that this process applied. Unlike `applied`, it never waits for a disk.
+    last_entry: AtomicU64,
     children: Children,
 }
 
@@ -82,7 +85,12 @@ impl Replica {
         let (membership, state) = decode_blob(blob)?;
         let machine = make(&group, state)?;
         let applied = Mutex::new(Applied { machine, last, membership });
-        let replica = Arc::new(Self { group: group.clone(), applied, children });
+        let replica = Arc::new(Self {
+            group: group.clone(),
+            applied,
+            last_entry: AtomicU64::new(0),
+            children,
+        });
         let provider: Arc<dyn StateProvider> = replica.clone();
         group.set_state_provider(&provider);
         Ok(replica)
@@ -94,6 +102,10 @@ impl Replica {
 
     pub fn applied(&self) -> Option<LogPosition> {
         self.lock().last
+    }
+
+    pub fn last_entry(&self) -> u64 {
+        self.last_entry.load(Ordering::Acquire)
     }
 
     /// See `StateMachine::reads_payloads`.
@@ -135,6 +147,7 @@ impl Replica {
             }
         };
         applied.last = Some(at);
+        self.last_entry.store(at.index, Ordering::Release);
         // Checkpoints may see the change only now that the applied position has advanced.
         drop(applied);
         drop(apply);

@@ -22,6 +22,7 @@ use crate::witness::Witnesses;
 pub fn violations(history: &History, witnesses: &Witnesses) -> Vec<String> {
     let (mut ops, attachments, snapshots) =
         (history.ops(), history.attachments(), history.snapshots());
+    fencing::backdate_reads(&mut ops, &attachments);
     let mut found = snapshots::violations(&ops, &attachments, &snapshots);
     ops.extend(snapshots.values().flat_map(|snapshot| snapshot.reads()));
     found.extend(discards::violations(&ops, &attachments));

@@ -199,6 +199,11 @@ pub fn arrivals(now: Duration) -> BTreeMap<Name, Vec<Message>> {
     arrived
 }
 
+/// Time since the simulation began, without any host's drift.
+pub fn now() -> Duration {
+    STATE.lock().now
+}
+
 /// Number of messages that arrived after a later one from the same host on another connection.
 pub fn overtaken() -> u64 {
     STATE.lock().overtaken

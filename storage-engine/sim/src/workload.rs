@@ -16,10 +16,13 @@ use curve_client::{
     AttachOptions, BlockDevice, CreateVolume, MdsClient, Session, Volume, VolumeOptions,
 };
 use curve_types::{BLOCK_SIZE, CHUNK_SIZE, StripeUnit, VolumeLimits};
+use curve_wire::follower_read;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
+use crate::cluster::CHUNKSERVERS;
 use crate::history::{History, Kind};
+use crate::network;
 
 /// The pool that every cluster starts with.
 const POOL: &str = "default";
@@ -41,6 +44,10 @@ const BLOCKS_USED: u64 = BLOCKS + LONG;
 /// Concurrent operations per client.
 const WORKERS: usize = 3;
 const DISCARDS: &str = "discards";
+/// One attachment in this many only reads, so that no failed write tells it of its fence.
+const READER_ONE_IN: u32 = 4;
+/// The followers' lease on the slowest clock.
+const FENCED_READS_FOR: Duration = follower_read::LEASE.saturating_add(Duration::from_millis(100));
 const RETRY: Duration = Duration::from_millis(200);
 
 /// Counter names of client operations other than reads and writes.
@@ -63,6 +70,8 @@ struct Inner {
     /// Violations that a client detected directly.
     violations: Vec<String>,
     counters: BTreeMap<&'static str, u64>,
+    /// When each attachment was acknowledged, by epoch.
+    attached_at: BTreeMap<u64, Duration>,
 }
 
 impl Shared {
@@ -89,6 +98,11 @@ impl Shared {
     /// Chunks that the volume is known to have.
     fn chunks(&self) -> u64 {
         self.history.size() / CHUNK_SIZE
+    }
+
+    fn fenced_for(&self, epoch: u64) -> Duration {
+        let since = self.inner.borrow().attached_at.range(epoch + 1..).map(|(_, at)| *at).min();
+        since.map_or(Duration::ZERO, |since| network::now() - since)
     }
 
     pub fn has_written(&self) -> bool {
@@ -173,8 +187,10 @@ async fn use_volume(mut rng: StdRng, mds: &MdsClient, shared: &Shared) {
         let time = Duration::from_millis(rng.random_range(500..6000));
         match attach(mds, shared).await {
             Ok((volume, epoch)) => {
+                let only_reads = shared.has_written() && rng.random_ratio(1, READER_ONE_IN);
                 let seeds: Vec<u64> = (0..WORKERS).map(|_| rng.random()).collect();
-                let workers = seeds.into_iter().map(|seed| work(seed, &volume, epoch, shared));
+                let workers =
+                    seeds.into_iter().map(|seed| work(seed, only_reads, &volume, epoch, shared));
                 let _ = tokio::time::timeout(time, futures::future::join_all(workers)).await;
             }
             Err(error) => tracing::debug!(%error, "failed to attach the volume"),
@@ -184,12 +200,15 @@ async fn use_volume(mut rng: StdRng, mds: &MdsClient, shared: &Shared) {
 }
 
 async fn attach(mds: &MdsClient, shared: &Shared) -> Result<(Volume, u64)> {
-    let options = AttachOptions { node: NODE.to_owned(), force: true, ..Default::default() };
     let asked = shared.history.now();
+    // Mostly a chunkserver's node, whose replicas then serve the reads.
+    let node = CHUNKSERVERS.get(asked as usize % (CHUNKSERVERS.len() + 1)).unwrap_or(&NODE);
+    let options = AttachOptions { node: (*node).to_owned(), force: true, ..Default::default() };
     let session = mds.attach(VOLUME, &options).await?;
     shared.history.sized(asked, session.size);
     let epoch = session.epoch.0;
     shared.history.attached(epoch);
+    shared.inner.borrow_mut().attached_at.insert(epoch, network::now());
     shared.count("attachments");
     Ok((open(mds, session).await?, epoch))
 }
@@ -200,11 +219,12 @@ async fn open(mds: &MdsClient, session: Session) -> Result<Volume> {
 }
 
 /// Writes and reads until the volume fails.
-async fn work(seed: u64, volume: &Volume, epoch: u64, shared: &Shared) {
+async fn work(seed: u64, only_reads: bool, volume: &Volume, epoch: u64, shared: &Shared) {
     let mut rng = StdRng::seed_from_u64(seed);
     while !shared.is_stopping() {
         let chunk = rng.random_range(0..shared.chunks());
         let kind = match rng.random_range(0..100) {
+            _ if only_reads => Kind::Read,
             0..57 => Kind::Write,
             57..60 => Kind::Discard,
             _ => Kind::Read,
@@ -272,7 +292,12 @@ async fn read(volume: &Volume, first: u64, count: u64, epoch: u64, shared: &Shar
     let history = &shared.history;
     let pending: Vec<_> =
         (first..first + count).map(|block| history.begin(Kind::Read, block, 0, epoch)).collect();
+    let fenced_for = shared.fenced_for(epoch);
     let found = versions(volume, first, count, shared).await?;
+    shared.add("reads after a fence", (!fenced_for.is_zero()).into());
+    if fenced_for > FENCED_READS_FOR {
+        shared.violate(format!("fencing: epoch {epoch} could read {fenced_for:?} after its fence"));
+    }
     for (op, version) in pending.iter().zip(found) {
         version.into_iter().for_each(|version| history.end(op, version));
     }

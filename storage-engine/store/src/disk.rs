@@ -62,6 +62,11 @@ pub trait Disk: Send + Sync + 'static {
         let _ = bytes;
         Err(io::ErrorKind::Unsupported.into())
     }
+    /// The kernel interface in use: `io_uring`, `aio` or `sync`.
+    fn io_path(&self) -> &'static str {
+        "sync"
+    }
+
     /// The asynchronous read queue, if the disk has one.
     fn async_reads(&self) -> Option<&Arc<AsyncReads>> {
         None
@@ -117,6 +122,9 @@ impl<D: Disk + ?Sized> Disk for Arc<D> {
 
     fn async_reads(&self) -> Option<&Arc<AsyncReads>> {
         (**self).async_reads()
+    }
+    fn io_path(&self) -> &'static str {
+        (**self).io_path()
     }
 
     fn sync(&self) -> io::Result<()> {

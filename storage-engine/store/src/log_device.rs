@@ -362,6 +362,10 @@ impl Disk for Joined {
         self.data.disk.async_reads()
     }
 
+    fn io_path(&self) -> &'static str {
+        self.data.disk.io_path()
+    }
+
     fn has_log(&self) -> bool {
         true
     }

@@ -368,6 +368,11 @@ impl Store {
         self.core().device.disk().async_reads()
     }
 
+    /// See `Disk::io_path`.
+    pub fn io_path(&self) -> &'static str {
+        self.core().device.disk().io_path()
+    }
+
     /// Commit latency statistics of the device.
     pub fn commits(&self) -> Commits {
         *self.core().stats.commits()

@@ -20,10 +20,14 @@ pub enum Bug {
     ForgetDeletions,
     /// The store never frees overwritten or deleted blocks.
     LeakBlocks,
+    /// A follower serves a read before it has applied the client's writes.
+    IgnoreReadIndex,
+    /// Followers serve a fenced client for as long as it asks.
+    EndlessFollowerReads,
 }
 
 impl Bug {
-    pub const ALL: [(&str, Self); 8] = [
+    pub const ALL: [(&str, Self); 10] = [
         ("acknowledge-before-sync", Self::AcknowledgeBeforeSync),
         ("skip-vote-sync", Self::SkipVoteSync),
         ("reuse-block-before-checkpoint", Self::ReuseBlockBeforeCheckpoint),
@@ -32,6 +36,8 @@ impl Bug {
         ("empty-snapshot", Self::EmptySnapshot),
         ("forget-deletions", Self::ForgetDeletions),
         ("leak-blocks", Self::LeakBlocks),
+        ("ignore-read-index", Self::IgnoreReadIndex),
+        ("endless-follower-reads", Self::EndlessFollowerReads),
     ];
 }
 

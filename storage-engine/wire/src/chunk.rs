@@ -524,7 +524,7 @@ pub enum ChunkError {
     Moved,
 }
 
-/// Reply to a command (empty) or a read (its data).
+/// Reply to a command (empty, or see `follower_read`) or a read (its data).
 pub type ChunkReply = Result<Bytes, ChunkError>;
 
 /// Encodes a reply body: one status byte, then the data for that status.

@@ -26,6 +26,8 @@ pub const DATA_WRITEBACK_LEVEL: u32 = 1;
 pub const INLINE_DATA_LEVEL: u32 = 1;
 /// Tenants, and the data policies of file systems of format 1.
 pub const POLICY_LEVEL: u32 = 1;
+/// Chunkservers report log indexes to clients, and followers serve reads.
+pub const FOLLOWER_READ_LEVEL: u32 = 1;
 /// The highest level that this build supports.
 pub const SUPPORTED: u32 = STORED_LEVEL;
 

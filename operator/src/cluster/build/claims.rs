@@ -27,10 +27,14 @@ pub fn security_context(
     set: &ValidatedSet,
     observed: &Observed,
 ) -> Value {
-    match is_non_root(cluster, set, observed) {
+    let mut context = match is_non_root(cluster, set, observed) {
         true => security::non_root_pod(has_raw_disk(set)),
         false => security::root_pod(cluster.run_as_non_root.is_some() && !set.storage.is_local()),
+    };
+    if let Some(profile) = &set.seccomp_profile {
+        context["seccompProfile"] = profile.clone();
     }
+    context
 }
 
 fn has_raw_disk(set: &ValidatedSet) -> bool {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use curve_client::{CreatePool, FileStore, VolumeBy};
 use curve_types::{ByteSize, VolumeId};
-use curve_wire::proto::{ClusterStatus, Duty, FileSystem, MountDefaults, VolumeClaim};
+use curve_wire::proto::{ClusterStatus, Duty, FileSystem, MountDefaults, VolumeClaims};
 use curve_wire::proto::{Tenant, TenantStatus, owner, policy_change};
 use parking_lot::Mutex;
 
@@ -61,7 +61,7 @@ impl ClusterApi for Service {
         Ok(())
     }
 
-    async fn set_claims(&self, _: &Target, _: &[VolumeClaim]) -> Result<(), ApiError> {
+    async fn set_claims(&self, _: &Target, _: &VolumeClaims) -> Result<(), ApiError> {
         unreachable!("no reconciler sets claims")
     }
 

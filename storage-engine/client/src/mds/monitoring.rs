@@ -10,9 +10,9 @@ use super::{MdsClient, MdsError};
 
 impl MdsClient {
     /// Replaces the claims on every MDS, and returns the result of each.
-    pub async fn set_claims(&self, claims: &[VolumeClaim]) -> Vec<Result<(), MdsError>> {
+    pub async fn set_claims(&self, claims: &VolumeClaims) -> Vec<Result<(), MdsError>> {
         self.call_each("set the claims", |channel| {
-            let request = VolumeClaims { claims: claims.to_vec() };
+            let request = claims.clone();
             async move { MdsMonitoringClient::new(channel).set_claims(request).await }
         })
         .await

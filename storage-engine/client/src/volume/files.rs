@@ -102,8 +102,10 @@ impl Files {
         self.volume.shared.tenant_throttle.admit(operations, bytes).await;
     }
 
-/// Charges a lookup of a missing name. A create that follows it is not charged again.
-pub async fn throttle_miss(&self) { self.volume.shared.tenant_throttle.prepay().await; }
+    /// Charges a lookup of a missing name. A create that follows it is not charged again.
+    pub async fn throttle_miss(&self) {
+        self.volume.shared.tenant_throttle.prepay().await;
+    }
 
     /// Queries a partition. The reply reflects all mutations that completed earlier.
     pub async fn query(

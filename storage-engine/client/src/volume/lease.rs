@@ -43,6 +43,7 @@ pub(super) async fn renew(shared: &Shared, deadline: Duration) -> Option<Duratio
     match mds.renew_session(&shared.session, shared.metrics.take_rates()).await {
         Ok(answer) => {
             shared.grow(answer.size);
+            shared.followers.lock().near = answer.near.unwrap_or_default();
             shared.tenant_throttle.set(answer.tenant_rates);
             shared.metrics.set_claim(answer.claim.as_ref());
             if let Some(limits) = answer.limits {

@@ -73,6 +73,11 @@ impl VolumeMetrics {
             ops().map(|(labels, it)| (labels, it.latency.clone())),
         )?;
         out.family(
+            "curve_volume_follower_read_bytes",
+            "Bytes read from a follower that is nearer than the leader.",
+            volumes().map(|(labels, it)| (labels, it.follower_read_bytes.clone())),
+        )?;
+        out.family(
             "curve_volume_retries",
             "Request retries.",
             volumes().map(|(labels, it)| (labels, it.retries.clone())),
@@ -168,6 +173,7 @@ pub(super) struct OneVolume {
     pub discard: OpMetrics,
     pub write_zeroes: OpMetrics,
     pub retries: Counter,
+    pub follower_read_bytes: Counter,
     pub in_flight_bytes: Gauge,
     pub fenced: Gauge,
     pub throttled: ThrottleMetrics,

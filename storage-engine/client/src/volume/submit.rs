@@ -59,7 +59,7 @@ pub(super) struct Outcome {
 }
 
 /// What to do after an attempt.
-enum Verdict {
+pub(super) enum Verdict {
     Settled(Result<Bytes, BlockError>),
     /// Another device leads: retry there immediately.
     Redirect(DeviceId),
@@ -169,7 +169,7 @@ impl Submitter {
     }
 
     /// The chunk's route and the device to try next.
-    fn target(&self, key: ChunkKey) -> Option<(Arc<Route>, DeviceId)> {
+    pub fn target(&self, key: ChunkKey) -> Option<(Arc<Route>, DeviceId)> {
         let map = self.topology.current();
         let route = map.route(self.pool, chunk_shard(key))?;
         let cached = self.leaders.lock().get(route.copyset);
@@ -229,7 +229,8 @@ impl Submitter {
         }
     }
 
-    async fn ask(
+    /// One attempt at this device.
+    pub async fn ask(
         &self,
         request: &Outgoing,
         route: &Route,

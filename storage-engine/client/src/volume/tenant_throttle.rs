@@ -28,8 +28,8 @@ pub(super) struct TenantThrottle {
     /// Operations, then bytes.
     limits: [Limit; 2],
     sessions: AtomicU64,
-/// See `prepay`.
-prepaid: AtomicU64,
+    /// See `prepay`.
+    prepaid: AtomicU64,
     metrics: ThrottleMetrics,
 }
 
@@ -66,7 +66,8 @@ impl TenantThrottle {
             mds: mds.with_deadline(MDS_TIMEOUT),
             volume,
             limits,
-            sessions: AtomicU64::new(1), prepaid: AtomicU64::new(0),
+            sessions: AtomicU64::new(1),
+            prepaid: AtomicU64::new(0),
             metrics,
         }
     }
@@ -79,17 +80,21 @@ impl TenantThrottle {
     }
 
     /// Charges an operation that makes the next one free.
-pub async fn prepay(&self) {
-self.charge(1, 0).await;
-let _ = self.prepaid.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| Some(PREPAID_MAX.min(count + 1)));
-}
+    pub async fn prepay(&self) {
+        self.charge(1, 0).await;
+        let _ = self.prepaid.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| {
+            Some(PREPAID_MAX.min(count + 1))
+        });
+    }
 
-pub async fn admit(&self, operations: u64, bytes: u64) {
-let paid = self.prepaid.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| count.checked_sub(operations));
-self.charge(if paid.is_ok() { 0 } else { operations }, bytes).await;
-}
+    pub async fn admit(&self, operations: u64, bytes: u64) {
+        let paid = self.prepaid.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| {
+            count.checked_sub(operations)
+        });
+        self.charge(if paid.is_ok() { 0 } else { operations }, bytes).await;
+    }
 
-async fn charge(&self, operations: u64, bytes: u64) {
+    async fn charge(&self, operations: u64, bytes: u64) {
         for (is_bytes, cost) in [(false, operations), (true, bytes)] {
             if cost > 0 && self.limits[usize::from(is_bytes)].rate.load(Ordering::Relaxed) > 0 {
                 // Boxed, because it would enlarge the future of every request.
@@ -128,8 +133,11 @@ async fn charge(&self, operations: u64, bytes: u64) {
             return None;
         }
         // The deadline does not cut an attempt short.
-        let wait = timeout(MDS_TIMEOUT, self.mds.take_tokens(self.volume, is_bytes, stock.batch)).await;
-        let wait = wait.map_err(|error| error.to_string()).and_then(|it| it.map_err(|error| error.to_string()));
+        let wait =
+            timeout(MDS_TIMEOUT, self.mds.take_tokens(self.volume, is_bytes, stock.batch)).await;
+        let wait = wait
+            .map_err(|error| error.to_string())
+            .and_then(|it| it.map_err(|error| error.to_string()));
         wait.inspect_err(|error| {
             tracing::warn!(volume = %self.volume, %error, "using an equal share of the tenant's rate limit");
             stock.ask_mds_at = Instant::now() + MDS_RETRY;

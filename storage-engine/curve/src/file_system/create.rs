@@ -1,8 +1,8 @@
 //! `curve fs create` and `curve fs add-bucket`.
 
-use curve_wire::policy::tenant_name;
 use anyhow::{Context, Result};
 use curve_client::{BucketConfig, FileStore, MdsClient};
+use curve_wire::policy::tenant_name;
 use curve_wire::proto::{Bucket, FileSystem};
 
 use crate::bucket_access::AccessArgs;
@@ -64,10 +64,13 @@ pub async fn create(
     let store = FileStore { pool, bucket };
     let Some(tenant) = tenant else { return Ok(mds.create_file_system(&name, store).await?) };
     tenant::find(&mds.tenants().await?, &tenant)?;
-if let Ok(existing) = mds.get_file_system(&*name).await {
-let owner = tenant_name(&existing.tenant);
-anyhow::ensure!(owner == tenant, "file system {name:?} exists and belongs to tenant {owner:?}: see `curve tenant assign`");
-}
+    if let Ok(existing) = mds.get_file_system(&*name).await {
+        let owner = tenant_name(&existing.tenant);
+        anyhow::ensure!(
+            owner == tenant,
+            "file system {name:?} exists and belongs to tenant {owner:?}: see `curve tenant assign`"
+        );
+    }
     let created = mds.create_file_system(&name, store).await?;
     tenant::assign(mds, &tenant, &[], &[name]).await?;
     Ok(FileSystem { tenant, ..created })

@@ -8,10 +8,10 @@ use curve_wire::proto::mutation::Kind;
 use curve_wire::proto::{LifecycleRule, RegisterTrash, RenameFile, SetAttributes, query};
 use futures::TryStreamExt;
 
-use crate::metadata::access::Access;
 use super::gc_scan::list_blocks;
 use super::rules::due_rule;
 use crate::error::{FsError, if_exists, malformed};
+use crate::metadata::access::Access;
 use crate::metadata::paths::{Entry, PathFinder, children, resolve, walk};
 use crate::metadata::trash::{REGISTRY, TRASH, end_of_batch};
 use crate::metadata::{MetadataClient, tree};
@@ -101,9 +101,11 @@ pub async fn restore(
         (ancestors[ancestors.len() - 1].ino(), ancestors[trash - 1].ino());
     for copy in ancestors.iter().skip(trash + 2) {
         let access = Access::of(session, INTERNAL, &copy.attributes).await?;
-let found = access.ensure_directory(session, INTERNAL, new_parent, copy.name()).await?;
-if !access.has_only_writers_of(&Access::of(session, INTERNAL, &found).await?) { return Err(FsError::Refused(libc::EPERM)); }
-new_parent = Ino(found.ino);
+        let found = access.ensure_directory(session, INTERNAL, new_parent, copy.name()).await?;
+        if !access.has_only_writers_of(&Access::of(session, INTERNAL, &found).await?) {
+            return Err(FsError::Refused(libc::EPERM));
+        }
+        new_parent = Ino(found.ino);
     }
     if if_exists(client.look_up(new_parent, file.name()).await)?.is_some() {
         return Err(FsError::Refused(libc::EEXIST));

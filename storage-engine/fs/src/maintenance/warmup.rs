@@ -101,9 +101,9 @@ pub async fn run(
         )));
     }
     if total + run.store.used_bytes(cache).await? > cache.size {
-run.files(&list).try_for_each_concurrent(CONCURRENCY, |file| run.pin_cached(file)).await?;
-}
-run.files(&list)
+        run.files(&list).try_for_each_concurrent(CONCURRENCY, |file| run.pin_cached(file)).await?;
+    }
+    run.files(&list)
         .err_into()
         .try_for_each_concurrent(CONCURRENCY, |file| run.load_file(file))
         .await?;
@@ -116,10 +116,10 @@ run.files(&list)
 }
 
 fn if_resolved(found: Result<Entry, FsError>) -> Result<Option<Entry>, FsError> {
-match found {
-Err(FsError::Refused(libc::ENAMETOOLONG | libc::EINVAL | libc::ELOOP)) => Ok(None),
-found => if_exists(found),
-}
+    match found {
+        Err(FsError::Refused(libc::ENAMETOOLONG | libc::EINVAL | libc::ELOOP)) => Ok(None),
+        found => if_exists(found),
+    }
 }
 
 impl Run<'_> {
@@ -133,8 +133,9 @@ impl Run<'_> {
 
     async fn find(&self, path: PathBuf) -> Result<Option<Entry>, FsError> {
         let session = self.client.session();
-let found = async { follow(session, resolve(session, Request::INTERNAL, &path).await?.0).await };
-let found = if_resolved(found.await)?;
+        let found =
+            async { follow(session, resolve(session, Request::INTERNAL, &path).await?.0).await };
+        let found = if_resolved(found.await)?;
         if found.is_none() {
             let mut missing = self.missing.lock();
             *missing =
@@ -174,19 +175,21 @@ let found = if_resolved(found.await)?;
         let all = tops
             .map_ok(|top| walk(self.client.session(), top, |it| !is_in_trash(&it.path)))
             .try_flatten();
-        let all = all.try_filter_map(move |entry| async move { if_resolved(follow(self.client.session(), entry).await) });
-all.try_filter(|entry| ready(is_regular(entry.attributes.mode))).boxed()
+        let all = all.try_filter_map(move |entry| async move {
+            if_resolved(follow(self.client.session(), entry).await)
+        });
+        all.try_filter(|entry| ready(is_regular(entry.attributes.mode))).boxed()
     }
 
     /// Comes before any load, whose eviction could otherwise race with the pin.
-async fn pin_cached(&self, file: Entry) -> Result<(), FsError> {
-for block in blocks_of_file(self.client.session(), file.ino()).await?.into_keys() {
-self.store.pin(self.cache, self.policy, block, self.warmup.id).await?;
-}
-Ok(())
-}
+    async fn pin_cached(&self, file: Entry) -> Result<(), FsError> {
+        for block in blocks_of_file(self.client.session(), file.ino()).await?.into_keys() {
+            self.store.pin(self.cache, self.policy, block, self.warmup.id).await?;
+        }
+        Ok(())
+    }
 
-async fn load_file(&self, file: Entry) -> Result<(), WarmupError> {
+    async fn load_file(&self, file: Entry) -> Result<(), WarmupError> {
         let (session, mut uncounted) = (self.client.session(), self.bucket_len(&file));
         let mut blocks = blocks_of_file(session, file.ino()).await?;
         blocks.retain(|block, _| self.client.blocks().is_in_bucket(*block));

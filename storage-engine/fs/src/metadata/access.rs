@@ -25,8 +25,13 @@ pub struct Access {
 }
 
 impl Access {
-    pub async fn of(session: &MetadataSession, request: Request, file: &FileAttributes) -> Result<Self, FsError> {
-        let (FileAttributes { ino, mode, uid, gid, has_xattrs, .. }, mut acls) = (*file, [None, None]);
+    pub async fn of(
+        session: &MetadataSession,
+        request: Request,
+        file: &FileAttributes,
+    ) -> Result<Self, FsError> {
+        let (FileAttributes { ino, mode, uid, gid, has_xattrs, .. }, mut acls) =
+            (*file, [None, None]);
         if has_xattrs {
             for (acl, name) in acls.iter_mut().zip(ACL_NAMES) {
                 let get = query::Kind::Xattr(FileName { ino, name: name.into() });
@@ -42,17 +47,25 @@ impl Access {
     /// Whether all who may write here may also write in `other`.
     pub fn has_only_writers_of(&self, other: &Self) -> bool {
         let is_alike = (self.gid, &self.acls[0]) == (other.gid, &other.acls[0]);
-        let group_fits = self.mode & libc::S_IWGRP == 0 || is_alike && other.mode & libc::S_IWGRP != 0;
+        let group_fits =
+            self.mode & libc::S_IWGRP == 0 || is_alike && other.mode & libc::S_IWGRP != 0;
         other.mode & libc::S_IWOTH != 0
             || [0, other.uid].contains(&self.uid) && group_fits && self.mode & libc::S_IWOTH == 0
     }
 
-    pub async fn apply_to(&self, session: &Arc<MetadataSession>, request: Request, directory: FileAttributes) -> Result<FileAttributes, FsError> {
+    pub async fn apply_to(
+        &self,
+        session: &Arc<MetadataSession>,
+        request: Request,
+        directory: FileAttributes,
+    ) -> Result<FileAttributes, FsError> {
         let (old, ino) = (Self::of(session, request, &directory).await?, directory.ino);
         if old == *self {
             return Ok(directory);
         }
-        for ((name, new), old) in ACL_NAMES.map(Bytes::from).into_iter().zip(self.acls.clone()).zip(old.acls) {
+        for ((name, new), old) in
+            ACL_NAMES.map(Bytes::from).into_iter().zip(self.acls.clone()).zip(old.acls)
+        {
             let change = match new {
                 _ if new == old => continue,
                 Some(value) => Kind::SetXattr(SetXattr { ino, name, value, ..SetXattr::default() }),
@@ -60,18 +73,34 @@ impl Access {
             };
             session.mutate(request, Ino(ino), change).await?;
         }
-        let (permissions, uid, gid) = (Some(self.mode & !libc::S_IFMT), Some(self.uid), Some(self.gid));
+        let (permissions, uid, gid) =
+            (Some(self.mode & !libc::S_IFMT), Some(self.uid), Some(self.gid));
         let set = SetAttributes { ino, permissions, uid, gid, ..SetAttributes::default() };
         tree::target_attributes(&session.mutate(request, Ino(ino), Kind::SetAttributes(set)).await?)
     }
 
     /// Returns the entry of this name, or creates such a directory.
-    pub async fn ensure_directory(&self, session: &Arc<MetadataSession>, request: Request, parent: Ino, name: Bytes) -> Result<FileAttributes, FsError> {
+    pub async fn ensure_directory(
+        &self,
+        session: &Arc<MetadataSession>,
+        request: Request,
+        parent: Ino,
+        name: Bytes,
+    ) -> Result<FileAttributes, FsError> {
         if let Some(found) = if_exists(child(session, request, parent, name.clone()).await)? {
             return Ok(found);
         }
         let Self { mode, uid, gid, .. } = *self;
-        let make = MakeFile { parent: parent.0, name: name.clone(), mode, uid, gid, is_extended: true, for_trash: true, ..MakeFile::default() };
+        let make = MakeFile {
+            parent: parent.0,
+            name: name.clone(),
+            mode,
+            uid,
+            gid,
+            is_extended: true,
+            for_trash: true,
+            ..MakeFile::default()
+        };
         match session.mutate(request, parent, Kind::Make(make)).await {
             Err(FsError::Refused(libc::EEXIST)) => child(session, request, parent, name).await,
             made => self.apply_to(session, request, tree::target_attributes(&made?)?).await,

@@ -73,7 +73,11 @@ pub async fn resolve(
 ) -> Result<(Entry, Vec<Entry>), FsError> {
     let attributes = tree::attributes(session, request, Ino::ROOT).await?;
     let (mut entry, mut ancestors) = (Entry { path: "/".into(), attributes }, Vec::new());
-    for name in Vec::from_iter(names(path)) { if name == ".." { entry = ancestors.pop().unwrap_or(entry); continue; }
+    for name in Vec::from_iter(names(path)) {
+        if name == ".." {
+            entry = ancestors.pop().unwrap_or(entry);
+            continue;
+        }
         let attributes =
             child(session, request, entry.ino(), Bytes::copy_from_slice(name.as_bytes())).await?;
         let path = entry.path.join(name);
@@ -88,7 +92,10 @@ pub async fn follow(session: &Arc<MetadataSession>, mut entry: Entry) -> Result<
         if entry.attributes.mode & libc::S_IFMT != libc::S_IFLNK {
             return Ok(entry);
         }
-        let target = session.query(Request::INTERNAL, entry.ino(), query::Kind::Target(entry.ino().0)).await?.value;
+        let target = session
+            .query(Request::INTERNAL, entry.ino(), query::Kind::Target(entry.ino().0))
+            .await?
+            .value;
         let path = entry.path.with_file_name(OsStr::from_bytes(&target));
         entry = resolve(session, Request::INTERNAL, &path).await?.0;
     }

@@ -51,13 +51,13 @@ impl Placement {
     }
 
     /// The shortest age of a lifecycle rule that goes by access times.
-pub fn access_rule_secs(&self) -> Option<u64> {
-let state = self.0.lock();
-let rules = &state.info.policy.as_ref()?.lifecycle.as_ref()?.rules;
-rules.iter().filter(|rule| rule.by_access).map(|rule| rule.after_secs).min()
-}
+    pub fn access_rule_secs(&self) -> Option<u64> {
+        let state = self.0.lock();
+        let rules = &state.info.policy.as_ref()?.lifecycle.as_ref()?.rules;
+        rules.iter().filter(|rule| rule.by_access).map(|rule| rule.after_secs).min()
+    }
 
-/// Whether `unlink` moves files to the trash.
+    /// Whether `unlink` moves files to the trash.
     pub fn deletes_to_trash(&self) -> bool {
         self.0
             .lock()

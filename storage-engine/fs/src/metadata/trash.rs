@@ -10,9 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use curve_types::Ino;
 use curve_wire::proto::mutation::Kind;
-use curve_wire::proto::{
-    ExpectedFile, RegisterTrash, RenameFile
-};
+use curve_wire::proto::{ExpectedFile, RegisterTrash, RenameFile};
 use jiff::{Timestamp, civil::DateTime, tz::TimeZone};
 
 use super::access::Access;
@@ -54,18 +52,26 @@ pub async fn put(
     let parent = ancestors.last().ok_or(FsError::Refused(libc::EISDIR))?.ino();
     let minute = Timestamp::now().strftime(BATCH_FORMAT).to_string();
     let trash = ensure_trash(session, request, &ancestors[0]).await?;
-for version in 1..=VERSIONS_MAX + 1 {
-let batch = match version {
-1 => minute.clone(),
-..=VERSIONS_MAX => format!("{minute}.{version}"),
-// The others have different directories on this path.
-_ => format!("{minute}.{:08x}", rand::random::<u32>()),
-};
-let Some(Ino(new_parent)) = mirror(session, request, ancestors, trash, batch.into()).await? else { continue };
-let earlier = if_exists(child(session, request, Ino(new_parent), file.name()).await)?;
-// A rename between two links of one file would do nothing.
-if earlier.is_some_and(|it| version < VERSIONS_MAX || is_directory(it.mode) || it.ino == file.attributes.ino) { continue; }
-let (name, new_name) = (file.name(), file.name());
+    for version in 1..=VERSIONS_MAX + 1 {
+        let batch = match version {
+            1 => minute.clone(),
+            ..=VERSIONS_MAX => format!("{minute}.{version}"),
+            // The others have different directories on this path.
+            _ => format!("{minute}.{:08x}", rand::random::<u32>()),
+        };
+        let Some(Ino(new_parent)) =
+            mirror(session, request, ancestors, trash, batch.into()).await?
+        else {
+            continue;
+        };
+        let earlier = if_exists(child(session, request, Ino(new_parent), file.name()).await)?;
+        // A rename between two links of one file would do nothing.
+        if earlier.is_some_and(|it| {
+            version < VERSIONS_MAX || is_directory(it.mode) || it.ino == file.attributes.ino
+        }) {
+            continue;
+        }
+        let (name, new_name) = (file.name(), file.name());
         let rename = RenameFile {
             parent: parent.0,
             name,
@@ -81,21 +87,39 @@ let (name, new_name) = (file.name(), file.name());
 }
 
 /// A user may have taken the name first.
-async fn ensure_trash(session: &Arc<MetadataSession>, request: Request, top: &Entry) -> Result<Ino, FsError> {
+async fn ensure_trash(
+    session: &Arc<MetadataSession>,
+    request: Request,
+    top: &Entry,
+) -> Result<Ino, FsError> {
     let access = Access::of(session, request, &top.attributes).await?;
     loop {
         let found = access.ensure_directory(session, request, top.ino(), TRASH.into()).await?;
         if is_directory(found.mode) {
             return Ok(Ino(access.apply_to(session, request, found).await?.ino));
         }
-        let (Ino(parent), new_name) = (top.ino(), format!("{TRASH}.{:08x}", rand::random::<u32>()).into());
-        let aside = RenameFile { parent, name: TRASH.into(), new_parent: parent, new_name, no_replace: true, ..RenameFile::default() };
+        let (Ino(parent), new_name) =
+            (top.ino(), format!("{TRASH}.{:08x}", rand::random::<u32>()).into());
+        let aside = RenameFile {
+            parent,
+            name: TRASH.into(),
+            new_parent: parent,
+            new_name,
+            no_replace: true,
+            ..RenameFile::default()
+        };
         session.mutate(request, top.ino(), Kind::Rename(aside)).await?;
     }
 }
 
 /// Copies the directories into a batch. `None` if it has different ones of these names.
-async fn mirror(session: &Arc<MetadataSession>, request: Request, ancestors: &[Entry], trash: Ino, batch: Bytes) -> Result<Option<Ino>, FsError> {
+async fn mirror(
+    session: &Arc<MetadataSession>,
+    request: Request,
+    ancestors: &[Entry],
+    trash: Ino,
+    batch: Bytes,
+) -> Result<Option<Ino>, FsError> {
     if if_exists(tree::look_up(session, request, trash, batch.clone()).await)?.is_none() {
         let register = Kind::RegisterTrash(RegisterTrash { ino: trash.0, remove: false });
         session.mutate(request, REGISTRY, register).await?;

@@ -48,12 +48,12 @@ pub async fn look_up(
     }
     let args = FileName { ino: parent.0, name };
     let reply = session.query(request, parent, query::Kind::LookUp(args)).await;
-match reply {
-_ if request.is_internal() => {}
-Ok(_) => session.files.throttle(1, 0).await,
-Err(_) => session.files.throttle_miss().await,
-}
-let reply = reply?;
+    match reply {
+        _ if request.is_internal() => {}
+        Ok(_) => session.files.throttle(1, 0).await,
+        Err(_) => session.files.throttle_miss().await,
+    }
+    let reply = reply?;
     stat_ahead(session, request, parent, Ino(reply.ino));
     Ok((Ino(reply.ino), reply.attributes))
 }

@@ -38,8 +38,9 @@ impl AccessTimes {
 
     /// Records a read of an inode whose attributes, after [`Self::overlay`], are `current`. Unless
     /// `is_strict`, only the first read after a change counts, and one per day, or per tenth of
-/// `rule_secs`, so that no lifecycle rule takes a file in use for an old one.
-    pub fn on_read(&self, current: &FileAttributes, is_strict: bool, rule_secs: Option<u64>) { let period_ns = rule_secs.map_or(DAY_NS, |secs| DAY_NS.min(secs as i64 * 100_000_000));
+    /// `rule_secs`, so that no lifecycle rule takes a file in use for an old one.
+    pub fn on_read(&self, current: &FileAttributes, is_strict: bool, rule_secs: Option<u64>) {
+        let period_ns = rule_secs.map_or(DAY_NS, |secs| DAY_NS.min(secs as i64 * 100_000_000));
         let now = now_ns();
         let threshold = current.modified_ns.max(current.changed_ns).max(now - period_ns);
         if !is_strict && current.accessed_ns > threshold {

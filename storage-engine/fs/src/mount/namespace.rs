@@ -268,7 +268,11 @@ impl Namespace {
     pub async fn note_access(&self, request: Request, ino: Ino, is_strict: bool) {
         // The read itself reports any error.
         if let Ok(current) = self.view(request, ino).await {
-            self.atime.on_read(&current.attributes, is_strict, self.session.placement.access_rule_secs());
+            self.atime.on_read(
+                &current.attributes,
+                is_strict,
+                self.session.placement.access_rule_secs(),
+            );
         }
     }
 

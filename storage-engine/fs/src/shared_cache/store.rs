@@ -44,9 +44,11 @@ fn timed_out(_: Elapsed) -> FsError {
 fn is_active(policy: &DataPolicy, pin: u64) -> bool {
     let warmup = policy.warmups.iter().find(|warmup| warmup.id == pin);
     warmup.is_some_and(|it| match &it.progress {
-Some(done) if done.has_ended => it.pin && (done.error.is_empty() || done.files >= done.total_files),
-_ => true,
-})
+        Some(done) if done.has_ended => {
+            it.pin && (done.error.is_empty() || done.files >= done.total_files)
+        }
+        _ => true,
+    })
 }
 
 impl CacheStore {

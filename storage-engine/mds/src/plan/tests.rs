@@ -171,7 +171,13 @@ impl World {
         }
         let used = self.hosted[&id].len() as u64 * self.replica_bytes;
         let commit = self.commits.get(&id).copied().unwrap_or(Duration::from_millis(1));
-        let heard = Heartbeat { capacity: CAPACITY, used, commit: Some(commit), replicas };
+        let heard = Heartbeat {
+            capacity: CAPACITY,
+            used,
+            commit: Some(commit),
+            replicas,
+            ..Heartbeat::default()
+        };
         self.soft_state.on_heartbeat(&self.state, id, self.now, heard);
     }
 

@@ -80,7 +80,13 @@ impl Cluster {
         for n in 1..=3 {
             let report = Report { leader: n == 1, term: 1, ..Report::default() };
             let replicas = [(CopysetId(1), report)].into();
-            let heard = Heartbeat { capacity: 20 * GIB, used, commit: None, replicas };
+            let heard = Heartbeat {
+                capacity: 20 * GIB,
+                used,
+                commit: None,
+                replicas,
+                ..Heartbeat::default()
+            };
             self.soft_state.on_heartbeat(&self.state, device(n), Duration::from_secs(1), heard);
         }
         self

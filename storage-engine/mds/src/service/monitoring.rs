@@ -18,7 +18,11 @@ impl MdsMonitoring for Service {
         request: Request<VolumeClaims>,
     ) -> Result<Response<SetClaimsResponse>, Status> {
         Caller::require(&request, &[Role::Admin, Role::Operator])?;
-        self.0.claims.replace(request.into_inner().claims);
+        let VolumeClaims { claims, node_zones } = request.into_inner();
+        self.0.claims.replace(claims);
+        if !node_zones.is_empty() {
+            *self.0.node_zones.write() = node_zones.into_iter().collect();
+        }
         Ok(Response::new(SetClaimsResponse {}))
     }
 
@@ -28,7 +32,7 @@ impl MdsMonitoring for Service {
     ) -> Result<Response<VolumeClaims>, Status> {
         Caller::require(&request, &VIEWERS)?;
         self.0.leader_term()?;
-        Ok(Response::new(VolumeClaims { claims: self.0.claims.all() }))
+        Ok(Response::new(VolumeClaims { claims: self.0.claims.all(), ..VolumeClaims::default() }))
     }
 
     async fn list_scrape_targets(

@@ -183,12 +183,16 @@ impl Service {
                 .get(&volume_id(id)?)
                 .filter(|it| it.tenant.is_empty() && !it.deleting);
             let Some(volume) = volume else { continue };
-            if let Some(other) = claims.iter().find(|other| other.volume_id == id && !joins(other)) {
-return Err(Status::failed_precondition(format!(
-"claim {namespace}/{name} shares {:?} with namespace {}, which is not in the tenant: \
-                     move its data to storage of the tenant, and delete it", volume.display_name(), other.namespace)));
-}
-if volume.belongs_to_file_system() {
+            if let Some(other) = claims.iter().find(|other| other.volume_id == id && !joins(other))
+            {
+                return Err(Status::failed_precondition(format!(
+                    "claim {namespace}/{name} shares {:?} with namespace {}, which is not in the tenant: \
+                     move its data to storage of the tenant, and delete it",
+                    volume.display_name(),
+                    other.namespace
+                )));
+            }
+            if volume.belongs_to_file_system() {
                 return Err(Status::failed_precondition(format!(
                     "claim {namespace}/{name} would lose access to {:?}, which the default tenant \
                      owns: assign that to {:?} before adding the namespace, or delete the claim",

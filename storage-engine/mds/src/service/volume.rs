@@ -19,6 +19,7 @@ use super::caller::Caller;
 use super::{Service, VIEWERS, volume_id};
 use crate::chunkservers;
 use crate::leader::{finish_fence, finish_restoration};
+use crate::locality::near_devices;
 use crate::log::{self, WireId, answer, command::Kind};
 use crate::node::{check_cluster, cluster_id, not_found};
 use crate::state::VolumeKind;
@@ -208,8 +209,8 @@ impl MdsVolume for Service {
         {
             request.node.insert_str(0, &prefix);
         }
-        let (volume, belongs_to_file_system, stripe_unit, has_tenant) = self
-            .volume(request.volume.as_ref(), |id, volume| {
+        let (volume, belongs_to_file_system, stripe_unit, has_tenant) =
+            self.volume(request.volume.as_ref(), |id, volume| {
                 (id, volume.belongs_to_file_system(), volume.stripe_unit, !volume.tenant.is_empty())
             })?;
         if stripe_unit.is_striped() && !request.knows_stripes {
@@ -217,11 +218,12 @@ impl MdsVolume for Service {
             return Err(Status::failed_precondition(message));
         }
         // Version 0.1.0 checks no namespaces and keeps to no limits of a tenant.
-if has_tenant && request.build.is_none() {
-let message = format!("the volume belongs to a tenant: upgrade Curve on {}", request.node);
-return Err(Status::failed_precondition(message));
-}
-let background = [Role::Csi, Role::Operator, Role::Chunkserver].contains(&caller.role);
+        if has_tenant && request.build.is_none() {
+            let message =
+                format!("the volume belongs to a tenant: upgrade Curve on {}", request.node);
+            return Err(Status::failed_precondition(message));
+        }
+        let background = [Role::Csi, Role::Operator, Role::Chunkserver].contains(&caller.role);
         if background && !belongs_to_file_system {
             let message = format!("role {} may attach only file systems", caller.role.as_str());
             return Err(Status::permission_denied(message));
@@ -286,6 +288,7 @@ let background = [Role::Csi, Role::Operator, Role::Chunkserver].contains(&caller
             lease_ms,
             limits,
             claim: self.0.claims.of(id),
+            near: self.near_devices(id, session),
             tenant_rates,
         }))
     }
@@ -457,6 +460,10 @@ impl Service {
         volume.limits.shared_by(1 + others as u64).into()
     }
 
+    fn near_devices(&self, volume: VolumeId, session: SessionId) -> Option<proto::NearDevices> {
+        self.0.with_view(|view| near_devices(view, &self.0.node_zones.read(), volume, session))
+    }
+
     /// The session with its key, unless a newer attachment fenced it while its own fence was being
     /// committed.
     fn session_message(
@@ -464,6 +471,7 @@ impl Service {
         volume_id: VolumeId,
         id: SessionId,
     ) -> Result<Response<proto::Session>, Status> {
+        let near = self.near_devices(volume_id, id);
         let state = self.0.state.read();
         let volume = state.volumes.get(&volume_id).ok_or_else(|| not_found("volume", volume_id))?;
         let overtaken = || {
@@ -485,6 +493,7 @@ impl Service {
             cluster_id: cluster_id(&state)?.to_wire(),
             feature_level: state.feature_level,
             claim: self.0.claims.of(volume_id),
+            near,
             tenant_rates: rates.filter(|_| !session.background),
             ..session_without_key(volume_id, volume, id, session, 0)
         }))
@@ -526,6 +535,7 @@ fn session_without_key(
         rates: None,
         feature_level: 0,
         claim: None,
+        near: None,
         tenant_rates: None,
     }
 }

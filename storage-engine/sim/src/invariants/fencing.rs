@@ -11,6 +11,13 @@ pub fn fenced_at(op: &Op, attachments: &[Attachment]) -> Option<Moment> {
     newer.map(|newer| newer.since).min()
 }
 
+/// A follower may serve a fenced client for a moment, with data that was current at its fence.
+pub fn backdate_reads(ops: &mut [Op], attachments: &[Attachment]) {
+    for op in ops.iter_mut().filter(|op| op.kind == Kind::Read) {
+        op.begun = fenced_at(op, attachments).map_or(op.begun, |fenced| fenced.min(op.begun));
+    }
+}
+
 pub fn violations(ops: &[Op], attachments: &[Attachment]) -> Vec<String> {
     let reads = ops.iter().filter(|op| op.kind == Kind::Read && op.ended.is_some());
     let found: BTreeSet<(u64, u64)> = reads.map(|op| (op.block, op.version)).collect();

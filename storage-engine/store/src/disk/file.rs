@@ -26,6 +26,7 @@ pub struct FileDisk {
     file: File,
     len: u64,
     is_block_device: bool,
+    io_path: &'static str,
     /// None if neither io_uring nor AIO is available, or after a batch has failed.
     batch_writer: Mutex<Option<BatchWriter>>,
     /// None if io_uring is unavailable.
@@ -108,7 +109,20 @@ impl FileDisk {
         let len = io::Seek::seek(&mut &file, io::SeekFrom::End(0))?;
         let reads = AsyncReads::new(&file).map(Arc::new);
         let is_block_device = file.metadata()?.file_type().is_block_device();
-        Ok(Self { file, len, is_block_device, batch_writer: Mutex::new(BatchWriter::new()), reads })
+        let batch_writer = BatchWriter::new();
+        let io_path = match batch_writer {
+            Some(BatchWriter::Uring(_)) => "io_uring",
+            Some(BatchWriter::Aio(_)) => "aio",
+            None => "sync",
+        };
+        Ok(Self {
+            file,
+            len,
+            is_block_device,
+            io_path,
+            batch_writer: Mutex::new(batch_writer),
+            reads,
+        })
     }
 }
 
@@ -245,6 +259,10 @@ impl Disk for FileDisk {
 
     fn discard(&self, bytes: Range<u64>) -> io::Result<()> {
         discard::discard(&self.file, bytes)
+    }
+
+    fn io_path(&self) -> &'static str {
+        self.io_path
     }
 
     fn async_reads(&self) -> Option<&Arc<AsyncReads>> {

@@ -68,6 +68,7 @@ impl MdsVolume for Served {
         let size = self.0.size.load(Ordering::Relaxed);
         Ok(Response::new(RenewSessionResponse {
             tenant_rates: None,
+            near: None,
             claim: None,
             size,
             lease_ms: 3000,

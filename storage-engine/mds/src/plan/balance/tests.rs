@@ -104,6 +104,7 @@ impl Sim {
             let seen = ObservedDevice {
                 at: self.now,
                 up_since: *since,
+                io_path: String::new(),
                 capacity,
                 used,
                 latency,

@@ -123,7 +123,13 @@ impl World {
                 }
                 replicas.insert(copyset_id, report);
             }
-            let heard = Heartbeat { capacity: 1 << 40, used: 0, commit: None, replicas };
+            let heard = Heartbeat {
+                capacity: 1 << 40,
+                used: 0,
+                commit: None,
+                replicas,
+                ..Heartbeat::default()
+            };
             self.soft_state.on_heartbeat(&self.state, *id, self.now, heard);
         }
     }

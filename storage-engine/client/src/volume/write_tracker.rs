@@ -1,0 +1,55 @@
+//! Tracks the log index that a follower must have applied to have all of a client's writes to a
+//! chunk. Pure.
+
+use curve_types::{ChunkIndex, SHARDS_PER_VOLUME};
+
+/// Chunks share this many slots. Those of one slot have one shard, and therefore one log.
+const SLOTS: usize = 32 * SHARDS_PER_VOLUME as usize;
+
+#[derive(Clone, Copy, Default)]
+struct Slot {
+    index: u64,
+    /// A failed or cancelled write may take effect at any time, so it counts forever.
+    unacknowledged: u64,
+}
+
+pub(super) struct WriteTracker(Box<[Slot]>);
+
+impl Default for WriteTracker {
+    fn default() -> Self {
+        Self(vec![Slot::default(); SLOTS].into())
+    }
+}
+
+impl WriteTracker {
+    pub fn begin(&mut self, chunk: ChunkIndex) {
+        self.0[chunk.0 as usize % SLOTS].unacknowledged += 1;
+    }
+
+    pub fn acknowledge(&mut self, chunk: ChunkIndex, index: u64) {
+        let slot = &mut self.0[chunk.0 as usize % SLOTS];
+        *slot = Slot { index: slot.index.max(index), unacknowledged: slot.unacknowledged - 1 };
+    }
+
+    /// `None` during a write, which one replica could show and the next not.
+    pub fn required(&self, chunk: ChunkIndex) -> Option<u64> {
+        let slot = self.0[chunk.0 as usize % SLOTS];
+        (slot.unacknowledged == 0).then_some(slot.index)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_chunk_needs_its_highest_index_once_all_its_writes_are_acknowledged() {
+        let (mut tracker, chunk) = (WriteTracker::default(), ChunkIndex(3));
+        tracker.begin(chunk);
+        tracker.begin(chunk);
+        tracker.acknowledge(chunk, 9);
+        assert_eq!([chunk, ChunkIndex(4)].map(|it| tracker.required(it)), [None, Some(0)]);
+        tracker.acknowledge(chunk, 8);
+        assert_eq!(tracker.required(chunk), Some(9));
+    }
+}
