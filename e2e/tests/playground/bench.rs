@@ -27,6 +27,7 @@ fn left_in(directory: &Path) -> Result<Vec<PathBuf>> {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_benchmark_measures_volume_and_disk_and_removes_only_what_it_made() -> Result<()> {
     let directory = Directory::create("bench")?;
     let kept = directory.path.join("kept");
@@ -49,6 +50,7 @@ fn the_benchmark_measures_volume_and_disk_and_removes_only_what_it_made() -> Res
 
 /// Runs the xtask binary, because the benchmark re-executes itself for its worker processes.
 #[test]
+#[ignore = "long"]
 fn the_fs_benchmark_measures_curve_and_the_local_baseline() -> Result<()> {
     let directory = Directory::create("bench-fs")?;
     let report = directory.path.join("report.json");
@@ -75,5 +77,22 @@ fn the_fs_benchmark_measures_curve_and_the_local_baseline() -> Result<()> {
 fn the_benchmark_refuses_tmpfs() -> Result<()> {
     let error = block::run(options("/dev/shm".into(), None)?).expect_err("tmpfs");
     ensure!(error.to_string().contains("lies on tmpfs"), "{error:#}");
+    Ok(())
+}
+
+#[test]
+#[ignore = "long: starts five playgrounds"]
+fn the_device_benchmarks_print_every_target_and_local_reads_stay_on_the_node() -> Result<()> {
+    let directory = Directory::create("device")?;
+    let mut bench = Command::new(binaries()?.join("xtask"));
+    bench.args("bench block --rounds 1 --seconds 1 --volume-mib 64".split(' '));
+    bench.args(["--part=device", "--part=locality", "--part=layouts", "--curve"]).arg(binary()?);
+    let text = command::output(bench.arg("--dir").arg(&directory.path))?;
+    ensure!(text.matches("1M read QD8").count() == 2 && text.contains(" aio\n"), "{text}");
+    let cross_node_bytes = |name| -> Result<f64> {
+        let line = text.lines().find(|line| line.starts_with(name));
+        Ok(line.and_then(|line| line.rsplit(' ').next()).context("no such line")?.parse()?)
+    };
+    ensure!(cross_node_bytes("local replica")? < cross_node_bytes("leaders")? / 10.0, "{text}");
     Ok(())
 }

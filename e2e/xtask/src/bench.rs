@@ -2,11 +2,16 @@
 
 mod background;
 pub mod block;
+mod ceph;
+mod device;
 mod fio;
 pub mod fs;
 mod iscsi;
+mod layouts;
+mod locality;
 mod neighbours;
 mod playground;
+mod postgres;
 mod processes;
 mod report;
 mod scratch;

@@ -67,11 +67,6 @@ impl Payload {
         Self { bytes, sums }
     }
 
-    /// `bytes` must lie within blocks with these checksums, which are kept if it covers them all.
-    pub fn within(bytes: Bytes, sums: impl Iterator<Item = u32>) -> Self {
-        Self::at_end(bytes, &BlockSums(Some(sums.collect())))
-    }
-
     /// A range of blocks. The payload must consist of whole blocks.
     pub fn blocks(&self, blocks: Range<usize>) -> Self {
         let sums = self.sums.0.as_ref().map(|sums| sums[blocks.clone()].into());

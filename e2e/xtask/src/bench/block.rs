@@ -1,5 +1,5 @@
-//! `cargo xtask bench block`: a volume of a playground with three chunkservers, through the NBD
-//! socket, interleaved with fio on a raw preallocated file beside it.
+//! `cargo xtask bench block`: a volume of a playground with three chunkservers, interleaved with
+//! fio on a raw preallocated file beside it.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -13,9 +13,9 @@ use super::playground::{Playground, REPLICAS, Running};
 use super::processes::{self, Used};
 use super::report::{self, Round, Row, head};
 use super::scratch::Scratch;
-use super::{background, iscsi, neighbours};
+use super::{background, device, iscsi, layouts, locality, neighbours};
 
-const WORKS: [Work; 7] = [
+pub(super) const WORKS: [Work; 7] = [
     Work::new("4k write QD1", "randwrite", "4k", 1).synced(),
     Work::new("4k write QD32", "randwrite", "4k", 32),
     Work::new("4k read QD1", "randread", "4k", 1),
@@ -28,7 +28,17 @@ const WORKS: [Work; 7] = [
 /// The parts of the benchmark.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum Part {
-    /// One volume compared with the raw disk
+    /// An attached device, as pods use it, compared with the raw disk; needs root
+    Device,
+    /// The same with Ceph RBD beside them; only on request
+    Ceph,
+    /// pgbench on ext4 on an attached device; needs root
+    Postgres,
+    /// Reads from the local replica and from leaders on other nodes; only on request
+    Locality,
+    /// Servers without io_uring, on block devices, and with log devices; only on request
+    Layouts,
+    /// One volume through the NBD socket, compared with the raw disk
     Speed,
     /// CPU and memory usage with an attached, idle volume
     Rest,
@@ -42,7 +52,7 @@ pub enum Part {
 
 /// Options of the block benchmark.
 pub struct Options {
-    /// Empty selects all parts but `Iscsi`.
+    /// Empty selects all parts but those on request.
     pub parts: Vec<Part>,
     /// Directory for the playground and the raw file. Must be on a real disk.
     pub dir: PathBuf,
@@ -60,9 +70,13 @@ pub fn run(mut options: Options) -> Result<()> {
     options.dir.clone_from(&scratch.0);
     let options = &options;
     let raw = options.dir.join("raw.img");
-    preallocate(&raw, options.volume_size)?;
+    preallocate(&raw, options.volume_size, 0x5a)?;
     // Space for three times the volume size, the log, checkpoints, and blocks awaiting reuse.
-    let device_size = (options.volume_size * 5).max(1 << 30);
+    let device_size = (options.volume_size * 5).max(if options.parts.contains(&Part::Postgres) {
+        4 << 30
+    } else {
+        1 << 30
+    });
     let playground = Playground::start(&options.curve, &options.dir, device_size, 0)?;
     let socket = options.dir.join("bench.sock");
     let export = playground.export("bench", options.volume_size, &socket)?;
@@ -71,6 +85,15 @@ pub fn run(mut options: Options) -> Result<()> {
     playground.wait_until_quiet()?;
 
     let wanted = |part| options.parts.is_empty() || options.parts.contains(&part);
+    if wanted(Part::Device) || wanted(Part::Ceph) {
+        device::measure(options, &playground, &raw)?;
+    }
+    if wanted(Part::Postgres) {
+        device::measure_postgres(options, &playground)?;
+    }
+    if options.parts.contains(&Part::Locality) {
+        locality::measure(options, &playground)?;
+    }
     if wanted(Part::Speed) {
         speed(options, &raw, &socket, &playground, &export)?;
     }
@@ -87,6 +110,9 @@ pub fn run(mut options: Options) -> Result<()> {
         iscsi::measure(options, &playground)?;
     }
     drop((export, playground));
+    if options.parts.contains(&Part::Layouts) {
+        layouts::measure(options)?;
+    }
     Ok(())
 }
 
@@ -135,14 +161,12 @@ fn rest(options: &Options, playground: &Playground, export: &Running) -> Result<
 
 /// Writes every block of the volume once.
 pub(super) fn fill(options: &Options, socket: &Path) -> Result<()> {
-    let fill = Work::new("fill", "write", "1M", 8);
-    fio::run(&fill, &Target::Nbd(socket), options.volume_size, fill_seconds(options))?;
-    Ok(())
+    fill_target(options, &Target::Nbd(socket))
 }
 
-/// Long enough to write every block once at a tenth of a slow disk's speed.
-fn fill_seconds(options: &Options) -> u32 {
-    ((options.volume_size >> 20) / 50).clamp(5, 120) as u32
+pub(super) fn fill_target(options: &Options, target: &Target<'_>) -> Result<()> {
+    fio::run(&Work::new("fill", "write", "1M", 8), target, options.volume_size, fio::NO_LIMIT)
+        .map(drop)
 }
 
 fn round(
@@ -174,11 +198,11 @@ fn round(
     })
 }
 
-/// Writes the raw file once, so that no later write allocates.
-fn preallocate(path: &Path, size: u64) -> Result<()> {
+/// Writes a file once, so that no later write allocates.
+pub(super) fn preallocate(path: &Path, size: u64, byte: u8) -> Result<()> {
     use std::io::Write;
     let mut file = fs::File::create(path).with_context(|| format!("create {}", path.display()))?;
-    let chunk = vec![0x5a; 4 << 20];
+    let chunk = vec![byte; 4 << 20];
     for _ in 0..size / chunk.len() as u64 {
         file.write_all(&chunk).with_context(|| format!("write {}", path.display()))?;
     }

@@ -63,6 +63,10 @@ pub struct Figures {
 
 /// Where the IO goes.
 pub enum Target<'a> {
+    /// A symbolic link to a block device.
+    Device(&'a Path),
+    /// The image `rbd/bench` of the cluster with this configuration file.
+    Rbd(&'a Path),
     RawFile(&'a Path),
     Nbd(&'a Path),
     /// Buffered IO that touches each block once and syncs at the end. The file's page cache is
@@ -91,17 +95,28 @@ pub fn run(work: &Work, target: &Target<'_>, size: u64, seconds: u32) -> Result<
     command.arg(format!("--rw={}", work.pattern)).arg(format!("--bs={}", work.block));
     command.arg(format!("--iodepth={}", work.depth)).arg(format!("--size={size}"));
     command.arg(format!("--runtime={seconds}"));
+    let repeated = if seconds == NO_LIMIT { &[][..] } else { &REPEATED };
     match target {
         Target::RawFile(path) => {
-            command.args(REPEATED);
+            command.args(repeated);
             command.args(["--ioengine=io_uring", "--direct=1", "--overwrite=1"]);
             command.arg(format!("--filename={}", path.display()));
             if work.raw_sync {
                 command.arg("--fdatasync=1");
             }
         }
+        Target::Device(path) => {
+            command.args(repeated).args(["--ioengine=libaio", "--direct=1"]);
+            command.arg(format!("--filename={}", path.display()));
+        }
+        Target::Rbd(config) => {
+            command
+                .args(repeated)
+                .args(["--ioengine=rbd", "--pool=rbd", "--rbdname=bench"])
+                .env("CEPH_CONF", config);
+        }
         Target::Nbd(socket) => {
-            command.args(REPEATED).arg("--ioengine=nbd");
+            command.args(repeated).arg("--ioengine=nbd");
             command.arg(format!("--uri=nbd+unix:///?socket={}", socket.display()));
         }
         Target::File { path, is_cached } => {
@@ -111,8 +126,11 @@ pub fn run(work: &Work, target: &Target<'_>, size: u64, seconds: u32) -> Result<
         }
     }
     // The report goes to a file next to the target, because IO engines print to stdout.
-    let (Target::RawFile(beside) | Target::Nbd(beside) | Target::File { path: beside, .. }) =
-        target;
+    let (Target::RawFile(beside)
+    | Target::Nbd(beside)
+    | Target::Device(beside)
+    | Target::Rbd(beside)
+    | Target::File { path: beside, .. }) = target;
     let report = beside.with_extension("fio.json");
     command.arg(format!("--output={}", report.display()));
     let output = command.output().context("start fio: install Debian's package fio")?;

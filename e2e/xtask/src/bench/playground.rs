@@ -80,9 +80,26 @@ impl Playground {
     /// Starts a playground below `dir` and waits until it is ready. `device_size` is per
     /// chunkserver.
     pub fn start(curve: &Path, dir: &Path, device_size: u64, metaservers: u32) -> Result<Self> {
+        Self::start_by(
+            Command::new(curve).args(["playground", "start"]),
+            curve,
+            dir,
+            device_size,
+            metaservers,
+        )
+    }
+
+    /// `start` is `curve playground start`, with a wrapper or further options.
+    pub fn start_by(
+        start: &mut Command,
+        curve: &Path,
+        dir: &Path,
+        device_size: u64,
+        metaservers: u32,
+    ) -> Result<Self> {
         let dir = dir.join("playground");
-        let mut child = Command::new(curve)
-            .args(["playground", "start", "--mds", "1"])
+        let mut child = start
+            .args(["--mds", "1"])
             .args(["--chunkservers", &REPLICAS.to_string()])
             .args(["--metaservers", &metaservers.to_string()])
             .args(if metaservers > 0 { &["--s3", "embedded"][..] } else { &[] })
@@ -119,7 +136,7 @@ impl Playground {
         }
     }
 
-    fn dir(&self) -> &Path {
+    pub fn dir(&self) -> &Path {
         self.config.parent().expect("the file lies in the playground's directory")
     }
 

@@ -51,6 +51,17 @@ pub fn used(pids: &[u32]) -> Result<Used> {
     pids.iter().map(one).try_fold(Used::default(), |sum, used| Ok(sum + used?))
 }
 
+/// The CPU time of the whole machine, which includes the kernel's threads.
+pub fn machine_cpu_us() -> Result<f64> {
+    let stat = fs::read_to_string("/proc/stat").context("read /proc/stat")?;
+    let fields = Vec::from_iter(
+        stat.split_ascii_whitespace().skip(1).map_while(|it| it.parse::<f64>().ok()),
+    );
+    let [user, nice, system, _idle, _iowait, irq, softirq] =
+        fields.first_chunk().context("parse /proc/stat")?;
+    Ok((user + nice + system + irq + softirq) * 1e6 / TICKS_PER_SECOND)
+}
+
 /// The resident set size of a process.
 pub fn resident_mib(pid: u32) -> Result<f64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).context("read its memory")?;

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use curve_types::{ChunkKey, Payload};
+use curve_types::ChunkKey;
 
 use super::{BLOCK, ChunkMap, Pin, Space, check_range};
 use crate::aligned::{AlignedBuf, PooledBuf};
@@ -105,7 +105,7 @@ pub struct Fetched {
 impl Fetched {
     /// Verifies and returns the data. None after an IO error; `Group::read` then finds the bad
     /// block.
-    pub fn verify(self) -> Result<Option<Payload>, StoreError> {
+    pub fn into_bytes(self) -> Result<Option<Bytes>, StoreError> {
         let Self { pin: _pin, addrs, key, offset, len, read } = self;
         let Ok(buf) = read else { return Ok(None) };
         if let Some(bad) = first_bad(&addrs, &buf) {
@@ -113,10 +113,7 @@ impl Fetched {
             return Err(StoreError::BadBlock { key, block, device_block: addrs[bad].block });
         }
         let within = (offset % BLOCK) as usize..(offset % BLOCK + len) as usize;
-        Ok(Some(Payload::within(
-            Bytes::from_owner(buf).slice(within),
-            addrs.iter().map(|addr| addr.crc),
-        )))
+        Ok(Some(Bytes::from_owner(buf).slice(within)))
     }
 }
 

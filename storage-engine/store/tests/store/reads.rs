@@ -63,7 +63,7 @@ fn fetch(
         reads.reap();
         match answers.try_recv() {
             Ok(fetched) => {
-                let bytes = fetched.verify().map(|data| data.map(bytes::Bytes::from)).transpose();
+                let bytes = fetched.into_bytes().transpose();
                 return bytes.unwrap_or_else(|| group.read(key, offset, len));
             }
             Err(_) => assert!(Instant::now() < deadline, "no answer to {offset}+{len}"),
@@ -103,12 +103,7 @@ fn asynchronous_reads_match_blocking_reads() {
         .collect();
     reads.close();
     for (answers, block) in begun.into_iter().zip(2..) {
-        let bytes = answers
-            .try_recv()
-            .expect("closing waits")
-            .verify()
-            .expect("read")
-            .map(bytes::Bytes::from);
+        let bytes = answers.try_recv().expect("closing waits").into_bytes().expect("read");
         let bytes = bytes.expect("nothing failed");
         assert_eq!(bytes, group.read(key, block * 4096, 4096).expect("read"));
     }

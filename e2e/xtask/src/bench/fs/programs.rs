@@ -6,30 +6,16 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 
 use super::rates::{Round, Row, print};
 use super::{Bench, NAME};
+use crate::bench::postgres::{WORKS, rates};
 use crate::command;
 
 const FILES_PER_DIRECTORY: u32 = 12;
 const PAGE: u64 = 8 << 10;
 const REWRITTEN_LEN: u64 = 64 << 20;
-/// Prints the transactions per second, read-write and then read-only.
-const PGBENCH: &str = r#"
-PATH=$(ls -d /usr/lib/postgresql/*/bin | tail -n 1):$PATH
-export PGDATA=$PWD/postgres PGHOST=@curve-bench-$$
-install -d -o postgres "$PGDATA"
-run() { runuser -u postgres -- "$@"; }
-run initdb --no-sync >&2
-run pg_ctl start -s -l "$PGDATA/log" -o "-k $PGHOST -c listen_addresses= -c shared_buffers=64MB"
-trap 'run pg_ctl stop -s -m immediate; rm -r "$PGDATA"' EXIT
-run pgbench --initialize --quiet --scale 20
-for script in tpcb-like select-only; do
-  run pgbench -b $script -c 4 -j 2 -T 15 | awk '$1 == "tps" {print $3}'
-done
-"#;
-
 fn shell(directory: &Path, script: &str) -> Result<String> {
     command::output(Command::new("sh").args(["-ec", script]).current_dir(directory))
 }
@@ -101,13 +87,7 @@ fn rewrite(bench: &Bench, directory: &Path) -> Result<f64> {
 }
 
 pub fn measure_postgres(bench: &Bench) -> Result<Vec<Row>> {
-    let rates = |directory: &Path| -> Result<[f64; 2]> {
-        let text = shell(directory, PGBENCH).context("run pgbench of Debian's postgresql")?;
-        let (first, second) = text.trim().split_once('\n').context("pgbench has failed")?;
-        Ok([first.parse()?, second.parse()?])
-    };
-    let mut rows = ["pgbench read-write", "pgbench read-only"]
-        .map(|name| Row::new(name, "transactions per second"));
+    let mut rows = WORKS.map(|name| Row::new(name, "transactions per second"));
     for _ in bench.rounds("postgres") {
         let curve = rates(&bench.mount("mount")?.at)?;
         for ((row, curve), beside) in rows.iter_mut().zip(curve).zip(rates(&bench.local)?) {

@@ -1,0 +1,133 @@
+//! An attached device, as pods use it, in alternating runs with other targets.
+
+use std::fs::{self, File};
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::thread;
+
+use anyhow::{Context, Result, anyhow};
+use nix::sched::{CloneFlags, unshare};
+
+use super::block::{Options, Part, WORKS, fill_target};
+use super::ceph::Ceph;
+use super::fio::{self, Target, Work};
+use super::playground::Playground;
+use super::report::median;
+use super::{postgres, processes};
+use crate::command;
+
+/// The node of a playground's first chunkserver.
+pub const STORAGE_NODE: &str = "host-1";
+const DATABASE_SIZE: u64 = 2 << 30;
+
+/// A new volume with an agent of its own. Detached and deleted on drop.
+pub struct Device<'a> {
+    playground: &'a Playground,
+    /// Also the name of the volume.
+    node: &'a str,
+    state: String,
+    link: PathBuf,
+}
+
+impl<'a> Device<'a> {
+    pub fn attach(playground: &'a Playground, node: &'a str, size: u64) -> Result<Self> {
+        playground.curve(&["volume", "create", node, "--size", &size.to_string()])?;
+        let link = playground.dir().join(node);
+        let device =
+            Self { playground, node, state: format!("--state-dir={}.agent", link.display()), link };
+        let path = in_namespace(CloneFlags::CLONE_NEWUTS, || {
+            nix::unistd::sethostname(node)?;
+            playground.curve(&["volume", "attach", node, &device.state])
+        })?;
+        symlink(path.trim(), &device.link)?;
+        Ok(device)
+    }
+
+    pub fn target(&self) -> Target<'_> {
+        Target::Device(&self.link)
+    }
+}
+
+impl Drop for Device<'_> {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.link);
+        let detached = self.playground.curve(&["volume", "detach", self.node, &self.state]);
+        if let Err(error) =
+            detached.and_then(|_| self.playground.curve(&["volume", "delete", self.node]))
+        {
+            eprintln!("warning: {error:#}");
+        }
+    }
+}
+
+/// Runs `work` on a thread in a new namespace, which its sockets and child processes keep.
+pub fn in_namespace<T: Send>(
+    kind: CloneFlags,
+    work: impl FnOnce() -> Result<T> + Send,
+) -> Result<T> {
+    let work =
+        || unshare(kind).context("create a namespace, which needs root").and_then(|()| work());
+    thread::scope(|scope| scope.spawn(work).join()).map_err(|_| anyhow!("a thread panicked"))?
+}
+
+pub fn measure(options: &Options, playground: &Playground, raw: &Path) -> Result<()> {
+    let device = Device::attach(playground, STORAGE_NODE, options.volume_size)?;
+    let ceph = options.parts.contains(&Part::Ceph).then(|| Ceph::start(options)).transpose()?;
+    let mut targets =
+        vec![("raw file", Target::RawFile(raw)), ("attached device", device.target())];
+    targets.extend(ceph.iter().map(|ceph| ("Ceph RBD", Target::Rbd(&ceph.config))));
+    compare(options, &targets)
+}
+
+/// Fills the targets, and prints the medians of each work.
+pub fn compare(options: &Options, targets: &[(&str, Target<'_>)]) -> Result<()> {
+    targets.iter().try_for_each(|(_, target)| fill_target(options, target))?;
+    let names = String::from_iter(targets.iter().map(|(name, _)| format!("{name:>24}")));
+    println!(
+        "\n{:14}{names}\n{:14}{}",
+        "",
+        "work",
+        "      IOPS p99 us CPU us".repeat(targets.len())
+    );
+    for work in &WORKS {
+        let round = |_| targets.iter().map(|(_, target)| run(options, work, target)).collect();
+        let rounds: Vec<Vec<_>> = (0..options.rounds).map(round).collect::<Result<_>>()?;
+        let cells = (0..targets.len()).map(|target| {
+            let [iops, p99, cpu] =
+                [0, 1, 2].map(|at| median(rounds.iter().map(|round| round[target][at])));
+            format!("{iops:10.0} {p99:6.0} {cpu:6.0}")
+        });
+        println!("{:14}{}", work.name, String::from_iter(cells));
+    }
+    Ok(())
+}
+
+/// IOPS, p99 latency, and the machine's CPU time per operation.
+fn run(options: &Options, work: &Work, target: &Target<'_>) -> Result<[f64; 3]> {
+    let before = processes::machine_cpu_us()?;
+    let figures = fio::run(work, target, options.volume_size, options.seconds)?;
+    let cpu_us = processes::machine_cpu_us()? - before;
+    if let Target::RawFile(raw) = target {
+        // Otherwise the next target's first sync would flush these writes.
+        File::open(raw)?.sync_all()?;
+    }
+    Ok([figures.iops, figures.p99_us, cpu_us / figures.ios])
+}
+
+pub fn measure_postgres(options: &Options, playground: &Playground) -> Result<()> {
+    let (device, at) =
+        (Device::attach(playground, STORAGE_NODE, DATABASE_SIZE)?, options.dir.join("ext4"));
+    command::output(Command::new("mkfs.ext4").arg(&device.link))?;
+    command::output(Command::new("mount").arg("--mkdir").args([&device.link, &at]))?;
+    let round = |_| Ok([postgres::rates(&at)?, postgres::rates(&options.dir)?]);
+    let rounds = (0..options.rounds).map(round).collect::<Result<Vec<_>>>();
+    command::output(Command::new("umount").arg(&at))?;
+    let rounds = rounds?;
+    println!("\nper second            volume   local  ratio");
+    for (at, work) in postgres::WORKS.iter().enumerate() {
+        let [volume, local] = [0, 1].map(|side| median(rounds.iter().map(|round| round[side][at])));
+        println!("{work:20} {volume:7.0} {local:7.0} {:6.2}", volume / local);
+    }
+    Ok(())
+}
