@@ -16,9 +16,7 @@ use curve_wire::chunk::{
     Changes, ChunkError, ChunkMessageError, ChunkRange, Command, KIND_CHANGES, KIND_PEER_READ,
     KIND_PROPOSE, KIND_READ, KIND_USAGE, PeerRead, Read, Usage, Writer, decode_reply, encode_reply,
 };
-use curve_wire::follower_read::{
-    KIND_FOLLOWER_READ, KIND_READ_INDEX, LEASE, required_index, with_index,
-};
+use curve_wire::follower_read::{KIND_FOLLOWER_READ, KIND_READ_INDEX, Position};
 use curve_wire::frame::Frame;
 use curve_wire::rpc::{Replier, Request, Service};
 use curve_wire::with_causes;
@@ -33,7 +31,7 @@ use crate::machine::SharedState;
 use crate::metrics::{Metrics, Operation};
 use crate::repair::{FoundBy, Outcome, Repairer, blocking, peer_block, stopping};
 
-/// Maximum concurrent disk reads: the queue depth that one disk can use. Each non-contiguous read
+/// Maximum concurrent disk reads: the queue depth that one disk can use. Without io_uring, each
 /// takes a thread.
 const READS_MAX: usize = 64;
 
@@ -146,10 +144,10 @@ impl Inner {
         principal: Principal,
         frame: Frame,
         replier: &Replier,
-    ) -> (Bytes, Payload) {
+    ) -> (Bytes, Bytes) {
         let (began, copyset, len) =
             (Instant::now(), CopysetId(frame.header.group), frame.body.len());
-        let plain = |reply: Result<Bytes, ChunkError>| reply.map(Payload::from);
+
         let (operation, data) = match frame.header.kind {
             KIND_PROPOSE => {
                 let reply = self.propose(principal, copyset, frame, replier).await;
@@ -159,32 +157,26 @@ impl Inner {
                     len as u64,
                     began.elapsed(),
                 );
-                return (
-                    reply.unwrap_or_else(|error| encode_reply(&Err(error)).0),
-                    Payload::default(),
-                );
+                return (reply.unwrap_or_else(|error| encode_reply(&Err(error)).0), Bytes::new());
             }
             KIND_READ | KIND_FOLLOWER_READ | KIND_READ_INDEX => {
                 (Operation::Read, self.read(principal, copyset, &frame).await)
             }
             KIND_PEER_READ => {
-                (Operation::PeerRead, plain(self.peer_read(principal, copyset, &frame.body).await))
+                (Operation::PeerRead, self.peer_read(principal, copyset, &frame.body).await)
             }
             KIND_CHANGES => {
-                (Operation::Changes, plain(self.changes(principal, copyset, &frame.body).await))
+                (Operation::Changes, self.changes(principal, copyset, &frame.body).await)
             }
-            KIND_USAGE => (Operation::Usage, plain(self.usage(principal, copyset).await)),
+            KIND_USAGE => (Operation::Usage, self.usage(principal, copyset).await),
             kind => {
                 tracing::warn!(?principal, %copyset, kind, "rejected a frame of unknown kind");
                 (Operation::Unknown, Err(ChunkError::BadRequest))
             }
         };
-        let (status, data) = match data {
-            Ok(data) => (Ok(Bytes::new()), data),
-            Err(error) => (Err(error), Payload::default()),
-        };
-        self.metrics.record(operation, status.as_ref().err(), data.len() as u64, began.elapsed());
-        (encode_reply(&status).0, data)
+        let len = data.as_ref().map_or(0, Bytes::len);
+        self.metrics.record(operation, data.as_ref().err(), len as u64, began.elapsed());
+        encode_reply(&data)
     }
 
     fn group(&self, copyset: CopysetId) -> Result<(GroupHandle, Replica), ChunkError> {
@@ -255,7 +247,7 @@ impl Inner {
         };
         let has_written =
             matches!((principal, decode_reply(&answer)), (Principal::Session { .. }, Ok(Ok(_))));
-        Ok(if has_written { with_index(&answer, group.applied_index()) } else { answer })
+        Ok(if has_written { group.applied().appended_to(&answer) } else { answer })
     }
 
     async fn read(
@@ -263,7 +255,7 @@ impl Inner {
         principal: Principal,
         copyset: CopysetId,
         frame: &Frame,
-    ) -> Result<Payload, ChunkError> {
+    ) -> Result<Bytes, ChunkError> {
         let read = Read::decode(&frame.body).map_err(|error| {
             tracing::warn!(?principal, %copyset, %error, "rejected a malformed read");
             ChunkError::BadRequest
@@ -274,11 +266,14 @@ impl Inner {
             KIND_READ_INDEX => {
                 admit_read(&group, &replica, read, None).await?;
                 replica.check_moved(read.range.key)?;
-                return Ok(with_index(&[], group.applied_index()).into());
+                return Ok(group.applied().appended_to(&[]));
             }
-            KIND_FOLLOWER_READ => Some(required_index(&frame.body).ok_or(ChunkError::BadRequest)?),
+            KIND_FOLLOWER_READ => {
+                Some(Position::required_by(&frame.body).ok_or(ChunkError::BadRequest)?)
+            }
             _ => None,
         };
+        check_follower(&group, required)?;
         let (volume, len) = (read.range.key.volume, u64::from(read.range.len));
         let mut permit = match required.is_some() || group.is_leader() {
             true => Some(self.fairness.read(volume, len).await),
@@ -287,7 +282,15 @@ impl Inner {
         // Each iteration repairs at least one block, unless the device corrupts them just as fast.
         for _ in 0..=u64::from(read.range.len).div_ceil(BLOCK_SIZE) + 1 {
             admit_read(&group, &replica, read, required).await?;
-            let error = match self.read_once(&replica, read.range).await? {
+            let stored = {
+                let _slot = self.reads.acquire().await.expect("never closed");
+                read_stored(replica.group.clone(), read.range).await
+            };
+            // Check after the read: a chunk that a split has just moved reads as a hole, also if the
+            // split arrives in a snapshot.
+            check_follower(&group, required)?;
+            replica.check_moved(read.range.key)?;
+            let error = match stored {
                 Ok(bytes) => {
                     if let Some(permit) = &mut permit {
                         permit.complete().await;
@@ -312,19 +315,6 @@ impl Inner {
             }
         }
         Err(ChunkError::Unavailable)
-    }
-
-    /// The inner error comes from the store and may be repairable.
-    async fn read_once(
-        &self,
-        replica: &Replica,
-        range: ChunkRange,
-    ) -> Result<Result<Payload, StoreError>, ChunkError> {
-        let _slot = self.reads.acquire().await.expect("never closed");
-        let stored = read_stored(replica.group.clone(), range).await;
-        // Check after the read: a chunk that a split has just moved reads as a hole.
-        replica.check_moved(range.key)?;
-        Ok(stored)
     }
 
     /// Returns a bitmap of the blocks in a snapshot's chunk that differ from the base snapshot.
@@ -435,38 +425,42 @@ async fn admit_read(
     group: &GroupHandle,
     replica: &Replica,
     read: Read,
-    required: Option<u64>,
+    required: Option<Position>,
 ) -> Result<(), ChunkError> {
     match required {
         None => leader::barrier(group).await?,
-        Some(index) if !group.follows_at(index, LEASE) && !planted::has(Bug::IgnoreReadIndex) => {
-            return Err(ChunkError::NotLeader { leader: group.leader() });
-        }
+
         Some(_) if planted::has(Bug::EndlessFollowerReads) => return Ok(()),
-        Some(_) => {}
+        Some(_) => check_follower(group, required)?,
     }
     replica.state.read().check_read(read.range.key.volume, read.session, read.epoch)
 }
 
-async fn read_stored(group: Group, range: ChunkRange) -> Result<Payload, StoreError> {
+fn check_follower(group: &GroupHandle, required: Option<Position>) -> Result<(), ChunkError> {
+    let is_current =
+        required.is_none_or(|it| group.follows_at(it)) || planted::has(Bug::IgnoreReadIndex);
+    if is_current { Ok(()) } else { Err(ChunkError::NotLeader { leader: group.leader() }) }
+}
+
+async fn read_stored(group: Group, range: ChunkRange) -> Result<Bytes, StoreError> {
     let ChunkRange { key, offset, len } = range;
     let (answer, answered) = oneshot::channel();
     let fetched = Box::new(move |fetched| drop(answer.send(fetched)));
     match group.begin_read(key, offset, len, fetched)? {
-        BegunRead::Ready(bytes) => return Ok(bytes.into()),
+        BegunRead::Ready(bytes) => return Ok(bytes),
         BegunRead::Pending(reads) => {
             // Let other ready tasks queue their reads, so that one system call submits all.
             if reads.has_multiple_pending() {
                 tokio::task::yield_now().await;
             }
             reads.submit();
-            if let Some(bytes) = answered.await.map_err(|_| stopping())?.verify()? {
+            if let Some(bytes) = answered.await.map_err(|_| stopping())?.into_bytes()? {
                 return Ok(bytes);
             }
         }
         BegunRead::Declined => {}
     }
-    blocking(&group, move |group| group.read(key, offset, len)).await.map(Payload::from)
+    blocking(&group, move |group| group.read(key, offset, len)).await
 }
 
 fn chunk_error(error: &StoreError) -> ChunkError {

@@ -29,7 +29,7 @@ use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use curve_types::{BLOCK_SIZE, CHUNK_SIZE, ChunkIndex, ChunkKey, ShardRange, chunk_shard};
 use curve_wire::chunk::{ChunkRange, Command, KIND_PROPOSE, KIND_READ, Read, Writer};
-use curve_wire::follower_read::decode_index;
+use curve_wire::follower_read::Position;
 use futures::future::{join_all, ready};
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
@@ -403,10 +403,7 @@ impl Shared {
         let head = Read { range: piece.range, session, epoch }.encode();
         let key = piece.range.key;
         let request = Outgoing { kind: KIND_READ, key, head, payload: Bytes::new() };
-        let data = match self.read_from_follower(&request, deadline).await {
-            Some(data) => data,
-            None => self.submitter.submit(&request, deadline, &self.termination).await.answer?,
-        };
+        let data = self.read_from_nearest(&request, deadline).await?;
         if data.len() != piece.range.len as usize {
             let why = format!("read returned {} bytes, expected {}", data.len(), piece.range.len);
             return Err(BlockError::Refused { why });
@@ -460,9 +457,9 @@ impl Shared {
         if outcome.is_settled {
             ticket.settled();
         }
-        if let Some(index) = decode_index(&outcome.answer?) {
-            self.followers.lock().writes.acknowledge(key.index, index);
-        }
+        // Version 0.1.0 sends no position. Its writes precede any that a leader reports.
+        let position = Position::decode(&outcome.answer?).unwrap_or_default();
+        self.followers.lock().writes.acknowledge(key.index, position);
         Ok(())
     }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use curve_store::LogEntry;
 use curve_types::{CopysetId, DeviceId, Payload};
+use curve_wire::follower_read::{LEASE, Position};
 use curve_wire::rpc::Connection;
 use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
@@ -239,17 +240,22 @@ impl GroupHandle {
         confirmed.await.unwrap_or(Err(ReadError::NoQuorum))
     }
 
-    /// After a proposal or a read barrier, an index that includes it.
-    pub fn applied_index(&self) -> u64 {
-        let reported = self.core.with_metrics(|m| m.last_applied.map_or(0, |id| id.index));
-        reported.max(self.core.replica.last_entry())
+    /// After a proposal or a read barrier, a position that includes it.
+    pub fn applied(&self) -> Position {
+        let reported = self
+            .core
+            .with_metrics(|m| m.last_applied)
+            .map(|id| Position { term: id.leader_id.term, index: id.index });
+        reported.unwrap_or_default().max(self.core.replica.last_entry())
     }
 
-    /// Whether this is a follower that has applied `index` and has heard from a leader `within` this time.
-    pub fn follows_at(&self, index: u64, within: Duration) -> bool {
+    /// Whether this is a follower that has applied `required`, has heard from a leader within
+    /// `LEASE`, and is not installing a snapshot.
+    pub fn follows_at(&self, required: Position) -> bool {
         self.core.with_metrics(|m| m.state == ServerState::Follower && m.running_state.is_ok())
-            && self.applied_index() >= index
-            && self.core.vote_guard.last_heard().is_some_and(|heard| heard.elapsed() < within)
+            && self.applied() >= required
+            && self.core.installs.is_idle()
+            && self.core.vote_guard.last_heard().is_some_and(|heard| heard.elapsed() < LEASE)
     }
 
     /// Runs a ReadIndex round and waits until a quorum acknowledges a message sent after `asked`.

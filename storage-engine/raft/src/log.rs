@@ -52,6 +52,11 @@ impl InstallGate {
         Announced(self.clone())
     }
 
+    /// False while the chunks and the state machine may be from different positions.
+    pub fn is_idle(&self) -> bool {
+        self.pending.load(Ordering::Acquire) == 0 && !self.failed.load(Ordering::Acquire)
+    }
+
     pub fn fail(&self) {
         self.failed.store(true, Ordering::Release);
     }

@@ -5,13 +5,14 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+
 use std::time::Instant;
 
 use bytes::Bytes;
 use curve_store::{
     Apply, Group, Install, LogPosition, NewGroup, StateProvider, Store, StoreError, Vote,
 };
+use curve_wire::follower_read::Position;
 use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
@@ -49,8 +50,8 @@ struct Applied {
 pub(crate) struct Replica {
     group: Group,
     applied: Mutex<Applied>,
-    /// Index of the last entry that this process applied. Unlike `applied`, it never waits for a disk.
-    last_entry: AtomicU64,
+    /// The last entry that this process applied. Unlike `applied`, it is never locked for long.
+    last_entry: Mutex<Position>,
     children: Children,
 }
 
@@ -88,7 +89,7 @@ impl Replica {
         let replica = Arc::new(Self {
             group: group.clone(),
             applied,
-            last_entry: AtomicU64::new(0),
+            last_entry: Mutex::default(),
             children,
         });
         let provider: Arc<dyn StateProvider> = replica.clone();
@@ -104,8 +105,8 @@ impl Replica {
         self.lock().last
     }
 
-    pub fn last_entry(&self) -> u64 {
-        self.last_entry.load(Ordering::Acquire)
+    pub fn last_entry(&self) -> Position {
+        *self.last_entry.lock()
     }
 
     /// See `StateMachine::reads_payloads`.
@@ -147,7 +148,7 @@ impl Replica {
             }
         };
         applied.last = Some(at);
-        self.last_entry.store(at.index, Ordering::Release);
+        *self.last_entry.lock() = Position { term: at.term, index: at.index };
         // Checkpoints may see the change only now that the applied position has advanced.
         drop(applied);
         drop(apply);
@@ -186,7 +187,7 @@ impl Replica {
         Ok(self.lock().machine.snapshot(view))
     }
 
-    /// Called by the store as soon as an install is durable, before the state can be read.
+    /// Called by the store as soon as an install is durable. The chunks are already replaced.
     fn switched(&self, meta: &SnapshotMeta, state: Bytes) -> io::Result<()> {
         let mut applied = self.lock();
         applied.machine.restore(state)?;

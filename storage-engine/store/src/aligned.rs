@@ -8,10 +8,10 @@ use parking_lot::Mutex;
 
 use crate::disk::ALIGN;
 
-/// Pooled size classes as (capacity, buffers kept): many small ones for reads of a few blocks, few
-/// large ones. At most 6.5 MiB per process.
+/// Pooled size classes as (capacity, buffers kept). A new large buffer costs its zeroing and page
+/// faults, a quarter of the CPU time of a read. At most 26.5 MiB per process.
 const CLASSES: [(usize, usize); 4] =
-    [(4 << 10, 128), (16 << 10, 32), (128 << 10, 12), (1 << 20, 4)];
+    [(4 << 10, 128), (16 << 10, 32), (128 << 10, 12), (1 << 20, 24)];
 
 static POOL: [Mutex<Vec<AlignedBuf>>; CLASSES.len()] = [const { Mutex::new(Vec::new()) }; 4];
 

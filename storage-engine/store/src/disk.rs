@@ -16,6 +16,7 @@ mod uring;
 
 pub use file::FileDisk;
 pub use reads::AsyncReads;
+pub(crate) use reads::Extent;
 #[cfg(feature = "sim")]
 pub use sim::{Recording, SimDisk};
 

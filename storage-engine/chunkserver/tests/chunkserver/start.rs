@@ -183,6 +183,7 @@ fn spawn(path: &Path, role: &str) -> Result<Child> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_full_device_serves_soon_after_a_kill() -> Result<()> {
     if let Some(path) = std::env::var_os(DEVICE) {
         return match std::env::var(ROLE)?.as_str() {

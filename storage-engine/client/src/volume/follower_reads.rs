@@ -2,7 +2,7 @@
 //!
 //! An exclusive session is the only writer. A follower is therefore current for it once it has
 //! applied what the leader had when the session first asked, and the session's own writes. The
-//! session asks again after each `LEASE`, and so learns of a fence that the follower has missed.
+//! session reads from a leader once per `LEASE`, to learn of a fence that the follower missed.
 //! In every other case, and after any failure, the leader serves the read.
 
 use std::collections::BTreeMap;
@@ -11,15 +11,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use curve_types::planted::{self, Bug};
 use curve_types::{CopysetId, DeviceId};
-use curve_wire::follower_read::{
-    KIND_FOLLOWER_READ, KIND_READ_INDEX, LEASE, decode_index, with_index,
-};
+use curve_wire::follower_read::{KIND_FOLLOWER_READ, KIND_READ_INDEX, LEASE, Position};
 use curve_wire::proto::NearDevices;
 use tokio::time::{Instant, timeout};
 
 use super::Shared;
 use super::submit::Outgoing;
 use super::write_tracker::WriteTracker;
+use crate::BlockError;
+use crate::mds::Route;
 
 /// Longer than a chunkserver holds back a request for fairness.
 const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -30,18 +30,20 @@ const AVOID_FOR: Duration = Duration::from_secs(10);
 pub(super) struct FollowerReads {
     pub near: NearDevices,
     pub writes: WriteTracker,
-    leases: BTreeMap<CopysetId, Lease>,
+    /// Positions that include all writes of earlier sessions.
+    first: BTreeMap<CopysetId, Position>,
+    /// When a read was sent that a leader accepted. Any leader will do, because a fence is complete
+    /// only once all have it.
+    confirmed_at: Option<Instant>,
     failed_at: BTreeMap<DeviceId, Instant>,
 }
 
-#[derive(Clone, Copy)]
-struct Lease {
-    /// Includes all writes of earlier sessions.
-    first_index: u64,
-    asked_at: Instant,
-}
-
 impl FollowerReads {
+    fn has_lease(&self) -> bool {
+        self.confirmed_at
+            .is_some_and(|at| at.elapsed() < LEASE || planted::has(Bug::EndlessFollowerReads))
+    }
+
     /// The nearest voter, unless the leader is as near.
     fn choose(&self, voters: &[DeviceId], leader: DeviceId) -> Option<DeviceId> {
         let distance = |device: &DeviceId| {
@@ -57,59 +59,68 @@ impl FollowerReads {
 }
 
 impl Shared {
-    /// `read` is the request for the leader, which the caller sends after `None`.
-    pub(super) async fn read_from_follower(
+    /// `read` is the request for the leader.
+    pub(super) async fn read_from_nearest(
         &self,
         read: &Outgoing,
         deadline: Instant,
+    ) -> Result<Bytes, BlockError> {
+        let follower = self.submitter.target(read.key).and_then(|(route, leader)| {
+            Some((self.followers.lock().choose(&route.voters, leader)?, route))
+        });
+        if let Some((device, route)) = &follower
+            && let Some(data) = self.read_from_follower(read, route, *device, deadline).await
+        {
+            self.metrics.follower_read_bytes.inc_by(data.len() as u64);
+            return self.termination.check().map(|()| data);
+        }
+        let asked_at = Instant::now();
+        let data = self.submitter.submit(read, deadline, &self.termination).await.answer?;
+        self.followers.lock().confirmed_at = Some(asked_at);
+        Ok(data)
+    }
+
+    async fn read_from_follower(
+        &self,
+        read: &Outgoing,
+        route: &Route,
+        device: DeviceId,
+        deadline: Instant,
     ) -> Option<Bytes> {
-        let ((route, leader), chunk) = (self.submitter.target(read.key)?, read.key.index);
-        let (device, written, lease) = {
-            let state = self.followers.lock();
-            (
-                state.choose(&route.voters, leader)?,
-                state.writes.required(chunk)?,
-                state.leases.get(&route.copyset).copied(),
-            )
+        let (written, first) = {
+            let state = Some(self.followers.lock()).filter(|state| state.has_lease())?;
+            (state.writes.required(read.key.index)?, state.first.get(&route.copyset).copied())
         };
-        let lease = match lease {
-            Some(lease)
-                if lease.asked_at.elapsed() < LEASE || planted::has(Bug::EndlessFollowerReads) =>
-            {
-                lease
-            }
+        let first = match first {
+            Some(first) => first,
             // Boxed, because it would enlarge the future of every read.
-            _ => Box::pin(self.renew_read_lease(route.copyset, read, deadline)).await?,
+            None => Box::pin(self.first_position(route.copyset, read, deadline)).await?,
         };
-        let head = with_index(&read.head, written.max(lease.first_index));
+        let head = written.max(first).appended_to(&read.head);
         let request = Outgoing { kind: KIND_FOLLOWER_READ, head, ..read.clone() };
-        let reply = timeout(FOLLOWER_TIMEOUT, self.submitter.ask(&request, &route, device)).await;
+        let reply = timeout(FOLLOWER_TIMEOUT, self.submitter.ask(&request, route, device)).await;
         let mut state = self.followers.lock();
         let Ok(Ok(reply)) = reply else {
             state.failed_at.insert(device, Instant::now());
             return None;
         };
         // The follower may have applied a write in flight before the leader has.
-        state.writes.required(chunk)?;
-        reply.ok().inspect(|data| _ = self.metrics.follower_read_bytes.inc_by(data.len() as u64))
+        state.writes.required(read.key.index)?;
+        reply.ok().filter(|_| state.has_lease())
     }
 
-    async fn renew_read_lease(
+    async fn first_position(
         &self,
         copyset: CopysetId,
         read: &Outgoing,
         deadline: Instant,
-    ) -> Option<Lease> {
-        let (asked_at, request) =
-            (Instant::now(), Outgoing { kind: KIND_READ_INDEX, ..read.clone() });
+    ) -> Option<Position> {
+        let request = Outgoing { kind: KIND_READ_INDEX, ..read.clone() };
         let reply =
             self.submitter.submit(&request, deadline, &self.termination).await.answer.ok()?;
-        // After a split, the index may be of another log.
+        // After a split, the position may be in another log.
         self.submitter.target(read.key).filter(|(route, _)| route.copyset == copyset)?;
-        let (first_index, mut state) = (decode_index(&reply)?, self.followers.lock());
-        let lease = state.leases.entry(copyset).or_insert(Lease { first_index, asked_at });
-        lease.asked_at = asked_at;
-        Some(*lease)
+        Some(*self.followers.lock().first.entry(copyset).or_insert(Position::decode(&reply)?))
     }
 }
 

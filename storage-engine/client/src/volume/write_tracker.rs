@@ -1,14 +1,15 @@
-//! Tracks the log index that a follower must have applied to have all of a client's writes to a
+//! Tracks the log position that a follower must have applied to have all of a client's writes to a
 //! chunk. Pure.
 
 use curve_types::{ChunkIndex, SHARDS_PER_VOLUME};
+use curve_wire::follower_read::Position;
 
 /// Chunks share this many slots. Those of one slot have one shard, and therefore one log.
-const SLOTS: usize = 32 * SHARDS_PER_VOLUME as usize;
+const SLOTS: usize = 16 * SHARDS_PER_VOLUME as usize;
 
 #[derive(Clone, Copy, Default)]
 struct Slot {
-    index: u64,
+    position: Position,
     /// A failed or cancelled write may take effect at any time, so it counts forever.
     unacknowledged: u64,
 }
@@ -26,15 +27,16 @@ impl WriteTracker {
         self.0[chunk.0 as usize % SLOTS].unacknowledged += 1;
     }
 
-    pub fn acknowledge(&mut self, chunk: ChunkIndex, index: u64) {
+    pub fn acknowledge(&mut self, chunk: ChunkIndex, position: Position) {
         let slot = &mut self.0[chunk.0 as usize % SLOTS];
-        *slot = Slot { index: slot.index.max(index), unacknowledged: slot.unacknowledged - 1 };
+        *slot =
+            Slot { position: slot.position.max(position), unacknowledged: slot.unacknowledged - 1 };
     }
 
     /// `None` during a write, which one replica could show and the next not.
-    pub fn required(&self, chunk: ChunkIndex) -> Option<u64> {
+    pub fn required(&self, chunk: ChunkIndex) -> Option<Position> {
         let slot = self.0[chunk.0 as usize % SLOTS];
-        (slot.unacknowledged == 0).then_some(slot.index)
+        (slot.unacknowledged == 0).then_some(slot.position)
     }
 }
 
@@ -45,11 +47,15 @@ mod tests {
     #[test]
     fn a_chunk_needs_its_highest_index_once_all_its_writes_are_acknowledged() {
         let (mut tracker, chunk) = (WriteTracker::default(), ChunkIndex(3));
+        let latest = Position { term: 2, index: 8 };
         tracker.begin(chunk);
         tracker.begin(chunk);
-        tracker.acknowledge(chunk, 9);
-        assert_eq!([chunk, ChunkIndex(4)].map(|it| tracker.required(it)), [None, Some(0)]);
-        tracker.acknowledge(chunk, 8);
-        assert_eq!(tracker.required(chunk), Some(9));
+        tracker.acknowledge(chunk, latest);
+        assert_eq!(
+            [chunk, ChunkIndex(4)].map(|it| tracker.required(it)),
+            [None, Some(Position::default())]
+        );
+        tracker.acknowledge(chunk, Position { term: 1, index: 9 });
+        assert_eq!(tracker.required(chunk), Some(latest));
     }
 }

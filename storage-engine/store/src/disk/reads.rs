@@ -2,20 +2,23 @@
 
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
-use std::os::unix::fs::FileExt;
 
 use io_uring::{IoUring, opcode, types};
 use parking_lot::Mutex;
 
 use super::uring;
-use crate::aligned::{AlignedBuf, PooledBuf};
+use crate::aligned::PooledBuf;
 
-/// Queue depth: the most reads in flight.
-const DEPTH: u32 = 128;
+/// Queue depth: the most extents in flight.
+const DEPTH: u32 = 512;
 
-/// Completion callback; receives the filled buffer.
-pub(crate) type ReadDone = Box<dyn FnOnce(io::Result<PooledBuf>) + Send>;
+/// Completion callback; receives the filled buffer, or `None` after an error or a short read.
+pub(crate) type ReadDone = Box<dyn FnOnce(Option<PooledBuf>) + Send>;
+
+/// A disk offset, and the part of a buffer that is read from there.
+pub(crate) type Extent = (u64, Range<usize>);
 
 /// The read queue of one file. The caller polls `event` and calls `reap` when it is readable.
 pub struct AsyncReads {
@@ -29,15 +32,24 @@ struct Inner {
     /// Indexed by the completion's user data. The kernel writes into these buffers.
     waiting: Vec<Option<Waiting>>,
     free: Vec<usize>,
-    /// Slots that are queued but not submitted yet.
+    /// The slot of each extent that is queued but not submitted yet.
     queued: Vec<usize>,
+    /// Extents that are queued or in flight.
+    extents: usize,
     closed: bool,
 }
 
 struct Waiting {
     buf: PooledBuf,
-    offset: u64,
+    extents: usize,
+    missing_bytes: usize,
     done: ReadDone,
+}
+
+impl Waiting {
+    fn finish(self) {
+        (self.done)((self.missing_bytes == 0).then_some(self.buf));
+    }
 }
 
 impl AsyncReads {
@@ -49,7 +61,7 @@ impl AsyncReads {
             ring.submitter().register_eventfd(event.as_raw_fd())?;
             let waiting = std::iter::repeat_with(|| None).take(DEPTH as usize).collect();
             let (free, queued) = ((0..DEPTH as usize).collect(), Vec::new());
-            let inner = Inner { ring, waiting, free, queued, closed: false };
+            let inner = Inner { ring, waiting, free, queued, extents: 0, closed: false };
             io::Result::Ok(Self { file: file.try_clone()?, event, inner: Mutex::new(inner) })
         };
         open()
@@ -66,8 +78,13 @@ impl AsyncReads {
 
     /// Queues a read into `buf` for the next `submit`. Returns false and drops `done` if the caller
     /// has to fall back to a blocking read.
-    pub(crate) fn begin(&self, buf: PooledBuf, offset: u64, done: ReadDone) -> bool {
-        self.inner.lock().begin(&self.file, Waiting { buf, offset, done })
+    pub(crate) fn begin(&self, buf: PooledBuf, extents: &[Extent], done: ReadDone) -> bool {
+        let missing_bytes = extents.iter().map(|(_, part)| part.len()).sum();
+        self.inner.lock().begin(
+            &self.file,
+            extents,
+            Waiting { buf, extents: extents.len(), missing_bytes, done },
+        )
     }
 
     /// Whether more than one read is queued or in flight.
@@ -79,32 +96,17 @@ impl AsyncReads {
     /// Submits all queued reads with one system call.
     pub fn submit(&self) {
         let refused = self.inner.lock().submit();
-        for Waiting { buf, offset, done } in refused {
-            let mut other = AlignedBuf::take(buf.len());
+        for Waiting { buf, done, .. } in refused {
             // Leak the buffer: the ring may still refer to it.
             std::mem::forget(buf);
-            done(self.file.read_exact_at(&mut other, offset).map(|()| other));
+            done(None);
         }
     }
 
     /// Runs the callback of every completed read.
     pub fn reap(&self) {
         let ended = self.inner.lock().ended();
-        ended.into_iter().for_each(|(waiting, result)| self.finish(waiting, result));
-    }
-
-    fn finish(&self, waiting: Waiting, result: i32) {
-        let Waiting { mut buf, offset, done } = waiting;
-        let read = match result {
-            len if usize::try_from(len) == Ok(buf.len()) => Ok(()),
-            // A short read carries no error code; a blocking retry gets one.
-            0.. => self.file.read_exact_at(&mut buf, offset),
-            errno if [-libc::EINTR, -libc::EAGAIN].contains(&errno) => {
-                self.file.read_exact_at(&mut buf, offset)
-            }
-            errno => Err(io::Error::from_raw_os_error(-errno)),
-        };
-        done(read.map(|()| buf));
+        ended.into_iter().for_each(Waiting::finish);
     }
 
     /// Rejects further reads and waits for those in flight.
@@ -121,7 +123,7 @@ impl AsyncReads {
                 let _ = inner.ring.submit_and_wait(1);
                 inner.ended()
             };
-            ended.into_iter().for_each(|(waiting, result)| self.finish(waiting, result));
+            ended.into_iter().for_each(Waiting::finish);
         }
     }
 }
@@ -135,26 +137,30 @@ impl Drop for AsyncReads {
 
 impl Inner {
     #[expect(unsafe_code, reason = "the kernel fills the buffer behind the borrow checker's back")]
-    fn begin(&mut self, file: &File, mut waiting: Waiting) -> bool {
-        let Ok(len) = u32::try_from(waiting.buf.len()) else { return false };
-        if self.closed {
+    fn begin(&mut self, file: &File, extents: &[Extent], mut waiting: Waiting) -> bool {
+        if self.closed || self.extents + extents.len() > DEPTH as usize {
             return false;
         }
-        let Some(slot) = self.free.pop() else { return false };
-        let descriptor = types::Fd(file.as_raw_fd());
-        let read = opcode::Read::new(descriptor, waiting.buf.as_mut_ptr(), len)
-            .offset(waiting.offset)
-            .build()
-            .user_data(slot as u64);
-        // SAFETY: the buffer stays in `waiting`, untouched, until its completion is reaped, or else
-        // it is leaked. The file stays open while reads are in flight, because `close` waits for
-        // them.
-        if unsafe { self.ring.submission().push(&read) }.is_err() {
-            self.free.push(slot);
+        let Some(&slot) = self.free.last() else { return false };
+        let buf = &mut waiting.buf[..];
+        let reads = Vec::from_iter(extents.iter().map(|(offset, part)| {
+            let read = opcode::Read::new(
+                types::Fd(file.as_raw_fd()),
+                buf[part.clone()].as_mut_ptr(),
+                part.len() as u32,
+            );
+            read.offset(*offset).build().user_data(slot as u64)
+        }));
+        // SAFETY: the buffer stays in `waiting`, untouched, until all its completions are reaped, or
+        // else it is leaked. The file stays open while reads are in flight, because `close` waits
+        // for them.
+        if unsafe { self.ring.submission().push_multiple(&reads) }.is_err() {
             return false;
         }
+        self.free.pop();
         self.waiting[slot] = Some(waiting);
-        self.queued.push(slot);
+        self.extents += extents.len();
+        self.queued.extend(extents.iter().map(|_| slot));
         true
     }
 
@@ -169,7 +175,8 @@ impl Inner {
                     tracing::warn!(%error, "io_uring submission failed; falling back to pread");
                     self.closed = true;
                     let left = self.ring.submission().len().min(self.queued.len());
-                    let refused = self.queued.split_off(self.queued.len() - left);
+                    let mut refused = self.queued.split_off(self.queued.len() - left);
+                    refused.dedup();
                     self.queued.clear();
                     self.free.extend(&refused);
                     return refused.iter().filter_map(|slot| self.waiting[*slot].take()).collect();
@@ -179,13 +186,17 @@ impl Inner {
         Vec::new()
     }
 
-    fn ended(&mut self) -> Vec<(Waiting, i32)> {
-        let Self { ring, waiting, free, .. } = self;
+    fn ended(&mut self) -> Vec<Waiting> {
+        let Self { ring, waiting, free, extents, .. } = self;
         let take = |completion: io_uring::cqueue::Entry| {
             let slot = completion.user_data() as usize;
-            let ended = waiting.get_mut(slot)?.take()?;
+            let read = waiting.get_mut(slot)?.as_mut()?;
+            *extents -= 1;
+            read.extents -= 1;
+            read.missing_bytes -= usize::try_from(completion.result()).unwrap_or(0);
+            let ended = waiting[slot].take_if(|read| read.extents == 0)?;
             free.push(slot);
-            Some((ended, completion.result()))
+            Some(ended)
         };
         ring.completion().filter_map(take).collect()
     }

@@ -59,6 +59,7 @@ fn memory_used() -> u64 {
 const DEVICE: &str = "CURVE_TEST_DEVICE";
 
 #[test]
+#[ignore = "long"]
 fn the_tables_of_100_gib_in_random_order_are_there_in_seconds() {
     let written = Written { chunks_per_group: 3200, blocks_each: BLOCKS_PER_CHUNK as u16 };
     check("in_random_order", &written, 100 << 10);

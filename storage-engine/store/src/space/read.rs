@@ -1,6 +1,5 @@
 //! The read path: locates a range's blocks, reads them and verifies their checksums.
 
-use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -10,6 +9,7 @@ use super::{BLOCK, ChunkMap, Pin, Space, check_range};
 use crate::aligned::{AlignedBuf, PooledBuf};
 use crate::chunk::{Chunk, Location};
 use crate::data::{DataArea, first_bad};
+use crate::disk::Extent;
 use crate::table::BlockAddr;
 use crate::{AsyncReads, StoreError};
 
@@ -69,13 +69,13 @@ impl Space {
         if !locations.as_ref().is_some_and(|locations| locations.iter().any(on_device)) {
             return read_locations(&self.data, locations, key, offset, len).map(BegunRead::Ready);
         }
-        let Some(addrs) = contiguous(&locations.unwrap_or_default()) else {
+        let locations = locations.unwrap_or_default();
+        let mut buf = AlignedBuf::take(locations.len() * BLOCK as usize);
+        let Some(extents) = fill_from_memory(&self.data, &locations, &mut buf) else {
             return Ok(BegunRead::Declined);
         };
-        let at = self.data.device_offset(addrs[0].block);
-        let buf = AlignedBuf::take(addrs.len() * BLOCK as usize);
-        let done = move |read| fetched(Fetched { pin, addrs, key, offset, len, read });
-        Ok(match reads.begin(buf, at, Box::new(done)) {
+        let done = move |read| fetched(Fetched { pin, locations, key, offset, len, read });
+        Ok(match reads.begin(buf, &extents, Box::new(done)) {
             true => BegunRead::Pending(reads.clone()),
             false => BegunRead::Declined,
         })
@@ -95,39 +95,60 @@ pub enum BegunRead {
 /// A completed asynchronous read, not yet verified.
 pub struct Fetched {
     pin: Pin,
-    addrs: Vec<BlockAddr>,
+    locations: Vec<Location>,
     key: ChunkKey,
     offset: u32,
     len: u32,
-    read: io::Result<PooledBuf>,
+    read: Option<PooledBuf>,
 }
 
 impl Fetched {
     /// Verifies and returns the data. None after an IO error; `Group::read` then finds the bad
     /// block.
     pub fn into_bytes(self) -> Result<Option<Bytes>, StoreError> {
-        let Self { pin: _pin, addrs, key, offset, len, read } = self;
-        let Ok(buf) = read else { return Ok(None) };
-        if let Some(bad) = first_bad(&addrs, &buf) {
-            let block = offset / BLOCK + bad as u32;
-            return Err(StoreError::BadBlock { key, block, device_block: addrs[bad].block });
+        let Self { pin: _pin, locations, key, offset, len, read } = self;
+        let Some(buf) = read else { return Ok(None) };
+        for ((location, bytes), block) in
+            locations.iter().zip(buf.chunks_exact(BLOCK as usize)).zip(offset / BLOCK..)
+        {
+            if let Location::Device(addr) = location
+                && first_bad(&[*addr], bytes).is_some()
+            {
+                return Err(StoreError::BadBlock { key, block, device_block: addr.block });
+            }
         }
         let within = (offset % BLOCK) as usize..(offset % BLOCK + len) as usize;
         Ok(Some(Bytes::from_owner(buf).slice(within)))
     }
 }
 
-/// The blocks' addresses, if they are all on the device and contiguous.
-fn contiguous(locations: &[Location]) -> Option<Vec<BlockAddr>> {
-    let mut addrs: Vec<BlockAddr> = Vec::with_capacity(locations.len());
-    for location in locations {
-        let Location::Device(addr) = location else { return None };
-        if addrs.last().is_some_and(|last| last.block + 1 != addr.block) {
-            return None;
+/// Fills in the blocks that need no IO, and returns the extents of the others. None if one is lost.
+fn fill_from_memory(
+    data: &DataArea,
+    locations: &[Location],
+    buf: &mut [u8],
+) -> Option<Vec<Extent>> {
+    let mut extents: Vec<Extent> = Vec::new();
+    for (at, location) in locations.iter().enumerate() {
+        let part = at * BLOCK as usize..(at + 1) * BLOCK as usize;
+        match location {
+            Location::Hole => buf[part].fill(0),
+            Location::Memory(bytes) => buf[part].copy_from_slice(bytes),
+            Location::Lost(_) => return None,
+            Location::Device(addr) => {
+                let offset = data.device_offset(addr.block);
+                match extents.last_mut() {
+                    Some((start, last))
+                        if last.end == part.start && *start + last.len() as u64 == offset =>
+                    {
+                        last.end = part.end
+                    }
+                    _ => extents.push((offset, part)),
+                }
+            }
         }
-        addrs.push(*addr);
     }
-    Some(addrs)
+    Some(extents)
 }
 
 /// Where one block is.

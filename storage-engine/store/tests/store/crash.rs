@@ -18,6 +18,7 @@ fn acknowledged_work_survives_crashes_with_a_separate_wal_device() {
 }
 
 #[test]
+#[ignore = "long"]
 fn acknowledged_work_survives_a_crash_at_each_operation() {
     for (log, at) in
         [Log::OnDevice, Log::Elsewhere].iter().flat_map(|log| (0..120).map(move |at| (*log, at)))

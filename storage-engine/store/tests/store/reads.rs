@@ -82,7 +82,7 @@ fn asynchronous_reads_match_blocking_reads() {
     }
     let Some(reads) = store.async_reads() else { return };
 
-    // Holes and overlay blocks need no IO; a fragmented range needs a blocking read.
+    // Holes and overlay blocks need no IO.
     group.begin_apply(1).expect("apply").write(key, 4096, vec![1; 4096].into()).expect("write");
     for (key, offset, len) in [(key, FILLED, 4096), (key, 4096, 100), (chunk(key.volume, 9), 0, 5)]
     {
@@ -91,7 +91,13 @@ fn asynchronous_reads_match_blocking_reads() {
         };
         assert_eq!(bytes, group.read(key, offset, len).expect("read"));
     }
-    assert!(matches!(begin(&group, key, 0, 3 * 4096).0, BegunRead::Declined));
+    // Extents around a hole and that block: first in the overlay, then elsewhere on the disk.
+    group.begin_apply(1).expect("apply").discard(key, 61 * 4096, 4096).expect("discard");
+    for _ in 0..2 {
+        let fetched = fetch(&store, &group, key, 100, FILLED).expect("fetch");
+        assert_eq!(fetched, group.read(key, 100, FILLED).expect("read"));
+        checkpoint(&store).expect("checkpoint");
+    }
 
     // Closing completes all pending reads, submitted or not, and declines later ones.
     let begun: Vec<Answers> = (2..60)
