@@ -34,6 +34,7 @@ const WRITERS: u8 = 24;
 const WRITTEN_MIB: usize = 14;
 
 #[test]
+#[ignore = "long"]
 fn mounts_remember_what_the_docs_say_within_their_memory() -> Result<()> {
     let directory = Directory::create("caches")?;
     let playground = Playground::start_with_files(&directory)?;

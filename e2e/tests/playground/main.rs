@@ -18,6 +18,7 @@ mod iscsi;
 mod kernel;
 mod kills;
 mod lifecycle;
+mod local_reads;
 mod metaservers;
 mod metrics;
 mod monitoring;

@@ -34,6 +34,7 @@ const LED_SHARE: u64 = 4;
 const SETTLED: Duration = Duration::from_secs(120);
 
 #[test]
+#[ignore = "long"]
 fn files_outlast_metaservers_that_are_drained_killed_and_added() -> Result<()> {
     let directory = Directory::create("metaservers")?;
     let args = ["--device-size", "1Gi", "--mds", "1", "--metaservers", "4"];

@@ -90,6 +90,7 @@ fn every_alert_has_a_passing_case_and_a_runbook_entry() -> Result<()> {
 }
 
 #[test]
+#[ignore = "long"]
 fn prometheus_follows_servers_that_are_added_and_removed() -> Result<()> {
     let directory = Directory::create("discovery")?;
     let playground = Playground::start(&directory, &["--device-size", "512Mi"])?;

@@ -267,3 +267,19 @@ fn a_raw_disk_is_a_block_volume_that_the_server_uses_whole() {
         assert_eq!(volume["local"]["path"] == "/dev/disk/by-id/disk-0", !wipes);
     }
 }
+
+#[test]
+fn a_seccomp_profile_applies_to_its_node_set_only() {
+    let set = json!({"name": "default", "count": 3, "device": {"hostPath": "/data", "size": "4Gi"}, "seccompProfile": "Unconfined"});
+    let actual = built(
+        &validated_with(json!({"nodeSets": [set]})),
+        &[bound(&[]), bound(&[])],
+        AddressFamily::V4,
+    );
+    for (set, expected) in
+        [("StatefulSet demo-mds", "RuntimeDefault"), ("StatefulSet demo-default", "Unconfined")]
+    {
+        let pod = &actual[set]["spec"]["template"]["spec"];
+        assert_eq!(pod["securityContext"]["seccompProfile"]["type"], expected);
+    }
+}

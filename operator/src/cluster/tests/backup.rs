@@ -113,6 +113,10 @@ async fn a_claim_gets_its_volume_only_after_the_restore_has_succeeded() {
         read::<Value>(&harness, &server.paths("secrets/curve-restore-")[0])["data"]["LD_PRELOAD"]
             .is_null()
     );
+    assert_eq!(
+        *harness.service.assigned_to.lock(),
+        Some(curve_wire::proto::owner::By::Namespace("app".into()))
+    );
     let job = server.paths("jobs/curve-restore-").remove(0);
     harness.edit(&job, |job| job["status"] = json!({"startTime": "2026-01-01T00:00:00Z"}));
     assert_eq!(phase().await, "Failed", "its pod does not start");

@@ -9,6 +9,7 @@ use super::*;
 use crate::log::{self, WireId, answer, command::Kind, ids_to_wire};
 
 mod file_systems;
+mod format_2;
 mod overcommit;
 mod restore;
 mod snapshots;
