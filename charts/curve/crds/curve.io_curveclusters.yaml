@@ -873,6 +873,12 @@ spec:
                           description: 'Requests describes the minimum amount of compute resources required. If Requests is omitted for a container, it defaults to Limits if that is explicitly specified, otherwise to an implementation-defined value. Requests cannot exceed Limits. More info: https://kubernetes.io/docs/concepts/configuration/manage-resources-containers/'
                           type: object
                       type: object
+                    seccompProfile:
+                      description: |-
+                        Replaces the container runtime's default seccomp profile, which blocks io_uring: `Unconfined`,
+                        or the path of a profile in each kubelet's seccomp directory, such as `profiles/io-uring.json`.
+                      nullable: true
+                      type: string
                     wipeForeignSignatures:
                       description: |-
                         Formats a raw disk even if it has a file system, a partition table or another foreign
