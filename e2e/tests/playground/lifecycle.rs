@@ -58,7 +58,7 @@ const TRASH: &str = r#"
     getfacl a/team >acl; for n in {1..12}; do echo $n >a/team/lock; rm a/team/lock; done; rmdir a/team
     holds 'length <= 8' fs trash list data /team; $CURVE fs trash restore data /team
     getfacl a/team | cmp - acl; grep -qx 12 a/team/lock
-    mkdir a/full; $CURVE fs quota data /full --inodes 1; touch a/full/file; rm a/full/file
+    mkdir a/full; $CURVE fs quota data /full --files 1; touch a/full/file; rm a/full/file
     $CURVE fs check data
 "#;
 

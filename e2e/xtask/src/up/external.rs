@@ -91,9 +91,11 @@ The data stays on the nodes unless the CurveCluster has `deletionPolicy: Destroy
 }
 
 /// The same commands as in docs/install.md, where the install test runs them.
-const UNINSTALL: &str = "  kubectl delete curveiscsitargets,curvefilesystems --all --all-namespaces
+const UNINSTALL: &str =
+    "  kubectl delete curvebackupschedules,curverestores,curvewarmups --all --all-namespaces
+  kubectl delete curveiscsitargets,curvefilesystems --all --all-namespaces
   kubectl delete curveclusters --all --all-namespaces
-  kubectl delete curvepools --all --all-namespaces
+  kubectl delete curvepools,curvetenants --all --all-namespaces
   helm uninstall curve -n curve-system";
 
 fn connect(paths: &Paths, kubeconfig: &Path, step: &mut Step) -> Result<Api> {

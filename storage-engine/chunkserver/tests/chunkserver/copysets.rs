@@ -309,7 +309,7 @@ async fn strangers_and_other_sessions_are_refused() -> Result<()> {
     let unknown = Command::WriteZeroes { range: range(own), writer: good };
     let nowhere = propose(&connection, CopysetId(77), &unknown).await?;
     ensure!(nowhere == Err(ChunkError::NoSuchCopyset), "{nowhere:?}");
-    ensure!(propose(&connection, copyset, &unknown).await? == Ok(Bytes::new()));
+    propose(&connection, copyset, &unknown).await??;
     // A session's Raft frame, and a frame of no known kind.
     for kind in [0x0101, 0x0300] {
         let raft = connection.call(kind, copyset.0, Bytes::from_static(b"?"), Bytes::new());

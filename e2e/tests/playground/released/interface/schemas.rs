@@ -52,6 +52,11 @@ fn add_schema(facts: &mut Facts, path: &str, schema: &Value) {
                 if keyword == "required" && is_input && schema["properties"].is_object() =>
             {
                 facts.add(format!("{path} required: []"));
+                // It also accepts all that it would if a field were required, so a field may become
+                // optional.
+                for (name, _) in schema["properties"].as_object().into_iter().flatten() {
+                    facts.add(format!("{path} required: [{name:?}]"));
+                }
             }
             // An object's default consists of those of its fields, and new fields may be added.
             Value::Null | Value::Object(_) => {}
