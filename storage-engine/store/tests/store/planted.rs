@@ -24,7 +24,14 @@ fn planted_bugs_are_found() {
         return;
     }
     // These bugs are outside the store, or lose no data.
-    let others = [Bug::IgnoreEpoch, Bug::EmptySnapshot, Bug::ForgetDeletions, Bug::LeakBlocks];
+    let others = [
+        Bug::IgnoreEpoch,
+        Bug::EmptySnapshot,
+        Bug::ForgetDeletions,
+        Bug::LeakBlocks,
+        Bug::IgnoreReadIndex,
+        Bug::EndlessFollowerReads,
+    ];
     let bugs = Bug::ALL.iter().filter(|(_, bug)| !others.contains(bug));
     for (name, bug) in bugs {
         plant(Some(*bug));
