@@ -178,7 +178,7 @@ fn storms_are_held_to_the_limits_over_all_sessions() -> Result<()> {
     let mounts = [a?, b?];
     let path = |worker: usize, n| mounts[worker % 2].at.join(format!("{worker}-{n}"));
     is_held_to("creates", 100.0, |worker, n| Ok(File::create_new(path(worker, n)).map(drop)?))?;
-    is_held_to("missing names", 100.0, |worker, n| Ok(path(worker, !n).try_exists().map(drop)?))?;
+
     is_held_to("file writes", 32.0, |worker, _| {
         Ok(std::fs::write(path(worker, 0), vec![1; 128 << 10])?)
     })?;
@@ -188,6 +188,12 @@ fn storms_are_held_to_the_limits_over_all_sessions() -> Result<()> {
         Ok(direct.open(path(worker, 0))?.read_exact(&mut vec![0; 128 << 10])?)
     })?;
     mounts.into_iter().try_for_each(Mount::unmount)?;
+    // The first mounts knew every name, and asked no server.
+    let mount = Mount::new(&playground, "red", directory.path.join("new"))?;
+    is_held_to("missing names", 100.0, |worker, n| {
+        Ok(mount.at.join(format!("{worker}.{n}")).try_exists().map(drop)?)
+    })?;
+    mount.unmount()?;
 
     let open = |name| {
         runtime.block_on(async {

@@ -30,6 +30,8 @@ pub(super) struct TenantThrottle {
     sessions: AtomicU64,
     /// See `prepay`.
     prepaid: AtomicU64,
+    /// One for both limits, so that requests do not wait for two timeouts in a row.
+    ask_mds_at: parking_lot::Mutex<Instant>,
     metrics: ThrottleMetrics,
 }
 
@@ -44,7 +46,6 @@ struct Stock {
     tokens: u64,
     batch: u64,
     refilled_at: Instant,
-    ask_mds_at: Instant,
     /// Without the MDS: when the tokens taken so far will have accrued.
     paid_at: Instant,
 }
@@ -52,15 +53,7 @@ struct Stock {
 impl TenantThrottle {
     pub fn new(mds: &MdsClient, volume: VolumeId, metrics: ThrottleMetrics) -> Self {
         let now = Instant::now();
-        let stock = || {
-            Mutex::new(Stock {
-                tokens: 0,
-                batch: 0,
-                refilled_at: now,
-                ask_mds_at: now,
-                paid_at: now,
-            })
-        };
+        let stock = || Mutex::new(Stock { tokens: 0, batch: 0, refilled_at: now, paid_at: now });
         let limits = [(); 2].map(|()| Limit { rate: AtomicU64::new(0), stock: stock() });
         Self {
             mds: mds.with_deadline(MDS_TIMEOUT),
@@ -68,6 +61,7 @@ impl TenantThrottle {
             limits,
             sessions: AtomicU64::new(1),
             prepaid: AtomicU64::new(0),
+            ask_mds_at: now.into(),
             metrics,
         }
     }
@@ -111,7 +105,7 @@ impl TenantThrottle {
             let used_in = stock.refilled_at.elapsed();
             let batch = if used_in < BATCH_LASTS { stock.batch * 2 } else { stock.batch / 2 };
             stock.batch = batch.min(rate / BATCHES_PER_SECOND).max(cost - stock.tokens);
-            let wait = self.ask_mds(is_bytes, &mut stock).await.unwrap_or_else(|| {
+            let wait = self.ask_mds(is_bytes, stock.batch).await.unwrap_or_else(|| {
                 let share = rate as f64 / self.sessions.load(Ordering::Relaxed) as f64;
                 let (now, cost) =
                     (Instant::now(), Duration::from_secs_f64(stock.batch as f64 / share));
@@ -128,19 +122,18 @@ impl TenantThrottle {
         stock.tokens = stock.tokens.saturating_sub(cost);
     }
 
-    async fn ask_mds(&self, is_bytes: bool, stock: &mut Stock) -> Option<Duration> {
-        if Instant::now() < stock.ask_mds_at {
+    async fn ask_mds(&self, is_bytes: bool, count: u64) -> Option<Duration> {
+        if Instant::now() < *self.ask_mds_at.lock() {
             return None;
         }
         // The deadline does not cut an attempt short.
-        let wait =
-            timeout(MDS_TIMEOUT, self.mds.take_tokens(self.volume, is_bytes, stock.batch)).await;
+        let wait = timeout(MDS_TIMEOUT, self.mds.take_tokens(self.volume, is_bytes, count)).await;
         let wait = wait
             .map_err(|error| error.to_string())
             .and_then(|it| it.map_err(|error| error.to_string()));
         wait.inspect_err(|error| {
             tracing::warn!(volume = %self.volume, %error, "using an equal share of the tenant's rate limit");
-            stock.ask_mds_at = Instant::now() + MDS_RETRY;
+            *self.ask_mds_at.lock() = Instant::now() + MDS_RETRY;
         }).ok()
     }
 }
