@@ -9,7 +9,7 @@ use std::time::Duration;
 use curve_attach::{fuse, fuse_fs};
 use curve_client::{MdsClient, VolumeMetrics};
 use curve_fs::{DiskCache, DiskCacheOptions, FileSystemMetrics};
-use curve_wire::telemetry::Registry;
+use curve_wire::telemetry::{Registry, on_scrape};
 use curve_wire::{proto, with_causes};
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -150,7 +150,8 @@ impl Agent {
         registry.register("curve_agent_attachments", help, attachments.clone());
         let reporter =
             Reporter { transport: transports.preferred(), can_resume_fuse, state: state.clone() };
-        registry.register_collector(Box::new(reporter.clone()));
+        let scraped = reporter.clone();
+        on_scrape(registry, move |out| scraped.write_metrics(out));
         let agent = Self(Arc::new(Shared {
             access: AccessChecks::default(),
             node: options.node,

@@ -7,9 +7,7 @@ use std::sync::Arc;
 
 use curve_attach::fuse;
 use curve_wire::proto::NodeReport;
-use prometheus_client::collector::Collector;
-use prometheus_client::encoding::DescriptorEncoder;
-use prometheus_client::metrics::MetricType;
+use curve_wire::telemetry::Exposition;
 
 use crate::holder::Holder;
 use crate::record::{FuseMounts, StateDir};
@@ -37,23 +35,21 @@ impl Reporter {
             hostname: hostname(),
         }
     }
-}
 
-impl Collector for Reporter {
-    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let report = self.report();
-        let (name, help) = ("curve_agent_transport", "1 for the transport of new attachments.");
-        let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
-        metric.encode_family(&[("transport", self.transport.as_str())])?.encode_gauge(&1_i64)?;
-        let name = "curve_agent_survives_restart";
-        let help = "1 if the node's volumes or mounts survive a restart of the agent.";
-        let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
-        for (kind, survive) in
-            [("volumes", report.volumes_survive_restart), ("mounts", report.mounts_survive_restart)]
-        {
-            metric.encode_family(&[("kind", kind)])?.encode_gauge(&i64::from(survive))?;
-        }
-        Ok(())
+    pub fn write_metrics(&self, out: &mut Exposition<'_>) -> fmt::Result {
+        let NodeReport { transport, volumes_survive_restart, mounts_survive_restart, .. } =
+            self.report();
+        let help = "1 for the transport of new attachments.";
+        out.gauges_by("curve_agent_transport", help, "transport", [(transport.as_str(), 1)])?;
+        out.gauges_by(
+            "curve_agent_survives_restart",
+            "1 if the node's volumes or mounts survive a restart of the agent.",
+            "kind",
+            [
+                ("volumes", volumes_survive_restart.into()),
+                ("mounts", mounts_survive_restart.into()),
+            ],
+        )
     }
 }
 

@@ -419,23 +419,22 @@ async fn propose_in_pieces(
     Ok(answer)
 }
 
-/// Checks that the session is not fenced, and that this replica is current for it: the leader, or a
-/// follower that has applied `required`.
+/// Checks that the session is not fenced. Without `required`, this replica must be the leader.
 async fn admit_read(
     group: &GroupHandle,
     replica: &Replica,
     read: Read,
     required: Option<Position>,
 ) -> Result<(), ChunkError> {
-    match required {
-        None => leader::barrier(group).await?,
-
-        Some(_) if planted::has(Bug::EndlessFollowerReads) => return Ok(()),
-        Some(_) => check_follower(group, required)?,
+    if required.is_none() {
+        leader::barrier(group).await?;
+    } else if planted::has(Bug::EndlessFollowerReads) {
+        return Ok(());
     }
     replica.state.read().check_read(read.range.key.volume, read.session, read.epoch)
 }
 
+/// With `required`, checks that this replica is a follower that has applied it.
 fn check_follower(group: &GroupHandle, required: Option<Position>) -> Result<(), ChunkError> {
     let is_current =
         required.is_none_or(|it| group.follows_at(it)) || planted::has(Bug::IgnoreReadIndex);

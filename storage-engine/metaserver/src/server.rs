@@ -25,7 +25,7 @@ use crate::gc;
 use crate::machine::MetadataMachine;
 use crate::service::{FileService, Replicas};
 use crate::space::Space;
-use crate::table::{TableMetrics, Tables};
+use crate::table::{self, Tables};
 
 /// An open device with its copysets. The caller supplies the listener.
 pub struct MetaServer {
@@ -108,7 +108,8 @@ impl DiskServer for MetaServer {
         self.host.register_metrics(registry);
         let space = self.space.clone();
         on_scrape(registry, move |out| space.write_metrics(out));
-        registry.register_collector(Box::new(TableMetrics(self.replicas.clone())));
+        let replicas = self.replicas.clone();
+        on_scrape(registry, move |out| table::write_metrics(&replicas, out));
         let help = "Metadata queries from mounts and background tasks, excluding lease renewals";
         registry.register("curve_metaserver_questions", help, self.queries.clone());
     }

@@ -37,7 +37,7 @@ use fjall::{
 };
 use parking_lot::Mutex;
 
-pub use self::metrics::TableMetrics;
+pub use self::metrics::write_metrics;
 pub use self::transfer::SnapshotParts;
 use crate::blocks;
 use crate::key::{Key, of_partition};

@@ -16,7 +16,6 @@ mod uring;
 
 pub use file::FileDisk;
 pub use reads::AsyncReads;
-pub(crate) use reads::Extent;
 #[cfg(feature = "sim")]
 pub use sim::{Recording, SimDisk};
 

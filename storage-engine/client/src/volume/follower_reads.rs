@@ -6,11 +6,12 @@
 //! In every other case, and after any failure, the leader serves the read.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use curve_types::planted::{self, Bug};
-use curve_types::{CopysetId, DeviceId};
+use curve_types::{ChunkKey, CopysetId, DeviceId};
 use curve_wire::follower_read::{KIND_FOLLOWER_READ, KIND_READ_INDEX, LEASE, Position};
 use curve_wire::proto::NearDevices;
 use tokio::time::{Instant, timeout};
@@ -44,6 +45,10 @@ impl FollowerReads {
             .is_some_and(|at| at.elapsed() < LEASE || planted::has(Bug::EndlessFollowerReads))
     }
 
+    fn has_near_devices(&self) -> bool {
+        !self.near.same_host.is_empty() || !self.near.same_zone.is_empty()
+    }
+
     /// The nearest voter, unless the leader is as near.
     fn choose(&self, voters: &[DeviceId], leader: DeviceId) -> Option<DeviceId> {
         let distance = |device: &DeviceId| {
@@ -65,11 +70,8 @@ impl Shared {
         read: &Outgoing,
         deadline: Instant,
     ) -> Result<Bytes, BlockError> {
-        let follower = self.submitter.target(read.key).and_then(|(route, leader)| {
-            Some((self.followers.lock().choose(&route.voters, leader)?, route))
-        });
-        if let Some((device, route)) = &follower
-            && let Some(data) = self.read_from_follower(read, route, *device, deadline).await
+        if let Some((route, device)) = self.nearer_follower(read.key)
+            && let Some(data) = self.read_from_follower(read, &route, device, deadline).await
         {
             self.metrics.follower_read_bytes.inc_by(data.len() as u64);
             return self.termination.check().map(|()| data);
@@ -78,6 +80,12 @@ impl Shared {
         let data = self.submitter.submit(read, deadline, &self.termination).await.answer?;
         self.followers.lock().confirmed_at = Some(asked_at);
         Ok(data)
+    }
+
+    fn nearer_follower(&self, key: ChunkKey) -> Option<(Arc<Route>, DeviceId)> {
+        let state = Some(self.followers.lock()).filter(|state| state.has_near_devices())?;
+        let (route, leader) = self.submitter.target(key)?;
+        state.choose(&route.voters, leader).map(|device| (route, device))
     }
 
     async fn read_from_follower(

@@ -9,7 +9,7 @@ use std::time::Duration;
 use curve_types::VolumeId;
 use curve_wire::proto::TenantRates;
 use tokio::sync::Mutex;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::qos::ThrottleMetrics;
 use crate::MdsClient;
@@ -126,14 +126,14 @@ impl TenantThrottle {
         if Instant::now() < *self.ask_mds_at.lock() {
             return None;
         }
-        // The deadline does not cut an attempt short.
-        let wait = timeout(MDS_TIMEOUT, self.mds.take_tokens(self.volume, is_bytes, count)).await;
-        let wait = wait
-            .map_err(|error| error.to_string())
-            .and_then(|it| it.map_err(|error| error.to_string()));
-        wait.inspect_err(|error| {
-            tracing::warn!(volume = %self.volume, %error, "using an equal share of the tenant's rate limit");
-            *self.ask_mds_at.lock() = Instant::now() + MDS_RETRY;
-        }).ok()
+        match self.mds.take_tokens(self.volume, is_bytes, count).await {
+            Ok(wait) => Some(wait),
+            Err(error) => {
+                let volume = self.volume;
+                tracing::warn!(%volume, %error, "using an equal share of the tenant's rate limit");
+                *self.ask_mds_at.lock() = Instant::now() + MDS_RETRY;
+                None
+            }
+        }
     }
 }

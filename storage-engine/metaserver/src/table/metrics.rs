@@ -2,52 +2,36 @@
 
 use std::fmt;
 
-use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
-use prometheus_client::metrics::MetricType;
+use curve_types::CopysetId;
+use curve_wire::telemetry::{Exposition, Labels};
 use prometheus_client::metrics::counter::ConstCounter;
-use prometheus_client::metrics::gauge::ConstGauge;
 
 use crate::inline_bytes;
 use crate::service::Replicas;
 
 /// Counts per copyset, since its table was opened.
-pub struct TableMetrics(pub Replicas);
-
-impl fmt::Debug for TableMetrics {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("TableMetrics")
+pub fn write_metrics(replicas: &Replicas, out: &mut Exposition<'_>) -> fmt::Result {
+    let labels = |copyset: CopysetId| -> Labels { vec![("copyset", copyset.0.to_string())] };
+    for (name, help, is_hit) in [
+        ("curve_metaserver_cache_hits", "LSM tree blocks served from the cache.", true),
+        ("curve_metaserver_cache_misses", "LSM tree blocks read from disk.", false),
+    ] {
+        let series = replicas.all().into_iter().map(|(copyset, replica)| {
+            let records = replica.table().records;
+            let count = match is_hit {
+                true => records.metrics().block_load_cached_count(),
+                false => records.metrics().block_load_io_count(),
+            };
+            (labels(copyset), ConstCounter::new(count as u64))
+        });
+        out.family(name, help, series)?;
     }
-}
-
-impl Collector for TableMetrics {
-    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        for (name, help, is_hit) in [
-            ("curve_metaserver_cache_hits", "LSM tree blocks served from the cache.", true),
-            ("curve_metaserver_cache_misses", "LSM tree blocks read from disk.", false),
-        ] {
-            let mut family = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
-            for (copyset, replica) in self.0.all() {
-                let records = replica.table().records;
-                let count = match is_hit {
-                    true => records.metrics().block_load_cached_count(),
-                    false => records.metrics().block_load_io_count(),
-                };
-                let labels = [("copyset", copyset.0)];
-                ConstCounter::new(count as u64).encode(family.encode_family(&labels)?)?;
-            }
-        }
-        let (name, help) = ("curve_metaserver_inline_bytes", "File data stored in the records.");
-        let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
-        for (copyset, replica) in self.0.all() {
-            let table = replica.table();
-            let partitions = table.partitions().unwrap_or_default().into_iter();
-            let bytes: u64 = partitions
-                .filter_map(|(id, number)| inline_bytes(&table.partition(id, number)).ok())
-                .sum();
-            ConstGauge::new(bytes as i64)
-                .encode(family.encode_family(&[("copyset", copyset.0)])?)?;
-        }
-        Ok(())
-    }
+    let series = replicas.all().into_iter().map(|(copyset, replica)| {
+        let table = replica.table();
+        let partitions = table.partitions().unwrap_or_default().into_iter();
+        let sizes =
+            partitions.filter_map(|(id, number)| inline_bytes(&table.partition(id, number)).ok());
+        (labels(copyset), sizes.sum())
+    });
+    out.gauges("curve_metaserver_inline_bytes", "File data stored in the records.", series)
 }

@@ -1,5 +1,6 @@
 //! The read path: locates a range's blocks, reads them and verifies their checksums.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -9,7 +10,6 @@ use super::{BLOCK, ChunkMap, Pin, Space, check_range};
 use crate::aligned::{AlignedBuf, PooledBuf};
 use crate::chunk::{Chunk, Location};
 use crate::data::{DataArea, first_bad};
-use crate::disk::Extent;
 use crate::table::BlockAddr;
 use crate::{AsyncReads, StoreError};
 
@@ -65,15 +65,16 @@ impl Space {
         let Some((pin, locations)) = self.locate(key, offset, len)? else {
             return Ok(BegunRead::Declined);
         };
-        let on_device = |location: &Location| matches!(location, Location::Device(_));
-        if !locations.as_ref().is_some_and(|locations| locations.iter().any(on_device)) {
+        if !locations.iter().flatten().any(|location| device_addr(location).is_some()) {
             return read_locations(&self.data, locations, key, offset, len).map(BegunRead::Ready);
         }
         let locations = locations.unwrap_or_default();
         let mut buf = AlignedBuf::take(locations.len() * BLOCK as usize);
-        let Some(extents) = fill_from_memory(&self.data, &locations, &mut buf) else {
-            return Ok(BegunRead::Declined);
-        };
+        fill_from_memory(&locations, key, offset, &mut buf)?;
+        let extents = Vec::from_iter(
+            device_runs(&locations)
+                .map(|(first, run)| (self.data.device_offset(first.block), bytes_of(&run))),
+        );
         let done = move |read| fetched(Fetched { pin, locations, key, offset, len, read });
         Ok(match reads.begin(buf, &extents, Box::new(done)) {
             true => BegunRead::Pending(reads.clone()),
@@ -122,33 +123,47 @@ impl Fetched {
     }
 }
 
-/// Fills in the blocks that need no IO, and returns the extents of the others. None if one is lost.
+/// Fills in the blocks that need no IO. Fails if a block is lost.
 fn fill_from_memory(
-    data: &DataArea,
     locations: &[Location],
+    key: ChunkKey,
+    offset: u32,
     buf: &mut [u8],
-) -> Option<Vec<Extent>> {
-    let mut extents: Vec<Extent> = Vec::new();
-    for (at, location) in locations.iter().enumerate() {
-        let part = at * BLOCK as usize..(at + 1) * BLOCK as usize;
+) -> Result<(), StoreError> {
+    let targets = buf.chunks_exact_mut(BLOCK as usize);
+    for ((location, target), block) in locations.iter().zip(targets).zip(offset / BLOCK..) {
         match location {
-            Location::Hole => buf[part].fill(0),
-            Location::Memory(bytes) => buf[part].copy_from_slice(bytes),
-            Location::Lost(_) => return None,
-            Location::Device(addr) => {
-                let offset = data.device_offset(addr.block);
-                match extents.last_mut() {
-                    Some((start, last))
-                        if last.end == part.start && *start + last.len() as u64 == offset =>
-                    {
-                        last.end = part.end
-                    }
-                    _ => extents.push((offset, part)),
-                }
-            }
+            Location::Hole => target.fill(0),
+            Location::Memory(bytes) => target.copy_from_slice(bytes),
+            Location::Lost(_) => return Err(StoreError::LostBlock { key, block }),
+            Location::Device(_) => {}
         }
     }
-    Some(extents)
+    Ok(())
+}
+
+fn device_addr(location: &Location) -> Option<BlockAddr> {
+    match location {
+        Location::Device(addr) => Some(*addr),
+        _ => None,
+    }
+}
+
+/// The runs of blocks that are adjacent on the device: each one's first address, and its indexes in
+/// `locations`.
+fn device_runs(locations: &[Location]) -> impl Iterator<Item = (BlockAddr, Range<usize>)> {
+    let are_adjacent = |one: &Location, next: &Location| {
+        device_addr(one).zip(device_addr(next)).is_some_and(|(a, b)| a.block + 1 == b.block)
+    };
+    let mut end = 0;
+    locations.chunk_by(are_adjacent).filter_map(move |run| {
+        end += run.len();
+        Some((device_addr(&run[0])?, end - run.len()..end))
+    })
+}
+
+fn bytes_of(blocks: &Range<usize>) -> Range<usize> {
+    blocks.start * BLOCK as usize..blocks.end * BLOCK as usize
 }
 
 /// Where one block is.
@@ -183,36 +198,13 @@ pub(crate) fn read_locations(
         return Ok(bytes.slice(within));
     }
     let mut buf = AlignedBuf::take(locations.len() * BLOCK as usize);
-    let mut at = 0;
-    while at < locations.len() {
-        let target = &mut buf[at * BLOCK as usize..];
-        let run = match &locations[at] {
-            Location::Hole => {
-                target[..BLOCK as usize].fill(0);
-                1
-            }
-            Location::Memory(bytes) => {
-                target[..BLOCK as usize].copy_from_slice(bytes);
-                1
-            }
-            Location::Lost(_) => {
-                return Err(StoreError::LostBlock { key, block: offset / BLOCK + at as u32 });
-            }
-            Location::Device(_) => {
-                let on_device = |location: &Location| match location {
-                    Location::Device(addr) => Some(*addr),
-                    _ => None,
-                };
-                let addrs: Vec<BlockAddr> = locations[at..].iter().map_while(on_device).collect();
-                if let Some(bad) = data.read_verified(&addrs, target)? {
-                    let block = offset / BLOCK + (at + bad) as u32;
-                    let device_block = addrs[bad].block;
-                    return Err(StoreError::BadBlock { key, block, device_block });
-                }
-                addrs.len()
-            }
-        };
-        at += run;
+    fill_from_memory(&locations, key, offset, &mut buf)?;
+    for (_, run) in device_runs(&locations) {
+        let addrs = Vec::from_iter(locations[run.clone()].iter().filter_map(device_addr));
+        if let Some(bad) = data.read_verified(&addrs, &mut buf[bytes_of(&run)])? {
+            let block = offset / BLOCK + (run.start + bad) as u32;
+            return Err(StoreError::BadBlock { key, block, device_block: addrs[bad].block });
+        }
     }
     Ok(Bytes::from_owner(buf).slice(within))
 }
