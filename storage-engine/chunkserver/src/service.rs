@@ -286,9 +286,10 @@ impl Inner {
                 let _slot = self.reads.acquire().await.expect("never closed");
                 read_stored(replica.group.clone(), read.range).await
             };
-            // Check after the read: a chunk that a split has just moved reads as a hole, also if the
-            // split arrives in a snapshot.
+            // Check after the read: a chunk that was just deleted or moved by a split reads as a hole,
+            // also if that arrives in a snapshot. After a fence it may have the next owner's data.
             check_follower(&group, required)?;
+            check_session(&replica, read, required)?;
             replica.check_moved(read.range.key)?;
             let error = match stored {
                 Ok(bytes) => {
@@ -428,7 +429,16 @@ async fn admit_read(
 ) -> Result<(), ChunkError> {
     if required.is_none() {
         leader::barrier(group).await?;
-    } else if planted::has(Bug::EndlessFollowerReads) {
+    }
+    check_session(replica, read, required)
+}
+
+fn check_session(
+    replica: &Replica,
+    read: Read,
+    required: Option<Position>,
+) -> Result<(), ChunkError> {
+    if required.is_some() && planted::has(Bug::EndlessFollowerReads) {
         return Ok(());
     }
     replica.state.read().check_read(read.range.key.volume, read.session, read.epoch)

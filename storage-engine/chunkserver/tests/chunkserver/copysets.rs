@@ -347,6 +347,33 @@ async fn a_full_device_says_so_and_can_be_emptied() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reads_that_queue_while_their_volume_is_deleted_return_no_zeroes() -> Result<()> {
+    // More than a server reads at once.
+    const READS: usize = 100;
+    let rig = Rig::start(DEVICE).await?;
+    let (id, data) = (VolumeId::random(), Bytes::from(vec![7; BLOCK]));
+    let volume = rig.open(&rig.session(id, SIZE)?).await?;
+    volume.write(0, data.clone()).await?;
+    let leader = rig.leader(copyset_of(ChunkKey { volume: id, index: ChunkIndex(0) })).await?;
+    rig.checkpoint(leader).await?;
+    rig.set_read_time(leader, Duration::from_secs(1));
+    let reads = futures::future::join_all((0..READS).map(|_| volume.read(0, BLOCK as u32)));
+    let deletion = async {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        rig.command_everywhere(&Command::DeleteVolume { volume: id }).await
+    };
+    let (reads, deleted) = tokio::join!(reads, deletion);
+    deleted?;
+    for read in reads {
+        match read {
+            Ok(found) => ensure!(found == data, "read {} instead of 7", found[0]),
+            Err(error) => ensure!(error == BlockError::Deleted, "{error}"),
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copyset_with_a_full_device_takes_no_writes_until_there_is_room_again() -> Result<()> {
     let rig = Rig::start(DEVICE).await?;
     let volume = rig.open(&rig.session(VolumeId::random(), SIZE)?).await?;

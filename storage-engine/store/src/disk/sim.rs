@@ -31,9 +31,10 @@ struct State {
     fail_at: Option<u64>,
     /// Reads of these blocks fail with EIO until a write remaps them, as on a real disk.
     bad_blocks: BTreeSet<u64>,
-    /// Added latency of a sync and of a write.
+    /// Added latency of a sync, a write and a read.
     sync_time: Duration,
     write_time: Duration,
+    read_time: Duration,
     /// Whether the disk reports unwritten extents.
     is_sparse: bool,
     /// Flush count of other users of the physical disk; None if it is not shared.
@@ -146,6 +147,11 @@ impl SimDisk {
         self.state.lock().write_time = time;
     }
 
+    /// Sets the latency of later reads, in real time.
+    pub fn set_read_time(&self, time: Duration) {
+        self.state.lock().read_time = time;
+    }
+
     /// The disk after a power loss: all synced data, plus each unsynced 4 KiB block for which
     /// `survives` returns true. It is called in write order.
     pub fn after_crash(&self, mut survives: impl FnMut() -> bool) -> Self {
@@ -173,6 +179,7 @@ impl SimDisk {
             fail_at: None,
             sync_time: Duration::ZERO,
             write_time: Duration::ZERO,
+            read_time: Duration::ZERO,
             recording: None,
             ..self.state.lock().clone()
         };
@@ -284,6 +291,10 @@ impl Disk for SimDisk {
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
         self.check(buf, offset)?;
+        let read_time = self.state.lock().read_time;
+        if !read_time.is_zero() {
+            std::thread::sleep(read_time);
+        }
         let state = self.state.lock();
         let first = offset / ALIGN as u64;
         for (number, target) in (first..).zip(buf.chunks_exact_mut(ALIGN)) {

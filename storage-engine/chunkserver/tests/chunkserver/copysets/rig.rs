@@ -226,6 +226,10 @@ impl Rig {
         copies.len()
     }
 
+    pub fn set_read_time(&self, number: usize, time: Duration) {
+        self.nodes[number].disk.set_read_time(time);
+    }
+
     /// Marks exactly these copysets as having a full device.
     pub fn set_full(&self, copysets: &[CopysetId]) {
         let running = self.nodes.iter().filter_map(|node| node.running.as_ref());
