@@ -2,20 +2,34 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
-use curve_client::{AttachOptions, BlockDevice, BlockError, MdsClient, Volume};
+use anyhow::{Context, Result, ensure};
+use curve_client::{
+    AttachOptions, BlockDevice, BlockError, MdsClient, Volume, VolumeMetrics, VolumeOptions,
+};
 use curve_e2e::playground::{Directory, Playground};
 use curve_types::CHUNK_SIZE;
 use curve_wire::follower_read::LEASE;
 use curve_wire::proto::VolumeClaims;
+use curve_wire::telemetry::Registry;
 use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout};
 
 const CHUNKS: u64 = 8;
 
-async fn open(mds: &MdsClient, node: &str, shared: bool) -> Result<Volume> {
+/// Returns the volume and its metrics.
+async fn open(mds: &MdsClient, node: &str, shared: bool) -> Result<(Volume, Registry)> {
     let options = AttachOptions { node: node.into(), shared, force: true, read_only: false };
-    Ok(Volume::open(mds.clone(), mds.attach("data", &options).await?).await?)
+    let (session, mut registry) = (mds.attach("data", &options).await?, Registry::default());
+    let options =
+        VolumeOptions { metrics: VolumeMetrics::register(&mut registry), ..Default::default() };
+    Ok((Volume::open_with(mds.clone(), session, options).await?, registry))
+}
+
+fn follower_bytes(metrics: &Registry) -> Result<u64> {
+    let mut text = String::new();
+    prometheus_client::encoding::text::encode(&mut text, metrics)?;
+    let line = text.lines().find(|line| line.starts_with("curve_volume_follower_read_bytes_total"));
+    Ok(line.and_then(|line| line.rsplit(' ').next()).context("no such metric")?.parse()?)
 }
 
 async fn reads(volume: &Volume, byte: u8) -> Result<()> {
@@ -45,17 +59,18 @@ fn near_followers_serve_current_data_to_the_only_writer_until_it_is_fenced() -> 
             ("compute", false, (0, 1)),
             ("host-1", false, (1, 1)),
         ] {
-            let near = open(&mds, node, shared).await?.session().near.clone();
+            let near = open(&mds, node, shared).await?.0.session().near.clone();
             ensure!((near.same_host.len(), near.same_zone.len()) == expected, "{node}: {near:?}");
         }
-        let first = open(&mds, "host-1", false).await?;
+        let (first, metrics) = open(&mds, "host-1", false).await?;
         for byte in 1..=20 {
             for chunk in 0..CHUNKS {
                 first.write(chunk * CHUNK_SIZE, vec![byte; 4096].into()).await?;
             }
             reads(&first, byte).await?;
         }
-        let second = open(&mds, "compute", false).await?;
+        ensure!(follower_bytes(&metrics)? > 0, "only leaders served the reads");
+        let (second, _) = open(&mds, "compute", false).await?;
         reads(&second, 20).await?;
         sleep(LEASE).await;
         ensure!(first.read(0, 4096).await == Err(BlockError::Fenced));

@@ -3,6 +3,7 @@
 //! `mds` finds the leader and retries idempotently; `volume` turns block IO into chunk commands for
 //! copyset leaders. Front ends (NBD, FUSE), placement decisions and storage live elsewhere.
 
+pub mod clock;
 mod config;
 pub mod connection;
 mod device;

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use curve_client::clock::now;
 use curve_types::Ino;
 use curve_wire::file::{ENTRIES_MAX, LEASE};
 use curve_wire::proto::{
@@ -28,7 +29,6 @@ use tokio::sync::Notify;
 use self::listing::Listing;
 pub use self::mutation_guard::MutationGuard;
 use crate::blocks::BLOCK_LEN_MAX;
-use crate::clock::now;
 use crate::kernel_cache::KernelCache;
 use crate::memory::{CACHE_ENTRY_LEN, MemoryBudget};
 use crate::tasks::wait_until;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use curve_client::clock::now;
 use curve_types::Ino;
 use curve_wire::file::{PARTITIONS_MAX, RESERVATION_TTL};
 use curve_wire::proto::{
@@ -19,7 +20,6 @@ use tokio::sync::Mutex;
 
 use crate::blocks::BLOCK_LEN_MAX;
 use crate::blocks::BlockStore;
-use crate::clock::now;
 use crate::error::FsError;
 use crate::metadata::MetadataSession;
 use crate::request::Request;

@@ -14,12 +14,11 @@
 //! 3. `metadata`: queries and mutations, batching, write-back, two-phase commit, leases.
 //! 4. `attachment` (MDS sessions) and `cache` (attributes and directory entries).
 //! 5. `blocks`, `kernel_cache`, `memory`, `metrics` and `spool`.
-//! 6. `volume`, then `clock`, `error`, `inode`, `request` and `tasks`.
+//! 6. `volume`, then `error`, `inode`, `request` and `tasks`.
 
 mod attachment;
 mod blocks;
 mod cache;
-mod clock;
 mod data_path;
 mod error;
 mod inode;

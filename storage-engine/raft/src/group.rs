@@ -250,9 +250,12 @@ impl GroupHandle {
     }
 
     /// Whether this is a follower that has applied `required`, has heard from a leader within
-    /// `LEASE`, and is not installing a snapshot.
+    /// `LEASE`, and is not installing a snapshot. Never true if reads may not rely on clocks.
     pub fn follows_at(&self, required: Position) -> bool {
-        self.core.with_metrics(|m| m.state == ServerState::Follower && m.running_state.is_ok())
+        self.core.shared.read_policy == ReadPolicy::Lease
+            && self
+                .core
+                .with_metrics(|m| m.state == ServerState::Follower && m.running_state.is_ok())
             && self.applied() >= required
             && self.core.installs.is_idle()
             && self.core.vote_guard.last_heard().is_some_and(|heard| heard.elapsed() < LEASE)

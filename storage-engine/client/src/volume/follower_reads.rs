@@ -19,8 +19,8 @@ use tokio::time::{Instant, timeout};
 use super::Shared;
 use super::submit::Outgoing;
 use super::write_tracker::WriteTracker;
-use crate::BlockError;
 use crate::mds::Route;
+use crate::{BlockError, clock};
 
 /// Longer than a chunkserver holds back a request for fairness.
 const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -34,15 +34,15 @@ pub(super) struct FollowerReads {
     /// Positions that include all writes of earlier sessions.
     first: BTreeMap<CopysetId, Position>,
     /// When a read was sent that a leader accepted. Any leader will do, because a fence is complete
-    /// only once all have it.
-    confirmed_at: Option<Instant>,
+    /// only once all have it. On `clock`, so that the lease also expires during a suspend.
+    confirmed_at: Option<Duration>,
     failed_at: BTreeMap<DeviceId, Instant>,
 }
 
 impl FollowerReads {
     fn has_lease(&self) -> bool {
         self.confirmed_at
-            .is_some_and(|at| at.elapsed() < LEASE || planted::has(Bug::EndlessFollowerReads))
+            .is_some_and(|at| clock::now() < at + LEASE || planted::has(Bug::EndlessFollowerReads))
     }
 
     fn has_near_devices(&self) -> bool {
@@ -76,7 +76,7 @@ impl Shared {
             self.metrics.follower_read_bytes.inc_by(data.len() as u64);
             return self.termination.check().map(|()| data);
         }
-        let asked_at = Instant::now();
+        let asked_at = clock::now();
         let data = self.submitter.submit(read, deadline, &self.termination).await.answer?;
         self.followers.lock().confirmed_at = Some(asked_at);
         Ok(data)

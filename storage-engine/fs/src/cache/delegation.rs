@@ -5,6 +5,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
+use curve_client::clock::now;
 use curve_types::Ino;
 use curve_wire::file::{DELEGATED_INODES, ENTRIES_MAX, now_ns};
 use curve_wire::proto::{
@@ -13,7 +14,6 @@ use curve_wire::proto::{
 use tokio::time::timeout;
 
 use super::{Cache, CachedInode, Delegation, Slices, State};
-use crate::clock::now;
 use crate::inode::is_directory;
 use crate::tasks::wait_until;
 

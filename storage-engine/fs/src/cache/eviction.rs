@@ -112,7 +112,7 @@ mod tests {
     use super::super::Cache;
     use super::super::tests::cache;
     use super::*;
-    use crate::clock::now;
+    use curve_client::clock::now;
 
     /// A tenth more than the default budget holds.
     const FILES: u64 = 108_000;

@@ -1,6 +1,7 @@
 //! Local changes to data and attributes. They are possible where another mount needs a recall to
 //! see the inode: it is delegated itself, or was created in a directory that has stayed delegated.
 
+use curve_client::clock::now;
 use curve_types::Ino;
 use curve_wire::file::{INLINE_LEN_MAX, now_ns};
 use curve_wire::proto::{
@@ -8,7 +9,6 @@ use curve_wire::proto::{
 };
 
 use super::{Cache, Slices, State};
-use crate::clock::now;
 use crate::inode::is_directory;
 
 /// Only a synchronous write compacts and packs a file, so one must follow after this much inline

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use curve_client::clock::now;
 use curve_types::Ino;
 use curve_wire::file::MOVED_BLOCK;
 use curve_wire::file::{ABANDONED_AFTER_S, REMOTE_LOCKS_MAX};
@@ -11,7 +12,6 @@ use curve_wire::proto::{ForgetBlocks, Inos, QueryReply, mutation, query};
 use futures::TryStreamExt;
 
 use crate::blocks::BlockStore;
-use crate::clock::now;
 use crate::error::FsError;
 use crate::metadata::{KEEPALIVE_PERIOD, MetadataSession, two_phase};
 use crate::request::Request;

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use curve_client::clock::now;
 use curve_types::Ino;
 use curve_wire::file::DELETING;
 use curve_wire::file::ORPHAN_REPORT_PERIOD;
@@ -14,7 +15,6 @@ use tokio::time::{Instant, sleep};
 
 use super::gc::delete_page;
 use crate::blocks::BlockStore;
-use crate::clock::now;
 use crate::data_path::SLICES_VALID_FOR;
 use crate::error::FsError;
 use crate::metadata::MetadataSession;

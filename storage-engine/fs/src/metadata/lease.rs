@@ -4,6 +4,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use curve_client::clock::now;
 use curve_types::Ino;
 use curve_wire::file::LEASE;
 use curve_wire::proto::{Inos, RenewLease, mutation, query};
@@ -13,7 +14,6 @@ use tokio::time::{sleep, timeout};
 use super::delegation;
 use super::session::MetadataSession;
 use crate::cache::{ANY, Cache};
-use crate::clock::now;
 use crate::error::FsError;
 use crate::request::Request;
 use crate::tasks::Tasks;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use curve_client::clock::now;
 use curve_types::Ino;
 use curve_wire::proto::{FileVersion, MutationReply};
 use parking_lot::Mutex;
@@ -13,7 +14,6 @@ use parking_lot::Mutex;
 use super::own_writes::OwnWrites;
 use super::uncommitted::Uncommitted;
 use super::write_buffer::WriteBuffer;
-use crate::clock::now;
 use crate::error::FsError;
 use crate::kernel_cache::KernelCache;
 use crate::memory::MemoryBudget;

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use curve_client::clock::now;
 use curve_types::Ino;
 use curve_wire::file::ORPHAN_REPORT_PERIOD;
 use curve_wire::proto::{self, Inos, mutation, query};
@@ -19,7 +20,6 @@ use super::resume::InitialState;
 use super::uncommitted::Uncommitted;
 use super::writeback::Writeback;
 use crate::attachment::Attachment;
-use crate::clock::now;
 use crate::data_path::DataPath;
 use crate::error::FsError;
 use crate::metadata::{KEEPALIVE_PERIOD, MetadataSession, delegation, lifecycle};

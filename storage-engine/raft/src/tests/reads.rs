@@ -77,6 +77,15 @@ async fn read_index_needs_a_quorum_for_every_read() {
     assert_eq!(led.leader.read_barrier().await, Ok(()));
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn followers_serve_reads_only_where_leases_are_trusted() {
+    for policy in [ReadPolicy::Lease, ReadPolicy::ReadIndex] {
+        let led = Led::start(policy).await;
+        let follower = led.cluster.group(led.others[0]);
+        assert_eq!(follower.follows_at(follower.applied()), policy == ReadPolicy::Lease);
+    }
+}
+
 /// Slow disks delay the peers' replies to an append. Meanwhile the message with the new commit
 /// index is lost. The late replies must not count as acknowledgements of that message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
+use curve_client::clock::now;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use crate::clock::now;
 use crate::metadata::MetadataSession;
 
 /// How often a writing mount asks the MDS. Longer than disks take to report their usage.

@@ -1,12 +1,12 @@
 //! Reads: the committed slices of a file, overlaid with its buffered writes.
 
 use bytes::Bytes;
+use curve_client::clock::now;
 use curve_types::Ino;
 use curve_wire::proto::{QueryReply, Slice, query};
 
 use super::{FileIo, concat};
 use crate::blocks::BLOCK_LEN_MAX;
-use crate::clock::now;
 use crate::data_path::SLICES_VALID_FOR;
 use crate::error::{FsError, malformed};
 use crate::request::Request;
