@@ -23,6 +23,7 @@ pub fn adapt(
     observed: &Observed,
     old: &CurveClusterStatus,
 ) -> Result<Adapted, Invalid> {
+    check_seccomp_profiles(wanted, observed)?;
     let (servers, mut bound_nodes) = (inventory::servers(wanted, observed), observed.bound_nodes());
     let (mut cluster, mut misfits, mut refusals) = (wanted.clone(), Vec::new(), Vec::new());
     let sets =
@@ -68,6 +69,22 @@ pub fn adapt(
     validate::validate_retained_volumes(&cluster, &paths)?;
     validate::validate_device_nodes(&cluster, &bound_nodes)?;
     Ok(Adapted { cluster, misfits, refusals })
+}
+
+/// A rollout would otherwise stop a chunkserver whose replacement the API server refuses.
+fn check_seccomp_profiles(cluster: &ValidatedCluster, observed: &Observed) -> Result<(), Invalid> {
+    let is_unconfined = |set: &ValidatedSet| {
+        set.seccomp_profile.as_ref().is_some_and(|profile| profile["type"] == "Unconfined")
+    };
+    match cluster.node_sets.iter().position(is_unconfined) {
+        Some(index) if observed.namespace_confines => Err(Invalid {
+            field: format!("spec.nodeSets[{index}].seccompProfile"),
+            problem: "\"Unconfined\" is forbidden by the namespace's Pod Security level: expected \
+                      RuntimeDefault, the path of a profile, or the level privileged"
+                .into(),
+        }),
+        _ => Ok(()),
+    }
 }
 
 type Templates = [k8s_openapi::api::core::v1::PersistentVolumeClaim];

@@ -24,6 +24,8 @@ pub struct Observed {
     pub namespace_terminating: bool,
     /// Whether the namespace enforces the `restricted` Pod Security level.
     pub namespace_restricted: bool,
+    /// Whether it enforces `baseline` or `restricted`, which both refuse unconfined pods.
+    pub namespace_confines: bool,
     /// Read before `pods`: see `disruption`.
     pub disruption_budgets: Vec<PodDisruptionBudget>,
     pub nodes: Vec<Node>,
@@ -104,8 +106,10 @@ pub async fn dereference(
     let roles = Api::namespaced(client.clone(), operator_namespace);
     let role_bindings = Api::namespaced(client.clone(), operator_namespace);
     let pools = list(Api::<CurvePool>::namespaced(client.clone(), namespace), &all, "CurvePools");
+    let level = own_namespace.as_ref().and_then(pod_security_level);
     let mut observed = Observed {
-        namespace_restricted: own_namespace.as_ref().is_some_and(is_restricted),
+        namespace_restricted: level == Some("restricted"),
+        namespace_confines: matches!(level, Some("baseline" | "restricted")),
         namespace_terminating: own_namespace
             .is_some_and(|namespace| namespace.metadata.deletion_timestamp.is_some()),
         disruption_budgets: list(budgets, &mine, "PodDisruptionBudgets").await?,
@@ -132,9 +136,8 @@ pub async fn dereference(
     Ok(observed)
 }
 
-fn is_restricted(namespace: &Namespace) -> bool {
-    let level = namespace.labels().get("pod-security.kubernetes.io/enforce");
-    level.is_some_and(|level| level == "restricted")
+fn pod_security_level(namespace: &Namespace) -> Option<&str> {
+    namespace.labels().get("pod-security.kubernetes.io/enforce").map(String::as_str)
 }
 
 async fn stranded_volumes(

@@ -439,6 +439,25 @@ async fn health_is_reported_while_the_cluster_cannot_be_reconciled() {
 }
 
 #[tokio::test]
+async fn unconfined_chunkservers_are_refused_where_their_pods_would_be() {
+    let harness = Harness::new(3);
+    harness.reconcile().await;
+    harness.edit(CLUSTER, |cluster| {
+        cluster["spec"]["nodeSets"][0]["seccompProfile"] = json!("Unconfined");
+    });
+    for (level, is_allowed) in [("baseline", false), ("restricted", false), ("privileged", true)] {
+        let labels = json!({"pod-security.kubernetes.io/enforce": level});
+        let metadata = json!({"name": "curve", "labels": labels});
+        let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata});
+        harness.server.put("/api/v1/namespaces/curve", namespace);
+        harness.reconcile().await;
+        let set = harness.server.get("/apis/apps/v1/namespaces/curve/statefulsets/demo-default");
+        assert_eq!(set.expect("exists").to_string().contains("Unconfined"), is_allowed, "{level}");
+        assert_eq!(harness.condition("Progressing").0 != "InvalidSpec", is_allowed, "{level}");
+    }
+}
+
+#[tokio::test]
 async fn a_placement_that_rules_out_a_node_with_data_is_not_applied() {
     let harness = Harness::new(3);
     harness.reconcile().await;
