@@ -144,7 +144,7 @@ impl Inner {
         principal: Principal,
         frame: Frame,
         replier: &Replier,
-    ) -> (Bytes, Bytes) {
+    ) -> (Bytes, Payload) {
         let (began, copyset, len) =
             (Instant::now(), CopysetId(frame.header.group), frame.body.len());
 
@@ -157,26 +157,34 @@ impl Inner {
                     len as u64,
                     began.elapsed(),
                 );
-                return (reply.unwrap_or_else(|error| encode_reply(&Err(error)).0), Bytes::new());
+                let head = reply.unwrap_or_else(|error| encode_reply(&Err(error)).0);
+                return (head, Payload::default());
             }
             KIND_READ | KIND_FOLLOWER_READ | KIND_READ_INDEX => {
                 (Operation::Read, self.read(principal, copyset, &frame).await)
             }
-            KIND_PEER_READ => {
-                (Operation::PeerRead, self.peer_read(principal, copyset, &frame.body).await)
+            KIND_PEER_READ => (
+                Operation::PeerRead,
+                self.peer_read(principal, copyset, &frame.body).await.map(Payload::from),
+            ),
+            KIND_CHANGES => (
+                Operation::Changes,
+                self.changes(principal, copyset, &frame.body).await.map(Payload::from),
+            ),
+            KIND_USAGE => {
+                (Operation::Usage, self.usage(principal, copyset).await.map(Payload::from))
             }
-            KIND_CHANGES => {
-                (Operation::Changes, self.changes(principal, copyset, &frame.body).await)
-            }
-            KIND_USAGE => (Operation::Usage, self.usage(principal, copyset).await),
             kind => {
                 tracing::warn!(?principal, %copyset, kind, "rejected a frame of unknown kind");
                 (Operation::Unknown, Err(ChunkError::BadRequest))
             }
         };
-        let len = data.as_ref().map_or(0, Bytes::len);
+        let len = data.as_ref().map_or(0, |data| data.len());
         self.metrics.record(operation, data.as_ref().err(), len as u64, began.elapsed());
-        encode_reply(&data)
+        match data {
+            Ok(data) => (encode_reply(&Ok(Bytes::new())).0, data),
+            Err(error) => (encode_reply(&Err(error)).0, Payload::default()),
+        }
     }
 
     fn group(&self, copyset: CopysetId) -> Result<(GroupHandle, Replica), ChunkError> {
@@ -255,7 +263,7 @@ impl Inner {
         principal: Principal,
         copyset: CopysetId,
         frame: &Frame,
-    ) -> Result<Bytes, ChunkError> {
+    ) -> Result<Payload, ChunkError> {
         let read = Read::decode(&frame.body).map_err(|error| {
             tracing::warn!(?principal, %copyset, %error, "rejected a malformed read");
             ChunkError::BadRequest
@@ -266,7 +274,7 @@ impl Inner {
             KIND_READ_INDEX => {
                 admit_read(&group, &replica, read, None).await?;
                 replica.check_moved(read.range.key)?;
-                return Ok(group.applied().appended_to(&[]));
+                return Ok(group.applied().appended_to(&[]).into());
             }
             KIND_FOLLOWER_READ => {
                 Some(Position::required_by(&frame.body).ok_or(ChunkError::BadRequest)?)
@@ -451,7 +459,7 @@ fn check_follower(group: &GroupHandle, required: Option<Position>) -> Result<(),
     if is_current { Ok(()) } else { Err(ChunkError::NotLeader { leader: group.leader() }) }
 }
 
-async fn read_stored(group: Group, range: ChunkRange) -> Result<Bytes, StoreError> {
+async fn read_stored(group: Group, range: ChunkRange) -> Result<Payload, StoreError> {
     let ChunkRange { key, offset, len } = range;
     let (answer, answered) = oneshot::channel();
     let fetched = Box::new(move |fetched| drop(answer.send(fetched)));
@@ -463,13 +471,13 @@ async fn read_stored(group: Group, range: ChunkRange) -> Result<Bytes, StoreErro
                 tokio::task::yield_now().await;
             }
             reads.submit();
-            if let Some(bytes) = answered.await.map_err(|_| stopping())?.into_bytes()? {
+            if let Some(bytes) = answered.await.map_err(|_| stopping())?.into_payload()? {
                 return Ok(bytes);
             }
         }
         BegunRead::Declined => {}
     }
-    blocking(&group, move |group| group.read(key, offset, len)).await
+    blocking(&group, move |group| group.read_payload(key, offset, len)).await
 }
 
 fn chunk_error(error: &StoreError) -> ChunkError {

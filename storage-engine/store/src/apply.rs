@@ -122,7 +122,7 @@ impl<'a> Apply<'a> {
     pub fn read(&self, key: ChunkKey, offset: u32, len: u32) -> Result<Bytes, StoreError> {
         let found = self.space.read(key, offset, len)?;
         // Installs are excluded, so that only a removal can have retired the space.
-        found.ok_or(StoreError::NoGroup(self.group.id()))
+        found.map(Bytes::from).ok_or(StoreError::NoGroup(self.group.id()))
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use curve_types::{ChunkKey, CopysetId, VolumeId};
+use curve_types::{ChunkKey, CopysetId, Payload, VolumeId};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use crate::core::Core;
@@ -423,11 +423,21 @@ impl Group {
 
     /// Reads bytes of a chunk; holes read as zeroes. `NoGroup` if the group was removed.
     pub fn read(&self, key: ChunkKey, offset: u32, len: u32) -> Result<Bytes, StoreError> {
+        self.read_payload(key, offset, len).map(Bytes::from)
+    }
+
+    /// As `read`, with the blocks' checksums where they are known.
+    pub fn read_payload(
+        &self,
+        key: ChunkKey,
+        offset: u32,
+        len: u32,
+    ) -> Result<Payload, StoreError> {
         self.core().device.check()?;
         self.inner.space.read(key, offset, len)?.ok_or(StoreError::NoGroup(self.id()))
     }
 
-    /// Asynchronous `read`. After submission, the thread that reaps `Store::async_reads` calls
+    /// Asynchronous `read_payload`. After submission, the thread that reaps `Store::async_reads` calls
     /// `fetched`, which must not block. Some reads are declined; see `BegunRead`.
     pub fn begin_read(
         &self,

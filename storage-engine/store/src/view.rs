@@ -157,7 +157,7 @@ impl ChunkView {
         let (offset, len) =
             (blocks.start * BLOCK_SIZE as u32, blocks.len() as u32 * BLOCK_SIZE as u32);
         let found = self.chunk(key).map(|chunk| locations(chunk, offset, len)).transpose()?;
-        read_locations(&self.shared.pin.space.data, found, key, offset, len)
+        read_locations(&self.shared.pin.space.data, found, key, offset, len).map(Bytes::from)
     }
 }
 

@@ -50,6 +50,12 @@ impl BlockSums {
     }
 }
 
+impl From<Arc<[u32]>> for BlockSums {
+    fn from(sums: Arc<[u32]>) -> Self {
+        Self(Some(sums))
+    }
+}
+
 /// Data to write or send, with its block checksums if known.
 #[derive(Clone, Default, Debug)]
 pub struct Payload {

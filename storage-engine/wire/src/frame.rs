@@ -59,7 +59,7 @@ pub struct Header {
 pub struct Frame {
     pub header: Header,
     pub body: Bytes,
-    /// Per-block checksums; known only for long bodies.
+    /// Per-block checksums; known only for long requests.
     pub sums: BlockSums,
 }
 
@@ -144,10 +144,10 @@ impl Header {
         })
     }
 
-    /// Checks a received body against the header. For a long body it returns per-block checksums,
+    /// Checks a received body against the header. For a long request it returns per-block checksums,
     /// which are reused when the payload is forwarded or written to disk.
     pub fn verify_body(&self, body: &[u8]) -> Result<BlockSums, FrameError> {
-        let (sums, found) = match body.len() < SUMMED_FROM {
+        let (sums, found) = match self.direction == Direction::Reply || body.len() < SUMMED_FROM {
             true => (BlockSums::default(), crc32c(&[body])),
             false => BlockSums::compute(body),
         };

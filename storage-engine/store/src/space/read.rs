@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use curve_types::ChunkKey;
+use curve_types::{BlockSums, ChunkKey, Payload};
 
 use super::{BLOCK, ChunkMap, Pin, Space, check_range};
 use crate::aligned::{AlignedBuf, PooledBuf};
@@ -23,7 +23,7 @@ impl Space {
         key: ChunkKey,
         offset: u32,
         len: u32,
-    ) -> Result<Option<Bytes>, StoreError> {
+    ) -> Result<Option<Payload>, StoreError> {
         check_range(offset, u64::from(len))?;
         self.load(key)?;
         let Some((pin, locations)) = self.locate(key, offset, len)? else { return Ok(None) };
@@ -86,7 +86,7 @@ impl Space {
 /// The result of starting an asynchronous read.
 pub enum BegunRead {
     /// The read needed no disk IO.
-    Ready(Bytes),
+    Ready(Payload),
     /// The read is queued. The callback runs after any thread has submitted and reaped this queue.
     Pending(Arc<AsyncReads>),
     /// Use `Group::read`; the callback was dropped.
@@ -106,7 +106,7 @@ pub struct Fetched {
 impl Fetched {
     /// Verifies and returns the data. None after an IO error; `Group::read` then finds the bad
     /// block.
-    pub fn into_bytes(self) -> Result<Option<Bytes>, StoreError> {
+    pub fn into_payload(self) -> Result<Option<Payload>, StoreError> {
         let Self { pin: _pin, locations, key, offset, len, read } = self;
         let Some(buf) = read else { return Ok(None) };
         for ((location, bytes), block) in
@@ -118,9 +118,21 @@ impl Fetched {
                 return Err(StoreError::BadBlock { key, block, device_block: addr.block });
             }
         }
-        let within = (offset % BLOCK) as usize..(offset % BLOCK + len) as usize;
-        Ok(Some(Bytes::from_owner(buf).slice(within)))
+        Ok(Some(verified_payload(buf, &locations, offset, len)))
     }
+}
+
+/// The requested bytes of verified blocks. If they are whole blocks from the device, the payload
+/// keeps their stored checksums, so that sending it does not compute them again.
+fn verified_payload(buf: PooledBuf, locations: &[Location], offset: u32, len: u32) -> Payload {
+    let sums = locations.iter().map(|location| Some(device_addr(location)?.crc));
+    let sums = sums.collect::<Option<Arc<[u32]>>>().map(BlockSums::from).unwrap_or_default();
+    Payload::at_end(Bytes::from_owner(buf).slice(within(offset, len)), &sums)
+}
+
+/// The requested bytes in a buffer that begins with the block of `offset`.
+fn within(offset: u32, len: u32) -> Range<usize> {
+    (offset % BLOCK) as usize..(offset % BLOCK + len) as usize
 }
 
 /// Fills in the blocks that need no IO. Fails if a block is lost.
@@ -189,13 +201,12 @@ pub(crate) fn read_locations(
     key: ChunkKey,
     offset: u32,
     len: u32,
-) -> Result<Bytes, StoreError> {
+) -> Result<Payload, StoreError> {
     let Some(locations) = locations.filter(|_| len > 0) else {
-        return Ok(Bytes::from(vec![0; len as usize]));
+        return Ok(Bytes::from(vec![0; len as usize]).into());
     };
-    let within = (offset % BLOCK) as usize..(offset % BLOCK + len) as usize;
     if let [Location::Memory(bytes)] = &locations[..] {
-        return Ok(bytes.slice(within));
+        return Ok(bytes.slice(within(offset, len)).into());
     }
     let mut buf = AlignedBuf::take(locations.len() * BLOCK as usize);
     fill_from_memory(&locations, key, offset, &mut buf)?;
@@ -206,5 +217,5 @@ pub(crate) fn read_locations(
             return Err(StoreError::BadBlock { key, block, device_block: addrs[bad].block });
         }
     }
-    Ok(Bytes::from_owner(buf).slice(within))
+    Ok(verified_payload(buf, &locations, offset, len))
 }

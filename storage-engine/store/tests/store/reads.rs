@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use crate::rig::{checkpoint, chunk, durable};
 use bytes::Bytes;
 use curve_store::{BegunRead, Fetched, FileDisk, FormatOptions, Group, Store, StoreError, format};
-use curve_types::{ChunkKey, ClusterId, CopysetId, DeviceId, VolumeId};
+use curve_types::{ChunkKey, ClusterId, CopysetId, DeviceId, Payload, VolumeId, crc32c};
 
 const SIZE: u64 = 64 << 20;
 const FILLED: u32 = 256 << 10;
@@ -43,6 +43,12 @@ fn begin(group: &Group, key: ChunkKey, offset: u32, len: u32) -> (BegunRead, Ans
     (group.begin_read(key, offset, len, fetched).expect("begin"), answers)
 }
 
+/// The bytes of a payload, whose known checksums must be theirs.
+fn checked(payload: Payload) -> Bytes {
+    assert_eq!(payload.crc_with_prefix(b"head"), crc32c(&[b"head", &payload]));
+    payload.into()
+}
+
 /// Performs an asynchronous read that needs disk IO.
 fn fetch(
     store: &Store,
@@ -63,8 +69,10 @@ fn fetch(
         reads.reap();
         match answers.try_recv() {
             Ok(fetched) => {
-                let bytes = fetched.into_bytes().transpose();
-                return bytes.unwrap_or_else(|| group.read(key, offset, len));
+                let payload = fetched.into_payload().transpose();
+                return payload
+                    .unwrap_or_else(|| group.read_payload(key, offset, len))
+                    .map(checked);
             }
             Err(_) => assert!(Instant::now() < deadline, "no answer to {offset}+{len}"),
         }
@@ -78,7 +86,8 @@ fn asynchronous_reads_match_blocking_reads() {
     let (store, group, key) = filled(&dir.path().join("device"));
     for (offset, len) in [(0, 4096), (0, FILLED), (8192, 65536), (100, 10), (4000, 8192), (1, 1)] {
         let fetched = fetch(&store, &group, key, offset, len).expect("fetch");
-        assert_eq!(fetched, group.read(key, offset, len).expect("read"), "{offset}+{len}");
+        let blocking = group.read_payload(key, offset, len).expect("read");
+        assert_eq!(fetched, checked(blocking), "{offset}+{len}");
     }
     let Some(reads) = store.async_reads() else { return };
 
@@ -89,7 +98,7 @@ fn asynchronous_reads_match_blocking_reads() {
         let BegunRead::Ready(bytes) = begin(&group, key, offset, len).0 else {
             panic!("{offset}+{len} of {key} was not answered at once")
         };
-        assert_eq!(bytes, group.read(key, offset, len).expect("read"));
+        assert_eq!(checked(bytes), group.read(key, offset, len).expect("read"));
     }
     // Extents around a hole and that block: first in the overlay, then elsewhere on the disk.
     group.begin_apply(1).expect("apply").discard(key, 61 * 4096, 4096).expect("discard");
@@ -109,8 +118,8 @@ fn asynchronous_reads_match_blocking_reads() {
         .collect();
     reads.close();
     for (answers, block) in begun.into_iter().zip(2..) {
-        let bytes = answers.try_recv().expect("closing waits").into_bytes().expect("read");
-        let bytes = bytes.expect("nothing failed");
+        let bytes = answers.try_recv().expect("closing waits").into_payload().expect("read");
+        let bytes = checked(bytes.expect("nothing failed"));
         assert_eq!(bytes, group.read(key, block * 4096, 4096).expect("read"));
     }
     assert!(matches!(begin(&group, key, 0, 4096).0, BegunRead::Declined));

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use curve_types::DeviceId;
+use curve_types::{DeviceId, Payload};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::IN_FLIGHT_MAX;
@@ -41,7 +41,7 @@ impl Replier {
     }
 
     /// Sends the answer; `head` and `payload` together form its body.
-    pub async fn reply(self, head: Bytes, payload: Bytes) {
+    pub async fn reply(self, head: Bytes, payload: impl Into<Payload>) {
         let Self { kind, group, request_id, queue, _permit } = self;
         let (direction, payload) = (Direction::Reply, payload.into());
         let frame = Outgoing { direction, kind, request_id, group, head, payload };
