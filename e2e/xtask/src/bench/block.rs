@@ -64,19 +64,17 @@ pub struct Options {
     pub curve: PathBuf,
 }
 
-/// Measures and prints; the JSON file gets every round.
+/// Measures and prints; the JSON file gets every round of `Part::Speed`.
 pub fn run(mut options: Options) -> Result<()> {
     let scratch = Scratch::create(&options.dir)?;
     options.dir.clone_from(&scratch.0);
     let options = &options;
     let raw = options.dir.join("raw.img");
     preallocate(&raw, options.volume_size, 0x5a)?;
+    let wanted = |part| options.parts.is_empty() || options.parts.contains(&part);
     // Space for three times the volume size, the log, checkpoints, and blocks awaiting reuse.
-    let device_size = (options.volume_size * 5).max(if options.parts.contains(&Part::Postgres) {
-        4 << 30
-    } else {
-        1 << 30
-    });
+    let size_min = if wanted(Part::Postgres) { 4 << 30 } else { 1 << 30 };
+    let device_size = (options.volume_size * 5).max(size_min);
     let playground = Playground::start(&options.curve, &options.dir, device_size, 0)?;
     let socket = options.dir.join("bench.sock");
     let export = playground.export("bench", options.volume_size, &socket)?;
@@ -84,7 +82,6 @@ pub fn run(mut options: Options) -> Result<()> {
     fill(options, &socket)?;
     playground.wait_until_quiet()?;
 
-    let wanted = |part| options.parts.is_empty() || options.parts.contains(&part);
     if wanted(Part::Device) || wanted(Part::Ceph) {
         device::measure(options, &playground, &raw)?;
     }

@@ -66,8 +66,14 @@ pub fn in_namespace<T: Send>(
     kind: CloneFlags,
     work: impl FnOnce() -> Result<T> + Send,
 ) -> Result<T> {
-    let work =
-        || unshare(kind).context("create a namespace, which needs root").and_then(|()| work());
+    on_new_thread(|| {
+        unshare(kind).context("create a namespace, which needs root")?;
+        work()
+    })
+}
+
+/// For work that changes its thread's namespaces or seccomp filter.
+pub fn on_new_thread<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     thread::scope(|scope| scope.spawn(work).join()).map_err(|_| anyhow!("a thread panicked"))?
 }
 

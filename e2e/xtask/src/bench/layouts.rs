@@ -5,17 +5,14 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
+use nix::libc::{EPERM, SYS_io_uring_setup};
+use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
 
 use super::block::{Options, preallocate};
-use super::device::{Device, STORAGE_NODE, compare};
+use super::device::{Device, STORAGE_NODE, compare, on_new_thread};
 use super::playground::{Playground, REPLICAS};
-use crate::progress::Step;
-use crate::{command, packages};
-
-/// Fails `io_uring_setup` as a pod's default seccomp profile does, and slows no other call.
-const WITHOUT_IO_URING: &str =
-    "-D -f --seccomp-bpf -o /dev/null -e io_uring_setup -e inject=io_uring_setup:error=EPERM";
+use crate::command;
 
 #[derive(Clone, Copy)]
 enum Layout {
@@ -34,7 +31,6 @@ const LAYOUTS: [(&str, Layout); 4] = [
 ];
 
 pub fn measure(options: &Options) -> Result<()> {
-    packages::ensure_all(&["strace"], &mut Step::quiet())?;
     let playgrounds =
         Result::<Vec<_>>::from_iter(LAYOUTS.map(|(_, layout)| start(options, layout)))?;
     let attach = |playground| Device::attach(playground, STORAGE_NODE, options.volume_size);
@@ -46,11 +42,8 @@ pub fn measure(options: &Options) -> Result<()> {
 fn start(options: &Options, layout: Layout) -> Result<Playground> {
     let (dir, size) =
         (options.dir.join((layout as u8).to_string()), (options.volume_size * 4).max(1 << 30));
-    let (mut start, mut loops) = (Command::new("env"), Vec::new());
-    if let Layout::NoIoUring = layout {
-        start.arg("strace").args(WITHOUT_IO_URING.split(' '));
-    }
-    start.arg(&options.curve).args(["playground", "start"]);
+    let (mut start, mut loops) = (Command::new(&options.curve), Vec::new());
+    start.args(["playground", "start"]);
     match layout {
         Layout::File | Layout::NoIoUring => {}
         Layout::LogDevice => _ = start.args(["--log-device-size", &(size / 2).to_string()]),
@@ -63,10 +56,24 @@ fn start(options: &Options, layout: Layout) -> Result<Playground> {
             }
         }
     }
-    let playground = Playground::start_by(&mut start, &options.curve, &dir, size, 0)?;
+    let playground = on_new_thread(|| {
+        if let Layout::NoIoUring = layout {
+            block_io_uring().context("install a seccomp filter")?;
+        }
+        Playground::start_by(&mut start, &options.curve, &dir, size, 0)
+    })?;
     playground.wait_until_quiet()?;
     print!("{}", playground.curve(&["disk", "list"])?);
     Ok(playground)
+}
+
+/// Fails `io_uring_setup` for this thread and its children, as a pod's default seccomp profile does.
+fn block_io_uring() -> Result<()> {
+    let (rules, refusal) =
+        ([(SYS_io_uring_setup, vec![])].into(), SeccompAction::Errno(EPERM as u32));
+    let arch = std::env::consts::ARCH.try_into()?;
+    let filter = SeccompFilter::new(rules, SeccompAction::Allow, refusal, arch)?;
+    Ok(seccompiler::apply_filter(&BpfProgram::try_from(filter)?)?)
 }
 
 /// The device goes away when the returned file and the server have both closed it.
