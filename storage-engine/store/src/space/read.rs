@@ -70,7 +70,9 @@ impl Space {
         }
         let locations = locations.unwrap_or_default();
         let mut buf = AlignedBuf::take(locations.len() * BLOCK as usize);
-        fill_from_memory(&locations, key, offset, &mut buf)?;
+        if fill_from_memory(&locations, &mut buf) < locations.len() {
+            return Ok(BegunRead::Declined);
+        }
         let extents = Vec::from_iter(
             device_runs(&locations)
                 .map(|(first, run)| (self.data.device_offset(first.block), bytes_of(&run))),
@@ -135,23 +137,18 @@ fn within(offset: u32, len: u32) -> Range<usize> {
     (offset % BLOCK) as usize..(offset % BLOCK + len) as usize
 }
 
-/// Fills in the blocks that need no IO. Fails if a block is lost.
-fn fill_from_memory(
-    locations: &[Location],
-    key: ChunkKey,
-    offset: u32,
-    buf: &mut [u8],
-) -> Result<(), StoreError> {
+/// Fills in the blocks that need no IO, up to the first lost one. Returns how many precede it.
+fn fill_from_memory(locations: &[Location], buf: &mut [u8]) -> usize {
     let targets = buf.chunks_exact_mut(BLOCK as usize);
-    for ((location, target), block) in locations.iter().zip(targets).zip(offset / BLOCK..) {
+    for (at, (location, target)) in locations.iter().zip(targets).enumerate() {
         match location {
             Location::Hole => target.fill(0),
             Location::Memory(bytes) => target.copy_from_slice(bytes),
-            Location::Lost(_) => return Err(StoreError::LostBlock { key, block }),
+            Location::Lost(_) => return at,
             Location::Device(_) => {}
         }
     }
-    Ok(())
+    locations.len()
 }
 
 fn device_addr(location: &Location) -> Option<BlockAddr> {
@@ -194,7 +191,8 @@ pub(crate) fn locations(chunk: &Chunk, offset: u32, len: u32) -> Result<Vec<Loca
     Ok(blocks.map(|index| chunk.location(index as u16)).collect())
 }
 
-/// Reads bytes of one chunk (None: all holes). The caller must still hold the lookup's pin.
+/// Reads bytes of one chunk (None: all holes). The caller must still hold the lookup's pin. An error
+/// names the first unreadable block: a scrub takes the blocks before it as intact.
 pub(crate) fn read_locations(
     data: &DataArea,
     locations: Option<Vec<Location>>,
@@ -209,13 +207,16 @@ pub(crate) fn read_locations(
         return Ok(bytes.slice(within(offset, len)).into());
     }
     let mut buf = AlignedBuf::take(locations.len() * BLOCK as usize);
-    fill_from_memory(&locations, key, offset, &mut buf)?;
-    for (_, run) in device_runs(&locations) {
+    let present = fill_from_memory(&locations, &mut buf);
+    for (_, run) in device_runs(&locations[..present]) {
         let addrs = Vec::from_iter(locations[run.clone()].iter().filter_map(device_addr));
         if let Some(bad) = data.read_verified(&addrs, &mut buf[bytes_of(&run)])? {
             let block = offset / BLOCK + (run.start + bad) as u32;
             return Err(StoreError::BadBlock { key, block, device_block: addrs[bad].block });
         }
+    }
+    if present < locations.len() {
+        return Err(StoreError::LostBlock { key, block: offset / BLOCK + present as u32 });
     }
     Ok(verified_payload(buf, &locations, offset, len))
 }

@@ -139,6 +139,22 @@ fn a_block_that_was_written_meanwhile_keeps_its_newer_bytes() {
     assert!(node.read().expect("read").iter().all(|byte| *byte == 0));
 }
 
+/// A scrub continues behind the block that an error names.
+#[test]
+fn a_read_names_a_corrupt_block_before_a_later_lost_one() {
+    let node = damaged();
+    let earlier: Bytes = (0..4096u32).map(|i| (i * 11 + 5) as u8).collect();
+    let apply = node.group.begin_apply(1).expect("apply");
+    apply.write(node.key, 4096, earlier.clone()).expect("write");
+    apply.write(node.key, BLOCK * 4096 + 10, Bytes::from_static(b"new")).expect("write");
+    drop(apply);
+    checkpoint(&node.store).expect("checkpoint");
+    let read = || node.group.read(node.key, 0, 8 * 4096);
+    assert!(matches!(read(), Err(StoreError::LostBlock { block: BLOCK, .. })));
+    node.disk.find(&earlier).into_iter().for_each(|at| node.disk.flip_bit(at, 0));
+    assert!(matches!(read(), Err(StoreError::BadBlock { block: 1, .. })));
+}
+
 /// Applying continues, and the rest of the block has to come from a peer.
 #[test]
 fn a_damaged_block_of_which_a_part_is_written_is_lost_until_repaired() {
