@@ -71,12 +71,16 @@ pub fn adapt(
     Ok(Adapted { cluster, misfits, refusals })
 }
 
-/// A rollout would otherwise stop a chunkserver whose replacement the API server refuses.
+/// A rollout would otherwise stop a chunkserver whose replacement the API server refuses. A set that
+/// is unconfined already is accepted, so that a new label on the namespace stops no other operation.
 fn check_seccomp_profiles(cluster: &ValidatedCluster, observed: &Observed) -> Result<(), Invalid> {
-    let is_unconfined = |set: &ValidatedSet| {
+    let becomes_unconfined = |set: &ValidatedSet| {
+        let live = observed.stateful_set(&cluster.set_name(set)).and_then(pod_template);
+        let live = live.and_then(|pod| pod.security_context.as_ref()?.seccomp_profile.as_ref());
         set.seccomp_profile.as_ref().is_some_and(|profile| profile["type"] == "Unconfined")
+            && live.is_none_or(|profile| profile.type_ != "Unconfined")
     };
-    match cluster.node_sets.iter().position(is_unconfined) {
+    match cluster.node_sets.iter().position(becomes_unconfined) {
         Some(index) if observed.namespace_confines => Err(Invalid {
             field: format!("spec.nodeSets[{index}].seccompProfile"),
             problem: "\"Unconfined\" is forbidden by the namespace's Pod Security level: expected \

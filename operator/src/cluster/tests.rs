@@ -445,7 +445,9 @@ async fn unconfined_chunkservers_are_refused_where_their_pods_would_be() {
     harness.edit(CLUSTER, |cluster| {
         cluster["spec"]["nodeSets"][0]["seccompProfile"] = json!("Unconfined");
     });
-    for (level, is_allowed) in [("baseline", false), ("restricted", false), ("privileged", true)] {
+    let levels =
+        [("baseline", false), ("restricted", false), ("privileged", true), ("baseline", true)];
+    for (level, is_allowed) in levels {
         let labels = json!({"pod-security.kubernetes.io/enforce": level});
         let metadata = json!({"name": "curve", "labels": labels});
         let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata});
