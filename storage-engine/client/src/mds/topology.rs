@@ -61,10 +61,13 @@ impl TopologyMap {
         routes.get(after.checked_sub(1)?).filter(|route| route.shards.contains(shard))
     }
 
+    pub fn routes(&self, pool: PoolId) -> impl Iterator<Item = &Route> {
+        self.routes.get(&pool).into_iter().flatten().map(Arc::as_ref)
+    }
+
     /// Whether every shard of the pool has an owner.
     pub fn covers(&self, pool: PoolId) -> bool {
-        let shards =
-            self.routes.get(&pool).into_iter().flatten().map(|r| r.shards.end - r.shards.first);
+        let shards = self.routes(pool).map(|route| route.shards.end - route.shards.first);
         shards.sum::<u32>() == curve_types::SHARDS_PER_POOL
     }
 

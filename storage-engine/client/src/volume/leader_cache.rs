@@ -5,6 +5,8 @@ use std::collections::HashMap;
 
 use curve_types::{CopysetId, DeviceId};
 
+use crate::mds::Route;
+
 #[derive(Default)]
 pub(super) struct LeaderCache(HashMap<CopysetId, Entry>);
 
@@ -16,8 +18,13 @@ struct Entry {
 }
 
 impl LeaderCache {
-    pub fn get(&self, copyset: CopysetId) -> Option<DeviceId> {
+    fn get(&self, copyset: CopysetId) -> Option<DeviceId> {
         self.0.get(&copyset).map(|entry| entry.leader)
+    }
+
+    /// The device to try next.
+    pub fn target(&self, route: &Route) -> Option<DeviceId> {
+        self.get(route.copyset).or(route.leader).or(route.voters.first().copied())
     }
 
     pub fn set(&mut self, copyset: CopysetId, leader: DeviceId) {
@@ -35,6 +42,20 @@ impl LeaderCache {
             Some(&leader) => self.0.insert(copyset, Entry { leader, guessed: Some(leader) }),
             None => self.0.remove(&copyset),
         };
+    }
+
+    /// Moves on from `silent` in all of `routes`, so that a hung server costs one timeout and not
+    /// one per copyset. If it was only slow, each copyset pays one redirect.
+    pub fn invalidate_all<'a>(
+        &mut self,
+        routes: impl Iterator<Item = &'a Route>,
+        silent: DeviceId,
+    ) {
+        for route in routes {
+            if self.target(route) == Some(silent) {
+                self.invalidate(route.copyset, &route.voters, silent);
+            }
+        }
     }
 }
 
@@ -66,6 +87,23 @@ mod tests {
             });
             assert!(is_found, "{former} is named again and again");
         }
+    }
+
+    #[test]
+    fn a_silent_device_is_no_longer_the_target_of_any_copyset() {
+        let (voters, mut leaders) = ([1, 2, 3].map(device), LeaderCache::default());
+        let [silent, second, third] = voters;
+        let routes = [(1, third), (2, silent), (3, third), (4, silent)].map(|(id, leader)| Route {
+            copyset: CopysetId(id),
+            shards: curve_types::ShardRange::ALL,
+            voters: voters.into(),
+            leader: Some(leader),
+        });
+        leaders.set(CopysetId(1), silent);
+        leaders.set(CopysetId(4), third);
+        leaders.invalidate_all(routes.iter(), silent);
+        let targets = routes.map(|route| leaders.target(&route));
+        assert_eq!(targets, [second, second, third, third].map(Some));
     }
 
     #[test]

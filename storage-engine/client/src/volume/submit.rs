@@ -172,8 +172,7 @@ impl Submitter {
     pub fn target(&self, key: ChunkKey) -> Option<(Arc<Route>, DeviceId)> {
         let map = self.topology.current();
         let route = map.route(self.pool, chunk_shard(key))?;
-        let cached = self.leaders.lock().get(route.copyset);
-        let device = cached.or(route.leader).or(route.voters.first().copied())?;
+        let device = self.leaders.lock().target(route)?;
         Some((route.clone(), device))
     }
 
@@ -186,8 +185,12 @@ impl Submitter {
     ) -> Verdict {
         let limit = deadline.min(Instant::now() + ATTEMPT_MAX);
         let asked = tokio::time::timeout_at(limit, self.ask(request, route, device)).await;
-        let lost = |_| Err(Verdict::Lost(format!("device {device}: no answer")));
-        let reply = match asked.unwrap_or_else(lost) {
+        let Ok(asked) = asked else {
+            let map = self.topology.current();
+            self.leaders.lock().invalidate_all(map.routes(self.pool), device);
+            return Verdict::Lost(format!("device {device}: no answer"));
+        };
+        let reply = match asked {
             Ok(reply) => reply,
             Err(verdict) => {
                 self.leaders.lock().invalidate(route.copyset, &route.voters, device);
