@@ -457,8 +457,7 @@ impl Shared {
         if outcome.is_settled {
             ticket.settled();
         }
-        // Version 0.1.0 sends no position. Its writes precede any that a leader reports.
-        let position = Position::decode(&outcome.answer?).unwrap_or_default();
+        let position = Position::decode(&outcome.answer?);
         self.followers.lock().writes.acknowledge(key.index, position);
         Ok(())
     }

@@ -27,7 +27,10 @@ impl WriteTracker {
         self.0[chunk.0 as usize % SLOTS].unacknowledged += 1;
     }
 
-    pub fn acknowledge(&mut self, chunk: ChunkIndex, position: Position) {
+    /// An older chunkserver sends no position. No follower is then known to have the write, so it
+    /// counts like a failed one.
+    pub fn acknowledge(&mut self, chunk: ChunkIndex, position: Option<Position>) {
+        let Some(position) = position else { return };
         let slot = &mut self.0[chunk.0 as usize % SLOTS];
         *slot =
             Slot { position: slot.position.max(position), unacknowledged: slot.unacknowledged - 1 };
@@ -50,12 +53,22 @@ mod tests {
         let latest = Position { term: 2, index: 8 };
         tracker.begin(chunk);
         tracker.begin(chunk);
-        tracker.acknowledge(chunk, latest);
+        tracker.acknowledge(chunk, Some(latest));
         assert_eq!(
             [chunk, ChunkIndex(4)].map(|it| tracker.required(it)),
             [None, Some(Position::default())]
         );
-        tracker.acknowledge(chunk, Position { term: 1, index: 9 });
+        tracker.acknowledge(chunk, Some(Position { term: 1, index: 9 }));
         assert_eq!(tracker.required(chunk), Some(latest));
+    }
+
+    #[test]
+    fn no_follower_serves_a_chunk_after_a_reply_without_a_position() {
+        let (mut tracker, chunk) = (WriteTracker::default(), ChunkIndex(3));
+        for position in [None, Some(Position { term: 2, index: 8 })] {
+            tracker.begin(chunk);
+            tracker.acknowledge(chunk, position);
+            assert_eq!(tracker.required(chunk), None);
+        }
     }
 }
