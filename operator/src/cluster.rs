@@ -301,7 +301,7 @@ async fn tear_down(
     context.history.take(key);
     let leftovers = teardown::read_leftovers(client, key, &old.cluster_id, namespace).await?;
     let plan = teardown::plan_teardown(cluster, key, observed, &leftovers);
-    teardown::execute(client, key, &plan, &context.settings, observed.namespace_restricted).await?;
+    teardown::execute(client, key, &plan, &context.settings, observed.forbids_root()).await?;
     if let Some(waiting_for) = &plan.waiting_for {
         let generation = cluster.metadata.generation;
         let status = status::deleting(&old, waiting_for, generation, Timestamp::now());

@@ -81,7 +81,7 @@ fn check_seccomp_profiles(cluster: &ValidatedCluster, observed: &Observed) -> Re
             && live.is_none_or(|profile| profile.type_ != "Unconfined")
     };
     match cluster.node_sets.iter().position(becomes_unconfined) {
-        Some(index) if observed.namespace_confines => Err(Invalid {
+        Some(index) if observed.forbids_unconfined() => Err(Invalid {
             field: format!("spec.nodeSets[{index}].seccompProfile"),
             problem: "\"Unconfined\" is forbidden by the namespace's Pod Security level: expected \
                       RuntimeDefault, the path of a profile, or the level privileged"

@@ -22,10 +22,7 @@ use crate::crd::CurvePool;
 pub struct Observed {
     /// Whether the cluster's namespace is being deleted.
     pub namespace_terminating: bool,
-    /// Whether the namespace enforces the `restricted` Pod Security level.
-    pub namespace_restricted: bool,
-    /// Whether it enforces `baseline` or `restricted`, which both refuse unconfined pods.
-    pub namespace_confines: bool,
+    pub pod_security: PodSecurityLevel,
     /// Read before `pods`: see `disruption`.
     pub disruption_budgets: Vec<PodDisruptionBudget>,
     pub nodes: Vec<Node>,
@@ -52,6 +49,15 @@ pub struct Observed {
     /// Roles that grant access to the connection Secrets.
     pub roles: Vec<Role>,
     pub role_bindings: Vec<RoleBinding>,
+}
+
+/// The Pod Security level that the cluster's namespace enforces.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum PodSecurityLevel {
+    #[default]
+    Privileged,
+    Baseline,
+    Restricted,
 }
 
 /// A failed read from the API server.
@@ -106,10 +112,8 @@ pub async fn dereference(
     let roles = Api::namespaced(client.clone(), operator_namespace);
     let role_bindings = Api::namespaced(client.clone(), operator_namespace);
     let pools = list(Api::<CurvePool>::namespaced(client.clone(), namespace), &all, "CurvePools");
-    let level = own_namespace.as_ref().and_then(pod_security_level);
     let mut observed = Observed {
-        namespace_restricted: level == Some("restricted"),
-        namespace_confines: matches!(level, Some("baseline" | "restricted")),
+        pod_security: own_namespace.as_ref().map(pod_security_level).unwrap_or_default(),
         namespace_terminating: own_namespace
             .is_some_and(|namespace| namespace.metadata.deletion_timestamp.is_some()),
         disruption_budgets: list(budgets, &mine, "PodDisruptionBudgets").await?,
@@ -136,8 +140,12 @@ pub async fn dereference(
     Ok(observed)
 }
 
-fn pod_security_level(namespace: &Namespace) -> Option<&str> {
-    namespace.labels().get("pod-security.kubernetes.io/enforce").map(String::as_str)
+fn pod_security_level(namespace: &Namespace) -> PodSecurityLevel {
+    match namespace.labels().get("pod-security.kubernetes.io/enforce").map(String::as_str) {
+        Some("baseline") => PodSecurityLevel::Baseline,
+        Some("restricted") => PodSecurityLevel::Restricted,
+        _ => PodSecurityLevel::Privileged,
+    }
 }
 
 async fn stranded_volumes(
@@ -188,6 +196,14 @@ pub(super) fn at(what: &'static str) -> impl Fn(kube::Error) -> DereferenceError
 }
 
 impl Observed {
+    pub fn forbids_root(&self) -> bool {
+        self.pod_security == PodSecurityLevel::Restricted
+    }
+
+    pub fn forbids_unconfined(&self) -> bool {
+        self.pod_security != PodSecurityLevel::Privileged
+    }
+
     /// Which node each existing local volume is bound to, by the volume's name.
     pub fn bound_nodes(&self) -> BTreeMap<String, String> {
         self.volumes

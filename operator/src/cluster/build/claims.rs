@@ -50,8 +50,7 @@ fn is_non_root(cluster: &ValidatedCluster, set: &ValidatedSet, observed: &Observ
     let retained = observed.claims.iter().find(|claim| claim.name_any() == first);
     let retained = retained.map(|claim| claim.labels().contains_key(LABEL_NON_ROOT));
     // Version 0.1.0 could not open the files, and the owner of a raw disk depends on the node.
-    let default =
-        observed.namespace_restricted || cluster.feature_level != Some(0) && !has_raw_disk(set);
+    let default = observed.forbids_root() || cluster.feature_level != Some(0) && !has_raw_disk(set);
     !set.storage.is_local() && cluster.run_as_non_root.or(live).or(retained).unwrap_or(default)
 }
 
