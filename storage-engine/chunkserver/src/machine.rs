@@ -14,7 +14,7 @@ use curve_raft::{Answer, SnapshotSink, SnapshotSource, Split, StateMachine, bloc
 use curve_store::{Apply, ChunkView, CopyKind, LogPosition, StoreError};
 use curve_types::planted::{self, Bug};
 use curve_types::{ChunkKey, CopysetId, ShardRange, chunk_shard};
-use curve_wire::chunk::{ChunkRange, ChunkReply, Command, encode_reply};
+use curve_wire::chunk::{ChunkRange, ChunkReply, Command, encode_status};
 use curve_wire::feature_level::unknown_command;
 use parking_lot::RwLock;
 
@@ -171,7 +171,7 @@ impl BlockMachine {
 }
 
 fn answer(reply: &ChunkReply) -> Answer {
-    encode_reply(reply).0.into()
+    encode_status(reply).into()
 }
 
 /// Describes the new copyset of a split, which takes `shards` and starts with `state`.

@@ -14,7 +14,8 @@ use curve_types::{BLOCK_SIZE, ChunkKey, CopysetId, Payload};
 use curve_wire::auth::Principal;
 use curve_wire::chunk::{
     Changes, ChunkError, ChunkMessageError, ChunkRange, Command, KIND_CHANGES, KIND_PEER_READ,
-    KIND_PROPOSE, KIND_READ, KIND_USAGE, PeerRead, Read, Usage, Writer, decode_reply, encode_reply,
+    KIND_PROPOSE, KIND_READ, KIND_USAGE, PeerRead, Read, Usage, Writer, decode_reply,
+    encode_status,
 };
 use curve_wire::follower_read::{KIND_FOLLOWER_READ, KIND_READ_INDEX, Position};
 use curve_wire::frame::Frame;
@@ -157,7 +158,7 @@ impl Inner {
                     len as u64,
                     began.elapsed(),
                 );
-                let head = reply.unwrap_or_else(|error| encode_reply(&Err(error)).0);
+                let head = reply.as_ref().cloned().unwrap_or_else(|_| encode_status(&reply));
                 return (head, Payload::default());
             }
             KIND_READ | KIND_FOLLOWER_READ | KIND_READ_INDEX => {
@@ -181,10 +182,7 @@ impl Inner {
         };
         let len = data.as_ref().map_or(0, |data| data.len());
         self.metrics.record(operation, data.as_ref().err(), len as u64, began.elapsed());
-        match data {
-            Ok(data) => (encode_reply(&Ok(Bytes::new())).0, data),
-            Err(error) => (encode_reply(&Err(error)).0, Payload::default()),
-        }
+        (encode_status(&data), data.unwrap_or_default())
     }
 
     fn group(&self, copyset: CopysetId) -> Result<(GroupHandle, Replica), ChunkError> {

@@ -529,13 +529,14 @@ pub type ChunkReply = Result<Bytes, ChunkError>;
 
 /// Encodes a reply body: one status byte, then the data for that status.
 pub fn encode_reply(reply: &ChunkReply) -> (Bytes, Bytes) {
+    (encode_status(reply), reply.as_ref().cloned().unwrap_or_default())
+}
+
+/// The first part of `encode_reply`, for callers that send the data in another form.
+pub fn encode_status<T>(reply: &Result<T, ChunkError>) -> Bytes {
     let mut head = BytesMut::with_capacity(17);
-    let mut data = Bytes::new();
     let status: u8 = match reply {
-        Ok(bytes) => {
-            data = bytes.clone();
-            0
-        }
+        Ok(_) => 0,
         Err(ChunkError::NotLeader { .. }) => 1,
         Err(ChunkError::NoSuchCopyset) => 2,
         Err(ChunkError::Fenced { .. }) => 3,
@@ -560,7 +561,7 @@ pub fn encode_reply(reply: &ChunkReply) -> (Bytes, Bytes) {
         }
         _ => {}
     }
-    (head.freeze(), data)
+    head.freeze()
 }
 
 /// Inverse of `encode_reply`. The outer error means that the reply is malformed.

@@ -89,7 +89,7 @@ impl Playground {
         )
     }
 
-    /// `start` is `curve playground start`, with a wrapper or further options.
+    /// `start` is `curve playground start`, possibly with further options.
     pub fn start_by(
         start: &mut Command,
         curve: &Path,

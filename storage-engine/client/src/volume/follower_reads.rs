@@ -83,9 +83,12 @@ impl Shared {
     }
 
     fn nearer_follower(&self, key: ChunkKey) -> Option<(Arc<Route>, DeviceId)> {
-        let state = Some(self.followers.lock()).filter(|state| state.has_near_devices())?;
+        if !self.followers.lock().has_near_devices() {
+            return None;
+        }
         let (route, leader) = self.submitter.target(key)?;
-        state.choose(&route.voters, leader).map(|device| (route, device))
+        let device = self.followers.lock().choose(&route.voters, leader)?;
+        Some((route, device))
     }
 
     async fn read_from_follower(

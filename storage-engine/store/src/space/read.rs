@@ -74,7 +74,7 @@ impl Space {
             return Ok(BegunRead::Declined);
         }
         let extents = Vec::from_iter(
-            device_runs(&locations)
+            device_runs(&locations, |one, next| one.block + 1 == next.block)
                 .map(|(first, run)| (self.data.device_offset(first.block), bytes_of(&run))),
         );
         let done = move |read| fetched(Fetched { pin, locations, key, offset, len, read });
@@ -158,14 +158,17 @@ fn device_addr(location: &Location) -> Option<BlockAddr> {
     }
 }
 
-/// The runs of blocks that are adjacent on the device: each one's first address, and its indexes in
-/// `locations`.
-fn device_runs(locations: &[Location]) -> impl Iterator<Item = (BlockAddr, Range<usize>)> {
-    let are_adjacent = |one: &Location, next: &Location| {
-        device_addr(one).zip(device_addr(next)).is_some_and(|(a, b)| a.block + 1 == b.block)
+/// The runs of blocks on the device in which each `continues` the previous one: a run's first
+/// address, and its indexes in `locations`.
+fn device_runs(
+    locations: &[Location],
+    continues: impl Fn(BlockAddr, BlockAddr) -> bool,
+) -> impl Iterator<Item = (BlockAddr, Range<usize>)> {
+    let are_one_run = move |one: &Location, next: &Location| {
+        device_addr(one).zip(device_addr(next)).is_some_and(|(one, next)| continues(one, next))
     };
     let mut end = 0;
-    locations.chunk_by(are_adjacent).filter_map(move |run| {
+    locations.chunk_by(are_one_run).filter_map(move |run| {
         end += run.len();
         Some((device_addr(&run[0])?, end - run.len()..end))
     })
@@ -208,7 +211,8 @@ pub(crate) fn read_locations(
     }
     let mut buf = AlignedBuf::take(locations.len() * BLOCK as usize);
     let present = fill_from_memory(&locations, &mut buf);
-    for (_, run) in device_runs(&locations[..present]) {
+    // `read_verified` splits a run where its blocks are not adjacent.
+    for (_, run) in device_runs(&locations[..present], |_, _| true) {
         let addrs = Vec::from_iter(locations[run.clone()].iter().filter_map(device_addr));
         if let Some(bad) = data.read_verified(&addrs, &mut buf[bytes_of(&run)])? {
             let block = offset / BLOCK + (run.start + bad) as u32;
