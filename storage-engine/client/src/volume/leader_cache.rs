@@ -2,13 +2,23 @@
 //! After a failure the voters are tried round-robin.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use curve_types::{CopysetId, DeviceId};
+use tokio::time::Instant;
 
 use crate::mds::Route;
 
+/// How long the round-robin skips a device after a timeout: enough for a few failed elections. A
+/// redirect to the device is still followed.
+const SKIP_SILENT_FOR: Duration = Duration::from_secs(4);
+
 #[derive(Default)]
-pub(super) struct LeaderCache(HashMap<CopysetId, Entry>);
+pub(super) struct LeaderCache {
+    entries: HashMap<CopysetId, Entry>,
+    /// The latest timeout.
+    silent: Option<(DeviceId, Instant)>,
+}
 
 struct Entry {
     leader: DeviceId,
@@ -19,7 +29,7 @@ struct Entry {
 
 impl LeaderCache {
     fn get(&self, copyset: CopysetId) -> Option<DeviceId> {
-        self.0.get(&copyset).map(|entry| entry.leader)
+        self.entries.get(&copyset).map(|entry| entry.leader)
     }
 
     /// The device to try next.
@@ -28,19 +38,21 @@ impl LeaderCache {
     }
 
     pub fn set(&mut self, copyset: CopysetId, leader: DeviceId) {
-        self.0.entry(copyset).or_insert(Entry { leader, guessed: None }).leader = leader;
+        self.entries.entry(copyset).or_insert(Entry { leader, guessed: None }).leader = leader;
     }
 
     /// Replaces `failed` with the next voter, unless another request has already updated the entry.
     pub fn invalidate(&mut self, copyset: CopysetId, voters: &[DeviceId], failed: DeviceId) {
-        let last = match self.0.get(&copyset) {
+        let last = match self.entries.get(&copyset) {
             Some(entry) if entry.leader != failed => return,
             entry => entry.and_then(|entry| entry.guessed).unwrap_or(failed),
         };
         let next = voters.iter().position(|voter| *voter == last).map_or(0, |at| at + 1);
-        match voters[next..].iter().chain(voters).find(|voter| **voter != failed) {
-            Some(&leader) => self.0.insert(copyset, Entry { leader, guessed: Some(leader) }),
-            None => self.0.remove(&copyset),
+        let silent = self.silent.filter(|(_, at)| at.elapsed() < SKIP_SILENT_FOR).map(|it| it.0);
+        let others = voters[next..].iter().chain(voters).filter(|voter| **voter != failed);
+        match others.min_by_key(|voter| Some(**voter) == silent) {
+            Some(&leader) => self.entries.insert(copyset, Entry { leader, guessed: Some(leader) }),
+            None => self.entries.remove(&copyset),
         };
     }
 
@@ -51,6 +63,7 @@ impl LeaderCache {
         routes: impl Iterator<Item = &'a Route>,
         silent: DeviceId,
     ) {
+        self.silent = Some((silent, Instant::now()));
         for route in routes {
             if self.target(route) == Some(silent) {
                 self.invalidate(route.copyset, &route.voters, silent);
@@ -104,6 +117,20 @@ mod tests {
         leaders.invalidate_all(routes.iter(), silent);
         let targets = routes.map(|route| leaders.target(&route));
         assert_eq!(targets, [second, second, third, third].map(Some));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_device_is_not_guessed_again_during_the_election() {
+        let (voters, mut leaders) = ([1, 2, 3].map(device), LeaderCache::default());
+        leaders.set(COPYSET, voters[1]);
+        leaders.invalidate_all([].iter(), voters[0]);
+        let mut guess = || {
+            leaders.invalidate(COPYSET, &voters, leaders.get(COPYSET).expect("a cached leader"));
+            leaders.get(COPYSET).expect("a guess")
+        };
+        assert_eq!([guess(), guess(), guess()], [3, 2, 3].map(device));
+        tokio::time::advance(SKIP_SILENT_FOR).await;
+        assert_eq!(guess(), voters[0]);
     }
 
     #[test]
