@@ -1,7 +1,7 @@
 //! Fits a valid spec to the objects that its cluster already has. A change that cannot be made is
 //! left out and reported, so that the rest of the spec still applies. Pure.
 
-use curve_wire::feature_level::MDS_GROWTH_LEVEL;
+use curve_wire::feature_level::Feature;
 
 use super::dereference::{Observed, volume_path};
 use super::inventory::{self, Server, claim_templates, mds_peers, pod_template, requested_size};
@@ -54,10 +54,9 @@ pub fn adapt(
         );
         let peers = live.and_then(pod_template).map_or(0, mds_peers);
         let level = old.feature_level.unwrap_or(0);
-        if (1..set.count).contains(&peers) && level < MDS_GROWTH_LEVEL {
-            let why = format!(
-                "more MDS need feature level {MDS_GROWTH_LEVEL}; the cluster is at {level}"
-            );
+        if (1..set.count).contains(&peers) && !Feature::MdsGrowth.is_enabled_at(level) {
+            let needed = Feature::MdsGrowth.level();
+            let why = format!("more MDS need feature level {needed}; the cluster is at {level}");
             refusals.push(refused(OperationKind::Add, why));
             set.count = peers;
         }

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::str::FromStr;
 
 use curve_attach::nbd::NbdDriver;
-use curve_wire::feature_level::KERNEL_NBD_LEVEL;
+use curve_wire::feature_level::Feature;
 
 use crate::AgentError;
 
@@ -62,7 +62,7 @@ impl Transports {
 
     /// The transport of new attachments. Never `Auto`.
     pub fn preferred(&self) -> Transport {
-        resolve(self.setting, self.nbd.is_ok(), KERNEL_NBD_LEVEL)
+        resolve(self.setting, self.nbd.is_ok(), Feature::KernelNbd.level())
     }
 
     /// The driver for a new attachment in a cluster at `level`; `None` for FUSE and loop.
@@ -72,9 +72,12 @@ impl Transports {
         level: u32,
     ) -> Result<Option<&NbdDriver>, AgentError> {
         match resolve(requested.unwrap_or(self.setting), self.nbd.is_ok(), level) {
-            Transport::Nbd if level < KERNEL_NBD_LEVEL => Err(AgentError::NoNbd(format!(
-                "it needs feature level {KERNEL_NBD_LEVEL}, and the cluster is at level {level}"
-            ))),
+            Transport::Nbd if !Feature::KernelNbd.is_enabled_at(level) => {
+                Err(AgentError::NoNbd(format!(
+                    "it needs feature level {}, and the cluster is at level {level}",
+                    Feature::KernelNbd.level()
+                )))
+            }
             Transport::Nbd => self.nbd().map(Some),
             Transport::Auto | Transport::FuseLoop => Ok(None),
         }
@@ -83,7 +86,7 @@ impl Transports {
 
 fn resolve(wanted: Transport, has_nbd: bool, level: u32) -> Transport {
     match wanted {
-        Transport::Auto if has_nbd && level >= KERNEL_NBD_LEVEL => Transport::Nbd,
+        Transport::Auto if has_nbd && Feature::KernelNbd.is_enabled_at(level) => Transport::Nbd,
         Transport::Auto => Transport::FuseLoop,
         explicit => explicit,
     }

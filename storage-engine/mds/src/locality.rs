@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use curve_types::{DeviceId, SessionId, VolumeId};
-use curve_wire::feature_level::FOLLOWER_READ_LEVEL;
+use curve_wire::feature_level::Feature;
 use curve_wire::proto::NearDevices;
 
 use crate::log::WireId;
@@ -18,7 +18,7 @@ pub fn near_devices(
     session: SessionId,
 ) -> Option<NearDevices> {
     let state = view.state;
-    let volume = state.volumes.get(&id).filter(|_| state.feature_level >= FOLLOWER_READ_LEVEL)?;
+    let volume = state.volumes.get(&id).filter(|_| state.has_feature(Feature::FollowerReads))?;
     let session = volume.sessions.get(&session).filter(|it| !it.shared && !it.read_only)?;
     let host = session.node.strip_suffix(".cli").unwrap_or(&session.node);
     let on_host = state.devices.values().find(|it| it.host == host && it.has_zone());

@@ -26,6 +26,7 @@ use curve_types::{
     PoolId, SHARDS_PER_VOLUME, SessionId, ShardRange, StripeUnit, VolumeId, VolumeLimits,
     ZONE_UNKNOWN, chunk_shard,
 };
+use curve_wire::feature_level::Feature;
 use curve_wire::proto::{DataPolicy, Tenant};
 
 use crate::log;
@@ -79,7 +80,7 @@ pub enum Duty {
 pub enum FailureDomain {
     Host,
     Zone,
-    /// Needs feature level `DISK_DOMAIN_LEVEL`.
+    /// Needs [`Feature::DiskDomain`].
     Disk,
 }
 
@@ -303,6 +304,10 @@ impl Default for State {
 }
 
 impl State {
+    pub fn has_feature(&self, feature: Feature) -> bool {
+        feature.is_enabled_at(self.feature_level)
+    }
+
     pub fn pool_by_name(&self, name: &str) -> Option<(PoolId, &Pool)> {
         self.pools.iter().find(|(_, pool)| pool.name == name).map(|(id, pool)| (*id, pool))
     }

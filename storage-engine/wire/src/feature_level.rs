@@ -9,27 +9,65 @@ use std::io;
 
 use crate::proto::{Build, FeatureStatus};
 
-/// The MDS logs and stores the cluster's level.
-pub const STORED_LEVEL: u32 = 1;
-/// Agents attach through the NBD driver, whose devices version 0.1.0 cannot resume.
-pub const KERNEL_NBD_LEVEL: u32 = 1;
-/// The MDS group accepts additional members, and clients follow them.
-pub const MDS_GROWTH_LEVEL: u32 = 1;
-/// Every process reloads its certificates, so they may expire.
-pub const CERTIFICATE_ROTATION_LEVEL: u32 = 1;
-/// Inodes have a birth time, an allocated size and flags, and a rename can leave a whiteout.
-pub const EXTENDED_INODE_LEVEL: u32 = 1;
-/// Mounts reserve quota, and write back data and attributes under a delegation.
-pub const DATA_WRITEBACK_LEVEL: u32 = 1;
-/// File system format 1: inline data, prompt garbage collection and reused block numbers. Unlike
-/// the other features, these need the support of every client of the file system.
-pub const INLINE_DATA_LEVEL: u32 = 1;
-/// Tenants, and the data policies of file systems of format 1.
-pub const POLICY_LEVEL: u32 = 1;
-/// Chunkservers report log indexes to clients, and followers serve reads.
-pub const FOLLOWER_READ_LEVEL: u32 = 1;
 /// The highest level that this build supports.
-pub const SUPPORTED: u32 = STORED_LEVEL;
+pub const SUPPORTED: u32 = 2;
+
+/// A behaviour that an earlier release cannot read or follow. The level of a released feature never
+/// changes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Feature {
+    /// The MDS logs and stores the cluster's level.
+    StoredLevel,
+    /// Pools can have the failure domain `disk`.
+    DiskDomain,
+    /// Agents attach through the NBD driver, whose devices version 0.1.0 cannot resume.
+    KernelNbd,
+    /// The MDS group accepts additional members, and clients follow them.
+    MdsGrowth,
+    /// Every process reloads its certificates, so they may expire.
+    CertificateRotation,
+    /// Buckets have options and the spread layout. An earlier MDS would drop them, and an earlier
+    /// client would ignore them and write objects that no other client finds.
+    BucketOptions,
+    /// Inodes have a birth time, an allocated size and flags, and a rename can leave a whiteout.
+    ExtendedInodes,
+    /// Mounts reserve quota, and write back data and attributes under a delegation.
+    DataWriteback,
+    /// File system format 1: inline data, prompt garbage collection and reused block numbers.
+    /// Unlike the other features, these need the support of every client of the file system.
+    InlineData,
+    /// Tenants, and the data policies of file systems of format 1.
+    Policies,
+    /// Chunkservers report log indexes to clients, and followers serve reads.
+    FollowerReads,
+}
+
+impl Feature {
+    /// The lowest feature level that has this feature.
+    pub const fn level(self) -> u32 {
+        match self {
+            Self::StoredLevel
+            | Self::DiskDomain
+            | Self::KernelNbd
+            | Self::MdsGrowth
+            | Self::CertificateRotation
+            | Self::BucketOptions
+            | Self::ExtendedInodes
+            | Self::DataWriteback
+            | Self::InlineData
+            | Self::Policies
+            | Self::FollowerReads => 1,
+        }
+    }
+
+    /// Whether a cluster or a build at `level` has this feature.
+    pub const fn is_enabled_at(self, level: u32) -> bool {
+        level >= self.level()
+    }
+}
+
+/// The file system format that [`Feature::InlineData`] introduces.
+pub const FILE_SYSTEM_FORMAT_1: u32 = 1;
 
 /// The only release that reports no build.
 const UNREPORTED_VERSION: &str = "0.1.0";

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use curve_types::parse_duration;
-use curve_wire::feature_level::CERTIFICATE_ROTATION_LEVEL;
+use curve_wire::feature_level::Feature;
 
 use super::{Invalid, invalid};
 use crate::cluster::authority::{
@@ -28,7 +28,7 @@ pub(super) fn validate_lifetimes(cluster: &CurveCluster) -> Result<Lifetimes, In
         Some(status) => status.feature_level.or(Some(0)),
         None => cluster.spec.feature_level,
     };
-    let can_reload = level.is_none_or(|level| level >= CERTIFICATE_ROTATION_LEVEL);
+    let can_reload = level.is_none_or(|level| Feature::CertificateRotation.is_enabled_at(level));
     Ok(Lifetimes { certificate: can_reload.then_some(certificate), authority })
 }
 

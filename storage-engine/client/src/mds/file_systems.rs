@@ -3,6 +3,7 @@
 use std::fmt;
 
 use bytes::Bytes;
+use curve_wire::feature_level::Feature;
 use curve_wire::proto::mds_file_system_client::MdsFileSystemClient;
 use curve_wire::proto::{
     Bucket, BucketOptions, Build, ChangeKeysRequest, CreateFileSystemRequest,
@@ -19,8 +20,6 @@ use super::{MdsClient, MdsError, MdsErrorKind, request_id};
 
 /// The newest layout of a bucket's objects that this build supports.
 const BUCKET_LAYOUT: u32 = 1;
-/// The feature level from which every MDS stores `BucketOptions`.
-const BUCKET_OPTIONS_LEVEL: u32 = 1;
 
 /// Where a file system stores its data: a pool, a bucket, or a pool from which lifecycle rules move
 /// it to a bucket.
@@ -156,12 +155,13 @@ impl MdsClient {
             return Ok(());
         }
         let level = self.status().await?.features.map_or(0, |features| features.level);
-        if level >= BUCKET_OPTIONS_LEVEL {
+        if Feature::BucketOptions.is_enabled_at(level) {
             return Ok(());
         }
         let message = format!(
             "virtual-hosted addressing, a CA, a proxy and temporary credentials need feature level \
-             {BUCKET_OPTIONS_LEVEL}, but the cluster is at level {level}: finish its upgrade"
+             {}, but the cluster is at level {level}: finish its upgrade",
+            Feature::BucketOptions.level()
         );
         Err(MdsError { step, kind: MdsErrorKind::FailedPrecondition, message })
     }

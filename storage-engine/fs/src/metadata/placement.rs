@@ -1,7 +1,7 @@
 //! The file system as the MDS last described it, and the choice of a partition for new directories.
 
 use curve_types::SessionId;
-use curve_wire::feature_level::{DATA_WRITEBACK_LEVEL, EXTENDED_INODE_LEVEL, INLINE_DATA_LEVEL};
+use curve_wire::feature_level::{FILE_SYSTEM_FORMAT_1, Feature};
 use curve_wire::proto;
 use parking_lot::Mutex;
 
@@ -27,17 +27,21 @@ impl Placement {
         self.0.lock().info = info;
     }
 
+    pub fn has_feature(&self, feature: Feature) -> bool {
+        feature.is_enabled_at(self.0.lock().info.feature_level)
+    }
+
     pub fn has_extended_inodes(&self) -> bool {
-        self.0.lock().info.feature_level >= EXTENDED_INODE_LEVEL
+        self.has_feature(Feature::ExtendedInodes)
     }
 
     pub fn has_data_writeback(&self) -> bool {
-        self.0.lock().info.feature_level >= DATA_WRITEBACK_LEVEL
+        self.has_feature(Feature::DataWriteback)
     }
 
     /// Whether all clients read inline data and check slow reads.
     pub fn has_format_1(&self) -> bool {
-        self.0.lock().info.format >= INLINE_DATA_LEVEL
+        self.0.lock().info.format >= FILE_SYSTEM_FORMAT_1
     }
 
     /// The data pool's room and capacity, in bytes.

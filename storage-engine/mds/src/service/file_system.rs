@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use curve_bucket::{Bucket, BucketError};
 use curve_types::{CHUNK_SIZE, DeviceId, PoolId, SessionId, VolumeId};
-use curve_wire::feature_level::INLINE_DATA_LEVEL;
+use curve_wire::feature_level::{FILE_SYSTEM_FORMAT_1, Feature};
 use curve_wire::pki::Role;
 use curve_wire::proto::mds_file_system_server::MdsFileSystem;
 use curve_wire::proto::{
@@ -214,13 +214,14 @@ impl MdsFileSystem for Service {
         Caller::require(&request, &OWNERS)?;
         self.0.confirm_leadership().await?;
         let (id, level) = (self.id_of_file_system(&request.get_ref().name)?, self.feature_level());
-        if level < INLINE_DATA_LEVEL {
+        let needed = Feature::InlineData.level();
+        if level < needed {
             return Err(Status::failed_precondition(format!(
-                "the cluster is at feature level {level}: expected {INLINE_DATA_LEVEL}; see \
+                "the cluster is at feature level {level}: expected {needed}; see \
                  `curve feature-level show`"
             )));
         }
-        self.admit_mounts(id, |node, build| admit_format(INLINE_DATA_LEVEL, node, build))?;
+        self.admit_mounts(id, |node, build| admit_format(FILE_SYSTEM_FORMAT_1, node, build))?;
         // Idempotent, so any request id will do.
         self.0.mutate(&VolumeId::random().to_wire(), Kind::UpgradeFileSystem(id.to_wire())).await?;
         self.file_system(id)

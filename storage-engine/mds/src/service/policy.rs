@@ -1,7 +1,7 @@
 //! The data policy calls of the `MdsFileSystem` service.
 
 use curve_types::VolumeId;
-use curve_wire::feature_level::POLICY_LEVEL;
+use curve_wire::feature_level::Feature;
 use curve_wire::pki::Role;
 use curve_wire::proto::policy_change::Kind as Change;
 use curve_wire::proto::{ChangePolicyRequest, DataPolicy, FileSystemJobs};
@@ -18,10 +18,11 @@ impl Service {
     /// Also confirms leadership. `features` names the request in the error.
     pub(super) async fn require_policy_level(&self, features: &str) -> Result<(), Status> {
         self.0.confirm_leadership().await?;
+        let needed = Feature::Policies.level();
         match self.0.state.read().feature_level {
-            POLICY_LEVEL.. => Ok(()),
+            level if level >= needed => Ok(()),
             level => Err(Status::failed_precondition(format!(
-                "{features} need feature level {POLICY_LEVEL}, but the cluster is at level {level}: \
+                "{features} need feature level {needed}, but the cluster is at level {level}: \
                  see `curve feature-level show`"
             ))),
         }

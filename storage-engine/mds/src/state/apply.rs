@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use curve_types::{ClusterId, DeviceId, VolumeId};
+use curve_wire::feature_level::Feature;
 
 use super::{Cluster, NAME_LEN_MAX, Pool, Reason, Refusal, State};
 use crate::log::{self, Answer, Command, Empty, WireId, answer, command::Kind};
@@ -121,7 +122,7 @@ impl State {
 
     fn replace_mds(&mut self, member: log::MdsMember) -> Applied {
         let device = device_id(&member.device_id)?;
-        let may_grow = self.feature_level >= curve_wire::feature_level::MDS_GROWTH_LEVEL;
+        let may_grow = self.has_feature(Feature::MdsGrowth);
         if !may_grow && !self.members.contains_key(&member.name) {
             let known: Vec<&str> = self.members.keys().map(String::as_str).collect();
             let (name, known) = (&member.name, known.join(", "));

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use curve_types::{ClusterId, CopysetId, DeviceId, Epoch, PoolId, SessionId, ShardRange, VolumeId};
-use curve_wire::feature_level::{STORED_LEVEL, SUPPORTED};
+use curve_wire::feature_level::{Feature, SUPPORTED};
 use prost::Message;
 use thiserror::Error;
 
@@ -38,7 +38,11 @@ pub enum DecodeError {
 impl State {
     pub fn encode(&self) -> Bytes {
         let stored = StoredState {
-            format: if self.feature_level < STORED_LEVEL { FORMAT_WITHOUT_LEVEL } else { FORMAT },
+            format: if self.has_feature(Feature::StoredLevel) {
+                FORMAT
+            } else {
+                FORMAT_WITHOUT_LEVEL
+            },
             feature_level: self.feature_level,
             cluster_id: self.cluster.as_ref().map(|c| c.id.to_wire()).unwrap_or_default(),
             cluster_name: self.cluster.as_ref().map(|c| c.name.clone()).unwrap_or_default(),

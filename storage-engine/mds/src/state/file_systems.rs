@@ -8,7 +8,7 @@ use curve_types::{
     ByteSize, CHUNK_SIZE, ChunkIndex, ChunkKey, CopysetId, METADATA_CLASS, PoolId, VolumeId,
     chunk_shard,
 };
-use curve_wire::feature_level::INLINE_DATA_LEVEL;
+use curve_wire::feature_level::{FILE_SYSTEM_FORMAT_1, Feature};
 use curve_wire::file::{MOUNT_MEMORY_MIN, PARTITIONS_MAX};
 
 use super::apply::{Applied, done, validate_name, volume_id};
@@ -136,12 +136,12 @@ impl State {
         let size = self.partitions_wanted(id, pool) * CHUNK_SIZE;
         let volume =
             Volume::empty(VolumeKind::FileSystem.stored_name(&name), pool, size, now_unix_ms);
-        let format = self.feature_level.min(INLINE_DATA_LEVEL);
+        let format = if self.has_feature(Feature::InlineData) { FILE_SYSTEM_FORMAT_1 } else { 0 };
         Ok(self.insert_volume(id, Volume { bucket, format, ..volume }))
     }
 
     pub(super) fn upgrade_file_system(&mut self, id: Bytes) -> Applied {
-        self.live_volume(volume_id(&id)?)?.format = INLINE_DATA_LEVEL;
+        self.live_volume(volume_id(&id)?)?.format = FILE_SYSTEM_FORMAT_1;
         Ok(answer::Kind::VolumeId(id))
     }
 
@@ -213,7 +213,7 @@ impl Volume {
 
     /// Requires a file system whose clients all follow policies and tenant limits.
     pub(super) fn check_format(&self) -> Result<(), Refusal> {
-        if self.format >= INLINE_DATA_LEVEL {
+        if self.format >= FILE_SYSTEM_FORMAT_1 {
             return Ok(());
         }
         let name = self.display_name();

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use curve_types::{
     CopysetId, DeviceId, METADATA_CLASS, PoolId, REPLICAS_MIN, SHARDS_PER_POOL, ShardRange,
 };
-use curve_wire::feature_level::STORED_LEVEL;
+use curve_wire::feature_level::Feature;
 
 use super::apply::{Applied, device_id, done, malformed, validate_name};
 use super::devices::unknown_device;
@@ -13,8 +13,6 @@ use super::file_systems::METADATA_POOL;
 use super::{Copyset, Device, FailureDomain, Joining, Pool, Reason, Refusal, State, Volume};
 use crate::log::{self, answer, ids_from_wire};
 
-/// Version 0.1.0 cannot load a pool with the failure domain `disk`.
-const DISK_DOMAIN_LEVEL: u32 = STORED_LEVEL;
 /// Most replicas a pool may have: seven survive three losses.
 const REPLICAS_MAX: u32 = 7;
 /// Provisioning is limited to the pool's capacity.
@@ -48,9 +46,10 @@ impl State {
             name: create.name,
         };
         let is_by_disk = pool.failure_domain == FailureDomain::Disk;
-        if is_by_disk && self.feature_level < DISK_DOMAIN_LEVEL {
+        if is_by_disk && !self.has_feature(Feature::DiskDomain) {
+            let needed = Feature::DiskDomain.level();
             let message = format!(
-                "failure_domain is disk, which needs feature level {DISK_DOMAIN_LEVEL}; the \
+                "failure_domain is disk, which needs feature level {needed}; the \
                  cluster is at level {} until a chunkserver has registered and all of its \
                  processes are upgraded (`curve feature-level show`)",
                 self.feature_level
@@ -85,8 +84,8 @@ impl State {
 
     /// The metadata pool has no settings of its own. It is placed by disk if another pool is and
     /// the cluster has too few hosts, and by host again once its servers are on enough of them.
-    /// Must be called after a pool is created or a device changes. Changes nothing below
-    /// `DISK_DOMAIN_LEVEL`, where no pool is placed by disk.
+    /// Must be called after a pool is created or a device changes. Changes nothing without
+    /// [`Feature::DiskDomain`], where no pool is placed by disk.
     pub(super) fn choose_metadata_domain(&mut self) {
         let Some((id, pool)) = self.pools.iter().find(|(_, pool)| !pool.stores_volumes()) else {
             return;

@@ -1,23 +1,21 @@
 //! Decides what is stored about a file system's bucket, and which clients may use it. Pure.
 
 use curve_bucket::{Layout, trim_access, trim_location};
+use curve_wire::feature_level::Feature;
 use curve_wire::proto::{Bucket, BucketOptions, Build, ChangeKeysRequest};
 use tonic::Status;
 
-/// Adds `Layout::Spread` and `BucketOptions`. An MDS below it would drop them, and a client would
-/// ignore them and write objects that no other client finds.
-const OPTIONS_LEVEL: u32 = 1;
-
 pub fn level_needed(bucket: &Bucket) -> u32 {
     let is_original = bucket.layout == Layout::Flat as u32 && bucket.options.is_none();
-    if is_original { 0 } else { OPTIONS_LEVEL }
+    if is_original { 0 } else { Feature::BucketOptions.level() }
 }
 
 /// A new file system gets the newest layout that both the cluster and its creator support.
 pub fn plan_new(mut bucket: Bucket, level: u32) -> Result<Bucket, Status> {
     trim_location(&mut bucket);
     trim_access(&mut bucket);
-    let newest = if level >= OPTIONS_LEVEL { Layout::Spread } else { Layout::Flat };
+    let newest =
+        if Feature::BucketOptions.is_enabled_at(level) { Layout::Spread } else { Layout::Flat };
     bucket.layout = bucket.layout.min(newest as u32);
     require_level(bucket, level)
 }
