@@ -162,10 +162,15 @@ impl Connection {
                         None => break,
                         Some(done) => session.on_done(done),
                     },
+                    Some(()) = ping_wanted(nexus) => session.ping(),
                     written = self.sender.write_some(), if !self.sender.is_empty() => written?,
                     pdu = self.receiver.next(), if !self.sender.is_full() => {
                         let Some(pdu) = pdu? else { break };
-                        running.extend(session.on_pdu(pdu)?.map(|work| execute(nexus, work)));
+                        if let Some(nexus) = nexus && session.take_ping_answer(&pdu.header) {
+                            nexus.ping_answered.notify_one();
+                        }
+                        let work = session.on_pdu(pdu, nexus.map_or(0, Nexus::resets))?;
+                        running.extend(work.map(|work| execute(nexus, work)));
                     }
                 }
                 session.take_output().for_each(|pdu| self.sender.push(pdu));
@@ -181,10 +186,16 @@ impl Connection {
     }
 }
 
+/// `None` at once in a discovery session.
+async fn ping_wanted(nexus: Option<&Nexus>) -> Option<()> {
+    nexus?.ping_wanted.notified().await;
+    Some(())
+}
+
 /// `None` if the session has lost its logical unit.
 async fn execute(nexus: Option<&Nexus>, work: Work) -> Option<Done> {
     match work {
-        Work::Command(pdu) => match (pdu.header, nexus?.execute(pdu).await) {
+        Work::Command { pdu, resets } => match (pdu.header, nexus?.execute(pdu, resets).await) {
             (header, Ok(reply)) => Some(Done::Command(header, Ok(reply))),
             (header, Err(Failure::Check(sense))) => Some(Done::Command(header, Err(sense))),
             (_, Err(Failure::Ended)) => None,

@@ -28,6 +28,7 @@ pub mod opcode {
     pub const LOGOUT: u8 = 0x06;
     /// Added to a request's opcode for that of its response.
     pub const RESPONSE: u8 = 0x20;
+    pub const NOP_IN: u8 = 0x20;
     pub const DATA_IN: u8 = 0x25;
     pub const READY_TO_TRANSFER: u8 = 0x31;
     pub const REJECT: u8 = 0x3f;

@@ -3,6 +3,7 @@
 
 mod describe;
 mod medium;
+mod provisioning;
 mod sense;
 
 use std::ops::Range;
@@ -52,8 +53,9 @@ const READ_12: u8 = 0xa8;
 const WRITE_12: u8 = 0xaa;
 const VERIFY_12: u8 = 0xaf;
 
-/// A service action.
+/// Service actions.
 const READ_CAPACITY_16: u8 = 0x10;
+const GET_LBA_STATUS: u8 = 0x12;
 
 /// A command descriptor block.
 #[derive(Clone, Copy)]
@@ -63,6 +65,13 @@ impl Cdb {
     /// Whether no other command may run at the same time.
     pub fn is_atomic(self) -> bool {
         self.opcode() == COMPARE_AND_WRITE
+    }
+
+    /// Whether the command changes the disk's sectors.
+    pub fn modifies(self) -> bool {
+        let is_write = matches!(self.opcode(), WRITE_6 | WRITE_10 | WRITE_12 | WRITE_16);
+        is_write
+            || matches!(self.opcode(), WRITE_SAME_10 | WRITE_SAME_16 | COMPARE_AND_WRITE | UNMAP)
     }
 
     /// Whether a pending unit attention fails this command.
@@ -127,6 +136,7 @@ impl Disk {
             SYNCHRONIZE_CACHE_10 | SYNCHRONIZE_CACHE_16 => medium::synchronize(device, cdb).await,
             SERVICE_ACTION_IN => match cdb.flags() & 0x1f {
                 READ_CAPACITY_16 => Ok(cdb.allocate(10..14, describe::capacity_16(sectors))),
+                GET_LBA_STATUS => provisioning::lba_status(device, cdb).await,
                 _ => Err(Sense::INVALID_FIELD.into()),
             },
             TEST_UNIT_READY | START_STOP_UNIT => Ok(Reply::Consumed(0)),

@@ -40,8 +40,8 @@ const REJECT_NOT_SUPPORTED: u8 = 5;
 
 /// Work for the logical unit, to be started in order.
 pub enum Work {
-    /// A SCSI command with all of its write data.
-    Command(Pdu),
+    /// A SCSI command with all of its write data, and the count of resets when it arrived.
+    Command { pdu: Pdu, resets: u64 },
     /// `response` is due once all earlier commands have ended. A write that the volume has begun
     /// cannot be recalled, and must not take effect after its abort was confirmed.
     Drain { response: Header, reset: bool },
@@ -67,6 +67,8 @@ pub struct Session {
     tasks: HashMap<u32, Task>,
     drains: usize,
     last_transfer_tag: u32,
+    /// The transfer tag of the ping that the initiator has not answered yet.
+    ping: Option<u32>,
     is_logging_out: bool,
     output: Vec<Pdu>,
 }
@@ -86,6 +88,7 @@ impl Session {
             tasks: HashMap::new(),
             drains: 0,
             last_transfer_tag: 0,
+            ping: None,
             is_logging_out: false,
             output: Vec::new(),
         }
@@ -99,7 +102,22 @@ impl Session {
         self.is_logging_out && self.drains == 0
     }
 
-    pub fn on_pdu(&mut self, pdu: Pdu) -> Result<Option<Work>, ProtocolError> {
+    /// Asks the initiator for a NOP-Out (section 11.19).
+    pub fn ping(&mut self) {
+        let tag = self.next_transfer_tag();
+        let header = Header::new(opcode::NOP_IN, FINAL, NO_TAG).with(field::TRANSFER_TAG, tag);
+        self.output.push(Pdu { header: self.numbers.stamp(header), data: Bytes::new() });
+        self.ping = Some(tag);
+    }
+
+    /// True once for each ping.
+    pub fn take_ping_answer(&mut self, header: &Header) -> bool {
+        let answers = |tag: &mut u32| *tag == header.get(field::TRANSFER_TAG);
+        header.opcode() == opcode::NOP_OUT && self.ping.take_if(answers).is_some()
+    }
+
+    /// `resets` counts those of the logical unit, by any session.
+    pub fn on_pdu(&mut self, pdu: Pdu, resets: u64) -> Result<Option<Work>, ProtocolError> {
         let header = pdu.header;
         let is_numbered = header.opcode() <= opcode::LOGOUT
             && header.opcode() != opcode::DATA_OUT
@@ -111,7 +129,7 @@ impl Session {
             return Err(Violation("too many immediate requests are outstanding"));
         }
         match header.opcode() {
-            opcode::COMMAND if !self.is_discovery => return self.on_command(pdu),
+            opcode::COMMAND if !self.is_discovery => return self.on_command(pdu, resets),
             opcode::DATA_OUT => return self.on_data(&pdu),
             opcode::TASK_MANAGEMENT if !self.is_discovery => return Ok(self.on_management(&header)),
             opcode::LOGOUT if header.flags() & !FINAL == CONNECTION_RECOVERY => {
@@ -153,7 +171,7 @@ impl Session {
         }
     }
 
-    fn on_command(&mut self, pdu: Pdu) -> Result<Option<Work>, ProtocolError> {
+    fn on_command(&mut self, pdu: Pdu, resets: u64) -> Result<Option<Work>, ProtocolError> {
         let (tag, len) = (pdu.header.tag(), expected_len(&pdu.header, WRITES));
         let Parameters { immediate_data, first_burst_len_max, .. } = self.parameters;
         let immediate_max = if immediate_data { len.min(first_burst_len_max) } else { 0 };
@@ -169,12 +187,16 @@ impl Session {
         }
         if pdu.data.len() == len as usize {
             self.tasks.insert(tag, Task::Running);
-            return Ok(Some(Work::Command(pdu)));
+            return Ok(Some(Work::Command { pdu, resets }));
         }
-        self.last_transfer_tag = (self.last_transfer_tag + 1) % NO_TAG;
-        let receiving = Receiving::new(pdu.header, &pdu.data, self.last_transfer_tag);
+        let receiving = Receiving::new(pdu.header, &pdu.data, self.next_transfer_tag(), resets);
         self.tasks.insert(tag, Task::Receiving(receiving));
         Ok(self.advance(tag))
+    }
+
+    fn next_transfer_tag(&mut self) -> u32 {
+        self.last_transfer_tag = (self.last_transfer_tag + 1) % NO_TAG;
+        self.last_transfer_tag
     }
 
     fn on_data(&mut self, pdu: &Pdu) -> Result<Option<Work>, ProtocolError> {
@@ -204,8 +226,9 @@ impl Session {
             self.complete(&command.header, Err(Sense::PROTOCOL_CRC_ERROR));
             return None;
         }
+        let resets = task.resets;
         self.tasks.insert(tag, Task::Running);
-        Some(Work::Command(command))
+        Some(Work::Command { pdu: command, resets })
     }
 
     fn on_management(&mut self, header: &Header) -> Option<Work> {
@@ -223,6 +246,11 @@ impl Session {
                 }
             }
             ABORT_TASK | ABORT_TASK_SET | CLEAR_TASK_SET..=TARGET_WARM_RESET => {
+                if function != ABORT_TASK {
+                    // An immediate request can overtake commands that it affects (section 4.2.3.3).
+                    // Their numbers are consumed, so they are dropped when they arrive.
+                    self.numbers.accept(header.get(field::CMD_SN).wrapping_sub(1));
+                }
                 self.tasks.retain(|tag, task| {
                     function == ABORT_TASK && *tag != referenced
                         || !matches!(std::mem::replace(task, Task::Aborted), Task::Receiving(_))

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use curve_attach::memory::MemoryDevice;
+use curve_client::BlockDevice;
 use curve_types::VolumeId;
 use tokio::time::{Instant, sleep};
 
@@ -20,6 +21,7 @@ const LAST_STAGE: u8 = 0x87;
 const SLOW: Duration = Duration::from_secs(5);
 const TEST_UNIT_READY: &[u8] = &[0];
 const COMPARE_AND_WRITE: &[u8] = &[0x89, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1];
+const WRITE_1: &[u8] = &[0x2a, 0, 0, 0, 0, 0, 0, 0, 1];
 const WRITE_4: &[u8] = &[0x2a, 0, 0, 0, 0, 0, 0, 0, 4];
 
 struct OneLun(Arc<Lun>);
@@ -80,8 +82,36 @@ impl Initiator {
         self.sender.send(Pdu { header, data: Bytes::copy_from_slice(data) }).await.unwrap();
     }
 
+    /// Answers the pings that precede the next other PDU.
     async fn receive(&mut self) -> Option<Pdu> {
-        self.receiver.next().await.unwrap()
+        loop {
+            let pdu = self.receiver.next().await.unwrap()?;
+            if pdu.header.opcode() != opcode::NOP_IN {
+                return Some(pdu);
+            }
+            self.answer(pdu.header).await;
+        }
+    }
+
+    async fn answer(&mut self, mut ping: Header) {
+        assert_eq!((ping.opcode(), ping.tag()), (opcode::NOP_IN, NO_TAG));
+        ping.0[0] = opcode::NOP_OUT | 0x40;
+        self.send(ping, &[]).await;
+    }
+
+    /// Fills sector 0.
+    async fn write(&mut self, byte: u8) {
+        self.command(WRITE_1, 512, &[byte; 512]).await;
+        assert_eq!(self.sense().await, None);
+    }
+
+    /// The descriptors of GET LBA STATUS: first sector, sector count and provisioning status.
+    async fn lba_status(&mut self, first: u64, room: u32) -> Vec<(u64, u32, u8)> {
+        let cdb = [&[0x9e, 0x12][..], &first.to_be_bytes(), &room.to_be_bytes()].concat();
+        self.command(&cdb, room, &[]).await;
+        let data = self.receive().await.unwrap().data;
+        assert_eq!((&data[..]).get_u32() as usize, data.len() - 4);
+        data[8..].chunks(16).map(|mut one| (one.get_u64(), one.get_u32(), one[0])).collect()
     }
 
     async fn login(&mut self, flags: u8, isid: u64, text: &str) -> Header {
@@ -178,6 +208,7 @@ async fn of_two_concurrent_compare_and_writes_one_wins() {
     let (server, device) = target(Authentication::None);
     let (mut first, mut second) =
         (Initiator::open(&server, 1).await, Initiator::open(&server, 2).await);
+    first.write(0).await;
     let began = Instant::now();
     first.swap(1).await;
     second.swap(2).await;
@@ -203,12 +234,109 @@ async fn no_write_of_a_replaced_session_lands_after_the_new_login() {
     let (server, device) = target(Authentication::None);
     let mut old = Initiator::open(&server, 1).await;
     old.swap(1).await;
-    old.command(&[0x2a, 0, 0, 0, 0, 0, 0, 0, 1], 512, &[2; 512]).await;
+    old.command(WRITE_1, 512, &[2; 512]).await;
     let _new = Initiator::open(&server, 1).await;
     assert_eq!(device.contents()[0], 1);
     assert!(old.receive().await.is_none());
     sleep(SLOW).await;
     assert_eq!(device.contents()[0], 1);
+}
+
+/// libiscsi reconnects with a new ISID.
+#[tokio::test(start_paused = true)]
+async fn a_delayed_write_of_an_abandoned_session_does_not_land_after_a_new_login() {
+    let (server, device) = target(Authentication::None);
+    let mut old = Initiator::open(&server, 1).await;
+    let mut new = Initiator::open(&server, 2).await;
+    new.write(2).await;
+    old.command(WRITE_1, 512, &[1; 512]).await;
+    sleep(SLOW).await;
+    assert_eq!(device.contents()[0], 2);
+    // The waiting write does not block a command that needs the logical unit for itself.
+    new.swap(3).await;
+    assert_eq!(new.sense().await, Some(0x1d00));
+    drop(old);
+    sleep(SLOW).await;
+    assert_eq!(device.contents()[0], 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_delayed_write_does_not_land_after_a_failover_to_an_open_session() {
+    let (server, device) = target(Authentication::None);
+    let (mut dead, mut other) =
+        (Initiator::open(&server, 1).await, Initiator::open(&server, 2).await);
+    dead.write(1).await;
+    sleep(SLOW).await;
+    dead.command(WRITE_1, 512, &[2; 512]).await;
+    let ping = dead.receiver.next().await.unwrap().unwrap().header;
+    sleep(SLOW).await;
+    other.write(3).await;
+    // The answer was delayed on the dead connection too.
+    dead.answer(ping).await;
+    sleep(SLOW).await;
+    assert_eq!(device.contents()[0], 3);
+    // A session that is only slow continues.
+    assert_eq!((dead.sense().await, device.contents()[0]), (None, 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_only_session_is_not_pinged() {
+    let mut initiator = Initiator::open(&target(Authentication::None).0, 1).await;
+    sleep(SLOW).await;
+    initiator.command(WRITE_1, 512, &[1; 512]).await;
+    let response = initiator.receiver.next().await.unwrap().unwrap().header;
+    assert_eq!(response.opcode(), opcode::COMMAND | opcode::RESPONSE);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reset_aborts_the_incomplete_writes_of_other_sessions() {
+    let (server, device) = target(Authentication::None);
+    let (mut writer, mut other) =
+        (Initiator::open(&server, 1).await, Initiator::open(&server, 2).await);
+    let mut requests = Vec::new();
+    for _ in 0..2 {
+        writer.command(WRITE_4, 2048, &[1; 1024]).await;
+        requests.push(writer.receive().await.unwrap().header);
+    }
+    other.send(immediate(opcode::TASK_MANAGEMENT, FINAL | 5), &[]).await;
+    other.receive().await.unwrap();
+    for mut header in requests {
+        header.0[0] = opcode::DATA_OUT;
+        writer.send(header.with(field::DATA_SN, 0), &[1; 1024]).await;
+        assert_eq!(writer.sense().await, Some(0x2900));
+    }
+    assert_eq!(device.contents()[0], 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_that_an_abort_has_overtaken_does_not_land() {
+    let (server, device) = target(Authentication::None);
+    let mut initiator = Initiator::open(&server, 1).await;
+    initiator.next += 1;
+    initiator.send(immediate(opcode::TASK_MANAGEMENT, FINAL | 2), &[]).await;
+    assert_eq!(initiator.receive().await.unwrap().header.0[..3], [0x22, FINAL, 0]);
+    initiator.next -= 1;
+    initiator.command(WRITE_1, 512, &[1; 512]).await;
+    assert_eq!(initiator.sense_of(TEST_UNIT_READY).await, None);
+    assert_eq!(device.contents()[0], 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lba_status_describes_consecutive_extents_from_the_requested_sector() {
+    let (server, device) = target(Authentication::None);
+    device.grow((3 << 20) + 512);
+    // The second extent crosses the end of the first scan step.
+    for (sector, count) in [(8, 16), (2040, 16), (6144, 1)] {
+        device.write(sector * 512, vec![1; count * 512].into()).await.unwrap();
+    }
+    let mut initiator = Initiator::open(&server, 1).await;
+    let all = [(0, 8, 1), (8, 16, 0), (24, 2016, 1), (2040, 16, 0), (2056, 4088, 1), (6144, 1, 0)];
+    assert_eq!(initiator.lba_status(0, 1024).await, all);
+    assert_eq!(initiator.lba_status(0, 72).await, all[..4]);
+    assert_eq!(initiator.lba_status(9, 24).await, [(9, 15, 0)]);
+    assert_eq!(initiator.lba_status(2056, 24).await, all[4..5]);
+    let beyond = [&[0x9e, 0x12][..], &6145_u64.to_be_bytes(), &[0, 0, 0, 24]].concat();
+    assert_eq!(initiator.sense_of(&beyond).await, Some(0x2100));
 }
 
 #[tokio::test(start_paused = true)]

@@ -96,10 +96,11 @@ pub async fn write_same(device: &dyn BlockDevice, cdb: Cdb, data: &[u8]) -> Resu
         device.write_zeroes(offset, len).await?;
     } else {
         let pattern = Bytes::from(data.repeat(TRANSFER_MAX.min(len / SECTOR) as usize));
-        for done in (0..len).step_by(TRANSFER_LEN_MAX as usize) {
-            let piece = pattern.slice(..pattern.len().min((len - done) as usize));
-            device.write(offset + done, piece).await?;
-        }
+        // All at once, so that no piece is ordered after a write that arrives later.
+        let pieces = (0..len).step_by(TRANSFER_LEN_MAX as usize).map(|done| {
+            device.write(offset + done, pattern.slice(..pattern.len().min((len - done) as usize)))
+        });
+        join_all(pieces).await.into_iter().collect::<Result<(), _>>()?;
     }
     Ok(Reply::Consumed(needed as u32))
 }

@@ -25,6 +25,8 @@ pub fn expected_len(command: &Header, direction: u8) -> u32 {
 pub struct Receiving {
     pub command: Header,
     pub data: BytesMut,
+    /// The count of the logical unit's resets when the command arrived.
+    pub resets: u64,
     /// Tells this command's data from that of an aborted one with the same task tag.
     pub transfer_tag: u32,
     /// A wrong sequence number counts as a digest error (RFC 7143, section 7.9).
@@ -35,13 +37,14 @@ pub struct Receiving {
 }
 
 impl Receiving {
-    pub fn new(command: Header, immediate: &[u8], transfer_tag: u32) -> Self {
+    pub fn new(command: Header, immediate: &[u8], transfer_tag: u32, resets: u64) -> Self {
         let mut data = BytesMut::with_capacity(expected_len(&command, WRITES) as usize);
         data.extend_from_slice(immediate);
         let burst_end = data.len() as u32;
         Self {
             command,
             data,
+            resets,
             transfer_tag,
             is_corrupt: false,
             bursts: 0,
