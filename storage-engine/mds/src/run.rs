@@ -240,7 +240,15 @@ pub(crate) async fn serve_grpc(
         }
         response
     };
+    // The scheme tells two releases apart; see `service::file_system::clients::creator`.
+    let keep_scheme = |mut request: http::Request<tonic::body::Body>| {
+        if let Some(scheme) = request.uri().scheme().cloned() {
+            request.extensions_mut().insert(scheme);
+        }
+        request
+    };
     tonic::transport::Server::builder()
+        .layer(tower::util::MapRequestLayer::new(keep_scheme))
         .layer(tower::util::MapResponseLayer::new(advertise))
         .concurrency_limit_per_connection(REQUESTS_MAX)
         .http2_keepalive_interval(Some(KEEPALIVE))

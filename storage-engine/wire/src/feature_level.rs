@@ -40,6 +40,8 @@ pub enum Feature {
     Policies,
     /// Chunkservers report log indexes to clients, and followers serve reads.
     FollowerReads,
+    /// A new file system gets the newest format that its creator can use.
+    CreatorFormat,
 }
 
 impl Feature {
@@ -57,6 +59,7 @@ impl Feature {
             | Self::InlineData
             | Self::Policies
             | Self::FollowerReads => 1,
+            Self::CreatorFormat => 2,
         }
     }
 

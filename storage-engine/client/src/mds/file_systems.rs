@@ -79,7 +79,8 @@ impl MdsClient {
         let data_pool = store.pool.unwrap_or_default();
         let bucket = store.bucket.map(|bucket| Bucket { layout: BUCKET_LAYOUT, ..bucket });
         let (name, request_id) = (name.to_owned(), request_id());
-        let request = CreateFileSystemRequest { name, request_id, data_pool, bucket };
+        let build = Some(Build::own());
+        let request = CreateFileSystemRequest { name, request_id, data_pool, bucket, build };
         self.call("create file system", request, |channel, request| async move {
             MdsFileSystemClient::new(channel).create(request).await
         })
@@ -94,6 +95,7 @@ impl MdsClient {
             request_id: request_id(),
             data_pool: String::new(),
             bucket,
+            build: Some(Build::own()),
         };
         self.call("add bucket", request, |channel, request| async move {
             MdsFileSystemClient::new(channel).add_bucket(request).await

@@ -1,6 +1,6 @@
 //! Waits until the cluster can serve IO: the MDS has a leader, every chunkserver is up, the pool
 //! `default` exists (it is created if missing), every copyset has a leader and all its replicas,
-//! and the embedded S3 server, if any, responds.
+//! the feature level is as high as it can be, and the embedded S3 server, if any, responds.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -66,6 +66,12 @@ async fn check(mds: &MdsClient, plan: &Plan) -> Result<Found, String> {
     if pool.copysets == 0 || status.copysets_whole != copysets {
         let whole = status.copysets_whole;
         return Err(format!("{whole} of {copysets} copysets are healthy"));
+    }
+    if let Some(features) = &status.features
+        && features.level < features.supported
+        && features.blocked_by.is_empty()
+    {
+        return Err(format!("the feature level is rising from {}", features.level));
     }
     if let Some(S3 { port: Some(_), bucket }) = &plan.s3 {
         Bucket::check(&bucket.at(""), POOL).await.map_err(|error| error.to_string())?;

@@ -11,6 +11,12 @@ pub struct Caller {
     pub name: String,
 }
 
+impl std::fmt::Display for Caller {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} {}", self.role.as_str(), self.name)
+    }
+}
+
 impl Caller {
     /// The caller of a request made over mutual TLS.
     pub fn of<T>(request: &Request<T>) -> Result<Self, Status> {

@@ -1,6 +1,7 @@
 //! The `MdsFileSystem` service.
 
 mod bucket;
+pub(super) mod clients;
 #[cfg(test)]
 mod tests;
 
@@ -43,8 +44,11 @@ impl MdsFileSystem for Service {
         &self,
         request: Request<CreateFileSystemRequest>,
     ) -> Result<Response<proto::FileSystem>, Status> {
-        Caller::require(&request, &OWNERS)?;
-        let CreateFileSystemRequest { name, request_id, data_pool, bucket } = request.into_inner();
+        let client = Caller::require(&request, &OWNERS)?.to_string();
+        let build = clients::creator(&request, request.get_ref().build.clone());
+        let CreateFileSystemRequest { name, request_id, data_pool, bucket, .. } =
+            request.into_inner();
+        self.0.confirm_leadership().await?;
         let id = VolumeId::random();
         let (bucket, for_moves) = match bucket {
             None => (None, None),
@@ -62,6 +66,7 @@ impl MdsFileSystem for Service {
             data_volume_id: VolumeId::random().to_wire(),
             data_pool: if data_pool.is_empty() { DEFAULT_POOL.to_owned() } else { data_pool },
             bucket,
+            format: clients::plan_format(self.feature_level(), &client, &build)?,
         };
         let answer::Kind::VolumeId(id) =
             self.0.mutate(&request_id, Kind::CreateFileSystem(create)).await?
@@ -76,7 +81,10 @@ impl MdsFileSystem for Service {
                 }))
                 .await?;
         }
-        self.file_system(super::volume_id(&id)?)
+        let id = super::volume_id(&id)?;
+        // The cluster may have reached level 1 just before the command was applied.
+        self.admit_client(id, &client, &build)?;
+        self.file_system(id)
     }
 
     async fn add_bucket(
@@ -134,12 +142,8 @@ impl MdsFileSystem for Service {
             found.get_mut().bucket.iter_mut().for_each(bucket::redact);
         }
         // Every mount, resumed or new, starts with this reply.
-        let (client, build) =
-            (format!("{} {}", caller.role.as_str(), caller.name), Build::reported(build));
-        if let Some(bucket) = &found.get_ref().bucket {
-            bucket::admit(bucket, &client, &build)?;
-        }
-        admit_format(found.get_ref().format, &client, &build)?;
+        let (client, build) = (caller.to_string(), Build::reported(build));
+        self.admit_client(id, &client, &build)?;
         Ok(found)
     }
 
@@ -175,6 +179,7 @@ impl MdsFileSystem for Service {
         let (name, request_id) = (request.name.clone(), request.request_id.clone());
         let found = self.find_bucket(&name);
         let (id, old) = found.ok_or_else(|| not_found("file system", format_args!("{name:?}")))?;
+        let _no_outdated_client_attaches = self.0.lock_volume(id).await;
         // The state machine refuses a file system without a bucket.
         let mut new = log::Bucket::default();
         if let Some(old) = old.map(proto::Bucket::from) {
@@ -221,7 +226,10 @@ impl MdsFileSystem for Service {
                  `curve feature-level show`"
             )));
         }
-        self.admit_mounts(id, |node, build| admit_format(FILE_SYSTEM_FORMAT_1, node, build))?;
+        let _no_outdated_client_attaches = self.0.lock_volume(id).await;
+        self.admit_mounts(id, |node, build| {
+            clients::admit_format(FILE_SYSTEM_FORMAT_1, node, build)
+        })?;
         // Idempotent, so any request id will do.
         self.0.mutate(&VolumeId::random().to_wire(), Kind::UpgradeFileSystem(id.to_wire())).await?;
         self.file_system(id)
@@ -248,17 +256,6 @@ impl MdsFileSystem for Service {
     }
 }
 
-fn admit_format(format: u32, client: &str, build: &Build) -> Result<(), Status> {
-    if format <= build.feature_level {
-        return Ok(());
-    }
-    Err(Status::failed_precondition(format!(
-        "{client} runs version {}, which cannot use file system format {format}: upgrade Curve \
-         there",
-        build.version
-    )))
-}
-
 impl Service {
     fn feature_level(&self) -> u32 {
         self.0.state.read().feature_level
@@ -271,6 +268,17 @@ impl Service {
         let planned = bucket::plan_new(bucket, self.feature_level())?;
         Bucket::check(&planned, name).await.map_err(unusable)?;
         Ok(planned.into())
+    }
+
+    /// Refuses a client that cannot use the volume as it is now.
+    pub(super) fn admit_client(
+        &self,
+        id: VolumeId,
+        client: &str,
+        build: &Build,
+    ) -> Result<(), Status> {
+        let state = self.0.state.read();
+        state.volumes.get(&id).map_or(Ok(()), |volume| clients::admit(volume, client, build))
     }
 
     /// Refuses settings that a client with a session could not follow.

@@ -16,6 +16,7 @@ use curve_wire::proto::{
 use tonic::{Code, Request, Response, Status};
 
 use super::caller::Caller;
+use super::file_system::clients;
 use super::{Service, VIEWERS, volume_id};
 use crate::chunkservers;
 use crate::leader::{finish_fence, finish_restoration};
@@ -240,14 +241,8 @@ impl MdsVolume for Service {
             live: self.live_sessions(volume),
             background,
         };
-        let answer = self.0.mutate(&request.request_id, Kind::OpenSession(open)).await?;
-        let answer::Kind::Session(opened) = answer else {
-            return Err(Status::internal("unexpected reply from the MDS state machine"));
-        };
-        let session = SessionId(opened.id);
-        let now = self.0.now();
-        self.0.soft_state().on_renewal(session, now, None);
-        self.0.soft_state().session_builds.insert(session, proto::Build::reported(request.build));
+        let build = proto::Build::reported(request.build);
+        let session = self.open_session(volume, &request.request_id, open, build).await?;
         finish_fence(&self.0, volume).await?;
         self.session_message(volume, session)
     }
@@ -259,6 +254,7 @@ impl MdsVolume for Service {
         let (caller, scope) = self.admit(&request, &ATTACHERS).await?;
         let request = request.into_inner();
         let (id, session) = (volume_id(&request.volume_id)?, SessionId(request.session));
+        let build = proto::Build::reported(request.build);
         let (size, limits, tenant_rates) = {
             let state = self.0.state.read();
             check_cluster(&state, &request.cluster_id)?;
@@ -272,6 +268,10 @@ impl MdsVolume for Service {
             if caller.role == Role::Agent {
                 caller.require_name("node of the session", &open.node)?;
             }
+            // The file system may have been upgraded while this client was silent.
+            clients::admit(volume, &open.node, &build).map_err(|refusal| {
+                Status::not_found(format!("session {session} is fenced: {}", refusal.message()))
+            })?;
             let rates = tenant_rates::of(&state, &self.0.soft_state(), self.0.now(), volume);
             (
                 volume.size,
@@ -281,7 +281,7 @@ impl MdsVolume for Service {
         };
         let now = self.0.now();
         self.0.soft_state().on_renewal(session, now, request.rates);
-        self.0.soft_state().session_builds.insert(session, proto::Build::reported(request.build));
+        self.0.soft_state().session_builds.insert(session, build);
         let lease_ms = SESSION_LEASE.as_millis() as u64;
         Ok(Response::new(RenewSessionResponse {
             size,
@@ -345,6 +345,38 @@ impl MdsVolume for Service {
 }
 
 impl Service {
+    /// Logs a session for a client that can use the volume, and records the client's build.
+    async fn open_session(
+        &self,
+        volume: VolumeId,
+        request_id: &Bytes,
+        open: log::OpenSession,
+        build: proto::Build,
+    ) -> Result<SessionId, Status> {
+        // A change that locks this client out checks the sessions under the same lock.
+        let _lock = match clients::is_outdated(&build) {
+            true => Some(self.0.lock_volume(volume).await),
+            false => None,
+        };
+        let node = open.node.clone();
+        self.admit_client(volume, &node, &build)?;
+        let answer = self.0.mutate(request_id, Kind::OpenSession(open)).await?;
+        let answer::Kind::Session(opened) = answer else {
+            return Err(Status::internal("unexpected reply from the MDS state machine"));
+        };
+        // A change whose caller has disconnected releases the lock while it is still in the log.
+        if let Err(refusal) = self.admit_client(volume, &node, &build) {
+            let close = log::CloseSession { volume_id: volume.to_wire(), session: opened.id };
+            self.0.command(Kind::CloseSession(close)).await?;
+            return Err(refusal);
+        }
+        let (session, now) = (SessionId(opened.id), self.0.now());
+        let mut soft_state = self.0.soft_state();
+        soft_state.on_renewal(session, now, None);
+        soft_state.session_builds.insert(session, build);
+        Ok(session)
+    }
+
     /// A file system's data volume must change only with its metadata. The state machine cannot
     /// check this, because version 0.1.0 applies such commands.
     pub(super) fn refuse_file_data(&self, id: VolumeId) -> Result<(), Status> {

@@ -111,8 +111,14 @@ impl State {
         create: log::CreateFileSystem,
         now_unix_ms: u64,
     ) -> Applied {
-        let log::CreateFileSystem { volume_id: id, name, data_volume_id, data_pool, bucket } =
-            create;
+        let log::CreateFileSystem {
+            volume_id: id,
+            name,
+            data_volume_id,
+            data_pool,
+            bucket,
+            format,
+        } = create;
         validate_name("name of the file system", &name)?;
         let id = volume_id(&id)?;
         if self.file_system_by_name(&name).is_some() {
@@ -136,7 +142,8 @@ impl State {
         let size = self.partitions_wanted(id, pool) * CHUNK_SIZE;
         let volume =
             Volume::empty(VolumeKind::FileSystem.stored_name(&name), pool, size, now_unix_ms);
-        let format = if self.has_feature(Feature::InlineData) { FILE_SYSTEM_FORMAT_1 } else { 0 };
+        let newest = if self.has_feature(Feature::InlineData) { FILE_SYSTEM_FORMAT_1 } else { 0 };
+        let format = format.unwrap_or(newest);
         Ok(self.insert_volume(id, Volume { bucket, format, ..volume }))
     }
 

@@ -8,7 +8,7 @@ use curve_types::{
 use super::*;
 use crate::log::{self, WireId, answer, command::Kind, ids_to_wire};
 
-mod file_systems;
+pub(crate) mod file_systems;
 mod format_2;
 mod overcommit;
 mod restore;

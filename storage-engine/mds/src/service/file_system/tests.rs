@@ -1,10 +1,13 @@
-//! Which clients learn about a bucket, through the gRPC service.
+//! Which clients may use a file system or learn about its bucket, through the gRPC service.
 
 use std::time::Duration;
 
 use curve_types::SessionId;
 use curve_wire::proto::mds_file_system_client::MdsFileSystemClient;
+use curve_wire::proto::mds_volume_client::MdsVolumeClient;
+use curve_wire::tls;
 use tonic::Code;
+use tonic::transport::Channel;
 
 use super::*;
 use crate::state::{State, VolumeKind};
@@ -46,9 +49,7 @@ async fn the_first_release_gets_only_buckets_that_it_can_use() {
     }
 }
 
-#[tokio::test]
-async fn options_are_not_added_while_the_first_release_has_a_mount() {
-    let (mds, id) = with_file_system(0, None).await;
+async fn open_session(mds: &TestMds, id: VolumeId) -> SessionId {
     let open = log::OpenSession {
         volume_id: id.to_wire(),
         node: "node1".into(),
@@ -58,7 +59,13 @@ async fn options_are_not_added_while_the_first_release_has_a_mount() {
     };
     let opened = mds.node.command(Kind::OpenSession(open)).await.expect("open");
     let answer::Kind::Session(opened) = opened else { panic!("{opened:?}") };
-    let (session, now) = (SessionId(opened.id), mds.node.now());
+    SessionId(opened.id)
+}
+
+#[tokio::test]
+async fn options_are_not_added_while_the_first_release_has_a_mount() {
+    let (mds, id) = with_file_system(0, None).await;
+    let (session, now) = (open_session(&mds, id).await, mds.node.now());
     mds.node.soft_state().on_renewal(session, now, None);
     mds.node.soft_state().session_builds.insert(session, Build::reported(None));
     let change = ChangeKeysRequest {
@@ -83,6 +90,91 @@ async fn an_upgraded_file_system_refuses_the_first_release() {
     );
     assert_eq!(client.upgrade(old.clone()).await.expect("no mounts").get_ref().format, 1);
     assert_eq!(client.get(old).await.expect_err("too old").code(), Code::FailedPrecondition);
+}
+
+/// A channel whose requests have the scheme that version 0.1.0 sends.
+fn channel_of_the_first_release(mds: &TestMds) -> Channel {
+    let origin = format!("https://{}", mds.address).parse().expect("a URI");
+    let endpoint = tls::endpoint(&mds.address.to_string()).expect("an endpoint").origin(origin);
+    let identity = mds.authority.issue(Role::Admin, "me").expect("an identity");
+    tls::Certificates::from(&identity).mds_channel(&endpoint)
+}
+
+#[tokio::test]
+async fn a_new_file_system_gets_a_format_that_its_creator_can_use() {
+    // The formats for clients of 0.1.0, 0.2.0 and this build.
+    let refused = Err(Code::FailedPrecondition);
+    for (level, formats) in
+        [(0, [Ok(0); 3]), (1, [refused, Ok(1), Ok(1)]), (2, [Ok(0), Ok(1), Ok(1)])]
+    {
+        let mds = TestMds::start(Duration::from_secs(600)).await;
+        {
+            let mut state = mds.node.state.write();
+            let (cluster, members) = (state.cluster.clone(), state.members.clone());
+            *state = crate::state::tests::file_systems::with_file_system();
+            (state.cluster, state.members, state.feature_level) = (cluster, members, level);
+        }
+        let clients = [
+            ("first", channel_of_the_first_release(&mds), None),
+            ("second", mds.channel(Role::Admin, "me"), None),
+            ("own", channel_of_the_first_release(&mds), Some(Build::own())),
+        ];
+        for ((name, channel, build), format) in clients.into_iter().zip(formats) {
+            let (name, request_id) = (name.to_owned(), request_id());
+            let request = CreateFileSystemRequest {
+                name: name.clone(),
+                request_id,
+                build,
+                ..Default::default()
+            };
+            let created = MdsFileSystemClient::new(channel).create(request).await;
+            let created = created.map(|it| it.get_ref().format).map_err(|status| status.code());
+            assert_eq!(created, format, "{name} at level {level}");
+            assert_eq!(mds.node.state.read().file_system_by_name(&name).is_some(), format.is_ok());
+        }
+    }
+}
+
+fn attach_of_the_first_release(id: VolumeId) -> proto::AttachRequest {
+    let volume = Some(proto::VolumeRef { by: Some(proto::volume_ref::By::Id(id.to_wire())) });
+    let (node, request_id) = ("node1".to_owned(), request_id());
+    proto::AttachRequest { volume, node, request_id, shared: true, ..Default::default() }
+}
+
+#[tokio::test]
+async fn the_first_release_never_has_a_session_of_an_upgraded_file_system() {
+    let (mds, id) = with_file_system(0, None).await;
+    let mut volumes = MdsVolumeClient::new(mds.channel(Role::Admin, "me"));
+    // The client has read format 0, and attaches while an upgrade has found no sessions.
+    let upgrading = mds.node.lock_volume(id).await;
+    let attaching =
+        tokio::spawn(async move { volumes.attach(attach_of_the_first_release(id)).await });
+    tokio::time::sleep(Duration::from_millis(300)).await;
+    assert!(mds.node.state.read().volumes[&id].sessions.is_empty());
+    mds.node.command(Kind::UpgradeFileSystem(id.to_wire())).await.expect("upgrade");
+    drop(upgrading);
+    let refused = attaching.await.expect("no panic").expect_err("too old");
+    assert!(refused.message().contains("cannot use file system format 1"), "{refused}");
+    assert!(mds.node.state.read().volumes[&id].sessions.is_empty());
+}
+
+#[tokio::test]
+async fn a_client_of_the_first_release_that_was_silent_during_an_upgrade_is_fenced() {
+    let (mds, id) = with_file_system(0, None).await;
+    let session = open_session(&mds, id).await;
+    mds.node.command(Kind::UpgradeFileSystem(id.to_wire())).await.expect("upgrade");
+    let cluster = crate::node::cluster_id(&mds.node.state.read()).expect("formed");
+    let renewal = proto::RenewSessionRequest {
+        cluster_id: cluster.to_wire(),
+        volume_id: id.to_wire(),
+        session: session.0,
+        ..Default::default()
+    };
+    let mut volumes = MdsVolumeClient::new(mds.channel(Role::Admin, "me"));
+    let fenced = volumes.renew_session(renewal.clone()).await.expect_err("too old");
+    assert_eq!(fenced.code(), Code::NotFound, "{fenced}");
+    let renewal = proto::RenewSessionRequest { build: Some(Build::own()), ..renewal };
+    volumes.renew_session(renewal).await.expect("a newer client");
 }
 
 #[tokio::test]

@@ -7,7 +7,8 @@ use super::*;
 fn create(name: &str, id: u8) -> Kind {
     let data_volume_id = volume(id + 100).to_wire();
     let (volume_id, name, data_pool) = (volume(id).to_wire(), name.to_owned(), "default".into());
-    let create = log::CreateFileSystem { volume_id, name, data_volume_id, data_pool, bucket: None };
+    let create =
+        log::CreateFileSystem { volume_id, name, data_volume_id, data_pool, ..Default::default() };
     Kind::CreateFileSystem(create)
 }
 
@@ -21,7 +22,7 @@ fn register_metaserver(state: &mut State, n: u8) {
 }
 
 /// With one file system, `a`.
-fn with_file_system() -> State {
+pub(crate) fn with_file_system() -> State {
     let (mut state, _) = with_copyset();
     let (reason, message) = refusal(&mut state, create("a", 1));
     assert_eq!(reason, Reason::Precondition);
