@@ -2,17 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use xtask::paths::Paths;
-use xtask::release;
-
-/// The fixtures of the release that upgrades start from.
-pub fn released_dir() -> Result<PathBuf> {
-    Ok(Paths::from_env()?.repo.join("e2e/fixtures").join(release::COMMIT))
-}
 
 #[derive(Debug, Default)]
 pub struct Facts(BTreeSet<String>);

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use curve_e2e::facts::{Facts, released_dir};
+use curve_e2e::facts::Facts;
 use curve_e2e::kubectl::{self, Pod};
 use curve_e2e::metrics::{Exposition, scrape};
 use curve_e2e::playground::Directory;
@@ -63,7 +63,8 @@ fn keeps_released_metrics(pod: &Pod, scraped: &Exposition) -> Result<()> {
     };
     let mut found = Facts::default();
     scraped.add_names(&mut found, process);
-    let released = Facts::read(&released_dir()?.join("metrics-on-kubernetes.txt"))?;
+    let fixtures = xtask::release::V0_1.fixtures(&xtask::paths::Paths::from_env()?);
+    let released = Facts::read(&fixtures.join("metrics-on-kubernetes.txt"))?;
     found.ensure_includes(&released.only(process))
 }
 

@@ -22,7 +22,6 @@ use nix::mount::{MsFlags, mount, umount};
 use nix::sys::stat::{major, minor};
 use serde_json::Value;
 
-use crate::s3_options::wait_for_level_1;
 
 const NAME: &str = "archive";
 const ADDRESS: &str = "127.0.0.1:19000";
@@ -38,7 +37,6 @@ fn files_in_a_bucket_are_as_safe_as_in_a_pool() -> Result<()> {
     let server = S3Server::start(&directory.path, ADDRESS, KEYS)?;
     server.make_bucket("files")?;
     let playground = Playground::start_with_files(&directory)?;
-    wait_for_level_1(&playground)?;
     unusable_buckets_are_refused(&playground, &server)?;
     let endpoint = server.endpoint();
     let create =

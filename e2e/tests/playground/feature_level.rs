@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::wait;
+use curve_wire::feature_level::SUPPORTED;
 use serde_json::Value;
 
 const SOON: Duration = Duration::from_secs(60);
@@ -34,16 +35,16 @@ fn a_hold_outlasts_restarts_and_a_raised_level_is_final() -> Result<()> {
     let playground = Playground::start(&directory, &[])?;
     wait_level(&playground, 0)?;
     let status = playground.curve(&["status"])?;
-    ensure!(status.contains("level 0 of 1: held at level 0"), "{status}");
+    ensure!(status.contains(&format!("level 0 of {SUPPORTED}: held at level 0")), "{status}");
     let refused =
         playground.curve(&["feature-level", "hold", "9"]).err().context("level 9 was held")?;
     ensure!(refused.to_string().contains("LEVEL is 9: expected 0"), "{refused}");
     playground.curve(&["feature-level", "release"])?;
-    wait_level(&playground, 1)?;
+    wait_level(&playground, SUPPORTED)?;
     playground.kill_all()?;
 
     let playground = Playground::start(&directory, &["--feature-level", "0"])?;
-    wait_level(&playground, 1)?;
+    wait_level(&playground, SUPPORTED)?;
     let refused =
         playground.curve(&["feature-level", "hold", "0"]).err().context("it was lowered")?;
     ensure!(refused.to_string().contains("cannot be lowered"), "{refused}");

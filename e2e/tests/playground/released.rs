@@ -1,12 +1,13 @@
-//! Compatibility with the last release: its data stays readable, and its interface is preserved.
+//! Compatibility with the releases: their data stays readable, and their interface is preserved.
 //!
 //! `e2e/fixtures/COMMIT/` holds the data and the interface of a build of that commit. `record`
-//! writes such a directory once, at release time; docs/upgrades.md has the command.
+//! writes such a directory once, at release time; docs/testing.md has the command.
 
 mod contents;
 mod fixture;
 mod held;
 mod interface;
+mod level_1;
 mod record;
 
 use std::time::Duration;
@@ -15,67 +16,91 @@ use anyhow::{Context, Result, ensure};
 use curve_e2e::facts::Facts;
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground};
-use curve_e2e::{facts, wait};
+use curve_e2e::wait;
+use curve_wire::feature_level::SUPPORTED;
 use xtask::paths::Paths;
+use xtask::release::{self, Release};
 
 /// The release's sessions count as live clients for 30 s.
 const RAISED: Duration = Duration::from_secs(120);
 
 #[test]
-fn released_data_is_intact_before_and_after_the_level_is_raised() -> Result<()> {
-    let (released, directory) = (facts::released_dir()?, Directory::create("released")?);
-    let expected = Facts::read(&released.join("contents.txt"))?;
-    let playground = fixture::open(&released, &directory, &["--feature-level", "0"])?;
-    contents::describe(&playground, &directory)?.ensure_equal(&expected)?;
+fn data_of_0_1_0_is_intact_before_and_after_the_level_is_raised() -> Result<()> {
+    data_is_intact(release::V0_1)
+}
+
+#[test]
+fn data_of_0_2_0_is_intact_before_and_after_the_level_is_raised() -> Result<()> {
+    data_is_intact(release::V0_2)
+}
+
+fn data_is_intact(release: Release) -> Result<()> {
+    let fixtures = release.fixtures(&Paths::from_env()?);
+    let directory = Directory::create(&format!("released-{}", release.version))?;
+    let expected = Facts::read(&fixtures.join("contents.txt"))?;
+    let level = release.feature_level;
+    let playground =
+        fixture::open(&fixtures, &directory, &["--feature-level", &level.to_string()])?;
+    contents::describe(&playground, &directory, level)?.ensure_equal(&expected)?;
     let scrub = playground.curve(&["scrub", "start", "--volume", "plain", "--wait"])?;
     println!("{scrub}");
     playground.stop()?;
 
     let playground = Playground::start(&directory, &[])?;
-    wait::until("feature level 1", RAISED, || match playground.status() {
-        Ok(status) if status["features"]["level"] == 1 => Ok(()),
+    wait::until("the highest feature level", RAISED, || match playground.status() {
+        Ok(status) if status["features"]["level"] == SUPPORTED => Ok(()),
         other => Err(format!("{:?}", other.map(|status| status["features"].clone()))),
     })?;
     playground.kill_all()?;
     let playground = Playground::start(&directory, &[])?;
-    contents::describe(&playground, &directory)?.ensure_equal(&expected)?;
-    takes_new_writes(&playground, &directory)?;
+    contents::describe(&playground, &directory, level)?.ensure_equal(&expected)?;
+    takes_new_writes(&playground, &directory, level)?;
     playground.stop()
 }
 
-fn takes_new_writes(playground: &Playground, directory: &Directory) -> Result<()> {
+/// `level` is the feature level at which the data was written.
+fn takes_new_writes(playground: &Playground, directory: &Directory, level: u32) -> Result<()> {
     fixture::qemu_io(playground, directory, "clone", &["write -P 9 1M 1M", "read -P 9 1M 1M"])?;
     for name in fixture::FILE_SYSTEMS {
         let mount = Mount::new(playground, name, directory.path.join("mount"))?;
         std::fs::write(mount.at.join("first/new"), "new")?;
         std::fs::remove_file(mount.at.join("second/large"))?;
         mount.unmount()?;
-        ensure!(playground.curve(&["fs", "show", name, "-o", "json"])?.contains(r#""format": 0"#));
-        ensure!(
-            playground.curve(&["fs", "upgrade", name, "-o", "json"])?.contains(r#""format": 1"#)
-        );
+        ensure!(contents::ask(playground, &format!("fs show {name}"))?["format"] == level.min(1));
+        ensure!(contents::ask(playground, &format!("fs upgrade {name}"))?["format"] == 1);
         let mount = Mount::new(playground, name, directory.path.join("mount"))?;
         ensure!(directory.bash("printf er >>mount/first/new; cat mount/first/new")? == "newer");
         mount.unmount()?;
         playground.curve(&["fs", "check", name]).with_context(|| format!("check {name}"))?;
     }
-    Ok(())
-}
-
-#[test]
-fn commands_flags_crds_chart_values_and_protobuf_fields_of_the_release_remain() -> Result<()> {
-    let (released, repo) = (facts::released_dir()?, Paths::from_env()?.repo);
-    for (name, found) in interface::declared(&repo)? {
-        found.ensure_includes(&Facts::read(&released.join(name))?).context(name)?;
+    if level >= 1 {
+        level_1::takes_new_writes(playground, directory)?;
     }
     Ok(())
 }
 
 #[test]
-fn json_keys_exit_codes_and_metrics_of_the_release_remain() -> Result<()> {
-    let (released, directory) = (facts::released_dir()?, Directory::create("interface")?);
-    for (name, found) in interface::observed(&directory)? {
-        found.ensure_includes(&Facts::read(&released.join(name))?).context(name)?;
+fn commands_flags_crds_chart_values_and_protobuf_fields_of_the_releases_remain() -> Result<()> {
+    include_every_release(&interface::declared(&Paths::from_env()?.repo)?)
+}
+
+#[test]
+fn json_keys_exit_codes_and_metrics_of_the_releases_remain() -> Result<()> {
+    include_every_release(&interface::observed(&Directory::create("interface")?)?)
+}
+
+fn include_every_release(lists: &[(&str, Facts)]) -> Result<()> {
+    let paths = Paths::from_env()?;
+    for release in release::ALL {
+        // Version 0.1.0 had no reference pages.
+        let recorded =
+            lists.iter().filter(|(name, _)| (release, *name) != (release::V0_1, "reference.txt"));
+        for (name, found) in recorded {
+            let released = Facts::read(&release.fixtures(&paths).join(name))?;
+            found
+                .ensure_includes(&released)
+                .with_context(|| format!("{name} of {}", release.version))?;
+        }
     }
     Ok(())
 }

@@ -9,19 +9,8 @@ use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::s3_server::env;
 use curve_e2e::wait;
-use serde_json::Value;
 
 const SOON: Duration = Duration::from_secs(60);
-
-/// File systems that are created before this have the layout of the first release.
-pub fn wait_for_level_1(playground: &Playground) -> Result<()> {
-    wait::until("feature level 1", SOON, || {
-        let shown = playground.curve(&["feature-level", "show", "-o", "json"]);
-        let shown = shown.map_err(|error| error.to_string())?;
-        let shown: Value = serde_json::from_str(&shown).map_err(|error| error.to_string())?;
-        if shown["level"] == 1 { Ok(()) } else { Err(shown.to_string()) }
-    })
-}
 
 #[test]
 #[ignore = "long"]
@@ -37,7 +26,6 @@ fn file_systems_of_both_layouts_work_with_pasted_settings() -> Result<()> {
     held.stop()?;
 
     let playground = Playground::start(&directory, &[])?;
-    wait_for_level_1(&playground)?;
     ensure_refused(create(&playground, "nested", "/playground", &[]), "endpoint is")?;
     create(&playground, "spread", " ", &[])?;
     // The name, the number of prefixes in a key, and the number of files.

@@ -47,7 +47,7 @@ impl Installation {
     /// Helm installs the CRDs, as it does for users: it then owns their fields.
     pub fn of_the_release() -> Result<Self> {
         let (cluster, step) = (Cluster::open()?, &mut Step::quiet());
-        let release = release::build(&cluster.paths, step)?;
+        let release = release::LATEST.build(&cluster.paths, step)?;
         let released = deploy::load_images(&cluster, &cluster.tools, &release.programs, step)?.name;
         let head = deploy::load_images(&cluster, &cluster.tools, &binaries()?, step)?.name;
         snapshots::install(&cluster, step)?;

@@ -1,11 +1,14 @@
-//! Installs the released version on an empty local cluster, then follows docs/upgrades.md: upgrade,
+//! Installs the latest release on an empty local cluster, then follows docs/upgrades.md: upgrade,
 //! roll back, upgrade again, raise the feature level. Pods verify their IO throughout.
 
+mod clients;
 mod installation;
 mod volumes;
 
 use anyhow::{Result, ensure};
 use curve_e2e::{engine, kubectl};
+use curve_wire::feature_level::SUPPORTED;
+use xtask::release::LATEST;
 
 use self::installation::{Installation, Manual};
 use self::volumes::Volumes;
@@ -16,6 +19,7 @@ fn pods_keep_their_data_through_upgrade_rollback_and_a_raised_level() -> Result<
     let (released, head) = (&installation.released, &installation.head);
     let manual = Manual::read(head)?;
     let mut volumes = Volumes::start()?;
+    let held = LATEST.feature_level;
     let mut pauses = Vec::new();
     let steps = [
         ("upgrade", &manual.upgrade, head),
@@ -33,10 +37,11 @@ fn pods_keep_their_data_through_upgrade_rollback_and_a_raised_level() -> Result<
         });
         pauses.push((step, during?));
         if image == head {
-            installation::wait_for_level(0, "held at level 0")?;
+            installation::wait_for_level(held, &format!("held at level {held}"))?;
         } else {
             let status = engine::status()?;
-            ensure!(status["version"] == "0.1.0" && status["features"].is_null(), "{status}");
+            ensure!(status["version"] == LATEST.version, "{status}");
+            ensure!(status["features"]["level"] == held, "{status}");
         }
     }
     let during = volumes.verify_during(|| {
@@ -44,7 +49,7 @@ fn pods_keep_their_data_through_upgrade_rollback_and_a_raised_level() -> Result<
         installation::wait_for_servers(head)
     });
     pauses.push(("raise", during?));
-    installation::wait_for_level(1, "")?;
+    installation::wait_for_level(SUPPORTED, "")?;
     let restarts = "jsonpath={.items[*].status.containerStatuses[*].restartCount}";
     let restarts = kubectl::run(&["-n", engine::NAMESPACE, "get", "pods", "-o", restarts])?;
     ensure!(restarts.split(' ').all(|count| count == "0"), "servers crashed: {restarts}");

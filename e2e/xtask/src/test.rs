@@ -131,7 +131,7 @@ impl<'a> Run<'a> {
             }
             Part::Upgrade => {
                 let _lock = ClusterLock::take()?;
-                self.build_release()?;
+                self.build_releases()?;
                 self.on_new_cluster(&suites::UPGRADE, &self.build_programs()?)
             }
         }
@@ -170,7 +170,7 @@ impl<'a> Run<'a> {
         let _lock = with_cluster.then(ClusterLock::take).transpose()?;
         self.check(Priority::Normal)?;
         if with_cluster {
-            self.build_release()?;
+            self.build_releases()?;
         }
         let e2e = self.build_programs()?;
         self.unit(&self.build_unit_tests(Priority::Normal)?)?;
@@ -212,9 +212,12 @@ impl<'a> Run<'a> {
     }
 
     /// Must precede `build_programs`: both write their programs to the same directory.
-    fn build_release(&self) -> Result<()> {
-        let name = "build the released version";
-        self.report.stage(name, || step(name, |step| release::build(self.paths, step))).map(drop)
+    fn build_releases(&self) -> Result<()> {
+        for release in release::ALL {
+            let name = format!("build version {}", release.version);
+            self.report.stage(&name, || step(&name, |step| release.build(self.paths, step)))?;
+        }
+        Ok(())
     }
 
     fn unit(&self, binaries: &Binaries) -> Result<()> {

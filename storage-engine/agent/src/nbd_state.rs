@@ -106,12 +106,15 @@ mod tests {
     use crate::Transport;
 
     const FORMAT_1: &str = include_str!("../fixtures/nbd-state-1.json");
+    const RELEASED: &str = include_str!("../../../e2e/fixtures/b8e2a5f9/nbd-state.json");
 
     #[test]
     fn format_1_is_read_whole_and_a_newer_one_is_refused_by_name() {
-        let Kept { wanted, session, .. } = parse(FORMAT_1.as_bytes()).expect("format 1");
-        let fixture: serde_json::Value = serde_json::from_str(FORMAT_1).expect("JSON");
-        assert_eq!(serde_json::json!(Stored { format: 1, wanted, session }), fixture);
+        for text in [FORMAT_1, RELEASED] {
+            let Kept { wanted, session, .. } = parse(text.as_bytes()).expect("format 1");
+            let fixture: serde_json::Value = serde_json::from_str(text).expect("JSON");
+            assert_eq!(serde_json::json!(Stored { format: 1, wanted, session }), fixture);
+        }
         assert!(parse(br#"{"format": 2}"#).expect_err("newer").contains("format is 2"));
     }
 

@@ -331,7 +331,11 @@ mod tests {
 
     #[test]
     fn released_states_are_read_with_all_their_fields() {
-        let fixtures = concat!(env!("CARGO_MANIFEST_DIR"), "/../../e2e/fixtures/c2460e7/holder");
+        ["c2460e7", "b8e2a5f9"].into_iter().for_each(check_states_of_release);
+    }
+
+    fn check_states_of_release(commit: &str) {
+        let fixtures = format!("{}/../../e2e/fixtures/{commit}/holder", env!("CARGO_MANIFEST_DIR"));
         let load = |name: &str| std::fs::read(format!("{fixtures}/{name}.json")).expect(name);
         let mut kept = AllKept::default();
         for name in ["volume", "files", "mount"] {

@@ -12,6 +12,7 @@ use rustix::fs::{lgetxattr, llistxattr};
 use serde_json::Value;
 
 use super::fixture::{FILE_SYSTEMS, words};
+use super::level_1;
 
 /// Commands that list stored objects, and the keys of each that are stored rather than measured.
 const SETTINGS: [(&str, &str); 5] = [
@@ -26,11 +27,15 @@ const SETTINGS: [(&str, &str); 5] = [
     ("fs list", "name id pool partitions created bucket/name bucket/prefix bucket/endpoint"),
 ];
 
-pub fn describe(playground: &Playground, directory: &Directory) -> Result<Facts> {
+/// The JSON output of a command.
+pub fn ask(playground: &Playground, line: &str) -> Result<Value> {
+    Ok(serde_json::from_str(&playground.curve(&words(&format!("{line} -o json")))?)?)
+}
+
+/// `level` is the feature level at which the fixture was written.
+pub fn describe(playground: &Playground, directory: &Directory, level: u32) -> Result<Facts> {
     let mut facts = Facts::default();
-    let ask = |line: &str| -> Result<Value> {
-        Ok(serde_json::from_str(&playground.curve(&words(&format!("{line} -o json")))?)?)
-    };
+    let ask = |line: &str| ask(playground, line);
     facts.add(format!("cluster {}", ask("status")?["cluster_id"]));
     facts.add(format!(
         "scrub {}",
@@ -45,7 +50,12 @@ pub fn describe(playground: &Playground, directory: &Directory) -> Result<Facts>
             }
         }
     }
-    for name in FILE_SYSTEMS {
+    let mut file_systems = FILE_SYSTEMS.to_vec();
+    if level >= 1 {
+        level_1::describe(playground, directory, &mut facts)?;
+        file_systems.push(level_1::FILE_SYSTEM);
+    }
+    for name in file_systems {
         let mount = Mount::with_options(
             playground,
             name,
@@ -65,13 +75,13 @@ pub fn describe(playground: &Playground, directory: &Directory) -> Result<Facts>
     Ok(facts)
 }
 
-fn select(object: &Value, keys: &str) -> String {
+pub fn select(object: &Value, keys: &str) -> String {
     let field =
         |key| format!("{key}={}", object.pointer(&format!("/{key}")).unwrap_or(&Value::Null));
     keys.split_whitespace().map(field).collect::<Vec<_>>().join(" ")
 }
 
-fn volume_sum(playground: &Playground, directory: &Directory, name: &str) -> Result<String> {
+pub fn volume_sum(playground: &Playground, directory: &Directory, name: &str) -> Result<String> {
     let (socket, copy) = (directory.path.join("read.sock"), directory.path.join("volume.raw"));
     let mut export = playground.export_with(name, &socket, &["--read-only", "--force"])?;
     let _ = fs::remove_file(&copy);

@@ -15,7 +15,7 @@ use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
 use rustix::fs::{XattrFlags, setxattr};
 
-use super::held;
+use super::{held, level_1};
 
 /// One is backed by a pool, the other by a bucket.
 pub const FILE_SYSTEMS: [&str; 2] = ["shared", "archive"];
@@ -44,6 +44,8 @@ pub fn write(directory: &Directory, out: &Path) -> Result<()> {
     playground.curve(&words("fs create archive"))?;
     write_volumes(&playground, directory)?;
     write_files(&playground, directory, "first")?;
+    level_1::write(&playground, directory)?;
+    level_1::save_nbd_state(&playground, directory, out)?;
     playground.stop()?;
 
     // The fourth chunkserver has its log on its data device.
@@ -172,12 +174,12 @@ fn pack(directory: &Directory, archive: &Path) -> Result<()> {
         cd "$1"
         rm -r playground/log playground/pids.json
         find playground -type f -size +1M -exec fallocate --dig-holes {} \;
-        XZ_OPT=-6 tar --sparse --sort=name --owner=0 --group=0 -cJf "$2" playground"#;
+        XZ_OPT=-6 tar --sparse --sort=name --owner=0 --group=0 -cJf "$2" playground buckets"#;
     run("sh", &["-ec", script, "sh", &text(&directory.path), &text(archive)]).map(drop)
 }
 
 /// Bytes that compress well, and differ from one 4 KiB block to the next.
-fn pattern(label: &str, len: usize) -> Vec<u8> {
+pub fn pattern(label: &str, len: usize) -> Vec<u8> {
     let block = |number| format!("{label} {number} ").into_bytes().into_iter().cycle().take(4096);
     (0..).flat_map(block).take(len).collect()
 }

@@ -18,5 +18,6 @@ pub fn declared(source: &Path) -> Result<Vec<(&'static str, Facts)>> {
         ("crds.txt", schemas::crds(source)?),
         ("chart.txt", schemas::chart_values(source)?),
         ("protobuf.txt", schemas::protobuf(source)?),
+        ("reference.txt", schemas::reference(source)?),
     ])
 }

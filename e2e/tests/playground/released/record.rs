@@ -11,7 +11,7 @@ use xtask::test::PROGRAMS_ENV;
 use super::{contents, fixture, interface};
 
 #[test]
-#[ignore = "not a test: run once for each release, as docs/upgrades.md says"]
+#[ignore = "not a test: run once for each release, as docs/testing.md says"]
 fn fixtures() -> Result<()> {
     let path =
         |name: &str| env::var_os(name).map(PathBuf::from).with_context(|| format!("set {name}"));
@@ -28,6 +28,8 @@ fn fixtures() -> Result<()> {
     // Later builds must read what the release itself reads after the same crash.
     let directory = Directory::create("reopened")?;
     let playground = fixture::open(&out, &directory, &[])?;
-    contents::describe(&playground, &directory)?.write(&out.join("contents.txt"))?;
+    let level = playground.status()?["features"]["level"].as_u64().context("the feature level")?;
+    contents::describe(&playground, &directory, level.try_into()?)?
+        .write(&out.join("contents.txt"))?;
     playground.stop()
 }

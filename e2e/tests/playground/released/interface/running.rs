@@ -9,6 +9,7 @@ use curve_e2e::facts::Facts;
 use curve_e2e::metrics::{Exposition, scrape};
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground, binary, run};
+use curve_e2e::s3_server::{KEYS, S3Server, env};
 use curve_e2e::wait;
 use curve_wire::pki::Role;
 
@@ -18,7 +19,8 @@ use crate::released::fixture::words;
 const AGENT_METRICS: &str = "127.0.0.1:19031";
 const MOUNT_METRICS: &str = "127.0.0.1:19032";
 
-/// Commands run with `-o json`, ordered so that each has non-empty output.
+/// Commands run with `-o json`, ordered so that each has non-empty output. `BUCKET` stands
+/// for the flags of a bucket for backups.
 const CREATE: &[&str] = &[
     "pool create spare",
     "pool set-overcommit spare 200",
@@ -27,6 +29,12 @@ const CREATE: &[&str] = &[
     "volume set-qos data --iops 9000",
     "fs create files",
     "fs quota files --size 1Gi",
+    "tenant create team --namespaces lab --size 1Gi --iops 9000",
+    "tenant set team --volumes 7",
+    "tenant assign team --volume data",
+    "fs trash set files --on-delete",
+    "fs cache set files --size 16Mi",
+    "fs lifecycle files --rule old --path / --after 30d --action expire",
 ];
 const WHILE_ATTACHED: &[&str] = &[
     "volume snapshot create data@one",
@@ -38,6 +46,20 @@ const WHILE_ATTACHED: &[&str] = &[
     "fs show files",
     "fs check files",
     "fs gc files --dry-run",
+    "fs du files",
+    "fs trash list files",
+    "fs trash restore files /removed",
+    "fs cache warm files / --job all",
+    "fs cache show files",
+    "fs upgrade files",
+    "tenant list",
+    "tenant show team",
+    "volume locate data",
+    "feature-level show",
+    "volume backup series=data BUCKET",
+    "backup list BUCKET",
+    "backup verify series BUCKET",
+    "volume restore series --name restored BUCKET",
     "scrub start --volume data --wait",
     "scrub schedule --always",
     "scheduler pause balance",
@@ -56,6 +78,7 @@ const DELETE: &[&str] = &[
     "volume delete data",
     "fs delete files",
     "pool delete spare",
+    "tenant delete team",
 ];
 /// Commands whose exit status scripts rely on.
 const EXITS: &[&str] = &[
@@ -71,10 +94,15 @@ pub fn observed(directory: &Directory) -> Result<Vec<(&'static str, Facts)>> {
     let playground = Playground::start_with_bucket(directory)?;
     // Recording fixtures runs a release's binaries, which the current docs may not describe.
     let is_checkout = std::env::var_os("CURVE_RELEASE_SOURCE").is_none();
+    let s3 = S3Server::start(&directory.path, "127.0.0.1:19000", KEYS)?;
+    s3.make_bucket("backups")?;
+    let bucket = format!("--bucket backups --endpoint {}", s3.endpoint());
     let mut output = Facts::default();
     output.add_types("playground start ", &playground.ready);
     let mut ask = |line: &str| -> Result<()> {
-        let json = playground.curve(&words(&format!("{line} -o json")))?;
+        let keys: &[_] = if line.ends_with("BUCKET") { &env(KEYS) } else { &[] };
+        let line = &line.replace("BUCKET", &bucket);
+        let json = playground.curve_with(keys, &words(&format!("{line} -o json")))?;
         if json.is_empty() {
             return Ok(());
         }
@@ -95,19 +123,15 @@ pub fn observed(directory: &Directory) -> Result<Vec<(&'static str, Facts)>> {
             "qemu-io",
             &["-f", "raw", "-t", "none", "-c", "write 0 64k", "-c", "read 0 64k", device.trim()],
         )?;
-        let flags: &[&str] = if is_checkout { &["--listen-metrics", MOUNT_METRICS] } else { &[] };
+        let flags = &["--listen-metrics", MOUNT_METRICS];
         let mount = Mount::with_options(&playground, "files", directory.path.join("mount"), flags)?;
         std::fs::write(mount.at.join("file"), "data")?;
+        directory.bash("echo data >mount/removed; rm mount/removed")?;
         wait_for_rates(&playground)?;
         WHILE_ATTACHED.iter().try_for_each(|line| ask(line))?;
         let (facts, mut scrapes) = metrics(&playground)?;
-        if is_checkout {
-            scrapes.push(scrape(
-                MOUNT_METRICS.parse()?,
-                Role::Admin,
-                &playground.dir().join("tls/admin"),
-            )?);
-        }
+        let tls = playground.dir().join("tls/admin");
+        scrapes.push(scrape(MOUNT_METRICS.parse()?, Role::Admin, &tls)?);
         mount.unmount().map(|()| (facts, scrapes))
     })();
     // Detach even after a failure, or the device would outlive its cluster.

@@ -1,4 +1,4 @@
-//! CRD fields, chart values and protobuf fields, from a source tree.
+//! CRD fields, chart values, protobuf fields and documented names, from a source tree.
 
 use std::fs;
 use std::path::Path;
@@ -101,6 +101,29 @@ fn add_defaults(facts: &mut Facts, path: &str, value: &Value) {
             || value.as_str().is_some_and(|text| text.contains(":v")) => {}
         value => facts.add(format!("{path} default: {value}")),
     }
+}
+
+/// Metrics with their types and labels, StorageClass parameters and mount options. Other tests
+/// check these pages against the programs, also for those that run only on Kubernetes.
+pub fn reference(source: &Path) -> Result<Facts> {
+    let mut facts = Facts::default();
+    let quoted = |cell: &str| Vec::from_iter(cell.split('`').skip(1).step_by(2).map(str::to_owned));
+    for page in ["metrics", "storage-classes"] {
+        let text = fs::read_to_string(source.join(format!("docs/reference/{page}.md")))?;
+        for row in text.lines().filter(|line| line.starts_with("| `")) {
+            let cells: Vec<&str> = row.split('|').skip(1).map(str::trim).collect();
+            for name in quoted(cells[0]) {
+                facts.add(format!("{page} {name}"));
+                if page == "metrics" {
+                    facts.add(format!("{page} {name} type {}", cells[1]));
+                    for label in quoted(cells[2]) {
+                        facts.add(format!("{page} {name} label {label}"));
+                    }
+                }
+            }
+        }
+    }
+    Ok(facts)
 }
 
 pub fn protobuf(source: &Path) -> Result<Facts> {
