@@ -4,6 +4,7 @@
 pub mod agent;
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use curve_wire::proto::CheckNamespaceRequest;
@@ -22,6 +23,8 @@ pub struct Attachment {
     pub size: u64,
     /// A newer attachment has fenced this one, so its IO fails permanently.
     pub fenced: bool,
+    /// Writes wait because the pool is full.
+    pub waits_for_space: bool,
 }
 
 /// A request to mount a directory of a file system.
@@ -61,8 +64,9 @@ pub trait AttachService: Send + Sync {
         cluster: &ClusterName,
         handle: VolumeHandle,
         sharing: Sharing,
+        io_deadline: Option<Duration>,
     ) -> Result<Attachment, AttachError>;
-    /// Succeeds if the volume is not attached.
+    /// Succeeds if the volume is not attached. Detaches it but fails if writes to it had failed.
     async fn detach(&self, handle: VolumeHandle) -> Result<(), AttachError>;
     /// Resizes the device to the volume's current size, and returns that size in bytes.
     async fn resize(&self, handle: VolumeHandle) -> Result<u64, AttachError>;

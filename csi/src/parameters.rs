@@ -1,6 +1,7 @@
 //! Parses and validates StorageClass parameters.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use curve_types::{LimitsChange, StripeUnit};
 
@@ -14,6 +15,8 @@ pub const CLUSTER: &str = "cluster";
 pub const POOL: &str = "pool";
 /// The provisioner adds this parameter.
 pub const CLAIM_NAMESPACE: &str = "csi.storage.k8s.io/pvc/namespace";
+/// Key in the StorageClass parameters and the volume context.
+pub const IO_DEADLINE: &str = "ioDeadline";
 const STRIPE_UNIT: &str = "stripeUnit";
 /// The pool that the operator creates for a cluster without any CurvePool.
 const POOL_DEFAULT: &str = "default";
@@ -35,13 +38,14 @@ impl Parameters {
     /// Refuses an unknown key, since it is most likely a misspelt known one. `None` only if the
     /// map names no cluster.
     pub fn parse(map: &HashMap<String, String>) -> Result<Option<Self>, CsiError> {
-        let is_known =
-            |key: &str| [CLUSTER, POOL, STRIPE_UNIT].contains(&key) || limits::is_limit(key);
+        let is_known = |key: &str| {
+            [CLUSTER, POOL, STRIPE_UNIT, IO_DEADLINE].contains(&key) || limits::is_limit(key)
+        };
         if let Some(unknown) = unknown_keys(map, is_known) {
             let reason = format!(
                 "unknown parameter {unknown}; valid parameters: {CLUSTER} (NAMESPACE/NAME of the \
-                 CurveCluster), {POOL} (default {POOL_DEFAULT}), {STRIPE_UNIT}, {} and \
-                 {KUBERNETES_PREFIX}*",
+                 CurveCluster), {POOL} (default {POOL_DEFAULT}), {STRIPE_UNIT}, {IO_DEADLINE}, {} \
+                 and {KUBERNETES_PREFIX}*",
                 limits::known()
             );
             return Err(CsiError::invalid("parameters", reason));
@@ -51,6 +55,7 @@ impl Parameters {
             .get(STRIPE_UNIT)
             .map_or(Ok(StripeUnit::default()), |text| text.parse())
             .map_err(|error| CsiError::invalid("parameters", format!("{STRIPE_UNIT}: {error}")))?;
+        parse_io_deadline("parameters", map)?;
         let Some(cluster) = map.get(CLUSTER) else { return Ok(None) };
         let cluster = parse_cluster("parameters", cluster)?;
         let pool = map.get(POOL).map_or(POOL_DEFAULT, String::as_str);
@@ -92,6 +97,19 @@ pub fn unknown_keys(
     let mut unknown: Vec<&str> = map.keys().map(String::as_str).filter(unknown).collect();
     unknown.sort_unstable();
     (!unknown.is_empty()).then(|| unknown.join(", "))
+}
+
+/// The time after which waiting IO fails, if the map sets one.
+pub fn parse_io_deadline(
+    field: &'static str,
+    map: &HashMap<String, String>,
+) -> Result<Option<Duration>, CsiError> {
+    let parse = |text: &String| {
+        curve_types::parse_io_deadline(text).map_err(|error| {
+            CsiError::invalid(field, format!("{IO_DEADLINE} is {text:?}: {error}"))
+        })
+    };
+    map.get(IO_DEADLINE).map(parse).transpose()
 }
 
 /// Reads the cluster's name from a map that carries it.
@@ -147,6 +165,16 @@ mod tests {
             burst_seconds: Some(7),
         };
         assert_eq!(read.limits, limits);
+    }
+
+    #[test]
+    fn an_io_deadline_needs_a_unit() {
+        let given = |text| map(&[("cluster", "curve/demo"), ("ioDeadline", text)]);
+        Parameters::require(&given("10m")).expect("known");
+        let read = parse_io_deadline("parameters", &given("10m")).expect("valid");
+        assert_eq!(read, Some(Duration::from_secs(600)));
+        let error = Parameters::require(&given("10")).expect_err("no unit").to_string();
+        assert!(error.contains("ioDeadline is \"10\""), "{error}");
     }
 
     #[test]

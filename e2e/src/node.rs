@@ -134,7 +134,7 @@ impl Node {
             let known = agent.list_attachments(ListAttachmentsRequest {}).await?.into_inner();
             for attachment in known.attachments {
                 let volume_handle = attachment.volume_handle;
-                agent.detach_block(DetachBlockRequest { volume_handle }).await?;
+                agent.detach_block(DetachBlockRequest { volume_handle, force: false }).await?;
             }
             Ok(())
         })

@@ -64,6 +64,7 @@ impl AttachService for Agent {
         cluster: &ClusterName,
         handle: VolumeHandle,
         sharing: Sharing,
+        io_deadline: Option<Duration>,
     ) -> Result<Attachment, AttachError> {
         let request = proto::AttachBlockRequest {
             transport: String::new(),
@@ -71,17 +72,29 @@ impl AttachService for Agent {
             volume_handle: handle.to_string(),
             read_only: sharing.read_only,
             shared: sharing.shared,
+            io_deadline_secs: io_deadline.map_or(0, |deadline| deadline.as_secs()),
         };
         let response = self.client.clone().attach_block(request).await;
         let response = response.map_err(|status| self.error(&status))?.into_inner();
         let device = response.device.into();
-        Ok(Attachment { handle, device, size: response.size, fenced: false })
+        Ok(Attachment {
+            handle,
+            device,
+            size: response.size,
+            fenced: false,
+            waits_for_space: false,
+        })
     }
 
     async fn detach(&self, handle: VolumeHandle) -> Result<(), AttachError> {
-        let request = proto::DetachBlockRequest { volume_handle: handle.to_string() };
+        let request = proto::DetachBlockRequest { volume_handle: handle.to_string(), force: false };
         let response = self.client.clone().detach_block(request).await;
-        response.map(|_| ()).map_err(|status| self.error(&status))
+        match response.map_err(|status| self.error(&status))?.into_inner().failed_writes {
+            0 => Ok(()),
+            failed => Err(AttachError::Failed(format!(
+                "the volume is detached, but {failed} writes to it had failed: data may be lost"
+            ))),
+        }
     }
 
     async fn resize(&self, handle: VolumeHandle) -> Result<u64, AttachError> {
@@ -97,8 +110,9 @@ impl AttachService for Agent {
             let handle = found.volume_handle.parse().map_err(|error| {
                 AttachError::Failed(format!("the agent listed an invalid attachment: {error}"))
             })?;
+            let waits_for_space = found.writes_waiting_for_space > 0;
             let proto::Attachment { device, size, fenced, .. } = found;
-            Ok(Attachment { handle, device: device.into(), size, fenced })
+            Ok(Attachment { handle, device: device.into(), size, fenced, waits_for_space })
         };
         response.attachments.into_iter().map(read).collect()
     }

@@ -31,7 +31,7 @@ fn problem(pool: &PoolHealth) -> Option<String> {
     let problem = if *unavailable > 0 {
         format!("has no quorum in {unavailable} of {copysets} copysets, whose IO waits")
     } else if *nearly_full {
-        "is nearly full, and writes will fail when it is full".to_owned()
+        "is nearly full, and writes will wait when it is full".to_owned()
     } else if *degraded > 0 {
         format!("lacks replicas in {degraded} of {copysets} copysets")
     } else {

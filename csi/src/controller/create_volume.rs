@@ -14,7 +14,7 @@ use crate::clusters::Cluster;
 use crate::error::CsiError;
 use crate::handle::VolumeHandle;
 use crate::parameters::CLAIM_NAMESPACE;
-use crate::parameters::{CLUSTER, Parameters};
+use crate::parameters::{CLUSTER, IO_DEADLINE, Parameters};
 use crate::size::SizeRange;
 use crate::volumes::{NewVolume, VolumeError, VolumeInfo};
 use crate::{limits, names};
@@ -51,7 +51,10 @@ pub async fn create_volume(
         Some(source) => source::create_from(&context, &cluster, &plan, source).await?,
     };
     let handle = VolumeHandle { cluster: cluster.id, volume: info.id };
-    let remembered = [(CLUSTER.to_owned(), plan.parameters.cluster.to_string())].into();
+    let io_deadline = request.parameters.get(IO_DEADLINE);
+    let io_deadline = io_deadline.map(|text| (IO_DEADLINE.to_owned(), text.clone()));
+    let cluster = (CLUSTER.to_owned(), plan.parameters.cluster.to_string());
+    let remembered = std::iter::once(cluster).chain(io_deadline).collect();
     let mut volume = to_csi(handle, &info, remembered);
     volume.content_source = request.volume_content_source;
     Ok(CreateVolumeResponse { volume: Some(volume) })

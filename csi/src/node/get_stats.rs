@@ -62,6 +62,9 @@ async fn find_problem(
         Ok(Some(Attachment { fenced: true, .. })) => {
             "the attachment was fenced, so all IO fails: recreate the pod".to_owned()
         }
+        Ok(Some(Attachment { waits_for_space: true, .. })) => {
+            "the pool is full, so writes wait: free or add space".to_owned()
+        }
         Ok(Some(attached)) => return blocking(move || kernel_problem(&path, &attached)).await,
     }))
 }

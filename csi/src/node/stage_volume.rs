@@ -8,6 +8,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use csi_proto::csi::v1::{NodeStageVolumeRequest, NodeStageVolumeResponse};
 use curve_wire::with_causes;
@@ -22,7 +23,7 @@ use crate::capability::{Access, FsType, Sharing, VolumeMode};
 use crate::controller::publish_volume::{MAY_REPLAY, READ_ONLY};
 use crate::error::CsiError;
 use crate::handle::{ClusterName, VolumeHandle, parse_volume_id, require_volume_id};
-use crate::parameters::{CLUSTER, parse_cluster};
+use crate::parameters::{CLUSTER, parse_cluster, parse_io_deadline};
 
 struct Plan {
     handle: VolumeHandle,
@@ -32,6 +33,7 @@ struct Plan {
     sharing: Sharing,
     /// The volume is published writable, although `sharing` is read-only.
     may_replay: bool,
+    io_deadline: Option<Duration>,
 }
 
 pub async fn stage_volume(
@@ -66,12 +68,22 @@ fn parse(request: &NodeStageVolumeRequest) -> Result<Plan, CsiError> {
     let is_set = |key| request.publish_context.get(key).is_some_and(|value| value == "true");
     let read_only = access.sharing.read_only || is_set(READ_ONLY);
     let sharing = Sharing { read_only, ..access.sharing };
-    Ok(Plan { handle, cluster, staging, access, sharing, may_replay: is_set(MAY_REPLAY) })
+    let io_deadline = parse_io_deadline("volume_context", &request.volume_context)?;
+    Ok(Plan {
+        handle,
+        cluster,
+        staging,
+        access,
+        sharing,
+        may_replay: is_set(MAY_REPLAY),
+        io_deadline,
+    })
 }
 
 /// Returns the volume's device.
 async fn attach(context: &Context, plan: &Plan, sharing: Sharing) -> Result<PathBuf, CsiError> {
-    let attached = context.agent.attach(&plan.cluster, plan.handle, sharing).await;
+    let attached =
+        context.agent.attach(&plan.cluster, plan.handle, sharing, plan.io_deadline).await;
     Ok(attached.map_err(CsiError::attach("attach the volume"))?.device)
 }
 

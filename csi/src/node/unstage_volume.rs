@@ -1,5 +1,9 @@
 //! NodeUnstageVolume: unmounts the staging path, then has the agent detach the device.
+//!
+//! If data was lost, the call does both and then fails. Kubelet's retry finds nothing left to do.
 
+use std::fs::File;
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -22,21 +26,25 @@ pub async fn unstage_volume(
         return Ok(NodeUnstageVolumeResponse {});
     };
     let attached = context.agent.list().await.map_err(CsiError::attach("list its attachments"))?;
-    blocking(move || unmount_staged(&staging, handle, &attached)).await?;
+    let synced = blocking(move || unmount_staged(&staging, handle, &attached)).await?;
     let detach = context.agent.detach(handle).await;
     detach.map_err(CsiError::attach("detach the volume"))?;
+    synced.map_err(|error| CsiError::Precondition {
+        reason: format!("volume {handle} is unstaged, but its file system lost data: {error}"),
+    })?;
     Ok(NodeUnstageVolumeResponse {})
 }
 
 /// Unmounts the staging path if it has this volume or a detached device mounted. Fails if it has
-/// another attached volume mounted.
+/// another attached volume mounted. The inner result is that of writing back the file system, which
+/// umount(2) does not report.
 fn unmount_staged(
     staging: &Path,
     handle: VolumeHandle,
     attached: &[Attachment],
-) -> Result<(), CsiError> {
+) -> Result<io::Result<()>, CsiError> {
     let table = MountTable::read()?;
-    let Some(mount) = table.at(staging) else { return Ok(()) };
+    let Some(mount) = table.at(staging) else { return Ok(Ok(())) };
     for attachment in attached.iter().filter(|attachment| attachment.handle != handle) {
         if DeviceNumber::of(&attachment.device)? == Some(mount.device) {
             let reason = format!(
@@ -47,5 +55,8 @@ fn unmount_staged(
             return Err(CsiError::Precondition { reason });
         }
     }
-    Ok(mounts::unmount(staging)?)
+    let sync = || Ok(nix::unistd::syncfs(File::open(staging)?)?);
+    let synced = if mount.read_only { Ok(()) } else { sync() };
+    mounts::unmount(staging)?;
+    Ok(synced)
 }

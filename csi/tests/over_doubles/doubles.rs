@@ -504,6 +504,7 @@ impl AttachService for LoopAgent {
         _cluster: &ClusterName,
         handle: VolumeHandle,
         sharing: Sharing,
+        _io_deadline: Option<std::time::Duration>,
     ) -> Result<Attachment, AttachError> {
         let size = self.size(handle)?;
         let published = self.mds.mode(handle.volume);
@@ -527,7 +528,7 @@ impl AttachService for LoopAgent {
         let mut args = vec!["--find", "--show"];
         args.extend(sharing.read_only.then_some("--read-only"));
         let device = PathBuf::from(losetup(&args, &file).trim());
-        let attachment = Attachment { handle, device, size, fenced: false };
+        let attachment = Attachment { handle, device, size, fenced: false, waits_for_space: false };
         attached.insert(handle, attachment.clone());
         Ok(attachment)
     }

@@ -10,6 +10,7 @@ mod chart_upgrade;
 mod csi_block_faults;
 mod csi_file_faults;
 mod csi_files;
+mod csi_full_pool;
 mod csi_refusals;
 mod csi_shared_disk;
 mod csi_snapshots;

@@ -100,7 +100,8 @@ fn an_nbd_device_outlives_its_agent_and_grows_trims_and_is_fenced() -> Result<()
     let write = format!("dd if=/dev/zero of={DEVICE} bs=4k count=1 oflag=direct");
     playground.export_with("data", &directory.path.join("nbd.sock"), &["--force"])?.stop()?;
     vm.refused(&write, "Input/output error")?;
-    ensure!(vm.run(&format!("{DETACH}; {ATTACH} --read-only"))? == DEVICE);
+    vm.refused(DETACH, "writes to it had failed")?;
+    ensure!(vm.run(&format!("{ATTACH} --read-only"))? == DEVICE);
     vm.refused(&write, "Operation not permitted")?;
     vm.run(&format!("dumpe2fs -h {DEVICE}"))?;
 

@@ -13,6 +13,7 @@ mod drain;
 mod failover;
 mod feature_level;
 mod files;
+mod full_pool;
 mod history;
 mod iscsi;
 mod kernel;

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use curve_attach::DeviceError;
 use curve_attach::fuse_loop::FuseLoop;
 use curve_attach::nbd::{KernelNbd, NbdDriver};
 use curve_client::{AttachOptions, MdsClient, Session, Volume, VolumeMetrics, VolumeOptions};
@@ -21,11 +22,14 @@ use crate::resume::{remove_from_holder, store_in_holder};
 use crate::transport::{Transport, Transports};
 use crate::{AgentError, ClusterName, VolumeHandle, blocking};
 
-/// How long IO waits for unavailable copysets. File systems and databases treat an IO error as a
-/// lost disk and then need manual repair, so this is longer than two nodes take to reboot at once.
+/// How long a file system's resume or unmount waits for unavailable copysets: longer than two nodes
+/// take to reboot at once.
 pub(crate) const IO_DEADLINE: Duration = Duration::from_secs(600);
 /// If detaching takes longer, the session is left to expire.
 const DETACH_DEADLINE: Duration = Duration::from_secs(5);
+/// How long a detach waits for the IO in flight to end.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+const IDLE_POLL: Duration = Duration::from_millis(20);
 
 /// The parameters of an attach request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -34,6 +38,16 @@ pub(crate) struct AttachSpec {
     pub handle: VolumeHandle,
     pub read_only: bool,
     pub shared: bool,
+    /// Without it, IO waits indefinitely: file systems and databases treat an IO error as a lost
+    /// disk, and then need manual repair.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub io_deadline_secs: Option<u64>,
+}
+
+impl AttachSpec {
+    pub fn io_deadline(&self) -> Duration {
+        self.io_deadline_secs.map_or(VolumeOptions::NO_DEADLINE, Duration::from_secs)
+    }
 }
 
 /// Agent resources that attaching needs.
@@ -78,8 +92,13 @@ pub(crate) struct Attachment {
     holder: Option<Arc<Holder>>,
 }
 
-fn volume_options(metrics: &VolumeMetrics) -> VolumeOptions {
-    VolumeOptions { io_deadline: IO_DEADLINE, metrics: metrics.clone(), ..VolumeOptions::default() }
+fn volume_options(wanted: &AttachSpec, metrics: &VolumeMetrics) -> VolumeOptions {
+    VolumeOptions {
+        io_deadline: wanted.io_deadline(),
+        waits_for_space: true,
+        metrics: metrics.clone(),
+        ..VolumeOptions::default()
+    }
 }
 
 impl Attachment {
@@ -98,7 +117,8 @@ impl Attachment {
         let session = mds.attach(wanted.handle.volume, &options).await?;
         let opening = async {
             let driver = transports.choose(transport, session.feature_level)?;
-            let volume = Volume::open_with(mds.clone(), session.clone(), volume_options(metrics));
+            let volume =
+                Volume::open_with(mds.clone(), session.clone(), volume_options(&wanted, metrics));
             let volume = volume.await.map_err(AgentError::Open)?;
             let front = match driver {
                 Some(driver) => Device::Nbd(make_nbd(driver, &volume, &wanted, state).await?),
@@ -130,7 +150,7 @@ impl Attachment {
     ) -> Result<Self, AgentError> {
         let AttachContext { mds, state, metrics, holder, transports, .. } = context;
         let wanted = kept.wanted.clone();
-        let options = volume_options(metrics);
+        let options = volume_options(&wanted, metrics);
         let volume = Volume::open_with(mds.clone(), kept.session.clone(), options).await;
         let volume = volume.map_err(AgentError::Open)?;
         // The volume may have been expanded since it was attached.
@@ -219,6 +239,10 @@ impl Attachment {
 
     /// Fetches the volume's size and resizes the device to match.
     pub async fn resize(self) -> (Self, Result<u64, AgentError>) {
+        // The NBD driver would wait for these writes, and block all other NBD changes meanwhile.
+        if self.transport() == Transport::Nbd && self.volume.writes_waiting_for_space() > 0 {
+            return (self, Err(AgentError::WaitingForSpace));
+        }
         let size = match self.volume.refresh_size().await {
             Ok(size) => size,
             Err(error) => return (self, Err(AgentError::Size(error))),
@@ -230,9 +254,24 @@ impl Attachment {
         .await
     }
 
-    /// Removes the device and closes the session. Returns `self` with the error if the device is
-    /// busy.
-    pub async fn detach(self) -> Result<(), Box<(Self, AgentError)>> {
+    /// Fails all IO from now on, including the IO that waits.
+    pub fn abort(&self) {
+        tracing::warn!(handle = %self.wanted.handle, "forced detach; failing the volume's IO");
+        self.volume.close();
+    }
+
+    /// Removes the device and closes the session, and returns the number of writes that have
+    /// failed. Returns `self` with the error if the device is busy.
+    pub async fn detach(self) -> Result<u64, Box<(Self, AgentError)>> {
+        // The kernel's calls would block for as long as IO waits.
+        let began = tokio::time::Instant::now();
+        while self.volume.is_busy() {
+            if began.elapsed() > IDLE_TIMEOUT {
+                let error = DeviceError::Busy { path: self.front.path().to_owned() };
+                return Err(Box::new((self, error.into())));
+            }
+            tokio::time::sleep(IDLE_POLL).await;
+        }
         let (attachment, released) = blocking(move || {
             let mut attachment = self;
             let released = attachment.front.detach();
@@ -250,7 +289,11 @@ impl Attachment {
         }
         end_session(&attachment.mds, session.id, session.volume).await;
         remove_record(&attachment.state, session);
-        Ok(())
+        let (handle, failed_writes) = (attachment.wanted.handle, attachment.volume.failed_writes());
+        if failed_writes > 0 {
+            tracing::error!(%handle, failed_writes, "writes to the detached volume had failed");
+        }
+        Ok(failed_writes)
     }
 
     pub fn describe(&self) -> proto::Attachment {
@@ -264,6 +307,7 @@ impl Attachment {
             fenced: self.is_fenced(),
             transport: self.transport().as_str().to_owned(),
             read_only: self.wanted.read_only,
+            writes_waiting_for_space: self.volume.writes_waiting_for_space(),
         }
     }
 }

@@ -1,5 +1,5 @@
 //! Fails the IO of volumes whose cluster was deleted, so that their file systems can be unmounted.
-//! Otherwise each write of the unmount would wait for the IO deadline.
+//! Otherwise each write of the unmount would wait indefinitely.
 
 use std::sync::Weak;
 use std::time::Duration;

@@ -1,5 +1,7 @@
 //! An attachment's block device, of either transport. Every call may block.
 
+use std::fs::{self, OpenOptions};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use curve_attach::DeviceError;
@@ -11,6 +13,15 @@ use crate::Transport;
 pub(crate) enum Device {
     Nbd(KernelNbd),
     FuseLoop(FuseLoop),
+}
+
+/// Whether the device has requests in flight, or is claimed by a mount or a stacked device.
+pub(crate) fn is_in_use(device: &Path) -> bool {
+    let sysfs = Path::new("/sys/block").join(device.file_name().unwrap_or_default());
+    let in_flight = fs::read_to_string(sysfs.join("inflight")).unwrap_or_default();
+    let claim = || OpenOptions::new().read(true).custom_flags(libc::O_EXCL).open(device);
+    in_flight.split_whitespace().any(|count| count != "0")
+        || claim().is_err_and(|error| error.raw_os_error() == Some(libc::EBUSY))
 }
 
 impl Device {

@@ -112,6 +112,8 @@ pub(crate) struct Shared {
     pub(crate) volumes: Slots<VolumeHandle, Attachment>,
     /// Resumes in progress, by volume handle. A detach or unmount cancels them.
     pub(crate) resuming: Mutex<HashMap<String, CancellationToken>>,
+    /// The block devices among them.
+    pub(crate) paused_devices: Mutex<HashMap<String, PathBuf>>,
     pub(crate) files: FileMounts,
     attached: watch::Sender<usize>,
     pub(crate) stopping: watch::Sender<bool>,
@@ -170,6 +172,7 @@ impl Agent {
             attachments,
             volumes: Slots::default(),
             resuming: Mutex::default(),
+            paused_devices: Mutex::default(),
             attached: watch::Sender::new(0),
             stopping: watch::Sender::new(false),
         }));
@@ -197,19 +200,27 @@ impl Agent {
         &self,
         request: proto::AttachBlockRequest,
     ) -> Result<proto::Attachment, AgentError> {
-        let proto::AttachBlockRequest { cluster, volume_handle, read_only, shared, transport } =
-            request;
+        let proto::AttachBlockRequest {
+            cluster,
+            volume_handle,
+            read_only,
+            shared,
+            transport,
+            io_deadline_secs,
+        } = request;
         let transport = (!transport.is_empty()).then(|| transport.parse()).transpose()?;
         let (cluster, handle) = (cluster.parse()?, volume_handle.parse()?);
-        let wanted = AttachSpec { cluster, handle, read_only, shared };
+        let io_deadline_secs = Some(io_deadline_secs).filter(|secs| *secs > 0);
+        let wanted = AttachSpec { cluster, handle, read_only, shared, io_deadline_secs };
         let shared = self.0.clone();
         run_to_end(volume_span(handle), async move { shared.attach(wanted, transport).await }).await
     }
 
-    /// Succeeds if the volume is not attached.
-    pub async fn detach(&self, handle: VolumeHandle) -> Result<(), AgentError> {
+    /// Returns the number of the attachment's writes that have failed. Succeeds if the volume is not
+    /// attached. `force` first fails all IO, so that the device's users can let go of it.
+    pub async fn detach(&self, handle: VolumeHandle, force: bool) -> Result<u64, AgentError> {
         let shared = self.0.clone();
-        run_to_end(volume_span(handle), async move { shared.detach(handle).await }).await
+        run_to_end(volume_span(handle), async move { shared.detach(handle, force).await }).await
     }
 
     /// Resizes the device to the volume's current size.
@@ -295,7 +306,7 @@ impl Agent {
         }
         let ended = shared.volumes.keys().into_iter().map(|handle| async move {
             if !(expects_successor && shared.leave(handle, is_kept).await)
-                && let Err(error) = self.detach(handle).await
+                && let Err(error) = self.detach(handle, false).await
             {
                 tracing::error!(%handle, error = with_causes(&error), "failed to detach at shutdown");
             }
@@ -433,12 +444,22 @@ impl Shared {
         (used, is_complete)
     }
 
-    async fn detach(&self, handle: VolumeHandle) -> Result<(), AgentError> {
+    async fn detach(&self, handle: VolumeHandle, force: bool) -> Result<u64, AgentError> {
+        // Cancelling a resume discards the IO that waits for it.
+        let paused = self.paused_devices.lock().get(&handle.to_string()).cloned();
+        if let Some(device) = paused.filter(|_| !force)
+            && blocking(move || crate::device::is_in_use(&device)).await
+        {
+            return Err(AgentError::Resuming(handle));
+        }
         self.cancel_resume(&handle.to_string());
         let slot = self.slot(handle);
         let mut attachment = slot.lock().await;
+        if let Some(existing) = attachment.as_ref().filter(|_| force) {
+            existing.abort();
+        }
         let result = match attachment.take() {
-            None => Ok(()),
+            None => Ok(0),
             Some(existing) => existing.detach().await.map_err(|failed| {
                 let (existing, error) = *failed;
                 *attachment = Some(existing);

@@ -23,6 +23,7 @@ use tracing::Instrument;
 use crate::attachment::{Attachment, IO_DEADLINE, Kept};
 use crate::files::{KeptFiles, KeptMount};
 use crate::holder::{Held, Holder};
+use crate::nbd_state::backend;
 use crate::registry::{Shared, volume_span};
 use crate::{AgentError, ClusterName, StateError, Transport, blocking};
 
@@ -30,6 +31,9 @@ use crate::{AgentError, ClusterName, StateError, Transport, blocking};
 const RESUME_POLL: Duration = Duration::from_millis(500);
 /// Deadline of the request that checks whether the MDS is reachable.
 const MDS_DEADLINE: Duration = Duration::from_secs(5);
+/// How long a cluster must be gone before its volumes are given up. An API server that starts after
+/// an outage hides it for a while.
+const UNKNOWN_CLUSTER_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a stopping agent waits for an operation in progress on a device or mount.
 pub(crate) const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often all entries are resent to the holder. Attachments are lost only if holder and agent
@@ -176,6 +180,27 @@ impl Shared {
         error.is_final() || has_timed_out(lost_since, are_lost)
     }
 
+    /// Whether to stop trying to resume a volume. Its IO waits as long as under a running agent,
+    /// unless the cluster was deleted.
+    async fn should_give_up_volume(
+        &self,
+        error: &AgentError,
+        kept: &Kept,
+        failing_since: &mut Option<Instant>,
+    ) -> bool {
+        let cluster = &kept.wanted.cluster;
+        let limit = if !self.has_mds(cluster, kept.volume()).await
+            && self.clusters.is_unknown(cluster).await
+        {
+            Some(kept.wanted.io_deadline().min(UNKNOWN_CLUSTER_TIMEOUT))
+        } else {
+            kept.wanted.io_deadline_secs.map(Duration::from_secs)
+        };
+        *failing_since = limit.map(|_| failing_since.unwrap_or_else(Instant::now));
+        let is_late = failing_since.zip(limit).is_some_and(|(at, limit)| at.elapsed() >= limit);
+        error.is_final() || is_late
+    }
+
     /// Whether the MDS replies at all, even with an error.
     async fn has_mds(&self, cluster: &ClusterName, volume: VolumeId) -> bool {
         let Ok(mds) = self.clusters.client_to_resume(cluster).await else { return false };
@@ -210,10 +235,14 @@ impl Shared {
         };
         let (name, cancelled) = (handle.to_string(), CancellationToken::new());
         self.resuming.lock().insert(name.clone(), cancelled.clone());
+        let nbd_path = || self.transports.nbd().ok()?.path_of(&backend(&kept.session)).ok()?;
+        let path = if device.is_some() { Some(kept.device.clone()) } else { nbd_path() };
+        self.paused_devices.lock().extend(path.map(|path| (name.clone(), path)));
         let shared = self.clone();
         let resume = async move {
             shared.keep_resuming(kept, device.map(Arc::new), slot, cancelled).await;
             shared.resuming.lock().remove(&name);
+            shared.paused_devices.lock().remove(&name);
         };
         tokio::spawn(resume.instrument(volume_span(handle)));
     }
@@ -226,8 +255,6 @@ impl Shared {
         cancelled: CancellationToken,
     ) {
         let volume = kept.volume();
-        let cluster = kept.wanted.cluster.clone();
-        let wanted = (&cluster, volume);
         let (mut stopping, mut lost_since) = (self.stopping.subscribe(), None);
         loop {
             match self.try_resume(&mut kept, device.as_ref()).await {
@@ -237,7 +264,7 @@ impl Shared {
                     *slot = Some(attachment);
                     return;
                 }
-                Err(error) if self.should_give_up(&error, wanted, &mut lost_since).await => {
+                Err(error) if self.should_give_up_volume(&error, &kept, &mut lost_since).await => {
                     tracing::error!(%volume, error = with_causes(&error), "failed to resume a volume; giving up");
                     break;
                 }

@@ -67,8 +67,8 @@ impl AgentRpc for AgentService {
         request: Request<DetachBlockRequest>,
     ) -> Result<Response<DetachBlockResponse>, Status> {
         let handle = request.get_ref().volume_handle.parse().map_err(AgentError::from)?;
-        self.agent.detach(handle).await?;
-        Ok(Response::new(DetachBlockResponse {}))
+        let failed_writes = self.agent.detach(handle, request.get_ref().force).await?;
+        Ok(Response::new(DetachBlockResponse { failed_writes }))
     }
 
     async fn resize_block(

@@ -1,11 +1,11 @@
 //! Assembles a chunkserver from the device, Raft host, data-plane service and scrubber.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use curve_diskserver::{
-    AddressBook, CopysetState, DiskServer, DiskServerError, DiskServerOptions, Listeners,
-    OpenDevice, shut_down,
+    AddressBook, CopysetSpace, CopysetState, DiskServer, DiskServerError, DiskServerOptions,
+    Listeners, OpenDevice, shut_down,
 };
 use curve_raft::{
     Factory, GroupReport, HostError, HostOptions, RaftHost, ReadPolicy, StateMachine, Timing,
@@ -146,8 +146,8 @@ impl DiskServer for BlockServer {
         dropped
     }
 
-    fn set_full(&self, copysets: BTreeSet<CopysetId>) {
-        self.admission.set_full(copysets);
+    fn set_space(&self, copysets: BTreeMap<CopysetId, CopysetSpace>) {
+        self.admission.set_space(copysets);
     }
 
     fn is_split_pending(&self, from: CopysetId, copyset: CopysetId) -> bool {

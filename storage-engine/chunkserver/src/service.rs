@@ -17,6 +17,7 @@ use curve_wire::chunk::{
     KIND_PROPOSE, KIND_READ, KIND_USAGE, PeerRead, Read, Usage, Writer, decode_reply,
     encode_status,
 };
+use curve_wire::fill::ReserveAccess;
 use curve_wire::follower_read::{KIND_FOLLOWER_READ, KIND_READ_INDEX, Position};
 use curve_wire::frame::Frame;
 use curve_wire::rpc::{Replier, Request, Service};
@@ -25,7 +26,7 @@ use parking_lot::RwLock;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 
-use crate::admission::Admission;
+use crate::admission::{Admission, Demand, Reservation};
 use crate::digest::DigestSlot;
 use crate::fairness::{Fairness, Permit};
 use crate::machine::SharedState;
@@ -204,6 +205,7 @@ impl Inner {
             ChunkError::BadRequest
         };
         let (header, payload) = Command::split(&frame.body).map_err(malformed)?;
+        let (access, header) = ReserveAccess::take(header);
         let command = Command::decode_parts(&header, payload.clone()).map_err(malformed)?;
         authorize::command(&principal, &command)?;
         let (group, replica) = self.group(copyset)?;
@@ -214,25 +216,13 @@ impl Inner {
             state.check_read(chunk.volume, writer.session, writer.epoch)?;
             state.check_moved(chunk)?;
         }
+        let _reservation = match group.is_leader() {
+            true => self.admit(&replica.group, copyset, &command, access).await?,
+            false => None,
+        };
         let mut permit = match authorize::writer(&command) {
             Some((chunk, _)) if group.is_leader() => {
                 Some(self.fairness.write(chunk.volume, payload.len() as u64).await)
-            }
-            _ => None,
-        };
-        let _reservation = match &command {
-            Command::Write { range, .. } if group.is_leader() => {
-                Some(self.admission.admit(copyset, range).ok_or(ChunkError::NoSpace)?)
-            }
-            // Zeroing part of a block allocates a new block, as a write does.
-            Command::WriteZeroes { range, .. }
-                if group.is_leader() && !range.has_whole_blocks() =>
-            {
-                let edges = ChunkRange { len: range.len.min(BLOCK_SIZE as u32), ..*range };
-                Some(self.admission.admit(copyset, &edges).ok_or(ChunkError::NoSpace)?)
-            }
-            Command::Snapshot { .. } if group.is_leader() => {
-                self.admission.admit_snapshot().then_some(None).ok_or(ChunkError::NoSpace)?
             }
             _ => None,
         };
@@ -254,6 +244,26 @@ impl Inner {
         let has_written =
             matches!((principal, decode_reply(&answer)), (Principal::Session { .. }, Ok(Ok(_))));
         Ok(if has_written { group.applied().appended_to(&answer) } else { answer })
+    }
+
+    /// Reserves the space that a command needs.
+    async fn admit(
+        &self,
+        group: &Group,
+        copyset: CopysetId,
+        command: &Command,
+        access: ReserveAccess,
+    ) -> Result<Option<Reservation>, ChunkError> {
+        let (range, is_zeroing) = match command {
+            Command::Write { range, .. } => (*range, false),
+            // Zeroing part of a block allocates a new block, as a write does.
+            Command::WriteZeroes { range, .. } if !range.has_whole_blocks() => (*range, true),
+            Command::Snapshot { .. } if !self.admission.admit_snapshot() => {
+                return Err(ChunkError::NoSpace);
+            }
+            _ => return Ok(None),
+        };
+        self.admission.admit(group, Demand { copyset, range, is_zeroing, access }).await.map(Some)
     }
 
     async fn read(

@@ -11,9 +11,11 @@ mod metrics;
 mod qos;
 mod range_lock;
 mod sequence;
+mod space_wait;
 mod submit;
 mod tenant_throttle;
 mod termination;
+mod write;
 mod write_tracker;
 
 pub use files::Files;
@@ -22,16 +24,14 @@ pub use metrics::VolumeMetrics;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use curve_types::{BLOCK_SIZE, CHUNK_SIZE, ChunkIndex, ChunkKey, ShardRange, chunk_shard};
 use curve_wire::chunk::{ChunkRange, Command, KIND_PROPOSE, KIND_READ, Read, Writer};
-use curve_wire::follower_read::Position;
-use futures::future::{join_all, ready};
-use futures::{StreamExt, stream};
+use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::JoinHandle;
@@ -41,11 +41,13 @@ use tracing::Instrument;
 use self::follower_reads::FollowerReads;
 use self::metrics::{OneVolume, OpMetrics};
 use self::qos::{Admission, Direction, Throttle};
-use self::range_lock::{RangeGuard, RangeLock};
+use self::range_lock::RangeLock;
 use self::sequence::{Sequence, Ticket};
+use self::space_wait::SpaceWait;
 use self::submit::{Outcome, Outgoing, Submitter};
 use self::tenant_throttle::TenantThrottle;
 use self::termination::Termination;
+use self::write::Change;
 use crate::{BlockDevice, BlockError, MdsClient, Session};
 
 /// Maximum data per request: half of the largest log entry, which leaves room for the header, and
@@ -63,17 +65,26 @@ const BARRIER_LEN: u32 = 512;
 #[derive(Clone, Debug)]
 pub struct VolumeOptions {
     /// How long an operation may wait for its copyset before it fails. Long enough that a restart
-    /// of every process pauses IO instead of failing it.
+    /// of every process pauses IO instead of failing it. See also `NO_DEADLINE`.
     pub io_deadline: Duration,
+    /// In a full pool, writes wait up to `io_deadline` instead of failing with `NoSpace`, and may
+    /// use the reserve. Later writes to the same range can overtake a waiting one.
+    pub waits_for_space: bool,
     /// Limit on the data of in-flight operations; further operations wait.
     pub in_flight_bytes_max: u64,
     pub metrics: VolumeMetrics,
+}
+
+impl VolumeOptions {
+    /// The `io_deadline` with which IO waits until the volume is fenced, deleted or closed.
+    pub const NO_DEADLINE: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 }
 
 impl Default for VolumeOptions {
     fn default() -> Self {
         Self {
             io_deadline: Duration::from_secs(60),
+            waits_for_space: false,
             in_flight_bytes_max: 64 << 20,
             metrics: VolumeMetrics::default(),
         }
@@ -107,6 +118,7 @@ struct Shared {
     tenant_throttle: TenantThrottle,
     sequence: Sequence,
     writes: RangeLock,
+    space_wait: SpaceWait,
     /// In units of blocks, since a semaphore counts in 32 bits on some machines.
     in_flight: Semaphore,
     in_flight_blocks_max: u32,
@@ -160,6 +172,7 @@ impl Volume {
             sequence: Sequence::default(),
             followers: Mutex::default(),
             writes: RangeLock::default(),
+            space_wait: SpaceWait::new(session.volume, metrics.waiting_for_space.clone()),
             in_flight: Semaphore::new(blocks as usize),
             in_flight_blocks_max: blocks as u32,
             mds,
@@ -199,6 +212,20 @@ impl Volume {
     /// Resolves with the reason once all IO fails permanently.
     pub async fn ended(&self) -> BlockError {
         self.shared.termination.ended().await
+    }
+
+    pub fn writes_waiting_for_space(&self) -> u64 {
+        self.shared.space_wait.waiting()
+    }
+
+    /// Whether any operation is in flight or waits for space.
+    pub fn is_busy(&self) -> bool {
+        self.shared.metrics.in_flight_bytes.get() > 0 || self.writes_waiting_for_space() > 0
+    }
+
+    /// The number of writes and write-zeroes that have failed since the volume was opened.
+    pub fn failed_writes(&self) -> u64 {
+        self.shared.metrics.write.errors() + self.shared.metrics.write_zeroes.errors()
     }
 
     /// Closes the device: in-flight and later operations fail. The session stays open at the MDS
@@ -252,27 +279,6 @@ impl BlockDevice for Volume {
     }
 }
 
-/// The effect of a modifying operation on its range.
-enum Change {
-    Write(Bytes),
-    Zero,
-    Discard,
-}
-
-impl Change {
-    /// The command for `range`, whose first byte lies `at` bytes into the operation.
-    fn command(&self, range: ChunkRange, at: usize, writer: Writer) -> Command {
-        match self {
-            Self::Write(data) => {
-                let data = data.slice(at..at + range.len as usize);
-                Command::Write { range, writer, data }
-            }
-            Self::Zero => Command::WriteZeroes { range, writer },
-            Self::Discard => Command::Discard { range, writer },
-        }
-    }
-}
-
 /// The part of an operation that one request carries.
 struct Piece {
     range: ChunkRange,
@@ -282,7 +288,7 @@ struct Piece {
 
 impl Shared {
     fn deadline(&self) -> Instant {
-        Instant::now() + self.options.io_deadline
+        Instant::now() + self.options.io_deadline.min(VolumeOptions::NO_DEADLINE)
     }
 
     fn open_timeout(&self) -> Duration {
@@ -409,57 +415,6 @@ impl Shared {
             return Err(BlockError::Refused { why });
         }
         Ok(data)
-    }
-
-    async fn change(&self, offset: u64, len: u64, change: Change) -> Result<(), BlockError> {
-        let range = self.check_range(offset, len)?;
-        if self.session.read_only {
-            return Err(BlockError::ReadOnly);
-        }
-        if len == 0 {
-            return Ok(());
-        }
-        let data = matches!(change, Change::Write(_)).then_some(len);
-        let admission = self.admit(Direction::Write, data.unwrap_or(0)).await?;
-        // Whole blocks: two writes to halves of one block are each a read-modify-write of it.
-        let locked = range.start / BLOCK_SIZE * BLOCK_SIZE..range.end.next_multiple_of(BLOCK_SIZE);
-        let locking = self.writes.lock(locked);
-        // Admit the next write only after this one is queued for its range, to preserve order.
-        drop(admission);
-        let locked = &Arc::new(locking.await);
-        let _reservation = self.reserve(data.unwrap_or(BLOCK_SIZE)).await;
-        let (change, failed) = (&change, &AtomicBool::new(false));
-        let pieces = stream::iter(self.pieces(&range, data.is_some()));
-        let due = pieces.take_while(|_| ready(!failed.load(Ordering::Relaxed)));
-        let sent = due.map(|piece| async move {
-            let outcome = self.change_piece(piece, change, locked).await;
-            failed.fetch_or(outcome.is_err(), Ordering::Relaxed);
-            outcome
-        });
-        // Wait for in-flight pieces even if one fails, so that the next writer of this range does
-        // not race with them.
-        let outcomes: Vec<_> = sent.buffer_unordered(PIECES_IN_FLIGHT).collect().await;
-        outcomes.into_iter().collect()
-    }
-
-    async fn change_piece(
-        &self,
-        piece: Piece,
-        change: &Change,
-        locked: &Arc<RangeGuard>,
-    ) -> Result<(), BlockError> {
-        let key = piece.range.key;
-        let mut ticket = self.sequence.begin(chunk_shard(key), self.submitter.copyset_shards(key));
-        ticket.keep_locked(locked.clone());
-        let command = change.command(piece.range, piece.at, self.writer(&ticket));
-        self.followers.lock().writes.begin(key.index);
-        let outcome = self.propose(&command, key, self.deadline()).await;
-        if outcome.is_settled {
-            ticket.settled();
-        }
-        let position = Position::decode(&outcome.answer?);
-        self.followers.lock().writes.acknowledge(key.index, position);
-        Ok(())
     }
 
     fn writer(&self, ticket: &Ticket<'_>) -> Writer {

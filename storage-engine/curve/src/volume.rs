@@ -159,6 +159,9 @@ enum Verb {
   curve volume detach data")]
     Detach {
         name: String,
+        /// Fail all IO of the device first, including IO that waits. Unwritten data is lost.
+        #[arg(long)]
+        force: bool,
         #[command(flatten)]
         state: attach::StateArgs,
     },
@@ -173,6 +176,10 @@ struct Mode {
     /// Attach the volume read-only.
     #[arg(long)]
     read_only: bool,
+    /// Fail IO that has waited this long for the cluster, such as 10m. By default it waits until
+    /// the volume is fenced.
+    #[arg(long, value_name = "DURATION", value_parser = curve_types::parse_io_deadline)]
+    io_deadline: Option<std::time::Duration>,
 }
 
 /// Rounds up a size such as `1.1Gi`. The MDS refuses one that is too large to round.
@@ -231,7 +238,7 @@ pub fn run(args: Args) -> Result<()> {
             Verb::Restore(args) => print_one(format, &backup::restore(*args, &mds).await?, None),
             Verb::Export(args) => export::run(args, &mds).await,
             Verb::Attach(args) => attach::attach(args, &cluster, &mds, format).await,
-            Verb::Detach { name, state } => attach::detach(&state, &mds, &name).await,
+            Verb::Detach { name, force, state } => attach::detach(&state, &mds, &name, force).await,
         }
     })
 }

@@ -22,5 +22,6 @@ pub use curve_raft::ReadPolicy;
 pub use curve_store::StoreOptions;
 pub use device::{DeviceError, OpenDevice, erase_device};
 pub use options::DiskServerOptions;
+pub use orders::CopysetSpace;
 pub use server::{DiskServer, DiskServerError, Listeners, device_failure, run, shut_down};
 pub use state::CopysetState;

@@ -7,7 +7,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use curve_raft::{GroupReport, HostError};
 use curve_types::{CopysetId, DeviceId};
-use curve_wire::proto::{ChangeMembership, HostCopyset, RecoverReplica, TransferLeader};
+use curve_wire::proto::{
+    ChangeMembership, DeviceFill, HostCopyset, RecoverReplica, TransferLeader,
+};
 use curve_wire::with_causes;
 use parking_lot::Mutex;
 
@@ -19,6 +21,24 @@ pub(crate) struct Orders<S> {
     mds_term: u64,
     /// Copysets with a membership change, leadership transfer or recovery in progress.
     busy: Arc<Mutex<HashSet<CopysetId>>>,
+}
+
+/// The space on a copyset's voters; see `HostCopyset`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct CopysetSpace {
+    pub fill: DeviceFill,
+    pub credit: Option<u64>,
+}
+
+impl CopysetSpace {
+    fn of(order: &HostCopyset) -> Self {
+        let fill = match order.fill() {
+            // An earlier MDS does not say how much of the reserve is left.
+            DeviceFill::Room if order.full => DeviceFill::ReserveEmpty,
+            fill => fill,
+        };
+        Self { fill, credit: order.credit }
+    }
 }
 
 /// Removes a copyset from the busy set on drop.
@@ -38,10 +58,10 @@ impl<S: DiskServer> Orders<S> {
         Self { server, mds_term: 0, busy: Arc::default() }
     }
 
-    /// Creates and drops replicas, and updates the set of copysets that are too full for writes.
+    /// Creates and drops replicas, and passes on how much space their voters have.
     pub async fn execute(&mut self, host: Vec<HostCopyset>, drop: Vec<u32>) {
-        let full = host.iter().filter(|order| order.full);
-        self.server.set_full(full.map(|order| CopysetId(order.copyset)).collect());
+        let space = |order: &HostCopyset| (CopysetId(order.copyset), CopysetSpace::of(order));
+        self.server.set_space(host.iter().map(space).collect());
         for order in host {
             let copyset = CopysetId(order.copyset);
             let Some(voters) = ids(&order.initialize) else {
@@ -255,7 +275,7 @@ mod tests {
             unreachable!()
         }
 
-        fn set_full(&self, _copysets: BTreeSet<CopysetId>) {
+        fn set_space(&self, _copysets: std::collections::BTreeMap<CopysetId, CopysetSpace>) {
             unreachable!()
         }
     }

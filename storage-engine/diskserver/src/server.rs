@@ -1,7 +1,7 @@
 //! Process lifecycle: opens the device, starts the copysets, and runs the data plane, heartbeats
 //! and metrics.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -72,8 +72,8 @@ pub trait DiskServer: Send + Sync + 'static {
         copyset: CopysetId,
     ) -> impl Future<Output = Result<(), HostError>> + Send;
 
-    /// Sets the copysets that reject writes because one of their voters has a full device.
-    fn set_full(&self, copysets: BTreeSet<CopysetId>);
+    /// Passes on the MDS's report of the space on each copyset's voters.
+    fn set_space(&self, _copysets: BTreeMap<CopysetId, crate::CopysetSpace>) {}
 
     /// Whether the local replica of `from` has yet to apply the split that creates `copyset`, or to
     /// learn that it has happened. If `copyset` were created by order before then, it would start

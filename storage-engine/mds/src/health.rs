@@ -352,7 +352,16 @@ fn full_messages(view: ClusterView<'_>) -> Vec<String> {
         let seen = view.soft_state.devices.get(&id)?;
         seen.is_filled(NEARLY_FULL_PERCENT).then(|| {
             let (name, used) = (&device.name, ByteSize(seen.used));
-            format!("chunkserver {name} is nearly full: {used} of {}", ByteSize(seen.capacity))
+            let capacity = ByteSize(seen.capacity);
+            match seen.fill() {
+                proto::DeviceFill::Room => {
+                    format!("chunkserver {name} is nearly full: {used} of {capacity}")
+                }
+                _ => format!(
+                    "chunkserver {name} is full: {used} of {capacity}; writes that need space \
+                     wait or fail"
+                ),
+            }
         })
     };
     current(view.state).filter_map(full).collect()

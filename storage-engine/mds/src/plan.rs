@@ -10,6 +10,7 @@ mod placement;
 mod recover;
 mod repair;
 mod scrub;
+mod space;
 mod split;
 
 use curve_types::{CopysetId, DeviceId, VolumeId};
@@ -19,7 +20,7 @@ use crate::state::{Device, Duty, Scheduler, Volume};
 use crate::view::ClusterView;
 
 pub use give_up::may_give_up;
-pub use orders::{FULL_PERCENT, device_map, heartbeat_response};
+pub use orders::{device_map, heartbeat_response};
 pub use recover::plan_recovery;
 pub use repair::can_evacuate;
 pub use scrub::{is_due, is_open, report as scrub_report};

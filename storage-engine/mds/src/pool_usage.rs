@@ -5,9 +5,8 @@
 use std::collections::BTreeMap;
 
 use curve_types::{ByteSize, PoolId};
-use curve_wire::proto::Health;
+use curve_wire::proto::{DeviceFill, Health};
 
-use crate::plan::FULL_PERCENT;
 use crate::view::ClusterView;
 
 /// Warning threshold: leaves time to order and add devices.
@@ -35,7 +34,7 @@ pub fn room(view: ClusterView<'_>, pool: PoolId, capacity: u64) -> Option<u64> {
             view.state.copysets_on(**id).any(|(_, copyset)| copyset.pool == pool)
         });
     let rooms = devices.filter_map(|(_, seen)| {
-        let free = (seen.capacity / 100 * FULL_PERCENT).saturating_sub(seen.used);
+        let free = DeviceFill::Room.limit(seen.capacity).saturating_sub(seen.used);
         (u128::from(capacity) * u128::from(free)).checked_div(seen.capacity.into())
     });
     rooms.min().map(|room| room as u64)
@@ -90,7 +89,7 @@ impl PoolUsage {
             Health::Ok | Health::Unknown => return None,
         };
         Some(format!(
-            "pool {name:?} {how}: {} of {} are used and {} are provisioned; writes will fail when \
+            "pool {name:?} {how}: {} of {} are used and {} are provisioned; writes will stop when \
              it is full: add chunkservers, delete volumes or snapshots, or trim file systems",
             ByteSize(self.used),
             ByteSize(self.capacity),

@@ -89,6 +89,10 @@ impl ObservedDevice {
         self.capacity > 0 && self.used >= self.share_of_capacity(percent)
     }
 
+    pub fn fill(&self) -> curve_wire::proto::DeviceFill {
+        curve_wire::proto::DeviceFill::of(self.capacity, self.used)
+    }
+
     pub fn share_of_capacity(&self, percent: u64) -> u64 {
         self.capacity / 100 * percent
     }

@@ -1,6 +1,5 @@
 //! Assembles a metaserver from its device, record tables, Raft host and data-plane service.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -144,9 +143,6 @@ impl DiskServer for MetaServer {
         }
         dropped
     }
-
-    /// Ignored: metadata mutations need very little space.
-    fn set_full(&self, _copysets: BTreeSet<CopysetId>) {}
 }
 
 /// Options for `run`.

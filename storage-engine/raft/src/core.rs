@@ -112,6 +112,14 @@ impl GroupCore {
         (vote.committed && vote.leader_id.term > 0).then_some(vote.leader_id)
     }
 
+    /// Filters the leader that Raft names. Raft keeps naming a silent leader until an election
+    /// succeeds, and a client that is sent there waits for a timeout.
+    pub fn if_heard(&self, leader: Option<NodeId>) -> Option<DeviceId> {
+        let timeout = self.shared.timing.vote_delay.max(2 * self.shared.timing.heartbeat);
+        let is_heard = self.vote_guard.last_heard().is_some_and(|at| at.elapsed() < timeout);
+        leader.filter(|id| *id == self.node() || is_heard).map(|id| id.0)
+    }
+
     /// Whether the replica has no log. It may have had one before it was dropped and recreated.
     pub fn is_blank(&self) -> bool {
         self.group.log_state().last.is_none()

@@ -212,7 +212,7 @@ impl GroupHandle {
                     return Err(ProposeError::Unknown { reason: "timed out waiting for a quorum" });
                 }
             };
-            match propose_error(error) {
+            match propose_error(&self.core, error) {
                 Refused::Final(error) => return Err(error),
                 Refused::NoLease if Instant::now() >= lease_deadline => {
                     return Err(ProposeError::Busy { reason: "the leader cannot reach a quorum" });
@@ -274,7 +274,7 @@ impl GroupHandle {
         match asked_raft.await {
             Ok(_) => {}
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
-                return Err(ReadError::NotLeader { leader: forward.leader_id.map(|id| id.0) });
+                return Err(ReadError::NotLeader { leader: core.if_heard(forward.leader_id) });
             }
             Err(RaftError::APIError(_)) => return Err(ReadError::NoQuorum),
             Err(RaftError::Fatal(_)) => return Err(ReadError::Stopped),
@@ -332,8 +332,9 @@ impl GroupHandle {
         self.core.shared.peers.dial(peer).await
     }
 
+    /// The leader, unless it has fallen silent.
     pub fn leader(&self) -> Option<DeviceId> {
-        self.core.with_metrics(|m| m.current_leader.map(|id| id.0))
+        self.core.if_heard(self.core.with_metrics(|m| m.current_leader))
     }
 
     /// Whether this replica is the leader and has applied the first entry of its term.
@@ -378,7 +379,7 @@ impl GroupHandle {
             (m.state == ServerState::Leader, m.current_term, m.current_leader, close && voter)
         });
         if !leads {
-            return Err(TransferError::NotLeader { leader: leader.map(|id| id.0) });
+            return Err(TransferError::NotLeader { leader: core.if_heard(leader) });
         }
         if to == core.device() {
             return Ok(());
@@ -433,14 +434,14 @@ enum Refused {
 
 type WriteError = RaftError<Types, ClientWriteError<Types>>;
 
-fn propose_error(error: WriteError) -> Refused {
+fn propose_error(core: &GroupCore, error: WriteError) -> Refused {
     let error = match error {
         RaftError::Fatal(_) => ProposeError::Stopped,
         RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => {
             if forward.reason == ForwardReason::LeaseExpired {
                 return Refused::NoLease;
             }
-            ProposeError::NotLeader { leader: forward.leader_id.map(|id| id.0) }
+            ProposeError::NotLeader { leader: core.if_heard(forward.leader_id) }
         }
         RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => {
             ProposeError::Unknown { reason: "leadership was lost" }

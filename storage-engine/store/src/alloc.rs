@@ -114,6 +114,12 @@ impl Allocator {
         }
     }
 
+    /// Whether several tables refer to the block.
+    pub fn is_shared(&self, block: u32) -> bool {
+        let page = self.shares.get(block as usize / SHARES_PAGE).and_then(Option::as_ref);
+        page.is_some_and(|page| page[block as usize % SHARES_PAGE] > 0)
+    }
+
     /// Drops one of several table references. Returns false, without effect, if it is the only one.
     pub fn unshare(&mut self, block: u32) -> bool {
         let page = self.shares.get_mut(block as usize / SHARES_PAGE).and_then(Option::as_mut);

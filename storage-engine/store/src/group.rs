@@ -461,6 +461,16 @@ impl Group {
         self.inner.space.used_blocks().ok_or(StoreError::NoGroup(self.id()))
     }
 
+    /// Counts the blocks that overlap the range and whose overwrite would free nothing.
+    pub fn unowned_blocks(
+        &self,
+        key: ChunkKey,
+        offset: u32,
+        len: u32,
+    ) -> Result<crate::UnownedBlocks, StoreError> {
+        self.inner.space.unowned_blocks(key, offset, len)
+    }
+
     /// Indices of the chunk's blocks outside the overlay (on the device or lost), in order. Blocks
     /// shared with the base chunk are omitted, since they are listed for that chunk.
     pub fn table_blocks(&self, key: ChunkKey) -> Result<Vec<u16>, StoreError> {

@@ -68,7 +68,7 @@ pub use log_device::{
     check_blank_log, check_log, check_log_size, erase_with_log, format_with_log, with_log,
 };
 pub use repair::Repair;
-pub use space::{BegunRead, CopyKind, Fetched};
+pub use space::{BegunRead, CopyKind, Fetched, UnownedBlocks};
 pub use split::NewGroup;
 pub use store::{Done, RecoveredGroup, StateProvider, Store, StoreOptions, Usage};
 pub use superblock::{

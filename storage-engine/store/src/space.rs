@@ -5,6 +5,7 @@ mod read;
 mod reclaim;
 mod split;
 mod store_tables;
+mod unowned;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range};
@@ -30,6 +31,7 @@ pub(crate) use read::{location, locations, read_locations};
 pub(crate) use reclaim::Pin;
 use reclaim::Reclaim;
 pub(crate) use store_tables::{Rewritten, store_arrived, store_tables};
+pub use unowned::UnownedBlocks;
 
 const BLOCK: u32 = BLOCK_SIZE as u32;
 

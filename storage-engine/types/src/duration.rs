@@ -16,6 +16,11 @@ pub fn parse_duration(text: &str, counts: impl RangeBounds<u64>, units: &str) ->
     count.checked_mul(seconds).map(Duration::from_secs)
 }
 
+/// Parses the time after which waiting block IO fails. The error says what is accepted.
+pub fn parse_io_deadline(text: &str) -> Result<Duration, &'static str> {
+    parse_duration(text, 1..=9999, "smhd").ok_or("expected 1 to 9999 and s, m, h or d, such as 10m")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

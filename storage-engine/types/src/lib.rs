@@ -17,7 +17,7 @@ mod stripe;
 pub mod planted;
 
 pub use backoff::Backoff;
-pub use duration::parse_duration;
+pub use duration::{parse_duration, parse_io_deadline};
 pub use id::{ClusterId, CopysetId, DeviceId, Epoch, Ino, PoolId, SessionId, VolumeId};
 pub use iscsi::{ChapSecrets, ChapUser, ISCSI_PORT, ISCSI_TARGET_PREFIX, IscsiName, Portal};
 pub use layout::{

@@ -6,7 +6,8 @@
 //! | offset | size | field |
 //! |---|---|---|
 //! | 0 | 1 | operation |
-//! | 1 | 3 | reserved, 0 |
+//! | 1 | 1 | `fill::ReserveAccess` of a write; 0 in the log |
+//! | 2 | 2 | reserved, 0 |
 //! | 4 | 4 | offset in the chunk, bytes |
 //! | 8 | 4 | length, bytes |
 //! | 12 | 4 | chunk index |

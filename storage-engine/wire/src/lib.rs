@@ -11,6 +11,7 @@ pub mod chunk;
 pub mod descriptors;
 pub mod feature_level;
 pub mod file;
+pub mod fill;
 pub mod follower_read;
 pub mod frame;
 mod limits;

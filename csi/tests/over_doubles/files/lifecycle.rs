@@ -57,6 +57,7 @@ impl AttachService for Agent {
         _: &ClusterName,
         _: VolumeHandle,
         _: Sharing,
+        _: Option<std::time::Duration>,
     ) -> Result<Attachment, AttachError> {
         unreachable!("a call for block volumes")
     }

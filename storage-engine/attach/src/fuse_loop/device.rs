@@ -201,15 +201,12 @@ impl LoopDevice {
         Ok(self.serves(name))
     }
 
-    /// Syncs and detaches the device if its backing file is `name`. Fails with `Busy` if a mount or
+    /// Detaches the device if its backing file is `name`. Fails with `Busy` if a mount or
     /// a stacked device has claimed it. If it is merely open, the kernel detaches it on the last
     /// close.
     pub fn clear(&self, name: &OsStr) -> Result<(), DeviceError> {
         let Some(node) = self.open_of(name, libc::O_EXCL)? else { return Ok(()) };
-        // Fails if the volume is fenced, in which case the cached data cannot be saved.
-        if let Err(error) = node.sync_all() {
-            tracing::warn!(device = %self.path.display(), %error, "failed to sync before detaching");
-        }
+        // No sync, which could block for a whole outage: the last close flushes the page cache.
         self.end(&node)
     }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use curve_client::{BlockDevice, BlockError};
+use curve_fs::RequestMemory;
 use curve_types::BLOCK_SIZE;
 use fuse_abi::linux::{
     FOPEN_DIRECT_IO, FOPEN_PARALLEL_DIRECT_WRITES, FUSE_ROOT_ID, fuse_fallocate_in, fuse_open_in,
@@ -22,6 +23,9 @@ use crate::fuse::{
 };
 
 const FILE: u64 = 2;
+/// Room for the 128 requests of a loop device's queue, of up to 1280 KiB each. With less, writes
+/// that wait for space would block the requests behind them.
+const MEMORY_MAX: usize = 192 << 20;
 
 /// The file system's state: nothing but the volume.
 pub(super) struct VolumeFile {
@@ -61,6 +65,10 @@ async fn punch_hole(volume: &dyn BlockDevice, offset: u64, length: u64) -> Resul
 }
 
 impl Server for VolumeFile {
+    fn memory(&self) -> RequestMemory {
+        RequestMemory::new(MEMORY_MAX)
+    }
+
     async fn handle(&self, request: Request) -> Result<Reply, Errno> {
         let Request { inode, operation, .. } = request;
         match operation {

@@ -68,7 +68,7 @@ pub async fn serve(
         agreed = handshake => agreed.map_err(|_| ConnectionError::HandshakeTimeout)??,
     };
     let Some(agreed) = agreed else { return Ok(()) };
-    transmit(stream, device, export.read_only, &agreed, stop).await.map(drop)
+    transmit(stream, device, export.read_only, &agreed, MEMORY_MAX, stop).await.map(drop)
 }
 
 /// How the transmission phase ended.
@@ -81,11 +81,13 @@ pub enum End {
 }
 
 /// The transmission phase. No command of the connection is running any more when this returns.
+/// `memory_max` limits the payload bytes of the commands in flight.
 pub async fn transmit(
     stream: UnixStream,
     device: Arc<dyn BlockDevice>,
     read_only: bool,
     agreed: &Negotiation,
+    memory_max: usize,
     stop: CancellationToken,
 ) -> Result<End, ConnectionError> {
     let structured = agreed.structured_replies();
@@ -99,7 +101,7 @@ pub async fn transmit(
         read_only,
         block_status: agreed.block_status(),
         slots: slots.clone(),
-        memory: Arc::new(Semaphore::new(MEMORY_MAX / MEMORY_UNIT)),
+        memory: Arc::new(Semaphore::new(memory_max / MEMORY_UNIT)),
         replies,
     };
     let read = intake.run(stop).await;

@@ -33,8 +33,9 @@ const SOCK_ITEM: u16 = 1;
 const SOCK_FD: u16 = 1;
 const CFLAG_DISCONNECT_ON_CLOSE: u64 = 2;
 
-/// How long new IO waits for a server before it fails: enough to notice and undo a bad upgrade.
-const DEAD_CONNECTION_TIMEOUT: Duration = Duration::from_secs(3600);
+/// How long new IO waits for a server before it fails. An agent that restarts during an outage
+/// reconnects only after it, so this must outlast any outage. The driver has no value for "never".
+const DEAD_CONNECTION_TIMEOUT: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// A connection to the driver. Clones share it.
 #[derive(Clone, Debug)]
@@ -98,6 +99,11 @@ impl NbdDriver {
     /// Whether a device has this backend identifier.
     pub fn has(backend: &str) -> io::Result<bool> {
         Ok(index_of(backend)?.is_some())
+    }
+
+    /// The node of the device with this backend identifier.
+    pub fn path_of(&self, backend: &str) -> io::Result<Option<PathBuf>> {
+        Ok(self.find(backend)?.map(|device| device.path))
     }
 
     /// Fails all IO of the device with this identifier, if any, and frees it on its last close.
@@ -179,7 +185,11 @@ impl Device {
     /// Replaces a dead connection, and cancels a detach that its server began. If the connection is
     /// still alive, the kernel ignores `socket` and reports success.
     pub fn reconnect(&self, socket: &UnixStream) -> io::Result<()> {
-        self.call(CMD_RECONFIGURE, with_socket(socket).u64(ATTR_CLIENT_FLAGS, 0))
+        // A device of an earlier release has a shorter timeout.
+        let arguments = with_socket(socket)
+            .u64(ATTR_CLIENT_FLAGS, 0)
+            .u64(ATTR_DEAD_CONN_TIMEOUT, DEAD_CONNECTION_TIMEOUT.as_secs());
+        self.call(CMD_RECONFIGURE, arguments)
     }
 
     pub fn set_size(&self, size: u64) -> io::Result<()> {

@@ -171,7 +171,11 @@ async fn serve(
             Err(error) => error.to_string(),
             Ok(stream) => {
                 let read_only = volume.read_only();
-                match transmit(stream, volume.clone(), read_only, &agreed, stop.clone()).await {
+                // Take the kernel's whole queue, so that no request is stuck behind waiting writes.
+                let memory = KERNEL_SEND_BUFFER;
+                match transmit(stream, volume.clone(), read_only, &agreed, memory, stop.clone())
+                    .await
+                {
                     Ok(End::Requested) => return,
                     Ok(End::Closed) => "closed by the kernel".to_owned(),
                     Err(error) => with_causes(&error),

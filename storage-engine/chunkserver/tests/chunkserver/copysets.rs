@@ -2,6 +2,7 @@
 //! authorization, repair, scrub and rebuild.
 
 mod damage;
+mod full;
 mod mds;
 mod repeated;
 mod rig;
@@ -374,7 +375,7 @@ async fn reads_that_queue_while_their_volume_is_deleted_return_no_zeroes() -> Re
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_copyset_with_a_full_device_takes_no_writes_until_there_is_room_again() -> Result<()> {
+async fn a_copyset_with_a_full_device_takes_no_new_data_until_there_is_room_again() -> Result<()> {
     let rig = Rig::start(DEVICE).await?;
     let volume = rig.open(&rig.session(VolumeId::random(), SIZE)?).await?;
     let copyset = |at: u64| {
@@ -385,10 +386,11 @@ async fn a_copyset_with_a_full_device_takes_no_writes_until_there_is_room_again(
     let piece = Bytes::from(vec![7; 2 * BLOCK]);
     volume.write(0, piece.clone()).await?;
     rig.set_full(&[copyset(0)]);
-    ensure!(volume.write(0, piece.clone()).await == Err(BlockError::NoSpace));
+    ensure!(volume.write(BLOCK as u64, piece.clone()).await == Err(BlockError::NoSpace));
+    volume.write(0, piece.clone()).await?;
     volume.write(other, piece.clone()).await?;
     ensure!(volume.read(0, 2 * BLOCK as u32).await? == piece);
-    ensure!(volume.write_zeroes(512, 512).await == Err(BlockError::NoSpace), "a part of a block");
+    volume.write_zeroes(512, 512).await?;
     volume.write_zeroes(0, BLOCK as u64).await?;
     volume.discard(0, BLOCK as u64).await?;
     rig.set_full(&[]);

@@ -88,6 +88,11 @@ impl VolumeMetrics {
             volumes().map(|(labels, it)| (labels, it.in_flight_bytes.clone())),
         )?;
         out.family(
+            "curve_volume_writes_waiting_for_space",
+            "Writes that wait because the pool is full.",
+            volumes().map(|(labels, it)| (labels, it.waiting_for_space.clone())),
+        )?;
+        out.family(
             "curve_volume_fenced",
             "1 once the attachment is fenced.",
             volumes().map(|(labels, it)| (labels, it.fenced.clone())),
@@ -152,6 +157,10 @@ impl Default for OpMetrics {
 }
 
 impl OpMetrics {
+    pub fn errors(&self) -> u64 {
+        self.errors.get()
+    }
+
     pub fn record(&self, ok: bool, bytes: u64, took: Duration) {
         self.operations.inc();
         match ok {
@@ -175,6 +184,7 @@ pub(super) struct OneVolume {
     pub retries: Counter,
     pub follower_read_bytes: Counter,
     pub in_flight_bytes: Gauge,
+    pub waiting_for_space: Gauge,
     pub fenced: Gauge,
     pub throttled: ThrottleMetrics,
     claim: Mutex<VolumeClaim>,

@@ -33,6 +33,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(200);
 /// Redirects followed without backoff. Two replicas that name each other must not cause a busy
 /// loop.
 const HOPS_MAX: u32 = 3;
+/// A request that has been retried for this long is logged, at most once per volume in this time.
+const WARN_AFTER: Duration = Duration::from_secs(30);
 
 /// One request as it goes on the wire.
 #[derive(Clone)]
@@ -49,6 +51,7 @@ pub(super) struct Submitter {
     connections: Connections,
     leaders: Mutex<LeaderCache>,
     retries: Counter,
+    warned_at: Mutex<Instant>,
 }
 
 /// How a request ended.
@@ -77,7 +80,14 @@ impl Submitter {
         retries: Counter,
     ) -> Self {
         let connections = Connections::new(credentials);
-        Self { pool, topology, connections, leaders: Mutex::default(), retries }
+        Self {
+            pool,
+            topology,
+            connections,
+            leaders: Mutex::default(),
+            retries,
+            warned_at: Mutex::new(Instant::now()),
+        }
     }
 
     /// Waits until every shard of the pool has an owner.
@@ -135,7 +145,7 @@ impl Submitter {
 
     async fn attempts(&self, request: &Outgoing, deadline: Instant) -> Outcome {
         let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
-        let (mut hops, mut is_settled) = (0, true);
+        let (mut hops, mut is_settled, mut failing_since) = (0, true, None);
         loop {
             let verdict = match self.target(request.key) {
                 Some((route, device)) => self.attempt(request, &route, device, deadline).await,
@@ -164,7 +174,20 @@ impl Submitter {
                 return Outcome { answer: Err(BlockError::Unavailable { last: why }), is_settled };
             }
             tracing::debug!(chunk = %request.key, error = why, "request failed; retrying");
+            self.warn_if_stalled(
+                request.key,
+                *failing_since.get_or_insert_with(Instant::now),
+                &why,
+            );
             tokio::time::sleep(pause).await;
+        }
+    }
+
+    fn warn_if_stalled(&self, chunk: ChunkKey, since: Instant, error: &str) {
+        let (waited, mut warned_at) = (since.elapsed(), self.warned_at.lock());
+        if waited >= WARN_AFTER && warned_at.elapsed() >= WARN_AFTER {
+            *warned_at = Instant::now();
+            tracing::warn!(%chunk, ?waited, error, "IO waits for an unavailable copyset");
         }
     }
 

@@ -85,6 +85,7 @@ pub async fn attach(
         read_only: mode.read_only,
         shared,
         transport: transport.map_or("", Transport::as_str).to_owned(),
+        io_deadline_secs: mode.io_deadline.map_or(0, |deadline| deadline.as_secs()),
     };
     let attached = agent::client(&state.socket(), CALL_TIMEOUT).attach_block(request).await;
     let attached = attached.map_err(refusal)?.into_inner();
@@ -96,7 +97,7 @@ pub async fn attach(
     )
 }
 
-pub async fn detach(state: &StateArgs, mds: &MdsClient, name: &str) -> Result<()> {
+pub async fn detach(state: &StateArgs, mds: &MdsClient, name: &str, force: bool) -> Result<()> {
     let volume = mds.get_volume(name).await?;
     let volume_handle = handle(mds, &volume).await?;
     // The NBD devices of a killed agent wait for its successor.
@@ -104,7 +105,12 @@ pub async fn detach(state: &StateArgs, mds: &MdsClient, name: &str) -> Result<()
         && curve_agent::has_nbd_state(&state.state_dir, &id_text(&volume.id));
     if was_orphaned {
         start_agent(state, None).await?;
-        // Waits for the resume, which a detach would cancel even if the device is mounted.
+    }
+    if force {
+        // The agent does not list a volume that it is still resuming.
+        ensure!(ask(&state.socket()).await.is_some(), "no volume is attached on this machine");
+    } else if was_orphaned {
+        // Waits for the resume, which a detach would cancel.
         let request = ResizeBlockRequest { volume_handle: volume_handle.clone() };
         let resumed = agent::client(&state.socket(), CALL_TIMEOUT).resize_block(request).await;
         if let Err(status) = resumed
@@ -116,7 +122,9 @@ pub async fn detach(state: &StateArgs, mds: &MdsClient, name: &str) -> Result<()
         bail!("volume {name:?} is not attached by `curve volume attach` on this machine");
     }
     let mut agent = agent::client(&state.socket(), CALL_TIMEOUT);
-    agent.detach_block(DetachBlockRequest { volume_handle }).await.map_err(refusal)?;
+    let detached = agent.detach_block(DetachBlockRequest { volume_handle, force }).await;
+    let failed = detached.map_err(refusal)?.into_inner().failed_writes;
+    ensure!(failed == 0, "volume {name:?} is detached, but {failed} writes to it had failed");
     Ok(())
 }
 
@@ -149,7 +157,7 @@ async fn handle(mds: &MdsClient, volume: &proto::Volume) -> Result<String> {
 /// Fences other sessions by force-opening and closing one, so that the agent's attach succeeds.
 async fn fence_others(mds: &MdsClient, volume: &proto::Volume, mode: Mode) -> Result<()> {
     let node = node_name()?;
-    let Mode { force, read_only } = mode;
+    let Mode { force, read_only, .. } = mode;
     let options = curve_client::AttachOptions { node, read_only, shared: false, force };
     let session = mds.attach(&*volume.name, &options).await?;
     Ok(mds.detach(session.id, session.volume).await?)

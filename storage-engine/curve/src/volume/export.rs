@@ -44,11 +44,12 @@ pub async fn run(args: Args, mds: &MdsClient) -> Result<()> {
     let stop = lifetime::stop_signal()?;
     let Args { name, nbd, mode, listen_metrics } = args;
     let port = MetricsPort::optional(listen_metrics, mds.certificates()).await?;
-    let Mode { force, read_only } = mode;
+    let Mode { force, read_only, io_deadline } = mode;
     let options = AttachOptions { node: node_name()?, read_only, shared: false, force };
     let session = mds.attach(&*name, &options).await?;
     let (id, volume_id) = (session.id, session.volume);
-    let served = serve(mds, &name, &nbd, session, port, stop).await;
+    let io_deadline = io_deadline.unwrap_or(VolumeOptions::NO_DEADLINE);
+    let served = serve(mds, &name, &nbd, session, io_deadline, port, stop).await;
     if let Err(error) = mds.with_deadline(DETACH_DEADLINE).detach(id, volume_id).await {
         tracing::warn!(volume = name, %error, "failed to close the session; it will expire");
     }
@@ -60,12 +61,13 @@ async fn serve(
     name: &str,
     socket: &Path,
     session: curve_client::Session,
+    io_deadline: Duration,
     port: Option<MetricsPort>,
     stop: impl Future<Output = ()>,
 ) -> Result<()> {
     let mut registry = Registry::default();
     let metrics = VolumeMetrics::register(&mut registry);
-    let options = VolumeOptions { metrics, ..VolumeOptions::default() };
+    let options = VolumeOptions { io_deadline, metrics, ..VolumeOptions::default() };
     let volume = Volume::open_with(mds.clone(), session, options).await;
     let volume = volume.with_context(|| format!("open volume {name:?}"))?;
     let server = NbdServer::bind(socket)?;

@@ -1,7 +1,6 @@
 //! Builds the orders in a heartbeat response. They are recomputed for every heartbeat, so a lost or
 //! rejected order is sent again.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use curve_types::{CopysetId, DeviceId};
@@ -9,6 +8,7 @@ use curve_wire::proto;
 
 use super::recover::{next_members, recovery_orders};
 use super::scrub::scrub_orders;
+use super::space::Neighbours;
 use crate::log::{WireId, ids_to_wire};
 use crate::state::{Copyset, Joining, Scheduler, State};
 use crate::view::{ClusterView, Condition, Report};
@@ -16,10 +16,6 @@ use crate::view::{ClusterView, Condition, Report};
 /// Uptime before a device receives leadership, so that a flapping device does not cause repeated
 /// elections.
 const UPTIME_MIN: Duration = Duration::from_secs(20);
-
-/// A device this full accepts no more writes. Pools use up to 95 % (`capacity`); the last 2 %
-/// absorb writes until the device's report has reached the leaders of its copysets.
-pub const FULL_PERCENT: u64 = 98;
 
 /// `term` is this MDS leader's term; replicas reject orders from an older one.
 pub fn heartbeat_response(
@@ -35,15 +31,17 @@ pub fn heartbeat_response(
         ..Default::default()
     };
     // A copyset's leader knows only its own device's usage, so tell it about full followers.
-    let full = view.soft_state.devices.iter().filter(|(_, seen)| seen.is_filled(FULL_PERCENT));
-    let full: BTreeSet<DeviceId> = full.map(|(id, _)| *id).collect();
+    let neighbours = Neighbours::of(view, device);
     for (id, copyset) in state.copysets_on(device) {
         let forms = !copyset.active && copyset.voters.contains(&device);
+        let (fill, credit) = neighbours.space(copyset);
         response.host.push(proto::HostCopyset {
             copyset: id.0,
             pool: copyset.pool.0,
             initialize: if forms { ids_to_wire(&copyset.voters) } else { Vec::new() },
-            full: copyset.voters.iter().any(|voter| full.contains(voter)),
+            full: fill != proto::DeviceFill::Room,
+            fill: fill.into(),
+            credit,
             split_from: copyset.split_from.unwrap_or_default().0,
             first_members: copyset.first_members,
         });

@@ -1018,9 +1018,23 @@ fn leaders_are_told_which_copysets_have_a_full_device() {
         host.filter(|order| order.full).map(|order| CopysetId(order.copyset)).collect()
     };
     assert_eq!(full(&world), BTreeSet::new());
-    world.soft_state.devices.get_mut(&device(2)).expect("heard").used = CAPACITY / 100 * 98;
+    world.soft_state.devices.get_mut(&device(2)).expect("heard").used = CAPACITY / 100 * 99;
     let hosted = world.state.copysets_on(device(2)).map(|(id, _)| id).collect();
     assert_eq!(full(&world), hosted);
+}
+
+#[test]
+fn leaders_get_no_more_credit_than_a_smaller_follower_has_room() {
+    let mut world = World::new(&[1, 2, 3]);
+    world.settle(8);
+    let credits = |world: &World| -> Option<u64> {
+        let host = heartbeat_response(world.view(), device(1), 0, TERM).host;
+        host.iter().map(|order| order.credit).sum()
+    };
+    assert_eq!(credits(&world), None, "equal devices fill together");
+    let small = world.soft_state.devices.get_mut(&device(2)).expect("heard");
+    (small.capacity, small.used) = (CAPACITY / 2, CAPACITY / 4);
+    assert!(credits(&world).is_some_and(|sum| (CAPACITY / 16..CAPACITY / 8).contains(&sum)));
 }
 
 #[derive(Clone, Debug)]

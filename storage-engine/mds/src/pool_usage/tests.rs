@@ -119,7 +119,7 @@ fn an_overcommitted_pool_that_fills_up_raises_one_alert() {
     let thin = || Cluster::new(200).with_volume(7, 30 * GIB);
     assert_eq!(thin().storing(14 * GIB).health(), (Health::Ok, Vec::new()));
     let filling = "pool \"default\" is filling up: 15 GiB of 19 GiB are used and 30 GiB are \
-                   provisioned; writes will fail when it is full: add chunkservers, delete volumes \
+                   provisioned; writes will stop when it is full: add chunkservers, delete volumes \
                    or snapshots, or trim file systems";
     assert_eq!(thin().storing(15 * GIB).health(), (Health::Warn, vec![filling.to_owned()]));
     let (health, messages) = thin().storing(18 * GIB).health();

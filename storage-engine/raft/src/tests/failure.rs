@@ -234,3 +234,19 @@ async fn calls_dropped_while_raft_stops_do_not_break_later_calls() {
     let proposed = group.propose("key".into(), "value".into()).await;
     assert!(matches!(proposed, Err(ProposeError::Stopped)), "{proposed:?}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_does_not_name_a_leader_that_it_no_longer_hears() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.form(3).await;
+    cluster.put("key 0", "value 0").await;
+    let leader = cluster.leader().await;
+    let follower = cluster.group((leader + 1) % 3);
+    wait_for("a known leader", || follower.leader()).await;
+    // Without a quorum, no election replaces the leader.
+    cluster.kill((leader + 2) % 3).await;
+    cluster.kill(leader).await;
+    wait_for("no known leader", || follower.leader().is_none().then_some(())).await;
+    let refused = follower.read_barrier().await;
+    assert!(matches!(refused, Err(crate::ReadError::NotLeader { leader: None })), "{refused:?}");
+}

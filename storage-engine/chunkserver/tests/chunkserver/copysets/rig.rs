@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use curve_chunkserver::BlockServer;
 use curve_client::{MdsClient, Session, Volume, VolumeOptions};
-use curve_diskserver::{DiskServer, OpenDevice, device_failure};
+use curve_diskserver::{CopysetSpace, DiskServer, OpenDevice, device_failure};
 use curve_raft::{GroupReport, ReadPolicy, Timing};
 use curve_store::{FormatOptions, SimDisk, Store, StoreOptions, format};
 use curve_types::{
@@ -233,7 +233,10 @@ impl Rig {
     /// Marks exactly these copysets as having a full device.
     pub fn set_full(&self, copysets: &[CopysetId]) {
         let running = self.nodes.iter().filter_map(|node| node.running.as_ref());
-        running.for_each(|node| node.server.set_full(copysets.iter().copied().collect()));
+        let full = CopysetSpace { fill: proto::DeviceFill::Full, credit: None };
+        running.for_each(|node| {
+            node.server.set_space(copysets.iter().map(|id| (*id, full)).collect())
+        });
     }
 
     /// Replaces the node's scrub orders.

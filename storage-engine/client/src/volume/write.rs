@@ -1,0 +1,147 @@
+//! The write path: locks the range of a write, zeroing or discard, and proposes its pieces.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use curve_types::{BLOCK_SIZE, chunk_shard};
+use curve_wire::chunk::{ChunkRange, Command, KIND_PROPOSE, Writer};
+use curve_wire::fill::ReserveAccess;
+use curve_wire::follower_read::Position;
+use futures::future::ready;
+use futures::{StreamExt, stream};
+
+use super::qos::Direction;
+use super::range_lock::RangeGuard;
+use super::submit::Outgoing;
+use super::{PIECES_IN_FLIGHT, Piece, Shared};
+use crate::BlockError;
+
+/// The effect of a modifying operation on its range.
+pub(super) enum Change {
+    Write(Bytes),
+    Zero,
+    Discard,
+}
+
+impl Change {
+    fn data_len(&self) -> Option<u64> {
+        match self {
+            Self::Write(data) => Some(data.len() as u64),
+            Self::Zero | Self::Discard => None,
+        }
+    }
+
+    /// The command for `range`, whose first byte lies `at` bytes into the operation.
+    fn command(&self, range: ChunkRange, at: usize, writer: Writer) -> Command {
+        match self {
+            Self::Write(data) => {
+                let data = data.slice(at..at + range.len as usize);
+                Command::Write { range, writer, data }
+            }
+            Self::Zero => Command::WriteZeroes { range, writer },
+            Self::Discard => Command::Discard { range, writer },
+        }
+    }
+}
+
+/// Whole blocks: two writes to halves of one block are each a read-modify-write of it.
+fn blocks_of(range: &Range<u64>) -> Range<u64> {
+    range.start / BLOCK_SIZE * BLOCK_SIZE..range.end.next_multiple_of(BLOCK_SIZE)
+}
+
+impl Shared {
+    pub(super) async fn change(
+        &self,
+        offset: u64,
+        len: u64,
+        change: Change,
+    ) -> Result<(), BlockError> {
+        let range = self.check_range(offset, len)?;
+        if self.session.read_only {
+            return Err(BlockError::ReadOnly);
+        }
+        if len == 0 {
+            return Ok(());
+        }
+        let admission = self.admit(Direction::Write, change.data_len().unwrap_or(0)).await?;
+        let locking = self.writes.lock(blocks_of(&range));
+        // Admit the next write only after this one is queued for its range, to preserve order.
+        drop(admission);
+        match self.change_locked(&range, &change, locking.await, ReserveAccess::default()).await {
+            Err(BlockError::NoSpace) if self.options.waits_for_space => {
+                // Boxed, because it would enlarge the future of every write.
+                Box::pin(self.change_when_space(&range, &change)).await
+            }
+            outcome => outcome,
+        }
+    }
+
+    /// Repeats a change until the pool takes it. Pieces that succeeded before are overwrites.
+    async fn change_when_space(
+        &self,
+        range: &Range<u64>,
+        change: &Change,
+    ) -> Result<(), BlockError> {
+        let deadline = self.deadline();
+        let mut waiter = self.space_wait.enter(change.data_len().unwrap_or(0));
+        loop {
+            let locked = self.writes.lock(blocks_of(range)).await;
+            match self.change_locked(range, change, locked, waiter.access()).await {
+                Err(BlockError::NoSpace) => {}
+                outcome => return outcome.map(|()| waiter.succeeded()),
+            }
+            tokio::select! {
+                biased;
+                error = self.termination.ended() => return Err(error),
+                () = tokio::time::sleep_until(deadline) => return Err(BlockError::NoSpace),
+                () = waiter.pause() => {}
+            }
+        }
+    }
+
+    async fn change_locked(
+        &self,
+        range: &Range<u64>,
+        change: &Change,
+        locked: RangeGuard,
+        access: ReserveAccess,
+    ) -> Result<(), BlockError> {
+        let (locked, failed) = (&Arc::new(locked), &AtomicBool::new(false));
+        let _reservation = self.reserve(change.data_len().unwrap_or(BLOCK_SIZE)).await;
+        let pieces = stream::iter(self.pieces(range, change.data_len().is_some()));
+        let due = pieces.take_while(|_| ready(!failed.load(Ordering::Relaxed)));
+        let sent = due.map(|piece| async move {
+            let outcome = self.change_piece(piece, change, locked, access).await;
+            failed.fetch_or(outcome.is_err(), Ordering::Relaxed);
+            outcome
+        });
+        // Wait for in-flight pieces even if one fails, so that the next writer of this range does
+        // not race with them.
+        let outcomes: Vec<_> = sent.buffer_unordered(PIECES_IN_FLIGHT).collect().await;
+        outcomes.into_iter().collect()
+    }
+
+    async fn change_piece(
+        &self,
+        piece: Piece,
+        change: &Change,
+        locked: &Arc<RangeGuard>,
+        access: ReserveAccess,
+    ) -> Result<(), BlockError> {
+        let key = piece.range.key;
+        let mut ticket = self.sequence.begin(chunk_shard(key), self.submitter.copyset_shards(key));
+        ticket.keep_locked(locked.clone());
+        let (head, payload) = change.command(piece.range, piece.at, self.writer(&ticket)).encode();
+        let request = Outgoing { kind: KIND_PROPOSE, key, head: access.mark(head), payload };
+        self.followers.lock().writes.begin(key.index);
+        let outcome = self.submitter.submit(&request, self.deadline(), &self.termination).await;
+        if outcome.is_settled {
+            ticket.settled();
+        }
+        let position = Position::decode(&outcome.answer?);
+        self.followers.lock().writes.acknowledge(key.index, position);
+        Ok(())
+    }
+}
