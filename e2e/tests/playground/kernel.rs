@@ -62,6 +62,7 @@ fn an_nbd_device_outlives_its_agent_and_grows_trims_and_is_fenced() -> Result<()
     leave_host_network(vm)?;
     start_agent(vm, "")?;
     ensure!(vm.run(ATTACH)? == DEVICE);
+    ensure!(vm.run("cat /sys/block/nbd0/queue/max_sectors_kb")? == "1024");
     let report = vm.run(HEALTH)?;
     ensure!(report == "transport nbd; on a restart, volumes survive and mounts fail", "{report}");
 

@@ -207,6 +207,11 @@ impl Device {
         fs::write(self.sysfs("queue/io_timeout"), period.as_millis().to_string())
     }
 
+    /// Sets the size at which the block layer splits requests.
+    pub fn set_request_len_max(&self, bytes: usize) -> io::Result<()> {
+        fs::write(self.sysfs("queue/max_sectors_kb"), (bytes >> 10).to_string())
+    }
+
     /// Creates the device node if /dev has none.
     pub fn ensure_node(&self) -> io::Result<()> {
         if self.path.exists() {

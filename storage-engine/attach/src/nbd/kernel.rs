@@ -34,6 +34,9 @@ use crate::fuse_loop::{RELEASE_POLL, RELEASE_TIMEOUT};
 /// The longest wait between a reconnect and the resending of unanswered requests. The kernel also
 /// logs each request that takes longer.
 const REQUEST_TIMER: Duration = Duration::from_secs(2);
+/// The driver's default is 128 KiB. In a full pool, bulk writes of that size would pass for journal
+/// commits, and use up the part of the reserve that deleting and trimming need.
+const REQUEST_LEN_MAX: usize = 1 << 20;
 /// Room for all 128 requests of the queue, so that a send never blocks. The driver sends in the
 /// application's context, and Linux 6.1 mishandles a send that a signal interrupts.
 const KERNEL_SEND_BUFFER: usize = 512 << 20;
@@ -67,6 +70,10 @@ impl KernelNbd {
         attached.device.ensure_node().map_err(at("create the node of"))?;
         if let Err(error) = attached.device.set_request_timer(REQUEST_TIMER) {
             tracing::warn!(%error, "failed to set io_timeout; a restart may pause IO for 30 s");
+        }
+        // Not on a resume: the kernel first drains the queue, which can wait for a whole outage.
+        if let Err(error) = attached.device.set_request_len_max(REQUEST_LEN_MAX) {
+            tracing::warn!(%error, "failed to set max_sectors_kb; cleaning a full pool may be slow");
         }
         Ok(attached)
     }

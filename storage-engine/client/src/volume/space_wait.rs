@@ -15,6 +15,9 @@ const SMALL_WRITE_MAX: u64 = 256 << 10;
 /// and holds the inode lock that removing its file needs. The wait keeps the reserve from draining
 /// quickly, and is short enough that `rm` takes less than a minute.
 const OVERDUE_AFTER: Duration = Duration::from_secs(40);
+/// A small write waits in proportion to its size, but at least this long. If small data writes
+/// have used up the volume's share, a cleanup still needs several journal commits in a row.
+const OVERDUE_AFTER_MIN: Duration = Duration::from_secs(1);
 /// One of a volume's waiting writes is resent in each such period.
 const PROBE_PERIOD: Duration = Duration::from_millis(250);
 
@@ -39,7 +42,9 @@ impl SpaceWait {
 
     /// Counts a write of `len` bytes as waiting until the result is dropped.
     pub fn enter(&self, len: u64) -> Waiter<'_> {
-        Waiter { wait: self, len, overdue_at: Instant::now() + OVERDUE_AFTER, is_counted: false }
+        let part = len.min(SMALL_WRITE_MAX) as f64 / SMALL_WRITE_MAX as f64;
+        let overdue_at = Instant::now() + OVERDUE_AFTER.mul_f64(part).max(OVERDUE_AFTER_MIN);
+        Waiter { wait: self, len, overdue_at, is_counted: false }
     }
 }
 
@@ -114,5 +119,17 @@ mod tests {
         assert!(resends <= 160 + 128, "{resends}");
         assert!(began.elapsed() < OVERDUE_AFTER + PROBE_PERIOD);
         assert_eq!(wait.waiting(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_small_write_becomes_overdue_in_proportion_to_its_size() {
+        let wait = SpaceWait::new(VolumeId::default(), Gauge::default());
+        for (kib, secs) in [(0, 1), (4, 1), (64, 10), (256, 40), (4096, 40)] {
+            let (mut waiter, began) = (wait.enter(kib << 10), Instant::now());
+            while !waiter.access().is_overdue {
+                waiter.pause().await;
+            }
+            assert_eq!(began.elapsed().as_secs(), secs, "{kib} KiB");
+        }
     }
 }
