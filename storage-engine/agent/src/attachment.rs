@@ -27,7 +27,7 @@ use crate::{AgentError, ClusterName, VolumeHandle, blocking};
 pub(crate) const IO_DEADLINE: Duration = Duration::from_secs(600);
 /// If detaching takes longer, the session is left to expire.
 const DETACH_DEADLINE: Duration = Duration::from_secs(5);
-/// How long a detach waits for the IO in flight to end.
+/// How long a detach or resize waits for IO that would block it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 const IDLE_POLL: Duration = Duration::from_millis(20);
 
@@ -239,9 +239,9 @@ impl Attachment {
 
     /// Fetches the volume's size and resizes the device to match.
     pub async fn resize(self) -> (Self, Result<u64, AgentError>) {
-        // The NBD driver would wait for these writes, and block all other NBD changes meanwhile.
-        if self.transport() == Transport::Nbd && self.volume.writes_waiting_for_space() > 0 {
-            return (self, Err(AgentError::WaitingForSpace));
+        // The NBD driver would wait for that IO, and block all other NBD changes meanwhile.
+        if self.transport() == Transport::Nbd && persists(|| self.volume.is_stalled()).await {
+            return (self, Err(AgentError::Stalled));
         }
         let size = match self.volume.refresh_size().await {
             Ok(size) => size,
@@ -264,13 +264,9 @@ impl Attachment {
     /// failed. Returns `self` with the error if the device is busy.
     pub async fn detach(self) -> Result<u64, Box<(Self, AgentError)>> {
         // The kernel's calls would block for as long as IO waits.
-        let began = tokio::time::Instant::now();
-        while self.volume.is_busy() {
-            if began.elapsed() > IDLE_TIMEOUT {
-                let error = DeviceError::Busy { path: self.front.path().to_owned() };
-                return Err(Box::new((self, error.into())));
-            }
-            tokio::time::sleep(IDLE_POLL).await;
+        if persists(|| self.volume.is_busy()).await {
+            let error = DeviceError::Busy { path: self.front.path().to_owned() };
+            return Err(Box::new((self, error.into())));
         }
         let (attachment, released) = blocking(move || {
             let mut attachment = self;
@@ -310,6 +306,18 @@ impl Attachment {
             writes_waiting_for_space: self.volume.writes_waiting_for_space(),
         }
     }
+}
+
+/// Waits for `condition` to end, and returns true if it still holds after `IDLE_TIMEOUT`.
+async fn persists(condition: impl Fn() -> bool) -> bool {
+    let began = tokio::time::Instant::now();
+    while condition() {
+        if began.elapsed() > IDLE_TIMEOUT {
+            return true;
+        }
+        tokio::time::sleep(IDLE_POLL).await;
+    }
+    false
 }
 
 async fn make_nbd(

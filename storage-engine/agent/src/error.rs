@@ -62,8 +62,8 @@ pub enum AgentError {
     State(#[from] StateError),
     #[error("hand the descriptor to the holder")]
     Holder(#[source] io::Error),
-    #[error("writes to the volume wait for space in its pool: free or add space first")]
-    WaitingForSpace,
+    #[error("the volume's IO waits for a quorum or for space: see `curve status`")]
+    Stalled,
     #[error("the device of volume {0} is in use, and its IO waits for the cluster")]
     Resuming(VolumeHandle),
     #[error("the agent is stopping")]
@@ -124,7 +124,7 @@ impl AgentError {
                 FsError::Block(error) => block_code(error),
                 FsError::Mds(error) => mds_code(error),
             },
-            Self::WaitingForSpace | Self::Resuming(_) => Code::Unavailable,
+            Self::Stalled | Self::Resuming(_) => Code::Unavailable,
             Self::Device(DeviceError::Busy { .. }) => Code::FailedPrecondition,
             Self::Device(DeviceError::Gone { .. }) => Code::NotFound,
             Self::Device(_) | Self::State(_) | Self::Mount(_) | Self::Lost(_) => Code::Internal,

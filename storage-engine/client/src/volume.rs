@@ -218,6 +218,11 @@ impl Volume {
         self.shared.space_wait.waiting()
     }
 
+    /// Whether any operation waits for a copyset or for space.
+    pub fn is_stalled(&self) -> bool {
+        self.shared.submitter.is_retrying() || self.writes_waiting_for_space() > 0
+    }
+
     /// Whether any operation is in flight or waits for space.
     pub fn is_busy(&self) -> bool {
         self.shared.metrics.in_flight_bytes.get() > 0 || self.writes_waiting_for_space() > 0

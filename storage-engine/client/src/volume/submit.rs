@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -51,7 +52,28 @@ pub(super) struct Submitter {
     connections: Connections,
     leaders: Mutex<LeaderCache>,
     retries: Counter,
+    /// The number of `Failing` requests.
+    failing: AtomicU64,
     warned_at: Mutex<Instant>,
+}
+
+/// A request from its first failed attempt to its end.
+struct Failing<'a> {
+    count: &'a AtomicU64,
+    since: Instant,
+}
+
+impl<'a> Failing<'a> {
+    fn begin(count: &'a AtomicU64) -> Self {
+        count.fetch_add(1, Ordering::Relaxed);
+        Self { count, since: Instant::now() }
+    }
+}
+
+impl Drop for Failing<'_> {
+    fn drop(&mut self) {
+        self.count.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 /// How a request ended.
@@ -86,8 +108,14 @@ impl Submitter {
             connections,
             leaders: Mutex::default(),
             retries,
+            failing: AtomicU64::new(0),
             warned_at: Mutex::new(Instant::now()),
         }
+    }
+
+    /// Whether any request is being retried.
+    pub fn is_retrying(&self) -> bool {
+        self.failing.load(Ordering::Relaxed) > 0
     }
 
     /// Waits until every shard of the pool has an owner.
@@ -145,7 +173,7 @@ impl Submitter {
 
     async fn attempts(&self, request: &Outgoing, deadline: Instant) -> Outcome {
         let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
-        let (mut hops, mut is_settled, mut failing_since) = (0, true, None);
+        let (mut hops, mut is_settled, mut failing) = (0, true, None);
         loop {
             let verdict = match self.target(request.key) {
                 Some((route, device)) => self.attempt(request, &route, device, deadline).await,
@@ -174,11 +202,8 @@ impl Submitter {
                 return Outcome { answer: Err(BlockError::Unavailable { last: why }), is_settled };
             }
             tracing::debug!(chunk = %request.key, error = why, "request failed; retrying");
-            self.warn_if_stalled(
-                request.key,
-                *failing_since.get_or_insert_with(Instant::now),
-                &why,
-            );
+            let failing = failing.get_or_insert_with(|| Failing::begin(&self.failing));
+            self.warn_if_stalled(request.key, failing.since, &why);
             tokio::time::sleep(pause).await;
         }
     }

@@ -1,4 +1,4 @@
-//! Writes to a full pool.
+//! Writes to a full pool, and writes that wait.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use bytes::Bytes;
 use curve_client::{BlockDevice, BlockError, Volume, VolumeOptions};
 use curve_types::{ByteSize, VolumeId};
 use curve_wire::chunk::Command;
-use futures::future::{join_all, try_join_all};
+use futures::future::try_join_all;
 
 use super::SIZE;
 use super::rig::Rig;
@@ -23,12 +23,20 @@ async fn full_devices_take_overwrites_of_unshared_blocks_without_end() -> Result
     let rig = Rig::start(ByteSize(64 << 20)).await?;
     let id = VolumeId::random();
     let volume = rig.open(&rig.session(id, SIZE)?).await?;
-    let outcomes = join_all((0..SIZE / MIB).map(|at| volume.write(at * MIB, bytes(1, MIB)))).await;
-    ensure!(outcomes.contains(&Err(BlockError::NoSpace)));
-    let written =
-        Vec::from_iter((0..).zip(outcomes).filter(|it| it.1.is_ok()).map(|it| it.0 * MIB));
-    for round in 2..5 {
-        try_join_all(written.iter().map(|at| volume.write(*at, bytes(round, MIB)))).await?;
+    let mut written = Vec::new();
+    for at in (0..SIZE).step_by(MIB as usize) {
+        match volume.write(at, bytes(1, MIB)).await {
+            Err(BlockError::NoSpace) => break,
+            outcome => outcome?,
+        }
+        written.push(at);
+    }
+    ensure!(written.len() < (SIZE / MIB) as usize, "the devices are not full");
+    // Together, the overwrites in flight are larger than the reserve.
+    for round in [2, 4] {
+        for batch in written.chunks(3) {
+            try_join_all(batch.iter().map(|at| volume.write(*at, bytes(round, MIB)))).await?;
+        }
     }
     ensure!(volume.read(written[0], MIB as u32).await? == bytes(4, MIB));
 
@@ -71,6 +79,7 @@ async fn a_write_that_waits_for_space_blocks_no_other_io() -> Result<()> {
     volume.write(2 * MIB, bytes(3, 4096)).await?;
     volume.discard(0, 2 * MIB).await?;
     ensure!(volume.read(MIB, 4096).await? == bytes(0, 4096) && !waiting.is_finished());
+    ensure!(volume.is_stalled());
     rig.set_full(&[]);
     waiting.await??;
     ensure!(volume.read(MIB, MIB as u32).await? == bytes(2, MIB) && volume.failed_writes() == 0);
@@ -80,5 +89,29 @@ async fn a_write_that_waits_for_space_blocks_no_other_io() -> Result<()> {
     volume.close();
     ensure!(waiting.await? == Err(BlockError::Closed));
     ensure!(volume.failed_writes() == 1 && !volume.is_busy());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_volume_is_stalled_while_a_write_waits_for_a_quorum() -> Result<()> {
+    let mut rig = Rig::start(ByteSize(64 << 20)).await?;
+    let session = rig.session(VolumeId::random(), SIZE)?;
+    let volume = rig.open_with_deadline(&session, VolumeOptions::NO_DEADLINE).await?;
+    for node in 0..3 {
+        rig.power_off(node).await?;
+    }
+    let writer = volume.clone();
+    let write = tokio::spawn(async move { writer.write(0, bytes(1, 4096)).await });
+    let stalled = async {
+        while !volume.is_stalled() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), stalled).await?;
+    for node in 0..3 {
+        rig.power_on(node).await?;
+    }
+    write.await??;
+    ensure!(!volume.is_stalled() && volume.failed_writes() == 0);
     Ok(())
 }
