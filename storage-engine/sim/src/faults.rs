@@ -21,6 +21,7 @@ pub const CLIENTS: [&str; 2] = ["client-0", "client-1"];
 
 const POWER_LOST_AT_A_VOTE: &str = "power lost at a vote";
 const POWER_LOST_AT_A_SPLIT: &str = "power lost at a split";
+const WRITE_ANSWER_LOST: &str = "answer to a write lost";
 const WRITE_ERROR: &str = "write error";
 const BIT_ROT: &str = "bit rot";
 const READ_ERROR: &str = "read error";
@@ -43,7 +44,7 @@ const DRAWN: [&str; 12] = [
 
 /// Counter names of all fault kinds.
 pub fn kinds() -> impl Iterator<Item = &'static str> {
-    DRAWN.into_iter().chain([POWER_LOST_AT_A_VOTE, POWER_LOST_AT_A_SPLIT])
+    DRAWN.into_iter().chain([POWER_LOST_AT_A_VOTE, POWER_LOST_AT_A_SPLIT, WRITE_ANSWER_LOST])
 }
 
 /// Ends a fault.
@@ -136,6 +137,28 @@ impl<'a> Faults<'a> {
         }
         self.crash_voter(hosts);
         self.crash_after_split(hosts);
+        self.lose_write_answer(now);
+    }
+
+    /// Before the other faults begin, only loses replies to writes. Most writes of a run happen
+    /// then, and their retries find a quorum.
+    pub fn tick_quietly(&mut self, hosts: &mut Hosts) {
+        self.heal_due(hosts);
+        self.splits = self.witnesses.splits();
+        self.lose_write_answer(hosts.now());
+    }
+
+    /// Occasionally drops the reply to a write that was just applied, so that its retry is applied
+    /// too. A randomly timed loss rarely hits the millisecond in which such a reply is in flight.
+    fn lose_write_answer(&mut self, now: Duration) {
+        let Some(server) = self.witnesses.take_answerer() else { return };
+        if self.rng.random_bool(0.98) {
+            return;
+        }
+        let heal = now + self.after(5..50);
+        self.lose_messages((server, CLIENTS.to_vec()), true, now, heal);
+        self.shared.count(WRITE_ANSWER_LOST);
+        tracing::info!(kind = WRITE_ANSWER_LOST, server, "fault");
     }
 
     /// Occasionally cuts a voter's power right after it persists a vote. Votes are so rare that a

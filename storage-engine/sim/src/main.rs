@@ -42,7 +42,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// Deadline for the cluster to form.
 const FORMED_WITHIN: Duration = Duration::from_secs(60);
-/// Delay between the last chunkserver joining and the first fault. By then the MDS has waited
+/// Delay between the last chunkserver joining and the random faults. By then the MDS has waited
 /// `OUT_AFTER` and is splitting copysets.
 const QUIET_FOR: Duration = Duration::from_millis(6500);
 /// Duration of fault injection.
@@ -165,8 +165,11 @@ fn simulate(seed: u64, dir: &std::path::Path) -> Result<Report> {
     let formed = hosts.run_until(FORMED_WITHIN, |_| shared.has_written());
     if formed {
         hosts.start(NEWCOMER);
-        hosts.run_until(QUIET_FOR, |_| false);
         let mut faults = Faults::new(seed, &files, &devices, &shared, &witnesses);
+        hosts.run_until(QUIET_FOR, |hosts| {
+            faults.tick_quietly(hosts);
+            false
+        });
         hosts.run_until(FAULTS_FOR, |hosts| {
             faults.tick(hosts);
             false

@@ -169,6 +169,11 @@ pub fn enter(host: Name) {
     STATE.lock().host = host;
 }
 
+/// The currently running host.
+pub fn host() -> Name {
+    STATE.lock().host
+}
+
 /// Removes and returns the messages due by `now`, grouped by receiver.
 pub fn arrivals(now: Duration) -> BTreeMap<Name, Vec<Message>> {
     let state = &mut *STATE.lock();

@@ -12,6 +12,7 @@ use curve_wire::chunk::{Command, decode_reply};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::invariants::{Leaders, Promises};
+use crate::network::{self, Name};
 
 const MEMBERS_CHANGED: &str = "members changed";
 const LEADER_MOVED: &str = "leader moved by order";
@@ -38,6 +39,8 @@ struct Events {
     voters: BTreeMap<CopysetId, (u64, BTreeSet<DeviceId>)>,
     /// Applied writes, by session, epoch and sequence number.
     writes: BTreeSet<(SessionId, Epoch, u64)>,
+    /// The server that last answered a write for the first time, until `take_answerer`.
+    answerer: Option<Name>,
     /// Copysets created by splits.
     left: BTreeSet<CopysetId>,
 }
@@ -50,6 +53,11 @@ impl Witnesses {
     /// Counts of the `KINDS` that occurred.
     pub fn counts(&self) -> BTreeMap<&'static str, u64> {
         self.lock().counts.clone()
+    }
+
+    /// A server that has answered a new write since the last call.
+    pub fn take_answerer(&self) -> Option<Name> {
+        self.lock().answerer.take()
     }
 
     /// Number of splits applied, at least on their leaders.
@@ -115,7 +123,9 @@ impl Witness for Witnesses {
         match command {
             Ok(Command::Write { writer, .. }) => {
                 let is_first = events.writes.insert((writer.session, writer.epoch, writer.seq));
-                if !is_first {
+                if is_first {
+                    events.answerer = Some(network::host());
+                } else {
                     events.count(WRITTEN_TWICE);
                 }
             }
