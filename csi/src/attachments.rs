@@ -51,6 +51,9 @@ pub enum AttachError {
     Invalid(String),
     #[error("{0}")]
     Unavailable(String),
+    /// A mount has lost acknowledged changes.
+    #[error("{0}")]
+    DataLoss(String),
     #[error("{0}")]
     Failed(String),
 }

@@ -117,6 +117,7 @@ impl CsiError {
                 AttachError::Refused(_) => Code::FailedPrecondition,
                 AttachError::Invalid(_) => Code::InvalidArgument,
                 AttachError::Unavailable(_) => Code::Unavailable,
+                AttachError::DataLoss(_) => Code::DataLoss,
                 AttachError::Failed(_) => Code::Internal,
             },
             Self::Mount(_) => Code::Internal,

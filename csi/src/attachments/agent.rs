@@ -46,12 +46,12 @@ impl Agent {
             Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded | Code::Aborted => {
                 AttachError::Unavailable(format!("agent at {}: {text}", self.socket.display()))
             }
+            Code::DataLoss => AttachError::DataLoss(text),
             Code::Ok
             | Code::Unknown
             | Code::ResourceExhausted
             | Code::Unimplemented
             | Code::Internal
-            | Code::DataLoss
             | Code::Unauthenticated => AttachError::Failed(text),
         }
     }

@@ -11,6 +11,7 @@ use curve_wire::with_causes;
 
 use super::node::Context;
 use super::staging::{is_published, remove_staging_binds};
+use crate::attachments::AttachError;
 use crate::error::CsiError;
 use crate::handle::require_volume_id;
 use crate::node::mounts::{self, MountTable};
@@ -32,6 +33,10 @@ pub async fn unpublish_volume(
     .await?;
     // A pod can stop while the agent or the cluster is down. NodeUnstageVolume reports the failure.
     if was_last && let Err(error) = context.unmount(&request.volume_id).await {
+        // The target is gone, so kubelet's retry succeeds and the pod can be deleted.
+        if matches!(error, CsiError::Attach { source: AttachError::DataLoss(_), .. }) {
+            return Err(error);
+        }
         let (volume, error) = (request.volume_id, with_causes(&error));
         tracing::warn!(volume, error, "failed to unmount after the last pod");
     }

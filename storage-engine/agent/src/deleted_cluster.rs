@@ -38,6 +38,27 @@ pub(crate) async fn close_volumes(shared: Weak<Shared>) {
     }
 }
 
+/// The same for mounted file systems, which would wait for their cluster forever.
+pub(crate) async fn abandon_file_systems(shared: Weak<Shared>) {
+    loop {
+        tokio::time::sleep(PERIOD).await;
+        let Some(shared) = shared.upgrade() else { return };
+        let clusters = &shared.clusters;
+        join_all(shared.files.file_systems().into_iter().map(|(cluster, file_system)| async move {
+            let (mds, id) = (file_system.mds().with_deadline(PERIOD), file_system.sessions().file_system());
+            let is_unreachable = || async {
+                let reply = mds.get_file_system(id).await;
+                reply.is_err_and(|error| error.kind == MdsErrorKind::Unavailable)
+            };
+            if is_deleted(is_unreachable, || clusters.is_unknown(&cluster)).await {
+                tracing::warn!(%cluster, "the cluster was deleted; failing the file system's IO");
+                file_system.abandon();
+            }
+        }))
+        .await;
+    }
+}
+
 /// A cluster counts as deleted if its MDS is unreachable and its connection is gone, and both still
 /// hold `PERIOD` later. One look is not enough: an API server that starts after an outage denies
 /// access to the connection until it has loaded the roles.

@@ -1,6 +1,7 @@
 //! The agent's errors and their gRPC status codes.
 
 use std::io;
+use std::path::PathBuf;
 
 use curve_attach::DeviceError;
 use curve_client::{BlockError, MdsError, MdsErrorKind};
@@ -56,6 +57,11 @@ pub enum AgentError {
     InUse { path: String },
     #[error("changes to {path} are not committed yet: the cluster is unavailable")]
     Uncommitted { path: String },
+    #[error(
+        "acknowledged changes to volume {name} were lost: see the agent's log. This error persists \
+         until the node mounts the volume again, or {record} is removed"
+    )]
+    LostChanges { name: String, record: PathBuf },
     #[error("mount or unmount")]
     Mount(#[source] io::Error),
     #[error("update the state directory")]
@@ -128,6 +134,7 @@ impl AgentError {
             Self::Device(DeviceError::Busy { .. }) => Code::FailedPrecondition,
             Self::Device(DeviceError::Gone { .. }) => Code::NotFound,
             Self::Device(_) | Self::State(_) | Self::Mount(_) | Self::Lost(_) => Code::Internal,
+            Self::LostChanges { .. } => Code::DataLoss,
             Self::Uncommitted { .. } | Self::Holder(_) | Self::Stopping => Code::Unavailable,
         }
     }

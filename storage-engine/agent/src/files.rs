@@ -9,23 +9,23 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use curve_attach::fuse::Session;
+use curve_attach::fuse::{self, Session};
 use curve_attach::fuse_fs::{Mount, Options};
-use curve_client::MdsClient;
+use curve_client::{BlockError, MdsClient};
 use curve_fs::{DiskCache, FileSystem, FileSystemMetrics, FsError, MOUNTS_MAX, Sessions};
 use curve_types::Ino;
 use curve_wire::with_causes;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
-use crate::attachment::IO_DEADLINE;
 use crate::holder::Holder;
+use crate::losses::Losses;
 use crate::record::StateDir;
 use crate::resume::{LEAVE_TIMEOUT, remove_from_holder, store_in_holder};
 use crate::slots::Slots;
-use crate::{AgentError, ClusterName, blocking};
+use crate::{AgentError, ClusterName, StateError, blocking};
 
 /// How long a stopping agent spends releasing its leases, so that other nodes need not wait for
 /// them to expire.
@@ -33,6 +33,16 @@ const LEASE_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long an unmount waits for buffered changes to be committed: longer than an election.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a call waits for the metaservers, or for another operation on its mount. The node
+/// plugin gives up after a minute.
+const CALL_TIMEOUT: Duration = Duration::from_secs(45);
+
+/// The operations of an attachment wait out an outage, but a request to mount must fail.
+async fn in_time<T>(work: impl Future<Output = Result<T, FsError>>) -> Result<T, FsError> {
+    let late = |_| BlockError::Unavailable { last: "the metaservers did not answer".to_owned() };
+    timeout(CALL_TIMEOUT, work).await.map_err(late)?
+}
 
 /// The parameters of a mount request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -136,20 +146,14 @@ impl Attached {
         Self::new(kept.key, file_system, numbers)
     }
 
-    /// Whether a mount has buffered changes that cannot be committed now, but may be later.
-    async fn has_uncommitted_changes(&self, mount: u16) -> bool {
-        if self.file_system.is_ended() {
-            return false;
-        }
-        // In a task, because cancelling a commit would drop its data.
-        let file_system = self.file_system.clone();
-        let sync = tokio::spawn(async move { file_system.sync_mount(mount).await });
-        !matches!(timeout(COMMIT_TIMEOUT, sync).await, Ok(Ok(Ok(()))))
+    /// Commits a mount's buffered changes. Returns false if they still wait for an outage to end.
+    async fn commit(&self, mount: u16) -> bool {
+        matches!(timeout(COMMIT_TIMEOUT, self.file_system.sync_mount(mount)).await, Ok(Ok(())))
     }
 
     /// Takes the lock that keeps other nodes from mounting the directory.
     async fn lock_root(&self, kept: &KeptMount) -> Result<(), AgentError> {
-        match self.file_system.lock_root(kept.number, kept.root).await {
+        match in_time(self.file_system.lock_root(kept.number, kept.root)).await {
             Err(FsError::Refused(libc::EAGAIN)) => {
                 Err(AgentError::InUse { path: kept.wanted.source() })
             }
@@ -157,15 +161,19 @@ impl Attached {
         }
     }
 
-    /// Releases that lock, if the mount has it. An unlock that fails is retried in the background.
-    async fn unlock_root(&self, mount: u16) {
+    /// Releases that lock, if the mount has it, but only after its changes are committed, so that
+    /// the next node sees them. Continues in the background during an outage. If the mount
+    /// `is_disconnected`, also closes the files that the kernel did not release.
+    async fn close_mount(&self, mount: u16, is_disconnected: bool) {
         let file_system = self.file_system.clone();
-        let unlock = tokio::spawn(async move {
-            if let Err(error) = file_system.unlock_root(mount).await {
-                tracing::warn!(%error, "failed to unlock a single-node directory");
+        let close = tokio::spawn(async move {
+            let synced = file_system.sync_mount(mount).await;
+            let closed = file_system.close_mounts(|other| is_disconnected && other == mount).await;
+            if let Err(error) = file_system.unlock_root(mount).await.and(closed).and(synced) {
+                tracing::warn!(%error, "failed to release the files and locks of a mount");
             }
         });
-        let _ = timeout(COMMIT_TIMEOUT, unlock).await;
+        let _ = timeout(COMMIT_TIMEOUT, close).await;
     }
 
     fn kept(&self) -> KeptFiles {
@@ -176,7 +184,8 @@ impl Attached {
 
 pub(crate) struct Mounted {
     kept: KeptMount,
-    session: Session,
+    /// `None` if a previous agent has unmounted it.
+    session: Option<Session>,
     attached: Arc<Attached>,
     /// When the mount was unmounted. Set while its buffered changes are still uncommitted.
     unmounted_at: Option<Instant>,
@@ -184,26 +193,34 @@ pub(crate) struct Mounted {
 
 impl Mounted {
     fn new(kept: KeptMount, session: Session, attached: Arc<Attached>) -> Self {
-        Self { kept, session, attached, unmounted_at: None }
+        Self { kept, session: Some(session), attached, unmounted_at: None }
     }
 
     /// Resumes a previous agent's mount from its FUSE descriptor.
     pub fn resume(kept: KeptMount, device: File, attached: Arc<Attached>) -> io::Result<Self> {
+        if !fuse::is_connected(&device) {
+            return Ok(Self { kept, session: None, attached, unmounted_at: Some(Instant::now()) });
+        }
         let session = kept.served(&attached).resume(device, &kept.at)?;
         tracing::info!(name = kept.name, source = kept.wanted.source(), "mount resumed");
         Ok(Self::new(kept, session, attached))
     }
 
     fn serves(&self) -> bool {
-        let is_there = self.unmounted_at.is_none() && !self.session.is_gone();
+        let is_there = self.unmounted_at.is_none()
+            && self.session.as_ref().is_some_and(|session| !session.is_gone());
         is_there && !self.attached.file_system.is_ended()
     }
 }
 
 impl KeptMount {
     fn served(&self, attached: &Attached) -> Mount {
-        let (fs, Self { root, number, options, .. }) = (attached.file_system.clone(), self);
-        Mount { fs, root: *root, number: *number, options: options.unwrap_or(self.wanted.options) }
+        let fs = attached.file_system.clone();
+        Mount { fs, root: self.root, number: self.number, options: self.options() }
+    }
+
+    fn options(&self) -> Options {
+        self.options.unwrap_or(self.wanted.options)
     }
 
     /// The entry's name in the holder.
@@ -223,6 +240,7 @@ pub(crate) struct FileMounts {
     pub attached: Slots<FilesKey, Weak<Attached>>,
     /// Attachments that ended with acknowledged changes lost.
     lossy: AtomicUsize,
+    pub losses: Losses,
 }
 
 impl FileMounts {
@@ -233,7 +251,8 @@ impl FileMounts {
         metrics: FileSystemMetrics,
     ) -> Self {
         let (mounted, attached) = (Slots::default(), Slots::default());
-        Self { state, holder, cache, metrics, mounted, attached, lossy: AtomicUsize::new(0) }
+        let (lossy, losses) = (AtomicUsize::new(0), Losses::new(state.root()));
+        Self { state, holder, cache, metrics, mounted, attached, lossy, losses }
     }
 
     pub fn count_loss(&self) {
@@ -279,39 +298,69 @@ impl FileMounts {
                 return Ok(existing.kept.at.clone());
             }
             tracing::warn!(name, "mount was fenced or unmounted; remounting");
-            self.tear_down(&mut mounted, IO_DEADLINE).await?;
+            self.tear_down(&mut mounted).await?;
+            // No unmount has reported it. The caller's retry gets a new mount.
+            self.losses.check(&name)?;
         }
         let attached = self.attach(&wanted, mds, node).await?;
         match self.mount_at_new(name, wanted, single_node, &attached).await {
             Ok((kept, session)) => {
-                let at = kept.at.clone();
+                let (at, cleared) = (kept.at.clone(), self.losses.clear(&kept.name));
                 *mounted = Some(Mounted::new(kept, session, attached));
-                Ok(at)
+                Ok(cleared.map(|()| at)?)
             }
             Err(error) => {
-                self.release(attached).await;
+                self.release(attached, None).await;
                 Err(error)
             }
         }
     }
 
-    /// Succeeds if there is no such mount.
+    /// Succeeds if there is no such mount, unless the volume's last mount has lost changes.
     pub async fn unmount(&self, name: &String) -> Result<(), AgentError> {
         let slot = self.mounted.slot(name);
-        let result = self.tear_down(&mut *slot.lock().await, IO_DEADLINE).await;
+        let result = match timeout(CALL_TIMEOUT, slot.lock()).await {
+            Ok(mut mounted) => self.tear_down(&mut mounted).await,
+            // It is being resumed or detached.
+            Err(_) => Err(AgentError::Uncommitted { path: name.clone() }),
+        };
         drop(slot);
         self.mounted.prune();
-        result
+        result.and_then(|()| self.losses.check(name))
     }
 
-    /// Unmounts everything.
+    /// Unmounts everything, and waits out an outage.
     pub async fn stop(&self) {
-        let unmounted = self.mounted.all().into_iter().map(|slot| async move {
-            if let Err(error) = self.tear_down(&mut *slot.lock().await, Duration::ZERO).await {
-                tracing::error!(error = with_causes(&error), "failed to unmount at shutdown");
+        let unmounted = self.mounted.keys().into_iter().map(|name| async move {
+            let slot = self.mounted.slot(&name);
+            let mut mounted = slot.lock().await;
+            loop {
+                let step = match self.tear_down(&mut mounted).await {
+                    Ok(()) => return,
+                    // This process may be killed while it waits. A commit clears the record.
+                    Err(AgentError::Uncommitted { .. }) => {
+                        self.losses.record(&name).map_err(Into::into)
+                    }
+                    failed => failed,
+                };
+                if let Err(error) = step {
+                    tracing::error!(error = with_causes(&error), "failed to unmount at shutdown");
+                    return self.count_loss();
+                }
             }
         });
         join_all(unmounted).await;
+    }
+
+    /// The file systems that are attached and working, with their clusters.
+    pub fn file_systems(&self) -> Vec<(ClusterName, FileSystem)> {
+        let working = self.attached.all().into_iter().filter_map(|slot| {
+            // Under the lock, `release` cannot mistake this reference for a mount's.
+            let slot = slot.try_lock().ok()?;
+            let attached = slot.as_ref()?.upgrade().filter(|it| !it.file_system.is_ended())?;
+            Some((attached.key.0.clone(), attached.file_system.clone()))
+        });
+        working.collect()
     }
 
     /// Retries unmounts that could not commit their changes, because the original caller may not
@@ -321,7 +370,7 @@ impl FileMounts {
             let slot = self.mounted.slot(&name);
             if let Ok(mut mounted) = slot.try_lock()
                 && mounted.as_ref().is_some_and(|mounted| mounted.unmounted_at.is_some())
-                && let Err(error) = self.tear_down(&mut mounted, IO_DEADLINE).await
+                && let Err(error) = self.tear_down(&mut mounted).await
             {
                 tracing::warn!(name, error = with_causes(&error), "failed to finish an unmount");
             }
@@ -336,7 +385,7 @@ impl FileMounts {
             if let Ok(mut mounted) = tokio::time::timeout(LEAVE_TIMEOUT, slot.lock()).await
                 && let Some(Mounted { session, attached, .. }) = mounted.take()
             {
-                session.leave();
+                session.into_iter().for_each(Session::leave);
                 if !left.iter().any(|known| Arc::ptr_eq(known, &attached)) {
                     left.push(attached);
                 }
@@ -381,7 +430,7 @@ impl FileMounts {
         attached: &Attached,
     ) -> Result<(KeptMount, Session), AgentError> {
         let (path, fs) = (wanted.source(), &attached.file_system);
-        let root = fs.directory(&wanted.directory).await;
+        let root = in_time(fs.directory(&wanted.directory)).await;
         let root = root.map_err(|source| AgentError::Directory { source, path })?;
         let options = wanted.options.or(&fs.mount_options()).map_err(AgentError::MountOption)?;
         let (files, at) = (attached.kept().name(), self.state.create_mount_point()?);
@@ -397,7 +446,7 @@ impl FileMounts {
         let session = match session.await {
             Ok(session) => session,
             Err(error) => {
-                attached.unlock_root(number).await;
+                attached.close_mount(number, false).await;
                 attached.numbers.lock().used.remove(&number);
                 self.state.remove_mount_point(&kept.at)?;
                 return Err(error);
@@ -422,57 +471,70 @@ impl FileMounts {
         }
     }
 
-    /// Ends a mount. While its buffered changes cannot be committed, the call fails and the
-    /// attachment stays, for at most `commit_deadline`.
-    async fn tear_down(
-        &self,
-        slot: &mut Option<Mounted>,
-        commit_deadline: Duration,
-    ) -> Result<(), AgentError> {
+    /// Ends a mount, and records whether it has lost changes. While they cannot be committed, the
+    /// call fails and the mount stays, also in the holder, until its `deadline` if it has one.
+    async fn tear_down(&self, slot: &mut Option<Mounted>) -> Result<(), AgentError> {
         let Some(mut mounted) = slot.take() else { return Ok(()) };
         let (mounted, unmounted) = blocking(move || {
-            let unmounted = mounted.session.unmount();
+            let unmounted = mounted.session.as_mut().map_or(Ok(()), Session::unmount);
             (mounted, unmounted)
         })
         .await;
-        if let Err(error) = unmounted {
-            *slot = Some(mounted);
-            return Err(AgentError::Mount(error));
-        }
-        let Mounted { kept, session, attached, unmounted_at } = mounted;
-        if unmounted_at.is_none() {
+        let Mounted { kept, attached, unmounted_at, .. } = slot.insert(mounted);
+        unmounted.map_err(AgentError::Mount)?;
+        let unmounted_at = unmounted_at.get_or_insert_with(|| {
             tracing::info!(
                 name = kept.name,
                 source = kept.wanted.source(),
                 "file system unmounted"
             );
-            attached.numbers.lock().used.remove(&kept.number);
-            if let Some(holder) = &self.holder {
-                remove_from_holder(holder, kept.holder_key()).await;
-            }
+            Instant::now()
+        });
+        let (deadline, is_committed) =
+            (kept.options().deadline(), attached.commit(kept.number).await);
+        if !is_committed && deadline.is_none_or(|deadline| unmounted_at.elapsed() < deadline) {
+            return Err(AgentError::Uncommitted { path: kept.wanted.source() });
         }
-        let unmounted_at = unmounted_at.unwrap_or_else(Instant::now);
-        if unmounted_at.elapsed() < commit_deadline
-            && attached.has_uncommitted_changes(kept.number).await
-        {
-            let path = kept.wanted.source();
-            *slot = Some(Mounted { kept, session, attached, unmounted_at: Some(unmounted_at) });
-            return Err(AgentError::Uncommitted { path });
+        let file_system = attached.file_system.clone();
+        match !is_committed || file_system.has_lost(kept.number) {
+            true => self.record_loss(kept)?,
+            false => self.losses.clear(&kept.name)?,
         }
-        drop(session);
-        // Only now, so that the next node sees all changes of this one.
-        attached.unlock_root(kept.number).await;
-        self.release(attached).await;
+
+        let Mounted { kept, session, attached, .. } = slot.take().expect("it was just inserted");
+        if let Some(holder) = &self.holder {
+            remove_from_holder(holder, kept.holder_key()).await;
+        }
+        attached.close_mount(kept.number, !session.is_some_and(|it| it.is_connected())).await;
+        attached.numbers.lock().used.remove(&kept.number);
+        self.release(attached, if is_committed { deadline } else { Some(Duration::ZERO) }).await;
+        // Processes can still write to a mount that was unmounted lazily.
+        if file_system.has_lost(kept.number) {
+            self.losses.record(&kept.name)?;
+            file_system.forget_loss(kept.number)?;
+        }
         Ok(self.state.remove_mount_point(&kept.at)?)
     }
 
-    /// Drops one reference to an attachment, and detaches the file system if it was the last.
-    pub async fn release(&self, attached: Arc<Attached>) {
+    pub fn record_loss(&self, kept: &KeptMount) -> Result<(), StateError> {
+        let source = kept.wanted.source();
+        tracing::error!(
+            name = kept.name,
+            source,
+            "a mount ends without all its acknowledged changes"
+        );
+        self.losses.record(&kept.name)
+    }
+
+    /// Drops one reference to an attachment, and detaches the file system if it was the last. That
+    /// waits for uncommitted changes, for at most `deadline`.
+    pub async fn release(&self, attached: Arc<Attached>, deadline: Option<Duration>) {
         let slot = self.attached.slot(&attached.key);
         let mut last = slot.lock().await;
         if let Some(attached) = Arc::into_inner(attached) {
-            let name = attached.kept().name();
-            if let Err(error) = attached.file_system.detach().await {
+            let (name, give_up) =
+                (attached.kept().name(), sleep(deadline.unwrap_or(Duration::MAX)));
+            if let Err(error) = attached.file_system.detach(give_up).await {
                 let (cluster, file_system) = &attached.key;
                 tracing::error!(%cluster, file_system, %error, "final write-back failed");
                 self.count_loss();

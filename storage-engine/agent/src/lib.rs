@@ -15,6 +15,7 @@ mod device;
 mod error;
 mod files;
 pub mod holder;
+mod losses;
 mod nbd_state;
 mod reclaim;
 mod record;

@@ -181,6 +181,7 @@ impl Agent {
             tokio::spawn(resume::restore(Arc::downgrade(holder)));
         }
         tokio::spawn(retry_unmounts(Arc::downgrade(&agent.0)));
+        tokio::spawn(deleted_cluster::abandon_file_systems(Arc::downgrade(&agent.0)));
         tokio::spawn(refresh_connections(Arc::downgrade(&agent.0)));
         tokio::spawn(deleted_cluster::close_volumes(Arc::downgrade(&agent.0)));
         Ok(agent)

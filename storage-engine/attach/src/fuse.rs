@@ -8,6 +8,7 @@ mod reply;
 mod request;
 mod resend;
 
+use std::cell::Cell;
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::fs::{File, OpenOptions};
@@ -17,6 +18,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Waker};
 use std::time::{Duration, Instant};
 
@@ -36,6 +38,8 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use tokio::runtime::Handle;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use zerocopy::IntoBytes;
 
@@ -90,12 +94,19 @@ const SPIN_TIME: Duration = Duration::from_micros(50);
 /// How long an unmount waits for a busy mount before detaching it lazily.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 const RELEASE_POLL: Duration = Duration::from_millis(20);
+/// If no write finishes for this long, the storage is down and not just slow.
+const WRITES_STALLED_AFTER: Duration = Duration::from_secs(3);
 
 /// A file system behind a mount.
 pub trait Server: Send + Sync + 'static {
     /// Whether most requests complete from memory. If so, the reader thread handles them inline
     /// even while more requests are queued.
     const REPLIES_FROM_MEMORY: bool = false;
+
+    /// Whether requests end when their callers are killed. If so, the reader thread must get to the
+    /// interrupts, also while stalled writes hold the whole memory budget. Each further write
+    /// blocks its own caller, which bounds the excess.
+    const IS_INTERRUPTIBLE: bool = false;
 
     /// Requests run concurrently and may complete in any order.
     fn handle(&self, request: Request) -> impl Future<Output = Result<Reply, Errno>> + Send + '_;
@@ -130,6 +141,8 @@ pub struct Session {
     device: Arc<Device>,
     /// Cancelled once the mount is gone, no matter which process unmounted it.
     gone: CancellationToken,
+    /// Set before `gone`.
+    was_aborted: Arc<AtomicBool>,
 }
 
 impl Session {
@@ -180,7 +193,8 @@ impl Session {
 
     fn of(device: File, mount_point: &Path) -> Self {
         let (mount_point, gone) = (Some(mount_point.to_owned()), CancellationToken::default());
-        Self { mount_point, number: None, device: Arc::new(Device::new(device)), gone }
+        let device = Arc::new(Device::new(device));
+        Self { mount_point, number: None, device, gone, was_aborted: Arc::default() }
     }
 
     fn serve(self, server: impl Server, runtime: Handle) -> io::Result<Self> {
@@ -189,11 +203,15 @@ impl Session {
             "fuse",
             mount_point = self.mount_point.as_deref().and_then(Path::to_str)
         );
+        let (place, was_aborted) =
+            (self.mount_point.clone().zip(self.number), self.was_aborted.clone());
         std::thread::Builder::new().name("curve-fuse".into()).spawn(move || {
             let Err(errno) = read_requests(&device, &Arc::new(server), &runtime);
             if errno != Errno::ENODEV {
                 tracing::error!(parent: &span, %errno, "failed to read from /dev/fuse");
             }
+            let is_mounted = || place.is_some_and(|(at, own)| device_number(&at).ok() == Some(own));
+            was_aborted.store(device.has_callers() || is_mounted(), Ordering::SeqCst);
             drop(gone);
         })?;
         Ok(self)
@@ -225,9 +243,13 @@ impl Session {
     /// Whether the kernel can still send requests. Unlike `is_gone`, this changes before
     /// umount(2) returns.
     pub fn is_connected(&self) -> bool {
-        // With no events requested, only the POLLERR of a closed connection is reported.
-        let mut device = [PollFd::new(self.device.file.as_fd(), PollFlags::empty())];
-        poll(&mut device, PollTimeout::ZERO) == Ok(0)
+        is_connected(&self.device.file)
+    }
+
+    /// Whether the connection ended while the mount was in use, as it does after `umount -f`. The
+    /// kernel does not tell that from a normal unmount.
+    pub fn was_aborted(&self) -> bool {
+        self.was_aborted.load(Ordering::SeqCst)
     }
 
     /// Resolves once the mount is gone.
@@ -259,6 +281,13 @@ impl Drop for Session {
             tracing::warn!(mount_point = %mount_point.display(), %error, "failed to unmount");
         }
     }
+}
+
+/// Whether the kernel can still send requests to a `/dev/fuse` descriptor.
+pub fn is_connected(device: &File) -> bool {
+    // With no events requested, only the POLLERR of a closed connection is reported.
+    let mut device = [PollFd::new(device.as_fd(), PollFlags::empty())];
+    poll(&mut device, PollTimeout::ZERO) == Ok(0)
 }
 
 /// Major and minor device number of the file system at a path. Sends no FUSE request, because the
@@ -346,7 +375,8 @@ fn read_requests<S: Server>(
         }
     };
     let memory = server.memory();
-    let requests = Dispatcher { device, server, runtime, memory, waiting: Arc::default() };
+    let (waiting, is_stalled) = (Arc::default(), Cell::new(false));
+    let requests = Dispatcher { device, server, runtime, memory, waiting, is_stalled };
     // Resent requests arrive first but unordered, so collect and sort them: an unlock followed by a
     // lock must not be swapped. Their size is bounded by the previous server's memory budget.
     let mut resent = Vec::new();
@@ -391,14 +421,34 @@ struct Dispatcher<'a, S> {
     memory: RequestMemory,
     /// The unanswered requests by ID, for `FUSE_INTERRUPT`.
     waiting: Arc<Mutex<HashMap<u64, CancellationToken>>>,
+    /// The last wait for the memory of a write has timed out.
+    is_stalled: Cell<bool>,
 }
 
 impl<S: Server> Dispatcher<'_, S> {
+    /// Blocks until there is memory for a write. `None` if it must start without.
+    fn admit_write(&self, bytes: u32) -> Option<OwnedSemaphorePermit> {
+        let writes = &self.memory.writes;
+        let permit = match writes.clone().try_acquire_many_owned(bytes) {
+            Ok(permit) => Some(permit),
+            Err(_) if self.is_stalled.get() => None,
+            Err(_) => self.runtime.block_on(async {
+                let acquire = writes.clone().acquire_many_owned(bytes);
+                match S::IS_INTERRUPTIBLE {
+                    true => timeout(WRITES_STALLED_AFTER, acquire).await.ok()?.ok(),
+                    false => acquire.await.ok(),
+                }
+            }),
+        };
+        self.is_stalled.set(permit.is_none());
+        permit
+    }
+
     /// Starts a request. Blocks on a large write while the memory budget is exhausted, which
     /// applies back-pressure to the kernel. If `inline` is set, a small request is first polled on
     /// this thread. Returns whether the reply has been sent.
     fn start(&self, raw: Bytes, inline: bool) -> bool {
-        let Self { device, server, runtime, memory, waiting } = self;
+        let Self { device, server, runtime, memory, waiting, .. } = self;
         let Some((header, body)) = request::split(&raw) else { return false };
         if let Some(unique) = request::interrupted(&header, body) {
             waiting.lock().get(&unique).inspect(|interrupted| interrupted.cancel());
@@ -407,22 +457,25 @@ impl<S: Server> Dispatcher<'_, S> {
         if !request::expects_reply(header.opcode) {
             return false;
         }
-        let (len, pending) = (raw.len(), Pending::new((*device).clone(), header.unique));
+        let (len, mut pending) = (raw.len(), Pending::new((*device).clone(), header.unique));
         let Some(request) = Request::parse(raw) else {
             pending.reply(Err(Errno::ENOSYS));
             return true;
         };
+        if request.has_caller() {
+            pending.count_caller();
+        }
         let size = request.memory(len);
         // Small requests are bounded by the number of callers and must not queue behind bulk IO.
         let bytes = if size <= SMALL_REQUEST { 0 } else { size as u32 };
         // A write already holds its data. A read allocates only when it starts, so it can wait for
         // memory in its own task.
         let has_bytes = len > SMALL_REQUEST;
-        let memory = if has_bytes { &memory.writes } else { &memory.reads }.clone();
-        let mut permit = memory.clone().try_acquire_many_owned(bytes).ok();
-        if permit.is_none() && has_bytes {
-            permit = runtime.block_on(memory.clone().acquire_many_owned(bytes)).ok();
-        }
+        let memory = memory.reads.clone();
+        let mut permit = match has_bytes {
+            true => self.admit_write(bytes),
+            false => memory.clone().try_acquire_many_owned(bytes).ok(),
+        };
         // These lock or unlock, and are ordered by their first poll, so poll them here.
         let is_ordered = matches!(
             request.operation,
@@ -431,8 +484,11 @@ impl<S: Server> Dispatcher<'_, S> {
         let interrupted = request.interrupted.clone();
         let server = (*server).clone();
         let handler = Box::pin(async move {
-            if permit.is_none() {
-                permit = memory.acquire_many_owned(bytes).await.ok();
+            if permit.is_none() && !has_bytes {
+                tokio::select! {
+                    acquired = memory.acquire_many_owned(bytes) => permit = acquired.ok(),
+                    () = request.interrupted.cancelled(), if S::IS_INTERRUPTIBLE => {}
+                }
             }
             pending.reply(server.handle(request).await);
             drop(permit);

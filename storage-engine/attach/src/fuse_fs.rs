@@ -29,7 +29,7 @@ use nix::sys::statfs::{FUSE_SUPER_MAGIC, statfs};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
-use self::caller::{Caller, Until};
+use self::caller::{Caller, Until, has_given_up};
 use self::convert::{
     PERMISSIONS, allocation, listing, lock, to_attr, to_lock, to_statfs, to_statx, value,
 };
@@ -61,22 +61,24 @@ pub fn check_mount_point(mount_point: &Path) -> io::Result<()> {
     }
 }
 
-/// Unmounts a Curve file system unless it is busy. Works even if its server is dead.
-pub fn unmount(mount_point: &Path) -> io::Result<()> {
+/// Unmounts a Curve file system unless it is busy. Works even if its server is dead. With `force`, a
+/// busy one is unmounted too, and the calls of its users fail.
+pub fn unmount(mount_point: &Path, force: bool) -> io::Result<()> {
+    let flags = if force { MntFlags::MNT_FORCE | MntFlags::MNT_DETACH } else { MntFlags::empty() };
     let mount_point = mount_point.canonicalize()?;
     let at = mount_point.display();
     let table = parse_mountinfo(&fs::read("/proc/self/mountinfo")?);
     // The last mount on a path hides the earlier ones.
     let found = table.iter().rfind(|mount| mount.path == mount_point);
     let wrong = match found.map(|mount| (mount.source.display(), mount.fs_type.as_str())) {
-        Some((_, "fuse.curve")) => match umount2(&mount_point, MntFlags::empty()) {
+        Some((_, "fuse.curve")) => match umount2(&mount_point, flags) {
             Err(Errno::EBUSY) => format!("it is in use: `fuser -vm '{at}'` lists the processes"),
             done => return Ok(done?),
         },
         Some((source, kind)) => {
             format!("{source} ({kind}) is mounted there, which is not a Curve file system")
         }
-        None => "nothing is mounted there".to_owned(),
+        None => return Err(io::Error::new(io::ErrorKind::NotFound, "nothing is mounted there")),
     };
     Err(io::Error::other(wrong))
 }
@@ -161,6 +163,7 @@ fn to_errno(fs: &FileSystem, inode: u64, error: FsError) -> Errno {
 
 impl Server for Mount {
     const REPLIES_FROM_MEMORY: bool = true;
+    const IS_INTERRUPTIBLE: bool = true;
 
     async fn handle(&self, request: Request) -> Result<Reply, Errno> {
         let inode = self.ino(request.inode).0;
@@ -232,12 +235,28 @@ impl Mount {
         Ok(Reply::Opened { handle, flags })
     }
 
-    /// A change cannot be interrupted once it is sent, because it could still execute later. The
-    /// write-back before it can.
+    /// A change that is cancelled may or may not take effect, so only a fatal signal cancels it. The
+    /// write-back before it ends on other signals too.
     async fn execute_interruptibly(&self, request: Request) -> Result<Reply, FsError> {
         use Operation::*;
-        let caller = Caller::of(&request);
+        let (caller, ino) =
+            (Caller::of(&request, self.options.deadline()), self.ino(request.inode));
+        let execute = |request, caller| self.clone().execute(request, caller);
         let until = match request.operation {
+            Release(_) | Releasedir(_) | Write { is_cached: false, .. } => {
+                return execute(request, caller).await;
+            }
+            Write { is_cached: true, .. } => {
+                let written = execute(request, caller.without_deadline()).await;
+                return written.inspect_err(|error| self.fs.note_lost_pages(ino, error));
+            }
+            // Unlocks must not be cancelled, and must stay in order with locks.
+            Setlk { waits, .. } => {
+                let caller = if waits { caller.without_deadline() } else { caller };
+                return caller
+                    .wait_or_detach(Until::Killed, execute(request, caller.clone()))
+                    .await;
+            }
             Flush(_) => Until::Exiting,
             // A page fault would turn the error into SIGBUS.
             Read(args) if args.flags as i32 & libc::O_DIRECT == 0 => Until::Killed,
@@ -246,32 +265,37 @@ impl Mount {
             }
             Lookup { .. }
             | Getattr { .. }
+            | Open(_)
             | Readdir { .. }
             | Getxattr { .. }
             | Listxattr { .. } => Until::Terminated,
             Setattr(_) | Fallocate(_) | CopyFileRange(_) if !request.is_resent => {
-                let (fs, ino) =
-                    (self.fs.for_request(self.number, request.id, false), self.ino(request.inode));
-                let write_back = async move {
+                let fs = self.fs.for_request(self.number, request.id, false);
+                let write_back = async {
                     let _ = fs.start_write_back(ino).await;
                     Ok(())
                 };
                 caller.wait(Until::Terminated, write_back).await?;
-                return self.clone().execute(request).await;
+                Until::Killed
             }
-            _ => return self.clone().execute(request).await,
+            _ => Until::Killed,
         };
-        let (ino, is_flush) =
-            (self.ino(request.inode), matches!(request.operation, Flush(_) | Fsync(_) | Fsyncdir));
-        match caller.wait(until, Box::pin(self.clone().execute(request))).await {
-            Err(FsError::Refused(libc::EINTR)) => Err(FsError::Refused(libc::EINTR)),
+        let is_flush = matches!(request.operation, Flush(_) | Fsync(_) | Fsyncdir);
+        let work = Box::pin(execute(request, caller.clone()));
+        let done = match until {
+            // A close also unlocks.
+            Until::Exiting => caller.wait_or_detach(until, work).await,
+            _ => caller.wait(until, work).await,
+        };
+        match done {
+            Err(error) if has_given_up(&error) => Err(error),
             done if is_flush => self.fs.report_failure(ino).and(done),
             done => done,
         }
     }
 
-    async fn execute(self, request: Request) -> Result<Reply, FsError> {
-        let caller = &Caller::of(&request);
+    async fn execute(self, request: Request, caller: Caller) -> Result<Reply, FsError> {
+        let caller = &caller;
         let Request { id, is_resent, inode, uid, gid, operation, .. } = request;
         let fs = self.fs.for_request(self.number, id, is_resent);
         let (fs, ino) = (&fs.with_write_back(self.options.writeback), self.ino(inode));
@@ -355,7 +379,7 @@ impl Mount {
                 }
                 fs.read(ino, offset, size).await.map(Reply::Data)
             }
-            Operation::Write { offset, flags, is_direct, data } => {
+            Operation::Write { offset, flags, is_direct, data, .. } => {
                 write(fs, ino, caller, offset, (flags as i32, is_direct), &data).await
             }
             Operation::Flush(args) => flush(fs, ino, args).await.map(done),
@@ -464,16 +488,23 @@ async fn write(
     let (len, is_append) = (data.len(), flags & libc::O_APPEND != 0);
     let at = (!is_append).then_some(offset);
     let written = async {
-        let own = fs.clone();
-        caller.wait(Until::Terminated, async move { own.make_room(ino, at, len).await }).await?;
-        if fs.write(ino, at, data).await? && !wants_direct {
+        let buffer = async {
+            fs.make_room(ino, at, len).await?;
+            fs.write(ino, at, data).await
+        };
+        if caller.wait(Until::Terminated, buffer).await? && !wants_direct {
             return Ok(());
         }
         // The data is buffered now, so an append must not be repeated.
-        let until = if wants_direct && is_append { Until::Killed } else { Until::Terminated };
-        let own = fs.clone();
-        match caller.wait(until, async move { own.try_write_back(ino).await }).await {
-            Err(FsError::Refused(libc::EINTR)) if is_append || !wants_direct => Ok(()),
+        let (caller, until) = match wants_direct && is_append {
+            true => (caller.without_deadline(), Until::Killed),
+            false => (caller.clone(), Until::Terminated),
+        };
+        match caller.wait(until, fs.try_write_back(ino)).await {
+            Err(error) if has_given_up(&error) && (is_append || !wants_direct) => {
+                fs.note_acknowledged(ino);
+                Ok(())
+            }
             // A background write-back may have taken the data first.
             Ok(()) if failure.is_none() => {
                 fs.failure(ino).map_or(Ok(()), |errno| Err(FsError::Refused(errno)))
@@ -518,7 +549,7 @@ async fn release_handle(fs: &FileSystem, ino: Ino, args: fuse_release_in) -> Res
     // Release both kinds of lock first and together: the kernel may reuse the lock owner ID.
     let (whole, ranges) = tokio::join!(whole, fs.release_description(args.fh));
     // The kernel ignores the result, so a failure counts as unreported.
-    let _ = fs.publish(ino).await;
+    let _ = fs.publish_released(ino).await;
     fs.close_file(args.fh).await?;
     whole.and(ranges)
 }

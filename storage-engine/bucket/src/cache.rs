@@ -2,6 +2,9 @@
 //! holes where nothing has been read yet. The disk is not trusted: holes and corruption both fail
 //! the checksum, and the range is then read from the server.
 
+#[cfg(test)]
+pub(crate) mod faults;
+
 use std::fs::{self, DirBuilder, File, Metadata, TryLockError};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::ops::Range;
@@ -29,6 +32,12 @@ const WRITE_WAIT: Duration = Duration::from_millis(100);
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// The cache is bypassed for this long after a disk error.
 const BYPASS_FOR: Duration = Duration::from_secs(60);
+/// A full disk makes the cache evict this fraction of its files, so that it keeps turning over.
+const FULL_DISK_DIVISOR: u64 = 8;
+/// Writes pause for this long after the disk was full.
+const FULL_DISK_PAUSE: Duration = Duration::from_secs(1);
+/// A hanging disk must not keep the process from exiting.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The burst size of the write rate limit, as time at that rate.
 const BURST: Duration = Duration::from_secs(1);
 /// Minimum size charged per file, since each costs memory and an inode.
@@ -59,6 +68,8 @@ pub struct DiskCache {
     size: Gauge,
     hits: Counter,
     misses: Counter,
+    #[cfg(test)]
+    pub(crate) faults: faults::Faults,
 }
 
 /// The sizes of the cached files, in LRU order.
@@ -69,19 +80,23 @@ struct Files {
 
 impl Files {
     fn insert(&mut self, id: ObjectId, metadata: &Metadata) {
-        let bytes = (metadata.blocks() * SECTOR).max(FILE_COST);
+        self.set_size(id, metadata.blocks() * SECTOR);
+    }
+
+    fn set_size(&mut self, id: ObjectId, bytes: u64) {
+        let bytes = bytes.max(FILE_COST);
         self.bytes += bytes;
         self.bytes -= self.sizes.put(id, bytes).unwrap_or_default();
     }
 
     /// Removes and returns the least recently used files until the rest fit into `bytes_max`.
-    fn evict(&mut self, bytes_max: u64) -> Vec<ObjectId> {
+    fn evict(&mut self, bytes_max: u64) -> Vec<(ObjectId, u64)> {
         let mut evicted = Vec::new();
         while self.bytes > bytes_max
             && let Some((id, bytes)) = self.sizes.pop_lru()
         {
             self.bytes -= bytes;
-            evicted.push(id);
+            evicted.push((id, bytes));
         }
         evicted
     }
@@ -119,14 +134,23 @@ impl DiskCache {
             size: Gauge::default(),
             hits: Counter::default(),
             misses: Counter::default(),
+            #[cfg(test)]
+            faults: faults::Faults::default(),
         }
+    }
+
+    /// Runs a system call on the cache's disk. Tests make each of them fail in turn.
+    fn on_disk<T>(&self, call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        #[cfg(test)]
+        self.faults.check()?;
+        call()
     }
 
     /// Locks the directory and adopts the files of an earlier process. Does blocking I/O.
     pub fn open(&self) -> io::Result<()> {
         let directory = &self.options.directory;
-        DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-        let lock = File::create(directory.join("lock"))?;
+        self.on_disk(|| DirBuilder::new().recursive(true).mode(0o700).create(directory))?;
+        let lock = self.on_disk(|| File::create(directory.join("lock")))?;
         lock.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => {
                 io::Error::other("the cache directory is locked by another process")
@@ -134,10 +158,10 @@ impl DiskCache {
             TryLockError::Error(error) => error,
         })?;
         let mut found = Vec::new();
-        for file in fs::read_dir(directory)? {
+        for file in self.on_disk(|| fs::read_dir(directory))? {
             let file = file?;
             if let Some(id) = file.file_name().to_str().and_then(parse) {
-                let metadata = file.metadata()?;
+                let metadata = self.on_disk(|| file.metadata())?;
                 let written = (metadata.mtime(), metadata.mtime_nsec());
                 let used = written.max((metadata.atime(), metadata.atime_nsec()));
                 found.push((used, id, metadata));
@@ -147,7 +171,7 @@ impl DiskCache {
         let mut files = self.files.lock();
         found.iter().for_each(|(_, id, metadata)| files.insert(*id, metadata));
         drop(files);
-        self.evict()?;
+        self.evict(self.options.bytes_max)?;
         // This activates the cache.
         let _ = self.lock.set(lock);
         Ok(())
@@ -160,9 +184,9 @@ impl DiskCache {
         registry.register("miss_bytes", "File bytes that missed the cache", self.misses.clone());
     }
 
-    /// Waits for all pending cache writes.
+    /// Waits for all pending cache writes, unless the disk hangs.
     pub async fn flush(&self) {
-        drop(self.writes.acquire_many(WRITES_MAX as u32).await);
+        drop(timeout(FLUSH_TIMEOUT, self.writes.acquire_many(WRITES_MAX as u32)).await);
     }
 
     fn path(&self, (file_system, block): ObjectId) -> PathBuf {
@@ -170,14 +194,15 @@ impl DiskCache {
     }
 
     /// Reads a range, possibly short. The caller must verify the bytes.
-    pub(crate) async fn read(&self, id: ObjectId, range: Range<u64>) -> Option<Vec<u8>> {
+    pub(crate) async fn read(self: &Arc<Self>, id: ObjectId, range: Range<u64>) -> Option<Vec<u8>> {
         self.lock.get()?;
         self.files.lock().sizes.get(&id)?;
         if Instant::now() < self.throttle.lock().read {
             return None;
         }
-        let path = self.path(id);
-        let read = timeout(READ_TIMEOUT, spawn_blocking(move || read_range(&path, range))).await;
+        let cache = self.clone();
+        let read = spawn_blocking(move || cache.on_disk(|| read_range(&cache.path(id), range)));
+        let read = timeout(READ_TIMEOUT, read).await;
         match read.map_err(io::Error::from).and_then(|read| read?) {
             Ok(bytes) => Some(bytes),
             // It was evicted just now.
@@ -206,7 +231,7 @@ impl DiskCache {
         let cache = self.clone();
         spawn_blocking(move || {
             if let Err(error) = cache.write(id, at, &bytes) {
-                cache.bypass(&error);
+                cache.on_failed_write(&error);
             }
             // Drop the cache first, so that after `flush` the caller's drop unlocks the directory.
             drop(cache);
@@ -215,33 +240,55 @@ impl DiskCache {
     }
 
     fn write(&self, id: ObjectId, at: u64, bytes: &[u8]) -> io::Result<()> {
-        let mut file = File::options();
-        let file = file.write(true).create(true).truncate(false).mode(0o600).open(self.path(id))?;
-        let written = file.write_all_at(bytes, at);
-        {
-            // Stat under the lock, so that the later of two concurrent writes records the total
-            // size.
-            let mut files = self.files.lock();
-            files.insert(id, &file.metadata()?);
+        let mut options = File::options();
+        options.write(true).create(true).truncate(false).mode(0o600);
+        let file = self.on_disk(|| options.open(self.path(id)))?;
+        let written = self.on_disk(|| file.write_all_at(bytes, at));
+        // Stat under the lock, so that the later of two concurrent writes records the total size.
+        let mut files = self.files.lock();
+        let metadata = self.on_disk(|| file.metadata());
+        match &metadata {
+            Ok(metadata) => files.insert(id, metadata),
+            // An upper bound, so that the file is still evicted.
+            Err(_) => files.set_size(id, at + bytes.len() as u64),
         }
-        self.evict()?;
-        written
+        drop(files);
+        written.and(metadata.map(drop)).and(self.evict(self.options.bytes_max))
     }
 
-    fn evict(&self) -> io::Result<()> {
-        let evicted = {
-            let mut files = self.files.lock();
-            let evicted = files.evict(self.options.bytes_max);
-            self.size.set(files.bytes as i64);
-            evicted
-        };
+    /// A full disk still serves reads, which matters most while the bucket is down too.
+    fn on_failed_write(&self, error: &io::Error) {
+        if !matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) {
+            return self.bypass(error);
+        }
+        let now = Instant::now();
+        let paused_until =
+            std::mem::replace(&mut self.throttle.lock().write, now + FULL_DISK_PAUSE);
+        // Concurrent writes fail together, and one eviction is enough for them.
+        if paused_until > now + FULL_DISK_PAUSE / 2 {
+            return;
+        }
+        let (directory, bytes) = (self.options.directory.display(), self.files.lock().bytes);
+        tracing::warn!(%directory, %error, bytes, "the cache's disk is full; evicting early");
+        if let Err(error) = self.evict(bytes - bytes / FULL_DISK_DIVISOR) {
+            self.bypass(&error);
+        }
+    }
+
+    fn evict(&self, bytes_max: u64) -> io::Result<()> {
+        let evicted = self.files.lock().evict(bytes_max);
         let mut removed = Ok(());
-        for id in evicted {
-            match fs::remove_file(self.path(id)) {
-                Err(error) if error.kind() != ErrorKind::NotFound => removed = Err(error),
+        for (id, bytes) in evicted {
+            match self.on_disk(|| fs::remove_file(self.path(id))) {
+                Err(error) if error.kind() != ErrorKind::NotFound => {
+                    // It still takes its space, so a later eviction tries again.
+                    self.files.lock().set_size(id, bytes);
+                    removed = Err(error);
+                }
                 _ => {}
             }
         }
+        self.size.set(self.files.lock().bytes as i64);
         removed
     }
 

@@ -41,6 +41,28 @@ impl BucketError {
             _ => false,
         }
     }
+
+    /// Whether the same request may succeed later: the server is down, overloaded or full, or it
+    /// refuses the credentials. Only a verdict on the object itself is final.
+    pub fn is_outage(&self) -> bool {
+        match self {
+            Self::Request { error, .. } => !is_unreadable_object(error),
+            Self::Silent { .. } => true,
+            _ => false,
+        }
+    }
+}
+
+/// Whether an object is missing, too short or archived.
+fn is_unreadable_object(error: &Error) -> bool {
+    match code(error).as_deref() {
+        Some("NoSuchKey" | "InvalidRange" | "InvalidObjectState") => true,
+        Some("NoSuchBucket") => false,
+        _ => {
+            matches!(error, Error::NotFound { .. })
+                || curve_wire::with_causes(error).contains("status code: 416")
+        }
+    }
 }
 
 /// This process could not get temporary credentials.
@@ -121,6 +143,26 @@ fn innermost(error: &Error) -> &(dyn std::error::Error + 'static) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_verdict_on_the_object_is_not_an_outage() {
+        for (answer, is_outage) in [
+            ("connection refused", true),
+            ("status code: 503: <Code>SlowDown</Code>", true),
+            ("status code: 403: <Code>InvalidAccessKeyId</Code>", true),
+            ("status code: 403: <Code>QuotaExceeded</Code>", true),
+            ("status code: 507: <Code>XMinioStorageFull</Code>", true),
+            ("status code: 404: <Code>NoSuchBucket</Code>", true),
+            ("status code: 404: <Code>NoSuchKey</Code>", false),
+            ("status code: 403: <Code>InvalidObjectState</Code>", false),
+            ("status code: 416 Range Not Satisfiable", false),
+        ] {
+            let error = Error::Generic { store: "S3", source: answer.into() };
+            let error = BucketError::Request { bucket: "files".into(), error };
+            assert_eq!(error.is_outage(), is_outage, "{answer}");
+        }
+        assert!(!BucketError::Damaged { object: "a".into() }.is_outage());
+    }
 
     #[test]
     fn the_server_error_is_extracted_from_its_xml() {

@@ -1,5 +1,6 @@
 //! Blocks in an in-memory store. The submodules use HTTP servers on loopback.
 
+mod cache_faults;
 mod credentials;
 mod layouts;
 mod mock;

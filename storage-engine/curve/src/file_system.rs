@@ -117,7 +117,7 @@ pub enum Verb {
     Mount {
         name: String,
         directory: PathBuf,
-        /// Mount options, as in mount(8): ro, nosuid, nodev, noatime, writeback, actimeo=SECONDS, …
+        /// Mount options, as in mount(8): ro, nosuid, nodev, noatime, writeback, deadline=SECONDS, …
         #[arg(long, value_name = "OPTION,…", value_delimiter = ',')]
         options: Vec<String>,
         /// Total memory for write buffers, read-ahead and the metadata cache. [default: the file
@@ -139,7 +139,12 @@ pub enum Verb {
     /// Unmount a directory unless it is in use, and wait until its changes are committed.
     #[command(after_help = "Example:
   curve fs umount /mnt/models")]
-    Umount { directory: PathBuf },
+    Umount {
+        directory: PathBuf,
+        /// Unmount even if it is in use, and discard the changes that cannot be committed within 3 s.
+        #[arg(long)]
+        force: bool,
+    },
     /// Prefetch all files under the directories into the mount's disk cache.
     ///
     /// To fill the shared cache without a mount, use `curve fs cache warm`.
@@ -235,9 +240,9 @@ pub fn run(args: Args) -> Result<()> {
     // These commands act on a local mount and need no cluster configuration.
     match &verb {
         Verb::Warmup { directories } => return warmup::run(directories),
-        Verb::Umount { directory } => {
+        Verb::Umount { directory, force } => {
             let at = || format!("unmount {}", directory.display());
-            return mount::unmount(directory).with_context(at);
+            return mount::unmount(directory, *force).with_context(at);
         }
         Verb::Mount { .. } => _ = cluster.path()?,
         _ => {}

@@ -1,16 +1,27 @@
 //! Opens, resumes and ends the MDS sessions of an attached file system.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use curve_client::{AttachOptions, BlockError, Files, MdsClient, Session, VolumeOptions};
 use curve_types::{SessionId, VolumeId};
 use curve_wire::file::PARTITIONS_MAX;
 use curve_wire::proto::{self, MutationReply};
 use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
 
 use crate::blocks::BlockStore;
 use crate::error::FsError;
+use crate::outage::NO_DEADLINE;
 use crate::volume::{end_session, volume_id};
+
+/// A new attachment has no data to lose, so it fails in an outage.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The options of a mount's metadata session.
+pub fn mount_options() -> VolumeOptions {
+    VolumeOptions { io_deadline: NO_DEADLINE, ..VolumeOptions::default() }
+}
 
 /// The sessions of an attachment. With these and its spool, another process can resume it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -50,16 +61,18 @@ pub fn partition_count(info: &proto::FileSystem) -> u16 {
 }
 
 impl Attachment {
-    /// Fences any earlier attachment by the same `node`.
+    /// Fences any earlier attachment by the same `node`. `metadata` are the options of its session
+    /// with the metaservers.
     pub async fn open(
         mds: &MdsClient,
         info: &proto::FileSystem,
         node: &str,
+        metadata: VolumeOptions,
     ) -> Result<Self, FsError> {
         let options =
             AttachOptions { node: node.to_owned(), shared: true, ..AttachOptions::default() };
         let blocks = BlockStore::attach(mds, info, &options).await?;
-        match attach_files(mds, volume_id(&info.id)?, &options).await {
+        match attach_files(mds, volume_id(&info.id)?, &options, metadata).await {
             Ok(files) => Ok(Self { mds: mds.clone(), files, blocks: Arc::new(blocks) }),
             Err(error) => {
                 blocks.detach().await;
@@ -76,10 +89,9 @@ impl Attachment {
         sessions: &Sessions,
     ) -> Result<(Self, Vec<MutationReply>), FsError> {
         let Sessions { files, data } = sessions.clone();
-        let blocks = Arc::new(BlockStore::open(mds, info, data).await?);
+        let blocks = Arc::new(BlockStore::resume(mds, info, data)?);
         let (files, replies) =
-            Files::resume(mds.clone(), files, partition_count(info), VolumeOptions::default())
-                .await?;
+            Files::resume(mds.clone(), files, partition_count(info), mount_options()).await?;
         Ok((Self { mds: mds.clone(), files, blocks }, replies))
     }
 
@@ -115,9 +127,12 @@ async fn attach_files(
     mds: &MdsClient,
     id: VolumeId,
     options: &AttachOptions,
+    metadata: VolumeOptions,
 ) -> Result<Files, FsError> {
     let session = mds.attach(id, options).await?;
-    match Files::open(mds.clone(), session.clone(), VolumeOptions::default()).await {
+    let opened = timeout(OPEN_TIMEOUT, Files::open(mds.clone(), session.clone(), metadata)).await;
+    let last = "the metaservers did not answer".to_owned();
+    match opened.unwrap_or(Err(BlockError::Unavailable { last })) {
         Ok(files) => Ok(files),
         Err(error) => {
             end_session(mds, &session).await;

@@ -3,19 +3,21 @@
 
 mod cache_volume;
 mod open_bucket;
+mod pool_volume;
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use curve_bucket::{Bucket, BucketMetrics, DiskCache};
-use curve_client::{AttachOptions, BlockDevice, BlockError, MdsClient, Session, Volume};
+use curve_client::{AttachOptions, BlockDevice, BlockError, MdsClient, Session};
 use curve_types::{CHUNK_SIZE, VolumeId};
 use curve_wire::file::MOVED_BLOCK;
 use curve_wire::proto;
 
 pub use self::cache_volume::{CACHE_TIMEOUT, CacheAttachment, CacheVolume, stored_len};
 use self::open_bucket::OpenBucket;
+use self::pool_volume::PoolVolume;
 use crate::error::{FsError, malformed};
 use crate::volume::{end_session, volume_id};
 
@@ -25,7 +27,7 @@ pub const BLOCK_LEN_MAX: u64 = CHUNK_SIZE;
 pub struct BlockStore {
     mds: MdsClient,
     id: VolumeId,
-    pool: Option<Volume>,
+    pool: Option<PoolVolume>,
     /// A bucket can be added while the file system is mounted.
     bucket: OnceLock<OpenBucket>,
     pub bucket_metrics: Arc<OnceLock<Arc<BucketMetrics>>>,
@@ -51,15 +53,32 @@ impl BlockStore {
     }
 
     /// `session` is the data volume's, if there is one.
-    pub async fn open(
+    async fn open(
         mds: &MdsClient,
         file_system: &proto::FileSystem,
         session: Option<Session>,
     ) -> Result<Self, FsError> {
         let pool = match session {
-            Some(session) => Some(Volume::open(mds.clone(), session).await?),
+            Some(session) => Some(PoolVolume::open(mds, session).await?),
             None => None,
         };
+        Self::new(mds, file_system, pool)
+    }
+
+    /// Like `open`, with the session of a previous process. Does not wait for the pool.
+    pub fn resume(
+        mds: &MdsClient,
+        file_system: &proto::FileSystem,
+        session: Option<Session>,
+    ) -> Result<Self, FsError> {
+        Self::new(mds, file_system, session.map(|session| PoolVolume::resume(mds, session)))
+    }
+
+    fn new(
+        mds: &MdsClient,
+        file_system: &proto::FileSystem,
+        pool: Option<PoolVolume>,
+    ) -> Result<Self, FsError> {
         let store = Self {
             mds: mds.clone(),
             id: volume_id(&file_system.id)?,
@@ -109,12 +128,12 @@ impl BlockStore {
         self.volume_of(block).is_none()
     }
 
-    fn volume_of(&self, block: u64) -> Option<&Volume> {
+    fn volume_of(&self, block: u64) -> Option<&PoolVolume> {
         self.pool.as_ref().filter(|_| block & MOVED_BLOCK == 0)
     }
 
     pub fn session(&self) -> Option<&Session> {
-        self.pool.as_ref().map(Volume::session)
+        self.pool.as_ref().map(|pool| &pool.session)
     }
 
     /// Returns false if there is no bucket to cache yet, or a cache is already set.
@@ -131,7 +150,7 @@ impl BlockStore {
 
     /// Whether the store has failed permanently.
     pub fn is_ended(&self) -> bool {
-        self.pool.as_ref().is_some_and(Volume::is_ended)
+        self.pool.as_ref().is_some_and(PoolVolume::is_ended)
     }
 
     /// Resolves with the cause once the store has failed permanently.
@@ -144,7 +163,8 @@ impl BlockStore {
 
     /// Returns once the block is durable.
     pub async fn put(&self, block: u64, data: Bytes) -> Result<(), FsError> {
-        if let Some(volume) = self.volume_of(block) {
+        if let Some(pool) = self.volume_of(block) {
+            let volume = pool.volume().await?;
             return Ok(volume.write(block * BLOCK_LEN_MAX, data).await?);
         }
         let data = &data;
@@ -161,7 +181,8 @@ impl BlockStore {
         (offset, len): (u32, u32),
         shared: impl Fn(Range<u64>) -> F + Copy,
     ) -> Result<Bytes, FsError> {
-        if let Some(volume) = self.volume_of(block) {
+        if let Some(pool) = self.volume_of(block) {
+            let volume = pool.volume().await?;
             return Ok(volume.read(block * BLOCK_LEN_MAX + u64::from(offset), len).await?);
         }
         let cache = self.disk_cache.get();
@@ -178,7 +199,8 @@ impl BlockStore {
 
     /// Whether a block exists and has at least `len` bytes.
     pub async fn has(&self, block: u64, len: u32) -> Result<bool, FsError> {
-        if let Some(volume) = self.volume_of(block) {
+        if let Some(pool) = self.volume_of(block) {
+            let volume = pool.volume().await?;
             let end = block * BLOCK_LEN_MAX + u64::from(len);
             return Ok(!volume.changes_in(end - 1..end, None).await?.is_empty());
         }
@@ -186,7 +208,8 @@ impl BlockStore {
     }
 
     pub async fn delete(&self, block: u64) -> Result<(), FsError> {
-        if let Some(volume) = self.volume_of(block) {
+        if let Some(pool) = self.volume_of(block) {
+            let volume = pool.volume().await?;
             return Ok(volume.discard(block * BLOCK_LEN_MAX, BLOCK_LEN_MAX).await?);
         }
         self.bucket().await?.request(|bucket| async move { bucket.delete(block).await }).await

@@ -3,9 +3,11 @@
 //! Nothing is buffered here.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use curve_client::BlockError;
 use curve_client::clock::now;
 use curve_types::Ino;
 use curve_wire::file::{PARTITIONS_MAX, RESERVATION_TTL};
@@ -17,16 +19,22 @@ use futures::FutureExt;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::Mutex;
+use tokio::time::timeout;
 
 use crate::blocks::BLOCK_LEN_MAX;
 use crate::blocks::BlockStore;
 use crate::error::FsError;
 use crate::metadata::MetadataSession;
+use crate::outage::{Retry, is_full, is_outage, unless_ended};
 use crate::request::Request;
 use crate::shared_cache::SharedCache;
 
 /// A reservation is used for only half its lifetime, so that no upload can outlast it.
-const RESERVATION_USABLE_FOR: Duration = Duration::from_secs(RESERVATION_TTL.as_secs() / 2);
+pub const RESERVATION_USABLE_FOR: Duration = Duration::from_secs(RESERVATION_TTL.as_secs() / 2);
+/// One attempt to upload ends well within the other half.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(RESERVATION_TTL.as_secs() / 4);
+/// The store counts as full for this long after it has refused an upload that is being retried.
+const FULL_FOR: Duration = Duration::from_secs(5);
 /// Concurrent reads for one part. It can have thousands of slices, and each read from a bucket
 /// fetches at least 64 KiB.
 const FETCH_CONCURRENCY: usize = 64;
@@ -43,6 +51,8 @@ pub struct DataPath {
     is_for_moves: bool,
     /// Indexed by partition.
     reservations: Vec<Mutex<Option<Reservation>>>,
+    /// In seconds of `now`; see `FULL_FOR`.
+    full_until_s: AtomicU64,
 }
 
 /// Unused block numbers for uploads.
@@ -53,15 +63,26 @@ struct Reservation {
     since: Duration,
 }
 
+/// A block number, and when it was reserved.
+#[derive(Clone, Copy)]
+struct Reserved {
+    block: u64,
+    since: Duration,
+}
+
+/// An upload to an expired number could land after the number was collected, and even reused.
+fn is_usable(since: Duration) -> bool {
+    now().saturating_sub(since) <= RESERVATION_USABLE_FOR
+}
+
 impl Reservation {
-    fn next(&mut self) -> Option<u64> {
-        let is_expired = now().saturating_sub(self.since) > RESERVATION_USABLE_FOR;
-        if is_expired || self.unused == 0 {
+    fn next(&mut self) -> Option<Reserved> {
+        if !is_usable(self.since) || self.unused == 0 {
             return None;
         }
         let lowest = self.unused.trailing_zeros();
         self.unused &= self.unused - 1;
-        Some(self.first + u64::from(lowest))
+        Some(Reserved { block: self.first + u64::from(lowest), since: self.since })
     }
 }
 
@@ -69,7 +90,8 @@ impl DataPath {
     pub fn new(session: Arc<MetadataSession>, blocks: Arc<BlockStore>) -> Self {
         let reservations = (0..PARTITIONS_MAX).map(|_| Mutex::default()).collect();
         let shared_cache = SharedCache::new(session.clone(), blocks.clone());
-        Self { session, blocks, shared_cache, is_for_moves: false, reservations }
+        let full_until_s = AtomicU64::new(0);
+        Self { session, blocks, shared_cache, is_for_moves: false, reservations, full_until_s }
     }
 
     pub fn for_moves(session: Arc<MetadataSession>, blocks: Arc<BlockStore>) -> Self {
@@ -119,6 +141,17 @@ impl DataPath {
         Ok(data.freeze())
     }
 
+    /// Like [`Self::fetch`], but waits out an outage. The slices may be stale by then.
+    pub async fn fetch_until_done(
+        &self,
+        slices: &[Slice],
+        from: u64,
+        to: u64,
+    ) -> Result<Bytes, FsError> {
+        let fetch = Retry::new("read").run(|| self.fetch(slices, from, to));
+        unless_ended(self.session.files.ended(), fetch).await
+    }
+
     async fn get(&self, slice: &Slice) -> Result<Bytes, FsError> {
         if slice.is_inline() {
             return Ok(slice.data.clone());
@@ -141,10 +174,38 @@ impl DataPath {
         at: u64,
         data: Bytes,
     ) -> Result<Slice, FsError> {
-        let block = self.next_block(request, partition).await?;
+        let block = self.next_block(request, partition).await?.block;
         let len = data.len() as u32;
         self.blocks.put(block, data).await?;
         Ok(Slice { at, len, block, ..Slice::default() })
+    }
+
+    /// Like [`Self::upload`], but waits out an outage, and for space while `waits_for_space`.
+    pub async fn upload_until_done(
+        &self,
+        request: Request,
+        partition: u16,
+        (at, data): (u64, Bytes),
+        waits_for_space: impl Fn() -> bool,
+    ) -> Result<Slice, FsError> {
+        let should_retry = |error: &FsError| {
+            let waits = is_full(error) && waits_for_space();
+            if waits {
+                self.full_until_s.store((now() + FULL_FOR).as_secs(), Ordering::Relaxed);
+            }
+            // No answer to an upload is a verdict on its data.
+            waits || is_outage(error) || matches!(error, FsError::Bucket(_))
+        };
+        let reserve = || self.next_block(request, partition);
+        let upload =
+            put_until_done(reserve, |block| self.blocks.put(block, data.clone()), should_retry);
+        let block = unless_ended(self.session.files.ended(), upload).await?;
+        Ok(Slice { at, len: data.len() as u32, block, ..Slice::default() })
+    }
+
+    /// Whether an upload is waiting for space.
+    pub fn is_full(&self) -> bool {
+        now().as_secs() < self.full_until_s.load(Ordering::Relaxed)
     }
 
     fn reservation(&self, partition: u16) -> &Mutex<Option<Reservation>> {
@@ -156,7 +217,7 @@ impl DataPath {
         *self.reservation(partition).lock().await = None;
     }
 
-    async fn next_block(&self, request: Request, partition: u16) -> Result<u64, FsError> {
+    async fn next_block(&self, request: Request, partition: u16) -> Result<Reserved, FsError> {
         let mut reservation = self.reservation(partition).lock().await;
         loop {
             if let Some(block) = reservation.as_mut().and_then(Reservation::next) {
@@ -215,7 +276,7 @@ impl DataPath {
         }
     }
 
-    async fn compact_part(&self, request: Request, ino: Ino, at: u64) -> Result<(), FsError> {
+    pub async fn compact_part(&self, request: Request, ino: Ino, at: u64) -> Result<(), FsError> {
         let before = self.slices(request, ino, at, at + 1).await?.slices;
         // Another client may have compacted it already. If one changes it meanwhile, that client
         // sees the same fragmentation.
@@ -243,6 +304,73 @@ impl DataPath {
         match self.session.mutate(request, ino, mutation::Kind::Compact(compact)).await {
             Err(FsError::Refused(libc::EAGAIN)) => Ok(false),
             done => done.map(|_| true),
+        }
+    }
+}
+
+/// Stores a block and returns its number. Retries keep the number while it is usable: a failed
+/// attempt may have stored a part of the block, whose space is freed only when the number expires.
+async fn put_until_done<R, P>(
+    reserve: impl Fn() -> R,
+    put: impl Fn(u64) -> P,
+    should_retry: impl Fn(&FsError) -> bool,
+) -> Result<u64, FsError>
+where
+    R: Future<Output = Result<Reserved, FsError>>,
+    P: Future<Output = Result<(), FsError>>,
+{
+    let (mut retry, mut reserved) = (Retry::new("upload"), None::<Reserved>);
+    loop {
+        let attempt = async {
+            let block = match reserved.filter(|reserved| is_usable(reserved.since)) {
+                Some(reserved) => reserved.block,
+                None => reserved.insert(reserve().await?).block,
+            };
+            let late = |_| BlockError::Unavailable { last: "the upload timed out".to_owned() };
+            timeout(UPLOAD_TIMEOUT, put(block)).await.map_err(late)?.map(|()| block)
+        };
+        match attempt.await {
+            Err(error) if should_retry(&error) => retry.pause(&error).await,
+            done => return done,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+    use std::future::pending;
+
+    use super::*;
+
+    /// The blocks of three attempts: one hangs, one finds the pool full, and one succeeds.
+    async fn attempts(reserved_at: Duration) -> Vec<u64> {
+        let (tried, next) = (RefCell::new(Vec::new()), AtomicU64::new(0));
+        let reserve = || async {
+            Ok(Reserved { block: next.fetch_add(1, Ordering::Relaxed), since: reserved_at })
+        };
+        let put = |block| {
+            tried.borrow_mut().push(block);
+            let count = tried.borrow().len();
+            async move {
+                match count {
+                    1 => pending().await,
+                    2 => Err(BlockError::NoSpace.into()),
+                    _ => Ok(()),
+                }
+            }
+        };
+        let stored = put_until_done(reserve, put, |error| is_outage(error) || is_full(error)).await;
+        assert_eq!(stored.ok(), tried.borrow().last().copied());
+        tried.take()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_upload_keeps_its_block_number_until_the_reservation_is_old() {
+        assert_eq!(attempts(now()).await, [0, 0, 0]);
+        // The clock starts at boot.
+        if let Some(long_ago) = now().checked_sub(RESERVATION_USABLE_FOR + FULL_FOR) {
+            assert_eq!(attempts(long_ago).await, [0, 1, 2]);
         }
     }
 }

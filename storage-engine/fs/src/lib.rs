@@ -14,7 +14,7 @@
 //! 3. `metadata`: queries and mutations, batching, write-back, two-phase commit, leases.
 //! 4. `attachment` (MDS sessions) and `cache` (attributes and directory entries).
 //! 5. `blocks`, `kernel_cache`, `memory`, `metrics` and `spool`.
-//! 6. `volume`, then `error`, `inode`, `request` and `tasks`.
+//! 6. `outage` and `volume`, then `error`, `inode`, `request` and `tasks`.
 
 mod attachment;
 mod blocks;
@@ -28,6 +28,7 @@ mod memory;
 mod metadata;
 mod metrics;
 mod mount;
+mod outage;
 mod request;
 mod shared_cache;
 mod spool;

@@ -14,7 +14,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use curve_wire::file::MOUNT_MEMORY_MIN;
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
+
+use crate::tasks::wait_until;
 
 const DEFAULT: u64 = 1 << 30;
 /// More bytes in flight are no faster: the connections to the chunkservers accept no more.
@@ -46,6 +48,8 @@ pub struct MemoryBudget {
     pub requests: RequestMemory,
     /// Bytes in write buffers.
     dirty: AtomicUsize,
+    /// Notified when `dirty` falls.
+    cleaned: Notify,
     /// Cache entries of all partitions, and the number of partitions in use.
     cached: AtomicUsize,
     partitions: AtomicUsize,
@@ -64,7 +68,7 @@ impl MemoryBudget {
         let sixteenth = (limit / 16) as usize;
         let requests = RequestMemory::new(sixteenth.min(REQUESTS_MAX));
         let [dirty, cached, partitions] = [0; 3].map(AtomicUsize::new);
-        Self { sixteenth, requests, dirty, cached, partitions }
+        Self { sixteenth, requests, dirty, cleaned: Notify::new(), cached, partitions }
     }
 
     /// Charges dirty bytes. Returns false if they now exceed their share.
@@ -74,6 +78,17 @@ impl MemoryBudget {
 
     pub fn remove_dirty(&self, bytes: usize) {
         self.dirty.fetch_sub(bytes, Ordering::Relaxed);
+        self.cleaned.notify_waiters();
+    }
+
+    /// A write beyond the share waits for its own commit, so only the write requests in flight
+    /// exceed the share. In an outage, writers that are killed leave their data behind, and this
+    /// keeps further ones from adding to it.
+    pub async fn wait_for_dirty_room(&self) {
+        let has_room = || self.dirty.load(Ordering::Relaxed) <= 3 * self.sixteenth;
+        if !has_room() {
+            wait_until(&self.cleaned, has_room).await;
+        }
     }
 
     pub fn add_partition(&self) {
@@ -108,8 +123,19 @@ impl MemoryBudget {
 #[cfg(test)]
 mod tests {
     use curve_wire::file::ENTRIES_MAX;
+    use futures::FutureExt;
 
     use super::*;
+
+    #[test]
+    fn writers_wait_while_dirty_data_is_far_over_its_share() {
+        let memory = MemoryBudget::new(MOUNT_MEMORY_MIN);
+        memory.add_dirty(MOUNT_MEMORY_MIN as usize / 4);
+        let mut waiting = Box::pin(memory.wait_for_dirty_room());
+        assert!(waiting.as_mut().now_or_never().is_none());
+        memory.remove_dirty(MOUNT_MEMORY_MIN as usize / 8);
+        assert!(waiting.now_or_never().is_some());
+    }
 
     #[test]
     fn a_partition_can_cache_a_listing_after_another_has_filled_its_share() {

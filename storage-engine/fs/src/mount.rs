@@ -7,7 +7,7 @@
 //! * `resume`: recovers the state of a previous process from its spool.
 //! * `namespace` (names and attributes) and `locks` (`flock` and `fcntl`).
 //! * `file_io` (reads and write-back of data), then `writeback` and `atime`.
-//! * `open_files`, then `own_writes`, `write_buffer` and `uncommitted`.
+//! * `open_files`, then `own_writes`, `stall`, `write_buffer` and `uncommitted`.
 
 mod atime;
 mod file_io;
@@ -17,6 +17,7 @@ mod open_files;
 mod own_writes;
 mod resume;
 mod shared;
+mod stall;
 mod uncommitted;
 mod write_buffer;
 mod writeback;
@@ -24,6 +25,7 @@ mod writeback;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use std::time::Duration;
 
@@ -44,14 +46,18 @@ use self::namespace::Namespace;
 pub use self::own_writes::View;
 use self::resume::InitialState;
 use self::shared::Shared;
-use crate::attachment::{Attachment, Sessions};
+use crate::attachment::{self, Attachment, Sessions};
 use crate::error::FsError;
 use crate::kernel_cache::Invalidate;
 use crate::memory::RequestMemory;
 use crate::metadata::lifecycle::{self, DETACH_STEP_TIMEOUT};
 use crate::metadata::{Space, lease, quota, tree};
 use crate::metrics::AttachmentMetrics;
-use crate::request::{Request, request_id, root_handle};
+use crate::outage::{Retry, unless_ended};
+use crate::request::{Request, mount_of, request_id, root_handle};
+
+/// How long a detach waits for the MDS: longer than an election.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A handle to an attached file system, which several kernel mounts can share. Cheap to clone.
 #[derive(Clone)]
@@ -80,7 +86,7 @@ impl FileSystem {
         node: &str,
     ) -> Result<Self, FsError> {
         let state = InitialState::empty()?;
-        let attachment = Attachment::open(mds, info, node).await?;
+        let attachment = Attachment::open(mds, info, node, attachment::mount_options()).await?;
         if let Err(error) = attachment.blocks.check_credentials().await {
             attachment.close().await;
             return Err(error);
@@ -123,6 +129,10 @@ impl FileSystem {
         self.shared.attachment.sessions().next()
     }
 
+    pub fn mds(&self) -> &MdsClient {
+        &self.shared.attachment.mds
+    }
+
     /// The spool. Uncommitted changes survive for as long as any process has it open.
     pub fn spool(&self) -> Arc<File> {
         self.shared.uncommitted.spool.descriptor()
@@ -136,7 +146,27 @@ impl FileSystem {
 
     /// Fails if this process has lost an acknowledged change.
     pub fn check_losses(&self) -> Result<(), FsError> {
-        self.shared.uncommitted.check_losses()
+        let open = self.shared.open_files.all().into_iter().filter(|(_, file)| file.has_lost());
+        self.shared.uncommitted.check_losses(open.count() as u64)
+    }
+
+    /// Whether a mount has lost an acknowledged change, in this process or a previous one.
+    pub fn has_lost(&self, mount: u16) -> bool {
+        let Shared { open_files, uncommitted, .. } = &*self.shared;
+        // The open files first: closing one moves its loss to `uncommitted`.
+        open_files.all().iter().any(|(_, file)| file.has_lost() && file.mounts().contains(&mount))
+            || uncommitted.has_lost(mount)
+    }
+
+    /// Call once a mount has ended and its loss has been reported.
+    pub fn forget_loss(&self, mount: u16) -> Result<(), FsError> {
+        Ok(self.shared.uncommitted.forget_loss(mount)?)
+    }
+
+    /// Stops waiting for the cluster and the bucket. Uncommitted changes are lost, and all further
+    /// operations fail.
+    pub fn abandon(&self) {
+        self.shared.session.files.fence();
     }
 
     /// Caches reads from the bucket on a local disk. Returns false if the data is in a pool.
@@ -170,6 +200,10 @@ impl FileSystem {
 
     /// Commits all name changes, and the buffered writes to files that one mount has open.
     pub async fn sync_mount(&self, mount: u16) -> Result<(), FsError> {
+        if self.is_ended() {
+            // Only the session with the pool may have ended.
+            self.abandon();
+        }
         self.shared.session.flush_writeback().await?;
         let handles = self.shared.open_files.handles(|owner| owner == mount);
         let inos: BTreeSet<Ino> = handles.into_iter().map(|(_, ino)| ino).collect();
@@ -179,9 +213,14 @@ impl FileSystem {
         Ok(())
     }
 
-    /// Closes the handles of all mounts except these, which are the ones that were resumed.
-    pub async fn close_all_but(&self, mounts: &[u16]) -> Result<(), FsError> {
-        for (handle, ino) in self.shared.open_files.handles(|owner| !mounts.contains(&owner)) {
+    pub fn mounts_with_open_files(&self) -> BTreeSet<u16> {
+        let handles = self.shared.open_files.handles(|_| true);
+        handles.into_iter().map(|(handle, _)| mount_of(handle)).collect()
+    }
+
+    /// Closes the handles of the mounts that `is_gone` selects, which the kernel will not release.
+    pub async fn close_mounts(&self, is_gone: impl Fn(u16) -> bool) -> Result<(), FsError> {
+        for (handle, ino) in self.shared.open_files.handles(is_gone) {
             self.write_back(ino).await;
             // Failed unlocks are retried in the background.
             let _ = self.release_description(handle).await;
@@ -195,24 +234,37 @@ impl FileSystem {
         lease::release_all(&self.shared.session).await;
     }
 
-    /// Commits all buffered changes and ends the attachment. Fails if an acknowledged change was
-    /// lost, now or earlier.
-    pub async fn detach(&self) -> Result<(), FsError> {
-        let Shared { attachment, session, uncommitted, io, atime, .. } = &*self.shared;
-        uncommitted.begin_detach();
-        let names_flushed = session.flush_writeback().await;
-        if names_flushed.is_err() {
-            // Otherwise write-back would retry forever, and each file below would wait for it.
-            session.files.fence();
+    /// Commits all buffered changes and ends the attachment. Waits out an outage, unless `give_up`
+    /// resolves first. Fails if an acknowledged change was lost, now or earlier.
+    pub async fn detach(&self, give_up: impl Future<Output = ()>) -> Result<(), FsError> {
+        let abandon = async {
+            tokio::select! {
+                () = give_up => {}
+                _ = self.ended() => {}
+            }
+            self.abandon();
+            std::future::pending().await
+        };
+        tokio::select! {
+            () = self.drain() => {}
+            () = abandon => {}
         }
-        let data_flushed = io.flush_all(self.request).await;
+        // Without the MDS, the sessions expire.
+        let _ = timeout(CLOSE_TIMEOUT, self.shared.attachment.close()).await;
+        self.check_losses()
+    }
+
+    async fn drain(&self) {
+        let Shared { session, uncommitted, io, atime, .. } = &*self.shared;
+        uncommitted.begin_detach();
+        io.write_back_all().await;
+        // Losses are counted as they happen.
+        let _ = session.flush_writeback().await;
         let atimes = session.used_partitions().map(|partition| atime.flush(session, partition));
         let _ = timeout(DETACH_STEP_TIMEOUT, join_all(atimes)).await;
         let _ = timeout(DETACH_STEP_TIMEOUT, io.grants.return_all()).await;
         let _ = timeout(DETACH_STEP_TIMEOUT, io.data.shared_cache.flush()).await;
         lifecycle::close(session).await;
-        attachment.close().await;
-        uncommitted.check_losses().and(data_flushed).and(names_flushed)
     }
 }
 
@@ -355,7 +407,9 @@ impl FileSystem {
 
     /// The space at an inode, limited by its enclosing quotas and by the file system's capacity.
     pub async fn space(&self, ino: Ino) -> Result<Space, FsError> {
-        quota::space(&self.shared.session, self.request, ino).await
+        let session = &self.shared.session;
+        let space = Retry::new("statfs").run(|| quota::space(session, self.request, ino));
+        unless_ended(session.files.ended(), space).await
     }
 }
 
@@ -372,6 +426,25 @@ impl FileSystem {
     /// Closing a file's last handle discards its buffered writes: write them back first.
     pub async fn close_file(&self, handle: u64) -> Result<(), FsError> {
         self.shared.open_files.close(handle).await
+    }
+
+    /// [`Self::publish`] for a handle that the kernel has released. Must not be cancelled.
+    pub async fn publish_released(&self, ino: Ino) -> Result<(), FsError> {
+        let Some(file) = self.shared.open_files.get(ino) else { return Ok(()) };
+        file.stall.released.fetch_add(1, Ordering::Relaxed);
+        let published = self.publish(ino).await;
+        file.stall.released.fetch_sub(1, Ordering::Relaxed);
+        published
+    }
+
+    /// Records the failure of a write from the page cache, which no program waits for.
+    pub fn note_lost_pages(&self, ino: Ino, error: &FsError) {
+        self.shared.open_files.get(ino).inspect(|file| file.note_failure(error.errno()));
+    }
+
+    /// Records that a write is acknowledged although its commit has not finished.
+    pub fn note_acknowledged(&self, ino: Ino) {
+        self.shared.open_files.get(ino).inspect(|file| file.stall.note_acknowledged());
     }
 
     /// Reads up to `len` bytes; fewer at the end of the file.

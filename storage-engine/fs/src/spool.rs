@@ -25,6 +25,8 @@ use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::unistd::{Whence, lseek64};
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::request::mount_of;
+
 const ENTRY_LEN: usize = 64;
 const FIELDS: usize = 6;
 const DATA_OFFSET: u64 = 1 << 40;
@@ -45,9 +47,11 @@ pub enum Kind {
     /// An append that has left the buffer, kept while request `id` may be resent.
     AppendDone = 4,
     /// An acknowledged change to the file was lost; `id` is the errno. With `at` 1, the entry is
-    /// kept until the file has been opened and closed.
+    /// kept until the file has been opened and closed. With inode 0, it is kept until the mount with
+    /// number `batch` has ended.
     Lost = 5,
-    /// A `Mutation` by request `id` that awaits write-back. `at` is its sequence number.
+    /// A `Mutation` by request `id` that awaits write-back. `at` is its sequence number. If `id`
+    /// is that of a write batch, `batch` is the number of the mount.
     Mutation = 6,
     /// Owner `at` has requested byte-range locks through handle `id`, and has not closed it.
     LockOwner = 7,
@@ -68,6 +72,11 @@ impl Entry {
     /// An entry without data.
     pub fn marker(kind: Kind, ino: Ino, id: u64) -> Self {
         Self { kind, ino, id, batch: 0, at: 0, len: 0 }
+    }
+
+    /// The mount that made the change of a `Kind::Mutation`.
+    pub fn mount(&self) -> u16 {
+        if self.id & BATCH_ID_FLAG == 0 { mount_of(self.id) } else { self.batch as u16 }
     }
 
     fn encode(&self) -> [u8; FIELDS * 8] {

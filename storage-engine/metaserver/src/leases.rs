@@ -37,6 +37,9 @@ const REVOKE_AFTER: Duration = Duration::from_secs(5);
 /// back to the directory.
 const RECALL_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// A small part of the time after which locks expire.
+pub const RUNNING_PERIOD: Duration = Duration::from_secs(5);
+
 /// The leases of one copyset. Only the leader's state matters.
 #[derive(Default)]
 pub struct Leases {
@@ -55,6 +58,8 @@ struct State {
     grace_until: Option<Instant>,
     /// Since when this leader has served requests without an outage.
     serving_since: Option<Instant>,
+    /// When this process was last known to run.
+    running_at: Option<Instant>,
     /// This leader has served without an outage since before the first mutation.
     is_first: bool,
     leases: HashMap<SessionId, Lease>,
@@ -162,7 +167,17 @@ impl Leases {
 
     /// Records that a quorum confirmed a request. Call it after `observe_term`.
     pub fn note_served(&self) {
+        self.note_running();
         self.state.lock().serving_since.get_or_insert_with(Instant::now);
+    }
+
+    /// Call it every `RUNNING_PERIOD`. If all servers are stopped and continued together, no request
+    /// fails and no term ends, so only the gap shows that mounts could not send keep-alives.
+    pub fn note_running(&self) {
+        let before = self.state.lock().running_at.replace(Instant::now());
+        if before.is_some_and(|before| before.elapsed() > 4 * RUNNING_PERIOD) {
+            self.note_outage();
+        }
     }
 
     /// Records that a request failed for lack of a quorum. A leader may outlast that in its term.
@@ -448,11 +463,17 @@ mod tests {
         for interrupt in [elected, Leases::note_outage] {
             interrupt(&leases);
             for (seconds, is_in_grace) in [(600, true), (59, true), (1, false)] {
-                tokio::time::advance(Duration::from_secs(seconds)).await;
+                for _ in 0..seconds {
+                    tokio::time::advance(Duration::from_secs(1)).await;
+                    leases.note_running();
+                }
                 leases.note_served();
                 assert_eq!(leases.is_in_lock_grace(), is_in_grace, "after {seconds} s");
             }
         }
+        tokio::time::advance(Duration::from_secs(100)).await;
+        leases.note_served();
+        assert!(leases.is_in_lock_grace(), "the process was stopped");
     }
 
     #[tokio::test(start_paused = true)]

@@ -122,7 +122,14 @@ impl DiskServer for MetaServer {
             space: self.space.clone(),
             queries: self.queries.clone(),
         };
+        let note_running = async {
+            loop {
+                tokio::time::sleep(crate::leases::RUNNING_PERIOD).await;
+                self.replicas.all().values().for_each(|replica| replica.leases.note_running());
+            }
+        };
         tokio::join!(
+            note_running,
             rpc::serve(listener, self.device, self.peer_key.clone(), Arc::new(service)),
             gc::scan(&self.host, &self.replicas, &self.space, &self.gc_queue),
             gc::purge_deleted(&self.host, &self.replicas),

@@ -40,6 +40,8 @@ struct Agent {
     /// `None` for an agent of release 0.1.0.
     lock: Option<Lock>,
     options: Mutex<Option<Vec<String>>>,
+    /// What every unmount returns.
+    failure: Mutex<Option<AttachError>>,
 }
 
 #[async_trait]
@@ -99,7 +101,7 @@ impl AttachService for Agent {
         mounts::unmount(&self.at).expect("unmount");
         self.options.lock().take();
         self.lock.as_ref().and_then(|lock| lock.lock().take_if(|owner| *owner == self.at));
-        Ok(())
+        self.failure.lock().clone().map_or(Ok(()), Err)
     }
 }
 
@@ -117,7 +119,8 @@ impl Node {
         require_root();
         let dir = tempfile::tempdir().expect("directory");
         let (at, lock) = (dir.path().join("agent"), lock.cloned());
-        let agent = Arc::new(Agent { at, lock, options: Mutex::default() });
+        let agent =
+            Arc::new(Agent { at, lock, options: Mutex::default(), failure: Mutex::default() });
         let node_id = "node".to_owned();
         let context = curve_csi::node::Context { agent: agent.clone(), node_id, volumes_max: 0 };
         let rpcs = Rpcs::new(RpcMetrics::register(&mut Default::default()));
@@ -230,6 +233,28 @@ async fn a_node_unmounts_after_its_last_pod_and_the_next_may_have_other_options(
     node.publish("next", false).await.expect("published");
     node.unpublish("next").await;
     node.unstage().await;
+}
+
+#[tokio::test]
+async fn a_loss_fails_one_unpublish_and_every_unstage_but_an_outage_holds_up_no_pod() {
+    let node = Node::new(&volume(&[MANY]).await, MANY, None);
+    node.stage().await.expect("staged");
+    node.publish("first", false).await.expect("published");
+    *node.agent.failure.lock() = Some(AttachError::Unavailable("not committed yet".to_owned()));
+    node.unpublish("first").await;
+
+    node.publish("pod", false).await.expect("published");
+    *node.agent.failure.lock() = Some(AttachError::DataLoss("changes were lost".to_owned()));
+    let (volume_id, target_path) = (node.volume.volume_id.clone(), node.path("pod"));
+    let request = csi::NodeUnpublishVolumeRequest { volume_id: volume_id.clone(), target_path };
+    let failed = node.plugin.node_unpublish_volume(Request::new(request)).await;
+    assert_eq!(failed.expect_err("changes were lost").code(), Code::DataLoss);
+    node.unpublish("pod").await;
+    let request = csi::NodeUnstageVolumeRequest { volume_id, staging_target_path: node.staging() };
+    for _ in 0..2 {
+        let failed = node.plugin.node_unstage_volume(Request::new(request.clone())).await;
+        assert_eq!(failed.expect_err("changes were lost").code(), Code::DataLoss);
+    }
 }
 
 #[tokio::test]

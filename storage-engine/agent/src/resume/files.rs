@@ -1,5 +1,6 @@
 //! Resumes file system mounts. All mounts of one attachment are resumed together.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -18,7 +19,7 @@ use crate::holder::Holder;
 use crate::registry::Shared;
 use crate::{AgentError, blocking};
 
-/// Timeout of one resume attempt: twice the deadline of a metaserver request.
+/// Timeout of one resume attempt: longer than it takes to fence the previous agent.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A mount that is not resumed yet. Its requests queue in the kernel.
@@ -32,6 +33,13 @@ struct Waiting {
 /// Blocks new attaches of the file system until it is resumed. `None` for an attachment that a
 /// newer one has fenced.
 type FilesSlot = Option<OwnedMutexGuard<Option<Weak<Attached>>>>;
+
+/// Closes the files of mounts that were not resumed. In an outage that takes long.
+async fn close_removed(file_system: FileSystem, removed: BTreeSet<u16>) {
+    if let Err(error) = file_system.close_mounts(|mount| removed.contains(&mount)).await {
+        tracing::warn!(%error, "failed to close the files of removed mounts");
+    }
+}
 
 impl Shared {
     pub(super) fn resume_files(
@@ -88,12 +96,18 @@ impl Shared {
         let file_system = loop {
             match self.try_resume_files(holder, &mut kept, &spool).await {
                 Ok(file_system) => break file_system,
+                // However long the metaservers are away, the spool is kept for them.
+                Err(error) if error.lacks_copysets() => {
+                    lost_since = None;
+                    let error = with_causes(&error);
+                    tracing::warn!(name, error, "the metaservers are unavailable; still resuming");
+                }
                 Err(error) if self.should_give_up(&error, wanted, &mut lost_since).await => {
                     let lost = FileSystem::uncommitted_in(&spool).ok();
                     let error = with_causes(&error);
                     tracing::error!(name, error, lost, "failed to resume a file system; giving up");
                     if lost != Some(0) {
-                        self.files.count_loss();
+                        self.record_losses(&mounts);
                     }
                     self.end_mounts(mounts).await;
                     return remove_from_holder(holder, name).await;
@@ -107,13 +121,17 @@ impl Shared {
                 () = tokio::time::sleep(RESUME_POLL) => {}
                 _ = stopping.wait_for(|stopping| *stopping) => return,
             }
-            let cancelled = mounts.extract_if(.., |mount| mount.cancelled.is_cancelled()).collect();
+            // An unmount must wait for the changes in the spool.
+            let is_clean = || matches!(FileSystem::uncommitted_in(&spool), Ok(0));
+            let cancelled = mounts
+                .extract_if(.., |mount| mount.cancelled.is_cancelled() && is_clean())
+                .collect();
             self.end_mounts(cancelled).await;
         };
         let numbers: Vec<_> = mounts.iter().map(|mount| mount.kept.number).collect();
-        if let Err(error) = file_system.close_all_but(&numbers).await {
-            tracing::warn!(name, %error, "failed to close the files of removed mounts");
-        }
+        let mut removed = file_system.mounts_with_open_files();
+        removed.retain(|mount| !numbers.contains(mount));
+        tokio::spawn(close_removed(file_system.clone(), removed).in_current_span());
         let attached = Arc::new(Attached::resumed(kept, file_system, &numbers));
         if let Some(slot) = &mut slot {
             **slot = Some(Arc::downgrade(&attached));
@@ -134,7 +152,20 @@ impl Shared {
             }
         }
         if !*stopping.borrow() {
-            self.files.release(attached).await;
+            self.files.release(attached, None).await;
+        }
+    }
+
+    fn record_losses(&self, mounts: &[Waiting]) {
+        self.files.count_loss();
+        for Waiting { kept, .. } in mounts {
+            if let Err(error) = self.files.record_loss(kept) {
+                tracing::error!(
+                    name = kept.name,
+                    error = with_causes(&error),
+                    "failed to record a loss"
+                );
+            }
         }
     }
 

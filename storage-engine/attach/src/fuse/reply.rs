@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io::{self, IoSlice, Write};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -77,11 +77,17 @@ fn opened(fh: u64, open_flags: u32) -> fuse_open_out {
 pub struct Device {
     pub file: Arc<File>,
     is_left: AtomicBool,
+    /// Unanswered requests for which a system call waits.
+    callers: AtomicUsize,
 }
 
 impl Device {
     pub fn new(file: File) -> Self {
-        Self { file: Arc::new(file), is_left: AtomicBool::new(false) }
+        Self { file: Arc::new(file), is_left: AtomicBool::new(false), callers: AtomicUsize::new(0) }
+    }
+
+    pub fn has_callers(&self) -> bool {
+        self.callers.load(Ordering::SeqCst) > 0
     }
 
     /// Suppresses all further replies, so that the kernel resends those requests to a successor.
@@ -105,11 +111,18 @@ pub struct Pending {
     device: Arc<Device>,
     unique: u64,
     has_replied: bool,
+    has_caller: bool,
 }
 
 impl Pending {
     pub fn new(device: Arc<Device>, unique: u64) -> Self {
-        Self { device, unique, has_replied: false }
+        Self { device, unique, has_replied: false, has_caller: false }
+    }
+
+    /// Counts the request's caller until just before the reply, after which it may unmount.
+    pub fn count_caller(&mut self) {
+        self.has_caller = true;
+        self.device.callers.fetch_add(1, Ordering::SeqCst);
     }
 
     pub fn reply(mut self, reply: Result<Reply, Errno>) {
@@ -156,6 +169,9 @@ impl Pending {
     }
 
     fn send(&self, errno: i32, body: &[&[u8]]) {
+        if self.has_caller {
+            self.device.callers.fetch_sub(1, Ordering::SeqCst);
+        }
         if self.device.is_left.load(Ordering::SeqCst) {
             return;
         }

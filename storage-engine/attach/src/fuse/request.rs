@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 use fuse_abi::linux::{
-    FUSE_GETATTR_FH, FUSE_SETXATTR_ACL_KILL_SGID, FUSE_WRITE_LOCKOWNER, fuse_copy_file_range_in,
-    fuse_create_in, fuse_fallocate_in, fuse_flush_in, fuse_fsync_in, fuse_getattr_in,
-    fuse_getxattr_in, fuse_in_header, fuse_interrupt_in, fuse_ioctl_in, fuse_lk_in, fuse_lseek_in,
-    fuse_mkdir_in, fuse_mknod_in, fuse_opcode, fuse_open_in, fuse_read_in, fuse_release_in,
-    fuse_rename2_in, fuse_setattr_in, fuse_write_in,
+    FUSE_GETATTR_FH, FUSE_SETXATTR_ACL_KILL_SGID, FUSE_WRITE_CACHE, FUSE_WRITE_LOCKOWNER,
+    fuse_copy_file_range_in, fuse_create_in, fuse_fallocate_in, fuse_flush_in, fuse_fsync_in,
+    fuse_getattr_in, fuse_getxattr_in, fuse_in_header, fuse_interrupt_in, fuse_ioctl_in,
+    fuse_lk_in, fuse_lseek_in, fuse_mkdir_in, fuse_mknod_in, fuse_opcode, fuse_open_in,
+    fuse_read_in, fuse_release_in, fuse_rename2_in, fuse_setattr_in, fuse_write_in,
 };
 use tokio_util::sync::CancellationToken;
 use zerocopy::FromBytes;
@@ -87,6 +87,8 @@ pub enum Operation {
         flags: u32,
         /// The write bypasses the page cache.
         is_direct: bool,
+        /// The kernel writes back pages that were changed through a mapping.
+        is_cached: bool,
         data: Bytes,
     },
     /// Sent on every close, which releases the owner's POSIX byte-range locks.
@@ -220,6 +222,15 @@ impl Request {
         })
     }
 
+    /// Whether a system call certainly waits for the reply, and keeps the mount busy until then.
+    pub fn has_caller(&self) -> bool {
+        use Operation::*;
+        !matches!(
+            self.operation,
+            Release(_) | Releasedir(_) | Read(_) | Write { is_cached: true, .. }
+        )
+    }
+
     /// Bytes that the request occupies while in flight. `len` is its size as received.
     pub fn memory(&self, len: usize) -> usize {
         match &self.operation {
@@ -271,7 +282,8 @@ impl Operation {
             fuse_opcode::FUSE_WRITE => {
                 let fuse_write_in { offset, size, flags, write_flags, .. } = body.take()?;
                 let is_direct = write_flags & FUSE_WRITE_LOCKOWNER != 0;
-                Self::Write { offset, flags, is_direct, data: body.bytes(size)? }
+                let is_cached = write_flags & FUSE_WRITE_CACHE != 0;
+                Self::Write { offset, flags, is_direct, is_cached, data: body.bytes(size)? }
             }
             fuse_opcode::FUSE_FLUSH => Self::Flush(body.take()?),
             fuse_opcode::FUSE_FSYNC => Self::Fsync(body.take()?),

@@ -6,12 +6,13 @@
 use std::fs;
 use std::time::Duration;
 
+use curve_client::BlockError;
 use curve_fs::FsError;
 use parking_lot::Mutex;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use crate::fuse::Request;
+use crate::fuse::{Request, UNKNOWN_ID};
 
 /// How often a waiting caller is looked at.
 const POLL: Duration = Duration::from_millis(500);
@@ -19,12 +20,17 @@ const POLL: Duration = Duration::from_millis(500);
 const HANDLED_GRACE: Duration = Duration::from_secs(3);
 /// For a caller in another PID namespace, whose signal is unknown.
 const UNKNOWN_GRACE: Duration = Duration::from_secs(30);
-/// In the flags of `/proc/PID/stat`: the thread is exiting because of a signal.
+/// For a process that exits normally with unwritten files. The kernel drops all signals to it, so
+/// nothing else could end its wait. Until then, its parent can rely on the data being committed.
+const EXIT_GRACE: Duration = Duration::from_secs(30);
+/// In the flags of `/proc/PID/stat`: the thread is exiting, and that because of a signal.
+const PF_EXITING: u64 = 0x4;
 const PF_SIGNALED: u64 = 0x400;
 
-/// Thread and inode of each wait that was given up, until its work has finished. A program that
-/// handles the signal closes the file next, by when no signal is pending.
-static ABANDONED: Mutex<Vec<(u32, u64)>> = Mutex::new(Vec::new());
+/// Thread, inode and time of each recent wait that a signal ended. A program that handles the
+/// signal closes the file next, by when no signal is pending.
+static ABANDONED: Mutex<Vec<(u32, u64, Instant)>> = Mutex::new(Vec::new());
+const ABANDONED_FOR: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
 pub struct Caller {
@@ -33,6 +39,7 @@ pub struct Caller {
     pid: u32,
     inode: u64,
     pub interrupted: CancellationToken,
+    deadline: Option<Instant>,
 }
 
 /// When a wait is given up.
@@ -46,50 +53,104 @@ pub enum Until {
     Exiting,
 }
 
+/// Whether a wait has ended because of a signal or the deadline, and not with a result.
+pub fn has_given_up(error: &FsError) -> bool {
+    matches!(error, FsError::Refused(libc::EINTR) | FsError::Block(BlockError::Unavailable { .. }))
+}
+
 impl Caller {
-    pub fn of(request: &Request) -> Self {
+    /// `deadline` counts from now.
+    pub fn of(request: &Request, deadline: Option<Duration>) -> Self {
         let Request { uid, gid, pid, inode, .. } = *request;
-        Self { uid, gid, pid, inode, interrupted: request.interrupted.clone() }
+        let deadline = deadline.map(|deadline| Instant::now() + deadline);
+        Self { uid, gid, pid, inode, interrupted: request.interrupted.clone(), deadline }
     }
 
-    /// Waits for `work`, or fails with `EINTR`. The work then continues in the background, so no
-    /// acknowledged data is lost; it must be harmless to finish late.
-    pub async fn wait<T: Send + 'static>(
+    pub fn without_deadline(&self) -> Self {
+        Self { deadline: None, ..self.clone() }
+    }
+
+    /// Waits for `work`, or cancels it and fails: with `EINTR`, or with `EIO` at the deadline.
+    pub async fn wait<T>(
+        &self,
+        until: Until,
+        work: impl Future<Output = Result<T, FsError>>,
+    ) -> Result<T, FsError> {
+        tokio::select! {
+            biased;
+            done = work => done,
+            error = self.gives_up(until) => Err(error),
+        }
+    }
+
+    /// Like `wait`, but the work continues in the background.
+    pub async fn wait_or_detach<T: Send + 'static>(
         &self,
         until: Until,
         work: impl Future<Output = Result<T, FsError>> + Send + 'static,
     ) -> Result<T, FsError> {
         let mut work = Box::pin(work);
-        tokio::select! {
+        let error = tokio::select! {
             biased;
             done = &mut work => return done,
-            () = self.gives_up(until) => {}
-        }
-        let key = (self.pid, self.inode);
-        ABANDONED.lock().push(key);
-        tokio::spawn(async move {
-            let _ = work.await;
-            ABANDONED.lock().retain(|other| *other != key);
-        });
-        Err(FsError::Refused(libc::EINTR))
+            error = self.gives_up(until) => error,
+        };
+        tokio::spawn(work);
+        Err(error)
     }
 
-    async fn gives_up(&self, until: Until) {
-        if until != Until::Exiting {
+    async fn gives_up(&self, until: Until) -> FsError {
+        let overdue = async {
+            match self.deadline {
+                Some(deadline) => sleep_until(deadline).await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            () = overdue => {
+                let last = "the mount's deadline has passed".to_owned();
+                BlockError::Unavailable { last }.into()
+            }
+            () = self.is_signalled(until) => {
+                let mut abandoned = ABANDONED.lock();
+                abandoned.retain(|(.., at)| at.elapsed() < ABANDONED_FOR);
+                abandoned.push((self.pid, self.inode, Instant::now()));
+                FsError::Refused(libc::EINTR)
+            }
+        }
+    }
+
+    /// Whether a signal has recently ended a wait of this thread, for an inode that `is_selected`.
+    fn has_abandoned(&self, is_selected: impl Fn(u64) -> bool) -> bool {
+        let abandoned = ABANDONED.lock();
+        let mut own =
+            abandoned.iter().filter(|(pid, inode, _)| *pid == self.pid && is_selected(*inode));
+        own.any(|(.., at)| at.elapsed() < ABANDONED_FOR)
+    }
+
+    async fn is_signalled(&self, until: Until) {
+        let is_close = until == Until::Exiting;
+        if !is_close {
             self.interrupted.cancelled().await;
+        } else if self.has_abandoned(|_| true) && self.exit_flags() != 0 {
+            // An exiting process closes its files one after another.
+            return;
         }
         let mut signalled_for = Duration::ZERO;
         loop {
             sleep(POLL).await;
-            let follows =
-                until == Until::Exiting && ABANDONED.lock().contains(&(self.pid, self.inode));
+            let follows = is_close && self.has_abandoned(|inode| inode == self.inode);
+            let exit_flags = self.exit_flags();
             let grace = match self.pending_signals() {
-                Some(has) if has(libc::SIGKILL) || follows || self.is_dying() => return,
+                Some(has) if has(libc::SIGKILL) || follows || exit_flags & PF_SIGNALED != 0 => {
+                    return;
+                }
+                None if follows || self.interrupted.is_cancelled() => UNKNOWN_GRACE,
                 _ if until == Until::Killed => continue,
                 Some(has) if [libc::SIGINT, libc::SIGQUIT, libc::SIGTERM].into_iter().any(&has) => {
                     HANDLED_GRACE
                 }
-                None if follows || self.interrupted.is_cancelled() => UNKNOWN_GRACE,
+                _ if exit_flags != 0 => EXIT_GRACE,
                 _ => continue,
             };
             signalled_for += POLL;
@@ -106,12 +167,13 @@ impl Caller {
         Some(move |signal: i32| pending & 1 << (signal - 1) != 0)
     }
 
-    /// Not for a thread that is closing files in `execve`, whose `stat` would block.
-    fn is_dying(&self) -> bool {
+    /// 0 unless the thread is exiting. Does not read the `stat` of a thread that is closing files in
+    /// `execve`, which would block.
+    fn exit_flags(&self) -> u64 {
         let has_no_memory = self.read("status").is_some_and(|status| !status.contains("\nVmSize:"));
         let flags =
             || self.read("stat")?.rsplit(") ").next()?.split(' ').nth(6)?.parse::<u64>().ok();
-        has_no_memory && flags().is_some_and(|flags| flags & PF_SIGNALED != 0)
+        has_no_memory.then(flags).flatten().unwrap_or(0) & (PF_EXITING | PF_SIGNALED)
     }
 
     /// Whether the caller is root or in the group; `None` if that is unknown.
@@ -119,7 +181,8 @@ impl Caller {
         if self.uid == 0 || self.gid == gid {
             return Some(true);
         }
-        let status = self.read("status")?;
+        // With an ID mapping, the IDs in `/proc` are not those of the file system.
+        let status = self.read("status").filter(|_| self.uid != UNKNOWN_ID)?;
         // The last of four IDs is the one for file access.
         let mut groups = field(&status, "Groups:").chain(field(&status, "Gid:").last());
         Some(field(&status, "Uid:").last() == Some("0") || groups.any(|own| own.parse() == Ok(gid)))

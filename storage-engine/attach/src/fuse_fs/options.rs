@@ -35,6 +35,9 @@ pub struct Options {
     /// `close` may return before the commit.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) writeback: bool,
+    /// Seconds after which a call or an unmount stops waiting for the storage; 0 for never.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    deadline: Option<u32>,
 }
 
 impl Options {
@@ -43,15 +46,17 @@ impl Options {
         let mut options = Self::default();
         for word in words.iter().map(AsRef::as_ref).filter(|word| *word != "rw") {
             let seconds = word.strip_prefix("actimeo=").and_then(|seconds| seconds.parse().ok());
+            let deadline = word.strip_prefix("deadline=").and_then(|seconds| seconds.parse().ok());
             match (FLAGS.iter().find(|(name, _)| *name == word), seconds) {
                 (Some((_, flag)), _) => options.flags |= flag.bits(),
                 _ if word == "writeback" => options.writeback = true,
+                _ if deadline.is_some() => options.deadline = deadline,
                 (_, Some(..=ACTIMEO_MAX)) => options.actimeo = seconds,
                 _ => {
                     let names = FLAGS.map(|(name, _)| name).join(", ");
                     return Err(format!(
                         "{word:?} is not a supported mount option: expected rw, {names}, \
-                         writeback, actimeo=SECONDS (0 to {ACTIMEO_MAX})"
+                         writeback, deadline=SECONDS, actimeo=SECONDS (0 to {ACTIMEO_MAX})"
                     ));
                 }
             }
@@ -68,7 +73,15 @@ impl Options {
             flags,
             actimeo: self.actimeo.or(defaults.actimeo),
             writeback: self.writeback || defaults.writeback,
+            deadline: self.deadline.or(defaults.deadline),
         })
+    }
+
+    /// How long to wait for storage that is unavailable or full; `None` for as long as it takes.
+    pub fn deadline(self) -> Option<Duration> {
+        self.deadline
+            .filter(|seconds| *seconds > 0)
+            .map(|seconds| Duration::from_secs(seconds.into()))
     }
 
     pub(super) fn flags(self) -> MsFlags {
@@ -97,7 +110,7 @@ mod tests {
     fn an_unknown_mount_option_is_refused_with_the_known_ones() {
         let options = Options::parse(&["noatime", "rw", "nodev"]).expect("known");
         assert_eq!(options.flags(), MsFlags::MS_NOATIME | MsFlags::MS_NODEV);
-        for wrong in ["nolock", "actimeo=61", "actimeo=soon"] {
+        for wrong in ["nolock", "actimeo=61", "actimeo=soon", "deadline=-1", "deadline="] {
             let error = Options::parse(&["noatime", wrong]).expect_err("unknown");
             assert!(error.contains(wrong) && error.contains("nosuid"), "{error}");
         }

@@ -18,14 +18,18 @@ use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
+use nix::sys::signal::{Signal, kill};
 use nix::sys::socket::{getsockopt, sockopt};
-use nix::unistd::geteuid;
+use nix::unistd::{Pid, geteuid};
 
 /// The kernel still sends requests, as it does after a lazy unmount while files are open.
 const SERVING: u8 = b'S';
 /// Unmounted; the process is committing its changes.
 const DRAINING: u8 = b'D';
 const COMMITTED: u8 = b'C';
+
+/// Tells a process to stop waiting for an outage to end.
+pub const FORCE_SIGNAL: Signal = Signal::SIGUSR1;
 
 /// Processes of one mount point that a successor waits for. All but one were unmounted lazily.
 const SLOTS: u32 = 16;
@@ -125,6 +129,14 @@ impl Process {
     fn connect(address: SocketAddr) -> Option<Self> {
         let stream = UnixStream::connect_addr(&address).ok()?;
         Some(Self { pid: trusted_peer(&stream)?, address, stream })
+    }
+
+    pub fn force(&self) -> Result<()> {
+        ensure!(self.pid > 0, "the mount's process is in another PID namespace");
+        match kill(Pid::from_raw(self.pid), FORCE_SIGNAL) {
+            Ok(()) | Err(nix::errno::Errno::ESRCH) => Ok(()),
+            Err(errno) => bail!("signal process {}: {errno}", self.pid),
+        }
     }
 
     fn wait_if_draining(mut self) -> State {

@@ -1,8 +1,10 @@
 //! `curve fs mount` and `curve fs umount`.
 
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, Error, Result, ensure};
 use curve_attach::fuse_fs::{self, Mount};
@@ -11,10 +13,18 @@ use curve_fs::{DiskCache, DiskCacheOptions, FileSystem, FileSystemMetrics};
 use curve_types::{ByteSize, Ino};
 use curve_wire::file::MOUNT_MEMORY_MIN;
 use curve_wire::telemetry::{self, MetricsPort, Registry};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 
-use super::handover::{Claim, MountPoint, Process};
+use super::handover::{Claim, FORCE_SIGNAL, MountPoint, Process};
 use crate::lifetime;
 use crate::volume::node_name;
+
+/// How long a forced unmount still tries to commit, so that it loses nothing in a healthy cluster.
+const FORCE_GRACE: Duration = Duration::from_secs(3);
+/// Delay before retrying to open a disk cache whose disk is full or failing.
+const CACHE_RETRY: Duration = Duration::from_secs(60);
 
 /// Serves until SIGTERM or SIGINT, until the directory is unmounted, or until the mount is fenced.
 pub async fn run(
@@ -32,12 +42,13 @@ pub async fn run(
         let min = ByteSize(MOUNT_MEMORY_MIN);
         ensure!(memory.0 >= min.0, "--memory is {memory}: expected {min} or more");
     }
+    let forced = force_signal()?;
     let mut claim = claim(directory)?;
     let port = MetricsPort::optional(listen_metrics, mds.certificates()).await?;
     let mut registry = Registry::default();
     let cache = cache.map(|options| Arc::new(DiskCache::new(options)));
     if let Some(cache) = &cache {
-        cache.open().context("open the disk cache in --cache-dir")?;
+        open_cache(cache).context("open the disk cache in --cache-dir")?;
         cache.register_metrics(&mut registry);
     }
     let stop = lifetime::stop_signal()?;
@@ -63,18 +74,22 @@ pub async fn run(
             tokio::select! {
                 () = stop => Ok(()),
                 () = session.ended() => Ok(()),
+                () = forced.cancelled() => Ok(()),
                 error = file_system.ended() => Err(error.into()),
                 failed = MetricsPort::serve(port, registry) => Ok(failed?),
             }
         };
         let outcome = claim.answer_during(serve, || session.is_connected()).await;
+        if session.was_aborted() {
+            forced.cancel();
+        }
         let unmount = tokio::task::spawn_blocking(move || session.unmount());
         claim.answer_during(unmount, || false).await??;
         outcome
     };
     let served = served.await;
     let drain = async {
-        let detached = file_system.detach().await;
+        let detached = file_system.detach(give_up(&forced, options.deadline())).await;
         if let Some(cache) = &cache {
             cache.flush().await;
         }
@@ -83,6 +98,46 @@ pub async fn run(
     let detached = claim.answer_during(drain, || false).await;
     claim.finish(detached.is_ok());
     served.and(detached.map_err(Into::into))
+}
+
+/// The token is cancelled by `curve fs umount --force`.
+fn force_signal() -> Result<CancellationToken> {
+    let kind = SignalKind::from_raw(FORCE_SIGNAL as i32);
+    let mut force = signal(kind).with_context(|| format!("listen for {FORCE_SIGNAL}"))?;
+    let forced = CancellationToken::new();
+    let token = forced.clone();
+    tokio::spawn(async move { force.recv().await.inspect(|()| token.cancel()) });
+    Ok(forced)
+}
+
+/// Resolves when an unmount must stop waiting for its changes to be committed.
+async fn give_up(forced: &CancellationToken, deadline: Option<Duration>) {
+    let after_force = async {
+        forced.cancelled().await;
+        sleep(FORCE_GRACE).await;
+    };
+    let _ = tokio::time::timeout(deadline.unwrap_or(Duration::MAX), after_force).await;
+    tracing::warn!(
+        "the unmount was forced or is past its deadline; discarding uncommitted changes"
+    );
+}
+
+/// A full or failing disk must not prevent the mount: the bucket serves reads until it recovers.
+fn open_cache(cache: &Arc<DiskCache>) -> std::io::Result<()> {
+    use nix::libc::{EDQUOT, EIO, ENOSPC, EROFS};
+    match cache.open() {
+        Err(error) if matches!(error.raw_os_error(), Some(ENOSPC | EDQUOT | EIO | EROFS)) => {
+            tracing::error!(%error, "failed to open the disk cache; retrying");
+            let cache = cache.clone();
+            std::thread::spawn(move || {
+                while cache.open().is_err() {
+                    std::thread::sleep(CACHE_RETRY);
+                }
+            });
+            Ok(())
+        }
+        opened => opened,
+    }
 }
 
 fn claim(directory: &Path) -> Result<Claim> {
@@ -94,10 +149,15 @@ fn claim(directory: &Path) -> Result<Claim> {
     mount_point.claim().context("listen for later mounts of this directory")
 }
 
-/// Unmounts, and waits until the mount's process has committed its changes.
-pub fn unmount(directory: &Path) -> Result<()> {
+/// Unmounts, and waits until the mount's process has committed its changes. `force` also ends the
+/// wait of a process that is unmounted already.
+pub fn unmount(directory: &Path, force: bool) -> Result<()> {
     // Connected first: the process may exit before umount(2) returns.
     let processes = MountPoint::new(directory)?.processes();
-    fuse_fs::unmount(directory)?;
+    match fuse_fs::unmount(directory, force) {
+        Err(error) if force && error.kind() == ErrorKind::NotFound && !processes.is_empty() => {}
+        unmounted => unmounted?,
+    }
+    processes.iter().filter(|_| force).try_for_each(Process::force)?;
     processes.into_iter().try_for_each(Process::wait_committed).context("it is unmounted")
 }

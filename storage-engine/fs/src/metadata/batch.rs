@@ -7,6 +7,7 @@ use std::sync::Arc;
 use curve_client::Files;
 use curve_wire::file::BATCH_MUTATIONS_MAX;
 use curve_wire::proto::{Mutation, MutationReply, mutation::Kind};
+use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -97,13 +98,23 @@ impl Batcher {
         });
     }
 
-    async fn send(&self, batch: Vec<(Mutation, Caller)>) {
-        let (mutations, callers): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+    /// Gives up once all callers are cancelled: the change of a program that was killed during an
+    /// outage should not take effect hours later.
+    async fn send(&self, mut batch: Vec<(Mutation, Caller)>) {
+        batch.retain(|(_, caller)| !caller.sender.is_closed());
+        let (mutations, mut callers): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
         let lease = callers.iter().map(|caller| caller.lease).max().unwrap_or_default();
         let (files, partition) = (&self.files, self.partition);
-        let replies = match <[Mutation; 1]>::try_from(mutations) {
-            Ok([single]) => files.mutate(partition, single).await.map(|reply| vec![reply]),
-            Err(mutations) => files.mutate_batch(partition, lease, mutations).await,
+        let sending = async {
+            match <[Mutation; 1]>::try_from(mutations) {
+                Ok([single]) => files.mutate(partition, single).await.map(|reply| vec![reply]),
+                Err(mutations) => files.mutate_batch(partition, lease, mutations).await,
+            }
+        };
+        let replies = tokio::select! {
+            biased;
+            _ = join_all(callers.iter_mut().map(|caller| caller.sender.closed())) => return,
+            replies = sending => replies,
         };
         match replies {
             // In order, so that the cache ends up with the latest attributes.

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use curve_client::{MdsClient, VolumeBy};
+use curve_client::{MdsClient, VolumeBy, VolumeOptions};
 use curve_types::Ino;
 use curve_wire::proto::{FileAttributes, FileQuota, MakeFile, RemoveFile, SetQuota, mutation};
 
@@ -43,7 +43,7 @@ impl MetadataClient {
         node: &str,
     ) -> Result<Self, FsError> {
         let info = mds.get_file_system(by).await?;
-        let attachment = Attachment::open(mds, &info, node).await?;
+        let attachment = Attachment::open(mds, &info, node, VolumeOptions::default()).await?;
         let shared = Arc::new_cyclic(|owner: &Weak<Shared>| {
             let tasks = Tasks::new(owner.clone(), &info.name);
             let session = lifecycle::open(&attachment, &info, PriorReplies::default(), tasks, drop);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use curve_client::clock::now;
 use curve_types::Ino;
 use curve_wire::proto::{ReserveQuota, mutation::Kind};
 use futures::future::join_all;
@@ -18,6 +19,10 @@ use crate::error::FsError;
 use crate::request::Request;
 
 const RETURN_PERIOD: Duration = Duration::from_secs(1);
+/// A grant expires ten minutes after its last change, but its writes may wait for much longer.
+const RENEW_PERIOD: Duration = Duration::from_secs(60);
+/// A claim of this age may have outlived its grant, if the metaservers were unreachable.
+const CLAIM_SAFE_FOR: Duration = Duration::from_secs(300);
 /// Range of the bytes that are requested ahead of need.
 const AHEAD_MIN: u64 = 4 << 20;
 const AHEAD_MAX: u64 = 64 << 20;
@@ -44,6 +49,7 @@ struct Grant {
 pub struct Claim {
     grant: Arc<Grant>,
     bytes: u64,
+    since: Duration,
 }
 
 impl Claim {
@@ -81,7 +87,15 @@ impl Grants {
             self.session.tasks.spawn(self.clone().return_periodically(grant.clone()));
             grant
         });
-        Claim { grant: grant.clone(), bytes: 0 }
+        Claim { grant: grant.clone(), bytes: 0, since: now() }
+    }
+
+    /// Whether buffered writes had quota that the partition may have given to others since.
+    pub fn may_have_expired(&self, claim: Option<&Claim>) -> bool {
+        match claim {
+            Some(claim) => claim.since + CLAIM_SAFE_FOR < now(),
+            None => self.has_unknown_claims.load(Ordering::SeqCst),
+        }
     }
 
     /// Raises a claim to `bytes`, or fails with `EDQUOT`.
@@ -120,6 +134,15 @@ impl Grants {
         self.send(grant, ReserveQuota { released: u64::MAX, ..ReserveQuota::default() }).await
     }
 
+    /// Only a change renews a grant. In one command, no other mount can take the byte in between.
+    async fn renew(&self, grant: &Grant) {
+        let unchanged = ReserveQuota { quota: grant.quota, ..ReserveQuota::default() };
+        let changes =
+            [ReserveQuota { released: 1, ..unchanged }, ReserveQuota { needed: 1, ..unchanged }];
+        let changes = changes.map(|change| Kind::ReserveQuota(change).into()).into();
+        let _ = self.session.files.mutate_batch(grant.partition, 0, changes).await;
+    }
+
     /// For a detach. Best effort: grants expire.
     pub async fn return_all(&self) {
         let grants: Vec<_> = self.grants.lock().values().cloned().collect();
@@ -130,11 +153,16 @@ impl Grants {
         // The table and this task have one reference each.
         let has_claims =
             || Arc::strong_count(&grant) > 2 || self.has_unknown_claims.load(Ordering::SeqCst);
+        let mut renewed_at = now();
         while !self.session.files.is_ended() && !self.session.are_leases_stopped() {
             sleep(RETURN_PERIOD).await;
             let mut demand = grant.demand.lock().await;
             let (is_used, released) = (has_claims(), grant.unclaimed.swap(0, Ordering::Relaxed));
             *demand = 0;
+            if is_used && renewed_at + RENEW_PERIOD < now() {
+                renewed_at = now();
+                self.renew(&grant).await;
+            }
             if is_used && released > 0 {
                 let _ =
                     self.send(&grant, ReserveQuota { released, ..ReserveQuota::default() }).await;

@@ -27,8 +27,6 @@ const QUEUED_WRITES_MAX: usize = 256;
 /// How long a mutation without a waiter is delayed to fill a batch. Every command is replicated
 /// and synced, however few mutations it has.
 const LINGER: Duration = Duration::from_millis(20);
-/// After this long a waiter gets an error, as for any request that metaservers do not answer.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Mutations that this mount has acknowledged and one partition has not yet committed.
@@ -164,11 +162,8 @@ impl WritebackQueue {
             last
         };
         self.expedited.notify_waiters();
-        let waiting = wait_until(&self.flushed, || self.state.lock().flushed >= last);
-        timeout(FLUSH_TIMEOUT, waiting).await.map_err(|_| {
-            let last = "timed out waiting for metadata write-back".to_owned();
-            BlockError::Unavailable { last }.into()
-        })
+        wait_until(&self.flushed, || self.state.lock().flushed >= last).await;
+        Ok(())
     }
 
     /// The next batch for the flusher. On `None` the queue is empty and the flusher must exit.

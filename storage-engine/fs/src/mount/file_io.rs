@@ -1,5 +1,7 @@
 //! Reads and writes. Writes are buffered until the buffer is full or old, or the file is flushed.
 //! Write-back then uploads their blocks, and commits them to the file once they are durable.
+//!
+//! Every operation may be cancelled: a commit that has begun continues in the background.
 
 mod commit;
 mod pool_room;
@@ -13,6 +15,7 @@ use curve_types::Ino;
 use curve_wire::proto::{AllocateFile, CopyRange, mutation};
 
 use futures::{StreamExt, stream};
+use tokio::time::timeout;
 
 use self::pool_room::PoolRoom;
 use super::open_files::{OpenFile, OpenFiles};
@@ -33,6 +36,8 @@ const WRITEBACK_CONCURRENCY: usize = 32;
 /// Under memory pressure, buffers of this age are written back. An active writer fills its buffer
 /// sooner.
 const DIRTY_AGE_UNDER_PRESSURE: Duration = Duration::from_secs(1);
+/// How long background write-back waits for one file. A stalled file must not hold up the others.
+const WRITEBACK_WAIT: Duration = Duration::from_secs(5);
 /// A write that leaves a larger hole is committed at once. Otherwise mounts that write far apart
 /// in one file would each reserve quota for the same hole.
 const HOLE_MAX: u64 = 64 << 20;
@@ -75,7 +80,9 @@ impl FileIo {
         }
         self.uncommitted.check_may_buffer()?;
         let growth = self.prepare(request, (ino, &file), &mut buffer, at, data.len()).await?;
-        let has_room = self.pool_room.admit(&self.session, data.len() as u64).await;
+        let has_room =
+            self.pool_room.admit(&self.session, data.len() as u64).await && !self.data.is_full();
+        let may_refuse = !has_room && (buffer.is_idle() || file.stall.may_refuse());
         let (spool, before) = (&self.uncommitted.spool, buffer.memory());
         buffer.note_writer(request.mount());
         let added = match at {
@@ -83,6 +90,7 @@ impl FileIo {
             None => buffer.append(spool, ino, data, request.id),
         };
         let is_within_budget = self.session.memory.add_dirty(buffer.memory() - before);
+        file.stall.note_write(buffer.end(), may_refuse);
         added?;
         if !is_within_budget || !has_room {
             // Otherwise idle files would keep the budget, and each write to the others would be
@@ -105,6 +113,7 @@ impl FileIo {
         let Some(file) = self.open_files.get(ino).filter(|_| !request.is_resent) else {
             return Ok(());
         };
+        self.session.memory.wait_for_dirty_room().await;
         let mut buffer = file.buffer.lock().await;
         self.prepare(request, (ino, &file), &mut buffer, at, len).await.map(drop)
     }
@@ -125,7 +134,7 @@ impl FileIo {
                 let (this, file) = (self.clone(), file.clone());
                 buffer.start_upload(|mut full| {
                     self.session.tasks.spawn(async move {
-                        let result = this.submit(request, ino, &file, &mut full).await;
+                        let result = this.commit(request, (ino, &file), &mut full).await;
                         (full, result)
                     })
                 });
@@ -148,14 +157,18 @@ impl FileIo {
     }
 
     /// Commits a file's buffered writes, or only queues them where a delegation allows.
-    pub async fn start_write_back(&self, request: Request, ino: Ino) -> Result<(), FsError> {
+    pub async fn start_write_back(
+        self: &Arc<Self>,
+        request: Request,
+        ino: Ino,
+    ) -> Result<(), FsError> {
         let Some(file) = self.open_files.get(ino) else { return Ok(()) };
         let mut buffer = file.buffer.lock().await;
         self.submit(request, ino, &file, &mut buffer).await
     }
 
     /// Commits a file's buffered writes. Fails if any write since the file was opened is lost.
-    pub async fn flush(&self, request: Request, ino: Ino) -> Result<(), FsError> {
+    pub async fn flush(self: &Arc<Self>, request: Request, ino: Ino) -> Result<(), FsError> {
         let written = self.try_write_back(request, ino).await;
         self.report_failure(ino).and(written)
     }
@@ -170,50 +183,49 @@ impl FileIo {
         self.grants.set_unknown_claims(true);
         let this = self.clone();
         self.session.tasks.spawn(async move {
-            let files = stream::iter(this.open_files.all());
-            files
-                .for_each_concurrent(WRITEBACK_CONCURRENCY, |(ino, _)| {
-                    this.write_back(Request::INTERNAL, ino)
-                })
-                .await;
+            this.write_back_all().await;
             this.grants.set_unknown_claims(false);
         });
     }
 
-    pub async fn flush_all(&self, request: Request) -> Result<(), FsError> {
-        let mut outcome = Ok(());
-        for (ino, _) in self.open_files.all() {
-            outcome = outcome.and(self.flush(request, ino).await);
-        }
-        outcome
+    /// Commits the buffered writes of all files, which record any failure.
+    pub async fn write_back_all(self: &Arc<Self>) {
+        let inos = Vec::from_iter(self.open_files.all().into_iter().map(|(ino, _)| ino));
+        let write_back = |ino| self.write_back(Request::INTERNAL, ino);
+        stream::iter(inos).for_each_concurrent(WRITEBACK_CONCURRENCY, write_back).await;
     }
 
     /// Commits a file's buffered writes. Fails only if these writes fail, not for earlier losses.
-    pub async fn try_write_back(&self, request: Request, ino: Ino) -> Result<(), FsError> {
+    pub async fn try_write_back(
+        self: &Arc<Self>,
+        request: Request,
+        ino: Ino,
+    ) -> Result<(), FsError> {
         let started = self.start_write_back(request, ino).await;
         self.session.writeback(ino).flush_changes(ino).await.and(started)
     }
 
     /// Commits a file's buffered writes. The next `flush` reports a failure.
-    pub async fn write_back(&self, request: Request, ino: Ino) {
+    pub async fn write_back(self: &Arc<Self>, request: Request, ino: Ino) {
         let _ = self.try_write_back(request, ino).await;
     }
 
     /// Write-back ahead of a request's own mutation. If a previous process got as far as that
     /// mutation, it has done the write-back too.
-    pub async fn write_back_before_mutation(&self, request: Request, ino: Ino) {
+    pub async fn write_back_before_mutation(self: &Arc<Self>, request: Request, ino: Ino) {
         if !self.session.was_executed(request) {
             let _ = self.start_write_back(request, ino).await;
         }
     }
 
     /// Commits the buffers that have been dirty for `age`, which bounds what a node crash loses.
-    pub async fn write_back_older_than(&self, age: Duration) {
+    pub async fn write_back_older_than(self: &Arc<Self>, age: Duration) {
         let commits = self.open_files.all().into_iter().map(|(ino, file)| async move {
             // Skip a file that is busy with a write or a write-back.
             let Ok(mut buffer) = file.buffer.try_lock() else { return };
             if buffer.is_older_than(age) {
-                let _ = self.submit(Request::INTERNAL, ino, &file, &mut buffer).await;
+                let commit = self.submit(Request::INTERNAL, ino, &file, &mut buffer);
+                let _ = timeout(WRITEBACK_WAIT, commit).await;
             }
         });
         stream::iter(commits).buffer_unordered(WRITEBACK_CONCURRENCY).collect().await
@@ -241,13 +253,17 @@ impl FileIo {
                     Some(file) => Some(file.buffer.lock().await),
                     None => None,
                 };
-                this.data.tidy(request, to, reply).await;
+                this.tidy(request, to, reply).await;
             });
         }
         Ok(copied)
     }
 
-    pub async fn allocate(&self, request: Request, args: AllocateFile) -> Result<(), FsError> {
+    pub async fn allocate(
+        self: &Arc<Self>,
+        request: Request,
+        args: AllocateFile,
+    ) -> Result<(), FsError> {
         let (ino, end) = (Ino(args.ino), args.at.saturating_add(args.len));
         self.write_back_before_mutation(request, ino).await;
         let allocate = async |step| {

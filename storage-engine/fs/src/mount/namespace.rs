@@ -15,7 +15,7 @@ use curve_wire::proto::{
 
 use super::atime::AccessTimes;
 use super::file_io::FileIo;
-use super::open_files::OpenFiles;
+use super::open_files::{OpenFile, OpenFiles};
 use super::own_writes::View;
 use super::writeback::Writeback;
 use crate::error::FsError;
@@ -51,7 +51,11 @@ impl Namespace {
         let file = self.open_files.get(ino);
         // A write-back during the query would be counted twice or not at all.
         let mut buffer = match &file {
-            Some(file) => Some(file.settled_buffer().await),
+            Some(file) => tokio::select! {
+                biased;
+                buffer = file.settled_buffer() => Some(buffer),
+                view = async { Box::pin(self.stalled_view(request, ino, file)).await } => return view,
+            },
             None => None,
         };
         let mut view = self.view_of(request, tree::attributes(&self.session, request, ino).await?);
@@ -66,6 +70,26 @@ impl Namespace {
             view.pages.modified_ns = view.attributes.modified_ns.wrapping_add(1);
         }
         Ok(view)
+    }
+
+    /// Resolves once the file's upload has stalled.
+    async fn stalled_view(
+        &self,
+        request: Request,
+        ino: Ino,
+        file: &OpenFile,
+    ) -> Result<View, FsError> {
+        let mut batch = file.stall.batch.subscribe();
+        loop {
+            let stalled = batch.wait_for(Option::is_some).await.ok().and_then(|batch| *batch);
+            let mut view =
+                self.view_of(request, tree::attributes(&self.session, request, ino).await?);
+            // Otherwise the attributes may include the batch.
+            if let (Some(stalled), Ok(false)) = (stalled, batch.has_changed()) {
+                file.stall.overlay(stalled, &mut view.attributes);
+                return Ok(view);
+            }
+        }
     }
 
     fn view_of(&self, request: Request, committed: FileAttributes) -> View {

@@ -1,7 +1,7 @@
 //! The table of open files, their handles, and the lock owners that have used each handle. Handles
 //! and owners are mirrored in the spool, so that the next process can rebuild the table.
 
-use std::collections::{BTreeMap, HashMap, btree_map, hash_map};
+use std::collections::{BTreeMap, BTreeSet, HashMap, btree_map, hash_map};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -12,6 +12,7 @@ use curve_wire::proto::{FileVersion, MutationReply};
 use parking_lot::Mutex;
 
 use super::own_writes::OwnWrites;
+use super::stall::Stall;
 use super::uncommitted::Uncommitted;
 use super::write_buffer::WriteBuffer;
 use crate::error::FsError;
@@ -48,6 +49,9 @@ pub struct Table {
 #[derive(Default)]
 pub struct OpenFile {
     handles: AtomicUsize,
+    /// The mounts that have opened it, and that must report a loss.
+    mounts: Mutex<BTreeSet<u16>>,
+    pub stall: Stall,
     /// By mount: the page version that the kernel was last given, and when it will have it.
     shown: Mutex<BTreeMap<u16, (FileVersion, Duration)>>,
     /// A lock on it was requested through this attachment.
@@ -60,6 +64,8 @@ pub struct OpenFile {
     errno: AtomicI32,
     /// No `fsync` or `close` has returned the latest failure yet.
     is_unreported: AtomicBool,
+    /// Acknowledged writes were lost, other than to a quota.
+    has_lost: AtomicBool,
 }
 
 impl OpenFile {
@@ -90,8 +96,18 @@ impl OpenFile {
         now() < *self.new_until.lock()
     }
 
-    pub fn add_handle(&self) {
+    pub fn add_handle(&self, handle: u64) {
         self.handles.fetch_add(1, Ordering::Relaxed);
+        self.mounts.lock().insert(mount_of(handle));
+    }
+
+    pub fn mounts(&self) -> BTreeSet<u16> {
+        self.mounts.lock().clone()
+    }
+
+    /// Whether all of its handles are closed, and only wait for the commit.
+    pub fn is_released(&self) -> bool {
+        self.stall.released.load(Ordering::Relaxed) >= self.handles.load(Ordering::Relaxed)
     }
 
     /// Returns whether it was the last handle.
@@ -109,6 +125,12 @@ impl OpenFile {
 
     /// Records that an acknowledged change to the file was lost.
     pub fn note_failure(&self, errno: i32) {
+        self.note_error(errno);
+        self.has_lost.fetch_or(errno != libc::EDQUOT, Ordering::Relaxed);
+    }
+
+    /// Records an error for `fsync` and `close` that is no new loss.
+    pub fn note_error(&self, errno: i32) {
         self.errno.store(errno, Ordering::Relaxed);
         self.is_unreported.store(true, Ordering::Relaxed);
     }
@@ -118,8 +140,14 @@ impl OpenFile {
         self.failure().inspect(|_| self.is_unreported.store(false, Ordering::Relaxed))
     }
 
-    fn has_unreported_failure(&self) -> bool {
-        self.is_unreported.load(Ordering::Relaxed)
+    fn is_reported(&self) -> bool {
+        !self.is_unreported.load(Ordering::Relaxed)
+    }
+
+    /// Whether the unmount must fail. An exceeded quota need not, once the program has been told.
+    pub fn has_lost(&self) -> bool {
+        let is_over_quota = self.failure() == Some(libc::EDQUOT) && !self.is_reported();
+        is_over_quota || self.has_lost.load(Ordering::Relaxed)
     }
 
     pub fn failure(&self) -> Option<i32> {
@@ -150,9 +178,10 @@ impl OpenFiles {
         if let hash_map::Entry::Vacant(new) = handles.entry(handle) {
             new.insert(self.uncommitted.spool.put(Entry::marker(Kind::Handle, ino, handle), &[])?);
             let file = files.entry(ino).or_default();
-            file.add_handle();
+            file.add_handle(handle);
             if lost.contains_key(&ino) {
-                file.note_failure(libc::EIO);
+                // The loss has been counted for the mount that had it.
+                file.note_error(libc::EIO);
             }
         }
         Ok(())
@@ -173,9 +202,11 @@ impl OpenFiles {
             let is_last = table.files.get(&ino).is_some_and(|file| file.drop_handle());
             let closed = if is_last { table.files.remove(&ino) } else { None };
             // Under the lock, so that `detach` sees either the open file or the loss.
-            if closed.as_ref().is_some_and(|file| file.has_unreported_failure()) {
-                self.uncommitted.add_lost_file();
-            } else if is_last && let Some(marker) = table.lost.remove(&ino) {
+            if let Some(file) = closed.as_ref().filter(|file| file.has_lost()) {
+                self.uncommitted.add_lost_file(file.mounts());
+            }
+            let is_reported = closed.as_ref().is_some_and(|file| file.is_reported());
+            if is_reported && let Some(marker) = table.lost.remove(&ino) {
                 spool.remove(marker)?;
             }
             closed
@@ -191,13 +222,11 @@ impl OpenFiles {
     }
 
     /// Records the loss of a queued write or change of attributes, for the file's next `fsync`.
-    pub fn note_lost_change(&self, ino: Ino) {
+    pub fn note_lost_change(&self, ino: Ino, mount: u16) {
         self.kernel_cache.forget_pages();
         let mut table = self.table.lock();
-        match table.files.get(&ino) {
-            Some(file) => file.note_failure(libc::EIO),
-            None => self.uncommitted.add_lost_file(),
-        }
+        table.files.get(&ino).inspect(|file| file.note_error(libc::EIO));
+        self.uncommitted.add_lost_file([mount]);
         if let hash_map::Entry::Vacant(new) = table.lost.entry(ino) {
             match self
                 .uncommitted

@@ -13,6 +13,7 @@ use futures::future::try_join_all;
 use prost::Message;
 
 use super::open_files::Table;
+use super::uncommitted::{is_mount_loss, mount_loss};
 use crate::attachment::partition_count;
 use crate::error::{FsError, malformed};
 use crate::metadata::{PriorReplies, two_phase, writeback};
@@ -27,6 +28,8 @@ pub struct InitialState {
     pub dirty_bytes: usize,
     /// Acknowledged name changes whose replay failed.
     pub lost_names: u64,
+    /// One entry for each mount that has lost a change.
+    pub mount_losses: Vec<Spooled>,
 }
 
 impl InitialState {
@@ -37,7 +40,7 @@ impl InitialState {
 
     fn with_spool(spool: Spool) -> Self {
         let (open, prior_replies) = (Table::default(), PriorReplies::default());
-        Self { spool, open, prior_replies, dirty_bytes: 0, lost_names: 0 }
+        Self { spool, open, prior_replies, dirty_bytes: 0, lost_names: 0, mount_losses: Vec::new() }
     }
 
     /// For a resumed attachment. `replies` are the partitions' latest replies to the previous
@@ -71,11 +74,13 @@ impl InitialState {
         for spooled in entries {
             if spooled.entry.kind == Kind::Handle {
                 let file = state.open.files.entry(spooled.entry.ino).or_default();
-                file.add_handle();
+                file.add_handle(spooled.entry.id);
                 file.note_lock();
                 state.open.handles.insert(spooled.entry.id, spooled);
             } else if spooled.entry.kind == Kind::LockOwner {
                 state.open.lock_owners.insert((spooled.entry.id, spooled.entry.at), spooled);
+            } else if is_mount_loss(&spooled.entry) {
+                state.mount_losses.push(spooled);
             } else {
                 buffered.push(spooled);
             }
@@ -85,7 +90,7 @@ impl InitialState {
         buffered.sort_by_key(|spooled| spooled.entry.batch);
         for spooled in buffered {
             if let Entry { kind: Kind::Lost, at: 1, ino, .. } = spooled.entry {
-                state.open.files.get(&ino).inspect(|file| file.note_failure(libc::EIO));
+                state.open.files.get(&ino).inspect(|file| file.note_error(libc::EIO));
                 state
                     .open
                     .lost
@@ -131,11 +136,16 @@ async fn replay(
     let partition = |mutation: &Mutation| writeback::affected(mutation)[0].partition();
     let by_partition = mutations.chunk_by(|one, next| partition(one) == partition(next));
     let batches: Vec<_> = by_partition.flat_map(|all| all.chunks(BATCH_MUTATIONS_MAX)).collect();
+    let mut mounts = Vec::from_iter(queued.iter().map(|spooled| spooled.entry.mount())).into_iter();
     for batch in batches {
         let replies = writeback::send(files, batch, 0).await;
         // Spool the losses before the next batch: a partition records only its latest rejections.
-        for (mutation, reply) in batch.iter().zip(&replies).filter(|(_, reply)| reply.errno != 0) {
+        let outcomes = batch.iter().zip(&replies).zip(mounts.by_ref());
+        for ((mutation, reply), mount) in outcomes.filter(|((_, reply), _)| reply.errno != 0) {
             writeback::log_lost(mutation, reply);
+            if entries.iter().all(|spooled| spooled.entry != mount_loss(mount)) {
+                entries.push(spool.put(mount_loss(mount), &[])?);
+            }
             for ino in writeback::affected(mutation) {
                 let at = mutation
                     .done
@@ -155,9 +165,13 @@ async fn replay(
     Ok(all_replies)
 }
 
-/// Counts the writes and name changes in a spool, without modifying it.
+/// Counts the writes and name changes in a spool, and the mounts that have lost some. Does not
+/// modify the spool.
 pub fn count_uncommitted(spool: &File) -> io::Result<usize> {
     let (_, entries) = Spool::resume(Arc::new(spool.try_clone()?), 0)?;
-    let kinds = entries.iter().map(|spooled| spooled.entry.kind);
-    Ok(kinds.filter(|kind| matches!(kind, Kind::Written | Kind::Appended | Kind::Mutation)).count())
+    let is_uncommitted = |entry: &Entry| {
+        matches!(entry.kind, Kind::Written | Kind::Appended | Kind::Mutation)
+            || is_mount_loss(entry)
+    };
+    Ok(entries.iter().filter(|spooled| is_uncommitted(&spooled.entry)).count())
 }

@@ -33,6 +33,8 @@ pub struct WriteBuffer {
     batch: Batch,
     /// The previous batch, while it is committed in the background: its end, and the task.
     upload: Option<(u64, Upload)>,
+    /// That batch is one that a resume could not merge with the next, which must therefore wait.
+    is_upload_exclusive: bool,
     /// Spool entries for finished appends and for lost writes, kept while a request may be resent.
     markers: Vec<Spooled>,
     /// Append requests that a previous process executed.
@@ -69,7 +71,12 @@ impl Batch {
         self.before_ns.map(|before| (self.until_ns.max(before.wrapping_add(1)), before))
     }
 
-    fn appended_len(&self) -> u64 {
+    /// The end of the last write that is no append, or 0.
+    pub fn end(&self) -> u64 {
+        self.runs.last_key_value().map_or(0, |(_, run)| run.end())
+    }
+
+    pub fn appended_len(&self) -> u64 {
         self.appended.last().map_or(0, Spooled::end)
     }
 
@@ -96,7 +103,7 @@ impl WriteBuffer {
         let Batch { runs, appended, memory, .. } = &self.batch;
         let is_alike =
             if is_append { runs.is_empty() && self.upload.is_none() } else { appended.is_empty() };
-        is_alike && memory + len <= DIRTY_MAX && runs.len() < RUNS_MAX
+        !self.is_upload_exclusive && is_alike && memory + len <= DIRTY_MAX && runs.len() < RUNS_MAX
     }
 
     pub fn may_upload_in_background(&self) -> bool {
@@ -108,13 +115,33 @@ impl WriteBuffer {
         self.upload = Some((self.end(), spawn(Self { batch: self.take(), ..Self::default() })));
     }
 
+    /// Moves the batch and the markers to a buffer of their own, for a commit that the caller waits
+    /// for. Either [`Self::rejoin`] or [`Self::leave_in_background`] must follow.
+    pub fn split_off(&mut self) -> Self {
+        Self { batch: self.take(), markers: std::mem::take(&mut self.markers), ..Self::default() }
+    }
+
+    pub fn rejoin(&mut self, committed: Self) {
+        self.markers.extend(committed.markers);
+    }
+
+    /// Tracks a commit whose caller was cancelled. `end` is that of its batch.
+    pub fn leave_in_background(&mut self, end: u64, commit: Upload) {
+        (self.upload, self.is_upload_exclusive) = (Some((end, commit)), true);
+    }
+
+    /// Whether no write is buffered or being committed.
+    pub fn is_idle(&self) -> bool {
+        self.batch.is_empty() && self.upload.is_none()
+    }
+
     /// Until this has returned, the buffer and the committed file together may lack writes.
     pub async fn wait_for_upload(&mut self) -> Result<(), FsError> {
         let Some((_, task)) = &mut self.upload else { return Ok(()) };
         let joined = task.await;
-        self.upload = None;
+        (self.upload, self.is_upload_exclusive) = (None, false);
         let (done, result) = joined.map_err(|_| FsError::Refused(libc::EIO))?;
-        self.markers.extend(done.markers);
+        self.rejoin(done);
         result
     }
 
@@ -174,7 +201,7 @@ impl WriteBuffer {
 
     /// The end of the last buffered write that is no append, or 0.
     pub fn end(&self) -> u64 {
-        self.batch.runs.last_key_value().map_or(0, |(_, run)| run.end())
+        self.batch.end()
     }
 
     /// The buffered data within a range, with its offsets.
@@ -414,6 +441,18 @@ mod tests {
         }
         let (_, mut resumed) = next(&spool, &[])?;
         assert!(resumed.was_appended(1) && resumed.was_appended(request_id(1, 2)));
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn no_write_joins_a_cancelled_commit() -> Result<(), FsError> {
+        let (spool, mut buffer) = (Spool::new()?, WriteBuffer::default());
+        buffer.append(&spool, INO, b"a", 1)?;
+        let committing = buffer.split_off();
+        buffer.leave_in_background(0, tokio::spawn(async { (committing, Ok(())) }));
+        assert!(!buffer.is_idle() && !buffer.has_room(1, false) && !buffer.has_room(1, true));
+        buffer.wait_for_upload().await?;
+        assert!(buffer.is_idle() && buffer.has_room(1, false));
         Ok(())
     }
 

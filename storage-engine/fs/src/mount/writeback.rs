@@ -47,21 +47,31 @@ impl Writeback {
     pub fn try_change(&self, request: Request, ino: Ino, kind: &Kind) -> Option<MutationReply> {
         let is_admitted = self.session.placement.has_data_writeback()
             && self.session.writeback(ino).has_room_for_write();
+        let mount = self.open_files.get(ino).and_then(|file| file.mounts().first().copied());
         self.session.cache(ino).change(ino, kind, |done| {
-            is_admitted && self.enqueue(request, done, kind.clone()).is_ok()
+            is_admitted && self.enqueue_for(mount.unwrap_or(0), request, done, kind.clone()).is_ok()
         })
     }
 
     /// Spools a mutation, so that it survives a crash of this process, and queues it.
     pub fn enqueue(&self, request: Request, done: Done, kind: Kind) -> io::Result<()> {
+        self.enqueue_for(request.mount(), request, done, kind)
+    }
+
+    /// The id of a write batch does not tell its `mount`.
+    fn enqueue_for(&self, mount: u16, request: Request, done: Done, kind: Kind) -> io::Result<()> {
+        let batch = mount.into();
         let partition = Ino(done.ino).partition();
         let spool = |number| {
             self.uncommitted.check_may_buffer()?;
             let done = Some(Done { number, ..done });
             let mutation = Mutation { asked: request.id, done, ..kind.into() };
             let [_, ino] = writeback::affected(&mutation);
-            let entry =
-                Entry { at: number, ..Entry::marker(spool::Kind::Mutation, ino, request.id) };
+            let entry = Entry {
+                at: number,
+                batch,
+                ..Entry::marker(spool::Kind::Mutation, ino, request.id)
+            };
             let spooled = self.uncommitted.spool.put(entry, &mutation.encode_to_vec())?;
             Ok((mutation, spooled))
         };
@@ -69,12 +79,12 @@ impl Writeback {
         self.session.partition(partition).writeback.push(spool, start_flusher)
     }
 
-    fn note_loss(&self, mutation: &Mutation) {
+    fn note_loss(&self, mutation: &Mutation, mount: u16) {
         let affected = writeback::affected(mutation);
         if mutation.done.is_some_and(|done| done.delegation != 0) {
-            return self.open_files.note_lost_change(affected[1]);
+            return self.open_files.note_lost_change(affected[1], mount);
         }
-        self.uncommitted.add_lost_name();
+        self.uncommitted.add_lost_name(mount);
         for file in affected.iter().filter_map(|ino| self.open_files.get(*ino)) {
             file.note_failure(libc::EIO);
         }
@@ -89,11 +99,11 @@ impl Writeback {
             let evicts = directories.any(|directory| cache.outgrows_memory(directory));
             let lease = Some(cache.lease()).filter(|_| !evicts).unwrap_or(0);
             let replies = writeback::send(&self.session.files, &mutations, lease).await;
-            for (mutation, reply) in mutations.iter().zip(&replies) {
+            for ((mutation, reply), spooled) in mutations.iter().zip(&replies).zip(&spooled) {
                 let affected = writeback::affected(mutation);
                 if reply.errno != 0 {
                     writeback::log_lost(mutation, reply);
-                    self.note_loss(mutation);
+                    self.note_loss(mutation, spooled.entry.mount());
                 }
                 cache.on_written_back(affected, lease, reply);
                 if let (Some(Kind::Make(args)), true) = (&mutation.kind, evicts) {

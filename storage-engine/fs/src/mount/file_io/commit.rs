@@ -1,84 +1,198 @@
 //! Turns a batch of buffered writes into one mutation: with its data inline if it is small, and
-//! otherwise after uploading it as blocks.
+//! otherwise after uploading it as blocks. A commit outlasts any outage, and its caller.
 
 use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use curve_client::BlockError;
+use curve_client::clock::now;
 use curve_types::Ino;
 use curve_wire::file::INLINE_LEN_MAX;
 use curve_wire::proto::{MutationReply, Slice, WriteFile, mutation, query};
-use futures::future::try_join_all;
+use futures::future::{BoxFuture, try_join_all};
+use tokio::time::{sleep, timeout};
 
 use super::{FileIo, concat};
 use crate::blocks::BLOCK_LEN_MAX;
+use crate::data_path::RESERVATION_USABLE_FOR;
 use crate::error::{FsError, malformed};
-use crate::metadata::delegation;
 use crate::metadata::grants::Claim;
+use crate::metadata::{delegation, tree};
 use crate::mount::open_files::OpenFile;
+use crate::mount::stall::Extent;
 use crate::mount::write_buffer::{Batch, WriteBuffer, split_at_parts};
+use crate::outage::{Retry, is_full, is_outage, unless_ended};
 use crate::request::Request;
 use crate::spool::Spooled;
+use crate::tasks::Tasks;
 
-/// How often a part with too many slices is compacted before a write to it fails.
+/// How often a part with too many slices is compacted before the metaservers count as full.
 const COMPACTION_ATTEMPTS: usize = 8;
+/// After this long, `stat` no longer waits for an upload.
+const STALLED_AFTER: Duration = Duration::from_secs(1);
+/// How often a stalled upload checks whether its file was deleted.
+const DELETION_POLL: Duration = Duration::from_secs(5);
+/// The error of a batch that was dropped with its file. No metaserver returns it.
+const DELETED: i32 = libc::ECANCELED;
+/// Compaction after a commit is optional, and holds up the file.
+const TIDY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A commit that its caller polls. If the caller is cancelled, it moves to a task.
+struct Foreground<'a> {
+    buffer: &'a mut WriteBuffer,
+    tasks: &'a Tasks,
+    /// The end of the batch.
+    end: u64,
+    commit: Option<BoxFuture<'static, (WriteBuffer, Result<(), FsError>)>>,
+}
+
+impl Foreground<'_> {
+    async fn wait(mut self) -> Result<(), FsError> {
+        let (committed, result) = self.commit.as_mut().expect("set until it is done").await;
+        self.commit = None;
+        self.buffer.rejoin(committed);
+        result
+    }
+}
+
+impl Drop for Foreground<'_> {
+    fn drop(&mut self) {
+        if let Some(commit) = self.commit.take().filter(|_| !std::thread::panicking()) {
+            self.buffer.leave_in_background(self.end, self.tasks.spawn(commit));
+        }
+    }
+}
 
 impl FileIo {
-    /// Empties the buffer: its writes are committed or queued for write-back. On failure they are
-    /// lost, and the file records the error.
+    /// Empties the buffer: its writes are committed or queued for write-back. They are lost only if
+    /// the attachment ends or the metaservers refuse them, and the file then records the error.
     pub(super) async fn submit(
-        &self,
+        self: &Arc<Self>,
         request: Request,
         ino: Ino,
-        file: &OpenFile,
+        file: &Arc<OpenFile>,
         buffer: &mut WriteBuffer,
     ) -> Result<(), FsError> {
         let earlier = buffer.wait_for_upload().await;
-        let batch = buffer.take();
-        if batch.is_empty() {
+        if buffer.is_idle() {
             return earlier;
         }
-        // Boxed, because most requests that get here have nothing to write.
-        Box::pin(self.submit_batch(request, (ino, file), buffer, batch)).await.and(earlier)
+        let (this, file, end, mut own) =
+            (self.clone(), file.clone(), buffer.end(), buffer.split_off());
+        let commit = Box::pin(async move {
+            let result = this.commit(request, (ino, &file), &mut own).await;
+            (own, result)
+        });
+        let tasks = &self.session.tasks;
+        Foreground { buffer, tasks, end, commit: Some(commit) }.wait().await.and(earlier)
     }
 
-    async fn submit_batch(
+    /// Commits the batch of a buffer that has no upload in flight. Must not be cancelled.
+    pub(super) async fn commit(
         &self,
         request: Request,
         (ino, file): (Ino, &OpenFile),
         buffer: &mut WriteBuffer,
-        mut batch: Batch,
     ) -> Result<(), FsError> {
-        let mut result = self.write_batch(request, ino, &batch).await;
-        if let Err(FsError::Refused(libc::EINVAL)) = result {
-            // By the metaserver's clock the reservation has expired, so the blocks may be deleted.
-            self.data.discard_reservation(ino.partition()).await;
-            result = self.write_batch(request, ino, &batch).await;
-        }
+        let mut batch = buffer.take();
+        let result = match self.write_in_time(request, (ino, file), &batch).await {
+            Err(FsError::Refused(DELETED)) => Ok(MutationReply::default()),
+            Ok(reply) => {
+                batch.claim.take().into_iter().for_each(Claim::consume);
+                Ok(reply)
+            }
+            failed => failed,
+        };
         self.session.memory.remove_dirty(batch.memory);
-        let may_be_applied =
-            matches!(result, Ok(_) | Err(FsError::Block(BlockError::Unavailable { .. })));
-        if let Some(claim) = batch.claim.take().filter(|_| may_be_applied) {
-            claim.consume();
-        }
         let errno = result.as_ref().err().map(FsError::errno);
-        if let Err(error) = &result {
-            tracing::warn!(
-                parent: self.session.tasks.span(), %error, %ino,
-                "data write-back failed: buffered writes are lost"
-            );
-            file.note_failure(error.errno());
+        match &result {
+            Ok(_) => {}
+            Err(error) if is_full(error) && file.stall.may_refuse() => {
+                file.note_error(error.errno())
+            }
+            Err(error) => {
+                tracing::warn!(
+                    parent: self.session.tasks.span(), %error, %ino,
+                    "data write-back failed: buffered writes are lost"
+                );
+                file.note_failure(error.errno());
+            }
         }
         buffer.finish(&self.uncommitted.spool, ino, batch, errno)?;
         // Only after the batch has left the spool: a successor would need the partition's record
         // of the commit, and further mutations push that record out.
-        self.data.tidy(request, ino, result?).await;
+        self.tidy(request, ino, result?).await;
         if request.is_write_back && self.session.placement.has_data_writeback() {
             delegation::acquire_if_useful(&self.session, request, ino).await;
         }
         Ok(())
+    }
+
+    pub(super) async fn tidy(&self, request: Request, ino: Ino, reply: MutationReply) {
+        tokio::select! {
+            biased;
+            _ = timeout(TIDY_TIMEOUT, self.data.tidy(request, ino, reply)) => {}
+            _ = self.session.files.ended() => {}
+        }
+    }
+
+    /// Uploads the batch again whenever its block numbers expire before the commit.
+    async fn write_in_time(
+        &self,
+        request: Request,
+        (ino, file): (Ino, &OpenFile),
+        batch: &Batch,
+    ) -> Result<MutationReply, FsError> {
+        let mut is_first = true;
+        loop {
+            let began = now();
+            let result = self.write_batch(request, (ino, file), batch).await;
+            // The first attempt can meet a reservation that is old only by the metaserver's clock.
+            let may_have_expired =
+                std::mem::take(&mut is_first) || began + RESERVATION_USABLE_FOR / 2 < now();
+            if !(may_have_expired && matches!(result, Err(FsError::Refused(libc::EINVAL)))) {
+                return result;
+            }
+            self.data.discard_reservation(ino.partition()).await;
+        }
+    }
+
+    /// Waits for `step`, which does not commit the batch. If that takes long, `stat` gets the
+    /// batch's extent, and the batch is dropped once its file is deleted and closed: until then the
+    /// file keeps the space that the batch may be waiting for.
+    async fn watch_stall<T>(
+        &self,
+        (ino, file): (Ino, &OpenFile),
+        batch: &Batch,
+        step: impl Future<Output = Result<T, FsError>>,
+    ) -> Result<T, FsError> {
+        let mut step = pin!(step);
+        if let Ok(done) = timeout(STALLED_AFTER, &mut step).await {
+            return done;
+        }
+        let extent = Extent { end: batch.end(), appended: batch.appended_len() };
+        file.stall.batch.send_replace(Some(extent));
+        let deleted = async {
+            loop {
+                if file.is_released()
+                    && let Ok(found) = tree::attributes(&self.session, Request::INTERNAL, ino).await
+                    && found.links == 0
+                {
+                    return Err(FsError::Refused(DELETED));
+                }
+                sleep(DELETION_POLL).await;
+            }
+        };
+        let done = tokio::select! {
+            done = step => done,
+            deleted = deleted => deleted,
+        };
+        file.stall.batch.send_replace(None);
+        done
     }
 
     /// Sends the mutation of a batch, or queues it.
@@ -124,7 +238,7 @@ impl FileIo {
     async fn write_batch(
         &self,
         request: Request,
-        ino: Ino,
+        (ino, file): (Ino, &OpenFile),
         batch: &Batch,
     ) -> Result<MutationReply, FsError> {
         if batch.memory <= INLINE_LEN_MAX
@@ -134,48 +248,95 @@ impl FileIo {
             match self.send(request, ino, batch, self.inline_write(batch)?).await {
                 // A part has too much inline data, or too many slices.
                 Err(FsError::Refused(libc::ENOSPC)) => {}
+                Err(error) if self.waits_for_quota(batch, &error) => {}
                 done => return done,
             }
         }
         // Copying and checksumming take a while, and the caller may be holding up other requests.
         tokio::task::yield_now().await;
-        let commit_slices = async |slices: Vec<Slice>, if_size| {
-            let parts: BTreeSet<u64> =
-                slices.iter().map(|slice| slice.at / BLOCK_LEN_MAX * BLOCK_LEN_MAX).collect();
-            let write = WriteFile { slices, if_size, ..WriteFile::default() };
-            for _ in 0..COMPACTION_ATTEMPTS {
-                match self.send(request, ino, batch, write.clone()).await {
-                    // A part has too many slices. A full pool would have failed the upload instead.
-                    Err(FsError::Refused(libc::ENOSPC)) => {
-                        self.data
-                            .compact_parts(request, ino, parts.iter().copied().collect())
-                            .await;
-                    }
-                    done => return done,
-                }
-            }
-            Err(FsError::Refused(libc::ENOSPC))
-        };
         let written = batch.written();
         if !written.is_empty() {
             // The file's own creation may still be queued. Have it committed during the upload.
             let (queue, inos) = (self.session.writeback(ino), [ino]);
-            let ((), slices) =
-                tokio::try_join!(queue.flush(&inos), self.upload_written(request, ino, written))?;
-            return commit_slices(slices, None).await;
+            let upload = self.upload_written(request, (ino, file), written);
+            let upload = async { tokio::try_join!(queue.flush(&inos), upload) };
+            let ((), slices) = self.watch_stall((ino, file), batch, upload).await?;
+            let write = WriteFile { slices, ..WriteFile::default() };
+            return self.commit_slices(request, (ino, file), batch, write).await;
         }
         let (appended, mut uploaded) = (batch.appended(&self.uncommitted.spool)?, Vec::new());
         loop {
             let size = self.committed_size(request, ino).await?;
-            let missing = rebase_append(&mut uploaded, size, &appended);
-            uploaded.extend(self.upload_all(request, ino, missing).await?);
-            match commit_slices(uploaded.clone(), Some(size)).await {
+            let missing = rebase_append(&mut uploaded, size, &appended).into_iter();
+            let upload =
+                try_join_all(missing.map(|piece| self.upload(request, (ino, file), piece)));
+            uploaded.extend(self.watch_stall((ino, file), batch, upload).await?);
+            let write =
+                WriteFile { slices: uploaded.clone(), if_size: Some(size), ..WriteFile::default() };
+            match self.commit_slices(request, (ino, file), batch, write).await {
                 // Another mount changed the size first. The retry reuses the uploaded blocks, or a
                 // large append could starve.
                 Err(FsError::Refused(libc::EAGAIN)) => {}
                 done => return done,
             }
         }
+    }
+
+    /// Whether the batch was refused because its reserved quota has expired and was used by others.
+    fn waits_for_quota(&self, batch: &Batch, error: &FsError) -> bool {
+        error.errno() == libc::EDQUOT && self.grants.may_have_expired(batch.claim.as_ref())
+    }
+
+    /// Commits uploaded slices, waiting for room if the metaservers have none.
+    async fn commit_slices(
+        &self,
+        request: Request,
+        (ino, file): (Ino, &OpenFile),
+        batch: &Batch,
+        write: WriteFile,
+    ) -> Result<MutationReply, FsError> {
+        let parts: BTreeSet<u64> =
+            write.slices.iter().map(|slice| slice.at / BLOCK_LEN_MAX * BLOCK_LEN_MAX).collect();
+        let (mut retry, mut compactions) = (Retry::new("commit"), 0..COMPACTION_ATTEMPTS);
+        loop {
+            let error = match self.send(request, ino, batch, write.clone()).await {
+                Err(error) if is_full(&error) || self.waits_for_quota(batch, &error) => error,
+                done => return done,
+            };
+            let make_room = async {
+                // A part may have too many slices.
+                if is_full(&error) {
+                    self.compact(request, ino, &parts).await?;
+                }
+                if compactions.next().is_none() {
+                    if is_full(&error) && file.stall.may_refuse() {
+                        return Err(error);
+                    }
+                    retry.pause(&error).await;
+                }
+                Ok(())
+            };
+            let make_room = unless_ended(self.session.files.ended(), make_room);
+            self.watch_stall((ino, file), batch, make_room).await?;
+        }
+    }
+
+    /// Fails only if a later attempt cannot succeed either.
+    async fn compact(
+        &self,
+        request: Request,
+        ino: Ino,
+        parts: &BTreeSet<u64>,
+    ) -> Result<(), FsError> {
+        for at in parts {
+            match self.data.compact_part(request, ino, *at).await {
+                Err(error @ FsError::Block(_)) if !is_outage(&error) && !is_full(&error) => {
+                    return Err(error);
+                }
+                _ => {}
+            }
+        }
+        Ok(())
     }
 
     pub(super) async fn committed_size(&self, request: Request, ino: Ino) -> Result<u64, FsError> {
@@ -187,7 +348,7 @@ impl FileIo {
     async fn upload_written(
         &self,
         request: Request,
-        ino: Ino,
+        (ino, file): (Ino, &OpenFile),
         written: Vec<(&Spooled, Range<u64>)>,
     ) -> Result<Vec<Slice>, FsError> {
         let (reading, mut uploads) = (tokio::sync::Mutex::new(()), Vec::new());
@@ -201,21 +362,21 @@ impl FileIo {
                 let data = part.iter().map(|(run, piece)| spool.read_range(run, piece.clone()));
                 let data = concat(data.collect::<Result<_, _>>()?);
                 drop(guard);
-                let block = self.data.upload(request, ino.partition(), 0, data).await?.block;
+                let block = self.upload(request, (ino, file), (0, data)).await?.block;
                 Ok::<_, FsError>(pack(block, part.iter().map(|(_, piece)| piece.clone())))
             });
         }
         Ok(try_join_all(uploads).await?.concat())
     }
 
-    async fn upload_all(
+    async fn upload(
         &self,
         request: Request,
-        ino: Ino,
-        pieces: Vec<(u64, Bytes)>,
-    ) -> Result<Vec<Slice>, FsError> {
-        let upload = |(at, data)| self.data.upload(request, ino.partition(), at, data);
-        try_join_all(pieces.into_iter().map(upload)).await
+        (ino, file): (Ino, &OpenFile),
+        piece: (u64, Bytes),
+    ) -> Result<Slice, FsError> {
+        let waits_for_space = || !file.stall.may_refuse();
+        self.data.upload_until_done(request, ino.partition(), piece, waits_for_space).await
     }
 }
 

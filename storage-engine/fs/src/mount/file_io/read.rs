@@ -1,5 +1,7 @@
 //! Reads: the committed slices of a file, overlaid with its buffered writes.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use curve_client::clock::now;
 use curve_types::Ino;
@@ -16,7 +18,7 @@ const SLICE_CACHE_FILE_SIZE_MAX: u64 = 4 << 30;
 
 impl FileIo {
     pub async fn read(
-        &self,
+        self: &Arc<Self>,
         request: Request,
         ino: Ino,
         at: u64,
@@ -66,7 +68,7 @@ impl FileIo {
             let last = reply.slices.last().map(Slice::end);
             let covered_to = last.map_or(end, |last| last.next_multiple_of(BLOCK_LEN_MAX)).min(end);
             if from < covered_to {
-                let fetched = self.data.fetch(&reply.slices, from, covered_to).await;
+                let fetched = self.data.fetch_until_done(&reply.slices, from, covered_to).await;
                 if now() > valid_until && (fetched.is_err() || self.data.is_in_pool()) {
                     let clipped = |slices: Vec<Slice>| {
                         Vec::from_iter(
@@ -117,7 +119,7 @@ impl FileIo {
     }
 
     pub async fn seek(
-        &self,
+        self: &Arc<Self>,
         request: Request,
         ino: Ino,
         from: u64,

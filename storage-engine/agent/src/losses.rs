@@ -1,0 +1,65 @@
+//! Remembers the file volumes that have lost acknowledged changes on this node, as empty files in
+//! the state directory. A loss thus fails every later unmount, also after an agent restart.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use curve_types::crc32c;
+
+use crate::record::{at, ignore_missing};
+use crate::{AgentError, StateError};
+
+const DIR: &str = "lost";
+/// Characters of a volume's name that its file name shows.
+const SHOWN_MAX: usize = 128;
+
+pub(crate) struct Losses(PathBuf);
+
+impl Losses {
+    pub fn new(state_dir: &Path) -> Self {
+        Self(state_dir.join(DIR))
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        let shown = name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' });
+        let shown: String = shown.take(SHOWN_MAX).collect();
+        self.0.join(format!("{shown}.{:08x}", crc32c(&[name.as_bytes()])))
+    }
+
+    pub fn record(&self, name: &str) -> Result<(), StateError> {
+        let path = self.path(name);
+        fs::create_dir_all(&self.0).and_then(|()| fs::write(&path, "")).map_err(at("write", &path))
+    }
+
+    pub fn clear(&self, name: &str) -> Result<(), StateError> {
+        let path = self.path(name);
+        ignore_missing(fs::remove_file(&path)).map_err(at("remove", &path))
+    }
+
+    /// Fails if the volume has lost changes.
+    pub fn check(&self, name: &str) -> Result<(), AgentError> {
+        let record = self.path(name);
+        match record.try_exists().map_err(at("read", &record))? {
+            true => Err(AgentError::LostChanges { name: name.to_owned(), record }),
+            false => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_loss_is_reported_until_it_is_cleared() {
+        let dir = tempfile::tempdir().expect("directory");
+        Losses::new(dir.path()).record("123456789").expect("record");
+        assert!(dir.path().join("lost/123456789.e3069283").exists());
+        Losses::new(dir.path()).record("../a/b").expect("record");
+        let next = Losses::new(dir.path());
+        assert!(next.check("../a/b").is_err() && next.check("../a/b").is_err());
+        next.check("../a.b").expect("another volume");
+        next.clear("../a/b").expect("clear");
+        next.check("../a/b").expect("it was cleared");
+    }
+}

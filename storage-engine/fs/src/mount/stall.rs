@@ -1,0 +1,58 @@
+//! The state of a file whose upload waits for an outage to end, or for space.
+//!
+//! Its write buffer stays locked meanwhile. `stat` must work regardless, because `ls` and `rm` need
+//! it, and a full pool only gets room if files can be removed.
+
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
+
+use curve_wire::file::now_ns;
+use curve_wire::proto::FileAttributes;
+use tokio::sync::watch;
+
+/// What the stalled batch adds to the file.
+#[derive(Clone, Copy)]
+pub struct Extent {
+    pub end: u64,
+    pub appended: u64,
+}
+
+#[derive(Default)]
+pub struct Stall {
+    /// Set only while the batch is certainly not committed.
+    pub batch: watch::Sender<Option<Extent>>,
+    /// Of the newest batch, which may be waiting behind the stalled one.
+    newest_end: AtomicU64,
+    written_ns: AtomicI64,
+    /// No uncommitted write has been acknowledged, so a full pool can still fail them all.
+    may_refuse: AtomicBool,
+    /// Handles that are closed, and only wait for the commit.
+    pub released: AtomicUsize,
+}
+
+impl Stall {
+    /// Call with the buffer locked. `end` is the end of its batch, including this write.
+    pub fn note_write(&self, end: u64, may_refuse: bool) {
+        self.newest_end.store(end, Ordering::Relaxed);
+        self.written_ns.store(now_ns(), Ordering::Relaxed);
+        self.may_refuse.store(may_refuse, Ordering::Relaxed);
+    }
+
+    pub fn may_refuse(&self) -> bool {
+        self.may_refuse.load(Ordering::Relaxed)
+    }
+
+    pub fn note_acknowledged(&self) {
+        self.may_refuse.store(false, Ordering::Relaxed);
+    }
+
+    /// Applies the uncommitted writes to the committed size and mtime.
+    pub fn overlay(&self, stalled: Extent, attributes: &mut FileAttributes) {
+        let end = stalled.end.max(self.newest_end.load(Ordering::Relaxed));
+        let size = attributes.size.max(end) + stalled.appended;
+        // Or tools would take the file for a hole.
+        attributes.data_len += size - attributes.size;
+        attributes.size = size;
+        attributes.modified_ns =
+            attributes.modified_ns.max(self.written_ns.load(Ordering::Relaxed));
+    }
+}
