@@ -51,7 +51,7 @@ pub enum AttachError {
     Invalid(String),
     #[error("{0}")]
     Unavailable(String),
-    /// A mount has lost acknowledged changes.
+    /// A device or a mount has lost writes.
     #[error("{0}")]
     DataLoss(String),
     #[error("{0}")]

@@ -91,7 +91,7 @@ impl AttachService for Agent {
         let response = self.client.clone().detach_block(request).await;
         match response.map_err(|status| self.error(&status))?.into_inner().failed_writes {
             0 => Ok(()),
-            failed => Err(AttachError::Failed(format!(
+            failed => Err(AttachError::DataLoss(format!(
                 "the volume is detached, but {failed} writes to it had failed: data may be lost"
             ))),
         }

@@ -11,7 +11,7 @@ use csi_proto::csi::v1::{NodeUnstageVolumeRequest, NodeUnstageVolumeResponse};
 
 use super::mounts::{self, DeviceNumber, MountTable};
 use super::{Context, blocking, parse_path};
-use crate::attachments::Attachment;
+use crate::attachments::{AttachError, Attachment};
 use crate::error::CsiError;
 use crate::handle::{VolumeHandle, require_volume_id};
 
@@ -29,9 +29,10 @@ pub async fn unstage_volume(
     let synced = blocking(move || unmount_staged(&staging, handle, &attached)).await?;
     let detach = context.agent.detach(handle).await;
     detach.map_err(CsiError::attach("detach the volume"))?;
-    synced.map_err(|error| CsiError::Precondition {
-        reason: format!("volume {handle} is unstaged, but its file system lost data: {error}"),
-    })?;
+    let lost =
+        |error| format!("volume {handle} is unstaged, but its file system lost data: {error}");
+    let synced = synced.map_err(|error| AttachError::DataLoss(lost(error)));
+    synced.map_err(CsiError::attach("detach the volume"))?;
     Ok(NodeUnstageVolumeResponse {})
 }
 

@@ -22,9 +22,6 @@ use crate::resume::{remove_from_holder, store_in_holder};
 use crate::transport::{Transport, Transports};
 use crate::{AgentError, ClusterName, VolumeHandle, blocking};
 
-/// How long a file system's resume or unmount waits for unavailable copysets: longer than two nodes
-/// take to reboot at once.
-pub(crate) const IO_DEADLINE: Duration = Duration::from_secs(600);
 /// If detaching takes longer, the session is left to expire.
 const DETACH_DEADLINE: Duration = Duration::from_secs(5);
 /// How long a detach or resize waits for IO that would block it.

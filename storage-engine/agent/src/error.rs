@@ -97,15 +97,6 @@ impl AgentError {
         }
     }
 
-    /// Whether the operation failed because copysets are unavailable.
-    pub fn lacks_copysets(&self) -> bool {
-        let (Self::Open(error) | Self::Size(error) | Self::Files(FsError::Block(error))) = self
-        else {
-            return false;
-        };
-        matches!(error, BlockError::Unavailable { .. })
-    }
-
     fn code(&self) -> Code {
         match self {
             Self::Name(_) | Self::MountOption(_) | Self::UnknownTransport(_) => {

@@ -219,7 +219,7 @@ impl KeptMount {
         Mount { fs, root: self.root, number: self.number, options: self.options() }
     }
 
-    fn options(&self) -> Options {
+    pub fn options(&self) -> Options {
         self.options.unwrap_or(self.wanted.options)
     }
 
@@ -472,7 +472,7 @@ impl FileMounts {
     }
 
     /// Ends a mount, and records whether it has lost changes. While they cannot be committed, the
-    /// call fails and the mount stays, also in the holder, until its `deadline` if it has one.
+    /// call fails and the mount stays, also in the holder, until its IO deadline if it has one.
     async fn tear_down(&self, slot: &mut Option<Mounted>) -> Result<(), AgentError> {
         let Some(mut mounted) = slot.take() else { return Ok(()) };
         let (mounted, unmounted) = blocking(move || {
@@ -491,7 +491,7 @@ impl FileMounts {
             Instant::now()
         });
         let (deadline, is_committed) =
-            (kept.options().deadline(), attached.commit(kept.number).await);
+            (kept.options().io_deadline(), attached.commit(kept.number).await);
         if !is_committed && deadline.is_none_or(|deadline| unmounted_at.elapsed() < deadline) {
             return Err(AgentError::Uncommitted { path: kept.wanted.source() });
         }

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
-use crate::attachment::{Attachment, IO_DEADLINE, Kept};
+use crate::attachment::{Attachment, Kept};
 use crate::files::{KeptFiles, KeptMount};
 use crate::holder::{Held, Holder};
 use crate::nbd_state::backend;
@@ -31,7 +31,7 @@ use crate::{AgentError, ClusterName, StateError, Transport, blocking};
 const RESUME_POLL: Duration = Duration::from_millis(500);
 /// Deadline of the request that checks whether the MDS is reachable.
 const MDS_DEADLINE: Duration = Duration::from_secs(5);
-/// How long a cluster must be gone before its volumes are given up. An API server that starts after
+/// How long a cluster must be gone before its volumes and mounts are given up. An API server that starts after
 /// an outage hides it for a while.
 const UNKNOWN_CLUSTER_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a stopping agent waits for an operation in progress on a device or mount.
@@ -40,14 +40,11 @@ pub(crate) const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// both die within this period.
 const RESTORE_PERIOD: Duration = Duration::from_secs(10);
 
-/// Whether copysets have been unavailable for `IO_DEADLINE` without interruption. `lost_since`
-/// tracks the start of the period in which only copysets, and not the MDS, were unavailable.
-fn has_timed_out(lost_since: &mut Option<Instant>, are_lost: bool) -> bool {
-    if !are_lost {
-        *lost_since = None;
-        return false;
-    }
-    lost_since.get_or_insert_with(Instant::now).elapsed() >= IO_DEADLINE
+/// Whether a resume has been failing for `limit`. Only time with a limit counts: `failing_since` is
+/// the start of that period.
+fn has_timed_out(failing_since: &mut Option<Instant>, limit: Option<Duration>) -> bool {
+    *failing_since = limit.map(|_| failing_since.unwrap_or_else(Instant::now));
+    failing_since.zip(limit).is_some_and(|(at, limit)| at.elapsed() >= limit)
 }
 
 /// The version of a held state, and of the spool that goes with it.
@@ -163,42 +160,19 @@ pub(crate) async fn restore(holder: Weak<Holder>) {
 }
 
 impl Shared {
-    /// Whether to stop trying to resume. Applications, and any unmount, hang while the descriptor
-    /// is open, so they wait for unavailable copysets no longer than under a running agent. Time
-    /// without an MDS does not count, because the state of the copysets is then unknown, unless the
+    /// Whether to stop trying to resume. IO waits as long as under a running agent, unless the
     /// cluster was deleted.
     async fn should_give_up(
         &self,
         error: &AgentError,
         (cluster, volume): (&ClusterName, VolumeId),
-        lost_since: &mut Option<Instant>,
-    ) -> bool {
-        let are_lost = match self.has_mds(cluster, volume).await {
-            true => error.lacks_copysets(),
-            false => self.clusters.is_unknown(cluster).await,
-        };
-        error.is_final() || has_timed_out(lost_since, are_lost)
-    }
-
-    /// Whether to stop trying to resume a volume. Its IO waits as long as under a running agent,
-    /// unless the cluster was deleted.
-    async fn should_give_up_volume(
-        &self,
-        error: &AgentError,
-        kept: &Kept,
+        io_deadline: Option<Duration>,
         failing_since: &mut Option<Instant>,
     ) -> bool {
-        let cluster = &kept.wanted.cluster;
-        let limit = if !self.has_mds(cluster, kept.volume()).await
-            && self.clusters.is_unknown(cluster).await
-        {
-            Some(kept.wanted.io_deadline().min(UNKNOWN_CLUSTER_TIMEOUT))
-        } else {
-            kept.wanted.io_deadline_secs.map(Duration::from_secs)
-        };
-        *failing_since = limit.map(|_| failing_since.unwrap_or_else(Instant::now));
-        let is_late = failing_since.zip(limit).is_some_and(|(at, limit)| at.elapsed() >= limit);
-        error.is_final() || is_late
+        let is_deleted =
+            !self.has_mds(cluster, volume).await && self.clusters.is_unknown(cluster).await;
+        let limit = io_deadline.into_iter().chain(is_deleted.then_some(UNKNOWN_CLUSTER_TIMEOUT));
+        error.is_final() || has_timed_out(failing_since, limit.min())
     }
 
     /// Whether the MDS replies at all, even with an error.
@@ -254,7 +228,8 @@ impl Shared {
         mut slot: OwnedMutexGuard<Option<Attachment>>,
         cancelled: CancellationToken,
     ) {
-        let volume = kept.volume();
+        let (cluster, volume) = (kept.wanted.cluster.clone(), kept.volume());
+        let deadline = kept.wanted.io_deadline_secs.map(Duration::from_secs);
         let (mut stopping, mut lost_since) = (self.stopping.subscribe(), None);
         loop {
             match self.try_resume(&mut kept, device.as_ref()).await {
@@ -264,7 +239,11 @@ impl Shared {
                     *slot = Some(attachment);
                     return;
                 }
-                Err(error) if self.should_give_up_volume(&error, &kept, &mut lost_since).await => {
+                Err(error)
+                    if self
+                        .should_give_up(&error, (&cluster, volume), deadline, &mut lost_since)
+                        .await =>
+                {
                     tracing::error!(%volume, error = with_causes(&error), "failed to resume a volume; giving up");
                     break;
                 }
@@ -381,15 +360,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn unavailable_copysets_time_out_only_while_the_mds_is_up() {
-        let mut lost_since = None;
-        assert!(!has_timed_out(&mut lost_since, true));
-        tokio::time::advance(IO_DEADLINE - RESUME_POLL).await;
-        assert!(!has_timed_out(&mut lost_since, true));
-        assert!(!has_timed_out(&mut lost_since, false), "the MDS is down too");
-        tokio::time::advance(IO_DEADLINE * 2).await;
-        assert!(!has_timed_out(&mut lost_since, true), "the timer restarts");
-        tokio::time::advance(IO_DEADLINE).await;
-        assert!(has_timed_out(&mut lost_since, true));
+    async fn a_resume_times_out_only_while_it_has_a_limit() {
+        let (mut since, limit) = (None, UNKNOWN_CLUSTER_TIMEOUT);
+        assert!(!has_timed_out(&mut since, Some(limit)));
+        tokio::time::advance(limit - RESUME_POLL).await;
+        assert!(!has_timed_out(&mut since, Some(limit)));
+        tokio::time::advance(limit * 100).await;
+        assert!(!has_timed_out(&mut since, None), "the cluster exists after all");
+        assert!(!has_timed_out(&mut since, Some(limit)), "the timer restarts");
+        tokio::time::advance(limit).await;
+        assert!(has_timed_out(&mut since, Some(limit)));
     }
 }

@@ -240,7 +240,7 @@ impl Mount {
     async fn execute_interruptibly(&self, request: Request) -> Result<Reply, FsError> {
         use Operation::*;
         let (caller, ino) =
-            (Caller::of(&request, self.options.deadline()), self.ino(request.inode));
+            (Caller::of(&request, self.options.io_deadline()), self.ino(request.inode));
         let execute = |request, caller| self.clone().execute(request, caller);
         let until = match request.operation {
             Release(_) | Releasedir(_) | Write { is_cached: false, .. } => {

@@ -117,7 +117,8 @@ pub enum Verb {
     Mount {
         name: String,
         directory: PathBuf,
-        /// Mount options, as in mount(8): ro, nosuid, nodev, noatime, writeback, deadline=SECONDS, …
+        /// Mount options, as in mount(8): ro, nosuid, nodev, noatime, writeback, actimeo=SECONDS,
+        /// io-deadline=DURATION, …
         #[arg(long, value_name = "OPTION,…", value_delimiter = ',')]
         options: Vec<String>,
         /// Total memory for write buffers, read-ahead and the metadata cache. [default: the file

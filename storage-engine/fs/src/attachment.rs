@@ -12,15 +12,15 @@ use tokio::time::timeout;
 
 use crate::blocks::BlockStore;
 use crate::error::FsError;
-use crate::outage::NO_DEADLINE;
 use crate::volume::{end_session, volume_id};
 
 /// A new attachment has no data to lose, so it fails in an outage.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The options of a mount's metadata session.
+/// The options of a mount's metadata session. Its requests have no deadline, and must not be retried
+/// from outside: a mutation is applied exactly once only if it is resent with its sequence number.
 pub fn mount_options() -> VolumeOptions {
-    VolumeOptions { io_deadline: NO_DEADLINE, ..VolumeOptions::default() }
+    VolumeOptions { io_deadline: VolumeOptions::NO_DEADLINE, ..VolumeOptions::default() }
 }
 
 /// The sessions of an attachment. With these and its spool, another process can resume it.

@@ -222,7 +222,7 @@ impl FileSystem {
     pub async fn close_mounts(&self, is_gone: impl Fn(u16) -> bool) -> Result<(), FsError> {
         for (handle, ino) in self.shared.open_files.handles(is_gone) {
             self.write_back(ino).await;
-            // Failed unlocks are retried in the background.
+            // An unlock fails only if the attachment has ended.
             let _ = self.release_description(handle).await;
             self.close_file(handle).await?;
         }

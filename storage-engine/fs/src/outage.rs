@@ -9,9 +9,6 @@ use tokio::time::{Instant, sleep};
 
 use crate::error::FsError;
 
-/// The deadline of a mount's requests to metaservers. They must not be retried from outside: a
-/// mutation is applied exactly once only if it is resent with the same sequence number.
-pub const NO_DEADLINE: Duration = Duration::from_secs(30 * 365 * 86_400);
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(3);
 const LOG_PERIOD: Duration = Duration::from_secs(60);

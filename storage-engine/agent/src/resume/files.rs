@@ -9,7 +9,7 @@ use curve_client::BlockError;
 use curve_fs::{FileSystem, FsError};
 use curve_wire::with_causes;
 use tokio::sync::OwnedMutexGuard;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
@@ -93,16 +93,11 @@ impl Shared {
         let (mut stopping, mut lost_since) = (self.stopping.subscribe(), None);
         let cluster = kept.key.0.clone();
         let wanted = (&cluster, kept.sessions.file_system());
+        let began = Instant::now();
         let file_system = loop {
             match self.try_resume_files(holder, &mut kept, &spool).await {
                 Ok(file_system) => break file_system,
-                // However long the metaservers are away, the spool is kept for them.
-                Err(error) if error.lacks_copysets() => {
-                    lost_since = None;
-                    let error = with_causes(&error);
-                    tracing::warn!(name, error, "the metaservers are unavailable; still resuming");
-                }
-                Err(error) if self.should_give_up(&error, wanted, &mut lost_since).await => {
+                Err(error) if self.should_give_up(&error, wanted, None, &mut lost_since).await => {
                     let lost = FileSystem::uncommitted_in(&spool).ok();
                     let error = with_causes(&error);
                     tracing::error!(name, error, lost, "failed to resume a file system; giving up");
@@ -121,12 +116,7 @@ impl Shared {
                 () = tokio::time::sleep(RESUME_POLL) => {}
                 _ = stopping.wait_for(|stopping| *stopping) => return,
             }
-            // An unmount must wait for the changes in the spool.
-            let is_clean = || matches!(FileSystem::uncommitted_in(&spool), Ok(0));
-            let cancelled = mounts
-                .extract_if(.., |mount| mount.cancelled.is_cancelled() && is_clean())
-                .collect();
-            self.end_mounts(cancelled).await;
+            self.end_impatient_mounts(&mut mounts, &spool, began.elapsed()).await;
         };
         let numbers: Vec<_> = mounts.iter().map(|mount| mount.kept.number).collect();
         let mut removed = file_system.mounts_with_open_files();
@@ -154,6 +144,26 @@ impl Shared {
         if !*stopping.borrow() {
             self.files.release(attached, None).await;
         }
+    }
+
+    /// Ends the mounts that have `waited` for their IO deadline, and those that are to be unmounted
+    /// and can lose nothing. The spool is still committed when the cluster returns.
+    async fn end_impatient_mounts(
+        &self,
+        mounts: &mut Vec<Waiting>,
+        spool: &File,
+        waited: Duration,
+    ) {
+        let is_clean = || matches!(FileSystem::uncommitted_in(spool), Ok(0));
+        let is_due = |mount: &mut Waiting| {
+            mount.kept.options().io_deadline().is_some_and(|deadline| deadline <= waited)
+                || mount.cancelled.is_cancelled() && is_clean()
+        };
+        let ending: Vec<_> = mounts.extract_if(.., is_due).collect();
+        if !ending.is_empty() && !is_clean() {
+            self.record_losses(&ending);
+        }
+        self.end_mounts(ending).await;
     }
 
     fn record_losses(&self, mounts: &[Waiting]) {

@@ -108,7 +108,7 @@ impl Caller {
         };
         tokio::select! {
             () = overdue => {
-                let last = "the mount's deadline has passed".to_owned();
+                let last = "the mount's IO deadline has passed".to_owned();
                 BlockError::Unavailable { last }.into()
             }
             () = self.is_signalled(until) => {

@@ -35,9 +35,9 @@ pub struct Options {
     /// `close` may return before the commit.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) writeback: bool,
-    /// Seconds after which a call or an unmount stops waiting for the storage; 0 for never.
+    /// Seconds after which a call or an unmount stops waiting for the storage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    deadline: Option<u32>,
+    io_deadline_secs: Option<u64>,
 }
 
 impl Options {
@@ -46,17 +46,21 @@ impl Options {
         let mut options = Self::default();
         for word in words.iter().map(AsRef::as_ref).filter(|word| *word != "rw") {
             let seconds = word.strip_prefix("actimeo=").and_then(|seconds| seconds.parse().ok());
-            let deadline = word.strip_prefix("deadline=").and_then(|seconds| seconds.parse().ok());
+            if let Some(text) = word.strip_prefix("io-deadline=") {
+                let deadline = curve_types::parse_io_deadline(text)
+                    .map_err(|error| format!("mount option io-deadline is {text:?}: {error}"))?;
+                options.io_deadline_secs = Some(deadline.as_secs());
+                continue;
+            }
             match (FLAGS.iter().find(|(name, _)| *name == word), seconds) {
                 (Some((_, flag)), _) => options.flags |= flag.bits(),
                 _ if word == "writeback" => options.writeback = true,
-                _ if deadline.is_some() => options.deadline = deadline,
                 (_, Some(..=ACTIMEO_MAX)) => options.actimeo = seconds,
                 _ => {
                     let names = FLAGS.map(|(name, _)| name).join(", ");
                     return Err(format!(
                         "{word:?} is not a supported mount option: expected rw, {names}, \
-                         writeback, deadline=SECONDS, actimeo=SECONDS (0 to {ACTIMEO_MAX})"
+                         writeback, io-deadline=DURATION, actimeo=SECONDS (0 to {ACTIMEO_MAX})"
                     ));
                 }
             }
@@ -73,15 +77,13 @@ impl Options {
             flags,
             actimeo: self.actimeo.or(defaults.actimeo),
             writeback: self.writeback || defaults.writeback,
-            deadline: self.deadline.or(defaults.deadline),
+            io_deadline_secs: self.io_deadline_secs,
         })
     }
 
     /// How long to wait for storage that is unavailable or full; `None` for as long as it takes.
-    pub fn deadline(self) -> Option<Duration> {
-        self.deadline
-            .filter(|seconds| *seconds > 0)
-            .map(|seconds| Duration::from_secs(seconds.into()))
+    pub fn io_deadline(self) -> Option<Duration> {
+        self.io_deadline_secs.map(Duration::from_secs)
     }
 
     pub(super) fn flags(self) -> MsFlags {
@@ -107,10 +109,22 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_mount_has_an_io_deadline_only_if_it_asks_for_one() {
+        assert_eq!(Options::default().io_deadline(), None);
+        let options = Options::parse(&["io-deadline=10m"]).expect("valid");
+        let options = options.or(&["noatime".to_owned()]).expect("valid");
+        assert_eq!(options.io_deadline(), Some(Duration::from_secs(600)));
+        for wrong in ["io-deadline=", "io-deadline=0s", "io-deadline=10"] {
+            let error = Options::parse(&[wrong]).expect_err("invalid");
+            assert!(error.contains("io-deadline is") && error.contains("such as 10m"), "{error}");
+        }
+    }
+
+    #[test]
     fn an_unknown_mount_option_is_refused_with_the_known_ones() {
         let options = Options::parse(&["noatime", "rw", "nodev"]).expect("known");
         assert_eq!(options.flags(), MsFlags::MS_NOATIME | MsFlags::MS_NODEV);
-        for wrong in ["nolock", "actimeo=61", "actimeo=soon", "deadline=-1", "deadline="] {
+        for wrong in ["nolock", "actimeo=61", "actimeo=soon"] {
             let error = Options::parse(&["noatime", wrong]).expect_err("unknown");
             assert!(error.contains(wrong) && error.contains("nosuid"), "{error}");
         }

@@ -89,7 +89,7 @@ pub async fn run(
     };
     let served = served.await;
     let drain = async {
-        let detached = file_system.detach(give_up(&forced, options.deadline())).await;
+        let detached = file_system.detach(give_up(&forced, options.io_deadline())).await;
         if let Some(cache) = &cache {
             cache.flush().await;
         }
@@ -152,6 +152,8 @@ fn claim(directory: &Path) -> Result<Claim> {
 /// Unmounts, and waits until the mount's process has committed its changes. `force` also ends the
 /// wait of a process that is unmounted already.
 pub fn unmount(directory: &Path, force: bool) -> Result<()> {
+    // Resolving a trailing slash would send a request, which waits in an outage.
+    let directory = directory.components().as_path();
     // Connected first: the process may exit before umount(2) returns.
     let processes = MountPoint::new(directory)?.processes();
     match fuse_fs::unmount(directory, force) {

@@ -41,23 +41,17 @@ type Owner = (u64, u64, bool);
 #[derive(Default)]
 struct OwnerQueues(Mutex<HashMap<Owner, Arc<OwnerQueue>>>);
 
-/// A fair mutex around the owner's unlocks that failed and must be retried.
-type OwnerQueue = tokio::sync::Mutex<Vec<LockFile>>;
+/// A fair mutex.
+type OwnerQueue = tokio::sync::Mutex<()>;
 
 impl OwnerQueues {
     fn of(&self, owner: Owner) -> Arc<OwnerQueue> {
         self.0.lock().entry(owner).or_default().clone()
     }
 
-    fn owners(&self) -> Vec<Owner> {
-        self.0.lock().keys().copied().collect()
-    }
-
-    /// Removes the owners that have neither an operation in progress nor a pending unlock.
+    /// Removes the owners that have no operation in progress.
     fn prune(&self) {
-        let has_pending =
-            |queue: &OwnerQueue| queue.try_lock().is_ok_and(|pending| !pending.is_empty());
-        self.0.lock().retain(|_, queue| Arc::strong_count(queue) > 1 || has_pending(queue));
+        self.0.lock().retain(|_, queue| Arc::strong_count(queue) > 1);
     }
 }
 
@@ -154,22 +148,20 @@ impl Locks {
         let outcome = {
             let queue = self.queues.of((lock.ino, lock.owner, lock.whole));
             // This must be the first await, so that operations queue up in the kernel's order.
-            let mut pending = queue.lock().await;
+            let _turn = queue.lock().await;
             self.io.write_back(request, ino).await;
-            match lock.release {
-                true => self.unlock(request, lock, &mut pending).await,
-                false => match self.unlock_pending(request, &mut pending).await {
-                    Ok(()) => self
-                        .session
-                        .mutate(request, ino, mutation::Kind::Lock(lock))
-                        .await
-                        .map(drop),
-                    error => error,
-                },
-            }
+            self.session.mutate(request, ino, mutation::Kind::Lock(lock)).await
         };
         self.queues.prune();
-        outcome
+        match outcome {
+            // The lock has already been revoked.
+            Err(FsError::Refused(libc::ESTALE) | FsError::Block(BlockError::Fenced))
+                if lock.release =>
+            {
+                Ok(())
+            }
+            done => done.map(drop),
+        }
     }
 
     /// Polls for a lock until it is free or the caller is interrupted.
@@ -221,51 +213,6 @@ impl Locks {
         )
     }
 
-    /// Adds the unlock to `pending` if the partition is unavailable.
-    async fn unlock(
-        &self,
-        request: Request,
-        lock: LockFile,
-        pending: &mut Vec<LockFile>,
-    ) -> Result<(), FsError> {
-        match self.session.mutate(request, Ino(lock.ino), mutation::Kind::Lock(lock)).await {
-            // The lock has already been revoked.
-            Err(FsError::Refused(libc::ESTALE) | FsError::Block(BlockError::Fenced)) => Ok(()),
-            Err(error @ FsError::Block(BlockError::Unavailable { .. })) => {
-                pending.push(lock);
-                Err(error)
-            }
-            done => done.map(drop),
-        }
-    }
-
-    async fn unlock_pending(
-        &self,
-        request: Request,
-        pending: &mut Vec<LockFile>,
-    ) -> Result<(), FsError> {
-        while let Some(lock) = pending.pop() {
-            self.unlock(request, lock, pending).await?;
-        }
-        Ok(())
-    }
-
-    /// Retries the unlocks that failed while a partition was unavailable, since their owners will
-    /// not. They are not spooled, so they are forgotten if the process exits first.
-    pub async fn retry_unlocks(&self, partition: u16) -> Result<(), FsError> {
-        let mut owners = self.queues.owners();
-        owners.retain(|(ino, ..)| Ino(*ino).partition() == partition);
-        for owner in owners {
-            let queue = self.queues.of(owner);
-            // A busy owner is skipped: taking a lock retries its pending unlocks too.
-            if let Ok(mut pending) = queue.try_lock() {
-                self.unlock_pending(Request::INTERNAL, &mut pending).await?;
-            }
-        }
-        self.queues.prune();
-        Ok(())
-    }
-
     /// Sends a keepalive if this attachment may have locks in the partition. An attachment that has
     /// had a lock revoked may no longer mutate anything, so it fences itself.
     pub async fn keep_alive(&self, partition: u16) -> Result<(), FsError> {
@@ -286,18 +233,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_owner_with_a_pending_unlock_is_not_pruned() {
+    fn only_an_idle_owner_is_pruned() {
         let queues = OwnerQueues::default();
-        queues.of((1, 1, true)).try_lock().expect("free").push(LockFile::default());
         let busy = queues.of((1, 2, true));
         drop(queues.of((1, 3, true)));
         queues.prune();
-        let mut left = queues.owners();
-        left.sort_unstable();
-        assert_eq!(left, [(1, 1, true), (1, 2, true)]);
+        assert_eq!(Vec::from_iter(queues.0.lock().keys().copied()), [(1, 2, true)]);
         drop(busy);
-        queues.of((1, 1, true)).try_lock().expect("free").clear();
         queues.prune();
-        assert_eq!(queues.owners(), []);
+        assert!(queues.0.lock().is_empty());
     }
 }

@@ -156,9 +156,6 @@ impl Periodic {
             let was_active = was_active.clone();
             async move { shared.keep_open_orphans(partition, &was_active).await }
         });
-        self.repeat("unlock retry", partition, KEEPALIVE_PERIOD, move |shared| async move {
-            shared.locks.retry_unlocks(partition).await
-        });
         self.repeat("delegation return", partition, WRITEBACK_PERIOD, move |shared| async move {
             delegation::return_unused(&shared.session, partition).await?;
             shared.atime.flush(&shared.session, partition).await;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use curve_client::clock::now;
 use curve_types::Ino;
-use curve_wire::file::INLINE_LEN_MAX;
+use curve_wire::file::{INLINE_LEN_MAX, RESERVATION_TTL};
 use curve_wire::proto::{MutationReply, Slice, WriteFile, mutation, query};
 use futures::future::{BoxFuture, try_join_all};
 use tokio::time::{sleep, timeout};
@@ -40,6 +40,10 @@ const DELETION_POLL: Duration = Duration::from_secs(5);
 const DELETED: i32 = libc::ECANCELED;
 /// Compaction after a commit is optional, and holds up the file.
 const TIDY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Blocks of this age are uploaded again. The metaservers reject a block whose reservation has
+/// expired, but a day later its number may belong to a new reservation of the same session.
+const UPLOADED_FOR_MAX: Duration = RESERVATION_TTL;
 
 /// A commit that its caller polls. If the caller is cancelled, it moves to a task.
 struct Foreground<'a> {
@@ -254,6 +258,7 @@ impl FileIo {
         }
         // Copying and checksumming take a while, and the caller may be holding up other requests.
         tokio::task::yield_now().await;
+        let began = now();
         let written = batch.written();
         if !written.is_empty() {
             // The file's own creation may still be queued. Have it committed during the upload.
@@ -262,7 +267,7 @@ impl FileIo {
             let upload = async { tokio::try_join!(queue.flush(&inos), upload) };
             let ((), slices) = self.watch_stall((ino, file), batch, upload).await?;
             let write = WriteFile { slices, ..WriteFile::default() };
-            return self.commit_slices(request, (ino, file), batch, write).await;
+            return self.commit_slices(request, (ino, file), batch, write, began).await;
         }
         let (appended, mut uploaded) = (batch.appended(&self.uncommitted.spool)?, Vec::new());
         loop {
@@ -273,7 +278,7 @@ impl FileIo {
             uploaded.extend(self.watch_stall((ino, file), batch, upload).await?);
             let write =
                 WriteFile { slices: uploaded.clone(), if_size: Some(size), ..WriteFile::default() };
-            match self.commit_slices(request, (ino, file), batch, write).await {
+            match self.commit_slices(request, (ino, file), batch, write, began).await {
                 // Another mount changed the size first. The retry reuses the uploaded blocks, or a
                 // large append could starve.
                 Err(FsError::Refused(libc::EAGAIN)) => {}
@@ -287,18 +292,22 @@ impl FileIo {
         error.errno() == libc::EDQUOT && self.grants.may_have_expired(batch.claim.as_ref())
     }
 
-    /// Commits uploaded slices, waiting for room if the metaservers have none.
+    /// Commits slices whose upload `began` then, waiting for room if the metaservers have none.
     async fn commit_slices(
         &self,
         request: Request,
         (ino, file): (Ino, &OpenFile),
         batch: &Batch,
         write: WriteFile,
+        began: Duration,
     ) -> Result<MutationReply, FsError> {
         let parts: BTreeSet<u64> =
             write.slices.iter().map(|slice| slice.at / BLOCK_LEN_MAX * BLOCK_LEN_MAX).collect();
         let (mut retry, mut compactions) = (Retry::new("commit"), 0..COMPACTION_ATTEMPTS);
         loop {
+            if began + UPLOADED_FOR_MAX < now() {
+                return Err(FsError::Refused(libc::EINVAL));
+            }
             let error = match self.send(request, ino, batch, write.clone()).await {
                 Err(error) if is_full(&error) || self.waits_for_quota(batch, &error) => error,
                 done => return done,
