@@ -1,12 +1,12 @@
 //! A file system backed by an S3 bucket, with server outages and corrupt objects.
 
 use std::fs::{self, File};
-use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::process::Command;
 use std::thread;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use curve_e2e::mount::{Mount, attach};
@@ -17,7 +17,6 @@ use curve_types::Ino;
 use curve_wire::file::{INLINE_LEN_MAX, RESERVATION_TTL};
 use curve_wire::proto::{ForgetBlocks, ReserveBlocks, mutation};
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
-use nix::libc::EIO;
 use nix::mount::{MsFlags, mount, umount};
 use nix::sys::stat::{major, minor};
 use serde_json::Value;
@@ -177,32 +176,27 @@ fn collects(
 
 #[test]
 #[ignore = "long: five minutes"]
-fn a_write_eventually_fails_if_s3_rejects_the_keys_or_stays_down() -> Result<()> {
+fn a_write_waits_while_s3_rejects_the_keys_or_is_down() -> Result<()> {
     let directory = Directory::create("away")?;
     let server = S3Server::start(&directory.path, ADDRESS, KEYS)?;
     server.make_bucket("files")?;
     let playground = Playground::start_with_files(&directory)?;
     create_file_system(&playground, "files", &server.endpoint())?;
     let mount = Mount::new(&playground, "files", directory.path.join("mount"))?;
-    let write = |name: &str| {
-        let mut file = File::create(mount.at.join(name))?;
-        file.write_all(&[1; INLINE_LEN_MAX + 1]).and_then(|()| file.sync_all())
-    };
-    let fails_after = |name: &str, minutes: u64| {
-        let began = Instant::now();
-        let error = write(name).err().context("the write succeeded")?;
-        let took = began.elapsed();
-        ensure!(error.raw_os_error() == Some(EIO), "{name}: {error}");
-        ensure!(took.as_secs() / 60 == minutes, "{name}: it failed after {took:?}");
-        Ok(())
-    };
     drop(server);
     let server = S3Server::start(&directory.path, ADDRESS, NEW_KEYS)?;
-    fails_after("refused", 1)?;
+    let (path, data) = (mount.at.join("file"), [1; INLINE_LEN_MAX + 1]);
+    fs::write(directory.path.join("data"), data)?;
+    // Another process: a child of this one would inherit the descriptor, and wait to close it.
+    let mut writer = Command::new("cp").arg(directory.path.join("data")).arg(&path).spawn()?;
+    // Longer than the S3 client retries a request.
+    thread::sleep(Duration::from_secs(80));
     drop(server);
-    fails_after("away", 3)?;
+    thread::sleep(Duration::from_secs(200));
+    ensure!(writer.try_wait()?.is_none(), "the writer did not wait");
     let _server = S3Server::start(&directory.path, ADDRESS, KEYS)?;
-    write("back")?;
+    ensure!(wait::exit(&mut writer, Duration::from_secs(60))?.success(), "the writer failed");
+    ensure!(fs::read(path)? == data);
     mount.unmount()?;
     playground.stop()
 }

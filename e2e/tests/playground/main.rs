@@ -24,6 +24,7 @@ mod metaservers;
 mod metrics;
 mod monitoring;
 mod mounts;
+mod outage;
 mod page_cache;
 mod partitions;
 mod posix;
