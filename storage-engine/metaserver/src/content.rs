@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use curve_types::{CHUNK_SIZE, Ino};
 use curve_wire::file::{FRAGMENTED, INLINE_LEN_MAX};
-use curve_wire::proto::{CompactFile, CopyRange, MutationReply, Slice, WriteFile};
+use curve_wire::proto::{CompactFile, CopyRange, FileVersion, MutationReply, Slice, WriteFile};
 
 use crate::blocks::{commit, discard, share, shared_key};
 use crate::record::{Inode, Part, PartSlice, TYPE};
@@ -69,6 +69,23 @@ fn blocks_of(slices: &[Slice]) -> BTreeSet<u64> {
     slices.iter().filter(|slice| !slice.is_inline()).map(|slice| slice.block).collect()
 }
 
+fn times_after(inode: &Inode, now: i64, request: &WriteFile) -> FileVersion {
+    let WriteFile { shown_ns, before_ns, keeps_write_time, .. } = *request;
+    let Inode { modified_ns, changed_ns, .. } = *inode;
+    // An outage can delay a commit for hours. A slow clock shows in a write that is much older than
+    // the file that it found.
+    let found_ns = before_ns.min(changed_ns);
+    let is_late = shown_ns < now && (found_ns < shown_ns || is_within_skew(found_ns, shown_ns));
+    let is_trusted = match keeps_write_time {
+        true => is_within_skew(now, shown_ns) || is_late,
+        false => is_within_skew(now, shown_ns) && before_ns == modified_ns,
+    };
+    match is_trusted {
+        true => FileVersion { modified_ns, changed_ns }.after_write(shown_ns, before_ns),
+        false => FileVersion { modified_ns: now, changed_ns: now },
+    }
+}
+
 /// Overlays inline data and uploaded blocks on a file; each reserved block can be committed only
 /// once. The reply lists the parts that now need compaction or packing.
 pub fn write(
@@ -85,7 +102,7 @@ pub fn write(
     if request.if_size.is_some_and(|size| size != inode.size) {
         return Err(Errno::EAGAIN.into());
     }
-    let size = inode.size;
+    let (size, times) = (inode.size, times_after(&inode, now, &request));
     let (appended, boundary) =
         (Slice::inline(size, request.appended), size.next_multiple_of(PART_LEN));
     request.slices.extend(
@@ -113,11 +130,7 @@ pub fn write(
     if let Some(reserved) = request.reserved {
         grants::release(t, now, inode.quota, reserved.max(inode.size - size))?;
     }
-    // The mtime must always change: kernels use it to invalidate their page cache.
-    let WriteFile { shown_ns, before_ns, .. } = request;
-    let is_as_shown = before_ns == inode.modified_ns && is_within_skew(now, shown_ns);
-    inode.modified_ns = if is_as_shown { shown_ns } else { now };
-    inode.changed_ns = if is_as_shown { shown_ns.max(inode.changed_ns + 1) } else { now };
+    (inode.modified_ns, inode.changed_ns) = (times.modified_ns, times.changed_ns);
     t.put_inode(ino, &inode)?;
     let (reply, is_fragmented) = review(t, ino, parts)?;
     // Copies are not marked: compaction would unshare their blocks.

@@ -98,6 +98,7 @@ pub fn apply_write_back(
     file_locks::check_session(t, next_ino.partition(), mutation.session)?;
     t.ignores_quotas = true;
     let now = if is_within_skew(now, done.at_ns) { done.at_ns } else { now };
+    let suspended = if done.skips_recall { suspend_for_file(t, ino)? } else { 0 };
     match mutation.kind.ok_or(Errno::EINVAL)? {
         Kind::Make(request) => {
             let has_number =
@@ -133,8 +134,26 @@ pub fn apply_write_back(
     orphans::keep_alive(t, mutation.now_ns, &[done.ino])?;
     // Omit the directory: the session's own copy of its attributes is newer.
     let (changed, exceeds_quota) = (vec![t.inode(ino)?.attributes(ino)], t.exceeds_quota);
+    if suspended != 0 && changed[0].links > 0 {
+        t.put_inode(ino, &Inode { delegated: suspended, ..t.inode(ino)? })?;
+    }
     let reply = MutationReply { changed, exceeds_quota, ..MutationReply::default() };
     Ok((reply, all.into_write_set()))
+}
+
+/// Lifts another session's delegation of a regular file. Returns that session, or 0.
+///
+/// The delegation takes effect only once the directory's owner has dropped the file from its cache,
+/// so a queued rename or removal precedes all changes under it. A recall could deadlock: its owner
+/// must flush its own queue first, which may be waiting for a file of this session.
+fn suspend_for_file(t: &mut Transaction<'_>, ino: Ino) -> Result<u64, Abort> {
+    let inode = t.stored_inode(ino)?;
+    let owner = inode.delegated;
+    if inode.is_directory() || owner == 0 || owner == t.records().session() {
+        return Ok(0);
+    }
+    t.put_inode(ino, &Inode { delegated: 0, ..inode })?;
+    Ok(owner)
 }
 
 /// A write-back only extends its file, so data in its range was written after a revocation.

@@ -42,6 +42,10 @@ pub enum Feature {
     FollowerReads,
     /// A new file system gets the newest format that its creator can use.
     CreatorFormat,
+    /// A commit stores the time of its last write however late it is, and keeps a later `utime`.
+    WriteTimes,
+    /// The write-back of a rename or removal does not wait for the file's delegation.
+    WritebackWithoutRecall,
 }
 
 impl Feature {
@@ -60,6 +64,7 @@ impl Feature {
             | Self::Policies
             | Self::FollowerReads => 1,
             Self::CreatorFormat => 2,
+            Self::WriteTimes | Self::WritebackWithoutRecall => 2,
         }
     }
 

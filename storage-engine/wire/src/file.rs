@@ -103,6 +103,22 @@ impl FileAttributes {
     }
 }
 
+impl FileVersion {
+    /// The times of a file after a write at `written_ns`, which found the mtime `before_ns`. Mounts
+    /// report these times before the commit, and metaservers store them.
+    pub fn after_write(self, written_ns: i64, before_ns: i64) -> Self {
+        let is_overtaken = self.modified_ns != before_ns && self.changed_ns > written_ns;
+        let modified_ns = match is_overtaken {
+            false => written_ns,
+            // A later write was committed first. Programs must still see that the data has changed.
+            true if self.modified_ns == self.changed_ns => self.modified_ns.saturating_add(1),
+            // A later `utime`.
+            true => self.modified_ns,
+        };
+        Self { modified_ns, changed_ns: written_ns.max(self.changed_ns.saturating_add(1)) }
+    }
+}
+
 impl Slice {
     pub fn inline(at: u64, data: Bytes) -> Self {
         Self { at, len: data.len() as u32, block: NO_BLOCK, offset: 0, data }

@@ -131,7 +131,7 @@ impl State {
 
 /// The write-back queue assigns the sequence number.
 fn done_at(at_ns: i64, ino: u64) -> Done {
-    Done { number: 0, at_ns, ino, delegation: 0 }
+    Done { at_ns, ino, ..Done::default() }
 }
 
 /// The timestamp for a local mutation: later than the ctime of both inodes.

@@ -5,7 +5,7 @@ use curve_client::clock::now;
 use curve_types::Ino;
 use curve_wire::file::{INLINE_LEN_MAX, now_ns};
 use curve_wire::proto::{
-    Done, FileAttributes, MutationReply, SetAttributes, WriteFile, mutation::Kind,
+    Done, FileAttributes, FileVersion, MutationReply, SetAttributes, WriteFile, mutation::Kind,
 };
 
 use super::{Cache, Slices, State};
@@ -47,7 +47,7 @@ impl Cache {
             Kind::SetAttributes(args) => (after_set(before, args, at_ns)?, 0),
             _ => return None,
         };
-        let done = Done { number: 0, at_ns, ino: ino.0, delegation: delegation.0 };
+        let done = Done { at_ns, ino: ino.0, delegation: delegation.0, ..Done::default() };
         if cached.queued_cost + cost > QUEUED_COST_MAX || !enqueue(done) {
             return None;
         }
@@ -79,11 +79,12 @@ fn after_write(mut file: FileAttributes, args: &WriteFile, time: i64) -> Option<
     let appended = args.appended.len() as u64;
     file.size = args.slices.last().map_or(file.size + appended, |last| last.end());
     file.data_len += appended + args.slices.iter().map(|slice| u64::from(slice.len)).sum::<u64>();
-    (file.modified_ns, file.changed_ns) =
-        match args.shown_ns != 0 && args.before_ns == file.modified_ns {
-            true => (args.shown_ns, args.shown_ns.max(file.changed_ns + 1)),
-            false => (time, time),
-        };
+    let has_time = args.shown_ns != 0 && args.before_ns == file.modified_ns;
+    let times = match has_time || args.keeps_write_time {
+        true => file.version().after_write(args.shown_ns, args.before_ns),
+        false => FileVersion { modified_ns: time, changed_ns: time },
+    };
+    (file.modified_ns, file.changed_ns) = (times.modified_ns, times.changed_ns);
     Some(file)
 }
 

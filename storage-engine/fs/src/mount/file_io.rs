@@ -79,7 +79,8 @@ impl FileIo {
             return file.failure().map_or(Ok(true), |errno| Err(FsError::Refused(errno)));
         }
         self.uncommitted.check_may_buffer()?;
-        let growth = self.prepare(request, (ino, &file), &mut buffer, at, data.len()).await?;
+        let (growth, mtime) =
+            self.prepare(request, (ino, &file), &mut buffer, at, data.len()).await?;
         let has_room =
             self.pool_room.admit(&self.session, data.len() as u64).await && !self.data.is_full();
         let may_refuse = !has_room && (buffer.is_idle() || file.stall.may_refuse());
@@ -90,7 +91,8 @@ impl FileIo {
             None => buffer.append(spool, ino, data, request.id),
         };
         let is_within_budget = self.session.memory.add_dirty(buffer.memory() - before);
-        file.stall.note_write(buffer.end(), may_refuse);
+        let mtime = buffer.note_mtime(mtime);
+        file.stall.note_write(buffer.end(), mtime, may_refuse);
         added?;
         if !is_within_budget || !has_room {
             // Otherwise idle files would keep the budget, and each write to the others would be
@@ -118,7 +120,8 @@ impl FileIo {
         self.prepare(request, (ino, &file), &mut buffer, at, len).await.map(drop)
     }
 
-    /// Makes room for a write in the buffer and in the quota. Returns the batch's growth.
+    /// Makes room for a write in the buffer and in the quota. Returns the batch's growth and the
+    /// committed mtime.
     async fn prepare(
         self: &Arc<Self>,
         request: Request,
@@ -126,7 +129,7 @@ impl FileIo {
         buffer: &mut WriteBuffer,
         at: Option<u64>,
         len: usize,
-    ) -> Result<u64, FsError> {
+    ) -> Result<(u64, i64), FsError> {
         let has_level = self.session.placement.has_data_writeback();
         if !buffer.has_room(len, at.is_none()) {
             buffer.wait_for_upload().await?;
@@ -142,18 +145,15 @@ impl FileIo {
                 Box::pin(self.submit(request, ino, file, buffer)).await?;
             }
         }
-        if !has_level {
-            return Ok(0);
-        }
         let committed = tree::attributes(&self.session, request, ino).await?;
-        let growth = buffer.growth(committed.size, at, len as u64);
+        let growth = if has_level { buffer.growth(committed.size, at, len as u64) } else { 0 };
         if growth > 0 {
             let claim = buffer
                 .claim()
                 .get_or_insert_with(|| self.grants.claim(ino.partition(), committed.quota));
             self.grants.raise(claim, growth).await?;
         }
-        Ok(growth)
+        Ok((growth, committed.modified_ns))
     }
 
     /// Commits a file's buffered writes, or only queues them where a delegation allows.

@@ -5,7 +5,6 @@
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 
-use curve_wire::file::now_ns;
 use curve_wire::proto::FileAttributes;
 use tokio::sync::watch;
 
@@ -31,9 +30,9 @@ pub struct Stall {
 
 impl Stall {
     /// Call with the buffer locked. `end` is the end of its batch, including this write.
-    pub fn note_write(&self, end: u64, may_refuse: bool) {
+    pub fn note_write(&self, end: u64, mtime_ns: i64, may_refuse: bool) {
         self.newest_end.store(end, Ordering::Relaxed);
-        self.written_ns.store(now_ns(), Ordering::Relaxed);
+        self.written_ns.store(mtime_ns, Ordering::Relaxed);
         self.may_refuse.store(may_refuse, Ordering::Relaxed);
     }
 
@@ -52,7 +51,8 @@ impl Stall {
         // Or tools would take the file for a hole.
         attributes.data_len += size - attributes.size;
         attributes.size = size;
-        attributes.modified_ns =
-            attributes.modified_ns.max(self.written_ns.load(Ordering::Relaxed));
+        let written_ns = self.written_ns.load(Ordering::Relaxed);
+        attributes.modified_ns = attributes.modified_ns.max(written_ns);
+        attributes.changed_ns = attributes.changed_ns.max(written_ns);
     }
 }

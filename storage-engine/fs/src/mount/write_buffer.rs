@@ -25,6 +25,8 @@ const DIRTY_MAX: usize = RUN_LEN_MAX as usize;
 const RUNS_MAX: usize = 1024;
 /// The same for a batch that is uploaded in the background. A resume merges it with the next one.
 const BACKGROUND_RUNS_MAX: usize = 64;
+/// How far the clock that set an mtime can be ahead of this node's. A later mtime is from `utime`.
+const CLOCK_AHEAD_MAX_NS: i64 = 1_000_000_000;
 
 type Upload = JoinHandle<(WriteBuffer, Result<(), FsError>)>;
 
@@ -33,6 +35,8 @@ pub struct WriteBuffer {
     batch: Batch,
     /// The previous batch, while it is committed in the background: its end, and the task.
     upload: Option<(u64, Upload)>,
+    /// The mtime that its commit will store.
+    upload_mtime_ns: Option<i64>,
     /// That batch is one that a resume could not merge with the next, which must therefore wait.
     is_upload_exclusive: bool,
     /// Spool entries for finished appends and for lost writes, kept while a request may be resent.
@@ -56,7 +60,8 @@ pub struct Batch {
     /// Times of the first and the last write.
     since_ns: i64,
     until_ns: i64,
-    /// The committed mtime, set once an mtime that includes these writes has been reported.
+    /// The file's mtime without this batch, as of the last write. `None` after a resume, until an
+    /// mtime is reported.
     before_ns: Option<i64>,
 }
 
@@ -65,10 +70,12 @@ impl Batch {
         self.runs.is_empty() && self.appended.is_empty()
     }
 
-    /// If an mtime was reported for these writes: that time, and the mtime before them.
-    pub fn reported_mtime(&self) -> Option<(i64, i64)> {
+    /// The mtime of these writes, and the mtime before them.
+    pub fn mtime(&self) -> Option<(i64, i64)> {
+        let before = self.before_ns?;
         // The two always differ, because the kernel invalidates its pages when the mtime changes.
-        self.before_ns.map(|before| (self.until_ns.max(before.wrapping_add(1)), before))
+        let is_ahead = (self.until_ns..self.until_ns + CLOCK_AHEAD_MAX_NS).contains(&before);
+        Some((if is_ahead { before + 1 } else { self.until_ns }, before))
     }
 
     /// The end of the last write that is no append, or 0.
@@ -112,6 +119,7 @@ impl WriteBuffer {
 
     /// Moves the batch to a buffer of its own, which `spawn` commits. Only one may be in flight.
     pub fn start_upload(&mut self, spawn: impl FnOnce(Self) -> Upload) {
+        self.upload_mtime_ns = self.batch.mtime().map(|(mtime, _)| mtime);
         self.upload = Some((self.end(), spawn(Self { batch: self.take(), ..Self::default() })));
     }
 
@@ -139,7 +147,7 @@ impl WriteBuffer {
     pub async fn wait_for_upload(&mut self) -> Result<(), FsError> {
         let Some((_, task)) = &mut self.upload else { return Ok(()) };
         let joined = task.await;
-        (self.upload, self.is_upload_exclusive) = (None, false);
+        (self.upload, self.upload_mtime_ns, self.is_upload_exclusive) = (None, None, false);
         let (done, result) = joined.map_err(|_| FsError::Refused(libc::EIO))?;
         self.rejoin(done);
         result
@@ -193,6 +201,12 @@ impl WriteBuffer {
             (at, data) = (at + piece.len() as u64, rest);
         }
         Ok(())
+    }
+
+    /// Call after a write, with the committed mtime. Returns the new mtime.
+    pub fn note_mtime(&mut self, committed_ns: i64) -> i64 {
+        self.batch.before_ns = self.upload_mtime_ns.or(Some(committed_ns));
+        self.batch.mtime().map_or(committed_ns, |(mtime, _)| mtime)
     }
 
     pub fn has_appends(&self) -> bool {
@@ -265,9 +279,9 @@ impl WriteBuffer {
         attributes.size = attributes.size.max(last) + batch.appended_len();
         attributes.data_len = attributes.size.min(attributes.data_len + batch.memory as u64);
         batch.before_ns.get_or_insert(attributes.modified_ns);
-        if let Some((reported, _)) = batch.reported_mtime() {
-            attributes.modified_ns = attributes.modified_ns.max(reported);
-            attributes.changed_ns = reported.max(attributes.changed_ns + 1);
+        if let Some((written_ns, before_ns)) = batch.mtime() {
+            let times = attributes.version().after_write(written_ns, before_ns);
+            (attributes.modified_ns, attributes.changed_ns) = (times.modified_ns, times.changed_ns);
         }
     }
 

@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 
 use curve_types::Ino;
+use curve_wire::feature_level::Feature;
 use curve_wire::proto::{Done, Mutation, MutationReply, mutation::Kind};
 use prost::Message;
 
@@ -62,9 +63,11 @@ impl Writeback {
     fn enqueue_for(&self, mount: u16, request: Request, done: Done, kind: Kind) -> io::Result<()> {
         let batch = mount.into();
         let partition = Ino(done.ino).partition();
+        let skips_recall = matches!(kind, Kind::Rename(_) | Kind::Unlink(_))
+            && self.session.placement.has_feature(Feature::WritebackWithoutRecall);
         let spool = |number| {
             self.uncommitted.check_may_buffer()?;
-            let done = Some(Done { number, ..done });
+            let done = Some(Done { number, skips_recall, ..done });
             let mutation = Mutation { asked: request.id, done, ..kind.into() };
             let [_, ino] = writeback::affected(&mutation);
             let entry = Entry {

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use curve_client::clock::now;
 use curve_types::Ino;
 use curve_wire::file::{INLINE_LEN_MAX, RESERVATION_TTL};
+use curve_wire::feature_level::Feature;
 use curve_wire::proto::{MutationReply, Slice, WriteFile, mutation, query};
 use futures::future::{BoxFuture, try_join_all};
 use tokio::time::{sleep, timeout};
@@ -207,11 +208,13 @@ impl FileIo {
         batch: &Batch,
         write: WriteFile,
     ) -> Result<MutationReply, FsError> {
-        let (shown_ns, before_ns) = batch.reported_mtime().unwrap_or_default();
+        let (shown_ns, before_ns) = batch.mtime().unwrap_or_default();
+        let keeps_write_time =
+            shown_ns != 0 && self.session.placement.has_feature(Feature::WriteTimes);
+        let write = WriteFile { shown_ns, before_ns, keeps_write_time, ..write };
         let claimed = batch.claim.as_ref().map(Claim::bytes);
         let reserved = self.session.placement.has_data_writeback().then_some(claimed.unwrap_or(0));
-        let kind =
-            mutation::Kind::Write(WriteFile { ino: ino.0, shown_ns, before_ns, reserved, ..write });
+        let kind = mutation::Kind::Write(WriteFile { ino: ino.0, reserved, ..write });
         // A write-back is not checked against the quota, and its failure would hide behind an
         // earlier one.
         let has_failed = self.open_files.get(ino).is_some_and(|file| file.failure().is_some());

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use curve_metaserver::{COMPACTION_DELAY_NS, Errno, fragmented, garbage, reserved, slices};
+use curve_metaserver::{
+    COMPACTION_DELAY_NS, Errno, attributes, fragmented, garbage, reserved, slices,
+};
 use curve_types::{CHUNK_SIZE, Ino};
 use curve_wire::file::{FRAGMENTED, RESERVATION_TTL};
 use curve_wire::proto::{
@@ -220,6 +222,37 @@ fn a_file_keeps_the_reported_mtime_unless_another_mount_changed_it() {
     assert!(![first, first + 7, first + 8].contains(&later), "{later} is another time");
     let (late, hour) = (later + 9, 3_600_000_000_000);
     assert!(write(later, later + hour) < late + hour / 2, "its clock is wrong");
+}
+
+#[test]
+fn a_late_commit_stores_the_time_of_its_write_and_keeps_a_later_utime() {
+    const HOUR: i64 = 3_600_000_000_000;
+    let write = |file: &mut File, before_ns, shown_ns| {
+        let (ino, appended) = (file.ino.0, "data".into());
+        let timed = WriteFile { shown_ns, before_ns, keeps_write_time: true, ..Default::default() };
+        let asked = WriteFile { ino, appended, ..timed };
+        file.memory.change(Kind::Write(asked)).expect("write").changed[0].version()
+    };
+    let mut file = File::new();
+    let created = attributes(&file.memory, file.ino).expect("it exists").modified_ns;
+    file.memory.now_ns += HOUR;
+    let first = write(&mut file, created, created + 5);
+    assert_eq!((first.modified_ns, first.changed_ns), (created + 5, created + 5));
+
+    let overtaken = write(&mut file, created, created + 2);
+    assert_eq!(overtaken.modified_ns, first.modified_ns + 1, "it must change, but not go back");
+
+    let utime = SetAttributes { ino: file.ino.0, modified_ns: Some(7), ..Default::default() };
+    let set = file.memory.change(Kind::SetAttributes(utime)).expect("utime").changed[0];
+    let earlier = write(&mut file, overtaken.modified_ns, set.changed_ns - 9);
+    assert_eq!((earlier.modified_ns, earlier.changed_ns), (7, set.changed_ns + 1));
+    let later = write(&mut file, overtaken.modified_ns, set.changed_ns + 9);
+    assert_eq!(later.modified_ns, set.changed_ns + 9);
+
+    for skew in [-HOUR / 2, HOUR / 2] {
+        let stored = write(&mut file, later.modified_ns, later.modified_ns + skew).modified_ns;
+        assert!(stored.abs_diff(file.memory.now_ns) < HOUR as u64 / 100, "its clock is wrong");
+    }
 }
 
 #[test]

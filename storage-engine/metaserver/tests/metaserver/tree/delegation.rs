@@ -30,7 +30,7 @@ fn delegated() -> (Memory, Ino, u64) {
 
 /// A write-back with this sequence number.
 fn done(number: u64, ino: u64, kind: Kind) -> Mutation {
-    let done = Some(Done { delegation: 0, number, at_ns: 1_000_000 + number as i64, ino });
+    let done = Some(Done { number, at_ns: 1_000_000 + number as i64, ino, ..Done::default() });
     Mutation { done, ..kind.into() }
 }
 
@@ -97,6 +97,23 @@ fn creates_and_removals_are_written_back() {
         let answer = memory.write_back(number, ino, kind.clone()).map(|_| ());
         assert_eq!(answer, Err(Errno::EINVAL), "{kind:?}");
     }
+}
+
+/// Each of two sessions could otherwise wait for the other's queue, until a recall times out.
+#[test]
+fn a_queued_rename_or_removal_does_not_wait_for_the_delegation_of_its_file() {
+    let (mut memory, directory, _) = delegated();
+    let file = memory.make(directory, "a", FILE).expect("a new name");
+    memory.as_other(|other| other.change(Kind::Delegate(file.0))).expect("not delegated");
+    let mut write_back = |number, skips_recall, kind| {
+        let mut mutation = done(number, file.0, kind);
+        mutation.done = mutation.done.map(|done| Done { skips_recall, ..done });
+        let links = memory.change_all(vec![mutation]).remove(0).map(|told| told.changed[0].links);
+        (links, matches!(attributes(&memory, file), Err(Abort::Delegated(_))))
+    };
+    assert_eq!(write_back(1, false, renamed(directory, "a", "b")), (Err(Errno::EBUSY), true));
+    assert_eq!(write_back(1, true, renamed(directory, "a", "b")), (Ok(1), true));
+    assert_eq!(write_back(2, true, removed(directory, "b")), (Ok(0), false));
 }
 
 /// Turns local operations in a delegated directory into write-backs.

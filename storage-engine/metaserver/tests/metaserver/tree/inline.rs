@@ -173,7 +173,8 @@ fn a_write_back_after_a_revocation_overwrites_nothing() {
         }),
         append(ino, b"line".to_vec()),
     ];
-    let done = |number| Some(Done { number, at_ns, ino: ino.0, delegation: ino.0 });
+    let done =
+        |number| Some(Done { number, at_ns, ino: ino.0, delegation: ino.0, ..Done::default() });
     let late = late.into_iter().zip(1..).map(|(kind, n)| Mutation { done: done(n), ..kind.into() });
     let sizes =
         memory.change_all(late.collect()).into_iter().map(|reply| Ok(reply?.changed[0].size));
