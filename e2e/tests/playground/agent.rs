@@ -212,14 +212,42 @@ fn use_unnamed(at: &Path, until: Instant) -> Result<()> {
     Ok(())
 }
 
+/// Each unlock has the kernel flush the mapped pages, which waits for the agent's replies.
+fn count_in_mapping(at: &Path, until: Instant) -> Result<()> {
+    const COUNT: &str = "
+import fcntl, mmap, os, sys, time
+file, until, count = os.open(sys.argv[1], os.O_RDWR), time.time() + float(sys.argv[2]), 0
+view = mmap.mmap(file, 0)
+while time.time() < until:
+    fcntl.lockf(file, fcntl.LOCK_EX)
+    for at in range(0, len(view), 4096):
+        assert view[at] == count
+        view[at] = (count + 1) % 256
+    fcntl.lockf(file, fcntl.LOCK_UN)
+    count = (count + 1) % 256
+";
+    let path = at.join("counters");
+    fs::write(&path, vec![0; 256 << 10])?;
+    let seconds = until.saturating_duration_since(Instant::now()).as_secs_f64().to_string();
+    run("python3", &["-c", COUNT, &path.to_string_lossy(), &seconds])?;
+    Ok(fs::remove_file(path)?)
+}
+
 #[test]
 #[ignore = "not a test: a load that runs apart from the process that spawns agents"]
 fn use_files() -> Result<()> {
     let at = &PathBuf::from(env::var_os("CURVE_TEST_MOUNT").context("CURVE_TEST_MOUNT")?);
     let until = Instant::now() + LOAD;
     thread::scope(|scope| {
-        let jobs = [change_names, make_files, append_lines, use_unnamed, write_large_files]
-            .map(|job| scope.spawn(move || job(at, until)));
+        let jobs = [
+            change_names,
+            make_files,
+            append_lines,
+            use_unnamed,
+            write_large_files,
+            count_in_mapping,
+        ]
+        .map(|job| scope.spawn(move || job(at, until)));
         jobs.into_iter().try_for_each(|job| job.join().expect("no panic"))
     })
 }

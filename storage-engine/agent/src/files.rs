@@ -197,11 +197,16 @@ impl Mounted {
     }
 
     /// Resumes a previous agent's mount from its FUSE descriptor.
-    pub fn resume(kept: KeptMount, device: File, attached: Arc<Attached>) -> io::Result<Self> {
+    pub fn resume(
+        kept: KeptMount,
+        device: File,
+        attached: Arc<Attached>,
+        holder: Option<Arc<Holder>>,
+    ) -> io::Result<Self> {
         if !fuse::is_connected(&device) {
             return Ok(Self { kept, session: None, attached, unmounted_at: Some(Instant::now()) });
         }
-        let session = kept.served(&attached).resume(device, &kept.at)?;
+        let session = kept.served(&attached, holder).resume(device, &kept.at)?;
         tracing::info!(name = kept.name, source = kept.wanted.source(), "mount resumed");
         Ok(Self::new(kept, session, attached))
     }
@@ -214,9 +219,12 @@ impl Mounted {
 }
 
 impl KeptMount {
-    fn served(&self, attached: &Attached) -> Mount {
+    fn served(&self, attached: &Attached, holder: Option<Arc<Holder>>) -> Mount {
+        let drop_pages = holder.map(|holder| -> fuse::DropPagesElsewhere {
+            Arc::new(move |device, node| holder.drop_pages(device, node))
+        });
         let fs = attached.file_system.clone();
-        Mount { fs, root: self.root, number: self.number, options: self.options() }
+        Mount { fs, root: self.root, number: self.number, options: self.options(), drop_pages }
     }
 
     pub fn options(&self) -> Options {
@@ -385,7 +393,7 @@ impl FileMounts {
             if let Ok(mut mounted) = tokio::time::timeout(LEAVE_TIMEOUT, slot.lock()).await
                 && let Some(Mounted { session, attached, .. }) = mounted.take()
             {
-                session.into_iter().for_each(Session::leave);
+                blocking(move || session.into_iter().for_each(Session::leave)).await;
                 if !left.iter().any(|known| Arc::ptr_eq(known, &attached)) {
                     left.push(attached);
                 }
@@ -440,7 +448,8 @@ impl FileMounts {
             if single_node {
                 attached.lock_root(&kept).await?;
             }
-            let mounted = kept.served(attached).mount_for_pods(&kept.wanted.source(), &kept.at);
+            let mount = kept.served(attached, self.holder.clone());
+            let mounted = mount.mount_for_pods(&kept.wanted.source(), &kept.at);
             mounted.map_err(AgentError::Mount)
         };
         let session = match session.await {

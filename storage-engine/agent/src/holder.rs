@@ -20,8 +20,9 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use curve_attach::fuse;
 use parking_lot::Mutex;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
@@ -33,12 +34,16 @@ const PART_LEN_MAX: usize = 64 << 10;
 /// Socket timeout. Neither side waits for anything but its peer.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(100);
+/// How long `DROP_PAGES` is not sent after a refusal, each of which pauses an older holder.
+const REFUSED_FOR: Duration = Duration::from_secs(60);
 
 const KEEP: u8 = 1;
 const FORGET: u8 = 2;
 const LIST: u8 = 3;
 const HELD: u8 = 4;
 const DONE: u8 = 5;
+/// Runs `fuse::drop_pages` on the descriptor. The state is the node ID, little-endian.
+const DROP_PAGES: u8 = 6;
 
 /// One entry in the holder: a descriptor and its resume state.
 #[derive(Debug)]
@@ -124,6 +129,16 @@ fn handle_request(
     match (kind, device) {
         (KEEP, Some(device)) => drop(mounts.insert(name, (state, device))),
         (FORGET, _) => drop(mounts.remove(&name)),
+        (DROP_PAGES, Some(device)) => {
+            let node = state.try_into().map_err(|_| io::ErrorKind::InvalidData)?;
+            let stream = stream.try_clone()?;
+            // It waits for the agent's replies, or for those of the next agent.
+            let work = move || {
+                fuse::drop_pages(&device.into(), u64::from_le_bytes(node))?;
+                send(&stream, DONE, "", &[], None)
+            };
+            return std::thread::Builder::new().spawn(work).map(drop);
+        }
         (LIST, _) => {
             for (name, (state, device)) in mounts {
                 send(stream, HELD, name, state, Some(device.as_fd()))?;
@@ -148,11 +163,13 @@ pub struct Holder {
     /// The entries that the holder should have; `None` marks a removal that it has not confirmed.
     /// Locked during each request, so that the holder sees updates in the same order.
     expected: Mutex<BTreeMap<String, Option<Mount<Arc<File>>>>>,
+    /// When `DROP_PAGES` last failed.
+    refused_at: Mutex<Option<Instant>>,
 }
 
 impl Holder {
     pub fn new(socket: &Path) -> Self {
-        Self { socket: socket.to_owned(), expected: Mutex::default() }
+        Self { socket: socket.to_owned(), expected: Mutex::default(), refused_at: Mutex::default() }
     }
 
     fn request(
@@ -163,7 +180,7 @@ impl Holder {
         device: Option<BorrowedFd<'_>>,
     ) -> io::Result<Vec<Held>> {
         let stream = UnixStream::connect(&self.socket)?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.set_read_timeout((kind != DROP_PAGES).then_some(TIMEOUT))?;
         stream.set_write_timeout(Some(TIMEOUT))?;
         send(&stream, kind, name, state, device)?;
         let mut held = Vec::new();
@@ -208,6 +225,22 @@ impl Holder {
             }
             _ => drop(expected.remove(name)),
         }
+    }
+
+    /// Has the holder drop a file's pages. If the agent were killed while it did that itself, it
+    /// could not exit. Fails with a holder of 0.2.0 or earlier.
+    pub fn drop_pages(&self, device: &File, node: u64) -> io::Result<()> {
+        if self.refused_at.lock().is_some_and(|at| at.elapsed() < REFUSED_FOR) {
+            return Err(io::ErrorKind::Unsupported.into());
+        }
+        let request = || self.request(DROP_PAGES, "", &node.to_le_bytes(), Some(device.as_fd()));
+        // A holder that was killed closes the connection too, but only once.
+        let result = request().or_else(|_| request());
+        if result.as_ref().is_err_and(|error| !is_not_running(error)) && fuse::is_connected(device)
+        {
+            *self.refused_at.lock() = Some(Instant::now());
+        }
+        result.map(drop)
     }
 
     /// Lists the holder's entries. Returns none if no holder is running.
@@ -269,6 +302,11 @@ mod tests {
             assert_eq!(&text, b"kept");
         };
         check();
+        let (mut notifications, device) = io::pipe().expect("pipe");
+        agent.drop_pages(&OwnedFd::from(device).into(), 77).expect("the holder notifies");
+        let mut notification = [0; 40];
+        notifications.read_exact(&mut notification).expect("read");
+        assert_eq!(notification[16..24], 77_u64.to_ne_bytes());
         start();
         assert!(Holder::new(&socket).all().expect("list").is_empty());
         assert!(agent.restore());

@@ -4,6 +4,7 @@
 //!
 //! `request` parses requests and `reply` encodes replies.
 
+mod page_cache;
 mod reply;
 mod request;
 mod resend;
@@ -44,6 +45,7 @@ use tokio_util::sync::CancellationToken;
 use zerocopy::IntoBytes;
 
 pub use fuse_abi::linux::{fuse_attr, fuse_file_lock, fuse_kstatfs};
+pub use page_cache::{DropPagesElsewhere, PageCache, drop_pages};
 pub use reply::{DirEntry, Listing, Reply, Ttl};
 pub use request::{Operation, Request};
 pub use resend::has_resend;
@@ -80,6 +82,8 @@ const WANTED_FOR_ACLS: u32 = FUSE_POSIX_ACL | FUSE_DONT_MASK | FUSE_SETXATTR_EXT
 /// `FUSE_ALLOW_IDMAP` (Linux 6.12), bit 40 of the flags, which are continued in `flags2`. Pods with
 /// user namespaces need it. The kernel accepts it only with `default_permissions`.
 const ALLOW_IDMAP: u32 = 1 << (40 - 32);
+/// `FUSE_HAS_SYNCFS` (protocol 7.47), bit 44: the kernel passes on `sync` and `syncfs`.
+const HAS_SYNCFS: u32 = 1 << (44 - 32);
 /// The `uid` and `gid` of a request that creates nothing, on a mount with `ALLOW_IDMAP`.
 pub const UNKNOWN_ID: u32 = u32::MAX;
 /// Makes the kernel resend unanswered requests (Linux 6.9).
@@ -164,11 +168,14 @@ impl Session {
         mount(Some(*source), mount_point, Some(kind.as_str()), *flags, Some(data.as_str()))?;
         let mut session = Self::of(device, mount_point);
         session.number = device_number(mount_point).ok();
+        if let Some((_, minor)) = session.number {
+            session.device.watchdog.connection.get_or_init(|| minor);
+        }
         let (more, wanted2, background) = match is_shared {
             // Read-ahead may use three quarters of the budget; the rest is for other requests.
             true => {
                 let background = (server.memory().bytes / IO_LEN_MAX as usize * 3 / 4) as u16;
-                let wanted2 = if *allows_idmap { ALLOW_IDMAP } else { 0 };
+                let wanted2 = HAS_SYNCFS | if *allows_idmap { ALLOW_IDMAP } else { 0 };
                 (WANTED_IF_SHARED | FUSE_INIT_EXT, wanted2, background)
             }
             false => (WANTED_UNLESS_SHARED, 0, BACKGROUND_MAX),
@@ -458,10 +465,11 @@ impl<S: Server> Dispatcher<'_, S> {
             return false;
         }
         let (len, mut pending) = (raw.len(), Pending::new((*device).clone(), header.unique));
-        let Some(request) = Request::parse(raw) else {
+        let Some(mut request) = Request::parse(raw) else {
             pending.reply(Err(Errno::ENOSYS));
             return true;
         };
+        request.pages = PageCache(Arc::downgrade(device));
         if request.has_caller() {
             pending.count_caller();
         }

@@ -3,6 +3,7 @@
 mod attributes;
 mod caller;
 mod convert;
+mod locks;
 mod metrics;
 mod options;
 
@@ -19,15 +20,14 @@ use curve_wire::proto::{
     CopyRange, FileAttributes, FileOwner, LinkFile, MakeFile, RenameFile, SetAttributes, SetXattr,
 };
 use fuse_abi::linux::{
-    FOPEN_KEEP_CACHE, FUSE_RELEASE_FLOCK_UNLOCK, FUSE_ROOT_ID, fuse_copy_file_range_in,
-    fuse_create_in, fuse_flush_in, fuse_lk_in, fuse_lseek_in, fuse_mkdir_in, fuse_mknod_in,
-    fuse_open_in, fuse_read_in, fuse_release_in,
+    FATTR_MTIME, FATTR_SIZE, FOPEN_KEEP_CACHE, FUSE_RELEASE_FLOCK_UNLOCK, FUSE_ROOT_ID,
+    fuse_copy_file_range_in, fuse_create_in, fuse_flush_in, fuse_lseek_in, fuse_mkdir_in,
+    fuse_mknod_in, fuse_open_in, fuse_read_in, fuse_release_in,
 };
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, umount2};
 use nix::sys::statfs::{FUSE_SUPER_MAGIC, statfs};
 use tokio::runtime::Handle;
-use tokio_util::sync::CancellationToken;
 
 use self::caller::{Caller, Until, has_given_up};
 use self::convert::{
@@ -36,8 +36,8 @@ use self::convert::{
 pub use self::options::Options;
 use crate::errno;
 use crate::fuse::{
-    Listing, MountOptions, Operation, Reply, Request, Server, Session, Ttl, device_number,
-    unmount_lazily,
+    DropPagesElsewhere, Listing, MountOptions, Operation, Reply, Request, Server, Session, Ttl,
+    device_number, unmount_lazily,
 };
 
 /// Gives one reader 80 MiB/s from an S3 server with 100 ms latency. CephFS uses the same value.
@@ -92,6 +92,8 @@ pub struct Mount {
     /// Identifies this mount among those that share the attachment.
     pub number: u16,
     pub options: Options,
+    /// Set if the mount must survive this process.
+    pub drop_pages: Option<DropPagesElsewhere>,
 }
 
 impl Mount {
@@ -229,6 +231,7 @@ impl Mount {
         }
         let flags = if is_kept { FOPEN_KEEP_CACHE } else { 0 };
         let handle = fs.open_file(ino)?;
+        fs.note_open_flags(ino, args.flags as i32);
         if is_kept {
             fs.show_to_kernel(ino, view.pages);
         }
@@ -264,6 +267,7 @@ impl Mount {
                 Until::Terminated
             }
             Lookup { .. }
+            | Syncfs
             | Getattr { .. }
             | Open(_)
             | Readdir { .. }
@@ -317,6 +321,12 @@ impl Mount {
                 Ok(Reply::Statx(Box::new(to_statx(&found)), ttl))
             }
             Operation::Setattr(args) => {
+                // A later write-back of mapped pages would replace the mtime. A truncation must not
+                // wait for one, because the kernel suspends the file's writes until it has a reply.
+                let sets_mtime = args.valid & (FATTR_MTIME | FATTR_SIZE) == FATTR_MTIME;
+                if sets_mtime && fs.may_be_mapped(ino) {
+                    self.flush_mapped(ino, caller).await?;
+                }
                 let changed = attributes::set(fs, ino, caller, &args).await?;
                 Ok(Reply::Attributes(to_attr(&changed), self.options.cached_for()))
             }
@@ -357,6 +367,7 @@ impl Mount {
                 Ok(Reply::Listed(listing(&entries, size, with_attributes, self.options)))
             }
             Operation::Releasedir(fuse_release_in { fh, .. }) => fs.close_file(fh).await.map(done),
+            Operation::Syncfs => fs.sync_all().await.map(done),
             Operation::Statfs => fs.space(ino).await.map(|space| Reply::Space(to_statfs(space))),
             other => self.execute_on_content(fs, ino, caller, other).await,
         }
@@ -394,9 +405,7 @@ impl Mount {
                 Ok(Reply::Lock(to_lock(blocker)))
             }
             Operation::Setlk { args, waits } => {
-                take_lock(fs, ino, &args, waits.then(|| caller.interrupted.clone())).await?;
-                self.revalidate(fs, ino);
-                Ok(Reply::Done)
+                self.set_lock(fs, ino, caller, &args, waits).await.map(done)
             }
             Operation::Fallocate(args) => fs.allocate(allocation(ino.0, &args)?).await.map(done),
             Operation::CopyFileRange(args) => copy(fs, ino, self.ino(args.nodeid_out), &args).await,
@@ -434,6 +443,7 @@ async fn create(fs: &FileSystem, args: MakeFile, flags: u32, ttl: Ttl) -> Result
         error => error,
     })?;
     let handle = fs.open_file(Ino(made.ino))?;
+    fs.note_open_flags(Ino(made.ino), flags as i32);
     fs.set_new(Ino(made.ino), true);
     fs.may_keep_pages(Ino(made.ino), made.version());
     fs.show_to_kernel(Ino(made.ino), made.version());
@@ -552,18 +562,4 @@ async fn release_handle(fs: &FileSystem, ino: Ino, args: fuse_release_in) -> Res
     let _ = fs.publish_released(ino).await;
     fs.close_file(args.fh).await?;
     whole.and(ranges)
-}
-
-async fn take_lock(
-    fs: &FileSystem,
-    ino: Ino,
-    args: &fuse_lk_in,
-    interrupted: Option<CancellationToken>,
-) -> Result<(), FsError> {
-    let (handle, args) = (args.fh, lock(ino.0, args));
-    fs.register_lock_owner(handle, &args)?;
-    match interrupted {
-        Some(interrupted) => fs.wait_for_lock(args, &interrupted).await,
-        None => fs.lock(args).await,
-    }
 }

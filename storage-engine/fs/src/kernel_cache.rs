@@ -132,6 +132,16 @@ impl KernelCache {
         is_kept
     }
 
+    /// Whether a mount's cached pages of a file are known to be no older than this ctime.
+    pub fn has_current_pages(&self, mount: u16, ino: Ino, changed_ns: i64) -> bool {
+        self.state().pages.get(&(mount, ino)) == Some(&changed_ns)
+    }
+
+    /// Records that the kernel has dropped an open file's pages after the file had this ctime.
+    pub fn note_dropped_pages(&self, mount: u16, ino: Ino, changed_ns: i64) {
+        self.state().pages.insert((mount, ino), changed_ns);
+    }
+
     /// Records a request through a handle, which shows that its `open` has finished.
     pub fn note_use(&self, handle: u64, ino: Ino) {
         self.close(handle, ino, false);

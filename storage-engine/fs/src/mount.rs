@@ -7,11 +7,12 @@
 //! * `resume`: recovers the state of a previous process from its spool.
 //! * `namespace` (names and attributes) and `locks` (`flock` and `fcntl`).
 //! * `file_io` (reads and write-back of data), then `writeback` and `atime`.
-//! * `open_files`, then `own_writes`, `stall`, `write_buffer` and `uncommitted`.
+//! * `open_files`, then `mapped_writes`, `own_writes`, `stall`, `write_buffer` and `uncommitted`.
 
 mod atime;
 mod file_io;
 mod locks;
+mod mapped_writes;
 mod namespace;
 mod open_files;
 mod own_writes;
@@ -298,6 +299,30 @@ impl FileSystem {
         self.failure(ino).is_none() && kernel_cache.open(self.request.id, ino, pages.changed_ns)
     }
 
+    /// Whether an open file is unchanged, except by this mount, since the kernel dropped its pages.
+    pub fn has_current_pages(&self, ino: Ino, pages: FileVersion) -> bool {
+        let kernel_cache = &self.shared.session.kernel_cache;
+        self.failure(ino).is_none()
+            && kernel_cache.has_current_pages(self.request.mount(), ino, pages.changed_ns)
+    }
+
+    pub fn note_dropped_pages(&self, ino: Ino, pages: FileVersion) {
+        let kernel_cache = &self.shared.session.kernel_cache;
+        kernel_cache.note_dropped_pages(self.request.mount(), ino, pages.changed_ns);
+    }
+
+    /// Records the flags with which a file was opened.
+    pub fn note_open_flags(&self, ino: Ino, flags: i32) {
+        if flags & libc::O_ACCMODE == libc::O_RDWR {
+            self.shared.open_files.get(ino).inspect(|file| file.mapped.lock().may_be_mapped = true);
+        }
+    }
+
+    /// Whether a file may have a shared writable mapping.
+    pub fn may_be_mapped(&self, ino: Ino) -> bool {
+        self.shared.open_files.get(ino).is_some_and(|file| file.mapped.lock().may_be_mapped)
+    }
+
     pub fn note_handle_use(&self, handle: u64, ino: Ino) {
         if self.failure(ino).is_none() {
             self.shared.session.kernel_cache.note_use(handle, ino);
@@ -504,6 +529,16 @@ impl FileSystem {
         self.shared.session.writeback(ino).flush(&[ino]).await.and(written)
     }
 
+    /// `syncfs`: commits all buffered writes and queued changes. Fails if the mount has lost any.
+    pub async fn sync_all(&self) -> Result<(), FsError> {
+        self.shared.io.write_back_all().await;
+        self.shared.session.flush_writeback().await?;
+        match self.has_lost(self.request.mount()) {
+            true => Err(FsError::Refused(libc::EIO)),
+            false => Ok(()),
+        }
+    }
+
     /// Fails if any write since the file was opened is lost. The error must reach the application.
     pub fn report_failure(&self, ino: Ino) -> Result<(), FsError> {
         self.shared.io.report_failure(ino)
@@ -541,18 +576,24 @@ impl FileSystem {
         self.shared.locks.register_owner(handle, lock)
     }
 
-    /// Takes or releases a lock. Fails with `EAGAIN` on a conflict.
-    pub async fn lock(&self, lock: LockFile) -> Result<(), FsError> {
-        self.shared.locks.set(self.request, lock).await
+    /// Takes or releases a lock. Fails with `EAGAIN` on a conflict. `flush_mapped` has the kernel
+    /// write the file's dirty pages; it runs only if the request gives up an exclusive lock.
+    pub async fn lock(
+        &self,
+        lock: LockFile,
+        flush_mapped: impl Future<Output = Result<(), FsError>>,
+    ) -> Result<(), FsError> {
+        self.shared.locks.flush_and_set(self.request, lock, flush_mapped).await
     }
 
     /// Takes a lock as soon as it is free.
     pub async fn wait_for_lock(
         &self,
         lock: LockFile,
+        flush_mapped: impl Future<Output = Result<(), FsError>>,
         interrupted: &CancellationToken,
     ) -> Result<(), FsError> {
-        self.shared.locks.set_blocking(self.request, lock, interrupted).await
+        self.shared.locks.set_blocking(self.request, lock, flush_mapped, interrupted).await
     }
 
     /// A lock that conflicts with this one, if there is any.
@@ -581,7 +622,7 @@ impl FileSystem {
         self.shared.open_files.open(owner, root)?;
         let lock = LockFile { ino: root.0, owner, exclusive: true, ..LockFile::default() };
         self.register_lock_owner(owner, &lock)?;
-        self.lock(lock).await
+        self.shared.locks.set(self.request, lock).await
     }
 
     /// Does nothing unless the mount has called [`Self::lock_root`].

@@ -133,7 +133,7 @@ impl Shared {
             if *stopping.borrow() {
                 continue;
             }
-            match Mounted::resume(kept.clone(), device, attached.clone()) {
+            match Mounted::resume(kept.clone(), device, attached.clone(), Some(holder.clone())) {
                 Ok(mounted) => *slot = Some(mounted),
                 Err(error) => {
                     tracing::error!(name = kept.name, %error, "failed to resume a mount");

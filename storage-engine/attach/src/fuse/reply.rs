@@ -13,7 +13,10 @@ use fuse_abi::linux::{
     fuse_open_out, fuse_out_header, fuse_statx, fuse_statx_out, fuse_write_out,
 };
 use nix::errno::Errno;
+use parking_lot::RwLock;
 use zerocopy::IntoBytes;
+
+use super::page_cache::Watchdog;
 
 /// How long the kernel may cache a directory entry and its attributes.
 #[derive(Clone, Copy, Default)]
@@ -79,11 +82,20 @@ pub struct Device {
     is_left: AtomicBool,
     /// Unanswered requests for which a system call waits.
     callers: AtomicUsize,
+    /// Read-locked by threads that wait in the kernel for replies of this process.
+    waiting: RwLock<()>,
+    pub watchdog: Watchdog,
 }
 
 impl Device {
     pub fn new(file: File) -> Self {
-        Self { file: Arc::new(file), is_left: AtomicBool::new(false), callers: AtomicUsize::new(0) }
+        Self {
+            file: Arc::new(file),
+            is_left: AtomicBool::new(false),
+            callers: AtomicUsize::new(0),
+            waiting: RwLock::default(),
+            watchdog: Watchdog::default(),
+        }
     }
 
     pub fn has_callers(&self) -> bool {
@@ -92,7 +104,17 @@ impl Device {
 
     /// Suppresses all further replies, so that the kernel resends those requests to a successor.
     pub fn leave(&self) {
+        let _no_waiters = self.waiting.write();
         self.is_left.store(true, Ordering::SeqCst);
+    }
+
+    /// Runs `work`, which waits for replies, and delays `leave` until it is done.
+    pub fn while_replying(&self, work: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        let _waiting = self.waiting.read();
+        match self.is_left.load(Ordering::SeqCst) {
+            true => Err(io::ErrorKind::NotConnected.into()),
+            false => work(),
+        }
     }
 
     /// Invalidates the kernel's cached attributes of an inode, if it has any.

@@ -11,6 +11,8 @@ use fuse_abi::linux::{
 use tokio_util::sync::CancellationToken;
 use zerocopy::FromBytes;
 
+use super::PageCache;
+
 pub struct Request {
     /// Unique within the mount, and unchanged when the request is resent.
     pub id: u64,
@@ -25,6 +27,7 @@ pub struct Request {
     pub pid: u32,
     /// Cancelled when the caller gets its first signal.
     pub interrupted: CancellationToken,
+    pub pages: PageCache,
     pub operation: Operation,
 }
 
@@ -116,6 +119,8 @@ pub enum Operation {
     },
     Releasedir(fuse_release_in),
     Fsyncdir,
+    /// `sync` or `syncfs`.
+    Syncfs,
     Statfs,
     Setxattr {
         name: Bytes,
@@ -218,6 +223,7 @@ impl Request {
             gid,
             pid,
             interrupted: CancellationToken::new(),
+            pages: PageCache::default(),
             operation,
         })
     }
@@ -302,6 +308,7 @@ impl Operation {
             }
             fuse_opcode::FUSE_RELEASEDIR => Self::Releasedir(body.take()?),
             fuse_opcode::FUSE_FSYNCDIR => Self::Fsyncdir,
+            fuse_opcode::FUSE_SYNCFS => Self::Syncfs,
             fuse_opcode::FUSE_STATFS => Self::Statfs,
             fuse_opcode::FUSE_SETXATTR => Self::parse_setxattr(body)?,
             fuse_opcode::FUSE_GETXATTR => {

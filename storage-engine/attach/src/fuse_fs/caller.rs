@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use curve_client::BlockError;
 use curve_fs::FsError;
+use curve_types::Ino;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use crate::fuse::{Request, UNKNOWN_ID};
+use crate::fuse::{PageCache, Request, UNKNOWN_ID};
 
 /// How often a waiting caller is looked at.
 const POLL: Duration = Duration::from_millis(500);
@@ -39,6 +40,7 @@ pub struct Caller {
     pid: u32,
     inode: u64,
     pub interrupted: CancellationToken,
+    pub pages: PageCache,
     deadline: Option<Instant>,
 }
 
@@ -63,7 +65,8 @@ impl Caller {
     pub fn of(request: &Request, deadline: Option<Duration>) -> Self {
         let Request { uid, gid, pid, inode, .. } = *request;
         let deadline = deadline.map(|deadline| Instant::now() + deadline);
-        Self { uid, gid, pid, inode, interrupted: request.interrupted.clone(), deadline }
+        let (interrupted, pages) = (request.interrupted.clone(), request.pages.clone());
+        Self { uid, gid, pid, inode, interrupted, pages, deadline }
     }
 
     pub fn without_deadline(&self) -> Self {
@@ -186,6 +189,21 @@ impl Caller {
         // The last of four IDs is the one for file access.
         let mut groups = field(&status, "Groups:").chain(field(&status, "Gid:").last());
         Some(field(&status, "Uid:").last() == Some("0") || groups.any(|own| own.parse() == Ok(gid)))
+    }
+
+    /// Whether the caller has a shared mapping of an inode with this number, or that is unknown.
+    pub async fn may_have_mapped(&self, ino: Ino) -> bool {
+        let (this, number) = (self.clone(), ino.0.to_string());
+        // The read can wait for a page fault of the caller, and so for this server.
+        let maps = tokio::task::spawn_blocking(move || this.read("maps")).await;
+        maps.ok().flatten().is_none_or(|maps| {
+            maps.lines().any(|line| {
+                // Addresses, permissions, offset, device and inode.
+                let mut fields = line.split_ascii_whitespace();
+                fields.nth(1).is_some_and(|permissions| permissions.ends_with('s'))
+                    && fields.nth(2) == Some(&number)
+            })
+        })
     }
 
     fn read(&self, name: &str) -> Option<String> {

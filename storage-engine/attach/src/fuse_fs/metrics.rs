@@ -21,7 +21,7 @@ pub fn classify(operation: &Operation) -> Op {
         Flush(_) => Op::Close,
         Read(_) => Op::Read,
         Write { .. } => Op::Write,
-        Fsync(_) | Fsyncdir => Op::Fsync,
+        Fsync(_) | Fsyncdir | Syncfs => Op::Fsync,
         Getlk(_) | Setlk { .. } => Op::Lock,
         Getxattr { .. } | Setxattr { .. } | Listxattr { .. } | Removexattr { .. } => Op::Xattr,
         _ => Op::Other,

@@ -65,7 +65,13 @@ pub async fn run(
             let is_used = file_system.use_disk_cache(cache.clone());
             ensure!(is_used, "--cache-dir requires a bucket, but {name} stores its data in a pool");
         }
-        let mount = Mount { fs: file_system.clone(), root: Ino::ROOT, number: 0, options };
+        let mount = Mount {
+            fs: file_system.clone(),
+            root: Ino::ROOT,
+            number: 0,
+            options,
+            drop_pages: None,
+        };
         let mut session = mount
             .mount(name, directory)
             .with_context(|| format!("mount at {}", directory.display()))?;

@@ -2,6 +2,7 @@
 //! operation, so the next owner of a lock sees the writes made under it.
 
 use std::collections::{BTreeSet, HashMap};
+use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -138,20 +139,38 @@ impl Locks {
 
     /// Takes or releases a lock. Fails with `EAGAIN` on a conflict.
     pub async fn set(&self, request: Request, lock: LockFile) -> Result<(), FsError> {
+        self.flush_and_set(request, lock, ready(Ok(()))).await
+    }
+
+    /// Like `set`, but first runs `flush_mapped` if the request gives up an exclusive lock. A close
+    /// does not need that, because the kernel flushes the file's pages before it.
+    pub async fn flush_and_set(
+        &self,
+        request: Request,
+        lock: LockFile,
+        flush_mapped: impl Future<Output = Result<(), FsError>>,
+    ) -> Result<(), FsError> {
         let ino = Ino(lock.ino);
+        let file = self.open_files.get(ino);
         if !lock.release {
-            self.open_files.get(ino).inspect(|file| file.note_lock());
+            file.as_ref().inspect(|file| file.note_lock());
             // Starts the partition's periodic tasks, which send the keepalives.
             self.session.partition(ino.partition());
             self.has_locked(ino.partition()).store(true, Ordering::Relaxed);
         }
-        let outcome = {
+        let outcome = async {
             let queue = self.queues.of((lock.ino, lock.owner, lock.whole));
             // This must be the first await, so that operations queue up in the kernel's order.
             let _turn = queue.lock().await;
+            if file.as_ref().is_some_and(|file| file.mapped.lock().must_precede(&lock)) {
+                flush_mapped.await?;
+            }
             self.io.write_back(request, ino).await;
-            self.session.mutate(request, ino, mutation::Kind::Lock(lock)).await
+            self.session.mutate(request, ino, mutation::Kind::Lock(lock)).await?;
+            file.inspect(|file| file.mapped.lock().note_lock(&lock));
+            Ok(())
         };
+        let outcome = outcome.await;
         self.queues.prune();
         match outcome {
             // The lock has already been revoked.
@@ -160,7 +179,7 @@ impl Locks {
             {
                 Ok(())
             }
-            done => done.map(drop),
+            done => done,
         }
     }
 
@@ -169,12 +188,14 @@ impl Locks {
         &self,
         request: Request,
         lock: LockFile,
+        flush_mapped: impl Future<Output = Result<(), FsError>>,
         interrupted: &CancellationToken,
     ) -> Result<(), FsError> {
         let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
         let mut may_have_shared = lock.whole;
+        let mut outcome = self.flush_and_set(request, lock, flush_mapped).await;
         loop {
-            match self.set(request, lock).await {
+            match outcome {
                 Err(FsError::Refused(libc::EAGAIN)) => {}
                 done => return done,
             }
@@ -191,6 +212,7 @@ impl Locks {
                 () = interrupted.cancelled() => return Err(FsError::Refused(libc::EINTR)),
                 () = tokio::time::sleep(delay) => {}
             }
+            outcome = self.set(request, lock).await;
         }
     }
 

@@ -11,6 +11,7 @@ use curve_types::Ino;
 use curve_wire::proto::{FileVersion, MutationReply};
 use parking_lot::Mutex;
 
+use super::mapped_writes::MappedWrites;
 use super::own_writes::OwnWrites;
 use super::stall::Stall;
 use super::uncommitted::Uncommitted;
@@ -56,6 +57,7 @@ pub struct OpenFile {
     shown: Mutex<BTreeMap<u16, (FileVersion, Duration)>>,
     /// A lock on it was requested through this attachment.
     may_have_locks: AtomicBool,
+    pub mapped: Mutex<MappedWrites>,
     /// Until when it counts as being created, unless it is closed or synced.
     new_until: Mutex<Duration>,
     /// Locked for the whole duration of a write-back, unless that runs in the background.

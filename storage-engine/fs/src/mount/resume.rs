@@ -12,6 +12,7 @@ use curve_wire::proto::{self, Mutation, MutationReply};
 use futures::future::try_join_all;
 use prost::Message;
 
+use super::mapped_writes::MappedWrites;
 use super::open_files::Table;
 use super::uncommitted::{is_mount_loss, mount_loss};
 use crate::attachment::partition_count;
@@ -76,6 +77,7 @@ impl InitialState {
                 let file = state.open.files.entry(spooled.entry.ino).or_default();
                 file.add_handle(spooled.entry.id);
                 file.note_lock();
+                *file.mapped.lock() = MappedWrites::resumed();
                 state.open.handles.insert(spooled.entry.id, spooled);
             } else if spooled.entry.kind == Kind::LockOwner {
                 state.open.lock_owners.insert((spooled.entry.id, spooled.entry.at), spooled);

@@ -1,0 +1,117 @@
+//! Flushes and drops the kernel's cached pages of a file, including mapped ones.
+//!
+//! The notification blocks, uninterruptibly, until the server has answered the file's reads and
+//! writes. A server that is killed meanwhile could never exit, and its mount would hang. So another
+//! process sends the notification if the mount must survive its server. Otherwise a watchdog aborts
+//! the connection when the server dies.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::process::CommandExt;
+use std::process::{Command, Stdio};
+use std::sync::{Arc, OnceLock, Weak};
+
+use fuse_abi::linux::{fuse_notify_code, fuse_notify_inval_inode_out, fuse_notify_store_out};
+use nix::sys::prctl::set_pdeathsig;
+use nix::sys::signal::Signal;
+use rustix::fs::{Mode, OFlags, openat};
+use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
+use zerocopy::IntoBytes;
+
+use super::reply::{self, Device};
+
+/// Writes to the connection's `abort` file on SIGUSR1, and exits at the end of its input.
+const WATCHDOG: &str = "trap 'echo 1; exit' USR1; echo >&2; read -r line";
+
+/// Calls [`drop_pages`] in a process that outlives the server.
+pub type DropPagesElsewhere = Arc<dyn Fn(&File, u64) -> io::Result<()> + Send + Sync>;
+
+/// Has the kernel write a file's dirty pages to the server, and then drop all of its pages. Blocks.
+pub fn drop_pages(device: &File, node: u64) -> io::Result<()> {
+    let notification = fuse_notify_inval_inode_out { ino: node, off: 0, len: 0 };
+    let code = fuse_notify_code::FUSE_NOTIFY_INVAL_INODE as i32;
+    match reply::write(device, 0, -code, &[notification.as_bytes()]) {
+        // The kernel has evicted the inode.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        done => done,
+    }
+}
+
+/// The page cache of the mount that a request came from.
+#[derive(Clone, Default)]
+pub struct PageCache(pub(super) Weak<Device>);
+
+impl PageCache {
+    /// Raises the kernel's size of a file, which `sendfile` and page faults do not revalidate.
+    pub fn extend(&self, node: u64, size: u64) {
+        let Some(device) = self.0.upgrade() else { return };
+        let empty = fuse_notify_store_out { nodeid: node, offset: size, size: 0, padding: 0 };
+        let code = fuse_notify_code::FUSE_NOTIFY_STORE as i32;
+        if let Err(error) = reply::write(&device.file, 0, -code, &[empty.as_bytes()]) {
+            tracing::debug!(%error, node, "failed to update a file's size in the kernel");
+        }
+    }
+
+    /// See [`drop_pages`].
+    pub async fn drop(&self, node: u64, elsewhere: Option<DropPagesElsewhere>) -> io::Result<()> {
+        let device = self.0.upgrade().ok_or(io::ErrorKind::NotConnected)?;
+        let work = move || {
+            match elsewhere.map(|elsewhere| elsewhere(&device.file, node)) {
+                Some(Ok(())) => return Ok(()),
+                Some(Err(error)) => tracing::debug!(%error, node, "dropping pages in this process"),
+                None => device.watchdog.start(),
+            }
+            device.while_replying(|| drop_pages(&device.file, node))
+        };
+        tokio::task::spawn_blocking(work).await?
+    }
+}
+
+/// A child process that aborts the connection if this process dies. It exits when this is dropped.
+#[derive(Default)]
+pub struct Watchdog {
+    /// The minor device number of the mount.
+    pub connection: OnceLock<u32>,
+    input: OnceLock<Option<io::PipeWriter>>,
+}
+
+impl Watchdog {
+    /// Idempotent.
+    fn start(&self) {
+        let Some(connection) = self.connection.get() else { return };
+        self.input.get_or_init(|| {
+            let started = open_abort_file(*connection).and_then(spawn_watchdog);
+            let warn = |error: &io::Error| {
+                tracing::warn!(%error, "failed to start the watchdog; a crash may need `umount -f`");
+            };
+            started.inspect_err(warn).ok()
+        });
+    }
+}
+
+/// Uses a detached mount of `fusectl`, which most containers do not have mounted.
+fn open_abort_file(connection: u32) -> io::Result<OwnedFd> {
+    let context = fsopen("fusectl", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    fsconfig_create(&context)?;
+    let root = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
+    let flags = OFlags::WRONLY | OFlags::CLOEXEC;
+    Ok(openat(root, format!("{connection}/abort"), flags, Mode::empty())?)
+}
+
+/// The end of the pipe cannot signal a crash, because a blocked thread keeps all descriptors open.
+fn spawn_watchdog(abort: OwnedFd) -> io::Result<io::PipeWriter> {
+    let ((input, keep), (mut ready, output)) = (io::pipe()?, io::pipe()?);
+    let mut command = Command::new("/bin/sh");
+    command.args(["-c", WATCHDOG]).current_dir("/").process_group(0);
+    command.stdin(input).stdout(Stdio::from(abort)).stderr(output);
+    // SAFETY: the closure makes one system call, and neither allocates nor locks.
+    #[expect(unsafe_code, reason = "there is no safe way to set the parent-death signal")]
+    unsafe {
+        command.pre_exec(|| Ok(set_pdeathsig(Signal::SIGUSR1)?));
+    }
+    // The signal comes when the spawning thread ends, so that thread must outlive the child.
+    std::thread::Builder::new().name("curve-watchdog".into()).spawn(move || command.status())?;
+    io::Read::read_exact(&mut ready, &mut [0])?;
+    Ok(keep)
+}
