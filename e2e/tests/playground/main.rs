@@ -45,4 +45,5 @@ mod space;
 mod split;
 mod strangers;
 mod tenants;
+mod trash;
 mod volume;

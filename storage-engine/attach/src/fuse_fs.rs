@@ -222,6 +222,9 @@ impl Mount {
         }
         let view = fs.view(ino).await?;
         attributes::check_open(&view.attributes, args.flags as i32)?;
+        if args.flags as i32 & libc::O_ACCMODE != libc::O_RDONLY {
+            fs.note_writer(ino);
+        }
         let is_kept = fs.may_keep_pages(ino, view.pages);
         if !is_kept {
             self.revalidate(fs, ino);
@@ -300,8 +303,8 @@ impl Mount {
 
     async fn execute(self, request: Request, caller: Caller) -> Result<Reply, FsError> {
         let caller = &caller;
-        let Request { id, is_resent, inode, uid, gid, operation, .. } = request;
-        let fs = self.fs.for_request(self.number, id, is_resent);
+        let Request { id, is_resent, inode, uid, gid, pid, operation, .. } = request;
+        let fs = self.fs.for_request(self.number, id, is_resent).with_thread(pid);
         let (fs, ino) = (&fs.with_write_back(self.options.writeback), self.ino(inode));
         let ttl = |mode| self.options.ttl(mode);
         let entry = |found: FileAttributes| Reply::Entry(to_attr(&found), ttl(found.mode));

@@ -27,7 +27,7 @@ pub use self::fsck::Fault;
 pub use self::gc_scan::Garbage;
 pub use self::jobs::run_jobs;
 pub use self::scheduler::run_gc_scheduler;
-pub use self::trash::Trashed;
+pub use self::trash::{Restored, Scope, Trashed};
 pub use self::usage::TreeUsage;
 pub use self::warmup::listed_paths;
 use crate::error::FsError;
@@ -87,9 +87,14 @@ impl Maintenance {
         trash::list(&self.client, under).await
     }
 
-    /// Fails with `EEXIST` if the original path is in use.
-    pub async fn restore(&self, trashed: &Trashed, rules: &[LifecycleRule]) -> Result<(), FsError> {
-        trash::restore(&self.client, trashed, rules).await
+    /// Moves a file back from the trash, or the files of a directory that `scope` selects.
+    pub async fn restore(
+        &self,
+        path: &Path,
+        scope: Scope,
+        rules: &[LifecycleRule],
+    ) -> Result<Restored, FsError> {
+        trash::restore(&self.client, path, scope, rules).await
     }
 
     pub async fn empty_trash(&self) -> Result<(), FsError> {

@@ -6,6 +6,7 @@
 //! * `shared`: builds the components and runs their periodic tasks.
 //! * `resume`: recovers the state of a previous process from its spool.
 //! * `namespace` (names and attributes) and `locks` (`flock` and `fcntl`).
+//! * `trash` (removals that move files to the trash), then `removals`.
 //! * `file_io` (reads and write-back of data), then `writeback` and `atime`.
 //! * `open_files`, then `mapped_writes`, `own_writes`, `stall`, `write_buffer` and `uncommitted`.
 
@@ -16,9 +17,11 @@ mod mapped_writes;
 mod namespace;
 mod open_files;
 mod own_writes;
+mod removals;
 mod resume;
 mod shared;
 mod stall;
+mod trash;
 mod uncommitted;
 mod write_buffer;
 mod writeback;
@@ -115,13 +118,19 @@ impl FileSystem {
     /// and `is_resent` says that a previous process may have received it. If that process executed
     /// the request, its result is returned instead of executing it again.
     pub fn for_request(&self, mount: u16, number: u64, is_resent: bool) -> Self {
-        let request = Request { id: request_id(mount, number), is_resent, is_write_back: false };
+        let request = Request { id: request_id(mount, number), is_resent, ..Request::INTERNAL };
         Self { shared: self.shared.clone(), request }
     }
 
     /// Lets `close` and changes of attributes return before their commit, under a delegation.
     pub fn with_write_back(mut self, is_write_back: bool) -> Self {
         self.request.is_write_back = is_write_back;
+        self
+    }
+
+    /// Names the calling thread, by which the trash tells one removal from another.
+    pub fn with_thread(mut self, thread: u32) -> Self {
+        self.request.thread = thread;
         self
     }
 
@@ -381,7 +390,14 @@ impl FileSystem {
     }
 
     pub async fn make(&self, args: MakeFile) -> Result<FileAttributes, FsError> {
-        self.throttled().await.make(self.request, args).await
+        let made = self.throttled().await.make(self.request, args).await?;
+        self.note_writer(Ino(made.ino));
+        Ok(made)
+    }
+
+    /// Records that the caller opens a file for writing.
+    pub fn note_writer(&self, ino: Ino) {
+        self.shared.namespace.trash.on_write(self.request, ino);
     }
 
     pub async fn unlink(&self, parent: Ino, name: Bytes) -> Result<(), FsError> {

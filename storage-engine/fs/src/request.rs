@@ -16,12 +16,14 @@ pub struct Request {
     pub is_resent: bool,
     /// The mount has the `writeback` option.
     pub is_write_back: bool,
+    /// The id of the calling thread; 0 if it is in another PID namespace.
+    pub thread: u32,
 }
 
 impl Request {
     /// Work that no kernel asked for. It is never resent, never written back asynchronously, and
     /// its replies are not cached.
-    pub const INTERNAL: Self = Self { id: 0, is_resent: false, is_write_back: false };
+    pub const INTERNAL: Self = Self { id: 0, is_resent: false, is_write_back: false, thread: 0 };
 
     pub fn is_internal(self) -> bool {
         self.id == 0

@@ -2,14 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use clap::Subcommand;
 use curve_client::MdsClient;
-use curve_fs::{FsError, Maintenance, Trashed};
+use curve_fs::{Maintenance, Restored, Scope, Trashed};
 use curve_types::ByteSize;
+use curve_wire::file::now_ns;
 use curve_wire::policy::{age_text, parse_age};
-use curve_wire::proto::{LifecycleRule, policy_change};
-use nix::libc;
+use curve_wire::proto::policy_change;
 use serde_json::json;
 
 use super::{maintain, path_text};
@@ -37,12 +37,21 @@ pub enum Verb {
         #[arg(default_value = "/")]
         path: PathBuf,
     },
-    /// Move back the latest version of each file that was at or below a path.
+    /// Move back the latest version of a file, or undo the latest removal in a directory.
     ///
     /// Never replaces a file: exits 1 if some paths are in use, after restoring the others.
     #[command(after_help = "Example:
   curve fs trash restore models /runs/42")]
-    Restore { name: String, path: PathBuf },
+    Restore {
+        name: String,
+        path: PathBuf,
+        /// Undo all removals in the directory within this time, such as 10m or 2d.
+        #[arg(long, value_name = "AGE", value_parser = |text: &str| parse_age("it", text))]
+        since: Option<u64>,
+        /// Restore every path in the directory, even temporary files such as database journals.
+        #[arg(long, conflicts_with = "since")]
+        all: bool,
+    },
     /// Permanently delete everything in the trash.
     #[command(after_help = "Example:
   curve fs trash empty models")]
@@ -69,43 +78,46 @@ pub async fn run(mds: &MdsClient, verb: Verb, format: Format) -> Result<()> {
             maintain(mds, &name, async |fs| print(&fs.list_trash(&root.join(path)).await?, format))
                 .await
         }
-        Verb::Restore { name, path } => {
+        Verb::Restore { name, path, since, all } => {
             let policy = mds.get_file_system(&*name).await?.policy.unwrap_or_default();
             let rules = policy.lifecycle.unwrap_or_default().rules;
-            maintain(mds, &name, async |fs| restore(fs, &root.join(path), &rules, format).await)
-                .await
+            let scope = match since {
+                Some(secs) => Scope::Since(
+                    now_ns().saturating_sub_unsigned(secs.saturating_mul(1_000_000_000)),
+                ),
+                None if all => Scope::All,
+                None => Scope::LatestRemoval,
+            };
+            let path = root.join(path);
+            let restore = async |fs: &Maintenance| {
+                fs.restore(&path, scope, &rules).await.with_context(|| format!("restore {path:?}"))
+            };
+            report(&path, maintain(mds, &name, restore).await?, format)
         }
         Verb::Empty { name } => maintain(mds, &name, async |fs| Ok(fs.empty_trash().await?)).await,
     }
 }
 
-async fn restore(
-    fs: &Maintenance,
-    path: &Path,
-    rules: &[LifecycleRule],
-    format: Format,
-) -> Result<()> {
-    let (mut found, mut kept) = (fs.list_trash(path).await?, Vec::new());
-    ensure!(!found.is_empty(), "the trash has nothing from {path:?}: see `curve fs trash list`");
-    found.dedup_by(|older, newer| older.original == newer.original);
-    for trashed in &found {
-        match fs.restore(trashed, rules).await {
-            Err(FsError::Refused(libc::EEXIST | libc::ENOTDIR | libc::EPERM)) => {
-                kept.push(path_text(&trashed.original))
-            }
-            done => done.with_context(|| format!("restore {:?}", trashed.original))?,
-        }
+fn report(path: &Path, restored: Restored, format: Format) -> Result<()> {
+    let Restored { files, directories, refused, left } = restored;
+    let others = format!(
+        "{left} files that were temporary or removed earlier stay in the trash: restore them by \
+         their own paths, or with --since or --all"
+    );
+    if files + directories + refused.len() == 0 {
+        ensure!(left > 0, "the trash has nothing from {path:?}: see `curve fs trash list`");
+        bail!("there is no removal to undo in {path:?}; {others}");
     }
-    let restored = found.len() - kept.len();
-    output::print(
-        format,
-        || json!({"restored": restored, "in_use": kept}),
-        || format!("restored {restored} files\n"),
-    )?;
+    let kept = Vec::from_iter(refused.iter().map(|path| path_text(path)));
+    let json = || json!({"restored": files, "in_use": kept, "left": left});
+    output::print(format, json, || match left {
+        0 => format!("restored {files} files\n"),
+        _ => format!("restored {files} files\n{others}\n"),
+    })?;
     ensure!(
         kept.is_empty(),
-        "{} files stay in the trash because their paths are in use or have other permissions now, \
-         such as {}",
+        "{} files stay in the trash because their paths are in use, or have other permissions or \
+         another quota now, such as {}",
         kept.len(),
         kept[0]
     );
@@ -113,7 +125,7 @@ async fn restore(
 }
 
 fn print(found: &[Trashed], format: Format) -> Result<()> {
-    let deleted = |it: &Trashed| time_text((it.file.attributes.changed_ns / 1_000_000) as u64);
+    let deleted = |it: &Trashed| time_text((it.deleted_ns / 1_000_000) as u64);
     let to_json = |it: &Trashed| {
         json!({
             "path": it.original.to_string_lossy(),

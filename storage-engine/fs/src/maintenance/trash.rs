@@ -1,32 +1,72 @@
 //! Lists, restores and purges the contents of all trash directories.
 
+mod selection;
+
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use curve_types::Ino;
 use curve_wire::file::now_ns;
 use curve_wire::proto::mutation::Kind;
-use curve_wire::proto::{LifecycleRule, RegisterTrash, RenameFile, SetAttributes, query};
+use curve_wire::proto::{
+    FileAttributes, LifecycleRule, RegisterTrash, RenameFile, SetAttributes, query,
+};
 use futures::TryStreamExt;
 
+pub use self::selection::Scope;
+use self::selection::select;
 use super::gc_scan::list_blocks;
 use super::rules::due_rule;
 use crate::error::{FsError, if_exists, malformed};
+use crate::inode::is_directory;
 use crate::metadata::access::Access;
 use crate::metadata::paths::{Entry, PathFinder, children, resolve, walk};
-use crate::metadata::trash::{REGISTRY, TRASH, end_of_batch};
+use crate::metadata::trash::{Batch, Cause, REGISTRY, TRASH};
 use crate::metadata::{MetadataClient, tree};
 use crate::request::Request;
 
 const INTERNAL: Request = Request::INTERNAL;
 
+/// A file in the trash, or a directory of a batch.
+#[derive(Clone)]
 pub struct Trashed {
-    /// Its ctime is the time of the deletion.
     pub file: Entry,
     pub original: PathBuf,
+    /// In Unix nanoseconds.
+    pub deleted_ns: i64,
+    batch: Batch,
+    /// Its trash directory and its path from there, which stay valid when a restore moves a
+    /// directory with a quota.
+    trash: Ino,
+    relative: PathBuf,
 }
 
-/// All batches, each with its trash directory.
-async fn batches(client: &MetadataClient) -> Result<Vec<(Entry, Entry)>, FsError> {
+impl Trashed {
+    fn is_file(&self) -> bool {
+        !self.file.is_directory()
+    }
+
+    /// Other directories only lead to the files of their batch.
+    fn is_removed_directory(&self) -> bool {
+        let FileAttributes { has_quota, size, .. } = self.file.attributes;
+        matches!(self.batch.cause, Cause::Rmdir(_)) && !self.is_file() && (has_quota || size == 0)
+    }
+}
+
+/// The outcome of a restore.
+#[derive(Default)]
+pub struct Restored {
+    pub files: usize,
+    pub directories: usize,
+    /// Paths that are in use, or that have other permissions or another quota now.
+    pub refused: Vec<PathBuf>,
+    /// The number of paths whose files were outside the scope.
+    pub left: usize,
+}
+
+/// All batches, each with its directory and its trash directory.
+async fn batches(client: &MetadataClient) -> Result<Vec<(Batch, Entry, Entry)>, FsError> {
     let (session, finder, mut found) = (client.session(), PathFinder::default(), Vec::new());
     for ino in list_blocks(session, REGISTRY.partition(), query::Kind::Trashes).await? {
         let Some(attributes) = if_exists(tree::attributes(session, INTERNAL, Ino(ino)).await)?
@@ -44,9 +84,11 @@ async fn batches(client: &MetadataClient) -> Result<Vec<(Entry, Entry)>, FsError
         // A user may have renamed it to keep its contents.
         let Some(path) = path.filter(|path| path.ends_with(TRASH)) else { continue };
         let trash = Entry { path, attributes };
-        let mut all: Vec<Entry> = children(session, trash.clone()).try_collect().await?;
-        all.retain(|entry| entry.is_directory() && end_of_batch(&entry.name()).is_some());
-        found.extend(all.into_iter().map(|batch| (batch, trash.clone())));
+        let all: Vec<Entry> = children(session, trash.clone()).try_collect().await?;
+        for directory in all.into_iter().filter(Entry::is_directory) {
+            let batch = Batch::parse(&directory.name());
+            found.extend(batch.map(|batch| (batch, directory, trash.clone())));
+        }
     }
     Ok(found)
 }
@@ -54,59 +96,146 @@ async fn batches(client: &MetadataClient) -> Result<Vec<(Entry, Entry)>, FsError
 /// Deletes the batches that ended before this time, in Unix seconds.
 pub async fn purge(client: &MetadataClient, before: i64) -> Result<(), FsError> {
     let mut outcome = Ok(());
-    for (batch, trash) in batches(client).await? {
-        if end_of_batch(&batch.name()).is_some_and(|end| end < before) {
-            outcome = outcome
-                .and(if_exists(client.remove_tree(trash.ino(), batch.name()).await).map(drop));
+    for (batch, directory, trash) in batches(client).await? {
+        if batch.end_secs < before {
+            let removed = client.remove_tree(trash.ino(), directory.name()).await;
+            outcome = outcome.and(if_exists(removed).map(drop));
         }
     }
     outcome
 }
 
-/// The files that were at or below `under`, by path and then newest first.
-pub async fn list(client: &MetadataClient, under: &Path) -> Result<Vec<Trashed>, FsError> {
+/// Drops each trash directory and its batch from a path. There are several in the path of a file
+/// whose quota directory was removed too.
+fn original_path(path: &Path) -> PathBuf {
+    let (mut names, mut original) = (path.iter(), PathBuf::new());
+    while let Some(name) = names.next() {
+        if name == TRASH {
+            names.next();
+        } else {
+            original.push(name);
+        }
+    }
+    original
+}
+
+/// The files and directories that were at or below `under`, by path and then newest first.
+async fn entries(client: &MetadataClient, under: &Path) -> Result<Vec<Trashed>, FsError> {
     let mut found = Vec::new();
-    for (batch, trash) in batches(client).await? {
-        let original = |entry: &Entry| {
-            let below = entry.path.strip_prefix(&batch.path).unwrap_or(&entry.path);
-            trash.path.with_file_name(below)
+    for (batch, directory, trash) in batches(client).await? {
+        // A nested trash is registered itself.
+        let descends = |entry: &Entry| {
+            !entry.path.ends_with(TRASH)
+                && original_path(&entry.path).iter().zip(under).all(|(a, b)| a == b)
         };
-        let descends = |entry: &Entry| original(entry).iter().zip(under).all(|(a, b)| a == b);
-        let mut entries = walk(client.session(), batch.clone(), descends);
+        let mut entries = walk(client.session(), directory, descends);
+        // The mtimes of the directories from the batch down to the current entry.
+        let mut modified_ns = Vec::new();
         while let Some(file) = entries.try_next().await? {
-            let original = original(&file);
-            if !file.is_directory() && original.starts_with(under) {
-                found.push(Trashed { file, original });
+            let relative = file.path.strip_prefix(&trash.path).map_err(|_| malformed())?.to_owned();
+            modified_ns.truncate(relative.iter().count() - 1);
+            // The move set the ctime, but so does a later change through a hard link or an open
+            // descriptor. The move was not after the last change of the directory that it went to.
+            let moved_ns_max = modified_ns.last().copied().unwrap_or(i64::MAX);
+            let deleted_ns = file.attributes.changed_ns.min(moved_ns_max);
+            modified_ns.push(file.attributes.modified_ns);
+            let original = original_path(&file.path);
+            if original.starts_with(under) && !file.path.ends_with(TRASH) {
+                let trash = trash.ino();
+                found.push(Trashed { file, original, deleted_ns, batch, trash, relative });
             }
         }
     }
-    found.sort_by(|a, b| {
-        (&a.original, b.file.attributes.changed_ns)
-            .cmp(&(&b.original, a.file.attributes.changed_ns))
-    });
+    let time = |it: &Trashed| (it.batch.end_secs, it.deleted_ns);
+    found.sort_by(|a, b| (&a.original, time(b)).cmp(&(&b.original, time(a))));
     Ok(found)
 }
 
-/// Recreates missing directories. Fails with `EEXIST` instead of replacing a file, and with
-/// `EPERM` if someone could have planted it who may not write to its destination.
+/// The files that were at or below `under`, by path and then newest first.
+pub async fn list(client: &MetadataClient, under: &Path) -> Result<Vec<Trashed>, FsError> {
+    let mut found = entries(client, under).await?;
+    found.retain(Trashed::is_file);
+    Ok(found)
+}
+
+/// Moves a file back to `path`, or the files of a directory that `scope` selects.
 pub async fn restore(
     client: &MetadataClient,
-    trashed: &Trashed,
+    path: &Path,
+    scope: Scope,
     rules: &[LifecycleRule],
-) -> Result<(), FsError> {
+) -> Result<Restored, FsError> {
+    let (found, finder) = (entries(client, path).await?, PathFinder::default());
+    let exists = if_exists(resolve(client.session(), INTERNAL, path).await)?.is_some();
+    let chosen = select(&found, path, exists, scope);
+    let mut left =
+        BTreeSet::from_iter(found.iter().filter(|it| it.is_file()).map(|it| &it.original));
+    let mut restored = Restored::default();
+    for trashed in chosen {
+        left.remove(&trashed.original);
+        match restore_entry(client, &finder, trashed, rules).await {
+            Ok(true) if trashed.is_file() => restored.files += 1,
+            Ok(is_new) => restored.directories += usize::from(is_new),
+            Err(FsError::Refused(libc::EEXIST | libc::ENOTDIR | libc::EPERM | libc::EXDEV)) => {
+                restored.refused.push(trashed.original.clone());
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(Restored { left: left.len(), ..restored })
+}
+
+/// Recreates the missing directories of a path in the trash, and returns the last one. `chain`
+/// starts at the root. Fails with `EPERM` if someone could have planted a file there who may not
+/// write to its destination.
+async fn restore_directories(client: &MetadataClient, chain: &[Entry]) -> Result<Ino, FsError> {
     let session = client.session();
-    let (file, ancestors) = resolve(session, INTERNAL, &trashed.file.path).await?;
-    let trash = ancestors.iter().position(|it| it.path.ends_with(TRASH)).ok_or_else(malformed)?;
-    let (parent, mut new_parent) =
-        (ancestors[ancestors.len() - 1].ino(), ancestors[trash - 1].ino());
-    for copy in ancestors.iter().skip(trash + 2) {
+    let first = chain.iter().position(|it| it.path.ends_with(TRASH)).ok_or_else(malformed)?;
+    let mut at = chain[first - 1].ino();
+    for pair in chain[first..].windows(2) {
+        let (parent, copy) = (&pair[0], &pair[1]);
+        if copy.path.ends_with(TRASH) || parent.path.ends_with(TRASH) {
+            continue;
+        }
+        if copy.attributes.has_quota {
+            // This is the original directory, which has its own trash inside.
+            move_back(client, parent.ino(), copy.name(), at).await?;
+            at = copy.ino();
+            continue;
+        }
         let access = Access::of(session, INTERNAL, &copy.attributes).await?;
-        let found = access.ensure_directory(session, INTERNAL, new_parent, copy.name()).await?;
+        let found = access.ensure_directory(session, INTERNAL, at, copy.name()).await?;
+        if !is_directory(found.mode) {
+            return Err(FsError::Refused(libc::ENOTDIR));
+        }
         if !access.has_only_writers_of(&Access::of(session, INTERNAL, &found).await?) {
             return Err(FsError::Refused(libc::EPERM));
         }
-        new_parent = Ino(found.ino);
+        at = Ino(found.ino);
     }
+    Ok(at)
+}
+
+/// Fails with `EEXIST` instead of replacing a file. Returns false for a directory that exists.
+async fn restore_entry(
+    client: &MetadataClient,
+    finder: &PathFinder,
+    trashed: &Trashed,
+    rules: &[LifecycleRule],
+) -> Result<bool, FsError> {
+    let session = client.session();
+    let path = finder.path_of(session, INTERNAL, trashed.trash).await?.join(&trashed.relative);
+    let (file, mut ancestors) = resolve(session, INTERNAL, &path).await?;
+    if file.is_directory() {
+        let existing = if_exists(resolve(session, INTERNAL, &trashed.original).await)?;
+        if existing.is_some_and(|(it, _)| it.is_directory()) {
+            return Ok(false);
+        }
+        ancestors.push(file);
+        return restore_directories(client, &ancestors).await.map(|_| true);
+    }
+    let parent = ancestors.last().ok_or_else(malformed)?.ino();
+    let new_parent = restore_directories(client, &ancestors).await?;
     if if_exists(client.look_up(new_parent, file.name()).await)?.is_some() {
         return Err(FsError::Refused(libc::EEXIST));
     }
@@ -125,14 +254,22 @@ pub async fn restore(
         };
         session.mutate(INTERNAL, restored.ino(), Kind::SetAttributes(touch)).await?;
     }
-    let (name, new_name) = (restored.name(), restored.name());
+    move_back(client, parent, restored.name(), new_parent).await.map(|()| true)
+}
+
+async fn move_back(
+    client: &MetadataClient,
+    parent: Ino,
+    name: Bytes,
+    new_parent: Ino,
+) -> Result<(), FsError> {
     let rename = RenameFile {
         parent: parent.0,
-        name,
+        name: name.clone(),
         new_parent: new_parent.0,
-        new_name,
+        new_name: name,
         no_replace: true,
         ..RenameFile::default()
     };
-    session.mutate(INTERNAL, parent, Kind::Rename(rename)).await.map(drop)
+    client.session().mutate(INTERNAL, parent, Kind::Rename(rename)).await.map(drop)
 }

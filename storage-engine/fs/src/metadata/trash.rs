@@ -1,8 +1,10 @@
 //! Moves files to the trash: `TOP/a/b` becomes `TOP/.curve-trash/BATCH/a/b` in one rename.
 //!
 //! `TOP` is the nearest directory with a quota, because a file cannot leave its quota and a pod
-//! sees only its own volume. `BATCH` is the minute. The directories below it copy the access rights
-//! of the originals, so the trash shows no user more than the tree did.
+//! sees only its own volume. `BATCH` is the minute and the cause. The directories below it copy
+//! the access rights of the originals, so the trash shows no user more than the tree did.
+
+mod batch;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -10,9 +12,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use curve_types::Ino;
 use curve_wire::proto::mutation::Kind;
-use curve_wire::proto::{ExpectedFile, RegisterTrash, RenameFile};
-use jiff::{Timestamp, civil::DateTime, tz::TimeZone};
+use curve_wire::proto::{ExpectedFile, FileAttributes, RegisterTrash, RemoveFile, RenameFile};
+use jiff::Timestamp;
 
+pub use self::batch::{Batch, Cause, RemovalId};
 use super::access::Access;
 use super::paths::{Entry, child};
 use super::{MetadataSession, tree};
@@ -23,23 +26,15 @@ use crate::request::Request;
 pub const TRASH: &str = ".curve-trash";
 /// Addresses the list of trash directories.
 pub const REGISTRY: Ino = Ino::new(Ino::ROOT.partition(), 0);
-const BATCH_FORMAT: &str = "%Y-%m-%dT%H%MZ";
-const BATCH_SECS: i64 = 60;
-/// Versions of one path per minute. Further ones replace the last, so that a lock file or a
-/// database's journal does not fill the file system.
+/// Versions of one path per minute and cause. Further ones replace the last, so that a lock file or
+/// a database's journal does not fill the file system.
 const VERSIONS_MAX: usize = 4;
 
 pub fn is_in_trash(path: &Path) -> bool {
     path.iter().any(|name| name == TRASH)
 }
 
-/// When a batch ended, in Unix seconds. `None` if this is not the name of one.
-pub fn end_of_batch(name: &[u8]) -> Option<i64> {
-    let start = DateTime::strptime(BATCH_FORMAT, name.split(|byte| *byte == b'.').next()?).ok()?;
-    Some(TimeZone::UTC.to_timestamp(start).ok()?.as_second() + BATCH_SECS)
-}
-
-/// `ancestors` start at the root. Fails with `EAGAIN` unless the file is as `expected`.
+/// Moves an expired file. Fails with `EAGAIN` unless the file is as `expected`.
 pub async fn put(
     session: &Arc<MetadataSession>,
     request: Request,
@@ -47,29 +42,36 @@ pub async fn put(
     ancestors: &[Entry],
     expected: Option<ExpectedFile>,
 ) -> Result<(), FsError> {
-    let ancestors =
-        &ancestors[ancestors.iter().rposition(|it| it.attributes.has_quota).unwrap_or(0)..];
+    put_as(session, request, file, ancestors, Cause::Expired, expected).await
+}
+
+/// `ancestors` start at the root. Fails with `EAGAIN` unless the file is as `expected`.
+pub async fn put_as(
+    session: &Arc<MetadataSession>,
+    request: Request,
+    file: &Entry,
+    ancestors: &[Entry],
+    cause: Cause,
+    expected: Option<ExpectedFile>,
+) -> Result<(), FsError> {
+    let ancestors = within_quota(ancestors);
     let parent = ancestors.last().ok_or(FsError::Refused(libc::EISDIR))?.ino();
-    let minute = Timestamp::now().strftime(BATCH_FORMAT).to_string();
     let trash = ensure_trash(session, request, &ancestors[0]).await?;
-    for version in 1..=VERSIONS_MAX + 1 {
-        let batch = match version {
-            1 => minute.clone(),
-            ..=VERSIONS_MAX => format!("{minute}.{version}"),
-            // The others have different directories on this path.
-            _ => format!("{minute}.{:08x}", rand::random::<u32>()),
-        };
-        let Some(Ino(new_parent)) =
-            mirror(session, request, ancestors, trash, batch.into()).await?
-        else {
+    for (version, batch) in batch_names(cause) {
+        let Some(Ino(new_parent)) = mirror(session, request, ancestors, trash, batch).await? else {
             continue;
         };
         let earlier = if_exists(child(session, request, Ino(new_parent), file.name()).await)?;
-        // A rename between two links of one file would do nothing.
-        if earlier.is_some_and(|it| {
-            version < VERSIONS_MAX || is_directory(it.mode) || it.ino == file.attributes.ino
-        }) {
+        let is_kept = |earlier: FileAttributes| {
+            version < VERSIONS_MAX || is_directory(earlier.mode) || file.is_directory()
+        };
+        if earlier.is_some_and(is_kept) {
             continue;
+        }
+        if earlier.is_some_and(|it| it.ino == file.attributes.ino) {
+            // A rename between two links of one file would do nothing, so the earlier link goes.
+            let unlink = RemoveFile { parent: new_parent, name: file.name() };
+            if_exists(session.mutate(request, Ino(new_parent), Kind::Unlink(unlink)).await)?;
         }
         let (name, new_name) = (file.name(), file.name());
         let rename = RenameFile {
@@ -84,6 +86,42 @@ pub async fn put(
         return session.mutate_once(request, parent, Kind::Rename(rename)).await.map(drop);
     }
     Err(FsError::Refused(libc::EPERM))
+}
+
+/// Records an empty directory. `directories` lead from the root to it.
+pub async fn put_copy(
+    session: &Arc<MetadataSession>,
+    request: Request,
+    directories: &[Entry],
+    cause: Cause,
+) -> Result<(), FsError> {
+    let directories = within_quota(directories);
+    let trash = ensure_trash(session, request, &directories[0]).await?;
+    for (_, batch) in batch_names(cause) {
+        if mirror(session, request, directories, trash, batch).await?.is_some() {
+            return Ok(());
+        }
+    }
+    Err(FsError::Refused(libc::EPERM))
+}
+
+/// The end of a chain of directories, from the last one with a quota on.
+fn within_quota(directories: &[Entry]) -> &[Entry] {
+    &directories[directories.iter().rposition(|it| it.attributes.has_quota).unwrap_or(0)..]
+}
+
+/// The batches to try in turn, each with its version.
+fn batch_names(cause: Cause) -> impl Iterator<Item = (usize, Bytes)> {
+    let first = Batch::name(Timestamp::now(), cause);
+    (1..=VERSIONS_MAX + 1).map(move |version| {
+        let name = match version {
+            1 => first.clone(),
+            ..=VERSIONS_MAX => format!("{first}.{version}"),
+            // The others have different directories on this path.
+            _ => format!("{first}.{:08x}", rand::random::<u32>()),
+        };
+        (version, name.into())
+    })
 }
 
 /// A user may have taken the name first.
@@ -129,22 +167,11 @@ async fn mirror(
         let name = if depth == 0 { batch.clone() } else { original.name() };
         let access = Access::of(session, request, &original.attributes).await?;
         let found = access.ensure_directory(session, request, at, name).await?;
-        if Access::of(session, request, &found).await? != access {
+        // One with a quota is a removed directory, and not a copy.
+        if found.has_quota || Access::of(session, request, &found).await? != access {
             return Ok(None);
         }
         at = Ino(found.ino);
     }
     Ok(Some(at))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_batches_have_an_end() {
-        let names: [&[u8]; 4] =
-            [b"1970-01-01T0102Z", b"1970-01-01T0102Z.0a", b"1970-01-01", b"keep"];
-        assert_eq!(names.map(end_of_batch), [Some(3780), Some(3780), None, None]);
-    }
 }

@@ -2,8 +2,6 @@
 //! and pending access times. Name changes use write-back where the directory is delegated, and are
 //! synchronous otherwise.
 
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,13 +15,12 @@ use super::atime::AccessTimes;
 use super::file_io::FileIo;
 use super::open_files::{OpenFile, OpenFiles};
 use super::own_writes::View;
+use super::trash::Trash;
 use super::writeback::Writeback;
 use crate::error::FsError;
-use crate::error::if_exists;
 use crate::inode::NAME_LEN_MAX;
 use crate::inode::is_directory;
-use crate::metadata::paths::{self, Entry, PathFinder};
-use crate::metadata::trash;
+use crate::metadata::trash::TRASH;
 use crate::metadata::{MetadataSession, delegation, tree};
 use crate::request::Request;
 
@@ -33,7 +30,7 @@ pub struct Namespace {
     io: Arc<FileIo>,
     atime: Arc<AccessTimes>,
     writeback: Writeback,
-    paths: PathFinder,
+    pub trash: Trash,
 }
 
 impl Namespace {
@@ -44,7 +41,8 @@ impl Namespace {
         atime: Arc<AccessTimes>,
         writeback: Writeback,
     ) -> Self {
-        Self { session, open_files, io, atime, writeback, paths: PathFinder::default() }
+        let trash = Trash::new(session.clone());
+        Self { session, open_files, io, atime, writeback, trash }
     }
 
     pub async fn view(&self, request: Request, ino: Ino) -> Result<View, FsError> {
@@ -115,8 +113,8 @@ impl Namespace {
             }
             (ino, _) => self.view(request, ino).await?,
         };
-        if is_directory(view.attributes.mode) && self.session.placement.deletes_to_trash() {
-            self.paths.hint(Ino(view.attributes.ino), parent, &name);
+        if is_directory(view.attributes.mode) {
+            self.trash.on_look_up(Ino(view.attributes.ino), parent, &name);
         }
         Ok(view)
     }
@@ -126,7 +124,21 @@ impl Namespace {
         request: Request,
         args: ListDirectory,
     ) -> Result<Vec<DirectoryEntry>, FsError> {
-        let reply = tree::list(&self.session, request, args).await?;
+        if args.cookie == 0 {
+            self.trash.on_list(request, Ino(args.ino));
+        }
+        let mut reply = tree::list(&self.session, request, args).await?;
+        let is_trash = |entry: &DirectoryEntry| entry.name == TRASH && is_directory(entry.mode);
+        if let Some(at) = reply.entries.iter().position(is_trash)
+            && Box::pin(self.trash.is_hidden_in(request, Ino(args.ino))).await?
+        {
+            let cookie = reply.entries.remove(at).cookie;
+            // An empty page would end the listing.
+            if reply.entries.is_empty() {
+                reply =
+                    tree::list(&self.session, request, ListDirectory { cookie, ..args }).await?;
+            }
+        }
         // Metaservers do not store these two, and give no other entry their cookies.
         let dots = [(1, ".", args.ino), (2, "..", reply.ino)]
             .into_iter()
@@ -172,15 +184,17 @@ impl Namespace {
         name: Bytes,
         is_rmdir: bool,
     ) -> Result<(), FsError> {
-        // For a request that was executed, the code below returns the recorded reply.
-        if !is_rmdir
-            && self.session.placement.deletes_to_trash()
-            && !self.session.was_executed(request)
-            && Box::pin(self.move_to_trash(request, parent, &name)).await?
-        {
-            return Ok(());
-        }
         let args = RemoveFile { parent: parent.0, name };
+        // For a request that was executed, the code below returns the recorded reply.
+        if self.trash.is_enabled() && !self.session.was_executed(request) {
+            let is_done = match is_rmdir {
+                true => Box::pin(self.trash.rmdir(request, &args)).await?,
+                false => Box::pin(self.trash.unlink(request, &args)).await?,
+            };
+            if is_done {
+                return Ok(());
+            }
+        }
         let enqueue = |done, kind| self.writeback.enqueue(request, done, kind);
         if self.writeback.admit(request, parent).await
             && self.session.cache(parent).remove(&args, is_rmdir, enqueue)?
@@ -191,29 +205,6 @@ impl Namespace {
         self.session.mutate_once(request, parent, kind).await?;
         delegation::acquire_if_useful(&self.session, request, parent).await;
         Ok(())
-    }
-
-    /// Returns false for a file that is in the trash already.
-    async fn move_to_trash(
-        &self,
-        request: Request,
-        parent: Ino,
-        name: &[u8],
-    ) -> Result<bool, FsError> {
-        let path = self.paths.path_of(&self.session, request, parent).await?;
-        let (directory, mut ancestors) =
-            if_exists(paths::resolve(&self.session, request, &path).await)?
-                // An ancestor was just renamed. The kernel repeats the call.
-                .filter(|(directory, _)| directory.ino() == parent)
-                .ok_or(FsError::Refused(libc::ESTALE))?;
-        ancestors.push(directory);
-        let attributes =
-            paths::child(&self.session, request, parent, Bytes::copy_from_slice(name)).await?;
-        let file = Entry { path: path.join(OsStr::from_bytes(name)), attributes };
-        if file.is_directory() || trash::is_in_trash(&file.path) {
-            return Ok(false);
-        }
-        trash::put(&self.session, request, &file, &ancestors, None).await.map(|()| true)
     }
 
     pub async fn rename(&self, request: Request, args: RenameFile) -> Result<(), FsError> {

@@ -1,0 +1,73 @@
+//! What `rm` moves to the trash, and what a restore brings back.
+
+use anyhow::Result;
+use curve_e2e::mount::Mount;
+use curve_e2e::playground::{Directory, Playground};
+
+const LATEST_REMOVAL: &str = r#"
+    tree() { (cd $1; find . -printf '%p %y %m %l\n' | sort); }
+    mkdir -p a/p/{sub,empty,gone}; echo data | tee a/p/{db,old,sub/file}; ln -s sub a/p/link
+    ln a/p/db a/p/alias; rm a/p/{old,alias}; rmdir a/p/gone
+    python3 -c 'import os; open("a/p/journal", "w").close(); os.remove("a/p/journal")'
+    before=$(tree a/p); rm -r a/p
+    holds '.restored == 3 and .left == 3' fs trash restore data /p; test "$(tree b/p)" = "$before"
+    refused 'no removal to undo' $CURVE fs trash restore data /p
+    $CURVE fs trash restore data /p/old; grep -qx data b/p/old
+    holds '.restored == 1' fs trash restore data /p --since 1h; test b/p/db -ef b/p/alias
+    holds '.restored == 1' fs trash restore data /p --all; test -e b/p/journal
+"#;
+
+const QUOTAS: &str = r#"
+    mkdir -p a/t/q; $CURVE fs quota data /t/q --size 64Mi
+    mkdir a/t/q/{inner,unused}; for at in inner unused; do $CURVE fs quota data /t/q/$at --files 9; done
+    echo data | tee a/t/{file,q/file,q/old,q/inner/file}; rm a/t/q/old
+    quotas() { for at in q q/inner q/unused; do $CURVE fs quota data /t/$at -o json | jq -c 'with_entries(select(.key | test("max|limit")))'; done; }
+    limits=$(quotas); before=$(find a/t | sort); rm -r a/t
+    holds 'map(.path) == ["/t/file", "/t/q/file", "/t/q/inner/file", "/t/q/old"]' fs trash list data /t
+    mkdir -p a/t/q; refused 'paths are in use' $CURVE fs trash restore data /t/q/file
+    mv a/t a/other
+    $CURVE fs trash restore data /t
+    test "$(find a/t | sort)" = "$before"; test "$(quotas)" = "$limits"
+    rm -r a/t/q/.curve-trash; holds '. == []' fs trash list data /t
+    rm -r a/t/q; rm -r a/.curve-trash; holds '. == []' fs trash list data
+
+    # The root lists its trash.
+    touch a/last
+    refused 'not permitted' python3 -c 'import os, shutil; os.listdir("a"); os.remove("a/last"); shutil.rmtree("a/.curve-trash")'
+    $CURVE fs trash restore data /last
+"#;
+
+const LINKS_AND_OPEN_FILES: &str = r#"
+    mkdir a/l; $CURVE fs quota data /l --size 64Mi
+    used() { holds ".[0].bytes == $1" fs du data /l; }
+    # Removing the other link changes the ctime of the first version.
+    echo 1 >a/l/file; ln a/l/file a/l/other; rm a/l/file; echo 2 >a/l/file; rm a/l/file; touch a/l/other
+    $CURVE fs trash restore data /l/file; grep -qx 2 a/l/file
+    for n in {1..12}; do ln a/l/file a/l/lock; rm a/l/lock; done
+    holds 'length <= 8' fs trash list data /l/lock; used 4
+
+    truncate -s 9M a/l/sparse; echo end >>a/l/sparse; before=$(stat -c '%i %s %b %y' a/l/sparse)
+    ln -s nowhere a/l/dangling; rm a/l/{sparse,dangling}
+    $CURVE fs trash restore data /l/sparse; $CURVE fs trash restore data /l/dangling
+    test "$(stat -c '%i %s %b %y' b/l/sparse) $(readlink b/l/dangling)" = "$before nowhere"
+
+    exec 3>a/l/open 4<a/l/open; echo one >&3; rm a/l/{open,sparse}; echo two >&3; exec 3>&-
+    holds 'map(.bytes) == [8]' fs trash list data /l/open
+    $CURVE fs trash empty data; soon used 4
+    test "$(cat a/l/{file,other} - <&4 | xargs)" = '2 1 one two'; exec 4<&-
+    $CURVE fs check data
+"#;
+
+#[test]
+fn a_restore_undoes_the_latest_removal_with_quotas_and_links() -> Result<()> {
+    let directory = Directory::create("trash")?;
+    let playground = Playground::start_with_bucket(&directory)?;
+    directory.bash("$CURVE fs create data --pool default; $CURVE fs trash set data --on-delete")?;
+    let [a, b] = ["a", "b"].map(|at| Mount::new(&playground, "data", directory.path.join(at)));
+    let mounts = [a?, b?];
+    for script in [LATEST_REMOVAL, QUOTAS, LINKS_AND_OPEN_FILES] {
+        directory.bash(script)?;
+    }
+    mounts.into_iter().try_for_each(Mount::unmount)?;
+    playground.stop()
+}
