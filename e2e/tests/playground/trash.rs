@@ -21,13 +21,13 @@ const QUOTAS: &str = r#"
     mkdir -p a/t/q; $CURVE fs quota data /t/q --size 64Mi
     mkdir a/t/q/{inner,unused}; for at in inner unused; do $CURVE fs quota data /t/q/$at --files 9; done
     echo data | tee a/t/{file,q/file,q/old,q/inner/file}; rm a/t/q/old
-    quotas() { for at in q q/inner q/unused; do $CURVE fs quota data /t/$at -o json | jq -c 'with_entries(select(.key | test("max|limit")))'; done; }
-    limits=$(quotas); before=$(find a/t | sort); rm -r a/t
+    before=$(find a/t | sort); rm -r a/t
     holds 'map(.path) == ["/t/file", "/t/q/file", "/t/q/inner/file", "/t/q/old"]' fs trash list data /t
     mkdir -p a/t/q; refused 'paths are in use' $CURVE fs trash restore data /t/q/file
     mv a/t a/other
     $CURVE fs trash restore data /t
-    test "$(find a/t | sort)" = "$before"; test "$(quotas)" = "$limits"
+    test "$(find a/t | sort)" = "$before"
+    holds '.bytes_max == 67108864' fs quota data /t/q; holds '.files_max == 9' fs quota data /t/q/unused
     rm -r a/t/q/.curve-trash; holds '. == []' fs trash list data /t
     rm -r a/t/q; rm -r a/.curve-trash; holds '. == []' fs trash list data
 

@@ -179,9 +179,9 @@ impl Trash {
         } else if is_recorded {
             return Ok(false);
         } else {
-            // The copy needs the ACLs of the original. A full quota must not prevent the removal.
+            // The copy needs the ACLs of the original. A refusal must not prevent the removal.
             match trash::put_copy(session, request, &ancestors, cause).await {
-                Err(FsError::Refused(libc::EDQUOT | libc::ENOSPC)) => {}
+                Err(FsError::Refused(libc::EDQUOT | libc::ENOSPC | libc::EPERM)) => {}
                 copied => copied?,
             }
             session.mutate_once(request, Ino(args.parent), Kind::Rmdir(args.clone())).await?;

@@ -27,9 +27,11 @@ pub fn select<'a>(
     exists: bool,
     scope: Scope,
 ) -> Vec<&'a Trashed> {
-    let newest_file = entries.iter().filter(|it| it.is_file()).max_by_key(|it| it.deleted_ns);
-    let own = entries.iter().find(|it| it.is_file() && it.original == path);
-    if let Some(own) = own.filter(|own| Some(own.deleted_ns) == newest_file.map(|it| it.deleted_ns))
+    let files = entries.iter().filter(|it| it.is_file());
+    // The path may have been a file at one time and a directory at another.
+    let below_ns = files.clone().filter(|it| it.original != path).map(|it| it.deleted_ns).max();
+    if let Some(own) = files.clone().find(|it| it.original == path)
+        && Some(own.deleted_ns) > below_ns
     {
         return vec![own];
     }
