@@ -44,7 +44,7 @@ const TRASH: &str = r#"
     holds 'map(.path) == ["/home/private/file", "/home/private/file"]' fs trash list data
     $CURVE fs trash restore data /home
     test "$(cat b/home/private/file) $(stat -c %U%a b/home)" = '2 nobody700'
-    refused 'paths are in use' $CURVE fs trash restore data /home
+    refused 'paths are in use' $CURVE fs trash restore data /home --all
 
     mkdir -p a/.curve-trash/{2020-01-01T0000Z/old,mine}; $CURVE fs trash set data --retention 1h
     soon test ! -e b/.curve-trash/2020-01-01T0000Z

@@ -43,7 +43,7 @@ const LINKS_AND_OPEN_FILES: &str = r#"
     # Removing the other link changes the ctime of the first version.
     echo 1 >a/l/file; ln a/l/file a/l/other; rm a/l/file; echo 2 >a/l/file; rm a/l/file; touch a/l/other
     $CURVE fs trash restore data /l/file; grep -qx 2 a/l/file
-    for n in {1..12}; do ln a/l/file a/l/lock; rm a/l/lock; done
+    python3 -c 'import os; [(os.link("a/l/file", "a/l/lock"), os.remove("a/l/lock")) for _ in range(12)]'
     holds 'length <= 8' fs trash list data /l/lock; used 4
 
     truncate -s 9M a/l/sparse; echo end >>a/l/sparse; before=$(stat -c '%i %s %b %y' a/l/sparse)
