@@ -63,7 +63,7 @@ fn mounts_and_warm_ups_fetch_each_block_once_and_survive_the_loss_of_the_cache()
     let rig = Rig::start(
         "shared-cache",
         r"files small 2200K 110K; files large 5M 5M; files listed 330K 110K
-         printf '\xef\xbb\xbf000\r\n\r\n/listed/001' >listed/list",
+         printf '\xef\xbb\xbf000 \t\r\n\r\n/listed/001 ' >listed/list",
     )?;
     let racing = "echo a b c | xargs -n1 -P3 diff -r -x listed src";
     let gets = rig.gets(&["a", "b", "c"], racing)?;

@@ -59,6 +59,10 @@ pub enum Verb {
 
 #[derive(clap::Args)]
 #[command(group(ArgGroup::new("files").required(true).multiple(true)))]
+// clap would print the group before the name.
+#[command(
+    override_usage = "curve fs cache warm [OPTIONS] <NAME> <PATHS|--from-file <FILE>|--file-list <PATH>>"
+)]
 pub struct WarmArgs {
     name: String,
     /// Files and directories, by their paths within the file system.

@@ -44,13 +44,13 @@ pub enum WarmupError {
     Transient(#[from] FsError),
 }
 
-/// The paths of a list with one per line. Also accepts a byte order mark, CRLF and empty lines.
+/// The paths of a list with one per line. Also accepts CRLF, empty lines, and byte order marks, of
+/// which concatenated lists have several.
 pub fn listed_paths(list: &[u8]) -> impl Iterator<Item = PathBuf> {
-    let lines = list
-        .strip_prefix("\u{feff}".as_bytes())
-        .unwrap_or(list)
-        .split(|byte| b"\r\n".contains(byte));
-    lines.filter(|line| !line.trim_ascii().is_empty()).map(|line| OsStr::from_bytes(line).into())
+    list.split(|byte| b"\r\n".contains(byte))
+        .map(|line| line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(line))
+        .filter(|line| !line.trim_ascii().is_empty())
+        .map(|line| OsStr::from_bytes(line).into())
 }
 
 struct Run<'a> {
@@ -133,9 +133,15 @@ impl Run<'_> {
 
     async fn find(&self, path: PathBuf) -> Result<Option<Entry>, FsError> {
         let session = self.client.session();
-        let found =
-            async { follow(session, resolve(session, Request::INTERNAL, &path).await?.0).await };
-        let found = if_resolved(found.await)?;
+        let look_up = |path: PathBuf| async move {
+            follow(session, resolve(session, Request::INTERNAL, &path).await?.0).await
+        };
+        let mut found = if_resolved(look_up(path.clone()).await)?;
+        // Trailing blanks are an accident, unless a file has them in its name.
+        let trimmed = OsStr::from_bytes(path.as_os_str().as_bytes().trim_ascii_end());
+        if found.is_none() && trimmed != path.as_os_str() {
+            found = if_resolved(look_up(trimmed.into()).await)?;
+        }
         if found.is_none() {
             let mut missing = self.missing.lock();
             *missing =
