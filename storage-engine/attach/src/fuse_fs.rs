@@ -416,8 +416,15 @@ impl Mount {
                 let must_exist = flags as i32 & libc::XATTR_REPLACE != 0;
                 let must_not_exist = flags as i32 & libc::XATTR_CREATE != 0;
                 let ino = ino.0;
-                let args =
-                    SetXattr { ino, name, value, must_exist, must_not_exist, drop_set_group_id };
+                let args = SetXattr {
+                    ino,
+                    name,
+                    value,
+                    must_exist,
+                    must_not_exist,
+                    drop_set_group_id,
+                    is_charged: false,
+                };
                 fs.set_xattr(args).await.map(done)
             }
             Operation::Getxattr { name, size } => value(fs.xattr(ino, name).await?, size),

@@ -83,6 +83,11 @@ pub trait DiskServer: Send + Sync + 'static {
         false
     }
 
+    /// Receives the cluster's feature level from the reply to each heartbeat.
+    fn on_feature_level(&self, level: u32) {
+        let _ = level;
+    }
+
     /// Copysets that were split off `copyset`, oldest first.
     fn left(&self, copyset: CopysetId) -> Vec<u32> {
         let _ = copyset;

@@ -54,7 +54,7 @@ pub fn inherit(default: &Xattr, mode: u32) -> Result<(u32, Vec<Xattr>), Errno> {
     let mut acl = Acl::parse(&default.value)?;
     let mode = mode & (!RWX | acl.mode());
     acl.set_mode(mode);
-    let access = Xattr { name: Bytes::from_static(ACCESS), value: acl.encode() };
+    let access = Xattr { name: Bytes::from_static(ACCESS), value: acl.encode(), is_charged: false };
     let access = acl.is_extended().then_some(access);
     let default = (mode & TYPE == libc::S_IFDIR).then(|| default.clone());
     Ok((mode, access.into_iter().chain(default).collect()))

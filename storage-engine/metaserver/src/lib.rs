@@ -57,7 +57,7 @@ pub use grants::GRANT_TIMEOUT_NS;
 pub use inline::{COLD_AFTER_NS, inline_bytes, packable};
 pub use key::{Key, NameHash};
 pub use orphans::{ORPHAN_TIMEOUT_NS, orphans, orphans_among};
-pub use quota::{quota_of, quota_share};
+pub use quota::{mark_xattrs, quota_of, quota_share};
 pub use read::{attributes, list, look_up, parent, stored_attributes, target, xattr, xattr_names};
 pub use record_locks::RecordView;
 pub use server::{MetaServer, MetaServerOptions, run};

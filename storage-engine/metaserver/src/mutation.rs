@@ -199,6 +199,7 @@ pub fn make(
         data_len: 0,
         moved_len: 0,
         flags: 0,
+        xattr_len: 0,
     };
     if directory.mode & libc::S_ISGID != 0 {
         inode.gid = directory.gid;
@@ -334,7 +335,8 @@ fn allocate(t: &mut Transaction<'_>, now: i64, request: &AllocateFile) -> Result
 }
 
 fn set_xattr(t: &mut Transaction<'_>, now: i64, request: SetXattr) -> Result<(), Abort> {
-    let SetXattr { ino, name, value, must_exist, must_not_exist, drop_set_group_id } = request;
+    let SetXattr { ino, name, value, must_exist, must_not_exist, drop_set_group_id, is_charged } =
+        request;
     if name.is_empty() || name.len() > namespace::NAME_LEN_MAX {
         return Err(Errno::ERANGE.into());
     }
@@ -346,29 +348,32 @@ fn set_xattr(t: &mut Transaction<'_>, now: i64, request: SetXattr) -> Result<(),
     if drop_set_group_id && name == acl::ACCESS {
         inode.mode &= !libc::S_ISGID;
     }
+    // ACLs are small and free, so that permissions and the trash work in a full tree.
+    let is_charged = is_charged && !acl::is_acl(&name);
     let mut all = t.xattrs(ino)?;
     let place = all.xattrs.binary_search_by(|xattr| xattr.name.cmp(&name));
     match (place, value) {
         (Ok(_), _) if must_not_exist => return Err(Errno::EEXIST.into()),
         (Err(_), _) if must_exist => return Err(Errno::ENODATA.into()),
-        (Ok(at), Some(value)) => all.xattrs[at].value = value,
-        (Err(at), Some(value)) => all.xattrs.insert(at, Xattr { name, value }),
+        (Ok(at), Some(value)) => {
+            // An attribute that was stored without a charge stays free until it grows.
+            let old = &mut all.xattrs[at];
+            old.is_charged |= is_charged && value.len() > old.value.len();
+            old.value = value;
+        }
+        (Err(at), Some(value)) => all.xattrs.insert(at, Xattr { name, value, is_charged }),
         (Ok(at), None) => drop(all.xattrs.remove(at)),
         (Err(_), None) => {}
     }
-    let len: usize = all.xattrs.iter().map(|xattr| xattr.name.len() + xattr.value.len()).sum();
-    if len > XATTRS_BYTES_MAX {
+    if all.xattrs.iter().map(Xattr::size).sum::<usize>() > XATTRS_BYTES_MAX {
         return Err(Errno::ENOSPC.into());
     }
-    t.put_xattrs(ino, &all);
-    inode.has_xattrs = !all.xattrs.is_empty();
-    inode.changed_ns = now;
-    t.put_inode(ino, &inode)
+    store_xattrs(t, now, (ino, inode), &all)
 }
 
 fn remove_xattr(t: &mut Transaction<'_>, now: i64, request: &FileName) -> Result<(), Abort> {
     let ino = Ino(request.ino);
-    let mut inode = t.inode(ino)?;
+    let inode = t.inode(ino)?;
     t.check_flags(inode.flags)?;
     let mut all = t.xattrs(ino)?;
     match all.xattrs.binary_search_by(|xattr| xattr.name.cmp(&request.name)) {
@@ -377,7 +382,19 @@ fn remove_xattr(t: &mut Transaction<'_>, now: i64, request: &FileName) -> Result
         Err(_) if acl::is_acl(&request.name) => return Ok(()),
         Err(_) => return Err(Errno::ENODATA.into()),
     }
-    t.put_xattrs(ino, &all);
+    store_xattrs(t, now, (ino, inode), &all)
+}
+
+/// Replaces an inode's xattrs, and charges its quota for the difference.
+fn store_xattrs(
+    t: &mut Transaction<'_>,
+    now: i64,
+    (ino, mut inode): (Ino, Inode),
+    all: &Xattrs,
+) -> Result<(), Abort> {
+    t.put_xattrs(ino, all);
+    let charged = all.xattrs.iter().filter(|xattr| xattr.is_charged);
+    inode.xattr_len = charged.map(Xattr::size).sum::<usize>() as u64;
     inode.has_xattrs = !all.xattrs.is_empty();
     inode.changed_ns = now;
     t.put_inode(ino, &inode)

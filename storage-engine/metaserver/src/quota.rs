@@ -1,6 +1,7 @@
 //! Directory quotas. An inode counts towards the quota of the directory it was created in. Quotas
 //! nest, and usage counts towards every enclosing quota.
 //!
+//! The bytes are the sizes of regular files, and the charged extended attributes of all inodes.
 //! A file's usage is released when its last link is removed, long before its blocks are deleted.
 //! Any growth after that counts until the file is deleted.
 //!
@@ -9,9 +10,10 @@
 //! headroom, so limits are exact. Bytes in `grants` take headroom, but are not usage.
 
 use curve_types::Ino;
+use curve_wire::feature_level::Feature;
 use curve_wire::file::lower_limit;
 use curve_wire::proto::QuotaCeiling;
-use curve_wire::proto::{QuotaShare, SetQuota};
+use curve_wire::proto::{Mutation, QuotaShare, SetQuota, mutation::Kind};
 
 use crate::key::of_partition;
 use crate::record::Ceiling;
@@ -37,12 +39,13 @@ struct Usage {
     reserved: i64,
     hole_bytes: i64,
     moved_bytes: i64,
+    xattr_bytes: i64,
 }
 
 impl Usage {
     fn of(share: &Quota) -> Self {
-        let Quota { bytes, inodes, reserved, hole_bytes, moved_bytes, .. } = *share;
-        Self { bytes, inodes, reserved, hole_bytes, moved_bytes }
+        let Quota { bytes, inodes, reserved, hole_bytes, moved_bytes, xattr_bytes, .. } = *share;
+        Self { bytes, inodes, reserved, hole_bytes, moved_bytes, xattr_bytes }
     }
 
     fn minus(self, other: Self) -> Self {
@@ -52,6 +55,7 @@ impl Usage {
             reserved: self.reserved.wrapping_sub(other.reserved),
             hole_bytes: self.hole_bytes.wrapping_sub(other.hole_bytes),
             moved_bytes: self.moved_bytes.wrapping_sub(other.moved_bytes),
+            xattr_bytes: self.xattr_bytes.wrapping_sub(other.xattr_bytes),
         }
     }
 }
@@ -60,14 +64,29 @@ impl Usage {
 fn usage(t: &Transaction<'_>, ino: Ino, inode: &Inode) -> Result<Usage, Abort> {
     let (is_file, none) = (inode.mode & TYPE == libc::S_IFREG, Usage::default());
     let holes = if inode.born_ns == 0 { 0 } else { inode.size.saturating_sub(inode.data_len) };
-    let [bytes, hole_bytes, moved_bytes] =
-        [inode.size, holes, inode.moved_len].map(|len| len as i64);
+    let [bytes, hole_bytes, moved_bytes, xattr_bytes] =
+        [inode.size, holes, inode.moved_len, inode.xattr_len].map(|len| len as i64);
+    let bytes = bytes.wrapping_add(xattr_bytes);
     Ok(match inode.links {
         0 if is_file => Usage { bytes: orphans::growth(t, ino, inode.size)? as i64, ..none },
         0 => none,
-        _ if is_file => Usage { bytes, inodes: 1, hole_bytes, moved_bytes, ..none },
-        _ => Usage { inodes: 1, ..none },
+        _ if is_file => Usage { bytes, inodes: 1, hole_bytes, moved_bytes, xattr_bytes, ..none },
+        _ => Usage { bytes: xattr_bytes, inodes: 1, xattr_bytes, ..none },
     })
+}
+
+/// Decides whether the xattrs that a mutation sets are charged. The leader logs its decision, so
+/// that it applies to clients of every version, and every replica applies the same.
+pub fn mark_xattrs(mutation: &mut Mutation, feature_level: u32) {
+    match &mut mutation.kind {
+        Some(Kind::SetXattr(request)) => {
+            request.is_charged = Feature::XattrQuota.is_enabled_at(feature_level);
+        }
+        Some(Kind::All(all)) => {
+            all.changes.iter_mut().for_each(|change| mark_xattrs(change, feature_level));
+        }
+        _ => {}
+    }
 }
 
 /// The directory whose quota an inode is charged to; 0 if none. A quota directory itself is charged
@@ -187,7 +206,7 @@ pub fn local_room(t: &Transaction<'_>, mut directory: u64) -> Result<u64, Abort>
 }
 
 fn add(t: &mut Transaction<'_>, directory: u64, change: Usage) -> Result<(), Abort> {
-    let Usage { bytes, inodes, reserved, hole_bytes, moved_bytes } = change;
+    let Usage { bytes, inodes, reserved, hole_bytes, moved_bytes, xattr_bytes } = change;
     let mut next = Ino(if change == Usage::default() { 0 } else { directory });
     for _ in 0..NESTED_MAX {
         // A missing quota belongs to a removed tree, whose usage has already been released.
@@ -198,6 +217,7 @@ fn add(t: &mut Transaction<'_>, directory: u64, change: Usage) -> Result<(), Abo
         share.reserved = share.reserved.wrapping_add(reserved);
         share.hole_bytes = share.hole_bytes.wrapping_add(hole_bytes);
         share.moved_bytes = share.moved_bytes.wrapping_add(moved_bytes);
+        share.xattr_bytes = share.xattr_bytes.wrapping_add(xattr_bytes);
         let bytes = bytes.saturating_add(reserved);
         share.bytes_room = share.bytes_room.saturating_sub(bytes);
         share.inodes_room = share.inodes_room.saturating_sub(inodes);
@@ -314,8 +334,17 @@ pub fn quota_share(records: &dyn Records, directory: Ino) -> Result<Option<Quota
     let share = Transaction::new(records).get(key(records.partition(), directory))?;
     Ok(share.map(|share| {
         let (bytes_max, inodes_max) = own_limits(&share);
-        let Quota { outer, bytes, inodes, partitions, hole_bytes, moved_bytes, ceiling, .. } =
-            share;
+        let Quota {
+            outer,
+            bytes,
+            inodes,
+            partitions,
+            hole_bytes,
+            moved_bytes,
+            xattr_bytes,
+            ceiling,
+            ..
+        } = share;
         let ceiling =
             ceiling.map(|it| QuotaCeiling { bytes_max: it.bytes_max, inodes_max: it.inodes_max });
         QuotaShare {
@@ -327,6 +356,7 @@ pub fn quota_share(records: &dyn Records, directory: Ino) -> Result<Option<Quota
             partitions,
             hole_bytes,
             moved_bytes,
+            xattr_bytes,
             ceiling,
         }
     }))

@@ -38,6 +38,13 @@ impl Inode {
     }
 }
 
+impl Xattr {
+    /// The length of the name and the value.
+    pub fn size(&self) -> usize {
+        self.name.len() + self.value.len()
+    }
+}
+
 impl Entry {
     pub fn is_directory(&self) -> bool {
         self.mode == libc::S_IFDIR

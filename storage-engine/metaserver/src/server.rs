@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use curve_diskserver::{
     AddressBook, DiskServer, DiskServerError, DiskServerOptions, Listeners, OpenDevice, shut_down,
@@ -36,6 +37,7 @@ pub struct MetaServer {
     tables: Arc<Tables>,
     space: Arc<Space>,
     addresses: Arc<AddressBook>,
+    feature_level: Arc<AtomicU32>,
     gc_queue: mpsc::Sender<(VolumeId, u16)>,
     queries: Counter,
 }
@@ -76,6 +78,7 @@ impl MetaServer {
             tables,
             space,
             addresses,
+            feature_level: Arc::default(),
             gc_queue,
             queries,
         })
@@ -115,12 +118,17 @@ impl DiskServer for MetaServer {
 
     fn observe(&self, _reports: &[GroupReport]) {}
 
+    fn on_feature_level(&self, level: u32) {
+        self.feature_level.store(level, Ordering::Relaxed);
+    }
+
     async fn serve(&self, listener: Listener) {
         let service = FileService {
             host: self.host.clone(),
             replicas: self.replicas.clone(),
             space: self.space.clone(),
             queries: self.queries.clone(),
+            feature_level: self.feature_level.clone(),
         };
         let note_running = async {
             loop {

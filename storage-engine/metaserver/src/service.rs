@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use tokio::time::Instant;
 
@@ -65,6 +66,8 @@ pub struct FileService {
     pub host: RaftHost,
     pub replicas: Replicas,
     pub space: Arc<Space>,
+    /// The cluster's feature level; 0 until the first heartbeat has been answered.
+    pub feature_level: Arc<AtomicU32>,
     /// Counts queries, excluding lease renewals.
     pub queries: Counter,
 }
@@ -174,7 +177,8 @@ impl FileService {
                 return Ok(encode_ok(&MutationReply { errno, asked, ..MutationReply::default() }));
             }
             let (now_ns, session) = (now_ns(), writer.session.0);
-            let mutation = Mutation { now_ns, session, lease: 0, ..mutation };
+            let mut mutation = Mutation { now_ns, session, lease: 0, ..mutation };
+            crate::quota::mark_xattrs(&mut mutation, self.feature_level.load(Ordering::Relaxed));
             *data = mutation.encode_to_vec().into();
             range.len = data.len() as u32;
         }

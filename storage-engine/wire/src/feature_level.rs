@@ -46,6 +46,8 @@ pub enum Feature {
     WriteTimes,
     /// The write-back of a rename or removal does not wait for the file's delegation.
     WritebackWithoutRecall,
+    /// Extended attributes count towards quotas.
+    XattrQuota,
 }
 
 impl Feature {
@@ -65,6 +67,7 @@ impl Feature {
             | Self::FollowerReads => 1,
             Self::CreatorFormat => 2,
             Self::WriteTimes | Self::WritebackWithoutRecall => 2,
+            Self::XattrQuota => 2,
         }
     }
 

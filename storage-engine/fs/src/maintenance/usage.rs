@@ -64,15 +64,9 @@ async fn measure(client: &MetadataClient, top: Entry) -> Result<TreeUsage, FsErr
         if found.has_quota
             && let Some(quota) = client.quota(entry.ino()).await?
         {
-            usage.add(
-                has_pool,
-                [
-                    quota.bytes,
-                    quota.bytes.saturating_sub(quota.hole_bytes),
-                    quota.moved_bytes,
-                    quota.inodes,
-                ],
-            );
+            let size = quota.bytes.saturating_sub(quota.xattr_bytes);
+            let data = size.saturating_sub(quota.hole_bytes);
+            usage.add(has_pool, [size, data, quota.moved_bytes, quota.inodes]);
         }
     }
     Ok(TreeUsage { inodes: usage.inodes - skipped, ..usage })

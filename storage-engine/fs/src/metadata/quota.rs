@@ -1,16 +1,25 @@
 //! Directory quotas and free space. Each partition counts its share of a quota's usage; the total
 //! is the sum of the shares.
 
+use std::time::Duration;
+
 use curve_types::Ino;
 use curve_wire::file::lower_limit;
 use curve_wire::proto::{self, FileQuota, QuotaShare, query};
 use futures::future::try_join_all;
+use tokio::time::timeout;
 
 use super::session::MetadataSession;
 use crate::error::FsError;
 use crate::request::Request;
 
-/// Total and free space, as `statfs` reports them. Inodes are counted only under an inode quota.
+/// Nominal number of free inodes without an inode quota: `df -i` needs a number.
+const FREE_INODES: u64 = 1 << 32;
+/// How long `statfs` waits for partitions on which no limit depends. Longer than an election
+/// takes, and short enough for monitoring, which calls it during an outage too.
+const USAGE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Total and free space, as `statfs` reports them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Space {
     pub bytes: u64,
@@ -46,14 +55,44 @@ pub async fn space(
     ino: Ino,
 ) -> Result<Space, FsError> {
     let quotas = enclosing(session, request, ino).await?;
-    let proto::FileSystem { capacity, used, .. } = session.fetch_info().await?;
-    let free = capacity.saturating_sub(used);
+    let info = session.fetch_info().await?;
+    let usage = match quotas.first() {
+        Some(innermost) => *innermost,
+        None => total_usage(session, request).await?,
+    };
+    Ok(space_of(&info, &quotas, &usage))
+}
+
+/// The counters of the root. Leaves out the partitions that do not answer in time, so that an
+/// outage of one does not block `statfs` in all others.
+async fn total_usage(session: &MetadataSession, request: Request) -> Result<FileQuota, FsError> {
+    let first =
+        share(session, request, Ino::ROOT.partition(), Ino::ROOT).await?.unwrap_or_default();
+    let others = first.partitions.iter().map(|other| async move {
+        let other = share(session, request, *other as u16, Ino::ROOT);
+        timeout(USAGE_TIMEOUT, other).await.unwrap_or(Ok(None))
+    });
+    let others = try_join_all(others).await?;
+    Ok(total(Ino::ROOT, &first, &others))
+}
+
+/// `usage` is that of the innermost of `quotas`, or else of the root. It is shown where no limit
+/// applies, and where the MDS knows nothing: for inodes, and for the data in a bucket.
+fn space_of(info: &proto::FileSystem, quotas: &[FileQuota], usage: &FileQuota) -> Space {
+    let (capacity, free) = if info.data_pool.is_empty() {
+        let used = usage.bytes.saturating_sub(usage.hole_bytes).saturating_sub(usage.xattr_bytes);
+        // The capacity is nominal, so the bucket must never look full.
+        let capacity = info.capacity.max(used.saturating_mul(2));
+        (capacity, capacity - used)
+    } else {
+        (info.capacity.saturating_add(usage.moved_bytes), info.capacity.saturating_sub(info.used))
+    };
     let bytes = capacity_within(free, quotas.iter().map(|quota| (quota.bytes_max, quota.bytes)));
     let inodes =
         capacity_within(u64::MAX, quotas.iter().map(|quota| (quota.inodes_max, quota.inodes)));
     let (bytes, free_bytes) = bytes.unwrap_or((capacity, free));
-    let (inodes, free_inodes) = inodes.unwrap_or_default();
-    Ok(Space { bytes, free_bytes, inodes, free_inodes })
+    let (inodes, free_inodes) = inodes.unwrap_or((usage.inodes + FREE_INODES, FREE_INODES));
+    Space { bytes, free_bytes, inodes, free_inodes }
 }
 
 /// The quotas that limit an inode, innermost first. Skips those without limits, because a sum
@@ -99,10 +138,14 @@ async fn sum_shares(
     let others =
         first.partitions.iter().map(|other| share(session, request, *other as u16, directory));
     let others = try_join_all(others).await?;
+    Ok(total(directory, &first, &others))
+}
+
+fn total(directory: Ino, first: &QuotaShare, others: &[Option<QuotaShare>]) -> FileQuota {
     let sum = |of: fn(&QuotaShare) -> i64| {
-        others.iter().flatten().map(of).fold(of(&first), i64::wrapping_add).max(0) as u64
+        others.iter().flatten().map(of).fold(of(first), i64::wrapping_add).max(0) as u64
     };
-    Ok(FileQuota {
+    FileQuota {
         ino: directory.0,
         bytes_max: first.bytes_max,
         inodes_max: first.inodes_max,
@@ -111,5 +154,32 @@ async fn sum_shares(
         inodes: sum(|it| it.inodes),
         hole_bytes: sum(|it| it.hole_bytes),
         moved_bytes: sum(|it| it.moved_bytes),
-    })
+        xattr_bytes: sum(|it| it.xattr_bytes),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Used bytes, free bytes and used inodes.
+    fn shown(info: &proto::FileSystem, quotas: &[FileQuota], usage: &FileQuota) -> [u64; 3] {
+        let Space { bytes, free_bytes, inodes, free_inodes } = space_of(info, quotas, usage);
+        [bytes - free_bytes, free_bytes, inodes - free_inodes]
+    }
+
+    #[test]
+    fn df_shows_inodes_and_the_data_in_a_bucket() {
+        let bucket = proto::FileSystem { capacity: 1000, ..proto::FileSystem::default() };
+        let pool = proto::FileSystem { data_pool: "ssd".into(), used: 300, ..bucket.clone() };
+        let (hole_bytes, xattr_bytes) = (40, 10);
+        let usage =
+            FileQuota { bytes: 150, hole_bytes, xattr_bytes, inodes: 7, ..FileQuota::default() };
+        assert_eq!(shown(&bucket, &[], &usage), [100, 900, 7]);
+        assert_eq!(shown(&bucket, &[], &FileQuota { bytes: 2050, ..usage }), [2000, 2000, 7]);
+        assert_eq!(shown(&pool, &[], &usage), [300, 700, 7]);
+        assert_eq!(shown(&pool, &[], &FileQuota { moved_bytes: 60, ..usage }), [360, 700, 7]);
+        let limited = FileQuota { bytes_max: 200, ..usage };
+        assert_eq!(shown(&bucket, &[limited], &limited), [150, 50, 7]);
+    }
 }

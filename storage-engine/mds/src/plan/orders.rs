@@ -28,6 +28,7 @@ pub fn heartbeat_response(
     let mut response = proto::HeartbeatResponse {
         devices: (state.device_map_version > known_topology).then(|| device_map(state)),
         scrubs: scrub_orders(view, device),
+        feature_level: state.feature_level,
         ..Default::default()
     };
     // A copyset's leader knows only its own device's usage, so tell it about full followers.

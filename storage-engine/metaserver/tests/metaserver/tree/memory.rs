@@ -65,13 +65,14 @@ impl Memory {
     pub fn quota(&self, ino: Ino) -> FileQuota {
         let ino = refusal(quota_of(self, ino)).expect("it exists");
         let share = refusal(quota_share(self, Ino(ino))).expect("read").expect("a quota");
-        let QuotaShare { bytes_max, inodes_max, bytes, inodes, .. } = share;
+        let QuotaShare { bytes_max, inodes_max, bytes, inodes, xattr_bytes, .. } = share;
         FileQuota {
             ino,
             bytes_max,
             inodes_max,
             bytes: bytes as u64,
             inodes: inodes as u64,
+            xattr_bytes: xattr_bytes as u64,
             ..FileQuota::default()
         }
     }

@@ -3,15 +3,17 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use curve_metaserver::{Errno, GRANT_TIMEOUT_NS, ORPHAN_TIMEOUT_NS, attributes, list, orphans};
+use curve_metaserver::{
+    Errno, GRANT_TIMEOUT_NS, ORPHAN_TIMEOUT_NS, attributes, list, mark_xattrs, orphans, xattr,
+};
 use curve_types::Ino;
 use curve_wire::proto::{
-    FileQuota, Inos, LinkFile, RemoveFile, RenameFile, ReserveQuota, SetAttributes, SetQuota,
-    WriteFile, mutation::Kind,
+    FileName, FileQuota, Inos, LinkFile, Mutation, Mutations, QuotaCeiling, RemoveFile, RenameFile,
+    ReserveQuota, SetAttributes, SetQuota, SetXattr, WriteFile, mutation::Kind,
 };
 use proptest::prelude::*;
 
-use crate::tree::memory::{Memory, refusal};
+use crate::tree::memory::{Memory, done, refusal};
 
 fn set(memory: &mut Memory, ino: Ino, bytes_max: u64, inodes_max: u64) -> Result<(), Errno> {
     memory.change(Kind::SetQuota(SetQuota { ino: ino.0, bytes_max, inodes_max })).map(drop)
@@ -20,6 +22,27 @@ fn set(memory: &mut Memory, ino: Ino, bytes_max: u64, inodes_max: u64) -> Result
 fn resize(memory: &mut Memory, ino: Ino, size: u64) -> Result<(), Errno> {
     let asked = SetAttributes { ino: ino.0, size: Some(size), ..SetAttributes::default() };
     memory.change(Kind::SetAttributes(asked)).map(drop)
+}
+
+/// Sets an xattr in a batch, as a leader at this feature level proposes it.
+fn set_xattr(
+    memory: &mut Memory,
+    level: u32,
+    ino: Ino,
+    name: &'static str,
+    len: usize,
+) -> Result<(), Errno> {
+    let (name, value) = (name.into(), vec![1; len].into());
+    // The leader overrides the client's choice.
+    let asked = SetXattr { ino: ino.0, name, value, is_charged: level < 2, ..SetXattr::default() };
+    let mut batch =
+        Mutation::from(Kind::All(Mutations { changes: vec![Kind::SetXattr(asked).into()] }));
+    mark_xattrs(&mut batch, level);
+    done(memory.execute(batch).answers.remove(0)).map(drop)
+}
+
+fn remove_xattr(memory: &mut Memory, ino: Ino, name: &'static str) -> Result<(), Errno> {
+    memory.change(Kind::RemoveXattr(FileName { ino: ino.0, name: name.into() })).map(drop)
 }
 
 fn quota(memory: &Memory, ino: Ino) -> FileQuota {
@@ -120,11 +143,73 @@ fn growth_of_an_orphan_counts_until_it_is_deleted() {
     assert_eq!(quota(&memory, directory).bytes, 0);
 }
 
+#[test]
+fn xattrs_count_from_level_2_and_older_ones_stay_free_until_they_grow() {
+    let mut memory = Memory::new();
+    set(&mut memory, Ino::ROOT, 1000, 0).expect("it is empty");
+    let file = memory.make(Ino::ROOT, "file", libc::S_IFREG).expect("make");
+    resize(&mut memory, file, 100).expect("it fits");
+    for name in ["a", "b"] {
+        set_xattr(&mut memory, 1, file, name, 5000).expect("it is free");
+    }
+    let record = &memory.records[&curve_metaserver::Key::Xattrs(file)];
+    assert_eq!(record.len(), 2 * 5009, "level 1 stores no new field");
+    let used = |memory: &Memory| (quota(memory, file).bytes, quota(memory, file).xattr_bytes);
+    assert_eq!(used(&memory), (100, 0));
+
+    assert_eq!(set_xattr(&mut memory, 2, file, "c", 900), Err(Errno::EDQUOT));
+    set_xattr(&mut memory, 2, file, "c", 899).expect("it fits");
+    assert_eq!(resize(&mut memory, file, 101), Err(Errno::EDQUOT));
+    set_xattr(&mut memory, 2, file, "a", 10).expect("it shrinks");
+    remove_xattr(&mut memory, file, "b").expect("remove");
+    assert_eq!(used(&memory), (1000, 900));
+    assert_eq!(set_xattr(&mut memory, 2, file, "a", 11), Err(Errno::EDQUOT));
+    remove_xattr(&mut memory, file, "c").expect("remove");
+    set_xattr(&mut memory, 2, file, "a", 11).expect("it fits");
+    assert_eq!(used(&memory), (112, 12));
+}
+
+#[test]
+fn a_charged_xattr_has_a_stable_encoding() {
+    let mut memory = Memory::new();
+    let file = memory.make(Ino::ROOT, "file", libc::S_IFREG).expect("make");
+    set_xattr(&mut memory, 2, file, "a", 1).expect("set");
+    let record = |key| &memory.records[&key][..];
+    assert_eq!(
+        record(curve_metaserver::Key::Xattrs(file)),
+        b"\x0a\x09\x0a\x01a\x12\x01\x01\xb8\x08\x01"
+    );
+    for key in [curve_metaserver::Key::Inode(file), curve_metaserver::Key::Quota(Ino::ROOT)] {
+        assert!(record(key).ends_with(b"\xb8\x08\x02"), "{key:?}");
+    }
+}
+
+#[test]
+fn xattrs_can_shrink_in_a_tree_that_is_over_its_quota() {
+    let mut memory = Memory::new();
+    let directory = memory.make(Ino::ROOT, "directory", libc::S_IFDIR).expect("make");
+    for name in ["a", "b", "c"] {
+        set_xattr(&mut memory, 2, directory, name, 999).expect("there is no limit");
+    }
+    let ceiling = QuotaCeiling { bytes_max: 100, inodes_max: 0 };
+    memory.change(Kind::SetCeiling(ceiling)).expect("it may be below the usage");
+    assert_eq!(set_xattr(&mut memory, 2, directory, "d", 0), Err(Errno::EDQUOT));
+    set_xattr(&mut memory, 2, directory, "a", 999).expect("it does not grow");
+    set_xattr(&mut memory, 2, directory, "b", 499).expect("it shrinks");
+    remove_xattr(&mut memory, directory, "c").expect("remove");
+    assert_eq!(quota(&memory, Ino::ROOT).bytes, 1500);
+    let removed = RemoveFile { parent: Ino::ROOT.0, name: "directory".into() };
+    memory.change(Kind::Rmdir(removed)).expect("remove");
+    assert_eq!(quota(&memory, Ino::ROOT).bytes, 0);
+}
+
 #[derive(Clone, Debug)]
 enum Step {
     Make(usize, u8, bool),
     Quota(usize),
     Resize(usize, u8, u64),
+    /// Sets or removes the charged xattr, or the one from level 1.
+    Xattr(usize, u8, bool, Option<usize>),
     Link(usize, u8, usize, u8),
     Rename(usize, u8, usize, u8, bool),
     Unlink(usize, u8),
@@ -139,6 +224,8 @@ fn step() -> impl Strategy<Value = Step> {
         4 => (place.clone(), any::<bool>()).prop_map(|((d, n), is)| Step::Make(d, n, is)),
         1 => dir.prop_map(Step::Quota),
         3 => (place.clone(), 0..1000u64).prop_map(|((d, n), size)| Step::Resize(d, n, size)),
+        3 => (place.clone(), any::<bool>(), prop::option::of(0..100usize))
+            .prop_map(|((d, n), is_charged, len)| Step::Xattr(d, n, is_charged, len)),
         1 => (place.clone(), place.clone()).prop_map(|((d, n), (e, m))| Step::Link(d, n, e, m)),
         3 => (place.clone(), place.clone(), any::<bool>())
             .prop_map(|((d, n), (e, m), swap)| Step::Rename(d, n, e, m, swap)),
@@ -165,6 +252,13 @@ fn take(memory: &mut Memory, directories: &mut Vec<Ino>, step: Step) {
             if let Ok(ino) = memory.look_up(at(parent), &text(n)) {
                 let _ = resize(memory, ino, size);
             }
+        }
+        Step::Xattr(parent, n, is_charged, len) => {
+            let (level, name) = if is_charged { (2, "new") } else { (1, "old") };
+            let _ = memory.look_up(at(parent), &text(n)).and_then(|ino| match len {
+                Some(len) => set_xattr(memory, level, ino, name, len),
+                None => remove_xattr(memory, ino, name),
+            });
         }
         Step::Link(parent, n, new_parent, new_name) => {
             if let Ok(Ino(ino)) = memory.look_up(at(parent), &text(n)) {
@@ -205,7 +299,9 @@ fn below(memory: &Memory, directory: Ino, found: &mut BTreeMap<u64, u64>) {
     for entry in refusal(list(memory, directory, 0, 100)).expect("list") {
         let attributes = refusal(attributes(memory, Ino(entry.ino))).expect("it is there");
         let is_directory = entry.mode == libc::S_IFDIR;
-        found.insert(entry.ino, if is_directory { 0 } else { attributes.size });
+        let charged = refusal(xattr(memory, Ino(entry.ino), b"new"));
+        let charged = charged.map_or(0, |value| ("new".len() + value.len()) as u64);
+        found.insert(entry.ino, charged + if is_directory { 0 } else { attributes.size });
         if is_directory {
             below(memory, Ino(entry.ino), found);
         }
