@@ -32,13 +32,20 @@ for flag in i a; do
   for d in a/d b/d; do
     refused "rm $d/f" "mv $d/f $d/g" "mv $d/1 $d/f" "ln $d/f $d/g" "chmod 0 $d/f" "echo 1<>$d/f"
   done
+  refused "touch -d 2020-01-01 a/d/f" "touch -m b/d/f" "touch -a b/d/f"
+  if [ $flag = a ]; then touch b/d/f; fi
   if [ $flag = i ]; then refused "echo >>b/d/f" "touch b/d/f"; else echo y >>b/d/f; fi
   chattr -$flag b/d/f; chattr +$flag a/d
-  refused "rm a/d/1" "mv b/d/1 b/1" "mv a/d a/e"
+  refused "touch -d 2020-01-01 a/d" "rm a/d/1" "mv b/d/1 b/1" "mv a/d a/e"
   if [ $flag = i ]; then refused "touch a/d/new"; else touch a/d/new; fi
   chattr -$flag a/d
 done
 [ "$(cat a/d/f)" = $'x\ny' ]
+exec 3<>b/d/f 4>>b/d/f
+chattr +a a/d/f; refused "env echo z >&3"
+chattr -a +i a/d/f; refused "env echo z >&3" "env echo z >&4"
+chattr -i a/d/f; exec 3>&- 4>&-
+chattr +i a/d; refused "perl -e 'sysopen F, q(b/d), 0x410002 or die \$!'"; chattr -i a/d
 chown 1000 a/d/f; refused "setpriv --reuid 1000 chattr +i a/d/f"
 rm -r b/d
 "#;
@@ -75,6 +82,30 @@ mkdir c; options=rw,_netdev,nofail,x-systemd.automount,config=playground/client.
 ./mount.curve data c -n -o $options,noatime 2>&1 | cat
 trap '$(readlink mount.curve) fs umount c' EXIT
 findmnt -O noatime c; cmp a/s c/s
+./mount.curve data c -o remount,ro,noatime,user_id=0,allow_other; findmnt -O ro c
+touch c/s 2>&1 | grep -q Read-only
+touch -a -d 2020-01-01 a/s; ./mount.curve data c -o $options,remount,strictatime
+until [ $(stat -c %X c/s) -gt 1600000000 ]; do cat c/s >/dev/null; [ $SECONDS -lt 60 ]; done
+./mount.curve data . -o remount 2>&1 | grep -q 'nothing is mounted'
+$CURVE fs umount c
+
+mkdir cwd; generic=user,users,lazytime,sync,dirsync,allow_other,comment=x,X-mount.mkdir
+(cd cwd; ../mount.curve data ../c -o $generic,config=../playground/client.toml,log-file=../log)
+[ -z "$(find /proc/[0-9]*/cwd -maxdepth 0 -lname "$(realpath cwd)" 2>/dev/null)" ]
+findmnt -O sync,dirsync c; mkdir c/sync; touch c/sync/{1,2,3,4,5}; rm -r c/sync
+"#;
+
+const USAGE: &str = r#"
+used() { df -B1 --output=$1 b | tail -n1; }
+bytes=$(used used); inodes=$(used iused)
+mkdir a/q; $CURVE fs quota data /q --size 4Mi
+head -c 4M /dev/zero >a/q/f
+[ $(($(used used) - bytes)) = $((4 << 20)) ]
+[ $(($(used iused) - inodes)) = 2 ]
+setfattr -n user.a -v 1 a/q/f 2>&1 | grep -q quota
+truncate -s 100 a/q/f; setfattr -n user.a -v 1 a/q/f
+$CURVE fs quota data /q -o json | grep -w 107
+$CURVE fs du data /q -o json | grep -w 100
 "#;
 
 /// Each process locks one file and then waits for the other's. Exactly one must be refused.
@@ -97,7 +128,7 @@ fn everyday_tools_work_as_on_a_local_file_system() -> Result<()> {
     let a = Mount::new(&playground, "data", directory.path.join("a"))?;
     let b = Mount::new(&playground, "data", directory.path.join("b"))?;
     symlink(binary()?, directory.path.join("mount.curve"))?;
-    for script in [HOLES, FLAGS, SET_GROUP_ID, OVERLAY, HELPER, DEADLOCK] {
+    for script in [USAGE, HOLES, FLAGS, SET_GROUP_ID, OVERLAY, HELPER, DEADLOCK] {
         directory.bash(script)?;
     }
     signals_end_waits_without_losing_data(&playground, &directory)?;

@@ -6,6 +6,7 @@ mod convert;
 mod locks;
 mod metrics;
 mod options;
+mod remount;
 
 use std::fs::{self, File};
 use std::io;
@@ -15,7 +16,8 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use curve_fs::{FileSystem, FsError, RequestMemory};
-use curve_types::{Ino, parse_mountinfo};
+use curve_types::{Ino, MountInfo, parse_mountinfo};
+use curve_wire::file::IMMUTABLE;
 use curve_wire::proto::{
     CopyRange, FileAttributes, FileOwner, LinkFile, MakeFile, RenameFile, SetAttributes, SetXattr,
 };
@@ -34,6 +36,8 @@ use self::convert::{
     PERMISSIONS, allocation, listing, lock, to_attr, to_lock, to_statfs, to_statx, value,
 };
 pub use self::options::Options;
+use self::remount::Remountable;
+pub use self::remount::{clears_flags, remount};
 use crate::errno;
 use crate::fuse::{
     DropPagesElsewhere, Listing, MountOptions, Operation, Reply, Request, Server, Session, Ttl,
@@ -65,18 +69,28 @@ pub fn check_mount_point(mount_point: &Path) -> io::Result<()> {
 /// busy one is unmounted too, and the calls of its users fail.
 pub fn unmount(mount_point: &Path, force: bool) -> io::Result<()> {
     let flags = if force { MntFlags::MNT_FORCE | MntFlags::MNT_DETACH } else { MntFlags::empty() };
-    let mount_point = mount_point.canonicalize()?;
+    let path = find_mount(mount_point)?.path;
+    match umount2(&path, flags) {
+        Err(Errno::EBUSY) => Err(in_use(&path)),
+        done => Ok(done?),
+    }
+}
+
+fn in_use(mount_point: &Path) -> io::Error {
     let at = mount_point.display();
+    io::Error::other(format!("it is in use: `fuser -vm '{at}'` lists the processes"))
+}
+
+/// The mount table's entry for a Curve file system.
+fn find_mount(mount_point: &Path) -> io::Result<MountInfo> {
+    let mount_point = mount_point.canonicalize()?;
     let table = parse_mountinfo(&fs::read("/proc/self/mountinfo")?);
     // The last mount on a path hides the earlier ones.
-    let found = table.iter().rfind(|mount| mount.path == mount_point);
-    let wrong = match found.map(|mount| (mount.source.display(), mount.fs_type.as_str())) {
-        Some((_, "fuse.curve")) => match umount2(&mount_point, flags) {
-            Err(Errno::EBUSY) => format!("it is in use: `fuser -vm '{at}'` lists the processes"),
-            done => return Ok(done?),
-        },
-        Some((source, kind)) => {
-            format!("{source} ({kind}) is mounted there, which is not a Curve file system")
+    let wrong = match table.into_iter().rfind(|mount| mount.path == mount_point) {
+        Some(found) if found.fs_type == "fuse.curve" => return Ok(found),
+        Some(MountInfo { source, fs_type, .. }) => {
+            let source = source.display();
+            format!("{source} ({fs_type}) is mounted there, which is not a Curve file system")
         }
         None => return Err(io::Error::new(io::ErrorKind::NotFound, "nothing is mounted there")),
     };
@@ -97,24 +111,32 @@ pub struct Mount {
 }
 
 impl Mount {
-    /// `name` is the source shown in the mount table.
+    /// `name` is the source shown in the mount table. The mount follows remounts.
     pub fn mount(self, name: &str, mount_point: &Path) -> io::Result<Session> {
-        self.mount_as(name, mount_point, false)
+        let server = Remountable::new(self.clone());
+        let session = self.mount_as(server.clone(), name, mount_point, false)?;
+        server.follow(device_number(mount_point)?)?;
+        Ok(session)
     }
 
     /// Like `mount`, but pods with user namespaces can use it. In exchange, a truncation clears
     /// set-user-ID and set-group-ID only if the kernel has seen them.
     pub fn mount_for_pods(self, name: &str, mount_point: &Path) -> io::Result<Session> {
-        self.mount_as(name, mount_point, true)
+        self.mount_as(self.clone(), name, mount_point, true)
     }
 
-    fn mount_as(self, name: &str, mount_point: &Path, allows_idmap: bool) -> io::Result<Session> {
+    fn mount_as(
+        &self,
+        server: impl Server,
+        name: &str,
+        mount_point: &Path,
+        allows_idmap: bool,
+    ) -> io::Result<Session> {
         let flags = self.options.flags();
         let options =
             MountOptions { source: name, subtype: "curve", flags, is_shared: true, allows_idmap };
-        let mount = self.clone();
-        let session = Session::mount(self, mount_point, &options, Handle::current())?;
-        mount.register_invalidator(&session);
+        let session = Session::mount(server, mount_point, &options, Handle::current())?;
+        self.register_invalidator(&session);
         if let Err(error) = read_ahead(mount_point) {
             tracing::warn!(mount_point = %mount_point.display(), %error, "failed to raise read-ahead; sequential reads will be slow");
         }
@@ -170,10 +192,12 @@ impl Server for Mount {
     async fn handle(&self, request: Request) -> Result<Reply, Errno> {
         let inode = self.ino(request.inode).0;
         let (op, began) = (metrics::classify(&request.operation), Instant::now());
-        let reply = self
-            .execute_interruptibly(request)
-            .await
-            .map_err(|error| to_errno(&self.fs, inode, error));
+        let (id, must_sync) = (request.id, self.must_sync(&request.operation));
+        let mut reply = self.execute_interruptibly(request).await;
+        if must_sync && reply.is_ok() {
+            reply = self.fs.for_request(self.number, id, false).sync(Ino(inode)).await.and(reply);
+        }
+        let reply = reply.map_err(|error| to_errno(&self.fs, inode, error));
         metrics::record(self.fs.metrics(), op, began, &reply);
         reply
     }
@@ -191,6 +215,23 @@ impl Mount {
     /// Maps a FUSE node ID to an inode number.
     fn ino(&self, node: u64) -> Ino {
         if node == FUSE_ROOT_ID { self.root } else { Ino(node) }
+    }
+
+    /// Whether `sync` or `dirsync` requires a commit before the reply. The kernel applies `sync` to
+    /// writes, and leaves the rest to the file system.
+    fn must_sync(&self, operation: &Operation) -> bool {
+        use Operation::*;
+        self.options.flags().intersects(match operation {
+            Create { .. }
+            | Mkdir { .. }
+            | Mknod { .. }
+            | Symlink { .. }
+            | Unlink { .. }
+            | Rmdir { .. }
+            | Rename { .. } => MsFlags::MS_SYNCHRONOUS | MsFlags::MS_DIRSYNC,
+            Setattr(_) => MsFlags::MS_SYNCHRONOUS,
+            _ => MsFlags::empty(),
+        })
     }
 
     async fn note_access(&self, fs: &FileSystem, ino: Ino, is_directory: bool) {
@@ -444,6 +485,10 @@ impl Mount {
 }
 
 async fn create(fs: &FileSystem, args: MakeFile, flags: u32, ttl: Ttl) -> Result<Reply, FsError> {
+    // The metaserver checks the directory only when it adds a name, which `O_TMPFILE` does not.
+    if args.name.is_empty() {
+        attributes::check_flags(&fs.view(Ino(args.parent)).await?.attributes, IMMUTABLE)?;
+    }
     let made = fs.make(args).await.map_err(|error| match error {
         // Another mount created the file first. ESTALE makes the kernel repeat the lookup and the
         // permission check.
@@ -508,6 +553,9 @@ async fn write(
     let (len, is_append) = (data.len(), flags & libc::O_APPEND != 0);
     let at = (!is_append).then_some(offset);
     let written = async {
+        if let Some(inode) = fs.cached_attributes(ino) {
+            attributes::check_write(&inode, flags, offset)?;
+        }
         let buffer = async {
             fs.make_room(ino, at, len).await?;
             fs.write(ino, at, data).await

@@ -47,6 +47,12 @@ impl ClusterArgs {
         Err(NoCluster(problem.to_owned()).into())
     }
 
+    /// Makes the configuration's path independent of the working directory.
+    pub fn make_absolute(&mut self) -> std::io::Result<()> {
+        self.config = self.config.as_deref().map(std::path::absolute).transpose()?;
+        Ok(())
+    }
+
     pub fn load(&self) -> Result<ClientConfig> {
         Ok(ClientConfig::load(self.path()?)?)
     }

@@ -117,7 +117,7 @@ pub enum Verb {
     Mount {
         name: String,
         directory: PathBuf,
-        /// Mount options, as in mount(8): ro, nosuid, nodev, noatime, writeback, actimeo=SECONDS,
+        /// Mount options, as in mount(8): ro, nosuid, noatime, remount, writeback, actimeo=SECONDS,
         /// io-deadline=DURATION, …
         #[arg(long, value_name = "OPTION,…", value_delimiter = ',')]
         options: Vec<String>,
@@ -237,7 +237,7 @@ impl CacheArgs {
 }
 
 pub fn run(args: Args) -> Result<()> {
-    let Args { cluster, output, verb } = args;
+    let Args { mut cluster, output, mut verb } = args;
     // These commands act on a local mount and need no cluster configuration.
     match &verb {
         Verb::Warmup { directories } => return warmup::run(directories),
@@ -245,13 +245,20 @@ pub fn run(args: Args) -> Result<()> {
             let at = || format!("unmount {}", directory.display());
             return mount::unmount(directory, *force).with_context(at);
         }
+        Verb::Mount { name, directory, options, .. }
+            if options.iter().any(|option| option == mount::REMOUNT) =>
+        {
+            let at = || format!("remount {}", directory.display());
+            return mount::remount(&cluster, name, directory, options).with_context(at);
+        }
         Verb::Mount { .. } => _ = cluster.path()?,
         _ => {}
     }
-    if let Verb::Mount { background: true, log_file, .. } = &verb
-        && !background::enter()
-    {
-        return background::start(log_file);
+    if let Verb::Mount { background: true, log_file, directory, cache, .. } = &mut verb {
+        if !background::enter() {
+            return background::start(log_file);
+        }
+        background::leave_directory(&mut cluster, directory, cache)?;
     }
     lifetime::run_command(async move {
         let config = plugin::flags().is_none().then(|| cluster.load()).transpose()?;

@@ -358,6 +358,11 @@ impl FileSystem {
         self.shared.namespace.view(self.request, ino).await
     }
 
+    /// The attributes without buffered writes, if they are cached. Never waits.
+    pub fn cached_attributes(&self, ino: Ino) -> Option<FileAttributes> {
+        self.shared.session.cache(ino).attributes(ino)
+    }
+
     pub async fn look_up(&self, parent: Ino, name: Bytes) -> Result<View, FsError> {
         self.shared.namespace.look_up(self.request, parent, name).await
     }

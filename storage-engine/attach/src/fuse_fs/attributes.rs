@@ -12,7 +12,7 @@ use curve_fs::{FileSystem, FsError, View};
 use curve_types::Ino;
 use curve_wire::file::{APPEND_ONLY, IMMUTABLE};
 use curve_wire::proto::{FileAttributes, SetAttributes};
-use fuse_abi::linux::fuse_setattr_in;
+use fuse_abi::linux::{FATTR_ATIME_NOW, FATTR_MTIME_NOW, fuse_setattr_in};
 
 use super::Mount;
 use super::caller::Caller;
@@ -23,6 +23,8 @@ const GET_FLAGS: u32 = libc::FS_IOC_GETFLAGS as u32;
 const SET_FLAGS: u32 = libc::FS_IOC_SETFLAGS as u32;
 /// `FS_IOC_FSGETXATTR`, which the kernel sends before it sets flags.
 const GET_EXTENDED_FLAGS: u32 = 0x801c_581f;
+/// Setting both times to the present is the only change of times that an append-only inode allows.
+const TOUCH: u32 = FATTR_ATIME_NOW | FATTR_MTIME_NOW;
 
 impl Mount {
     pub(super) async fn look_up(
@@ -73,8 +75,13 @@ pub async fn set(
     caller: &Caller,
     args: &fuse_setattr_in,
 ) -> Result<FileAttributes, FsError> {
+    let is_touch = args.valid & TOUCH == TOUCH;
     let mut args = set_attributes(ino.0, caller.uid, args);
     let sets_times = args.size.is_none() && args.accessed_ns.or(args.modified_ns).is_some();
+    // The metaserver receives only the times, and cannot tell `touch` from `utime`.
+    if sets_times && !is_touch {
+        check_flags(&fs.view(ino).await?.attributes, IMMUTABLE | APPEND_ONLY)?;
+    }
     if !sets_times
         && caller.uid != 0
         && args.permissions.is_none_or(|mode| mode & libc::S_ISGID != 0)
@@ -91,13 +98,25 @@ pub async fn set(
     fs.set_attributes(args).await
 }
 
-/// Fails if the inode's flags forbid these open flags. The metaservers check all other changes.
+/// Fails if the inode's flags forbid these open flags.
 pub fn check_open(inode: &FileAttributes, flags: i32) -> Result<(), FsError> {
     let forbidding = match () {
         () if flags & libc::O_ACCMODE == libc::O_RDONLY => 0,
         () if flags & libc::O_APPEND != 0 => IMMUTABLE,
         () => IMMUTABLE | APPEND_ONLY,
     };
+    check_flags(inode, forbidding)
+}
+
+/// Like `check_open`, for a descriptor that is older than the inode's flags, or that has lost
+/// `O_APPEND` through `fcntl`. It may still extend an append-only file. Mapped pages arrive without
+/// open flags and are accepted, because they may have been written before the flags were set.
+pub fn check_write(inode: &FileAttributes, flags: i32, offset: u64) -> Result<(), FsError> {
+    check_open(inode, if offset >= inode.size { flags | libc::O_APPEND } else { flags })
+}
+
+/// Fails if the inode has one of these flags. The metaservers check most changes themselves.
+pub fn check_flags(inode: &FileAttributes, forbidding: u32) -> Result<(), FsError> {
     if inode.flags & forbidding == 0 { Ok(()) } else { Err(FsError::Refused(libc::EPERM)) }
 }
 

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::fuse::Ttl;
 
 /// Option names and their flags.
-const FLAGS: [(&str, MsFlags); 8] = [
+const FLAGS: [(&str, MsFlags); 12] = [
     ("ro", MsFlags::MS_RDONLY),
     ("nosuid", MsFlags::MS_NOSUID),
     ("nodev", MsFlags::MS_NODEV),
@@ -17,6 +17,10 @@ const FLAGS: [(&str, MsFlags); 8] = [
     ("nodiratime", MsFlags::MS_NODIRATIME),
     ("relatime", MsFlags::MS_RELATIME),
     ("strictatime", MsFlags::MS_STRICTATIME),
+    ("lazytime", MsFlags::MS_LAZYTIME),
+    ("sync", MsFlags::MS_SYNCHRONOUS),
+    ("dirsync", MsFlags::MS_DIRSYNC),
+    ("nosymfollow", MsFlags::from_bits_retain(libc::MS_NOSYMFOLLOW)),
 ];
 
 /// Mutually exclusive.
@@ -84,6 +88,18 @@ impl Options {
     /// How long to wait for storage that is unavailable or full; `None` for as long as it takes.
     pub fn io_deadline(self) -> Option<Duration> {
         self.io_deadline_secs.map(Duration::from_secs)
+    }
+
+    /// These options with other flags.
+    pub(super) fn with_flags(self, flags: MsFlags) -> Self {
+        Self { flags: flags.bits(), ..self }
+    }
+
+    /// The flags of a mount, from its options in the mount table.
+    pub(super) fn flags_in_table(words: &[String]) -> MsFlags {
+        let listed = FLAGS.iter().filter(|(name, _)| words.iter().any(|word| word == name));
+        let flags = listed.fold(MsFlags::empty(), |all, (_, flag)| all | *flag);
+        if flags.intersects(ATIME) { flags } else { flags | MsFlags::MS_STRICTATIME }
     }
 
     pub(super) fn flags(self) -> MsFlags {

@@ -4,11 +4,14 @@ use std::ffi::OsString;
 use std::fs::{self, OpenOptions};
 use std::io::{BufRead, BufReader, Seek, SeekFrom};
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf, absolute};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail};
 use clap::Parser;
+
+use super::CacheArgs;
+use crate::cluster::ClusterArgs;
 
 pub const LOG_DEFAULT: &str = "/var/log/curve/mount.log";
 /// Set for the process that serves a background mount, which gets the same arguments.
@@ -16,9 +19,35 @@ const SERVER: &str = "CURVE_MOUNT_SERVER";
 /// Mount options that are flags of `curve fs mount`.
 const FLAGS: [&str; 6] =
     ["config", "memory", "cache-dir", "cache-size", "cache-write-rate", "log-file"];
-/// Defaults, and options for mount(8) and systemd.
-const IGNORED: [&str; 10] =
-    ["", "defaults", "auto", "noauto", "nofail", "_netdev", "dev", "exec", "suid", "async"];
+/// Options without an effect here, with or without a value.
+const IGNORED: [&[&str]; 3] = [
+    // For mount(8), which itself adds the `noexec`, `nosuid` and `nodev` that some of them imply.
+    &[
+        "", "defaults", "auto", "noauto", "nofail", "_netdev", "comment", "user", "nouser",
+        "users", "nousers", "owner", "noowner", "group", "nogroup", "helper", "uhelper",
+    ],
+    // The defaults, and flags that the kernel does not apply to FUSE.
+    &[
+        "dev",
+        "exec",
+        "suid",
+        "async",
+        "atime",
+        "diratime",
+        "norelatime",
+        "nostrictatime",
+        "nolazytime",
+        "symfollow",
+        "iversion",
+        "noiversion",
+        "mand",
+        "nomand",
+        "silent",
+        "loud",
+    ],
+    // Every mount has these, and a remount repeats them from the mount table.
+    &["allow_other", "default_permissions", "acl", "user_xattr", "user_id", "group_id"],
+];
 
 /// Mount a Curve file system, as in `mount -t curve -o config=/etc/curve/client.toml NAME DIRECTORY`.
 #[derive(Parser)]
@@ -47,8 +76,7 @@ pub fn arguments() -> Vec<OsString> {
     if fake {
         std::process::exit(0);
     }
-    let options =
-        options.iter().filter(|one| !IGNORED.contains(&one.as_str()) && !one.starts_with("x-"));
+    let options = options.iter().filter(|option| !is_ignored(option));
     let flags = options.map(|option| match option.split_once('=') {
         Some((key, _)) if FLAGS.contains(&key) => format!("--{option}").into(),
         _ => format!("--options={option}").into(),
@@ -57,9 +85,30 @@ pub fn arguments() -> Vec<OsString> {
     command.into_iter().chain(flags).chain(["--".into(), name, directory]).collect()
 }
 
+fn is_ignored(option: &str) -> bool {
+    let name = option.split_once('=').map_or(option, |(name, _)| name);
+    IGNORED.iter().any(|names| names.contains(&name))
+        || name.starts_with("x-")
+        || name.starts_with("X-")
+}
+
 /// In the serving process, leaves the terminal's session and returns true.
 pub fn enter() -> bool {
     std::env::var_os(SERVER).inspect(|_| _ = nix::unistd::setsid()).is_some()
+}
+
+/// Leaves the caller's working directory, which could not be unmounted otherwise. Relative paths
+/// keep their meaning.
+pub fn leave_directory(
+    cluster: &mut ClusterArgs,
+    directory: &mut PathBuf,
+    cache: &mut CacheArgs,
+) -> Result<()> {
+    cluster.make_absolute().context("resolve --config")?;
+    *directory = absolute(&directory).context("resolve the mount point")?;
+    let cache_dir = cache.cache_dir.as_deref().map(absolute).transpose();
+    cache.cache_dir = cache_dir.context("resolve --cache-dir")?;
+    std::env::set_current_dir("/").context("leave the working directory")
 }
 
 /// Starts the serving process, and waits until it has mounted or failed.

@@ -18,6 +18,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::handover::{Claim, FORCE_SIGNAL, MountPoint, Process};
+use crate::cluster::ClusterArgs;
 use crate::lifetime;
 use crate::volume::node_name;
 
@@ -25,6 +26,8 @@ use crate::volume::node_name;
 const FORCE_GRACE: Duration = Duration::from_secs(3);
 /// Delay before retrying to open a disk cache whose disk is full or failing.
 const CACHE_RETRY: Duration = Duration::from_secs(60);
+/// The option that changes an existing mount.
+pub const REMOUNT: &str = "remount";
 
 /// Serves until SIGTERM or SIGINT, until the directory is unmounted, or until the mount is fenced.
 pub async fn run(
@@ -153,6 +156,28 @@ fn claim(directory: &Path) -> Result<Claim> {
     // Another mount may have waited for the same predecessor.
     fuse_fs::check_mount_point(directory)?;
     mount_point.claim().context("listen for later mounts of this directory")
+}
+
+/// Changes the flags of a mount. Asks the cluster only if the file system's defaults matter, so that
+/// `remount,ro` works in an outage.
+pub fn remount(
+    cluster: &ClusterArgs,
+    name: &str,
+    directory: &Path,
+    words: &[String],
+) -> Result<()> {
+    let words = Vec::from_iter(words.iter().filter(|word| *word != REMOUNT));
+    let mut options = fuse_fs::Options::parse(&words).map_err(Error::msg)?;
+    if fuse_fs::clears_flags(directory, options)? {
+        lifetime::run_command(async {
+            let found = cluster.connect().await?.get_file_system(name).await?;
+            let defaults = found.mount_defaults.unwrap_or_default();
+            options = options.or(&defaults.options).map_err(Error::msg)?;
+            Ok(())
+        })
+        .context("get the default mount options")?;
+    }
+    Ok(fuse_fs::remount(directory, options)?)
 }
 
 /// Unmounts, and waits until the mount's process has committed its changes. `force` also ends the

@@ -296,7 +296,12 @@ impl Namespace {
     }
 
     pub async fn xattr(&self, request: Request, ino: Ino, name: Bytes) -> Result<Bytes, FsError> {
-        if self.has_no_xattrs(ino) {
+        // The kernel asks before each write. Unlike the xattr, the attributes are cached, both for
+        // its next request and for `FileSystem::cached_attributes`.
+        let precedes_write = name == "security.capability";
+        if self.has_no_xattrs(ino)
+            || precedes_write && !tree::attributes(&self.session, request, ino).await?.has_xattrs
+        {
             return Err(FsError::Refused(libc::ENODATA));
         }
         let args = FileName { ino: ino.0, name };
