@@ -99,7 +99,7 @@ const USAGE: &str = r#"
 used() { df -B1 --output=$1 b | tail -n1; }
 bytes=$(used used); inodes=$(used iused)
 mkdir a/q; $CURVE fs quota data /q --size 4Mi
-head -c 4M /dev/zero >a/q/f
+dd if=/dev/zero of=a/q/f bs=1M count=4
 [ $(($(used used) - bytes)) = $((4 << 20)) ]
 [ $(($(used iused) - inodes)) = 2 ]
 setfattr -n user.a -v 1 a/q/f 2>&1 | grep -q quota

@@ -553,7 +553,7 @@ async fn write(
     let (len, is_append) = (data.len(), flags & libc::O_APPEND != 0);
     let at = (!is_append).then_some(offset);
     let written = async {
-        if let Some(inode) = fs.cached_attributes(ino) {
+        if let Some(inode) = fs.attributes_before_write(ino) {
             attributes::check_write(&inode, flags, offset)?;
         }
         let buffer = async {

@@ -358,9 +358,10 @@ impl FileSystem {
         self.shared.namespace.view(self.request, ino).await
     }
 
-    /// The attributes without buffered writes, if they are cached. Never waits.
-    pub fn cached_attributes(&self, ino: Ino) -> Option<FileAttributes> {
-        self.shared.session.cache(ino).attributes(ino)
+    /// The latest known attributes of a file that is being written, without its buffered writes.
+    pub fn attributes_before_write(&self, ino: Ino) -> Option<FileAttributes> {
+        let cached = self.shared.session.cache(ino).attributes(ino);
+        cached.or_else(|| *self.shared.open_files.get(ino)?.before_write.lock())
     }
 
     pub async fn look_up(&self, parent: Ino, name: Bytes) -> Result<View, FsError> {

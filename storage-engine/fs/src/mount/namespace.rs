@@ -296,12 +296,21 @@ impl Namespace {
     }
 
     pub async fn xattr(&self, request: Request, ino: Ino, name: Bytes) -> Result<Bytes, FsError> {
-        // The kernel asks before each write. Unlike the xattr, the attributes are cached, both for
-        // its next request and for `FileSystem::cached_attributes`.
-        let precedes_write = name == "security.capability";
-        if self.has_no_xattrs(ino)
-            || precedes_write && !tree::attributes(&self.session, request, ino).await?.has_xattrs
-        {
+        // The kernel asks for this one before each write. Fetching the attributes instead lets the
+        // write check the inode's flags without a round trip of its own.
+        let written = (name == "security.capability").then(|| self.open_files.get(ino)).flatten();
+        let has_none = match written {
+            None => self.has_no_xattrs(ino),
+            Some(file) => {
+                let found = match self.session.cache(ino).attributes(ino) {
+                    Some(cached) => cached,
+                    None => tree::attributes(&self.session, request, ino).await?,
+                };
+                *file.before_write.lock() = Some(found);
+                !found.has_xattrs
+            }
+        };
+        if has_none {
             return Err(FsError::Refused(libc::ENODATA));
         }
         let args = FileName { ino: ino.0, name };

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use curve_client::clock::now;
 use curve_types::Ino;
-use curve_wire::proto::{FileVersion, MutationReply};
+use curve_wire::proto::{FileAttributes, FileVersion, MutationReply};
 use parking_lot::Mutex;
 
 use super::mapped_writes::MappedWrites;
@@ -60,6 +60,8 @@ pub struct OpenFile {
     pub mapped: Mutex<MappedWrites>,
     /// Until when it counts as being created, unless it is closed or synced.
     new_until: Mutex<Duration>,
+    /// The committed attributes, as of the xattr request that preceded the latest write.
+    pub before_write: Mutex<Option<FileAttributes>>,
     /// Locked for the whole duration of a write-back, unless that runs in the background.
     pub buffer: tokio::sync::Mutex<WriteBuffer>,
     /// The errno of the latest write-back failure, or 0. Every later `fsync` and `close` gets it.
