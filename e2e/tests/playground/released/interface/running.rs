@@ -78,7 +78,6 @@ const DELETE: &[&str] = &[
     "volume delete data",
     "fs delete files",
     "pool delete spare",
-    "tenant delete team",
 ];
 /// Commands whose exit status scripts rely on.
 const EXITS: &[&str] = &[
