@@ -56,6 +56,12 @@ pub const INLINE_LEN_MAX: usize = 32 << 10;
 pub const DELETING: i64 = i64::MIN;
 /// Directory entries per reply with contents: 1 MiB.
 pub const CONTENTS_MAX: u32 = 32;
+/// A mount commits a new mtime before it starts to buffer writes to a file whose mtime is older
+/// than this, so that no lifecycle rule takes the file for an old one. Format 1.
+pub const MTIME_REFRESH_AFTER: Duration = Duration::from_secs(5);
+/// A file with an older mtime has no buffered writes, unless their commit is failing. The sum of
+/// [`MTIME_REFRESH_AFTER`], the 15 seconds for which a write stays buffered, and time to commit it.
+pub const WRITES_SETTLE_AFTER: Duration = Duration::from_secs(25);
 /// How often a mount reports its open orphans.
 pub const ORPHAN_REPORT_PERIOD: Duration = Duration::from_secs(4);
 /// The block number of inline slices. No store has it, so a client that ignores `data` fails.

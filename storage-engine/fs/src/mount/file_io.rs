@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use curve_types::Ino;
-use curve_wire::proto::{AllocateFile, CopyRange, mutation};
+use curve_wire::file::{MTIME_REFRESH_AFTER, now_ns};
+use curve_wire::proto::{AllocateFile, CopyRange, WriteFile, mutation};
 
 use futures::{StreamExt, stream};
 use tokio::time::timeout;
@@ -153,7 +154,32 @@ impl FileIo {
                 .get_or_insert_with(|| self.grants.claim(ino.partition(), committed.quota));
             self.grants.raise(claim, growth).await?;
         }
-        Ok((growth, committed.modified_ns))
+        let mtime = match buffer.is_idle() {
+            true => self.refresh_mtime(request, ino, committed.modified_ns).await?,
+            false => committed.modified_ns,
+        };
+        Ok((growth, mtime))
+    }
+
+    /// Commits a new mtime, by a write without data, if the committed one is old. This does not
+    /// depend on the lifecycle rules, because a mount learns of a new rule after its first run.
+    /// Returns the committed mtime.
+    async fn refresh_mtime(
+        &self,
+        request: Request,
+        ino: Ino,
+        before_ns: i64,
+    ) -> Result<i64, FsError> {
+        let shown_ns = now_ns();
+        let is_old = shown_ns.saturating_sub(before_ns) > MTIME_REFRESH_AFTER.as_nanos() as i64;
+        if !is_old || !self.session.placement.has_format_1() {
+            return Ok(before_ns);
+        }
+        let write = WriteFile { ino: ino.0, shown_ns, before_ns, ..WriteFile::default() };
+        let commit = self.session.mutate(request, ino, mutation::Kind::Write(write));
+        let reply = Box::pin(commit).await?;
+        self.open_files.own_writes.record(request.mount(), &reply);
+        Ok(reply.changed.first().map_or(shown_ns, |file| file.modified_ns))
     }
 
     /// Commits a file's buffered writes, or only queues them where a delegation allows.

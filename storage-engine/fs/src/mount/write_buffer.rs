@@ -113,6 +113,11 @@ impl WriteBuffer {
         !self.is_upload_exclusive && is_alike && memory + len <= DIRTY_MAX && runs.len() < RUNS_MAX
     }
 
+    /// Whether no write is buffered or being committed in the background.
+    pub fn is_idle(&self) -> bool {
+        self.batch.is_empty() && self.upload.is_none()
+    }
+
     pub fn may_upload_in_background(&self) -> bool {
         (1..=BACKGROUND_RUNS_MAX).contains(&self.batch.runs.len())
     }
