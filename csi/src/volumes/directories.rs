@@ -96,6 +96,8 @@ fn to_volume_error(failed: FsError) -> VolumeError {
         FsError::Bucket(_) | FsError::Block(BlockError::Unavailable { .. }) => {
             VolumeError::Unavailable(text)
         }
-        FsError::Block(_) | FsError::Refused(_) | FsError::Lost { .. } => VolumeError::Failed(text),
+        FsError::Block(_) | FsError::Refused(_) | FsError::Lost { .. } | FsError::NoRoomForPins => {
+            VolumeError::Failed(text)
+        }
     }
 }

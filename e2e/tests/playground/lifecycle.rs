@@ -62,6 +62,31 @@ const TRASH: &str = r#"
     $CURVE fs check data
 "#;
 
+/// The expiry of one link changes the inode of the others, and the logs have buffered writes.
+const LINKS_AND_WRITERS: &str = r#"
+    mkdir a/logs a/links; echo old | tee a/logs/{appended,overwritten} >a/links/0
+    for n in {1..20}; do ln a/links/0 a/links/$n; done; ln a/links/0 a/kept
+    touch -d '40 days ago' a/logs/* a/kept
+    python3 - <<END
+import subprocess
+with open("a/logs/appended", "ab", 0) as one, open("a/logs/overwritten", "r+b", 0) as other:
+    one.write(b"new"); other.write(b"new")
+    rule = "--rule logs --path /l* --after 30d --action expire --run"
+    subprocess.run(["$CURVE", "fs", "lifecycle", "data", *rule.split()], check=True)
+END
+    test "$(ls b/logs | xargs) $(ls b/links | wc -l)" = 'appended overwritten 0'
+    test "$(stat -c %h b/kept)" = 22
+"#;
+
+/// The warm-up has nothing to load: one file is in the pool and the other is inline.
+const PINNED_MOVES: &str = r#"
+    mkdir src a/set; head -c 1M /dev/urandom >src/large; echo tiny >src/tiny; cp src/* a/set
+    ln a/set/large a/set/link; touch -d '40 days ago' a/set/*
+    $CURVE fs cache set data --pool default --size 16Mi; $CURVE fs cache warm data /set --pin
+    $CURVE fs lifecycle data --rule cold --path /set --after 30d --action move --run
+    holds '.[0].pool_bytes == 0' fs du data /set
+"#;
+
 fn start(directory: &Directory, setup: &str) -> Result<(Playground, [Mount; 2])> {
     let playground = Playground::start_with_bucket(directory)?;
     directory.bash(&format!("$CURVE fs create data --pool default; $CURVE {setup}"))?;
@@ -76,6 +101,21 @@ fn old_files_move_unnoticed_or_go_to_the_trash_and_return() -> Result<()> {
     directory.bash(MOVES)?;
     directory.bash(TRASH)?;
     mounts.into_iter().try_for_each(Mount::unmount)?;
+    playground.stop()
+}
+
+#[test]
+fn rules_take_every_old_link_spare_open_logs_and_keep_pins() -> Result<()> {
+    let directory = Directory::create("lifecycle-links")?;
+    let (playground, mounts) = start(&directory, "fs add-bucket data")?;
+    directory.bash(LINKS_AND_WRITERS)?;
+    directory.bash(PINNED_MOVES)?;
+    mounts.into_iter().try_for_each(Mount::unmount)?;
+    let mount = Mount::new(&playground, "data", directory.path.join("a"))?;
+    let frozen = playground.freeze_child("s3")?;
+    directory.bash("timeout -s KILL 20 diff -r -x link src a/set")?;
+    drop(frozen);
+    mount.unmount()?;
     playground.stop()
 }
 

@@ -80,6 +80,29 @@ fn mounts_and_warm_ups_fetch_each_block_once_and_survive_the_loss_of_the_cache()
 }
 
 #[test]
+fn pinned_files_need_no_bucket_after_packing_and_compaction() -> Result<()> {
+    let rig = Rig::start("pins", "files set 10M 10M; files small 20K 20K; files pieces 40K 40K")?;
+    // All these names together would be larger than the cache.
+    let warm = "ln a/set/000 a/set/link; cp a/set/000 a/set/copy; ln -s . a/top
+        holds '.files == 4' fs cache warm data /top/set /top/small/000 /pieces --pin
+        rm a/set/{link,copy} a/top";
+    rig.gets(&["a"], warm)?;
+    // The writer packs the first file, and compacts the second at its 257th fragment.
+    let rewrite = "for at in src a; do
+            dd if=src/set/000 of=$at/small/000 bs=20K seek=1 count=3 oflag=dsync
+            python3 -c \"if True:
+                import os
+                file = os.open('$at/pieces/000', os.O_WRONLY | os.O_DSYNC)
+                os.pwrite(file, b'far', 3 << 20)
+                for n in range(130): os.pwrite(file, b'x', 1 + 2 * n)\"
+        done
+        test $(stat -c %b a/pieces/000) -lt 100";
+    rig.gets(&["a"], rewrite)?;
+    ensure!(rig.gets(&["a"], "diff -r src a")? == 0);
+    rig.playground.stop()
+}
+
+#[test]
 #[ignore = "long: a block can be evicted only after ten seconds"]
 fn eviction_keeps_the_size_the_pins_and_most_of_a_larger_scan() -> Result<()> {
     // The pinned files take 2 MiB, and the scan is 10 % larger than the rest.

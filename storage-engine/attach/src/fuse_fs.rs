@@ -182,6 +182,7 @@ fn to_errno(fs: &FileSystem, inode: u64, error: FsError) -> Errno {
             Errno::EIO
         }
         FsError::Lost { .. } => Errno::EIO,
+        FsError::NoRoomForPins => Errno::ENOSPC,
     }
 }
 

@@ -27,7 +27,7 @@ use crate::error::FsError;
 use crate::metadata::MetadataSession;
 use crate::outage::{Retry, is_full, is_outage, unless_ended};
 use crate::request::Request;
-use crate::shared_cache::SharedCache;
+use crate::shared_cache::{Pinned, Pins, SharedCache};
 
 /// A reservation is used for only half its lifetime, so that no upload can outlast it.
 pub const RESERVATION_USABLE_FOR: Duration = Duration::from_secs(RESERVATION_TTL.as_secs() / 2);
@@ -43,10 +43,37 @@ const FETCH_CONCURRENCY: usize = 64;
 /// A slower read must check that the file still has the slice.
 pub const SLICES_VALID_FOR: Duration = Duration::from_secs(5);
 
+/// Why data gets a new block.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Urgency {
+    /// The rewrite can be left out. It fails if pinned data would leave the shared cache.
+    Optional,
+    /// Writes depend on the rewrite.
+    Required,
+}
+
+impl Urgency {
+    /// The shortest hole that compaction keeps. It fills shorter ones with zeroes.
+    fn hole_len_min(self) -> u64 {
+        match self {
+            // A page: no local file system has shorter holes.
+            Self::Optional => 4 << 10,
+            // Leaves at most 64 slices in a part, well below the number that requires compaction.
+            Self::Required => 64 << 10,
+        }
+    }
+
+    /// Splits the slices of a part into the groups that compaction turns into one slice each.
+    pub fn extents(self, slices: &[Slice]) -> impl Iterator<Item = &[Slice]> {
+        slices.chunk_by(move |a, b| b.at - a.end() < self.hole_len_min())
+    }
+}
+
 pub struct DataPath {
     session: Arc<MetadataSession>,
     blocks: Arc<BlockStore>,
     pub shared_cache: Arc<SharedCache>,
+    pub pins: Pins,
     /// Uploads go to the bucket of a file system that also has a pool.
     is_for_moves: bool,
     /// Indexed by partition.
@@ -86,12 +113,18 @@ impl Reservation {
     }
 }
 
+/// The bytes in these slices.
+pub fn total_len(slices: &[Slice]) -> u64 {
+    slices.iter().map(|slice| u64::from(slice.len)).sum()
+}
+
 impl DataPath {
     pub fn new(session: Arc<MetadataSession>, blocks: Arc<BlockStore>) -> Self {
         let reservations = (0..PARTITIONS_MAX).map(|_| Mutex::default()).collect();
         let shared_cache = SharedCache::new(session.clone(), blocks.clone());
+        let pins = Pins::new(session.clone(), blocks.clone());
         let full_until_s = AtomicU64::new(0);
-        Self { session, blocks, shared_cache, is_for_moves: false, reservations, full_until_s }
+        Self { session, blocks, shared_cache, pins, is_for_moves: false, reservations, full_until_s }
     }
 
     pub fn for_moves(session: Arc<MetadataSession>, blocks: Arc<BlockStore>) -> Self {
@@ -243,16 +276,13 @@ impl DataPath {
         let Some(ino) = files.first().map(|file| Ino(file.ino)).filter(|_| !data.is_empty()) else {
             return Ok(());
         };
-        let block = self.upload(request, ino.partition(), 0, data.concat().into()).await?.block;
-        self.session
-            .mutate(request, ino, mutation::Kind::Pack(PackFiles { block, files }))
-            .await
-            .map(drop)
+        let pack = |block| mutation::Kind::Pack(PackFiles { block, files: files.clone() });
+        self.replace(request, ino, (&files, data.concat().into()), Urgency::Required, pack).await
     }
 
     /// Compacts and packs the parts that the reply to a write lists. Failures are only logged.
     pub async fn tidy(&self, request: Request, ino: Ino, reply: MutationReply) {
-        self.compact_parts(request, ino, reply.crowded).await;
+        self.compact_parts(request, ino, reply.crowded, Urgency::Required).await;
         for at in reply.to_pack {
             let packed = async {
                 let mut slices = self.slices(request, ino, at, at + 1).await?.slices;
@@ -267,21 +297,33 @@ impl DataPath {
     }
 
     /// Compacts the parts that contain these offsets. Failures are only logged.
-    pub async fn compact_parts(&self, request: Request, ino: Ino, offsets: Vec<u64>) {
+    pub async fn compact_parts(
+        &self,
+        request: Request,
+        ino: Ino,
+        offsets: Vec<u64>,
+        urgency: Urgency,
+    ) {
         for offset in offsets {
-            if let Err(error) = self.compact_part(request, ino, offset).await {
+            if let Err(error) = self.compact_part(request, ino, offset, urgency).await {
                 let span = self.session.tasks.span();
                 tracing::warn!(parent: span, %error, %ino, offset, "failed to compact a file");
             }
         }
     }
 
-    pub async fn compact_part(&self, request: Request, ino: Ino, at: u64) -> Result<(), FsError> {
-        let before = self.slices(request, ino, at, at + 1).await?.slices;
+    pub async fn compact_part(
+        &self,
+        request: Request,
+        ino: Ino,
+        at: u64,
+        urgency: Urgency,
+    ) -> Result<(), FsError> {
+        let slices = self.slices(request, ino, at, at + 1).await?.slices;
         // Another client may have compacted it already. If one changes it meanwhile, that client
         // sees the same fragmentation.
-        if before.len() > 1 {
-            self.rewrite(request, ino, before).await?;
+        for extent in urgency.extents(&slices).filter(|extent| extent.len() > 1) {
+            self.rewrite(request, ino, extent.to_vec(), urgency).await?;
         }
         Ok(())
     }
@@ -294,16 +336,85 @@ impl DataPath {
         request: Request,
         ino: Ino,
         before: Vec<Slice>,
+        urgency: Urgency,
     ) -> Result<bool, FsError> {
         let (Some(first), Some(last)) = (before.first(), before.last()) else { return Ok(false) };
         let (at, end) = (first.at, last.end());
         let data = self.fetch(&before, at, end).await?;
-        let after = Some(self.upload(request, ino.partition(), at, data).await?);
-        let updates_inode = self.session.placement.has_extended_inodes();
-        let compact = CompactFile { ino: ino.0, before, after, updates_inode };
-        match self.session.mutate(request, ino, mutation::Kind::Compact(compact)).await {
+        let (len, updates_inode) =
+            (data.len() as u32, self.session.placement.has_extended_inodes());
+        let sources = [FileSlices { ino: ino.0, slices: before.clone() }];
+        let compact = |block| {
+            let after = Some(Slice { at, len, block, ..Slice::default() });
+            mutation::Kind::Compact(CompactFile { ino: ino.0, before, after, updates_inode })
+        };
+        match self.replace(request, ino, (&sources, data), urgency, compact).await {
             Err(FsError::Refused(libc::EAGAIN)) => Ok(false),
-            done => done.map(|_| true),
+            done => done.map(|()| true),
+        }
+    }
+
+    /// Uploads the data of `sources` as a new block with their pins, and commits it by `mutation`.
+    async fn replace(
+        &self,
+        request: Request,
+        ino: Ino,
+        (sources, data): (&[FileSlices], Bytes),
+        urgency: Urgency,
+        mutation: impl FnOnce(u64) -> mutation::Kind,
+    ) -> Result<(), FsError> {
+        let block = self.next_block(request, ino.partition()).await?;
+        let pinned = match urgency {
+            Urgency::Optional => self.pins.inherited(block, sources).await?,
+            // If the shared cache fails, the attempt after the commit reports it.
+            Urgency::Required => self.pins.inherited(block, sources).await.unwrap_or(None),
+        };
+        let committed = async {
+            let is_loaded = self.put_pinned(block, data, pinned.as_ref(), urgency).await?;
+            self.session.mutate(request, ino, mutation(block)).await?;
+            Ok(is_loaded)
+        };
+        let loaded = match (committed.await, pinned) {
+            (Ok(is_loaded), pinned) => pinned.filter(|_| is_loaded),
+            // After other errors, the commit may have succeeded.
+            (Err(error @ (FsError::Refused(_) | FsError::NoRoomForPins)), Some(pinned)) => {
+                self.pins.release(&pinned, block).await;
+                return Err(error);
+            }
+            (Err(error), _) => return Err(error),
+        };
+        // A warm-up may have pinned the old data meanwhile. One that does so later sees the commit.
+        let caught_up = async {
+            match self.pins.inherited(block, sources).await? {
+                Some(pinned) if Some(&pinned) != loaded.as_ref() => {
+                    self.pins.load(&pinned, block).await
+                }
+                _ => Ok(()),
+            }
+        };
+        if let Err(error) = caught_up.await {
+            let span = self.session.tasks.span();
+            tracing::warn!(parent: span, %error, %ino, block, "failed to pin rewritten data");
+        }
+        Ok(())
+    }
+
+    /// Uploads a block. Returns whether it is pinned in the shared cache too.
+    async fn put_pinned(
+        &self,
+        block: u64,
+        data: Bytes,
+        pinned: Option<&Pinned>,
+        urgency: Urgency,
+    ) -> Result<bool, FsError> {
+        if let Some(pinned) = pinned.filter(|_| urgency == Urgency::Optional) {
+            self.pins.reserve(pinned, block, data.len() as u64).await?;
+        }
+        self.blocks.put(block, data).await?;
+        let Some(pinned) = pinned else { return Ok(false) };
+        match self.pins.load(pinned, block).await {
+            Err(error) if urgency == Urgency::Optional => Err(error),
+            loaded => Ok(loaded.is_ok()),
         }
     }
 }

@@ -23,6 +23,8 @@ pub enum FsError {
          {files} files"
     )]
     Lost { names: u64, files: u64 },
+    #[error("the data is pinned, but the shared cache is full: enlarge it, or remove a warm-up")]
+    NoRoomForPins,
 }
 
 impl FsError {
@@ -35,7 +37,7 @@ impl FsError {
     pub(crate) fn errno(&self) -> i32 {
         match self {
             Self::Refused(errno) => *errno,
-            Self::Block(BlockError::NoSpace) => libc::ENOSPC,
+            Self::Block(BlockError::NoSpace) | Self::NoRoomForPins => libc::ENOSPC,
             Self::Block(_) | Self::Bucket(_) | Self::Mds(_) | Self::Lost { .. } => libc::EIO,
         }
     }

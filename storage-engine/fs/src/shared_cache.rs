@@ -4,6 +4,7 @@
 //! Objects are immutable and verified after every read, so any failure here only costs a request to
 //! the bucket.
 
+mod pins;
 mod store;
 
 use std::collections::HashMap;
@@ -18,6 +19,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep};
 
+pub use self::pins::{Pinned, Pins};
 pub use self::store::CacheStore;
 use crate::blocks::BlockStore;
 use crate::error::FsError;

@@ -2,18 +2,22 @@
 //!
 //! Reads do not use the index. Clients add an entry before they write its data, and remove it after
 //! they have discarded the data, so the total is an upper bound of the space in use.
+//! Data that is not in the bucket yet has no entry, so its pins are stored in its inode.
 
+use curve_types::Ino;
 use curve_wire::file::FILL_TIMEOUT;
-use curve_wire::proto::{AdmitCached, CachedBlock, ListCached, QueryReply};
+use curve_wire::proto::{AdmitCached, CachedBlock, FilePins, ListCached, QueryReply};
 
 use crate::errno::Errno;
 use crate::key::{Key, of_partition};
-use crate::record::Cached;
+use crate::record::{Cached, Inode};
 use crate::transaction::{Abort, Records, Transaction};
 
 const TOTAL: u64 = 0;
 
 const LISTED_MAX: usize = 1024;
+/// Bounds an inode record. The MDS keeps no more warm-ups for a file system.
+const FILE_PINS_MAX: usize = 64;
 
 fn key(t: &Transaction<'_>, position: u64) -> Key {
     Key::Cached(of_partition(t.partition()), position)
@@ -59,6 +63,25 @@ pub fn forget(t: &mut Transaction<'_>, blocks: &[CachedBlock]) -> Result<(), Abo
     }
     t.put(key(t, TOTAL), Some(&total));
     Ok(())
+}
+
+pub fn pin_file(t: &mut Transaction<'_>, request: FilePins) -> Result<(), Abort> {
+    let FilePins { ino, pins, len } = request;
+    if pins.len() > FILE_PINS_MAX {
+        return Err(Errno::EINVAL.into());
+    }
+    let inode = t.inode(Ino(ino))?;
+    t.put_inode(Ino(ino), &Inode { pins, pinned_len: len, ..inode })
+}
+
+/// The pins of those files that exist and have any.
+pub fn file_pins(records: &dyn Records, inos: &[u64]) -> Result<Vec<FilePins>, Abort> {
+    let (t, mut found) = (Transaction::new(records), Vec::new());
+    for &ino in inos {
+        let Inode { pins, pinned_len: len, .. } = t.get(Key::Inode(Ino(ino)))?.unwrap_or_default();
+        found.extend((!pins.is_empty()).then_some(FilePins { ino, pins, len }));
+    }
+    Ok(found)
 }
 
 pub fn list_cached(

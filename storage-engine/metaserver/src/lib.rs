@@ -47,7 +47,7 @@ mod two_phase;
 
 pub use batch::{Outcome, execute_command};
 pub use blocks::{borrowed, garbage, reserved, shared};
-pub use cache_index::list_cached;
+pub use cache_index::{file_pins, list_cached};
 pub use content::slices;
 pub use errno::Errno;
 pub use file_locks::{ABANDONED_LOCK_TIMEOUT_NS, LOCK_TIMEOUT_NS, conflicting_lock};

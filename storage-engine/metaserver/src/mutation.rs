@@ -75,6 +75,7 @@ pub fn execute(
         Kind::SetCeiling(ceiling) => quota::set_ceiling(t, ceiling),
         Kind::AdmitCached(request) => cache_index::admit(t, now, request),
         Kind::ForgetCached(request) => cache_index::forget(t, &request.blocks),
+        Kind::PinFile(request) => cache_index::pin_file(t, request),
         Kind::RegisterTrash(request) => trash::register(t, request),
         Kind::RemoveTree(request) => namespace::remove_tree(t, now, &request),
         Kind::RepairInode(request) => repair::inode(t, now, &request, next_ino),
@@ -200,6 +201,8 @@ pub fn make(
         moved_len: 0,
         flags: 0,
         xattr_len: 0,
+        pins: Vec::new(),
+        pinned_len: 0,
     };
     if directory.mode & libc::S_ISGID != 0 {
         inode.gid = directory.gid;

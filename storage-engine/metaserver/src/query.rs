@@ -18,7 +18,7 @@ use crate::{
     look_up, orphans, orphans_among, parent, quota_of, quota_share, reserved, shared, slices,
     stored_attributes, target, unfinished, xattr, xattr_names,
 };
-use crate::{list_cached, trash};
+use crate::{file_pins, list_cached, trash};
 
 /// Slices per reply. A part is never split across replies.
 const SLICES_MAX: usize = 4096;
@@ -125,6 +125,7 @@ pub fn run_query(
             return Err(Errno::EINVAL.into());
         }
         Kind::Cached(request) => return list_cached(partition, now_ns(), &request),
+        Kind::FilePins(request) => reply.file_pins = file_pins(partition, &request.inos)?,
         Kind::Trashes(from) => reply.blocks = trash::list(partition, from, BLOCKS_MAX)?,
         Kind::Inodes(from) => {
             let inos = stored.inodes(Ino(from), ENTRIES_MAX)?;

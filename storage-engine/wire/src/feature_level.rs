@@ -48,6 +48,8 @@ pub enum Feature {
     WritebackWithoutRecall,
     /// Extended attributes count towards quotas.
     XattrQuota,
+    /// Inodes record the warm-ups that pin their data outside of the bucket.
+    FilePins,
 }
 
 impl Feature {
@@ -68,6 +70,7 @@ impl Feature {
             Self::CreatorFormat => 2,
             Self::WriteTimes | Self::WritebackWithoutRecall => 2,
             Self::XattrQuota => 2,
+            Self::FilePins => 2,
         }
     }
 

@@ -1,5 +1,7 @@
 //! `curve fs lifecycle`.
 
+use std::collections::HashMap;
+
 use anyhow::{Error, Result, ensure};
 use curve_client::MdsClient;
 use curve_fs::{Entry, Maintenance};
@@ -113,8 +115,10 @@ async fn preview(fs: &Maintenance, rules: &[LifecycleRule], format: Format) -> R
             path_text(&file.path),
         ]
     };
-    let total =
-        ByteSize(due.iter().map(|(file, _)| file.attributes.size).fold(0, u64::saturating_add));
+    // The hard links of a file count once.
+    let sizes: HashMap<_, _> =
+        due.iter().map(|(file, _)| (file.ino(), file.attributes.size)).collect();
+    let total = ByteSize(sizes.into_values().fold(0, u64::saturating_add));
     output::print(
         format,
         || due.iter().map(to_json).collect(),

@@ -3,17 +3,18 @@
 //! A mount compacts only the parts that it has itself split into hundreds of slices, which also
 //! throttles a writer that outpaces this task.
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
 use curve_types::Ino;
 use curve_wire::file::FRAGMENTED;
-use curve_wire::proto::{Slice, mutation, query};
+use curve_wire::proto::{FileSlices, Slice, mutation, query};
 use futures::TryStreamExt;
 use tokio::time::{Instant, sleep};
 
 use crate::blocks::BLOCK_LEN_MAX;
-use crate::data_path::DataPath;
+use crate::data_path::{DataPath, Urgency, total_len};
 use crate::error::FsError;
 use crate::metadata::MetadataSession;
 use crate::request::Request;
@@ -23,13 +24,14 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// Time limit of one round, during which the partition's garbage is not collected.
 const ROUND: Duration = Duration::from_secs(25);
 
-/// Takes the slices of one part. Compaction fills the holes between them with zeroes, so those
-/// must not be larger than the data.
+/// Takes the slices of one part. Compaction keeps holes, so a slice after one does not count. It
+/// fills gaps of less than a page with zeroes, so those must not be larger than the data.
 fn is_worth_compacting(slices: &[Slice]) -> bool {
-    let data: u64 = slices.iter().map(|slice| u64::from(slice.len)).sum();
-    slices.len() > FRAGMENTED
+    let extents: Vec<&[Slice]> = Urgency::Optional.extents(slices).collect();
+    let span: u64 = extents.iter().map(|all| all[all.len() - 1].end() - all[0].at).sum();
+    slices.len() - extents.len() >= FRAGMENTED
         && !slices.iter().all(Slice::is_moved)
-        && slices[slices.len() - 1].end() - slices[0].at <= 2 * data
+        && span <= 2 * total_len(slices)
 }
 
 /// Runs one round. Files that it does not finish stay due. A part whose compaction fails is not
@@ -70,7 +72,16 @@ pub async fn pack_partition(
         if files.is_empty() {
             break;
         }
-        data.pack(Request::INTERNAL, files).await?;
+        // A block is pinned as a whole, so only files with the same pins share one.
+        let pinned = data.pins.of_files(files.iter().map(|file| file.ino).collect()).await?;
+        let mut groups: BTreeMap<Option<&[u64]>, Vec<FileSlices>> = BTreeMap::new();
+        for file in files {
+            let pins = pinned.iter().find(|it| it.ino == file.ino).map(|it| &it.pins[..]);
+            groups.entry(pins).or_default().push(file);
+        }
+        for files in groups.into_values() {
+            data.pack(Request::INTERNAL, files).await?;
+        }
     }
     Ok(())
 }
@@ -86,7 +97,7 @@ async fn compact_file(
         let parts = slices.chunk_by(|a, b| a.at / BLOCK_LEN_MAX == b.at / BLOCK_LEN_MAX);
         let fragmented = parts.filter(|part| is_worth_compacting(part));
         for part_at in fragmented.map(|part| part[0].at).collect::<Vec<_>>() {
-            data.compact_parts(Request::INTERNAL, ino, vec![part_at]).await;
+            data.compact_parts(Request::INTERNAL, ino, vec![part_at], Urgency::Optional).await;
             sleep(PAUSE).await;
             if Instant::now() >= deadline {
                 return Ok(ControlFlow::Break(()));
@@ -108,5 +119,19 @@ mod tests {
         };
         assert!(is_worth(FRAGMENTED + 1, 100) && is_worth(FRAGMENTED + 1, 200));
         assert!(!is_worth(FRAGMENTED, 100) && !is_worth(FRAGMENTED + 1, 300));
+    }
+
+    #[test]
+    fn compaction_keeps_holes() {
+        let slices = |hole: u64| {
+            let slice = |n| Slice { at: n * 8192 + n / 20 * hole, len: 8192, ..Slice::default() };
+            Vec::from_iter((0..40).map(slice))
+        };
+        let extents = |urgency: Urgency, hole| urgency.extents(&slices(hole)).count();
+        assert_eq!([4095, 4096].map(|hole| extents(Urgency::Optional, hole)), [1, 2]);
+        assert_eq!([4096, 65536].map(|hole| extents(Urgency::Required, hole)), [1, 2]);
+        assert!(is_worth_compacting(&slices(3 << 20)), "both sides of the hole are fragmented");
+        let apart = |n| Slice { at: n * 8192, len: 4096, ..Slice::default() };
+        assert!(!is_worth_compacting(&Vec::from_iter((0..100).map(apart))));
     }
 }

@@ -8,7 +8,8 @@ use curve_types::Ino;
 use curve_wire::file::MOVED_BLOCK;
 use curve_wire::file::RESERVATION_TTL;
 use curve_wire::proto::query::Kind;
-use curve_wire::proto::{ReadFile, UnnamedFile};
+use curve_wire::proto::{ReadFile, Slice, UnnamedFile};
+use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
 
 use crate::blocks::{BLOCK_LEN_MAX, BlockStore};
@@ -123,26 +124,36 @@ async fn mark_file_blocks(
     }
 }
 
+/// A file's slices in pages, which end early if it is deleted.
+pub fn slices_of_file(
+    session: &MetadataSession,
+    ino: Ino,
+) -> BoxStream<'_, Result<Vec<Slice>, FsError>> {
+    let page = move |at| async move {
+        let rest = Kind::Read(ReadFile { ino: ino.0, at, len: u64::MAX - at });
+        let slices = match session.query(Request::INTERNAL, ino, rest).await {
+            Err(FsError::Refused(libc::ESTALE)) => return Ok(None),
+            reply => reply?.slices,
+        };
+        let next = slices.last().map(|last| last.end().next_multiple_of(BLOCK_LEN_MAX));
+        Ok(next.map(|next| (slices, next)))
+    };
+    stream::try_unfold(0, page).boxed()
+}
+
 /// A file's blocks, each with the length that the file needs of it.
 pub async fn blocks_of_file(
     session: &MetadataSession,
     ino: Ino,
 ) -> Result<BTreeMap<u64, u32>, FsError> {
-    let (mut blocks, mut at) = (BTreeMap::new(), 0);
-    loop {
-        let rest = Kind::Read(ReadFile { ino: ino.0, at, len: u64::MAX - at });
-        let slices = match session.query(Request::INTERNAL, ino, rest).await {
-            // The file was deleted during the scan.
-            Err(FsError::Refused(libc::ESTALE)) => return Ok(blocks),
-            reply => reply?.slices,
-        };
-        let Some(last) = slices.last() else { return Ok(blocks) };
-        at = last.end().next_multiple_of(BLOCK_LEN_MAX);
+    let (mut blocks, mut pages) = (BTreeMap::new(), slices_of_file(session, ino));
+    while let Some(slices) = pages.try_next().await? {
         for slice in slices.iter().filter(|slice| !slice.is_inline()) {
             let len = blocks.entry(slice.block).or_default();
             *len = (slice.offset + slice.len).max(*len);
         }
     }
+    Ok(blocks)
 }
 
 /// All pages of a query for numbers. `query` takes the number to start from.

@@ -3,29 +3,38 @@
 //! Each step is one conditional mutation, so a run can stop anywhere and two can overlap. An object
 //! that is uploaded but not committed is garbage like any other.
 
+use std::collections::HashSet;
 use std::future::ready;
 use std::path::Path;
+use std::time::Duration;
 
 use curve_types::Ino;
-use curve_wire::file::now_ns;
+use curve_wire::file::{WRITES_SETTLE_AFTER, now_ns};
 use curve_wire::proto::{
     ExpectedFile, FileAttributes, Lifecycle, LifecycleRule, LifecycleRun, Slice,
 };
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;
+use tokio::time::sleep;
 
+use super::gc_scan::slices_of_file;
 use super::rate_limit::RateLimit;
 use super::rules::{concerns, due_rule};
 use crate::blocks::BLOCK_LEN_MAX;
-use crate::data_path::DataPath;
-use crate::error::FsError;
+use crate::data_path::{DataPath, Urgency, total_len};
+use crate::error::{FsError, if_exists, malformed};
 use crate::metadata::paths::{Entry, resolve, walk};
 use crate::metadata::{MetadataClient, trash};
 use crate::request::Request;
 
 /// Files in progress, each with up to 4 MiB in memory.
 const CONCURRENCY: usize = 8;
+/// Conflicts after which a file that is still due counts as failed. A conflict is a new access time
+/// or link count, a compaction, or a step of another run.
+const CONFLICTS_MAX: usize = 32;
+/// Enough that unrelated files rarely wait for each other.
+const EXPIRY_LOCKS: usize = 4 * CONCURRENCY;
 
 /// The files that a rule applies to now.
 pub fn due_files<'a>(
@@ -37,23 +46,42 @@ pub fn due_files<'a>(
     let all = root
         .map_ok(move |(root, _)| walk(session, root, move |it| concerns(rules, &it.path)))
         .try_flatten();
-    all.try_filter_map(move |file| {
-        ready(Ok(due_rule(rules, &file, now).cloned().map(|rule| (file, rule))))
+    all.try_filter_map(move |file| async move {
+        let Some(rule) = due_rule(rules, &file, now) else { return Ok(None) };
+        // The attributes of a file from version 0.1.0 do not tell holes from data.
+        if !rule.expires && file.attributes.born_ns == 0 {
+            let is_moved = |page: Vec<Slice>| ready(page.iter().all(Slice::is_moved));
+            if slices_of_file(session, file.ino()).try_all(is_moved).await? {
+                return Ok(None);
+            }
+        }
+        Ok(Some((file, rule.clone())))
     })
     .boxed()
 }
 
 struct Run<'a> {
     client: &'a MetadataClient,
+    rules: &'a [LifecycleRule],
     data: DataPath,
     rate: RateLimit,
+    /// By inode number. The expiry of one hard link would conflict with that of the others.
+    expiring: [tokio::sync::Mutex<()>; EXPIRY_LOCKS],
+    /// The files being moved, whose other hard links are skipped.
+    moving: Mutex<HashSet<Ino>>,
     report: Mutex<LifecycleRun>,
 }
 
 pub async fn run(client: &MetadataClient, lifecycle: &Lifecycle) -> LifecycleRun {
-    let data = DataPath::for_moves(client.session().clone(), client.blocks().clone());
-    let run =
-        Run { client, data, rate: RateLimit::new(lifecycle.move_rate()), report: Mutex::default() };
+    let run = Run {
+        client,
+        rules: &lifecycle.rules,
+        data: DataPath::for_moves(client.session().clone(), client.blocks().clone()),
+        rate: RateLimit::new(lifecycle.move_rate()),
+        expiring: Default::default(),
+        moving: Mutex::default(),
+        report: Mutex::default(),
+    };
     let files = due_files(client, &lifecycle.rules);
     let walked =
         files.try_for_each_concurrent(CONCURRENCY, |(file, rule)| run.apply(file, rule)).await;
@@ -62,55 +90,101 @@ pub async fn run(client: &MetadataClient, lifecycle: &Lifecycle) -> LifecycleRun
     LifecycleRun { ended_unix_ms: (now_ns() / 1_000_000) as u64, error, ..report }
 }
 
+/// How long a mount may still have buffered writes that the file's mtime does not show.
+fn time_to_settle(file: &FileAttributes) -> Duration {
+    let age_ns = now_ns().saturating_sub(file.modified_ns);
+    WRITES_SETTLE_AFTER.saturating_sub(Duration::from_nanos(age_ns.try_into().unwrap_or(0)))
+}
+
 impl Run<'_> {
     /// Records a failure instead of returning it, so that one file cannot block the others.
     async fn apply(&self, file: Entry, rule: LifecycleRule) -> Result<(), FsError> {
         let done =
-            if rule.expires { self.expire(&file).await } else { self.move_file(file.ino()).await };
-        match done {
-            // The file was used or removed meanwhile.
-            Ok(()) | Err(FsError::Refused(libc::EAGAIN | libc::ENOENT | libc::ESTALE)) => {}
-            Err(error) => {
-                let mut report = self.report.lock();
-                report.failed_files += 1;
-                report.error = format!("rule {:?}, {:?}: {error}", rule.name, file.path);
-            }
+            if rule.expires { self.expire(&file).await } else { self.move_once(&file).await };
+        if let Err(error) = done {
+            let mut report = self.report.lock();
+            report.failed_files += 1;
+            report.error = format!("rule {:?}, {:?}: {error}", rule.name, file.path);
         }
         Ok(())
     }
 
-    async fn expire(&self, file: &Entry) -> Result<(), FsError> {
-        let (session, FileAttributes { ino, changed_ns, accessed_ns, .. }) =
-            (self.client.session(), file.attributes);
-        // Again, because a directory may have left the rule's path during the walk.
-        let (_, ancestors) = resolve(session, Request::INTERNAL, &file.path).await?;
-        trash::put(
-            session,
-            Request::INTERNAL,
-            file,
-            &ancestors,
-            Some(ExpectedFile { ino, changed_ns, accessed_ns }),
-        )
-        .await?;
+    async fn expire(&self, listed: &Entry) -> Result<(), FsError> {
+        // Only a rule with an age of seconds has to wait.
+        let pause = time_to_settle(&listed.attributes);
+        if !pause.is_zero() {
+            sleep(pause).await;
+        }
+        let _lock = self.expiring[listed.ino().number() as usize % EXPIRY_LOCKS].lock().await;
+        let mut conflicts = 0;
+        loop {
+            match self.try_expire(&listed.path).await {
+                // Another client may also be changing the trash.
+                Err(FsError::Refused(
+                    libc::EAGAIN | libc::EEXIST | libc::ENOENT | libc::ESTALE,
+                )) if conflicts < CONFLICTS_MAX => {
+                    conflicts += 1;
+                }
+                done => return done,
+            }
+        }
+    }
+
+    /// Looks the file up again, because it may have been used, replaced or moved since the walk.
+    async fn try_expire(&self, path: &Path) -> Result<(), FsError> {
+        let session = self.client.session();
+        let Some((file, ancestors)) = if_exists(resolve(session, Request::INTERNAL, path).await)?
+        else {
+            return Ok(());
+        };
+        let is_due = due_rule(self.rules, &file, now_ns()).is_some_and(|rule| rule.expires);
+        if !is_due || !time_to_settle(&file.attributes).is_zero() {
+            return Ok(());
+        }
+        let FileAttributes { ino, changed_ns, accessed_ns, .. } = file.attributes;
+        let expected = Some(ExpectedFile { ino, changed_ns, accessed_ns });
+        trash::put(session, Request::INTERNAL, &file, &ancestors, expected).await?;
         self.report.lock().expired_files += 1;
         Ok(())
     }
 
-    async fn move_file(&self, ino: Ino) -> Result<(), FsError> {
-        let (mut pages, mut is_first) = (self.data.slice_pages(ino), true);
-        while let Some(slices) = pages.try_next().await? {
-            for extent in extents_to_move(&slices) {
-                let len = extent.iter().map(|slice| u64::from(slice.len)).sum();
+    async fn move_once(&self, file: &Entry) -> Result<(), FsError> {
+        if !self.moving.lock().insert(file.ino()) {
+            return Ok(());
+        }
+        let moved = self.move_file(file).await;
+        self.moving.lock().remove(&file.ino());
+        // The file may have been deleted meanwhile.
+        if_exists(moved).map(drop)
+    }
+
+    /// After a conflict it reads the file again, and continues if it is still due.
+    async fn move_file(&self, listed: &Entry) -> Result<(), FsError> {
+        let (ino, mut at, mut is_first) = (listed.ino(), 0, true);
+        let (mut conflict_at, mut conflicts) = (0, 0);
+        loop {
+            let reply = self.data.slices(Request::INTERNAL, ino, at, u64::MAX).await?;
+            let attributes = reply.attributes.ok_or_else(malformed)?;
+            let file = Entry { path: listed.path.clone(), attributes };
+            let is_due = due_rule(self.rules, &file, now_ns()).is_some();
+            let Some(last) = reply.slices.last().filter(|_| is_due) else { return Ok(()) };
+            at = last.end().next_multiple_of(BLOCK_LEN_MAX);
+            for extent in extents_to_move(&reply.slices) {
+                let (start, len) = (extent[0].at, total_len(&extent));
                 self.rate.admit(len).await;
-                if !self.data.rewrite(Request::INTERNAL, ino, extent).await? {
-                    return Ok(());
+                if !self.data.rewrite(Request::INTERNAL, ino, extent, Urgency::Optional).await? {
+                    conflicts = if start == conflict_at { conflicts + 1 } else { 1 };
+                    (at, conflict_at) = (start, start);
+                    break;
                 }
                 let mut report = self.report.lock();
                 report.moved_files += u64::from(std::mem::take(&mut is_first));
                 report.moved_bytes += len;
             }
+            if conflicts > CONFLICTS_MAX {
+                return Err(FsError::Refused(libc::EAGAIN));
+            }
         }
-        Ok(())
     }
 }
 

@@ -1,5 +1,6 @@
 //! Loads files into the shared cache. A repeated run downloads only what is missing.
 
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ffi::OsStr;
 use std::future::ready;
 use std::os::unix::ffi::OsStrExt;
@@ -9,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use curve_types::ByteSize;
 use curve_wire::file::FILL_TIMEOUT;
-use curve_wire::proto::{DataPolicy, SharedCache, Warmup, WarmupProgress};
+use curve_wire::proto::{DataPolicy, SharedCache, Slice, Warmup, WarmupProgress};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;
@@ -17,22 +18,23 @@ use thiserror::Error;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
-use super::gc_scan::blocks_of_file;
+use super::gc_scan::{blocks_of_file, slices_of_file};
 use super::rate_limit::RateLimit;
 use super::rules::data_len;
 use crate::data_path::DataPath;
 use crate::error::{FsError, if_exists};
 use crate::inode::is_regular;
 use crate::metadata::MetadataClient;
-use crate::metadata::paths::{Entry, follow, resolve, walk};
+use crate::metadata::paths::{Entry, follow, walk};
 use crate::metadata::trash::is_in_trash;
-use crate::request::Request;
-use crate::shared_cache::CacheStore;
+use crate::shared_cache::{CacheStore, Pins};
 
 /// Files in progress, and objects in memory.
 const CONCURRENCY: usize = 16;
 /// Some two million paths. The list is kept in memory.
 const FILE_LIST_LEN_MAX: u64 = 128 << 20;
+/// Over the blocks of a file that keeps changing. One pass follows each rewrite of its data.
+const PASSES_MAX: usize = 4;
 const ROOM_POLL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Error)]
@@ -60,6 +62,7 @@ struct Run<'a> {
     warmup: &'a Warmup,
     progress: &'a Mutex<WarmupProgress>,
     store: CacheStore,
+    pins: Pins,
     rate: RateLimit,
     slots: Semaphore,
     /// The number of paths that do not exist, and one of them.
@@ -82,6 +85,7 @@ pub async fn run(
         warmup,
         progress,
         store,
+        pins: Pins::new(client.session().clone(), client.blocks().clone()),
         rate,
         slots,
         missing: Mutex::default(),
@@ -94,6 +98,7 @@ pub async fn run(
         progress.total_bytes = progress.total_bytes.saturating_add(run.bucket_len(&file));
     }
     let ((count, example), total) = (run.missing.lock().clone(), progress.lock().total_bytes);
+    let total = if total > cache.size { run.distinct_len(&list).await? } else { total };
     if total > cache.size {
         let (total, size) = (ByteSize(total), ByteSize(cache.size));
         return Err(WarmupError::Final(format!(
@@ -133,14 +138,11 @@ impl Run<'_> {
 
     async fn find(&self, path: PathBuf) -> Result<Option<Entry>, FsError> {
         let session = self.client.session();
-        let look_up = |path: PathBuf| async move {
-            follow(session, resolve(session, Request::INTERNAL, &path).await?.0).await
-        };
-        let mut found = if_resolved(look_up(path.clone()).await)?;
+        let mut found = if_resolved(follow(session, &path).await)?;
         // Trailing blanks are an accident, unless a file has them in its name.
         let trimmed = OsStr::from_bytes(path.as_os_str().as_bytes().trim_ascii_end());
         if found.is_none() && trimmed != path.as_os_str() {
-            found = if_resolved(look_up(trimmed.into()).await)?;
+            found = if_resolved(follow(session, Path::new(trimmed)).await)?;
         }
         if found.is_none() {
             let mut missing = self.missing.lock();
@@ -169,7 +171,7 @@ impl Run<'_> {
         Ok(data.fetch(&slices, 0, file.attributes.size).await?)
     }
 
-    /// Relative paths in the list start at its directory.
+    /// Relative paths in the list start at its directory. A file with several names comes once.
     fn files<'a>(&'a self, list: &'a [u8]) -> BoxStream<'a, Result<Entry, FsError>> {
         let base = Path::new(&self.warmup.file_list).parent().unwrap_or(Path::new("/"));
         let given = self.warmup.paths.iter().map(|path| PathBuf::from(OsStr::from_bytes(path)));
@@ -182,9 +184,34 @@ impl Run<'_> {
             .map_ok(|top| walk(self.client.session(), top, |it| !is_in_trash(&it.path)))
             .try_flatten();
         let all = all.try_filter_map(move |entry| async move {
-            if_resolved(follow(self.client.session(), entry).await)
+            match entry.is_symlink() {
+                true => if_resolved(follow(self.client.session(), &entry.path).await),
+                false => Ok(Some(entry)),
+            }
         });
-        all.try_filter(|entry| ready(is_regular(entry.attributes.mode))).boxed()
+        let mut seen = HashSet::new();
+        all.try_filter(move |it| ready(is_regular(it.attributes.mode) && seen.insert(it.ino())))
+            .boxed()
+    }
+
+    /// The room that the files need. Their attributes count shared blocks several times, and the
+    /// holes of a file from version 0.1.0. It takes a query per file.
+    async fn distinct_len(&self, list: &[u8]) -> Result<u64, FsError> {
+        let (session, has_pool) = (self.client.session(), self.client.blocks().has_pool());
+        let pages = self.files(list).map_ok(|file| slices_of_file(session, file.ino()));
+        let mut pages = pages.try_flatten_unordered(CONCURRENCY);
+        let (mut blocks, mut inline_len) = (HashMap::<u64, u32>::new(), 0);
+        while let Some(slices) = pages.try_next().await? {
+            for slice in slices {
+                if self.pins.is_in_bucket(&slice) {
+                    let len = blocks.entry(slice.block).or_default();
+                    *len = (slice.offset + slice.len).max(*len);
+                } else if !has_pool {
+                    inline_len += u64::from(slice.len);
+                }
+            }
+        }
+        Ok(inline_len + blocks.into_values().map(u64::from).sum::<u64>())
     }
 
     /// Comes before any load, whose eviction could otherwise race with the pin.
@@ -196,24 +223,49 @@ impl Run<'_> {
     }
 
     async fn load_file(&self, file: Entry) -> Result<(), WarmupError> {
-        let (session, mut uncounted) = (self.client.session(), self.bucket_len(&file));
-        let mut blocks = blocks_of_file(session, file.ino()).await?;
-        blocks.retain(|block, _| self.client.blocks().is_in_bucket(*block));
-        let file = &file;
-        let loads = stream::iter(blocks).map(|(block, len)| async move {
-            match self.load_block(block, len.into()).await {
-                // The file was overwritten or deleted meanwhile.
-                Err(_) if !blocks_of_file(session, file.ino()).await?.contains_key(&block) => Ok(0),
-                loaded => loaded.map(|()| u64::from(len)),
+        let (session, ino) = (self.client.session(), file.ino());
+        if self.warmup.pin {
+            self.pin_other_data(&file).await?;
+        }
+        let (mut uncounted, mut done) = (self.bucket_len(&file), BTreeSet::new());
+        // A rewrite that commits before its old blocks are pinned does not pin the new one.
+        for _ in 0..if self.warmup.pin { PASSES_MAX } else { 1 } {
+            let mut blocks = blocks_of_file(session, ino).await?;
+            blocks.retain(|block, _| {
+                self.client.blocks().is_in_bucket(*block) && done.insert(*block)
+            });
+            if blocks.is_empty() {
+                break;
             }
-        });
-        let mut loads = loads.buffer_unordered(CONCURRENCY);
-        while let Some(len) = loads.try_next().await? {
-            self.progress.lock().bytes += len.min(uncounted);
-            uncounted = uncounted.saturating_sub(len);
+            let loads = stream::iter(blocks).map(|(block, len)| async move {
+                match self.load_block(block, len.into()).await {
+                    // The file was overwritten or deleted meanwhile.
+                    Err(_) if !blocks_of_file(session, ino).await?.contains_key(&block) => Ok(0),
+                    loaded => loaded.map(|()| u64::from(len)),
+                }
+            });
+            let mut loads = loads.buffer_unordered(CONCURRENCY);
+            while let Some(len) = loads.try_next().await? {
+                self.progress.lock().bytes += len.min(uncounted);
+                uncounted = uncounted.saturating_sub(len);
+            }
         }
         let mut progress = self.progress.lock();
         (progress.files, progress.bytes) = (progress.files + 1, progress.bytes + uncounted);
+        Ok(())
+    }
+
+    /// Pins a file's inline data and its data in the pool, which may go to the bucket later.
+    async fn pin_other_data(&self, file: &Entry) -> Result<(), FsError> {
+        let is_in_bucket =
+            |page: Vec<Slice>| ready(page.iter().all(|it| self.pins.is_in_bucket(it)));
+        // Compaction can also bring moved data back to the pool.
+        if self.client.blocks().has_pool()
+            || !slices_of_file(self.client.session(), file.ino()).try_all(is_in_bucket).await?
+        {
+            let range = (file.ino(), file.attributes.size);
+            if_exists(self.pins.pin_file(self.policy, range, self.warmup.id).await)?;
+        }
         Ok(())
     }
 

@@ -47,6 +47,7 @@ pub fn is_small(kind: &Kind) -> bool {
         Kind::SetAttributes(args) => args.size.is_none(),
         Kind::SetXattr(_) | Kind::RemoveXattr(_) | Kind::NoteAccess(_) => true,
         Kind::ReserveQuota(_) | Kind::AdmitCached(_) | Kind::ForgetCached(_) => true,
+        Kind::PinFile(_) => true,
         Kind::Write(args) => args.slices.len() <= SLICES_MAX,
         _ => false,
     }

@@ -2,7 +2,7 @@
 //! tree. Only `follow` follows symbolic links.
 
 use std::collections::VecDeque;
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::num::NonZero;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
@@ -46,6 +46,10 @@ impl Entry {
     pub fn is_directory(&self) -> bool {
         is_directory(self.attributes.mode)
     }
+
+    pub fn is_symlink(&self) -> bool {
+        self.attributes.mode & libc::S_IFMT == libc::S_IFLNK
+    }
 }
 
 pub fn names(path: &Path) -> impl Iterator<Item = &OsStr> {
@@ -86,20 +90,36 @@ pub async fn resolve(
     Ok((entry, ancestors))
 }
 
-/// The target of a symbolic link, or any other entry itself.
-pub async fn follow(session: &Arc<MetadataSession>, mut entry: Entry) -> Result<Entry, FsError> {
-    for _ in 0..LINKS_MAX {
-        if entry.attributes.mode & libc::S_IFMT != libc::S_IFLNK {
-            return Ok(entry);
+/// The entry at a path, with symbolic links followed in all of its names.
+pub async fn follow(session: &Arc<MetadataSession>, path: &Path) -> Result<Entry, FsError> {
+    let attributes = tree::attributes(session, Request::INTERNAL, Ino::ROOT).await?;
+    let (mut walked, mut links) = (vec![Entry { path: "/".into(), attributes }], 0);
+    let mut left: VecDeque<OsString> = names(path).map(OsStr::to_owned).collect();
+    while let Some(name) = left.pop_front() {
+        if name == ".." {
+            walked.truncate((walked.len() - 1).max(1));
+            continue;
         }
-        let target = session
-            .query(Request::INTERNAL, entry.ino(), query::Kind::Target(entry.ino().0))
-            .await?
-            .value;
-        let path = entry.path.with_file_name(OsStr::from_bytes(&target));
-        entry = resolve(session, Request::INTERNAL, &path).await?.0;
+        let (parent, raw) = (&walked[walked.len() - 1], Bytes::copy_from_slice(name.as_bytes()));
+        let attributes = child(session, Request::INTERNAL, parent.ino(), raw).await?;
+        let entry = Entry { path: parent.path.join(name), attributes };
+        if !entry.is_symlink() {
+            walked.push(entry);
+            continue;
+        }
+        links += 1;
+        if links > LINKS_MAX {
+            return Err(FsError::Refused(libc::ELOOP));
+        }
+        let kind = query::Kind::Target(attributes.ino);
+        let target = session.query(Request::INTERNAL, entry.ino(), kind).await?.value;
+        let target = Path::new(OsStr::from_bytes(&target));
+        if target.is_absolute() {
+            walked.truncate(1);
+        }
+        left = names(target).map(OsStr::to_owned).chain(left).collect();
     }
-    Err(FsError::Refused(libc::ELOOP))
+    Ok(walked.swap_remove(walked.len() - 1))
 }
 
 /// Finds the paths of directories. An inode does not know its name, so that takes a scan of its

@@ -3,6 +3,7 @@
 //! Eviction is random. Epochs over a data set 10 % larger than the cache then hit about 80 %, where
 //! LRU hits nothing, and a hit need not be reported to the index.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -41,7 +42,7 @@ fn timed_out(_: Elapsed) -> FsError {
 
 /// A warm-up also pins its blocks while it runs, so that it does not evict its own. One that
 /// failed half-way pins nothing: it may have filled the cache.
-fn is_active(policy: &DataPolicy, pin: u64) -> bool {
+pub(super) fn is_active(policy: &DataPolicy, pin: u64) -> bool {
     let warmup = policy.warmups.iter().find(|warmup| warmup.id == pin);
     warmup.is_some_and(|it| match &it.progress {
         Some(done) if done.has_ended => {
@@ -107,6 +108,28 @@ impl CacheStore {
         Ok(self.list(cache, &[], 0).await?.cached_bytes)
     }
 
+    pub(super) async fn current_policy(&self) -> Result<DataPolicy, FsError> {
+        let info = timeout(CACHE_TIMEOUT, self.session.fetch_info()).await.map_err(timed_out)??;
+        Ok(info.policy.unwrap_or_default())
+    }
+
+    /// The pins of these blocks, active or not. A mount may not know of a new cache yet, so this
+    /// accepts every generation.
+    pub(super) async fn pins_of(&self, blocks: &[u64]) -> Result<BTreeSet<u64>, FsError> {
+        let (any, mut pins) =
+            (SharedCache { generation: u64::MAX, ..SharedCache::default() }, BTreeSet::new());
+        for blocks in blocks.chunks(SAMPLE as usize) {
+            let entries = self.list(&any, blocks, 0).await?.cached;
+            pins.extend(entries.into_iter().flat_map(|entry| entry.pins));
+        }
+        Ok(pins)
+    }
+
+    /// Evicts a block that no other client can be inserting.
+    pub(super) async fn remove(&self, cache: &SharedCache, block: u64) -> Result<(), FsError> {
+        self.evict(cache, self.list(cache, &[block], 0).await?.cached).await.map(drop)
+    }
+
     /// Returns false if there is no room.
     pub async fn insert(
         &self,
@@ -143,7 +166,7 @@ impl CacheStore {
         Ok((!is_cached).then_some(pins))
     }
 
-    async fn admit(
+    pub(super) async fn admit(
         &self,
         cache: &SharedCache,
         block: u64,
@@ -179,10 +202,7 @@ impl CacheStore {
         victims.retain(|victim| !victim.is_new);
         if victims.iter().any(|victim| !victim.pins.is_empty()) {
             // Fetched after the sample, so it has every warm-up that can have pinned them.
-            let Ok(Ok(info)) = timeout(CACHE_TIMEOUT, self.session.fetch_info()).await else {
-                return Ok(false);
-            };
-            let policy = info.policy.unwrap_or_default();
+            let Ok(policy) = self.current_policy().await else { return Ok(false) };
             victims.retain(|victim| !victim.pins.iter().any(|pin| is_active(&policy, *pin)));
         }
         victims.retain(|victim| {

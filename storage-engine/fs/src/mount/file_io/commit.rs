@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{FileIo, concat};
 use crate::blocks::BLOCK_LEN_MAX;
-use crate::data_path::RESERVATION_USABLE_FOR;
+use crate::data_path::{RESERVATION_USABLE_FOR, Urgency};
 use crate::error::{FsError, malformed};
 use crate::metadata::grants::Claim;
 use crate::metadata::{delegation, tree};
@@ -341,7 +341,7 @@ impl FileIo {
         parts: &BTreeSet<u64>,
     ) -> Result<(), FsError> {
         for at in parts {
-            match self.data.compact_part(request, ino, *at).await {
+            match self.data.compact_part(request, ino, *at, Urgency::Required).await {
                 Err(error @ FsError::Block(_)) if !is_outage(&error) && !is_full(&error) => {
                     return Err(error);
                 }

@@ -1,12 +1,12 @@
 //! The records behind data policies: the cache index, moved blocks and conditional renames.
 
-use curve_metaserver::{Errno, attributes, list_cached, reserved};
+use curve_metaserver::{Errno, attributes, file_pins, list_cached, reserved};
 use curve_types::Ino;
 use curve_wire::file::MOVED_BLOCK;
 use curve_wire::proto::mutation::Kind;
 use curve_wire::proto::{
-    AdmitCached, CachedBlocks, ExpectedFile, ListCached, NoteAccess, QueryReply, RenameFile,
-    ReserveBlocks,
+    AdmitCached, CachedBlocks, ExpectedFile, FilePins, ListCached, NoteAccess, QueryReply,
+    RenameFile, ReserveBlocks,
 };
 
 use crate::tree::memory::{Memory, refusal};
@@ -36,6 +36,20 @@ fn the_cache_index_counts_every_block_that_may_have_data() {
     assert_eq!(admit(&mut memory, 1, 8), Err(Errno::ESTALE));
     memory.change(Kind::ForgetCached(CachedBlocks { blocks })).expect("forget");
     assert_eq!((index(&memory, 2).cached.len(), index(&memory, 2).cached_bytes), (1, 10));
+}
+
+#[test]
+fn an_inode_keeps_its_pins_without_a_visible_change() {
+    let mut memory = Memory::new();
+    let [ino, other] =
+        ["file", "other"].map(|name| memory.make(Ino::ROOT, name, libc::S_IFREG).expect("make"));
+    let before = refusal(attributes(&memory, ino));
+    let pinned = FilePins { ino: ino.0, pins: vec![7, 8], len: 100 };
+    memory.change(Kind::PinFile(pinned.clone())).expect("pin");
+    assert_eq!(refusal(attributes(&memory, ino)), before);
+    let too_many = FilePins { pins: vec![7; 65], ..pinned };
+    assert_eq!(memory.change(Kind::PinFile(too_many)).err(), Some(Errno::EINVAL));
+    assert_eq!(refusal(file_pins(&memory, &[other.0, ino.0, 999])), Ok(vec![pinned]));
 }
 
 #[test]
