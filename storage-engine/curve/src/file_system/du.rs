@@ -33,7 +33,7 @@ pub async fn run(mds: &MdsClient, Args { name, path, depth }: Args, format: Form
             "pool_bytes": usage.pool_bytes,
             "bucket_bytes": usage.bucket_bytes,
             "files": usage.inodes,
-            "walked": !entry.attributes.has_quota,
+            "walked": usage.is_walked,
         })
     };
     let row = |(entry, usage): &(Entry, TreeUsage)| {

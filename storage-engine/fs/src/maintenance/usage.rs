@@ -1,11 +1,16 @@
 //! The size of a directory tree, by where its bytes are stored.
 
 use std::collections::HashSet;
+use std::future::ready;
 use std::path::Path;
 
+use curve_types::Ino;
+use curve_wire::proto::FileAttributes;
 use futures::TryStreamExt;
 
+use super::gc_scan::slices_of_file;
 use super::rules::data_len;
+use crate::data_path::total_len;
 use crate::error::FsError;
 use crate::inode::is_regular;
 use crate::metadata::MetadataClient;
@@ -20,6 +25,8 @@ pub struct TreeUsage {
     pub bucket_bytes: u64,
     /// Files and directories, without the top one.
     pub inodes: u64,
+    /// False if the counters of the top directory's quota were enough.
+    pub is_walked: bool,
 }
 
 impl TreeUsage {
@@ -49,19 +56,32 @@ pub async fn by_directory(
     Ok(rows)
 }
 
-/// Reads the counters of directories with a quota, and walks only the rest.
+/// The bytes of a file that are not holes. Inodes from version 0.1.0 do not count them.
+async fn exact_data_len(client: &MetadataClient, file: &FileAttributes) -> Result<u64, FsError> {
+    if file.born_ns != 0 || data_len(file) == 0 {
+        return Ok(data_len(file));
+    }
+    let pages = slices_of_file(client.session(), Ino(file.ino));
+    pages.try_fold(0, |sum, page| ready(Ok(sum + total_len(&page)))).await
+}
+
+/// Reads the counters of directories with a quota, and walks only the rest. Format 0 is always
+/// walked, because the counters take the holes in files from version 0.1.0 for data.
 async fn measure(client: &MetadataClient, top: Entry) -> Result<TreeUsage, FsError> {
     let (mut usage, mut linked, has_pool) =
         (TreeUsage::default(), HashSet::new(), client.blocks().has_pool());
     let skipped = u64::from(top.is_directory());
-    let mut entries = walk(client.session(), top, |entry| !entry.attributes.has_quota);
+    let has_format_1 = client.session().placement.has_format_1();
+    let has_counters = move |entry: &Entry| has_format_1 && entry.attributes.has_quota;
+    usage.is_walked = !has_counters(&top);
+    let mut entries = walk(client.session(), top, move |entry| !has_counters(entry));
     while let Some(entry) = entries.try_next().await? {
         let found = &entry.attributes;
         if entry.is_directory() || found.links == 1 || linked.insert(found.ino) {
             let size = if is_regular(found.mode) { found.size } else { 0 };
-            usage.add(has_pool, [size, data_len(found), found.moved_len, 1]);
+            usage.add(has_pool, [size, exact_data_len(client, found).await?, found.moved_len, 1]);
         }
-        if found.has_quota
+        if has_counters(&entry)
             && let Some(quota) = client.quota(entry.ino()).await?
         {
             let size = quota.bytes.saturating_sub(quota.xattr_bytes);
