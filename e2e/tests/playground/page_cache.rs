@@ -27,7 +27,7 @@ for lock in fcntl.lockf, fcntl.flock:
         lock(file, fcntl.LOCK_UN)
 
 (here, there), (output, pipe) = both('sent'), os.pipe()
-for at in 0, 8192:
+for at in 0, 4096:
     os.pread(here, 8192, 0)
     was = os.fstat(there)
     os.pwrite(there, b'new', at)

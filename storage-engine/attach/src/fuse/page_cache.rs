@@ -12,7 +12,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, OnceLock, Weak};
 
-use fuse_abi::linux::{fuse_notify_code, fuse_notify_inval_inode_out, fuse_notify_store_out};
+use fuse_abi::linux::{fuse_notify_code, fuse_notify_inval_inode_out};
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::Signal;
 use rustix::fs::{Mode, OFlags, openat};
@@ -43,16 +43,6 @@ pub fn drop_pages(device: &File, node: u64) -> io::Result<()> {
 pub struct PageCache(pub(super) Weak<Device>);
 
 impl PageCache {
-    /// Raises the kernel's size of a file, which `sendfile` and page faults do not revalidate.
-    pub fn extend(&self, node: u64, size: u64) {
-        let Some(device) = self.0.upgrade() else { return };
-        let empty = fuse_notify_store_out { nodeid: node, offset: size, size: 0, padding: 0 };
-        let code = fuse_notify_code::FUSE_NOTIFY_STORE as i32;
-        if let Err(error) = reply::write(&device.file, 0, -code, &[empty.as_bytes()]) {
-            tracing::debug!(%error, node, "failed to update a file's size in the kernel");
-        }
-    }
-
     /// See [`drop_pages`].
     pub async fn drop(&self, node: u64, elsewhere: Option<DropPagesElsewhere>) -> io::Result<()> {
         let device = self.0.upgrade().ok_or(io::ErrorKind::NotConnected)?;

@@ -32,7 +32,6 @@ impl Mount {
         self.revalidate(fs, ino);
         let view = fs.view(ino).await?;
         if !fs.has_current_pages(ino, view.pages) {
-            caller.pages.extend(ino.0, view.attributes.size);
             caller.pages.drop(ino.0, self.drop_pages.clone()).await?;
             fs.note_dropped_pages(ino, view.pages);
         }
