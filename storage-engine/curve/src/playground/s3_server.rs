@@ -1,10 +1,11 @@
 //! The S3 server of `--s3 embedded`, which stores the objects of one bucket as files. It implements
-//! only the operations that `curve-bucket` uses: PutObject, ranged GetObject, DeleteObject and
+//! only the operations that `curve-bucket` uses: PutObject, GetObject, DeleteObject and
 //! ListObjectsV2.
 //!
 //! `s3s` was rejected: it adds a minute to each cold build, and `s3s-fs` replies before syncing and
 //! hashes the whole object for every ranged read.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::fmt::Write as _;
 use std::fs::{self, File, Metadata};
@@ -31,8 +32,10 @@ use tempfile::NamedTempFile;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::spawn_blocking;
 
-/// A block is at most 4 MiB plus checksums.
-const OBJECT_LEN_MAX: usize = 8 << 20;
+/// The largest object is the index of a backup, with up to 100 MiB for each TiB of data.
+const OBJECT_LEN_MAX: usize = 256 << 20;
+/// A key is the name of a file.
+const KEY_LEN_MAX: usize = 255;
 /// Delay after a failed accept, which usually means that file descriptors ran out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -158,6 +161,10 @@ impl S3Server {
             let expected = "keys may contain only letters, digits, '/', '-', '_' and '.'";
             return Err(s3_error(400, "InvalidArgument", expected));
         }
+        if key.len() > KEY_LEN_MAX {
+            let expected = format!("keys may have at most {KEY_LEN_MAX} bytes");
+            return Err(s3_error(400, "KeyTooLongError", expected));
+        }
         Ok(self.objects.join(key.replace('/', "+")))
     }
 
@@ -180,16 +187,22 @@ impl S3Server {
         Ok(Response::builder().status(204).body(Full::default()).expect("a valid status"))
     }
 
-    /// Returns all keys in one response, without pagination.
+    /// Returns all keys in one response, without pagination. The only delimiter is `/`.
     fn list(&self, query: &str) -> Result<HttpResponse, S3Error> {
         let prefix = query.split('&').find_map(|pair| pair.strip_prefix("prefix="));
         let prefix = prefix.unwrap_or_default().replace("%2F", "+");
+        let is_delimited = query.split('&').any(|pair| pair == "delimiter=%2F");
+        let mut directories = BTreeSet::new();
         let mut list = "<ListBucketResult>".to_owned();
         for entry in fs::read_dir(&self.objects)? {
             let entry = entry?;
             let name = entry.file_name().into_string().unwrap_or_default();
+            let Some(rest) = name.strip_prefix(&prefix) else { continue };
+            if is_delimited && let Some((directory, _)) = rest.split_once('+') {
+                directories.insert(format!("{prefix}{directory}+").replace('+', "/"));
+                continue;
+            }
             let found = match entry.metadata() {
-                _ if !name.starts_with(&prefix) => continue,
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
                 found => found?,
             };
@@ -199,15 +212,27 @@ impl S3Server {
                 "<Contents><Key>{key}</Key><Size>{size}</Size><LastModified>{modified}</LastModified></Contents>"
             );
         }
+        for directory in directories {
+            let _ = write!(list, "<CommonPrefixes><Prefix>{directory}</Prefix></CommonPrefixes>");
+        }
         Ok(Response::new((list + "</ListBucketResult>").into()))
     }
 }
 
-/// `range` is `bytes=FIRST-LAST`; LAST may be past the end of the object.
+/// `range` is empty or `bytes=FIRST-LAST`; LAST may be past the end of the object.
 fn get(file: &Path, range: &str) -> Result<HttpResponse, S3Error> {
     let file = File::open(file)?;
     let found = file.metadata()?;
     let len = found.len();
+    let modified = DateTimePrinter::new().timestamp_to_rfc9110_string(&modified(&found)?);
+    let answer = Response::builder()
+        .header(header::LAST_MODIFIED, modified.map_err(io::Error::other)?)
+        .header(header::ETAG, e_tag(&found));
+    if range.is_empty() {
+        let mut bytes = vec![0; len as usize];
+        file.read_exact_at(&mut bytes, 0)?;
+        return Ok(answer.body(bytes.into()).expect("valid headers"));
+    }
     let range = range.strip_prefix("bytes=").and_then(|range| range.split_once('-'));
     let range = range.and_then(|(first, last)| Some((first.parse().ok()?, last.parse().ok()?)));
     let range = range.map(|(first, last): (u64, u64)| (first, last.min(len.saturating_sub(1))));
@@ -216,12 +241,8 @@ fn get(file: &Path, range: &str) -> Result<HttpResponse, S3Error> {
     };
     let mut bytes = vec![0; (last - first + 1) as usize];
     file.read_exact_at(&mut bytes, first)?;
-    let modified = DateTimePrinter::new().timestamp_to_rfc9110_string(&modified(&found)?);
-    let answer = Response::builder()
-        .status(206)
-        .header(header::CONTENT_RANGE, format!("bytes {first}-{last}/{len}"))
-        .header(header::LAST_MODIFIED, modified.map_err(io::Error::other)?)
-        .header(header::ETAG, e_tag(&found));
+    let answer =
+        answer.status(206).header(header::CONTENT_RANGE, format!("bytes {first}-{last}/{len}"));
     Ok(answer.body(bytes.into()).expect("valid headers"))
 }
 
@@ -275,7 +296,7 @@ fn hex(bytes: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use curve_bucket::Bucket;
+    use curve_bucket::{Bucket, Objects};
     use curve_types::VolumeId;
     use tempfile::TempDir;
 
@@ -322,6 +343,22 @@ mod tests {
         let absent = bucket.get(1, 0, 1, None).await.expect_err("deleted").to_string();
         assert!(absent.contains("NoSuchKey"), "{absent}");
         assert_eq!(other.get(4, 0, 300_000, None).await.expect("another's"), data);
+    }
+
+    #[tokio::test]
+    async fn backups_can_read_whole_objects_and_list_directories() {
+        let dir = TempDir::new().expect("directory");
+        let objects = Objects::open(&serve(&dir).await.at("a")).await.expect("open");
+        for (key, len) in [("b/c/1", 0), ("b/c/2", 9 << 20), ("b/d/1", 1), ("bb/1", 1), ("e", 1)] {
+            let data = Bytes::from(vec![7; len]);
+            objects.put(key, data.clone()).await.expect("put");
+            assert!(objects.get(key, |_| true).await.expect("get") == Some(data), "{key}");
+        }
+        assert_eq!(objects.directories().await.expect("list"), ["b", "bb"]);
+        assert_eq!(objects.directory("b").directories().await.expect("list"), ["c", "d"]);
+        assert_eq!(objects.directory("b").list().await.expect("list").len(), 3);
+        let refused = objects.put(&"x".repeat(300), Bytes::new()).await.expect_err("too long");
+        assert!(refused.to_string().contains("KeyTooLongError"), "{refused}");
     }
 
     #[tokio::test]
