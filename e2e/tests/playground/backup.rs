@@ -62,6 +62,30 @@ fn interrupt_a_backup(playground: &Playground, server: &S3Server) -> Result<()> 
     Ok(child.wait().map(drop)?)
 }
 
+/// Repeating the backup of a snapshot repairs lost objects, and with `--full` also corrupt ones.
+fn replace_a_damaged_backup(playground: &Playground, server: &S3Server) -> Result<()> {
+    let object = |suffix: &str| {
+        let mut objects = server.objects("backups")?;
+        objects
+            .retain(|path| path.to_string_lossy().contains("/repaired/") && path.ends_with(suffix));
+        ensure!(objects.len() <= 1, "replaced data was kept: {objects:?}");
+        Ok(objects.pop())
+    };
+    curve(playground, "volume backup repaired=data@monday")?;
+    // MinIO does not store objects as plain files.
+    if let Some(layer) = object("3")? {
+        std::fs::remove_file(layer)?;
+        curve(playground, "volume backup repaired=data@monday")?;
+        std::fs::write(object("3")?.context("the layer was not uploaded again")?, "corrupt")?;
+        curve(playground, "volume backup repaired=data@monday --full")?;
+        ensure!(std::fs::metadata(object("3")?.context("no layer")?)?.len() > 4 << 20);
+        std::fs::write(object("monday")?.context("no manifest")?, "corrupt")?;
+        curve(playground, "volume backup repaired=data@monday --full")?;
+        curve(playground, "backup verify repaired")?;
+    }
+    curve(playground, "backup delete repaired@monday").map(drop)
+}
+
 async fn back_up_and_restore(
     start: fn(&std::path::Path, &str, [&str; 2]) -> Result<S3Server>,
 ) -> Result<()> {
@@ -98,6 +122,7 @@ async fn back_up_and_restore(
         "{listed}"
     );
     ensure!(playground.mds()?.all_snapshots(None).await?.len() == 2, "an old snapshot was kept");
+    replace_a_damaged_backup(&playground, &server)?;
     interrupt_a_backup(&playground, &server)?;
     let config = playground.config();
     playground.kill_all()?;

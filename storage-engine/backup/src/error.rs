@@ -27,3 +27,13 @@ pub enum BackupError {
     #[error("volume {name:?} {problem}")]
     Target { name: String, problem: String },
 }
+
+impl BackupError {
+    /// Whether an object in the bucket is lost or corrupt, so that a retry cannot help.
+    pub(crate) fn is_damage(&self) -> bool {
+        matches!(
+            self,
+            Self::Missing(_) | Self::Malformed(_) | Self::Bucket(BucketError::Damaged { .. })
+        )
+    }
+}

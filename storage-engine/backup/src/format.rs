@@ -57,6 +57,15 @@ pub struct Layer {
     pub sha256: Bytes,
 }
 
+impl Index {
+    /// Every layer, with its key.
+    pub fn layers(&self) -> impl Iterator<Item = (String, &Layer)> {
+        self.segments.iter().flat_map(|segment| {
+            segment.layers.iter().map(|layer| (layer_key(layer.run, segment.number), layer))
+        })
+    }
+}
+
 impl Manifest {
     pub(crate) fn seal(&self) -> Bytes {
         let body = [&MAGIC[..], &FORMAT.to_le_bytes(), &self.encode_to_vec()].concat();

@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use curve_bucket::{BucketError, Objects};
@@ -107,13 +107,32 @@ impl Series {
         Ok(listing)
     }
 
-    /// The named backup, or the latest. An unreadable manifest might be that of the latest.
+    /// The named backup, or the latest.
     pub async fn find(&self, name: Option<&str>) -> Result<Backup, BackupError> {
         let (found, shown) = match name {
             Some(name) => (self.get(name.to_owned()).await?, format!("{}@{name}", self.name)),
-            None => (self.list().await?.complete()?.pop(), format!("in series {}", self.name)),
+            None => (self.latest().await?, format!("in series {}", self.name)),
         };
         found.ok_or(BackupError::NotFound(shown))
+    }
+
+    /// Fails if an unreadable manifest might be that of the latest backup. It is not if it was
+    /// written before both the snapshot and the manifest of a readable one.
+    async fn latest(&self) -> Result<Option<Backup>, BackupError> {
+        let Listing { mut backups, mut unreadable } = self.list().await?;
+        let Some(error) = unreadable.pop() else { return Ok(backups.pop()) };
+        let objects = self.manifests.list().await?;
+        let Some(latest) = backups.last() else { return Err(error) };
+        let Some(own) = objects.iter().find(|object| object.key == latest.name) else {
+            return Err(error);
+        };
+        let taken = UNIX_EPOCH + Duration::from_millis(latest.manifest.created_unix_ms);
+        let readable: HashSet<_> = backups.iter().map(|backup| &backup.name).collect();
+        let mut others = objects.iter().filter(|object| !readable.contains(&object.key));
+        if others.any(|object| object.modified > taken.min(own.modified)) {
+            return Err(error);
+        }
+        Ok(backups.pop())
     }
 
     pub(crate) async fn get(&self, name: String) -> Result<Option<Backup>, BackupError> {
@@ -170,6 +189,14 @@ impl Series {
         Ok(ranges.map(|range| (start + range.start as u64, data.slice(range))).collect())
     }
 
+    /// Checks that the bucket has every object of a backup, without downloading its layers.
+    pub(crate) async fn check_present(&self, manifest: &Manifest) -> Result<(), BackupError> {
+        let (index, stored) = (self.index(manifest).await?, self.stored_keys().await?);
+        let mut keys = index.layers().map(|(key, _)| key);
+        let missing = keys.find(|key| !stored.contains(key));
+        missing.map_or(Ok(()), |key| Err(BackupError::Missing(self.data.path(&key).into())))
+    }
+
     /// Downloads and checks everything that a restore needs.
     pub async fn verify(&self, manifest: &Manifest) -> Result<(), BackupError> {
         self.read(manifest).await?.try_for_each(|_| std::future::ready(Ok(()))).await
@@ -205,9 +232,7 @@ impl Series {
                 Err(BackupError::Missing(_)) => continue,
                 index => index?,
             };
-            for Segment { number, layers } in index.segments {
-                layers.iter().for_each(|layer| _ = garbage.remove(&layer_key(layer.run, number)));
-            }
+            index.layers().for_each(|(key, _)| _ = garbage.remove(&key));
         }
         // In this order: a backup writes its manifest before it removes its marker.
         if self.is_backup_running().await?

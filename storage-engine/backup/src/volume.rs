@@ -30,7 +30,7 @@ pub struct BackupOptions {
     pub name: String,
     /// The name of such a snapshot is this prefix and `name`. Only the latest one is kept.
     pub snapshot_prefix: String,
-    /// Share no data with earlier backups.
+    /// Share no data with earlier backups, and replace an existing backup of the same snapshot.
     pub full: bool,
     /// If the volume has a backup with this ID, no other is made.
     pub request_id: Option<String>,
@@ -92,11 +92,11 @@ async fn back_up_snapshot(
     name: &str,
     options: &BackupOptions,
 ) -> Result<Backup, BackupError> {
-    match series.get(name.to_owned()).await? {
-        Some(done) if done.manifest.snapshot_id == snapshot.id => return Ok(done),
-        Some(_) => return Err(BackupError::NameTaken(format!("{}@{name}", series.name))),
-        None => {}
-    }
+    let replaces = match find_existing(series, name, &snapshot.id, options).await? {
+        Existing::Done(backup) => return Ok(backup),
+        Existing::Replace => true,
+        Existing::Absent => false,
+    };
     let volume_id = snapshot.snapshot.clone().unwrap_or_default().volume_id;
     let siblings = optional(mds.all_snapshots(Some(id_of(&volume_id).into())).await)?;
     let siblings = siblings.into_iter().flatten().filter(|_| !options.full);
@@ -113,8 +113,46 @@ async fn back_up_snapshot(
     let backup = Backup { name: name.to_owned(), manifest };
     let node = format!("backup.{:016x}", random_run());
     let attach = AttachOptions { node, read_only: true, ..AttachOptions::default() };
-    attached(mds, snapshot, &attach, async |source| upload(series, source, backup, &bases).await)
-        .await
+    let work = async |source: &Volume| upload(series, source, backup, &bases).await;
+    let backup = attached(mds, snapshot, &attach, work).await?;
+    if replaces {
+        // After a failure, the next deletion frees the data of the replaced backup.
+        let _ = series.collect_garbage().await;
+    }
+    Ok(backup)
+}
+
+/// What the bucket has under the name of a new backup.
+enum Existing {
+    Absent,
+    Replace,
+    Done(Backup),
+}
+
+async fn find_existing(
+    series: &Series,
+    name: &str,
+    snapshot_id: &Bytes,
+    options: &BackupOptions,
+) -> Result<Existing, BackupError> {
+    let backup = match series.get(name.to_owned()).await {
+        Ok(Some(backup)) => backup,
+        Ok(None) => return Ok(Existing::Absent),
+        Err(error) if error.is_damage() && options.full => return Ok(Existing::Replace),
+        Err(error) => return Err(error),
+    };
+    if backup.manifest.snapshot_id != snapshot_id {
+        return Err(BackupError::NameTaken(format!("{}@{name}", series.name)));
+    }
+    let is_retry = options.request_id.as_ref() == Some(&backup.manifest.request_id);
+    if options.full && !is_retry {
+        return Ok(Existing::Replace);
+    }
+    match series.check_present(&backup.manifest).await {
+        Ok(()) => Ok(Existing::Done(backup)),
+        Err(error) if error.is_damage() => Ok(Existing::Replace),
+        Err(error) => Err(error),
+    }
 }
 
 /// Creates the volume `name` from a backup. The data goes to a staging volume, of which `name` is

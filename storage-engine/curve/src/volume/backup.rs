@@ -22,7 +22,7 @@ pub struct BackupArgs {
     /// Afterwards delete all but this many backups of each volume.
     #[arg(long, value_name = "COUNT")]
     keep: Option<NonZeroUsize>,
-    /// Upload all data, sharing none with earlier backups.
+    /// Upload all data, sharing none with earlier backups. Replaces a backup of the same snapshot.
     #[arg(long)]
     full: bool,
     /// Skip the volumes that already have a backup made with this ID, for retries.
