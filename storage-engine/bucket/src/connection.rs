@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use object_store::aws::{
-    AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, AwsCredential, AwsCredentialProvider,
+    AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, AwsCredential, AwsCredentialProvider, Checksum,
 };
 use object_store::client::{HttpClient, HttpConnector};
 use object_store::{
@@ -104,6 +104,11 @@ impl Connector {
             Credentials::InstanceMetadata => Arc::new(instance_metadata(&builder, environment)?),
         };
         Ok(Self { builder, credentials })
+    }
+
+    /// Makes its clients send `x-amz-checksum-sha256` with uploads. Not every server accepts that.
+    pub fn with_checksums(self) -> Self {
+        Self { builder: self.builder.with_checksum_algorithm(Checksum::SHA256), ..self }
     }
 
     /// A client of the bucket at `url`.

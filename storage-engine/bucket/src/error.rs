@@ -23,6 +23,8 @@ pub enum BucketError {
     Silent { bucket: String, after: Duration },
     #[error("object {object} is corrupt: checksum mismatch or truncated")]
     Damaged { object: Path },
+    #[error("object {object} is in an archive storage class: restore it in S3 first")]
+    Archived { object: Path },
     /// A step of the bucket check failed.
     #[error("bucket {bucket:?} at endpoint {url}: {problem}")]
     Check { bucket: String, url: String, problem: String, is_denied: bool },
@@ -106,6 +108,17 @@ pub fn is_absent(error: &Error) -> bool {
 /// already selects a bucket, so that the bucket's name in the URL becomes a key.
 pub fn is_misdirected_listing(error: &Error) -> bool {
     code(error).is_some_and(|code| code == "NoSuchKey")
+}
+
+/// Whether a lifecycle rule has moved the object to a storage class that cannot be read directly.
+pub fn is_archived(error: &Error) -> bool {
+    code(error).is_some_and(|code| code == "InvalidObjectState")
+}
+
+/// Whether the server refused an upload for its lack of a checksum, as it does in a bucket with
+/// default Object Lock retention. The code is a generic one, but the message names the header.
+pub fn needs_checksum(error: &Error) -> bool {
+    reason(error).to_ascii_lowercase().contains("content-md5")
 }
 
 /// Whether a retry may succeed. Servers return 400 for an upload that is corrupted or stalls in

@@ -1,6 +1,7 @@
 //! Whole objects by key, for backups. The caller verifies what it reads.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -10,7 +11,7 @@ use object_store::path::Path;
 use object_store::{Error, ObjectMeta, ObjectStore, ObjectStoreExt};
 
 use crate::connection::{Connector, Environment};
-use crate::error::is_transient;
+use crate::error::{is_archived, is_transient, needs_checksum};
 use crate::settings::Settings;
 use crate::{BucketError, RETRY_TIMEOUT, TRIES_MAX};
 
@@ -22,6 +23,10 @@ const FIRST_CONTACT: Duration = Duration::from_secs(5);
 pub struct Objects {
     bucket: String,
     store: Arc<dyn ObjectStore>,
+    /// The client for uploads once `needs_checksums` is set.
+    checksumming: Arc<dyn ObjectStore>,
+    /// Set when the server first refuses an upload without a checksum.
+    needs_checksums: Arc<AtomicBool>,
     root: Path,
 }
 
@@ -36,20 +41,23 @@ impl Objects {
     pub async fn open(at: &proto::Bucket) -> Result<Self, BucketError> {
         let (settings, environment) = (Settings::of_new(at)?, Environment::of_process());
         let connect = |retry_timeout| {
-            let connector = Connector::new(&settings, &environment, retry_timeout);
-            let store = connector.and_then(|connector| connector.connect(&settings.url));
-            let (bucket, root) = (settings.name.clone(), settings.prefix.clone());
-            match store {
-                Ok(store) => Ok(Self { bucket, store: Arc::new(store), root }),
-                Err(error) => Err(BucketError::Request { bucket, error }),
-            }
+            let connector = Connector::new(&settings, &environment, retry_timeout)?;
+            Ok(Self {
+                bucket: settings.name.clone(),
+                store: Arc::new(connector.connect(&settings.url)?),
+                checksumming: Arc::new(connector.with_checksums().connect(&settings.url)?),
+                needs_checksums: Arc::default(),
+                root: settings.prefix.clone(),
+            })
         };
-        connect(FIRST_CONTACT)?.directories().await?;
-        connect(RETRY_TIMEOUT)
+        let failed = |error| BucketError::Request { bucket: settings.name.clone(), error };
+        connect(FIRST_CONTACT).map_err(failed)?.directories().await?;
+        connect(RETRY_TIMEOUT).map_err(failed)
     }
 
     pub fn new(store: Arc<dyn ObjectStore>) -> Self {
-        Self { bucket: store.to_string(), store, root: Path::default() }
+        let (bucket, checksumming) = (store.to_string(), store.clone());
+        Self { bucket, store, checksumming, needs_checksums: Arc::default(), root: Path::default() }
     }
 
     pub fn directory(&self, key: &str) -> Self {
@@ -64,7 +72,12 @@ impl Objects {
     pub async fn put(&self, key: &str, data: Bytes) -> Result<(), BucketError> {
         let mut more = 1..TRIES_MAX;
         loop {
-            match self.store.put(&self.path(key), data.clone().into()).await {
+            let has_checksum = self.needs_checksums.load(Ordering::Relaxed);
+            let store = if has_checksum { &self.checksumming } else { &self.store };
+            match store.put(&self.path(key), data.clone().into()).await {
+                Err(error) if !has_checksum && needs_checksum(&error) => {
+                    self.needs_checksums.store(true, Ordering::Relaxed);
+                }
                 Err(error) if is_transient(&error) && more.next().is_some() => {}
                 done => return done.map(drop).map_err(|error| self.failed(error)),
             }
@@ -83,6 +96,7 @@ impl Objects {
                 Ok(data) if valid(&data) => return Ok(Some(data)),
                 Ok(_) => {}
                 Err(Error::NotFound { .. }) => return Ok(None),
+                Err(error) if is_archived(&error) => return Err(BucketError::Archived { object }),
                 Err(error) => return Err(self.failed(error)),
             }
         }

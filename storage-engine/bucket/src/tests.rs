@@ -5,6 +5,7 @@ mod credentials;
 mod layouts;
 mod mock;
 mod network;
+mod objects;
 mod spellings;
 
 use std::os::unix::fs::FileExt;

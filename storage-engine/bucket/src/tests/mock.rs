@@ -43,6 +43,10 @@ pub struct State {
     pub metadata_requests: usize,
     /// The `Host` header of the last request to S3.
     pub host: String,
+    /// Whether the bucket has default Object Lock retention.
+    pub is_locked: bool,
+    /// Whether all objects are in an archive storage class.
+    pub is_archived: bool,
 }
 
 pub struct Server {
@@ -192,6 +196,13 @@ impl State {
         match permission {
             _ if self.denied == Some(permission) => return refusal(403, "AccessDenied"),
             "s3:ListBucket" => return self.list(&parameter(head, "prefix").unwrap_or_default()),
+            "s3:GetObject" if self.is_archived => return refusal(403, "InvalidObjectState"),
+            "s3:PutObject"
+                if self.is_locked && header(head, "x-amz-checksum-sha256").is_empty() =>
+            {
+                let message = "<Message>Content-MD5 OR x-amz-checksum- is required</Message>";
+                return reply(400, format!("<Error><Code>InvalidRequest</Code>{message}</Error>"));
+            }
             "s3:GetObject" => return self.get(key),
             "s3:PutObject" => self.objects.insert(key.to_owned(), body),
             _ => self.objects.remove(key),
