@@ -1,13 +1,17 @@
 //! Backups of a striped volume to a real S3 server, restored into another cluster.
 
-use std::process::Command;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use curve_client::{BlockDevice, Volume};
+use curve_client::{AttachOptions, BlockDevice, Volume};
 use curve_e2e::load::attach;
 use curve_e2e::playground::{Directory, Playground, binary};
 use curve_e2e::s3_server::{KEYS, S3Server, env};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use serde_json::Value;
 
 const ADDRESS: &str = "127.0.0.1:19300";
@@ -86,6 +90,50 @@ fn replace_a_damaged_backup(playground: &Playground, server: &S3Server) -> Resul
     curve(playground, "backup delete repaired@monday").map(drop)
 }
 
+/// Retention spares the backup of a restore that has only a session, as with read-only keys.
+async fn spare_a_backup_in_use(playground: &Playground, server: &S3Server) -> Result<()> {
+    let runs = || {
+        let mut objects = server.objects("backups")?;
+        objects.retain(|path| path.to_string_lossy().contains("/spared/_data/"));
+        let run =
+            |path: &PathBuf| Some(path.to_str()?.split("/_data/").nth(1)?.get(..16)?.to_owned());
+        Ok::<_, anyhow::Error>(BTreeSet::from_iter(objects.iter().filter_map(run)))
+    };
+    playground.curve(&["volume", "create", "spared", "--size", "1Mi"])?;
+    curve(playground, "volume backup spared")?;
+    let node = format!("restore.{}", runs()?.first().context("no backup")?);
+    let mds = playground.mds()?;
+    let session = mds.attach("spared", &AttachOptions { node, ..AttachOptions::default() }).await?;
+    curve(playground, "volume backup spared --keep 1")?;
+    ensure!(runs()?.len() == 2, "the backup was deleted during its restore");
+    mds.detach(session.id, session.volume).await?;
+    curve(playground, "volume backup spared --keep 1")?;
+    ensure!(runs()?.len() == 1, "the backup was kept after its restore");
+    Ok(())
+}
+
+/// The restore cannot finish, because the chunkservers are frozen until it has got the signal.
+async fn cancel_a_restore(playground: &Playground) -> Result<()> {
+    let names = playground.pids()?.into_iter().map(|(name, _)| name);
+    let names = names.filter(|name| name.starts_with("chunkserver"));
+    let frozen = names.map(|name| playground.freeze_child(&name)).collect::<Result<Vec<_>>>()?;
+    ensure!(!frozen.is_empty(), "no chunkserver was found");
+    let mut command = Command::new(binary()?);
+    command.args(words("volume restore data")).envs(env(KEYS)).stderr(Stdio::piped());
+    let mut child = command.env("CURVE_CONFIG", playground.config()).spawn()?;
+    let mds = playground.mds()?;
+    while mds.list_volumes("", 0).await?.volumes.is_empty() && child.try_wait()?.is_none() {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    kill(Pid::from_raw(child.id() as i32), Signal::SIGINT)?;
+    drop(frozen);
+    let said = String::from_utf8(child.wait_with_output()?.stderr)?;
+    ensure!(said.contains("the restore was cancelled"), "{said}");
+    ensure!(mds.list_volumes("", 0).await?.volumes.is_empty(), "its volume was left: {said}");
+    ensure!(mds.all_snapshots(None).await?.is_empty(), "its snapshot was left: {said}");
+    Ok(())
+}
+
 async fn back_up_and_restore(
     start: fn(&std::path::Path, &str, [&str; 2]) -> Result<S3Server>,
 ) -> Result<()> {
@@ -124,11 +172,13 @@ async fn back_up_and_restore(
     ensure!(playground.mds()?.all_snapshots(None).await?.len() == 2, "an old snapshot was kept");
     replace_a_damaged_backup(&playground, &server)?;
     interrupt_a_backup(&playground, &server)?;
+    spare_a_backup_in_use(&playground, &server).await?;
     let config = playground.config();
     playground.kill_all()?;
     std::fs::remove_dir_all(config.parent().context("its directory")?)?;
 
     let playground = Playground::start_small(&directory)?;
+    cancel_a_restore(&playground).await?;
     curve(&playground, "volume restore data")?;
     check(&playground, "data", &model).await?;
     refuses(&playground, "volume restore data@monday", "exists: choose another name")?;

@@ -24,16 +24,24 @@ pub enum BackupError {
     NameTaken(String),
     #[error("the backup stalled for so long that its data may have been collected: repeat it")]
     Stalled,
+    #[error("backup {0} has just been replaced: repeat the restore")]
+    Replaced(String),
+    #[error("the restore was cancelled")]
+    Cancelled,
+    #[error("volume {name:?} is partly overwritten: do not use it until a restore has succeeded")]
+    Overwritten { name: String, source: Box<Self> },
     #[error("volume {name:?} {problem}")]
     Target { name: String, problem: String },
 }
 
 impl BackupError {
-    /// Whether an object in the bucket is lost or corrupt, so that a retry cannot help.
+    /// Whether an object in the bucket is lost, corrupt or archived, so that a retry cannot help.
     pub(crate) fn is_damage(&self) -> bool {
         matches!(
             self,
-            Self::Missing(_) | Self::Malformed(_) | Self::Bucket(BucketError::Damaged { .. })
+            Self::Missing(_)
+                | Self::Malformed(_)
+                | Self::Bucket(BucketError::Damaged { .. } | BucketError::Archived { .. })
         )
     }
 }

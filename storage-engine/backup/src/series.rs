@@ -1,23 +1,26 @@
-//! The backups of one volume in a bucket: listing, reading, deletion and garbage collection.
+//! The backups of one volume in a bucket: listing and reading.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use curve_bucket::{BucketError, Objects};
+use curve_client::MdsClient;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use prost::Message;
 
-use crate::format::{Index, SEGMENT, Segment, index_key, layer_key, random_run, sha256};
+use crate::format::{Index, SEGMENT, Segment, index_key, layer_key, sha256};
 use crate::{BackupError, Manifest, SEGMENTS_IN_FLIGHT, SeriesName, layer};
 
 const MANIFESTS: &str = "_backups";
-/// The marker of a backup that was killed blocks garbage collection for this long. Many times the
-/// retry timeout of one request.
-pub const MARKER_LIFETIME: Duration = Duration::from_secs(3600);
 /// Concurrent requests without much data.
-const REQUESTS_MAX: usize = 32;
+pub const REQUESTS_MAX: usize = 32;
+/// By default, Amazon S3 does not move smaller objects to another storage class.
+const ARCHIVED_LEN_MIN: u32 = 128 << 10;
+
+/// When each data object was written, by the server's clock.
+pub type Stored = HashMap<String, SystemTime>;
 
 pub struct Series {
     pub name: SeriesName,
@@ -25,6 +28,9 @@ pub struct Series {
     pub(crate) data: Objects,
     pub(crate) markers: Objects,
     pub(crate) progress: Progress,
+    pub(crate) warn: Arc<dyn Fn(String) + Send + Sync>,
+    /// The cluster whose sessions show retention the restores that cannot write a marker.
+    pub(crate) cluster: Option<MdsClient>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -47,7 +53,7 @@ pub struct Listing {
 
 impl Listing {
     /// Fails unless every manifest is readable.
-    fn complete(mut self) -> Result<Vec<Backup>, BackupError> {
+    pub(crate) fn complete(mut self) -> Result<Vec<Backup>, BackupError> {
         self.unreadable.pop().map_or(Ok(self.backups), Err)
     }
 }
@@ -57,6 +63,8 @@ impl Series {
         let part = |part| bucket.directory(&format!("{name}/{part}"));
         Self {
             progress: Arc::new(|_, _| ()),
+            warn: Arc::new(drop),
+            cluster: None,
             manifests: part(MANIFESTS),
             data: part("_data"),
             markers: part("_running"),
@@ -66,6 +74,16 @@ impl Series {
 
     pub fn with_progress(self, report: impl Fn(u64, u64) + Send + Sync + 'static) -> Self {
         Self { progress: Arc::new(report), ..self }
+    }
+
+    /// `warn` receives problems that do not make the operation fail.
+    pub fn with_warnings(self, warn: impl Fn(String) + Send + Sync + 'static) -> Self {
+        Self { warn: Arc::new(warn), ..self }
+    }
+
+    /// Makes retention also spare the backups that are being restored into this cluster.
+    pub fn with_cluster(self, mds: &MdsClient) -> Self {
+        Self { cluster: Some(mds.clone()), ..self }
     }
 
     /// All series, or those at and below `under`, by name.
@@ -189,12 +207,34 @@ impl Series {
         Ok(ranges.map(|range| (start + range.start as u64, data.slice(range))).collect())
     }
 
-    /// Checks that the bucket has every object of a backup, without downloading its layers.
+    /// Checks that the bucket has every object of a backup, and that the oldest are readable.
     pub(crate) async fn check_present(&self, manifest: &Manifest) -> Result<(), BackupError> {
-        let (index, stored) = (self.index(manifest).await?, self.stored_keys().await?);
-        let mut keys = index.layers().map(|(key, _)| key);
-        let missing = keys.find(|key| !stored.contains(key));
-        missing.map_or(Ok(()), |key| Err(BackupError::Missing(self.data.path(&key).into())))
+        let (index, stored) = (self.index(manifest).await?, self.stored().await?);
+        if let Some((key, _)) = index.layers().find(|(key, _)| !stored.contains_key(key)) {
+            return Err(BackupError::Missing(self.data.path(&key).into()));
+        }
+        self.read_oldest(&index, &stored).await
+    }
+
+    /// Reads the layers in `stored` that a lifecycle rule would archive first. A listing does not
+    /// show that an object is archived.
+    pub(crate) async fn read_oldest(
+        &self,
+        index: &Index,
+        stored: &Stored,
+    ) -> Result<(), BackupError> {
+        let oldest = |len_min| {
+            let layers = index
+                .layers()
+                .filter(|(key, layer)| layer.len >= len_min && stored.contains_key(key));
+            layers.min_by_key(|(key, _)| stored[key])
+        };
+        let mut layers = Vec::from_iter([0, ARCHIVED_LEN_MIN].into_iter().filter_map(oldest));
+        layers.dedup();
+        for (key, layer) in layers {
+            self.object(&key, &layer.sha256).await?;
+        }
+        Ok(())
     }
 
     /// Downloads and checks everything that a restore needs.
@@ -207,62 +247,14 @@ impl Series {
         Ok(self.manifests.delete(name).await?)
     }
 
-    /// Keeps `current` and the latest earlier backups of its volume, `keep` in all. Later ones stay, and
-    /// so do those of another volume: after a disaster, an empty claim must not displace them.
-    pub async fn prune(&self, current: &Backup, keep: usize) -> Result<(), BackupError> {
-        let backups = self.list().await?.backups;
-        let others = backups.iter().rev().filter(|backup| {
-            backup.manifest.volume_id == current.manifest.volume_id
-                && backup.manifest.created_unix_ms < current.manifest.created_unix_ms
-        });
-        for backup in others.skip(keep.saturating_sub(1)) {
-            self.delete(&backup.name).await?;
-        }
-        self.collect_garbage().await.map(drop)
-    }
-
-    /// Deletes the data that no backup needs. Returns false if a running backup prevents that.
-    pub async fn collect_garbage(&self) -> Result<bool, BackupError> {
-        let mut garbage = self.stored_keys().await?;
-        let before = self.list().await?.complete()?;
-        for Backup { manifest, .. } in &before {
-            garbage.remove(&index_key(manifest.run));
-            let index = match self.index(manifest).await {
-                // Without it, the backup cannot use its data.
-                Err(BackupError::Missing(_)) => continue,
-                index => index?,
-            };
-            index.layers().for_each(|(key, _)| _ = garbage.remove(&key));
-        }
-        // In this order: a backup writes its manifest before it removes its marker.
-        if self.is_backup_running().await?
-            || self.list().await?.complete()?.iter().any(|backup| !before.contains(backup))
-        {
-            return Ok(false);
-        }
-        let deletions = stream::iter(&garbage).map(|key| self.data.delete(key));
-        deletions.buffer_unordered(REQUESTS_MAX).try_collect::<()>().await?;
-        Ok(true)
-    }
-
-    pub(crate) async fn stored_keys(&self) -> Result<HashSet<String>, BackupError> {
-        Ok(self.data.list().await?.into_iter().map(|object| object.key).collect())
-    }
-
-    /// Also deletes expired markers. It learns the server's time by writing a marker of its own.
-    async fn is_backup_running(&self) -> Result<bool, BackupError> {
-        let own = format!("{:016x}", random_run());
-        self.markers.put(&own, Bytes::new()).await?;
-        let markers = self.markers.list().await?;
-        let now = markers.iter().find(|marker| marker.key == own).map(|marker| marker.modified);
-        let mut is_running = now.is_none();
-        for marker in markers {
-            if marker.key == own || now.is_some_and(|now| marker.modified + MARKER_LIFETIME < now) {
-                self.markers.delete(&marker.key).await?;
-            } else {
-                is_running = true;
-            }
-        }
-        Ok(is_running)
+    /// The keys of the data objects, and when each was written.
+    pub(crate) async fn stored(&self) -> Result<Stored, BackupError> {
+        Ok(self
+            .data
+            .list()
+            .await?
+            .into_iter()
+            .map(|object| (object.key, object.modified))
+            .collect())
     }
 }

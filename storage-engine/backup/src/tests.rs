@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -13,7 +14,8 @@ use object_store::memory::InMemory;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use crate::format::{SEGMENT, sha256};
+use crate::format::{SEGMENT, layer_key, sha256};
+use crate::retention::RestoreMarker;
 use crate::upload::{Source, upload};
 use crate::*;
 
@@ -31,6 +33,7 @@ struct World {
     snapshots: Vec<Image>,
     /// Reads from this offset on never return.
     hangs_at: u64,
+    age_max: Option<Duration>,
 }
 
 #[async_trait]
@@ -59,7 +62,7 @@ impl World {
     fn new() -> Self {
         let bucket = Objects::new(Arc::new(InMemory::new()));
         let series = Series::new(&bucket, "db/data".parse().expect("name"));
-        Self { bucket, series, snapshots: vec![Image::new()], hangs_at: u64::MAX }
+        Self { bucket, series, snapshots: vec![Image::new()], hangs_at: u64::MAX, age_max: None }
     }
 
     fn open(&self) -> &Image {
@@ -76,7 +79,7 @@ impl World {
         let manifest = Manifest { snapshot_id, size: SIZE, created_unix_ms, ..Manifest::default() };
         let bases: Vec<Bytes> = (0..id).map(|id| vec![id].into()).collect();
         let backup = Backup { name: id.to_string(), manifest };
-        upload(&self.series, self, backup, &bases).await.expect("uploaded")
+        upload(&self.series, self, backup, &bases, self.age_max).await.expect("uploaded")
     }
 
     async fn restore(&self, name: Option<&str>) -> Result<Image, BackupError> {
@@ -143,6 +146,58 @@ async fn retention_never_deletes_a_later_backup() {
 }
 
 #[tokio::test]
+async fn retention_spares_a_backup_until_its_restore_has_ended() {
+    let mut world = World::new();
+    let first = world.back_up(&[(0, 1)]).await;
+    world.back_up(&[(1024, 2)]).await;
+    let last = world.back_up(&[(0, 0), (1024, 0)]).await;
+    let series = &world.series;
+    let marker = RestoreMarker::write(series, first.manifest.run).await;
+    series.prune(&last, 1).await.expect("prune");
+    assert_eq!(series.list().await.expect("list").backups, [first.clone(), last.clone()]);
+    assert!(series.collect_garbage().await.expect("collect"));
+
+    // As if retention had looked for restores just before this one began.
+    series.delete(&first.name).await.expect("delete");
+    assert!(!series.collect_garbage().await.expect("collect"));
+    series.verify(&first.manifest).await.expect("its data was kept");
+    marker.delete().await;
+    assert!(series.collect_garbage().await.expect("collect"));
+    assert!(series.verify(&first.manifest).await.is_err());
+}
+
+#[tokio::test]
+async fn a_backup_warns_of_and_replaces_lost_or_unreadable_old_data() {
+    let (mut world, (sender, warnings)) = (World::new(), mpsc::channel());
+    world.series = world.series.with_warnings(move |text| sender.send(text).expect("send"));
+    let first = world.back_up(&[(0, 1)]).await;
+    let second = world.back_up(&[(1024, 2)]).await;
+    assert_eq!(warnings.try_recv().ok(), None);
+
+    world.series.data.delete(&layer_key(second.manifest.run, 1)).await.expect("delete");
+    let error = world.series.check_present(&second.manifest).await.expect_err("incomplete");
+    assert!(matches!(error, BackupError::Missing(_)), "{error}");
+    assert_eq!(world.back_up(&[]).await.manifest.uploaded, 256 + BLOCK);
+    assert!(warnings.try_recv().expect("a warning").contains("lifecycle rule"));
+
+    world.series.data.put(&layer_key(first.manifest.run, 0), Bytes::new()).await.expect("put");
+    world.back_up(&[]).await;
+    assert!(warnings.try_recv().expect("a warning").contains("this one is full"));
+    assert_eq!(world.restore(None).await.expect("restored"), *world.open());
+}
+
+#[tokio::test]
+async fn data_beyond_the_maximum_age_is_uploaded_again() {
+    let mut world = World::new();
+    let first = world.back_up(&[(0, 1), (1024, 2)]).await;
+    world.age_max = Some(Duration::from_secs(3600));
+    assert_eq!(world.back_up(&[]).await.manifest.uploaded, 0);
+    world.age_max = Some(Duration::ZERO);
+    assert_eq!(world.back_up(&[]).await.manifest.uploaded, first.manifest.uploaded);
+    world.check_all().await;
+}
+
+#[tokio::test]
 async fn only_changed_blocks_are_uploaded() {
     let mut world = World::new();
     world.back_up(&Vec::from_iter((0..2048).map(|block| (block, 1)))).await;
@@ -157,7 +212,7 @@ async fn an_unfinished_backup_is_invisible_and_its_data_is_not_collected() {
     world.back_up(&[(0, 1), (1024, 1)]).await;
     let before = world.objects().await;
     world.hangs_at = SEGMENT;
-    let timeout = std::time::Duration::from_millis(100);
+    let timeout = Duration::from_millis(100);
     let killed = tokio::time::timeout(timeout, world.back_up(&[(0, 2), (1024, 2)]).boxed_local());
     assert!(killed.await.is_err());
     assert!(!world.series.collect_garbage().await.expect("collect"));

@@ -1,6 +1,6 @@
 //! Writes one backup: its marker, the layers of the changed segments, the index, and the manifest.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
 
@@ -12,7 +12,8 @@ use futures::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 
 use crate::format::{Index, Layer, SEGMENT, Segment, index_key, layer_key, random_run, sha256};
-use crate::series::MARKER_LIFETIME;
+use crate::retention::{MARKER_LIFETIME, MARKER_PERIOD};
+use crate::series::Stored;
 use crate::{Backup, BackupError, Manifest, SEGMENTS_IN_FLIGHT, Series, layer};
 
 /// These bound the requests and the bytes that a restore needs for one segment.
@@ -22,7 +23,6 @@ const LAYER_BYTES_MAX: u64 = 2 * SEGMENT;
 /// of every stripe width.
 const WINDOW: u64 = 1 << 30;
 const READS_IN_FLIGHT: usize = 8;
-const MARKER_PERIOD: Duration = Duration::from_secs(60);
 
 type Ranges = Vec<Range<u64>>;
 
@@ -35,20 +35,23 @@ pub trait Source: Sync {
 }
 
 /// Completes the manifest of `backup` and commits it. It is incremental to the latest backup whose
-/// snapshot is among `bases`.
+/// snapshot is among `bases`, but shares no layer that is older than `age_max`.
 pub async fn upload(
     series: &Series,
     source: &dyn Source,
     mut backup: Backup,
     bases: &[Bytes],
+    age_max: Option<Duration>,
 ) -> Result<Backup, BackupError> {
     let run = random_run();
     let mut marker = Marker { series, key: format!("{run:016x}"), written: SystemTime::now() };
     marker.renew().await?;
     let work = async {
         let size = backup.manifest.size;
+        let layers =
+            async { Upload::begin(series, source, run, size, bases, age_max).await?.all().await };
         let index = tokio::select! {
-            index = async { Upload::begin(series, source, run, size, bases).await?.all().await } => index?,
+            index = layers => index?,
             error = marker.keep() => return Err(error),
         };
         let layers = index.segments.iter().flat_map(|segment| &segment.layers);
@@ -106,8 +109,8 @@ struct Upload<'a> {
     /// The snapshot of the previous backup, and that backup's layers by segment.
     base: Option<Bytes>,
     inherited: BTreeMap<u64, Vec<Layer>>,
-    /// The data objects in the bucket. A lifecycle rule may have deleted inherited ones.
-    stored: HashSet<String>,
+    /// The data objects that may be shared. Inherited ones may be too old, or have been deleted.
+    stored: Stored,
 }
 
 impl<'a> Upload<'a> {
@@ -117,6 +120,7 @@ impl<'a> Upload<'a> {
         run: u64,
         size: u64,
         bases: &[Bytes],
+        age_max: Option<Duration>,
     ) -> Result<Self, BackupError> {
         let (base, inherited, stored) = Default::default();
         let full = Self { series, source, run, size, base, inherited, stored };
@@ -127,16 +131,22 @@ impl<'a> Upload<'a> {
         if source.changes(0..size.min(WINDOW), Some(&base.snapshot_id)).await.is_err() {
             return Ok(full);
         }
-        match series.index(&base).await {
-            Ok(index) => Ok(Self {
+        match inherit(series, &base, age_max).await {
+            Ok((index, stored)) => Ok(Self {
                 base: Some(base.snapshot_id),
                 inherited: index.segments.into_iter().map(|own| (own.number, own.layers)).collect(),
-                stored: series.stored_keys().await?,
+                stored,
                 ..full
             }),
             Err(error @ BackupError::Bucket(BucketError::Request { .. })) => Err(error),
             // A damaged backup must not prevent new ones.
-            Err(_) => Ok(full),
+            Err(error) => {
+                (series.warn)(format!(
+                    "the previous backup of {} is unreadable, so this one is full: {error}",
+                    series.name
+                ));
+                Ok(full)
+            }
         }
     }
 
@@ -163,7 +173,8 @@ impl<'a> Upload<'a> {
         let whole = number * SEGMENT..self.size.min((number + 1) * SEGMENT);
         (self.series.progress)(whole.start, self.size);
         let mut layers = self.inherited.get(&number).cloned().unwrap_or_default();
-        let is_intact = layers.iter().all(|old| self.stored.contains(&layer_key(old.run, number)));
+        let is_intact =
+            layers.iter().all(|old| self.stored.contains_key(&layer_key(old.run, number)));
         if changed.is_empty() && is_intact {
             return Ok(Segment { number, layers });
         }
@@ -184,6 +195,27 @@ impl<'a> Upload<'a> {
         }
         Ok(Segment { number, layers })
     }
+}
+
+/// The index of the previous backup, and the objects that a new backup may share with it.
+async fn inherit(
+    series: &Series,
+    base: &Manifest,
+    age_max: Option<Duration>,
+) -> Result<(Index, Stored), BackupError> {
+    let (index, mut stored) = (series.index(base).await?, series.stored().await?);
+    let missing = index.layers().filter(|(key, _)| !stored.contains_key(key)).count();
+    if missing > 0 {
+        (series.warn)(format!(
+            "{missing} objects of the previous backup of {} are missing and are uploaded again: check that no lifecycle rule expires them",
+            series.name
+        ));
+    }
+    if let Some(age_max) = age_max {
+        stored.retain(|_, written| written.elapsed().unwrap_or_default() < age_max);
+    }
+    series.read_oldest(&index, &stored).await?;
+    Ok((index, stored))
 }
 
 fn by_segment(ranges: Ranges) -> BTreeMap<u64, Ranges> {

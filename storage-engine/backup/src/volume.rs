@@ -1,4 +1,4 @@
-//! Backs up and restores the volumes of a cluster.
+//! Backs up the volumes of a cluster.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -6,21 +6,16 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use curve_client::{
-    AttachOptions, BlockDevice, BlockError, CreateVolume, MdsClient, MdsError, MdsErrorKind,
-    Volume, VolumeBy, VolumeOptions,
+    AttachOptions, BlockDevice, BlockError, MdsClient, MdsError, MdsErrorKind, Volume, VolumeBy,
+    VolumeOptions,
 };
-use curve_types::{ByteSize, VolumeId, VolumeLimits};
+use curve_types::VolumeId;
 use curve_wire::proto;
-use futures::TryStreamExt;
 
-use crate::format::{random_run, short_hash};
+use crate::format::random_run;
 use crate::upload::{Source, upload};
 use crate::{Backup, BackupError, Manifest, Series};
 
-/// Concurrent writes of a restore. Each keeps up to one segment in memory.
-const WRITES_IN_FLIGHT: usize = 16;
-/// A restore waits this many seconds for the pool to free its staging volume.
-const RELEASE_SECONDS_MAX: usize = 120;
 /// A transfer of hours should outlast a restart of the cluster.
 const IO_DEADLINE: Duration = Duration::from_secs(600);
 
@@ -32,6 +27,8 @@ pub struct BackupOptions {
     pub snapshot_prefix: String,
     /// Share no data with earlier backups, and replace an existing backup of the same snapshot.
     pub full: bool,
+    /// Upload data again instead of sharing a layer of this age.
+    pub data_age_max: Option<Duration>,
     /// If the volume has a backup with this ID, no other is made.
     pub request_id: Option<String>,
 }
@@ -113,7 +110,8 @@ async fn back_up_snapshot(
     let backup = Backup { name: name.to_owned(), manifest };
     let node = format!("backup.{:016x}", random_run());
     let attach = AttachOptions { node, read_only: true, ..AttachOptions::default() };
-    let work = async |source: &Volume| upload(series, source, backup, &bases).await;
+    let work =
+        async |source: &Volume| upload(series, source, backup, &bases, options.data_age_max).await;
     let backup = attached(mds, snapshot, &attach, work).await?;
     if replaces {
         // After a failure, the next deletion frees the data of the replaced backup.
@@ -155,96 +153,7 @@ async fn find_existing(
     }
 }
 
-/// Creates the volume `name` from a backup. The data goes to a staging volume, of which `name` is
-/// a clone, so an interrupted restore never leaves a partial volume under that name.
-pub async fn restore_new(
-    mds: &MdsClient,
-    series: &Series,
-    manifest: &Manifest,
-    name: &str,
-    pool: &str,
-) -> Result<proto::Volume, BackupError> {
-    if optional(mds.get_volume(name).await)?.is_some() {
-        let problem = "exists: choose another name, or pass --overwrite".to_owned();
-        return Err(BackupError::Target { name: name.to_owned(), problem });
-    }
-    let staging =
-        format!("restoring-{:016x}", short_hash(&format!("{name} {pool} {}", manifest.run)));
-    let complete = format!("{staging}@complete");
-    let mut create = CreateVolume {
-        owner: None,
-        name: staging.clone(),
-        pool: pool.to_owned(),
-        size: manifest.size,
-        limits: VolumeLimits::default(),
-        stripe_unit: manifest.stripe_unit.try_into().unwrap_or_default(),
-        source: None,
-    };
-    if optional(mds.get_volume(&*complete).await)?.is_none() {
-        let volume = mds.create_volume(create.clone()).await?;
-        // No discard: an interrupted attempt has written only the same data.
-        if let Err(error) = write(mds, series, manifest, &volume, false).await {
-            let _ = mds.delete_volume(&*staging).await;
-            return Err(error);
-        }
-        mds.create_snapshots([(id_of(&volume.id).into(), "complete".to_owned())]).await?;
-    }
-    // First, because the pool may have no room to provision both volumes.
-    mds.delete_volume(&*staging).await?;
-    (create.name, create.source) = (name.to_owned(), Some(complete.as_str().into()));
-    let mut waits = 0..RELEASE_SECONDS_MAX;
-    let volume = loop {
-        match mds.create_volume(create.clone()).await {
-            Err(error) if error.kind == MdsErrorKind::Exhausted && waits.next().is_some() => {
-                tokio::time::sleep(Duration::from_secs(1)).await;
-            }
-            created => break created?,
-        }
-    };
-    mds.delete_volume(&*complete).await?;
-    Ok(volume)
-}
-
-/// Replaces all data of an unused volume with a backup.
-pub async fn restore_over(
-    mds: &MdsClient,
-    series: &Series,
-    manifest: &Manifest,
-    name: &str,
-) -> Result<proto::Volume, BackupError> {
-    let volume = mds.get_volume(name).await?;
-    let problem = if let Some(node) = volume.published_nodes.first() {
-        format!("is published to {node}: stop its pods first")
-    } else if volume.size < manifest.size {
-        format!("has {}, but the backup needs {}", ByteSize(volume.size), ByteSize(manifest.size))
-    } else {
-        write(mds, series, manifest, &volume, true).await?;
-        return Ok(volume);
-    };
-    Err(BackupError::Target { name: name.to_owned(), problem })
-}
-
-async fn write(
-    mds: &MdsClient,
-    series: &Series,
-    manifest: &Manifest,
-    volume: &proto::Volume,
-    discards: bool,
-) -> Result<(), BackupError> {
-    let extents = series.read(manifest).await?;
-    // A fixed name, so that a repeated restore fences the interrupted one but no other user.
-    let attach = AttachOptions { node: "restore.cli".to_owned(), ..AttachOptions::default() };
-    let fill = async |target: &Volume| {
-        if discards {
-            target.write_zeroes(0, volume.size).await?;
-        }
-        let write = async |(offset, data)| Ok(target.write(offset, data).await?);
-        extents.try_for_each_concurrent(WRITES_IN_FLIGHT, write).await
-    };
-    attached(mds, volume, &attach, fill).await
-}
-
-async fn attached<T>(
+pub async fn attached<T>(
     mds: &MdsClient,
     volume: &proto::Volume,
     options: &AttachOptions,
@@ -276,11 +185,11 @@ impl Source for Volume {
 }
 
 /// An ID that the MDS has sent.
-fn id_of(id: &[u8]) -> VolumeId {
+pub fn id_of(id: &[u8]) -> VolumeId {
     VolumeId::from_bytes(id.try_into().unwrap_or_default())
 }
 
-fn optional<T>(result: Result<T, MdsError>) -> Result<Option<T>, MdsError> {
+pub fn optional<T>(result: Result<T, MdsError>) -> Result<Option<T>, MdsError> {
     match result {
         Err(error) if error.kind == MdsErrorKind::NotFound => Ok(None),
         result => result.map(Some),

@@ -108,7 +108,7 @@ pub fn run(Args { output, verb }: Args) -> Result<()> {
                 series.delete(&name).await?;
                 if !series.collect_garbage().await.context("delete the backup's data")? {
                     eprintln!(
-                        "a backup is running or was interrupted: the next deletion frees the space"
+                        "a backup or restore is running or was killed: the next deletion frees the space"
                     );
                 }
                 Ok(())

@@ -1,17 +1,22 @@
 //! `curve volume backup` and `curve volume restore`.
 
 use std::num::NonZeroUsize;
+use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::builder::NonEmptyStringValueParser;
-use curve_backup::{BackupOptions, BackupRef, Series, SeriesName, snapshot_prefix};
+use curve_backup::{
+    BackupOptions, BackupRef, Series, SeriesName, restore_new, restore_over, snapshot_prefix,
+};
 use curve_bucket::Objects;
 use curve_client::{MdsClient, VolumeBy};
+use curve_types::parse_duration;
 use curve_wire::proto;
+use tokio::sync::oneshot;
 
 use crate::backup::{BucketArgs, print};
 use crate::output::{Format, print_error};
-use crate::progress;
+use crate::{lifetime, progress};
 
 #[derive(clap::Args)]
 pub struct BackupArgs {
@@ -25,6 +30,9 @@ pub struct BackupArgs {
     /// Upload all data, sharing none with earlier backups. Replaces a backup of the same snapshot.
     #[arg(long)]
     full: bool,
+    /// Upload data again instead of sharing objects of this age with earlier backups, such as 20d.
+    #[arg(long, value_name = "AGE", value_parser = parse_age)]
+    max_data_age: Option<Duration>,
     /// Skip the volumes that already have a backup made with this ID, for retries.
     #[arg(long, value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
     request_id: Option<String>,
@@ -64,9 +72,18 @@ fn parse_source(text: &str) -> Result<(SeriesName, VolumeBy), &'static str> {
     Ok((series.parse()?, id.map_or(source.trim().into(), VolumeBy::Id)))
 }
 
+fn parse_age(text: &str) -> Result<Duration, &'static str> {
+    parse_duration(text, 1.., "smhd")
+        .ok_or("expected a positive integer and s, m, h or d, such as 20d")
+}
+
+fn print_warning(text: &str) {
+    eprintln!("warning: {text}");
+}
+
 /// One failing volume does not keep the others from being backed up.
 pub async fn back_up(args: BackupArgs, format: Format, mds: &MdsClient) -> Result<()> {
-    let BackupArgs { sources, keep, full, request_id, snapshot_owner, bucket } = args;
+    let BackupArgs { sources, keep, full, max_data_age, request_id, snapshot_owner, bucket } = args;
     let bucket = bucket.resolve()?;
     let objects = Objects::open(&bucket).await?;
     let (mut done, mut errors) = (Vec::new(), Vec::new());
@@ -78,9 +95,12 @@ pub async fn back_up(args: BackupArgs, format: Format, mds: &MdsClient) -> Resul
             name: jiff::Timestamp::now().strftime("%Y%m%d-%H%M%S%.3f").to_string(),
             snapshot_prefix: snapshot_prefix(snapshot_owner.as_ref().unwrap_or(&place)),
             full,
+            data_age_max: max_data_age,
             request_id: request_id.clone(),
         };
         let series = Series::new(&objects, name.clone())
+            .with_cluster(mds)
+            .with_warnings(|text| print_warning(&text))
             .with_progress(progress::transfer(&format!("back up {name}")));
         let work = async {
             if keep.is_some() {
@@ -109,14 +129,28 @@ pub async fn restore(args: RestoreArgs, mds: &MdsClient) -> Result<proto::Volume
     // The MDS would see the name only after the download.
     curve_mds::validate_name("--name", name).map_err(|refusal| anyhow!(refusal.message))?;
     let series = Series::new(&bucket.open().await?, backup.series)
+        .with_warnings(|text| print_warning(&text))
         .with_progress(progress::transfer("restore"));
-    let manifest = series.find(backup.name.as_deref()).await?.manifest;
-    if overwrite && !no_verify {
-        mds.get_volume(name).await?;
-        series.verify(&manifest).await?;
+    let backup = series.find(backup.name.as_deref()).await?;
+    let (cancel, cancelled) = oneshot::channel();
+    let first_signal = lifetime::stop_signal()?;
+    let signals = async {
+        first_signal.await;
+        let second_signal = lifetime::stop_signal()?;
+        let _ = cancel.send(());
+        eprintln!("cancelling the restore; interrupt again to skip the cleanup");
+        second_signal.await;
+        bail!("the restore was interrupted before its cleanup had finished")
+    };
+    let cancelled = async { _ = cancelled.await };
+    let work = async {
+        match overwrite {
+            true => restore_over(mds, &series, &backup, name, !no_verify, cancelled).await,
+            false => restore_new(mds, &series, &backup, name, &pool, cancelled).await,
+        }
+    };
+    tokio::select! {
+        volume = work => Ok(volume?),
+        interrupted = signals => interrupted,
     }
-    Ok(match overwrite {
-        true => curve_backup::restore_over(mds, &series, &manifest, name).await?,
-        false => curve_backup::restore_new(mds, &series, &manifest, name, &pool).await?,
-    })
 }

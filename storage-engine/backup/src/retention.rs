@@ -1,0 +1,183 @@
+//! Retention and garbage collection, and the markers and sessions that keep them away from running
+//! backups and restores.
+//!
+//! A restore announces itself and then reads the manifest again. Garbage collection lists the
+//! manifests and then looks for restores. So a restore either fails at its start or keeps its data.
+
+use std::collections::HashSet;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use bytes::Bytes;
+use curve_client::{MdsClient, MdsError};
+use futures::{StreamExt, TryStreamExt, stream};
+use tokio::time::timeout;
+
+use crate::format::{index_key, random_run};
+use crate::series::REQUESTS_MAX;
+use crate::{Backup, BackupError, Series};
+
+/// The marker of a process that was killed is in effect for this long. Many times the retry timeout
+/// of one request.
+pub const MARKER_LIFETIME: Duration = Duration::from_secs(3600);
+pub const MARKER_PERIOD: Duration = Duration::from_secs(60);
+/// A restore must also work from a bucket that is too full or degraded to accept writes.
+const RESTORE_MARKER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Starts the key of a restore's marker and the node name of its session. The run follows.
+pub const RESTORE_PREFIX: &str = "restore.";
+
+/// The node name of a session that restores the backup made by `run`.
+pub fn restore_node(run: u64) -> String {
+    format!("{RESTORE_PREFIX}{run:016x}")
+}
+
+/// The run in a restore's node name or marker key.
+fn restored_run(name: &str) -> Option<u64> {
+    let run = name.strip_prefix(RESTORE_PREFIX)?.split('.').next()?;
+    u64::from_str_radix(run, 16).ok()
+}
+
+/// Keeps retention away from a backup that is being restored, if the credentials allow writing.
+pub struct RestoreMarker<'a> {
+    series: &'a Series,
+    key: String,
+    is_denied: bool,
+}
+
+impl<'a> RestoreMarker<'a> {
+    pub async fn write(series: &'a Series, run: u64) -> Self {
+        let key = format!("{}.{:016x}", restore_node(run), random_run());
+        let put = timeout(RESTORE_MARKER_TIMEOUT, series.markers.put(&key, Bytes::new())).await;
+        let (is_denied, problem) = match put {
+            Ok(Ok(())) => return Self { series, key, is_denied: false },
+            Ok(Err(error)) => (error.is_denied(), error.to_string()),
+            Err(_) => (false, "the request timed out".to_owned()),
+        };
+        (series.warn)(format!(
+            "cannot mark the backup as in use, so retention in another cluster may delete it: {problem}"
+        ));
+        Self { series, key, is_denied }
+    }
+
+    /// Failures are ignored: if the backup is deleted after all, the restore fails on its own.
+    pub async fn keep(&self) -> Infallible {
+        loop {
+            tokio::time::sleep(MARKER_PERIOD).await;
+            if !self.is_denied {
+                let _ = self.series.markers.put(&self.key, Bytes::new()).await;
+            }
+        }
+    }
+
+    /// After a failure, the marker expires.
+    pub async fn delete(self) {
+        if !self.is_denied {
+            let _ = timeout(RESTORE_MARKER_TIMEOUT, self.series.markers.delete(&self.key)).await;
+        }
+    }
+}
+
+/// The backups and restores that are running.
+struct Activity {
+    is_backup_running: bool,
+    /// The runs that made the backups that are being restored.
+    restored: HashSet<u64>,
+}
+
+impl Activity {
+    /// Also deletes expired markers. It learns the server's time by writing a marker of its own.
+    async fn of(series: &Series) -> Result<Self, BackupError> {
+        let own = format!("{:016x}", random_run());
+        series.markers.put(&own, Bytes::new()).await?;
+        let markers = series.markers.list().await?;
+        let now = markers.iter().find(|marker| marker.key == own).map(|marker| marker.modified);
+        let mut activity = Self { is_backup_running: now.is_none(), restored: HashSet::new() };
+        for marker in markers {
+            if marker.key == own || now.is_some_and(|now| marker.modified + MARKER_LIFETIME < now) {
+                series.markers.delete(&marker.key).await?;
+            } else if let Some(run) = restored_run(&marker.key) {
+                activity.restored.insert(run);
+            } else {
+                activity.is_backup_running = true;
+            }
+        }
+        if let Some(mds) = &series.cluster {
+            activity.restored.extend(restored_into(mds).await?);
+        }
+        Ok(activity)
+    }
+}
+
+/// The runs whose backups are being restored into a cluster.
+async fn restored_into(mds: &MdsClient) -> Result<Vec<u64>, MdsError> {
+    let (mut runs, mut after) = (Vec::new(), String::new());
+    loop {
+        let mut page = mds.list_volumes(&after, 0).await?;
+        let sessions = page.volumes.iter().flat_map(|volume| &volume.sessions);
+        let recent = sessions
+            .filter(|session| Duration::from_millis(session.last_seen_ms) < MARKER_LIFETIME);
+        runs.extend(recent.filter_map(|session| restored_run(&session.node)));
+        match page.volumes.pop() {
+            Some(last) if page.more => after = last.name,
+            _ => return Ok(runs),
+        }
+    }
+}
+
+impl Series {
+    /// Keeps `current` and the latest earlier backups of its volume, `keep` in all. Later ones stay, and
+    /// so do those of another volume: after a disaster, an empty claim must not displace them. A
+    /// backup that is being restored stays until a later call.
+    pub async fn prune(&self, current: &Backup, keep: usize) -> Result<(), BackupError> {
+        let backups = self.list().await?.backups;
+        let others = backups.iter().rev().filter(|backup| {
+            backup.manifest.volume_id == current.manifest.volume_id
+                && backup.manifest.created_unix_ms < current.manifest.created_unix_ms
+        });
+        let expired = Vec::from_iter(others.skip(keep.saturating_sub(1)));
+        if !expired.is_empty() {
+            let restored = Activity::of(self).await?.restored;
+            for Backup { name, manifest } in expired {
+                if restored.contains(&manifest.run) {
+                    (self.warn)(format!(
+                        "backup {}@{name} is kept because it is being restored",
+                        self.name
+                    ));
+                } else {
+                    self.delete(name).await?;
+                }
+            }
+        }
+        self.collect_garbage().await.map(drop)
+    }
+
+    /// Deletes the data that no backup needs. Returns false if a running backup prevents that, or
+    /// the restore of a deleted one.
+    pub async fn collect_garbage(&self) -> Result<bool, BackupError> {
+        let mut garbage = self.stored().await?;
+        let before = self.list().await?.complete()?;
+        for Backup { manifest, .. } in &before {
+            garbage.remove(&index_key(manifest.run));
+            let index = match self.index(manifest).await {
+                // Without it, the backup cannot use its data.
+                Err(BackupError::Missing(_)) => continue,
+                index => index?,
+            };
+            index.layers().for_each(|(key, _)| _ = garbage.remove(&key));
+        }
+        if garbage.is_empty() {
+            return Ok(true);
+        }
+        // In this order: a backup writes its manifest before it removes its marker.
+        let Activity { is_backup_running, restored } = Activity::of(self).await?;
+        if is_backup_running
+            || restored.into_iter().any(|run| garbage.contains_key(&index_key(run)))
+            || self.list().await?.complete()?.iter().any(|backup| !before.contains(backup))
+        {
+            return Ok(false);
+        }
+        let deletions = stream::iter(garbage.keys()).map(|key| self.data.delete(key));
+        deletions.buffer_unordered(REQUESTS_MAX).try_collect::<()>().await?;
+        Ok(true)
+    }
+}
