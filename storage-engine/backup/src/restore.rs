@@ -20,6 +20,8 @@ use crate::{Backup, BackupError, Series};
 const WRITES_IN_FLIGHT: usize = 16;
 /// A restore waits this many seconds for the pool to free its staging volume.
 const RELEASE_SECONDS_MAX: usize = 120;
+/// An attempt takes about five seconds, so these outlast the restart of a chunkserver.
+const SNAPSHOT_RETRIES_MAX: usize = 20;
 /// The snapshot of a staging volume that has all data.
 const COMPLETE: &str = "complete";
 /// A snapshot of the empty staging volume, which is deleted at once.
@@ -123,16 +125,15 @@ impl Restore<'_> {
         };
         if optional(mds.get_volume(&*complete).await)?.is_none() {
             let volume = mds.create_volume(create.clone()).await?;
-            // A tenant's quota may not allow the snapshot. Find that out before the download.
-            let probe =
-                mds.create_snapshots([(id_of(&volume.id).into(), PROBE.to_owned())]).await?;
-            for snapshot in probe {
-                mds.delete_volume(id_of(&snapshot.id)).await?;
+            if !volume.tenant.is_empty() {
+                // The tenant's quota may not allow a snapshot. Find that out before the download.
+                self.snapshot(&volume, PROBE).await?;
+                mds.delete_volume(&*format!("{staging}@{PROBE}")).await?;
             }
             // No discard: an interrupted attempt has written only the same data.
             self.with_target(&volume, async |target| download(series, backup, target).await)
                 .await?;
-            mds.create_snapshots([(id_of(&volume.id).into(), COMPLETE.to_owned())]).await?;
+            self.snapshot(&volume, COMPLETE).await?;
         }
         // First, because the pool may have no room to provision both volumes.
         mds.delete_volume(staging).await?;
@@ -143,10 +144,27 @@ impl Restore<'_> {
                 Err(error) if error.kind == MdsErrorKind::Exhausted && waits.next().is_some() => {}
                 created => return Ok(created?),
             }
-            tokio::select! {
-                () = tokio::time::sleep(Duration::from_secs(1)) => {}
-                () = &mut self.cancel => return Err(BackupError::Cancelled),
+            self.pause().await?;
+        }
+    }
+
+    /// Retries, so that one slow copyset does not void hours of download.
+    async fn snapshot(&mut self, volume: &proto::Volume, name: &str) -> Result<(), BackupError> {
+        let mut retries = 0..SNAPSHOT_RETRIES_MAX;
+        loop {
+            match self.mds.create_snapshots([(id_of(&volume.id).into(), name.to_owned())]).await {
+                Err(error)
+                    if error.kind == MdsErrorKind::Unavailable && retries.next().is_some() => {}
+                taken => return Ok(taken.map(drop)?),
             }
+            self.pause().await?;
+        }
+    }
+
+    async fn pause(&mut self) -> Result<(), BackupError> {
+        tokio::select! {
+            () = tokio::time::sleep(Duration::from_secs(1)) => Ok(()),
+            () = &mut self.cancel => Err(BackupError::Cancelled),
         }
     }
 
