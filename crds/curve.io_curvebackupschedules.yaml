@@ -49,6 +49,15 @@ spec:
                 maximum: 1000.0
                 minimum: 1.0
                 type: integer
+              maxDataAgeDays:
+                description: |-
+                  Upload data again instead of sharing objects that are this many days old with earlier
+                  backups. Set it if a lifecycle rule of the bucket expires or archives objects.
+                format: int32
+                maximum: 36500.0
+                minimum: 1.0
+                nullable: true
+                type: integer
               namespaces:
                 description: Namespaces of the claims. Defaults to all.
                 items:

@@ -100,6 +100,8 @@ pub trait ClusterApi: Send + Sync + 'static {
 
     async fn set_tenant(&self, target: &Target, tenant: Tenant) -> Result<TenantStatus, ApiError>;
 
+    async fn tenants(&self, target: &Target) -> Result<Vec<TenantStatus>, ApiError>;
+
     /// Succeeds if the tenant does not exist.
     async fn delete_tenant(&self, target: &Target, name: &str) -> Result<(), ApiError>;
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{Pod, Secret};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt};
@@ -126,29 +127,63 @@ fn bucket_flags(s3: &BackupBucket) -> Vec<String> {
     args
 }
 
+fn has_condition(job: &Job, kind: &str) -> bool {
+    let mut conditions = job.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    conditions.any(|one| one.type_ == kind && one.status == "True")
+}
+
+/// Whether the Job has given up.
+pub fn has_failed(job: &Job) -> bool {
+    has_condition(job, "Failed")
+}
+
+async fn newest_pod(client: &Client, job: &Job) -> Result<Option<Pod>, NotReady> {
+    let own =
+        ListParams::default().labels(&format!("{LABEL_JOB_UID}={}", job.uid().unwrap_or_default()));
+    let api = Api::<Pod>::namespaced(client.clone(), &job.namespace().unwrap_or_default());
+    let pods = api.list(&own).await.map_err(at("list a Job's pods"))?;
+    Ok(pods.into_iter().max_by_key(ResourceExt::creation_timestamp))
+}
+
+/// Whether the newest pod has been pending for too long, or the Job has been without a pod. A
+/// healthy Job also has no ready pod between retries, and until its finished pod is counted.
+async fn is_start_overdue(client: &Client, job: &Job) -> Result<bool, NotReady> {
+    let is_overdue = |time: &Time| Timestamp::now().duration_since(time.0) > START_OVERDUE;
+    let idle = job.status.as_ref().filter(|own| own.ready.max(own.succeeded).unwrap_or(0) == 0);
+    if !idle.and_then(|own| own.start_time.as_ref()).is_some_and(is_overdue) {
+        return Ok(false);
+    }
+    let pod = newest_pod(client, job).await?.unwrap_or_default();
+    Ok(match pod.status.as_ref().and_then(|status| status.phase.as_deref()) {
+        Some("Running" | "Succeeded") => false,
+        Some("Pending") => pod.creation_timestamp().as_ref().is_some_and(is_overdue),
+        // The last pod ended when the Job controller last changed the status.
+        _ => {
+            let writes = job
+                .managed_fields()
+                .iter()
+                .filter(|it| it.subresource.as_deref() == Some("status"));
+            let ended = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
+            // The Job controller may not have seen the pod fail yet.
+            let ended = ended.filter_map(|condition| condition.last_transition_time.as_ref());
+            writes.filter_map(|it| it.time.as_ref()).chain(ended).all(is_overdue)
+        }
+    })
+}
+
 /// Whether the Job has succeeded. If it has given up, the error has the reason from its last pod.
 pub async fn has_succeeded(client: &Client, job: &Job) -> Result<bool, NotReady> {
-    let conditions = job.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    let is = |kind| conditions.clone().any(|one| one.type_ == kind && one.status == "True");
     let (namespace, name) = (job.namespace().unwrap_or_default(), job.name_any());
-    if !is("Failed") {
-        let idle = job.status.as_ref().filter(|own| own.ready.max(own.succeeded).unwrap_or(0) == 0);
-        let started = idle.and_then(|own| own.start_time.as_ref());
-        if started.is_some_and(|time| Timestamp::now().duration_since(time.0) > START_OVERDUE) {
+    if !has_failed(job) {
+        if is_start_overdue(client, job).await? {
             let advice = "see its events, and delete it once the cause is corrected";
             return Err(NotReady::JobFailed(format!(
                 "Job {namespace}/{name} has no running pod: {advice}"
             )));
         }
-        return Ok(is("Complete"));
+        return Ok(has_condition(job, "Complete"));
     }
-    let own =
-        ListParams::default().labels(&format!("{LABEL_JOB_UID}={}", job.uid().unwrap_or_default()));
-    let pods = Api::<Pod>::namespaced(client.clone(), &namespace)
-        .list(&own)
-        .await
-        .map_err(at("list a Job's pods"))?;
-    let last = pods.into_iter().max_by_key(ResourceExt::creation_timestamp);
+    let last = newest_pod(client, job).await?;
     let log =
         last.and_then(|pod| pod.status?.container_statuses?.pop()?.state?.terminated?.message);
     let reason =

@@ -2,12 +2,13 @@
 //!
 //! The CSI provisioner ignores such a claim. The operator creates an equal *staging claim* in the
 //! cluster's namespace, fills its volume with a Job, and only then binds that volume to the user's
-//! claim. The staging claim owns the Job and its copy of the S3 credentials.
+//! claim. The staging claim owns the Job and its copy of the S3 credentials. Only a Job that
+//! has failed outlives it, as the record of the failure.
 
 use std::time::Duration;
 
 use curve_backup::BackupRef;
-use curve_types::ClusterName;
+use curve_types::{ByteSize, ClusterName};
 use curve_wire::proto::owner;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{
@@ -59,18 +60,7 @@ pub async fn reconcile(restore: &CurveRestore, context: &Context) -> Result<Acti
     });
     let pending: Vec<_> = claims.iter().filter(|claim| !is_bound(claim) && !is_deleted).collect();
 
-    let own = ListParams::default()
-        .labels(&format!("{LABEL_OWNER}={}", restore.uid().unwrap_or_default()));
-    for staging in Api::<PersistentVolumeClaim>::all(client.clone())
-        .list(&own)
-        .await
-        .map_err(at("list staging claims"))?
-    {
-        if pending.iter().all(|claim| staging_name(restore, claim) != staging.name_any()) {
-            delete_exactly(&namespaced(client, &staging), &staging, DeleteParams::background())
-                .await?;
-        }
-    }
+    delete_unneeded(client, restore, &pending).await?;
     // Staging claims are in another namespace, so the garbage collector would not delete them.
     if has_finalizer(restore) == pending.is_empty() {
         patch::set_finalizer(client, restore, FINALIZER, !pending.is_empty())
@@ -106,6 +96,99 @@ pub async fn reconcile(restore: &CurveRestore, context: &Context) -> Result<Acti
     Ok(if pending.is_empty() { Action::await_change() } else { Action::requeue(REQUEUE_INTERVAL) })
 }
 
+/// Deletes the staging claims and failed Jobs that no pending claim needs.
+async fn delete_unneeded(
+    client: &Client,
+    restore: &CurveRestore,
+    pending: &[&PersistentVolumeClaim],
+) -> Result<(), NotReady> {
+    let is_needed = |name: String| pending.iter().any(|claim| staging_name(restore, claim) == name);
+    let own = ListParams::default()
+        .labels(&format!("{LABEL_OWNER}={}", restore.uid().unwrap_or_default()));
+    let claims = Api::<PersistentVolumeClaim>::all(client.clone()).list(&own).await;
+    for staging in claims.map_err(at("list staging claims"))? {
+        if !is_needed(staging.name_any()) {
+            delete_staging(client, &staging).await?;
+        }
+    }
+    for run in Api::<Job>::all(client.clone()).list(&own).await.map_err(at("list Jobs"))? {
+        if !is_needed(run.name_any()) {
+            delete_exactly(&namespaced(client, &run), &run, DeleteParams::background()).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Also deletes a volume that was provisioned for the claim and not handed over, even if its class
+/// retains volumes.
+async fn delete_staging(client: &Client, staging: &PersistentVolumeClaim) -> Result<(), NotReady> {
+    let volumes = Api::<PersistentVolume>::all(client.clone());
+    // The claim may not be bound to it yet.
+    let name = format!("pvc-{}", staging.uid().unwrap_or_default());
+    let volume = volumes.get_opt(&name).await.map_err(at("read the PersistentVolume"))?;
+    if let Some(volume) = volume.filter(|volume| is_reserved_for(volume, staging)) {
+        let patch = json!({
+            "metadata": {"resourceVersion": volume.resource_version()},
+            "spec": {"persistentVolumeReclaimPolicy": "Delete"},
+        });
+        let patched = volumes.patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await;
+        patched.map_err(at("set the reclaim policy of the staging volume"))?;
+    }
+    Ok(delete_exactly(&namespaced(client, staging), staging, DeleteParams::background()).await?)
+}
+
+fn is_reserved_for(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
+    volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()?.uid.clone()) == claim.uid()
+}
+
+/// Frees the volume of a Job that has failed, but keeps the Job.
+async fn release_failed(
+    client: &Client,
+    run: &Job,
+    staging: &PersistentVolumeClaim,
+) -> Result<(), NotReady> {
+    let patch =
+        json!({"metadata": {"resourceVersion": run.resource_version(), "ownerReferences": null}});
+    let patched = namespaced(client, run)
+        .patch(&run.name_any(), &PatchParams::default(), &Patch::Merge(patch))
+        .await;
+    patched.map_err(at("detach the Job from the staging claim"))?;
+    delete_staging(client, staging).await
+}
+
+/// Refuses a claim that its tenant has no quota for, before a volume is provisioned for it.
+async fn check_quota(
+    claim: &PersistentVolumeClaim,
+    cluster: &CurveCluster,
+    context: &Context,
+) -> Result<(), NotReady> {
+    let requests = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
+    let size = requests.and_then(|requests| requests.get("storage")?.0.parse().ok());
+    let ByteSize(size) = size.unwrap_or(ByteSize(0));
+    let namespace = claim.namespace().unwrap_or_default();
+    let tenants = match context.api.tenants(&find_target(cluster, context).await?).await {
+        Ok(tenants) => tenants,
+        // An MDS of 0.1.0 has no tenants. The assignment of the volume enforces the quota anyway.
+        Err(_) => return Ok(()),
+    };
+    let mut tenants = tenants.into_iter().filter_map(|status| status.tenant.zip(status.usage));
+    let Some((tenant, used)) = tenants.find(|(tenant, _)| tenant.namespaces.contains(&namespace))
+    else {
+        return Ok(());
+    };
+    let quota = tenant.quota.unwrap_or_default();
+    let exceeded = if let Some(max) =
+        quota.bytes.filter(|max| used.bytes.saturating_add(size) > *max)
+    {
+        format!("{}: {} requested, {} used", ByteSize(max), ByteSize(size), ByteSize(used.bytes))
+    } else if let Some(max) = quota.volumes.filter(|max| used.volumes >= *max) {
+        format!("{max} volumes")
+    } else {
+        return Ok(());
+    };
+    Err(Invalid(format!("tenant {:?} would exceed its quota of {exceeded}", tenant.name)))
+}
+
 /// Kubernetes binds a claim to an available or named volume regardless of its data source.
 async fn find_unfilled(
     client: &Client,
@@ -136,6 +219,28 @@ async fn populate(
     let (client, name) = (&context.client, staging_name(restore, claim));
     let cluster = cluster_of(client, claim).await?;
     let namespace = cluster.namespace().unwrap_or_default();
+    let run = Api::<Job>::namespaced(client.clone(), &namespace).get_opt(&name).await;
+    let run = run.map_err(at("read the Job"))?;
+    let staging =
+        Api::<PersistentVolumeClaim>::namespaced(client.clone(), &namespace).get_opt(&name).await;
+    let staging = staging.map_err(at("read the staging claim"))?;
+    if let Some(run) = &run
+        && job::has_failed(run)
+    {
+        if let Some(staging) = &staging {
+            release_failed(client, run, staging).await?;
+        }
+        job::has_succeeded(client, run).await?;
+    }
+    match staging {
+        // The Job of a deleted staging claim has not written to the volume of the next one.
+        None if run.is_some() => return Ok(format!("Job {namespace}/{name} is being deleted")),
+        None => check_quota(claim, &cluster, context).await?,
+        Some(staging) if staging.metadata.deletion_timestamp.is_some() => {
+            return Ok(format!("the staging claim {namespace}/{name} is being deleted"));
+        }
+        Some(_) => {}
+    }
     let keys =
         job::read_secrets(client, &restore.namespace().unwrap_or_default(), &restore.spec.s3)
             .await?;
@@ -150,7 +255,7 @@ async fn populate(
     };
     let volumes = Api::<PersistentVolume>::all(client.clone());
     let volume = volumes.get(volume_name).await.map_err(at("read the PersistentVolume"))?;
-    if volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()?.uid.clone()) != staging.uid() {
+    if !is_reserved_for(&volume, &staging) {
         return Ok("binding".into());
     }
     // Kubernetes prefers an available volume to a new one, and that may have data.
@@ -163,28 +268,16 @@ async fn populate(
     metadata["ownerReferences"] = json!(staging.owner_ref(&()).as_slice());
     let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": keys});
     apply::<Secret>(client, typed(secret)).await?;
-    let run = Api::<Job>::namespaced(client.clone(), &namespace).get_opt(&name).await;
     let progress = format!("Job {namespace}/{name} is restoring");
-    let Some(run) = run.map_err(at("read the Job"))? else {
+    let Some(run) = run else {
+        let job = build_job(restore, &cluster, &metadata, volume_name, context)?;
         // The staging claim's namespace has another tenant than the user's.
         let (target, owner) = (
             find_target(&cluster, context).await?,
             owner::By::Namespace(claim.namespace().unwrap_or_default()),
         );
         context.api.assign(&target, volume_name.as_str().into(), owner).await?;
-        let s3 = restore.spec.s3.clone();
-        let s3 = BackupBucket {
-            ca_secret: s3.ca_secret.and(Some(name.clone())),
-            credentials_secret: name,
-            ..s3
-        };
-        let args =
-            ["restore", &restore.spec.backup, "--overwrite", "--no-verify", "--name", volume_name]
-                .map(String::from);
-        let spec = job::spec(&cluster, &s3, args.into(), &context.settings)?;
-        let run =
-            json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": spec});
-        return apply::<Job>(client, typed(run)).await.map(|_| progress);
+        return apply(client, job).await.map(|_| progress);
     };
     if !job::has_succeeded(client, &run).await? {
         return Ok(progress);
@@ -196,6 +289,27 @@ async fn populate(
     });
     let patched = volumes.patch(volume_name, &PatchParams::default(), &Patch::Merge(patch)).await;
     patched.map(|_| "binding".into()).map_err(at("bind the PersistentVolume to the claim"))
+}
+
+/// The Job has the name of the Secret with its credentials.
+fn build_job(
+    restore: &CurveRestore,
+    cluster: &CurveCluster,
+    metadata: &serde_json::Value,
+    volume_name: &str,
+    context: &Context,
+) -> Result<Job, NotReady> {
+    let (s3, name) = (restore.spec.s3.clone(), metadata["name"].as_str().unwrap_or_default());
+    let s3 = BackupBucket {
+        ca_secret: s3.ca_secret.and(Some(name.to_owned())),
+        credentials_secret: name.to_owned(),
+        ..s3
+    };
+    let args =
+        ["restore", &restore.spec.backup, "--overwrite", "--no-verify", "--name", volume_name]
+            .map(String::from);
+    let spec = job::spec(cluster, &s3, args.into(), &context.settings)?;
+    Ok(typed(json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": spec})))
 }
 
 /// Like `claim`, but for an empty volume.

@@ -158,6 +158,7 @@ fn build(
     let (name, spec) = (schedule.name_any(), &schedule.spec);
     let mut args = vec!["backup".into(), "--request-id=$(JOB_UID)".into()];
     args.extend([format!("--keep={}", spec.keep), format!("--snapshot-owner={name}")]);
+    args.extend(spec.max_data_age_days.map(|days| format!("--max-data-age={days}d")));
     args.extend(volumes.iter().map(|(claim, id)| format!("{name}/{claim}=id:{id}")));
     let mut job = job::spec(cluster, &spec.s3, args, &context.settings)?;
     if let Some(placement) = &spec.placement {

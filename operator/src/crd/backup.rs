@@ -53,6 +53,12 @@ pub struct CurveBackupScheduleSpec {
     #[schemars(range(min = 1, max = 1000))]
     pub keep: i32,
 
+    /// Upload data again instead of sharing objects that are this many days old with earlier
+    /// backups. Set it if a lifecycle rule of the bucket expires or archives objects.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = 36500))]
+    pub max_data_age_days: Option<i32>,
+
     /// Start no further backups.
     #[serde(default)]
     pub suspend: bool,

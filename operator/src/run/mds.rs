@@ -173,6 +173,10 @@ impl ClusterApi for MdsConnections {
         self.client(target)?.set_tenant(tenant).await.map_err(to_api_error)
     }
 
+    async fn tenants(&self, target: &Target) -> Result<Vec<TenantStatus>, ApiError> {
+        self.client(target)?.tenants().await.map_err(to_api_error)
+    }
+
     async fn delete_tenant(&self, target: &Target, name: &str) -> Result<(), ApiError> {
         self.client(target)?.delete_tenant(name).await.map_err(to_api_error)
     }

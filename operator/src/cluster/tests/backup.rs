@@ -1,5 +1,7 @@
 //! Backup schedules and the claims that are filled from backups.
 
+use curve_wire::proto::{Tenant, TenantQuota, TenantStatus, TenantUsage, owner};
+
 use super::node_loss::add_claim;
 use super::*;
 use crate::backup::{restore, schedule};
@@ -32,6 +34,7 @@ async fn a_schedule_follows_its_claims_and_leaves_no_snapshots() {
         "cluster": "demo",
         "selector": {},
         "schedule": "@daily",
+        "maxDataAgeDays": 20,
         "s3": s3(&harness, "curve"),
     });
     harness.server.put(
@@ -48,6 +51,7 @@ async fn a_schedule_follows_its_claims_and_leaves_no_snapshots() {
     let spared = || harness.service.spared.lock().take().map(|volumes| volumes.len());
     let text = cron_job().await.to_string();
     assert!(text.contains("nightly/app/db=id:0101") && text.contains("--prefix=$$(AWS"), "{text}");
+    assert!(text.contains("--max-data-age=20d"), "{text}");
     let status = read::<Value>(&harness, SCHEDULE)["status"].to_string();
     assert!(
         status.contains("1 claims are selected; 1 file volumes, such as app/files"),
@@ -64,76 +68,153 @@ async fn a_schedule_follows_its_claims_and_leaves_no_snapshots() {
     assert_eq!(read::<Value>(&harness, SCHEDULE)["metadata"]["finalizers"], json!([]));
 }
 
-#[tokio::test]
-async fn a_claim_gets_its_volume_only_after_the_restore_has_succeeded() {
+const CLAIM: &str = "/api/v1/namespaces/app/persistentvolumeclaims/data";
+const STAGED: &str = "/api/v1/persistentvolumes/pvc-staged";
+
+async fn with_restore() -> Harness {
     let harness = Harness::running().await;
-    let (server, claim) = (&harness.server, "/api/v1/namespaces/app/persistentvolumeclaims/data");
+    let server = &harness.server;
     let class =
         json!({"provisioner": "block.csi.curve.io", "parameters": {"cluster": "curve/demo"}});
     server.put("/apis/storage.k8s.io/v1/storageclasses/block", class);
     let metadata = |name: &str| json!({"name": name, "namespace": "app", "uid": name});
-    server.put(
-        RESTORE,
-        json!({"metadata": metadata("old"), "spec": {"backup": "a/b", "s3": s3(&harness, "app")}}),
-    );
-    let source = json!({"apiGroup": "curve.io", "kind": "CurveRestore", "name": "old"});
-    server.put(
-        claim,
-        json!({
-            "metadata": metadata("data"),
-            "spec": {"storageClassName": "block", "dataSourceRef": source},
-        }),
-    );
-    let phase = async || {
-        server.inject_faults(1);
-        for round in 0..10 {
-            if round == 9 {
-                server.stop_faults();
-            }
-            let _ = restore::reconcile(&read(&harness, RESTORE), &harness.context).await;
+    let spec = json!({"backup": "a/b", "s3": s3(&harness, "app")});
+    server.put(RESTORE, json!({"metadata": metadata("old"), "spec": spec}));
+    let spec = json!({
+        "storageClassName": "block",
+        "dataSourceRef": {"apiGroup": "curve.io", "kind": "CurveRestore", "name": "old"},
+        "resources": {"requests": {"storage": "1Gi"}},
+    });
+    server.put(CLAIM, json!({"metadata": metadata("data"), "spec": spec}));
+    harness
+}
+
+/// Reconciles the restore until it has settled.
+async fn phase(harness: &Harness) -> Value {
+    harness.server.inject_faults(1);
+    for round in 0..10 {
+        if round == 8 {
+            harness.server.stop_faults();
         }
-        read::<Value>(&harness, RESTORE)["status"]["phase"].clone()
-    };
-    assert_eq!(phase().await, "Pending");
-    let staging = server.paths("claims/curve-restore-").remove(0);
+        let _ = restore::reconcile(&read(harness, RESTORE), &harness.context).await;
+    }
+    read::<Value>(harness, RESTORE)["status"]["phase"].clone()
+}
+
+/// Binds the staging claim to a volume of a class that retains its volumes.
+async fn bind_staging(harness: &Harness, volume: &str) -> Value {
+    phase(harness).await;
+    harness.edit(&harness.server.paths("claims/curve-restore-")[0], |it| {
+        (it["metadata"]["uid"], it["spec"]["volumeName"]) = (json!("staged"), json!(volume))
+    });
+    let spec = json!({"claimRef": {"uid": "staged"}, "persistentVolumeReclaimPolicy": "Retain"});
+    harness.server.put(&format!("/api/v1/persistentvolumes/{volume}"), json!({"spec": spec}));
+    phase(harness).await
+}
+
+fn end_job(harness: &Harness, outcome: &str) {
+    harness.edit(&harness.server.paths("jobs/curve-restore-")[0], |job| {
+        job["status"] = json!({"conditions": [{"type": outcome, "status": "True"}]})
+    });
+}
+
+/// The numbers of staging claims and of Jobs.
+fn temporaries(harness: &Harness) -> [usize; 2] {
+    ["claims/curve-restore-", "jobs/curve-restore-"].map(|part| harness.server.paths(part).len())
+}
+
+fn staged(harness: &Harness) -> Value {
+    read::<Value>(harness, STAGED)["spec"].clone()
+}
+
+#[tokio::test]
+async fn a_claim_gets_its_volume_only_after_the_restore_has_succeeded() {
+    let harness = with_restore().await;
+    assert_eq!(phase(&harness).await, "Pending");
     for (volume, expected, jobs) in [("available", "Failed", 0), ("pvc-staged", "Pending", 1)] {
-        harness.edit(&staging, |it| {
-            (it["metadata"]["uid"], it["spec"]["volumeName"]) = (json!("staged"), json!(volume))
-        });
-        server.put(
-            &format!("/api/v1/persistentvolumes/{volume}"),
-            json!({"spec": {"claimRef": {"uid": "staged"}}}),
-        );
-        assert_eq!(
-            (phase().await, server.paths("jobs/curve-restore-").len()),
-            (json!(expected), jobs)
-        );
+        assert_eq!(bind_staging(&harness, volume).await, expected);
+        assert_eq!(temporaries(&harness), [1, jobs]);
     }
-    assert!(
-        read::<Value>(&harness, &server.paths("secrets/curve-restore-")[0])["data"]["LD_PRELOAD"]
-            .is_null()
-    );
-    assert_eq!(
-        *harness.service.assigned_to.lock(),
-        Some(curve_wire::proto::owner::By::Namespace("app".into()))
-    );
-    let job = server.paths("jobs/curve-restore-").remove(0);
-    harness.edit(&job, |job| job["status"] = json!({"startTime": "2026-01-01T00:00:00Z"}));
-    assert_eq!(phase().await, "Failed", "its pod does not start");
-    for (outcome, expected, owner) in
-        [("Failed", "Failed", "staged"), ("Complete", "Pending", "data")]
+    let secret = read::<Value>(&harness, &harness.server.paths("secrets/curve-restore-")[0]);
+    assert!(secret["data"]["LD_PRELOAD"].is_null());
+    assert_eq!(*harness.service.assigned_to.lock(), Some(owner::By::Namespace("app".into())));
+    assert_eq!(staged(&harness)["claimRef"]["uid"], "staged");
+    end_job(&harness, "Complete");
+    assert_eq!(phase(&harness).await, "Pending");
+    assert_eq!(staged(&harness)["claimRef"]["uid"], "data");
+    harness.edit(CLAIM, |it| it["spec"]["volumeName"] = json!("pvc-staged"));
+    assert_eq!((phase(&harness).await, temporaries(&harness)), (json!("Ready"), [0, 0]));
+    assert_eq!(staged(&harness)["persistentVolumeReclaimPolicy"], "Retain");
+    harness.edit(CLAIM, |it| it["spec"]["volumeName"] = json!("available"));
+    assert_eq!(phase(&harness).await, "Failed", "the claim has not got the backup");
+}
+
+#[tokio::test]
+async fn a_failed_or_cancelled_restore_leaves_no_volume() {
+    let harness = with_restore().await;
+    bind_staging(&harness, "pvc-staged").await;
+    end_job(&harness, "Failed");
+    assert_eq!((phase(&harness).await, temporaries(&harness)), (json!("Failed"), [0, 1]));
+    assert_eq!(staged(&harness)["claimRef"]["uid"], "staged");
+    assert_eq!(staged(&harness)["persistentVolumeReclaimPolicy"], "Delete");
+    let job = harness.server.paths("jobs/curve-restore-").remove(0);
+    assert!(read::<Value>(&harness, &job)["metadata"]["ownerReferences"].is_null());
+
+    harness.server.remove(&job);
+    assert_eq!(bind_staging(&harness, "pvc-staged").await, "Pending");
+    assert_eq!(temporaries(&harness), [1, 1]);
+    harness.server.remove(CLAIM);
+    phase(&harness).await;
+    assert_eq!(temporaries(&harness), [0, 0]);
+    assert_eq!(staged(&harness)["persistentVolumeReclaimPolicy"], "Delete");
+}
+
+#[tokio::test]
+async fn a_restore_beyond_the_quota_provisions_nothing() {
+    let harness = with_restore().await;
+    for (bytes, volumes, expected, claims) in
+        [(1 << 30, 2, "Failed", 0), (2 << 30, 1, "Failed", 0), (2 << 30, 2, "Pending", 1)]
     {
-        harness.edit(&job, |job| {
-            job["status"] = json!({"conditions": [{"type": outcome, "status": "True"}]})
-        });
-        assert_eq!(phase().await, expected);
-        assert_eq!(
-            read::<Value>(&harness, "/api/v1/persistentvolumes/pvc-staged")["spec"]["claimRef"]["uid"],
-            owner
-        );
+        let quota =
+            TenantQuota { bytes: Some(bytes), volumes: Some(volumes), ..Default::default() };
+        let tenant =
+            Tenant { namespaces: vec!["app".into()], quota: Some(quota), ..Default::default() };
+        let usage = TenantUsage { bytes: 1 << 30, volumes: 1, ..Default::default() };
+        *harness.service.tenants.lock() =
+            vec![TenantStatus { tenant: Some(tenant), usage: Some(usage) }];
+        assert_eq!((phase(&harness).await, temporaries(&harness)), (json!(expected), [claims, 0]));
     }
-    harness.edit(claim, |it| it["spec"]["volumeName"] = json!("pvc-staged"));
-    assert_eq!((phase().await, server.get(&staging)), (json!("Ready"), None));
-    harness.edit(claim, |it| it["spec"]["volumeName"] = json!("available"));
-    assert_eq!(phase().await, "Failed", "the claim has not got the backup");
+}
+
+#[tokio::test]
+async fn a_long_job_is_reported_only_if_its_pod_does_not_start() {
+    let harness = with_restore().await;
+    bind_staging(&harness, "pvc-staged").await;
+    let job = harness.server.paths("jobs/curve-restore-").remove(0);
+    let (old, new) = ("2020-01-01T00:00:00Z", "2200-01-01T00:00:00Z");
+    let cases = [
+        (None, old, "Failed"),
+        (None, new, "Pending"),
+        (Some(("Pending", old)), new, "Failed"),
+        (Some(("Pending", new)), old, "Pending"),
+        (Some(("Running", old)), old, "Pending"),
+        (Some(("Succeeded", old)), old, "Pending"),
+        (Some(("Failed", old)), new, "Pending"),
+        (Some(("Failed", old)), old, "Failed"),
+    ];
+    for (pod, status_changed, expected) in cases {
+        harness.edit(&job, |job| {
+            job["metadata"]["uid"] = json!("job");
+            job["metadata"]["managedFields"] =
+                json!([{"subresource": "status", "time": status_changed}]);
+            job["status"] = json!({"startTime": old});
+        });
+        if let Some((phase, created)) = pod {
+            let labels = json!({"batch.kubernetes.io/controller-uid": "job"});
+            let metadata = json!({"labels": labels, "creationTimestamp": created});
+            let pod = json!({"metadata": metadata, "status": {"phase": phase}});
+            harness.server.put("/api/v1/namespaces/curve/pods/restore", pod);
+        }
+        assert_eq!(phase(&harness).await, expected, "{pod:?}, {status_changed}");
+    }
 }

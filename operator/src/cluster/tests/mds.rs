@@ -19,6 +19,7 @@ pub struct Service {
     pub spared: Mutex<Option<Vec<VolumeId>>>,
     pub status: Mutex<Option<ClusterStatus>>,
     pub assigned_to: Mutex<Option<owner::By>>,
+    pub tenants: Mutex<Vec<TenantStatus>>,
     pub created: Mutex<Vec<CreatePool>>,
     /// Each scrub schedule that was set, with its window in seconds.
     pub scrubs: Mutex<Vec<(String, u64)>>,
@@ -136,6 +137,10 @@ impl ClusterApi for Service {
 
     async fn set_tenant(&self, _: &Target, tenant: Tenant) -> Result<TenantStatus, ApiError> {
         Ok(TenantStatus { tenant: Some(tenant), usage: None })
+    }
+
+    async fn tenants(&self, _: &Target) -> Result<Vec<TenantStatus>, ApiError> {
+        Ok(self.tenants.lock().clone())
     }
 
     async fn delete_tenant(&self, _: &Target, _: &str) -> Result<(), ApiError> {
