@@ -170,7 +170,7 @@ async fn retention_spares_a_backup_until_its_restore_has_ended() {
 async fn a_backup_warns_of_and_replaces_lost_or_unreadable_old_data() {
     let (mut world, (sender, warnings)) = (World::new(), mpsc::channel());
     world.series = world.series.with_warnings(move |text| sender.send(text).expect("send"));
-    let first = world.back_up(&[(0, 1)]).await;
+    world.back_up(&[(0, 1)]).await;
     let second = world.back_up(&[(1024, 2)]).await;
     assert_eq!(warnings.try_recv().ok(), None);
 
@@ -180,7 +180,10 @@ async fn a_backup_warns_of_and_replaces_lost_or_unreadable_old_data() {
     assert_eq!(world.back_up(&[]).await.manifest.uploaded, 256 + BLOCK);
     assert!(warnings.try_recv().expect("a warning").contains("lifecycle rule"));
 
-    world.series.data.put(&layer_key(first.manifest.run, 0), Bytes::new()).await.expect("put");
+    let latest = world.series.find(None).await.expect("latest");
+    for (key, _) in world.series.index(&latest.manifest).await.expect("index").layers() {
+        world.series.data.put(&key, Bytes::new()).await.expect("put");
+    }
     world.back_up(&[]).await;
     assert!(warnings.try_recv().expect("a warning").contains("this one is full"));
     assert_eq!(world.restore(None).await.expect("restored"), *world.open());
