@@ -66,6 +66,12 @@ pub trait StateMachine: Send + 'static {
         true
     }
 
+    /// Makes durable what the machine keeps outside the store. Called before each `state`. After an
+    /// error, checkpoints and snapshots repeat the last state, and the log that follows it is kept.
+    fn sync(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Serializes all state except the chunks, for checkpoints and snapshots. `restore` reads it,
     /// possibly on another replica with a later version. At most 64 MiB.
     fn state(&self) -> Bytes;

@@ -57,13 +57,11 @@ pub(crate) struct Replica {
 
 impl StateProvider for Replica {
     fn state(&self) -> (Option<LogPosition>, Bytes) {
-        let applied = self.lock();
-        let blob = match applied.last {
-            // A replica that has applied nothing has no state.
-            None => Bytes::new(),
-            Some(_) => encode_blob(&applied.membership, &applied.machine.state()),
-        };
-        (applied.last, blob)
+        self.durable_state().unwrap_or_else(|error| {
+            tracing::warn!(group = %self.group.id(), %error, "sync failed; keeping the Raft log");
+            // The store ignores a state that is older than its last one.
+            (None, Bytes::new())
+        })
     }
 }
 
@@ -95,6 +93,17 @@ impl Replica {
         let provider: Arc<dyn StateProvider> = replica.clone();
         group.set_state_provider(&provider);
         Ok(replica)
+    }
+
+    /// The applied position and its state, once the machine has synced it.
+    pub fn durable_state(&self) -> io::Result<(Option<LogPosition>, Bytes)> {
+        let mut applied = self.lock();
+        if applied.last.is_none() {
+            // A replica that has applied nothing has no state.
+            return Ok((None, Bytes::new()));
+        }
+        applied.machine.sync()?;
+        Ok((applied.last, encode_blob(&applied.membership, &applied.machine.state())))
     }
 
     fn lock(&self) -> MutexGuard<'_, Applied> {

@@ -10,4 +10,5 @@ mod reads;
 mod recovery;
 mod replication;
 mod split;
+mod sync;
 mod unauthorized;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use curve_store::{RecoveredGroup, StateProvider};
+use curve_store::RecoveredGroup;
 use curve_types::CopysetId;
 use openraft::EntryPayload;
 
@@ -46,7 +46,8 @@ impl Host {
     /// group.
     async fn restart_alone(self: &Arc<Self>, core: &GroupCore) -> Result<(), HostError> {
         let group = core.group.clone();
-        if let Some(applied) = core.replica.applied() {
+        let (applied, state) = core.replica.durable_state().map_err(HostError::Records)?;
+        if let Some(applied) = applied {
             // The state machine may be ahead of a log that was truncated for corruption. Purge, so
             // that new members receive a snapshot rather than the log.
             durable(|done| group.purge(applied, done)).await?;
@@ -66,7 +67,6 @@ impl Host {
         let log_id = LogId { leader_id, index: log_id(last).index + 1 };
         let entry = Entry { log_id, payload: EntryPayload::Membership(alone) };
         durable(|done| group.append(vec![to_log(entry)], done)).await?;
-        let (applied, state) = core.replica.state();
         let (vote, log_state) = (group.vote(), group.log_state());
         let found = RecoveredGroup { group, vote, log_state, applied, state };
         let started = self.start_group(found).await?;

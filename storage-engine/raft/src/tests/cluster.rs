@@ -48,6 +48,9 @@ pub const RECOVERED: &str = "recovered";
 /// Applying this value fails on every replica, as if the disk were corrupt.
 pub const POISON: &str = "poison";
 
+/// A state with this key cannot be synced.
+pub const UNSYNCABLE: &str = "unsyncable";
+
 pub type Map = BTreeMap<Bytes, Bytes>;
 
 /// An in-memory map. Each value is also written to the start of a chunk block, so that checkpoints
@@ -109,6 +112,11 @@ impl StateMachine for KeyValue {
     fn recovered(&mut self, _position: LogPosition) -> io::Result<()> {
         self.map.lock().insert(RECOVERED.into(), Bytes::new());
         Ok(())
+    }
+
+    fn sync(&mut self) -> io::Result<()> {
+        let fails = self.map.lock().contains_key(UNSYNCABLE.as_bytes());
+        if fails { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 
     fn state(&self) -> Bytes {
