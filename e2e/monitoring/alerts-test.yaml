@@ -115,6 +115,26 @@ tests:
         runbook: docs/alerts.md#curvemetaserverfilling
 - interval: 1m
   input_series:
+  - {series: 'curve_mds_records_fill_level{curve_cluster="a/b",server="ms-1"}', values: 0+0x59 1+0x29 2+0x30}
+  alert_rule_test:
+  - {alertname: CurveMetaserverNearlyFull, eval_time: 64m}
+  - alertname: CurveMetaserverNearlyFull
+    eval_time: 70m
+    exp_alerts:
+    - exp_labels: {severity: warning, curve_cluster: a/b, server: ms-1}
+      exp_annotations:
+        summary: The records of ms-1 are close to their limit.
+        runbook: docs/alerts.md#curvemetaservernearlyfull
+  - {alertname: CurveMetaserverFull, eval_time: 89m}
+  - alertname: CurveMetaserverFull
+    eval_time: 95m
+    exp_alerts:
+    - exp_labels: {severity: critical, curve_cluster: a/b, server: ms-1}
+      exp_annotations:
+        summary: The records disk of ms-1 is full, and new files are refused.
+        runbook: docs/alerts.md#curvemetaserverfull
+- interval: 1m
+  input_series:
   - {series: 'curve_mds_server_slow{curve_cluster="a/b",server="cs-1",host="n1"}', values: 0+0x59 1+0x60}
   alert_rule_test:
   - {alertname: CurveDiskSlow, eval_time: 69m}

@@ -71,6 +71,20 @@ groups:
     annotations:
       summary: "The disk of {{ $labels.instance }} is over 80% full."
       runbook: docs/alerts.md#curvemetaserverfilling
+  - alert: CurveMetaserverNearlyFull
+    expr: max by (curve_cluster, server) (last_over_time(curve_mds_records_fill_level[2m])) >= 1
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: "The records of {{ $labels.server }} are close to their limit."
+      runbook: docs/alerts.md#curvemetaservernearlyfull
+  - alert: CurveMetaserverFull
+    expr: max by (curve_cluster, server) (last_over_time(curve_mds_records_fill_level[2m])) >= 2
+    for: 1m
+    labels: {severity: critical}
+    annotations:
+      summary: "The records disk of {{ $labels.server }} is full, and new files are refused."
+      runbook: docs/alerts.md#curvemetaserverfull
   - alert: CurveDiskSlow
     expr: max by (curve_cluster, server, host) (last_over_time(curve_mds_server_slow[2m])) == 1
     for: 10m

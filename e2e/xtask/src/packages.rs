@@ -36,6 +36,7 @@ const PACKAGES: &[&str] = &[
     "libnbd-bin",
     "python3",
     "qemu-utils",
+    "strace",
     "util-linux-extra",
 ];
 /// Applications that the tests run as file system workloads.

@@ -269,7 +269,7 @@ mod tests {
     }
 
     fn reported(fill: DeviceFill, credit: Option<u64>, at: Instant) -> Ledger {
-        let copysets = [(CopysetId(1), CopysetSpace { fill, credit })].into();
+        let copysets = [(CopysetId(1), CopysetSpace { fill, credit, is_exhausted: false })].into();
         Ledger { copysets, reported_at: Some(at), ..Ledger::default() }
     }
 

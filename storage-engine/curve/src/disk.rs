@@ -175,13 +175,17 @@ pub fn state(disk: &DeviceStatus) -> String {
 
 fn list(disks: &[DeviceStatus]) -> String {
     let row = |disk: &DeviceStatus| {
-        let percent = (disk.used * 100).checked_div(disk.capacity).unwrap_or(0);
+        // A metaserver's device has only its logs.
+        let (used, capacity) = disk.records.map_or((disk.used, disk.capacity), |records| {
+            (records.size.saturating_sub(records.available), records.size)
+        });
+        let percent = (used * 100).checked_div(capacity).unwrap_or(0);
         vec![
             disk.name.clone(),
             state(disk),
             disk.host.clone(),
             disk.device_class.clone(),
-            ByteSize(disk.capacity).to_string(),
+            ByteSize(capacity).to_string(),
             format!("{percent} %"),
             disk.replicas.to_string(),
             disk.leaders.to_string(),

@@ -79,6 +79,7 @@ fn status_text(status: &proto::ClusterStatus) -> String {
     for pool in &status.pools {
         lines.push(pool_line(pool));
     }
+    lines.extend(status.devices.iter().filter_map(records_line));
     lines.push(clients_line(status));
     lines.extend(status.features.as_ref().map(feature_level::summary));
     lines.join("\n") + "\n"
@@ -102,6 +103,33 @@ fn clients_line(status: &proto::ClusterStatus) -> String {
         ByteSize(rates.written_bytes),
         count_text(rates.writes),
     )
+}
+
+fn records_line(device: &proto::DeviceStatus) -> Option<String> {
+    let disk = device.records?;
+    Some(format!(
+        "records    {}  {} stored   disk {}, {} free, {} above the reserve",
+        device.name,
+        ByteSize(disk.stored),
+        ByteSize(disk.size),
+        ByteSize(disk.available),
+        ByteSize(disk.headroom),
+    ))
+}
+
+fn records_json(disk: proto::RecordsDisk) -> Value {
+    json!({
+        "size": disk.size,
+        "available": disk.available,
+        "stored": disk.stored,
+        "headroom": disk.headroom,
+        "fill": match disk.fill() {
+            proto::RecordsFill::Ample => "ok",
+            proto::RecordsFill::Nearly => "nearly_full",
+            proto::RecordsFill::Full => "full",
+            proto::RecordsFill::Exhausted => "exhausted",
+        },
+    })
 }
 
 fn pool_line(status: &proto::PoolStatus) -> String {
@@ -173,6 +201,7 @@ pub fn device_json(device: &proto::DeviceStatus) -> Value {
         "stuck": device.stuck,
         "slow": device.slow,
         "io_path": device.io_path,
+        "records": device.records.map(records_json),
     })
 }
 

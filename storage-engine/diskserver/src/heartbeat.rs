@@ -134,6 +134,7 @@ fn request(
         build: Some(Build::own()),
         listen_metrics: options.listen_metrics.to_string(),
         io_path: server.store().io_path().to_owned(),
+        records: server.records_disk(),
     }
 }
 

@@ -28,6 +28,8 @@ pub(crate) struct Orders<S> {
 pub struct CopysetSpace {
     pub fill: DeviceFill,
     pub credit: Option<u64>,
+    /// A voter's records disk has used up its reserve.
+    pub is_exhausted: bool,
 }
 
 impl CopysetSpace {
@@ -37,7 +39,7 @@ impl CopysetSpace {
             DeviceFill::Room if order.full => DeviceFill::ReserveEmpty,
             fill => fill,
         };
-        Self { fill, credit: order.credit }
+        Self { fill, credit: order.credit, is_exhausted: order.exhausted }
     }
 }
 

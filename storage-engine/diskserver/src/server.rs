@@ -12,7 +12,7 @@ use curve_store::{Store, StoreError};
 use curve_types::CopysetId;
 use curve_wire::net::{self, Listener};
 use curve_wire::pki::PkiError;
-use curve_wire::proto::{ScrubOrder, ScrubReport};
+use curve_wire::proto::{RecordsDisk, ScrubOrder, ScrubReport};
 use curve_wire::telemetry::{Registry, serve_metrics};
 use curve_wire::tls::{Certificates, TlsError};
 use thiserror::Error;
@@ -44,6 +44,8 @@ pub enum DiskServerError {
     /// The process must exit: later acknowledgements from the device cannot be trusted.
     #[error("the device failed")]
     DeviceFailed(#[source] StoreError),
+    #[error("write the metadata records")]
+    RecordsFailed(#[source] std::io::Error),
     /// See `RaftHost::failure`.
     #[error("the replica of copyset {copyset} stopped: {why}")]
     ReplicaFailed { copyset: CopysetId, why: String },
@@ -74,6 +76,16 @@ pub trait DiskServer: Send + Sync + 'static {
 
     /// Passes on the MDS's report of the space on each copyset's voters.
     fn set_space(&self, _copysets: BTreeMap<CopysetId, crate::CopysetSpace>) {}
+
+    /// The disk of a metaserver's records.
+    fn records_disk(&self) -> Option<RecordsDisk> {
+        None
+    }
+
+    /// Resolves when the disk of a metaserver's records has failed.
+    fn records_failure(&self) -> impl Future<Output = std::io::Error> + Send {
+        std::future::pending()
+    }
 
     /// Whether the local replica of `from` has yet to apply the split that creates `copyset`, or to
     /// learn that it has happened. If `copyset` were created by order before then, it would start
@@ -157,6 +169,7 @@ where
             served.map_err(DiskServerError::from)
         }
         error = device_failure(server.store()) => Err(DiskServerError::DeviceFailed(error)),
+        error = server.records_failure() => Err(DiskServerError::RecordsFailed(error)),
         (copyset, why) = server.host().failure() => {
             Err(DiskServerError::ReplicaFailed { copyset, why })
         }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use curve_types::{ByteSize, CopysetId, DeviceId, PoolId, SessionId};
-use curve_wire::proto;
+use curve_wire::proto::{self, RecordsFill};
 
 use crate::backlog::Backlogs;
 use crate::feature_level;
@@ -47,6 +47,7 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
     messages.extend(pool_messages(view));
     messages.extend(fill_messages(state, &usages));
     messages.extend(full_messages(view));
+    messages.extend(records_messages(view));
     messages.extend(slow_messages(view));
     messages.extend(finding_messages(state));
     messages.extend(paused_message(state));
@@ -59,7 +60,7 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
     let health = if is_awaiting_heartbeats(view) {
         messages = vec!["a new MDS leader is waiting for the chunkservers to report".to_owned()];
         proto::Health::Unknown
-    } else if counts.unavailable > 0 || nearly_full {
+    } else if counts.unavailable > 0 || nearly_full || has_full_records(view) {
         proto::Health::Error
     } else if !messages.is_empty() {
         proto::Health::Warn
@@ -367,6 +368,35 @@ fn full_messages(view: ClusterView<'_>) -> Vec<String> {
     current(view.state).filter_map(full).collect()
 }
 
+/// Whether a metaserver's lack of space makes a partition refuse new files.
+fn has_full_records(view: ClusterView<'_>) -> bool {
+    view.soft_state.devices.iter().any(|(id, seen)| {
+        seen.records_fill() >= RecordsFill::Full && view.state.copysets_on(*id).next().is_some()
+    })
+}
+
+fn records_messages(view: ClusterView<'_>) -> Vec<String> {
+    let short = |(id, device): (DeviceId, &Device)| {
+        view.state.copysets_on(id).next()?;
+        let disk = view.soft_state.devices.get(&id)?.records?;
+        let (state, effect) = match disk.fill() {
+            RecordsFill::Ample => return None,
+            RecordsFill::Nearly => ("nearly full", "new files will soon be refused"),
+            RecordsFill::Full => ("full", "new files are refused"),
+            RecordsFill::Exhausted => ("full", "new files and writes are refused"),
+        };
+        Some(format!(
+            "the records disk of metaserver {} is {state} ({} of {} free, of which {} is reserved) \
+             and {effect}: remove files or enlarge the disk",
+            device.name,
+            ByteSize(disk.available),
+            ByteSize(disk.size),
+            ByteSize(disk.available.saturating_sub(disk.headroom)),
+        ))
+    };
+    current(view.state).filter_map(short).collect()
+}
+
 fn slow_messages(view: ClusterView<'_>) -> Vec<String> {
     let slow = |(id, device): (DeviceId, &Device)| {
         let commit = view.slow(id).filter(|_| view.is_up(id))?;
@@ -415,6 +445,7 @@ fn device_status(
         duty: device.duty.code() as i32,
         stuck: is_stuck(view, id),
         io_path: seen.map(|seen| seen.io_path.clone()).unwrap_or_default(),
+        records: seen.and_then(|seen| seen.records),
         slow: view.is_up(id) && view.slow(id).is_some(),
         bytes_to_copy: backlogs.bytes.get(&id).copied().unwrap_or(0),
     }

@@ -128,7 +128,14 @@ fn write_servers(out: &mut Exposition<'_>, status: &ClusterStatus) -> fmt::Resul
     })?;
     each("curve_mds_server_slow", "1 if a server's disk is much slower than the others.", |it| {
         it.slow.into()
-    })
+    })?;
+    let fills = devices.iter().filter_map(|it| Some((it.name.as_str(), it.records?.fill() as u64)));
+    out.gauges_by(
+        "curve_mds_records_fill_level",
+        "A metaserver's records disk: 1 nearly full, 2 refuses new files, 3 also refuses writes.",
+        "server",
+        fills,
+    )
 }
 
 pub fn write_pools(out: &mut Exposition<'_>, pools: &[PoolStatus]) -> fmt::Result {

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use curve_types::{CopysetId, DeviceId, SessionId, VolumeId};
-use curve_wire::proto::{Build, IoRates, MdsCopy, ScrubReport};
+use curve_wire::proto::{Build, IoRates, MdsCopy, RecordsDisk, RecordsFill, ScrubReport};
 
 use crate::slow_disk::CommitLatency;
 use crate::state::{Copyset, Device, Joining, Pool, Scheduler, State};
@@ -75,6 +75,7 @@ pub struct ObservedDevice {
     pub used: u64,
     pub latency: CommitLatency,
     pub io_path: String,
+    pub records: Option<RecordsDisk>,
     pub replicas: BTreeMap<CopysetId, Report>,
 }
 
@@ -91,6 +92,11 @@ impl ObservedDevice {
 
     pub fn fill(&self) -> curve_wire::proto::DeviceFill {
         curve_wire::proto::DeviceFill::of(self.capacity, self.used)
+    }
+
+    /// `Ample` for a chunkserver.
+    pub fn records_fill(&self) -> RecordsFill {
+        self.records.map_or(RecordsFill::Ample, |disk| disk.fill())
     }
 
     pub fn share_of_capacity(&self, percent: u64) -> u64 {
@@ -135,7 +141,7 @@ impl SoftState {
     }
 
     pub fn on_heartbeat(&mut self, state: &State, id: DeviceId, now: Moment, heartbeat: Heartbeat) {
-        let Heartbeat { capacity, used, commit, io_path, replicas } = heartbeat;
+        let Heartbeat { capacity, used, commit, io_path, records, replicas } = heartbeat;
         for (copyset, report) in replicas.iter().filter(|(_, report)| report.leader) {
             if report.voters.iter().all(|voter| report.caught_up.contains(voter)) {
                 self.behind.remove(copyset);
@@ -155,7 +161,16 @@ impl SoftState {
             before.map(|seen| seen.latency).unwrap_or_default().after(commit, others, now);
         self.devices.insert(
             id,
-            ObservedDevice { at: now, up_since, capacity, used, latency, io_path, replicas },
+            ObservedDevice {
+                at: now,
+                up_since,
+                capacity,
+                used,
+                latency,
+                io_path,
+                records,
+                replicas,
+            },
         );
     }
 
@@ -233,6 +248,7 @@ pub struct Heartbeat {
     /// Average commit latency since the last heartbeat.
     pub commit: Option<Duration>,
     pub io_path: String,
+    pub records: Option<RecordsDisk>,
     pub replicas: BTreeMap<CopysetId, Report>,
 }
 

@@ -2,7 +2,8 @@
 //!
 //! Server: `server` wires it up, `service` handles requests from mounts, `leases` keeps their
 //! caches coherent, `machine` is the Raft state machine, `table` its LSM tree, `gc` finds
-//! background work. The leader keeps `orphan_reports`, `deadlocks` and `fetch_claims` in memory.
+//! background work, `space` and `admission` keep the disk from filling up.
+//! The leader keeps `orphan_reports`, `deadlocks` and `fetch_claims` in memory.
 //!
 //! Operations are pure functions over a `transaction` of `key`s and `record`s, and do not know
 //! which partition stores a record. A command passes through `batch`, `two_phase` (with
@@ -10,6 +11,7 @@
 //! and the rest. `delegation` applies write-backs, and `query` and `read` serve queries.
 
 mod acl;
+mod admission;
 mod batch;
 mod blocks;
 mod cache_index;

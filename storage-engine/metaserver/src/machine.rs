@@ -6,7 +6,6 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use curve_diskserver::CopysetState;
@@ -63,8 +62,8 @@ pub struct MetadataMachine {
     copyset: CopysetId,
     tables: Arc<Tables>,
     replica: Replica,
-    /// A sync failed. Only reopening the table shows which records were lost.
-    is_unsynced: AtomicBool,
+    /// The table's applied index at its last sync.
+    synced: u64,
 }
 
 impl MetadataMachine {
@@ -72,10 +71,10 @@ impl MetadataMachine {
     /// existing records are deleted: they are an earlier replica's, or will be replayed.
     pub fn open(copyset: CopysetId, tables: Arc<Tables>, blob: Option<Bytes>) -> io::Result<Self> {
         let blob = blob.filter(|blob| !blob.is_empty());
-        if blob.is_none() {
-            tables.delete_all(copyset)?;
-        }
-        let table = tables.open_table(copyset)?;
+        let table = match blob {
+            Some(_) => tables.open_table(copyset)?,
+            None => tables.open_empty(copyset)?,
+        };
         let state =
             blob.map_or_else(|| Ok(CopysetState::default()), |blob| decode(blob, &table))?;
         let (state, table) = (Arc::new(RwLock::new(state)), Arc::new(RwLock::new(table)));
@@ -87,7 +86,7 @@ impl MetadataMachine {
             fetch_claims: Arc::default(),
             table,
         };
-        Ok(Self { copyset, tables, replica, is_unsynced: AtomicBool::new(false) })
+        Ok(Self { copyset, tables, replica, synced: 0 })
     }
 
     pub fn replica(&self) -> Replica {
@@ -220,9 +219,6 @@ impl StateMachine for MetadataMachine {
         header: Bytes,
         payload: Bytes,
     ) -> io::Result<Answer> {
-        if self.is_unsynced.load(Ordering::Relaxed) {
-            return Err(io::Error::other("an earlier sync of the metadata records failed"));
-        }
         let reply = match Command::decode_parts(&header, payload) {
             Ok(command) => self.execute(position.index, command)?,
             // The leader lengthens a change after validating it, so a client can get this logged.
@@ -237,17 +233,18 @@ impl StateMachine for MetadataMachine {
         self.replica.table().leave_gaps(position.term, position.index)
     }
 
-    /// The log may be truncated up to here, so the records must be durable. If the sync fails, no
-    /// further command is applied, and `open` detects whether records are missing.
+    /// The log may be truncated up to the state that follows, so the records must be durable.
+    fn sync(&mut self) -> io::Result<()> {
+        let table = self.replica.table();
+        let applied = table.applied()?;
+        table.sync()?;
+        self.synced = applied;
+        Ok(())
+    }
+
     fn state(&self) -> Bytes {
-        let applied = self.replica.table().applied();
-        if let Err(error) = self.tables.sync() {
-            tracing::error!(copyset = %self.copyset, %error, "failed to sync metadata records");
-            self.is_unsynced.store(true, Ordering::Relaxed);
-        }
-        let written = applied.unwrap_or(u64::MAX);
         let state = self.replica.state.read().encode();
-        [&written.to_be_bytes()[..], &state].concat().into()
+        [&self.synced.to_be_bytes()[..], &state].concat().into()
     }
 
     fn restore(&mut self, state: Bytes) -> io::Result<()> {

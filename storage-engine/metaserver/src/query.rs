@@ -64,6 +64,7 @@ pub fn cached_replies(
     for reply in answers.into_values() {
         let reply = MutationReply::decode(reply);
         let mut reply = reply.map_err(|error| Abort::Read(io::Error::other(error)))?;
+        crate::admission::report_refusals(&mut reply);
         let several = std::mem::take(&mut reply.answers);
         let all = [reply].into_iter().chain(several).filter(|reply| reply.asked != 0);
         // Keep only the target inode, so that all replies fit into one frame.

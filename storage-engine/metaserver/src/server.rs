@@ -1,11 +1,13 @@
 //! Assembles a metaserver from its device, record tables, Raft host and data-plane service.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 
 use curve_diskserver::{
-    AddressBook, DiskServer, DiskServerError, DiskServerOptions, Listeners, OpenDevice, shut_down,
+    AddressBook, CopysetSpace, DiskServer, DiskServerError, DiskServerOptions, Listeners, OpenDevice, shut_down,
 };
 use curve_raft::{
     Factory, GroupReport, HostError, HostOptions, RaftHost, ReadPolicy, StateMachine, Timing,
@@ -15,17 +17,23 @@ use curve_store::Store;
 use curve_types::{ByteSize, CopysetId, DeviceId, VolumeId};
 use curve_wire::auth::Key;
 use curve_wire::net::Listener;
+use curve_wire::proto::DeviceFill, RecordsDisk;
 use curve_wire::rpc;
 use curve_wire::telemetry::Registry;
 use curve_wire::telemetry::on_scrape;
+use parking_lot::RwLock;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::mpsc;
 
+use crate::admission::ShortCopysets;
 use crate::gc;
 use crate::machine::MetadataMachine;
 use crate::service::{FileService, Replicas};
 use crate::space::Space;
 use crate::table::{self, Tables};
+
+/// How often an idle server checks whether a flush or compaction has failed.
+const FAILURE_POLL: Duration = Duration::from_secs(1);
 
 /// An open device with its copysets. The caller supplies the listener.
 pub struct MetaServer {
@@ -36,6 +44,7 @@ pub struct MetaServer {
     replicas: Replicas,
     tables: Arc<Tables>,
     space: Arc<Space>,
+    short: Arc<RwLock<ShortCopysets>>,
     addresses: Arc<AddressBook>,
     feature_level: Arc<AtomicU32>,
     gc_queue: mpsc::Sender<(VolumeId, u16)>,
@@ -54,8 +63,9 @@ impl MetaServer {
         gc_queue: mpsc::Sender<(VolumeId, u16)>,
     ) -> Result<Self, HostError> {
         let OpenDevice { device, peer_key, store, recovered } = opened;
-        let space = Arc::new(Space(dir.clone()));
-        let tables = in_thread(move || Tables::open(&dir, cache.0)).await;
+        let space = Arc::new(Space::of(dir.clone()));
+        let disk = space.clone();
+        let tables = in_thread(move || Tables::open(&dir, cache.0, disk)).await;
         let tables = Arc::new(tables.map_err(HostError::Records)?);
         let (replicas, addresses) = (Replicas::default(), Arc::new(AddressBook::default()));
         let options = HostOptions {
@@ -77,6 +87,7 @@ impl MetaServer {
             replicas,
             tables,
             space,
+            short: Arc::default(),
             addresses,
             feature_level: Arc::default(),
             gc_queue,
@@ -127,6 +138,7 @@ impl DiskServer for MetaServer {
             host: self.host.clone(),
             replicas: self.replicas.clone(),
             space: self.space.clone(),
+            short: self.short.clone(),
             queries: self.queries.clone(),
             feature_level: self.feature_level.clone(),
         };
@@ -157,6 +169,29 @@ impl DiskServer for MetaServer {
             in_thread(move || tables.delete_all(copyset)).await.map_err(HostError::Records)?;
         }
         dropped
+    }
+
+    fn set_space(&self, copysets: BTreeMap<CopysetId, CopysetSpace>) {
+        let select = |is_short: fn(&CopysetSpace) -> bool| {
+            copysets.iter().filter(|(_, space)| is_short(space)).map(|(id, _)| *id).collect()
+        };
+        *self.short.write() = ShortCopysets {
+            full: select(|space| space.fill != DeviceFill::Room),
+            exhausted: select(|space| space.is_exhausted),
+        };
+    }
+
+    fn records_disk(&self) -> Option<RecordsDisk> {
+        Some(self.space.report())
+    }
+
+    async fn records_failure(&self) -> std::io::Error {
+        loop {
+            if let Err(error) = self.tables.check() {
+                return error;
+            }
+            tokio::time::sleep(FAILURE_POLL).await;
+        }
     }
 }
 

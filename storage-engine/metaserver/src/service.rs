@@ -1,7 +1,7 @@
 //! The data-plane service: authorizes mutations and queries and serves them on the leader. Raft
 //! frames are passed to the Raft host.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -17,7 +17,8 @@ use curve_wire::chunk::{ChunkError, Command, KIND_PROPOSE, decode_reply, encode_
 use curve_wire::file::{BATCH_MUTATIONS_MAX, KIND_QUERY, QueryRequest, now_ns};
 use curve_wire::frame::Frame;
 use curve_wire::proto::{
-    LockFile, Mutation, MutationReply, QueryReply, mutation::Kind as MutationKind, query::Kind,
+    LockFile, Mutation, MutationReply, QueryReply, RecordsFill, mutation::Kind as MutationKind,
+    query::Kind,
 };
 use curve_wire::rpc::{Replier, Request, Service};
 use curve_wire::with_causes;
@@ -25,6 +26,7 @@ use parking_lot::RwLock;
 use prometheus_client::metrics::counter::Counter;
 use prost::Message;
 
+use crate::admission::{self, ShortCopysets};
 use crate::delegation::owner;
 use crate::file_locks::is_contended;
 use crate::machine::Replica;
@@ -66,6 +68,7 @@ pub struct FileService {
     pub host: RaftHost,
     pub replicas: Replicas,
     pub space: Arc<Space>,
+    pub short: Arc<RwLock<ShortCopysets>>,
     /// The cluster's feature level; 0 until the first heartbeat has been answered.
     pub feature_level: Arc<AtomicU32>,
     /// Counts queries, excluding lease renewals.
@@ -113,6 +116,13 @@ impl FileService {
         Ok((group, replica))
     }
 
+    /// Refuses what would grow the records, if this or another voter's disk is short of space.
+    /// Returns the delegations to recall.
+    fn admit(&self, copyset: CopysetId, command: &mut Mutation) -> BTreeSet<Ino> {
+        let fill = self.space.fill().max(self.short.read().fill(copyset));
+        admission::admit(command, fill)
+    }
+
     async fn propose(
         &self,
         principal: &Principal,
@@ -128,7 +138,7 @@ impl FileService {
             Command::decode_parts(&header, payload).map_err(|error| malformed(&error))?;
         authorize::command(principal, &command)?;
         let (group, replica) = self.group(copyset)?;
-        let mut origin = None;
+        let (mut origin, mut may_be_refused, mut to_recall) = (None, false, BTreeSet::new());
         if let Command::Write { range, writer, data } = &mut command {
             {
                 let state = replica.state.read();
@@ -150,6 +160,7 @@ impl FileService {
                 replica.orphan_reports.lock().on_idle(range.key, writer.session);
             }
             origin = Some((range.key.volume, writer.session, mutation.lease));
+            may_be_refused = !admission::has_invalid_xattr_name(&mutation);
             let mut mutation = Mutation { silent: 0, ..mutation };
             if let Some(MutationKind::Want(directory)) = mutation.kind
                 && group.watch().borrow().is_leader
@@ -176,6 +187,7 @@ impl FileService {
                 let (errno, asked) = (Errno::EAGAIN.0 as u32, mutation.asked);
                 return Ok(encode_ok(&MutationReply { errno, asked, ..MutationReply::default() }));
             }
+            to_recall = self.admit(copyset, &mut mutation);
             let (now_ns, session) = (now_ns(), writer.session.0);
             let mut mutation = Mutation { now_ns, session, lease: 0, ..mutation };
             crate::quota::mark_xattrs(&mut mutation, self.feature_level.load(Ordering::Relaxed));
@@ -187,6 +199,10 @@ impl FileService {
         let reply = leader::propose(&group, header, payload.into()).await;
         let reply = observe_outcome(&group, &replica, reply)?;
         let Some((volume, session, lease)) = origin else { return Ok(reply) };
+        for delegated in to_recall {
+            replica.leases.recall(session, delegated);
+        }
+        let reply = if may_be_refused { report_refusals(reply) } else { reply };
         let reply =
             if lease == 0 { reply } else { register_in_lease(&replica, session, lease, reply) };
         replica.leases.wait_for_invalidations(volume).await;
@@ -196,6 +212,7 @@ impl FileService {
     /// Handles the queries that report to the leader instead of reading records.
     async fn update_leader_state(
         &self,
+        copyset: CopysetId,
         replica: &Replica,
         request: &QueryRequest,
         now: Instant,
@@ -210,8 +227,9 @@ impl FileService {
                 let dropped = replica.leases.renew(partition.volume, session, renew, now).await;
                 (reply.is_leased, reply.dropped) = (dropped.is_some(), dropped.unwrap_or_default());
                 let records = replica.table().partition(partition.volume, partition.index.0 as u16);
-                reply.accepts_inline =
-                    !self.space.is_short() && inline::has_room(&records).unwrap_or(false);
+                reply.accepts_inline = !self.space.is_short()
+                    && self.short.read().fill(copyset) == RecordsFill::Ample
+                    && inline::has_room(&records).unwrap_or(false);
             }
             Kind::ReportedOrphans(0) => reports.lock().on_idle(partition, session),
             Kind::ReportedOrphans(number) => {
@@ -269,7 +287,9 @@ impl FileService {
         let number =
             u16::try_from(request.partition.index.0).map_err(|_| ChunkError::BadRequest)?;
         let (table, lease) = (replica.table(), request.query.lease);
-        if let Some(reply) = self.update_leader_state(&replica, &request, received_at).await {
+        if let Some(reply) =
+            self.update_leader_state(copyset, &replica, &request, received_at).await
+        {
             return Ok(reply);
         }
         self.queries.inc();
@@ -400,6 +420,13 @@ fn recall_reply(delegated: u64) -> Bytes {
     let errno = if delegated == 0 { 0 } else { Errno::EBUSY.0 as u32 };
     let reply = MutationReply { errno, delegated, ..MutationReply::default() };
     encode_ok(&reply)
+}
+
+/// Also needed on a disk with room: the reply may be the cached one of an earlier attempt.
+fn report_refusals(raw: Bytes) -> Bytes {
+    let Ok(Ok(data)) = decode_reply(&raw) else { return raw };
+    let Ok(mut reply) = MutationReply::decode(data) else { return raw };
+    if admission::report_refusals(&mut reply) { encode_ok(&reply) } else { raw }
 }
 
 /// Registers a mutation's changed inodes under the lease, and sets `is_leased` in the reply.

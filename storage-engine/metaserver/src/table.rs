@@ -1,8 +1,8 @@
 //! Record storage for a device's copysets: one LSM tree (a fjall keyspace) per copyset.
 //!
-//! A command's writes go into the tree together with its log index, without a sync. After a crash
+//! A command's writes go into the tree's memtable together with its log index. After a crash
 //! the Raft log is replayed, skipping commands whose writes survived. The records may therefore be
-//! ahead of the checkpointed state but never behind it: they are synced before each checkpoint,
+//! ahead of the checkpointed state but never behind it: they are flushed before each checkpoint,
 //! after which the log may be truncated.
 //!
 //! | key | value |
@@ -17,12 +17,17 @@
 //!
 //! Numbers are big-endian.
 
+mod background;
+mod ballast;
+mod directory;
 mod gaps;
 mod metrics;
 mod sequence;
 mod transfer;
+mod tree;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
+use std::collections::hash_map::Entry;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -32,15 +37,17 @@ use curve_types::{CopysetId, Epoch, Ino, SessionId, VolumeId};
 use curve_wire::chunk::Writer;
 use curve_wire::file::MUTATION_WINDOW;
 use fjall::config::PartitioningPolicy;
-use fjall::{
-    Database, Keyspace, KeyspaceCreateOptions, OwnedWriteBatch, PersistMode, Readable, Snapshot,
-};
+use fjall::{Keyspace, KeyspaceCreateOptions, Readable, Snapshot};
 use parking_lot::Mutex;
 
+use self::background::{Background, Forest};
+use self::ballast::Ballast;
 pub use self::metrics::write_metrics;
 pub use self::transfer::SnapshotParts;
+use self::tree::{Batch, MEMTABLE_BYTES_MAX, Shared, Tree};
 use crate::blocks;
 use crate::key::{Key, of_partition};
+use crate::space::Space;
 use crate::transaction::{Abort, Records, WriteSet};
 
 const APPLIED: u8 = 0;
@@ -52,34 +59,24 @@ const GAPS: u8 = 5;
 const FORMAT: u8 = 6;
 /// Records of a deleted file system removed per batch.
 const PURGE_BATCH: usize = 1000;
-/// Memtable size per copyset, in addition to the block cache. A device has eight or more copysets.
-const MEMTABLE_BYTES_MAX: u64 = 16 << 20;
-/// Flush and compaction threads, regardless of the CPU count. In fjall 3.1 a single worker can
-/// deadlock on itself, and the first of several spins while all others are busy.
-const WORKERS: usize = 4;
 
 /// The tables of all copysets on a device.
 pub struct Tables {
-    database: Database,
-    /// By table name, so that all handles of a table share one.
-    before: Mutex<HashMap<String, Before>>,
+    forest: Arc<Forest>,
+    /// Absent in tests that run its steps themselves.
+    _background: Option<Background>,
 }
-
-/// While a command's batch is being written: a snapshot from just before it.
-type Before = Arc<Mutex<Option<Snapshot>>>;
 
 /// The records of one copyset. Cheap to clone.
 #[derive(Clone)]
 pub struct Table {
-    database: Database,
-    records: Keyspace,
-    before: Before,
+    records: Tree,
 }
 
 /// A point-in-time view of a partition.
 pub struct Partition {
     snapshot: Snapshot,
-    records: Keyspace,
+    records: Tree,
     volume: VolumeId,
     number: u16,
     /// The requesting session.
@@ -98,7 +95,7 @@ pub struct Effect {
 
 fn io_error(error: fjall::Error) -> io::Error {
     match error {
-        fjall::Error::Io(error) => error,
+        fjall::Error::Io(error) | fjall::Error::Storage(lsm_tree::Error::Io(error)) => error,
         other => io::Error::other(other),
     }
 }
@@ -156,32 +153,64 @@ fn reply_key(volume: VolumeId, writer: &Writer) -> Vec<u8> {
 }
 
 impl Tables {
-    /// `cache_bytes` is the size of the block cache.
-    pub fn open(dir: &Path, cache_bytes: u64) -> io::Result<Self> {
-        let database = Database::builder(dir).cache_size(cache_bytes).manual_journal_persist(true);
-        let database = database.worker_threads(WORKERS).open().map_err(io_error)?;
-        sequence::recover(&database, dir)?;
-        for name in database.list_keyspace_names() {
-            check_format(&database.keyspace(&name, options).map_err(io_error)?)?;
+    /// `cache_bytes` is the size of the block cache, and `space` the disk that has `dir`.
+    pub fn open(dir: &Path, cache_bytes: u64, space: Arc<Space>) -> io::Result<Self> {
+        let Self { forest, .. } = Self::open_idle(dir, cache_bytes, space)?;
+        Ok(Self { _background: Some(Background::start(&forest)?), forest })
+    }
+
+    fn open_idle(dir: &Path, cache_bytes: u64, space: Arc<Space>) -> io::Result<Self> {
+        let database = directory::open(dir, cache_bytes)?;
+        let names = database.list_keyspace_names();
+        let (flush_wanted, compaction_wanted, failure) = Default::default();
+        let shared = Arc::new(Shared { database, space, flush_wanted, compaction_wanted, failure });
+        let forest =
+            Arc::new(Forest { shared, ballast: Ballast::of(dir), trees: Mutex::default() });
+        let tables = Self { forest, _background: None };
+        let all = names.iter().map(|name| tables.named(name)).collect::<io::Result<Vec<_>>>()?;
+        let mut is_flushed = true;
+        for table in all {
+            is_flushed &= table.records.try_flush()?;
         }
-        Ok(Self { database, before: Mutex::default() })
+        if is_flushed {
+            directory::empty_journals(dir)?;
+        }
+        tables.forest.flush_due()?;
+        Ok(tables)
+    }
+
+    /// Fails once an IO error has made the tables unusable until they are reopened.
+    pub fn check(&self) -> io::Result<()> {
+        self.forest.shared.check()
     }
 
     /// All tables of a copyset, by number.
     fn of(&self, copyset: CopysetId) -> io::Result<Vec<(u64, Table)>> {
         let prefix = format!("{}-", copyset.0);
-        let names = self.database.list_keyspace_names().into_iter();
+        let names = self.forest.shared.database.list_keyspace_names().into_iter();
         let numbers = names.filter_map(|name| name.strip_prefix(&prefix)?.parse().ok());
         numbers.map(|number| Ok((number, self.table(copyset, number)?))).collect()
     }
 
     fn table(&self, copyset: CopysetId, number: u64) -> io::Result<Table> {
-        let name = format!("{}-{number}", copyset.0);
-        let records = self.database.keyspace(&name, options).map_err(io_error)?;
+        self.named(&format!("{}-{number}", copyset.0))
+    }
+
+    fn named(&self, name: &str) -> io::Result<Table> {
+        let shared = &self.forest.shared;
+        let open = || shared.database.keyspace(name, options).map_err(io_error);
+        let records = match self.forest.trees.lock().entry(name.to_owned()) {
+            Entry::Occupied(known) => known.get().clone(),
+            Entry::Vacant(new) => {
+                if !shared.database.keyspace_exists(name) {
+                    self.forest.ballast.make_room(&shared.space)?;
+                }
+                new.insert(Tree::new(shared.change_files(open)?, shared.clone())).clone()
+            }
+        };
         // A snapshot from a newer peer may have filled it since `open`.
         check_format(&records)?;
-        let before = self.before.lock().entry(name).or_default().clone();
-        Ok(Table { database: self.database.clone(), records, before })
+        Ok(Table { records })
     }
 
     /// Opens a copyset's table, creating it if necessary. If a snapshot transfer left several,
@@ -206,8 +235,11 @@ impl Tables {
     }
 
     pub fn delete(&self, table: Table) -> io::Result<()> {
-        self.before.lock().remove(&**table.records.name());
-        self.database.delete_keyspace(table.records).map_err(io_error)
+        let mut trees = self.forest.trees.lock();
+        self.forest.ballast.make_room(table.records.space())?;
+        table.records.delete()?;
+        trees.remove(&**table.records.name());
+        Ok(())
     }
 
     /// Deletes all tables of a copyset.
@@ -215,27 +247,21 @@ impl Tables {
         self.of(copyset)?.into_iter().try_for_each(|(_, table)| self.delete(table))
     }
 
-    /// Makes all writes so far durable.
-    pub fn sync(&self) -> io::Result<()> {
-        self.database.persist(PersistMode::SyncAll).map_err(io_error)
+    /// Opens an empty table for a copyset. An existing one is reused, which works on a full disk.
+    pub fn open_empty(&self, copyset: CopysetId) -> io::Result<Table> {
+        for (_, table) in self.of(copyset)? {
+            if table.records.approximate_len() > 0 {
+                self.delete(table)?;
+            }
+        }
+        self.open_table(copyset)
     }
 }
 
 impl Table {
-    /// A snapshot that contains each command entirely or not at all. fjall 3.1's own snapshots do
-    /// not guarantee that: a flush or compaction that ends during a batch exposes the partial
-    /// batch.
-    fn snapshot(&self) -> Snapshot {
-        let before = self.before.lock();
-        before.clone().unwrap_or_else(|| self.database.snapshot())
-    }
-
-    /// Commits a command's batch without blocking readers. Calls must not overlap.
-    fn commit(&self, batch: OwnedWriteBatch) -> io::Result<()> {
-        *self.before.lock() = Some(self.database.snapshot());
-        let committed = batch.commit().map_err(io_error);
-        *self.before.lock() = None;
-        committed
+    /// Makes all writes so far durable. After `StorageFull` it may be called again.
+    pub fn sync(&self) -> io::Result<()> {
+        self.records.flush()
     }
 
     /// Index of the last command that wrote anything here; 0 if none has.
@@ -246,7 +272,7 @@ impl Table {
 
     pub fn partition(&self, volume: VolumeId, number: u16) -> Partition {
         Partition {
-            snapshot: self.snapshot(),
+            snapshot: self.records.snapshot(),
             records: self.records.clone(),
             volume,
             number,
@@ -302,29 +328,29 @@ impl Table {
         writer: &Writer,
         effect: Effect,
     ) -> io::Result<()> {
-        let mut batch = self.database.batch();
-        batch.insert(&self.records, [APPLIED], index.to_be_bytes());
+        let mut batch = Batch::default();
+        batch.insert([APPLIED], index.to_be_bytes());
         for (name, record) in effect.written {
             let key = key(RECORD, volume, &[&name.encode()]);
             match record {
-                Some(record) => batch.insert(&self.records, key, record),
-                None => batch.remove(&self.records, key),
+                Some(record) => batch.insert(key, record),
+                None => batch.remove(key),
             }
         }
         if let Some(ino) = effect.inode {
             let key = key(LAST_INODE, volume, &[&ino.partition().to_be_bytes()]);
-            batch.insert(&self.records, key, ino.number().to_be_bytes());
+            batch.insert(key, ino.number().to_be_bytes());
         }
         if effect.ends_session {
             for reply in self.records.prefix(replies_key(volume, writer.session)) {
-                batch.remove(&self.records, reply.key().map_err(io_error)?);
+                batch.remove(reply.key().map_err(io_error)?);
             }
         } else {
             let known = [writer.epoch.0, writer.seq].map(u64::to_be_bytes);
             let reply = [known.as_flattened(), &effect.reply].concat();
-            batch.insert(&self.records, reply_key(volume, writer), reply);
+            batch.insert(reply_key(volume, writer), reply);
         }
-        self.commit(batch)
+        self.records.commit(batch)
     }
 
     /// Deletes the cached replies from fenced epochs of one session, or of all sessions of a file
@@ -338,13 +364,13 @@ impl Table {
     ) -> io::Result<()> {
         let session = session.map(|session| session.0.to_be_bytes());
         let prefix = key(REPLY, volume, &[session.as_ref().map_or(&[], |session| &session[..])]);
-        let (mut sessions, mut batch) = (BTreeMap::new(), self.database.batch());
+        let (mut sessions, mut batch) = (BTreeMap::new(), Batch::default());
         for found in self.records.prefix(prefix) {
             let (key, reply) = found.into_inner().map_err(io_error)?;
             let (session, epoch) = (number(&key[17..25])?, number(&reply[..8])?);
             let is_fenced = is_fenced(SessionId(session), Epoch(epoch));
             if is_fenced {
-                batch.remove(&self.records, key);
+                batch.remove(key);
             }
             *sessions.entry(session).or_insert(true) &= is_fenced;
         }
@@ -354,22 +380,22 @@ impl Table {
             let all = of_partition(partition.1);
             for name in sessions.iter().flat_map(|id| [Key::Told(all, *id), Key::Locker(all, *id)])
             {
-                batch.remove(&self.records, key(RECORD, volume, &[&name.encode()]));
+                batch.remove(key(RECORD, volume, &[&name.encode()]));
             }
         }
-        batch.insert(&self.records, [APPLIED], index.to_be_bytes());
-        self.commit(batch)
+        batch.insert([APPLIED], index.to_be_bytes());
+        self.records.commit(batch)
     }
 
     /// Marks a file system as deleted. `remove_batch` removes its records incrementally.
     pub fn delete(&self, index: u64, volume: VolumeId) -> io::Result<()> {
-        let mut batch = self.database.batch();
-        batch.insert(&self.records, [APPLIED], index.to_be_bytes());
-        batch.insert(&self.records, key(DELETED, volume, &[]), []);
+        let mut batch = Batch::default();
+        batch.insert([APPLIED], index.to_be_bytes());
+        batch.insert(key(DELETED, volume, &[]), []);
         for partition in self.records.prefix(key(LAST_INODE, volume, &[])) {
-            batch.remove(&self.records, partition.key().map_err(io_error)?);
+            batch.remove(partition.key().map_err(io_error)?);
         }
-        self.commit(batch)
+        self.records.commit(batch)
     }
 
     /// The deleted file systems that still have records.
@@ -395,8 +421,8 @@ pub struct Purge {
 impl Purge {
     /// Removes one batch and returns the advanced cursor, or `None` when done.
     pub fn remove_batch(self) -> io::Result<Option<Self>> {
-        let Self { table: Table { database, records, .. }, volume, next } = &self;
-        let (kind, mut batch) = (next[0], database.batch());
+        let Self { table: Table { records }, volume, next } = &self;
+        let (kind, mut batch) = (next[0], Batch::default());
         let prefix = key(kind, *volume, &[]);
         for (count, found) in records.range(&next[..]..).enumerate() {
             let key = found.key().map_err(io_error)?;
@@ -404,15 +430,15 @@ impl Purge {
                 break;
             }
             if count == PURGE_BATCH {
-                batch.commit().map_err(io_error)?;
+                records.commit(batch)?;
                 return Ok(Some(Self { next: key.to_vec(), ..self }));
             }
-            batch.remove(records, key);
+            batch.remove(key);
         }
         if kind == REPLY {
-            batch.remove(records, key(DELETED, *volume, &[]));
+            batch.remove(key(DELETED, *volume, &[]));
         }
-        batch.commit().map_err(io_error)?;
+        records.commit(batch)?;
         let next = (kind < REPLY).then(|| key(kind + 1, *volume, &[]));
         Ok(next.map(|next| Self { next, ..self }))
     }

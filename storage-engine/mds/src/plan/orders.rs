@@ -34,15 +34,18 @@ pub fn heartbeat_response(
     // A copyset's leader knows only its own device's usage, so tell it about full followers.
     let neighbours = Neighbours::of(view, device);
     for (id, copyset) in state.copysets_on(device) {
+        let voters = copyset.voters.iter().filter_map(|voter| view.soft_state.devices.get(voter));
+        let records = voters.map(|seen| seen.records_fill()).max().unwrap_or_default();
         let forms = !copyset.active && copyset.voters.contains(&device);
         let (fill, credit) = neighbours.space(copyset);
         response.host.push(proto::HostCopyset {
             copyset: id.0,
             pool: copyset.pool.0,
             initialize: if forms { ids_to_wire(&copyset.voters) } else { Vec::new() },
-            full: fill != proto::DeviceFill::Room,
+            full: fill != proto::DeviceFill::Room || records >= proto::RecordsFill::Full,
             fill: fill.into(),
             credit,
+            exhausted: records == proto::RecordsFill::Exhausted,
             split_from: copyset.split_from.unwrap_or_default().0,
             first_members: copyset.first_members,
         });

@@ -1037,6 +1037,29 @@ fn leaders_get_no_more_credit_than_a_smaller_follower_has_room() {
     assert!(credits(&world).is_some_and(|sum| (CAPACITY / 16..CAPACITY / 8).contains(&sum)));
 }
 
+#[test]
+fn a_full_records_disk_reaches_the_leaders_and_the_health() {
+    use curve_wire::proto::{Health, RecordsDisk, RecordsFill};
+    let mut world = World::new(&[1, 2, 3, 4]);
+    world.settle(8);
+    for (fill, health, expected) in [
+        (RecordsFill::Ample, Health::Ok, (false, false)),
+        (RecordsFill::Nearly, Health::Warn, (false, false)),
+        (RecordsFill::Full, Health::Error, (true, false)),
+        (RecordsFill::Exhausted, Health::Error, (true, true)),
+    ] {
+        let disk = RecordsDisk { fill: fill.into(), ..RecordsDisk::default() };
+        world.soft_state.devices.get_mut(&device(2)).expect("heard").records = Some(disk);
+        for order in heartbeat_response(world.view(), device(1), 0, TERM).host {
+            let is_affected = world.state.copysets[&CopysetId(order.copyset)].is_on(device(2));
+            let expected = if is_affected { expected } else { (false, false) };
+            assert_eq!((order.full, order.exhausted), expected, "{fill:?}");
+        }
+        let status = crate::health::cluster_status(world.view(), &[]);
+        assert_eq!(status.health(), health, "{:?}", status.messages);
+    }
+}
+
 #[derive(Clone, Debug)]
 enum Event {
     Kill(u8),

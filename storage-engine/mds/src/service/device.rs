@@ -108,6 +108,7 @@ impl MdsDevice for Service {
             used: beat.used,
             commit: (beat.commit_us > 0).then(|| Duration::from_micros(beat.commit_us)),
             io_path: beat.io_path,
+            records: beat.records,
             replicas: reports_from_wire(beat.replicas)?,
         };
         let known = self.0.state.read().devices.get(&id).cloned();

@@ -5,7 +5,7 @@ use std::io;
 
 use fjall::Readable;
 
-use super::{APPLIED, GAPS, LAST_INODE, Partition, RECORD, Table, io_error, key, number};
+use super::{APPLIED, Batch, GAPS, LAST_INODE, Partition, RECORD, Table, io_error, key, number};
 use crate::key::of_partition;
 use crate::{Key, Records, blocks};
 
@@ -47,28 +47,28 @@ impl Table {
         if term <= last {
             return Ok(());
         }
-        let mut batch = self.database.batch();
+        let mut batch = Batch::default();
         // The records may be ahead by lost commands. Reset the index, or new commands would be
         // skipped as replays.
-        batch.insert(&self.records, [APPLIED], index.to_be_bytes());
+        batch.insert([APPLIED], index.to_be_bytes());
         let gaps = [term, count + 1, self.highest_applied()?].map(u64::to_be_bytes);
-        batch.insert(&self.records, [GAPS], gaps.as_flattened());
+        batch.insert([GAPS], gaps.as_flattened());
         for (volume, number) in self.partitions()? {
             let partition = self.partition(volume, number);
             let last = partition.next_inode()?.number() + INODES;
             let last_inode = key(LAST_INODE, volume, &[&number.to_be_bytes()]);
-            batch.insert(&self.records, last_inode, last.to_be_bytes());
+            batch.insert(last_inode, last.to_be_bytes());
             let (counter, next) =
                 blocks::after_gap(&partition, number).map_err(io::Error::other)?;
-            batch.insert(&self.records, key(RECORD, volume, &[&counter.encode()]), next);
+            batch.insert(key(RECORD, volume, &[&counter.encode()]), next);
             // They may also have reused any free number.
             let free = |first| Key::FreeBlocks(of_partition(number), first);
             for found in partition.range(free(0)) {
                 let (first, _) = found.map_err(io::Error::other)?;
-                batch.remove(&self.records, key(RECORD, volume, &[&free(first).encode()]));
+                batch.remove(key(RECORD, volume, &[&free(first).encode()]));
             }
         }
-        self.commit(batch)
+        self.records.commit(batch)
     }
 }
 
@@ -87,14 +87,13 @@ mod tests {
     use super::*;
     use crate::key::{Key, of_partition};
     use crate::record::BlockCounter;
-    use crate::table::Tables;
     use crate::table::tests::{COPYSET, write};
     use crate::transaction::Records;
 
     #[test]
     fn numbers_from_lost_commands_are_not_reused() -> io::Result<()> {
         let dir = tempfile::tempdir()?;
-        let table = Tables::open(dir.path(), 1 << 20)?.open_table(COPYSET)?;
+        let table = crate::table::tests::open(dir.path())?.open_table(COPYSET)?;
         let volume = VolumeId::random();
         let made = write(&table, 1, volume, "file")?;
         let counter = |table: &Table| -> BlockCounter {

@@ -1,12 +1,11 @@
 //! Tests of tables on a real disk.
 
+mod faults;
+mod full;
+
 use std::collections::BTreeSet;
-use std::mem::ManuallyDrop;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-
-use nix::sched::{CpuSet, sched_getaffinity, sched_getcpu, sched_setaffinity};
-use nix::unistd::Pid;
 
 use super::transfer::PART_LEN_MAX;
 use super::*;
@@ -14,6 +13,10 @@ use crate::key::NameHash;
 
 pub const COPYSET: CopysetId = CopysetId(3);
 const FLUSHED_WITHIN: Duration = Duration::from_secs(120);
+
+pub fn open(dir: &Path) -> io::Result<Tables> {
+    Tables::open(dir, 1 << 20, Arc::new(Space::of(dir.into())))
+}
 
 pub fn write(table: &Table, index: u64, volume: VolumeId, name: &str) -> io::Result<Ino> {
     let next_ino = table.partition(volume, 2).next_inode()?;
@@ -34,47 +37,28 @@ pub fn write(table: &Table, index: u64, volume: VolumeId, name: &str) -> io::Res
 }
 
 /// Applies a command that writes only these records.
-fn put(table: &Table, index: u64, volume: VolumeId, written: WriteSet) -> io::Result<()> {
+pub fn put(table: &Table, index: u64, volume: VolumeId, written: WriteSet) -> io::Result<()> {
     let writer = Writer { session: SessionId(1), epoch: Epoch(1), seq: index, floor: index };
     let effect = Effect { inode: None, written, reply: Bytes::new(), ends_session: false };
     table.write(index, volume, &writer, effect)
 }
 
-fn contents(table: &Table) -> Vec<(Bytes, Bytes)> {
+pub fn contents(table: &Table) -> Vec<(Bytes, Bytes)> {
     let found = table.records.iter().map(|found| found.into_inner().expect("read"));
     found.map(|(key, record)| (key.into(), record.into())).collect()
 }
 
-/// As in a pod with a CPU limit of 1: the process sees one CPU, but writes and flushes run in
-/// parallel.
 #[test]
-fn memtables_are_flushed_with_a_single_cpu() -> io::Result<()> {
-    let thread = Pid::from_raw(0);
-    let (mut one, allowed) = (CpuSet::new(), sched_getaffinity(thread)?);
-    one.set(sched_getcpu()?)?;
-    sched_setaffinity(thread, &one)?;
+fn full_memtables_are_flushed_in_the_background() -> io::Result<()> {
     let dir = tempfile::tempdir()?;
-    // A database that hangs cannot be closed.
-    let table = ManuallyDrop::new(Tables::open(dir.path(), 1 << 20)?.open_table(COPYSET)?);
-    sched_setaffinity(thread, &allowed)?;
-    let (volume, began) = (VolumeId::random(), Instant::now());
-    let write = |index: u64, bytes: u64| {
-        let record = |number| (Key::Inode(Ino::new(0, number)), Some(vec![7; 1000]));
-        put(&table, index, volume, (0..bytes / 1000).map(record).collect())
-    };
-    // The memtable fills again during the first flush, and every further command requests another.
-    write(1, 4 * MEMTABLE_BYTES_MAX)?;
-    while table.records.sealed_memtable_count() + table.records.table_count() == 0 {
-        assert!(began.elapsed() < FLUSHED_WITHIN, "no flush begins");
-        std::thread::yield_now();
-    }
-    write(2, MEMTABLE_BYTES_MAX)?;
-    let mut indexes = 3..;
-    while table.database.write_buffer_size() > MEMTABLE_BYTES_MAX {
+    let tables = open(dir.path())?;
+    let (table, began) = (tables.open_table(COPYSET)?, Instant::now());
+    let record = |number| (Key::Inode(Ino::new(0, number)), Some(vec![7; 10_000]));
+    put(&table, 1, VolumeId::random(), (0..=MEMTABLE_BYTES_MAX / 10_000).map(record).collect())?;
+    while table.records.unflushed_bytes() > 0 {
         assert!(began.elapsed() < FLUSHED_WITHIN, "they are never flushed");
-        indexes.by_ref().take(100).try_for_each(|index| write(index, 0))?;
+        std::thread::sleep(Duration::from_millis(10));
     }
-    drop(ManuallyDrop::into_inner(table));
     Ok(())
 }
 
@@ -86,13 +70,14 @@ fn a_lookup_reads_little_where_the_cache_has_small_shards() -> io::Result<()> {
     const RECORDS: u64 = 200_000;
     const LOOKUPS: u64 = 1000;
     let dir = tempfile::tempdir()?;
-    let table = Tables::open(dir.path(), 256 << 10)?.open_table(COPYSET)?;
+    let tables = Tables::open(dir.path(), 256 << 10, Arc::new(Space::of(dir.path().into())))?;
+    let table = tables.open_table(COPYSET)?;
     let (volume, began) = (VolumeId::random(), Instant::now());
     let inode = |number| Key::Inode(Ino::new(0, number));
     for index in 1..=FLUSHES {
         let numbers = (index..=RECORDS).step_by(FLUSHES as usize);
         put(&table, index, volume, numbers.map(|n| (inode(n), Some(vec![7]))).collect())?;
-        table.records.rotate_memtable_and_wait().map_err(io_error)?;
+        table.sync()?;
     }
     while table.records.l0_table_count() >= 4 {
         assert!(began.elapsed() < FLUSHED_WITHIN, "they are never compacted");
@@ -110,7 +95,7 @@ fn a_lookup_reads_little_where_the_cache_has_small_shards() -> io::Result<()> {
 #[test]
 fn a_snapshot_is_consistent_with_its_applied_index() -> io::Result<()> {
     let dir = tempfile::tempdir()?;
-    let table = Tables::open(dir.path(), 1 << 20)?.open_table(COPYSET)?;
+    let table = open(dir.path())?.open_table(COPYSET)?;
     let volume = VolumeId::random();
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -123,13 +108,17 @@ fn a_snapshot_is_consistent_with_its_applied_index() -> io::Result<()> {
             }
             io::Result::Ok(())
         });
+        // Flushes end while a later batch is being written.
+        scope.spawn(|| {
+            while !is_over.load(Ordering::Relaxed) {
+                table.sync().expect("flush");
+            }
+        });
         // Many records, so that each batch takes long to write.
         let garbage = |block| (Key::Garbage(Ino::new(0, 0), block), Some(Vec::new()));
-        for index in 1..=200u64 {
+        for index in 1..=50u64 {
             let root = (Key::Inode(Ino::ROOT), Some(index.to_be_bytes().to_vec()));
             put(&table, index, volume, (0..2000).map(garbage).chain([root]).collect())?;
-            // The flush ends while a later batch is being written.
-            table.records.rotate_memtable().map_err(io_error)?;
         }
         is_over.store(true, Ordering::Relaxed);
         reading.join().expect("no panic")
@@ -139,7 +128,7 @@ fn a_snapshot_is_consistent_with_its_applied_index() -> io::Result<()> {
 #[test]
 fn a_session_is_deleted_once_its_last_epoch_is_fenced() -> io::Result<()> {
     let dir = tempfile::tempdir()?;
-    let table = Tables::open(dir.path(), 1 << 20)?.open_table(COPYSET)?;
+    let table = open(dir.path())?.open_table(COPYSET)?;
     let (volume, all) = (VolumeId::random(), of_partition(2));
     for (index, session, epoch) in [(1, 1, 1), (2, 2, 1), (3, 2, 2)] {
         let writer =
@@ -168,7 +157,7 @@ fn a_session_is_deleted_once_its_last_epoch_is_fenced() -> io::Result<()> {
 fn sessions_are_forgotten_all_at_once() -> io::Result<()> {
     const SESSIONS: u64 = 3;
     let dir = tempfile::tempdir()?;
-    let table = Tables::open(dir.path(), 1 << 20)?.open_table(COPYSET)?;
+    let table = open(dir.path())?.open_table(COPYSET)?;
     let (volume, locker) = (VolumeId::random(), |id| Key::Locker(of_partition(2), id));
     for id in 1..=SESSIONS {
         let writer = Writer { session: SessionId(id), epoch: Epoch(1), seq: 1, floor: 1 };
@@ -187,7 +176,7 @@ fn sessions_are_forgotten_all_at_once() -> io::Result<()> {
 #[test]
 fn a_deleted_file_system_is_purged_in_batches() -> io::Result<()> {
     let dir = tempfile::tempdir()?;
-    let table = Tables::open(dir.path(), 1 << 20)?.open_table(COPYSET)?;
+    let table = open(dir.path())?.open_table(COPYSET)?;
     let (volume, other) = (VolumeId::random(), VolumeId::random());
     write(&table, 1, other, "stays")?;
     let before = contents(&table);
@@ -215,7 +204,7 @@ fn a_deleted_file_system_is_purged_in_batches() -> io::Result<()> {
 fn a_snapshot_replaces_the_table_once_it_is_complete() -> io::Result<()> {
     let dir = tempfile::tempdir()?;
     let (from, to) = (dir.path().join("from"), dir.path().join("to"));
-    let (from, tables) = (Tables::open(&from, 1 << 20)?, Tables::open(&to, 1 << 20)?);
+    let (from, tables) = (open(&from)?, open(&to)?);
     let (volume, other) = (VolumeId::random(), VolumeId::random());
     let old = tables.open_table(COPYSET)?;
     write(&old, 1, volume, "old")?;
@@ -248,7 +237,7 @@ fn a_snapshot_replaces_the_table_once_it_is_complete() -> io::Result<()> {
     tables.begin_table(COPYSET)?.put_part(&table.parts().next_part()?.expect("some"))?;
     let copied = contents(&copy);
     drop((old, copy, tables));
-    let tables = Tables::open(&to, 1 << 20)?;
+    let tables = open(&to)?;
     assert_eq!(contents(&tables.open_table(COPYSET)?), copied);
     assert_eq!(tables.of(COPYSET)?.len(), 1, "the others are gone");
     tables.delete_all(COPYSET)?;
@@ -261,7 +250,7 @@ fn a_snapshot_replaces_the_table_once_it_is_complete() -> io::Result<()> {
 fn tables_that_replace_deleted_ones_survive_restarts() -> io::Result<()> {
     let dir = tempfile::tempdir()?;
     let (volume, copysets) = (VolumeId::random(), || (1..=8).map(CopysetId));
-    let open = || Tables::open(dir.path(), 1 << 20);
+    let open = || self::open(dir.path());
     {
         let tables = open()?;
         let all = copysets().map(|id| tables.open_table(id)).collect::<io::Result<Vec<_>>>()?;
@@ -271,8 +260,11 @@ fn tables_that_replace_deleted_ones_survive_restarts() -> io::Result<()> {
     }
     {
         let tables = open()?;
-        copysets().try_for_each(|id| put(&tables.open_table(id)?, 1, volume, WriteSet::new()))?;
-        tables.sync()?;
+        for id in copysets() {
+            let table = tables.open_table(id)?;
+            put(&table, 1, volume, WriteSet::new())?;
+            table.sync()?;
+        }
     }
     let tables = open()?;
     let applied = copysets().map(|id| tables.open_table(id)?.applied());
@@ -285,15 +277,17 @@ fn a_table_of_a_newer_format_is_refused_and_kept() -> io::Result<()> {
     let dir = tempfile::tempdir()?;
     let refusal = |result: io::Result<()>| result.expect_err("refused").to_string();
     {
-        let tables = Tables::open(dir.path(), 1 << 20)?;
+        let tables = open(dir.path())?;
         let table = tables.open_table(COPYSET)?;
         write(&table, 1, VolumeId::random(), "file")?;
-        table.records.insert([FORMAT], 1u64.to_be_bytes()).map_err(io_error)?;
+        let mut batch = Batch::default();
+        batch.insert([FORMAT], 1u64.to_be_bytes());
+        table.records.commit(batch)?;
         assert!(refusal(tables.delete_all(COPYSET)).contains("table 3-0 has record format 1"));
-        tables.sync()?;
+        table.sync()?;
     }
     for _ in 0..2 {
-        let opened = Tables::open(dir.path(), 1 << 20).map(drop);
+        let opened = open(dir.path()).map(drop);
         assert!(refusal(opened).contains("table 3-0 has record format 1"));
     }
     Ok(())

@@ -3,9 +3,9 @@
 use std::io;
 
 use bytes::Bytes;
-use fjall::{Keyspace, PersistMode, Readable, Snapshot};
+use fjall::{Readable, Snapshot};
 
-use super::{APPLIED, Table, io_error};
+use super::{APPLIED, Batch, Table, Tree, io_error};
 
 pub(super) const PART_LEN_MAX: usize = 1 << 20;
 /// Upper bound for a record and its key. Xattr records are the largest.
@@ -14,7 +14,7 @@ const RECORD_LEN_MAX: usize = 128 << 10;
 /// A point-in-time copy of a copyset's records, read in parts of at most 1 MiB.
 pub struct SnapshotParts {
     snapshot: Snapshot,
-    records: Keyspace,
+    records: Tree,
     /// First key of the next part; `None` after the last.
     next: Option<Vec<u8>>,
 }
@@ -22,12 +22,13 @@ pub struct SnapshotParts {
 impl Table {
     pub fn parts(&self) -> SnapshotParts {
         let next = Some(vec![APPLIED + 1]);
-        SnapshotParts { snapshot: self.snapshot(), records: self.records.clone(), next }
+        SnapshotParts { snapshot: self.records.snapshot(), records: self.records.clone(), next }
     }
 
     /// Stores a part received from another replica. The last part completes the table and syncs it.
     pub fn put_part(&self, part: &[u8]) -> io::Result<()> {
-        let mut batch = self.database.batch();
+        self.records.space().check_snapshot_fits()?;
+        let mut batch = Batch::default();
         let (mut rest, mut is_last) = (part, false);
         while !rest.is_empty() {
             let mut field = || {
@@ -42,11 +43,11 @@ impl Table {
             };
             let (key, record) = (field()?, field()?);
             is_last = key == [APPLIED];
-            batch.insert(&self.records, key, record);
+            batch.insert(key, record);
         }
-        batch.commit().map_err(io_error)?;
+        self.records.commit(batch)?;
         if is_last {
-            self.database.persist(PersistMode::SyncAll).map_err(io_error)?;
+            self.sync()?;
         }
         Ok(())
     }

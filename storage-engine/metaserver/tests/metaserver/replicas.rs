@@ -21,8 +21,8 @@ use curve_wire::chunk::{
 };
 use curve_wire::file::{KIND_QUERY, QueryRequest};
 use curve_wire::proto::{
-    EndSession, FileName, ListDirectory, LockFile, MakeFile, Mutation, MutationReply, Mutations,
-    Query, QueryReply, RemoveFile, mutation, query,
+    Done, EndSession, FileName, ListDirectory, LockFile, MakeFile, Mutation, MutationReply,
+    Mutations, Query, QueryReply, RemoveFile, RenewLease, mutation, query,
 };
 use curve_wire::rpc::Connection;
 use prost::Message;
@@ -368,5 +368,43 @@ async fn a_new_leader_keeps_a_lock_whose_holder_could_send_no_keep_alives() -> R
     // The holder is not barred, and its lock is free as soon as it ends.
     rig.log_old_change(2, mutation::Kind::EndSession(EndSession {})).await?;
     ensure!(rig.change(mutation::Kind::Lock(lock)).await?.errno == 0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_voter_stops_growth_but_not_removals_write_backs_or_duplicates() -> Result<()> {
+    const ENOSPC: u32 = libc::ENOSPC as u32;
+    let mut rig = Rig::start().await?;
+    let set_full = |rig: &Rig, copysets: &[CopysetId]| {
+        let servers = rig.nodes.iter().filter_map(|node| node.server().ok());
+        let fill = curve_wire::proto::DeviceFill::Full;
+        let full = curve_diskserver::CopysetSpace { fill, ..Default::default() };
+        servers.for_each(|server| server.set_space(copysets.iter().map(|id| (*id, full)).collect()));
+    };
+    ensure!(rig.change(mutation::Kind::MakeRoot(0o755)).await?.errno == 0);
+    let ino = rig.change(mutation::Kind::Delegate(Ino::ROOT.0)).await?.first_inode;
+    let old = rig.change(make("old")).await?;
+    set_full(&rig, &[COPYSET]);
+    ensure!(rig.change_as(rig.seq, make("old")).await? == old, "it was executed already");
+    ensure!(rig.change(mutation::Kind::Delegate(Ino::ROOT.0)).await?.errno == ENOSPC);
+
+    let begin = RenewLease { number: 1, is_new: true, ..RenewLease::default() };
+    rig.query(query::Kind::Renew(begin)).await?;
+    let done = Some(Done { number: 1, ino, ..Done::default() });
+    let unlink = mutation::Kind::Unlink(RemoveFile { parent: Ino::ROOT.0, name: "old".into() });
+    let changes = [make("new").into(), unlink.into(), Mutation { done, ..make("local").into() }];
+    let batch = mutation::Kind::All(Mutations { changes: changes.into() });
+    let reply = rig.change(batch).await?;
+    ensure!(reply.answers.iter().map(|it| it.errno).eq([ENOSPC, 0, 0]), "{reply:?}");
+    ensure!(rig.list().await? == [(Bytes::from("local"), ino)].into());
+    let renewed = rig.query(query::Kind::Renew(RenewLease { is_new: false, ..begin })).await?;
+    ensure!(renewed.dropped.iter().any(|it| it.is_wanted && it.ino == Ino::ROOT.0), "{renewed:?}");
+
+    ensure!(rig.change(make("new")).await?.errno == ENOSPC);
+    set_full(&rig, &[]);
+    ensure!(rig.change_as(rig.seq, make("new")).await?.errno == ENOSPC, "the same as before");
+    let answered = rig.query(query::Kind::Answered(true)).await?.answered;
+    ensure!(answered.last().is_some_and(|last| last.errno == ENOSPC));
+    ensure!(rig.change(make("new")).await?.errno == 0);
     Ok(())
 }

@@ -233,7 +233,7 @@ impl Rig {
     /// Marks exactly these copysets as having a full device.
     pub fn set_full(&self, copysets: &[CopysetId]) {
         let running = self.nodes.iter().filter_map(|node| node.running.as_ref());
-        let full = CopysetSpace { fill: proto::DeviceFill::Full, credit: None };
+        let full = CopysetSpace { fill: proto::DeviceFill::Full, ..CopysetSpace::default() };
         running.for_each(|node| {
             node.server.set_space(copysets.iter().map(|id| (*id, full)).collect())
         });

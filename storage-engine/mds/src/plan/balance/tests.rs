@@ -105,6 +105,7 @@ impl Sim {
                 at: self.now,
                 up_since: *since,
                 io_path: String::new(),
+                records: None,
                 capacity,
                 used,
                 latency,

@@ -1,0 +1,98 @@
+//! Refuses mutations that grow the records while a voter's disk is short of space.
+//!
+//! The leader decides before it logs a command, so replicas need not agree on their free space. It
+//! cannot simply reply: the command may be a duplicate of one that has been executed, or a batch of
+//! which only a part is refused. It therefore logs a *stand-in* in place of each refused mutation,
+//! and replies are deduplicated as usual. The stand-in sets an xattr without a name, which replicas
+//! of every version refuse with `ERANGE` and no effect. The leader passes that on as `ENOSPC`.
+
+use std::collections::BTreeSet;
+
+use curve_types::{CopysetId, Ino};
+use curve_wire::proto::{Mutation, MutationReply, RecordsFill, SetXattr, mutation::Kind};
+
+use crate::Errno;
+use crate::namespace::NAME_LEN_MAX;
+
+/// The copysets that have a voter whose disk is short of space, according to the MDS.
+#[derive(Default)]
+pub struct ShortCopysets {
+    pub full: BTreeSet<CopysetId>,
+    pub exhausted: BTreeSet<CopysetId>,
+}
+
+impl ShortCopysets {
+    pub fn fill(&self, copyset: CopysetId) -> RecordsFill {
+        match (self.exhausted.contains(&copyset), self.full.contains(&copyset)) {
+            (true, _) => RecordsFill::Exhausted,
+            (false, true) => RecordsFill::Full,
+            (false, false) => RecordsFill::Ample,
+        }
+    }
+}
+
+/// The fill from which a mutation is refused. `None` if it frees space, adds a bounded amount, or
+/// is a step of removal or garbage collection.
+fn refused_from(kind: &Kind) -> Option<RecordsFill> {
+    match kind {
+        // With a trash, a removal is a rename into directories that it may have to make.
+        Kind::Make(request) if request.for_trash => None,
+        Kind::Rename(request) if request.whiteout.is_some() => Some(RecordsFill::Full),
+        Kind::Make(_)
+        | Kind::MakeRoot(_)
+        | Kind::Link(_)
+        | Kind::SetXattr(_)
+        | Kind::CopyRange(_)
+        | Kind::Delegate(_) => Some(RecordsFill::Full),
+        // `write` has accepted this data already, and its block map is small.
+        Kind::Write(_) | Kind::AdmitCached(_) => Some(RecordsFill::Exhausted),
+        _ => None,
+    }
+}
+
+/// Replaces the refused mutations of a command with stand-ins. Returns the delegated inodes whose
+/// write-backs grow the records: those were acknowledged and must succeed, so the caller recalls
+/// the delegations instead.
+pub fn admit(command: &mut Mutation, fill: RecordsFill) -> BTreeSet<Ino> {
+    let mut to_recall = BTreeSet::new();
+    if fill < RecordsFill::Full {
+        return to_recall;
+    }
+    let mutations = match &mut command.kind {
+        Some(Kind::All(all)) => &mut all.changes[..],
+        _ => std::slice::from_mut(command),
+    };
+    for mutation in mutations {
+        let Some(kind) = &mutation.kind else { continue };
+        let Some(limit) = refused_from(kind) else { continue };
+        match (mutation.done, kind) {
+            (Some(_), Kind::Make(request)) => to_recall.extend([Ino(request.parent)]),
+            (Some(done), _) => {
+                to_recall.extend((done.delegation != 0).then_some(Ino(done.delegation)))
+            }
+            // A mutation with an intent was admitted at its first step.
+            (None, _) if mutation.intent != 0 || fill < limit => {}
+            (None, _) => mutation.kind = Some(Kind::SetXattr(SetXattr::default())),
+        }
+    }
+    to_recall
+}
+
+/// Whether a command, as its sender wrote it, can fail with an `ERANGE` of its own. The kernel lets
+/// no such request through to a mount.
+pub fn has_invalid_xattr_name(command: &Mutation) -> bool {
+    match &command.kind {
+        Some(Kind::All(all)) => all.changes.iter().any(has_invalid_xattr_name),
+        Some(Kind::SetXattr(request)) => !(1..=NAME_LEN_MAX).contains(&request.name.len()),
+        _ => false,
+    }
+}
+
+/// Turns the results of stand-ins into `ENOSPC`. Returns whether there were any.
+pub fn report_refusals(reply: &mut MutationReply) -> bool {
+    let is_refused = reply.errno == Errno::ERANGE.0 as u32;
+    if is_refused {
+        reply.errno = Errno::ENOSPC.0 as u32;
+    }
+    reply.answers.iter_mut().fold(is_refused, |any, answer| report_refusals(answer) || any)
+}
