@@ -92,6 +92,8 @@ struct Inner {
     writer: Mutex<()>,
     /// While a batch is being written: a snapshot from just before it.
     before: Mutex<Option<Snapshot>>,
+    /// Of the memtables that are being flushed, or that fjall has recovered from old journals.
+    sealed_bytes: AtomicU64,
     needs_compaction: AtomicBool,
     /// Writes and removals since the last major compaction.
     writes: AtomicU64,
@@ -123,7 +125,10 @@ fn stored_len(key: &[u8], record: &[u8]) -> u64 {
 
 impl Tree {
     pub fn new(keyspace: Keyspace, shared: Arc<Shared>) -> Self {
+        let tree = &keyspace.tree;
+        let sealed_bytes = tree.version_memtable_size_sum() - tree.active_memtable().size();
         Self(Arc::new(Inner {
+            sealed_bytes: sealed_bytes.into(),
             writer: Mutex::default(),
             before: Mutex::default(),
             needs_compaction: AtomicBool::new(true),
@@ -195,11 +200,7 @@ impl Tree {
     }
 
     pub fn unflushed_bytes(&self) -> u64 {
-        match self.tree.sealed_memtable_count() {
-            0 => self.tree.active_memtable().size(),
-            // An upper bound: it includes flushed memtables that a snapshot still reads.
-            _ => self.tree.version_memtable_size_sum(),
-        }
+        self.tree.active_memtable().size() + self.0.sealed_bytes.load(Relaxed)
     }
 
     /// Makes all writes so far durable. After `StorageFull` it may be called again.
@@ -219,11 +220,13 @@ impl Tree {
         }
         let writing = self.0.writer.lock();
         let Some(_claim) = self.claim_for_flush()? else { return Ok(false) };
-        self.tree.rotate_memtable();
+        let sealed = self.tree.rotate_memtable().map_or(0, |memtable| memtable.size());
+        self.0.sealed_bytes.fetch_add(sealed, Relaxed);
         drop(writing);
         // Open snapshots keep the memtable, so the file needs only the last version of each key.
         let watermark = shared.watermark();
         shared.change_files(|| self.tree.flush(&flushing, watermark).map_err(lsm_error))?;
+        self.0.sealed_bytes.store(0, Relaxed);
         self.0.needs_compaction.store(true, Relaxed);
         shared.compaction_wanted.raise();
         Ok(true)
