@@ -21,7 +21,6 @@ use nix::mount::{MsFlags, mount, umount};
 use nix::sys::stat::{major, minor};
 use serde_json::Value;
 
-
 const NAME: &str = "archive";
 const ADDRESS: &str = "127.0.0.1:19000";
 const NEW_KEYS: [&str; 2] = ["curve", "second secret"];

@@ -124,7 +124,15 @@ impl DataPath {
         let shared_cache = SharedCache::new(session.clone(), blocks.clone());
         let pins = Pins::new(session.clone(), blocks.clone());
         let full_until_s = AtomicU64::new(0);
-        Self { session, blocks, shared_cache, pins, is_for_moves: false, reservations, full_until_s }
+        Self {
+            session,
+            blocks,
+            shared_cache,
+            pins,
+            is_for_moves: false,
+            reservations,
+            full_until_s,
+        }
     }
 
     pub fn for_moves(session: Arc<MetadataSession>, blocks: Arc<BlockStore>) -> Self {

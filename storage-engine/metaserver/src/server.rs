@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use curve_diskserver::{
-    AddressBook, CopysetSpace, DiskServer, DiskServerError, DiskServerOptions, Listeners, OpenDevice, shut_down,
+    AddressBook, CopysetSpace, DiskServer, DiskServerError, DiskServerOptions, Listeners,
+    OpenDevice, shut_down,
 };
 use curve_raft::{
     Factory, GroupReport, HostError, HostOptions, RaftHost, ReadPolicy, StateMachine, Timing,
@@ -17,7 +18,7 @@ use curve_store::Store;
 use curve_types::{ByteSize, CopysetId, DeviceId, VolumeId};
 use curve_wire::auth::Key;
 use curve_wire::net::Listener;
-use curve_wire::proto::DeviceFill, RecordsDisk;
+use curve_wire::proto::{DeviceFill, RecordsDisk};
 use curve_wire::rpc;
 use curve_wire::telemetry::Registry;
 use curve_wire::telemetry::on_scrape;

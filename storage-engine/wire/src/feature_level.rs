@@ -67,10 +67,11 @@ impl Feature {
             | Self::InlineData
             | Self::Policies
             | Self::FollowerReads => 1,
-            Self::CreatorFormat => 2,
-            Self::WriteTimes | Self::WritebackWithoutRecall => 2,
-            Self::XattrQuota => 2,
-            Self::FilePins => 2,
+            Self::CreatorFormat
+            | Self::WriteTimes
+            | Self::WritebackWithoutRecall
+            | Self::XattrQuota
+            | Self::FilePins => 2,
         }
     }
 

@@ -379,7 +379,8 @@ async fn a_full_voter_stops_growth_but_not_removals_write_backs_or_duplicates() 
         let servers = rig.nodes.iter().filter_map(|node| node.server().ok());
         let fill = curve_wire::proto::DeviceFill::Full;
         let full = curve_diskserver::CopysetSpace { fill, ..Default::default() };
-        servers.for_each(|server| server.set_space(copysets.iter().map(|id| (*id, full)).collect()));
+        servers
+            .for_each(|server| server.set_space(copysets.iter().map(|id| (*id, full)).collect()));
     };
     ensure!(rig.change(mutation::Kind::MakeRoot(0o755)).await?.errno == 0);
     let ino = rig.change(mutation::Kind::Delegate(Ino::ROOT.0)).await?.first_inode;
