@@ -371,7 +371,7 @@ impl DataPath {
         urgency: Urgency,
         mutation: impl FnOnce(u64) -> mutation::Kind,
     ) -> Result<(), FsError> {
-        let block = self.next_block(request, ino.partition()).await?;
+        let block = self.next_block(request, ino.partition()).await?.block;
         let pinned = match urgency {
             Urgency::Optional => self.pins.inherited(block, sources).await?,
             // If the shared cache fails, the attempt after the commit reports it.

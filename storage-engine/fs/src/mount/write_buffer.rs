@@ -143,11 +143,6 @@ impl WriteBuffer {
         (self.upload, self.is_upload_exclusive) = (Some((end, commit)), true);
     }
 
-    /// Whether no write is buffered or being committed.
-    pub fn is_idle(&self) -> bool {
-        self.batch.is_empty() && self.upload.is_none()
-    }
-
     /// Until this has returned, the buffer and the committed file together may lack writes.
     pub async fn wait_for_upload(&mut self) -> Result<(), FsError> {
         let Some((_, task)) = &mut self.upload else { return Ok(()) };
