@@ -124,14 +124,15 @@ mod tests {
     #[test]
     fn compaction_keeps_holes() {
         let slices = |hole: u64| {
-            let slice = |n| Slice { at: n * 8192 + n / 20 * hole, len: 8192, ..Slice::default() };
+            let slice =
+                |n: u64| Slice { at: n * 8192 + n / 20 * hole, len: 8192, ..Slice::default() };
             Vec::from_iter((0..40).map(slice))
         };
         let extents = |urgency: Urgency, hole| urgency.extents(&slices(hole)).count();
         assert_eq!([4095, 4096].map(|hole| extents(Urgency::Optional, hole)), [1, 2]);
         assert_eq!([4096, 65536].map(|hole| extents(Urgency::Required, hole)), [1, 2]);
         assert!(is_worth_compacting(&slices(3 << 20)), "both sides of the hole are fragmented");
-        let apart = |n| Slice { at: n * 8192, len: 4096, ..Slice::default() };
+        let apart = |n: u64| Slice { at: n * 8192, len: 4096, ..Slice::default() };
         assert!(!is_worth_compacting(&Vec::from_iter((0..100).map(apart))));
     }
 }
