@@ -6,8 +6,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use curve_raft::device::{
-    DeviceState, FormatOptions, Store, StoreError, StoreOptions, format, inspect, open_or_create,
-    raw,
+    DeviceState, Disk, FormatOptions, Store, StoreError, StoreOptions, format, inspect,
+    open_or_create, raw,
 };
 use curve_raft::{
     Factory, GroupHandle, HostError, HostOptions, RaftHost, StateMachine, Timing, in_thread,
@@ -288,11 +288,6 @@ async fn start_host(
             (options.data_dir.clone(), options.device_size, options.name.clone());
         in_thread(move || open_device(&dir, size, &name)).await?
     };
-    let shared = state.clone();
-    let factory: Factory = Arc::new(move |_, _, stored| {
-        let machine = Machine::open(shared.clone(), stored)?;
-        Ok(Box::new(machine) as Box<dyn StateMachine>)
-    });
     let host_options = HostOptions {
         device,
         store,
@@ -302,7 +297,14 @@ async fn start_host(
         timing: Timing::default(),
         read_policy: options.read_policy,
     };
-    Ok((RaftHost::start(host_options, factory).await?, device))
+    Ok((RaftHost::start(host_options, factory(state.clone())).await?, device))
+}
+
+fn factory(state: SharedState) -> Factory {
+    Arc::new(move |_, _, stored| {
+        let machine = Machine::open(state.clone(), stored)?;
+        Ok(Box::new(machine) as Box<dyn StateMachine>)
+    })
 }
 
 type Opened = (Store, Vec<curve_raft::device::RecoveredGroup>, DeviceId);
@@ -312,10 +314,14 @@ fn open_device(dir: &Path, size: ByteSize, name: &str) -> Result<Opened, RunErro
     let path = dir.join(DEVICE_FILE);
     std::fs::create_dir_all(dir)
         .map_err(|source| RunError::CreateDir { path: dir.to_owned(), source })?;
-    let store_error = |source| RunError::Store { path: path.clone(), source };
-    let not_ours = |what: String| RunError::NotOurs { path: path.clone(), what };
     let disk = open_or_create(&path, size.0)
         .map_err(|source| RunError::OpenDevice { path: path.clone(), source })?;
+    load_device(disk, &path, name)
+}
+
+fn load_device(disk: Arc<dyn Disk>, path: &Path, name: &str) -> Result<Opened, RunError> {
+    let store_error = |source| RunError::Store { path: path.to_owned(), source };
+    let not_ours = |what: String| RunError::NotOurs { path: path.to_owned(), what };
     if disk.is_block_device() {
         match raw::examine(&*disk).map_err(store_error)? {
             raw::Content::Curve => {}
@@ -353,5 +359,7 @@ fn read_cluster_key(dir: &Path) -> Result<Key, RunError> {
     Key::from_hex(&text).ok_or(RunError::BadKey { path })
 }
 
+#[cfg(test)]
+mod faults;
 #[cfg(test)]
 mod tests;
