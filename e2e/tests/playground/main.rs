@@ -29,6 +29,7 @@ mod page_cache;
 mod partitions;
 mod posix;
 mod raw_disks;
+mod records_full;
 mod recover;
 mod reference;
 mod released;

@@ -6,7 +6,7 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering::Relaxed};
 
 use curve_types::ByteSize;
 use curve_wire::proto::{RecordsDisk, RecordsFill};
@@ -45,6 +45,7 @@ pub struct Space {
     /// Set by `measure`, and lowered by every write in between. Negative inside the reserve.
     headroom: AtomicI64,
     margin: AtomicU64,
+    was_full: AtomicBool,
 }
 
 #[derive(Default)]
@@ -96,8 +97,8 @@ impl Space {
     }
 
     pub fn new(probe: impl Fn() -> io::Result<Disk> + Send + Sync + 'static) -> Self {
-        let (state, headroom, margin) = Default::default();
-        Self { probe: Box::new(probe), state, headroom, margin }
+        let (state, headroom, margin, was_full) = Default::default();
+        Self { probe: Box::new(probe), state, headroom, margin, was_full }
     }
 
     /// The disk as it would be without the output of the compaction in progress.
@@ -181,10 +182,13 @@ impl Space {
 
     pub fn fill(&self) -> RecordsFill {
         let (headroom, margin) = (self.headroom.load(Relaxed), self.margin() as i64);
+        // Hysteresis: a flush alone frees a little, which would let single creates through.
+        let is_full = headroom < if self.was_full.load(Relaxed) { margin / 8 } else { 0 };
+        self.was_full.store(is_full, Relaxed);
         if headroom < -margin / 2 {
             return RecordsFill::Exhausted;
         }
-        if headroom < 0 {
+        if is_full {
             return RecordsFill::Full;
         }
         // Growth takes twice its size, so below half of the total the records are at 80 % of their

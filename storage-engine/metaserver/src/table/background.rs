@@ -92,15 +92,15 @@ impl Forest {
         self.all().iter().try_fold(false, |has_more, tree| Ok(tree.compact()? || has_more))
     }
 
-    /// Gives the space of removed records back if the disk is short of it. The leveled compaction
-    /// does so only when further writes arrive, and those are being refused.
+    /// Gives the space of removed records back, the more eagerly the fuller the disk is. The leveled
+    /// compaction does so only when further writes arrive, which a full disk refuses.
     pub fn reclaim_due(&self) -> io::Result<()> {
         let mut trees = self.all();
         // The small ones make room for the large ones.
         trees.sort_by_cached_key(|tree| tree.disk_space());
         for tree in trees {
             let is_due = match self.shared.space.fill() {
-                RecordsFill::Ample => false,
+                RecordsFill::Ample => tree.is_cheap_to_reclaim(),
                 RecordsFill::Nearly => tree.has_many_removals(),
                 RecordsFill::Full | RecordsFill::Exhausted => tree.has_changed(),
             };

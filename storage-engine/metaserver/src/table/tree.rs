@@ -280,6 +280,12 @@ impl Tree {
         20 * self.0.removals.load(Relaxed) > self.approximate_len() as u64
     }
 
+    /// Whether a major compaction would free much, at the cost of an ordinary one.
+    pub fn is_cheap_to_reclaim(&self) -> bool {
+        (self.memtable_bytes_max()..4 * FILE_BYTES).contains(&self.disk_space())
+            && 16 * self.0.removals.load(Relaxed) > self.approximate_len() as u64
+    }
+
     /// Rewrites the tree without its removed and superseded records, if the result fits.
     pub fn reclaim(&self) -> io::Result<()> {
         let Inner { shared, writes, removals, .. } = &*self.0;

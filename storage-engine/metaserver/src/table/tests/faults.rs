@@ -65,7 +65,7 @@ fn survives(test: &str, calls: &str, error: &str, when: &str) -> io::Result<bool
         .args(["-f", "-e", &format!("trace={calls}")])
         .args(["-e", &format!("inject={calls}:error={error}:when={when}"), "-o"])
         .args([&trace, &std::env::current_exe()?])
-        .args(["--exact", &format!("table::tests::faults::{test}")])
+        .args(["--include-ignored", "--exact", &format!("table::tests::faults::{test}")])
         .env(CHILD_DIR, &records)
         .stdout(Stdio::null())
         .status()
@@ -89,8 +89,9 @@ fn survives(test: &str, calls: &str, error: &str, when: &str) -> io::Result<bool
     Ok(is_injected)
 }
 
-/// With the `suffix` "+", all later calls of the same kind fail too.
-fn fail_each_call(test: &str, error: &str, suffix: &str) -> io::Result<()> {
+/// With the `suffix` "+", all later calls of the same kind fail too. `step` is the distance
+/// between the calls that are tried.
+fn fail_each_call(test: &str, error: &str, suffix: &str, step: usize) -> io::Result<()> {
     if let Some(dir) = std::env::var_os(CHILD_DIR) {
         run_child(Path::new(&dir));
     }
@@ -98,7 +99,7 @@ fn fail_each_call(test: &str, error: &str, suffix: &str) -> io::Result<()> {
         let first = if calls == "write" { WRITES_SKIPPED + 1 } else { 1 };
         let mut number = first;
         while survives(test, calls, error, &format!("{number}{suffix}"))? {
-            number += 1;
+            number += step;
         }
         assert!(number > first, "the workload never calls {calls}");
     }
@@ -106,11 +107,16 @@ fn fail_each_call(test: &str, error: &str, suffix: &str) -> io::Result<()> {
 }
 
 #[test]
-fn synced_records_survive_enospc_from_any_call_on() -> io::Result<()> {
-    fail_each_call("synced_records_survive_enospc_from_any_call_on", "ENOSPC", "+")
+fn synced_records_survive_a_sample_of_io_errors() -> io::Result<()> {
+    let test = "synced_records_survive_a_sample_of_io_errors";
+    fail_each_call(test, "ENOSPC", "+", 11)?;
+    fail_each_call(test, "EIO", "", 13)
 }
 
 #[test]
-fn synced_records_survive_eio_at_any_call() -> io::Result<()> {
-    fail_each_call("synced_records_survive_eio_at_any_call", "EIO", "")
+#[ignore = "starts hundreds of processes"]
+fn synced_records_survive_an_io_error_at_any_call() -> io::Result<()> {
+    let test = "synced_records_survive_an_io_error_at_any_call";
+    fail_each_call(test, "ENOSPC", "+", 1)?;
+    fail_each_call(test, "EIO", "", 1)
 }

@@ -92,8 +92,10 @@ fn removals_give_the_space_of_a_full_disk_back() -> io::Result<()> {
     for _ in 0..2 {
         let count = fill(&tables, &table)?;
         assert!(count * 60_000 > SIZE / 3, "only {count} records fit");
-        (1..=count).try_for_each(|number| set(&table, number, false))?;
-        assert_eq!(maintain(&tables)?, RecordsFill::Ample);
+        for half in [1..=count / 2, count / 2 + 1..=count] {
+            half.into_iter().try_for_each(|number| set(&table, number, false))?;
+            assert_eq!(maintain(&tables)?, RecordsFill::Ample);
+        }
         assert!(disk.used() < 1 << 20, "{} bytes remain", disk.used());
     }
     Ok(())
