@@ -207,21 +207,8 @@ impl DataPath {
     }
 
     /// Stores `data` durably as a new block. Returns its slice at file offset `at`, which the
-    /// caller has yet to commit to the file.
-    pub async fn upload(
-        &self,
-        request: Request,
-        partition: u16,
-        at: u64,
-        data: Bytes,
-    ) -> Result<Slice, FsError> {
-        let block = self.next_block(request, partition).await?.block;
-        let len = data.len() as u32;
-        self.blocks.put(block, data).await?;
-        Ok(Slice { at, len, block, ..Slice::default() })
-    }
-
-    /// Like [`Self::upload`], but waits out an outage, and for space while `waits_for_space`.
+    /// caller has yet to commit to the file. Waits out an outage, and for space while
+    /// `waits_for_space`.
     pub async fn upload_until_done(
         &self,
         request: Request,
