@@ -38,7 +38,7 @@ const FILES: &str = r#"
     old fs create pooled --pool default; old fs create bucket
     head -c 5M /dev/urandom >large
     for name in pooled bucket; do
-        holds ".format == $FORMAT" fs show $name
+        holds ".[0].format == $FORMAT" fs show $name
         mount_new $name; mount_old $name
         for from in old new; do
             mkdir $from/$from; old fs quota $name /$from --size 16Mi

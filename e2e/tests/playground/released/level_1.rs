@@ -20,8 +20,9 @@ const S3_ADDRESS: &str = "127.0.0.1:19000";
 
 /// The retention keeps the trash for as long as the fixture will be in use.
 const POLICIES: &str = r#"
-    mkdir -p mount/{first,second}/tree
+    mkdir mount/{first,second}
     for quota in first second; do $CURVE fs quota tiered /$quota --size 32Mi; done
+    mkdir mount/second/tree
     $CURVE fs trash set tiered --retention 36500d --on-delete
     cp pattern mount/first/moved; touch -d 2020-01-01 mount/first/moved
     $CURVE fs lifecycle tiered --rule cold --path /first/moved --after 30d --action move --run
@@ -78,12 +79,12 @@ pub fn describe(playground: &Playground, directory: &Directory, facts: &mut Fact
     for (command, keys) in [
         ("tenant show team", "name namespaces quota/bytes quota/volumes limits/iops"),
         ("volume show owned", "tenant"),
-        ("fs show tiered", "tenant format"),
+        ("fs show tiered", "0/tenant 0/format"),
         ("fs trash set tiered", "retention_secs on_delete"),
         ("fs lifecycle tiered", "rules/0/name rules/0/path rules/0/after_secs rules/0/action"),
-        ("fs trash list tiered", "0/path 1/path 2/path"),
+        ("fs trash list tiered", "0/path 0/deleted 1/path 1/deleted"),
         ("fs du tiered /first", "0/bytes 0/pool_bytes 0/bucket_bytes"),
-        ("fs cache show archive", "pool size pinned_bytes"),
+        ("fs cache show archive", "pool size warmups/0/name warmups/0/pin warmups/0/bytes"),
     ] {
         facts.add(format!("{command}: {}", select(&ask(playground, command)?, keys)));
     }
@@ -101,7 +102,7 @@ pub fn describe(playground: &Playground, directory: &Directory, facts: &mut Fact
     mount.unmount()?;
 
     let (_server, prelude) = serve_backups(directory)?;
-    let names = directory.bash(&format!("{prelude} s3 backup list -o json | jq -r '.[].name'"))?;
+    let names = directory.bash(&format!("{prelude} s3 backup list -o json | jq -r '.[] | .series + \"@\" + .name'"))?;
     for name in names.lines() {
         let restore = format!("s3 backup verify {name}; s3 volume restore {name} --name restored");
         directory.bash(&format!("{prelude} {restore}"))?;
