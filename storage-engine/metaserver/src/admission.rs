@@ -37,6 +37,8 @@ fn refused_from(kind: &Kind) -> Option<RecordsFill> {
     match kind {
         // With a trash, a removal is a rename into directories that it may have to make.
         Kind::Make(request) if request.for_trash => None,
+        // Those directories get the ACLs of the originals.
+        Kind::SetXattr(request) if crate::acl::is_acl(&request.name) => None,
         Kind::Rename(request) if request.whiteout.is_some() => Some(RecordsFill::Full),
         Kind::Make(_)
         | Kind::MakeRoot(_)

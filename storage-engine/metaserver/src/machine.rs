@@ -288,7 +288,12 @@ impl SnapshotSink for SnapshotReceiver {
         if self.table.is_none() {
             self.table = Some(self.tables.begin_table(self.copyset)?);
         }
-        self.table.as_ref().map_or(Ok(()), |table| table.put_part(&part))
+        let stored = self.table.as_ref().map_or(Ok(()), |table| table.put_part(&part));
+        // A table whose last part was not synced must not pass for a complete one.
+        if let Some(table) = self.table.take_if(|_| stored.is_err()) {
+            self.tables.delete(table)?;
+        }
+        stored
     }
 }
 

@@ -214,10 +214,13 @@ impl Tables {
     }
 
     /// Opens a copyset's table, creating it if necessary. If a snapshot transfer left several,
-    /// keeps the one with the highest applied index and deletes the rest.
+    /// keeps the one with the highest applied index and deletes the rest. The newest wins a tie,
+    /// because a transfer has synced it.
     pub fn open_table(&self, copyset: CopysetId) -> io::Result<Table> {
         let mut furthest: Option<(u64, Table)> = None;
-        for (_, table) in self.of(copyset)? {
+        let mut tables = self.of(copyset)?;
+        tables.sort_by_key(|(number, _)| std::cmp::Reverse(*number));
+        for (_, table) in tables {
             let applied = table.applied()?;
             let stale = match &furthest {
                 Some((other, _)) if *other >= applied => Some(table),

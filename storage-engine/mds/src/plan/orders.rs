@@ -34,7 +34,9 @@ pub fn heartbeat_response(
     // A copyset's leader knows only its own device's usage, so tell it about full followers.
     let neighbours = Neighbours::of(view, device);
     for (id, copyset) in state.copysets_on(device) {
-        let voters = copyset.voters.iter().filter_map(|voter| view.soft_state.devices.get(voter));
+        // The last report of a server that is down must not stop the others.
+        let voters = copyset.voters.iter().filter(|voter| view.is_up(**voter));
+        let voters = voters.filter_map(|voter| view.soft_state.devices.get(voter));
         let records = voters.map(|seen| seen.records_fill()).max().unwrap_or_default();
         let forms = !copyset.active && copyset.voters.contains(&device);
         let (fill, credit) = neighbours.space(copyset);

@@ -28,6 +28,10 @@ const STEP_BYTES_MAX: u64 = 64 * FILE_BYTES;
 const RECORD_OVERHEAD: u64 = 32;
 /// With this many runs in level 0, each write waits a little for the compaction; fjall's own limit.
 const RUNS_MAX: usize = 20;
+/// Flushes stop at this many runs, since lsm-tree stores their count in one byte. A flush that
+/// precedes a rewrite may add a few more.
+const RUNS_LIMIT: usize = 200;
+const RUNS_LIMIT_FOR_REWRITE: usize = 250;
 /// fjall recomputes the oldest open snapshot only after this many have been closed.
 const SNAPSHOTS_PER_SCAN: usize = 10_000;
 
@@ -209,14 +213,21 @@ impl Tree {
         self.try_flush()?.then_some(()).ok_or_else(full)
     }
 
-    /// Returns false if the disk has no room.
+    /// Returns false if the disk has no room, or has had none for compactions for too long.
     pub fn try_flush(&self) -> io::Result<bool> {
+        self.flush_below(RUNS_LIMIT)
+    }
+
+    fn flush_below(&self, runs_limit: usize) -> io::Result<bool> {
         let shared = &self.0.shared;
         let flushing = self.tree.get_flush_lock();
         // A flush that failed while this one waited has left its memtable sealed.
         shared.check()?;
         if self.unflushed_bytes() == 0 {
             return Ok(true);
+        }
+        if self.tree.l0_run_count() >= runs_limit {
+            return Ok(false);
         }
         let writing = self.0.writer.lock();
         let Some(_claim) = self.claim_for_flush()? else { return Ok(false) };
@@ -290,7 +301,9 @@ impl Tree {
     pub fn reclaim(&self) -> io::Result<()> {
         let Inner { shared, writes, removals, .. } = &*self.0;
         let counted = [writes, removals].map(|counter| (counter, counter.load(Relaxed)));
-        if !self.try_flush()? {
+        // Each attempt that fails after its flush leaves another run.
+        let is_futile = self.tree.l0_run_count() >= RUNS_MAX && self.claim_for_rewrite()?.is_none();
+        if is_futile || !self.flush_below(RUNS_LIMIT_FOR_REWRITE)? {
             return Ok(());
         }
         let Some(_claim) = self.claim_for_rewrite()? else { return Ok(()) };

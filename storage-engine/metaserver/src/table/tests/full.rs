@@ -115,6 +115,27 @@ fn removals_give_space_back_after_another_program_took_the_reserve() -> io::Resu
 }
 
 #[test]
+fn a_table_that_cannot_be_compacted_for_long_opens_again() -> io::Result<()> {
+    let disk = SmallDisk::new()?;
+    let tables = disk.open()?;
+    let table = tables.open_table(COPYSET)?;
+    fill(&tables, &table)?;
+    disk.leave_free(2 << 20);
+    let mut synced = 0;
+    for _ in 0..300 {
+        set(&table, u64::from(u32::MAX), false)?;
+        maintain(&tables)?;
+        match table.sync() {
+            Ok(()) => synced = table.applied()?,
+            Err(error) => assert_eq!(error.kind(), io::ErrorKind::StorageFull),
+        }
+    }
+    drop((table, tables));
+    assert_eq!(disk.open()?.open_table(COPYSET)?.applied()?, synced);
+    Ok(())
+}
+
+#[test]
 fn a_disk_without_a_free_byte_delays_syncs_and_opens_again() -> io::Result<()> {
     let disk = SmallDisk::new()?;
     let tables = disk.open()?;
