@@ -194,10 +194,11 @@ impl Server for Mount {
         let inode = self.ino(request.inode).0;
         let (op, began) = (metrics::classify(&request.operation), Instant::now());
         let (id, must_sync) = (request.id, self.must_sync(&request.operation));
-        let mut reply = self.execute_interruptibly(request).await;
-        if must_sync && reply.is_ok() {
-            reply = self.fs.for_request(self.number, id, false).sync(Ino(inode)).await.and(reply);
-        }
+        let syncing = must_sync.then(|| Caller::of(&request, self.options.io_deadline()));
+        let reply = match (self.execute_interruptibly(request).await, syncing) {
+            (Ok(reply), Some(caller)) => self.sync_before_reply(id, Ino(inode), &caller, reply).await,
+            (reply, _) => reply,
+        };
         let reply = reply.map_err(|error| to_errno(&self.fs, inode, error));
         metrics::record(self.fs.metrics(), op, began, &reply);
         reply
@@ -233,6 +234,22 @@ impl Mount {
             Setattr(_) => MsFlags::MS_SYNCHRONOUS,
             _ => MsFlags::empty(),
         })
+    }
+
+    async fn sync_before_reply(
+        &self,
+        id: u64,
+        ino: Ino,
+        caller: &Caller,
+        reply: Reply,
+    ) -> Result<Reply, FsError> {
+        let fs = self.fs.for_request(self.number, id, false);
+        let synced = caller.wait(Until::Killed, fs.sync(ino)).await;
+        // The kernel releases only the handles that it has received.
+        if let (Err(_), Reply::Created { handle, .. }) = (&synced, &reply) {
+            fs.close_file(*handle).await?;
+        }
+        synced.map(|()| reply)
     }
 
     async fn note_access(&self, fs: &FileSystem, ino: Ino, is_directory: bool) {
@@ -435,7 +452,8 @@ impl Mount {
                 }
                 fs.read(ino, offset, size).await.map(Reply::Data)
             }
-            Operation::Write { offset, flags, is_direct, data, .. } => {
+            Operation::Write { offset, flags, is_direct, is_cached, data, .. } => {
+                let fs = &fs.clone().with_page_cache(is_cached);
                 write(fs, ino, caller, offset, (flags as i32, is_direct), &data).await
             }
             Operation::Flush(args) => flush(fs, ino, args).await.map(done),
@@ -551,6 +569,7 @@ async fn write(
     {
         return Err(FsError::Refused(errno));
     }
+    let errors_before = fs.error_count(ino);
     let (len, is_append) = (data.len(), flags & libc::O_APPEND != 0);
     let at = (!is_append).then_some(offset);
     let written = async {
@@ -575,7 +594,7 @@ async fn write(
                 Ok(())
             }
             // A background write-back may have taken the data first.
-            Ok(()) if failure.is_none() => {
+            Ok(()) if fs.error_count(ino) != errors_before => {
                 fs.failure(ino).map_or(Ok(()), |errno| Err(FsError::Refused(errno)))
             }
             done => done,
@@ -609,6 +628,7 @@ async fn flush(fs: &FileSystem, ino: Ino, args: fuse_flush_in) -> Result<(), FsE
 }
 
 async fn release_handle(fs: &FileSystem, ino: Ino, args: fuse_release_in) -> Result<(), FsError> {
+    let released = fs.mark_released(ino);
     let whole = async {
         match args.release_flags & FUSE_RELEASE_FLOCK_UNLOCK {
             0 => Ok(()),
@@ -618,7 +638,8 @@ async fn release_handle(fs: &FileSystem, ino: Ino, args: fuse_release_in) -> Res
     // Release both kinds of lock first and together: the kernel may reuse the lock owner ID.
     let (whole, ranges) = tokio::join!(whole, fs.release_description(args.fh));
     // The kernel ignores the result, so a failure counts as unreported.
-    let _ = fs.publish_released(ino).await;
+    let _ = fs.publish(ino).await;
+    drop(released);
     fs.close_file(args.fh).await?;
     whole.and(ranges)
 }

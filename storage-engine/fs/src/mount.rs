@@ -128,6 +128,12 @@ impl FileSystem {
         self
     }
 
+    /// Marks a write of mapped pages, which waits for space instead of failing.
+    pub fn with_page_cache(mut self, is_from_page_cache: bool) -> Self {
+        self.request.is_from_page_cache = is_from_page_cache;
+        self
+    }
+
     /// Names the calling thread, by which the trash tells one removal from another.
     pub fn with_thread(mut self, thread: u32) -> Self {
         self.request.thread = thread;
@@ -230,10 +236,13 @@ impl FileSystem {
 
     /// Closes the handles of the mounts that `is_gone` selects, which the kernel will not release.
     pub async fn close_mounts(&self, is_gone: impl Fn(u16) -> bool) -> Result<(), FsError> {
-        for (handle, ino) in self.shared.open_files.handles(is_gone) {
+        let handles = self.shared.open_files.handles(is_gone).into_iter();
+        let handles = handles.map(|(handle, ino)| (handle, ino, self.mark_released(ino)));
+        for (handle, ino, released) in Vec::from_iter(handles) {
             self.write_back(ino).await;
             // An unlock fails only if the attachment has ended.
             let _ = self.release_description(handle).await;
+            drop(released);
             self.close_file(handle).await?;
         }
         Ok(())
@@ -475,13 +484,10 @@ impl FileSystem {
         self.shared.open_files.close(handle).await
     }
 
-    /// [`Self::publish`] for a handle that the kernel has released. Must not be cancelled.
-    pub async fn publish_released(&self, ino: Ino) -> Result<(), FsError> {
-        let Some(file) = self.shared.open_files.get(ino) else { return Ok(()) };
-        file.stall.released.fetch_add(1, Ordering::Relaxed);
-        let published = self.publish(ino).await;
-        file.stall.released.fetch_sub(1, Ordering::Relaxed);
-        published
+    /// While the result lives, one handle of the file counts as closed. A batch that waits for space
+    /// is dropped once its file is deleted and all handles are closed.
+    pub fn mark_released(&self, ino: Ino) -> Option<impl Drop + use<>> {
+        self.shared.open_files.get(ino).map(stall::Released::new)
     }
 
     /// Records the failure of a write from the page cache, which no program waits for.
@@ -569,6 +575,11 @@ impl FileSystem {
     /// The errno of the latest write-back failure since the file was opened.
     pub fn failure(&self, ino: Ino) -> Option<i32> {
         self.shared.open_files.get(ino).and_then(|file| file.failure())
+    }
+
+    /// How many commits of an open file have failed.
+    pub fn error_count(&self, ino: Ino) -> u64 {
+        self.shared.open_files.get(ino).map_or(0, |file| file.error_count())
     }
 
     /// `SEEK_DATA` or `SEEK_HOLE`. The end of the file counts as a hole.

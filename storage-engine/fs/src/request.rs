@@ -16,6 +16,8 @@ pub struct Request {
     pub is_resent: bool,
     /// The mount has the `writeback` option.
     pub is_write_back: bool,
+    /// The kernel writes back mapped pages, which cannot be refused any more.
+    pub is_from_page_cache: bool,
     /// The id of the calling thread; 0 if it is in another PID namespace.
     pub thread: u32,
 }
@@ -23,7 +25,7 @@ pub struct Request {
 impl Request {
     /// Work that no kernel asked for. It is never resent, never written back asynchronously, and
     /// its replies are not cached.
-    pub const INTERNAL: Self = Self { id: 0, is_resent: false, is_write_back: false, thread: 0 };
+    pub const INTERNAL: Self = Self { id: 0, is_resent: false, is_write_back: false, is_from_page_cache: false, thread: 0 };
 
     pub fn is_internal(self) -> bool {
         self.id == 0

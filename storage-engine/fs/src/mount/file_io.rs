@@ -28,6 +28,7 @@ use crate::data_path::DataPath;
 use crate::error::FsError;
 use crate::metadata::grants::Grants;
 use crate::metadata::{MetadataSession, tree};
+use crate::outage::is_full;
 use crate::request::Request;
 
 /// The longest range that a metaserver clears in one mutation.
@@ -84,7 +85,7 @@ impl FileIo {
             self.prepare(request, (ino, &file), &mut buffer, at, data.len()).await?;
         let has_room =
             self.pool_room.admit(&self.session, data.len() as u64).await && !self.data.is_full();
-        let may_refuse = !has_room && (buffer.is_idle() || file.stall.may_refuse());
+        let may_refuse = !has_room && !request.is_from_page_cache && (buffer.is_idle() || file.stall.may_refuse());
         let (spool, before) = (&self.uncommitted.spool, buffer.memory());
         buffer.note_writer(request.mount());
         let added = match at {
@@ -177,7 +178,10 @@ impl FileIo {
         }
         let write = WriteFile { ino: ino.0, shown_ns, before_ns, ..WriteFile::default() };
         let commit = self.session.mutate(request, ino, mutation::Kind::Write(write));
-        let reply = Box::pin(commit).await?;
+        let reply = match Box::pin(commit).await {
+            Err(error) if request.is_from_page_cache && is_full(&error) => return Ok(before_ns),
+            done => done?,
+        };
         self.open_files.own_writes.record(request.mount(), &reply);
         Ok(reply.changed.first().map_or(shown_ns, |file| file.modified_ns))
     }

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, btree_map, hash_map};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use curve_client::clock::now;
@@ -53,6 +53,7 @@ pub struct OpenFile {
     /// The mounts that have opened it, and that must report a loss.
     mounts: Mutex<BTreeSet<u16>>,
     pub stall: Stall,
+    error_count: AtomicU64,
     /// By mount: the page version that the kernel was last given, and when it will have it.
     shown: Mutex<BTreeMap<u16, (FileVersion, Duration)>>,
     /// A lock on it was requested through this attachment.
@@ -137,6 +138,11 @@ impl OpenFile {
     pub fn note_error(&self, errno: i32) {
         self.errno.store(errno, Ordering::Relaxed);
         self.is_unreported.store(true, Ordering::Relaxed);
+        self.error_count.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub fn error_count(&self) -> u64 {
+        self.error_count.load(Ordering::Relaxed)
     }
 
     /// The failure, for a caller that returns it to the application.

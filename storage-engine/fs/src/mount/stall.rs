@@ -3,10 +3,13 @@
 //! Its write buffer stays locked meanwhile. `stat` must work regardless, because `ls` and `rm` need
 //! it, and a full pool only gets room if files can be removed.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 
 use curve_wire::proto::FileAttributes;
 use tokio::sync::watch;
+
+use super::open_files::OpenFile;
 
 /// What the stalled batch adds to the file.
 #[derive(Clone, Copy)]
@@ -26,6 +29,22 @@ pub struct Stall {
     may_refuse: AtomicBool,
     /// Handles that are closed, and only wait for the commit.
     pub released: AtomicUsize,
+}
+
+/// Counts as one of `Stall::released` until it is dropped.
+pub struct Released(Arc<OpenFile>);
+
+impl Released {
+    pub fn new(file: Arc<OpenFile>) -> Self {
+        file.stall.released.fetch_add(1, Ordering::Relaxed);
+        Self(file)
+    }
+}
+
+impl Drop for Released {
+    fn drop(&mut self) {
+        self.0.stall.released.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 impl Stall {
