@@ -136,6 +136,8 @@ async fn find_existing(
     let backup = match series.get(name.to_owned()).await {
         Ok(Some(backup)) => backup,
         Ok(None) => return Ok(Existing::Absent),
+        // An archived manifest is intact, and may be that of another snapshot with this name.
+        Err(error @ BackupError::Bucket(curve_bucket::BucketError::Archived { .. })) => return Err(error),
         Err(error) if error.is_damage() && options.full => return Ok(Existing::Replace),
         Err(error) => return Err(error),
     };

@@ -15,7 +15,7 @@ use curve_wire::proto::{
 use futures::TryStreamExt;
 
 pub use self::selection::Scope;
-use self::selection::select;
+use self::selection::{database_of, select};
 use super::gc_scan::list_blocks;
 use super::rules::due_rule;
 use crate::error::{FsError, if_exists, malformed};
@@ -97,12 +97,30 @@ async fn batches(client: &MetadataClient) -> Result<Vec<(Batch, Entry, Entry)>, 
 pub async fn purge(client: &MetadataClient, before: i64) -> Result<(), FsError> {
     let mut outcome = Ok(());
     for (batch, directory, trash) in batches(client).await? {
-        if batch.end_secs < before {
+        if batch.end_secs < before && !has_later_files(client, batch, &directory, before).await? {
             let removed = client.remove_tree(trash.ino(), directory.name()).await;
             outcome = outcome.and(if_exists(removed).map(drop));
         }
     }
     outcome
+}
+
+/// A quota directory moves to the trash as it is, so a program that is still in it can add files.
+/// Those get the whole retention too.
+async fn has_later_files(
+    client: &MetadataClient,
+    batch: Batch,
+    directory: &Entry,
+    before: i64,
+) -> Result<bool, FsError> {
+    if !matches!(batch.cause, Cause::Rmdir(_)) {
+        return Ok(false);
+    }
+    let entries = walk(client.session(), directory.clone(), |it| !it.path.ends_with(TRASH));
+    let is_later = |it: Entry| {
+        std::future::ready(!it.is_directory() && it.attributes.changed_ns / 1_000_000_000 >= before)
+    };
+    entries.try_any(is_later).await
 }
 
 /// Drops each trash directory and its batch from a path. There are several in the path of a file
@@ -170,11 +188,22 @@ pub async fn restore(
     let chosen = select(&found, path, exists, scope);
     let mut left =
         BTreeSet::from_iter(found.iter().filter(|it| it.is_file()).map(|it| &it.original));
-    let mut restored = Restored::default();
+    let (mut restored, mut moved) = (Restored::default(), BTreeSet::new());
     for trashed in chosen {
+        // A database sorts before its journal.
+        if let Some(database) = database_of(trashed).filter(|it| !moved.contains(it))
+            && trashed.original != path
+            && !matches!(scope, Scope::All)
+            && if_exists(resolve(client.session(), INTERNAL, database).await)?.is_some()
+        {
+            continue;
+        }
         left.remove(&trashed.original);
         match restore_entry(client, &finder, trashed, rules).await {
-            Ok(true) if trashed.is_file() => restored.files += 1,
+            Ok(true) if trashed.is_file() => {
+                moved.insert(trashed.original.as_path());
+                restored.files += 1;
+            }
             Ok(is_new) => restored.directories += usize::from(is_new),
             Err(FsError::Refused(libc::EEXIST | libc::ENOTDIR | libc::EPERM | libc::EXDEV)) => {
                 restored.refused.push(trashed.original.clone());

@@ -85,7 +85,7 @@ impl Removals {
         (activity.directory == directory.ino()).then_some(activity.removal)
     }
 
-    /// The removal that a known process is running in a directory that it has listed.
+    /// The removal that a known process is running below a directory.
     pub fn running_in(
         &self,
         now_ns: i64,
@@ -93,7 +93,7 @@ impl Removals {
         directory: &Entry,
     ) -> Option<RemovalId> {
         let activity = self.activities.peek(&directory.path)?;
-        let is_own = process.is_some() && activity.process == process && activity.is_listed;
+        let is_own = process.is_some() && activity.process == process;
         (is_own && now_ns - activity.last_ns < STALL_NS).then_some(activity.removal)
     }
 

@@ -17,7 +17,7 @@ use super::removals::{Process, Removals};
 use crate::error::{FsError, if_exists};
 use crate::inode::is_directory;
 use crate::metadata::paths::{self, Entry, PathFinder};
-use crate::metadata::trash::{self, Batch, Cause, TRASH};
+use crate::metadata::trash::{self, Batch, Cause, RemovalId, TRASH};
 use crate::metadata::{MetadataSession, tree};
 use crate::request::Request;
 
@@ -131,12 +131,21 @@ impl Trash {
     /// just removed. It may not delete them.
     fn check_deletion(&self, process: Process, ancestors: &[Entry]) -> Result<(), FsError> {
         let [root, trash, batch, ..] = ancestors else { return Ok(()) };
-        let running = self.removals.lock().running_in(now_ns(), process, root);
-        let cause = Batch::parse(&batch.name()).map(|batch| batch.cause);
-        match running.is_some_and(|id| trash.name() == TRASH && cause == Some(Cause::Unlink(id))) {
-            true => Err(FsError::Refused(libc::EPERM)),
-            false => Ok(()),
+        let running = self.continue_in_trash(process, root).filter(|_| trash.name() == TRASH);
+        match Batch::parse(&batch.name()).map(|batch| batch.cause) {
+            Some(Cause::Unlink(id) | Cause::Rmdir(id)) if Some(id) == running => {
+                Err(FsError::Refused(libc::EPERM))
+            }
+            _ => Ok(()),
         }
+    }
+
+    /// The removal that a process is running. The time that it spends in the trash is no pause.
+    fn continue_in_trash(&self, process: Process, root: &Entry) -> Option<RemovalId> {
+        let mut removals = self.removals.lock();
+        let running = removals.running_in(now_ns(), process, root)?;
+        removals.on_removed(now_ns(), running, std::slice::from_ref(root));
+        Some(running)
     }
 
     /// Returns false if the caller has to remove the directory, because the trash needs no record
@@ -145,6 +154,7 @@ impl Trash {
         let (arrived_ns, process) = (now_ns(), self.process_of(request));
         let (directory, mut ancestors) = self.resolve(request, args).await?;
         if !directory.is_directory() || trash::is_in_trash(&directory.path) {
+            self.continue_in_trash(process, &ancestors[0]);
             return Ok(false);
         }
         let FileAttributes { ino, has_quota, size, changed_ns, accessed_ns, .. } =

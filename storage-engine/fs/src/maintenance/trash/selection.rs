@@ -1,5 +1,7 @@
 //! Chooses the entries of the trash that a restore brings back. Does no IO.
 
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use super::Trashed;
@@ -9,6 +11,7 @@ use crate::metadata::trash::{Cause, RemovalId};
 const PAUSE_NS: i64 = 2_000_000_000;
 /// A stale file with such a name rolls a database back or blocks a program.
 const TEMPORARY_SUFFIXES: [&str; 4] = ["-journal", "-wal", "-shm", ".lock"];
+const JOURNAL_SUFFIXES: [&str; 3] = ["-journal", "-wal", "-shm"];
 
 /// Which files a restore of a directory brings back.
 #[derive(Clone, Copy)]
@@ -49,6 +52,13 @@ pub fn select<'a>(
     };
     chosen.dedup_by(|older, newer| older.original == newer.original);
     chosen
+}
+
+/// The database that a journal belongs to. Next to any other version of it, the journal does harm.
+pub fn database_of(entry: &Trashed) -> Option<&Path> {
+    let path = Some(entry.original.as_os_str().as_bytes()).filter(|_| entry.is_file())?;
+    let stem = JOURNAL_SUFFIXES.iter().find_map(|suffix| path.strip_suffix(suffix.as_bytes()))?;
+    Some(Path::new(OsStr::from_bytes(stem)))
 }
 
 /// The last removal of files below a path.
