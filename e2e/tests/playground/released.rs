@@ -66,7 +66,9 @@ fn takes_new_writes(playground: &Playground, directory: &Directory, level: u32) 
         std::fs::write(mount.at.join("first/new"), "new")?;
         std::fs::remove_file(mount.at.join("second/large"))?;
         mount.unmount()?;
-        ensure!(contents::ask(playground, &format!("fs show {name}"))?[0]["format"] == level.min(1));
+        ensure!(
+            contents::ask(playground, &format!("fs show {name}"))?[0]["format"] == level.min(1)
+        );
         ensure!(contents::ask(playground, &format!("fs upgrade {name}"))?[0]["format"] == 1);
         let mount = Mount::new(playground, name, directory.path.join("mount"))?;
         ensure!(directory.bash("printf er >>mount/first/new; cat mount/first/new")? == "newer");

@@ -15,6 +15,9 @@ const LATEST_REMOVAL: &str = r#"
     $CURVE fs trash restore data /p/old; grep -qx data b/p/old
     holds '.restored == 1' fs trash restore data /p --since 1h; test b/p/db -ef b/p/alias
     holds '.restored == 1' fs trash restore data /p --all; test -e b/p/journal
+    echo stale >a/p/db-wal; rm a/p/db-wal
+    $CURVE fs trash restore data /p || true; test ! -e b/p/db-wal
+    $CURVE fs trash restore data /p/db-wal
 "#;
 
 const QUOTAS: &str = r#"
@@ -35,6 +38,9 @@ const QUOTAS: &str = r#"
     touch a/last
     refused 'not permitted' python3 -c 'import os, shutil; os.listdir("a"); os.remove("a/last"); shutil.rmtree("a/.curve-trash")'
     $CURVE fs trash restore data /last
+    mkdir a/u; $CURVE fs quota data /u --files 9; echo kept >a/u/file
+    refused 'not permitted' rm -r a/u a/.curve-trash
+    $CURVE fs trash restore data /u; grep -qx kept a/u/file
 "#;
 
 const LINKS_AND_OPEN_FILES: &str = r#"

@@ -196,7 +196,9 @@ impl Server for Mount {
         let (id, must_sync) = (request.id, self.must_sync(&request.operation));
         let syncing = must_sync.then(|| Caller::of(&request, self.options.io_deadline()));
         let reply = match (self.execute_interruptibly(request).await, syncing) {
-            (Ok(reply), Some(caller)) => self.sync_before_reply(id, Ino(inode), &caller, reply).await,
+            (Ok(reply), Some(caller)) => {
+                self.sync_before_reply(id, Ino(inode), &caller, reply).await
+            }
             (reply, _) => reply,
         };
         let reply = reply.map_err(|error| to_errno(&self.fs, inode, error));

@@ -137,7 +137,9 @@ async fn find_existing(
         Ok(Some(backup)) => backup,
         Ok(None) => return Ok(Existing::Absent),
         // An archived manifest is intact, and may be that of another snapshot with this name.
-        Err(error @ BackupError::Bucket(curve_bucket::BucketError::Archived { .. })) => return Err(error),
+        Err(error @ BackupError::Bucket(curve_bucket::BucketError::Archived { .. })) => {
+            return Err(error);
+        }
         Err(error) if error.is_damage() && options.full => return Ok(Existing::Replace),
         Err(error) => return Err(error),
     };

@@ -25,7 +25,13 @@ pub struct Request {
 impl Request {
     /// Work that no kernel asked for. It is never resent, never written back asynchronously, and
     /// its replies are not cached.
-    pub const INTERNAL: Self = Self { id: 0, is_resent: false, is_write_back: false, is_from_page_cache: false, thread: 0 };
+    pub const INTERNAL: Self = Self {
+        id: 0,
+        is_resent: false,
+        is_write_back: false,
+        is_from_page_cache: false,
+        thread: 0,
+    };
 
     pub fn is_internal(self) -> bool {
         self.id == 0

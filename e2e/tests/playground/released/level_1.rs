@@ -102,7 +102,9 @@ pub fn describe(playground: &Playground, directory: &Directory, facts: &mut Fact
     mount.unmount()?;
 
     let (_server, prelude) = serve_backups(directory)?;
-    let names = directory.bash(&format!("{prelude} s3 backup list -o json | jq -r '.[] | .series + \"@\" + .name'"))?;
+    let names = directory.bash(&format!(
+        "{prelude} s3 backup list -o json | jq -r '.[] | .series + \"@\" + .name'"
+    ))?;
     for name in names.lines() {
         let restore = format!("s3 backup verify {name}; s3 volume restore {name} --name restored");
         directory.bash(&format!("{prelude} {restore}"))?;

@@ -85,7 +85,9 @@ impl FileIo {
             self.prepare(request, (ino, &file), &mut buffer, at, data.len()).await?;
         let has_room =
             self.pool_room.admit(&self.session, data.len() as u64).await && !self.data.is_full();
-        let may_refuse = !has_room && !request.is_from_page_cache && (buffer.is_idle() || file.stall.may_refuse());
+        let may_refuse = !has_room
+            && !request.is_from_page_cache
+            && (buffer.is_idle() || file.stall.may_refuse());
         let (spool, before) = (&self.uncommitted.spool, buffer.memory());
         buffer.note_writer(request.mount());
         let added = match at {
