@@ -29,7 +29,6 @@ mod writeback;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use std::time::Duration;
 

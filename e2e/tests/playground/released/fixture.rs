@@ -158,8 +158,9 @@ fn crash_under_an_agent(playground: Playground, directory: &Directory, out: &Pat
     let mounted = node.mount("fixture")?;
     let unsynced = File::create_new(mounted.join("unsynced"))?;
     unsynced.sync_all()?;
-    let uncommitted = Uncommitted::create(&playground, &mounted)?;
+    // The write needs the metaservers, which are frozen next. It stays buffered for 15 s.
     unsynced.write_all_at(UNSYNCED.as_bytes(), 0)?;
+    let uncommitted = Uncommitted::create(&playground, &mounted)?;
     agent.end(Signal::SIGKILL)?;
     playground.kill_all()?;
     held::save(&node, out)?;

@@ -69,12 +69,12 @@ async fn a_write_that_waits_for_space_blocks_no_other_io() -> Result<()> {
         while volume.writes_waiting_for_space() == 0 && !write.is_finished() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        write
+        (write,)
     };
     let all = [1, 2].map(curve_types::CopysetId);
     volume.write(0, bytes(1, MIB)).await?;
     rig.set_full(&all);
-    let waiting = start_waiting(MIB).await;
+    let (waiting,) = start_waiting(MIB).await;
     volume.write(0, bytes(3, MIB)).await?;
     volume.write(2 * MIB, bytes(3, 4096)).await?;
     volume.discard(0, 2 * MIB).await?;
@@ -85,7 +85,7 @@ async fn a_write_that_waits_for_space_blocks_no_other_io() -> Result<()> {
     ensure!(volume.read(MIB, MIB as u32).await? == bytes(2, MIB) && volume.failed_writes() == 0);
 
     rig.set_full(&all);
-    let waiting = start_waiting(3 * MIB).await;
+    let (waiting,) = start_waiting(3 * MIB).await;
     volume.close();
     ensure!(waiting.await? == Err(BlockError::Closed));
     ensure!(volume.failed_writes() == 1 && !volume.is_busy());
