@@ -92,7 +92,7 @@ impl AttachService for Agent {
         match response.map_err(|status| self.error(&status))?.into_inner().failed_writes {
             0 => Ok(()),
             failed => Err(AttachError::DataLoss(format!(
-                "the volume is detached, but {failed} writes to it had failed: data may be lost"
+                "the volume is detached, but at least {failed} writes to it had failed: data may be lost"
             ))),
         }
     }

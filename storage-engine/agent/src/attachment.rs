@@ -251,6 +251,10 @@ impl Attachment {
         .await
     }
 
+    pub fn failed_writes(&self) -> u64 {
+        self.volume.failed_writes()
+    }
+
     /// Fails all IO from now on, including the IO that waits.
     pub fn abort(&self) {
         tracing::warn!(handle = %self.wanted.handle, "forced detach; failing the volume's IO");

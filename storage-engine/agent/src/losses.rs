@@ -1,5 +1,5 @@
-//! Remembers the file volumes that have lost acknowledged changes on this node, as empty files in
-//! the state directory. A loss thus fails every later unmount, also after an agent restart.
+//! Remembers the volumes that have lost acknowledged changes on this node, as empty files in the
+//! state directory. A loss thus fails a later unmount or detach, also after an agent restart.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -36,6 +36,13 @@ impl Losses {
         ignore_missing(fs::remove_file(&path)).map_err(at("remove", &path))
     }
 
+    /// Clears a volume's loss, and returns whether it had one.
+    pub fn take(&self, name: &str) -> Result<bool, StateError> {
+        let path = self.path(name);
+        let had_loss = path.try_exists().map_err(at("read", &path))?;
+        self.clear(name).map(|()| had_loss)
+    }
+
     /// Fails if the volume has lost changes.
     pub fn check(&self, name: &str) -> Result<(), AgentError> {
         let record = self.path(name);
@@ -61,5 +68,6 @@ mod tests {
         next.check("../a.b").expect("another volume");
         next.clear("../a/b").expect("clear");
         next.check("../a/b").expect("it was cleared");
+        assert_eq!([(); 2].map(|()| next.take("123456789").expect("take")), [true, false]);
     }
 }

@@ -217,7 +217,7 @@ impl Agent {
         run_to_end(volume_span(handle), async move { shared.attach(wanted, transport).await }).await
     }
 
-    /// Returns the number of the attachment's writes that have failed. Succeeds if the volume is not
+    /// Returns a lower bound of the attachment's writes that have failed. Succeeds if the volume is not
     /// attached. `force` first fails all IO, so that the device's users can let go of it.
     pub async fn detach(&self, handle: VolumeHandle, force: bool) -> Result<u64, AgentError> {
         let shared = self.0.clone();
@@ -427,6 +427,7 @@ impl Shared {
             return Err(AgentError::OtherCluster { handle, name, id });
         }
         let mds = self.clusters.client(&wanted.cluster, &connection)?;
+        self.files.losses.clear(&wanted.handle.to_string())?;
         let attachment = Attachment::open(wanted, transport, self.context(mds)).await?;
         Ok(slot.insert(attachment).describe())
     }
@@ -467,6 +468,10 @@ impl Shared {
                 error
             }),
         };
+        let result = result.and_then(|failed_writes| {
+            let had_failed_earlier = self.files.losses.take(&handle.to_string())?;
+            Ok(failed_writes.max(had_failed_earlier.into()))
+        });
         drop(attachment);
         drop(slot);
         self.prune();

@@ -25,7 +25,7 @@ use crate::files::{KeptFiles, KeptMount};
 use crate::holder::{Held, Holder};
 use crate::nbd_state::backend;
 use crate::registry::{Shared, volume_span};
-use crate::{AgentError, ClusterName, StateError, Transport, blocking};
+use crate::{AgentError, ClusterName, StateError, Transport, blocking, device};
 
 /// Delay between attempts to resume.
 const RESUME_POLL: Duration = Duration::from_millis(500);
@@ -245,6 +245,12 @@ impl Shared {
                         .await =>
                 {
                     tracing::error!(%volume, error = with_causes(&error), "failed to resume a volume; giving up");
+                    let handle = kept.wanted.handle;
+                    let paused = self.paused_devices.lock().get(&handle.to_string()).cloned();
+                    let is_in_use = move || paused.is_some_and(|path| device::is_in_use(&path));
+                    if !kept.wanted.read_only && blocking(is_in_use).await {
+                        self.record_failed_writes(handle);
+                    }
                     break;
                 }
                 Err(error) => {
@@ -314,9 +320,19 @@ impl Shared {
         if let Some(attachment) =
             slot.take_if(|found| is_kept || found.transport() == Transport::Nbd)
         {
+            if attachment.failed_writes() > 0 {
+                self.record_failed_writes(handle);
+            }
             attachment.leave();
         }
         slot.is_none()
+    }
+
+    /// Makes the volume's detach report a loss that no attachment will remember.
+    fn record_failed_writes(&self, handle: crate::VolumeHandle) {
+        if let Err(error) = self.files.losses.record(&handle.to_string()) {
+            tracing::error!(%handle, error = with_causes(&error), "failed to record a loss");
+        }
     }
 }
 

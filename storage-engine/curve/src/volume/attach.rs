@@ -124,7 +124,10 @@ pub async fn detach(state: &StateArgs, mds: &MdsClient, name: &str, force: bool)
     let mut agent = agent::client(&state.socket(), CALL_TIMEOUT);
     let detached = agent.detach_block(DetachBlockRequest { volume_handle, force }).await;
     let failed = detached.map_err(refusal)?.into_inner().failed_writes;
-    ensure!(failed == 0, "volume {name:?} is detached, but {failed} writes to it had failed");
+    ensure!(
+        failed == 0,
+        "volume {name:?} is detached, but at least {failed} writes to it had failed"
+    );
     Ok(())
 }
 

@@ -47,6 +47,8 @@ fn an_inode_keeps_its_pins_without_a_visible_change() {
     let pinned = FilePins { ino: ino.0, pins: vec![7, 8], len: 100 };
     memory.change(Kind::PinFile(pinned.clone())).expect("pin");
     assert_eq!(refusal(attributes(&memory, ino)), before);
+    let record = &memory.records[&curve_metaserver::Key::Inode(ino)];
+    assert!(record.ends_with(b"\x8a\x09\x02\x07\x08\x90\x09\x64"), "the format has changed");
     let too_many = FilePins { pins: vec![7; 65], ..pinned };
     assert_eq!(memory.change(Kind::PinFile(too_many)).err(), Some(Errno::EINVAL));
     assert_eq!(refusal(file_pins(&memory, &[other.0, ino.0, 999])), Ok(vec![pinned]));
