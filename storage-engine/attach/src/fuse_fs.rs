@@ -3,6 +3,7 @@
 mod attributes;
 mod caller;
 mod convert;
+mod file_io;
 mod locks;
 mod metrics;
 mod options;
@@ -19,12 +20,11 @@ use curve_fs::{FileSystem, FsError, RequestMemory};
 use curve_types::{Ino, MountInfo, parse_mountinfo};
 use curve_wire::file::IMMUTABLE;
 use curve_wire::proto::{
-    CopyRange, FileAttributes, FileOwner, LinkFile, MakeFile, RenameFile, SetAttributes, SetXattr,
+    FileAttributes, FileOwner, LinkFile, MakeFile, RenameFile, SetAttributes, SetXattr,
 };
 use fuse_abi::linux::{
-    FATTR_MTIME, FATTR_SIZE, FOPEN_KEEP_CACHE, FUSE_RELEASE_FLOCK_UNLOCK, FUSE_ROOT_ID,
-    fuse_copy_file_range_in, fuse_create_in, fuse_flush_in, fuse_lseek_in, fuse_mkdir_in,
-    fuse_mknod_in, fuse_open_in, fuse_read_in, fuse_release_in,
+    FATTR_MTIME, FATTR_SIZE, FOPEN_KEEP_CACHE, FUSE_ROOT_ID, fuse_create_in, fuse_lseek_in,
+    fuse_mkdir_in, fuse_mknod_in, fuse_open_in, fuse_read_in,
 };
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, umount2};
@@ -35,6 +35,7 @@ use self::caller::{Caller, Until, has_given_up};
 use self::convert::{
     PERMISSIONS, allocation, listing, lock, to_attr, to_lock, to_statfs, to_statx, value,
 };
+use self::file_io::{copy, flush, release_handle, write};
 pub use self::options::Options;
 use self::remount::Remountable;
 pub use self::remount::{clears_flags, remount};
@@ -46,8 +47,6 @@ use crate::fuse::{
 
 /// Gives one reader 80 MiB/s from an S3 server with 100 ms latency. CephFS uses the same value.
 const READ_AHEAD_KIB: u32 = 8 << 10;
-/// Bytes copied per request. The reply has a 32-bit count, and the kernel requests the rest.
-const COPIED_MAX: u64 = 1 << 31;
 
 /// Removes the stale mount of a killed server. Rejects a directory inside a live FUSE mount.
 pub fn check_mount_point(mount_point: &Path) -> io::Result<()> {
@@ -548,100 +547,4 @@ async fn rename(
         expected: None,
     };
     fs.rename(args).await
-}
-
-/// `flags` are the file's open flags.
-///
-/// If a direct write past the end of the file fails, the kernel truncates the file to its cached
-/// size, discarding data that other mounts have appended since. So a failed direct write reports
-/// zero bytes written. The kernel then retries through the page cache and returns that attempt's
-/// error to the caller.
-async fn write(
-    fs: &FileSystem,
-    ino: Ino,
-    caller: &Caller,
-    offset: u64,
-    (flags, is_direct): (i32, bool),
-    data: &[u8],
-) -> Result<Reply, FsError> {
-    let (wants_direct, failure) = (flags & libc::O_DIRECT != 0, fs.failure(ino));
-    if wants_direct
-        && !is_direct
-        && let Some(errno) = failure
-    {
-        return Err(FsError::Refused(errno));
-    }
-    let errors_before = fs.error_count(ino);
-    let (len, is_append) = (data.len(), flags & libc::O_APPEND != 0);
-    let at = (!is_append).then_some(offset);
-    let written = async {
-        if let Some(inode) = fs.attributes_before_write(ino) {
-            attributes::check_write(&inode, flags, offset)?;
-        }
-        let buffer = async {
-            fs.make_room(ino, at, len).await?;
-            fs.write(ino, at, data).await
-        };
-        if caller.wait(Until::Terminated, buffer).await? && !wants_direct {
-            return Ok(());
-        }
-        // The data is buffered now, so an append must not be repeated.
-        let (caller, until) = match wants_direct && is_append {
-            true => (caller.without_deadline(), Until::Killed),
-            false => (caller.clone(), Until::Terminated),
-        };
-        match caller.wait(until, fs.try_write_back(ino)).await {
-            Err(error) if has_given_up(&error) && (is_append || !wants_direct) => {
-                fs.note_acknowledged(ino);
-                Ok(())
-            }
-            // A background write-back may have taken the data first.
-            Ok(()) if fs.error_count(ino) != errors_before => {
-                fs.failure(ino).map_or(Ok(()), |errno| Err(FsError::Refused(errno)))
-            }
-            done => done,
-        }
-    };
-    match written.await {
-        Err(_) if is_direct => Ok(Reply::Written(0)),
-        written => written.map(|()| Reply::Written(data.len() as u32)),
-    }
-}
-
-/// Copies by sharing blocks. If that is impossible, EOPNOTSUPP makes the kernel read and write.
-async fn copy(
-    fs: &FileSystem,
-    from: Ino,
-    to: Ino,
-    args: &fuse_copy_file_range_in,
-) -> Result<Reply, FsError> {
-    let fuse_copy_file_range_in { off_in: at, off_out: new_at, len, .. } = *args;
-    let len = len.min(COPIED_MAX);
-    match fs.copy_range(CopyRange { ino: from.0, at, new_ino: to.0, new_at, len }).await? {
-        0 => Err(FsError::Refused(libc::EOPNOTSUPP)),
-        copied => Ok(Reply::Written(copied as u32)),
-    }
-}
-
-/// Provides close-to-open consistency: a later open sees everything written before this close.
-async fn flush(fs: &FileSystem, ino: Ino, args: fuse_flush_in) -> Result<(), FsError> {
-    let unlocked = fs.release_ranges(ino, args.fh, args.lock_owner).await;
-    fs.publish(ino).await.and(unlocked)
-}
-
-async fn release_handle(fs: &FileSystem, ino: Ino, args: fuse_release_in) -> Result<(), FsError> {
-    let released = fs.mark_released(ino);
-    let whole = async {
-        match args.release_flags & FUSE_RELEASE_FLOCK_UNLOCK {
-            0 => Ok(()),
-            _ => fs.release_flock(ino, args.lock_owner).await,
-        }
-    };
-    // Release both kinds of lock first and together: the kernel may reuse the lock owner ID.
-    let (whole, ranges) = tokio::join!(whole, fs.release_description(args.fh));
-    // The kernel ignores the result, so a failure counts as unreported.
-    let _ = fs.publish(ino).await;
-    drop(released);
-    fs.close_file(args.fh).await?;
-    whole.and(ranges)
 }
