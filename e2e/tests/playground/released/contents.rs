@@ -1,5 +1,6 @@
 //! Lists all user-visible contents of a cluster: settings, volumes, snapshots and files.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -13,6 +14,8 @@ use serde_json::Value;
 
 use super::fixture::{FILE_SYSTEMS, words};
 use super::level_1;
+
+const TRASH: &str = ".curve-trash";
 
 /// Commands that list stored objects, and the keys of each that are stored rather than measured.
 const SETTINGS: [(&str, &str); 5] = [
@@ -119,9 +122,12 @@ fn add_tree(facts: &mut Facts, label: &str, path: &Path) -> Result<()> {
         facts.add(format!("{label} xattr {name}={}", value[..len].escape_ascii()));
     }
     if meta.is_dir() {
-        for entry in fs::read_dir(path)? {
-            let entry = entry?;
-            add_tree(facts, &format!("{label}/{}", entry.file_name().display()), &entry.path())?;
+        let listed = fs::read_dir(path)?.map(|entry| Ok(entry?.file_name()));
+        let mut names = listed.collect::<Result<BTreeSet<_>>>()?;
+        // A directory with a quota does not list its trash.
+        names.extend(path.join(TRASH).exists().then(|| TRASH.into()));
+        for name in names {
+            add_tree(facts, &format!("{label}/{}", name.display()), &path.join(&name))?;
         }
     }
     Ok(())
