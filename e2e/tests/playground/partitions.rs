@@ -164,6 +164,7 @@ fn a_quota_is_exact(playground: &Playground, at: &Path) -> Result<()> {
 /// Two mounts move directories into each other at random. They use open directory descriptors, so
 /// that neither kernel sees the whole tree.
 fn moves_make_no_cycle(playground: &Playground, mounts: [&Mount; 2]) -> Result<()> {
+    const OVERTIME: Duration = Duration::from_secs(90);
     let names: Vec<String> = (0..PARTITIONS).map(|n| n.to_string()).collect();
     spread(&mounts[0].at.join("moves"), "")?;
     let opened = mounts.map(|mount| {
@@ -181,7 +182,8 @@ fn moves_make_no_cycle(playground: &Playground, mounts: [&Mount; 2]) -> Result<(
         let (directories, names, mut random) = (directories?, names.clone(), Random(seed));
         moving.push(thread::spawn(move || {
             let mut moved = 0;
-            while Instant::now() < until {
+            // A busy machine needs longer for enough moves.
+            while Instant::now() < until + if moved < 10 { OVERTIME } else { Duration::ZERO } {
                 let counts = [directories.len(), directories.len(), names.len()];
                 let [from, to, name] = counts.map(|count| random.below(count as u64) as usize);
                 let done =

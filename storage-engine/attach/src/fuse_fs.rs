@@ -338,6 +338,7 @@ impl Mount {
             | Listxattr { .. } => Until::Terminated,
             Setattr(_) | Fallocate(_) | CopyFileRange(_) if !request.is_resent => {
                 let fs = self.fs.for_request(self.number, request.id, false);
+                let fs = fs.with_write_back(self.options.writeback);
                 let write_back = async {
                     let _ = fs.start_write_back(ino).await;
                     Ok(())

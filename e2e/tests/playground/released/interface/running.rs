@@ -34,7 +34,7 @@ const CREATE: &[&str] = &[
     "tenant assign team --volume data",
     "fs trash set files --on-delete",
     "fs cache set files --size 16Mi",
-    "fs lifecycle files --rule old --path / --after 30d --action expire",
+    "fs lifecycle files --rule old --path / --after 30d --action expire --run",
 ];
 const WHILE_ATTACHED: &[&str] = &[
     "volume snapshot create data@one",
