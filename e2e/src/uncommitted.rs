@@ -50,7 +50,8 @@ impl Uncommitted {
             match metaservers {
                 Some(metaservers) => return Ok(Self { name, last, metaservers }),
                 None if attempt > ATTEMPTS => break,
-                None => {}
+                // The stop may have caused an election, after which delegations pause.
+                None => thread::sleep(LEASE * (attempt as u32 + 1)),
             }
         }
         bail!("the mount waited for the metaservers in every attempt")
