@@ -24,7 +24,7 @@ use curve_wire::proto::{
 };
 use fuse_abi::linux::{
     FATTR_MTIME, FATTR_SIZE, FOPEN_KEEP_CACHE, FUSE_ROOT_ID, fuse_create_in, fuse_lseek_in,
-    fuse_mkdir_in, fuse_mknod_in, fuse_open_in, fuse_read_in,
+    fuse_mkdir_in, fuse_mknod_in, fuse_open_in, fuse_read_in, fuse_release_in,
 };
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, umount2};
