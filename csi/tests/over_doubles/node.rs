@@ -91,11 +91,15 @@ impl OnNode {
     }
 
     async fn unstage(&mut self) {
+        self.try_unstage().await.expect("unstaged");
+    }
+
+    async fn try_unstage(&mut self) -> Result<(), Status> {
         let request = NodeUnstageVolumeRequest {
             volume_id: self.id.clone(),
             staging_target_path: self.staging.clone(),
         };
-        self.driver.node.node_unstage_volume(request).await.expect("unstaged");
+        self.driver.node.node_unstage_volume(request).await.map(drop)
     }
 
     async fn expand(&mut self, bytes: u64) {
@@ -446,6 +450,9 @@ async fn the_condition_reports_a_damaged_file_system() {
                 condition = volume.condition(&staging).await;
             }
         }
+        // A file system that was shut down has dropped its dirty data.
+        let failure = volume.try_unstage().await.err().map(|status| status.code());
+        assert_eq!(failure, (fs_type == "xfs").then_some(Code::DataLoss), "{damage}");
         volume.unstage().await;
         assert!(condition.abnormal && condition.message.contains(words), "{condition:?}");
     }
