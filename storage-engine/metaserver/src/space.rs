@@ -110,7 +110,7 @@ impl Space {
         Ok(disk)
     }
 
-    /// Computes the headroom anew.
+    /// Recomputes the headroom.
     pub fn measure(&self, trees: TreeSizes) -> io::Result<()> {
         let mut state = self.state.lock();
         let disk = self.disk(&state)?;
