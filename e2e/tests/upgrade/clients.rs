@@ -56,7 +56,7 @@ const FILES: &str = r#"
     if [ $FORMAT = 0 ]; then
         mount_old pooled; refused 'runs version 0.1.0' $CURVE fs upgrade pooled; umount_old
         $CURVE fs upgrade pooled
-        for name in pooled newest; do refused 'cannot use file system format 1' old fs mount $name old; done
+        for name in pooled newest; do refused 'runs version 0.1.0' old fs mount $name old; done
     else
         old fs trash set pooled --on-delete
         mount_old pooled; echo kept >old/file; rm old/file
