@@ -78,6 +78,19 @@ END
     test "$(stat -c %h b/kept)" = 22
 "#;
 
+/// The write is still in a mapped page when its file expires, so the mtime does not show it.
+const LATE_WRITER: &str = r#"
+    mkdir a/late; echo old | tee a/late/idle >a/late/mapped; touch -d '40 days ago' a/late/*
+    python3 - <<END
+import mmap, subprocess
+with open("a/late/mapped", "r+b") as file, mmap.mmap(file.fileno(), 0) as pages:
+    pages[:3] = b"new"
+    rule = "--rule late --path /late --after 1m --action expire --run"
+    subprocess.run(["$CURVE", "fs", "lifecycle", "data", *rule.split()], check=True)
+END
+    soon grep -qx new b/late/mapped; test ! -e b/late/idle
+"#;
+
 /// The warm-up has nothing to load: one file is in the pool and the other is inline.
 const PINNED_MOVES: &str = r#"
     mkdir src a/set; head -c 1M /dev/urandom >src/large; echo tiny >src/tiny; cp src/* a/set
@@ -109,6 +122,7 @@ fn rules_take_every_old_link_spare_open_logs_and_keep_pins() -> Result<()> {
     let directory = Directory::create("lifecycle-links")?;
     let (playground, mounts) = start(&directory, "fs add-bucket data")?;
     directory.bash(LINKS_AND_WRITERS)?;
+    directory.bash(LATE_WRITER)?;
     directory.bash(PINNED_MOVES)?;
     mounts.into_iter().try_for_each(Mount::unmount)?;
     let mount = Mount::new(&playground, "data", directory.path.join("a"))?;

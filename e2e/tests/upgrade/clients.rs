@@ -61,7 +61,11 @@ const FILES: &str = r#"
         old fs trash set pooled --on-delete
         mount_old pooled; echo kept >old/file; rm old/file
         old fs trash restore pooled /file; grep -qx kept old/file; umount_old
-        mount_old newest; echo small >old/file; umount_old
+        mount_old newest; echo small >old/file
+        # The mount buffers the line without a new mtime, so the log expires and must return.
+        touch -d '40 days ago' old/file; exec 7>>old/file; echo line >&7
+        $CURVE fs lifecycle newest --rule all --path / --after 1m --action expire --run
+        exec 7>&-; soon grep -qx line old/file; umount_old
     fi
     for name in pooled bucket; do old fs delete $name; done
 "#;

@@ -22,7 +22,15 @@ use zerocopy::IntoBytes;
 use super::reply::{self, Device};
 
 /// Writes to the connection's `abort` file on SIGUSR1, and exits at the end of its input.
-const WATCHDOG: &str = "trap 'echo 1; exit' USR1; echo >&2; read -r line";
+///
+/// An OOM kill takes every process of a container (`memory.oom.group`) except those with a score of
+/// -1000. Setting that needs `CAP_SYS_RESOURCE`, which the privileged agent has.
+const WATCHDOG: &str = "
+    trap 'echo 1; exit' USR1
+    echo -1000 2>/dev/null >/proc/self/oom_score_adj
+    echo >&2
+    read -r line
+";
 
 /// Calls [`drop_pages`] in a process that outlives the server.
 pub type DropPagesElsewhere = Arc<dyn Fn(&File, u64) -> io::Result<()> + Send + Sync>;
@@ -108,4 +116,23 @@ fn spawn_watchdog(abort: OwnedFd) -> io::Result<io::PipeWriter> {
     std::thread::Builder::new().name("curve-watchdog".into()).spawn(move || command.status())?;
     io::Read::read_exact(&mut ready, &mut [0])?;
     Ok(keep)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_watchdog_is_exempt_from_oom_kills_where_that_is_permitted() {
+        let exempt = "echo -1000 2>/dev/null >/proc/self/oom_score_adj";
+        let is_permitted = Command::new("/bin/sh").args(["-c", exempt]).status().unwrap().success();
+        let own = std::fs::read_to_string("/proc/self/oom_score_adj").unwrap();
+
+        // The shell reads from a pipe that is closed, and then prints its score.
+        let script = format!("{WATCHDOG} cat /proc/$$/oom_score_adj");
+        let output = Command::new("/bin/sh").args(["-c", &script]).output().unwrap();
+        assert_eq!(output.stderr, b"\n", "it reports that it is ready, and nothing else");
+        let expected = if is_permitted { "-1000\n" } else { &own };
+        assert_eq!(String::from_utf8_lossy(&output.stdout), expected);
+    }
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use curve_client::MdsClient;
 use curve_types::Ino;
+use curve_wire::file::WRITES_SETTLE_AFTER;
 use curve_wire::proto::policy_change::Kind as Report;
 use curve_wire::proto::{
     DataPolicy, FileSystemJobs, FileSystemUsage, Lifecycle, SharedCache, Trash, Warmup,
@@ -32,6 +33,8 @@ use crate::volume::volume_id;
 /// Of polls and reports.
 const PERIOD: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_secs(10);
+/// Covers the writes that were still buffered at the previous check, and a change of leader.
+const RECHECK_MARGIN: Duration = Duration::from_secs(60);
 const WARMUP_ATTEMPTS: u32 = 5;
 
 /// The pause between scans for things of this age.
@@ -169,12 +172,20 @@ impl Runner {
 
     async fn apply_rules(&self, lifecycle: Lifecycle) {
         while let Some(age_secs) = lifecycle.rules.iter().map(|rule| rule.after_secs).min() {
+            let (started_secs, pause) = (Timestamp::now().as_second(), scan_pause(age_secs));
             let run = lifecycle::run(&self.client, &lifecycle).await;
             if !run.error.is_empty() {
                 tracing::warn!(%run, "lifecycle rules failed");
             }
             self.report(Report::LastRun(run)).await;
-            sleep(scan_pause(age_secs)).await;
+            let settle = pause.min(WRITES_SETTLE_AFTER);
+            sleep(settle).await;
+            // `curve fs lifecycle --run` and a previous leader may have expired files as well.
+            let after = started_secs.saturating_sub_unsigned((pause + RECHECK_MARGIN).as_secs());
+            if let Err(error) = trash::restore_written(&self.client, after).await {
+                tracing::warn!(%error, "failed to check the trash for files that are being written");
+            }
+            sleep(pause.saturating_sub(settle)).await;
         }
     }
 

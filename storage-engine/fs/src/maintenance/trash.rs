@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use curve_types::Ino;
-use curve_wire::file::now_ns;
+use curve_wire::file::{WRITES_SETTLE_AFTER, now_ns};
 use curve_wire::proto::mutation::Kind;
 use curve_wire::proto::{
     FileAttributes, LifecycleRule, RegisterTrash, RenameFile, SetAttributes, query,
@@ -45,6 +45,12 @@ pub struct Trashed {
 impl Trashed {
     fn is_file(&self) -> bool {
         !self.file.is_directory()
+    }
+
+    /// For an expired file, whose mtime was older than [`WRITES_SETTLE_AFTER`] when it was moved.
+    fn was_written(&self) -> bool {
+        let age_ns = self.deleted_ns.saturating_sub(self.file.attributes.modified_ns);
+        self.is_file() && i128::from(age_ns) < WRITES_SETTLE_AFTER.as_nanos() as i128
     }
 
     /// Other directories only lead to the files of their batch.
@@ -137,32 +143,66 @@ fn original_path(path: &Path) -> PathBuf {
     original
 }
 
+/// Visits the files and directories of one batch that were at or below `under`.
+async fn visit_batch(
+    client: &MetadataClient,
+    (batch, directory, trash): (Batch, Entry, Entry),
+    under: &Path,
+    mut visit: impl FnMut(Trashed),
+) -> Result<(), FsError> {
+    // A nested trash is registered itself.
+    let descends = |entry: &Entry| {
+        !entry.path.ends_with(TRASH)
+            && original_path(&entry.path).iter().zip(under).all(|(a, b)| a == b)
+    };
+    let mut entries = walk(client.session(), directory, descends);
+    // The mtimes of the directories from the batch down to the current entry.
+    let mut modified_ns = Vec::new();
+    while let Some(file) = entries.try_next().await? {
+        let relative = file.path.strip_prefix(&trash.path).map_err(|_| malformed())?.to_owned();
+        modified_ns.truncate(relative.iter().count() - 1);
+        // The move set the ctime, but so does a later change through a hard link or an open
+        // descriptor. The move was not after the last change of the directory that it went to.
+        let moved_ns_max = modified_ns.last().copied().unwrap_or(i64::MAX);
+        let deleted_ns = file.attributes.changed_ns.min(moved_ns_max);
+        modified_ns.push(file.attributes.modified_ns);
+        let original = original_path(&file.path);
+        if original.starts_with(under) && !file.path.ends_with(TRASH) {
+            visit(Trashed { file, original, deleted_ns, batch, trash: trash.ino(), relative });
+        }
+    }
+    Ok(())
+}
+
+/// Moves back the files that expired after this time, in Unix seconds, and were written since.
+/// The mtime does not show writes that are still in mapped pages, or in a mount of version 0.2.0.
+pub async fn restore_written(client: &MetadataClient, after: i64) -> Result<(), FsError> {
+    let mut written = Vec::new();
+    for found in batches(client).await? {
+        if found.0.cause == Cause::Expired && found.0.end_secs > after {
+            let note = |it: Trashed| written.extend(Some(it).filter(Trashed::was_written));
+            if_exists(visit_batch(client, found, Path::new("/"), note).await)?;
+        }
+    }
+    let finder = PathFinder::default();
+    for trashed in written {
+        let path = &trashed.original;
+        match restore_entry(client, &finder, &trashed, &[]).await {
+            Ok(_) => tracing::info!(?path, "restored an expired file that is being written"),
+            Err(error @ FsError::Refused(_)) => {
+                tracing::warn!(?path, %error, "an expired file is being written in the trash");
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
 /// The files and directories that were at or below `under`, by path and then newest first.
 async fn entries(client: &MetadataClient, under: &Path) -> Result<Vec<Trashed>, FsError> {
     let mut found = Vec::new();
-    for (batch, directory, trash) in batches(client).await? {
-        // A nested trash is registered itself.
-        let descends = |entry: &Entry| {
-            !entry.path.ends_with(TRASH)
-                && original_path(&entry.path).iter().zip(under).all(|(a, b)| a == b)
-        };
-        let mut entries = walk(client.session(), directory, descends);
-        // The mtimes of the directories from the batch down to the current entry.
-        let mut modified_ns = Vec::new();
-        while let Some(file) = entries.try_next().await? {
-            let relative = file.path.strip_prefix(&trash.path).map_err(|_| malformed())?.to_owned();
-            modified_ns.truncate(relative.iter().count() - 1);
-            // The move set the ctime, but so does a later change through a hard link or an open
-            // descriptor. The move was not after the last change of the directory that it went to.
-            let moved_ns_max = modified_ns.last().copied().unwrap_or(i64::MAX);
-            let deleted_ns = file.attributes.changed_ns.min(moved_ns_max);
-            modified_ns.push(file.attributes.modified_ns);
-            let original = original_path(&file.path);
-            if original.starts_with(under) && !file.path.ends_with(TRASH) {
-                let trash = trash.ino();
-                found.push(Trashed { file, original, deleted_ns, batch, trash, relative });
-            }
-        }
+    for batch in batches(client).await? {
+        visit_batch(client, batch, under, |it| found.push(it)).await?;
     }
     let time = |it: &Trashed| (it.batch.end_secs, it.deleted_ns);
     found.sort_by(|a, b| (&a.original, time(b)).cmp(&(&b.original, time(a))));
