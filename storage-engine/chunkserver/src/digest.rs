@@ -13,6 +13,7 @@ use tokio::time::Instant;
 /// State captured by a `Digest` command, not hashed yet.
 pub(crate) struct PendingDigest {
     pub scrub: u64,
+    pub by_table: bool,
     pub index: u64,
     pub tables: CapturedTables,
     /// The encoded copyset state other than chunks.
@@ -48,7 +49,7 @@ impl DigestSlot {
         });
     }
 
-    /// Computes the pending digest, if any. May scan all chunk tables in memory.
+    /// Computes the pending digest, if any. Reads all chunk tables.
     pub fn compute(&self) {
         let pending = self.with(|slot| {
             let pending = slot.pending.take()?;
@@ -56,7 +57,10 @@ impl DigestSlot {
             Some(pending)
         });
         let Some(pending) = pending else { return };
-        let value = pending.tables.digest(&pending.state);
+        let value = match pending.by_table {
+            true => pending.tables.digest_by_table(&pending.state),
+            false => pending.tables.digest(&pending.state),
+        };
         let computed = TableDigest { index: pending.index, value };
         self.with(|slot| slot.computed = Some((pending.scrub, computed)));
     }

@@ -7,6 +7,7 @@ mod tests;
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use curve_diskserver::CopysetState;
@@ -30,6 +31,8 @@ pub(crate) struct BlockMachine {
     state: SharedState,
     digest: DigestSlot,
     repairer: SnapshotRepairer,
+    /// Shared by the receivers of Raft snapshots.
+    needs_survey: Arc<AtomicBool>,
 }
 
 impl BlockMachine {
@@ -40,7 +43,7 @@ impl BlockMachine {
         repairer: SnapshotRepairer,
         blob: Option<Bytes>,
     ) -> io::Result<Self> {
-        let machine = Self { state, digest, repairer };
+        let machine = Self { state, digest, repairer, needs_survey: Arc::default() };
         if let Some(blob) = blob.filter(|blob| !blob.is_empty()) {
             machine.replace(&blob)?;
         }
@@ -151,9 +154,10 @@ impl BlockMachine {
             Command::Restore { volume, snapshot, .. } => {
                 chunks.copy_volume(snapshot, volume, CopyKind::Clone)?;
             }
-            Command::Digest { scrub } => {
+            Command::Digest { scrub, by_table } => {
                 let (tables, state) = (chunks.capture_tables(), self.state());
-                self.digest.put(PendingDigest { scrub, index: position.index, tables, state });
+                let index = position.index;
+                self.digest.put(PendingDigest { scrub, by_table, index, tables, state });
             }
         }
         Ok(())
@@ -190,6 +194,7 @@ impl StateMachine for BlockMachine {
     ) -> io::Result<Answer> {
         let command = Command::decode_parts(&header, payload)
             .map_err(|error| unknown_command(position.index, error))?;
+        self.needs_survey.store(false, Ordering::Relaxed);
         self.execute(apply, position, command).map_err(io::Error::other)
     }
 
@@ -204,6 +209,7 @@ impl StateMachine for BlockMachine {
     }
 
     fn restore(&mut self, state: Bytes) -> io::Result<()> {
+        self.needs_survey.store(false, Ordering::Relaxed);
         self.replace(&state)
     }
 
@@ -212,6 +218,6 @@ impl StateMachine for BlockMachine {
     }
 
     fn begin_install(&self) -> Box<dyn SnapshotSink> {
-        Box::new(Receiver::default())
+        Box::new(Receiver::new(self.needs_survey.clone()))
     }
 }

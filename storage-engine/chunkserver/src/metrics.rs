@@ -137,7 +137,7 @@ impl Metrics {
         bytes(registry, "wal_used", "Bytes of the write-ahead log in use", &self.wal_used);
         let help = "Bytes of data blocks referenced by log entries";
         bytes(registry, "log_payload", help, &self.log_payload);
-        let help = "Bytes of evictable chunk tables cached in memory";
+        let help = "Bytes of chunk tables in memory";
         bytes(registry, "tables", help, &self.tables);
         registry.register("table_hits", "Chunk table cache hits", self.table_hits.clone());
         let help = "Chunk table cache misses";
@@ -191,7 +191,7 @@ impl Metrics {
         set(&self.wal_size, usage.wal_bytes_total);
         set(&self.wal_used, usage.wal_bytes_used);
         set(&self.log_payload, usage.data_blocks_logged * BLOCK_SIZE);
-        set(&self.tables, usage.table_bytes);
+        set(&self.tables, usage.table_bytes + usage.dirty_table_bytes);
         let count = |counter: &Counter, total: u64| counter.inc_by(total - counter.get());
         count(&self.table_hits, usage.table_hits);
         count(&self.table_misses, usage.table_misses);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use curve_raft::{GroupHandle, RaftHost, in_thread};
-use curve_store::{Store, StoreError};
+use curve_store::{Group, Store, StoreError};
 use curve_types::{BLOCK_SIZE, CopysetId};
 use curve_wire::chunk::{Command, PeerRead};
 use curve_wire::proto::{ScrubOrder, ScrubReport};
@@ -115,7 +115,7 @@ impl Scrubber {
             return Err(StoreError::NoGroup(id));
         };
         let Some(visit) = step.visit else {
-            let keys = rotate_randomly(replica.group.chunk_keys()?);
+            let keys = rotate_randomly(blocking(&replica.group, Group::chunk_keys).await?);
             return Ok(self.scrubs.with(|progress| progress.on_listed(step, keys)));
         };
         let mut all = Found::default();
@@ -224,7 +224,8 @@ impl Scrubber {
         {
             return;
         }
-        let (header, payload) = Command::Digest { scrub }.encode();
+        // A device is paged only in a cluster at the level that has this command.
+        let (header, payload) = Command::Digest { scrub, by_table: self.store.is_paged() }.encode();
         match tokio::time::timeout(PROPOSE_TIMEOUT, handle.propose(header, payload)).await {
             Ok(Ok(_)) => {}
             Ok(Err(error)) => {

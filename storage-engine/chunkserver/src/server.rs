@@ -14,6 +14,7 @@ use curve_raft::{
 use curve_store::Store;
 use curve_types::{CopysetId, DeviceId};
 use curve_wire::auth::Key;
+use curve_wire::feature_level::Feature;
 use curve_wire::net::Listener;
 use curve_wire::proto::{ScrubOrder, ScrubReport};
 use curve_wire::rpc;
@@ -108,6 +109,12 @@ impl DiskServer for BlockServer {
 
     fn observe(&self, reports: &[GroupReport]) {
         self.metrics.observe(&self.store.usage(), reports);
+    }
+
+    fn on_feature_level(&self, level: u32) {
+        if Feature::PagedStore.is_enabled_at(level) {
+            self.store.allow_pages();
+        }
     }
 
     /// Also runs the scrubber and expires snapshot freezes.

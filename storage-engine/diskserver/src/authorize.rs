@@ -102,7 +102,7 @@ mod tests {
             Command::Snapshot { volume, snapshot: VolumeId::random() },
             Command::Thaw { volume, snapshot: VolumeId::random() },
             Command::Restore { volume, snapshot: VolumeId::random(), epoch: EPOCH },
-            Command::Digest { scrub: 1 },
+            Command::Digest { scrub: 1, by_table: false },
             Command::Split { to: CopysetId(2), shards: ShardRange { first: 0, end: 1 } },
         ];
         for bad in refused {

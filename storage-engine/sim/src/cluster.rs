@@ -107,6 +107,7 @@ impl Files {
                 table_bytes_max: 32 << 10,
                 log_pressure_entries: 256,
                 payload_bytes_copied: 32 << 10,
+                verify: true,
                 ..StoreOptions::default()
             },
             recovery_rate_max: None,

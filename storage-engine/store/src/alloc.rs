@@ -1,12 +1,13 @@
-//! Bitmap block allocator. In memory only: rebuilt from the checkpoint and the WAL at open.
+//! Bitmap block allocator. In memory only: rebuilt from the ledger and the WAL at open.
 //!
 //! A block can have two owners at once. The log owns it as an entry's payload, from the append
-//! until the entry is durably dropped. A chunk table owns it from the apply until the block is
-//! superseded. It is free when it has neither owner. Snapshots let several tables share a block;
-//! the additional references are counted separately, because most blocks have none.
+//! until the entry is durably dropped. The tables own it from the apply until it is superseded in
+//! all of them, and no checkpoint or reader needs it. It is free when it has neither owner.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
+
+use crate::counts::{Counts, masks};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum BlockOwner {
@@ -14,10 +15,8 @@ pub(crate) enum BlockOwner {
     Log,
 }
 
-/// Blocks per page of reference counts.
-const SHARES_PAGE: usize = 4096;
-/// Reference counts saturate here. Such a block is not freed until the next open recounts.
-const SHARES_MAX: u16 = u16::MAX;
+/// A request for this many blocks (64 KiB) skips shorter gaps, as long as a whole word is free.
+const LARGE_BLOCKS: u32 = 16;
 
 /// Blocks per segment (1 MiB), the unit of discard. Shorter free runs are not worth a device
 /// command and are soon reused.
@@ -29,14 +28,14 @@ const SEGMENT_WORDS: usize = SEGMENT_BLOCKS as usize / 64;
 pub(crate) struct Allocator {
     /// One bit per block, set if a table owns it. The padding bits past the last block are set too.
     table: Vec<u64>,
-    log: Vec<u64>,
+    /// The same for the log, which owns few blocks at a time.
+    log: Counts,
+    /// One bit per word of the bitmaps, set if its 64 blocks are free; and the number of those.
+    free_words: Vec<u64>,
+    free_word_count: u32,
     blocks: u32,
     free: u32,
     logged: u32,
-    /// Table references to each block beyond the first. Pages are allocated on first use.
-    shares: Vec<Option<Box<[u16; SHARES_PAGE]>>>,
-    /// Sum of `shares`.
-    shared: u64,
     /// Blocks that the disk could not read. They are not reused until the next open, by which time
     /// the disk may have remapped them.
     unreadable: BTreeSet<u32>,
@@ -44,95 +43,55 @@ pub(crate) struct Allocator {
     withheld: u32,
     /// Where the next search starts.
     cursor: u32,
+    /// The same for large requests that do not fit at `cursor`.
+    large_cursor: u32,
     /// One bit per segment, set if it may have been written since it was last discarded.
     used: Vec<u64>,
 }
 
 impl Allocator {
     pub fn new(blocks: u32) -> Self {
+        Self::with_tables(blocks, |_| 0)
+    }
+
+    /// `in_use` returns the mask of the blocks that tables own, for each 64 blocks.
+    pub fn with_tables(blocks: u32, in_use: impl Fn(u64) -> u64) -> Self {
         let words = (blocks as usize).div_ceil(64);
-        let mut table = vec![0; words];
+        let mut table: Vec<u64> = (0..words as u64).map(in_use).collect();
         if !blocks.is_multiple_of(64)
             && let Some(last) = table.last_mut()
         {
-            *last = u64::MAX << (blocks % 64);
+            *last |= u64::MAX << (blocks % 64);
         }
-        let mut shares = Vec::new();
-        shares.resize_with((blocks as usize).div_ceil(SHARES_PAGE), || None);
-        let log = vec![0; words];
-        let unreadable = BTreeSet::new();
-        // Discards from before the open are not recorded.
-        let used = vec![u64::MAX; words.div_ceil(64 * SEGMENT_WORDS)];
+        let summary = |words: &[u64]| {
+            words.iter().rev().fold(0, |bits: u64, word| bits << 1 | u64::from(*word == 0))
+        };
+        let free_words: Vec<u64> = table.chunks(64).map(summary).collect();
         Self {
+            free: table.iter().map(|word| word.count_zeros()).sum(),
             table,
-            log,
+            log: Counts::default(),
+            free_word_count: free_words.iter().map(|bits| bits.count_ones()).sum(),
+            free_words,
             blocks,
-            free: blocks,
             logged: 0,
-            shares,
-            shared: 0,
-            unreadable,
+            unreadable: BTreeSet::new(),
             withheld: 0,
             cursor: 0,
-            used,
+            large_cursor: 0,
+            // Discards from before the open are not recorded.
+            used: vec![u64::MAX; words.div_ceil(64 * SEGMENT_WORDS)],
         }
     }
 
-    /// Total number of table references beyond each block's first.
-    pub fn shared(&self) -> u64 {
-        self.shared
+    /// Free blocks that lie in runs of at least 64.
+    pub fn contiguous_free_blocks(&self) -> u64 {
+        u64::from(self.free_word_count) * 64
     }
 
-    /// Adds one or more table references to the block. Returns false if it is out of range.
-    pub fn claim_for_tables(&mut self, block: u32, tables: u32) -> bool {
-        // Runs once per block at every open, so it keeps memory accesses to a minimum.
-        if block >= self.blocks {
-            return false;
-        }
-        let (word, bit) = (block as usize / 64, 1 << (block % 64));
-        let is_first = self.table[word] & bit == 0;
-        self.table[word] |= bit;
-        self.free -= u32::from(is_first && (self.logged == 0 || self.log[word] & bit == 0));
-        if tables > u32::from(is_first) {
-            self.add_shares(block, tables - u32::from(is_first));
-        }
-        true
-    }
-
-    /// Adds a reference to a block that a table already owns.
-    pub fn share(&mut self, block: u32) {
-        assert!(
-            self.is_owned_by(block, BlockOwner::Table),
-            "block {block} is shared but no table owns it"
-        );
-        self.add_shares(block, 1);
-    }
-
-    fn add_shares(&mut self, block: u32, shares: u32) {
-        let page = self.shares[block as usize / SHARES_PAGE]
-            .get_or_insert_with(|| Box::new([0; SHARES_PAGE]));
-        let count = &mut page[block as usize % SHARES_PAGE];
-        let added = u16::try_from(shares).unwrap_or(SHARES_MAX).min(SHARES_MAX - *count);
-        *count += added;
-        self.shared += u64::from(added);
-    }
-
-    /// Whether several tables refer to the block.
-    pub fn is_shared(&self, block: u32) -> bool {
-        let page = self.shares.get(block as usize / SHARES_PAGE).and_then(Option::as_ref);
-        page.is_some_and(|page| page[block as usize % SHARES_PAGE] > 0)
-    }
-
-    /// Drops one of several table references. Returns false, without effect, if it is the only one.
-    pub fn unshare(&mut self, block: u32) -> bool {
-        let page = self.shares.get_mut(block as usize / SHARES_PAGE).and_then(Option::as_mut);
-        let count = page.map(|page| &mut page[block as usize % SHARES_PAGE]);
-        let Some(count) = count.filter(|count| **count > 0) else { return false };
-        if *count < SHARES_MAX {
-            *count -= 1;
-            self.shared -= 1;
-        }
-        true
+    /// Makes the next search start at the first block.
+    pub fn rewind(&mut self) {
+        (self.cursor, self.large_cursor) = (0, 0);
     }
 
     /// The block at which the next allocation starts searching.
@@ -169,14 +128,46 @@ impl Allocator {
 
     /// Allocates 1 to `max` contiguous blocks as (start, length). None if no block is free.
     pub fn take_run(&mut self, max: u32, owner: BlockOwner) -> Option<(u32, u32)> {
-        let start = self.next_free(self.cursor).or_else(|| self.next_free(0))?;
-        let mut len = 0;
-        while len < max && start + len < self.blocks && !self.taken(start + len) {
-            self.set(start + len, owner);
-            len += 1;
+        let next = self.next_free(self.cursor).or_else(|| self.next_free(0))?;
+        let is_short = |start: u32| self.free_len(start, max.min(64)) < max.min(64);
+        let large = match max >= LARGE_BLOCKS && is_short(next) {
+            false => None,
+            true if is_short(self.large_cursor) => self.next_free_word(self.large_cursor),
+            true => Some(self.large_cursor),
+        };
+        let start = large.unwrap_or(next);
+        let len = self.free_len(start, max);
+        masks(start.into(), len.into()).for_each(|(word, mask)| self.set_word(word, mask, owner));
+        match large {
+            Some(_) => self.large_cursor = start + len,
+            None => self.cursor = start + len,
         }
-        self.cursor = start + len;
         Some((start, len))
+    }
+
+    /// The number of free blocks from `start` on, up to `max`.
+    fn free_len(&self, start: u32, max: u32) -> u32 {
+        let max = max.min(self.blocks.saturating_sub(start));
+        let first_taken = masks(start.into(), max.into()).find_map(|(word, mask)| {
+            let taken = self.taken_in(word) & mask;
+            (taken != 0).then(|| word as u32 * 64 + taken.trailing_zeros())
+        });
+        first_taken.map_or(max, |block| block - start)
+    }
+
+    /// The first block of the next word that is entirely free.
+    fn next_free_word(&self, from: u32) -> Option<u32> {
+        if self.free_word_count == 0 {
+            return None;
+        }
+        let (word, len) = (from as usize / 64, self.free_words.len());
+        // The first entry is searched again at the end, without the mask.
+        (0..=len).find_map(|step| {
+            let at = (word / 64 + step) % len;
+            let skipped = if step == 0 { word % 64 } else { 0 };
+            let bits = self.free_words[at] & u64::MAX << skipped;
+            (bits != 0).then(|| (at as u32 * 64 + bits.trailing_zeros()) * 64)
+        })
     }
 
     /// Allocates the first run of up to `max` segments in the range that are entirely free and not
@@ -201,20 +192,32 @@ impl Allocator {
     }
 
     fn is_idle(&self, segment: u32) -> bool {
-        let words = segment as usize * SEGMENT_WORDS..(segment as usize + 1) * SEGMENT_WORDS;
-        let is_free = |words: &[u64]| words.iter().all(|word| *word == 0);
+        let first = u64::from(segment) * SEGMENT_WORDS as u64;
         self.used[segment as usize / 64] >> (segment % 64) & 1 != 0
-            && is_free(&self.table[words.clone()])
-            && is_free(&self.log[words])
+            && (first..first + SEGMENT_WORDS as u64).all(|word| self.taken_in(word) == 0)
     }
 
     pub fn release(&mut self, block: u32, owner: BlockOwner) {
         let owned = block < self.blocks && self.is_owned_by(block, owner);
         assert!(owned, "block {block} is released twice by {owner:?}");
-        self.words(owner)[block as usize / 64] &= !(1 << (block % 64));
-        self.logged -= u32::from(owner == BlockOwner::Log);
-        self.free += u32::from(!self.taken(block));
-        if !self.taken(block) && self.unreadable.contains(&block) {
+        let (word, bit) = (u64::from(block / 64), 1 << (block % 64));
+        match owner {
+            BlockOwner::Table => self.table[word as usize] &= !bit,
+            BlockOwner::Log => {
+                self.log.decrement(word, bit);
+                self.logged -= 1;
+            }
+        }
+        let taken = self.taken_in(word);
+        if taken & bit != 0 {
+            return;
+        }
+        self.free += 1;
+        if taken == 0 {
+            self.free_words[word as usize / 64] |= 1 << (word % 64);
+            self.free_word_count += 1;
+        }
+        if self.unreadable.contains(&block) {
             self.set(block, BlockOwner::Table);
             self.withheld += 1;
         }
@@ -231,44 +234,54 @@ impl Allocator {
         self.unreadable.len()
     }
 
-    fn words(&mut self, owner: BlockOwner) -> &mut [u64] {
-        match owner {
-            BlockOwner::Table => &mut self.table,
-            BlockOwner::Log => &mut self.log,
-        }
+    fn is_owned_by(&self, block: u32, owner: BlockOwner) -> bool {
+        let word = match owner {
+            BlockOwner::Table => self.table[block as usize / 64],
+            BlockOwner::Log => self.log.nonzero((block / 64).into()),
+        };
+        word >> (block % 64) & 1 != 0
     }
 
-    fn is_owned_by(&self, block: u32, owner: BlockOwner) -> bool {
-        let words = match owner {
-            BlockOwner::Table => &self.table,
-            BlockOwner::Log => &self.log,
-        };
-        words[block as usize / 64] >> (block % 64) & 1 != 0
+    fn taken_in(&self, word: u64) -> u64 {
+        self.table[word as usize] | self.log.nonzero(word)
     }
 
     fn taken(&self, block: u32) -> bool {
-        self.is_owned_by(block, BlockOwner::Table) || self.is_owned_by(block, BlockOwner::Log)
+        self.taken_in((block / 64).into()) >> (block % 64) & 1 != 0
     }
 
     fn set(&mut self, block: u32, owner: BlockOwner) {
-        self.free -= u32::from(!self.taken(block));
-        self.logged += u32::from(owner == BlockOwner::Log);
-        self.words(owner)[block as usize / 64] |= 1 << (block % 64);
-        let segment = block / SEGMENT_BLOCKS;
-        self.used[segment as usize / 64] |= 1 << (segment % 64);
+        self.set_word((block / 64).into(), 1 << (block % 64), owner);
+    }
+
+    /// The blocks in `mask` must not have this owner yet.
+    fn set_word(&mut self, word: u64, mask: u64, owner: BlockOwner) {
+        let taken = self.taken_in(word);
+        self.free -= (mask & !taken).count_ones();
+        if taken == 0 {
+            self.free_words[word as usize / 64] &= !(1 << (word % 64));
+            self.free_word_count -= 1;
+        }
+        match owner {
+            BlockOwner::Table => self.table[word as usize] |= mask,
+            BlockOwner::Log => {
+                self.log.increment(word, mask);
+                self.logged += mask.count_ones();
+            }
+        }
+        let segment = word as usize / SEGMENT_WORDS;
+        self.used[segment / 64] |= 1 << (segment % 64);
     }
 
     fn next_free(&self, from: u32) -> Option<u32> {
-        let first = from as usize / 64;
-        let owned = |index: usize| Some(self.table.get(index)? | self.log[index]);
-        let masked = owned(first)? | ((1u64 << (from % 64)) - 1);
-        if masked != u64::MAX {
-            return Some(first as u32 * 64 + masked.trailing_ones());
-        }
-        let (index, word) = (first + 1..self.table.len())
-            .filter_map(|index| Some((index, owned(index)?)))
-            .find(|(_, word)| *word != u64::MAX)?;
-        Some(index as u32 * 64 + word.trailing_ones())
+        let first = u64::from(from / 64);
+        (first..self.table.len() as u64).find_map(|word| {
+            let skipped = if word == first { (1 << (from % 64)) - 1 } else { 0 };
+            // Most words of a full device need no look at the log.
+            let taken = Some(self.table[word as usize]).filter(|table| *table != u64::MAX)?;
+            let taken = taken | self.log.nonzero(word) | skipped;
+            (taken != u64::MAX).then(|| word as u32 * 64 + taken.trailing_ones())
+        })
     }
 }
 
@@ -296,7 +309,7 @@ mod tests {
     #[test]
     fn free_segments_are_discarded_once() {
         let mut allocator = Allocator::new(10 * SEGMENT_BLOCKS + 99);
-        assert!(allocator.claim_for_tables(SEGMENT_BLOCKS - 1, 1));
+        assert!(allocator.claim(SEGMENT_BLOCKS - 1, Table));
         assert!(allocator.claim(5 * SEGMENT_BLOCKS, Log));
         let mut seen = Vec::new();
         let mut sweep = |allocator: &mut Allocator| {
@@ -324,15 +337,17 @@ mod tests {
     }
 
     #[test]
-    fn a_shared_block_is_freed_with_its_last_reference() {
-        let mut allocator = Allocator::new(5000);
-        assert!(!allocator.claim_for_tables(5000, 1) && !allocator.unshare(4999));
-        assert!(allocator.claim_for_tables(4999, 2) && allocator.claim_for_tables(4999, 1));
-        assert_eq!((allocator.free_blocks(), allocator.shared()), (4999, 2));
-        assert!(allocator.unshare(4999) && allocator.unshare(4999) && !allocator.unshare(4999));
-        assert_eq!((allocator.free_blocks(), allocator.shared()), (4999, 0));
-        allocator.release(4999, Table);
-        assert_eq!(allocator.free_blocks(), 5000);
+    fn large_requests_skip_the_gaps_that_small_ones_fill() {
+        // Every other block is taken, except in the words 100, 101 and 4,000.
+        let is_free = |word: u64| [100, 101, 4000].contains(&word);
+        let in_use = |word| if is_free(word) { 0 } else { 0x5555_5555_5555_5555 };
+        let mut allocator = Allocator::with_tables(5000 * 64 + 3, in_use);
+        assert_eq!(allocator.contiguous_free_blocks(), 3 * 64);
+        let given = [100, 8, 16, 64, 64].map(|max| allocator.take_run(max, Log).unwrap());
+        assert_eq!(given, [(6400, 100), (1, 1), (6500, 16), (4000 * 64, 64), (3, 1)]);
+        assert_eq!(allocator.contiguous_free_blocks(), 0);
+        (6400..6464).for_each(|block| allocator.release(block, Log));
+        assert_eq!(allocator.take_run(256, Table), Some((6400, 64)));
     }
 
     #[test]

@@ -1,12 +1,12 @@
 //! Applies log entries to a group's chunk space, one whole entry at a time.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use curve_types::{BLOCK_SIZE, ChunkKey, VolumeId};
-use parking_lot::MutexGuard;
+use parking_lot::{MutexGuard, RwLockReadGuard};
 
+use crate::core::RELEASED_INLINE;
 use crate::log::index::Placed;
 use crate::payload;
 use crate::space::{CopyKind, Space, check_range};
@@ -19,22 +19,29 @@ pub struct Apply<'a> {
     space: Arc<Space>,
     /// Index of the entry.
     entry: u64,
-    _excluded: MutexGuard<'a, ()>,
+    _excluded: Exclusion<'a>,
 }
 
+/// The read lock of the store's gate, and the group's apply lock.
+type Exclusion<'a> = (RwLockReadGuard<'a, ()>, MutexGuard<'a, ()>);
+
 impl<'a> Apply<'a> {
-    /// `excluded` is the group's apply lock.
     pub(crate) fn new(
         group: &'a Group,
         space: Arc<Space>,
         entry: u64,
-        excluded: MutexGuard<'a, ()>,
+        excluded: Exclusion<'a>,
     ) -> Self {
         Self { group, space, entry, _excluded: excluded }
     }
 
     pub(crate) fn group(&self) -> &Group {
         self.group
+    }
+
+    #[cfg(feature = "sim")]
+    pub(crate) fn entry(&self) -> u64 {
+        self.entry
     }
 
     pub(crate) fn space(&self) -> &Arc<Space> {
@@ -95,14 +102,9 @@ impl<'a> Apply<'a> {
 
     /// Deletes all chunks of a volume. A large volume's blocks are released in the background.
     pub fn delete_volume(&self, volume: VolumeId) -> Result<(), StoreError> {
-        self.space.delete_volume(volume)?;
-        self.group.core().wake_for_backlog();
-        // Only a checkpoint frees table space. While that space is low, writes may be rejected and
-        // so never trigger one.
-        let core = self.group.core();
-        if core.checkpoint_bytes.load(Ordering::Relaxed) > core.superblock.layout.slot_len / 2 {
-            core.maintenance.request_checkpoint();
-        }
+        self.space.delete_volume(volume);
+        self.release_dropped()?;
+        self.group.core().note_tables_dropped();
         Ok(())
     }
 
@@ -113,7 +115,12 @@ impl<'a> Apply<'a> {
         to: VolumeId,
         kind: CopyKind,
     ) -> Result<(), StoreError> {
-        self.space.copy_volume(self.entry, from, to, kind)?;
+        self.space.copy_volume(self.entry, from, to, kind);
+        self.release_dropped()
+    }
+
+    fn release_dropped(&self) -> Result<(), StoreError> {
+        self.space.release_dropped(RELEASED_INLINE)?;
         self.group.core().wake_for_backlog();
         Ok(())
     }
@@ -128,10 +135,7 @@ impl<'a> Apply<'a> {
 
 impl Drop for Apply<'_> {
     fn drop(&mut self) {
-        let core = self.group.core();
-        if core.data.overlay.wants_flush() || core.data.wants_checkpoint() {
-            core.maintenance.request_flush();
-        }
+        self.group.core().wake_for_changes();
     }
 }
 

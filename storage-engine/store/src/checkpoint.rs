@@ -1,20 +1,18 @@
-//! Checkpoint encoding: frames of 256 KiB in one of two slots. They contain each group's metadata,
+//! Checkpoints of format 0: frames of 256 KiB in one of two slots. They contain each group's metadata,
 //! state blob and chunks, with references to the table images. No policy lives here.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use curve_types::{BLOCKS_PER_CHUNK, ByteSize, ChunkIndex, ChunkKey, CopysetId, VolumeId};
+use curve_types::{ByteSize, ChunkIndex, ChunkKey, CopysetId, VolumeId};
 
 use crate::aligned::AlignedBuf;
-use crate::chunk::Chunk;
-use crate::chunk_map::{Builder, ChunkMap};
+use crate::chunk::{Chunk, Origin};
+use crate::chunk_map::{Builder, ChunkMap, PageStore};
 use crate::codec::{Get, Malformed, Put, UNKNOWN_PRESENCE, UNKNOWN_VOTE_FLAGS, crc32c};
-use crate::images::{Image, Kind, TableArea};
 use crate::log::{LogPosition, Vote};
 use crate::root::Root;
-use crate::space::base_cycles;
 use crate::table::{Table, TableBlock};
 use crate::{Disk, StoreError, Superblock};
 
@@ -23,12 +21,8 @@ pub(crate) const FRAME_LEN: usize = 256 << 10;
 pub(crate) const MAGIC: u32 = u32::from_le_bytes(*b"CKPT");
 /// magic, salt, checkpoint sequence, frame number, payload length, CRC.
 const HEADER_LEN: usize = 4 + 8 + 8 + 4 + 4 + 4;
-/// Encodings of a chunk's table: a reference to an earlier chunk's table, a plain list, changes to
-/// a long image, or changes to one of an image's short tables.
+/// The form of a chunk that has the table of an earlier one. `Table::form` has the others.
 const FORM_SAME: u8 = 0;
-const FORM_LIST: u8 = 1;
-const FORM_IMAGE: u8 = 2;
-const FORM_SHORT: u8 = 3;
 /// Flag in the form byte: the chunk is a copy.
 const COPY: u8 = 0x80;
 /// Presence flags of the optional `GroupMeta` fields.
@@ -47,6 +41,50 @@ pub(crate) struct GroupMeta {
     /// id, or predate a snapshot install.
     pub first_lsn: u64,
     pub state: Bytes,
+}
+
+impl GroupMeta {
+    pub fn put(&self, bytes: &mut impl Put) {
+        let flag = |is_there, flag| if is_there { flag } else { 0 };
+        bytes.put_u8(flag(self.vote.is_some(), HAS_VOTE) | flag(self.lost.is_some(), HAS_LOST));
+        bytes.put_vote(self.vote.unwrap_or_default());
+        if let Some(lost) = self.lost {
+            bytes.put_position(lost);
+        }
+        bytes.put_position_option(self.applied);
+        bytes.put_position_option(self.last_purged);
+        bytes.put_u64(self.first_lsn);
+        bytes.put_u32(self.state.len() as u32);
+        bytes.put_bytes(&self.state);
+    }
+
+    /// `remaining_max` bounds the unread bytes.
+    pub fn get<G: Get>(bytes: &mut G, remaining_max: usize) -> Result<Self, ReadError>
+    where
+        ReadError: From<G::Error>,
+    {
+        let there = bytes.u8()?;
+        if there & !(HAS_VOTE | HAS_LOST) != 0 {
+            return Err(unknown(format!("group flags {there:#04x}")));
+        }
+        let vote = bytes.vote()?;
+        let lost = (there & HAS_LOST != 0).then(|| bytes.position()).transpose()?;
+        let meta = Self {
+            vote: (there & HAS_VOTE != 0).then_some(vote),
+            lost,
+            applied: bytes.position_option()?,
+            last_purged: bytes.position_option()?,
+            first_lsn: bytes.u64()?,
+            state: Bytes::new(),
+        };
+        let len = bytes.u32()? as usize;
+        if len > remaining_max {
+            return Err(ReadError::Malformed(Malformed("a state blob is too long")));
+        }
+        let mut state = vec![0; len];
+        bytes.fill(&mut state)?;
+        Ok(Self { state: state.into(), ..meta })
+    }
 }
 
 /// Writes frames one by one into a slot.
@@ -126,35 +164,20 @@ impl<'a> Writer<'a> {
         self.put_u32(count as u32);
     }
 
-    pub fn group(&mut self, id: CopysetId, meta: &GroupMeta, chunks: usize) {
+    pub fn group(&mut self, id: CopysetId, meta: &GroupMeta, chunks: u64) {
         self.put_u32(id.0);
-        let flag = |is_there, flag| if is_there { flag } else { 0 };
-        self.put_u8(flag(meta.vote.is_some(), HAS_VOTE) | flag(meta.lost.is_some(), HAS_LOST));
-        self.put_vote(meta.vote.unwrap_or_default());
-        if let Some(lost) = meta.lost {
-            self.put_position(lost);
-        }
-        self.put_position_option(meta.applied);
-        self.put_position_option(meta.last_purged);
-        self.put_u64(meta.first_lsn);
-        self.put_u32(meta.state.len() as u32);
-        self.put_bytes(&meta.state);
-        self.put_u64(chunks as u64);
+        meta.put(self);
+        self.put_u64(chunks);
     }
 
     /// Writes a chunk. It must have no overlay blocks, and its table must outlive the writer.
     pub fn chunk(&mut self, key: ChunkKey, chunk: &Chunk) {
         assert!(!chunk.has_overlay(), "a checkpoint refers to blocks on the device only");
-        assert!(!chunk.is_empty(), "a chunk without blocks is none");
+        assert!(chunk.len() > 0, "a chunk without blocks is none");
         let (born, base, table) = (chunk.born(), chunk.base(), chunk.table());
         let number = self.tables.len() as u32;
         let written = *self.tables.entry(Arc::as_ptr(table)).or_insert(number);
-        let form = match table.image().map(|image| image.kind()) {
-            _ if written != number => FORM_SAME,
-            None => FORM_LIST,
-            Some(Kind::Long(_)) => FORM_IMAGE,
-            Some(Kind::Short) => FORM_SHORT,
-        };
+        let form = if written == number { table.form() } else { FORM_SAME };
         let is_copy = born > 0 || base.is_some();
         // One buffered copy into the frame is cheaper than one per field.
         let mut bytes = Vec::with_capacity(64 + table.changes().len() * TableBlock::LISTED_LEN);
@@ -170,16 +193,7 @@ impl<'a> Writer<'a> {
             bytes.put_u32(written);
             return self.put_bytes(&bytes);
         }
-        if let Some(image) = table.image() {
-            bytes.put_u16(table.len() as u16);
-            bytes.put_u16(match image.kind() {
-                Kind::Long(count) => count,
-                Kind::Short => table.nth(),
-            });
-            bytes.put_u32(image.crc());
-            image.places().iter().for_each(|place| bytes.put_u32(*place));
-        }
-        table.put_changes(&mut bytes);
+        table.encode(&mut bytes);
         self.put_bytes(&bytes);
     }
 }
@@ -199,7 +213,7 @@ impl Put for Writer<'_> {
     }
 }
 
-fn slot_offset(sb: &Superblock, seq: u64) -> u64 {
+pub(crate) fn slot_offset(sb: &Superblock, seq: u64) -> u64 {
     sb.layout.checkpoint_offset + seq % 2 * sb.layout.slot_len
 }
 
@@ -235,6 +249,12 @@ pub(crate) enum ReadError {
     Malformed(Malformed),
 }
 
+impl From<StoreError> for ReadError {
+    fn from(error: StoreError) -> Self {
+        Self::Store(error)
+    }
+}
+
 impl From<Malformed> for ReadError {
     fn from(malformed: Malformed) -> Self {
         Self::Malformed(malformed)
@@ -256,11 +276,9 @@ pub(crate) struct Reader<'a> {
     end: usize,
     next: u32,
     crcs: Vec<u8>,
-    area: Arc<TableArea>,
-    /// Images seen so far, keyed by their first block.
-    images: HashMap<u32, Arc<Image>>,
-    /// Tables read so far, in order, each with the number of chunks that share it.
-    pub tables: Vec<(Arc<Table>, u32)>,
+    store: Arc<PageStore>,
+    /// Tables read so far, in order. Each has a reference in the ledger, beside those of its pages.
+    pub tables: Vec<Arc<Table>>,
 }
 
 impl<'a> Reader<'a> {
@@ -268,7 +286,7 @@ impl<'a> Reader<'a> {
         disk: &'a dyn Disk,
         sb: &'a Superblock,
         root: &'a Root,
-        area: &Arc<TableArea>,
+        store: &Arc<PageStore>,
     ) -> Result<Self, ReadError> {
         if u64::from(root.frames) > sb.layout.slot_len / FRAME_LEN as u64 || root.frames == 0 {
             return Err(Malformed("the root's frame count is out of range").into());
@@ -283,8 +301,7 @@ impl<'a> Reader<'a> {
             end: 0,
             next: 0,
             crcs: Vec::new(),
-            area: area.clone(),
-            images: HashMap::new(),
+            store: store.clone(),
             tables: Vec::new(),
         })
     }
@@ -352,116 +369,54 @@ impl<'a> Reader<'a> {
     }
 
     pub fn group(&mut self) -> Result<(CopysetId, GroupMeta), ReadError> {
-        let id = CopysetId(self.u32()?);
-        let there = self.u8()?;
-        if there & !(HAS_VOTE | HAS_LOST) != 0 {
-            return Err(unknown(format!("group flags {there:#04x}")));
-        }
-        let vote = self.vote()?;
-        let lost = (there & HAS_LOST != 0).then(|| self.position()).transpose()?;
-        let mut meta = GroupMeta {
-            vote: (there & HAS_VOTE != 0).then_some(vote),
-            lost,
-            applied: self.position_option()?,
-            last_purged: self.position_option()?,
-            first_lsn: self.u64()?,
-            state: Bytes::new(),
-        };
-        let len = self.u32()? as usize;
-        if len > self.remaining_max() {
-            return Err(Malformed("a state blob is longer than the checkpoint").into());
-        }
-        let mut state = vec![0; len];
-        self.fill(&mut state)?;
-        meta.state = state.into();
-        Ok((id, meta))
+        let (id, remaining_max) = (CopysetId(self.u32()?), self.remaining_max());
+        Ok((id, GroupMeta::get(self, remaining_max)?))
     }
 
-    /// Reads the chunks of the group just read. Their tables are not validated yet.
+    /// Reads the chunks of the group just read. Their blocks are neither validated nor counted.
     pub fn chunks(&mut self) -> Result<ChunkMap, ReadError> {
-        let mut chunks = Builder::default();
+        let mut chunks = Builder::new(&self.store);
         for _ in 0..self.u64()? {
-            let volume = VolumeId::from_bytes(self.array()?);
-            let key = ChunkKey { volume, index: ChunkIndex(self.u32()?) };
-            let changed = self.u64()?;
-            let form = self.u8()?;
-            let (born, base) = match form & COPY {
-                0 => (0, VolumeId::default()),
-                _ => (self.u64()?, VolumeId::from_bytes(self.array()?)),
-            };
-            let base = (!base.is_nil()).then_some(base);
-            let table = self.table(form & !COPY)?;
-            let chunk = Arc::new(Chunk::restored(table, changed, born, base));
-            if chunk.is_empty() {
-                return Err(Malformed("a chunk has no blocks").into());
-            }
-            if !chunks.insert(key, chunk) {
+            let (key, chunk) = self.chunk()?;
+            if !chunks.insert(key, &chunk) {
                 return Err(Malformed("a chunk appears twice").into());
             }
         }
-        let chunks = chunks.finish();
-        let has_cycle = |keys| !base_cycles(keys, |key| chunks.base(key)).is_empty();
-        if chunks.copies_by_range().any(has_cycle) {
-            return Err(Malformed("the bases of chunks form a cycle").into());
+        Ok(chunks.finish())
+    }
+
+    pub fn chunk(&mut self) -> Result<(ChunkKey, Chunk), ReadError> {
+        let volume = VolumeId::from_bytes(self.array()?);
+        let key = ChunkKey { volume, index: ChunkIndex(self.u32()?) };
+        let changed = self.u64()?;
+        let form = self.u8()?;
+        let (born, base) = match form & COPY {
+            0 => (0, VolumeId::default()),
+            _ => (self.u64()?, VolumeId::from_bytes(self.array()?)),
+        };
+        let origin = Origin { born, base: (!base.is_nil()).then_some(base) };
+        let table = self.table(form & !COPY)?;
+        if table.len() == 0 {
+            return Err(Malformed("a chunk has no blocks").into());
         }
-        Ok(chunks)
+        Ok((key, Chunk::new(table, None, changed, origin)))
     }
 
     fn table(&mut self, form: u8) -> Result<Arc<Table>, ReadError> {
-        let (place, count) = match form {
-            FORM_SAME => {
-                let number = self.u32()? as usize;
-                let known = self.tables.get_mut(number);
-                let (table, chunks) =
-                    known.ok_or(Malformed("a chunk refers to an unknown table"))?;
-                *chunks += 1;
-                return Ok(table.clone());
-            }
-            FORM_LIST => (None, None),
-            FORM_IMAGE => {
-                let (count, listed) = (self.u16()?, self.u16()?);
-                (Some((self.image(Kind::Long(listed))?, 0)), Some(count))
-            }
-            FORM_SHORT => {
-                let (count, nth) = (self.u16()?, self.u16()?);
-                (Some((self.image(Kind::Short)?, nth)), Some(count))
-            }
-            _ => return Err(unknown(format!("table form {form}"))),
-        };
-        let listed = self.u16()?;
-        let count = count.unwrap_or(listed);
-        if u64::from(listed.max(count)) > BLOCKS_PER_CHUNK {
-            return Err(Malformed("a chunk's number of blocks is out of range").into());
+        if form == FORM_SAME {
+            let number = self.u32()? as usize;
+            let known = self.tables.get(number).cloned();
+            return Ok(known.ok_or(Malformed("a chunk refers to an unknown table"))?);
         }
-        let mut bytes = [0; BLOCKS_PER_CHUNK as usize * TableBlock::LISTED_LEN];
-        let bytes = &mut bytes[..usize::from(listed) * TableBlock::LISTED_LEN];
-        self.fill(bytes)?;
-        let changes = Table::changes_from(bytes, place.is_some())?;
-        let table = Arc::new(match place {
-            Some(place) => Table::on_image(place, changes, count),
-            None => Table::listed(changes),
-        });
-        self.tables.push((table.clone(), 1));
+        if !Table::is_form(form) {
+            return Err(unknown(format!("table form {form}")));
+        }
+        let store = self.store.clone();
+        let mut table = Table::decode(form, self, &store.images)?;
+        table.set_id(store.ledger.with(|ledger| ledger.new_table()));
+        let table = Arc::new(table);
+        self.tables.push(table.clone());
         Ok(table)
-    }
-
-    fn image(&mut self, kind: Kind) -> Result<Arc<Image>, ReadError> {
-        if matches!(kind, Kind::Long(count) if count == 0 || u64::from(count) > BLOCKS_PER_CHUNK) {
-            return Err(Malformed("an image's number of blocks is out of range").into());
-        }
-        let crc = self.u32()?;
-        let places: Result<Vec<u32>, ReadError> =
-            (0..kind.places_len()).map(|_| self.u32()).collect();
-        let places = places?;
-        if let Some(image) = self.images.get(&places[0]) {
-            return match (image.places(), image.kind(), image.crc()) == (&*places, kind, crc) {
-                true => Ok(image.clone()),
-                false => Err(Malformed("two table images overlap").into()),
-            };
-        }
-        let image = self.area.found(&places, kind, crc)?;
-        self.images.insert(places[0], image.clone());
-        Ok(image)
     }
 }
 

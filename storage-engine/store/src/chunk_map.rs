@@ -1,228 +1,275 @@
-//! The chunks of one group, in copy-on-write pages.
+//! The chunks of one group: a directory of copy-on-write pages, and the overlay.
 //!
-//! Cloning the map, which is how checkpoints and views capture it, and copying a volume both take
-//! one reference per page. Pages that have diverged still share their unchanged chunks.
+//! Only the directory is always in memory. A copy of a volume shares all of its pages. A clone of
+//! the map, which is how checkpoints and views capture it, owns no pages and must not be changed.
 
+mod builder;
+mod edit;
+mod origins;
 mod page;
-mod rewrite;
-mod sharing;
+mod page_store;
+mod split;
 
-use std::borrow::Cow;
-use std::collections::{BTreeMap, HashMap};
-use std::ops::{Bound, RangeInclusive};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use curve_types::{ChunkIndex, ChunkKey, VolumeId};
 
-use self::page::Page;
-pub(crate) use self::page::{PageKey, PageTables};
-pub(crate) use self::rewrite::{Rewrite, Rewritten};
-pub(crate) use self::sharing::Builder;
-use self::sharing::Sharing;
-use crate::chunk::{Chunk, InMemory, Origin};
-use crate::table::{BlockAddr, Table};
+pub(crate) use self::builder::Builder;
+pub(crate) use self::edit::{Edited, Effect};
+pub(crate) use self::origins::Origins;
+pub use self::page::PageKey;
+pub(crate) use self::page::{Page, Record, Summary, encode as encode_page, position, slot_of};
+pub(crate) use self::page_store::PageStore;
+use crate::StoreError;
+use crate::chunk::{Chunk, Origin, OverlayBlocks};
+use crate::table::Table;
 
+/// A volume that has chunks in the group.
 #[derive(Clone, Default)]
-pub(crate) struct ChunkMap {
-    /// No page is empty.
-    pages: BTreeMap<PageKey, Page>,
+pub(crate) struct Volume {
+    pub origin: Origin,
+    /// By number. Neither the map nor a page is empty.
+    pub pages: Arc<BTreeMap<u32, Arc<Page>>>,
 }
 
-fn pages_of(volume: VolumeId) -> RangeInclusive<PageKey> {
-    PageKey { volume, number: 0 }..=PageKey { volume, number: u32::MAX }
+#[derive(Clone)]
+pub(crate) struct ChunkMap {
+    store: Arc<PageStore>,
+    volumes: Arc<BTreeMap<VolumeId, Volume>>,
+    /// None is empty, and each has a record.
+    overlays: BTreeMap<ChunkKey, Arc<OverlayBlocks>>,
+}
+
+/// What was removed from a map. Its pages still have their owner, and its blocks their holds.
+pub(crate) struct Removed {
+    pub pages: Vec<Arc<Page>>,
+    pub overlays: Vec<Arc<OverlayBlocks>>,
+}
+
+impl From<Vec<Arc<Page>>> for Removed {
+    fn from(pages: Vec<Arc<Page>>) -> Self {
+        Self { pages, overlays: Vec::new() }
+    }
+}
+
+fn all_of(volume: VolumeId) -> RangeInclusive<ChunkKey> {
+    let at = |index| ChunkKey { volume, index: ChunkIndex(index) };
+    at(0)..=at(u32::MAX)
+}
+
+impl Record {
+    /// The record of a chunk of a volume that was copied by entry `born`. All unchanged copies of a
+    /// table get the same record.
+    pub fn of(key: ChunkKey, changed: u64, born: u64, table: Arc<Table>) -> Self {
+        Self { slot: slot_of(key), changed: if changed > born { changed } else { 0 }, table }
+    }
 }
 
 impl ChunkMap {
-    pub fn new() -> Self {
-        Self::default()
+    pub fn new(store: &Arc<PageStore>) -> Self {
+        Self { store: store.clone(), volumes: Arc::default(), overlays: BTreeMap::new() }
     }
 
-    pub fn len(&self) -> usize {
-        self.pages.values().map(Page::len).sum()
+    pub fn volumes(&self) -> &BTreeMap<VolumeId, Volume> {
+        &self.volumes
     }
 
-    pub fn is_empty(&self) -> bool {
-        self.pages.is_empty()
+    pub fn origin(&self, volume: VolumeId) -> Origin {
+        self.volumes.get(&volume).map(|volume| volume.origin).unwrap_or_default()
     }
 
-    pub fn get(&self, key: ChunkKey) -> Option<Cow<'_, Chunk>> {
-        self.pages.get(&PageKey::of(key))?.get(key.index)
+    pub fn page(&self, at: PageKey) -> Option<&Arc<Page>> {
+        self.volumes.get(&at.volume)?.pages.get(&at.number)
     }
 
-    /// Cheaper than `get`, as is `base`.
-    pub fn table(&self, key: ChunkKey) -> Option<&Arc<Table>> {
-        self.pages.get(&PageKey::of(key))?.table(key.index)
+    /// In the order of their keys.
+    pub fn pages(&self) -> impl Iterator<Item = (PageKey, &Arc<Page>)> {
+        self.volumes.iter().flat_map(|(id, volume)| {
+            let pages = volume.pages.iter();
+            pages.map(|(number, page)| (PageKey { volume: *id, number: *number }, page))
+        })
     }
 
-    pub fn base(&self, key: ChunkKey) -> Option<VolumeId> {
-        self.pages.get(&PageKey::of(key))?.origin(key.index)?.base
+    /// The selected pages by number. Within a number, each follows that of its base.
+    pub fn ordered_pages(&self, is_selected: impl Fn(&Page) -> bool) -> Vec<PageKey> {
+        let selected = self.pages().filter(|(_, page)| is_selected(page));
+        let mut pages: Vec<PageKey> = selected.map(|(at, _)| at).collect();
+        if pages.len() > 1 {
+            let volumes = self.volumes.keys().copied().collect();
+            let ordered = bases_first(volumes, |volume| self.origin(volume).base);
+            let ranks: BTreeMap<VolumeId, usize> = ordered.into_iter().zip(0..).collect();
+            pages.sort_by_cached_key(|at| (at.number, ranks[&at.volume]));
+        }
+        pages
     }
 
-    /// In order, as are `iter` and `tables`.
-    pub fn keys(&self) -> impl Iterator<Item = ChunkKey> {
-        self.tables().map(|(key, _)| key)
+    /// The number of chunks.
+    pub fn len(&self) -> u64 {
+        self.pages().map(|(_, page)| u64::from(page.summary().chunks)).sum()
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (ChunkKey, Cow<'_, Chunk>)> {
-        let pages = self.pages.iter();
-        pages.flat_map(|(at, page)| page.iter().map(|(index, chunk)| (at.key(index), chunk)))
+    pub fn overlays(&self) -> &BTreeMap<ChunkKey, Arc<OverlayBlocks>> {
+        &self.overlays
     }
 
-    pub fn tables(&self) -> impl Iterator<Item = (ChunkKey, &Arc<Table>)> {
-        let pages = self.pages.iter();
-        pages.flat_map(|(at, page)| page.tables().map(|(index, table)| (at.key(index), table)))
+    fn chunk_of(&self, key: ChunkKey, origin: Origin, record: Record) -> Chunk {
+        Chunk::new(record.table, self.overlays.get(&key).cloned(), record.changed, origin)
     }
 
-    /// The chunks, for releasing their blocks. Their origins are unspecified.
-    pub fn into_contents(self) -> impl Iterator<Item = Arc<Chunk>> {
-        self.pages.into_values().flat_map(Page::into_contents)
+    /// May read the chunk's page.
+    pub fn get(&self, key: ChunkKey) -> Result<Option<Chunk>, StoreError> {
+        let Some(volume) = self.volumes.get(&key.volume) else { return Ok(None) };
+        let Some(page) = volume.pages.get(&PageKey::of(key).number) else { return Ok(None) };
+        Ok(page.get(slot_of(key))?.map(|record| self.chunk_of(key, volume.origin, record)))
+    }
+
+    /// Whether the chunk's table is available without IO.
+    pub fn is_loaded(&self, key: ChunkKey) -> bool {
+        self.page(PageKey::of(key)).is_none_or(|page| page.is_loaded(slot_of(key)))
+    }
+
+    /// The chunks of a page, in order. Bypasses the cache.
+    pub fn scan(&self, at: PageKey) -> Result<Vec<(ChunkKey, Chunk)>, StoreError> {
+        let Some(page) = self.page(at) else { return Ok(Vec::new()) };
+        let origin = self.origin(at.volume);
+        let chunk = |record: &Record| {
+            let key = at.key(record.slot);
+            (key, self.chunk_of(key, origin, record.clone()))
+        };
+        Ok(page.scan()?.iter().map(chunk).collect())
+    }
+
+    /// In order. Reads all pages.
+    pub fn keys(&self) -> Result<Vec<ChunkKey>, StoreError> {
+        let mut keys = Vec::with_capacity(self.len() as usize);
+        for (at, page) in self.pages() {
+            keys.extend(page.scan()?.iter().map(|record| at.key(record.slot)));
+        }
+        Ok(keys)
     }
 
     /// Allocated blocks per volume; a shared block counts for each volume.
     pub fn blocks_by_volume(&self) -> BTreeMap<VolumeId, u64> {
-        let (mut blocks, mut counted) = (BTreeMap::new(), HashMap::new());
-        for (at, page) in &self.pages {
-            let in_page = counted.entry(page.address()).or_insert_with(|| page.blocks());
-            *blocks.entry(at.volume).or_default() += *in_page;
-        }
-        blocks
+        let blocks = |(id, volume): (&VolumeId, &Volume)| {
+            let in_tables = volume.pages.values().map(|page| u64::from(page.summary().blocks));
+            let in_memory = self.overlays.range(all_of(*id)).map(|(_, it)| it.len() as u64);
+            (*id, in_tables.chain(in_memory).sum())
+        };
+        self.volumes.iter().map(blocks).collect()
     }
 
-    /// The chunk, for changing its blocks. It is created if necessary.
-    pub fn edit(&mut self, key: ChunkKey) -> &mut Chunk {
-        self.pages.entry(PageKey::of(key)).or_default().edit(key.index)
+    fn pages_mut(&mut self, volume: VolumeId) -> &mut BTreeMap<u32, Arc<Page>> {
+        Arc::make_mut(&mut Arc::make_mut(&mut self.volumes).entry(volume).or_default().pages)
     }
 
-    /// Returns false if this replaces a chunk.
-    pub fn insert(&mut self, key: ChunkKey, chunk: Arc<Chunk>) -> bool {
-        self.pages.entry(PageKey::of(key)).or_default().insert(key.index, chunk)
-    }
-
-    pub fn remove(&mut self, key: ChunkKey) {
-        let at = PageKey::of(key);
-        let Some(page) = self.pages.get_mut(&at) else { return };
-        page.remove(key.index);
-        if page.len() == 0 {
-            self.pages.remove(&at);
+    /// Does nothing if the volume has no chunks.
+    pub fn set_origin(&mut self, volume: VolumeId, origin: Origin) {
+        if self.volumes.get(&volume).is_some_and(|known| known.origin != origin) {
+            Arc::make_mut(&mut self.volumes).entry(volume).or_default().origin = origin;
         }
     }
 
-    /// Moves an overlay block into the chunk's table, at `addr`. Returns false, without effect, if
-    /// the overlay no longer has this block.
-    pub fn flushed(&mut self, key: ChunkKey, nth: u16, block: &InMemory, addr: BlockAddr) -> bool {
-        let page = self.pages.get_mut(&PageKey::of(key));
-        page.is_some_and(|page| page.flushed(key.index, nth, block, addr))
+    /// Takes over one of the page's owners. The caller gets the owner of the replaced page.
+    pub fn put_page(&mut self, at: PageKey, page: Arc<Page>) -> Option<Arc<Page>> {
+        self.pages_mut(at.volume).insert(at.number, page)
     }
 
-    /// Replaces the origin of every chunk, in order.
-    pub fn change_origins(&mut self, mut change: impl FnMut(ChunkKey, Origin) -> Origin) {
-        for (at, page) in &mut self.pages {
-            page.change_origins(|index, origin| change(at.key(index), origin));
+    /// The caller takes care of the page's owner.
+    fn remove_page(&mut self, at: PageKey) {
+        let pages = self.pages_mut(at.volume);
+        pages.remove(&at.number);
+        if pages.is_empty() {
+            self.remove_volume(at.volume);
         }
     }
 
-    pub fn set_base(&mut self, key: ChunkKey, base: Option<VolumeId>) {
-        let Some(page) = self.pages.get_mut(&PageKey::of(key)) else { return };
-        page.change_origins(|index, origin| match index == key.index {
-            true => Origin { base, ..origin },
-            false => origin,
-        });
+    /// The page, dirty and only in this map. It is created if necessary.
+    pub fn page_mut(&mut self, at: PageKey) -> Result<&mut Page, StoreError> {
+        let store = self.store.clone();
+        let page = self.pages_mut(at.volume).entry(at.number);
+        Page::make_mut(page.or_insert_with(|| Page::new(&store, Arc::default())))
     }
 
-    /// Gives each chunk that is based on `volume` a new base, in order.
-    pub fn rebase(&mut self, volume: VolumeId, mut base: impl FnMut(ChunkKey) -> Option<VolumeId>) {
-        for (at, page) in self.pages.iter_mut().filter(|(_, page)| page.may_have_base(volume)) {
-            page.change_origins(|index, origin| match origin.base == Some(volume) {
-                true => Origin { base: base(at.key(index)), ..origin },
-                false => origin,
-            });
+    /// Changes, adds or removes a record. The caller counts its references.
+    pub fn update<T>(
+        &mut self,
+        key: ChunkKey,
+        change: impl FnOnce(&mut Option<Record>) -> T,
+    ) -> Result<T, StoreError> {
+        let page = self.page_mut(PageKey::of(key))?;
+        let result = page.update(slot_of(key), change);
+        if page.summary().chunks == 0 {
+            self.remove_page(PageKey::of(key));
+        }
+        Ok(result)
+    }
+
+    /// Gives each volume that is based on `volume` a new base, in order.
+    pub fn rebase(&mut self, volume: VolumeId, mut base: impl FnMut(VolumeId) -> Option<VolumeId>) {
+        let based = self.volumes.iter().filter(|(_, it)| it.origin.base == Some(volume));
+        for (id, origin) in Vec::from_iter(based.map(|(id, it)| (*id, it.origin))) {
+            self.set_origin(id, Origin { base: base(id), ..origin });
         }
     }
 
-    /// The volumes that have chunks, in order.
-    pub fn volumes(&self) -> impl Iterator<Item = VolumeId> {
-        let first = self.pages.keys().next().map(|at| at.volume);
-        std::iter::successors(first, |volume| {
-            let behind = (Bound::Excluded(*pages_of(*volume).end()), Bound::Unbounded);
-            self.pages.range(behind).next().map(|(at, _)| at.volume)
-        })
-    }
-
-    /// The copy of volume `from` that the entry at index `entry` makes as volume `to`.
-    pub fn copy_of_volume(&self, entry: u64, from: VolumeId, to: VolumeId) -> Self {
-        let origin = Origin { born: entry, base: Some(from) };
-        let pages = self.pages.range(pages_of(from));
-        let copies = pages.map(|(at, page)| (PageKey { volume: to, ..*at }, page.copied(origin)));
-        Self { pages: copies.collect() }
-    }
-
-    /// The current tables, by page. `has_overlay` tells which pages may have overlay blocks.
-    pub fn tables_by_page(
-        &self,
-        has_overlay: impl Fn(PageKey) -> bool,
-    ) -> impl Iterator<Item = (PageKey, PageTables)> {
-        self.pages.iter().map(move |(at, page)| (*at, page.page_tables(has_overlay(*at))))
-    }
-
-    /// Adds the chunks of `other`, which replace those with the same keys.
-    pub fn merge(&mut self, other: &Self) {
-        for (at, page) in &other.pages {
-            let known = self.pages.entry(*at).and_modify(|known| known.merge(page));
-            known.or_insert_with(|| page.clone());
+    /// Of the volumes based on this one, the first takes over its base. The others are based on the
+    /// first, because siblings are the most similar.
+    pub fn remove_volume(&mut self, id: VolumeId) -> Removed {
+        let volume = Arc::make_mut(&mut self.volumes).remove(&id).unwrap_or_default();
+        let mut heir = None;
+        self.rebase(id, |child| heir.or_else(|| heir.replace(child).or(volume.origin.base)));
+        let overlays = self.overlays.extract_if(all_of(id), |_, _| true);
+        Removed {
+            pages: volume.pages.values().cloned().collect(),
+            overlays: overlays.map(|(_, blocks)| blocks).collect(),
         }
     }
 
-    pub fn take_volume(&mut self, volume: VolumeId) -> Self {
-        Self { pages: self.pages.extract_if(pages_of(volume), |_, _| true).collect() }
+    pub fn remove_all(&mut self) -> Removed {
+        let pages = self.pages().map(|(_, page)| page.clone()).collect();
+        self.volumes = Arc::default();
+        Removed { pages, overlays: std::mem::take(&mut self.overlays).into_values().collect() }
     }
 
-    /// Moves the selected chunks to a new map.
-    pub fn take_if(&mut self, is_taken: impl Fn(ChunkKey) -> bool) -> Self {
-        let (mut taken, mut sharing) = (Self::new(), Sharing::default());
-        self.pages.retain(|at, page| {
-            let count = page.tables().filter(|(index, _)| is_taken(at.key(*index))).count();
-            if count == 0 {
-                return true;
-            }
-            let stays = count < page.len();
-            let mut moved = page.clone();
-            if stays {
-                moved.retain(|index| is_taken(at.key(index)));
-                page.retain(|index| !is_taken(at.key(index)));
-                sharing.share_page(&mut moved);
-                sharing.share_page(page);
-            }
-            taken.pages.insert(*at, moved);
-            stays
-        });
-        taken
-    }
-
-    /// The keys of the chunks that may have a base, in groups. A base is in the group of its
-    /// dependents, unless it has no base itself.
-    pub fn copies_by_range(&self) -> impl Iterator<Item = Vec<ChunkKey>> {
-        let mut pages: Vec<_> = self.pages.iter().collect();
-        pages.sort_by_key(|(at, _)| at.number);
-        let mut pages = pages.into_iter().peekable();
-        std::iter::from_fn(move || {
-            let (number, mut keys) = (pages.peek()?.0.number, Vec::new());
-            while let Some((at, page)) = pages.next_if(|(at, _)| at.number == number) {
-                keys.extend(page.with_base().map(|index: ChunkIndex| at.key(index)));
-            }
-            Some(keys)
-        })
+    /// Makes `to`, which must have no chunks, the copy of `from` that entry `born` creates. Returns
+    /// the overlays that it inherits, whose blocks the caller must hold.
+    pub fn copy_volume(
+        &mut self,
+        born: u64,
+        from: VolumeId,
+        to: VolumeId,
+    ) -> Vec<Arc<OverlayBlocks>> {
+        let Some(pages) = self.volumes.get(&from).map(|volume| volume.pages.clone()) else {
+            return Vec::new();
+        };
+        pages.values().for_each(|page| drop(page.share()));
+        let copy = Volume { origin: Origin { born, base: Some(from) }, pages };
+        let replaced = Arc::make_mut(&mut self.volumes).insert(to, copy);
+        assert!(replaced.is_none(), "volume {to} has chunks");
+        let overlays = self.overlays.range(all_of(from));
+        let copies =
+            overlays.map(|(key, blocks)| (ChunkKey { volume: to, ..*key }, blocks.clone()));
+        let copies: Vec<_> = copies.collect();
+        self.overlays.extend(copies.iter().cloned());
+        copies.into_iter().map(|(_, blocks)| blocks).collect()
     }
 }
 
-/// Shares nothing between the chunks; `Builder` does.
-impl FromIterator<(ChunkKey, Arc<Chunk>)> for ChunkMap {
-    fn from_iter<I: IntoIterator<Item = (ChunkKey, Arc<Chunk>)>>(chunks: I) -> Self {
-        let mut map = Self::new();
-        for (key, chunk) in chunks {
-            map.insert(key, chunk);
-        }
-        map
+/// Orders chunks or volumes so that each follows its base.
+pub(crate) fn bases_first<K: Copy + Ord>(
+    mut keys: BTreeSet<K>,
+    base_of: impl Fn(K) -> Option<K>,
+) -> Vec<K> {
+    let mut ordered = Vec::with_capacity(keys.len());
+    while let Some(first) = keys.pop_first() {
+        let start = ordered.len();
+        let next = |key: &K| base_of(*key).filter(|base| keys.remove(base));
+        ordered.extend(std::iter::successors(Some(first), next));
+        ordered[start..].reverse();
     }
+    ordered
 }
 
 #[cfg(test)]

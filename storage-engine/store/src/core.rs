@@ -1,7 +1,7 @@
 //! State shared by the threads and handles of one open store.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, mpsc};
 use std::time::Duration;
 
@@ -9,12 +9,9 @@ use bytes::Bytes;
 use curve_types::CopysetId;
 use parking_lot::{Condvar, Mutex, RwLock};
 
-use crate::chunk::Chunk;
 use crate::data::DataArea;
 use crate::group::GroupInner;
 use crate::health::Device;
-use crate::images::TableArea;
-use crate::install::Staged;
 use crate::simulate::{Loops, Waker, is_simulated};
 use crate::space::Space;
 use crate::store::Done;
@@ -23,6 +20,9 @@ use crate::wal::ring::Ring;
 use crate::wal::space::{Purpose, WalSpace};
 use crate::wal::writer::WriterStats;
 use crate::{LogPosition, StoreError, StoreOptions, Superblock, Usage};
+
+/// Dropped tables that are released at once. Reading this many takes a few milliseconds.
+pub(crate) const RELEASED_INLINE: usize = 16;
 
 type Pressure = Box<dyn Fn() + Send + Sync>;
 
@@ -34,20 +34,22 @@ pub(crate) struct Core {
     pub wal: WalSpace,
     pub queue: Queue,
     pub data: Arc<DataArea>,
-    pub images: Arc<TableArea>,
     pub groups: RwLock<BTreeMap<CopysetId, Arc<GroupInner>>>,
     /// Held while an install admits blocks, so that concurrent installs do not count the same free
     /// space.
     pub admitting: Mutex<()>,
-    /// Retired spaces whose blocks are not all released yet.
-    pub retired: Mutex<Vec<Arc<Space>>>,
+    /// The spaces of groups and of installs, and the retired ones that still have pages or blocks.
+    pub spaces: Mutex<Vec<Arc<Space>>>,
+    /// Read-locked, before any apply lock, for every change that the ledger counts. A checkpoint of
+    /// format 1 write-locks it, so that it captures all maps and the counts at one instant.
+    pub gate: RwLock<()>,
+    /// The host allows format 1.
+    pub may_migrate: AtomicBool,
     pub maintenance: Maintenance,
     /// Sequence of the newest durable root.
     pub root_seq: AtomicU64,
     /// Size of the checkpoint that the newest root refers to.
     pub checkpoint_bytes: AtomicU64,
-    /// Bytes that checkpoints wrote since the open.
-    pub checkpoint_written: AtomicU64,
     pub pressure: RwLock<Option<Pressure>>,
     pub stats: WriterStats,
     /// Set only in a simulation, until the store is closed.
@@ -80,17 +82,11 @@ impl Core {
     pub fn usage(&self) -> Usage {
         let data = &self.data;
         let (free, logged, withheld) = data.free_logged_and_withheld_blocks();
-        let tables = &self.images.cache;
+        let tables = &data.pages.cache;
         let (table_hits, table_misses) = tables.hits_and_misses();
         Usage {
             data_blocks_total: data.blocks_total,
-            // Briefly negative while the flusher assigns one block to several tables.
-            data_blocks_used: data
-                .live
-                .load(Ordering::Relaxed)
-                .cast_signed()
-                .max(0)
-                .cast_unsigned(),
+            data_blocks_used: data.used_blocks(),
             data_blocks_free: free,
             data_blocks_pending_free: data.pending.load(Ordering::Relaxed),
             data_blocks_pinned: data.pinned.load(Ordering::Relaxed),
@@ -106,9 +102,10 @@ impl Core {
             checkpoint_bytes_max: self.superblock.layout.slot_len,
             table_bytes: tables.bytes(),
             table_bytes_max: tables.bytes_max,
+            dirty_table_bytes: data.pages.dirty.bytes(),
             table_hits,
             table_misses,
-            checkpoint_bytes_written: self.checkpoint_written.load(Ordering::Relaxed),
+            checkpoint_bytes_written: data.pages.written_bytes(),
             wal_batches_written: self.stats.batches.load(Ordering::Relaxed),
             wal_records_written: self.stats.records.load(Ordering::Relaxed),
             wal_bytes_written: self.stats.bytes.load(Ordering::Relaxed),
@@ -128,31 +125,59 @@ impl Core {
         receiver.recv().unwrap_or_else(|_| self.device.check())
     }
 
-    /// Releases the blocks of received chunks that will not be installed. That goes through the
-    /// space of their group, whose readers may have pinned some of the same blocks.
-    pub fn discard(&self, space: &Arc<Space>, chunks: impl Iterator<Item = Arc<Chunk>>) {
-        if let Err(error) = space.drop_chunks(chunks) {
-            // The error has failed the store, so the leak is harmless.
-            tracing::error!(%error, "failed to release the blocks of a snapshot");
-        }
-        if space.is_retired() {
-            let mut retired = self.retired.lock();
-            if !retired.iter().any(|known| Arc::ptr_eq(known, space)) {
-                retired.push(space.clone());
-            }
-        }
-        self.wake_for_backlog();
+    pub fn add_space(&self, space: Arc<Space>) -> Arc<Space> {
+        self.spaces.lock().push(space.clone());
+        space
+    }
+
+    pub fn spaces(&self) -> Vec<Arc<Space>> {
+        self.spaces.lock().clone()
     }
 
     /// Takes a space out of use.
-    pub fn retire(&self, space: Arc<Space>) {
-        if space.retire() {
-            self.retired.lock().push(space);
-            self.wake_for_backlog();
+    pub fn retire(&self, space: &Arc<Space>) {
+        // Keeps the space listed until its blocks are queued.
+        let _pin = space.pin();
+        space.retire();
+        // This thread may hold the gate itself.
+        if let Some(_gate) = self.gate.try_read()
+            && let Err(error) = space.release_dropped(RELEASED_INLINE)
+        {
+            tracing::error!(%error, "failed to release the blocks of dropped chunks");
+        }
+        self.wake_for_backlog();
+        self.note_tables_dropped();
+    }
+
+    /// Only a checkpoint frees table space. While that space is low, writes may be rejected and so
+    /// never trigger one.
+    pub fn note_tables_dropped(&self) {
+        if self.checkpoint_bytes.load(Ordering::Relaxed) > self.superblock.layout.slot_len / 2 {
+            self.maintenance.request_checkpoint();
         }
     }
 
-    /// Wakes the maintenance thread if copied or dropped tables await reference counting.
+    /// Waits until the overlay and the dirty pages are below their limits.
+    pub fn wait_for_memory(&self) -> Result<(), StoreError> {
+        let ask_flush = || {
+            self.maintenance.request_flush();
+            self.serve();
+        };
+        if self.device.is_paged() {
+            self.data.pages.dirty.wait_for_room(&self.device, ask_flush)?;
+        }
+        self.data.overlay.wait_for_room(&self.device, ask_flush)
+    }
+
+    /// Wakes the maintenance thread if changes have made a flush or a checkpoint due.
+    pub fn wake_for_changes(&self) {
+        let data = &self.data;
+        if data.overlay.is_half_full() || data.pages.wants_write_back() || data.wants_checkpoint() {
+            self.maintenance.request_flush();
+        }
+    }
+
+    /// Wakes the maintenance thread if dropped pages wait to be released.
     pub fn wake_for_backlog(&self) {
         if self.data.has_backlog() {
             self.maintenance.request_flush();
@@ -164,6 +189,7 @@ impl Core {
         self.queue.wake();
         self.wal.wake();
         self.data.overlay.wake();
+        self.data.pages.dirty.wake();
         self.maintenance.wake();
     }
 
@@ -179,7 +205,8 @@ impl Core {
 /// A fully received snapshot that is waiting to replace a group's state.
 pub(crate) struct PendingInstall {
     pub group: Arc<GroupInner>,
-    pub staged: Staged,
+    /// Has all chunks of the snapshot.
+    pub staged: Arc<Space>,
     pub applied: LogPosition,
     pub state: Bytes,
     pub done: Done,

@@ -7,11 +7,13 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use curve_types::BLOCK_SIZE;
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::StoreError;
 use crate::aligned::AlignedBuf;
 use crate::alloc::{Allocator, BlockOwner};
+use crate::budget::Budget;
+use crate::chunk_map::PageStore;
 use crate::codec::crc32c;
 use crate::health::Device;
 use crate::table::BlockAddr;
@@ -25,6 +27,10 @@ const LOGGED_PART: u64 = 16;
 const LOGGED_BYTES_MAX: u64 = 4 << 30;
 /// A checkpoint is due when it would free 1/`RECLAIM_PART` of the data area.
 const RECLAIM_PART: u64 = 32;
+/// It is also due at these numbers of superseded blocks and of changed counts, which take 32 MiB
+/// and 8 MiB of memory.
+const RECLAIM_BLOCKS_MAX: u64 = 2 << 20;
+const JOURNAL_LEN_MAX: u64 = 1 << 20;
 
 /// Up to this many unreadable blocks are treated as corrupt and repaired from peers: a scratch
 /// costs a few adjacent blocks. A disk that loses more during one process's lifetime is failing.
@@ -42,17 +48,15 @@ pub(crate) struct DataArea {
     /// Payloads up to this length are stored inline in WAL records.
     pub deferred_max: usize,
     pub alloc: Mutex<Allocator>,
-    pub overlay: Overlay,
+    /// The memory of overlay blocks.
+    pub overlay: Budget,
+    pub pages: Arc<PageStore>,
     /// Advances with every pin. No pin newer than `t` references a block superseded at tick `t`.
     clock: AtomicU64,
-    /// Blocks referenced by live tables, including overlay blocks.
-    pub live: AtomicU64,
-    /// References from live tables beyond each block's first; see `Allocator::shared`.
-    pub shared: AtomicU64,
-    /// Tables of dropped chunks whose blocks are still counted in `live`.
+    /// Blocks of the overlay and of installs that will need a disk address.
+    pub unplaced: AtomicU64,
+    /// Dropped pages, whose blocks still count as used.
     pub dropped: AtomicU64,
-    /// Tables of copies whose blocks are not in `shared` yet.
-    pub uncounted: AtomicU64,
     /// Superseded blocks not yet released.
     pub pending: AtomicU64,
     /// The part of `pending` that only views and installs pin, as of the last release.
@@ -66,25 +70,18 @@ pub(crate) struct DataArea {
 }
 
 impl DataArea {
-    pub fn new(
-        device: Arc<Device>,
-        offset: u64,
-        alloc: Allocator,
-        overlay: Overlay,
-        total: u64,
-    ) -> Self {
+    pub fn new(pages: Arc<PageStore>, offset: u64, alloc: Allocator, overlay: Budget) -> Self {
         Self {
-            device,
+            device: pages.device.clone(),
             offset,
-            blocks_total: total,
+            blocks_total: pages.areas.data_blocks,
             deferred_max: 0,
-            shared: AtomicU64::new(alloc.shared()),
             alloc: Mutex::new(alloc),
             overlay,
+            pages,
             clock: AtomicU64::new(1),
-            live: AtomicU64::new(0),
+            unplaced: AtomicU64::new(0),
             dropped: AtomicU64::new(0),
-            uncounted: AtomicU64::new(0),
             pending: AtomicU64::new(0),
             pinned: AtomicU64::new(0),
             losses: AtomicU32::new(1),
@@ -98,39 +95,34 @@ impl DataArea {
         Self { deferred_max: DEFERRED_MAX, ..self }
     }
 
-    /// Whether tables of copied or dropped chunks await reference counting.
+    /// Whether dropped pages wait to be released.
     pub fn has_backlog(&self) -> bool {
-        [&self.dropped, &self.uncounted].iter().any(|tables| tables.load(Ordering::Relaxed) > 0)
+        self.dropped.load(Ordering::Relaxed) > 0
     }
 
     pub fn writes(&self) -> MutexGuard<'_, Commits> {
         self.writes.lock()
     }
 
-    /// Adds a table reference to each block. Returns the increase of `shared`.
-    pub fn share(&self, blocks: impl Iterator<Item = u32>) -> u64 {
-        let mut alloc = self.alloc.lock();
-        let before = alloc.shared();
-        blocks.for_each(|block| alloc.share(block));
-        self.shared.store(alloc.shared(), Ordering::Relaxed);
-        alloc.shared() - before
+    /// Blocks that tables refer to or will refer to.
+    pub fn used_blocks(&self) -> u64 {
+        self.pages.ledger.used_blocks() + self.unplaced.load(Ordering::Relaxed)
     }
 
-    /// Like `share`, for blocks that `live` counted once per table while they were in the overlay.
-    pub fn share_flushed(&self, blocks: impl Iterator<Item = u32>) {
-        let shared = self.share(blocks);
-        self.live.fetch_sub(shared, Ordering::Relaxed);
-    }
-
-    /// Drops a reference to each shared block and removes it from `blocks`, leaving those that only
-    /// this table referenced.
-    pub fn unshare(&self, blocks: &mut Vec<u32>) {
-        if blocks.is_empty() || self.shared.load(Ordering::Relaxed) == 0 {
-            return;
+    /// Accounts for a change in the number of overlay blocks, and of those without a disk address.
+    pub fn note_overlay(&self, in_memory: i64, unplaced: i64) {
+        if unplaced != 0 {
+            self.unplaced.fetch_add(unplaced.cast_unsigned(), Ordering::Relaxed);
         }
-        let mut alloc = self.alloc.lock();
-        blocks.retain(|block| !alloc.unshare(*block));
-        self.shared.store(alloc.shared(), Ordering::Relaxed);
+        match in_memory > 0 {
+            true => self.overlay.add(in_memory.unsigned_abs() * BLOCK_SIZE),
+            false => self.overlay.remove(in_memory.unsigned_abs() * BLOCK_SIZE),
+        }
+    }
+
+    /// The address for a block that is lost.
+    pub fn next_loss(&self) -> BlockAddr {
+        BlockAddr::lost(self.losses.fetch_add(1, Ordering::Relaxed))
     }
 
     /// A tick later than every supersession so far.
@@ -169,38 +161,39 @@ impl DataArea {
         pending.saturating_sub(self.pinned.load(Ordering::Relaxed))
     }
 
-    /// Whether enough blocks are reclaimable to justify a checkpoint.
+    /// Whether a checkpoint would free enough blocks or memory.
     pub fn wants_checkpoint(&self) -> bool {
-        self.reclaimable() > self.blocks_total / RECLAIM_PART
+        self.reclaimable() > (self.blocks_total / RECLAIM_PART).min(RECLAIM_BLOCKS_MAX)
+            || self.pages.ledger.journal_len() > JOURNAL_LEN_MAX
     }
 
     pub fn device_offset(&self, block: u32) -> u64 {
         self.offset + u64::from(block) * BLOCK_SIZE
     }
 
-    /// Reads blocks into `buf`, coalescing contiguous ones. Returns the index of the first block
+    /// Reads blocks into `buf`, all extents at once. Returns the index of the first block
     /// that is unreadable or fails its checksum, if any.
     pub fn read_verified(
         &self,
         addrs: &[BlockAddr],
         buf: &mut [u8],
     ) -> Result<Option<usize>, StoreError> {
-        let mut at = 0;
+        let (mut reads, mut rest) = (Vec::new(), &mut *buf);
         for run in addrs.chunk_by(|one, next| one.block + 1 == next.block) {
-            let bytes = &mut buf[at * BLOCK_SIZE as usize..][..run.len() * BLOCK_SIZE as usize];
-            let read = self.device.disk().read_at(bytes, self.device_offset(run[0].block));
-            if read.is_err()
-                && let Some(unreadable) = self.read_singly(run, bytes)?
-            {
-                let end = at + unreadable;
-                return Ok(first_bad(&addrs[..end], buf).or(Some(end)));
-            }
-            at += run.len();
+            let bytes;
+            (bytes, rest) = rest.split_at_mut(run.len() * BLOCK_SIZE as usize);
+            reads.push((self.device_offset(run[0].block), bytes));
+        }
+        if self.device.disk().read_all_at(&mut reads).is_err()
+            && let Some(end) =
+                self.read_singly(addrs, &mut buf[..addrs.len() * BLOCK_SIZE as usize])?
+        {
+            return Ok(first_bad(&addrs[..end], buf).or(Some(end)));
         }
         Ok(first_bad(addrs, buf))
     }
 
-    /// Reads a run block by block, up to the first unreadable one, and returns that one's index.
+    /// Reads block by block, up to the first unreadable one, and returns that one's index.
     fn read_singly(
         &self,
         run: &[BlockAddr],
@@ -246,7 +239,7 @@ impl DataArea {
                 let what = format!(
                     "no free block for applied data: {} in use, {} superseded but still referenced by \
                      the last checkpoint or a view",
-                    self.live.load(Ordering::Relaxed),
+                    self.used_blocks(),
                     self.pending.load(Ordering::Relaxed)
                 );
                 return Err(StoreError::NoSpace { what });
@@ -304,59 +297,4 @@ pub(crate) fn is_written(
 pub(crate) fn first_bad(addrs: &[BlockAddr], buf: &[u8]) -> Option<usize> {
     let mut blocks = addrs.iter().zip(buf.chunks_exact(BLOCK_SIZE as usize));
     blocks.position(|(addr, bytes)| crc32c(bytes) != addr.crc)
-}
-
-/// Accounts for overlay memory, and applies back-pressure until the flusher catches up.
-pub(crate) struct Overlay {
-    pub bytes_max: u64,
-    bytes: AtomicU64,
-    gate: Mutex<()>,
-    room: Condvar,
-}
-
-impl Overlay {
-    pub fn new(bytes_max: u64) -> Self {
-        Self { bytes_max, bytes: AtomicU64::new(0), gate: Mutex::new(()), room: Condvar::new() }
-    }
-
-    pub fn bytes(&self) -> u64 {
-        self.bytes.load(Ordering::Relaxed)
-    }
-
-    /// Whether the flusher should run. The threshold is low enough that applying rarely waits.
-    pub fn wants_flush(&self) -> bool {
-        self.bytes() > self.bytes_max / 2
-    }
-
-    pub fn add_blocks(&self, count: u64) {
-        self.bytes.fetch_add(count * BLOCK_SIZE, Ordering::Relaxed);
-    }
-
-    pub fn remove_blocks(&self, count: u64) {
-        if count > 0
-            && self.bytes.fetch_sub(count * BLOCK_SIZE, Ordering::Relaxed) >= self.bytes_max
-        {
-            self.wake();
-        }
-    }
-
-    pub fn wake(&self) {
-        drop(self.gate.lock());
-        self.room.notify_all();
-    }
-
-    /// Waits until the overlay is below its limit or the store has failed.
-    pub fn wait_for_room(&self, device: &Device, ask_flush: impl Fn()) -> Result<(), StoreError> {
-        device.check()?;
-        if self.bytes() < self.bytes_max {
-            return Ok(());
-        }
-        ask_flush();
-        let mut gate = self.gate.lock();
-        while self.bytes() >= self.bytes_max {
-            device.check()?;
-            self.room.wait(&mut gate);
-        }
-        Ok(())
-    }
 }

@@ -37,6 +37,10 @@ pub trait Disk: Send + Sync + 'static {
     }
     /// Fills `buf` from `offset`.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()>;
+    /// Fills several buffers, each from its offset, in any order and concurrently if possible.
+    fn read_all_at(&self, reads: &mut [(u64, &mut [u8])]) -> io::Result<()> {
+        reads.iter_mut().try_for_each(|(offset, buf)| self.read_at(buf, *offset))
+    }
     /// Writes all of `buf` at `offset`.
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()>;
     /// Writes several buffers, each at its offset, in any order and concurrently if possible.
@@ -94,6 +98,10 @@ impl<D: Disk + ?Sized> Disk for Arc<D> {
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
         (**self).read_at(buf, offset)
+    }
+
+    fn read_all_at(&self, reads: &mut [(u64, &mut [u8])]) -> io::Result<()> {
+        (**self).read_all_at(reads)
     }
 
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {

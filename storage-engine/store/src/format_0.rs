@@ -13,12 +13,12 @@ use curve_types::{
 
 use crate::aligned::AlignedBuf;
 use crate::checkpoint::{GroupMeta, Reader, Writer};
-use crate::chunk::Chunk;
-use crate::chunk_map::ChunkMap;
-use crate::codec::{Get, crc32c};
+use crate::chunk::{Chunk, Origin};
+use crate::chunk_map::PageStore;
+use crate::codec::{Get, Put, crc32c};
 use crate::disk::{Disk, SimDisk};
 use crate::health::Device;
-use crate::images::{Content, ImageWriter, Packer, TableArea};
+use crate::images::{Content, ImageWriter, Kind};
 use crate::payload::Blocks;
 use crate::root::{self, Root};
 use crate::superblock::{self, Layout};
@@ -63,7 +63,7 @@ fn expected_superblock() -> Superblock {
         data_offset: 0x11d_5000,
         data_blocks: DATA_BLOCKS,
     };
-    Superblock { cluster, device, name, size, layout }
+    Superblock { cluster, device, name, size, format: 0, layout }
 }
 
 fn at(term: u64, index: u64) -> LogPosition {
@@ -71,7 +71,7 @@ fn at(term: u64, index: u64) -> LogPosition {
 }
 
 /// The content of a data block.
-fn content(block: u32) -> Vec<u8> {
+pub(crate) fn content(block: u32) -> Vec<u8> {
     let mut bytes = format!("block {block}").into_bytes();
     bytes.resize(BLOCK_SIZE as usize, 0);
     bytes
@@ -134,9 +134,10 @@ fn meta() -> GroupMeta {
 
 /// The chunks of group 3: a list, an image with a change and a hole, the same table in another
 /// volume, a full image, and the second of two short tables with a change.
-fn chunks(images: &mut ImageWriter<'_>) -> ChunkMap {
+fn chunks(images: &mut ImageWriter<'_>) -> Vec<(ChunkKey, Chunk)> {
     let mut image = |blocks: &[(u16, TableBlock)]| {
         let image = images.add(Content::long(blocks)).expect("write").expect("room");
+        images.flush().expect("write");
         Table::on_image((image, 0), Vec::new(), blocks.len() as u16)
     };
     let key = |volume: u8, index| ChunkKey {
@@ -152,21 +153,23 @@ fn chunks(images: &mut ImageWriter<'_>) -> ChunkMap {
     let all: Vec<(u16, TableBlock)> =
         (0..BLOCKS_PER_CHUNK as u16).map(|index| listed(index, 15, 5)).collect();
     let full = image(&all);
-    let mut short = Packer::default();
-    assert!(short.add(&list) && short.add(&Table::listed(vec![listed(5, 12, 6)])));
-    let short = images.add(short.finish()).expect("write").expect("room");
+    // Only versions up to 0.2.0 write such images.
+    let mut short = Vec::new();
+    list.encode(&mut short);
+    Table::listed(vec![listed(5, 12, 6)]).encode(&mut short);
+    short.put_bytes(&vec![0; BLOCK_SIZE as usize - short.len()]);
+    let short =
+        images.add(Kind::Short.decode(&short).expect("valid")).expect("write").expect("room");
     let short = Table::on_image((short, 1), vec![listed(6, 13, 7)], 2);
     let (changed, origin) = (Arc::new(changed), key(1, 1).volume);
-    [
-        (key(1, 0), Chunk::restored(Arc::new(list), 100, 0, None)),
-        (key(1, 1), Chunk::restored(changed.clone(), 640, 0, None)),
-        (key(1, 2), Chunk::restored(Arc::new(full), 320, 0, None)),
-        (key(2, 1), Chunk::restored(changed, 630, 629, Some(origin))),
-        (key(2, 2), Chunk::restored(Arc::new(short), 640, 0, None)),
+    let original = |table, changed| Chunk::new(table, None, changed, Origin::default());
+    vec![
+        (key(1, 0), original(Arc::new(list), 100)),
+        (key(1, 1), original(changed.clone(), 640)),
+        (key(1, 2), original(Arc::new(full), 320)),
+        (key(2, 1), Chunk::new(changed, None, 630, Origin { born: 629, base: Some(origin) })),
+        (key(2, 2), original(Arc::new(short), 640)),
     ]
-    .map(|(key, chunk)| (key, Arc::new(chunk)))
-    .into_iter()
-    .collect()
 }
 
 fn header() -> BatchHeader {
@@ -182,8 +185,8 @@ fn header() -> BatchHeader {
     }
 }
 
-fn table_area(disk: &Arc<SimDisk>, superblock: &Superblock) -> Arc<TableArea> {
-    TableArea::new(Arc::new(Device::new(disk.clone())), superblock.layout.images(), 1 << 20)
+fn page_store(disk: &Arc<SimDisk>, superblock: &Superblock) -> Arc<PageStore> {
+    PageStore::new(Arc::new(Device::new(disk.clone())), &superblock.layout, 1 << 20)
 }
 
 /// The device as the current code writes it.
@@ -211,14 +214,14 @@ fn written() -> Arc<SimDisk> {
     }
     let mut header = header();
     write(superblock.layout.wal_offset, batch.finish(superblock.salt(), &mut header));
-    let area = table_area(&disk, &superblock);
-    let mut images = ImageWriter::new(&area);
+    let store = page_store(&disk, &superblock);
+    let mut images = ImageWriter::new(&store.images);
     let chunks = chunks(&mut images);
     images.flush().expect("write images");
     let mut writer = Writer::new(&*disk, &superblock, 1);
     writer.group_count(1);
-    writer.group(CopysetId(3), &meta(), chunks.len());
-    chunks.iter().for_each(|(key, chunk)| writer.chunk(key, &chunk));
+    writer.group(CopysetId(3), &meta(), chunks.len() as u64);
+    chunks.iter().for_each(|(key, chunk)| writer.chunk(*key, chunk));
     let (frames, frames_crc) = writer.finish().expect("write frames");
     let root = Root {
         seq: 1,
@@ -235,7 +238,7 @@ fn written() -> Arc<SimDisk> {
 }
 
 /// Dumps a disk in the format of `BYTES`.
-fn text_of(disk: &SimDisk) -> String {
+pub(crate) fn text_of(disk: &SimDisk) -> String {
     let blocks = disk.find_where(|block| block.iter().any(|byte| *byte != 0));
     let mut text = String::new();
     for region in blocks.chunk_by(|one, next| one + BLOCK_SIZE == *next) {
@@ -258,7 +261,7 @@ fn text_of(disk: &SimDisk) -> String {
 }
 
 /// The inverse of `text_of`.
-fn disk_of(text: &str, len: u64) -> Arc<SimDisk> {
+pub(crate) fn disk_of(text: &str, len: u64) -> Arc<SimDisk> {
     let disk = SimDisk::new(len);
     let number = |text: &str, radix| u64::from_str_radix(text, radix).expect("a number");
     for line in text.lines() {
@@ -278,7 +281,7 @@ fn disk_of(text: &str, len: u64) -> Arc<SimDisk> {
     Arc::new(disk)
 }
 
-fn released() -> (&'static str, &'static str) {
+pub(crate) fn released() -> (&'static str, &'static str) {
     BYTES.split_once("log\n").expect("two devices")
 }
 
@@ -311,6 +314,7 @@ fn the_released_bytes_decode_to_the_expected_values() {
         head_lsn: 4096,
         head_seq: 2,
         generation: 1,
+        directory: None,
     };
     assert_eq!(root, expected);
     check_log(&disk.peek(superblock.layout.wal_offset, 4096), superblock.salt());
@@ -338,28 +342,30 @@ fn check_log(batch: &[u8], salt: u64) {
 }
 
 fn check_checkpoint(disk: &Arc<SimDisk>, superblock: &Superblock, root: &Root) {
-    let area = table_area(disk, superblock);
+    let store = page_store(disk, superblock);
     let sound = "a checkpoint that is sound";
-    let mut reader = Reader::new(&**disk, superblock, root, &area).ok().expect(sound);
+    let mut reader = Reader::new(&**disk, superblock, root, &store).ok().expect(sound);
     assert_eq!(reader.u32().ok(), Some(1));
     assert_eq!(reader.group().ok(), Some((CopysetId(3), meta())));
-    let found = reader.chunks().ok().expect(sound);
+    let count = reader.u64().ok().expect(sound);
+    let found: Vec<_> = (0..count).map(|_| reader.chunk().ok().expect(sound)).collect();
     reader.finish().ok().expect(sound);
-    assert_eq!(reader.tables.iter().map(|(_, chunks)| *chunks).collect::<Vec<_>>(), [1, 2, 1, 1]);
+    assert_eq!(found.iter().map(|(_, it)| it.table().id().0).collect::<Vec<_>>(), [0, 1, 2, 1, 3]);
     // Build the expected chunks on another disk, so that they cannot fill gaps in the fixture.
-    let other = table_area(&Arc::new(SimDisk::new(SIZE)), superblock);
-    let mut images = ImageWriter::new(&other);
+    let other = page_store(&Arc::new(SimDisk::new(SIZE)), superblock);
+    let mut images = ImageWriter::new(&other.images);
     let expected = chunks(&mut images);
     images.flush().expect("write images");
     let said = |chunk: &Chunk| {
         let image = chunk.table().image().map(|image| (image.kind(), image.crc()));
         let blocks = chunk.open().expect("an image that is sound").table_blocks();
-        (format!("{chunk:?}"), image, blocks)
+        let table = (format!("{:?}", chunk.table().image()), chunk.table().changes().to_vec());
+        (chunk.changed(), chunk.origin(), table, image, blocks)
     };
     assert_eq!(found.len(), expected.len());
     for ((key, found), (expected_key, expected)) in found.iter().zip(expected.iter()) {
         assert_eq!(key, expected_key);
-        assert_eq!(said(&found), said(&expected), "chunk {key}");
+        assert_eq!(said(found), said(expected), "chunk {key}");
     }
 }
 

@@ -8,15 +8,15 @@ use std::sync::{Arc, LazyLock, mpsc};
 use curve_types::{ClusterId, CopysetId, DeviceId};
 
 use crate::aligned::AlignedBuf;
+use crate::chunk_map::PageStore;
 use crate::codec::{Get, Put, crc32c};
 use crate::disk::{ALIGN, SimDisk};
 use crate::health::Device;
-use crate::images::TableArea;
 use crate::root::{self, Root};
 use crate::superblock::format_small;
 use crate::wal::format::{BatchBuilder, BatchHeader};
 use crate::wal::ring::Ring;
-use crate::{Disk, FormatOptions, Store, StoreOptions, Superblock, checkpoint};
+use crate::{Disk, FormatOptions, RecoveredGroup, Store, StoreOptions, Superblock, checkpoint};
 
 const SIZE: u64 = 64 << 20;
 const WAL_LEN: u64 = 1 << 20;
@@ -27,9 +27,7 @@ const BLOCKS: u64 = 64;
 /// byte of body length, and the body. Returns the index of each group's last entry if the device
 /// opens.
 pub fn open_log(data: &[u8]) -> Option<Vec<Option<u64>>> {
-    let disk = with_log_of(data);
-    open_twice(&disk)?;
-    let (_store, groups) = Store::open(disk, StoreOptions::default()).ok()?;
+    let (_, groups) = open_twice(&with_log_of(data))?;
     Some(groups.iter().map(|found| found.log_state.last.map(|last| last.index)).collect())
 }
 
@@ -87,7 +85,7 @@ pub fn open_checkpoint(data: &[u8]) -> Option<u64> {
     if images_len > 0 {
         write_checkpoint(&disk, &superblock, &data[..data.len() - images_len]);
     }
-    open_twice(&disk)
+    open_twice(&disk).map(|(used, _)| used)
 }
 
 /// None if `data` does not fit into a slot.
@@ -108,9 +106,8 @@ pub(crate) fn write_checkpoint(
 /// Writes the images that the checkpoint refers to, forged to match its checksums. Their content
 /// comes from the bytes after the checkpoint's end, whose count is returned.
 fn write_images(disk: &Arc<SimDisk>, superblock: &Superblock, root: &Root) -> usize {
-    let area = Arc::new(Device::new(disk.clone()));
-    let area = TableArea::new(area, superblock.layout.images(), 0);
-    let reader = checkpoint::Reader::new(&**disk, superblock, root, &area);
+    let store = PageStore::new(Arc::new(Device::new(disk.clone())), &superblock.layout, 0);
+    let reader = checkpoint::Reader::new(&**disk, superblock, root, &store);
     let Ok(mut reader) = reader else { return 0 };
     let groups = reader.u32().unwrap_or(0);
     if !(0..groups).all(|_| reader.group().is_ok() && reader.chunks().is_ok()) {
@@ -119,7 +116,7 @@ fn write_images(disk: &Arc<SimDisk>, superblock: &Superblock, root: &Root) -> us
     let content: Vec<u8> = std::iter::from_fn(|| reader.u8().ok()).collect();
     let mut rest = content.iter().copied().chain(std::iter::repeat(0));
     let mut seen = HashSet::new();
-    let images = reader.tables.iter().filter_map(|(table, _)| table.image());
+    let images = reader.tables.iter().filter_map(|table| table.image());
     for image in images.filter(|image| seen.insert(image.places())) {
         let mut bytes: Vec<u8> = rest.by_ref().take(image.kind().encoded_len() - 4).collect();
         bytes.put_u32(suffix_for(&bytes, image.crc()));
@@ -128,7 +125,7 @@ fn write_images(disk: &Arc<SimDisk>, superblock: &Superblock, root: &Root) -> us
             let mut block = AlignedBuf::with_capacity(ALIGN);
             block.put(bytes);
             block.pad();
-            disk.write_at(&block, area.offset_of(*place)).expect("a simulated disk");
+            disk.write_at(&block, store.images.offset_of(*place)).expect("a simulated disk");
         }
     }
     content.len()
@@ -162,23 +159,25 @@ pub(crate) fn formatted() -> (Arc<SimDisk>, Superblock) {
     (Arc::new(disk.after_crash(|| true)), superblock.clone())
 }
 
-fn open_twice(disk: &Arc<SimDisk>) -> Option<u64> {
+/// Migrates the device in between. Returns the used blocks, and the groups of the second open.
+fn open_twice(disk: &Arc<SimDisk>) -> Option<(u64, Vec<RecoveredGroup>)> {
     let (store, groups) = Store::open(disk.clone(), StoreOptions::default()).ok()?;
     let used = store.usage().data_blocks_used;
     for found in &groups {
         // Payloads and blocks may be corrupt, so errors are acceptable here.
         let _ = found.group.entries(0..u64::MAX, usize::MAX);
         let view = found.group.view().expect("the group is there");
-        for key in view.chunks() {
+        for key in view.chunks().expect("pages that are in memory") {
             for run in view.block_ranges(key).expect("tables that were read once") {
                 let _ = view.read(key, run);
             }
         }
     }
+    store.allow_pages();
     let (answer, answered) = mpsc::channel();
     store.checkpoint(Box::new(move |result| drop(answer.send(result))));
     answered.recv().expect("an answer").expect("a checkpoint of what was opened");
     drop((store, groups));
-    Store::open(disk.clone(), StoreOptions::default()).expect("open again");
-    Some(used)
+    let verified = StoreOptions { verify: true, ..StoreOptions::default() };
+    Some((used, Store::open(disk.clone(), verified).expect("open again").1))
 }

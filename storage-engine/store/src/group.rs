@@ -11,7 +11,6 @@ use curve_types::{ChunkKey, CopysetId, Payload, VolumeId};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use crate::core::Core;
-use crate::install::Staged;
 use crate::log::index::{LogIndex, check_entries};
 use crate::payload::{self, Blocks};
 use crate::space::{BegunRead, Fetched, Space};
@@ -139,20 +138,15 @@ impl GroupInner {
         }
     }
 
-    /// Swaps in a snapshot's state. The caller holds the apply lock. Returns false, without effect,
-    /// if the group was removed.
-    pub fn install(
-        &self,
-        staged: &Staged,
-        applied: LogPosition,
-        state: Bytes,
-    ) -> Result<bool, StoreError> {
-        let installed = self.space.install(staged)?;
+    /// Swaps in a snapshot's state, and leaves the old chunks in `staged`. The caller holds the
+    /// apply lock. Returns false, without effect, if the group was removed.
+    pub fn install(&self, staged: &Space, applied: LogPosition, state: Bytes) -> bool {
+        let installed = self.space.swap(staged);
         if installed {
             let mut last = self.last_state.lock();
             *last = (Some(applied), state);
         }
-        Ok(installed)
+        installed
     }
 
     /// Restarts the log after an installed snapshot, in memory and in the WAL. `NoGroup` if the
@@ -402,16 +396,13 @@ impl Group {
     }
 
     /// Starts applying the entry at `index`, or several entries up to it as one unit. Blocks while
-    /// the overlay is full. The guard excludes checkpoints, views and installs, so they see whole
+    /// the overlay or the dirty pages are at their limit. The guard excludes checkpoints, views and installs, so they see whole
     /// entries. Drop it only after advancing the state machine's applied position, and do not call
     /// log methods while holding it: they may wait for a checkpoint.
     pub fn begin_apply(&self, index: u64) -> Result<Apply<'_>, StoreError> {
         let core = self.core();
-        core.data.overlay.wait_for_room(&core.device, || {
-            core.maintenance.request_flush();
-            core.serve();
-        })?;
-        let excluded = self.inner.lock_apply();
+        core.wait_for_memory()?;
+        let excluded = (core.gate.read(), self.inner.lock_apply());
         self.inner.begun.fetch_max(index, Ordering::Relaxed);
         Ok(Apply::new(self, self.inner.space.clone(), index, excluded))
     }
@@ -450,15 +441,16 @@ impl Group {
         self.inner.space.begin_read(key, offset, len, fetched)
     }
 
-    /// All chunks that hold data now, in order. `NoGroup` if the group was removed.
+    /// All chunks that hold data now, in order. Reads all pages. `NoGroup` if the group was removed.
     pub fn chunk_keys(&self) -> Result<Vec<ChunkKey>, StoreError> {
-        self.inner.space.chunk_keys().ok_or(StoreError::NoGroup(self.id()))
+        self.inner.space.current_chunks().ok_or(StoreError::NoGroup(self.id()))?.keys()
     }
 
     /// Allocated blocks per volume; a shared block counts for each volume. `NoGroup` if the group
     /// was removed.
     pub fn used_blocks(&self) -> Result<BTreeMap<VolumeId, u64>, StoreError> {
-        self.inner.space.used_blocks().ok_or(StoreError::NoGroup(self.id()))
+        let chunks = self.inner.space.current_chunks().ok_or(StoreError::NoGroup(self.id()))?;
+        Ok(chunks.blocks_by_volume())
     }
 
     /// Counts the blocks that overlap the range and whose overwrite would free nothing.

@@ -1,10 +1,11 @@
 //! Disk access that fails the store on the first error.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
-use crate::{Disk, StoreError};
+use crate::{Disk, StoreError, suspect};
 
 type FailureCallback = Box<dyn FnOnce(StoreError) + Send>;
 
@@ -15,11 +16,28 @@ pub(crate) struct Device {
     callback: Mutex<Option<FailureCallback>>,
     /// Wakes all waiting threads on failure.
     wakers: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    /// Whether the device has format 1, which is opened without reading all of its metadata.
+    is_paged: AtomicBool,
 }
 
 impl Device {
     pub fn new(disk: Arc<dyn Disk>) -> Self {
-        Self { disk, failure: OnceLock::new(), callback: Mutex::new(None), wakers: OnceLock::new() }
+        Self {
+            disk,
+            failure: OnceLock::new(),
+            callback: Mutex::new(None),
+            wakers: OnceLock::new(),
+            is_paged: AtomicBool::new(false),
+        }
+    }
+
+    pub fn is_paged(&self) -> bool {
+        self.is_paged.load(Ordering::Acquire)
+    }
+
+    /// Called once the root of a format 1 checkpoint is durable.
+    pub fn set_paged(&self) {
+        self.is_paged.store(true, Ordering::Release);
     }
 
     /// Raw access, for callers that handle errors themselves.
@@ -74,6 +92,17 @@ impl Device {
             self.call_back(error.clone());
         }
         error
+    }
+
+    /// Like `fail`, and makes the next open verify all metadata.
+    pub fn fail_for_metadata(&self, error: StoreError) -> StoreError {
+        if self.is_paged()
+            && self.failure.get().is_none()
+            && let Err(error) = suspect::set(self.disk(), true)
+        {
+            tracing::error!(%error, "failed to mark the device for verification");
+        }
+        self.fail(error)
     }
 
     pub fn read(&self, step: &'static str, buf: &mut [u8], offset: u64) -> Result<(), StoreError> {

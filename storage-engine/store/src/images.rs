@@ -1,76 +1,103 @@
-//! Table images: immutable on-disk copies of chunk tables, in an area of their own. A checkpoint
-//! writes new images to free blocks. The blocks of an unreferenced image are freed once a later
-//! checkpoint is durable. A bounded cache keeps images in memory.
+//! Table images: immutable on-disk copies of chunk tables, in an area of their own. New images go
+//! to free blocks. An image's blocks are freed once no page refers to it, nothing in memory uses it,
+//! and a later checkpoint is durable.
 
-mod cache;
 mod content;
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 
 use curve_types::BLOCK_SIZE;
 use parking_lot::Mutex;
 
 use crate::StoreError;
-use crate::aligned::AlignedBuf;
+use crate::aligned::{AlignedBuf, PooledBuf};
 use crate::alloc::{Allocator, BlockOwner};
+use crate::batch::{BATCH_LEN, BlockBatch};
+use crate::cache::{Cache, Cached};
 use crate::codec::{Malformed, crc32c};
 use crate::health::Device;
 use crate::table::{Loaded, Table};
-use cache::Cache;
 
-pub(crate) use content::{Content, ImageTable, Kind, Packer};
+pub(crate) use content::{Content, ImageTable, Kind};
 
 const BLOCK: usize = BLOCK_SIZE as usize;
 /// Blocks in the largest image.
 const PLACES_MAX: usize = 4;
-/// Most bytes per read or write.
-const BATCH_LEN: usize = 1 << 20;
 
 /// The device area for images, and its allocator.
 pub(crate) struct TableArea {
     device: Arc<Device>,
     offset: u64,
+    blocks: u32,
     alloc: Mutex<Allocator>,
+    /// The images in memory, by their first block. Pages that have the same image share its content.
+    known: Mutex<HashMap<u32, Weak<Image>>>,
     /// Blocks of unreferenced images, not freed yet.
     dead: Mutex<Vec<u32>>,
-    pub cache: Cache,
+    cache: Arc<Cache>,
 }
 
 impl TableArea {
-    /// `bytes_max` is the capacity of the image cache.
-    pub fn new(device: Arc<Device>, at: Range<u64>, bytes_max: u64) -> Arc<Self> {
+    pub fn new(device: Arc<Device>, at: Range<u64>, cache: Arc<Cache>) -> Arc<Self> {
+        let blocks = ((at.end - at.start) / BLOCK_SIZE) as u32;
         Arc::new(Self {
             device,
             offset: at.start,
-            alloc: Mutex::new(Allocator::new(((at.end - at.start) / BLOCK_SIZE) as u32)),
+            blocks,
+            alloc: Mutex::new(Allocator::new(blocks)),
+            known: Mutex::default(),
             dead: Mutex::default(),
-            cache: Cache::new(bytes_max),
+            cache,
         })
     }
 
-    /// Registers an image found in a checkpoint.
+    /// Sets the blocks that are in use at the open; see `Allocator::with_tables`.
+    pub fn restore(&self, in_use: impl Fn(u64) -> u64) {
+        *self.alloc.lock() = Allocator::with_tables(self.blocks, in_use);
+    }
+
+    /// The image that a stored table refers to.
     pub fn found(
         self: &Arc<Self>,
         places: &[u32],
         kind: Kind,
         crc: u32,
     ) -> Result<Arc<Image>, Malformed> {
-        let mut alloc = self.alloc.lock();
-        if !places.iter().all(|place| alloc.claim(*place, BlockOwner::Table)) {
-            return Err(Malformed("a table image is out of range or overlaps another"));
+        if places.iter().any(|place| *place >= self.blocks) {
+            return Err(Malformed("a table image is out of range"));
         }
-        Ok(Arc::new(Image::new(self, places, kind, crc, None)))
+        let image = {
+            let mut known = self.known.lock();
+            known.get(&places[0]).and_then(Weak::upgrade).unwrap_or_else(|| {
+                let image = Arc::new(Image::new(self, places, kind, crc));
+                image.set_referenced(true);
+                known.insert(places[0], Arc::downgrade(&image));
+                image
+            })
+        };
+        match (image.places(), image.kind, image.crc) == (places, kind, crc) {
+            true => Ok(image),
+            false => Err(Malformed("two table images overlap")),
+        }
     }
 
-    /// Frees the blocks of unreferenced images. Call this once a checkpoint is durable, while still
-    /// holding references to all of its tables.
-    pub fn release(&self) {
-        let dead = std::mem::take(&mut *self.dead.lock());
+    /// The blocks of the images that no checkpoint from now on refers to.
+    pub fn take_dead(&self) -> Vec<u32> {
+        std::mem::take(&mut *self.dead.lock())
+    }
+
+    /// Frees the result of `take_dead`, once a later checkpoint is durable.
+    pub fn release(&self, dead: Vec<u32>) {
         let mut alloc = self.alloc.lock();
         dead.into_iter().for_each(|place| alloc.release(place, BlockOwner::Table));
+    }
+
+    /// Whether the largest image may not fit.
+    pub fn is_full(&self) -> bool {
+        self.alloc.lock().free_blocks() < PLACES_MAX as u64
     }
 
     fn take(&self, count: usize) -> Option<Vec<u32>> {
@@ -89,9 +116,17 @@ impl TableArea {
     pub fn offset_of(&self, place: u32) -> u64 {
         self.offset + u64::from(place) * BLOCK_SIZE
     }
+
+    fn read(&self, buf: &mut [u8], place: u32) -> Result<(), StoreError> {
+        let offset = self.offset_of(place);
+        self.device.disk().read_at(buf, offset).map_err(|source| {
+            self.device.fail_for_metadata(StoreError::io("read table images", offset, source))
+        })
+    }
 }
 
-/// One long table, which similar chunks may share as their base, or several unrelated short tables.
+/// One long table, which similar chunks may share as their base. Versions up to 0.2.0 also wrote
+/// images with several unrelated short tables.
 pub(crate) struct Image {
     area: Arc<TableArea>,
     places: [u32; PLACES_MAX],
@@ -101,6 +136,8 @@ pub(crate) struct Image {
     content: Mutex<Option<Content>>,
     /// The reference bit of the CLOCK cache.
     used: AtomicBool,
+    /// Whether the ledger counts a reference. It changes only through an `Image` in memory.
+    is_referenced: AtomicBool,
 }
 
 impl std::fmt::Debug for Image {
@@ -112,23 +149,44 @@ impl std::fmt::Debug for Image {
 impl Drop for Image {
     fn drop(&mut self) {
         self.evict();
-        let mut dead = self.area.dead.lock();
-        dead.extend(self.places());
+        let mut known = self.area.known.lock();
+        // Another thread may have replaced the entry already.
+        if known.get(&self.places[0]).is_some_and(|image| std::ptr::eq(image.as_ptr(), self)) {
+            known.remove(&self.places[0]);
+        }
+        drop(known);
+        if !self.is_referenced.load(Ordering::Relaxed) {
+            self.area.dead.lock().extend(self.places());
+        }
+    }
+}
+
+impl Cached for Image {
+    fn take_used(&self) -> bool {
+        self.used.swap(false, Ordering::Relaxed)
+    }
+
+    fn evict(&self) -> bool {
+        if self.content.lock().take().is_some() {
+            self.area.cache.evicted(self.memory_len());
+        }
+        true
     }
 }
 
 impl Image {
-    fn new(
-        area: &Arc<TableArea>,
-        taken: &[u32],
-        kind: Kind,
-        crc: u32,
-        content: Option<Content>,
-    ) -> Self {
+    fn new(area: &Arc<TableArea>, taken: &[u32], kind: Kind, crc: u32) -> Self {
         let mut places = [u32::MAX; PLACES_MAX];
         places[..taken.len()].copy_from_slice(taken);
-        let content = Mutex::new(content);
-        Self { area: area.clone(), places, kind, crc, content, used: AtomicBool::new(true) }
+        Self {
+            area: area.clone(),
+            places,
+            kind,
+            crc,
+            content: Mutex::new(None),
+            used: AtomicBool::new(false),
+            is_referenced: AtomicBool::new(false),
+        }
     }
 
     pub fn places(&self) -> &[u32] {
@@ -143,14 +201,12 @@ impl Image {
         self.crc
     }
 
-    pub fn is_loaded(&self) -> bool {
-        self.content.lock().is_some()
+    pub fn set_referenced(&self, is_referenced: bool) {
+        self.is_referenced.store(is_referenced, Ordering::Relaxed);
     }
 
-    fn evict(&self) {
-        if self.content.lock().take().is_some() {
-            self.area.cache.evicted(self.memory_len());
-        }
+    pub fn is_loaded(&self) -> bool {
+        self.content.lock().is_some()
     }
 
     /// Approximate memory use of the cached content.
@@ -158,8 +214,7 @@ impl Image {
         self.kind.encoded_len() as u64
     }
 
-    /// Returns table `nth`, from the cache or the device. A corrupt image fails the store, as it
-    /// would at the next open.
+    /// Returns table `nth`, from the cache or the device. A corrupt image fails the store.
     pub fn load(self: &Arc<Self>, nth: u16) -> Result<ImageTable, StoreError> {
         if let Some(content) = &*self.content.lock() {
             self.used.store(true, Ordering::Relaxed);
@@ -170,7 +225,7 @@ impl Image {
         let mut rest = &mut bytes[..];
         for run in self.places().chunk_by(|a, b| a + 1 == *b) {
             let (target, after) = rest.split_at_mut(run.len() * BLOCK);
-            self.area.device.read("read a table image", target, self.area.offset_of(run[0]))?;
+            self.area.read(target, run[0])?;
             rest = after;
         }
         self.area.cache.missed();
@@ -185,11 +240,13 @@ impl Image {
     }
 
     fn keep(self: &Arc<Self>, content: &Content) {
-        let before = self.content.lock().replace(content.clone());
-        if before.is_none() {
+        let mut cached = self.content.lock();
+        if cached.replace(content.clone()).is_none() {
+            self.area.cache.loaded(self.memory_len());
+            drop(cached);
             // Otherwise it could be evicted first.
             self.used.store(true, Ordering::Relaxed);
-            self.area.cache.keep(self);
+            self.area.cache.keep(Arc::<Self>::downgrade(self));
         }
     }
 
@@ -205,82 +262,59 @@ impl Image {
     fn damaged(&self, why: &str) -> StoreError {
         let at = self.area.offset_of(self.places[0]);
         let what = format!("a table of the checkpoint, at byte {at}, is unreadable: {why}");
-        self.area.device.fail(StoreError::corrupt(what))
+        self.area.device.fail_for_metadata(StoreError::corrupt(what))
     }
 }
 
 /// Writes images in batches.
 pub(crate) struct ImageWriter<'a> {
     area: &'a Arc<TableArea>,
-    bytes: AlignedBuf,
-    places: Vec<u32>,
-    /// The images buffered in `bytes`.
-    images: Vec<Arc<Image>>,
-    /// Total blocks written.
-    pub written: u64,
+    batch: BlockBatch<'a>,
+    /// The images since the last `flush`.
+    added: Vec<(Arc<Image>, Content)>,
 }
 
 impl<'a> ImageWriter<'a> {
     pub fn new(area: &'a Arc<TableArea>) -> Self {
-        let bytes = AlignedBuf::with_capacity(0);
-        Self { area, bytes, places: Vec::new(), images: Vec::new(), written: 0 }
+        let batch = BlockBatch::new(&area.device, "write table images", area.offset);
+        Self { area, batch, added: Vec::new() }
     }
 
-    /// Buffers an image for the next `flush`. None if the area is full.
+    /// None if the area is full. The image must not be loaded before `flush`.
     pub fn add(&mut self, content: Content) -> Result<Option<Arc<Image>>, StoreError> {
         let kind = content.kind();
         let Some(places) = self.area.take(kind.places_len()) else { return Ok(None) };
-        if self.bytes.len() + PLACES_MAX * BLOCK > BATCH_LEN {
-            self.flush()?;
-        }
-        if self.bytes.is_empty() {
-            self.bytes = AlignedBuf::with_capacity(BATCH_LEN);
-        }
-        let at = self.bytes.len();
-        content.encode(&mut self.bytes);
-        let crc = crc32c(&self.bytes[at..]);
-        self.bytes.pad();
-        self.places.extend(&places);
-        let image = Arc::new(Image::new(self.area, &places, kind, crc, Some(content)));
-        self.images.push(image.clone());
+        let mut bytes = Vec::with_capacity(kind.encoded_len());
+        content.encode(&mut bytes);
+        let image = Arc::new(Image::new(self.area, &places, kind, crc32c(&bytes)));
+        self.area.known.lock().insert(places[0], Arc::downgrade(&image));
+        self.batch.add(places, &bytes)?;
+        self.added.push((image.clone(), content));
         Ok(Some(image))
     }
 
-    pub fn flush(&mut self) -> Result<(), StoreError> {
-        let mut rest = &self.bytes[..];
-        let runs = self.places.chunk_by(|a, b| a + 1 == *b).map(|run| {
-            let (bytes, after) = rest.split_at(run.len() * BLOCK);
-            rest = after;
-            (self.area.offset_of(run[0]), bytes)
-        });
-        // One at a time: a batch would block the WAL writer, which uses the same io_uring.
-        for (offset, bytes) in runs {
-            self.area.device.write("write table images", bytes, offset)?;
-        }
-        self.written += self.places.len() as u64;
-        self.bytes.clear();
-        self.places.clear();
-        // They may be evicted only now that they can be read back.
-        self.images.drain(..).for_each(|image| self.area.cache.keep(&image));
-        Ok(())
+    /// Returns the bytes written since the last call.
+    pub fn flush(&mut self) -> Result<u64, StoreError> {
+        self.batch.flush()?;
+        self.added.drain(..).for_each(|(image, content)| image.keep(&content));
+        Ok(std::mem::take(&mut self.batch.written))
     }
 }
 
-/// Reads many images in disk order, with read-ahead.
+/// Reads many images in disk order, with read-ahead. It bypasses the cache, so that a single pass
+/// does not evict hot tables.
 pub(crate) struct Sweep {
     /// First and last block of each upcoming image.
     ahead: VecDeque<(u32, u32)>,
-    /// Whether to add the images to the cache.
-    keeps: bool,
     first: u32,
-    bytes: AlignedBuf,
+    bytes: PooledBuf,
     /// First block and content of the last image read, which may contain the next table too.
     last: Option<(u32, Content)>,
 }
 
 impl Sweep {
     /// `images` must be in the order in which they will be loaded.
-    pub fn over<'a>(images: impl Iterator<Item = &'a Arc<Image>>, keeps: bool) -> Self {
+    pub fn over<'a>(images: impl Iterator<Item = &'a Arc<Image>>) -> Self {
         let mut ahead: Vec<(u32, u32)> = images
             .map(|image| {
                 let places = image.places();
@@ -289,8 +323,8 @@ impl Sweep {
             .collect();
         // Short tables share images.
         ahead.dedup();
-        let bytes = AlignedBuf::with_capacity(0);
-        Self { ahead: ahead.into(), keeps, first: 0, bytes, last: None }
+        let bytes = AlignedBuf::take(0);
+        Self { ahead: ahead.into(), first: 0, bytes, last: None }
     }
 
     pub fn load(&mut self, table: &Table) -> Result<Loaded, StoreError> {
@@ -317,9 +351,6 @@ impl Sweep {
             target.copy_from_slice(&self.bytes[at..at + BLOCK]);
         }
         let content = image.decode(&bytes)?;
-        if self.keeps {
-            image.keep(&content);
-        }
         let table = image.table(&content, nth);
         self.last = Some((place, content));
         table
@@ -345,13 +376,9 @@ impl Sweep {
             }
             len = len.max(reach);
         }
-        if self.bytes.is_empty() {
-            self.bytes = AlignedBuf::with_capacity(BATCH_LEN);
-        }
-        self.bytes.set_len(len as usize * BLOCK);
+        self.bytes = AlignedBuf::take(len as usize * BLOCK);
         self.first = first;
-        let area = &image.area;
-        area.device.read("read table images", &mut self.bytes, area.offset_of(first))
+        image.area.read(&mut self.bytes, first)
     }
 }
 
@@ -363,7 +390,7 @@ mod tests {
 
     fn area(bytes_max: u64) -> Arc<TableArea> {
         let device = Arc::new(Device::new(Arc::new(SimDisk::new(1 << 20))));
-        TableArea::new(device, 0..1 << 20, bytes_max)
+        TableArea::new(device, 0..1 << 20, Arc::new(Cache::new(bytes_max)))
     }
 
     fn image(area: &Arc<TableArea>, blocks: u16) -> Arc<Image> {
@@ -385,11 +412,18 @@ mod tests {
         let free = || area.alloc.lock().free_blocks();
         let all = free();
         let held = image(&area, 1023);
-        area.release();
-        assert_eq!(free(), all - 4, "a table has it");
+        let (places, crc) = (held.places().to_vec(), held.crc());
+        held.set_referenced(true);
+        drop(held);
+        area.release(area.take_dead());
+        assert_eq!(free(), all - 4, "an evicted page has it");
+        let held = area.found(&places, Kind::Long(1023), crc).expect("in range");
+        held.set_referenced(false);
+        area.release(area.take_dead());
+        assert_eq!(free(), all - 4, "a view has it");
         drop(held);
         assert_eq!(free(), all - 4, "the last checkpoint may refer to it");
-        area.release();
+        area.release(area.take_dead());
         assert_eq!(free(), all);
     }
 

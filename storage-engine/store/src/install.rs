@@ -1,5 +1,5 @@
-//! Installs a Raft snapshot. The chunks that differ are built beside the group's own, and replace
-//! them in one durable step.
+//! Installs a Raft snapshot. Its map is built beside the group's own, and replaces that in one
+//! durable step.
 //!
 //! Snapshots are incremental. Every replica has applied a prefix of the same log, so a block that
 //! the sender has not written since the receiver's applied position is identical on both. The
@@ -8,17 +8,15 @@
 
 mod arriving;
 mod head;
-mod inherit;
 mod staged;
 mod unchanged;
 
 use bytes::Bytes;
-use curve_types::{BLOCK_SIZE, BLOCKS_PER_CHUNK, ChunkIndex, ChunkKey};
+use curve_types::{BLOCK_SIZE, BLOCKS_PER_CHUNK, ChunkKey};
 use parking_lot::Mutex;
 
 use self::arriving::Arriving;
 pub use self::head::{ChunkHead, CopyOf, Keep};
-pub(crate) use self::staged::Staged;
 pub use self::unchanged::UnchangedChunks;
 use crate::core::PendingInstall;
 use crate::space::check_range;
@@ -49,8 +47,8 @@ impl Install {
         self.arriving.lock().begin_chunk(key, head)
     }
 
-    /// Like `begin_chunk` with `Keep::All`, for many chunks. The unchanged chunks of a volume must
-    /// be mentioned in ascending order.
+    /// Like `begin_chunk` with `Keep::All`, for many chunks. If they are a whole page, that is
+    /// shared.
     pub fn keep_chunks(&self, run: &UnchangedChunks) -> Result<(), StoreError> {
         self.arriving.lock().keep_chunks(run)
     }
@@ -90,9 +88,18 @@ impl Install {
 
     /// Prepares for a snapshot at the same or a later position, after an interrupted transfer. That
     /// snapshot mentions every chunk again, and what it keeps is taken from the chunks received so
-    /// far. Returns the lowest index of a chunk that still waited for blocks of its base.
-    pub fn rewind(&self) -> Result<Option<ChunkIndex>, StoreError> {
+    /// far. Returns the chunks that still waited for blocks of their bases.
+    pub fn rewind(&self) -> Result<Vec<ChunkKey>, StoreError> {
         self.arriving.lock().rewind()
+    }
+
+    /// Makes room for a snapshot that does not fit beside the current state. Every chunk must have
+    /// been mentioned, with the blocks that it keeps; they are all mentioned again afterwards.
+    ///
+    /// The group's other blocks are marked lost. A later entry has replaced each of them, and the
+    /// snapshot's sender has that. If the install fails, the replica is as after corruption.
+    pub fn free_replaced(&self) -> Result<(), StoreError> {
+        self.arriving.lock().free_replaced()
     }
 
     /// Does the IO that remains after the last block, which `commit` would otherwise do.
@@ -110,10 +117,11 @@ impl Install {
     /// this call and `done`, and the provider must return the new state before the next
     /// `begin_apply`.
     pub fn commit(self, applied: LogPosition, state: Bytes, done: Done) {
-        if let Err(error) = self.finish() {
-            return done(Err(error));
-        }
-        let staged = self.arriving.lock().take_staged(applied.index);
+        let staged =
+            match self.finish().and_then(|()| self.arriving.lock().take_staged(applied.index)) {
+                Ok(staged) => staged,
+                Err(error) => return done(Err(error)),
+            };
         let group = self.group.inner.clone();
         self.group.core().maintenance.install(PendingInstall {
             group,

@@ -8,15 +8,22 @@
 mod aligned;
 mod alloc;
 mod apply;
+mod batch;
+mod blobs;
 mod block_set;
+mod budget;
+mod cache;
 mod checkpoint;
 mod chunk;
 mod chunk_map;
 mod codec;
 mod core;
+mod counts;
 mod damage;
 mod data;
+mod defragment;
 mod digest;
+mod directory;
 mod disk;
 mod error;
 #[cfg(test)]
@@ -27,11 +34,13 @@ mod group;
 mod health;
 mod images;
 mod install;
+mod ledger;
 mod log;
 mod log_device;
 mod maintenance;
 #[cfg(test)]
 mod newer_format;
+mod options;
 mod payload;
 mod prezero;
 pub mod raw;
@@ -44,10 +53,12 @@ mod space;
 mod split;
 mod store;
 mod superblock;
+mod suspect;
 #[cfg(feature = "sim")]
 pub mod synthetic;
 mod table;
 mod trim;
+mod usage;
 mod view;
 mod wal;
 
@@ -57,6 +68,7 @@ pub use crate::{
 };
 pub use apply::Apply;
 pub use block_set::BlockSet;
+pub use chunk_map::PageKey;
 pub use digest::CapturedTables;
 pub use disk::{AsyncReads, Disk, FileDisk};
 pub use error::StoreError;
@@ -69,13 +81,15 @@ pub use log_device::format_small_with_log;
 pub use log_device::{
     check_blank_log, check_log, check_log_size, erase_with_log, format_with_log, with_log,
 };
+pub use options::StoreOptions;
 pub use repair::Repair;
 pub use space::{BegunRead, CopyKind, Fetched, UnownedBlocks};
 pub use split::NewGroup;
-pub use store::{Done, RecoveredGroup, StateProvider, Store, StoreOptions, Usage};
+pub use store::{Done, RecoveredGroup, StateProvider, Store};
 pub use superblock::{
     DeviceState, FormatOptions, Superblock, check_format, erase, format, inspect,
 };
 pub use table::Written;
+pub use usage::Usage;
 pub use view::{ChunkDelta, ChunkView};
 pub use wal::writer::Commits;

@@ -15,7 +15,7 @@ use crate::aligned::AlignedBuf;
 use crate::codec::{Get, Malformed, Put, seal};
 use crate::disk::ALIGN;
 use crate::superblock::{
-    COPIES, HEAD_LEN, SIZE_MAX, WAL_LEN_LEAST, WAL_LEN_MAX, begin_header, open_header,
+    COPIES, FORMAT_0, HEAD_LEN, SIZE_MAX, WAL_LEN_LEAST, WAL_LEN_MAX, begin_header, open_header,
     plan_with_log, repair_copies, write_format,
 };
 use crate::{
@@ -179,7 +179,7 @@ pub(crate) fn inspect_log(log: &dyn Disk) -> Result<LogDevice, StoreError> {
         }
         log.read_at(&mut copy, offset)
             .map_err(|source| StoreError::io("read the WAL device label", offset, source))?;
-        crate::superblock::refuse_newer(&copy, MAGIC)?;
+        crate::superblock::refuse_newer(&copy, MAGIC, FORMAT_0)?;
         copies.push(copy);
     }
     let mut damage = None;
@@ -211,7 +211,7 @@ pub(crate) fn inspect_log(log: &dyn Disk) -> Result<LogDevice, StoreError> {
 }
 
 fn encode(label: &Label) -> AlignedBuf {
-    let mut buf = begin_header(MAGIC);
+    let mut buf = begin_header(MAGIC, FORMAT_0);
     buf.put(&label.cluster.to_bytes());
     buf.put(&label.device.to_bytes());
     buf.put_u64(label.wal_len);
@@ -220,7 +220,7 @@ fn encode(label: &Label) -> AlignedBuf {
 }
 
 fn decode(block: &[u8]) -> Result<Label, Malformed> {
-    let fields = &mut open_header(block, MAGIC)?;
+    let (_, mut fields) = open_header(block, MAGIC)?;
     let cluster = ClusterId::from_bytes(fields.array()?);
     let device = DeviceId::from_bytes(fields.array()?);
     let wal_len = fields.u64()?;
@@ -316,6 +316,13 @@ impl Disk for Joined {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
         let (side, offset) = self.side(offset);
         side.disk.read_at(buf, offset)
+    }
+
+    fn read_all_at(&self, reads: &mut [(u64, &mut [u8])]) -> io::Result<()> {
+        match reads.iter().all(|(offset, _)| *offset < self.split) {
+            true => self.data.disk.read_all_at(reads),
+            false => reads.iter_mut().try_for_each(|(offset, buf)| self.read_at(buf, *offset)),
+        }
     }
 
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {

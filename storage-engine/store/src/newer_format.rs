@@ -30,11 +30,11 @@ fn assert_not_opened(disk: &Arc<SimDisk>, words: &str) {
     assert_refused(disk, || Store::open(disk.clone(), StoreOptions::default()).err(), words);
 }
 
-/// Sets the format of a superblock or WAL label to 1, with a valid checksum.
-fn raise_format(disk: &SimDisk, offset: u64) {
+/// Sets the format of a superblock or WAL label with a valid checksum.
+fn raise_format(disk: &SimDisk, offset: u64, format: u8) {
     let mut block = AlignedBuf::with_capacity(ALIGN);
     block.put(&disk.peek(offset, ALIGN));
-    block[8] = 1;
+    block[8] = format;
     disk.write_at(&seal(block), offset).expect("write");
 }
 
@@ -42,8 +42,8 @@ fn raise_format(disk: &SimDisk, offset: u64) {
 fn either_superblock_of_a_newer_format_is_enough() {
     for offset in [0, BLOCK_SIZE] {
         let (disk, _) = formatted();
-        raise_format(&disk, offset);
-        assert_not_opened(&disk, "the device format is 1");
+        raise_format(&disk, offset, 2);
+        assert_not_opened(&disk, "the device format is 2");
     }
 }
 
@@ -54,7 +54,7 @@ fn either_wal_label_of_a_newer_format_is_enough() {
         let (cluster, device) = (ClusterId::random(), DeviceId::random());
         let options = FormatOptions { cluster, device, name: "cs-0".into(), size: data.len() };
         format_small_with_log(data.clone(), log.clone(), &options, 1).expect("format");
-        raise_format(&log, offset);
+        raise_format(&log, offset, 1);
         assert_refused(&log, || with_log(data, log.clone()).err(), "the device format is 1");
     }
 }

@@ -1,5 +1,7 @@
 //! Crash recovery: rebuilds a store's in-memory state from the last checkpoint and the WAL.
 
+mod load;
+
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,19 +11,18 @@ use bytes::Bytes;
 use curve_types::BLOCK_SIZE;
 use curve_types::CopysetId;
 
+pub(crate) use self::load::Durable;
 use crate::alloc::{Allocator, BlockOwner};
-use crate::checkpoint::{self, ReadError};
-use crate::chunk_map::ChunkMap;
-use crate::codec::{Get, Malformed};
+use crate::chunk_map::{ChunkMap, Page, PageStore};
 use crate::data::is_written;
+use crate::directory::{Directory, GroupImage};
+#[cfg(feature = "sim")]
 use crate::disk::Disk;
 use crate::health::Device;
-use crate::images::{ImageTable, Sweep, TableArea};
 use crate::log::index::{Loc, LogIndex};
 use crate::log::{LogEntry, LogPosition};
 use crate::payload::{self, Blocks};
 use crate::root::Root;
-use crate::table::{Table, TableBlock};
 use crate::wal::format::{Found, FoundEntry, RawRecord, Record};
 use crate::wal::ring::Ring;
 use crate::wal::scan::{End, scan};
@@ -39,9 +40,8 @@ pub(crate) struct FoundGroup {
 /// The result of recovery.
 pub(crate) struct Recovery {
     pub groups: BTreeMap<CopysetId, FoundGroup>,
-    /// Chunks of removed groups. The last checkpoint refers to them, so their blocks stay allocated
-    /// until the next one is durable.
-    pub removed: Vec<ChunkMap>,
+    /// Pages that the checkpoint lists as dropped, and those of groups that were removed after it.
+    pub dropped: Vec<Arc<Page>>,
     pub alloc: Allocator,
     /// Greater than the sequence number of every lost block.
     pub losses: u32,
@@ -51,14 +51,14 @@ pub(crate) struct Recovery {
 }
 
 pub(crate) fn recover(
-    device: &Device,
     superblock: &Superblock,
     root: &Root,
     ring: &Ring,
-    images: &Arc<TableArea>,
-) -> Result<Recovery, StoreError> {
-    let replay = Replay::from_checkpoint(device.disk(), superblock, root, images)?;
-    let replay = RefCell::new(replay);
+    store: &Arc<PageStore>,
+    verifies: bool,
+) -> Result<(Recovery, Durable), StoreError> {
+    let (directory, durable) = load::load(superblock, root, store, verifies)?;
+    let (replay, device) = (RefCell::new(Replay::new(root, directory, store)?), &store.device);
     // A relocated entry's payload was written with an earlier batch and cannot be torn.
     let whole = |record: &RawRecord<'_>| {
         Ok(replay.borrow().holds(record) || payload_is_intact(device, superblock, record)?)
@@ -66,7 +66,7 @@ pub(crate) fn recover(
     let end = scan(ring, superblock.salt(), root, whole, |batch, at, len, record| {
         replay.borrow_mut().on_record(Loc { batch, at, len }, record)
     })?;
-    replay.into_inner().finish(end)
+    Ok((replay.into_inner().finish(end)?, durable))
 }
 
 /// Whether the record's placed payload, if any, was completely written.
@@ -109,56 +109,32 @@ pub fn unmarked_payloads(disk: Arc<dyn Disk>) -> Result<Vec<u64>, StoreError> {
 }
 
 struct Replay {
+    store: Arc<PageStore>,
     checkpoint_lsn: u64,
     groups: BTreeMap<CopysetId, FoundGroup>,
-    removed: Vec<ChunkMap>,
+    dropped: Vec<Arc<Page>>,
     alloc: Allocator,
     losses: u32,
     wal: Capture,
 }
 
 impl Replay {
-    fn from_checkpoint(
-        disk: &dyn Disk,
-        superblock: &Superblock,
-        root: &Root,
-        images: &Arc<TableArea>,
-    ) -> Result<Self, StoreError> {
-        let blocks = superblock.layout.data_blocks as u32;
+    /// The ledger must have the counts of the checkpoint.
+    fn new(root: &Root, directory: Directory, store: &Arc<PageStore>) -> Result<Self, StoreError> {
+        let alloc = store.ledger.with(|ledger| {
+            store.images.restore(ledger.images_in_use());
+            Allocator::with_tables(store.areas.data_blocks as u32, ledger.data_in_use())
+        });
         let mut replay = Self {
+            store: store.clone(),
             checkpoint_lsn: root.checkpoint_lsn,
             groups: BTreeMap::new(),
-            removed: Vec::new(),
-            alloc: Allocator::new(blocks),
-            losses: 1,
+            dropped: directory.dropped,
+            alloc,
+            losses: directory.losses,
             wal: Capture::default(),
         };
-        replay.read_checkpoint(disk, superblock, root, images).map_err(|error| match error {
-            ReadError::Store(error) => error,
-            ReadError::Malformed(why) => {
-                let seq = root.checkpoint_seq;
-                StoreError::corrupt(format!("checkpoint {seq} is unreadable: {}", why.0))
-            }
-        })?;
-        Ok(replay)
-    }
-
-    fn read_checkpoint(
-        &mut self,
-        disk: &dyn Disk,
-        superblock: &Superblock,
-        root: &Root,
-        images: &Arc<TableArea>,
-    ) -> Result<(), ReadError> {
-        let mut reader = checkpoint::Reader::new(disk, superblock, root, images)?;
-        self.read_groups(&mut reader).map_err(|error| reader.classify(error))?;
-        self.claim_blocks(reader.tables)
-    }
-
-    fn read_groups(&mut self, reader: &mut checkpoint::Reader<'_>) -> Result<(), ReadError> {
-        for _ in 0..reader.u32()? {
-            let (id, meta) = reader.group()?;
-            let chunks = reader.chunks()?;
+        for GroupImage { id, meta, chunks, .. } in directory.groups {
             let wal = WalGroup {
                 vote: meta.vote,
                 last_purged: meta.last_purged,
@@ -168,42 +144,12 @@ impl Replay {
             let mut log = LogIndex::recovered(meta.vote, meta.lost, meta.applied);
             meta.last_purged.into_iter().for_each(|purged| log.purge_recovered(purged));
             let found = FoundGroup { log, applied: meta.applied, state: meta.state, chunks };
-            if self.groups.insert(id, found).is_some() || self.wal.groups.insert(id, wal).is_some()
-            {
-                return Err(Malformed("a group appears twice").into());
+            replay.wal.groups.insert(id, wal);
+            if replay.groups.insert(id, found).is_some() {
+                return Err(StoreError::corrupt(format!("the checkpoint has copyset {id} twice")));
             }
         }
-        reader.finish()
-    }
-
-    /// Marks the blocks of all tables allocated, with one reference per chunk that uses the table.
-    fn claim_blocks(&mut self, mut tables: Vec<(Arc<Table>, u32)>) -> Result<(), ReadError> {
-        tables.sort_unstable_by_key(|(table, _)| table.image().map(|image| image.places()[0]));
-        let mut sweep = Sweep::over(tables.iter().filter_map(|(table, _)| table.image()), true);
-        for (table, chunks) in tables {
-            let image = sweep.load(&table).map_err(ReadError::Store)?;
-            let merged: Vec<TableBlock>;
-            let blocks = match &image {
-                Some(ImageTable::Long(image)) if table.changes().is_empty() => image.all(),
-                _ => {
-                    merged = table.blocks(&image).into_iter().map(|(_, block)| block).collect();
-                    &merged
-                }
-            };
-            if blocks.len() != table.len() {
-                return Err(Malformed("a chunk's block count does not match its table").into());
-            }
-            for block in blocks {
-                if block.addr.is_lost() {
-                    self.losses = self.losses.max(block.addr.crc.wrapping_add(1));
-                    continue;
-                }
-                if !self.alloc.claim_for_tables(block.addr.block, chunks) {
-                    return Err(Malformed("a device block is out of range").into());
-                }
-            }
-        }
-        Ok(())
+        Ok(replay)
     }
 
     /// Whether the record repeats an entry that was already recovered.
@@ -300,7 +246,7 @@ impl Replay {
                     log: LogIndex::default(),
                     applied: None,
                     state: Bytes::new(),
-                    chunks: ChunkMap::new(),
+                    chunks: ChunkMap::new(&self.store),
                 };
                 self.groups.insert(id, fresh);
             }
@@ -309,8 +255,8 @@ impl Replay {
     }
 
     fn remove(&mut self, id: CopysetId) {
-        if let Some(found) = self.groups.remove(&id) {
-            self.removed.push(found.chunks);
+        if let Some(mut found) = self.groups.remove(&id) {
+            self.dropped.append(&mut found.chunks.remove_all().pages);
         }
     }
 
@@ -338,8 +284,8 @@ impl Replay {
             generation: end.generation + 1,
             groups: std::mem::take(&mut self.wal.groups),
         };
-        let Self { groups, removed, alloc, losses, .. } = self;
-        Ok(Recovery { groups, removed, alloc, losses, end, next })
+        let Self { groups, dropped, alloc, losses, .. } = self;
+        Ok(Recovery { groups, dropped, alloc, losses, end, next })
     }
 }
 

@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use curve_types::{BLOCK_SIZE, BLOCKS_PER_CHUNK, ChunkKey};
 
-use crate::chunk::Location;
+use crate::chunk::{InMemory, Location};
 use crate::codec::crc32c;
 use crate::{ChunkView, Group, StoreError};
 
@@ -73,7 +73,9 @@ impl Group {
             return Ok(Repair::Differs);
         }
         let Some(written) = space.written(key, at)? else { return Ok(Repair::Superseded) };
-        space.put(key, at, &bytes, &[written])?;
+        // It is no new write, so the block keeps its write index.
+        space
+            .edit(key, 0, |chunk| chunk.write(at, InMemory { bytes, written, disk_addr: None }))?;
         drop(apply);
         self.core().maintenance.request_checkpoint();
         Ok(Repair::Done)

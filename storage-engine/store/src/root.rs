@@ -4,6 +4,7 @@
 use curve_types::BLOCK_SIZE;
 
 use crate::aligned::AlignedBuf;
+use crate::blobs::BlobAddr;
 use crate::checkpoint::FRAME_LEN;
 use crate::codec::{Get, Malformed, Put, seal, unseal};
 use crate::disk::ALIGN;
@@ -13,7 +14,7 @@ pub(crate) const MAGIC: &[u8; 8] = b"CURVROOT";
 /// Byte offsets of the two root blocks; a root goes to `seq % 2`.
 const PLACES: [u64; 2] = [2 * BLOCK_SIZE, 3 * BLOCK_SIZE];
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Root {
     /// Grows by one with every root written.
     pub seq: u64,
@@ -31,10 +32,13 @@ pub(crate) struct Root {
     pub head_lsn: u64,
     pub head_seq: u64,
     pub generation: u64,
+    /// The last piece of a format 1 checkpoint, which has no frames.
+    pub directory: Option<BlobAddr>,
 }
 
 impl Root {
-    pub fn checkpoint_bytes(&self) -> u64 {
+    /// The length of a format 0 checkpoint.
+    pub fn frames_len(&self) -> u64 {
         u64::from(self.frames) * FRAME_LEN as u64
     }
 }
@@ -43,7 +47,7 @@ impl Root {
 pub(crate) fn write(disk: &dyn Disk, sb: &Superblock, root: &Root) -> Result<(), StoreError> {
     let offset = PLACES[(root.seq % 2) as usize];
     let block = encode(sb.salt(), root);
-    assert_eq!(decode(sb, &block), Ok(*root), "a root must read back as it was written");
+    assert_eq!(decode(sb, &block), Ok(root.clone()), "a root must read back as it was written");
     disk.write_at(&block, offset).map_err(|source| StoreError::io("write root", offset, source))
 }
 
@@ -61,7 +65,7 @@ pub(crate) fn load(disk: &dyn Disk, sb: &Superblock) -> Result<Root, StoreError>
         });
     }
     let newest = found.iter().filter_map(|f| f.as_ref().ok()).max_by_key(|root| root.seq);
-    newest.copied().ok_or_else(|| {
+    newest.cloned().ok_or_else(|| {
         let [a, b] = found.map(|f| f.err().map_or("", |e| e.0));
         StoreError::corrupt(format!("both roots are unreadable: {a}; {b}"))
     })
@@ -79,6 +83,8 @@ fn encode(salt: u64, root: &Root) -> AlignedBuf {
         buf.put_u64(value);
     }
     buf.put_u64(root.generation);
+    buf.put_u8(root.directory.is_some().into());
+    root.directory.iter().for_each(|directory| directory.put(&mut buf));
     seal(buf)
 }
 
@@ -97,6 +103,7 @@ fn decode(sb: &Superblock, block: &[u8]) -> Result<Root, Malformed> {
         head_lsn: fields.u64()?,
         head_seq: fields.u64()?,
         generation: fields.u64()?,
+        directory: (fields.u8()? != 0).then(|| BlobAddr::get(fields)).transpose()?,
     };
     let aligned =
         root.tail_lsn.is_multiple_of(BLOCK_SIZE) && root.head_lsn.is_multiple_of(BLOCK_SIZE);

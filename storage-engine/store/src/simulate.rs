@@ -80,19 +80,13 @@ pub(crate) struct Loops {
 }
 
 impl Loops {
-    /// Creates the loops for `core`. None outside a simulation.
-    pub fn start(
-        core: &Arc<Core>,
-        writer: impl FnOnce() -> Writer,
-        maintenance: impl FnOnce() -> MaintenanceThread,
-    ) -> Option<Arc<Self>> {
-        let waker = SIMULATED.get()?.opened(core.device.disk(), Steps(Arc::downgrade(core)));
+    /// Creates the loops for `core`. Only for a simulation.
+    pub fn start(core: &Arc<Core>, writer: Writer, maintenance: MaintenanceThread) -> Arc<Self> {
+        let machine = SIMULATED.get().expect("this is a simulation");
+        let waker = machine.opened(core.device.disk(), Steps(Arc::downgrade(core)));
         core.queue.set_waker(waker.clone());
         core.maintenance.set_waker(waker);
-        Some(Arc::new(Self {
-            writer: Mutex::new(writer()),
-            maintenance: Mutex::new(maintenance()),
-        }))
+        Arc::new(Self { writer: Mutex::new(writer), maintenance: Mutex::new(maintenance) })
     }
 
     /// Runs all pending work.

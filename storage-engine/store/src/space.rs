@@ -1,17 +1,18 @@
-//! The chunk space of one group: its tables, its superseded blocks, and the pins on them.
+//! The chunk space of one group, or of a snapshot that it is receiving: its map, the pages that it
+//! has dropped, and the pins on its superseded blocks.
 
 mod copies;
+mod dropped;
+mod fragments;
 mod read;
 mod reclaim;
-mod split;
 mod store_tables;
-mod uncounted;
 mod unowned;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 use curve_types::{BLOCK_SIZE, CHUNK_SIZE, ChunkKey, VolumeId};
@@ -19,36 +20,27 @@ use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 
 use crate::StoreError;
 use crate::alloc::BlockOwner;
-use crate::chunk::{Chunk, Displaced, Edited, InMemory, Location};
-use crate::chunk_map::ChunkMap;
+use crate::chunk::{Chunk, InMemory, Location, OverlayBlocks};
+use crate::chunk_map::{ChunkMap, Edited, Effect, Page, PageKey, slot_of};
 use crate::data::DataArea;
-use crate::install::Staged;
 use crate::table::{BlockAddr, TableBlock, Written};
 
 pub use copies::CopyKind;
-pub(crate) use copies::base_cycles;
 pub use read::{BegunRead, Fetched};
 pub(crate) use read::{location, locations, read_locations};
-pub(crate) use reclaim::Pin;
-use reclaim::Reclaim;
-pub(crate) use store_tables::{store_arrived, store_tables};
-use uncounted::Uncounted;
+pub(crate) use reclaim::{Pin, Reclaim};
+pub(crate) use store_tables::Rewrite;
 pub use unowned::UnownedBlocks;
 
 const BLOCK: u32 = BLOCK_SIZE as u32;
 
-#[derive(Default)]
-struct Tables {
-    chunks: ChunkMap,
-    /// Chunks that may have blocks in memory.
-    dirty: BTreeSet<ChunkKey>,
-    /// Tables of new copies whose block references are not counted yet. None of their blocks may be
-    /// released until they are.
-    uncounted: Uncounted,
-    /// A retired space ignores changes; its blocks are already being released.
+#[derive(Clone)]
+pub(crate) struct Tables {
+    pub chunks: ChunkMap,
+    /// Pages that no volume has any more, and whose references are still counted.
+    pub dropped: Vec<Arc<Page>>,
+    /// A retired space has no chunks, and ignores changes.
     retired: bool,
-    /// Number of spaces split off this one since the open.
-    splits: u64,
 }
 
 /// An overlay block to be flushed.
@@ -59,57 +51,70 @@ pub(crate) struct DirtyBlock {
 }
 
 impl DirtyBlock {
+    /// The blocks of these overlays, in table order.
+    pub fn all(overlays: &BTreeMap<ChunkKey, Arc<OverlayBlocks>>) -> Vec<Self> {
+        let blocks = overlays.iter().flat_map(|(key, blocks)| {
+            blocks.iter().map(|(index, block)| Self {
+                key: *key,
+                index: *index,
+                block: block.clone(),
+            })
+        });
+        blocks.collect()
+    }
+
     /// Whether the WAL writer places this block, so that the flusher need not write it.
     pub fn has_disk_addr(&self) -> bool {
         self.block.disk_addr.is_some()
     }
 }
 
-/// Accounting for the blocks that a change displaced.
-#[derive(Default)]
-struct Tally {
-    /// Displaced blocks that were not holes.
-    occupied: u64,
-    /// Blocks removed from the overlay.
-    in_memory: u64,
-    superseded: Vec<u32>,
-}
-
-impl Tally {
-    fn note(&mut self, displaced: Displaced) {
-        self.occupied += u64::from(displaced != Displaced::Nothing);
-        self.in_memory += u64::from(matches!(displaced, Displaced::Memory | Displaced::Both(_)));
-        match displaced {
-            Displaced::Device(block) | Displaced::Both(block) => self.superseded.push(block),
-            Displaced::Nothing | Displaced::Memory | Displaced::Lost => {}
-        }
-    }
-}
-
+/// Its map changes only on the maintenance thread, or under a read lock of `Core::gate`.
 pub(crate) struct Space {
     pub data: Arc<DataArea>,
     tables: RwLock<Tables>,
-    reclaim: Mutex<Reclaim>,
-    /// The spaces that this one was split from, each with the tick of the split. Readers pinned
-    /// there before that tick may still read this space's blocks.
-    origins: Vec<(Weak<Space>, u64)>,
+    /// Shared by the spaces that can have the same blocks: those of splits and of installs.
+    pub reclaim: Arc<Reclaim>,
+    /// Chunks to defragment, each with the time when it was last found fragmented.
+    fragmented: Mutex<BTreeMap<ChunkKey, Instant>>,
 }
 
 impl Space {
-    pub fn new(data: Arc<DataArea>, chunks: ChunkMap) -> Arc<Self> {
-        data.live.fetch_add(chunks.blocks_by_volume().into_values().sum(), Ordering::Relaxed);
-        let tables = Tables { chunks, ..Tables::default() };
-        Arc::new(Self {
-            data,
-            tables: RwLock::new(tables),
-            reclaim: Mutex::default(),
-            origins: Vec::new(),
-        })
+    /// Every space must be added to `Core::spaces`.
+    pub fn new(data: Arc<DataArea>, chunks: ChunkMap, reclaim: Arc<Reclaim>) -> Arc<Self> {
+        let tables = RwLock::new(Tables { chunks, dropped: Vec::new(), retired: false });
+        Arc::new(Self { data, tables, reclaim, fragmented: Mutex::default() })
     }
 
-    /// A copy-on-write snapshot of the tables. Take a pin (or the checkpoint's tick) first.
+    /// A space that may share blocks with this one.
+    pub fn sibling(&self, chunks: ChunkMap) -> Arc<Self> {
+        Self::new(self.data.clone(), chunks, self.reclaim.clone())
+    }
+
+    /// A copy-on-write snapshot of the map. Take a pin first in order to read data.
     pub fn snapshot(&self) -> ChunkMap {
         self.tables.read().chunks.clone()
+    }
+
+    /// Like `snapshot`, with the dropped pages.
+    pub fn capture(&self) -> Tables {
+        self.tables.read().clone()
+    }
+
+    /// Calls `read` with the map, whose blocks cannot be superseded meanwhile.
+    pub fn with_chunks<T>(&self, read: impl FnOnce(&ChunkMap) -> T) -> T {
+        read(&self.tables.read().chunks)
+    }
+
+    /// Calls `change` with the map. `None`, without effect, if the space is retired.
+    pub fn change_chunks<T>(&self, change: impl FnOnce(&mut ChunkMap) -> T) -> Option<T> {
+        self.changeable().map(|mut tables| change(&mut tables.chunks))
+    }
+
+    /// The chunk's current version. Its blocks are not pinned.
+    pub fn chunk(&self, key: ChunkKey) -> Result<Option<Chunk>, StoreError> {
+        self.load(key)?;
+        self.tables.read().chunks.get(key)
     }
 
     pub fn location(&self, key: ChunkKey, index: u16) -> Result<Location, StoreError> {
@@ -119,109 +124,89 @@ impl Space {
 
     /// Whether the chunk's table is available without IO.
     pub fn is_loaded(&self, key: ChunkKey) -> bool {
-        let tables = self.tables.read();
-        let image = tables.chunks.table(key).and_then(|table| table.image());
-        image.is_none_or(|image| image.is_loaded())
+        self.tables.read().chunks.is_loaded(key)
     }
 
-    /// Loads the chunk's table into the cache, so that the IO happens outside the tables lock.
+    /// Loads the chunk's page and table into the cache, so that the IO happens outside the lock.
     pub fn load(&self, key: ChunkKey) -> Result<(), StoreError> {
-        let table = {
-            let tables = self.tables.read();
-            let table = tables.chunks.table(key);
-            table.filter(|table| table.image().is_some_and(|image| !image.is_loaded())).cloned()
-        };
-        table.map_or(Ok(()), |table| table.load().map(drop))
-    }
-
-    pub fn is_retired(&self) -> bool {
-        self.tables.read().retired
+        let page = self.with_chunks(|chunks| {
+            chunks.page(PageKey::of(key)).filter(|page| !page.is_loaded(slot_of(key))).cloned()
+        });
+        let record = page.map(|page| page.get(slot_of(key))).transpose()?.flatten();
+        record.map_or(Ok(()), |record| record.table.load().map(drop))
     }
 
     /// Like `snapshot`, for a scan that must not block writers. None once the space is retired.
-    fn current_chunks(&self) -> Option<ChunkMap> {
+    pub fn current_chunks(&self) -> Option<ChunkMap> {
         let tables = self.tables.read();
         (!tables.retired).then(|| tables.chunks.clone())
     }
 
-    /// All chunks, in order. None once the space is retired.
-    pub fn chunk_keys(&self) -> Option<Vec<ChunkKey>> {
-        Some(self.current_chunks()?.keys().collect())
-    }
-
-    /// Allocated blocks per volume; a shared block counts for each volume. None once the space is
+    /// A chunk and the chunk of the same index in `base`, at one time. None once the space is
     /// retired.
-    pub fn used_blocks(&self) -> Option<BTreeMap<VolumeId, u64>> {
-        Some(self.current_chunks()?.blocks_by_volume())
+    fn chunk_and_base(
+        &self,
+        key: ChunkKey,
+        base: Option<VolumeId>,
+    ) -> Result<Option<[Option<Chunk>; 2]>, StoreError> {
+        let base = base.map(|volume| ChunkKey { volume, ..key });
+        for key in base.into_iter().chain([key]) {
+            let page = self.with_chunks(|chunks| chunks.page(PageKey::of(key)).cloned());
+            page.map(|page| page.get(slot_of(key))).transpose()?;
+        }
+        let tables = self.tables.read();
+        let base = base.map(|base| tables.chunks.get(base)).transpose()?.flatten();
+        let chunk = tables.chunks.get(key)?;
+        Ok((!tables.retired).then_some([chunk, base]))
     }
 
     /// Indices of the chunk's blocks that are neither in the overlay nor shared with its base, in
     /// order. A walk over all chunks thus visits a shared block once.
     pub fn table_blocks(&self, key: ChunkKey) -> Result<Vec<u16>, StoreError> {
-        self.load(key)?;
-        let base = self.tables.read().chunks.base(key);
-        base.map_or(Ok(()), |volume| self.load(ChunkKey { volume, ..key }))?;
-        let tables = self.tables.read();
-        let Some(chunk) = tables.chunks.get(key) else { return Ok(Vec::new()) };
-        let base = chunk.base().and_then(|volume| tables.chunks.get(ChunkKey { volume, ..key }));
-        let (chunk, base) = (chunk.open()?, base.as_deref().map(Chunk::open).transpose()?);
+        let base = self.with_chunks(|chunks| chunks.origin(key.volume).base);
+        let Some([Some(chunk), base]) = self.chunk_and_base(key, base)? else {
+            return Ok(Vec::new());
+        };
+        if base.as_ref().is_some_and(|base| chunk.has_table_of(base)) {
+            return Ok(Vec::new());
+        }
+        let (chunk, base) = (chunk.open()?, base.as_ref().map(Chunk::open).transpose()?);
         let own = |index: &u16| base.as_ref().is_none_or(|base| !chunk.shares(base, *index));
-        Ok(chunk.table_blocks().into_iter().map(|(index, _)| index).filter(own).collect())
+        let blocks = chunk.table_blocks();
+        if base.is_none() {
+            self.note_fragments(key, &blocks);
+        }
+        Ok(blocks.into_iter().map(|(index, _)| index).filter(own).collect())
     }
 
     /// The current overlay blocks, in table order.
     pub fn dirty_blocks(&self) -> Vec<DirtyBlock> {
-        let mut tables = self.tables.write();
-        let Tables { chunks, dirty, .. } = &mut *tables;
-        let mut blocks = Vec::new();
-        dirty.retain(|key| {
-            let Some(chunk) = chunks.get(*key) else { return false };
-            blocks.extend(chunk.overlay().map(|(index, block)| DirtyBlock {
-                key: *key,
-                index,
-                block: block.clone(),
-            }));
-            chunk.has_overlay()
-        });
-        blocks
+        self.with_chunks(|chunks| DirtyBlock::all(chunks.overlays()))
     }
 
     /// Moves flushed blocks from the overlay into the tables. A block overwritten meanwhile keeps
-    /// its newer data, and the flushed copy is superseded. If it already had a disk address, the
-    /// overwrite has superseded it.
-    pub fn flushed(&self, placed: &[(DirtyBlock, BlockAddr)]) {
-        let mut tables = self.tables.write();
-        let mut left_memory = 0;
-        let mut superseded = Vec::new();
-        for (block, addr) in placed {
-            if tables.chunks.flushed(block.key, block.index, &block.block, *addr) {
-                left_memory += 1;
-            } else if !block.has_disk_addr() {
-                superseded.push(addr.block);
+    /// its newer data. Drops the flusher's hold on each block that had no disk address.
+    pub fn flushed(&self, placed: &[(DirtyBlock, BlockAddr)]) -> Result<(), StoreError> {
+        for blocks in placed.chunk_by(|one, next| one.0.key == next.0.key) {
+            let key = blocks[0].0.key;
+            self.load(key)?;
+            let mut tables = self.tables.write();
+            if tables.chunks.overlays().contains_key(&key) {
+                self.edit_locked(&mut tables, key, 0, |chunk| {
+                    blocks.iter().for_each(|(it, addr)| chunk.flushed(it.index, &it.block, *addr));
+                })?;
             }
         }
-        // No table received these blocks, although `share_flushed` may have counted a reference.
-        let still_shared = self.supersede(superseded);
-        self.data.live.fetch_add(still_shared, Ordering::Relaxed);
-        drop(tables);
-        self.data.overlay.remove_blocks(left_memory);
+        let written = placed.iter().filter(|(dirty, _)| !dirty.has_disk_addr());
+        self.drop_holds(written.map(|(_, addr)| addr.block));
+        Ok(())
     }
 
-    /// Drops all chunks. Blocks that pins or the last checkpoint refer to are released later.
-    /// Returns false, without effect, if the space is already retired.
-    pub fn retire(&self) -> bool {
-        let mut tables = self.tables.write();
-        if std::mem::replace(&mut tables.retired, true) {
-            return false;
-        }
-        let chunks = std::mem::take(&mut tables.chunks);
-        tables.dirty.clear();
-        drop(tables);
-        if let Err(error) = self.drop_chunks(chunks.into_contents()) {
-            // The error has failed the store, so the leak is harmless.
-            tracing::error!(%error, "failed to release the blocks of dropped chunks");
-        }
-        true
+    /// Ends one hold on each of these blocks.
+    pub fn drop_holds(&self, blocks: impl IntoIterator<Item = u32>) {
+        let mut freed = Vec::new();
+        self.data.pages.ledger.with(|ledger| ledger.drop_holds(blocks, &mut freed));
+        self.reclaim.queue(&self.data, freed);
     }
 
     /// Writes whole and partial blocks for the entry at index `entry`. Allows one writer at a time,
@@ -258,7 +243,7 @@ impl Space {
                     Ok(None) => return Ok(()),
                     Err(error) if error.unreadable_block().is_some() => {
                         tracing::error!(chunk = %key, %error, "partial write to a corrupt block; marking the block lost");
-                        lost.push((index as u16, written));
+                        lost.push(index as u16);
                         continue;
                     }
                     Err(error) => return Err(error),
@@ -266,81 +251,27 @@ impl Space {
             };
             blocks.push((index as u16, InMemory { bytes: whole, written, disk_addr: None }));
         }
-        self.load(key)?;
-        if let Some(mut tables) = self.changeable() {
-            self.put_blocks(&mut tables, entry, key, blocks)?;
-            self.lose_blocks(&mut tables, entry, key, &lost)?;
-        }
-        Ok(())
-    }
-
-    fn lose_blocks(
-        &self,
-        tables: &mut Tables,
-        entry: u64,
-        key: ChunkKey,
-        lost: &[(u16, Written)],
-    ) -> Result<(), StoreError> {
-        if lost.is_empty() {
+        if blocks.is_empty() && lost.is_empty() {
             return Ok(());
         }
-        let mut edited = self.edit(tables, key)?;
-        edited.chunk.change_at(entry);
-        let mut tally = Tally::default();
-        for (index, written) in lost {
-            let addr = BlockAddr::lost(self.data.losses.fetch_add(1, Ordering::Relaxed));
-            tally.note(edited.adopt(*index, TableBlock { addr, written: *written }));
-        }
-        self.account(lost.len() as u64, tally);
-        Ok(())
-    }
-
-    /// Stores blocks from a repair. They are not new writes, so they keep the write
-    /// indexes in `written`.
-    pub fn put(
-        &self,
-        key: ChunkKey,
-        first: u16,
-        data: &Bytes,
-        written: &[Written],
-    ) -> Result<(), StoreError> {
-        let in_memory = |(i, written): (usize, &Written)| {
-            let bytes = nth_block(data, i);
-            (first + i as u16, InMemory { bytes, written: *written, disk_addr: None })
-        };
-        self.load(key)?;
-        let Some(mut tables) = self.changeable() else { return Ok(()) };
-        let blocks = written.iter().enumerate().map(in_memory).collect();
-        self.put_blocks(&mut tables, 0, key, blocks)
+        self.edit(key, entry, |chunk| {
+            blocks.into_iter().for_each(|(index, block)| chunk.write(index, block));
+            for index in lost {
+                chunk.adopt(index, TableBlock { addr: self.data.next_loss(), written });
+            }
+        })
     }
 
     /// When a block was written last; None if it is a hole.
     pub fn written(&self, key: ChunkKey, index: u16) -> Result<Option<Written>, StoreError> {
-        self.load(key)?;
-        let tables = self.tables.read();
-        let Some(chunk) = tables.chunks.get(key) else { return Ok(None) };
+        let Some(chunk) = self.chunk(key)? else { return Ok(None) };
         Ok(chunk.open()?.written(index))
     }
 
-    /// Calls `read` with a chunk, whose blocks cannot be superseded meanwhile.
-    pub fn with_chunk<T>(&self, key: ChunkKey, read: impl FnOnce(Option<&Chunk>) -> T) -> T {
-        read(self.tables.read().chunks.get(key).as_deref())
-    }
-
-    /// Swaps in a received snapshot, and takes over its block references. Returns false, without
-    /// effect, if the space is retired.
-    pub fn install(&self, staged: &Staged) -> Result<bool, StoreError> {
-        let Some(mut tables) = self.changeable() else { return Ok(false) };
-        let replaced = staged.apply_to(&mut tables.chunks);
-        drop(tables);
-        self.drop_chunks(replaced.into_contents()).map(|()| true)
-    }
-
-    /// Accounts for a block that has left a chunk of a snapshot being received.
-    pub fn release_displaced(&self, displaced: Displaced) {
-        let mut tally = Tally::default();
-        tally.note(displaced);
-        self.account(0, tally);
+    /// Exchanges the maps of two spaces. Returns false, without effect, if this one is retired.
+    pub fn swap(&self, other: &Self) -> bool {
+        let swap = |own: &mut ChunkMap| std::mem::swap(own, &mut other.tables.write().chunks);
+        self.change_chunks(swap).is_some()
     }
 
     /// Locks the tables for writing. None if the space is retired.
@@ -348,39 +279,29 @@ impl Space {
         Some(self.tables.write()).filter(|tables| !tables.retired)
     }
 
-    /// Opens the chunk for modification, creating it if necessary.
-    fn edit<'a>(&self, tables: &'a mut Tables, key: ChunkKey) -> Result<Edited<'a>, StoreError> {
-        self.count_copies_of(tables, key.index)?;
-        tables.chunks.edit(key).edit()
+    /// See `ChunkMap::edit`. Does nothing if the space is retired.
+    pub fn edit(
+        &self,
+        key: ChunkKey,
+        entry: u64,
+        change: impl FnOnce(&mut Edited<'_>),
+    ) -> Result<(), StoreError> {
+        self.load(key)?;
+        let Some(mut tables) = self.changeable() else { return Ok(()) };
+        self.edit_locked(&mut tables, key, entry, change)
     }
 
-    fn put_blocks(
+    fn edit_locked(
         &self,
         tables: &mut Tables,
-        entry: u64,
         key: ChunkKey,
-        blocks: Vec<(u16, InMemory)>,
+        entry: u64,
+        change: impl FnOnce(&mut Edited<'_>),
     ) -> Result<(), StoreError> {
-        if blocks.is_empty() {
-            return Ok(());
-        }
-        tables.dirty.insert(key);
-        let mut edited = self.edit(tables, key)?;
-        edited.chunk.change_at(entry);
-        let count = blocks.len() as u64;
-        let mut tally = Tally::default();
-        blocks.into_iter().for_each(|(index, block)| tally.note(edited.write(index, block)));
-        self.data.overlay.add_blocks(count);
-        self.account(count, tally);
+        let Effect { freed, in_memory, unplaced } = tables.chunks.edit(key, entry, change)?;
+        self.reclaim.queue(&self.data, freed);
+        self.data.note_overlay(in_memory, unplaced);
         Ok(())
-    }
-
-    /// Accounts for `count` newly written blocks and the blocks that they displaced.
-    fn account(&self, count: u64, tally: Tally) {
-        let still_shared = self.supersede(tally.superseded);
-        self.data.live.fetch_add(count, Ordering::Relaxed);
-        self.data.live.fetch_sub(tally.occupied - still_shared, Ordering::Relaxed);
-        self.data.overlay.remove_blocks(tally.in_memory);
     }
 
     /// Points the chunk's blocks from `first` on at a placed payload. Pass `payload` if its write
@@ -399,23 +320,19 @@ impl Space {
         if !self.claim(blocks) {
             return Ok(false);
         }
-        self.note_fresh(blocks.iter().map(|addr| addr.block));
+        self.reclaim.note_fresh(blocks.iter().map(|addr| addr.block));
         let written = Written::at(entry);
-        if let Some(payload) = payload {
-            let in_flight = blocks.iter().enumerate().map(|(i, addr)| {
-                let bytes = nth_block(payload, i);
-                (first + i as u16, InMemory { bytes, written, disk_addr: Some(*addr) })
-            });
-            self.put_blocks(&mut tables, entry, key, in_flight.collect())?;
-            return Ok(true);
-        }
-        let mut edited = self.edit(&mut tables, key)?;
-        edited.chunk.change_at(entry);
-        let mut tally = Tally::default();
-        for (index, addr) in (first..).zip(blocks) {
-            tally.note(edited.adopt(index, TableBlock { addr: *addr, written }));
-        }
-        self.account(blocks.len() as u64, tally);
+        self.edit_locked(&mut tables, key, entry, |chunk| {
+            for (nth, addr) in blocks.iter().copied().enumerate() {
+                let index = first + nth as u16;
+                match payload.map(|payload| nth_block(payload, nth)) {
+                    Some(bytes) => {
+                        chunk.write(index, InMemory { bytes, written, disk_addr: Some(addr) });
+                    }
+                    None => chunk.adopt(index, TableBlock { addr, written }),
+                }
+            }
+        })?;
         Ok(true)
     }
 
@@ -484,24 +401,10 @@ impl Space {
     }
 
     fn punch(&self, entry: u64, key: ChunkKey, blocks: Range<u32>) -> Result<(), StoreError> {
-        self.load(key)?;
-        let mut tables = self.tables.write();
-        self.count_copies_of(&mut tables, key.index)?;
-        if tables.chunks.table(key).is_none() {
+        if self.chunk(key)?.is_none() {
             return Ok(());
         }
-        let mut edited = tables.chunks.edit(key).edit()?;
-        edited.chunk.change_at(entry);
-        let mut tally = Tally::default();
-        blocks.for_each(|index| tally.note(edited.clear(index as u16)));
-        let chunk = edited.chunk;
-        let (is_empty, base) = (chunk.is_empty(), chunk.base());
-        if is_empty {
-            tables.chunks.remove(key);
-            self.reparent(&mut tables, key, base);
-        }
-        self.account(0, tally);
-        Ok(())
+        self.edit(key, entry, |chunk| blocks.for_each(|index| chunk.clear(index as u16)))
     }
 }
 

@@ -38,15 +38,18 @@ impl Apply<'_> {
     /// before the new one is durable.
     pub fn split(&self, new: NewGroup, moves: impl Fn(&ChunkKey) -> bool, done: Done) {
         let core = self.group().core();
-        let Some(space) = self.space().split(moves) else {
-            return done(Err(StoreError::NoGroup(self.group().id())));
+        let space = match self.space().split(moves) {
+            Ok(Some(space)) => core.add_space(space),
+            Ok(None) => return done(Err(StoreError::NoGroup(self.group().id()))),
+            // The group's map is incomplete, and must not reach a checkpoint.
+            Err(error) => return done(Err(core.device.fail(error))),
         };
         core.maintenance.request_checkpoint();
         let NewGroup { id, vote, applied, state } = new;
         let mut groups = core.groups.write();
         if groups.contains_key(&id) {
             drop(groups);
-            core.retire(space);
+            core.retire(&space);
             return done(Err(StoreError::invalid(format!("copyset {id} exists already"))));
         }
         let mut log = LogIndex::recovered(Some(vote), None, None);

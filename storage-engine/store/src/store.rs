@@ -1,54 +1,41 @@
 //! The open device: threads, groups, checkpoints, usage.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
-use std::time::Duration;
 
 use bytes::Bytes;
 use curve_types::{BLOCK_SIZE, CopysetId};
 use parking_lot::{Mutex, RwLock};
 
-use crate::chunk_map::ChunkMap;
+use crate::budget::Budget;
+use crate::chunk_map::{ChunkMap, PageStore};
 use crate::core::{Core, Maintenance};
-use crate::data::{DataArea, Overlay};
+use crate::data::DataArea;
 use crate::group::GroupInner;
 use crate::health::Device;
-use crate::images::TableArea;
 use crate::log::index::LogIndex;
 use crate::maintenance::MaintenanceThread;
-use crate::recover::{Recovery, recover};
+use crate::recover::{Durable, Recovery, recover};
 use crate::root::{self, Root};
-use crate::simulate::Loops;
-use crate::space::Space;
+use crate::simulate::{Loops, is_simulated};
+use crate::space::{Reclaim, Space};
 use crate::superblock;
 use crate::wal::format::Record;
 use crate::wal::queue::{Job, Queue, Queued};
 use crate::wal::ring::Ring;
 use crate::wal::space::{Purpose, WalSpace};
 use crate::wal::writer::{Capture, Commits, Writer, WriterStats};
-use crate::{AsyncReads, Disk, Group, LogPosition, LogState, StoreError, Superblock, Vote};
+use crate::{
+    AsyncReads, Disk, Group, LogPosition, LogState, StoreError, StoreOptions, Superblock, Usage,
+    Vote,
+};
 
 /// The overlay is limited to 1/`OVERLAY_PART` of the data area, so that the flush reserve stays
 /// small on a small device.
 const OVERLAY_PART: u64 = 48;
 /// Minimum overlay size.
 const OVERLAY_MIN: u64 = 1 << 20;
-/// The number of individually synced 4 KiB writes that fill half of the largest ring (1 GiB). With
-/// batching the ring could take millions, and a restart replays all since the last checkpoint. The
-/// log index needs under 400 bytes per entry, so 50 MB at this limit.
-const LOG_PRESSURE_ENTRIES: u64 = 1 << 17;
-
-/// Above the level at which hosts purge all applied entries, which usually suffices, and below the
-/// level at which they reject proposals.
-const LOG_RELOCATE_FROM: u64 = 11;
-
-/// Above this size, a copy costs more than a separate write.
-const PAYLOAD_BYTES_COPIED: usize = 256 << 10;
-/// Enough for the tables of 60 GiB. On larger devices it should still cover the working set.
-const TABLE_BYTES: u64 = 192 << 20;
-/// A long table's image takes at least 4 KiB; a list of this many changes takes 900 bytes.
-const TABLE_BLOCKS_LISTED: usize = 64;
 
 /// Completion of a durable operation. Runs on the disk's IO thread, in log order: it must not
 /// block and must not call into the store in a way that waits (see `Group::append`).
@@ -62,53 +49,6 @@ pub trait StateProvider: Send + Sync {
     fn state(&self) -> (Option<LogPosition>, Bytes);
 }
 
-/// Settings of an open store.
-#[derive(Clone, Debug)]
-pub struct StoreOptions {
-    /// Capacity of the overlay, which buffers applied blocks until they are flushed. `begin_apply`
-    /// blocks while it is full.
-    pub overlay_bytes_max: u64,
-    /// Capacity of the cache of recent log entries; older ones are read back from the WAL.
-    pub log_cache_bytes_max: u64,
-    /// An idle WAL writes one mark-only batch after this time, so that recovery can distinguish
-    /// corruption of the last acknowledged batch from a torn tail.
-    pub idle_mark_after: Duration,
-    /// How long `append` waits for space in a full WAL before it returns `WalFull`.
-    pub wal_full_wait: Duration,
-    /// Total log entries of all groups at which WAL pressure is signalled, however empty the WAL
-    /// is.
-    pub log_pressure_entries: u64,
-    /// WAL usage, in sixteenths, from which entries that cannot be purged are relocated to its
-    /// head.
-    pub log_relocate_from: u64,
-    /// Payloads up to this length are copied, so that adjacent ones coalesce into one write.
-    pub payload_bytes_copied: usize,
-    /// Capacity of the table cache. Changes that are in no image yet use additional memory.
-    pub table_bytes_max: u64,
-    /// A chunk's table gets a new image after this many changes, or once a quarter of its blocks
-    /// have changed. Until then the changes stay in memory and are listed in every checkpoint.
-    pub table_blocks_listed: usize,
-    /// Write zeroes to the unwritten extents of a device file in the background.
-    pub prezero: bool,
-}
-
-impl Default for StoreOptions {
-    fn default() -> Self {
-        Self {
-            overlay_bytes_max: 64 << 20,
-            log_cache_bytes_max: 64 << 20,
-            idle_mark_after: Duration::from_millis(100),
-            wal_full_wait: Duration::from_secs(10),
-            log_pressure_entries: LOG_PRESSURE_ENTRIES,
-            log_relocate_from: LOG_RELOCATE_FROM,
-            payload_bytes_copied: PAYLOAD_BYTES_COPIED,
-            table_bytes_max: TABLE_BYTES,
-            table_blocks_listed: TABLE_BLOCKS_LISTED,
-            prezero: true,
-        }
-    }
-}
-
 /// A group found at open. The host replays the entries after `applied` that it knows are committed.
 #[derive(Clone, Debug)]
 pub struct RecoveredGroup {
@@ -119,72 +59,6 @@ pub struct RecoveredGroup {
     pub applied: Option<LogPosition>,
     /// Blob of the last checkpoint; empty when there was none.
     pub state: Bytes,
-}
-
-/// Space usage and IO counters of the device. Blocks are 4 KiB.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Usage {
-    pub data_blocks_total: u64,
-    /// Blocks referenced by live chunk tables, including overlay blocks. A deleted volume's blocks
-    /// count until the maintenance thread has released them, at a few GiB per second.
-    pub data_blocks_used: u64,
-    /// Blocks that can be allocated now.
-    pub data_blocks_free: u64,
-    /// Superseded, but still referred to by the last checkpoint or a view.
-    pub data_blocks_pending_free: u64,
-    /// The part of `data_blocks_pending_free` that only views pin, as of the last checkpoint.
-    pub data_blocks_pinned: u64,
-    /// Reserved for flushing admitted writes, and for log payloads.
-    pub data_blocks_reserve: u64,
-    /// Blocks with payloads of log entries, applied or not, and their limit.
-    pub data_blocks_logged: u64,
-    pub data_blocks_logged_max: u64,
-    /// Unused blocks that are withheld because the disk could not read them. They are free again
-    /// after a restart.
-    pub data_blocks_withheld: u64,
-    pub wal_bytes_total: u64,
-    pub wal_bytes_used: u64,
-    pub overlay_bytes: u64,
-    pub overlay_bytes_max: u64,
-    /// Size of the last checkpoint, and its limit.
-    pub checkpoint_bytes: u64,
-    pub checkpoint_bytes_max: u64,
-    /// Size of the table cache, and its limit.
-    pub table_bytes: u64,
-    pub table_bytes_max: u64,
-    /// Counters since the open.
-    pub table_hits: u64,
-    pub table_misses: u64,
-    /// Includes table images.
-    pub checkpoint_bytes_written: u64,
-    pub wal_batches_written: u64,
-    pub wal_records_written: u64,
-    pub wal_bytes_written: u64,
-    /// Counted since the device was formatted.
-    pub roots_written: u64,
-}
-
-impl Usage {
-    /// Blocks that cannot be reclaimed: live data, and superseded blocks pinned by views.
-    pub fn occupied_blocks(&self) -> u64 {
-        self.data_blocks_used + self.data_blocks_pinned
-    }
-
-    /// Log usage in sixteenths: of the ring or of the payload block limit, whichever is fuller.
-    pub fn log_sixteenths(&self) -> u64 {
-        let part = |used: u64, total: u64| used * 16 / total.max(1);
-        part(self.wal_bytes_used, self.wal_bytes_total)
-            .max(part(self.data_blocks_logged, self.data_blocks_logged_max))
-    }
-
-    /// Blocks available to new proposals. The caller must subtract those that it has admitted but
-    /// not yet applied.
-    pub fn admissible_blocks(&self) -> u64 {
-        self.data_blocks_total
-            .saturating_sub(self.data_blocks_used)
-            .saturating_sub(self.data_blocks_pinned)
-            .saturating_sub(self.data_blocks_reserve)
-    }
 }
 
 /// Handle to an open device. When the last handle is dropped (groups, views and installs count),
@@ -232,14 +106,18 @@ impl Store {
             let what = "its WAL is on a separate device, which was not specified".to_owned();
             return Err(StoreError::Unusable { what });
         }
+        let options = options.for_device(superblock.size);
         let device = Arc::new(Device::new(disk));
         // Recovery must not rely on data that is only in a volatile write cache.
         device.sync("sync before recovery")?;
         let root = root::load(device.disk(), &superblock)?;
         let layout = superblock.layout;
         let ring = Ring::of(device.clone(), &layout);
-        let images = TableArea::new(device.clone(), layout.images(), options.table_bytes_max);
-        let found = recover(&device, &superblock, &root, &ring, &images)?;
+        let pages = PageStore::new(device.clone(), &layout, options.table_bytes_max);
+        let (found, durable) = recover(&superblock, &root, &ring, &pages, options.verify)?;
+        if root.directory.is_some() {
+            device.set_paged();
+        }
         let end = found.end;
         if end.cut {
             tracing::warn!(
@@ -249,10 +127,11 @@ impl Store {
             );
         }
         let next = found.next.clone();
-        let (core, recovered) = build_core(superblock, options, device, ring, images, &root, found);
-        let owner = start_threads(core, root, next)?;
+        let (core, recovered) = build_core(superblock, options, ring, pages, &root, found);
+        let owner = start_threads(core, root, durable, next)?;
         let store = Self { owner: owner.clone() };
         store.record_open(end.cut)?;
+        store.core().wake_for_backlog();
         if store.superblock().has_log_device() {
             // Record the new WAL head, so that a stale copy of the WAL device is rejected later.
             store.core().await_done(|done| store.core().maintenance.root(done))?;
@@ -283,6 +162,25 @@ impl Store {
         &self.owner.core
     }
 
+    /// Lets the device migrate to format 1, which versions up to 0.2.0 refuse. The next checkpoint
+    /// does that, and is requested now.
+    pub fn allow_pages(&self) {
+        if !self.core().may_migrate.swap(true, Ordering::Relaxed) && !self.is_paged() {
+            self.core().maintenance.request_checkpoint();
+        }
+    }
+
+    /// Whether the newest checkpoint has format 1.
+    pub fn is_paged(&self) -> bool {
+        self.core().device.is_paged()
+    }
+
+    /// Bytes of memory for the allocator and the reference counts, which no option limits.
+    pub fn allocation_bytes(&self) -> u64 {
+        let data = &self.core().data;
+        data.blocks_total / 8 + data.pages.ledger.with(|ledger| ledger.memory())
+    }
+
     pub fn superblock(&self) -> &Superblock {
         &self.core().superblock
     }
@@ -311,7 +209,8 @@ impl Store {
             core.wal.written(0, reserved);
             return Err(StoreError::invalid(format!("copyset {id} exists already")));
         }
-        let space = Space::new(core.data.clone(), ChunkMap::new());
+        let chunks = ChunkMap::new(&core.data.pages);
+        let space = core.add_space(Space::new(core.data.clone(), chunks, Arc::default()));
         let inner = GroupInner::new(id, u64::MAX, LogIndex::default(), space, (None, Bytes::new()));
         groups.insert(id, inner.clone());
         let job = Job::Create { group: inner.clone() };
@@ -340,7 +239,7 @@ impl Store {
         let children = {
             // Excludes a concurrent split.
             let _whole_entries = inner.lock_apply();
-            core.retire(inner.space.clone());
+            core.retire(&inner.space);
             inner.abandon_children()
         };
         children.into_iter().try_for_each(|(child, left)| {
@@ -415,18 +314,17 @@ type RecoveredInner = (Arc<GroupInner>, Option<LogPosition>, Bytes);
 fn build_core(
     superblock: Superblock,
     options: StoreOptions,
-    device: Arc<Device>,
     ring: Ring,
-    images: Arc<TableArea>,
+    pages: Arc<PageStore>,
     root: &Root,
     found: Recovery,
 ) -> (Arc<Core>, Vec<RecoveredInner>) {
-    let layout = superblock.layout;
+    let (layout, device) = (superblock.layout, pages.device.clone());
+    let checkpoint_bytes = root.frames_len().max(pages.blobs.used_bytes());
     let data_len = layout.data_blocks * BLOCK_SIZE;
     let overlay =
-        Overlay::new(options.overlay_bytes_max.min(data_len / OVERLAY_PART).max(OVERLAY_MIN));
-    let data =
-        DataArea::new(device.clone(), layout.data_offset, found.alloc, overlay, layout.data_blocks);
+        Budget::new(options.overlay_bytes_max.min(data_len / OVERLAY_PART).max(OVERLAY_MIN));
+    let data = DataArea::new(pages, layout.data_offset, found.alloc, overlay);
     data.losses.store(found.losses, Ordering::Relaxed);
     let data = Arc::new(if superblock.has_log_device() { data.deferring() } else { data });
     let recovered: Vec<RecoveredInner> = found
@@ -434,35 +332,36 @@ fn build_core(
         .into_iter()
         .map(|(id, group)| {
             let first_lsn = found.next.groups.get(&id).map_or(0, |known| known.first_lsn);
-            let space = Space::new(data.clone(), group.chunks);
+            let space = Space::new(data.clone(), group.chunks, Arc::default());
             let state = (group.applied, group.state.clone());
             (GroupInner::new(id, first_lsn, group.log, space, state), group.applied, group.state)
         })
         .collect();
-    // Each space counted a shared block once per reference.
-    let shared = data.shared.load(Ordering::Relaxed);
-    data.live.fetch_sub(shared, Ordering::Relaxed);
+    let reclaim = Arc::new(Reclaim::recovered());
+    let dropped = Space::new(data.clone(), ChunkMap::new(&data.pages), reclaim);
+    dropped.drop_pages(found.dropped);
+    dropped.retire();
+    let spaces = recovered.iter().map(|(group, ..)| group.space.clone()).chain([dropped]);
     let core = Arc::new(Core {
         wal: WalSpace::new(layout.wal_len, root.tail_lsn, found.end.lsn, root.checkpoint_lsn),
+        may_migrate: AtomicBool::new(superblock.format == superblock::FORMAT_1),
         superblock,
         options,
         device: device.clone(),
         ring,
         queue: Queue::default(),
-        data: data.clone(),
-        images,
+        data,
         groups: RwLock::new(recovered.iter().map(|(g, _, _)| (g.id, g.clone())).collect()),
         admitting: Mutex::default(),
-        retired: Mutex::default(),
+        spaces: Mutex::new(spaces.collect()),
+        gate: RwLock::default(),
         maintenance: Maintenance::default(),
         root_seq: AtomicU64::new(root.seq),
-        checkpoint_bytes: AtomicU64::new(root.checkpoint_bytes()),
-        checkpoint_written: AtomicU64::default(),
+        checkpoint_bytes: AtomicU64::new(checkpoint_bytes),
         pressure: RwLock::default(),
         stats: WriterStats::default(),
         loops: Mutex::default(),
     });
-    found.removed.into_iter().for_each(|chunks| core.retire(Space::new(data.clone(), chunks)));
     let weak = Arc::downgrade(&core);
     device.set_wakers(Box::new(move || {
         if let Some(core) = weak.upgrade() {
@@ -472,11 +371,16 @@ fn build_core(
     (core, recovered)
 }
 
-fn start_threads(core: Arc<Core>, root: Root, next: Capture) -> Result<Arc<Owner>, StoreError> {
-    let writer = || Writer::new(core.clone(), next.clone());
-    let maintenance = || MaintenanceThread::new(core.clone(), root);
-    if let Some(loops) = Loops::start(&core, writer, maintenance) {
-        *core.loops.lock() = Some(loops);
+fn start_threads(
+    core: Arc<Core>,
+    root: Root,
+    durable: Durable,
+    next: Capture,
+) -> Result<Arc<Owner>, StoreError> {
+    let writer = Writer::new(core.clone(), next);
+    let maintenance = MaintenanceThread::new(core.clone(), root, durable);
+    if is_simulated() {
+        *core.loops.lock() = Some(Loops::start(&core, writer, maintenance));
         return Ok(Arc::new(Owner { core, threads: None }));
     }
     let spawn = |name: &str, body: Box<dyn FnOnce() + Send>| {
@@ -486,7 +390,6 @@ fn start_threads(core: Arc<Core>, root: Root, next: Capture) -> Result<Arc<Owner
             .spawn(move || span.in_scope(body))
             .map_err(|source| StoreError::io("start a thread", 0, source))
     };
-    let (writer, maintenance) = (writer(), maintenance());
     let io = spawn("curve-store-io", Box::new(move || writer.run()))?;
     let threads = match spawn("curve-store-up", Box::new(move || maintenance.run())) {
         Ok(up) => Some([up, io]),

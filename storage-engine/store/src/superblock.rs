@@ -12,8 +12,9 @@ use crate::{Disk, StoreError, checkpoint, log_device, root, signature};
 
 /// First bytes of both superblock copies.
 pub(crate) const MAGIC: &[u8; 8] = b"CURVEDEV";
-/// The on-disk format version, stored in superblocks and WAL labels.
-const FORMAT: u32 = 0;
+/// The format of a new device and of every WAL label, and the format that has pages.
+pub(crate) const FORMAT_0: u32 = 0;
+pub(crate) const FORMAT_1: u32 = 1;
 /// Bytes before the WAL: superblocks in blocks 0 and 1, roots in 2 and 3, the rest reserved.
 pub(crate) const HEAD_LEN: u64 = 64 << 10;
 /// Byte offsets of the two copies.
@@ -56,6 +57,8 @@ pub struct Superblock {
     pub name: String,
     /// Bytes of the device that the format uses.
     pub size: u64,
+    /// When the device was opened or inspected.
+    pub format: u32,
     pub(crate) layout: Layout,
 }
 
@@ -63,6 +66,12 @@ impl Superblock {
     /// Whether the WAL is on a separate device; see `with_log`.
     pub fn has_log_device(&self) -> bool {
         self.layout.wal_offset >= self.size
+    }
+
+    /// The offset of the first data block.
+    #[cfg(feature = "sim")]
+    pub fn data_offset(&self) -> u64 {
+        self.layout.data_offset
     }
 
     /// Stamped into every batch, root and checkpoint frame, so that leftovers from an earlier
@@ -115,9 +124,21 @@ impl Layout {
         }
     }
 
+    /// Without a WAL, for a disk of 1 MiB plus the data blocks.
+    #[cfg(test)]
+    pub fn for_test(data_blocks: u64) -> Self {
+        let (slot_len, data_offset) = (256 << 10, 1 << 20);
+        Self { wal_offset: 0, wal_len: 0, checkpoint_offset: 0, slot_len, data_offset, data_blocks }
+    }
+
+    /// Both checkpoint slots. Format 1 stores its blobs there.
+    pub fn slots(&self) -> Range<u64> {
+        self.checkpoint_offset..self.checkpoint_offset + 2 * self.slot_len
+    }
+
     /// The image area, between the checkpoint slots and the data area.
     pub fn images(&self) -> Range<u64> {
-        self.checkpoint_offset + 2 * self.slot_len..self.data_offset
+        self.slots().end..self.data_offset
     }
 
     fn validate(&self, size: u64) -> Result<(), Malformed> {
@@ -174,9 +195,10 @@ pub fn inspect(disk: &dyn Disk) -> Result<DeviceState, StoreError> {
         disk.read_at(buf, offset)
             .map_err(|source| StoreError::io("read superblock", offset, source))?;
     }
-    copies.iter().try_for_each(|copy| refuse_newer(copy, MAGIC))?;
+    copies.iter().try_for_each(|copy| refuse_newer(copy, MAGIC, FORMAT_1))?;
     let decoded = [decode(&copies[0]), decode(&copies[1])];
-    if let Some(found) = decoded.iter().find_map(|d| d.as_ref().ok()) {
+    // A crash during the migration leaves one copy of each format.
+    if let Some(found) = decoded.iter().flatten().rev().max_by_key(|found| found.format) {
         if disk.len() < found.size {
             let (is, was) = (ByteSize(disk.len()), ByteSize(found.size));
             let what = format!("it was formatted with {was} but is truncated to {is}");
@@ -261,10 +283,7 @@ pub(crate) fn write_format(
     let root = checkpoint::write_empty(disk, &superblock)?;
     root::write(disk, &superblock, &root)?;
     disk.sync().map_err(io("sync formatted areas", 0))?;
-    for offset in COPIES {
-        disk.write_at(&encode(&superblock), offset).map_err(io("write superblock", offset))?;
-        disk.sync().map_err(io("sync superblock", offset))?;
-    }
+    write_copies(disk, &superblock)?;
     Ok(superblock)
 }
 
@@ -303,6 +322,7 @@ fn plan(disk: &dyn Disk, options: &FormatOptions) -> Result<Superblock, StoreErr
             device: options.device,
             name: options.name.clone(),
             size,
+            format: FORMAT_0,
             layout: Layout::plan(size),
         }),
         DeviceState::Foreign { what } => unusable(format!("it contains {what}")),
@@ -352,6 +372,21 @@ pub(crate) fn load(disk: &dyn Disk) -> Result<Superblock, StoreError> {
     Ok(superblock)
 }
 
+/// Durably declares format 1, which makes earlier versions refuse the device. Its root may still
+/// be of format 0.
+pub(crate) fn raise_format(disk: &dyn Disk, superblock: &Superblock) -> Result<(), StoreError> {
+    write_copies(disk, &Superblock { format: FORMAT_1, ..superblock.clone() })
+}
+
+fn write_copies(disk: &dyn Disk, superblock: &Superblock) -> Result<(), StoreError> {
+    for offset in COPIES {
+        let io = |step| move |source| StoreError::io(step, offset, source);
+        disk.write_at(&encode(superblock), offset).map_err(io("write superblock"))?;
+        disk.sync().map_err(io("sync superblock"))?;
+    }
+    Ok(())
+}
+
 /// Rewrites each of the two header copies that differs from `block`.
 pub(crate) fn repair_copies(disk: &dyn Disk, block: &[u8]) -> Result<(), StoreError> {
     for offset in COPIES {
@@ -368,39 +403,38 @@ pub(crate) fn repair_copies(disk: &dyn Disk, block: &[u8]) -> Result<(), StoreEr
 }
 
 /// Starts a device header (a superblock or a WAL label) with the fields that both have.
-pub(crate) fn begin_header(magic: &[u8]) -> AlignedBuf {
+pub(crate) fn begin_header(magic: &[u8], format: u32) -> AlignedBuf {
     let mut buf = AlignedBuf::with_capacity(ALIGN);
     buf.put(magic);
-    buf.put_u32(FORMAT);
+    buf.put_u32(format);
     buf.put_u32(BLOCK_SIZE as u32);
     buf
 }
 
 /// Fails if the block is intact and of a later format. One such copy is enough: the other one may
 /// be waiting for its migration, and must not be used to "repair" this one.
-pub(crate) fn refuse_newer(block: &[u8], magic: &[u8]) -> Result<(), StoreError> {
+pub(crate) fn refuse_newer(block: &[u8], magic: &[u8], newest: u32) -> Result<(), StoreError> {
     match unseal(block, magic).and_then(|mut fields| fields.u32()) {
-        Ok(found) if found > FORMAT => Err(StoreError::newer_format(format!(
-            "the device format is {found}, but this build reads format {FORMAT}"
+        Ok(found) if found > newest => Err(StoreError::newer_format(format!(
+            "the device format is {found}, but this build reads formats up to {newest}"
         ))),
         _ => Ok(()),
     }
 }
 
-/// Verifies a device header and returns the bytes after the fields of `begin_header`.
-pub(crate) fn open_header<'a>(block: &'a [u8], magic: &[u8]) -> Result<&'a [u8], Malformed> {
+/// Verifies a device header and returns its format and the bytes after the fields of
+/// `begin_header`. Call `refuse_newer` first.
+pub(crate) fn open_header<'a>(block: &'a [u8], magic: &[u8]) -> Result<(u32, &'a [u8]), Malformed> {
     let mut fields = unseal(block, magic)?;
-    if fields.u32()? != FORMAT {
-        return Err(Malformed("format is not 0, the only one this version reads"));
-    }
+    let format = fields.u32()?;
     if fields.u32()? != BLOCK_SIZE as u32 {
         return Err(Malformed("block size is not 4096"));
     }
-    Ok(fields)
+    Ok((format, fields))
 }
 
 fn encode(superblock: &Superblock) -> AlignedBuf {
-    let mut buf = begin_header(MAGIC);
+    let mut buf = begin_header(MAGIC, superblock.format);
     buf.put(&superblock.cluster.to_bytes());
     buf.put(&superblock.device.to_bytes());
     buf.put_u64(superblock.size);
@@ -416,7 +450,7 @@ fn encode(superblock: &Superblock) -> AlignedBuf {
 }
 
 fn decode(block: &[u8]) -> Result<Superblock, Malformed> {
-    let fields = &mut open_header(block, MAGIC)?;
+    let (format, mut fields) = open_header(block, MAGIC)?;
     let cluster = ClusterId::from_bytes(fields.array()?);
     let device = DeviceId::from_bytes(fields.array()?);
     let size = fields.u64()?;
@@ -432,7 +466,7 @@ fn decode(block: &[u8]) -> Result<Superblock, Malformed> {
     let mut name = vec![0; usize::from(fields.u8()?)];
     fields.fill(&mut name)?;
     let name = String::from_utf8(name).map_err(|_| Malformed("name is not UTF-8"))?;
-    Ok(Superblock { cluster, device, name, size, layout })
+    Ok(Superblock { cluster, device, name, size, format, layout })
 }
 
 #[cfg(test)]
@@ -456,6 +490,7 @@ mod tests {
     #[test]
     fn any_flipped_bit_of_a_superblock_is_noticed() {
         let superblock = Superblock {
+            format: FORMAT_0,
             cluster: ClusterId::random(),
             device: DeviceId::random(),
             name: "cs-0".into(),

@@ -1,87 +1,70 @@
-//! Builds full, fragmented devices without writing their data, for scalability tests.
+//! Builds large devices without writing their data, for scalability tests and benchmarks. The
+//! blocks have the checksum of zeroes, which is what a sparse file returns for them.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
-use curve_types::{ChunkIndex, ChunkKey, CopysetId, VolumeId};
+use curve_types::{BLOCK_SIZE, ChunkIndex, ChunkKey, CopysetId, VolumeId};
 
-use crate::checkpoint::{GroupMeta, ReadError, Reader, Writer};
-use crate::chunk::Chunk;
-use crate::chunk_map::ChunkMap;
-use crate::codec::Get;
-use crate::health::Device;
-use crate::images::{ImageWriter, TableArea};
-use crate::root::{self, Root};
-use crate::space::store_tables;
-use crate::table::{BlockAddr, Table, TableBlock, Written};
-use crate::{Disk, StoreError, superblock};
+use crate::alloc::BlockOwner;
+use crate::codec::crc32c;
+use crate::table::{BlockAddr, TableBlock, Written};
+use crate::{Apply, Disk, Store, StoreError, StoreOptions};
 
 /// Coprime to the number of blocks, so that its multiples visit each block, never two in sequence.
 const STRIDE: u64 = 15_485_863;
-/// The default of `StoreOptions::table_blocks_listed`.
-const LISTED_MAX: usize = 64;
+
+static ZEROES_CRC: LazyLock<u32> = LazyLock::new(|| crc32c(&[0; BLOCK_SIZE as usize]));
 
 /// The volume that `fill` gives to a copyset.
 pub fn volume_of(copyset: CopysetId) -> VolumeId {
     VolumeId::from_bytes([copyset.0 as u8; 16])
 }
 
-/// Gives every group of a closed store the first `chunks` chunks of a volume of its own, each with
-/// its first `blocks_each` blocks allocated and scattered. The last checkpoint must have no chunks.
-/// The data is not written, so reads fail their checksums.
-pub fn fill(disk: Arc<dyn Disk>, chunks: u32, blocks_each: u16) -> Result<(), StoreError> {
-    let superblock = superblock::load(&*disk)?;
-    let root = root::load(&*disk, &superblock)?;
-    let area = Arc::new(Device::new(disk.clone()));
-    let area = TableArea::new(area, superblock.layout.images(), 64 << 20);
-    let groups = read_groups(&*disk, &superblock, &root, &area).map_err(|error| match error {
-        ReadError::Store(error) => error,
-        ReadError::Malformed(why) => StoreError::corrupt(why.0.to_owned()),
-    })?;
-    let blocks = groups.len() as u64 * u64::from(chunks) * u64::from(blocks_each);
-    let mut written = 0;
-    let mut table = || {
-        let blocks = (0..blocks_each).map(|index| {
-            let addr = BlockAddr { block: (written * STRIDE % blocks) as u32, crc: 7 };
-            written += 1;
-            (index, TableBlock { addr, written: Written(written as u32 % 97) })
-        });
-        Arc::new(Table::listed(blocks.collect()))
-    };
-    let seq = root.checkpoint_seq + 1;
-    let mut writer = Writer::new(&*disk, &superblock, seq);
-    writer.group_count(groups.len());
-    let mut images = ImageWriter::new(&area);
-    // The writer identifies tables by address, so all must stay alive until it finishes.
-    let mut all: Vec<ChunkMap> = Vec::new();
-    for (id, meta) in groups {
-        let chunk = |index| {
-            let key = ChunkKey { volume: volume_of(id), index: ChunkIndex(index) };
-            (key, Arc::new(Chunk::restored(table(), 1, 0, None)))
-        };
-        let mut chunks: ChunkMap = (0..chunks).map(chunk).collect();
-        store_tables(&mut chunks, &mut images, LISTED_MAX)?;
-        writer.group(id, &meta, chunks.len());
-        chunks.iter().for_each(|(key, chunk)| writer.chunk(key, &chunk));
-        all.push(chunks);
-    }
-    images.flush()?;
-    let (frames, frames_crc) = writer.finish()?;
-    let seqs = Root { seq: root.seq + 1, checkpoint_seq: seq, ..root };
-    root::write(&*disk, &superblock, &Root { frames, frames_crc, ..seqs })?;
-    disk.sync().map_err(|source| StoreError::io("sync synthetic tables", 0, source))
+fn adopt(
+    apply: &Apply<'_>,
+    key: ChunkKey,
+    indexes: impl Iterator<Item = u16>,
+    blocks: Vec<u32>,
+) -> Result<(), StoreError> {
+    let written = Written::at(apply.entry());
+    apply.space().reclaim.note_fresh(blocks.iter().copied());
+    apply.space().edit(key, apply.entry(), |chunk| {
+        for (index, block) in indexes.zip(blocks) {
+            chunk.adopt(index, TableBlock { addr: BlockAddr { block, crc: *ZEROES_CRC }, written });
+        }
+    })
 }
 
-fn read_groups(
-    disk: &dyn Disk,
-    superblock: &crate::Superblock,
-    root: &Root,
-    area: &Arc<TableArea>,
-) -> Result<Vec<(CopysetId, GroupMeta)>, ReadError> {
-    let mut reader = Reader::new(disk, superblock, root, area)?;
-    let mut groups = Vec::new();
-    for _ in 0..reader.u32()? {
-        groups.push(reader.group()?);
-        assert!(reader.chunks()?.is_empty(), "a group has chunks already");
+/// Changes a chunk as one write of these blocks would, but without the log and the data.
+pub fn write(apply: &Apply<'_>, key: ChunkKey, indexes: &[u16]) -> Result<(), StoreError> {
+    let (mut alloc, mut blocks) = (apply.space().data.alloc.lock(), Vec::new());
+    while blocks.len() < indexes.len() {
+        let run = alloc.take_run((indexes.len() - blocks.len()) as u32, BlockOwner::Table);
+        let (start, len) = run.ok_or(StoreError::NoSpace { what: "no block is free".into() })?;
+        blocks.extend(start..start + len);
     }
-    Ok(groups)
+    drop(alloc);
+    adopt(apply, key, indexes.iter().copied(), blocks)
+}
+
+/// Gives every group of a closed store the first `chunks` chunks of a volume of its own, each with
+/// its first `blocks_each` blocks allocated and scattered. No block may be in use. The device has
+/// format 1 afterwards.
+pub fn fill(disk: Arc<dyn Disk>, chunks: u32, blocks_each: u16) -> Result<(), StoreError> {
+    let (store, groups) = Store::open(disk, StoreOptions::default())?;
+    let checkpoint = || store.core().await_done(|done| store.checkpoint(done));
+    store.allow_pages();
+    checkpoint()?;
+    let total = groups.len() as u64 * u64::from(chunks) * u64::from(blocks_each);
+    let mut scattered = (0..total).map(|nth| (nth * STRIDE % total) as u32);
+    for (found, index) in groups.iter().flat_map(|it| (0..chunks).map(move |index| (it, index))) {
+        let key = ChunkKey { volume: volume_of(found.group.id()), index: ChunkIndex(index) };
+        let apply = found.group.begin_apply(1)?;
+        let blocks: Vec<u32> = scattered.by_ref().take(blocks_each.into()).collect();
+        let mut alloc = store.core().data.alloc.lock();
+        assert!(blocks.iter().all(|block| alloc.claim_free(*block, BlockOwner::Table)));
+        drop(alloc);
+        adopt(&apply, key, 0..blocks_each, blocks)?;
+    }
+    checkpoint()
 }

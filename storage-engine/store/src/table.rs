@@ -1,12 +1,12 @@
 //! A chunk's table maps each 4 KiB block to its address on the device. It consists of an optional
 //! on-disk image, written by a checkpoint, and an in-memory list of changes.
 
+mod codec;
+
 use std::sync::Arc;
 
-use curve_types::BLOCKS_PER_CHUNK;
-
 use crate::StoreError;
-use crate::codec::{Get, Malformed, Put};
+use crate::codec::Put;
 use crate::images::{Image, ImageTable};
 
 /// A block on the device with the checksum of its bytes.
@@ -91,9 +91,15 @@ impl TableBlock {
     }
 }
 
+/// Identifies a table in the ledger. Pages that have the same id map to the same blocks, though
+/// one may list them where another has an image.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash, Debug)]
+pub(crate) struct TableId(pub u32);
+
 /// Shared between a chunk and its copies until one of them changes.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Table {
+    id: TableId,
     image: Option<Arc<Image>>,
     /// The table's number within the image.
     nth: u16,
@@ -105,7 +111,7 @@ pub(crate) struct Table {
 
 impl PartialEq for Table {
     fn eq(&self, other: &Self) -> bool {
-        self.place() == other.place() && self.changes == other.changes
+        self.id == other.id && self.place() == other.place() && self.changes == other.changes
     }
 }
 
@@ -124,7 +130,23 @@ impl Table {
         changes: Vec<(u16, TableBlock)>,
         count: u16,
     ) -> Self {
-        Self { image: Some(image), nth, changes, count }
+        Self { id: TableId::default(), image: Some(image), nth, changes, count }
+    }
+
+    pub fn id(&self) -> TableId {
+        self.id
+    }
+
+    pub fn set_id(&mut self, id: TableId) {
+        self.id = id;
+    }
+
+    /// Approximate bytes of memory, without the image's content.
+    pub fn memory_len(&self) -> u64 {
+        // An image also has an entry in its area's map.
+        let image = self.image.as_ref().map_or(0, |_| size_of::<Image>() + 48);
+        let changes = self.changes.capacity() * size_of::<(u16, TableBlock)>();
+        (16 + size_of::<Self>() + image + changes) as u64
     }
 
     pub fn image(&self) -> Option<&Arc<Image>> {
@@ -134,6 +156,11 @@ impl Table {
     /// The image's address in memory and the table's number within it.
     pub fn place(&self) -> (Option<*const Image>, u16) {
         (self.image.as_ref().map(Arc::as_ptr), self.nth)
+    }
+
+    /// The image's first block, for sorting tables in disk order.
+    pub fn first_place(&self) -> Option<u32> {
+        self.image.as_ref().map(|image| image.places()[0])
     }
 
     pub fn nth(&self) -> u16 {
@@ -174,6 +201,12 @@ impl Table {
         blocks
     }
 
+    /// The numbers of the data blocks, which excludes lost blocks.
+    pub fn data_blocks(&self, loaded: &Loaded) -> impl Iterator<Item = u32> + use<> {
+        let addrs = self.blocks(loaded).into_iter().map(|(_, block)| block.addr);
+        addrs.filter(|addr| !addr.is_lost()).map(|addr| addr.block)
+    }
+
     /// Sets or clears a block's entry and returns the previous one.
     pub fn set(
         &mut self,
@@ -189,76 +222,64 @@ impl Table {
         old
     }
 
-    /// Sets the entry of a block that is currently a hole.
-    pub fn add(&mut self, index: u16, block: TableBlock) {
-        self.put(index, block);
-        self.count += 1;
-    }
-
     fn put(&mut self, index: u16, block: TableBlock) {
         match self.changes.binary_search_by_key(&index, |(at, _)| *at) {
             Ok(at) if block.is_hole() && self.image.is_none() => drop(self.changes.remove(at)),
             Ok(at) => self.changes[at].1 = block,
+            Err(_) if block.is_hole() && self.image.is_none() => {}
             Err(at) => self.changes.insert(at, (index, block)),
         }
     }
 
-    /// Encodes `blocks` as a delta against this table's image, if it has one. Write indexes up to
-    /// `birth` are treated as equal.
-    pub fn relate(
-        &self,
-        blocks: &[(u16, TableBlock)],
-        birth: Written,
-    ) -> Result<Option<Self>, StoreError> {
+    /// Encodes `blocks` as a delta against this table's image, if it has one.
+    pub fn relate(&self, blocks: &[(u16, TableBlock)]) -> Result<Option<Self>, StoreError> {
         let Some(image) = &self.image else { return Ok(None) };
         let loaded = image.load(self.nth)?;
         let mut own = blocks.iter().copied().peekable();
         let mut changes = Vec::new();
-        let is_same = |a: TableBlock, b: TableBlock| {
-            a.addr == b.addr && a.written.max(birth) == b.written.max(birth)
-        };
         for (index, there) in loaded.iter() {
             while let Some(block) = own.next_if(|(at, _)| *at < index) {
                 changes.push(block);
             }
             match own.next_if(|(at, _)| *at == index) {
-                Some((_, block)) if is_same(block, there) => {}
+                Some((_, block)) if block == there => {}
                 Some(block) => changes.push(block),
                 None => changes.push((index, TableBlock::HOLE)),
             }
         }
         changes.extend(own);
+        changes.shrink_to_fit();
         let place = (image.clone(), self.nth);
         Ok(Some(Self::on_image(place, changes, blocks.len() as u16)))
     }
 
-    pub fn put_changes(&self, bytes: &mut impl Put) {
-        bytes.put_u16(self.changes.len() as u16);
+    /// This table in terms of `new`, which has the same blocks as `old`. `None` unless this table
+    /// can have resulted from changes to `old`.
+    pub fn rebased(&self, old: &Self, new: &Self) -> Option<Self> {
+        if self.place() != old.place() {
+            return None;
+        }
+        let listed = |table: &Self, index: u16| {
+            let at = table.changes.binary_search_by_key(&index, |(at, _)| *at).ok()?;
+            Some(table.changes[at].1)
+        };
+        let mut rebased = Self { id: self.id, count: self.count, ..new.clone() };
+        if self.changes == old.changes {
+            return Some(rebased);
+        }
+        for (index, _) in old.changes.iter().filter(|(index, _)| listed(self, *index).is_none()) {
+            // Only a table without an image removes an entry, and does so for a hole.
+            if self.image.is_some() {
+                return None;
+            }
+            rebased.put(*index, TableBlock::HOLE);
+        }
         for (index, block) in &self.changes {
-            bytes.put_u16(*index);
-            block.put(bytes);
-        }
-    }
-
-    /// Decodes the list items of `put_changes`. Holes are valid only if the table has an image.
-    pub fn changes_from(
-        mut bytes: &[u8],
-        has_image: bool,
-    ) -> Result<Vec<(u16, TableBlock)>, Malformed> {
-        let mut changes = Vec::with_capacity(bytes.len() / TableBlock::LISTED_LEN);
-        while !bytes.is_empty() {
-            let index = bytes.u16()?;
-            let is_next = changes.last().is_none_or(|(last, _)| *last < index);
-            if u64::from(index) >= BLOCKS_PER_CHUNK || !is_next {
-                return Err(Malformed("a chunk's block index is out of range or order"));
+            if listed(old, *index) != Some(*block) {
+                rebased.put(*index, *block);
             }
-            let block = TableBlock::from_bytes(&bytes.array()?);
-            if block.is_hole() && !has_image {
-                return Err(Malformed("a hole is listed"));
-            }
-            changes.push((index, block));
         }
-        Ok(changes)
+        Some(rebased)
     }
 }
 

@@ -1,15 +1,13 @@
 //! Point-in-time views of a group's state, for sending Raft snapshots.
 
-use std::borrow::Cow;
-use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use curve_types::{BLOCK_SIZE, CHUNK_SIZE, ChunkIndex, ChunkKey};
+use curve_types::{BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE, ChunkKey};
 
 use crate::chunk::{Chunk, Location};
-use crate::chunk_map::ChunkMap;
+use crate::chunk_map::{ChunkMap, PageKey};
 use crate::codec::crc32c;
 use crate::space::{Pin, Space, location, locations, read_locations};
 use crate::store::Owner;
@@ -55,6 +53,7 @@ struct Released(Arc<Owner>);
 impl Drop for Released {
     fn drop(&mut self) {
         self.0.core.maintenance.request_flush();
+        self.0.core.note_tables_dropped();
     }
 }
 
@@ -84,47 +83,47 @@ impl ChunkView {
         &self.shared.state
     }
 
-    /// All non-empty chunks, in order.
-    pub fn chunks(&self) -> Vec<ChunkKey> {
-        self.shared.chunks.keys().collect()
+    /// All non-empty chunks, in order. Reads all pages.
+    pub fn chunks(&self) -> Result<Vec<ChunkKey>, StoreError> {
+        self.shared.chunks.keys()
     }
 
-    /// Divides the chunks into those that are unchanged after the log index that `since` gives for
-    /// them, and the others. The others are ordered by chunk index, and each follows its base.
+    /// The pages in the order of a transfer. Each follows that of its base, and those of one volume
+    /// are in ascending order.
+    pub fn pages(&self) -> Vec<PageKey> {
+        self.shared.chunks.ordered_pages(|_| true)
+    }
+
+    /// Divides a page's chunks into those that are unchanged after the log index that `since` gives
+    /// for them, and the others.
     pub fn plan_transfer(
         &self,
-        since: impl Fn(ChunkIndex) -> Option<u64>,
-    ) -> (Vec<UnchangedChunks>, Vec<ChunkKey>) {
-        let (mut unchanged, mut changed) = (Vec::new(), Vec::new());
-        for (key, chunk) in self.shared.chunks.iter() {
-            match since(key.index).is_some_and(|since| chunk.changed() <= since) {
+        page: PageKey,
+        since: impl Fn(ChunkKey) -> Option<u64>,
+    ) -> Result<(Option<UnchangedChunks>, Vec<ChunkKey>), StoreError> {
+        let (mut unchanged, mut changed) = (None, Vec::new());
+        for (key, chunk) in self.shared.chunks.scan(page)? {
+            match since(key).is_some_and(|since| chunk.changed() <= since) {
                 true => UnchangedChunks::append(&mut unchanged, key, &chunk),
                 false => changed.push(key),
             }
         }
-        changed.sort_unstable_by_key(|key| key.index);
-        for versions in changed.chunk_by_mut(|one, next| one.index == next.index) {
-            let ordered = bases_first(versions.iter().copied().collect(), |key| {
-                Some(ChunkKey { volume: self.shared.chunks.base(key)?, ..key })
-            });
-            versions.copy_from_slice(&ordered);
-        }
-        (unchanged, changed)
+        Ok((unchanged, changed))
     }
 
-    fn chunk(&self, key: ChunkKey) -> Option<Cow<'_, Chunk>> {
+    fn chunk(&self, key: ChunkKey) -> Result<Option<Chunk>, StoreError> {
         self.shared.chunks.get(key)
     }
 
     /// Runs of allocated blocks, in order. The rest of the chunk is holes.
     pub fn block_ranges(&self, key: ChunkKey) -> Result<Vec<Range<u32>>, StoreError> {
-        self.chunk(key).map_or(Ok(Vec::new()), |chunk| Ok(runs(chunk.open()?.occupied())))
+        self.chunk(key)?.map_or(Ok(Vec::new()), |chunk| Ok(runs(chunk.open()?.occupied())))
     }
 
     /// The delta of a chunk for a replica that has applied entries up to `since`, which must not be
     /// after the view's position. Pass None for a replica without any state.
     pub fn delta(&self, key: ChunkKey, since: Option<u64>) -> Result<ChunkDelta, StoreError> {
-        let Some(chunk) = self.chunk(key) else {
+        let Some(chunk) = self.chunk(key)? else {
             return Ok(ChunkDelta { head: ChunkHead::default(), runs: Vec::new() });
         };
         // Always send the base: it can change while the chunk does not.
@@ -134,14 +133,21 @@ impl ChunkView {
             let head = ChunkHead { keep: Keep::All, ..head };
             return Ok(ChunkDelta { head, runs: Vec::new() });
         }
-        let (born, chunk) = (chunk.born(), chunk.open()?);
+        let base = copy.map(|copy| self.chunk(ChunkKey { volume: copy.base, ..key }));
+        let (born, base) = (chunk.born(), base.transpose()?.flatten());
+        // Most chunks of a snapshot are like this, and need no look at their image.
+        let is_whole_copy = head.changed == born && chunk.len() as u64 == BLOCKS_PER_CHUNK;
+        if is_whole_copy && base.as_ref().is_some_and(|base| chunk.has_table_of(base)) {
+            let shared = Some(Box::new(BlockSet::from_bytes([u8::MAX; BlockSet::LEN])));
+            return Ok(ChunkDelta { head: ChunkHead { shared, ..head }, runs: Vec::new() });
+        }
+        let chunk = chunk.open()?;
         let is_new = |block: &u16| {
             let since_of = |written: Written| since.is_none_or(|since| written.is_after(since));
             chunk.written(*block).is_none_or(since_of)
         };
         let (new, kept): (Vec<u16>, Vec<u16>) = chunk.occupied().into_iter().partition(is_new);
-        let base = copy.and_then(|copy| self.chunk(ChunkKey { volume: copy.base, ..key }));
-        let base = base.as_deref().map(Chunk::open).transpose()?;
+        let base = base.as_ref().map(Chunk::open).transpose()?;
         let birth = Written::at(born);
         let is_shared = |block: &u16| {
             let of_base = base.as_ref().is_some_and(|base| chunk.shares(base, *block));
@@ -156,8 +162,8 @@ impl ChunkView {
 
     /// The write index of each block in a run from `delta`.
     pub fn written(&self, key: ChunkKey, blocks: Range<u32>) -> Result<Vec<Written>, StoreError> {
-        let chunk = self.chunk(key);
-        let chunk = chunk.as_deref().map(Chunk::open).transpose()?;
+        let chunk = self.chunk(key)?;
+        let chunk = chunk.as_ref().map(Chunk::open).transpose()?;
         let written = |block: u32| chunk.as_ref()?.written(block as u16);
         Ok(blocks.map(|block| written(block).unwrap_or(Written::UNKNOWN)).collect())
     }
@@ -166,7 +172,7 @@ impl ChunkView {
     pub fn checksums(&self, key: ChunkKey, blocks: Range<u32>) -> Result<Vec<u32>, StoreError> {
         let (offset, len) =
             (blocks.start * BLOCK_SIZE as u32, blocks.len() as u32 * BLOCK_SIZE as u32);
-        let locations = self.chunk(key).map(|chunk| locations(&chunk, offset, len)).transpose()?;
+        let locations = self.chunk(key)?.map(|chunk| locations(&chunk, offset, len)).transpose()?;
         let checksum = |location: Location| match location {
             Location::Memory(bytes) => crc32c(&bytes),
             Location::Device(addr) | Location::Lost(addr) => addr.crc,
@@ -191,7 +197,7 @@ impl ChunkView {
         }
         let (offset, len) =
             (blocks.start * BLOCK_SIZE as u32, blocks.len() as u32 * BLOCK_SIZE as u32);
-        let found = self.chunk(key).map(|chunk| locations(&chunk, offset, len)).transpose()?;
+        let found = self.chunk(key)?.map(|chunk| locations(&chunk, offset, len)).transpose()?;
         let read = read_locations(&self.shared.pin.space.data, found, key, offset, len);
         // Checked afterwards, because a block that is reused meanwhile looks corrupt.
         self.check_pinned()?;
@@ -204,21 +210,6 @@ impl ChunkView {
             false => Ok(()),
         }
     }
-}
-
-/// Orders chunks so that each follows its base.
-pub(crate) fn bases_first(
-    mut keys: BTreeSet<ChunkKey>,
-    base_of: impl Fn(ChunkKey) -> Option<ChunkKey>,
-) -> Vec<ChunkKey> {
-    let mut ordered = Vec::with_capacity(keys.len());
-    while let Some(first) = keys.pop_first() {
-        let start = ordered.len();
-        let next = |key: &ChunkKey| base_of(*key).filter(|base| keys.remove(base));
-        ordered.extend(std::iter::successors(Some(first), next));
-        ordered[start..].reverse();
-    }
-    ordered
 }
 
 /// Groups sorted block indices into contiguous runs.

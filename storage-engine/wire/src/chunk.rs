@@ -57,6 +57,7 @@ const OP_RESTORE: u8 = 11;
 const OP_CHANGES: u8 = 12;
 const OP_DIGEST: u8 = 13;
 const OP_SPLIT: u8 = 14;
+const OP_TABLE_DIGEST: u8 = 15;
 
 /// Identifies a write. `seq` numbers the writes of a session. `floor` is the lowest `seq` still
 /// unresolved in the copyset; delayed duplicates below it must not take effect.
@@ -137,6 +138,8 @@ pub enum Command {
     /// report their digests to the MDS, which compares them.
     Digest {
         scrub: u64,
+        /// Hash each table once, however many copies share it. Needs `Feature::PagedStore`.
+        by_table: bool,
     },
     /// Move the chunks of these shards to the new copyset `to`, which starts on the same devices
     /// and inherits this copyset's per-volume state.
@@ -261,9 +264,10 @@ impl Command {
                 let writer = Writer { epoch: *epoch, ..Writer::default() };
                 (Self::volume_header(OP_RESTORE, *volume, writer), id_bytes(*snapshot))
             }
-            Self::Digest { scrub } => {
+            Self::Digest { scrub, by_table } => {
+                let op = if *by_table { OP_TABLE_DIGEST } else { OP_DIGEST };
                 let writer = Writer { seq: *scrub, ..Writer::default() };
-                (Self::volume_header(OP_DIGEST, VolumeId::default(), writer), Bytes::new())
+                (Self::volume_header(op, VolumeId::default(), writer), Bytes::new())
             }
             Self::Split { to, shards } => {
                 let header = Self::volume_header(OP_SPLIT, VolumeId::default(), Writer::default());
@@ -319,7 +323,10 @@ impl Command {
                     _ => Self::Restore { volume, snapshot, epoch },
                 })
             }
-            OP_DIGEST => Ok(Self::Digest { scrub: header.writer.seq }),
+            OP_DIGEST | OP_TABLE_DIGEST => Ok(Self::Digest {
+                scrub: header.writer.seq,
+                by_table: header.op == OP_TABLE_DIGEST,
+            }),
             OP_SPLIT => {
                 let (&[to, first, end], []) = payload.as_chunks() else {
                     return Err(ChunkMessageError::Payload { found: payload.len(), expected: 12 });

@@ -53,6 +53,8 @@ pub enum Feature {
     /// Raft snapshots resume after an interruption, list unchanged chunks compactly, and are
     /// incremental for metaservers too.
     ResumableSnapshots,
+    /// Chunkservers migrate their devices to format 1, and a scrub hashes each table once.
+    PagedStore,
 }
 
 impl Feature {
@@ -75,7 +77,8 @@ impl Feature {
             | Self::WritebackWithoutRecall
             | Self::XattrQuota
             | Self::FilePins
-            | Self::ResumableSnapshots => 2,
+            | Self::ResumableSnapshots
+            | Self::PagedStore => 2,
         }
     }
 

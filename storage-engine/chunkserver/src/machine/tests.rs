@@ -97,7 +97,10 @@ impl Rig {
     }
 
     fn digest(&mut self) -> Option<u64> {
-        assert_eq!(self.run(&Command::Digest { scrub: self.index }), Ok(Bytes::new()));
+        assert_eq!(
+            self.run(&Command::Digest { scrub: self.index, by_table: true }),
+            Ok(Bytes::new())
+        );
         let digest = &self.machine.digest;
         digest.compute();
         digest.get(self.index - STEP).expect("made").value
@@ -117,7 +120,7 @@ impl Rig {
             let written = runs.map(|run| (run.clone(), view.written(key, run).expect("written")));
             (key, changed, copy, written.collect())
         };
-        view.chunks().into_iter().map(of).collect()
+        view.chunks().expect("pages").into_iter().map(of).collect()
     }
 }
 

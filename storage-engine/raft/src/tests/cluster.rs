@@ -136,6 +136,7 @@ impl StateMachine for KeyValue {
     fn snapshot(&self, view: ChunkView) -> Box<dyn SnapshotSource> {
         let runs = view
             .chunks()
+            .expect("pages")
             .into_iter()
             .flat_map(|key| {
                 let runs = view.block_ranges(key).expect("ranges");

@@ -1,13 +1,18 @@
-//! Compares the paged map with a plain one, and checks what its pages share.
+//! Compares the paged map with a plain one, and its counts with those of its pages.
 
 use std::collections::HashSet;
 
 use proptest::prelude::*;
 
 use super::*;
-use crate::table::{TableBlock, Written};
+use crate::SimDisk;
+use crate::health::Device;
+use crate::ledger::Ledger;
+use crate::superblock::Layout;
+use crate::table::{BlockAddr, TableBlock, Written};
 
-type Model = BTreeMap<ChunkKey, Chunk>;
+/// The data block of each block of each chunk.
+type Model = BTreeMap<ChunkKey, BTreeMap<u16, u32>>;
 
 fn volume(number: u8) -> VolumeId {
     VolumeId::from_bytes([number; 16])
@@ -17,196 +22,161 @@ fn key(number: u8, index: u32) -> ChunkKey {
     ChunkKey { volume: volume(number), index: ChunkIndex(index) }
 }
 
-fn write(chunk: &mut Chunk, entry: u64) {
-    let addr = BlockAddr { block: entry as u32, crc: 0 };
-    chunk.change_at(entry);
-    let block = TableBlock { addr, written: Written::at(entry) };
-    chunk.edit().expect("no image").adopt(entry as u16 % 4, block);
+/// Without a cache, so that a stored page is evicted at once.
+fn store() -> Arc<PageStore> {
+    let device = Arc::new(Device::new(Arc::new(SimDisk::new(1 << 20))));
+    PageStore::new(device, &Layout::for_test(1 << 20), 0)
 }
 
-fn rebuilt(map: &ChunkMap) -> ChunkMap {
-    let mut builder = Builder::default();
-    for (key, chunk) in map.iter() {
-        assert!(builder.insert(key, Arc::new(chunk.into_owned())));
-    }
-    builder.finish()
+fn write(map: &mut ChunkMap, key: ChunkKey, index: u16, block: u32) -> Vec<u32> {
+    let block = TableBlock { addr: BlockAddr { block, crc: 0 }, written: Written(0) };
+    map.edit(key, 1, |chunk| chunk.adopt(index, block)).unwrap().freed
 }
 
-/// Gives each table a new address. Returns the changed pages and the number of tables visited.
-fn rewrite(map: &mut ChunkMap) -> (Vec<Rewritten>, usize) {
-    let mut rewrite = Rewrite::begin(map);
-    let tables: Vec<_> = rewrite.tables().map(|(key, table)| (key, table.clone())).collect();
-    let mut new = HashMap::new();
-    for (key, old) in &tables {
-        let table = new.entry(Arc::as_ptr(old)).or_insert_with(|| Arc::new(Table::clone(old)));
-        rewrite.set_table(*key, table.clone());
+fn release(store: &PageStore, pages: Vec<Arc<Page>>) -> Vec<u32> {
+    let records = pages.iter().filter_map(|page| page.release().unwrap());
+    records.flat_map(|records| store.release_records(&records).unwrap()).collect()
+}
+
+fn content(map: &ChunkMap) -> Model {
+    let blocks = |key| {
+        let blocks = map.get(key).unwrap().unwrap().open().unwrap().table_blocks();
+        blocks.into_iter().map(|(index, block)| (index, block.addr.block)).collect()
+    };
+    map.keys().unwrap().into_iter().map(|key| (key, blocks(key))).collect()
+}
+
+fn recount(store: &PageStore, map: &ChunkMap) -> Ledger {
+    let (mut ledger, mut seen) = (Ledger::new(store.areas), HashSet::new());
+    for (_, page) in map.pages().filter(|(_, page)| seen.insert(Arc::as_ptr(page))) {
+        for record in page.scan().unwrap().iter() {
+            if ledger.reference(&record.table) {
+                ledger.reference_blocks(record.table.data_blocks(&None));
+            }
+        }
     }
-    (rewrite.finish(), tables.len())
+    ledger
 }
 
 #[derive(Clone, Debug)]
 enum Step {
-    Write(ChunkKey),
-    Remove(ChunkKey),
-    SetBase(ChunkKey, u8),
+    Write(ChunkKey, u16),
+    Clear(ChunkKey, u16),
     Copy(u8, u8),
-    Rebase(u8, u8),
-    Rebuild,
-    SplitAndMerge(u32),
+    Delete(u8),
+    /// Drops the chunks whose index has this remainder.
+    Split(u32),
+    Store,
     Capture,
-    ReplaceTables,
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let keys = || (1..5u8, 0..6u32).prop_map(|(number, nth)| key(number, nth * 401));
+    let chunk = || (0..4u8, 0..6u32).prop_map(|(number, nth)| key(number, nth * 401));
     prop_oneof![
-        6 => keys().prop_map(Step::Write),
-        1 => keys().prop_map(Step::Remove),
-        1 => (keys(), 1..5u8).prop_map(|(key, base)| Step::SetBase(key, base)),
-        3 => (1..5u8, 1..5u8).prop_map(|(from, to)| Step::Copy(from, to)),
-        2 => (1..5u8, 1..5u8).prop_map(|(from, to)| Step::Rebase(from, to)),
-        1 => Just(Step::Rebuild),
-        1 => (2..4u32).prop_map(Step::SplitAndMerge),
-        2 => Just(Step::Capture),
-        2 => Just(Step::ReplaceTables),
+        8 => (chunk(), 0..3u16).prop_map(|(key, index)| Step::Write(key, index)),
+        3 => (chunk(), 0..3u16).prop_map(|(key, index)| Step::Clear(key, index)),
+        3 => (0..4u8, 1..4u8).prop_map(|(from, by)| Step::Copy(from, (from + by) % 4)),
+        1 => (0..4u8).prop_map(Step::Delete),
+        1 => (0..3u32).prop_map(Step::Split),
+        2 => Just(Step::Store),
+        1 => Just(Step::Capture),
     ]
 }
 
-#[derive(Default)]
-struct Both {
-    map: ChunkMap,
-    model: Model,
-    /// Earlier states, which later steps must not change.
-    captured: Vec<(ChunkMap, Model)>,
-    rewritten: Vec<Rewritten>,
-}
-
-impl Both {
-    fn run(&mut self, entry: u64, step: Step) {
-        let Self { map, model, captured, rewritten } = self;
-        match step {
-            Step::Write(key) => {
-                write(map.edit(key), entry);
-                write(model.entry(key).or_default(), entry);
-            }
-            Step::Remove(key) => {
-                map.remove(key);
-                model.remove(&key);
-            }
-            Step::SetBase(key, base) => {
-                map.set_base(key, Some(volume(base)));
-                model.entry(key).and_modify(|chunk| set_base(chunk, base));
-            }
-            Step::Copy(from, to) => self.copy(entry, volume(from), volume(to)),
-            Step::Rebase(from, to) => {
-                map.rebase(volume(from), |_| Some(volume(to)));
-                let based = model.values_mut().filter(|chunk| chunk.base() == Some(volume(from)));
-                based.for_each(|chunk| set_base(chunk, to));
-            }
-            Step::Rebuild => *map = rebuilt(map),
-            Step::SplitAndMerge(divisor) => {
-                let is_taken = |key: ChunkKey| key.index.0.is_multiple_of(divisor);
-                let taken = map.take_if(is_taken);
-                assert!(taken.keys().all(is_taken) && !map.keys().any(is_taken));
-                map.merge(&taken);
-            }
-            Step::Capture => {
-                let mut copy = map.clone();
-                *rewritten = rewrite(&mut copy).0;
-                captured.push((copy, model.clone()));
-            }
-            Step::ReplaceTables => rewritten.drain(..).for_each(|page| map.replace_tables(&page)),
+/// Returns the freed blocks.
+fn apply(map: &mut ChunkMap, model: &mut Model, step: &Step, block: u32) -> Vec<u32> {
+    let store = map.store.clone();
+    match *step {
+        Step::Write(key, index) => {
+            model.entry(key).or_default().insert(index, block);
+            write(map, key, index, block)
         }
-    }
-
-    fn copy(&mut self, entry: u64, from: VolumeId, to: VolumeId) {
-        self.map.take_volume(to);
-        self.map.merge(&self.map.copy_of_volume(entry, from, to));
-        self.model.retain(|key, _| key.volume != to);
-        let origin = Origin { born: entry, base: Some(from) };
-        for (key, chunk) in self.model.clone().iter().filter(|(key, _)| key.volume == from) {
-            self.model.insert(ChunkKey { volume: to, ..*key }, chunk.copied(origin));
+        Step::Clear(key, index) => {
+            model.entry(key).or_default().remove(&index);
+            model.retain(|_, blocks| !blocks.is_empty());
+            map.edit(key, 1, |chunk| chunk.clear(index)).unwrap().freed
         }
+        Step::Copy(from, to) => {
+            let freed = apply(map, model, &Step::Delete(to), block);
+            let copied = model.range(all_of(volume(from)));
+            let copies = copied.map(|(at, blocks)| (key(to, at.index.0), blocks.clone()));
+            model.extend(Vec::from_iter(copies));
+            map.copy_volume(2, volume(from), volume(to));
+            freed
+        }
+        Step::Delete(number) => {
+            model.retain(|key, _| key.volume != volume(number));
+            release(&store, map.remove_volume(volume(number)).pages)
+        }
+        Step::Split(rest) => {
+            let moves = |key: &ChunkKey| key.index.0 % 3 == rest;
+            let (mut taken, mut dropped) = map.split(moves).unwrap();
+            assert_eq!(content(&taken), model.extract_if(.., |key, _| moves(key)).collect());
+            dropped.append(&mut taken.remove_all().pages);
+            release(&store, dropped)
+        }
+        Step::Store => {
+            store.write_pages(map.pages().map(|(_, page)| page.clone()), || Ok(())).unwrap();
+            assert_eq!(store.dirty.bytes(), 0);
+            Vec::new()
+        }
+        Step::Capture => Vec::new(),
     }
-}
-
-fn set_base(chunk: &mut Chunk, base: u8) {
-    chunk.set_origin(Origin { base: Some(volume(base)), ..chunk.origin() });
-}
-
-fn check(map: &ChunkMap, model: &Model) {
-    assert!(map.keys().eq(model.keys().copied()));
-    assert!(map.pages.values().all(|page| page.len() > 0));
-    let mut blocks = BTreeMap::new();
-    for ((key, found), expected) in map.iter().zip(model.values()) {
-        assert_eq!(format!("{found:?}"), format!("{expected:?}"), "chunk {key}");
-        assert_eq!(map.base(key), expected.base());
-        *blocks.entry(key.volume).or_default() += expected.len() as u64;
-    }
-    assert!(map.volumes().eq(blocks.keys().copied()));
-    assert_eq!(map.blocks_by_volume(), blocks);
 }
 
 proptest! {
     #[test]
-    fn it_behaves_like_a_plain_map(steps in prop::collection::vec(step(), 0..60)) {
-        let mut both = Both::default();
-        for (entry, step) in (1..).zip(steps) {
-            both.run(entry, step);
-            check(&both.map, &both.model);
+    fn the_map_matches_a_plain_one_and_frees_exactly_the_unused_blocks(
+        steps in prop::collection::vec(step(), 1..80),
+    ) {
+        let store = store();
+        let (mut map, mut model) = (ChunkMap::new(&store), Model::new());
+        let mut captured = (map.clone(), model.clone());
+        let used = |model: &Model| -> BTreeSet<u32> {
+            model.values().flat_map(BTreeMap::values).copied().collect()
+        };
+        for (block, step) in (0..).zip(&steps) {
+            let before = used(&model);
+            let mut freed = apply(&mut map, &mut model, step, block);
+            freed.sort_unstable();
+            prop_assert_eq!(freed, Vec::from_iter(&before - &used(&model)));
+            prop_assert_eq!(&content(&map), &model);
+            prop_assert!(store.ledger.with(|it| it.has_same_counts(&mut recount(&store, &map))));
+            prop_assert_eq!(&content(&captured.0), &captured.1);
+            if matches!(step, Step::Capture) {
+                captured = (map.clone(), model.clone());
+            }
         }
-        both.captured.iter().for_each(|(map, model)| check(map, model));
+        drop((map, captured));
+        prop_assert_eq!((store.dirty.bytes(), store.cache.bytes(), store.blobs.used_bytes()), (0, 0, 0));
     }
 }
 
-const CHUNKS: usize = 1000;
-const PAGES: usize = 8;
+#[test]
+fn copies_share_their_pages_also_after_a_split() {
+    let store = store();
+    let mut map = ChunkMap::new(&store);
+    (0..4096).for_each(|index| _ = write(&mut map, key(0, index), 0, index));
+    let dirty = store.dirty.bytes();
+    (1..100).for_each(|copy| _ = map.copy_volume(2, volume(0), volume(copy)));
+    assert_eq!(store.dirty.bytes(), dirty);
+    let (taken, dropped) = map.split(|key| key.index.0 % 2 == 0).unwrap();
+    assert_eq!(release(&store, dropped), []);
+    assert_eq!(store.dirty.bytes(), dirty);
+    assert_eq!((map.len(), taken.len()), (204_800, 204_800));
+    assert_eq!(taken.origin(volume(7)), Origin { born: 2, base: Some(volume(0)) });
+}
 
-/// Volume 1 with every eighth chunk, and 50 snapshots of it. `between` runs before each.
-fn with_snapshots(between: impl Fn(&mut ChunkMap, u64)) -> ChunkMap {
-    let mut map = ChunkMap::new();
-    (0..CHUNKS as u32).for_each(|nth| write(map.edit(key(1, nth * 8)), 1));
-    for number in 2..52 {
-        between(&mut map, u64::from(number) * 10);
-        let copy = map.copy_of_volume(u64::from(number) * 10 + 1, volume(1), volume(number));
-        map.rebase(volume(1), |_| Some(volume(number)));
-        map.merge(&copy);
+#[test]
+fn most_chunks_decide_a_base_and_cycles_are_broken() {
+    let (mut map, mut origins) = (ChunkMap::new(&store()), Origins::default());
+    let bases = [(1, 9), (1, 2), (1, 2), (2, 3), (3, 9), (4, 1), (5, 6), (6, 7), (7, 5), (8, 8)];
+    for (block, (number, base)) in (0..).zip(bases) {
+        write(&mut map, key(number, 0), 0, block);
+        origins.note(volume(number), Origin { born: 1, base: Some(volume(base)) });
     }
-    map
-}
-
-/// The numbers of distinct pages and records.
-fn in_memory(map: &ChunkMap) -> (usize, usize) {
-    let pages: HashSet<_> = map.pages.values().map(Page::address).collect();
-    let records = map.pages.values().flat_map(|page| page.records.iter());
-    let records: HashSet<_> = records.map(|(_, record)| Arc::as_ptr(record)).collect();
-    (pages.len(), records.len())
-}
-
-#[test]
-fn idle_snapshots_share_all_pages() {
-    let mut map = with_snapshots(|_, _| ());
-    assert_eq!((map.len(), in_memory(&map)), (51 * CHUNKS, (PAGES, CHUNKS)));
-
-    let (rewritten, visited) = rewrite(&mut map.clone());
-    rewritten.iter().for_each(|page| map.replace_tables(page));
-    assert_eq!((visited, in_memory(&map)), (CHUNKS, (PAGES, CHUNKS)));
-
-    map.take_volume(volume(9));
-    map.rebase(volume(9), |_| Some(volume(10)));
-    assert_eq!(in_memory(&map), (PAGES, CHUNKS));
-    // After a restart, the snapshots share among themselves.
-    assert_eq!(in_memory(&rebuilt(&map)), (2 * PAGES, 2 * CHUNKS));
-
-    let taken = map.take_if(|key| key.index.0.is_multiple_of(16));
-    assert_eq!([in_memory(&map), in_memory(&taken)], [(PAGES, CHUNKS / 2); 2]);
-}
-
-#[test]
-fn a_write_between_snapshots_copies_one_page_and_one_record() {
-    let mut map = with_snapshots(|map, entry| write(map.edit(key(1, 0)), entry));
-    assert_eq!(in_memory(&map), (PAGES + 49, CHUNKS + 49));
-    let rewritten = rewrite(&mut map.clone()).0;
-    rewritten.iter().for_each(|page| map.replace_tables(page));
-    assert_eq!(in_memory(&map), (PAGES + 49, CHUNKS + 49));
+    origins.apply_to(&mut map);
+    let found = Vec::from_iter((1..9).map(|number| map.origin(volume(number)).base));
+    let expected = [Some(2), Some(3), Some(9), Some(1), Some(6), Some(7), None, None];
+    assert_eq!(found, expected.map(|base| base.map(volume)));
 }

@@ -1,17 +1,21 @@
-//! Batched writes through Linux AIO (`linux/aio_abi.h`), the fallback where io_uring is blocked.
-//! The seccomp profiles of container runtimes allow it. With O_DIRECT, submission does not block,
-//! so no extra thread is needed.
+//! Batched IO through Linux AIO (`linux/aio_abi.h`): blocking reads of several extents, and writes
+//! where io_uring is blocked. The seccomp profiles of container runtimes allow it. With O_DIRECT,
+//! submission does not block, so no extra thread is needed.
 
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::FileExt;
 use std::ptr;
+
+use parking_lot::Mutex;
 
 use super::file::finish_write;
 
 /// Queue depth. Larger batches are submitted in rounds.
 const DEPTH: usize = 64;
-/// `IOCB_CMD_PWRITE`.
+/// `IOCB_CMD_PREAD` and `IOCB_CMD_PWRITE`.
+const READ: u16 = 0;
 const WRITE: u16 = 1;
 
 /// `struct iocb`.
@@ -53,7 +57,7 @@ impl Aio {
         let answer = unsafe { libc::syscall(libc::SYS_io_setup, DEPTH, &raw mut context) };
         if answer != 0 {
             let error = io::Error::last_os_error();
-            tracing::info!(%error, "Linux AIO is unavailable; falling back to pwrite");
+            tracing::info!(%error, "Linux AIO is unavailable; falling back to pread and pwrite");
             return None;
         }
         Some(Self(context))
@@ -62,33 +66,57 @@ impl Aio {
     /// Writes all buffers. After an error the context must be dropped, which waits for the writes
     /// in flight.
     pub fn write_all(&mut self, file: &File, writes: &[(u64, &[u8])]) -> io::Result<()> {
-        writes.chunks(DEPTH).try_for_each(|some| self.write_some(file, some))
+        for some in writes.chunks(DEPTH) {
+            let buffers = some.iter().map(|(offset, buf)| (*offset, buf.as_ptr(), buf.len()));
+            let results = self.run(file, WRITE, buffers)?;
+            some.iter().zip(results).try_for_each(|(it, done)| finish_write(file, *it, done))?;
+        }
+        Ok(())
     }
 
-    #[expect(unsafe_code, reason = "the kernel reads the buffers behind the borrow checker's back")]
-    fn write_some(&mut self, file: &File, writes: &[(u64, &[u8])]) -> io::Result<()> {
-        let request = |(number, (offset, buf)): (u64, &(u64, &[u8]))| Iocb {
+    /// Fills all buffers. After an error the context must be dropped before the buffers are used.
+    pub fn read_all(&mut self, file: &File, reads: &mut [(u64, &mut [u8])]) -> io::Result<()> {
+        for some in reads.chunks_mut(DEPTH) {
+            let buffers = some
+                .iter_mut()
+                .map(|(offset, buf)| (*offset, buf.as_mut_ptr().cast_const(), buf.len()));
+            let results = self.run(file, READ, buffers)?;
+            for ((offset, buf), result) in some.iter_mut().zip(results) {
+                if result != buf.len() as i64 {
+                    file.read_exact_at(buf, *offset)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs up to `DEPTH` requests, each with its offset, buffer and length, and returns their
+    /// results. A rejected request counts as 0 bytes.
+    #[expect(unsafe_code, reason = "the kernel uses the buffers behind the borrow checker's back")]
+    fn run(
+        &mut self,
+        file: &File,
+        opcode: u16,
+        buffers: impl Iterator<Item = (u64, *const u8, usize)>,
+    ) -> io::Result<Vec<i64>> {
+        let request = |(number, (offset, buf, len)): (u64, (u64, *const u8, usize))| Iocb {
             data: number,
-            opcode: WRITE,
+            opcode,
             file: file.as_raw_fd().cast_unsigned(),
-            buf: buf.as_ptr().addr() as u64,
-            len: buf.len() as u64,
-            offset: *offset,
+            buf: buf.expose_provenance() as u64,
+            len: len as u64,
+            offset,
             ..Iocb::default()
         };
-        let requests: Vec<Iocb> = (0..).zip(writes).map(request).collect();
+        let requests: Vec<Iocb> = (0..).zip(buffers).map(request).collect();
         let list: Vec<*const Iocb> = requests.iter().map(ptr::from_ref).collect();
-        // SAFETY: the kernel copies the requests. Their buffers stay borrowed until `wait` has seen
-        // every accepted request complete, or the context is destroyed.
+        // SAFETY: the kernel copies the requests. Both callers keep the buffers borrowed until `wait`
+        // has seen every accepted request complete, or the context is destroyed.
         let taken =
             unsafe { libc::syscall(libc::SYS_io_submit, self.0, list.len(), list.as_ptr()) };
-        // A rejected request counts as 0 bytes written; `finish_write` retries it or fails.
-        let mut results = vec![0; writes.len()];
+        let mut results = vec![0; requests.len()];
         self.wait(usize::try_from(taken).unwrap_or(0), &mut results)?;
-        writes
-            .iter()
-            .zip(results)
-            .try_for_each(|(write, result)| finish_write(file, *write, result))
+        Ok(results)
     }
 
     /// Waits for `count` completions.
@@ -115,6 +143,44 @@ impl Aio {
             count -= answer;
         }
         Ok(())
+    }
+}
+
+/// The contexts for reads, which are created when they are first needed.
+#[derive(Default)]
+pub(super) struct ReadContexts(Mutex<Contexts>);
+
+#[derive(Default)]
+struct Contexts {
+    idle: Vec<Aio>,
+    /// Includes failed attempts, so that they are not repeated for each read.
+    created: usize,
+}
+
+impl ReadContexts {
+    /// More threads than this already keep a disk busy with one request each.
+    const COUNT_MAX: usize = 16;
+
+    pub fn read_all(&self, file: &File, reads: &mut [(u64, &mut [u8])]) -> io::Result<()> {
+        let Some(mut aio) = self.take() else {
+            return reads.iter_mut().try_for_each(|(offset, buf)| file.read_exact_at(buf, *offset));
+        };
+        let result = aio.read_all(file, reads);
+        match result {
+            Ok(()) => self.0.lock().idle.push(aio),
+            Err(_) => self.0.lock().created -= 1,
+        }
+        result
+    }
+
+    fn take(&self) -> Option<Aio> {
+        let Contexts { idle, created } = &mut *self.0.lock();
+        if idle.is_empty() && *created < Self::COUNT_MAX {
+            let aio = Aio::new();
+            *created = if aio.is_some() { *created + 1 } else { Self::COUNT_MAX };
+            return aio;
+        }
+        idle.pop()
     }
 }
 

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::aio::Aio;
+use super::aio::{Aio, ReadContexts};
 use super::reads::AsyncReads;
 use super::uring::Uring;
 use super::{Disk, discard, extents, free_space};
@@ -29,6 +29,7 @@ pub struct FileDisk {
     io_path: &'static str,
     /// None if neither io_uring nor AIO is available, or after a batch has failed.
     batch_writer: Mutex<Option<BatchWriter>>,
+    read_contexts: ReadContexts,
     /// None if io_uring is unavailable.
     reads: Option<Arc<AsyncReads>>,
 }
@@ -121,6 +122,7 @@ impl FileDisk {
             is_block_device,
             io_path,
             batch_writer: Mutex::new(batch_writer),
+            read_contexts: ReadContexts::default(),
             reads,
         })
     }
@@ -215,6 +217,13 @@ impl Disk for FileDisk {
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
         self.file.read_exact_at(buf, offset)
+    }
+
+    fn read_all_at(&self, reads: &mut [(u64, &mut [u8])]) -> io::Result<()> {
+        match reads {
+            [(offset, buf)] => self.read_at(buf, *offset),
+            _ => self.read_contexts.read_all(&self.file, reads),
+        }
     }
 
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
@@ -318,11 +327,16 @@ mod tests {
             disk.write_all_at(&[(0, &filled(750, 0)), (0, &filled(1, 0))]).expect("write zeroes");
             disk.write_all_at(&writes).expect("write");
             assert!(disk.batch_writer.lock().is_some());
-            for (offset, written) in writes {
-                let mut read = AlignedBuf::take(written.len());
-                disk.read_at(&mut read, offset).expect("read");
-                assert!(read[..] == *written, "at {offset}");
+            let mut read: Vec<PooledBuf> =
+                bufs.iter().map(|it| filled(it.len() / 4096, 0)).collect();
+            let reads = (0..).zip(&mut read).map(|(n, buf)| (n * 5 * BLOCK, &mut buf[..]));
+            let mut reads: Vec<(u64, &mut [u8])> = reads.collect();
+            disk.read_all_at(&mut reads).expect("read");
+            for ((offset, written), (_, read)) in writes.iter().zip(&reads) {
+                assert!(read == written, "at {offset}");
             }
+            reads[70].0 = disk.len();
+            disk.read_all_at(&mut reads).expect_err("one is beyond the end");
         });
     }
 

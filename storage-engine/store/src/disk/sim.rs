@@ -25,6 +25,7 @@ struct State {
     visible: BTreeMap<u64, Block>,
     /// Writes and syncs so far.
     operations: u64,
+    reads: u64,
     /// Power is lost when this operation begins: it and all later ones fail.
     crash_at: Option<u64>,
     /// This operation fails with EIO, once.
@@ -87,6 +88,11 @@ impl SimDisk {
     /// Writes and syncs so far.
     pub fn operations(&self) -> u64 {
         self.state.lock().operations
+    }
+
+    /// Reads so far.
+    pub fn reads(&self) -> u64 {
+        self.state.lock().reads
     }
 
     /// Cuts the power when operation number `operation` (counted from 0) begins. An interrupted
@@ -295,7 +301,8 @@ impl Disk for SimDisk {
         if !read_time.is_zero() {
             std::thread::sleep(read_time);
         }
-        let state = self.state.lock();
+        let mut state = self.state.lock();
+        state.reads += 1;
         let first = offset / ALIGN as u64;
         for (number, target) in (first..).zip(buf.chunks_exact_mut(ALIGN)) {
             if state.bad_blocks.contains(&number) {

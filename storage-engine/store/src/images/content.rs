@@ -149,10 +149,6 @@ impl LongTable {
         }
     }
 
-    pub fn all(&self) -> &[TableBlock] {
-        &self.blocks
-    }
-
     fn get(&self, index: u16) -> Option<TableBlock> {
         self.there.has(index).then(|| self.blocks[self.there.rank(index)])
     }
@@ -195,37 +191,6 @@ fn next<'a>(rest: &mut &'a [u8]) -> Result<Option<&'a [u8]>, Malformed> {
     let (listed, after) = rest.split_at_checked(len).ok_or(end)?;
     *rest = after;
     Ok(Some(listed).filter(|listed| !listed.is_empty()))
-}
-
-/// Packs short tables into one image.
-#[derive(Default)]
-pub(crate) struct Packer {
-    bytes: Vec<u8>,
-}
-
-impl Packer {
-    /// Returns false, without effect, if the table does not fit.
-    pub fn add(&mut self, table: &Table) -> bool {
-        let has_room = self.bytes.len() + Self::len_of(table.len()) <= ShortTables::LEN;
-        if has_room {
-            table.put_changes(&mut self.bytes);
-        }
-        has_room
-    }
-
-    /// Whether a table of `blocks` blocks fits into an empty image.
-    pub fn can_have(blocks: usize) -> bool {
-        Self::len_of(blocks) <= ShortTables::LEN
-    }
-
-    pub fn len_of(blocks: usize) -> usize {
-        2 + blocks * TableBlock::LISTED_LEN
-    }
-
-    pub fn finish(mut self) -> Content {
-        self.bytes.resize(ShortTables::LEN, 0);
-        Content::Short(ShortTables(self.bytes.into()))
-    }
 }
 
 /// A block list in the checkpoint's encoding.

@@ -1,33 +1,29 @@
 //! The chunks of a Raft snapshot, as they arrive.
 //!
-//! Each changed chunk gets its final table here, with a counted reference to each of its blocks.
 //! Data goes straight to the data area, and tables get images as they grow. Memory therefore holds
-//! little more than the chunk records themselves, and the commit needs no IO of its own.
+//! little more than the chunks in progress, and the commit needs no IO of its own.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use curve_types::{BLOCK_SIZE, ChunkIndex, ChunkKey};
+use curve_types::{BLOCK_SIZE, ByteSize, ChunkKey};
 
-use super::inherit::Inherited;
-use super::unchanged::{UnchangedSet, add_to_checksum};
-use super::{ChunkHead, CopyOf, Keep, Staged, UnchangedChunks};
-use crate::chunk::Chunk;
-use crate::chunk_map::ChunkMap;
-use crate::images::ImageWriter;
-use crate::space::store_arrived;
-use crate::table::{BlockAddr, TableBlock, Written};
-use crate::view::bases_first;
+use super::staged::{Source, Staged};
+use super::unchanged::add_to_checksum;
+use super::{ChunkHead, CopyOf, Keep, UnchangedChunks};
+use crate::chunk_map::bases_first;
+use crate::space::Space;
+use crate::table::{TableBlock, Written};
 use crate::{BlockSet, Group, StoreError};
 
 /// Received blocks are written together, so that scattered ones do not take one write each.
 const BUFFERED_BLOCKS_MAX: usize = 256;
 /// They are written earlier if this many chunks wait for blocks of their bases.
 const WAITING_MAX: usize = 4096;
-/// Tables get images once this many of their entries are only in memory.
-const UNSTORED_ENTRIES_MAX: usize = 2048;
+/// Tables get images once this many blocks were added to them.
+const UNSTORED_BLOCKS_MAX: usize = 2048;
 /// Checkpoints to wait for when superseded blocks take the room of admitted ones.
 const CHECKPOINTS_MAX: usize = 3;
 
@@ -39,24 +35,27 @@ struct Buffered {
     written: Written,
 }
 
+/// Blocks that a chunk shares with a base that has not got them yet.
+#[derive(Clone)]
+struct Unshared {
+    base: ChunkKey,
+    changed: u64,
+    blocks: Box<BlockSet>,
+}
+
 pub(super) struct Arriving {
-    group: Group,
-    /// The group's number of splits when the install began.
-    splits: u64,
-    /// The chunks that replace the group's. Some may be empty or incomplete so far.
-    chunks: BTreeMap<ChunkKey, Arc<Chunk>>,
-    /// The group's chunks that stay.
-    unchanged: UnchangedSet,
-    /// Chunks from interrupted transfers that the current one has not mentioned yet. They are newer
-    /// than the group's.
-    earlier: BTreeMap<ChunkKey, Arc<Chunk>>,
+    staged: Staged,
+    /// The last change of each chunk that has a header and no record yet.
+    empty: BTreeMap<ChunkKey, u64>,
+    /// Chunks that got blocks without a header.
+    headless: BTreeSet<ChunkKey>,
     buffered: Vec<Buffered>,
-    /// Blocks that chunks share with bases that have not got them yet, and the order of arrival.
-    unshared: BTreeMap<ChunkKey, Box<BlockSet>>,
+    unshared: BTreeMap<ChunkKey, Unshared>,
+    /// The keys of `unshared`, in the order of arrival.
     waiting: VecDeque<ChunkKey>,
-    /// Chunks whose tables may be due for an image, and the entries that were added to them.
+    /// Chunks whose tables may be due for an image, and the number of blocks added to them.
     unstored: BTreeSet<ChunkKey>,
-    unstored_entries: usize,
+    unstored_blocks: usize,
 }
 
 fn mismatch(key: ChunkKey) -> StoreError {
@@ -66,118 +65,136 @@ fn mismatch(key: ChunkKey) -> StoreError {
 impl Arriving {
     pub fn new(group: Group) -> Self {
         Self {
-            splits: group.inner.space.splits(),
-            group,
-            chunks: BTreeMap::new(),
-            unchanged: UnchangedSet::default(),
-            earlier: BTreeMap::new(),
+            staged: Staged::new(group),
+            empty: BTreeMap::new(),
+            headless: BTreeSet::new(),
             buffered: Vec::new(),
             unshared: BTreeMap::new(),
             waiting: VecDeque::new(),
             unstored: BTreeSet::new(),
-            unstored_entries: 0,
+            unstored_blocks: 0,
         }
     }
 
-    /// Calls `read` with this device's newest version of a chunk from before the transfer.
-    fn with_previous<T>(&self, key: ChunkKey, read: impl FnOnce(Option<&Chunk>) -> T) -> T {
-        match self.earlier.get(&key) {
-            Some(chunk) => read(Some(chunk)),
-            None => self.group.inner.space.with_chunk(key, read),
-        }
+    fn has_record(&self, key: ChunkKey) -> Result<bool, StoreError> {
+        Ok(self.staged.space().with_chunks(|chunks| chunks.get(key))?.is_some())
     }
 
-    fn inherit_previous(
-        &self,
-        key: ChunkKey,
-        blocks: &BlockSet,
-    ) -> Result<Option<Inherited>, StoreError> {
-        let space = &self.group.inner.space;
-        if !self.earlier.contains_key(&key) {
-            space.load(key)?;
-        }
-        self.with_previous(key, |chunk| {
-            chunk.map_or(Ok(None), |chunk| Inherited::take(&space.data, chunk, blocks))
-        })
+    fn is_begun(&self, key: ChunkKey) -> Result<bool, StoreError> {
+        Ok(self.empty.contains_key(&key) || self.has_record(key)?)
     }
 
-    fn check_new(&self, key: ChunkKey) -> Result<(), StoreError> {
-        match self.chunks.contains_key(&key) || self.unchanged.get(key).is_some() {
+    /// Also waits for the memory that the chunk's record needs.
+    fn admit_chunk(&self, key: ChunkKey) -> Result<(), StoreError> {
+        let core = self.staged.core();
+        core.wait_for_memory()?;
+        let (used, max) =
+            (core.checkpoint_bytes.load(Ordering::Relaxed), core.superblock.layout.slot_len);
+        if used > max / 16 * 15 {
+            let what = format!("chunk tables take {} of {}", ByteSize(used), ByteSize(max));
+            return Err(StoreError::NoSpace { what });
+        }
+        match self.is_begun(key)? {
             true => Err(StoreError::invalid(format!("chunk {key} appears twice in the snapshot"))),
             false => Ok(()),
         }
     }
 
     pub fn keep_chunks(&mut self, run: &UnchangedChunks) -> Result<(), StoreError> {
-        let keys =
-            || run.indexes.iter().map(|index| ChunkKey { volume: run.volume, index: *index });
-        let mut checksum = 0;
-        for key in keys() {
-            let added = self.with_previous(key, |chunk| Some(add_to_checksum(checksum, chunk?)));
-            checksum = added.ok_or_else(|| mismatch(key))?;
+        let is_begun = run.keys().any(|key| self.empty.contains_key(&key));
+        if !is_begun && self.staged.keep_page(run)? {
+            return Ok(());
         }
-        if let Some(first) = keys().next().filter(|_| checksum != run.checksum) {
+        let mut checksum = 0;
+        for key in run.keys() {
+            let previous = self.staged.previous(key)?.ok_or_else(|| mismatch(key))?;
+            checksum = add_to_checksum(checksum, &previous);
+        }
+        if let Some(first) = run.keys().next().filter(|_| checksum != run.checksum) {
             return Err(mismatch(first));
         }
-        keys().try_for_each(|key| self.keep_chunk(key, run.copy))
+        run.keys().try_for_each(|key| self.keep_chunk(key, None, run.copy))
     }
 
-    fn keep_chunk(&mut self, key: ChunkKey, copy: Option<CopyOf>) -> Result<(), StoreError> {
-        self.check_new(key)?;
-        if let Some(mut chunk) = self.earlier.remove(&key) {
-            Arc::make_mut(&mut chunk).set_copy_of(copy);
-            self.chunks.insert(key, chunk);
-        } else if !self.unchanged.push(key, copy) {
-            return Err(StoreError::invalid(format!("unchanged chunk {key} is out of order")));
+    /// `changed` is checked if it is known.
+    fn keep_chunk(
+        &mut self,
+        key: ChunkKey,
+        changed: Option<u64>,
+        copy: Option<CopyOf>,
+    ) -> Result<(), StoreError> {
+        self.admit_chunk(key)?;
+        let previous = self.staged.previous(key)?.map(|chunk| chunk.changed());
+        let previous =
+            previous.filter(|previous| changed.is_none_or(|changed| changed == *previous));
+        let changed = previous.ok_or_else(|| mismatch(key))?;
+        self.staged.note_origin(key, copy.into());
+        self.empty.insert(key, changed);
+        if !self.inherit(key, changed, Source::Previous, None)? {
+            return Err(mismatch(key));
         }
-        Ok(())
+        self.make_progress(key)
     }
 
     pub fn begin_chunk(&mut self, key: ChunkKey, head: ChunkHead) -> Result<(), StoreError> {
         let ChunkHead { changed, keep, copy, shared } = head;
-        self.check_new(key)?;
-        let kept = match keep {
-            Keep::Nothing => None,
-            Keep::Blocks(kept) => {
-                Some(self.inherit_previous(key, &kept)?.ok_or_else(|| mismatch(key))?)
-            }
-            Keep::All if self.with_previous(key, |it| it.map(Chunk::changed)) == Some(changed) => {
-                return self.keep_chunk(key, copy);
-            }
-            Keep::All => return Err(mismatch(key)),
-        };
-        let mut chunk = Chunk::default();
-        chunk.change_at(changed);
-        chunk.set_copy_of(copy);
-        self.chunks.insert(key, Arc::new(chunk));
-        if let Some(kept) = kept {
-            self.add_inherited(key, kept)?;
+        if keep == Keep::All {
+            return self.keep_chunk(key, Some(changed), copy);
         }
-        if let Some(replaced) = self.earlier.remove(&key) {
-            self.discard([replaced].into_iter());
+        self.admit_chunk(key)?;
+        self.staged.note_origin(key, copy.into());
+        self.empty.insert(key, changed);
+        if changed == 0 {
+            self.headless.insert(key);
         }
-        if let Some(shared) = shared {
-            self.unshared.insert(key, shared);
+        if let Keep::Blocks(kept) = keep
+            && !self.inherit(key, changed, Source::Previous, Some(&kept))?
+        {
+            self.empty.remove(&key);
+            return Err(mismatch(key));
+        }
+        if self.has_record(key)? {
+            self.staged.forget_earlier(key)?;
+        }
+        if let Some((blocks, copy)) = shared.zip(copy) {
+            let base = ChunkKey { volume: copy.base, ..key };
+            self.unshared.insert(key, Unshared { base, changed, blocks });
             self.waiting.push_back(key);
         }
         self.make_progress(key)
     }
 
-    fn add_inherited(&mut self, key: ChunkKey, inherited: Inherited) -> Result<(), StoreError> {
-        let chunk = Arc::make_mut(self.chunks.entry(key).or_default());
-        inherited.add_to(chunk)?;
-        self.unstored_entries += chunk.table().changes().len();
-        self.unstored.insert(key);
-        let live = &self.group.core().data.live;
-        live.fetch_add(inherited.in_memory.len() as u64, Ordering::Relaxed);
-        let copies = inherited.in_memory.into_iter();
+    /// Returns false if the source lacks a block.
+    fn inherit(
+        &mut self,
+        key: ChunkKey,
+        changed: u64,
+        source: Source,
+        wanted: Option<&BlockSet>,
+    ) -> Result<bool, StoreError> {
+        let Some(copies) = self.staged.inherit(key, changed, source, wanted)? else {
+            return Ok(false);
+        };
+        if let Some(chunk) = self.staged.space().with_chunks(|chunks| chunks.get(key))? {
+            self.empty.remove(&key);
+            self.note_unstored(key, chunk.table().changes().len());
+        }
+        self.staged.core().data.unplaced.fetch_add(copies.len() as u64, Ordering::Relaxed);
+        let copies = copies.into_iter();
         self.buffered.extend(copies.map(|(index, bytes, written)| Buffered {
             key,
             index,
             bytes,
             written,
         }));
-        Ok(())
+        Ok(true)
+    }
+
+    fn note_unstored(&mut self, key: ChunkKey, blocks: usize) {
+        if blocks > 0 {
+            self.unstored.insert(key);
+            self.unstored_blocks += blocks;
+        }
     }
 
     /// `first` is the index of the first block of `data`.
@@ -188,8 +205,10 @@ impl Arriving {
         data: &Bytes,
         written: &[Written],
     ) -> Result<(), StoreError> {
-        let (core, blocks) = (self.group.core(), written.len() as u64);
+        let blocks = written.len() as u64;
         self.check_receives(key, first..first + blocks as u16)?;
+        let core = self.staged.core();
+        core.wait_for_memory()?;
         {
             let _one_at_a_time = core.admitting.lock();
             let room = core.usage().admissible_blocks();
@@ -197,9 +216,8 @@ impl Arriving {
                 let what = format!("a snapshot needs {blocks} more blocks, {room} are available");
                 return Err(StoreError::NoSpace { what });
             }
-            core.data.live.fetch_add(blocks, Ordering::Relaxed);
+            core.data.unplaced.fetch_add(blocks, Ordering::Relaxed);
         }
-        self.chunks.entry(key).or_default();
         for (nth, written) in written.iter().copied().enumerate() {
             let bytes = data.slice(nth * BLOCK_SIZE as usize..(nth + 1) * BLOCK_SIZE as usize);
             self.buffered.push(Buffered { key, index: first + nth as u16, bytes, written });
@@ -209,35 +227,35 @@ impl Arriving {
 
     pub fn lose(&mut self, key: ChunkKey, index: u16, written: Written) -> Result<(), StoreError> {
         self.check_receives(key, index..index + 1)?;
-        let data = &self.group.core().data;
-        let addr = BlockAddr::lost(data.losses.fetch_add(1, Ordering::Relaxed));
-        data.live.fetch_add(1, Ordering::Relaxed);
-        self.set_block(key, index, TableBlock { addr, written })
+        let addr = self.staged.core().data.next_loss();
+        self.set_blocks(key, &[(index, TableBlock { addr, written })])
     }
 
     fn check_receives(
-        &self,
+        &mut self,
         key: ChunkKey,
         mut blocks: std::ops::Range<u16>,
     ) -> Result<(), StoreError> {
-        let is_shared = self.unshared.get(&key).is_some_and(|set| blocks.any(|at| set.has(at)));
-        match is_shared || self.unchanged.get(key).is_some() {
-            true => Err(StoreError::invalid(format!("chunk {key} has data for inherited blocks"))),
-            false => Ok(()),
+        if self.unshared.get(&key).is_some_and(|it| blocks.any(|index| it.blocks.has(index))) {
+            return Err(StoreError::invalid(format!("chunk {key} has data for inherited blocks")));
         }
+        if !self.is_begun(key)? {
+            self.empty.insert(key, 0);
+            self.headless.insert(key);
+        }
+        Ok(())
     }
 
-    fn set_block(
+    fn set_blocks(
         &mut self,
         key: ChunkKey,
-        index: u16,
-        block: TableBlock,
+        blocks: &[(u16, TableBlock)],
     ) -> Result<(), StoreError> {
-        let chunk = Arc::make_mut(self.chunks.entry(key).or_default());
-        self.group.inner.space.release_displaced(chunk.edit()?.adopt(index, block));
-        self.unstored.insert(key);
-        self.unstored_entries += 1;
-        Ok(())
+        self.note_unstored(key, blocks.len());
+        let first = self.empty.remove(&key);
+        self.staged.set_blocks(key, first.unwrap_or(0), blocks)?;
+        // Not before there is a record, or the next transfer would find the group's older version.
+        first.map_or(Ok(()), |_| self.staged.forget_earlier(key))
     }
 
     /// Does the work that has become due. More blocks of the chunk `open` may follow.
@@ -246,13 +264,18 @@ impl Arriving {
             self.write_buffered()?;
         }
         self.share_ready()?;
-        if self.unstored_entries >= UNSTORED_ENTRIES_MAX {
-            let mut complete = std::mem::take(&mut self.unstored);
-            self.unstored.extend(complete.take(&open));
-            self.unstored_entries = 0;
-            self.store_tables(complete)?;
+        if self.unstored_blocks >= UNSTORED_BLOCKS_MAX {
+            self.store_tables(Some(open))?;
         }
+        self.staged.core().wake_for_changes();
         Ok(())
+    }
+
+    fn store_tables(&mut self, open: Option<ChunkKey>) -> Result<(), StoreError> {
+        let is_open = |key: &ChunkKey| Some(*key) == open;
+        let complete: Vec<ChunkKey> = self.unstored.extract_if(.., |key| !is_open(key)).collect();
+        self.unstored_blocks = 0;
+        self.staged.store_tables(&complete)
     }
 
     fn write_buffered(&mut self) -> Result<(), StoreError> {
@@ -260,19 +283,25 @@ impl Arriving {
             return Ok(());
         }
         self.wait_for_room()?;
+        let data = self.staged.core().data.clone();
         let blocks: Vec<Bytes> = self.buffered.iter().map(|block| block.bytes.clone()).collect();
         let mut addrs = Vec::with_capacity(blocks.len());
-        let result = self.group.core().data.write(&blocks, |_, addr| addrs.push(addr));
-        let placed: Vec<Buffered> = self.buffered.drain(..addrs.len()).collect();
-        for (Buffered { key, index, written, .. }, addr) in placed.into_iter().zip(addrs) {
-            self.set_block(key, index, TableBlock { addr, written })?;
+        let result = data.write(&blocks, |_, addr| addrs.push(addr));
+        self.staged.space().reclaim.note_fresh(addrs.iter().map(|addr| addr.block));
+        let placed: Vec<_> = self.buffered.drain(..addrs.len()).zip(addrs).collect();
+        for blocks in placed.chunk_by(|one, next| one.0.key == next.0.key) {
+            let entries = blocks.iter().map(|(Buffered { index, written, .. }, addr)| {
+                (*index, TableBlock { addr: *addr, written: *written })
+            });
+            self.set_blocks(blocks[0].0.key, &Vec::from_iter(entries))?;
+            data.unplaced.fetch_sub(blocks.len() as u64, Ordering::Relaxed);
         }
         result
     }
 
     /// The flush reserve must stay free, because the flusher cannot wait for space.
     fn wait_for_room(&self) -> Result<(), StoreError> {
-        let (core, blocks) = (self.group.core(), self.buffered.len() as u64);
+        let (core, blocks) = (self.staged.core(), self.buffered.len() as u64);
         let has_room = || core.data.free_blocks() >= core.data.flush_reserve() + blocks;
         for _ in 0..CHECKPOINTS_MAX {
             if has_room() {
@@ -283,22 +312,6 @@ impl Arriving {
         }
         let what = format!("checkpoints do not free the {blocks} blocks that a snapshot needs");
         if has_room() { Ok(()) } else { Err(StoreError::NoSpace { what }) }
-    }
-
-    fn store_tables(&mut self, keys: impl IntoIterator<Item = ChunkKey>) -> Result<(), StoreError> {
-        let core = self.group.core();
-        let found = |key: ChunkKey| Some((key, self.chunks.get(&key)?.clone()));
-        let mut due: ChunkMap = keys.into_iter().filter_map(found).collect();
-        let mut images = ImageWriter::new(&core.images);
-        store_arrived(&mut due, &mut images, core.options.table_blocks_listed)?;
-        images.flush()?;
-        core.checkpoint_written.fetch_add(images.written * BLOCK_SIZE, Ordering::Relaxed);
-        self.chunks.extend(due.iter().map(|(key, chunk)| (key, Arc::new(chunk.into_owned()))));
-        Ok(())
-    }
-
-    fn base_of(&self, key: ChunkKey) -> Option<ChunkKey> {
-        Some(ChunkKey { volume: self.chunks.get(&key)?.base()?, ..key })
     }
 
     /// Serves the waiting chunks in order, up to the first whose base is incomplete.
@@ -313,52 +326,51 @@ impl Arriving {
 
     /// Lets a chunk inherit its shared blocks. Returns false if its base lacks one of them.
     fn try_share(&mut self, key: ChunkKey) -> Result<bool, StoreError> {
-        let Some(base) = self.base_of(key) else { return Ok(false) };
-        let wanted = self.unshared[&key].clone();
-        let inherited = match self.chunks.get(&base) {
-            Some(chunk) if chunk.len() < wanted.len() => None,
-            Some(_) if self.buffered.iter().any(|block| block.key == base) => None,
-            Some(chunk) => {
-                // Without an image to share, each copy would list all blocks.
-                let listed_max = self.group.core().options.table_blocks_listed;
-                if chunk.table().changes().len() >= listed_max {
-                    self.store_tables([base])?;
-                }
-                Inherited::take(&self.group.core().data, &self.chunks[&base], &wanted)?
-            }
-            None if self.unchanged.get(base).is_some() => self.inherit_previous(base, &wanted)?,
-            None => None,
-        };
-        let Some(mut inherited) = inherited else { return Ok(false) };
-        inherited.clear_stamps();
-        self.unshared.remove(&key);
-        self.add_inherited(key, inherited).map(|()| true)
+        let Unshared { base, changed, blocks } = self.unshared[&key].clone();
+        let found = self.staged.space().with_chunks(|chunks| chunks.get(base))?;
+        let is_ready = found.is_some_and(|chunk| chunk.len() >= blocks.len())
+            && !self.buffered.iter().any(|block| block.key == base);
+        if !is_ready {
+            return Ok(false);
+        }
+        self.staged.core().wait_for_memory()?;
+        // Without an image to share, each copy would list all blocks.
+        if self.unstored.remove(&base) {
+            self.staged.store_tables(&[base])?;
+        }
+        let is_shared = self.inherit(key, changed, Source::Base(base), Some(&blocks))?;
+        if is_shared {
+            self.unshared.remove(&key);
+        }
+        Ok(is_shared)
     }
 
     /// See `Install::rewind`.
-    pub fn rewind(&mut self) -> Result<Option<ChunkIndex>, StoreError> {
+    pub fn rewind(&mut self) -> Result<Vec<ChunkKey>, StoreError> {
         self.share_ready()?;
         while !self.buffered.is_empty() {
             self.write_buffered()?;
             self.share_ready()?;
         }
-        let incomplete = self.waiting.drain(..).map(|key| key.index).min();
         self.unshared.clear();
-        self.unchanged = UnchangedSet::default();
-        let unstored = std::mem::take(&mut self.unstored);
-        self.store_tables(unstored)?;
-        for (key, chunk) in std::mem::take(&mut self.chunks) {
-            let replaced = self.earlier.insert(key, chunk);
-            self.discard(replaced.into_iter());
-        }
-        Ok(incomplete)
+        self.empty.clear();
+        self.store_tables(None)?;
+        self.staged.rewind()?;
+        Ok(self.waiting.drain(..).collect())
+    }
+
+    /// See `Install::free_replaced`.
+    pub fn free_replaced(&mut self) -> Result<(), StoreError> {
+        self.write_buffered()?;
+        self.staged.lose_replaced()?;
+        self.rewind().map(drop)
     }
 
     /// Completes all chunks. Idempotent.
     pub fn finish(&mut self) -> Result<(), StoreError> {
         self.write_buffered()?;
         let waiting = self.waiting.drain(..).collect();
-        for key in bases_first(waiting, |key| self.base_of(key)) {
+        for key in bases_first(waiting, |key| Some(self.unshared.get(&key)?.base)) {
             if !self.try_share(key)? {
                 self.lose_shared(key)?;
             }
@@ -372,37 +384,24 @@ impl Arriving {
     fn lose_shared(&mut self, key: ChunkKey) -> Result<(), StoreError> {
         tracing::error!(chunk = %key, "the base of a snapshot chunk lacks the shared blocks");
         let shared = self.unshared.remove(&key);
-        let mut blocks = shared.iter().flat_map(|shared| shared.iter());
+        let mut blocks = shared.iter().flat_map(|shared| shared.blocks.iter());
         blocks.try_for_each(|index| self.lose(key, index, Written(0)))
     }
 
     /// Takes the result of `finish`. A chunk without a header was last changed at `applied`.
-    pub fn take_staged(&mut self, applied: u64) -> Staged {
+    pub fn take_staged(&mut self, applied: u64) -> Result<Arc<Space>, StoreError> {
         assert!(self.buffered.is_empty() && self.unshared.is_empty(), "the install is unfinished");
-        let mut chunks = std::mem::take(&mut self.chunks);
-        chunks.retain(|_, chunk| !chunk.is_empty());
-        let without_header = chunks.values_mut().filter(|chunk| chunk.changed() == 0);
-        without_header.for_each(|chunk| Arc::make_mut(chunk).change_at(applied));
-        Staged::new(chunks, std::mem::take(&mut self.unchanged))
-    }
-
-    fn discard(&self, chunks: impl ExactSizeIterator<Item = Arc<Chunk>>) {
-        let (core, space) = (self.group.core(), &self.group.inner.space);
-        if chunks.len() > 0 && space.splits() == self.splits {
-            core.discard(space, chunks);
-        } else if chunks.len() > 0 {
-            // Some of the kept blocks may belong to another group by now.
-            let all = core.groups().into_iter().map(|group| group.space.clone());
-            core.discard(&space.behind(all), chunks);
+        for key in std::mem::take(&mut self.headless) {
+            if self.has_record(key)? {
+                self.staged.set_blocks(key, applied, &[])?;
+            }
         }
+        Ok(self.staged.take())
     }
 }
 
 impl Drop for Arriving {
     fn drop(&mut self) {
-        self.group.core().data.live.fetch_sub(self.buffered.len() as u64, Ordering::Relaxed);
-        for chunks in [std::mem::take(&mut self.chunks), std::mem::take(&mut self.earlier)] {
-            self.discard(chunks.into_values());
-        }
+        self.staged.core().data.unplaced.fetch_sub(self.buffered.len() as u64, Ordering::Relaxed);
     }
 }

@@ -1,7 +1,5 @@
 //! The chunks of a Raft snapshot that the receiver already has. They are most of an incremental
-//! snapshot, so each takes only four bytes here.
-
-use std::collections::BTreeMap;
+//! snapshot.
 
 use curve_types::{ChunkIndex, ChunkKey, VolumeId};
 
@@ -22,24 +20,19 @@ pub struct UnchangedChunks {
 }
 
 impl UnchangedChunks {
-    pub const LEN_MAX: usize = 8192;
+    /// The chunks of one page.
+    pub const LEN_MAX: usize = 1024;
 
-    /// Adds a chunk to the last run, or begins a new run.
-    pub(crate) fn append(runs: &mut Vec<Self>, key: ChunkKey, chunk: &Chunk) {
+    /// Adds a chunk of the same page to the run, or begins the run.
+    pub(crate) fn append(run: &mut Option<Self>, key: ChunkKey, chunk: &Chunk) {
         let (volume, copy) = (key.volume, chunk.copy_of());
-        let fits = |run: &&mut Self| {
-            (run.volume, run.copy) == (volume, copy) && run.indexes.len() < Self::LEN_MAX
-        };
-        match runs.last_mut().filter(fits) {
-            Some(run) => {
-                run.indexes.push(key.index);
-                run.checksum = add_to_checksum(run.checksum, chunk);
-            }
-            None => {
-                let checksum = add_to_checksum(0, chunk);
-                runs.push(Self { volume, copy, indexes: vec![key.index], checksum });
-            }
-        }
+        let run = run.get_or_insert(Self { volume, copy, indexes: Vec::new(), checksum: 0 });
+        run.indexes.push(key.index);
+        run.checksum = add_to_checksum(run.checksum, chunk);
+    }
+
+    pub fn keys(&self) -> impl Iterator<Item = ChunkKey> {
+        self.indexes.iter().map(|index| ChunkKey { volume: self.volume, index: *index })
     }
 }
 
@@ -48,41 +41,4 @@ pub(super) fn add_to_checksum(checksum: u64, chunk: &Chunk) -> u64 {
     const PRIME: u64 = 0x0100_0000_01b3;
     let step = |sum: u64, word: u64| (sum ^ word).wrapping_mul(PRIME);
     [chunk.changed(), chunk.len() as u64].into_iter().fold(checksum, step)
-}
-
-/// Consecutive unchanged chunks of a volume with one origin. Never empty.
-struct Run {
-    copy: Option<CopyOf>,
-    indexes: Vec<ChunkIndex>,
-}
-
-/// All unchanged chunks that a snapshot has listed so far.
-#[derive(Default)]
-pub(super) struct UnchangedSet(BTreeMap<VolumeId, Vec<Run>>);
-
-impl UnchangedSet {
-    /// Returns false, without effect, unless the chunk follows the others of its volume.
-    pub fn push(&mut self, key: ChunkKey, copy: Option<CopyOf>) -> bool {
-        let runs = self.0.entry(key.volume).or_default();
-        match runs.last_mut() {
-            Some(last) if last.indexes.last() >= Some(&key.index) => return false,
-            Some(last) if last.copy == copy => last.indexes.push(key.index),
-            _ => runs.push(Run { copy, indexes: vec![key.index] }),
-        }
-        true
-    }
-
-    /// The chunk's origin on the sender; `None` if the chunk is not listed.
-    pub fn get(&self, key: ChunkKey) -> Option<Option<CopyOf>> {
-        let runs = self.0.get(&key.volume)?;
-        let run = runs[..runs.partition_point(|run| run.indexes[0] <= key.index)].last()?;
-        run.indexes.binary_search(&key.index).ok().map(|_| run.copy)
-    }
-
-    pub fn keys(&self) -> impl Iterator<Item = ChunkKey> {
-        self.0.iter().flat_map(|(volume, runs)| {
-            let indexes = runs.iter().flat_map(|run| &run.indexes);
-            indexes.map(|index| ChunkKey { volume: *volume, index: *index })
-        })
-    }
 }

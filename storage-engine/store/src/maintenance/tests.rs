@@ -4,7 +4,10 @@ use std::fs::File;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use curve_types::{BLOCKS_PER_CHUNK, ChunkIndex, ChunkKey, ClusterId, DeviceId, VolumeId};
+use bytes::Bytes;
+use curve_types::{
+    BLOCK_SIZE, BLOCKS_PER_CHUNK, ChunkIndex, ChunkKey, ClusterId, CopysetId, DeviceId, VolumeId,
+};
 
 use super::*;
 use crate::disk::FileDisk;
@@ -65,13 +68,13 @@ fn a_large_volume_that_is_copied_or_deleted_keeps_no_write_waiting() {
         }
         began.elapsed()
     };
-    let counted = until(&|| !store.core().data.has_backlog());
+    assert!(!store.core().data.has_backlog(), "the copy owns all pages");
     assert_eq!(store.usage().data_blocks_used, full + 1, "the copy has them all");
 
     beside_a_write(&|apply| apply.delete_volume(volume(2)).expect("delete"));
     assert!(group.chunk_keys().expect("there").len() == 1);
     let given_back = until(&|| store.usage().data_blocks_used <= 1);
-    println!("the copy is counted after {counted:?}, all is given back after {given_back:?}");
+    println!("all is given back after {given_back:?}");
     checkpoint(&store);
     let usage = store.usage();
     assert_eq!(usage.data_blocks_free + 1, usage.data_blocks_total, "{usage:?}");

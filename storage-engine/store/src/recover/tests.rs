@@ -6,7 +6,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use curve_types::{BLOCKS_PER_CHUNK, ClusterId, CopysetId, DeviceId};
+use curve_types::{BLOCKS_PER_CHUNK, ChunkIndex, ChunkKey, ClusterId, CopysetId, DeviceId};
 
 use crate::disk::FileDisk;
 use crate::{FormatOptions, Store, StoreOptions, format_small, synthetic};
@@ -68,7 +68,7 @@ fn the_tables_of_100_gib_in_random_order_are_there_in_seconds() {
 /// Keeping them all in memory would take 800 bytes each.
 #[test]
 fn tables_of_chunks_of_which_little_is_written_are_not_all_in_memory() {
-    check("little_is_written", &Written { chunks_per_group: 20_000, blocks_each: 32 }, 100 << 10);
+    check("little_is_written", &Written { chunks_per_group: 20_000, blocks_each: 32 }, 80 << 10);
 }
 
 /// Builds a device and opens it in a child process that runs `test`. `memory_max` is in KiB.
@@ -98,10 +98,16 @@ fn open(path: &Path, written: &Written, memory_max: u64) {
     println!("opened in {:?}, {took:?} of a processor", began.elapsed());
     assert_eq!(groups.len(), GROUPS as usize);
     assert_eq!(store.usage().data_blocks_used, written.blocks());
-    assert!(took < Duration::from_secs(5), "{took:?}");
-    let (memory, checkpoint) = (memory_used(), store.usage().checkpoint_bytes);
-    println!("{memory} KiB of memory, a checkpoint of {checkpoint} bytes besides images");
-    let chunks = u64::from(GROUPS * written.chunks_per_group);
-    assert!(checkpoint <= chunks * 50 + (1 << 20), "{checkpoint} bytes");
+    assert!(took < Duration::from_secs(1), "{took:?}");
+    assert_eq!(store.usage().table_misses, 0, "the open reads no page and no image");
+    for found in &groups {
+        let volume = synthetic::volume_of(found.group.id());
+        for index in (0..written.chunks_per_group).step_by(16).map(ChunkIndex) {
+            let read = found.group.read(ChunkKey { volume, index }, 0, 1).expect("read");
+            assert_eq!(read[..], [0]);
+        }
+    }
+    let memory = memory_used();
+    println!("{memory} KiB of memory");
     assert!(memory < memory_max, "{memory} KiB");
 }

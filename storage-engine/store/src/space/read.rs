@@ -43,7 +43,7 @@ impl Space {
         let tables = self.tables.read();
         // Copy the locations: a reference to the chunk would force a concurrent writer to clone it.
         let found =
-            tables.chunks.get(key).map(|chunk| locations(&chunk, offset, len)).transpose()?;
+            tables.chunks.get(key)?.map(|chunk| locations(&chunk, offset, len)).transpose()?;
         Ok((!tables.retired).then_some((pin, found)))
     }
 
@@ -184,7 +184,7 @@ pub(crate) fn location(
     key: ChunkKey,
     index: u16,
 ) -> Result<Location, StoreError> {
-    chunks.get(key).map_or(Ok(Location::Hole), |chunk| Ok(chunk.open()?.location(index)))
+    chunks.get(key)?.map_or(Ok(Location::Hole), |chunk| Ok(chunk.open()?.location(index)))
 }
 
 /// The locations of the blocks that overlap `offset..offset + len`.

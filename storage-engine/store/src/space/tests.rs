@@ -5,16 +5,24 @@ use curve_types::{ChunkIndex, VolumeId};
 use super::*;
 use crate::SimDisk;
 use crate::alloc::Allocator;
-use crate::data::Overlay;
+use crate::budget::Budget;
+use crate::chunk_map::PageStore;
 use crate::health::Device;
+use crate::superblock::Layout;
 
 const BLOCKS: u32 = 8;
 
 fn space() -> Arc<Space> {
     let device = Arc::new(Device::new(Arc::new(SimDisk::new(1 << 20))));
-    let overlay = Overlay::new(1 << 20);
-    let data = DataArea::new(device, 0, Allocator::new(BLOCKS), overlay, u64::from(BLOCKS));
-    Space::new(Arc::new(data), ChunkMap::new())
+    let pages = PageStore::new(device, &Layout::for_test(BLOCKS.into()), 1 << 20);
+    let data = DataArea::new(pages.clone(), 0, Allocator::new(BLOCKS), Budget::new(1 << 20));
+    Space::new(Arc::new(data), ChunkMap::new(&pages), Arc::default())
+}
+
+impl Space {
+    fn release(&self, checkpoint: u64) -> u64 {
+        self.reclaim.release(&self.data, checkpoint, None)
+    }
 }
 
 /// Writes one block and flushes it as the flusher would.
@@ -24,8 +32,9 @@ fn write_flushed(space: &Arc<Space>, key: ChunkKey, byte: u8) {
     let bytes: Vec<Bytes> = dirty.iter().map(|dirty| dirty.block.bytes.clone()).collect();
     let mut locations = Vec::new();
     space.data.write(&bytes, |_, addr| locations.push(addr)).expect("room");
+    space.data.pages.ledger.with(|ledger| ledger.hold(locations.iter().map(|addr| addr.block)));
     let placed: Vec<_> = dirty.into_iter().zip(locations).collect();
-    space.flushed(&placed);
+    space.flushed(&placed).expect("no disk error");
 }
 
 /// A block superseded during a checkpoint is still in that checkpoint's tables. If it were reused
@@ -49,7 +58,7 @@ fn a_block_is_reused_only_after_no_checkpoint_and_no_pin_refers_to_it() {
     drop(reader);
     assert_eq!(space.release(second), 0);
     assert_eq!(free(), u64::from(BLOCKS) - 1);
-    assert!(space.is_drained());
+    assert!(space.reclaim.is_idle());
 }
 
 #[test]
@@ -78,7 +87,7 @@ fn a_view_pins_only_the_blocks_it_references() {
     assert_eq!(adopt().1, 1);
     drop(first);
     assert_eq!(adopt().1, 0);
-    assert!(space.is_drained() && space.data.free_blocks() == u64::from(BLOCKS) - 1);
+    assert!(space.reclaim.is_idle() && space.data.free_blocks() == u64::from(BLOCKS) - 1);
 }
 
 #[test]
@@ -88,11 +97,15 @@ fn a_retired_space_is_readable_only_through_earlier_pins() {
     write_flushed(&space, key, 7);
     let (pin, chunks) = (space.pin(), space.snapshot());
     space.retire();
+    assert_eq!(space.release_dropped(1).expect("in memory"), 1);
     assert_eq!(space.read(key, 0, BLOCK).expect("no disk error"), None);
     space.write(1, key, 10, Bytes::from_static(b"part of a block")).expect("ignored");
     space.release(space.data.pin_tick());
-    let found = chunks.get(key).map(|chunk| locations(&chunk, 0, BLOCK).expect("in memory"));
+    let found = chunks
+        .get(key)
+        .expect("in memory")
+        .map(|chunk| locations(&chunk, 0, BLOCK).expect("in memory"));
     let bytes = read_locations(&pin.space.data, found, key, 0, BLOCK).expect("read");
     assert!(bytes.iter().all(|byte| *byte == 7));
-    assert!(!space.is_drained(), "the pin holds the block back");
+    assert_eq!(space.data.free_blocks(), u64::from(BLOCKS) - 1, "the pin holds the block back");
 }

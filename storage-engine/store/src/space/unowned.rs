@@ -5,6 +5,7 @@ use curve_types::ChunkKey;
 use super::{BLOCK, Space, check_range};
 use crate::StoreError;
 use crate::chunk::Location;
+use crate::chunk_map::PageKey;
 
 /// Numbers of blocks that take additional space when they are written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -23,27 +24,27 @@ impl Space {
     ) -> Result<UnownedBlocks, StoreError> {
         let indexes = offset / BLOCK..check_range(offset, len.into())?.div_ceil(BLOCK);
         self.load(key)?;
-        let mut tables = self.tables.write();
-        // The references of a new copy must be counted before they can be looked up.
-        self.count_copies_of(&mut tables, key.index)?;
-        let Some(chunk) = tables.chunks.get(key) else {
+        let tables = self.tables.read();
+        let Some(chunk) = tables.chunks.get(key)? else {
             return Ok(UnownedBlocks { holes: indexes.len() as u64, shared: 0 });
         };
+        let is_page_shared = tables.chunks.page(PageKey::of(key)).is_some_and(|it| it.owners() > 1);
         let (opened, mut unowned) = (chunk.open()?, UnownedBlocks::default());
-        let alloc = self.data.alloc.lock();
-        for index in indexes.map(|index| index as u16) {
-            let addr = match opened.location(index) {
-                Location::Hole => {
-                    unowned.holes += 1;
-                    None
-                }
-                Location::Device(addr) => Some(addr),
-                // Without an address, an overlay block counts as used once for each table.
-                Location::Memory(_) => chunk.in_memory(index).and_then(|block| block.disk_addr),
-                Location::Lost(_) => None,
-            };
-            unowned.shared += u64::from(addr.is_some_and(|addr| alloc.is_shared(addr.block)));
-        }
+        self.data.pages.ledger.with(|ledger| {
+            let is_table_shared = is_page_shared || ledger.is_table_shared(chunk.table().id());
+            for index in indexes.map(|index| index as u16) {
+                let location = opened.location(index);
+                let is_shared = match location {
+                    Location::Device(addr) => is_table_shared || ledger.is_block_shared(addr.block),
+                    // Without an address, an overlay block counts as used once for each table.
+                    Location::Memory(_) => (chunk.in_memory(index).and_then(|it| it.disk_addr))
+                        .is_some_and(|addr| ledger.is_block_shared(addr.block)),
+                    Location::Hole | Location::Lost(_) => false,
+                };
+                unowned.holes += u64::from(location == Location::Hole);
+                unowned.shared += u64::from(is_shared);
+            }
+        });
         Ok(unowned)
     }
 }

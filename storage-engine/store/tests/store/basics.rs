@@ -185,7 +185,7 @@ fn a_view_is_unchanged_by_overwrites() {
         assert_eq!(view.block_ranges(key).expect("ranges"), vec![2..258]);
         assert!(view.read(key, 0..258).expect("read")[8192..].iter().all(|b| *b == 1));
     }
-    assert_eq!(view.chunks(), [key]);
+    assert_eq!(view.chunks().expect("pages"), [key]);
     assert_eq!(store.usage().data_blocks_pinned, 256, "what came later is not the view's");
     drop(view);
     crate::rig::checkpoint(&store).expect("checkpoint");

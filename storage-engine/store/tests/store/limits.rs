@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::rig::{Blob, chunk, durable, entry, open, open_with, options, put, sim, sim_small};
+use crate::rig::{
+    Blob, chunk, durable, each_format, entry, open, open_with, options, put, sim, sim_small,
+};
 use bytes::Bytes;
 use curve_store::{LogPosition, StateProvider, StoreError, StoreOptions, Vote};
 use curve_types::{CopysetId, VolumeId};
@@ -112,80 +114,86 @@ fn the_ring_is_reused_over_many_laps() {
 
 #[test]
 fn overwriting_forever_needs_no_more_than_the_reserve() {
-    let disk = sim(SIZE, 8 << 20);
-    let (store, _) = open_with(&disk, StoreOptions { overlay_bytes_max: 1 << 20, ..options() });
-    let group = durable(|done| store.create_group(GROUP, done)).expect("create");
-    let volume = VolumeId::random();
-    let mut written = 0;
-    while store.usage().admissible_blocks() >= 1024 {
-        let apply = group.begin_apply(1).expect("apply");
-        apply
-            .write(chunk(volume, written), 0, Bytes::from(vec![written as u8; 4 << 20]))
-            .expect("write");
-        written += 1;
-    }
-    for round in 0..200u32 {
-        let (number, offset) = (round * 7 % written, round * 13 % 7 * 524_288);
-        let apply = group.begin_apply(1).expect("the overlay drains");
-        apply
-            .write(chunk(volume, number), offset, Bytes::from(vec![round as u8; 524_288]))
-            .expect("write");
-    }
-    crate::rig::checkpoint(&store).expect("checkpoint");
-    let usage = store.usage();
-    assert!(usage.data_blocks_used * 100 / usage.data_blocks_total > 80, "{usage:?}");
+    each_format(|| {
+        let disk = sim(SIZE, 8 << 20);
+        let (store, _) = open_with(&disk, StoreOptions { overlay_bytes_max: 1 << 20, ..options() });
+        let group = durable(|done| store.create_group(GROUP, done)).expect("create");
+        let volume = VolumeId::random();
+        let mut written = 0;
+        while store.usage().admissible_blocks() >= 1024 {
+            let apply = group.begin_apply(1).expect("apply");
+            apply
+                .write(chunk(volume, written), 0, Bytes::from(vec![written as u8; 4 << 20]))
+                .expect("write");
+            written += 1;
+        }
+        for round in 0..200u32 {
+            let (number, offset) = (round * 7 % written, round * 13 % 7 * 524_288);
+            let apply = group.begin_apply(1).expect("the overlay drains");
+            apply
+                .write(chunk(volume, number), offset, Bytes::from(vec![round as u8; 524_288]))
+                .expect("write");
+        }
+        crate::rig::checkpoint(&store).expect("checkpoint");
+        let usage = store.usage();
+        assert!(usage.data_blocks_used * 100 / usage.data_blocks_total > 80, "{usage:?}");
+    });
 }
 
 /// Blocks that a view pinned at the last checkpoint may have become free since.
 #[test]
 fn blocks_of_a_dropped_view_are_reclaimed_when_space_is_low() {
-    const BLOCKS: u64 = 2_600;
-    let disk = sim_small(SIZE, 8 << 20, BLOCKS);
-    let (store, _) = open(&disk);
-    let group = durable(|done| store.create_group(GROUP, done)).expect("create");
-    let volume = VolumeId::random();
-    let write = |index: u32, blocks: usize, byte: u8| {
-        for at in (0..blocks).step_by(50) {
-            let apply = group.begin_apply(1).expect("the overlay drains");
-            let data = Bytes::from(vec![byte; 50 * 4096]);
-            apply.write(chunk(volume, index), at as u32 * 4096, data).expect("write");
-        }
-    };
-    write(0, 800, 1);
-    crate::rig::checkpoint(&store).expect("checkpoint");
-    let view = group.view().expect("view");
-    write(0, 800, 2);
-    crate::rig::checkpoint(&store).expect("checkpoint");
-    assert_eq!(store.usage().data_blocks_pinned, 800);
-    drop(view);
-    write(1, 600, 3);
-    write(2, 600, 3);
-    crate::rig::checkpoint(&store).expect("room for all that is applied");
-    assert_eq!(store.usage().data_blocks_used, 2_000);
-    assert!(store.failure().is_none());
+    each_format(|| {
+        const BLOCKS: u64 = 2_600;
+        let disk = sim_small(SIZE, 8 << 20, BLOCKS);
+        let (store, _) = open(&disk);
+        let group = durable(|done| store.create_group(GROUP, done)).expect("create");
+        let volume = VolumeId::random();
+        let write = |index: u32, blocks: usize, byte: u8| {
+            for at in (0..blocks).step_by(50) {
+                let apply = group.begin_apply(1).expect("the overlay drains");
+                let data = Bytes::from(vec![byte; 50 * 4096]);
+                apply.write(chunk(volume, index), at as u32 * 4096, data).expect("write");
+            }
+        };
+        write(0, 800, 1);
+        crate::rig::checkpoint(&store).expect("checkpoint");
+        let view = group.view().expect("view");
+        write(0, 800, 2);
+        crate::rig::checkpoint(&store).expect("checkpoint");
+        assert_eq!(store.usage().data_blocks_pinned, 800);
+        drop(view);
+        write(1, 600, 3);
+        write(2, 600, 3);
+        crate::rig::checkpoint(&store).expect("room for all that is applied");
+        assert_eq!(store.usage().data_blocks_used, 2_000);
+        assert!(store.failure().is_none());
+    });
 }
 
 #[test]
 fn a_view_fails_instead_of_the_store_when_overwrites_need_its_blocks() {
-    let disk = sim_small(SIZE, 8 << 20, 2_000);
-    let (store, _) = open(&disk);
-    let group = durable(|done| store.create_group(GROUP, done)).expect("create");
-    let volume = VolumeId::random();
-    let write_all = |byte: u8| {
-        for index in 0..60 {
-            let apply = group.begin_apply(1).expect("the overlay drains");
-            let data = Bytes::from(vec![byte; 20 * 4096]);
-            apply.write(chunk(volume, index), 0, data).expect("write");
-        }
-        crate::rig::checkpoint(&store).expect("room for all that is applied");
-    };
-    write_all(1);
-    let view = group.view().expect("view");
-    write_all(2);
-    let read = view.read(chunk(volume, 0), 0..1);
-    assert!(matches!(read, Err(StoreError::NoSpace { .. })), "{read:?}");
-    assert_eq!((store.usage().data_blocks_used, store.usage().data_blocks_pinned), (1_200, 0));
-    assert_eq!(group.read(chunk(volume, 0), 0, 4096).expect("read"), vec![2; 4096]);
+    each_format(|| {
+        let disk = sim_small(SIZE, 8 << 20, 2_000);
+        let (store, _) = open(&disk);
+        let group = durable(|done| store.create_group(GROUP, done)).expect("create");
+        let volume = VolumeId::random();
+        let write_all = |byte: u8| {
+            for index in 0..60 {
+                let apply = group.begin_apply(1).expect("the overlay drains");
+                let data = Bytes::from(vec![byte; 20 * 4096]);
+                apply.write(chunk(volume, index), 0, data).expect("write");
+            }
+            crate::rig::checkpoint(&store).expect("room for all that is applied");
+        };
+        write_all(1);
+        let view = group.view().expect("view");
+        write_all(2);
+        let read = view.read(chunk(volume, 0), 0..1);
+        assert!(matches!(read, Err(StoreError::NoSpace { .. })), "{read:?}");
+        assert_eq!((store.usage().data_blocks_used, store.usage().data_blocks_pinned), (1_200, 0));
+        assert_eq!(group.read(chunk(volume, 0), 0, 4096).expect("read"), vec![2; 4096]);
+    });
 }
 
 #[test]
@@ -287,34 +295,36 @@ fn an_installed_snapshot_replaces_state_and_log() {
 
 #[test]
 fn an_install_without_room_is_refused_and_the_store_goes_on() {
-    let disk = sim_small(SIZE, 1 << 20, 2_000);
-    let (store, _) = open(&disk);
-    let [group, other] = [GROUP, CopysetId(2)]
-        .map(|id| durable(|done| store.create_group(id, done)).expect("create"));
-    let (kept, arriving) = (chunk(VolumeId::random(), 0), VolumeId::random());
-    let rewrite = |byte: u8| {
-        let apply = other.begin_apply(1).expect("apply");
-        apply.write(kept, 0, Bytes::from(vec![byte; 1 << 20])).expect("write");
-        drop(apply);
-        let read = other.read(kept, 0, 1 << 20).expect("read");
-        assert!(read.iter().all(|b| *b == byte));
-    };
-    rewrite(1);
-    let used = store.usage().data_blocks_used;
-    let install = group.begin_install().expect("install");
-    let one = |index| put(&install, chunk(arriving, index), 0, vec![9; 1 << 20]).err();
-    let refused = (0..20).find_map(one);
-    assert!(matches!(refused, Some(StoreError::NoSpace { .. })), "{refused:?}");
-    assert!(store.usage().data_blocks_used > used, "some of it fitted");
-    (2..12).for_each(rewrite);
-    drop(install);
-    assert_eq!(store.usage().data_blocks_used, used);
-    crate::rig::checkpoint(&store).expect("checkpoint");
-    let usage = store.usage();
-    assert_eq!((usage.data_blocks_pending_free, usage.data_blocks_free), (0, 2_000 - used));
-    let again = group.begin_install().expect("install");
-    put(&again, chunk(arriving, 0), 0, vec![9; 1 << 20]).expect("room again");
-    assert!(store.failure().is_none());
+    each_format(|| {
+        let disk = sim_small(SIZE, 1 << 20, 2_000);
+        let (store, _) = open(&disk);
+        let [group, other] = [GROUP, CopysetId(2)]
+            .map(|id| durable(|done| store.create_group(id, done)).expect("create"));
+        let (kept, arriving) = (chunk(VolumeId::random(), 0), VolumeId::random());
+        let rewrite = |byte: u8| {
+            let apply = other.begin_apply(1).expect("apply");
+            apply.write(kept, 0, Bytes::from(vec![byte; 1 << 20])).expect("write");
+            drop(apply);
+            let read = other.read(kept, 0, 1 << 20).expect("read");
+            assert!(read.iter().all(|b| *b == byte));
+        };
+        rewrite(1);
+        let used = store.usage().data_blocks_used;
+        let install = group.begin_install().expect("install");
+        let one = |index| put(&install, chunk(arriving, index), 0, vec![9; 1 << 20]).err();
+        let refused = (0..20).find_map(one);
+        assert!(matches!(refused, Some(StoreError::NoSpace { .. })), "{refused:?}");
+        assert!(store.usage().data_blocks_used > used, "some of it fitted");
+        (2..12).for_each(rewrite);
+        drop(install);
+        assert_eq!(store.usage().data_blocks_used, used);
+        crate::rig::checkpoint(&store).expect("checkpoint");
+        let usage = store.usage();
+        assert_eq!((usage.data_blocks_pending_free, usage.data_blocks_free), (0, 2_000 - used));
+        let again = group.begin_install().expect("install");
+        put(&again, chunk(arriving, 0), 0, vec![9; 1 << 20]).expect("room again");
+        assert!(store.failure().is_none());
+    });
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::rig::{Blob, checkpoint, chunk, durable, node, open, sim};
+use crate::rig::{Blob, checkpoint, chunk, durable, each_format, node, open, sim};
 use bytes::Bytes;
 use curve_store::{ChunkView, Group, LogPosition, Repair, SimDisk, Store, StoreError};
 use curve_types::{ChunkKey, CopysetId, VolumeId};
@@ -70,129 +70,141 @@ impl Damaged {
 
 #[test]
 fn a_peers_bytes_of_the_same_version_are_taken_and_kept() {
-    let node = damaged();
-    assert!(node.is_damaged());
-    let view = node.view();
-    assert_eq!(node.offer(&view, 4, bytes()), Repair::TooOld);
-    assert_eq!(node.offer(&view, 6, bytes()), Repair::TooNew);
-    assert!(node.is_damaged());
-    let roots = node.store.usage().roots_written;
-    assert_eq!(node.offer(&view, 5, bytes()), Repair::Done);
-    assert_eq!(node.read().expect("read"), bytes());
-    assert_eq!(node.offer(&view, 5, bytes()), Repair::Superseded);
+    each_format(|| {
+        let node = damaged();
+        assert!(node.is_damaged());
+        let view = node.view();
+        assert_eq!(node.offer(&view, 4, bytes()), Repair::TooOld);
+        assert_eq!(node.offer(&view, 6, bytes()), Repair::TooNew);
+        assert!(node.is_damaged());
+        let roots = node.store.usage().roots_written;
+        assert_eq!(node.offer(&view, 5, bytes()), Repair::Done);
+        assert_eq!(node.read().expect("read"), bytes());
+        assert_eq!(node.offer(&view, 5, bytes()), Repair::Superseded);
 
-    drop(view);
-    // No other write could trigger a checkpoint.
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while node.store.usage().roots_written == roots {
-        assert!(Instant::now() < deadline, "the repair is in no checkpoint");
-        std::thread::sleep(Duration::from_millis(1));
-    }
-    let Damaged { key, disk, .. } = node;
-    let (_store, recovered) = open(&Arc::new(disk.after_crash(|| false)));
-    let read = recovered[0].group.read(key, BLOCK * 4096, 4096).expect("read");
-    assert_eq!(read, bytes());
+        drop(view);
+        // No other write could trigger a checkpoint.
+        let deadline = Instant::now() + Duration::from_secs(20);
+        while node.store.usage().roots_written == roots {
+            assert!(Instant::now() < deadline, "the repair is in no checkpoint");
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        let Damaged { key, disk, .. } = node;
+        let (_store, recovered) = open(&Arc::new(disk.after_crash(|| false)));
+        let read = recovered[0].group.read(key, BLOCK * 4096, 4096).expect("read");
+        assert_eq!(read, bytes());
+    });
 }
 
 #[test]
 fn an_unreadable_block_is_repaired_to_a_new_address() {
-    let node = damaged();
-    let data_at = u64::from_le_bytes(node.disk.peek(88, 8).try_into().expect("eight bytes"));
-    node.disk.fail_reads_of(data_at);
-    assert!(node.is_damaged());
-    assert_eq!(node.offer(&node.view(), 5, bytes()), Repair::Done);
-    checkpoint(&node.store).expect("checkpoint");
-    assert!(matches!(node.disk.find(&bytes())[..], [place] if place != data_at));
-    assert_eq!(node.read().expect("read"), bytes());
-    assert!(node.store.failure().is_none());
+    each_format(|| {
+        let node = damaged();
+        let data_at = u64::from_le_bytes(node.disk.peek(88, 8).try_into().expect("eight bytes"));
+        node.disk.fail_reads_of(data_at);
+        assert!(node.is_damaged());
+        assert_eq!(node.offer(&node.view(), 5, bytes()), Repair::Done);
+        checkpoint(&node.store).expect("checkpoint");
+        assert!(matches!(node.disk.find(&bytes())[..], [place] if place != data_at));
+        assert_eq!(node.read().expect("read"), bytes());
+        assert!(node.store.failure().is_none());
+    });
 }
 
 #[test]
 fn bytes_that_differ_are_refused() {
-    let node = damaged();
-    let view = node.view();
-    assert_eq!(node.offer(&view, 5, vec![1; 4096].into()), Repair::Differs);
-    assert!(node.is_damaged());
-    for (block, bytes) in [(BLOCK, bytes().slice(1..)), (1024, bytes())] {
-        let refused = node.group.repair(&view, node.key, block, 5, bytes);
-        assert!(matches!(refused, Err(StoreError::Invalid { .. })), "{refused:?}");
-    }
+    each_format(|| {
+        let node = damaged();
+        let view = node.view();
+        assert_eq!(node.offer(&view, 5, vec![1; 4096].into()), Repair::Differs);
+        assert!(node.is_damaged());
+        for (block, bytes) in [(BLOCK, bytes().slice(1..)), (1024, bytes())] {
+            let refused = node.group.repair(&view, node.key, block, 5, bytes);
+            assert!(matches!(refused, Err(StoreError::Invalid { .. })), "{refused:?}");
+        }
+    });
 }
 
 /// Even if the newer write has the same bytes, and so the same checksum.
 #[test]
 fn a_block_that_was_written_meanwhile_keeps_its_newer_bytes() {
-    for newer in [Bytes::from(vec![9; 4096]), bytes()] {
+    each_format(|| {
+        for newer in [Bytes::from(vec![9; 4096]), bytes()] {
+            let node = damaged();
+            let view = node.view();
+            write(&node.group, node.key, newer.clone());
+            checkpoint(&node.store).expect("checkpoint");
+            assert_eq!(node.offer(&view, 5, bytes()), Repair::Superseded);
+            assert_eq!(node.read().expect("read"), newer);
+        }
         let node = damaged();
         let view = node.view();
-        write(&node.group, node.key, newer.clone());
-        checkpoint(&node.store).expect("checkpoint");
+        let apply = node.group.begin_apply(1).expect("apply");
+        apply.discard(node.key, 0, 1 << 20).expect("discard");
+        drop(apply);
         assert_eq!(node.offer(&view, 5, bytes()), Repair::Superseded);
-        assert_eq!(node.read().expect("read"), newer);
-    }
-    let node = damaged();
-    let view = node.view();
-    let apply = node.group.begin_apply(1).expect("apply");
-    apply.discard(node.key, 0, 1 << 20).expect("discard");
-    drop(apply);
-    assert_eq!(node.offer(&view, 5, bytes()), Repair::Superseded);
-    assert!(node.read().expect("read").iter().all(|byte| *byte == 0));
+        assert!(node.read().expect("read").iter().all(|byte| *byte == 0));
+    });
 }
 
 /// A scrub continues behind the block that an error names.
 #[test]
 fn a_read_names_a_corrupt_block_before_a_later_lost_one() {
-    let node = damaged();
-    let earlier: Bytes = (0..4096u32).map(|i| (i * 11 + 5) as u8).collect();
-    let apply = node.group.begin_apply(1).expect("apply");
-    apply.write(node.key, 4096, earlier.clone()).expect("write");
-    apply.write(node.key, BLOCK * 4096 + 10, Bytes::from_static(b"new")).expect("write");
-    drop(apply);
-    checkpoint(&node.store).expect("checkpoint");
-    let read = || node.group.read(node.key, 0, 8 * 4096);
-    assert!(matches!(read(), Err(StoreError::LostBlock { block: BLOCK, .. })));
-    node.disk.find(&earlier).into_iter().for_each(|at| node.disk.flip_bit(at, 0));
-    assert!(matches!(read(), Err(StoreError::BadBlock { block: 1, .. })));
+    each_format(|| {
+        let node = damaged();
+        let earlier: Bytes = (0..4096u32).map(|i| (i * 11 + 5) as u8).collect();
+        let apply = node.group.begin_apply(1).expect("apply");
+        apply.write(node.key, 4096, earlier.clone()).expect("write");
+        apply.write(node.key, BLOCK * 4096 + 10, Bytes::from_static(b"new")).expect("write");
+        drop(apply);
+        checkpoint(&node.store).expect("checkpoint");
+        let read = || node.group.read(node.key, 0, 8 * 4096);
+        assert!(matches!(read(), Err(StoreError::LostBlock { block: BLOCK, .. })));
+        node.disk.find(&earlier).into_iter().for_each(|at| node.disk.flip_bit(at, 0));
+        assert!(matches!(read(), Err(StoreError::BadBlock { block: 1, .. })));
+    });
 }
 
 /// Applying continues, and the rest of the block has to come from a peer.
 #[test]
 fn a_damaged_block_of_which_a_part_is_written_is_lost_until_repaired() {
-    let node = damaged();
-    let before = node.view();
-    let part = |at: u32, bytes: &'static [u8]| {
-        let apply = node.group.begin_apply(1).expect("apply");
-        apply.write(node.key, BLOCK * 4096 + at, Bytes::from_static(bytes)).expect("write");
-    };
-    part(10, b"new");
-    assert!(matches!(node.read(), Err(StoreError::LostBlock { block: BLOCK, .. })));
-    assert_eq!(node.offer(&before, 5, bytes()), Repair::Superseded);
+    each_format(|| {
+        let node = damaged();
+        let before = node.view();
+        let part = |at: u32, bytes: &'static [u8]| {
+            let apply = node.group.begin_apply(1).expect("apply");
+            apply.write(node.key, BLOCK * 4096 + at, Bytes::from_static(bytes)).expect("write");
+        };
+        part(10, b"new");
+        assert!(matches!(node.read(), Err(StoreError::LostBlock { block: BLOCK, .. })));
+        assert_eq!(node.offer(&before, 5, bytes()), Repair::Superseded);
 
-    let between = node.view();
-    part(20, b"newer");
-    checkpoint(&node.store).expect("checkpoint");
-    assert_eq!(node.offer(&between, 5, bytes()), Repair::Superseded, "it was written since");
+        let between = node.view();
+        part(20, b"newer");
+        checkpoint(&node.store).expect("checkpoint");
+        assert_eq!(node.offer(&between, 5, bytes()), Repair::Superseded, "it was written since");
 
-    let Damaged { store, group, key, disk, provider } = node;
-    drop((group, store, before, between));
-    let (store, recovered) = open(&disk);
-    let node = Damaged { store, group: recovered[0].group.clone(), key, disk, provider };
-    let as_provider: Arc<dyn curve_store::StateProvider> = node.provider.clone();
-    node.group.set_state_provider(&as_provider);
-    assert!(matches!(node.read(), Err(StoreError::LostBlock { block: BLOCK, .. })));
-    let mut whole = bytes().to_vec();
-    whole[10..13].copy_from_slice(b"new");
-    whole[20..25].copy_from_slice(b"newer");
-    for at in [40, 50] {
+        let Damaged { store, group, key, disk, provider } = node;
+        drop((group, store, before, between));
+        let (store, recovered) = open(&disk);
+        let node = Damaged { store, group: recovered[0].group.clone(), key, disk, provider };
+        let as_provider: Arc<dyn curve_store::StateProvider> = node.provider.clone();
+        node.group.set_state_provider(&as_provider);
+        assert!(matches!(node.read(), Err(StoreError::LostBlock { block: BLOCK, .. })));
+        let mut whole = bytes().to_vec();
+        whole[10..13].copy_from_slice(b"new");
+        whole[20..25].copy_from_slice(b"newer");
+        for at in [40, 50] {
+            let view = node.view();
+            let apply = node.group.begin_apply(1).expect("apply");
+            apply.write(node.key, BLOCK * 4096 + at, Bytes::from_static(b"later")).expect("write");
+            drop(apply);
+            let offered = whole.clone().into();
+            assert_eq!(node.offer(&view, 5, offered), Repair::Superseded, "it was written since");
+            whole[at as usize..at as usize + 5].copy_from_slice(b"later");
+        }
         let view = node.view();
-        let apply = node.group.begin_apply(1).expect("apply");
-        apply.write(node.key, BLOCK * 4096 + at, Bytes::from_static(b"later")).expect("write");
-        drop(apply);
-        let offered = whole.clone().into();
-        assert_eq!(node.offer(&view, 5, offered), Repair::Superseded, "it was written since");
-        whole[at as usize..at as usize + 5].copy_from_slice(b"later");
-    }
-    let view = node.view();
-    assert_eq!(node.offer(&view, 5, whole.clone().into()), Repair::Done);
-    assert_eq!(node.read().expect("read"), whole);
+        assert_eq!(node.offer(&view, 5, whole.clone().into()), Repair::Done);
+        assert_eq!(node.read().expect("read"), whole);
+    });
 }

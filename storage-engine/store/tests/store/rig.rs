@@ -3,6 +3,7 @@
 pub mod crashes;
 pub mod model;
 
+use std::cell::Cell;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
@@ -38,6 +39,7 @@ pub fn options() -> StoreOptions {
     StoreOptions {
         idle_mark_after: Duration::from_millis(2),
         wal_full_wait: Duration::from_millis(300),
+        verify: true,
         ..StoreOptions::default()
     }
 }
@@ -47,7 +49,36 @@ pub fn open(disk: &Arc<SimDisk>) -> (Store, Vec<RecoveredGroup>) {
 }
 
 pub fn open_with(disk: &Arc<SimDisk>, options: StoreOptions) -> (Store, Vec<RecoveredGroup>) {
-    Store::open(disk.clone(), options).expect("open")
+    let (store, groups) = Store::open(disk.clone(), options).expect("open");
+    if IS_PAGED.get() && !store.is_paged() {
+        migrate(&store);
+    }
+    (store, groups)
+}
+
+pub fn migrate(store: &Store) {
+    store.allow_pages();
+    checkpoint(store).expect("checkpoint");
+    assert!(store.is_paged());
+}
+
+thread_local! {
+    /// Whether `open_with` migrates devices to format 1.
+    static IS_PAGED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs a test on devices of format 1.
+pub fn paged(test: impl Fn()) {
+    println!("format 1");
+    IS_PAGED.set(true);
+    test();
+    IS_PAGED.set(false);
+}
+
+/// Runs a test on devices of format 0, and again on devices of format 1.
+pub fn each_format(test: impl Fn()) {
+    test();
+    paged(test);
 }
 
 /// Runs something that takes a callback, and waits for the callback.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::rig::{Blob, checkpoint, chunk, durable, entry_of, node, open, sim_small};
+use crate::rig::{Blob, checkpoint, chunk, durable, each_format, entry_of, node, open, sim_small};
 use bytes::Bytes;
 use curve_store::{
     Group, LogEntry, LogPosition, NewGroup, RecoveredGroup, SimDisk, StateProvider, Store,
@@ -190,28 +190,31 @@ fn reopen(disk: &Arc<SimDisk>, known: &Acknowledged) -> (Store, Vec<RecoveredGro
 
 #[test]
 fn a_split_survives_power_loss_at_any_point() {
-    for seed in 0..150 {
-        let mut rng = SmallRng::seed_from_u64(seed);
-        let mut disk = sim_small(64 << 20, 1 << 20, 2_000);
-        let mut known = Acknowledged::default();
-        let (mut store, mut found) = open(&disk);
-        for crashes in 0..5 {
-            // The last crash comes after all work is done.
-            let after = if crashes < 4 { rng.random_range(0..90) } else { u64::MAX / 2 };
-            disk.crash_at(disk.operations() + after);
-            let worked = work(&store, found, &mut known);
-            assert!(crashes < 4 || worked.is_ok(), "seed {seed}: {worked:?}");
-            disk.crash_at(disk.operations());
-            drop(store);
-            let odds = *[0.0, 0.5, 1.0].get(rng.random_range(0..3)).expect("in range");
-            disk = Arc::new(disk.after_crash(|| rng.random_bool(odds)));
-            (store, found) = reopen(&disk, &known);
+    each_format(|| {
+        for seed in 0..150 {
+            let mut rng = SmallRng::seed_from_u64(seed);
+            let mut disk = sim_small(64 << 20, 1 << 20, 2_000);
+            let mut known = Acknowledged::default();
+            let (mut store, mut found) = open(&disk);
+            for crashes in 0..5 {
+                // The last crash comes after all work is done.
+                let after = if crashes < 4 { rng.random_range(0..90) } else { u64::MAX / 2 };
+                disk.crash_at(disk.operations() + after);
+                let worked = work(&store, found, &mut known);
+                assert!(crashes < 4 || worked.is_ok(), "seed {seed}: {worked:?}");
+                disk.crash_at(disk.operations());
+                drop(store);
+                let odds = *[0.0, 0.5, 1.0].get(rng.random_range(0..3)).expect("in range");
+                disk = Arc::new(disk.after_crash(|| rng.random_bool(odds)));
+                (store, found) = reopen(&disk, &known);
+            }
+            let last = |id| {
+                found.iter().find(|found| found.group.id() == id).expect("both").log_state.last
+            };
+            assert!(last(OLD).is_some_and(|last| last.index > SPLIT), "seed {seed}");
+            assert!(last(NEW).is_some_and(|last| last.index > SPLIT), "seed {seed}");
         }
-        let last =
-            |id| found.iter().find(|found| found.group.id() == id).expect("both").log_state.last;
-        assert!(last(OLD).is_some_and(|last| last.index > SPLIT), "seed {seed}");
-        assert!(last(NEW).is_some_and(|last| last.index > SPLIT), "seed {seed}");
-    }
+    });
 }
 
 /// A store whose old group has applied the entries before the split.
@@ -235,59 +238,67 @@ fn split(host: &mut Host) -> Result<(), StoreError> {
 
 #[test]
 fn a_view_from_before_the_split_stays_readable() {
-    let (_disk, store, mut host) = prepared();
-    let view = host.group.view().expect("view");
-    split(&mut host).expect("split");
-    let group = store.group(NEW).expect("formed");
-    let mut new = Host { group, provider: None };
-    for index in SPLIT + 1..SPLIT + 60 {
-        durable(|done| new.group.append(vec![entry(NEW, index)], done)).expect("append");
-        new.apply(index, Box::new(|_| ())).expect("apply");
+    each_format(|| {
+        let (_disk, store, mut host) = prepared();
+        // Blocks in the overlay would need no pin.
         checkpoint(&store).expect("checkpoint");
-        durable(|done| new.group.purge(position(index), done)).expect("purge");
-    }
-    assert!(store.usage().data_blocks_pinned > 0);
-    for ((key, offset), bytes) in &expected(SPLIT, None)[&OLD] {
-        let read = view.read(*key, offset / 4096..offset / 4096 + 1).expect("read");
-        assert_eq!(read, *bytes);
-    }
-    drop(view);
-    checkpoint(&store).expect("checkpoint");
-    assert_eq!(store.usage().data_blocks_pinned, 0);
+        let view = host.group.view().expect("view");
+        split(&mut host).expect("split");
+        let group = store.group(NEW).expect("formed");
+        let mut new = Host { group, provider: None };
+        for index in SPLIT + 1..SPLIT + 60 {
+            durable(|done| new.group.append(vec![entry(NEW, index)], done)).expect("append");
+            new.apply(index, Box::new(|_| ())).expect("apply");
+            checkpoint(&store).expect("checkpoint");
+            durable(|done| new.group.purge(position(index), done)).expect("purge");
+        }
+        assert!(store.usage().data_blocks_pinned > 0);
+        for ((key, offset), bytes) in &expected(SPLIT, None)[&OLD] {
+            let read = view.read(*key, offset / 4096..offset / 4096 + 1).expect("read");
+            assert_eq!(read, *bytes);
+        }
+        drop(view);
+        checkpoint(&store).expect("checkpoint");
+        assert_eq!(store.usage().data_blocks_pinned, 0);
+    });
 }
 
 #[test]
 fn a_split_into_an_existing_group_drops_the_moved_chunks() {
-    let (disk, store, mut host) = prepared();
-    let there = durable(|done| store.create_group(NEW, done)).expect("create");
-    let error = split(&mut host).expect_err("it exists");
-    assert!(error.to_string().contains("exists already"), "{error}");
-    assert_eq!(there.chunk_keys().expect("keys"), []);
-    checkpoint(&store).expect("checkpoint");
-    let kept = expected(SPLIT, Some(0)).remove(&OLD).expect("it");
-    check(&host.group, &kept);
-    assert_eq!(store.usage().data_blocks_used, kept.len() as u64);
-    drop((host, there, store));
-    let (_store, found) = open(&disk);
-    check(&found[0].group, &kept);
+    each_format(|| {
+        let (disk, store, mut host) = prepared();
+        let there = durable(|done| store.create_group(NEW, done)).expect("create");
+        let error = split(&mut host).expect_err("it exists");
+        assert!(error.to_string().contains("exists already"), "{error}");
+        assert_eq!(there.chunk_keys().expect("keys"), []);
+        checkpoint(&store).expect("checkpoint");
+        let kept = expected(SPLIT, Some(0)).remove(&OLD).expect("it");
+        check(&host.group, &kept);
+        assert_eq!(store.usage().data_blocks_used, kept.len() as u64);
+        drop((host, there, store));
+        let (_store, found) = open(&disk);
+        check(&found[0].group, &kept);
+    });
 }
 
 #[test]
 fn removing_the_parent_removes_the_child_or_leaves_it_intact() {
-    for _ in 0..20 {
-        let (disk, store, mut host) = prepared();
-        let (answer, answered) = std::sync::mpsc::channel();
-        host.apply(SPLIT, Box::new(move |result| drop(answer.send(result)))).expect("apply");
-        durable(|done| store.remove_group(OLD, done)).expect("remove");
-        let formed = answered.recv().expect("an answer").is_ok();
-        assert_eq!(store.group(NEW).is_some(), formed);
-        checkpoint(&store).expect("checkpoint");
-        let moved = expected(SPLIT, Some(SPLIT)).remove(&NEW).expect("it");
-        let used = if formed { moved.len() as u64 } else { 0 };
-        assert_eq!(store.usage().data_blocks_used, used);
-        drop((host, store));
-        let (_store, found) = open(&disk);
-        assert_eq!(found.len(), usize::from(formed));
-        found.iter().for_each(|found| check(&found.group, &moved));
-    }
+    each_format(|| {
+        for _ in 0..20 {
+            let (disk, store, mut host) = prepared();
+            let (answer, answered) = std::sync::mpsc::channel();
+            host.apply(SPLIT, Box::new(move |result| drop(answer.send(result)))).expect("apply");
+            durable(|done| store.remove_group(OLD, done)).expect("remove");
+            let formed = answered.recv().expect("an answer").is_ok();
+            assert_eq!(store.group(NEW).is_some(), formed);
+            checkpoint(&store).expect("checkpoint");
+            let moved = expected(SPLIT, Some(SPLIT)).remove(&NEW).expect("it");
+            let used = if formed { moved.len() as u64 } else { 0 };
+            assert_eq!(store.usage().data_blocks_used, used);
+            drop((host, store));
+            let (_store, found) = open(&disk);
+            assert_eq!(found.len(), usize::from(formed));
+            found.iter().for_each(|found| check(&found.group, &moved));
+        }
+    });
 }

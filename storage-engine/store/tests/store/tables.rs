@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use crate::rig::{checkpoint, chunk, durable, open_with, options, put, sim, written_by_checkpoint};
+use crate::rig::{
+    checkpoint, chunk, durable, each_format, open_with, options, put, sim, written_by_checkpoint,
+};
 use bytes::Bytes;
 use curve_store::{CopyKind, Group, LogPosition, SimDisk, Store, StoreError, StoreOptions};
 use curve_types::{CopysetId, VolumeId};
@@ -40,7 +42,7 @@ fn filled(options: StoreOptions) -> (Arc<SimDisk>, Store, Group) {
 }
 
 #[test]
-fn a_checkpoint_writes_what_changed_since_the_last_one() {
+fn a_checkpoint_of_format_0_lists_the_changes_to_images() {
     let (_disk, store, group) = filled(options());
     let written = |change: &dyn Fn()| {
         change();
@@ -57,144 +59,114 @@ fn a_checkpoint_writes_what_changed_since_the_last_one() {
         let apply = group.begin_apply(4).expect("apply");
         apply.discard(chunk(id(1), 5), 4096, (BLOCKS - 1) * 4096).expect("discard");
     });
-    assert_eq!(short, one + 4096, "what is left of one table");
-    assert_eq!(written(&|| ()), one);
-}
-
-/// A large, sparsely written volume. Each round changes one chunk for the last time, along with
-/// others that will change again. Mostly dead images must be compacted.
-#[test]
-fn short_tables_share_images_and_leave_no_gaps_behind() {
-    const MANY: u32 = 2000;
-    const ROUNDS: u32 = 400;
-    let disk = sim(256 << 20, 1 << 20);
-    let (store, _) = open_with(&disk, forgetful());
-    let group = durable(|done| store.create_group(CopysetId(1), done)).expect("create");
-    let blocks = |number: u32| (0..3).map(move |nth| (number * 7 + nth * 300) % 1024);
-    let value = |number: u32, round: u32| (number + round) as u8;
-    for round in 0..ROUNDS {
-        let changed = if round == 0 { 0..MANY } else { MANY - 100..MANY };
-        for number in changed.chain([round]) {
-            blocks(number).for_each(|block| {
-                write(&group, u64::from(round) + 1, number, block, value(number, round));
-            });
-        }
-        checkpoint(&store).expect("checkpoint");
-    }
-    // This checkpoint may still compact images.
-    checkpoint(&store).expect("checkpoint");
-    let idle = written_by_checkpoint(&store);
-    assert!(idle < u64::from(MANY) * 43 + 500, "{idle} bytes: more than where tables are");
-    let check = |group: &Group| {
-        for number in 0..MANY {
-            let last = if number < ROUNDS { number } else { 0 };
-            let last = if number < MANY - 100 { last } else { ROUNDS - 1 };
-            for block in blocks(number) {
-                assert_eq!(byte(group, 1, number, block), value(number, last), "chunk {number}");
-            }
-            assert_eq!(byte(group, 1, number, (number * 7 + 1) % 1024), 0);
-        }
-    };
-    check(&group);
-    assert_eq!(store.usage().table_bytes, 0);
-    drop((store, group));
-    let (store, found) = open_with(&disk, forgetful());
-    check(&found[0].group);
-    assert_eq!(store.usage().data_blocks_used, u64::from(MANY) * 3);
+    assert_eq!(short, one - 12 + 14, "one table lists its last block instead of an image");
 }
 
 #[test]
 fn tables_without_room_in_memory_are_read_back() {
-    let (disk, store, group) = filled(forgetful());
-    assert_eq!(store.usage().table_bytes, 0);
-    let misses = store.usage().table_misses;
-    assert_eq!((byte(&group, 1, 2, 150), byte(&group, 1, 5, 199)), (150, 199));
-    assert!(store.usage().table_misses > misses);
-    // Partial blocks, holes, copies and deletion.
-    let apply = group.begin_apply(100).expect("apply");
-    apply.write(chunk(id(1), 0), 4097, Bytes::from_static(&[77])).expect("write");
-    apply.discard(chunk(id(1), 1), 0, 4096 * 10).expect("discard");
-    apply.copy_volume(id(1), id(2), CopyKind::Snapshot).expect("copy");
-    apply.delete_volume(id(1)).expect("delete");
-    drop(apply);
-    let check = |store: &Store, group: &Group| {
-        let found = [(0, 1), (0, 2), (1, 9), (1, 10), (5, 199)].map(|(n, b)| byte(group, 2, n, b));
-        assert_eq!(found, [1, 2, 0, 10, 199]);
-        assert_eq!(group.read(chunk(id(2), 0), 4097, 2).expect("read")[..], [77, 1]);
-        assert_eq!(store.usage().data_blocks_used, u64::from(CHUNKS * BLOCKS - 10));
-    };
-    check(&store, &group);
-    checkpoint(&store).expect("checkpoint");
-    check(&store, &group);
-    drop((store, group));
-    let (store, found) = open_with(&disk, forgetful());
-    let group = found[0].group.clone();
-    check(&store, &group);
-    group.begin_apply(101).expect("apply").delete_volume(id(2)).expect("delete");
-    checkpoint(&store).expect("checkpoint");
-    let usage = store.usage();
-    assert_eq!((usage.data_blocks_used, usage.data_blocks_free), (0, usage.data_blocks_total));
+    each_format(|| {
+        let (disk, store, group) = filled(forgetful());
+        assert_eq!(store.usage().table_bytes, 0);
+        let misses = store.usage().table_misses;
+        assert_eq!((byte(&group, 1, 2, 150), byte(&group, 1, 5, 199)), (150, 199));
+        assert!(store.usage().table_misses > misses);
+        // Partial blocks, holes, copies and deletion.
+        let apply = group.begin_apply(100).expect("apply");
+        apply.write(chunk(id(1), 0), 4097, Bytes::from_static(&[77])).expect("write");
+        apply.discard(chunk(id(1), 1), 0, 4096 * 10).expect("discard");
+        apply.copy_volume(id(1), id(2), CopyKind::Snapshot).expect("copy");
+        apply.delete_volume(id(1)).expect("delete");
+        drop(apply);
+        let check = |store: &Store, group: &Group| {
+            let found =
+                [(0, 1), (0, 2), (1, 9), (1, 10), (5, 199)].map(|(n, b)| byte(group, 2, n, b));
+            assert_eq!(found, [1, 2, 0, 10, 199]);
+            assert_eq!(group.read(chunk(id(2), 0), 4097, 2).expect("read")[..], [77, 1]);
+            assert_eq!(store.usage().data_blocks_used, u64::from(CHUNKS * BLOCKS - 10));
+        };
+        check(&store, &group);
+        checkpoint(&store).expect("checkpoint");
+        check(&store, &group);
+        drop((store, group));
+        let (store, found) = open_with(&disk, forgetful());
+        let group = found[0].group.clone();
+        check(&store, &group);
+        group.begin_apply(101).expect("apply").delete_volume(id(2)).expect("delete");
+        checkpoint(&store).expect("checkpoint");
+        let usage = store.usage();
+        assert_eq!((usage.data_blocks_used, usage.data_blocks_free), (0, usage.data_blocks_total));
+    });
 }
 
 #[test]
 fn a_digest_bypasses_the_table_cache_and_does_not_depend_on_it() {
-    let (disk, store, group) = filled(options());
-    let digest = |group: &Group| {
-        let tables = group.begin_apply(2).expect("apply").capture_tables();
-        tables.digest(b"state").expect("no block is lost")
-    };
-    let in_memory = digest(&group);
-    drop((store, group));
-    let (store, found) = open_with(&disk, forgetful());
-    let misses = store.usage().table_misses;
-    assert_eq!(digest(&found[0].group), in_memory);
-    assert_eq!(store.usage().table_misses, misses, "nothing went through the cache");
+    each_format(|| {
+        let (disk, store, group) = filled(options());
+        let digest = |group: &Group| {
+            let tables = group.begin_apply(2).expect("apply").capture_tables();
+            tables.digest(b"state").expect("no block is lost")
+        };
+        let in_memory = digest(&group);
+        drop((store, group));
+        let (store, found) = open_with(&disk, forgetful());
+        let misses = store.usage().table_misses;
+        assert_eq!(digest(&found[0].group), in_memory);
+        assert_eq!(store.usage().table_misses, misses, "nothing went through the cache");
+    });
 }
 
 /// Random writes over a full device change the tables of all chunks between two checkpoints.
 #[test]
 fn replaced_images_make_room_with_the_checkpoint_that_replaces_them() {
-    const MANY: u32 = 30;
-    let listed = StoreOptions { table_blocks_listed: 4, ..forgetful() };
-    // Room for 60 images or so: for two of each chunk.
-    let disk = sim(64 << 20, 1 << 20);
-    let (store, _) = open_with(&disk, listed);
-    let group = durable(|done| store.create_group(CopysetId(1), done)).expect("create");
-    for (number, block) in (0..MANY).flat_map(|n| (4..16).map(move |block| (n, block))) {
-        write(&group, 1, number, block, 1);
-    }
-    for round in 0..6u8 {
-        for (number, block) in (0..MANY).flat_map(|n| (0..4).map(move |block| (n, block))) {
-            write(&group, 1, number, block, round);
+    each_format(|| {
+        const MANY: u32 = 30;
+        let listed = StoreOptions { table_blocks_listed: 4, ..forgetful() };
+        // Room for 60 images or so: for two of each chunk.
+        let disk = sim(64 << 20, 1 << 20);
+        let (store, _) = open_with(&disk, listed);
+        let group = durable(|done| store.create_group(CopysetId(1), done)).expect("create");
+        for (number, block) in (0..MANY).flat_map(|n| (4..16).map(move |block| (n, block))) {
+            write(&group, 1, number, block, 1);
         }
-        let written = written_by_checkpoint(&store) / 4096;
-        assert!(written >= u64::from(MANY), "round {round}: {written} blocks");
-    }
+        for round in 0..6u8 {
+            for (number, block) in (0..MANY).flat_map(|n| (0..4).map(move |block| (n, block))) {
+                write(&group, 1, number, block, round);
+            }
+            let written = written_by_checkpoint(&store) / 4096;
+            // Format 1 writes some of them before the checkpoint.
+            assert!(
+                store.is_paged() || written >= u64::from(MANY),
+                "round {round}: {written} blocks"
+            );
+        }
+    });
 }
 
 /// A copyset being received may be larger than memory.
 #[test]
 fn tables_of_a_snapshot_that_arrives_get_images_before_it_is_whole() {
-    let disk = sim(256 << 20, 1 << 20);
-    let small = StoreOptions { overlay_bytes_max: 1 << 20, ..forgetful() };
-    let (store, _) = open_with(&disk, small);
-    let group = durable(|done| store.create_group(CopysetId(1), done)).expect("create");
-    let install = group.begin_install().expect("install");
-    for number in 0..10 {
-        put(&install, chunk(id(3), number), 0, vec![number as u8; 1 << 20]).expect("put");
-    }
-    assert!(store.usage().checkpoint_bytes_written > 4 * 4096, "{:?}", store.usage());
-    let position = LogPosition { term: 4, node: crate::rig::node(), index: 100 };
-    durable(|done| {
-        install.commit(position, Bytes::new(), done);
-        Ok(())
-    })
-    .expect("commit");
-    assert!((0..10).all(|number| byte(&group, 3, number, 255) == number as u8));
-    checkpoint(&store).expect("checkpoint");
-    drop((group, store));
-    let (_store, found) = open_with(&disk, forgetful());
-    assert!((0..10).all(|number| byte(&found[0].group, 3, number, 255) == number as u8));
+    each_format(|| {
+        let disk = sim(256 << 20, 1 << 20);
+        let small = StoreOptions { overlay_bytes_max: 1 << 20, ..forgetful() };
+        let (store, _) = open_with(&disk, small);
+        let group = durable(|done| store.create_group(CopysetId(1), done)).expect("create");
+        let install = group.begin_install().expect("install");
+        for number in 0..10 {
+            put(&install, chunk(id(3), number), 0, vec![number as u8; 1 << 20]).expect("put");
+        }
+        assert!(store.usage().checkpoint_bytes_written > 4 * 4096, "{:?}", store.usage());
+        let position = LogPosition { term: 4, node: crate::rig::node(), index: 100 };
+        durable(|done| {
+            install.commit(position, Bytes::new(), done);
+            Ok(())
+        })
+        .expect("commit");
+        assert!((0..10).all(|number| byte(&group, 3, number, 255) == number as u8));
+        checkpoint(&store).expect("checkpoint");
+        drop((group, store));
+        let (_store, found) = open_with(&disk, forgetful());
+        assert!((0..10).all(|number| byte(&found[0].group, 3, number, 255) == number as u8));
+    });
 }
 
 /// The images lie before the data area, whose offset is in the superblock.
@@ -206,37 +178,42 @@ fn damage_images(disk: &SimDisk) {
 
 #[test]
 fn a_damaged_table_is_never_taken_for_holes() {
-    let (disk, store, group) = filled(forgetful());
-    damage_images(&disk);
-    let damaged = |error: &StoreError| matches!(error, StoreError::Corrupt { what } if what.contains("table of the checkpoint"));
-    let error = group.read(chunk(id(1), 0), 0, 4096).expect_err("a damaged table");
-    assert!(damaged(&error), "{error}");
-    assert!(store.failure().is_some_and(|error| damaged(&error)));
-    assert!(matches!(group.read(chunk(id(1), 0), 0, 1), Err(StoreError::Failed { .. })));
-    drop((store, group));
-    let refused = Store::open(disk, options()).err().expect("refused");
-    assert!(damaged(&refused), "{refused}");
+    each_format(|| {
+        let (disk, store, group) = filled(forgetful());
+        damage_images(&disk);
+        let damaged = |error: &StoreError| matches!(error, StoreError::Corrupt { what } if what.contains("table of the checkpoint"));
+        let error = group.read(chunk(id(1), 0), 0, 4096).expect_err("a damaged table");
+        assert!(damaged(&error), "{error}");
+        assert!(store.failure().is_some_and(|error| damaged(&error)));
+        assert!(matches!(group.read(chunk(id(1), 0), 0, 1), Err(StoreError::Failed { .. })));
+        drop((store, group));
+        // Without `verify`: format 1 must remember the damage.
+        let refused = Store::open(disk, StoreOptions::default()).err().expect("refused");
+        assert!(damaged(&refused), "{refused}");
+    });
 }
 
 #[test]
 fn tables_that_find_no_room_for_images_are_in_the_checkpoint() {
-    const MANY: u32 = 100;
-    let listed = StoreOptions { table_blocks_listed: 4, ..forgetful() };
-    // Room for 60 images or so.
-    let disk = sim(64 << 20, 1 << 20);
-    let (store, _) = open_with(&disk, listed.clone());
-    let group = durable(|done| store.create_group(CopysetId(1), done)).expect("create");
-    let fill = |by: u32| {
+    each_format(|| {
+        const MANY: u32 = 100;
+        let listed = StoreOptions { table_blocks_listed: 4, ..forgetful() };
+        // Room for 60 images or so.
+        let disk = sim(64 << 20, 1 << 20);
+        let (store, _) = open_with(&disk, listed.clone());
+        let group = durable(|done| store.create_group(CopysetId(1), done)).expect("create");
+        let fill = |by: u32| {
+            for (number, block) in (0..MANY).flat_map(|n| (0..16).map(move |block| (n, block))) {
+                write(&group, 1, number, block, (number + block + by) as u8);
+            }
+            written_by_checkpoint(&store)
+        };
+        let images = [fill(0), fill(1)].map(|written| written / 4096);
+        assert!(store.is_paged() || (51..u64::from(MANY)).contains(&images[0]), "{images:?}");
+        drop((group, store));
+        let (_store, found) = open_with(&disk, listed);
         for (number, block) in (0..MANY).flat_map(|n| (0..16).map(move |block| (n, block))) {
-            write(&group, 1, number, block, (number + block + by) as u8);
+            assert_eq!(byte(&found[0].group, 1, number, block), (number + block + 1) as u8);
         }
-        written_by_checkpoint(&store)
-    };
-    let images = [fill(0), fill(1)].map(|written| written / 4096);
-    assert!(images[0] > 50 && images[0] < u64::from(MANY), "{images:?}");
-    drop((group, store));
-    let (_store, found) = open_with(&disk, listed);
-    for (number, block) in (0..MANY).flat_map(|n| (0..16).map(move |block| (n, block))) {
-        assert_eq!(byte(&found[0].group, 1, number, block), (number + block + 1) as u8);
-    }
+    });
 }

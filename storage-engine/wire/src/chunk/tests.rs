@@ -28,7 +28,8 @@ fn commands_survive_the_wire() {
         Command::Snapshot { volume, snapshot: VolumeId::random() },
         Command::Thaw { volume, snapshot: VolumeId::random() },
         Command::Restore { volume, snapshot: VolumeId::random(), epoch: Epoch(3) },
-        Command::Digest { scrub: 1 << 40 },
+        Command::Digest { scrub: 1 << 40, by_table: false },
+        Command::Digest { scrub: 1, by_table: true },
         Command::Split { to: CopysetId(9), shards: ShardRange { first: 64, end: 128 } },
     ];
     for command in commands {

@@ -2,13 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::{Bytes, BytesMut};
 use curve_raft::SnapshotSink;
-use curve_store::{Install, StoreError};
-use curve_types::{BLOCK_SIZE, ChunkIndex, ChunkKey, crc32c};
+use curve_store::{Install, StoreError, Written};
+use curve_types::{BLOCK_SIZE, ChunkIndex, ChunkKey, VolumeId, crc32c};
 
-use super::progress::Progress;
+use super::progress::{NEEDS_SURVEY, Progress};
 use super::records::{BLOCK, Record, decode, invalid, put_reference};
 
 #[derive(Default)]
@@ -17,21 +19,35 @@ pub(crate) struct Receiver {
     progress: Progress,
     /// The current snapshot's log index, if its transfer is resumable.
     log_index: Option<u64>,
-    /// The chunk index of the latest header.
-    reached: Option<ChunkIndex>,
+    /// For each volume, the chunk index after that of its latest header.
+    reached: BTreeMap<VolumeId, ChunkIndex>,
+    /// The chunk of the latest header, which may be incomplete.
+    open: Option<ChunkKey>,
     /// Blocks that the sender has yet to resend.
     missing: BTreeSet<(ChunkKey, u32)>,
+    /// Set from a transfer that ran out of space until a survey has ended or the replica has caught
+    /// up otherwise. It outlives the receiver.
+    needs_survey: Arc<AtomicBool>,
+    is_surveying: bool,
 }
 
 impl SnapshotSink for Receiver {
     fn resume(&mut self, install: &Install, index: u64) -> io::Result<Bytes> {
         let unshared = install.rewind().map_err(put_error)?;
-        let missing = std::mem::take(&mut self.missing).into_iter().map(|(key, _)| key.index);
-        let reached = self.reached.take();
-        if let Some((log_index, reached)) = self.log_index.replace(index).zip(reached) {
-            self.progress.advance(missing.chain(unshared).fold(reached, Ord::min), log_index);
+        let missing = std::mem::take(&mut self.missing).into_iter().map(|(key, _)| key);
+        let mut reached = std::mem::take(&mut self.reached);
+        for ChunkKey { volume, index } in missing.chain(unshared).chain(self.open.take()) {
+            reached.entry(volume).and_modify(|end| *end = index.min(*end));
         }
-        Ok(self.progress.encode())
+        if let Some(log_index) = self.log_index.replace(index) {
+            for (volume, index) in reached {
+                self.progress.advance(ChunkKey { volume, index }, log_index);
+            }
+        }
+        // A transfer that has made progress has found space since.
+        let progress = self.progress.encode();
+        self.is_surveying = progress.is_empty() && self.needs_survey.load(Ordering::Relaxed);
+        Ok(if self.is_surveying { Bytes::from_static(NEEDS_SURVEY) } else { progress })
     }
 
     fn put(&mut self, install: &Install, part: Bytes) -> io::Result<()> {
@@ -58,7 +74,7 @@ impl SnapshotSink for Receiver {
             if names.iter().all(|(block, sum)| missing.get(block) == Some(sum)) {
                 missing.retain(|block, _| names.iter().all(|(name, _)| name != block));
                 self.missing.retain(|block| names.iter().all(|(name, _)| name != block));
-                install.put(key, offset, &data, &written).map_err(put_error)?;
+                self.put_blocks(install, key, offset, &data, &written).map_err(put_error)?;
             }
         }
         let mut names = BytesMut::new();
@@ -71,6 +87,25 @@ impl SnapshotSink for Receiver {
 }
 
 impl Receiver {
+    pub fn new(needs_survey: Arc<AtomicBool>) -> Self {
+        Self { needs_survey, ..Self::default() }
+    }
+
+    fn put_blocks(
+        &self,
+        install: &Install,
+        key: ChunkKey,
+        offset: u32,
+        data: &Bytes,
+        written: &[Written],
+    ) -> Result<(), StoreError> {
+        let result = install.put(key, offset, data, written);
+        if matches!(result, Err(StoreError::NoSpace { .. })) {
+            self.needs_survey.store(true, Ordering::Relaxed);
+        }
+        result
+    }
+
     /// Installs the records, and returns the referenced blocks with their checksums.
     fn put_records(
         &mut self,
@@ -83,8 +118,9 @@ impl Receiver {
             match record {
                 Record::Chunk { key, head } => install.begin_chunk(key, head),
                 Record::Unchanged(run) => install.keep_chunks(&run),
+                Record::Surveyed => install.free_replaced(),
                 Record::Blocks { key, offset, written, data } => {
-                    install.put(key, offset, &data, &written)
+                    self.put_blocks(install, key, offset, &data, &written)
                 }
                 Record::Lost { key, block, written } => install.lose(key, block, written),
                 Record::Reference { key, first, sums } => {
@@ -99,11 +135,25 @@ impl Receiver {
 
     fn track(&mut self, record: &Record) -> io::Result<()> {
         match record {
+            Record::Surveyed if !self.is_surveying => {
+                return Err(invalid("the snapshot ends a survey that has not begun".to_owned()));
+            }
+            Record::Surveyed => {
+                self.is_surveying = false;
+                self.needs_survey.store(false, Ordering::Relaxed);
+            }
+            Record::Chunk { .. } if self.is_surveying => {}
+            // The sender has declined the survey.
+            Record::Blocks { .. } | Record::Reference { .. } if self.is_surveying => {
+                self.is_surveying = false;
+            }
             Record::Chunk { key, .. } => {
-                if self.log_index.is_some() && Some(key.index) < self.reached {
+                let after = ChunkIndex(key.index.0.saturating_add(1));
+                let before = self.reached.insert(key.volume, after);
+                if self.log_index.is_some() && before.is_some_and(|before| key.index < before) {
                     return Err(invalid(format!("snapshot chunk {key} is out of order")));
                 }
-                self.reached = Some(key.index);
+                self.open = Some(*key);
             }
             Record::Blocks { key, offset, written, .. } if !self.missing.is_empty() => {
                 for block in (offset / BLOCK_SIZE as u32..).take(written.len()) {

@@ -13,9 +13,12 @@
 //! * 6: unchanged chunks of a volume, from the record's chunk on; only in resumable transfers.
 //!   Checksum (8), with flag 128 base and log index as above, number of further chunks (4), and for
 //!   each of those the distance to its predecessor (varint).
+//! * 7: the end of a survey, with 8 bytes of zeroes; its chunk is ignored. A receiver that is short
+//!   of space asks for a survey: all records of kinds 0 to 2 and 6 once in advance, without bitmaps
+//!   of shared blocks. It then frees the blocks that it does not keep.
 //!
 //! Holes are omitted. A chunk that no record mentions no longer exists. In a resumable transfer the
-//! records of kind 6 come first, and the headers follow in the order of their chunk indexes.
+//! headers of one volume are in the order of their chunk indexes.
 
 use std::io;
 use std::ops::Range;
@@ -40,6 +43,7 @@ const BLOCKS: u8 = 3;
 const LOST: u8 = 4;
 const REFERENCE: u8 = 5;
 const UNCHANGED: u8 = 6;
+const SURVEYED: u8 = 7;
 const COPY: u8 = 128;
 const SHARED: u8 = 64;
 
@@ -51,6 +55,7 @@ pub(crate) enum Record {
         head: ChunkHead,
     },
     Unchanged(UnchangedChunks),
+    Surveyed,
     Blocks {
         key: ChunkKey,
         offset: u32,
@@ -114,6 +119,11 @@ pub(super) fn put_unchanged(part: &mut BytesMut, run: &UnchangedChunks) {
     for pair in run.indexes.windows(2) {
         encode_varint((pair[1].0 - pair[0].0).into(), part);
     }
+}
+
+pub(super) fn put_surveyed(part: &mut BytesMut) {
+    part.put_u8(SURVEYED);
+    part.put_bytes(0, BLOCKS_HEAD_LEN - 1);
 }
 
 pub(super) fn put_lost(part: &mut BytesMut, key: ChunkKey, block: u32, written: Written) {
@@ -231,6 +241,9 @@ fn decode_record(part: &mut Bytes) -> io::Result<Record> {
     if kind == LOST {
         let (block, written) = (fixed.get_u32_le(), Written(fixed.get_u32_le()));
         return Ok(Record::Lost { key, block, written });
+    }
+    if kind == SURVEYED {
+        return Ok(Record::Surveyed);
     }
     if kind & !COPY == UNCHANGED {
         let (checksum, copy) = (fixed.get_u64_le(), take_copy(part, kind)?);

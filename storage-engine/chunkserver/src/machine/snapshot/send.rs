@@ -6,18 +6,20 @@ use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 use curve_raft::{Part, RepairFuture, SnapshotSource};
-use curve_store::{ChunkDelta, ChunkView, StoreError, UnchangedChunks, Written};
-use curve_types::{ChunkIndex, ChunkKey, DeviceId};
+use curve_store::{ChunkDelta, ChunkHead, ChunkView, PageKey, StoreError, Written};
+use curve_types::{ChunkKey, DeviceId};
 use curve_wire::chunk::PeerRead;
 
-use super::progress::Progress;
+use super::progress::{NEEDS_SURVEY, Progress};
 use super::records::{
     BLOCK, BLOCKS_HEAD_LEN, HEAD_LEN_MAX, Record, UNCHANGED_LEN_MAX, decode, invalid, put_blocks,
-    put_head, put_lost, put_reference, put_unchanged,
+    put_head, put_lost, put_reference, put_surveyed, put_unchanged,
 };
 use crate::repair::SnapshotRepairer;
 
 const PART_LEN_MAX: usize = 1 << 20;
+/// Each page may have to be read, and the receiver must not wait too long for a part.
+const PART_PAGES_MAX: usize = 256;
 
 /// Produces snapshot parts from a pinned view.
 pub(crate) struct Sender {
@@ -26,9 +28,12 @@ pub(crate) struct Sender {
     since: Option<u64>,
     /// What the receiver has from interrupted transfers. `None` unless the transfer is resumable.
     progress: Option<Progress>,
-    /// Whether the two lists below were made. A replica that only fills in manifests needs none.
-    is_planned: bool,
-    unchanged: VecDeque<UnchangedChunks>,
+    /// The first pass over the pages sends no blocks.
+    is_surveying: bool,
+    /// The pages that remain, once the first part is made. A replica that only fills in manifests
+    /// needs none.
+    pages: Option<VecDeque<PageKey>>,
+    /// The changed chunks that remain of the current page.
     chunks: VecDeque<ChunkKey>,
     /// Runs of blocks that remain to be sent.
     runs: VecDeque<(ChunkKey, Range<u32>)>,
@@ -46,8 +51,8 @@ impl Sender {
             view,
             since: None,
             progress: None,
-            is_planned: false,
-            unchanged: VecDeque::new(),
+            is_surveying: false,
+            pages: None,
             chunks: VecDeque::new(),
             runs: VecDeque::new(),
             part: BytesMut::new(),
@@ -57,16 +62,28 @@ impl Sender {
         }
     }
 
-    /// The log index as of which the receiver has the chunks with this index, if it has them.
-    fn since_of(&self, index: ChunkIndex) -> Option<u64> {
-        self.progress.as_ref().and_then(|progress| progress.log_index_of(index)).or(self.since)
+    /// The log index as of which the receiver has the chunk, if it has it.
+    fn since_of(&self, key: ChunkKey) -> Option<u64> {
+        self.progress.as_ref().and_then(|progress| progress.log_index_of(key)).or(self.since)
     }
 
-    /// Lists the chunks. Before `Feature::ResumableSnapshots`, unchanged ones need a header too.
-    fn plan(&mut self) {
-        let since = |index| self.progress.as_ref().and_then(|_| self.since_of(index));
-        let (unchanged, changed) = self.view.plan_transfer(since);
-        (self.unchanged, self.chunks, self.is_planned) = (unchanged.into(), changed.into(), true);
+    /// Lists the next page's unchanged chunks and queues the others. Returns false if there is no
+    /// page. Before `Feature::ResumableSnapshots`, unchanged chunks need a header too.
+    fn begin_page(&mut self) -> Result<bool, StoreError> {
+        let pages = self.pages.get_or_insert_with(|| self.view.pages().into());
+        let Some(page) = pages.pop_front() else {
+            let has_surveyed = std::mem::take(&mut self.is_surveying);
+            if has_surveyed {
+                put_surveyed(&mut self.part);
+                self.pages = None;
+            }
+            return Ok(has_surveyed);
+        };
+        let since = |key| self.progress.as_ref().and_then(|_| self.since_of(key));
+        let (unchanged, changed) = self.view.plan_transfer(page, since)?;
+        unchanged.iter().for_each(|run| put_unchanged(&mut self.part, run));
+        self.chunks = changed.into();
+        Ok(true)
     }
 
     fn has_room(&self, len: usize) -> bool {
@@ -124,15 +141,8 @@ impl Sender {
     }
 
     fn next_part(&mut self, as_manifest: bool) -> io::Result<Option<Part>> {
-        if !self.is_planned {
-            self.plan();
-        }
-        while self.has_room(UNCHANGED_LEN_MAX)
-            && let Some(run) = self.unchanged.pop_front()
-        {
-            put_unchanged(&mut self.part, &run);
-        }
-        while self.unchanged.is_empty() {
+        let mut pages = 0;
+        loop {
             if !self.runs.is_empty() {
                 match self.put_run(as_manifest) {
                     Ok(true) => {}
@@ -147,7 +157,11 @@ impl Sender {
             } else if let Some(key) = self.chunks.pop_front() {
                 self.begin_chunk(key).map_err(io::Error::other)?;
             } else {
-                break;
+                pages += 1;
+                let has_room = self.has_room(UNCHANGED_LEN_MAX) && pages <= PART_PAGES_MAX;
+                if !has_room || !self.begin_page().map_err(io::Error::other)? {
+                    break;
+                }
             }
         }
         let has_references = std::mem::take(&mut self.referenced_len) > 0;
@@ -161,7 +175,11 @@ impl Sender {
 
     /// Appends a chunk's header and queues the runs of blocks that must follow it.
     fn begin_chunk(&mut self, key: ChunkKey) -> Result<(), StoreError> {
-        let ChunkDelta { head, runs } = self.view.delta(key, self.since_of(key.index))?;
+        let ChunkDelta { head, runs } = self.view.delta(key, self.since_of(key))?;
+        if self.is_surveying {
+            put_head(&mut self.part, key, ChunkHead { shared: None, ..head });
+            return Ok(());
+        }
         put_head(&mut self.part, key, head);
         self.runs = runs.into_iter().map(|run| (key, run)).collect();
         Ok(())
@@ -175,6 +193,9 @@ impl SnapshotSource for Sender {
 
     fn resume(&mut self, progress: Bytes) -> io::Result<()> {
         let applied = self.view.applied().map_or(0, |applied| applied.index);
+        // After a full snapshot's survey, the receiver would drop blocks that nothing has replaced.
+        self.is_surveying = progress == NEEDS_SURVEY && self.since.is_some();
+        let progress = if progress == NEEDS_SURVEY { Bytes::new() } else { progress };
         self.progress = Some(Progress::decode(progress, applied)?);
         Ok(())
     }

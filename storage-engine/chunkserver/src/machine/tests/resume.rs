@@ -52,7 +52,7 @@ impl Transfer {
         commit(from, to, self.install);
         assert_eq!(to.history(), from.history());
         let (ours, theirs) = (to.view(), from.view());
-        for key in theirs.chunks() {
+        for key in theirs.chunks().expect("pages") {
             for run in theirs.block_ranges(key).expect("ranges") {
                 let read = |view: &ChunkView| view.read(key, run.clone()).expect("read");
                 assert!(read(&ours) == read(&theirs), "chunk {key}, blocks {run:?}");
@@ -120,6 +120,7 @@ impl Rig {
 fn interrupted_transfers_end_with_the_senders_state_and_leak_nothing() {
     for seed in 0..24 {
         let (mut leader, mut away) = (Rig::new(), Rig::new());
+        [&leader, &away].into_iter().take(seed as usize % 4).for_each(|it| it.store.allow_pages());
         for rig in [&mut leader, &mut away] {
             let mut rng = StdRng::seed_from_u64(seed);
             (0..seed % 3 * 30).for_each(|_| rig.change_randomly(&mut rng));
@@ -155,6 +156,29 @@ fn a_transfer_that_is_interrupted_after_every_other_part_still_ends() {
     assert!(attempts.is_some());
     let bytes = transfer.complete(&leader, &mut new);
     assert!(bytes < 40 * 100 * 4096 * 3 / 2, "{bytes} bytes");
+}
+
+#[test]
+fn a_full_replica_drops_the_blocks_that_the_snapshot_replaces() {
+    let (mut leader, mut away) = (Rig::new(), Rig::new());
+    let chunks = (away.store.usage().admissible_blocks() / 256 * 95 / 100) as u32;
+    for rig in [&mut leader, &mut away] {
+        rig.store.allow_pages();
+        (0..chunks).for_each(|index| rig.write(key(1 + (index % 2) as u8, index), 0..256));
+        rig.index += 64;
+        rig.checkpoint();
+    }
+    // The space of the deleted volume is reused by chunks that come first in the transfer.
+    leader.index += 64;
+    leader.change(|apply| apply.delete_volume(key(2, 0).volume));
+    for index in 0..chunks {
+        leader.write(key(1, index), if index % 2 == 0 { 100..256 } else { 0..256 });
+        leader.checkpoint();
+    }
+    let error = Transfer::to(&away).run(&leader, usize::MAX, false).expect_err("it does not fit");
+    assert!(error.to_string().contains("no space"), "{error}");
+    (0..3).for_each(|_| away.checkpoint());
+    Transfer::to(&away).complete(&leader, &mut away);
 }
 
 #[test]

@@ -84,8 +84,12 @@ pub fn run(seed: u64, cycles: u32, log: Log) {
     }
     let (store, _) = Store::open(disks.joined().expect("join"), crash_options()).expect("open");
     let mut host = Host::new(seed, store);
-    for _ in 0..cycles {
+    for cycle in 0..cycles {
         disks.crash_soon(|| rng.random_range(0..150));
+        // One seed in five stays at format 0.
+        if !seed.is_multiple_of(5) && u64::from(cycle) >= seed % 3 {
+            host.allow_pages();
+        }
         let _ = host.work(rng.random_range(50..400));
         disks.crash_now();
         let left = disks.torn(&mut rng);
@@ -113,7 +117,9 @@ pub fn replay(seed: u64, moments: usize) {
     let (store, _) = Store::open(disks.joined().expect("join"), crash_options()).expect("open");
     let mut host = Host::new(seed, store);
     host.follow(&disks.data);
-    host.work(400).expect("no crash");
+    host.work(100).expect("no crash");
+    host.allow_pages();
+    host.work(300).expect("no crash");
     let work = host.stop();
     let (recording, count) = (disks.data.recording().expect("it records"), disks.data.recorded());
     let mut rng = SmallRng::seed_from_u64(seed);

@@ -288,6 +288,7 @@ pub fn crash_options() -> StoreOptions {
         payload_bytes_copied: 8_000,
         table_bytes_max: 1_000,
         table_blocks_listed: 4,
+        defragment_after: Duration::ZERO,
         ..super::options()
     }
 }
@@ -307,6 +308,10 @@ impl Host {
             removed: Vec::new(),
             incarnations: 0,
         }
+    }
+
+    pub fn allow_pages(&self) {
+        self.store.allow_pages();
     }
 
     /// Timestamps each step with this disk's recorded operation count.
