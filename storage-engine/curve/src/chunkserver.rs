@@ -20,6 +20,10 @@ pub struct Args {
     /// them takes about 3 GiB per TiB in use.
     #[arg(long, value_name = "SIZE", default_value = "192MiB")]
     table_memory: ByteSize,
+    /// Memory that the whole process should stay within. Sizes all caches, instead of
+    /// --table-memory. Allow 512 MiB, and 256 MiB for each TiB of the device.
+    #[arg(long, value_name = "SIZE", env = "CURVE_MEMORY_TARGET", conflicts_with = "table_memory")]
+    memory_target: Option<ByteSize>,
 }
 
 pub fn run(args: Args) -> Result<()> {
@@ -27,7 +31,8 @@ pub fn run(args: Args) -> Result<()> {
         args.device_class != METADATA_CLASS,
         "--device-class is {METADATA_CLASS:?}: this class is reserved for metaservers"
     );
-    let options = args.disk.options(args.device_class, args.table_memory);
+    let mut options = args.disk.options(args.device_class, args.table_memory);
+    options.store.memory_target = args.memory_target.map(|target| target.0);
     lifetime::run_role(async {
         let stop = lifetime::stop_signal()?;
         Ok(curve_chunkserver::run(options, stop).await?)

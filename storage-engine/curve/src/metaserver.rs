@@ -14,6 +14,9 @@ use crate::lifetime;
 
 /// Memory for chunk tables, which metadata copysets do not use.
 const TABLE_MEMORY: ByteSize = ByteSize(1 << 20);
+/// What a metaserver uses beside its cache while many files are created.
+const OTHER_MEMORY: u64 = 368 << 20;
+const CACHE_MIN: u64 = 64 << 20;
 
 #[derive(clap::Args)]
 #[command(after_help = "Example:
@@ -29,10 +32,18 @@ pub struct Args {
     /// Size of the metadata read cache. Heavy file creation uses up to 300 MiB more.
     #[arg(long, value_name = "SIZE", default_value = "128MiB")]
     cache: ByteSize,
+    /// Memory that the whole process should stay within. Sizes the cache, instead of --cache.
+    #[arg(long, value_name = "SIZE", env = "CURVE_MEMORY_TARGET", conflicts_with = "cache")]
+    memory_target: Option<ByteSize>,
+}
+
+fn cache_for(memory_target: ByteSize) -> ByteSize {
+    ByteSize((memory_target.0.saturating_sub(OTHER_MEMORY) / 8 * 7).max(CACHE_MIN))
 }
 
 pub fn run(args: Args) -> Result<()> {
-    let Args { disk, records, cache } = args;
+    let Args { disk, records, cache, memory_target } = args;
+    let cache = memory_target.map_or(cache, cache_for);
     let disk = disk.options(METADATA_CLASS.to_owned(), TABLE_MEMORY);
     lifetime::run_role(async {
         let stop = lifetime::stop_signal()?;

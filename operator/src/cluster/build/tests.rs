@@ -222,6 +222,25 @@ fn connections_wait_for_the_identity_of_the_cluster() {
 }
 
 #[test]
+fn a_chunkserver_requests_memory_for_its_disk_and_makes_that_its_target() {
+    let container = |spec| {
+        let actual = built(&validated_with(spec), &[bound(&[]), bound(&[])], AddressFamily::V4);
+        actual["StatefulSet demo-default"]["spec"]["template"]["spec"]["containers"][0].clone()
+    };
+    let targets = |container: &Value| {
+        let env = container["env"].as_array().expect("a list").iter();
+        Vec::from_iter(env.filter(|it| it["name"] == "CURVE_MEMORY_TARGET").cloned())
+    };
+    let device = json!({"hostPath": "/var/lib/curve", "size": "4T"});
+    let large =
+        container(json!({"chunkservers": [{"name": "default", "count": 3, "device": device}]}));
+    assert_eq!(large["resources"]["requests"]["memory"], "1408Mi");
+    assert_eq!(targets(&large)[0]["valueFrom"]["resourceFieldRef"]["resource"], "requests.memory");
+    let own = json!({"name": "CURVE_MEMORY_TARGET", "value": "2Gi"});
+    assert_eq!(targets(&container(json!({"env": [own]}))), [own]);
+}
+
+#[test]
 fn servers_are_critical_request_their_memory_and_return_to_a_node_under_pressure() {
     let cluster = validated_with(json!({"mds": {"resources": {"requests": {"cpu": "1"}}}}));
     let actual = built(&cluster, &[bound(&[]), bound(&[])], AddressFamily::V4);

@@ -13,8 +13,9 @@ use crate::cluster::names::{
     MDS_GRPC_PORT, MDS_METRICS_PORT, MDS_RAFT_PORT, claim_template,
 };
 use crate::cluster::placement::{Bindings, local_tolerations, pressure_tolerations};
+use crate::cluster::status::exact_quantity;
 use crate::cluster::validate::{
-    METASERVER_LOG_SIZE, SetRole, ValidatedCluster, ValidatedSet, VolumeKind,
+    METASERVER_LOG_SIZE, SetRole, ValidatedCluster, ValidatedSet, ValidatedStorage, VolumeKind,
 };
 use crate::context::Settings;
 use crate::object::typed;
@@ -23,7 +24,13 @@ use crate::security;
 /// Default CPU request, small enough for three nodes that share two cores.
 const CPU_REQUEST: &str = "50m";
 /// Default memory request. Servers under load were measured at 300 to 512 MiB.
-const MEMORY_REQUEST: &str = "512Mi";
+const MEMORY_REQUEST: u64 = 512 << 20;
+/// A chunkserver requests `MEMORY_STEP` more for each `DEVICE_STEP`, which is 256 MiB per TiB.
+const MEMORY_STEP: u64 = 64 << 20;
+const DEVICE_STEP: u64 = 256 << 30;
+/// The operator does not know the size of a node's disk.
+const HOST_DEVICE_SIZE_ASSUMED: u64 = 4 << 40;
+const MEMORY_TARGET_VARIABLE: &str = "CURVE_MEMORY_TARGET";
 /// The classes whose pods kubelet never evicts.
 const CRITICAL_CLASSES: [&str; 2] = ["system-node-critical", "system-cluster-critical"];
 /// Time for a graceful shutdown, which transfers leadership and writes a checkpoint.
@@ -213,6 +220,7 @@ fn container(cluster: &ValidatedCluster, set: &ValidatedSet, family: AddressFami
         }
         SetRole::Metaserver | SetRole::Chunkserver { .. } => {
             env.push(json!({"name": "CURVE_ZONE_FILE", "value": format!("{POD_INFO_DIR}/zone")}));
+            env.extend(memory_target(cluster));
             mounts.push(json!({"name": "pod", "mountPath": POD_INFO_DIR, "readOnly": true}));
             // From version 1.35, Kubernetes copies the node's zone to this label. It is the only
             // source for servers of version 0.1.0.
@@ -276,9 +284,25 @@ fn resources(set: &ValidatedSet) -> Value {
     let default = || json!({"requests": {"cpu": CPU_REQUEST}});
     let mut resources = set.resources.as_ref().map_or_else(default, |own| json!(own));
     if resources["requests"]["memory"].is_null() && resources["limits"]["memory"].is_null() {
-        resources["requests"]["memory"] = json!(MEMORY_REQUEST);
+        resources["requests"]["memory"] = json!(exact_quantity(default_memory(set)));
     }
     resources
+}
+
+fn default_memory(set: &ValidatedSet) -> u64 {
+    let device_size = match (&set.role, &set.storage) {
+        (SetRole::Mds | SetRole::Metaserver, _) => 0,
+        (_, ValidatedStorage::HostDevices(_)) => HOST_DEVICE_SIZE_ASSUMED,
+        (_, storage) => storage.size().0,
+    };
+    MEMORY_REQUEST + device_size / DEVICE_STEP * MEMORY_STEP
+}
+
+/// The container's memory request, which defaults to its limit. None if the user sets the variable.
+fn memory_target(cluster: &ValidatedCluster) -> Option<Value> {
+    let is_set = cluster.pods.env.iter().any(|variable| variable.name == MEMORY_TARGET_VARIABLE);
+    let request = json!({"resourceFieldRef": {"resource": "requests.memory", "divisor": "1"}});
+    (!is_set).then(|| json!({"name": MEMORY_TARGET_VARIABLE, "valueFrom": request}))
 }
 
 fn health_command(role: &SetRole) -> Vec<String> {
