@@ -15,4 +15,5 @@ mod postgres;
 mod processes;
 mod report;
 mod scratch;
+pub mod size;
 pub mod train;

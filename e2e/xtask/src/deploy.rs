@@ -134,6 +134,27 @@ pub fn build_optimized(paths: &Paths, package: &str, step: &mut Step) -> Result<
     run_build(paths, cargo, "measure", step)
 }
 
+/// Builds an example of a package, and returns its path.
+pub fn build_example(
+    paths: &Paths,
+    package: &str,
+    example: &str,
+    is_optimized: bool,
+    step: &mut Step,
+) -> Result<PathBuf> {
+    let mut cargo = cargo(paths);
+    cargo.args(["build", "--example", example]);
+    let directory = if is_optimized {
+        cargo.args(["--package", package]);
+        run_build(paths, cargo, "measure", step)?
+    } else {
+        // With the features of the tests, whose libraries it then shares.
+        cargo.arg("--workspace");
+        run_build(paths, cargo, "dev", step)?
+    };
+    Ok(directory.join("examples").join(example))
+}
+
 fn run_build(paths: &Paths, mut cargo: Command, profile: &str, step: &mut Step) -> Result<PathBuf> {
     cargo.args(["--profile", profile]);
     let log = paths.cache.join("log/cargo-build.log");

@@ -7,8 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::{ArgGroup, Parser, Subcommand};
 use xtask::bench::fs::worker;
-use xtask::bench::train;
-use xtask::bench::{block, fs};
+use xtask::bench::{block, fs, size, train};
 use xtask::check::{self, Outcome};
 use xtask::cluster::record::ClusterLock;
 use xtask::cluster::{Cluster, verify};
@@ -173,6 +172,8 @@ enum BenchCommand {
         #[command(flatten)]
         sizes: train::Sizes,
     },
+    /// One chunkserver on a large disk that is 70 % full, with 200 volumes of 14 snapshots each
+    Size(size::Options),
     /// Worker process of `bench fs`
     #[command(hide = true)]
     Worker(worker::Task),
@@ -360,6 +361,7 @@ fn bench(command: BenchCommand) -> Result<()> {
         BenchCommand::Train { args, sizes } => {
             train::run(&args.measured()?, &args.dir, args.rounds, &sizes, args.json.as_deref())
         }
+        BenchCommand::Size(options) => size::run(&options),
         BenchCommand::Worker(task) => worker::run(task),
     }
 }
