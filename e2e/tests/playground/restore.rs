@@ -1,6 +1,7 @@
-//! Restores a cluster from the metadata backups on its chunkservers after all MDS have lost their
-//! data.
+//! Restores a cluster from the metadata backups on its chunkservers, or from a file, after all MDS
+//! have lost their data.
 
+use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,11 +36,7 @@ async fn a_cluster_whose_mds_have_lost_everything_comes_back_from_its_chunkserve
     tokio::task::block_in_place(|| {
         // Two chunkservers keep running. The restarted one must be admitted again.
         playground.kill_child("chunkserver-0")?;
-        wait::until("the chunkservers to ask for their cluster", WITHIN, || {
-            let status = playground.status().map_err(|error| format!("{error:#}"))?;
-            let messages = status["messages"].to_string();
-            messages.contains("3 chunkservers of cluster").then_some(()).ok_or(messages)
-        })
+        wait_for_registrations(&playground)
     })?;
     ensure!(playground.status()?["cluster_id"] != cluster, "the MDS were not wiped");
     load.progress(200).await.context("volumes do not need the MDS")?;
@@ -65,6 +62,53 @@ async fn a_cluster_whose_mds_have_lost_everything_comes_back_from_its_chunkserve
     copy.close();
     playground.curve(&["volume", "create", "new", "--size", "64Mi"])?;
     playground.stop()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_comes_back_from_a_saved_file() -> Result<()> {
+    let directory = Directory::create("restore-file")?;
+    let playground = Playground::start_small(&directory)?;
+    let path = |name: &str| directory.path.join(name).display().to_string();
+    let (file, truncated) = (path("saved.mds"), path("truncated.mds"));
+    let refuses = |args: &[&str], reason: &str| -> Result<()> {
+        let result = format!("{:?}", playground.curve(args));
+        ensure!(result.contains(reason), "{args:?}: {result}");
+        Ok(())
+    };
+    playground.curve(&["volume", "create", "data", "--size", "16Mi"])?;
+    let data = vec![7_u8; SAMPLE as usize];
+    let volume = open(&playground).await?;
+    volume.write(0, data.clone().into()).await?;
+    volume.close();
+    playground.curve(&["cluster", "save", &file])?;
+    ensure!(std::fs::metadata(&file)?.permissions().mode() & 0o777 == 0o600);
+    std::fs::write(&truncated, &std::fs::read(&file)?[..100])?;
+    refuses(&["cluster", "restore", "--from", &truncated], "is truncated")?;
+    refuses(&["cluster", "restore", "--from", &file], "only an empty cluster")?;
+    playground.curve(&["volume", "create", "later", "--size", "16Mi"])?;
+    tokio::time::sleep(COPIED_WITHIN).await;
+
+    lose_all_mds(&playground)?;
+    tokio::task::block_in_place(|| wait_for_registrations(&playground))?;
+    refuses(&["cluster", "save", &file], "nothing to save")?;
+    let restore = ["cluster", "restore", "--from", &file, "--accept-data-loss", "--allow-stale"];
+    refuses(&restore[..5], "restore without --from")?;
+    playground.curve(&restore)?;
+    tokio::task::block_in_place(|| playground.wait_healthy(WITHIN))?;
+    let volumes = playground.mds()?.list_volumes("", 0).await?.volumes;
+    ensure!(volumes.len() == 1, "the state is not that of the file: {volumes:?}");
+    let volume = open(&playground).await?;
+    ensure!(volume.read(0, SAMPLE).await? == data, "the volume has other data");
+    volume.close();
+    playground.stop()
+}
+
+fn wait_for_registrations(playground: &Playground) -> Result<()> {
+    wait::until("the chunkservers to ask for their cluster", WITHIN, || {
+        let status = playground.status().map_err(|error| format!("{error:#}"))?;
+        let messages = status["messages"].to_string();
+        messages.contains("3 chunkservers of cluster").then_some(()).ok_or(messages)
+    })
 }
 
 /// Wipes all MDS at once: a survivor would re-add the others.

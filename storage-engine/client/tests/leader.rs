@@ -101,6 +101,20 @@ impl MdsAdmin for Script {
         Err(Status::unimplemented("not part of the script"))
     }
 
+    async fn restore_cluster_from_file(
+        &self,
+        _: Request<RestoreClusterFromFileRequest>,
+    ) -> Result<Response<RestoreClusterResponse>, Status> {
+        Err(Status::unimplemented("not part of the script"))
+    }
+
+    async fn save_cluster(
+        &self,
+        _: Request<SaveClusterRequest>,
+    ) -> Result<Response<SaveClusterResponse>, Status> {
+        Err(Status::unimplemented("not part of the script"))
+    }
+
     async fn set_duty(
         &self,
         _: Request<SetDutyRequest>,

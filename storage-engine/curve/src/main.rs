@@ -100,7 +100,7 @@ enum Command {
     Pool(pool::Args),
     /// Manage tenants: their namespaces, quotas, rate limits and credentials.
     Tenant(tenant::Args),
-    /// Restore a cluster after all MDS have lost their data.
+    /// Save the MDS state, and restore a cluster after all MDS have lost their data.
     Cluster(restore::Args),
     /// List copysets, and recover those that have permanently lost their quorum.
     Copyset(copyset::Args),

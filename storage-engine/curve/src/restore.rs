@@ -1,15 +1,25 @@
-//! `curve cluster`.
+//! `curve cluster`: saves and restores the MDS state.
 
-use anyhow::Result;
+use std::fs::File;
+use std::io::{Read, Write};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
 use clap::Subcommand;
+use curve_mds::{STATE_BYTES_MAX, StateFile};
+use curve_types::ByteSize;
+use curve_wire::proto::RestoreClusterRequest;
 use serde_json::json;
+use tempfile::NamedTempFile;
 
 use crate::cluster::ClusterArgs;
 use crate::lifetime;
-use crate::output::{self, OutputArgs};
+use crate::output::{self, Format, OutputArgs, time_text};
 
 #[derive(clap::Args)]
 #[command(after_help = "Example:
+  curve cluster save demo.mds
   curve cluster restore")]
 pub struct Args {
     #[command(flatten)]
@@ -22,26 +32,118 @@ pub struct Args {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Restore a cluster whose MDS have all lost their data, from the copy of the MDS state that
-    /// chunkservers keep.
+    /// Save the MDS state to a file, for `curve cluster restore --from`.
     ///
-    /// Metadata changes from the last seconds before the failure are lost, and every volume must be
-    /// reattached.
+    /// The file has no volume data. It has the keys of buckets, so only its owner can read it.
+    #[command(after_help = "Example:
+  curve cluster save demo.mds")]
+    Save {
+        /// An existing file is replaced atomically.
+        file: PathBuf,
+    },
+    /// Restore a cluster whose MDS have all lost their data, from the copy of the MDS state that
+    /// chunkservers keep, or from a file.
+    ///
+    /// Later changes to the metadata are lost, and every volume must be reattached.
     #[command(after_help = "Example:
   curve cluster restore                       # dry run
-  curve cluster restore --accept-data-loss")]
+  curve cluster restore --accept-data-loss
+  curve cluster restore --from demo.mds --accept-data-loss")]
     Restore {
         /// Confirm the restore. Without this flag, only report what would happen.
         #[arg(long)]
         accept_data_loss: bool,
+        /// Restore this file, which `curve cluster save` wrote.
+        #[arg(long, value_name = "FILE")]
+        from: Option<PathBuf>,
+        /// Restore the state even if the chunkservers know of a newer one.
+        #[arg(long)]
+        allow_stale: bool,
     },
 }
 
-pub fn run(args: Args) -> Result<()> {
-    let Args { cluster, output, verb: Verb::Restore { accept_data_loss } } = args;
+pub fn run(Args { cluster, output, verb }: Args) -> Result<()> {
     lifetime::run_command(async move {
-        cluster.connect().await?.restore_cluster(accept_data_loss).await?;
-        let text = || "cluster restored; check its health with `curve status`\n".to_owned();
-        output::print(output.output, || json!({"restored": true}), text)
+        match verb {
+            Verb::Save { file } => save(&cluster, &file, output.output).await,
+            Verb::Restore { accept_data_loss, from, allow_stale } => {
+                let options = RestoreClusterRequest { accept_data_loss, allow_stale };
+                restore(&cluster, from.as_deref(), options, output.output).await
+            }
+        }
     })
+}
+
+async fn save(cluster: &ClusterArgs, path: &Path, format: Format) -> Result<()> {
+    let file = cluster.connect().await?.save_cluster().await?;
+    let made_unix_ms = StateFile::decode(&file).context("verify the MDS's reply")?.made_unix_ms;
+    let (shown, size) = (path.display().to_string(), file.len() as u64);
+    write_atomically(path, &file).with_context(|| format!("write {shown}"))?;
+    let json = || json!({"file": shown, "size": size, "made_unix_ms": made_unix_ms});
+    let text = || format!("saved the MDS state to {shown} ({})\n", ByteSize(size));
+    output::print(format, json, text)
+}
+
+async fn restore(
+    cluster: &ClusterArgs,
+    from: Option<&Path>,
+    options: RestoreClusterRequest,
+    format: Format,
+) -> Result<()> {
+    let restored = match from {
+        Some(path) => {
+            let file = read_verified(path).with_context(|| format!("read {}", path.display()))?;
+            cluster.connect().await?.restore_cluster_from_file(file, options).await?
+        }
+        None => cluster.connect().await?.restore_cluster(options).await?,
+    };
+    // An MDS before version 0.3.0 does not report it.
+    let made_unix_ms = Some(restored.made_unix_ms).filter(|made| *made > 0);
+    let time = made_unix_ms.map(|made| format!(" to its state of {}", time_text(made)));
+    let time = time.unwrap_or_default();
+    let text = || format!("cluster restored{time}; check its health with `curve status`\n");
+    output::print(format, || json!({"restored": true, "made_unix_ms": made_unix_ms}), text)
+}
+
+/// The new file has mode 0600.
+fn write_atomically(path: &Path, content: &[u8]) -> Result<()> {
+    // The rename would replace a device or a link such as /dev/stdout.
+    let is_special = path.symlink_metadata().is_ok_and(|found| !found.is_file());
+    ensure!(!is_special, "it exists and is not a regular file");
+    let path = std::path::absolute(path)?;
+    let directory = path.parent().context("it has no directory")?;
+    let mut temporary = NamedTempFile::new_in(directory)?;
+    temporary.write_all(content)?;
+    temporary.as_file().sync_all()?;
+    temporary.persist(&path).map_err(|failed| failed.error)?;
+    Ok(File::open(directory)?.sync_all()?)
+}
+
+fn read_verified(path: &Path) -> Result<Bytes> {
+    let mut content = Vec::new();
+    File::open(path)?.take(STATE_BYTES_MAX as u64).read_to_end(&mut content)?;
+    let file = Bytes::from(content);
+    StateFile::decode(&file)?;
+    Ok(file)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{PermissionsExt, symlink};
+
+    use super::*;
+
+    #[test]
+    fn a_saved_file_is_private_and_replaces_only_a_regular_file() -> Result<()> {
+        let directory = tempfile::tempdir()?;
+        let (path, link) = (directory.path().join("state"), directory.path().join("link"));
+        std::fs::write(&path, "old")?;
+        write_atomically(&path, b"new")?;
+        assert_eq!(path.metadata()?.permissions().mode() & 0o777, 0o600);
+        symlink(&path, &link)?;
+        assert!(write_atomically(&link, b"newer").is_err());
+        assert_eq!(std::fs::read(&path)?, b"new");
+        assert_eq!(directory.path().read_dir()?.count(), 2, "no temporary file is left");
+        Ok(())
+    }
 }

@@ -48,8 +48,7 @@ pub(crate) async fn send_heartbeats(
         // device falls too far behind.
         let means = speeds.iter().zip(&before).map(|(now, before)| now.mean_since(before));
         let commit = means.max().flatten();
-        let copy_version = copy.copy().map_or(0, |copy| copy.version);
-        let request = request(&*server, &options, &reports, commit, copy_version);
+        let request = request(&*server, &options, &reports, commit, copy.version());
         match mds.heartbeat(request).await {
             Ok(response) => {
                 if std::mem::take(&mut failing) {
@@ -65,7 +64,7 @@ pub(crate) async fn send_heartbeats(
                 orders.recover(response.recover);
                 orders.lead(response.changes, response.transfers, &reports);
                 server.scrub(response.scrubs);
-                response.copy.into_iter().for_each(|newer| copy.replace(newer));
+                response.copy.into_iter().for_each(|update| copy.update(update));
             }
             Err(error) if error.kind == MdsErrorKind::NotFound => {
                 if last_registered.is_none_or(|at| at.elapsed() >= ADMISSION_RETRY) {

@@ -1,6 +1,9 @@
-//! Keeps a backup copy of the MDS state on the device, for disaster recovery. The copy is the last
-//! entry of a log that no Raft group uses. It is also that group's checkpoint state, so the entry
-//! does not pin WAL space.
+//! Keeps a backup copy of the MDS state on the device, for disaster recovery. The copy is the
+//! checkpoint state of a group that Raft does not use, and that group's log has the later updates.
+
+mod stored;
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,10 +18,11 @@ use curve_store::{
 use curve_types::CopysetId;
 use curve_wire::proto::{MdsCopy, RegisterRequest, RegisterResponse};
 use curve_wire::with_causes;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::oneshot;
 
+use self::stored::StoredCopy;
 use crate::device::{Disks, register};
 
 /// The MDS's own group id, which is unused on a disk server's device.
@@ -26,30 +30,29 @@ const GROUP: CopysetId = CopysetId::MDS;
 /// Retry interval for registering with an MDS of another cluster id, which needs operator action.
 pub(crate) const ADMISSION_RETRY: Duration = Duration::from_secs(5);
 
-/// The encoded copy and its log position.
-type StoredCopy = (Option<LogPosition>, Bytes);
-
-/// Provides the latest copy to the store at every checkpoint.
-#[derive(Default)]
-struct LatestCopy(Mutex<StoredCopy>);
-
-impl LatestCopy {
-    fn lock(&self) -> MutexGuard<'_, StoredCopy> {
-        self.0.lock()
-    }
+/// The copy, and the log position of its last update.
+#[derive(Clone, Default)]
+struct Latest {
+    position: Option<LogPosition>,
+    copy: Arc<StoredCopy>,
 }
 
-impl StateProvider for LatestCopy {
-    fn state(&self) -> StoredCopy {
-        self.lock().clone()
+/// Provides the latest copy to the store at every checkpoint.
+struct Provider(Mutex<Latest>);
+
+impl StateProvider for Provider {
+    fn state(&self) -> (Option<LogPosition>, Bytes) {
+        let Latest { position, copy } = self.0.lock().clone();
+        (position, copy.to_message().encode_to_vec().into())
     }
 }
 
 /// Maintains the copy on an open device.
 pub(crate) struct MdsCopyStore {
+    store: Store,
     group: Group,
-    latest: Arc<LatestCopy>,
-    /// Locked while a copy is being written.
+    provider: Arc<Provider>,
+    /// Locked while an update is being written.
     writing: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -57,45 +60,73 @@ impl MdsCopyStore {
     /// Removes the copy's group from `recovered`, so that Raft does not start it.
     pub fn open(store: &Store, recovered: &mut Vec<RecoveredGroup>) -> Result<Self, StoreError> {
         let found = recovered.extract_if(.., |found| found.group.id() == GROUP).next();
-        let (group, stored) = match found {
-            Some(found) => (found.group.clone(), stored(&found)),
+        let (group, latest) = match found {
+            Some(found) => (found.group.clone(), replay(&found)),
             // The group becomes durable with the first copy, at the latest.
-            None => (store.create_group(GROUP, Box::new(|_| ()))?, StoredCopy::default()),
+            None => (store.create_group(GROUP, Box::new(|_| ()))?, Latest::default()),
         };
-        let latest = Arc::new(LatestCopy(Mutex::new(stored)));
-        let provider: Arc<dyn StateProvider> = latest.clone();
-        group.set_state_provider(&provider);
-        Ok(Self { group, latest, writing: Arc::default() })
+        let provider = Arc::new(Provider(Mutex::new(latest)));
+        group.set_state_provider(&(provider.clone() as Arc<dyn StateProvider>));
+        Ok(Self { store: store.clone(), group, provider, writing: Arc::default() })
+    }
+
+    fn stored(&self) -> Arc<StoredCopy> {
+        self.provider.0.lock().copy.clone()
+    }
+
+    /// The version of the stored copy, or 0.
+    pub fn version(&self) -> u64 {
+        self.stored().version()
     }
 
     /// The stored copy, if any.
     pub fn copy(&self) -> Option<MdsCopy> {
-        decode(self.latest.lock().1.clone())
+        self.stored().offer()
     }
 
-    /// Replaces the stored copy in the background, so that heartbeats do not wait for the disk.
-    /// Copies that arrive during a write are skipped; the MDS sends them again.
-    pub fn replace(self: &Arc<Self>, copy: MdsCopy) {
+    /// Updates the stored copy in the background, so that heartbeats do not wait for the disk.
+    /// Updates that arrive during a write are skipped; the MDS sends them again.
+    pub fn update(self: &Arc<Self>, update: MdsCopy) {
         let Ok(turn) = self.writing.clone().try_lock_owned() else { return };
+        if !self.stored().is_changed_by(&update) {
+            return;
+        }
         let copy_store = self.clone();
         tokio::spawn(async move {
-            if let Err(error) = copy_store.write(&copy).await {
+            if let Err(error) = copy_store.write(update).await {
                 tracing::warn!(error = with_causes(&error), "failed to store the MDS state copy");
             }
             drop(turn);
         });
     }
 
-    /// Returns once the copy is durable.
-    async fn write(&self, copy: &MdsCopy) -> Result<(), StoreError> {
+    /// Returns once the update is durable. If it is too large for a log entry, the entry has only
+    /// its stamp, and a checkpoint stores the rest.
+    async fn write(&self, update: MdsCopy) -> Result<(), StoreError> {
+        let fits = update.encoded_len() <= LogEntry::BYTES_MAX;
+        let payload = match fits {
+            true => update.encode_to_vec(),
+            false => MdsCopy { newest: update.newest, ..MdsCopy::default() }.encode_to_vec(),
+        };
         let index = self.group.log_state().last.map_or(1, |last| last.index + 1);
         let position = LogPosition { index, ..LogPosition::default() };
-        let (kind, header, payload) = (0, Bytes::new(), Bytes::from(copy.encode_to_vec()));
-        let entry = LogEntry { position, kind, header, payload: payload.clone().into() };
+        let payload = Bytes::from(payload).into();
+        let entry = LogEntry { position, kind: 0, header: Bytes::new(), payload };
         durable(|done| block_in_place(|| self.group.append(vec![entry], done))).await?;
-        *self.latest.lock() = (Some(position), payload);
-        self.group.purge(position, Box::new(|_| ()))
+        let mut copy = StoredCopy::clone(&self.stored());
+        copy.apply(update);
+        *self.provider.0.lock() = Latest { position: Some(position), copy: Arc::new(copy) };
+        self.group.purge(position, Box::new(|_| ()))?;
+        if fits { Ok(()) } else { checkpoint(&self.store).await }
     }
+}
+
+async fn checkpoint(store: &Store) -> Result<(), StoreError> {
+    let start = |done| {
+        store.checkpoint(done);
+        Ok(())
+    };
+    durable(start).await
 }
 
 /// Reads the copy from a device that is not open.
@@ -106,7 +137,7 @@ fn read(Disks { data, log }: Disks) -> Result<Option<MdsCopy>, StoreError> {
     };
     let (_store, recovered) = Store::open(disk, StoreOptions::default())?;
     let found = recovered.iter().find(|found| found.group.id() == GROUP);
-    Ok(found.and_then(|found| decode(stored(found).1)))
+    Ok(found.and_then(|found| replay(found).copy.offer()))
 }
 
 /// Retries registration until the MDS accepts the device's cluster id. An MDS with another id may
@@ -138,25 +169,31 @@ pub(crate) async fn register_with_copy(
     }
 }
 
-/// Returns the last log entry, or the checkpoint state if that entry is corrupt or already
-/// checkpointed.
-fn stored(found: &RecoveredGroup) -> StoredCopy {
-    let later = found.log_state.last.filter(|last| Some(*last) > found.applied);
-    let read = |last: LogPosition| found.group.entries(last.index..last.index + 1, 1);
-    match later.map(read) {
-        Some(Ok(entries)) if !entries.is_empty() => (later, entries[0].payload.clone().into()),
-        Some(Err(error)) => {
-            let error = with_causes(&error);
-            tracing::warn!(error, "failed to read the latest MDS state copy; using the checkpoint");
-            (found.applied, found.state.clone())
+/// Applies the log to the checkpoint state. A corrupt entry leaves the copy at an earlier version,
+/// because the changes after it do not apply to that version.
+fn replay(found: &RecoveredGroup) -> Latest {
+    let mut copy = StoredCopy::default();
+    copy.apply(MdsCopy::decode(found.state.clone()).unwrap_or_default());
+    let first = found.applied.map_or(1, |applied| applied.index + 1);
+    let last = found.log_state.last.map_or(0, |last| last.index);
+    let mut updates = Vec::new();
+    for update in (first..=last).rev().filter_map(|index| read_update(&found.group, index)) {
+        let is_whole = update.version > 0 && update.base_version == 0;
+        updates.push(update);
+        if is_whole {
+            break;
         }
-        _ => (found.applied, found.state.clone()),
     }
+    updates.into_iter().rev().for_each(|update| copy.apply(update));
+    Latest { position: found.log_state.last.max(found.applied), copy: Arc::new(copy) }
 }
 
-/// Returns `None` for empty or invalid bytes.
-fn decode(stored: Bytes) -> Option<MdsCopy> {
-    MdsCopy::decode(stored).ok().filter(|copy| copy.version > 0)
+fn read_update(group: &Group, index: u64) -> Option<MdsCopy> {
+    let entries = group.entries(index..index + 1, 1).inspect_err(|error| {
+        let error = with_causes(error);
+        tracing::warn!(index, error, "failed to read an update of the MDS state copy");
+    });
+    MdsCopy::decode(Bytes::from(entries.ok()?.pop()?.payload)).ok()
 }
 
 /// Starts a store operation and waits until it is durable.
@@ -167,63 +204,4 @@ pub(crate) async fn durable(
     start(Box::new(move |result| drop(done.send(result))))?;
     let ended = |_| Err(StoreError::Failed { reason: "the store has shut down".into() });
     durable.await.unwrap_or_else(ended)
-}
-
-#[cfg(test)]
-mod tests {
-    use curve_store::{FormatOptions, SimDisk, format};
-    use curve_types::{ClusterId, DeviceId};
-
-    use super::*;
-
-    fn copy(version: u64, len: usize) -> MdsCopy {
-        MdsCopy { version, made_unix_ms: 7, state: vec![version as u8; len].into() }
-    }
-
-    async fn checkpoint(store: &Store) {
-        let wait = |done| {
-            store.checkpoint(done);
-            Ok(())
-        };
-        durable(wait).await.expect("checkpoint");
-    }
-
-    /// The disk as it would be after a power loss now.
-    fn after_power_loss(disk: &SimDisk) -> Arc<SimDisk> {
-        Arc::new(disk.after_crash(|| false))
-    }
-
-    fn read_alone(disk: Arc<SimDisk>) -> Result<Option<MdsCopy>, StoreError> {
-        read(Disks { data: disk, log: None })
-    }
-
-    #[tokio::test]
-    async fn the_latest_copy_survives_a_crash_and_pins_no_wal_space() {
-        let disk = Arc::new(SimDisk::new(128 << 20));
-        let (cluster, device) = (ClusterId::random(), DeviceId::random());
-        let options = FormatOptions { cluster, device, name: "cs-0".into(), size: 128 << 20 };
-        format(&*disk, &options).expect("format");
-        assert_eq!(read_alone(disk.clone()).expect("blank"), None);
-        let (store, mut recovered) =
-            Store::open(disk.clone(), StoreOptions::default()).expect("open");
-        let copy_store = MdsCopyStore::open(&store, &mut recovered).expect("a group");
-        assert_eq!(copy_store.copy(), None);
-        // Several times the size of the WAL.
-        for version in 1..=40 {
-            copy_store.write(&copy(version, 1 << 20)).await.expect("kept");
-        }
-        let found = read_alone(after_power_loss(&disk)).expect("open");
-        assert_eq!(found, Some(copy(40, 1 << 20)));
-        checkpoint(&store).await;
-        let found = read_alone(after_power_loss(&disk)).expect("open");
-        assert_eq!(found, Some(copy(40, 1 << 20)));
-        copy_store.write(&copy(41, 100)).await.expect("kept");
-        drop((copy_store, recovered, store));
-        let (store, mut recovered) = Store::open(disk, StoreOptions::default()).expect("open");
-        let copy_store = MdsCopyStore::open(&store, &mut recovered).expect("a group");
-        assert!(recovered.is_empty(), "Raft must not start it");
-        assert_eq!(copy_store.copy(), Some(copy(41, 100)));
-        copy_store.write(&copy(42, 9000)).await.expect("kept");
-        assert_eq!(copy_store.copy(), Some(copy(42, 9000)));
-    }
 }

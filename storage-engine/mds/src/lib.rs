@@ -43,3 +43,4 @@ pub use options::{
 };
 pub use run::{Listeners, RunError, run, serve};
 pub use state::validate_name;
+pub use state_copy::{STATE_BYTES_MAX, StateFile, StateFileError};

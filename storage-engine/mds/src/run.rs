@@ -39,6 +39,7 @@ use crate::node::{Node, Parts};
 use crate::options::{MdsOptions, OptionsError};
 use crate::peers::{PeerAddressError, Peers};
 use crate::service::{PeerService, Service};
+use crate::state_copy::STATE_BYTES_MAX;
 use crate::state_machine::{Machine, RaftGroup, SharedState};
 use crate::{discovery, metrics};
 
@@ -216,9 +217,12 @@ async fn serve_all(
 /// The services that only the leader serves.
 pub(crate) fn leader_routes(node: &Arc<Node>) -> Routes {
     let service = Service(node.clone());
-    Routes::new(MdsDeviceServer::new(service.clone()))
+    // Their requests can carry a copy of the state.
+    let devices = MdsDeviceServer::new(service.clone()).max_decoding_message_size(STATE_BYTES_MAX);
+    let admin = MdsAdminServer::new(service.clone()).max_decoding_message_size(STATE_BYTES_MAX);
+    Routes::new(devices)
         .add_service(MdsTopologyServer::new(service.clone()))
-        .add_service(MdsAdminServer::new(service.clone()))
+        .add_service(admin)
         .add_service(
             MdsMonitoringServer::new(service.clone()).max_decoding_message_size(CLAIMS_BYTES_MAX),
         )

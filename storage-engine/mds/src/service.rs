@@ -10,6 +10,7 @@ mod peer;
 mod policy;
 mod scope;
 mod snapshot;
+mod state_copy;
 mod tenant;
 mod topology;
 mod volume;

@@ -3,6 +3,7 @@
 
 mod apply;
 mod codec;
+mod compression;
 mod devices;
 mod file_systems;
 mod limits;
@@ -33,6 +34,7 @@ use crate::log;
 
 pub use apply::{DEFAULT_POOL, validate_name};
 pub use codec::DecodeError;
+pub use compression::{STATE_BYTES_MAX, compress, decompress};
 pub use reply_cache::ReplyCache;
 pub use schedule::Schedule;
 pub use schedulers::Scheduler;
@@ -269,6 +271,8 @@ pub struct State {
     pub feature_level: u32,
     /// For each restore from a copy, the first copyset id that the copy had not allocated.
     restorations: Vec<u32>,
+    /// The parts of a large copy that an unfinished restore has logged.
+    restore_parts: Vec<u8>,
     next_pool: u32,
     next_copyset: u32,
     next_session: u64,
@@ -293,6 +297,7 @@ impl Default for State {
             version: 0,
             feature_level: 0,
             restorations: Vec::new(),
+            restore_parts: Vec::new(),
             next_pool: 1,
             // 0 is the MDS's own group.
             next_copyset: 1,

@@ -63,6 +63,9 @@ fn decode_command(raw: Bytes) -> Result<Command, String> {
         Some(Kind::RaiseFeatureLevel(level)) if *level > SUPPORTED => {
             Err(format!("it raises the feature level to {level}"))
         }
+        Some(Kind::RestorePart(part)) if part.feature_level > SUPPORTED => {
+            Err(DecodeError::FeatureLevel(part.feature_level).to_string())
+        }
         // A newer leader can restore a copy that this replica would refuse.
         Some(Kind::RestoreCluster(copy)) => match State::decode(copy) {
             Err(newer @ (DecodeError::Format(_) | DecodeError::FeatureLevel(_))) => {

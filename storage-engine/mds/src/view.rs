@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use curve_types::{CopysetId, DeviceId, SessionId, VolumeId};
-use curve_wire::proto::{Build, IoRates, MdsCopy, RecordsDisk, RecordsFill, ScrubReport};
+use curve_wire::proto::{Build, IoRates, RecordsDisk, RecordsFill, ScrubReport};
 
 use crate::slow_disk::CommitLatency;
 use crate::state::{Copyset, Device, Joining, Pool, Scheduler, State};
-use crate::state_copy::ForeignServers;
+use crate::state_copy::{Copies, ForeignServers};
 use crate::tenant_rates::TokenClocks;
 
 /// Time without a heartbeat after which a device is down. Devices report every second, so three
@@ -128,8 +128,7 @@ pub struct SoftState {
     pub split: BTreeMap<CopysetId, Moment>,
     /// Since when each copyset's leader has continuously reported a voter that is behind.
     pub behind: BTreeMap<CopysetId, Moment>,
-    /// The latest state copy for chunkservers, and when it was made.
-    pub copy: Option<(Moment, MdsCopy)>,
+    pub copies: Copies,
     pub foreign_servers: ForeignServers,
     pub token_clocks: TokenClocks,
 }

@@ -46,6 +46,8 @@ pub enum Feature {
     WriteTimes,
     /// The write-back of a rename or removal does not wait for the file's delegation.
     WritebackWithoutRecall,
+    /// Chunkservers store the MDS state in compressed pieces, and a restore logs it in parts.
+    LargeStateCopies,
     /// Extended attributes count towards quotas.
     XattrQuota,
     /// Inodes record the warm-ups that pin their data outside of the bucket.
@@ -75,6 +77,7 @@ impl Feature {
             Self::CreatorFormat
             | Self::WriteTimes
             | Self::WritebackWithoutRecall
+            | Self::LargeStateCopies
             | Self::XattrQuota
             | Self::FilePins
             | Self::ResumableSnapshots

@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use curve_wire::proto::mds_admin_client::MdsAdminClient;
 use curve_wire::proto::{
     ClusterStatus, CopysetStatus, CreatePoolRequest, DeletePoolRequest, Duty, FailureDomain,
     FenceNodeRequest, GetScrubsRequest, GetStatusRequest, HoldFeatureLevelRequest,
     ListCopysetsRequest, ListPoolsRequest, PauseSchedulersRequest, Pool, PoolStatus,
-    RecoverCopysetsRequest, RestoreClusterRequest, Scrubs, SetDutyRequest, SetScrubScheduleRequest,
+    RecoverCopysetsRequest, RestoreClusterFromFileRequest, RestoreClusterRequest,
+    RestoreClusterResponse, SaveClusterRequest, Scrubs, SetDutyRequest, SetScrubScheduleRequest,
     StartScrubRequest, VolumeRef,
 };
 
@@ -118,13 +120,38 @@ impl MdsClient {
 
     /// Restores the state of an empty MDS group from the copies on the chunkservers that are
     /// waiting to be admitted.
-    pub async fn restore_cluster(&self, accept_data_loss: bool) -> Result<(), MdsError> {
-        let request = RestoreClusterRequest { accept_data_loss };
-        self.call("restore the cluster", request, |channel, request| async move {
+    pub async fn restore_cluster(
+        &self,
+        request: RestoreClusterRequest,
+    ) -> Result<RestoreClusterResponse, MdsError> {
+        self.call_fencing("restore the cluster", request, |channel, request| async move {
             MdsAdminClient::new(channel).restore_cluster(request).await
         })
-        .await?;
-        Ok(())
+        .await
+    }
+
+    /// As `restore_cluster`, from a result of `save_cluster`.
+    pub async fn restore_cluster_from_file(
+        &self,
+        file: Bytes,
+        options: RestoreClusterRequest,
+    ) -> Result<RestoreClusterResponse, MdsError> {
+        let request = RestoreClusterFromFileRequest { file, options: Some(options) };
+        self.call_fencing("restore the cluster", request, |channel, request| async move {
+            MdsAdminClient::new(channel).restore_cluster_from_file(request).await
+        })
+        .await
+    }
+
+    /// The current MDS state, as the content of a file.
+    pub async fn save_cluster(&self) -> Result<Bytes, MdsError> {
+        let request = SaveClusterRequest {};
+        let saved =
+            self.call_fencing("save the MDS state", request, |channel, request| async move {
+                let client = MdsAdminClient::new(channel);
+                client.max_decoding_message_size(ANSWER_BYTES_MAX).save_cluster(request).await
+            });
+        Ok(saved.await?.file)
     }
 
     /// Requests a scrub of a volume's copysets, or of all copysets, and returns their ids.

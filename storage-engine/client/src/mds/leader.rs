@@ -137,7 +137,7 @@ impl MdsClient {
         self.attempts(step, request, send, self.deadline, ATTEMPT_MAX).await
     }
 
-    /// As `call`, for calls that wait for fences.
+    /// As `call`, for calls that wait for fences or transfer the whole MDS state.
     pub(super) async fn call_fencing<Q, A, F, Fut>(
         &self,
         step: &'static str,

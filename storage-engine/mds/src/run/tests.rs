@@ -21,6 +21,8 @@ use crate::log::WireId;
 use crate::options::Peer;
 use crate::testing::{channel, request_id};
 
+mod restore;
+
 /// Elections take up to three seconds here, on a busy machine more.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -36,6 +38,7 @@ struct Cluster {
     /// Proxies in front of the gRPC ports; empty if the MDS connect directly.
     proxies: Vec<Proxy>,
     running: Vec<Option<Running>>,
+    device_size: ByteSize,
 }
 
 impl Cluster {
@@ -54,7 +57,14 @@ impl Cluster {
             peers.push(Peer { name, grpc, raft });
         }
         let running = (0..count).map(|_| None).collect();
-        Self { dir, authority, peers, proxies: Vec::new(), running }
+        Self {
+            dir,
+            authority,
+            peers,
+            proxies: Vec::new(),
+            running,
+            device_size: ByteSize(64 << 20),
+        }
     }
 
     async fn start_all(count: usize) -> Self {
@@ -78,7 +88,7 @@ impl Cluster {
         MdsOptions {
             feature_level: None,
             data_dir: self.data_dir(n),
-            device_size: ByteSize(64 << 20),
+            device_size: self.device_size,
             peers,
             listen_grpc: grpc.parse().expect("address"),
             listen_raft: raft.parse().expect("address"),

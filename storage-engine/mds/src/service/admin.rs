@@ -9,8 +9,9 @@ use curve_wire::proto::{
     FenceNodeResponse, GetScrubsRequest, GetStatusRequest, HoldFeatureLevelRequest,
     HoldFeatureLevelResponse, ListCopysetsRequest, ListCopysetsResponse, ListPoolsRequest,
     ListPoolsResponse, PauseSchedulersRequest, PauseSchedulersResponse, Pool,
-    RecoverCopysetsRequest, RecoverCopysetsResponse, RestoreClusterRequest, RestoreClusterResponse,
-    Scrubs, SetDutyRequest, SetDutyResponse, SetScrubScheduleRequest, SetScrubScheduleResponse,
+    RecoverCopysetsRequest, RecoverCopysetsResponse, RestoreClusterFromFileRequest,
+    RestoreClusterRequest, RestoreClusterResponse, SaveClusterRequest, SaveClusterResponse, Scrubs,
+    SetDutyRequest, SetDutyResponse, SetScrubScheduleRequest, SetScrubScheduleResponse,
     StartScrubRequest, StartScrubResponse,
 };
 use tonic::{Request, Response, Status};
@@ -18,12 +19,12 @@ use tonic::{Request, Response, Status};
 use super::Service;
 use super::VIEWERS;
 use super::caller::Caller;
+use super::state_copy;
 use crate::copysets::copyset_statuses;
 use crate::health::{cluster_status, pool_statuses, pool_to_proto};
 use crate::log::{self, WireId, answer, command::Kind};
 use crate::plan::plan_recovery;
 use crate::scrubs::scrubs;
-use crate::state_copy::plan_restoration;
 use crate::view::ClusterView;
 
 const WRITERS: [Role; 2] = [Role::Admin, Role::Operator];
@@ -196,17 +197,26 @@ impl MdsAdmin for Service {
         request: Request<RestoreClusterRequest>,
     ) -> Result<Response<RestoreClusterResponse>, Status> {
         Caller::require(&request, &[Role::Admin])?;
-        let term = self.0.confirm_leadership().await?;
-        let (state, warning) =
-            self.0.with_view(plan_restoration).map_err(Status::failed_precondition)?;
-        if !request.into_inner().accept_data_loss {
-            return Err(Status::failed_precondition(warning));
-        }
-        // Reset the soft state, so that the restored devices do not count as down.
-        self.0.begin_serving(term);
-        self.0.command(Kind::RestoreCluster(state)).await?;
-        tracing::warn!("restored the MDS state from a chunkserver's copy");
-        Ok(Response::new(RestoreClusterResponse {}))
+        state_copy::restore(&self.0, None, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn restore_cluster_from_file(
+        &self,
+        request: Request<RestoreClusterFromFileRequest>,
+    ) -> Result<Response<RestoreClusterResponse>, Status> {
+        Caller::require(&request, &[Role::Admin])?;
+        let RestoreClusterFromFileRequest { file, options } = request.into_inner();
+        let options = options.unwrap_or_default();
+        state_copy::restore(&self.0, Some(file), options).await.map(Response::new)
+    }
+
+    async fn save_cluster(
+        &self,
+        request: Request<SaveClusterRequest>,
+    ) -> Result<Response<SaveClusterResponse>, Status> {
+        Caller::require(&request, &[Role::Admin])?;
+        let file = state_copy::save(&self.0).await?;
+        Ok(Response::new(SaveClusterResponse { file }))
     }
 
     async fn hold_feature_level(

@@ -21,7 +21,7 @@ use crate::log::{self, WireId, answer, command::Kind, ids_from_wire};
 use crate::node::{check_cluster, cluster_id, not_found};
 use crate::plan::{heartbeat_response, may_give_up};
 use crate::state::{Copyset, Device};
-use crate::state_copy::{copy_for, fits};
+use crate::state_copy::copy_for;
 use crate::view::{DOWN_AFTER, Heartbeat, LogEnd, Report};
 
 /// Replicas that one heartbeat may report: all copysets of several pools.
@@ -134,14 +134,11 @@ impl MdsDevice for Service {
         self.0.peers.discovery.record(id, &beat.listen_metrics);
         self.record_heartbeat(id, heartbeat);
         let term = self.0.state.read().term_of_cluster(term);
-        let (mut response, copy) = self.0.with_view(|view| {
-            let copy = copy_for(view, id, beat.copy_version);
-            (heartbeat_response(view, id, beat.known_topology, term), copy)
+        super::state_copy::refresh(&self.0);
+        let response = self.0.with_view(|view| HeartbeatResponse {
+            copy: copy_for(view, id, beat.copy_version),
+            ..heartbeat_response(view, id, beat.known_topology, term)
         });
-        if let Some((made, copy)) = copy {
-            self.0.soft_state().copy = Some((made, copy.clone()));
-            response.copy = Some(copy).filter(fits);
-        }
         Ok(Response::new(response))
     }
 

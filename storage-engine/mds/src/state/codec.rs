@@ -1,5 +1,7 @@
 //! Serializes the state for checkpoints and Raft snapshots. Equal states give equal bytes.
 
+use std::mem::take;
+
 use bytes::Bytes;
 use curve_types::{ClusterId, CopysetId, DeviceId, Epoch, PoolId, SessionId, ShardRange, VolumeId};
 use curve_wire::feature_level::{Feature, SUPPORTED};
@@ -18,6 +20,9 @@ use crate::log::{self, StoredState, WireId, ids_from_wire, ids_to_wire};
 /// Written at feature level 0, so that version 0.1.0 can read it.
 const FORMAT_WITHOUT_LEVEL: u32 = 1;
 const FORMAT: u32 = 2;
+/// The leading bits of a volume's random id select its piece of a copy. With 75,000 volumes and
+/// snapshots, a piece has about 18.
+const VOLUME_PIECE_BITS: u32 = 12;
 
 /// Why a stored state cannot be decoded.
 #[derive(Debug, Error)]
@@ -38,6 +43,37 @@ pub enum DecodeError {
 impl State {
     pub fn encode(&self) -> Bytes {
         let stored = StoredState {
+            volumes: self.volumes.iter().map(store_volume).collect(),
+            answered: self.replies.iter().map(store_answered).collect(),
+            restore_parts: self.restore_parts.clone().into(),
+            ..self.store_without_volumes()
+        };
+        stored.encode_to_vec().into()
+    }
+
+    /// Encodes a copy of the state in a fixed number of pieces, of which a command changes few.
+    /// Protobuf merges concatenated messages, so `decode` reads their concatenation. A copy omits
+    /// the reply cache, since requests are not retried across a restore.
+    ///
+    /// Chunkservers keep pieces across upgrades, so another division needs a feature level.
+    pub fn to_pieces(&self) -> Vec<Vec<u8>> {
+        let mut rest = self.store_without_volumes();
+        let devices = StoredState { devices: take(&mut rest.devices), ..StoredState::default() };
+        let copysets = StoredState { copysets: take(&mut rest.copysets), ..StoredState::default() };
+        let scrubs = StoredState { scrubs: take(&mut rest.scrubs), ..StoredState::default() };
+        let mut pieces = vec![Vec::new(); 1 << VOLUME_PIECE_BITS];
+        let mut record = StoredState::default();
+        for (id, volume) in &self.volumes {
+            let number = u128::from_be_bytes(id.to_bytes()) >> (u128::BITS - VOLUME_PIECE_BITS);
+            record.volumes = vec![store_volume((id, volume))];
+            pieces[number as usize].extend(record.encode_to_vec());
+        }
+        pieces.extend([devices, copysets, scrubs, rest].iter().map(Message::encode_to_vec));
+        pieces
+    }
+
+    fn store_without_volumes(&self) -> StoredState {
+        StoredState {
             format: if self.has_feature(Feature::StoredLevel) {
                 FORMAT
             } else {
@@ -51,11 +87,12 @@ impl State {
             device_map_version: self.device_map_version,
             pools: self.pools.iter().map(store_pool).collect(),
             copysets: self.copysets.iter().map(store_copyset).collect(),
-            volumes: self.volumes.iter().map(store_volume).collect(),
+            volumes: Vec::new(),
             next_pool: self.next_pool,
             next_copyset: self.next_copyset,
             next_session: self.next_session,
-            answered: self.replies.iter().map(store_answered).collect(),
+            answered: Vec::new(),
+            restore_parts: Bytes::new(),
             paused_schedulers: self.paused.iter().map(ToString::to_string).collect(),
             scrub_schedule: self.scrubs.schedule.as_ref().map(store_schedule),
             next_scrub: self.scrubs.next_number,
@@ -63,8 +100,7 @@ impl State {
             version: self.version,
             restorations: self.restorations.clone(),
             tenants: self.tenants.values().cloned().collect(),
-        };
-        stored.encode_to_vec().into()
+        }
     }
 
     /// Inverse of `encode`. Empty input is the state of a group that has applied nothing.
@@ -87,6 +123,7 @@ impl State {
             next_session: stored.next_session,
             version: stored.version,
             restorations: stored.restorations,
+            restore_parts: stored.restore_parts.into(),
             tenants: stored.tenants.into_iter().map(|it| (it.name.clone(), it)).collect(),
             ..Self::default()
         };

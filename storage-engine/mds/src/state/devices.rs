@@ -50,6 +50,8 @@ impl State {
                 device.superseded = true;
             }
         }
+        // A cluster with a device cannot be restored.
+        self.restore_parts = Vec::new();
         self.ensure_metadata_pool(&facts.device_class);
         let known = self.devices.get(&id);
         let capacity = known.map_or(facts.capacity, |device| device.capacity);

@@ -1,23 +1,24 @@
-//! Restores the state from a chunkserver's copy after every MDS has lost it.
+//! Restores the state from a copy after every MDS has lost it.
 
 use bytes::Bytes;
 use curve_types::{CopysetId, Epoch};
 
 use super::apply::{Applied, done};
-use super::{Reason, Refusal, ReplyCache, State};
+use super::{Reason, Refusal, State, decompress};
 use crate::log;
 
 /// A restore advances every counter by this, beyond any value that can have been allocated after
 /// the copy was made. The 32-bit counters allow 4,096 restores.
 const GAP: u32 = 1 << 20;
+/// One restore may use a quarter of those gaps.
+const GAPS_MAX: u64 = 1024;
 /// Bits reserved for the terms of one MDS group, including failed elections.
 const TERM_BITS: u32 = 24;
 
 impl State {
-    /// Encodes the copy that chunkservers store. It omits the reply cache, since requests are not
-    /// retried across a restore.
+    /// Encodes a copy of the state in one piece.
     pub fn to_copy(&self) -> Bytes {
-        Self { replies: ReplyCache::default(), ..self.clone() }.encode()
+        self.to_pieces().concat().into()
     }
 
     /// Maps a Raft term to one that keeps increasing across restores, for servers that remember the
@@ -57,17 +58,48 @@ impl State {
     }
 
     /// Replaces the state with the copy, keeping the current MDS members and reply cache.
-    pub(super) fn restore_cluster(&mut self, copy: &Bytes) -> Applied {
+    pub(super) fn restore_cluster(&mut self, copy: &[u8]) -> Applied {
         self.check_replaceable()?;
         let restored = Self::decode(copy).ok().filter(|state| state.cluster.is_some());
-        let unreadable =
-            || Refusal::new(Reason::Invalid, "the copy of the MDS state cannot be decoded");
         let mut restored = restored.ok_or_else(unreadable)?;
         restored.leave_gaps();
         restored.members = std::mem::take(&mut self.members);
         restored.replies = std::mem::take(&mut self.replies);
         *self = restored;
         done()
+    }
+
+    /// Collects the parts of a compressed copy, and restores it with the last one. The checksum of
+    /// the gzip format rejects a mix of parts from concurrent restores.
+    pub(super) fn restore_part(&mut self, part: log::RestorePart) -> Applied {
+        self.check_replaceable()?;
+        let earlier: &[u8] = if part.offset == 0 { &[] } else { &self.restore_parts };
+        if part.offset != earlier.len() as u64 {
+            return Err(Refusal::new(Reason::Precondition, "another restore is in progress"));
+        }
+        let parts = [earlier, &part.data].concat();
+        if part.is_last {
+            return self.restore_cluster(&decompress(&parts).map_err(|_| unreadable())?);
+        }
+        self.restore_parts = parts;
+        done()
+    }
+
+    /// Prepares a copy for a restore if the lost cluster is known to have reached `version`. The
+    /// one gap of the restore is too small if the copy is that far behind, or precedes another
+    /// restore.
+    pub fn skip_to(&mut self, version: u64) -> Result<(), Refusal> {
+        let behind = version.saturating_sub(self.version);
+        // Rounding leaves half a gap for the changes after `version`.
+        let gaps = behind.saturating_add(u64::from(GAP / 2)) / u64::from(GAP);
+        if gaps > GAPS_MAX {
+            let message = format!("the state is {behind} changes behind: too old to be restored");
+            return Err(Refusal::new(Reason::Precondition, message));
+        }
+        for _ in 0..gaps {
+            self.leave_gaps();
+        }
+        Ok(())
     }
 
     /// Resumes a split that happened after the copy was made. The new copyset missed the fences
@@ -116,4 +148,8 @@ impl State {
             volume.epoch = Epoch::of_attachment(volume.epoch.attachment() + gap);
         }
     }
+}
+
+fn unreadable() -> Refusal {
+    Refusal::new(Reason::Invalid, "the copy of the MDS state cannot be decoded")
 }

@@ -18,7 +18,8 @@ async fn a_copy_that_a_chunkserver_kept_brings_the_cluster_back() {
 
     let mds = TestMds::start(OUT_AFTER).await;
     let mut admin = MdsAdminClient::new(mds.channel(Role::Admin, "me"));
-    let restore = |accept_data_loss| proto::RestoreClusterRequest { accept_data_loss };
+    let restore =
+        |accept_data_loss| proto::RestoreClusterRequest { accept_data_loss, allow_stale: false };
     let refused = admin.restore_cluster(restore(true)).await;
     expect_refusal(refused, Code::FailedPrecondition, "there is nothing to restore");
     let mut server = MdsDeviceClient::new(mds.channel(Role::Chunkserver, "cs-0"));
@@ -57,4 +58,72 @@ async fn a_copy_that_a_chunkserver_kept_brings_the_cluster_back() {
     expect_refusal(refused, Code::FailedPrecondition, "1 volumes and 3 chunkservers of its own");
     let status = admin.get_status(proto::GetStatusRequest {}).await.expect("status").into_inner();
     assert_eq!(status.cluster_id, session.cluster_id);
+}
+
+#[tokio::test]
+async fn a_large_saved_state_brings_the_cluster_back() {
+    let lost = TestMds::start(OUT_AFTER).await;
+    let save = async |mds: &TestMds, role| {
+        let mut admin = MdsAdminClient::new(mds.channel(role, "me"));
+        admin = admin.max_decoding_message_size(usize::MAX);
+        admin.save_cluster(proto::SaveClusterRequest {}).await
+    };
+    expect_refusal(save(&lost, Role::Admin).await, Code::FailedPrecondition, "nothing to save");
+    let servers = formed_pool(&lost).await;
+    let volume = create(&mut volumes(&lost, Role::Admin, "me"), "data").await;
+    let cluster_id = {
+        let mut state = lost.node.state.write();
+        state.feature_level = 2;
+        // Random names, which exceed gRPC's default limit of 4 MiB even when compressed.
+        let names = (0..250_000).map(|_| (VolumeId::random().to_string(), 1));
+        let id = VolumeId::from_wire(&volume.id).expect("an id");
+        state.volumes.get_mut(&id).expect("the volume").directories.extend(names);
+        state.cluster.as_ref().expect("formed").id.to_wire()
+    };
+    expect_refusal(save(&lost, Role::Operator).await, Code::PermissionDenied, "admin");
+    let file = save(&lost, Role::Admin).await.expect("saved").into_inner().file;
+    assert!(file.len() > 4 << 20);
+
+    let mds = TestMds::start(OUT_AFTER).await;
+    let restore = async |file: &[u8], accept_data_loss, allow_stale| {
+        let options = Some(proto::RestoreClusterRequest { accept_data_loss, allow_stale });
+        let request = proto::RestoreClusterFromFileRequest { file: file.to_vec().into(), options };
+        MdsAdminClient::new(mds.channel(Role::Admin, "me")).restore_cluster_from_file(request).await
+    };
+    let refused = restore(&file, true, true).await;
+    expect_refusal(refused, Code::FailedPrecondition, "no chunkserver of another cluster");
+    let register = proto::RegisterRequest {
+        name: "cs-0".to_owned(),
+        host: "host-of-cs-0".to_owned(),
+        address: servers[0].address.clone(),
+        device_id: servers[0].device.to_wire(),
+        cluster_id,
+        request_id: request_id(),
+        build: Some(proto::Build::own()),
+        ..Default::default()
+    };
+    let mut server = MdsDeviceClient::new(mds.channel(Role::Chunkserver, "cs-0"));
+    server.register(register.clone()).await.expect_err("refused");
+    expect_refusal(restore(&file[..99], true, true).await, Code::InvalidArgument, "truncated");
+    expect_refusal(restore(&file, true, false).await, Code::FailedPrecondition, "--allow-stale");
+    expect_refusal(restore(&file, false, true).await, Code::FailedPrecondition, "with 1 volumes");
+    assert!(restore(&file, true, true).await.expect("restored").into_inner().made_unix_ms > 0);
+    server.register(register).await.expect("admitted");
+    expect_refusal(restore(&file, true, true).await, Code::FailedPrecondition, "of its own");
+
+    // The restored MDS sends the chunkserver a new copy, in pieces.
+    let beat = proto::HeartbeatRequest {
+        device_id: servers[0].device.to_wire(),
+        address: servers[0].address.clone(),
+        host: "host-of-cs-0".to_owned(),
+        build: Some(proto::Build::own()),
+        ..Default::default()
+    };
+    let mut server = server.max_decoding_message_size(usize::MAX);
+    loop {
+        match server.heartbeat(beat.clone()).await.expect("heartbeat").into_inner().copy {
+            Some(copy) => break assert!(copy.state.is_empty() && !copy.pieces.is_empty()),
+            None => tokio::time::sleep(Duration::from_millis(50)).await,
+        }
+    }
 }
