@@ -16,6 +16,8 @@ use serde_json::Value;
 
 const ADDRESS: &str = "127.0.0.1:19300";
 const MIB: usize = 1 << 20;
+/// An interrupted backup resumes at a multiple of this.
+const WINDOW: u64 = 1 << 30;
 /// The last block is partial.
 const SIZE: usize = 40 * MIB + 512;
 
@@ -59,7 +61,7 @@ fn interrupt_a_backup(playground: &Playground, server: &S3Server) -> Result<()> 
     let (before, mut command) = (count()?, Command::new(binary()?));
     command.args(words("volume backup data --full")).envs(env(KEYS));
     let mut child = command.env("CURVE_CONFIG", playground.config()).spawn()?;
-    while count().is_ok_and(|now| now < before + 2) && child.try_wait()?.is_none() {
+    while count().is_ok_and(|now| now < before + 3) && child.try_wait()?.is_none() {
         std::thread::sleep(Duration::from_millis(1));
     }
     child.kill()?;
@@ -210,6 +212,67 @@ async fn back_up_and_restore(
 #[tokio::test(flavor = "multi_thread")]
 async fn incremental_backups_restore_into_another_cluster() -> Result<()> {
     back_up_and_restore(S3Server::start).await
+}
+
+/// The number of objects with this name, in all runs.
+fn count(server: &S3Server, name: &str) -> Result<usize> {
+    Ok(server.objects("backups")?.iter().filter(|path| path.ends_with(name)).count())
+}
+
+/// Fills a block of the first window and much of the second, and kills their backup in the second.
+async fn kill_after_a_window(
+    playground: &Playground,
+    server: &S3Server,
+    volume: &Volume,
+    request: u8,
+) -> Result<()> {
+    volume.write(0, vec![request; 4096].into()).await?;
+    for at in (WINDOW..volume.size()).step_by(4 * MIB) {
+        volume.write(at, vec![request; 4 * MIB].into()).await?;
+    }
+    let (before, mut command) = (count(server, "window.0")?, Command::new(binary()?));
+    command.args(words(&format!("volume backup data --request-id {request}"))).envs(env(KEYS));
+    let mut child = command.env("CURVE_CONFIG", playground.config()).spawn()?;
+    while count(server, "window.0").unwrap_or(before) == before && child.try_wait()?.is_none() {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    child.kill()?;
+    ensure!(child.wait()?.code().is_none(), "the backup ended before it was killed");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_killed_backup_resumes() -> Result<()> {
+    let directory = Directory::create("backup-resume")?;
+    let server = S3Server::start(&directory.path, ADDRESS, KEYS)?;
+    server.make_bucket("backups")?;
+    let playground = Playground::start_small(&directory)?;
+    playground.curve(&["pool", "set-overcommit", "default", "2000"])?;
+    playground.curve(&["volume", "create", "data", "--size", "1072Mi"])?;
+    let volume = attach(&playground, "data").await?;
+
+    // The retry of a Job finishes its backup.
+    kill_after_a_window(&playground, &server, &volume, 1).await?;
+    curve(&playground, "volume backup data --request-id 1 --keep 9")?;
+    ensure!(count(&server, "0")? == 1, "the first window was uploaded again");
+    let listed = curve(&playground, "backup list")?;
+    ensure!(listed.as_array().map(Vec::len) == Some(1), "{listed}");
+
+    // Another request also backs up the current state.
+    kill_after_a_window(&playground, &server, &volume, 2).await?;
+    volume.write(WINDOW, vec![3; 4096].into()).await?;
+    let last = curve(&playground, "volume backup data")?;
+    ensure!(count(&server, "0")? == 2, "the first window was uploaded again");
+    ensure!(last[0]["uploaded"].as_u64().is_some_and(|bytes| bytes < 16 << 10), "{last}");
+    let listed = curve(&playground, "backup list")?;
+    ensure!(listed.as_array().map(Vec::len) == Some(3), "{listed}");
+
+    curve(&playground, "volume restore data --name copy")?;
+    let copy = attach(&playground, "copy").await?;
+    for (at, len) in [(0, MIB as u32), (WINDOW, 48 * MIB as u32)] {
+        ensure!(copy.read(at, len).await? == volume.read(at, len).await?, "it differs at {at}");
+    }
+    playground.stop()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -16,7 +16,7 @@ pub enum BackupError {
     Missing(String),
     #[error("object {0} is malformed")]
     Malformed(String),
-    #[error("{object} has format {format}, but this version reads only format 1: upgrade Curve")]
+    #[error("{object} has format {format}, but this version reads up to format 2: upgrade Curve")]
     NewerFormat { object: String, format: u32 },
     #[error("there is no backup {0}: see `curve backup list`")]
     NotFound(String),

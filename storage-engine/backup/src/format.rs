@@ -1,4 +1,6 @@
-//! Manifests, indexes and object keys; see `FORMAT.md`. Pure.
+//! The messages and keys of a series; see `FORMAT.md`. Pure.
+
+use std::fmt;
 
 use bytes::Bytes;
 use prost::Message;
@@ -7,9 +9,20 @@ use sha2::{Digest, Sha256};
 use crate::BackupError;
 
 pub const SEGMENT: u64 = 4 << 20;
+/// The part of a volume whose changes and layers are in memory at a time, and the most that an
+/// interrupted backup uploads again. A multiple of every stripe width.
+pub const WINDOW: u64 = 1 << 30;
+pub const SEGMENTS_PER_WINDOW: u64 = WINDOW / SEGMENT;
 const MAGIC: &[u8; 8] = b"CURVEBAK";
-const FORMAT: u32 = 1;
 const SHA256_LEN: usize = 32;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Format {
+    /// The index lists all layers. Version 0.2.0 reads only this format.
+    Flat = 1,
+    /// The index lists windows.
+    Windowed = 2,
+}
 
 #[derive(Clone, PartialEq, Message)]
 pub struct Manifest {
@@ -33,8 +46,42 @@ pub struct Manifest {
     pub request_id: String,
 }
 
+/// A backup that has begun.
 #[derive(Clone, PartialEq, Message)]
-pub struct Index {
+pub struct Intent {
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// Without `index_sha256` and `uploaded`.
+    #[prost(message, required, tag = "2")]
+    pub manifest: Manifest,
+    #[prost(bool, tag = "3")]
+    pub is_full: bool,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct StoredIndex {
+    /// In format 1. Each is a `Segment`, and stays encoded because that takes less memory.
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    pub segments: Vec<Bytes>,
+    /// In format 2.
+    #[prost(message, repeated, tag = "2")]
+    pub windows: Vec<WindowRef>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct WindowRef {
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    #[prost(fixed64, tag = "2")]
+    pub run: u64,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub sha256: Bytes,
+    #[prost(uint32, tag = "4")]
+    pub segment_count: u32,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Window {
     #[prost(message, repeated, tag = "1")]
     pub segments: Vec<Segment>,
 }
@@ -57,45 +104,104 @@ pub struct Layer {
     pub sha256: Bytes,
 }
 
-impl Index {
+impl Window {
     /// Every layer, with its key.
-    pub fn layers(&self) -> impl Iterator<Item = (String, &Layer)> {
+    pub fn layers(&self) -> impl Iterator<Item = (Key, &Layer)> {
         self.segments.iter().flat_map(|segment| {
-            segment.layers.iter().map(|layer| (layer_key(layer.run, segment.number), layer))
+            segment.layers.iter().map(|layer| (Key::layer(layer.run, segment.number), layer))
         })
     }
+
+    /// The layers of the segment with this number, oldest first.
+    pub fn layers_of(&self, number: u64) -> &[Layer] {
+        let found = self.segments.binary_search_by_key(&number, |segment| segment.number);
+        found.map_or(&[], |at| &self.segments[at].layers)
+    }
+
+    /// Whether this can be the window `number` of a volume of `size` bytes.
+    pub fn is_valid(&self, number: u64, size: u64) -> bool {
+        let fits = |segment: &Segment| {
+            segment.number / SEGMENTS_PER_WINDOW == number
+                && segment.number < size.div_ceil(SEGMENT)
+        };
+        self.segments.iter().all(fits) && self.segments.is_sorted_by(|a, b| a.number < b.number)
+    }
 }
 
-impl Manifest {
-    pub(crate) fn seal(&self) -> Bytes {
-        let body = [&MAGIC[..], &FORMAT.to_le_bytes(), &self.encode_to_vec()].concat();
-        [&body[..], &sha256(&body)].concat().into()
+/// Adds the magic, the format and a checksum.
+pub fn seal(format: Format, message: &impl Message) -> Bytes {
+    let body = [&MAGIC[..], &(format as u32).to_le_bytes(), &message.encode_to_vec()].concat();
+    [&body[..], &sha256(&body)].concat().into()
+}
+
+pub fn is_intact(sealed: &[u8]) -> bool {
+    sealed.split_last_chunk::<SHA256_LEN>().is_some_and(|(body, sum)| sha256(body) == sum[..])
+}
+
+/// Decodes an intact object.
+pub fn unseal<M: Message + Default>(sealed: &[u8], object: String) -> Result<M, BackupError> {
+    let body = sealed.split_last_chunk::<SHA256_LEN>().map(|(body, _)| body);
+    let parts = body.and_then(|body| body.strip_prefix(MAGIC)?.split_first_chunk());
+    match parts.map(|(format, message)| (u32::from_le_bytes(*format), message)) {
+        Some((format, _)) if format > Format::Windowed as u32 => {
+            Err(BackupError::NewerFormat { object, format })
+        }
+        Some((1.., message)) => M::decode(message).or(Err(BackupError::Malformed(object))),
+        _ => Err(BackupError::Malformed(object)),
+    }
+}
+
+/// The key of an object under `_data/`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Key {
+    pub run: u64,
+    pub part: Part,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Part {
+    /// Of the segment with this number.
+    Layer(u64),
+    Window(u64),
+    Index,
+}
+
+impl Key {
+    pub fn layer(run: u64, segment: u64) -> Self {
+        Self { run, part: Part::Layer(segment) }
     }
 
-    pub(crate) fn is_intact(sealed: &[u8]) -> bool {
-        sealed.split_last_chunk::<SHA256_LEN>().is_some_and(|(body, sum)| sha256(body) == sum[..])
+    pub fn window(run: u64, number: u64) -> Self {
+        Self { run, part: Part::Window(number) }
     }
 
-    /// Decodes an intact object.
-    pub(crate) fn unseal(sealed: &[u8], object: String) -> Result<Self, BackupError> {
-        let body = sealed.split_last_chunk::<SHA256_LEN>().map(|(body, _)| body);
-        let parts = body.and_then(|body| body.strip_prefix(MAGIC)?.split_first_chunk());
-        match parts.map(|(format, message)| (u32::from_le_bytes(*format), message)) {
-            Some((FORMAT, message)) => {
-                Self::decode(message).or(Err(BackupError::Malformed(object)))
-            }
-            Some((format, _)) => Err(BackupError::NewerFormat { object, format }),
-            None => Err(BackupError::Malformed(object)),
+    pub fn index(run: u64) -> Self {
+        Self { run, part: Part::Index }
+    }
+
+    /// Accepts only the spelling that `Display` produces, and numbers that a volume can have.
+    pub fn parse(text: &str) -> Option<Self> {
+        let number = |text: &str| text.parse().ok().filter(|n| *n <= u64::MAX / SEGMENT);
+        let (run, part) = text.split_once('/')?;
+        let part = match part.strip_prefix("window.") {
+            Some(window) => Part::Window(number(window)?),
+            None if part == "index" => Part::Index,
+            None => Part::Layer(number(part)?),
+        };
+        let key = Self { run: u64::from_str_radix(run, 16).ok()?, part };
+        (key.to_string() == text).then_some(key)
+    }
+}
+
+impl fmt::Display for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let run = self.run;
+        match self.part {
+            Part::Layer(segment) => write!(f, "{run:016x}/{segment}"),
+            Part::Window(number) => write!(f, "{run:016x}/window.{number}"),
+            Part::Index => write!(f, "{run:016x}/index"),
         }
     }
-}
-
-pub fn index_key(run: u64) -> String {
-    format!("{run:016x}/index")
-}
-
-pub fn layer_key(run: u64, segment: u64) -> String {
-    format!("{run:016x}/{segment}")
 }
 
 pub fn sha256(data: &[u8]) -> Bytes {

@@ -1,10 +1,13 @@
 //! Incremental backups of volume snapshots in S3. `FORMAT.md` describes the objects.
 //!
-//! `series` reads backups, `upload` writes one, and `retention` deletes them. `volume` and `restore`
-//! connect these to a cluster.
+//! `series` and `index` read backups, `upload` writes one, `intent` lets it resume, and `retention`
+//! deletes them. `volume` and `restore` connect these to a cluster.
 
 mod error;
 mod format;
+mod index;
+mod intent;
+mod inventory;
 mod layer;
 mod name;
 mod restore;

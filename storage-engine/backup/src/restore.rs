@@ -12,6 +12,7 @@ use curve_wire::proto;
 use futures::TryStreamExt;
 
 use crate::format::short_hash;
+use crate::index::Index;
 use crate::retention::{RESTORE_PREFIX, RestoreMarker, restore_node};
 use crate::volume::{attached, id_of, optional};
 use crate::{Backup, BackupError, Series};
@@ -89,7 +90,8 @@ pub async fn restore_over(
 
 async fn download(series: &Series, backup: &Backup, target: &Volume) -> Result<(), BackupError> {
     let write = async |(offset, data)| Ok(target.write(offset, data).await?);
-    series.read(&backup.manifest).await?.try_for_each_concurrent(WRITES_IN_FLIGHT, write).await
+    let index = Index::read(series, &backup.manifest).await?;
+    series.read(&index, backup.manifest.size).try_for_each_concurrent(WRITES_IN_FLIGHT, write).await
 }
 
 struct Restore<'a> {

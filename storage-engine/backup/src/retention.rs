@@ -6,16 +6,19 @@
 
 use std::collections::HashSet;
 use std::convert::Infallible;
-use std::time::Duration;
+use std::pin::pin;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use curve_client::{MdsClient, MdsError};
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::time::timeout;
 
-use crate::format::{index_key, random_run};
+use crate::format::{Key, random_run};
+use crate::index::Index;
+use crate::inventory::Inventory;
 use crate::series::REQUESTS_MAX;
-use crate::{Backup, BackupError, Series};
+use crate::{Backup, BackupError, Manifest, Series};
 
 /// The marker of a process that was killed is in effect for this long. Many times the retry timeout
 /// of one request.
@@ -151,33 +154,51 @@ impl Series {
         self.collect_garbage().await.map(drop)
     }
 
-    /// Deletes the data that no backup needs. Returns false if a running backup prevents that, or
-    /// the restore of a deleted one.
+    /// Deletes the data that no finished or resumable backup needs. Returns false if a running
+    /// backup prevents that, or the restore of a deleted one.
     pub async fn collect_garbage(&self) -> Result<bool, BackupError> {
-        let mut garbage = self.stored().await?;
+        self.collect_garbage_at(SystemTime::now()).await
+    }
+
+    pub(crate) async fn collect_garbage_at(&self, now: SystemTime) -> Result<bool, BackupError> {
+        let mut garbage = self.inventory(None).await?;
         let before = self.list().await?.complete()?;
         for Backup { manifest, .. } in &before {
-            garbage.remove(&index_key(manifest.run));
-            let index = match self.index(manifest).await {
-                // Without it, the backup cannot use its data.
-                Err(BackupError::Missing(_)) => continue,
-                index => index?,
-            };
-            index.layers().for_each(|(key, _)| _ = garbage.remove(&key));
+            self.spare(manifest, &mut garbage).await?;
         }
-        if garbage.is_empty() {
+        self.spare_unfinished(&mut garbage, now).await?;
+        if garbage.keys().next().is_none() {
             return Ok(true);
         }
         // In this order: a backup writes its manifest before it removes its marker.
         let Activity { is_backup_running, restored } = Activity::of(self).await?;
         if is_backup_running
-            || restored.into_iter().any(|run| garbage.contains_key(&index_key(run)))
+            || restored.into_iter().any(|run| garbage.contains(Key::index(run)))
             || self.list().await?.complete()?.iter().any(|backup| !before.contains(backup))
         {
             return Ok(false);
         }
-        let deletions = stream::iter(garbage.keys()).map(|key| self.data.delete(key));
+        let deletions = stream::iter(garbage.keys()).map(async |key| self.data.delete(&key).await);
         deletions.buffer_unordered(REQUESTS_MAX).try_collect::<()>().await?;
         Ok(true)
+    }
+
+    /// Removes the objects of a backup from `garbage`. It cannot use the layers of an index or a
+    /// window that is missing.
+    async fn spare(&self, manifest: &Manifest, garbage: &mut Inventory) -> Result<(), BackupError> {
+        garbage.remove(Key::index(manifest.run));
+        let index = match Index::read(self, manifest).await {
+            Err(BackupError::Missing(_)) => return Ok(()),
+            index => index?,
+        };
+        index.window_keys().for_each(|key| garbage.remove(key));
+        let mut windows = pin!(index.windows());
+        while let Some(window) = windows.next().await {
+            match window {
+                Err(BackupError::Missing(_)) => {}
+                window => window?.layers().for_each(|(key, _)| garbage.remove(key)),
+            }
+        }
+        Ok(())
     }
 }

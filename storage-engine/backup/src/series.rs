@@ -1,32 +1,29 @@
 //! The backups of one volume in a bucket: listing and reading.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use curve_bucket::{BucketError, Objects};
 use curve_client::MdsClient;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
-use prost::Message;
 
-use crate::format::{Index, SEGMENT, Segment, index_key, layer_key, sha256};
+use crate::format::{Key, SEGMENT, Segment, is_intact, sha256, unseal};
+use crate::index::Index;
+use crate::inventory::Inventory;
 use crate::{BackupError, Manifest, SEGMENTS_IN_FLIGHT, SeriesName, layer};
 
 const MANIFESTS: &str = "_backups";
 /// Concurrent requests without much data.
 pub const REQUESTS_MAX: usize = 32;
-/// By default, Amazon S3 does not move smaller objects to another storage class.
-const ARCHIVED_LEN_MIN: u32 = 128 << 10;
-
-/// When each data object was written, by the server's clock.
-pub type Stored = HashMap<String, SystemTime>;
 
 pub struct Series {
     pub name: SeriesName,
     pub(crate) manifests: Objects,
     pub(crate) data: Objects,
     pub(crate) markers: Objects,
+    pub(crate) intents: Objects,
     pub(crate) progress: Progress,
     pub(crate) warn: Arc<dyn Fn(String) + Send + Sync>,
     /// The cluster whose sessions show retention the restores that cannot write a marker.
@@ -68,6 +65,7 @@ impl Series {
             manifests: part(MANIFESTS),
             data: part("_data"),
             markers: part("_running"),
+            intents: part("_unfinished"),
             name,
         }
     }
@@ -154,39 +152,40 @@ impl Series {
     }
 
     pub(crate) async fn get(&self, name: String) -> Result<Option<Backup>, BackupError> {
-        let sealed = self.manifests.get(&name, Manifest::is_intact).await?;
+        let sealed = self.manifests.get(&name, is_intact).await?;
         let Some(sealed) = sealed else { return Ok(None) };
-        let manifest = Manifest::unseal(&sealed, self.manifests.path(&name).into())?;
+        let manifest = unseal(&sealed, self.manifests.path(&name).into())?;
         Ok(Some(Backup { name, manifest }))
     }
 
-    pub(crate) async fn index(&self, manifest: &Manifest) -> Result<Index, BackupError> {
-        let key = index_key(manifest.run);
-        let index = Index::decode(self.object(&key, &manifest.index_sha256).await?).ok();
-        let fits = |segment: &Segment| segment.number < manifest.size.div_ceil(SEGMENT);
-        let index = index.filter(|index| index.segments.iter().all(fits));
-        index.ok_or_else(|| BackupError::Malformed(self.data.path(&key).into()))
+    /// The full key of a data object, for errors.
+    pub(crate) fn path(&self, key: Key) -> String {
+        self.data.path(&key.to_string()).into()
     }
 
-    async fn object(&self, key: &str, sum: &Bytes) -> Result<Bytes, BackupError> {
-        let found = self.data.get(key, |data| sha256(data) == sum).await?;
-        found.ok_or_else(|| BackupError::Missing(self.data.path(key).into()))
+    pub(crate) fn malformed(&self, key: Key) -> BackupError {
+        BackupError::Malformed(self.path(key))
+    }
+
+    pub(crate) async fn object(&self, key: Key, sum: &Bytes) -> Result<Bytes, BackupError> {
+        let found = self.data.get(&key.to_string(), |data| sha256(data) == sum).await?;
+        found.ok_or_else(|| BackupError::Missing(self.path(key)))
     }
 
     /// Offset and verified data of every extent that is not zeroes, in no particular order.
-    pub async fn read(
+    pub(crate) fn read(
         &self,
-        manifest: &Manifest,
-    ) -> Result<impl Stream<Item = Result<(u64, Bytes), BackupError>>, BackupError> {
-        let segments = self.index(manifest).await?.segments;
-        let total = segments.len() as u64 * SEGMENT;
-        let segments =
-            stream::iter(segments.into_iter().zip(0..)).map(move |(segment, started)| {
-                (self.progress)(started * SEGMENT, total);
-                self.read_segment(segment, manifest.size)
-            });
-        let extents = segments.buffer_unordered(SEGMENTS_IN_FLIGHT);
-        Ok(extents.map_ok(|extents| stream::iter(extents).map(Ok)).try_flatten())
+        index: &Index<'_>,
+        size: u64,
+    ) -> impl Stream<Item = Result<(u64, Bytes), BackupError>> {
+        let total = index.segment_count() * SEGMENT;
+        let segments = index.windows().map_ok(|window| stream::iter(window.segments).map(Ok));
+        let reads = segments.try_flatten().enumerate().map(move |(started, segment)| {
+            (self.progress)(started as u64 * SEGMENT, total);
+            segment.map(|segment| self.read_segment(segment, size))
+        });
+        let extents = reads.try_buffer_unordered(SEGMENTS_IN_FLIGHT);
+        extents.map_ok(|extents| stream::iter(extents).map(Ok)).try_flatten()
     }
 
     async fn read_segment(
@@ -196,9 +195,9 @@ impl Series {
     ) -> Result<Vec<(u64, Bytes)>, BackupError> {
         let mut data = vec![0; SEGMENT as usize];
         for stored in &segment.layers {
-            let key = layer_key(stored.run, segment.number);
-            layer::apply(&self.object(&key, &stored.sha256).await?, &mut data)
-                .ok_or_else(|| BackupError::Malformed(self.data.path(&key).into()))?;
+            let key = Key::layer(stored.run, segment.number);
+            layer::apply(&self.object(key, &stored.sha256).await?, &mut data)
+                .ok_or_else(|| self.malformed(key))?;
         }
         let start = segment.number * SEGMENT;
         data.truncate(SEGMENT.min(size - start) as usize);
@@ -209,52 +208,34 @@ impl Series {
 
     /// Checks that the bucket has every object of a backup, and that the oldest are readable.
     pub(crate) async fn check_present(&self, manifest: &Manifest) -> Result<(), BackupError> {
-        let (index, stored) = (self.index(manifest).await?, self.stored().await?);
-        if let Some((key, _)) = index.layers().find(|(key, _)| !stored.contains_key(key)) {
-            return Err(BackupError::Missing(self.data.path(&key).into()));
-        }
-        self.read_oldest(&index, &stored).await
-    }
-
-    /// Reads the layers in `stored` that a lifecycle rule would archive first. A listing does not
-    /// show that an object is archived.
-    pub(crate) async fn read_oldest(
-        &self,
-        index: &Index,
-        stored: &Stored,
-    ) -> Result<(), BackupError> {
-        let oldest = |len_min| {
-            let layers = index
-                .layers()
-                .filter(|(key, layer)| layer.len >= len_min && stored.contains_key(key));
-            layers.min_by_key(|(key, _)| stored[key])
-        };
-        let mut layers = Vec::from_iter([0, ARCHIVED_LEN_MIN].into_iter().filter_map(oldest));
-        layers.dedup();
-        for (key, layer) in layers {
-            self.object(&key, &layer.sha256).await?;
-        }
-        Ok(())
+        let index = Index::read(self, manifest).await?;
+        let missing = index.survey(&self.inventory(None).await?).await?;
+        missing.first.map_or(Ok(()), |key| Err(BackupError::Missing(self.path(key))))
     }
 
     /// Downloads and checks everything that a restore needs.
     pub async fn verify(&self, manifest: &Manifest) -> Result<(), BackupError> {
-        self.read(manifest).await?.try_for_each(|_| std::future::ready(Ok(()))).await
+        let index = Index::read(self, manifest).await?;
+        self.read(&index, manifest.size).try_for_each(|_| std::future::ready(Ok(()))).await
     }
 
-    /// Deletes a backup if it exists. Its data stays until `collect_garbage`.
+    /// Deletes a backup, finished or not, if it exists. Its data stays until `collect_garbage`.
     pub async fn delete(&self, name: &str) -> Result<(), BackupError> {
-        Ok(self.manifests.delete(name).await?)
+        self.manifests.delete(name).await?;
+        self.forget(|intent| intent.name == name).await
     }
 
-    /// The keys of the data objects, and when each was written.
-    pub(crate) async fn stored(&self) -> Result<Stored, BackupError> {
-        Ok(self
-            .data
-            .list()
-            .await?
-            .into_iter()
-            .map(|object| (object.key, object.modified))
-            .collect())
+    /// Lists the data objects. Those that have reached `age_max` are not shareable.
+    pub(crate) async fn inventory(
+        &self,
+        age_max: Option<Duration>,
+    ) -> Result<Inventory, BackupError> {
+        let mut inventory = Inventory::default();
+        let mut objects = std::pin::pin!(self.data.scan());
+        while let Some(object) = objects.try_next().await? {
+            let age = object.modified.elapsed().unwrap_or_default();
+            inventory.insert(object, age_max.is_some_and(|max| age >= max));
+        }
+        Ok(inventory)
     }
 }

@@ -1,22 +1,28 @@
 //! Backups of snapshots in memory, to a bucket in memory.
 
-use std::collections::BTreeMap;
+mod large;
+mod resume;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use curve_bucket::Objects;
 use curve_client::BlockError;
-use futures::{FutureExt, TryStreamExt};
+use futures::TryStreamExt;
 use object_store::memory::InMemory;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use crate::format::{SEGMENT, layer_key, sha256};
+use crate::format::{Format, Key, SEGMENT, WINDOW, Window, seal, sha256};
+use crate::index::Index;
+use crate::intent::INTENT_LIFETIME;
 use crate::retention::RestoreMarker;
-use crate::upload::{Source, upload};
+use crate::upload::{Source, UploadOptions, upload};
 use crate::*;
 
 const BLOCK: u64 = 4096;
@@ -34,6 +40,11 @@ struct World {
     /// Reads from this offset on never return.
     hangs_at: u64,
     age_max: Option<Duration>,
+    size: u64,
+    format: Format,
+    is_full: bool,
+    /// Counts the reads of the snapshot.
+    reads: AtomicU64,
 }
 
 #[async_trait]
@@ -43,16 +54,19 @@ impl Source for World {
         within: Range<u64>,
         base: Option<&[u8]>,
     ) -> Result<Vec<Range<u64>>, BlockError> {
-        let old = |block: &u64| self.snapshots[base?[0] as usize].get(block);
-        let blocks = within.start / BLOCK..within.end.div_ceil(BLOCK);
-        let changed = blocks.filter(|block| self.open().get(block) != old(block));
-        Ok(changed.map(|block| block * BLOCK..SIZE.min((block + 1) * BLOCK)).collect())
+        let old = &self.snapshots[base.map_or(0, |id| id[0] as usize)];
+        let within = within.start / BLOCK..within.end.div_ceil(BLOCK);
+        let written = old.range(within.clone()).chain(self.open().range(within));
+        let blocks = BTreeSet::from_iter(written.map(|(block, _)| *block)).into_iter();
+        let changed = blocks.filter(|block| self.open().get(block) != old.get(block));
+        Ok(changed.map(|block| block * BLOCK..self.size.min((block + 1) * BLOCK)).collect())
     }
 
     async fn read(&self, range: Range<u64>) -> Result<Bytes, BlockError> {
         if range.start >= self.hangs_at {
             std::future::pending::<()>().await;
         }
+        self.reads.fetch_add(1, Ordering::Relaxed);
         let byte = self.open().get(&(range.start / BLOCK)).copied().unwrap_or(0);
         Ok(vec![byte; (range.end - range.start) as usize].into())
     }
@@ -62,33 +76,78 @@ impl World {
     fn new() -> Self {
         let bucket = Objects::new(Arc::new(InMemory::new()));
         let series = Series::new(&bucket, "db/data".parse().expect("name"));
-        Self { bucket, series, snapshots: vec![Image::new()], hangs_at: u64::MAX, age_max: None }
+        Self {
+            bucket,
+            series,
+            snapshots: vec![Image::new()],
+            hangs_at: u64::MAX,
+            age_max: None,
+            size: SIZE,
+            format: Format::Windowed,
+            is_full: false,
+            reads: AtomicU64::new(0),
+        }
     }
 
     fn open(&self) -> &Image {
         self.snapshots.last().expect("a snapshot")
     }
 
-    /// Fills blocks, or discards them with 0, and backs up the result.
-    async fn back_up(&mut self, writes: &[(u64, u8)]) -> Backup {
-        let (id, mut image) = (self.snapshots.len() as u8, self.open().clone());
+    /// Fills blocks, or discards them with 0, and takes a snapshot.
+    fn write(&mut self, writes: &[(u64, u8)]) {
+        let mut image = self.open().clone();
         image.extend(writes.iter().copied());
         image.retain(|_, byte| *byte != 0);
         self.snapshots.push(image);
-        let (snapshot_id, created_unix_ms) = (vec![id].into(), id.into());
-        let manifest = Manifest { snapshot_id, size: SIZE, created_unix_ms, ..Manifest::default() };
-        let bases: Vec<Bytes> = (0..id).map(|id| vec![id].into()).collect();
+    }
+
+    /// Backs up the open snapshot.
+    async fn upload(&self) -> Backup {
+        let id = self.snapshots.len() as u8 - 1;
+        let (snapshot_id, created_unix_ms, size) = (vec![id].into(), id.into(), self.size);
+        let manifest = Manifest { snapshot_id, size, created_unix_ms, ..Manifest::default() };
+        let bases = (0..id).filter(|_| !self.is_full);
+        let bases: Vec<Bytes> = bases.map(|id| vec![id].into()).collect();
+        let options = UploadOptions { bases: &bases, age_max: self.age_max, format: self.format };
         let backup = Backup { name: id.to_string(), manifest };
-        upload(&self.series, self, backup, &bases, self.age_max).await.expect("uploaded")
+        upload(&self.series, self, backup, options).await.expect("uploaded")
+    }
+
+    async fn back_up(&mut self, writes: &[(u64, u8)]) -> Backup {
+        self.write(writes);
+        self.upload().await
+    }
+
+    async fn first_window(&self, backup: &Backup) -> Window {
+        let index = Index::read(&self.series, &backup.manifest).await.expect("index");
+        index.window(0).await.expect("window")
+    }
+
+    /// A fixture was encoded from `FORMAT.md`. A line is a key and words `HEX` or `HEX*COUNT`.
+    async fn load(&self, fixture: &str) {
+        for line in fixture.lines() {
+            let (key, words) = line.split_once(' ').expect("a key");
+            let data = words.split(' ').flat_map(|word| {
+                let (hex, count) = word.split_once('*').unwrap_or((word, "1"));
+                let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).expect("hex");
+                Vec::from_iter((0..hex.len()).step_by(2).map(byte))
+                    .repeat(count.parse().expect("count"))
+            });
+            self.bucket.put(key, data.collect()).await.expect("put");
+        }
     }
 
     async fn restore(&self, name: Option<&str>) -> Result<Image, BackupError> {
         let manifest = self.series.find(name).await?.manifest;
-        let extents: Vec<_> = self.series.read(&manifest).await?.try_collect().await?;
+        let index = Index::read(&self.series, &manifest).await?;
+        let extents: Vec<_> = self.series.read(&index, manifest.size).try_collect().await?;
         let mut image = Image::new();
         for (offset, data) in extents {
             for (number, block) in (offset / BLOCK..).zip(data.chunks(BLOCK as usize)) {
-                assert_eq!(block, vec![block[0]; BLOCK.min(SIZE - number * BLOCK) as usize]);
+                assert_eq!(
+                    block,
+                    vec![block[0]; BLOCK.min(manifest.size - number * BLOCK) as usize]
+                );
                 image.insert(number, block[0]);
             }
         }
@@ -116,11 +175,12 @@ impl World {
 async fn every_backup_restores_whichever_others_are_deleted() {
     let (mut world, mut rng) = (World::new(), StdRng::seed_from_u64(1));
     for _ in 0..30 {
+        world.format = [Format::Flat, Format::Windowed][rng.random_range(0..2)];
         let blocks = [0, 1, 2, 1023, 1024, 2048, 2049];
         let writes = [(); 3].map(|()| (blocks[rng.random_range(0..7)], rng.random_range(0..4)));
         let latest = world.back_up(&writes).await;
-        let index = world.series.index(&latest.manifest).await.expect("index");
-        assert!(index.segments.iter().all(|segment| segment.layers.len() <= 8));
+        let window = world.first_window(&latest).await;
+        assert!(window.segments.iter().all(|segment| segment.layers.len() <= 8));
         let all = world.series.list().await.expect("list").backups;
         if all.len() > 3 {
             world.series.delete(&all[rng.random_range(0..4)].name).await.expect("delete");
@@ -174,15 +234,20 @@ async fn a_backup_warns_of_and_replaces_lost_or_unreadable_old_data() {
     let second = world.back_up(&[(1024, 2)]).await;
     assert_eq!(warnings.try_recv().ok(), None);
 
-    world.series.data.delete(&layer_key(second.manifest.run, 1)).await.expect("delete");
+    world
+        .series
+        .data
+        .delete(&Key::layer(second.manifest.run, 1).to_string())
+        .await
+        .expect("delete");
     let error = world.series.check_present(&second.manifest).await.expect_err("incomplete");
     assert!(matches!(error, BackupError::Missing(_)), "{error}");
     assert_eq!(world.back_up(&[]).await.manifest.uploaded, 256 + BLOCK);
     assert!(warnings.try_recv().expect("a warning").contains("lifecycle rule"));
 
     let latest = world.series.find(None).await.expect("latest");
-    for (key, _) in world.series.index(&latest.manifest).await.expect("index").layers() {
-        world.series.data.put(&key, Bytes::new()).await.expect("put");
+    for (key, _) in world.first_window(&latest).await.layers() {
+        world.series.data.put(&key.to_string(), Bytes::new()).await.expect("put");
     }
     world.back_up(&[]).await;
     assert!(warnings.try_recv().expect("a warning").contains("this one is full"));
@@ -207,25 +272,6 @@ async fn only_changed_blocks_are_uploaded() {
     assert_eq!(world.back_up(&[(7, 2), (8, 0)]).await.manifest.uploaded, 256 + BLOCK);
     assert_eq!(world.back_up(&[]).await.manifest.uploaded, 0);
     world.check_all().await;
-}
-
-#[tokio::test]
-async fn an_unfinished_backup_is_invisible_and_its_data_is_not_collected() {
-    let mut world = World::new();
-    world.back_up(&[(0, 1), (1024, 1)]).await;
-    let before = world.objects().await;
-    world.hangs_at = SEGMENT;
-    let timeout = Duration::from_millis(100);
-    let killed = tokio::time::timeout(timeout, world.back_up(&[(0, 2), (1024, 2)]).boxed_local());
-    assert!(killed.await.is_err());
-    assert!(!world.series.collect_garbage().await.expect("collect"));
-    assert_eq!(world.objects().await.len(), before.len() + 2, "its marker and one layer");
-    assert_eq!(world.restore(None).await.expect("restored"), world.snapshots[1]);
-
-    let marker = world.series.markers.list().await.expect("list").remove(0);
-    world.series.markers.delete(&marker.key).await.expect("delete");
-    assert!(world.series.collect_garbage().await.expect("collect"));
-    assert_eq!(world.objects().await, before);
 }
 
 #[tokio::test]
@@ -256,7 +302,12 @@ async fn a_corrupt_manifest_hides_the_latest_backup_only_if_it_may_be_newer() {
     let mut new = world.back_up(&[(0, 2)]).await;
     assert!(world.series.find(None).await.is_err(), "its snapshot is older than the manifest");
     new.manifest.created_unix_ms = u64::from(u32::MAX) * 1000;
-    world.series.manifests.put(&new.name, new.manifest.seal()).await.expect("put");
+    world
+        .series
+        .manifests
+        .put(&new.name, seal(Format::Windowed, &new.manifest))
+        .await
+        .expect("put");
     assert_eq!(world.series.find(None).await.expect("the latest"), new);
     world.series.manifests.put("later", "corrupt".into()).await.expect("put");
     assert!(world.series.find(None).await.is_err());
@@ -271,29 +322,56 @@ async fn retention_spares_other_volumes_and_the_data_of_a_newer_format() {
     world.series.prune(&Backup { name: "new".into(), manifest }, 1).await.expect("prune");
     assert_eq!(world.series.find(None).await.expect("kept"), old);
 
-    let newer = [&b"CURVEBAK\x02\0\0\0"[..], &sha256(b"CURVEBAK\x02\0\0\0")].concat();
+    let newer = [&b"CURVEBAK\x03\0\0\0"[..], &sha256(b"CURVEBAK\x03\0\0\0")].concat();
     world.series.manifests.put(&old.name, newer.into()).await.expect("put");
     let error = world.series.collect_garbage().await.expect_err("unreadable");
-    assert!(matches!(error, BackupError::NewerFormat { format: 2, .. }), "{error}");
-    assert_eq!(world.objects().await.len(), 3);
+    assert!(matches!(error, BackupError::NewerFormat { format: 3, .. }), "{error}");
+    assert_eq!(world.objects().await.len(), 4);
 }
 
-/// The fixture was encoded from `FORMAT.md`. A line is a key and words `HEX` or `HEX*COUNT`.
 #[tokio::test]
 async fn format_1_restores() {
     let world = World::new();
-    for line in include_str!("tests/format_1.txt").lines() {
-        let (key, words) = line.split_once(' ').expect("a key");
-        let data = words.split(' ').flat_map(|word| {
-            let (hex, count) = word.split_once('*').unwrap_or((word, "1"));
-            let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).expect("hex");
-            Vec::from_iter((0..hex.len()).step_by(2).map(byte))
-                .repeat(count.parse().expect("count"))
-        });
-        world.bucket.put(key, data.collect()).await.expect("put");
-    }
+    world.load(include_str!("tests/format_1.txt")).await;
     assert_eq!(Series::all(&world.bucket, None).await.expect("list")[0].name, world.series.name);
     let monday = world.restore(Some("monday")).await.expect("restored");
     assert_eq!(monday, Image::from([(0, 1), (9, 2), (1025, 3)]));
     assert_eq!(world.restore(None).await.expect("restored"), Image::from([(9, 4), (1025, 3)]));
+}
+
+#[tokio::test]
+async fn format_1_is_the_base_of_format_2() {
+    let mut world = World::new();
+    world.load(include_str!("tests/format_1.txt")).await;
+    let tuesday = world.series.find(None).await.expect("latest").manifest;
+    // Tuesday's snapshot comes next, at the position of its ID's first byte.
+    world.snapshots = vec![Image::new(); 0xb2];
+    world.write(&[(9, 4), (1025, 3)]);
+    world.write(&[(10, 5)]);
+    let options =
+        UploadOptions { bases: &[vec![0xb2; 16].into()], age_max: None, format: world.format };
+    let manifest = Manifest { snapshot_id: vec![0xb3].into(), ..tuesday };
+    let backup = Backup { name: "wednesday".to_owned(), manifest };
+    let backup = upload(&world.series, &world, backup, options).await.expect("uploaded");
+    assert_eq!(backup.manifest.uploaded, 256 + BLOCK);
+    for name in ["monday", "tuesday"] {
+        world.series.delete(name).await.expect("delete");
+    }
+    assert!(world.series.collect_garbage().await.expect("collect"));
+    assert_eq!(world.restore(None).await.expect("restored"), *world.open());
+}
+
+#[tokio::test]
+async fn format_2_restores_and_has_no_garbage() {
+    let world = World::new();
+    world.load(include_str!("tests/format_2.txt")).await;
+    let far = 2 * WINDOW / BLOCK + 1;
+    let monday = world.restore(Some("monday")).await.expect("restored");
+    assert_eq!(monday, Image::from([(0, 1), (9, 2), (far, 3)]));
+    assert_eq!(world.restore(None).await.expect("restored"), Image::from([(9, 4), (far, 3)]));
+    let unfinished = world.series.unfinished().await.expect("list");
+    assert_eq!((&*unfinished[0].name, unfinished[0].is_full), ("wednesday", true));
+    let before = world.objects().await;
+    assert!(world.series.collect_garbage().await.expect("collect"));
+    assert!(world.objects().await == before);
 }

@@ -1,4 +1,8 @@
-//! Writes one backup: its marker, the layers of the changed segments, the index, and the manifest.
+//! Writes one backup: its marker and intent, the changed layers and the list of each window, the
+//! index, and the manifest.
+//!
+//! A run that resumes an interrupted one refers to that run's finished windows, but writes under
+//! its own number. So it does no harm if the other run is in fact still running.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -11,17 +15,18 @@ use curve_client::BlockError;
 use futures::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 
-use crate::format::{Index, Layer, SEGMENT, Segment, index_key, layer_key, random_run, sha256};
+use crate::format::{
+    Format, Intent, Key, Layer, SEGMENT, Segment, StoredIndex, WINDOW, Window, WindowRef,
+    is_intact, random_run, seal, sha256, unseal,
+};
+use crate::index::Index;
+use crate::inventory::Inventory;
 use crate::retention::{MARKER_LIFETIME, MARKER_PERIOD};
-use crate::series::Stored;
 use crate::{Backup, BackupError, Manifest, SEGMENTS_IN_FLIGHT, Series, layer};
 
 /// These bound the requests and the bytes that a restore needs for one segment.
 const LAYERS_MAX: usize = 8;
 const LAYER_BYTES_MAX: u64 = 2 * SEGMENT;
-/// Changes are listed for this much of the volume at a time, which bounds their memory. A multiple
-/// of every stripe width.
-const WINDOW: u64 = 1 << 30;
 const READS_IN_FLIGHT: usize = 8;
 
 type Ranges = Vec<Range<u64>>;
@@ -34,35 +39,45 @@ pub trait Source: Sync {
     async fn read(&self, range: Range<u64>) -> Result<Bytes, BlockError>;
 }
 
-/// Completes the manifest of `backup` and commits it. It is incremental to the latest backup whose
-/// snapshot is among `bases`, but shares no layer that is older than `age_max`.
+#[derive(Clone, Copy)]
+pub struct UploadOptions<'a> {
+    /// The backup is incremental to the latest one whose snapshot is among these.
+    pub bases: &'a [Bytes],
+    /// It shares no layer of this age.
+    pub age_max: Option<Duration>,
+    pub format: Format,
+}
+
+/// Completes the manifest of `backup` and commits it. Resumes the interrupted backups of its
+/// snapshot.
 pub async fn upload(
     series: &Series,
     source: &dyn Source,
-    mut backup: Backup,
-    bases: &[Bytes],
-    age_max: Option<Duration>,
+    backup: Backup,
+    options: UploadOptions<'_>,
 ) -> Result<Backup, BackupError> {
     let run = random_run();
     let mut marker = Marker { series, key: format!("{run:016x}"), written: SystemTime::now() };
     marker.renew().await?;
+    let intent = Intent {
+        name: backup.name,
+        manifest: Manifest { run, ..backup.manifest },
+        is_full: options.bases.is_empty(),
+    };
     let work = async {
-        let size = backup.manifest.size;
-        let layers =
-            async { Upload::begin(series, source, run, size, bases, age_max).await?.all().await };
-        let index = tokio::select! {
-            index = layers => index?,
+        let windows = async { Upload::begin(series, source, &intent, options).await?.all().await };
+        let (index, uploaded) = tokio::select! {
+            done = windows => done?,
             error = marker.keep() => return Err(error),
         };
-        let layers = index.segments.iter().flat_map(|segment| &segment.layers);
-        let uploaded = layers.filter(|own| own.run == run).map(|own| u64::from(own.len)).sum();
-        let index = Bytes::from(index.encode_to_vec());
-        backup.manifest =
-            Manifest { run, index_sha256: sha256(&index), uploaded, ..backup.manifest };
-        series.data.put(&index_key(run), index).await?;
+        let manifest =
+            Manifest { index_sha256: sha256(&index), uploaded, ..intent.manifest.clone() };
+        series.data.put(&Key::index(run).to_string(), index).await?;
         marker.renew().await?;
-        series.manifests.put(&backup.name, backup.manifest.seal()).await?;
-        Ok(backup)
+        series.manifests.put(&intent.name, seal(options.format, &manifest)).await?;
+        // After a failure, the records expire.
+        let _ = series.forget(|other| other.manifest.snapshot_id == manifest.snapshot_id).await;
+        Ok(Backup { name: intent.name.clone(), manifest })
     };
     let result = work.await;
     // After a failed request the marker is left to expire: the manifest may still arrive.
@@ -106,38 +121,41 @@ struct Upload<'a> {
     source: &'a dyn Source,
     run: u64,
     size: u64,
-    /// The snapshot of the previous backup, and that backup's layers by segment.
-    base: Option<Bytes>,
-    inherited: BTreeMap<u64, Vec<Layer>>,
-    /// The data objects that may be shared. Inherited ones may be too old, or have been deleted.
-    stored: Stored,
+    format: Format,
+    /// The snapshot and the index of the previous backup.
+    base: Option<(Bytes, Index<'a>)>,
+    /// The earlier runs that began to back up the same snapshot.
+    interrupted: Vec<u64>,
+    /// Layers of those runs and of the base may be too old, or have been deleted.
+    inventory: Inventory,
 }
 
 impl<'a> Upload<'a> {
     async fn begin(
         series: &'a Series,
         source: &'a dyn Source,
-        run: u64,
-        size: u64,
-        bases: &[Bytes],
-        age_max: Option<Duration>,
+        intent: &Intent,
+        UploadOptions { bases, age_max, format }: UploadOptions<'_>,
     ) -> Result<Self, BackupError> {
-        let (base, inherited, stored) = Default::default();
-        let full = Self { series, source, run, size, base, inherited, stored };
+        let Manifest { run, size, ref snapshot_id, .. } = intent.manifest;
+        let others = series.unfinished().await?.into_iter().map(|other| other.manifest);
+        let others = others.filter(|other| other.snapshot_id == snapshot_id);
+        let interrupted = Vec::from_iter(others.map(|other| other.run));
+        series.announce(intent).await?;
         let mut earlier = series.list().await?.backups.into_iter().map(|backup| backup.manifest);
         let base = earlier.rfind(|base| bases.contains(&base.snapshot_id) && base.size <= size);
+        let inventory = match base.is_some() || !interrupted.is_empty() {
+            true => series.inventory(age_max).await?,
+            false => Inventory::default(),
+        };
+        let full = Self { series, source, run, size, format, base: None, interrupted, inventory };
         let Some(base) = base else { return Ok(full) };
         // A copyset that was recovered by force may lack the snapshot. A window spans all copysets.
         if source.changes(0..size.min(WINDOW), Some(&base.snapshot_id)).await.is_err() {
             return Ok(full);
         }
-        match inherit(series, &base, age_max).await {
-            Ok((index, stored)) => Ok(Self {
-                base: Some(base.snapshot_id),
-                inherited: index.segments.into_iter().map(|own| (own.number, own.layers)).collect(),
-                stored,
-                ..full
-            }),
+        match inherit(series, &base, &full.inventory).await {
+            Ok(index) => Ok(Self { base: Some((base.snapshot_id, index)), ..full }),
             Err(error @ BackupError::Bucket(BucketError::Request { .. })) => Err(error),
             // A damaged backup must not prevent new ones.
             Err(error) => {
@@ -150,31 +168,103 @@ impl<'a> Upload<'a> {
         }
     }
 
-    async fn all(&self) -> Result<Index, BackupError> {
-        let mut segments = Vec::new();
-        for start in (0..self.size).step_by(WINDOW as usize) {
-            let end = self.size.min(start + WINDOW);
-            let mut changes =
-                by_segment(self.source.changes(start..end, self.base.as_deref()).await?);
-            for (number, _) in self.inherited.range(start / SEGMENT..end.div_ceil(SEGMENT)) {
-                changes.entry(*number).or_default();
-            }
-            let uploads =
-                stream::iter(changes).map(|(number, changed)| self.segment(number, changed));
-            let done: Vec<Segment> =
-                uploads.buffer_unordered(SEGMENTS_IN_FLIGHT).try_collect().await?;
-            segments.extend(done.into_iter().filter(|segment| !segment.layers.is_empty()));
+    /// Returns the encoded index, and the bytes of the layers that were written for this backup.
+    async fn all(&self) -> Result<(Bytes, u64), BackupError> {
+        // Protobuf merges concatenated messages.
+        let mut index = Vec::new();
+        let mut uploaded = 0;
+        for number in 0..self.size.div_ceil(WINDOW) {
+            let Some((reference, window)) = self.window(number).await? else { continue };
+            let own = window.layers().filter(|(key, _)| self.is_own(key.run));
+            uploaded += own.map(|(_, layer)| u64::from(layer.len)).sum::<u64>();
+            index.extend(match self.format {
+                Format::Flat => window.encode_to_vec(),
+                Format::Windowed => {
+                    StoredIndex { segments: Vec::new(), windows: vec![reference] }.encode_to_vec()
+                }
+            });
         }
-        segments.sort_by_key(|segment| segment.number);
-        Ok(Index { segments })
+        Ok((index.into(), uploaded))
     }
 
-    async fn segment(&self, number: u64, mut changed: Ranges) -> Result<Segment, BackupError> {
+    fn is_own(&self, run: u64) -> bool {
+        run == self.run || self.interrupted.contains(&run)
+    }
+
+    /// Stores a window, unless an interrupted run has. `None` if it has no data.
+    async fn window(&self, number: u64) -> Result<Option<(WindowRef, Window)>, BackupError> {
+        let within = number * WINDOW..self.size.min((number + 1) * WINDOW);
+        (self.series.progress)(within.start, self.size);
+        let (base, inherited) = match &self.base {
+            Some((snapshot, index)) => (Some(&snapshot[..]), index.window(number).await?),
+            None => (None, Window::default()),
+        };
+        for run in &self.interrupted {
+            if let Some(finished) = self.finished_window(*run, number, &inherited).await? {
+                return Ok(Some(finished));
+            }
+        }
+        let mut changes = by_segment(self.source.changes(within, base).await?);
+        for segment in &inherited.segments {
+            changes.entry(segment.number).or_default();
+        }
+        let uploads = stream::iter(changes)
+            .map(|(number, changed)| self.segment(number, inherited.layers_of(number), changed));
+        let mut segments: Vec<Segment> =
+            uploads.buffer_unordered(SEGMENTS_IN_FLIGHT).try_collect().await?;
+        segments.retain(|segment| !segment.layers.is_empty());
+        if segments.is_empty() {
+            return Ok(None);
+        }
+        segments.sort_by_key(|segment| segment.number);
+        let window = Window { segments };
+        let sealed = seal(Format::Windowed, &window);
+        let reference = reference(self.run, number, &sealed, &window);
+        self.series.data.put(&Key::window(self.run, number).to_string(), sealed).await?;
+        Ok(Some((reference, window)))
+    }
+
+    /// The window as an interrupted run has stored it, if all its layers are usable. Those of other
+    /// runs must be among the `inherited` ones, because only the base keeps them from being
+    /// collected.
+    async fn finished_window(
+        &self,
+        run: u64,
+        number: u64,
+        inherited: &Window,
+    ) -> Result<Option<(WindowRef, Window)>, BackupError> {
+        let key = Key::window(run, number);
+        if !self.inventory.is_shareable(key) {
+            return Ok(None);
+        }
+        let sealed = match self.series.data.get(&key.to_string(), is_intact).await {
+            Ok(Some(sealed)) => sealed,
+            Err(error @ BucketError::Request { .. }) => return Err(error.into()),
+            Ok(None) | Err(_) => return Ok(None),
+        };
+        let has_usable_layers = |segment: &Segment| {
+            segment.layers.iter().all(|layer| {
+                self.inventory.is_shareable(Key::layer(layer.run, segment.number))
+                    && (layer.run == run || inherited.layers_of(segment.number).contains(layer))
+            })
+        };
+        let window = unseal::<Window>(&sealed, self.series.path(key)).ok().filter(|window| {
+            window.is_valid(number, self.size) && window.segments.iter().all(has_usable_layers)
+        });
+        Ok(window.map(|window| (reference(run, number, &sealed, &window), window)))
+    }
+
+    async fn segment(
+        &self,
+        number: u64,
+        inherited: &[Layer],
+        mut changed: Ranges,
+    ) -> Result<Segment, BackupError> {
         let whole = number * SEGMENT..self.size.min((number + 1) * SEGMENT);
         (self.series.progress)(whole.start, self.size);
-        let mut layers = self.inherited.get(&number).cloned().unwrap_or_default();
+        let mut layers = inherited.to_vec();
         let is_intact =
-            layers.iter().all(|old| self.stored.contains_key(&layer_key(old.run, number)));
+            layers.iter().all(|old| self.inventory.is_shareable(Key::layer(old.run, number)));
         if changed.is_empty() && is_intact {
             return Ok(Segment { number, layers });
         }
@@ -191,31 +281,31 @@ impl<'a> Upload<'a> {
         let data = layer::encode(&reads.buffered(READS_IN_FLIGHT).try_collect::<Vec<_>>().await?);
         if !(layers.is_empty() && layer::stores_nothing(&data)) {
             layers.push(Layer { run: self.run, len: data.len() as u32, sha256: sha256(&data) });
-            self.series.data.put(&layer_key(self.run, number), data).await?;
+            self.series.data.put(&Key::layer(self.run, number).to_string(), data).await?;
         }
         Ok(Segment { number, layers })
     }
 }
 
-/// The index of the previous backup, and the objects that a new backup may share with it.
-async fn inherit(
-    series: &Series,
+fn reference(run: u64, number: u64, sealed: &[u8], window: &Window) -> WindowRef {
+    WindowRef { number, run, sha256: sha256(sealed), segment_count: window.segments.len() as u32 }
+}
+
+/// The index of the previous backup, if all its windows and its oldest layers are readable.
+async fn inherit<'a>(
+    series: &'a Series,
     base: &Manifest,
-    age_max: Option<Duration>,
-) -> Result<(Index, Stored), BackupError> {
-    let (index, mut stored) = (series.index(base).await?, series.stored().await?);
-    let missing = index.layers().filter(|(key, _)| !stored.contains_key(key)).count();
+    inventory: &Inventory,
+) -> Result<Index<'a>, BackupError> {
+    let index = Index::read(series, base).await?;
+    let missing = index.survey(inventory).await?.count;
     if missing > 0 {
         (series.warn)(format!(
             "{missing} objects of the previous backup of {} are missing and are uploaded again: check that no lifecycle rule expires them",
             series.name
         ));
     }
-    if let Some(age_max) = age_max {
-        stored.retain(|_, written| written.elapsed().unwrap_or_default() < age_max);
-    }
-    series.read_oldest(&index, &stored).await?;
-    Ok((index, stored))
+    Ok(index)
 }
 
 fn by_segment(ranges: Ranges) -> BTreeMap<u64, Ranges> {

@@ -10,10 +10,11 @@ use curve_client::{
     VolumeOptions,
 };
 use curve_types::VolumeId;
+use curve_wire::feature_level::Feature;
 use curve_wire::proto;
 
-use crate::format::random_run;
-use crate::upload::{Source, upload};
+use crate::format::{Format, Intent, random_run};
+use crate::upload::{Source, UploadOptions, upload};
 use crate::{Backup, BackupError, Manifest, Series};
 
 /// A transfer of hours should outlast a restart of the cluster.
@@ -34,6 +35,9 @@ pub struct BackupOptions {
 }
 
 /// Backs up a snapshot under its name, or a volume through a new snapshot.
+///
+/// An interrupted backup of the volume is finished first. If it was made for another request, it
+/// shows an earlier state, so a new backup follows and is incremental to it.
 pub async fn back_up(
     mds: &MdsClient,
     series: &Series,
@@ -42,24 +46,75 @@ pub async fn back_up(
 ) -> Result<Backup, BackupError> {
     let found = mds.get_volume(source).await?;
     if let Some(info) = &found.snapshot {
-        return back_up_snapshot(mds, series, &found, &info.name, options).await;
+        return back_up_snapshot(mds, series, &found, &info.name, options, None).await;
     }
-    let earlier = series.list().await?.backups;
-    let mut earlier = earlier.iter().filter(|backup| backup.manifest.volume_id == found.id);
+    let mut earlier = series.list().await?.backups;
+    earlier.retain(|backup| backup.manifest.volume_id == found.id);
     let is_same =
         |backup: &&Backup| Some(&backup.manifest.request_id) == options.request_id.as_ref();
-    if let Some(done) = earlier.clone().find(is_same) {
+    if let Some(done) = earlier.iter().find(is_same) {
         return Ok(done.clone());
     }
     let (volume, prefix) = (id_of(&found.id), &options.snapshot_prefix);
+    let resumed = resume(mds, series, volume, earlier.last(), options).await?;
     // Failing runs must not pile up snapshots.
-    let base = earlier.next_back().map(|backup| &backup.manifest.snapshot_id);
+    let base = resumed.as_ref().or(earlier.last()).map(|backup| &backup.manifest.snapshot_id);
     release_snapshots(mds, volume, prefix, base).await?;
+    if let Some(done) = resumed.as_ref().filter(is_same) {
+        return Ok(done.clone());
+    }
     let name = format!("{prefix}{}", options.name);
     let snapshot = mds.create_snapshots([(volume.into(), name)]).await?.pop().unwrap_or_default();
-    let backup = back_up_snapshot(mds, series, &snapshot, &options.name, options).await?;
+    let resumed = resumed.as_ref();
+    let backup = back_up_snapshot(mds, series, &snapshot, &options.name, options, resumed).await?;
     release_snapshots(mds, volume, prefix, Some(&snapshot.id)).await?;
     Ok(backup)
+}
+
+/// Finishes an interrupted backup of the volume that is newer than `latest` and still has its
+/// snapshot.
+async fn resume(
+    mds: &MdsClient,
+    series: &Series,
+    volume: VolumeId,
+    latest: Option<&Backup>,
+    options: &BackupOptions,
+) -> Result<Option<Backup>, BackupError> {
+    let intents = series.unfinished().await?;
+    let snapshots = mds.all_snapshots(Some(volume.into())).await?;
+    let found = resumable(&intents, &snapshots, latest, &options.snapshot_prefix);
+    let Some((Intent { name, manifest, is_full }, snapshot)) = found else { return Ok(None) };
+    (series.warn)(format!("resuming the interrupted backup {}@{name}", series.name));
+    let options = BackupOptions {
+        full: options.full || *is_full,
+        request_id: Some(manifest.request_id.clone()),
+        ..options.clone()
+    };
+    match back_up_snapshot(mds, series, snapshot, name, &options, None).await {
+        // An unreadable snapshot must not prevent new backups.
+        Err(BackupError::Volume(error)) if !matches!(error, BlockError::Unavailable { .. }) => {
+            (series.warn)(format!("giving up the backup {}@{name}: {error}", series.name));
+            series.forget(|intent| intent.manifest.snapshot_id == snapshot.id).await?;
+            Ok(None)
+        }
+        finished => finished.map(Some),
+    }
+}
+
+/// The newest of `intents` that is newer than `latest` and whose snapshot was taken for it.
+pub fn resumable<'a>(
+    intents: &'a [Intent],
+    snapshots: &'a [proto::Volume],
+    latest: Option<&Backup>,
+    prefix: &str,
+) -> Option<(&'a Intent, &'a proto::Volume)> {
+    let latest = latest.map(|backup| backup.manifest.created_unix_ms);
+    let newer = intents.iter().filter(|intent| Some(intent.manifest.created_unix_ms) > latest);
+    newer.rev().find_map(|intent| {
+        let snapshot = snapshots.iter().find(|found| found.id == intent.manifest.snapshot_id)?;
+        let name = snapshot.snapshot.as_ref()?.name.strip_prefix(prefix)?;
+        (name == intent.name).then_some((intent, snapshot))
+    })
 }
 
 async fn release_snapshots(
@@ -82,12 +137,15 @@ async fn release_snapshots(
     Ok(())
 }
 
+/// `resumed` is a backup that this call of `back_up` has finished. A full backup may share its
+/// data.
 async fn back_up_snapshot(
     mds: &MdsClient,
     series: &Series,
     snapshot: &proto::Volume,
     name: &str,
     options: &BackupOptions,
+    resumed: Option<&Backup>,
 ) -> Result<Backup, BackupError> {
     let replaces = match find_existing(series, name, &snapshot.id, options).await? {
         Existing::Done(backup) => return Ok(backup),
@@ -96,8 +154,17 @@ async fn back_up_snapshot(
     };
     let volume_id = snapshot.snapshot.clone().unwrap_or_default().volume_id;
     let siblings = optional(mds.all_snapshots(Some(id_of(&volume_id).into())).await)?;
-    let siblings = siblings.into_iter().flatten().filter(|_| !options.full);
-    let bases: Vec<Bytes> = siblings.map(|sibling| sibling.id).collect();
+    let siblings = Vec::from_iter(siblings.into_iter().flatten().map(|sibling| sibling.id));
+    let has_lost_its_snapshot = |Intent { manifest, .. }: &Intent| {
+        manifest.volume_id == volume_id
+            && manifest.snapshot_id != snapshot.id
+            && !siblings.contains(&manifest.snapshot_id)
+    };
+    series.forget(has_lost_its_snapshot).await?;
+    let bases = match options.full {
+        true => Vec::from_iter(resumed.map(|backup| backup.manifest.snapshot_id.clone())),
+        false => siblings,
+    };
     let manifest = Manifest {
         volume_id,
         snapshot_id: snapshot.id.clone(),
@@ -110,8 +177,12 @@ async fn back_up_snapshot(
     let backup = Backup { name: name.to_owned(), manifest };
     let node = format!("backup.{:016x}", random_run());
     let attach = AttachOptions { node, read_only: true, ..AttachOptions::default() };
-    let work =
-        async |source: &Volume| upload(series, source, backup, &bases, options.data_age_max).await;
+    let work = async |source: &Volume| {
+        let is_windowed = Feature::WindowedBackups.is_enabled_at(source.session().feature_level);
+        let format = if is_windowed { Format::Windowed } else { Format::Flat };
+        let options = UploadOptions { bases: &bases, age_max: options.data_age_max, format };
+        upload(series, source, backup, options).await
+    };
     let backup = attached(mds, snapshot, &attach, work).await?;
     if replaces {
         // After a failure, the next deletion frees the data of the replaced backup.

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use curve_wire::proto;
-use futures::TryStreamExt;
+use futures::{Stream, TryStreamExt};
 use object_store::path::Path;
 use object_store::{Error, ObjectMeta, ObjectStore, ObjectStoreExt};
 
@@ -113,12 +113,17 @@ impl Objects {
 
     /// All objects, at any depth.
     pub async fn list(&self) -> Result<Vec<Object>, BucketError> {
+        self.scan().try_collect().await
+    }
+
+    /// As `list`, with one page of the listing in memory at a time.
+    pub fn scan(&self) -> impl Stream<Item = Result<Object, BucketError>> {
         let describe = |found: ObjectMeta| Object {
             key: self.relative(&found.location),
             modified: found.last_modified.into(),
         };
         let found = self.store.list(Some(&self.root)).map_ok(describe);
-        found.try_collect().await.map_err(|error| self.failed(error))
+        found.map_err(|error| self.failed(error))
     }
 
     /// The immediate subdirectories.

@@ -104,7 +104,8 @@ pub fn run(Args { output, verb }: Args) -> Result<()> {
             Verb::Delete { backup: BackupRef { series, name }, bucket } => {
                 let name =
                     name.with_context(|| format!("backup is \"{series}\": expected SERIES@NAME"))?;
-                let series = Series::new(&bucket.open().await?, series);
+                let series = Series::new(&bucket.open().await?, series)
+                    .with_warnings(|text| eprintln!("warning: {text}"));
                 series.delete(&name).await?;
                 if !series.collect_garbage().await.context("delete the backup's data")? {
                     eprintln!(

@@ -48,6 +48,8 @@ pub enum Feature {
     WritebackWithoutRecall,
     /// Chunkservers store the MDS state in compressed pieces, and a restore logs it in parts.
     LargeStateCopies,
+    /// Backups have format 2, with one index for each window of the volume.
+    WindowedBackups,
     /// Extended attributes count towards quotas.
     XattrQuota,
     /// Inodes record the warm-ups that pin their data outside of the bucket.
@@ -78,6 +80,7 @@ impl Feature {
             | Self::WriteTimes
             | Self::WritebackWithoutRecall
             | Self::LargeStateCopies
+            | Self::WindowedBackups
             | Self::XattrQuota
             | Self::FilePins
             | Self::ResumableSnapshots

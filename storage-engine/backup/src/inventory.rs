@@ -1,0 +1,123 @@
+//! The data objects of a series as compressed bitmaps, since a large volume has millions. Pure.
+
+use std::collections::HashMap;
+use std::time::SystemTime;
+
+use curve_bucket::Object;
+use roaring::RoaringTreemap;
+
+use crate::format::{Key, Part};
+
+/// The bits of a run's objects. Layers have those below the first window's.
+const FIRST_WINDOW_BIT: u64 = 1 << 62;
+const INDEX_BIT: u64 = 1 << 63;
+
+#[derive(Default)]
+pub struct Inventory {
+    runs: HashMap<u64, Run>,
+    /// Keys that Curve does not write.
+    unknown: Vec<String>,
+}
+
+/// The objects of one run. Times are by the server's clock.
+#[derive(Default)]
+struct Run {
+    present: RoaringTreemap,
+    /// The present objects that are too old for a new backup to share.
+    too_old: RoaringTreemap,
+    /// Of the other objects.
+    first_written: Option<SystemTime>,
+    last_written: Option<SystemTime>,
+}
+
+impl Inventory {
+    pub fn insert(&mut self, object: Object, is_too_old: bool) {
+        let Some(key) = Key::parse(&object.key) else { return self.unknown.push(object.key) };
+        let run = self.runs.entry(key.run).or_default();
+        run.present.insert(bit(key.part));
+        run.last_written = run.last_written.max(Some(object.modified));
+        if is_too_old {
+            run.too_old.insert(bit(key.part));
+        } else if run.first_written.is_none_or(|first| object.modified < first) {
+            run.first_written = Some(object.modified);
+        }
+    }
+
+    pub fn contains(&self, key: Key) -> bool {
+        self.runs.get(&key.run).is_some_and(|run| run.present.contains(bit(key.part)))
+    }
+
+    /// Whether a new backup may refer to the object.
+    pub fn is_shareable(&self, key: Key) -> bool {
+        self.contains(key) && !self.runs[&key.run].too_old.contains(bit(key.part))
+    }
+
+    /// When the run wrote the first of its shareable objects.
+    pub fn first_written(&self, run: u64) -> Option<SystemTime> {
+        self.runs.get(&run)?.first_written
+    }
+
+    pub fn last_written(&self, run: u64) -> Option<SystemTime> {
+        self.runs.get(&run)?.last_written
+    }
+
+    pub fn remove(&mut self, key: Key) {
+        if let Some(run) = self.runs.get_mut(&key.run) {
+            run.present.remove(bit(key.part));
+        }
+    }
+
+    /// Returns whether the run had objects.
+    pub fn remove_run(&mut self, run: u64) -> bool {
+        self.runs.remove(&run).is_some_and(|run| !run.present.is_empty())
+    }
+
+    pub fn keys(&self) -> impl Iterator<Item = String> {
+        let known = self.runs.iter().flat_map(|(run, objects)| {
+            objects.present.iter().map(|bit| Key { run: *run, part: part(bit) }.to_string())
+        });
+        known.chain(self.unknown.iter().cloned())
+    }
+}
+
+fn bit(part: Part) -> u64 {
+    match part {
+        Part::Layer(segment) => segment,
+        Part::Window(number) => FIRST_WINDOW_BIT | number,
+        Part::Index => INDEX_BIT,
+    }
+}
+
+fn part(bit: u64) -> Part {
+    match bit {
+        ..FIRST_WINDOW_BIT => Part::Layer(bit),
+        FIRST_WINDOW_BIT..INDEX_BIT => Part::Window(bit - FIRST_WINDOW_BIT),
+        INDEX_BIT.. => Part::Index,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_listed_key_is_returned_as_it_was_spelled() {
+        let run = "00000000000000a1";
+        let parts = ["0", "524287", "window.0", "window.2047", "index"];
+        let unknown = ["007", "+7", "window.", "4611686018427387904", "index/0"];
+        let mut keys = Vec::from_iter(parts.iter().chain(&unknown).map(|it| format!("{run}/{it}")));
+        keys.push("A1/0".to_owned());
+        let mut inventory = Inventory::default();
+        for key in &keys {
+            let object = Object { key: key.clone(), modified: SystemTime::UNIX_EPOCH };
+            inventory.insert(object, key.ends_with("87"));
+        }
+        assert_eq!(Vec::from_iter(inventory.keys()), keys);
+        assert!(!inventory.contains(Key::layer(0xa1, 7)));
+        assert!(inventory.contains(Key::layer(0xa1, 524_287)));
+        assert!(!inventory.is_shareable(Key::layer(0xa1, 524_287)));
+        inventory.remove(Key::layer(0xa1, 0));
+        assert!(inventory.is_shareable(Key::window(0xa1, 0)));
+        assert_eq!(Vec::from_iter(inventory.keys()), keys[1..]);
+    }
+}
