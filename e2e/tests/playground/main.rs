@@ -42,6 +42,7 @@ mod s3_embedded;
 mod s3_options;
 mod scrub;
 mod shared_cache;
+mod silent_mount;
 mod small_files;
 mod snapshot;
 mod space;

@@ -1,22 +1,28 @@
 //! Cache coherence. A mount may cache replies from a partition's leader while its lease lasts.
 //! Before a mutation becomes visible, the leader invalidates the affected cache entries and waits
-//! for each mount to acknowledge, or for its lease to expire.
+//! for each mount to acknowledge, or for its lease to expire. `dependencies` decides which replies
+//! wait for which mounts, and explains why metadata stays linearizable.
 //!
 //! Renewals are long polls: the leader delays the reply until it has invalidations or delegation
-//! recalls to deliver, and the next renewal acknowledges them.
+//! recalls to deliver, and the next renewal acknowledges them. Each lease has its own channels, so
+//! neither step wakes a request that concerns only other mounts.
+
+mod dependencies;
+mod footprint;
 
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::io;
-use std::pin::pin;
 use std::time::Duration;
 
 use curve_types::{Ino, SessionId, VolumeId};
 use curve_wire::file::LEASE;
 use curve_wire::proto::{Dropped, RenewLease};
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
+use self::dependencies::{Blocker, Dependencies};
+pub use self::footprint::{Footprint, Item, ReadTracker};
 use crate::{LOCK_TIMEOUT_NS, ORPHAN_TIMEOUT_NS};
 
 /// Longest delay of a renewal's reply. Well within a lease, so that the next renewal is in time.
@@ -44,8 +50,6 @@ pub const RUNNING_PERIOD: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub struct Leases {
     state: Mutex<State>,
-    /// Signalled when an invalidation is queued or acknowledged.
-    changed: Notify,
 }
 
 #[derive(Default)]
@@ -70,6 +74,7 @@ struct State {
     recent_floor: u64,
     /// Log index of the latest mutation, which may not be visible yet.
     last_mutation: u64,
+    dependencies: Dependencies,
 }
 
 struct Lease {
@@ -82,50 +87,93 @@ struct Lease {
     cached_ranges: HashSet<u64>,
     /// Invalidations and recalls that the mount has not acknowledged.
     pending: VecDeque<Dropped>,
+    /// Wakes the mount's long poll when `pending` grows, or when the lease is dropped.
+    queued: watch::Sender<()>,
+    /// The last invalidation that the mount has acknowledged. Delayed replies watch it.
+    acknowledged: watch::Sender<u64>,
     /// Recalled directories, each with the time of its recall.
     recalls: HashMap<Ino, Instant>,
     /// The mount no longer uses any of its delegations.
     is_last: bool,
 }
 
-impl State {
-    /// When the grace period and all leases with unacknowledged invalidations up to `last` will
-    /// have expired. `None` if there is nothing to wait for.
-    fn wait_deadline(&self, volume: VolumeId, last: u64) -> Option<Instant> {
-        let has_pending = |lease: &&Lease| {
-            let next = lease.pending.front();
-            lease.volume == volume && next.is_some_and(|invalidation| invalidation.number <= last)
-        };
-        let ends = self.leases.values().filter(has_pending).map(|lease| lease.until);
-        ends.chain(self.grace_until).max().filter(|end| *end > Instant::now())
+/// The time for which a reply is held back.
+#[must_use]
+pub struct Delay {
+    blockers: Vec<Blocker>,
+    grace_until: Option<Instant>,
+}
+
+impl Delay {
+    /// Takes no lock of the copyset, and at most the duration of a lease.
+    pub async fn finish(self) {
+        for blocker in self.blockers {
+            blocker.wait().await;
+        }
+        if let Some(until) = self.grace_until.filter(|until| *until > Instant::now()) {
+            sleep_until(until).await;
+        }
+    }
+}
+
+impl Lease {
+    fn new(number: u64, volume: VolumeId, until: Instant) -> Self {
+        Self {
+            number,
+            volume,
+            until,
+            cached: HashSet::new(),
+            cached_ranges: HashSet::new(),
+            pending: VecDeque::new(),
+            queued: watch::Sender::default(),
+            acknowledged: watch::Sender::default(),
+            recalls: HashMap::new(),
+            is_last: false,
+        }
     }
 
-    /// Starts or renews a lease, and returns whether waiters should be woken. `None` if the lease
-    /// is unknown or caches too many inodes.
+    fn queue(&mut self, dropped: Dropped) {
+        self.pending.push_back(dropped);
+        self.queued.send_replace(());
+    }
+
+    fn acknowledge(&mut self, seen: u64) {
+        let count = self.pending.partition_point(|dropped| dropped.number <= seen);
+        if let Some(last) = self.pending.drain(..count).next_back() {
+            self.acknowledged.send_replace(last.number);
+        }
+    }
+
+    /// Blocks until the mount has processed everything that is pending now.
+    fn blocker(&self, session: SessionId) -> Option<Blocker> {
+        Some(Blocker {
+            lease: (session, self.number),
+            number: self.pending.back()?.number,
+            until: self.until,
+            acknowledged: self.acknowledged.subscribe(),
+        })
+    }
+}
+
+impl State {
+    /// Starts or renews a lease, and returns the channel that wakes its long poll. `None` if the
+    /// lease is unknown or caches too many inodes.
     fn renew(
         &mut self,
         volume: VolumeId,
         session: SessionId,
         request: RenewLease,
         until: Instant,
-    ) -> Option<bool> {
+    ) -> Option<watch::Receiver<()>> {
         let RenewLease { number, is_new, seen, is_last } = request;
         let begins = is_new && self.leases.get(&session).is_none_or(|entry| entry.number < number);
         if begins {
             let now = Instant::now();
             self.leases.retain(|_, entry| entry.until + EXPIRED_KEPT_FOR > now);
-            let (cached, pending, recalls) = (HashSet::new(), VecDeque::new(), HashMap::new());
-            let lease = Lease {
-                number,
-                volume,
-                until,
-                cached,
-                cached_ranges: HashSet::new(),
-                pending,
-                recalls,
-                is_last,
-            };
-            self.leases.insert(session, lease);
+            if let Some(mut old) = self.leases.insert(session, Lease::new(number, volume, until)) {
+                // The mount has emptied its cache.
+                old.acknowledge(u64::MAX);
+            }
         }
         let entry = self.leases.get_mut(&session).filter(|entry| entry.number == number)?;
         if entry.cached_ranges.len() >= CACHED_MAX {
@@ -133,9 +181,34 @@ impl State {
         }
         entry.until = entry.until.max(until);
         entry.is_last = is_last;
-        let before = entry.pending.len();
-        entry.pending.retain(|invalidation| invalidation.number > seen);
-        Some(begins || entry.pending.len() < before)
+        entry.acknowledge(seen);
+        Some(entry.queued.subscribe())
+    }
+
+    /// Queues invalidations of `inos` for the other sessions that cache them.
+    fn queue_invalidations(
+        &mut self,
+        volume: VolumeId,
+        session: SessionId,
+        index: u64,
+        inos: &BTreeSet<Ino>,
+    ) -> Vec<Blocker> {
+        let mut blockers = Vec::new();
+        let others = self.leases.iter_mut().filter(|(owner, _)| **owner != session);
+        for (owner, lease) in others.filter(|(_, lease)| lease.volume == volume) {
+            let before = self.last_invalidation;
+            for ino in inos {
+                if lease.cached.remove(ino) || lease.cached_ranges.contains(&(ino.0 / RANGE_LEN)) {
+                    self.last_invalidation += 1;
+                    let number = self.last_invalidation;
+                    lease.queue(Dropped { number, ino: ino.0, index, is_wanted: false });
+                }
+            }
+            if self.last_invalidation > before {
+                blockers.extend(lease.blocker(*owner));
+            }
+        }
+        blockers
     }
 }
 
@@ -200,47 +273,31 @@ impl Leases {
         self.state.lock().serving_since.is_none_or(|since| since.elapsed() < timeout)
     }
 
-    /// Queues invalidations of `inos` for all other sessions. Must be called before the mutation
-    /// becomes visible.
+    /// Queues a mutation's invalidations for all other sessions, and records what depends on them.
+    /// Must be called before the mutation becomes visible, also if it writes nothing.
     pub fn invalidate(
         &self,
         volume: VolumeId,
         session: SessionId,
         index: u64,
-        inos: &BTreeSet<Ino>,
+        footprint: &Footprint,
     ) {
-        let mut state = self.state.lock();
+        let (state, inos) = (&mut *self.state.lock(), &footprint.invalidated);
         state.last_mutation = index;
-        let State { leases, last_invalidation, recent, recent_floor, .. } = &mut *state;
-        recent.extend(inos.iter().map(|ino| (*ino, index)));
-        while recent.len() > RECENT_MAX {
-            *recent_floor = recent.pop_front().map_or(*recent_floor, |(_, index)| index);
+        state.recent.extend(inos.iter().map(|ino| (*ino, index)));
+        while state.recent.len() > RECENT_MAX {
+            let oldest = state.recent.pop_front();
+            state.recent_floor = oldest.map_or(state.recent_floor, |(_, index)| index);
         }
-        if let Some(own) = leases.get_mut(&session).filter(|own| !own.recalls.is_empty()) {
+        if let Some(own) = state.leases.get_mut(&session).filter(|own| !own.recalls.is_empty()) {
             own.recalls.retain(|directory, _| !inos.contains(directory));
         }
-        let before = *last_invalidation;
-        for (_, lease) in leases.iter_mut().filter(|(owner, _)| **owner != session) {
-            for ino in inos.iter().filter(|_| lease.volume == volume) {
-                if lease.cached.remove(ino) || lease.cached_ranges.contains(&(ino.0 / RANGE_LEN)) {
-                    *last_invalidation += 1;
-                    let number = *last_invalidation;
-                    lease.pending.push_back(Dropped {
-                        number,
-                        ino: ino.0,
-                        index,
-                        is_wanted: false,
-                    });
-                }
-            }
-        }
-        // Drop long-expired leases with a large backlog. Their mounts must start new ones.
         let now = Instant::now();
+        let blockers = state.queue_invalidations(volume, session, index, inos);
+        state.dependencies.on_mutation(now, volume, footprint, &blockers);
+        // Drop long-expired leases with a large backlog. Their mounts must start new ones.
         let is_recent = |lease: &Lease| lease.until + REVOKE_AFTER > now;
-        leases.retain(|_, lease| lease.pending.len() <= RECENT_MAX || is_recent(lease));
-        if *last_invalidation > before {
-            self.changed.notify_waiters();
-        }
+        state.leases.retain(|_, lease| lease.pending.len() <= RECENT_MAX || is_recent(lease));
     }
 
     /// Registers that a mount caches `inos` as of log index `index`. Returns false if it must not,
@@ -284,30 +341,29 @@ impl Leases {
             // The mount may keep using its cache until the lease expires.
             *grace_until = (*grace_until).max(Some(lease.until));
             leases.remove(&session);
-            self.changed.notify_waiters();
             return false;
         }
         if is_new {
             *last_invalidation += 1;
             let (number, ino, index) = (*last_invalidation, directory.0, *last_mutation);
-            lease.pending.push_back(Dropped { number, ino, index, is_wanted: true });
-            self.changed.notify_waiters();
+            lease.queue(Dropped { number, ino, index, is_wanted: true });
         }
         true
     }
 
-    /// Waits until no mount can use a cache entry invalidated so far in this file system.
-    pub async fn wait_for_invalidations(&self, volume: VolumeId) {
-        let last = self.state.lock().last_invalidation;
-        loop {
-            let mut changed = pin!(self.changed.notified());
-            changed.as_mut().enable();
-            let Some(end) = self.state.lock().wait_deadline(volume, last) else { return };
-            tokio::select! {
-                () = changed => {}
-                () = sleep_until(end) => {}
-            }
-        }
+    /// The delay of a reply that reveals `items`. Call it after reading them.
+    pub fn delay_for(&self, volume: VolumeId, items: &[Item]) -> Delay {
+        let state = self.state.lock();
+        let blockers = state.dependencies.blockers_of(Instant::now(), volume, items);
+        Delay { blockers, grace_until: state.grace_until }
+    }
+
+    /// A delay until all invalidations and recalls so far in this file system have arrived.
+    pub fn delay_for_all(&self, volume: VolumeId) -> Delay {
+        let state = self.state.lock();
+        let leases = state.leases.iter().filter(|(_, lease)| lease.volume == volume);
+        let blockers = leases.filter_map(|(session, lease)| lease.blocker(*session)).collect();
+        Delay { blockers, grace_until: state.grace_until }
     }
 
     /// Starts or renews a lease. `received_at` must not be later than the leadership check.
@@ -319,13 +375,8 @@ impl Leases {
         request: RenewLease,
         received_at: Instant,
     ) -> Option<Vec<Dropped>> {
-        let should_wake = self.state.lock().renew(volume, session, request, received_at + LEASE)?;
-        if should_wake {
-            self.changed.notify_waiters();
-        }
+        let mut queued = self.state.lock().renew(volume, session, request, received_at + LEASE)?;
         loop {
-            let mut changed = pin!(self.changed.notified());
-            changed.as_mut().enable();
             let pending: Vec<_> = {
                 let state = self.state.lock();
                 let entry =
@@ -334,161 +385,18 @@ impl Leases {
             };
             // The mount is waiting for a new lease, so reply at once.
             let may_wait = pending.is_empty() && !request.is_new;
-            if !may_wait || timeout_at(received_at + LONG_POLL_MAX, changed).await.is_err() {
+            if !may_wait {
                 return Some(pending);
+            }
+            match timeout_at(received_at + LONG_POLL_MAX, queued.changed()).await {
+                Ok(Ok(())) => {}
+                // The lease was dropped.
+                Ok(Err(_)) => return None,
+                Err(_) => return Some(pending),
             }
         }
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const ONE: SessionId = SessionId(1);
-    const OTHER: SessionId = SessionId(2);
-
-    fn inos(numbers: &[u64]) -> BTreeSet<Ino> {
-        numbers.iter().copied().map(Ino).collect()
-    }
-
-    async fn renew(leases: &Leases, request: RenewLease) -> Option<Vec<Dropped>> {
-        leases.renew(VolumeId::default(), ONE, request, Instant::now()).await
-    }
-
-    /// Session `ONE` has a lease and caches inode 5 as of index 10.
-    async fn cached() -> Leases {
-        let leases = Leases::default();
-        leases.observe_term(1, true, || Ok(10)).expect("read");
-        tokio::time::advance(LEASE).await;
-        let begun =
-            renew(&leases, RenewLease { number: 1, is_new: true, ..RenewLease::default() }).await;
-        assert_eq!(begun, Some(vec![]));
-        assert!(leases.register(ONE, 1, 10, &inos(&[5])));
-        leases
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_mutation_waits_for_its_invalidations_to_be_acknowledged() {
-        let leases = cached().await;
-        leases.invalidate(VolumeId::default(), ONE, 11, &inos(&[5]));
-        leases.invalidate(VolumeId::default(), OTHER, 12, &inos(&[6]));
-        let began = Instant::now();
-        leases.wait_for_invalidations(VolumeId::default()).await;
-        assert_eq!(Instant::now(), began, "no other mount cached them");
-
-        let request = RenewLease { number: 1, ..RenewLease::default() };
-        let delivered = async {
-            let delivered = renew(&leases, request).await.expect("its lease");
-            assert_eq!((delivered.len(), delivered[0].ino, delivered[0].index), (1, 5, 13));
-            let seen = delivered[0].number;
-            let next = renew(&leases, RenewLease { seen, ..request });
-            assert_eq!(next.await, Some(vec![]));
-        };
-        let changed = async {
-            leases.invalidate(VolumeId::default(), OTHER, 13, &inos(&[5]));
-            leases.wait_for_invalidations(VolumeId::default()).await;
-            assert_eq!(Instant::now(), began, "it was told at once");
-        };
-        tokio::join!(delivered, changed);
-        // The mount stops responding.
-        let renewed = Instant::now() - LONG_POLL_MAX;
-        assert!(leases.register(ONE, 1, 13, &inos(&[5])));
-        leases.invalidate(VolumeId::default(), OTHER, 14, &inos(&[5]));
-        leases.wait_for_invalidations(VolumeId::default()).await;
-        assert_eq!(Instant::now(), renewed + LEASE);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_delegation_is_revoked_only_from_an_unresponsive_mount() {
-        let leases = cached().await;
-        assert!(leases.recall(ONE, Ino(5)) && leases.recall(ONE, Ino(5)));
-        let request = RenewLease { number: 1, ..RenewLease::default() };
-        let delivered = renew(&leases, request).await.expect("its lease");
-        let [Dropped { number: seen, ino: 5, is_wanted: true, .. }] = delivered[..] else {
-            panic!("{delivered:?}")
-        };
-        let renewed = RenewLease { seen, ..request };
-        assert!(leases.recall(ONE, Ino(5)));
-        assert_eq!(renew(&leases, renewed).await, Some(vec![]), "it was told once");
-        tokio::time::advance(LEASE + REVOKE_AFTER).await;
-        assert!(!leases.recall(ONE, Ino(5)), "it is silent");
-        assert_eq!(renew(&leases, renewed).await, None, "what it had is another's");
-
-        let begin = RenewLease { number: 2, is_new: true, ..RenewLease::default() };
-        renew(&leases, begin).await;
-        assert!(leases.recall(ONE, Ino(5)), "it is back");
-        for _ in 0..100 {
-            leases.invalidate(VolumeId::default(), ONE, 11, &inos(&[5]));
-            tokio::time::advance(RECALL_TIMEOUT / 2).await;
-            renew(&leases, RenewLease { number: 2, seen: u64::MAX, ..request }).await;
-            assert!(leases.recall(ONE, Ino(5)), "it still tells what it has done there");
-        }
-        tokio::time::advance(RECALL_TIMEOUT).await;
-        renew(&leases, RenewLease { number: 2, seen: u64::MAX, ..request }).await;
-        assert!(!leases.recall(ONE, Ino(5)), "it does not give it back");
-        renew(&leases, RenewLease { number: 3, is_last: true, ..begin }).await;
-        assert!(!leases.recall(ONE, Ino(5)), "it has nothing");
-
-        leases.observe_term(2, true, || Ok(20)).expect("read");
-        assert!(leases.recall(ONE, Ino(5)), "the new leader has not heard of it yet");
-        tokio::time::advance(LEASE + REVOKE_AFTER).await;
-        assert!(!leases.recall(ONE, Ino(5)));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn stale_replies_and_superseded_leases_are_not_cacheable() {
-        let leases = cached().await;
-        leases.invalidate(VolumeId::default(), OTHER, 11, &inos(&[7]));
-        assert!(!leases.register(ONE, 1, 10, &inos(&[6, 7])));
-        assert!(leases.register(ONE, 1, 10, &inos(&[6])));
-        assert!(leases.register(ONE, 1, 11, &inos(&[7])));
-        assert!(
-            !leases.register(ONE, 2, 11, &inos(&[7]))
-                && !leases.register(OTHER, 1, 11, &inos(&[7]))
-        );
-        assert!(!leases.register(ONE, 1, 9, &inos(&[6])), "before the leader led");
-        // A delayed request must not restart a superseded lease.
-        let begin = |number| RenewLease { number, is_new: true, ..RenewLease::default() };
-        assert_eq!(renew(&leases, begin(3)).await, Some(vec![]));
-        assert_eq!(renew(&leases, begin(2)).await, None);
-        assert!(leases.register(ONE, 3, 11, &inos(&[7])));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn the_lock_grace_lasts_a_minute_from_the_first_request_served_after_an_outage() {
-        let leases = cached().await;
-        let elected = |leases: &Leases| leases.observe_term(2, true, || Ok(10)).expect("read");
-        leases.note_served();
-        for interrupt in [elected, Leases::note_outage] {
-            interrupt(&leases);
-            for (seconds, is_in_grace) in [(600, true), (59, true), (1, false)] {
-                for _ in 0..seconds {
-                    tokio::time::advance(Duration::from_secs(1)).await;
-                    leases.note_running();
-                }
-                leases.note_served();
-                assert_eq!(leases.is_in_lock_grace(), is_in_grace, "after {seconds} s");
-            }
-        }
-        tokio::time::advance(Duration::from_secs(100)).await;
-        leases.note_served();
-        assert!(leases.is_in_lock_grace(), "the process was stopped");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_new_leader_waits_for_the_previous_leases_to_expire() {
-        let leases = cached().await;
-        leases.observe_term(1, true, || Ok(20)).expect("read");
-        leases.wait_for_invalidations(VolumeId::default()).await;
-        let began = Instant::now();
-        // This mutation is not visible yet.
-        leases.invalidate(VolumeId::default(), OTHER, 21, &inos(&[5]));
-        leases.observe_term(3, true, || Ok(20)).expect("read");
-        assert!(!leases.register(ONE, 1, 20, &inos(&[5])));
-        leases.wait_for_invalidations(VolumeId::default()).await;
-        assert_eq!(Instant::now(), began + LEASE);
-        let request = RenewLease { number: 1, ..RenewLease::default() };
-        assert_eq!(renew(&leases, request).await, None, "the lease must be restarted");
-    }
-}
+mod tests;

@@ -23,10 +23,10 @@ use prost::Message;
 
 use crate::deadlocks::WaitGraph;
 use crate::fetch_claims::FetchClaims;
-use crate::leases::Leases;
+use crate::leases::{Footprint, Item, Leases, ReadTracker};
 use crate::orphan_reports::OrphanReports;
 use crate::table::{Effect, IncomingTable, IncrementalParts, SnapshotParts, Table, Tables};
-use crate::{Key, Outcome, execute_command};
+use crate::{Outcome, execute_command};
 
 /// State shared between the state machine and the request handlers.
 #[derive(Clone)]
@@ -201,13 +201,11 @@ fn apply_mutation(
     // Keep the cached replies while other mutations are in flight: duplicates may still arrive.
     let ends_session =
         matches!(mutation.kind, Some(Kind::EndSession(_))) && writer.floor == writer.seq;
-    let Outcome { reply, written, last_allocated } = execute_command(&records, mutation, next_ino)?;
+    let tracker = ReadTracker::new(&records);
+    let Outcome { reply, written, last_allocated } = execute_command(&tracker, mutation, next_ino)?;
     let reply = Bytes::from(MutationReply { index, ..reply }.encode_to_vec());
-    let is_cacheable = |key: &Key| {
-        matches!(key, Key::Inode(_) | Key::Xattrs(_) | Key::Entries(..) | Key::Part(..))
-    };
-    let inos = written.keys().filter(|key| is_cacheable(key)).map(Key::ino).collect();
-    leases.invalidate(volume, writer.session, index, &inos);
+    let footprint = Footprint::new(tracker.into_items(), &written, Item::reply_to(writer));
+    leases.invalidate(volume, writer.session, index, &footprint);
     let effect = Effect { inode: last_allocated, written, reply: reply.clone(), ends_session };
     table.write(index, volume, writer, effect)?;
     Ok(Ok(reply))

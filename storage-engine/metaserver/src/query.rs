@@ -51,6 +51,29 @@ pub fn subject(query: &Query) -> Option<Ino> {
     }
 }
 
+/// Whether a reply can reveal a change of any inode, for example by omitting a deleted record.
+/// Garbage collection depends on this: no mount may still cache a slice of a block that is listed.
+pub fn is_scan(query: &Query) -> bool {
+    !matches!(
+        query.kind,
+        Some(
+            Kind::LookUp(_)
+                | Kind::Attributes(_)
+                | Kind::List(_)
+                | Kind::Target(_)
+                | Kind::Xattr(_)
+                | Kind::XattrNames(_)
+                | Kind::Read(_)
+                | Kind::Lock(_)
+                | Kind::UnnamedOf(_)
+                | Kind::Quota(_)
+                | Kind::QuotaShare(_)
+                | Kind::Cached(_)
+                | Kind::FilePins(_)
+        )
+    )
+}
+
 /// A session's cached replies. An agent that resumes the mount must give the kernel the same
 /// results.
 pub fn cached_replies(
@@ -77,9 +100,16 @@ pub fn cached_replies(
     Ok(QueryReply { answered, last_change, ..QueryReply::default() })
 }
 
-/// Runs a query against a snapshot of a partition.
+/// A page of all inodes, whether or not they are locked or delegated.
+pub fn inodes(stored: &Partition, from: u64) -> Result<QueryReply, Abort> {
+    let inos = stored.inodes(Ino(from), ENTRIES_MAX)?;
+    let inodes = inos.into_iter().map(|ino| stored_attributes(stored, ino));
+    Ok(QueryReply { inodes: inodes.collect::<Result<_, _>>()?, ..QueryReply::default() })
+}
+
+/// Runs any other query against a snapshot of a partition.
 pub fn run_query(
-    stored: &Partition,
+    stored: &dyn Records,
     query: Query,
     conditions: Conditions,
 ) -> Result<QueryReply, Abort> {
@@ -119,6 +149,7 @@ pub fn run_query(
             }
         }
         Kind::Answered(_)
+        | Kind::Inodes(_)
         | Kind::Renew(_)
         | Kind::ReportedOrphans(_)
         | Kind::LockWait(_)
@@ -128,13 +159,6 @@ pub fn run_query(
         Kind::Cached(request) => return list_cached(partition, now_ns(), &request),
         Kind::FilePins(request) => reply.file_pins = file_pins(partition, &request.inos)?,
         Kind::Trashes(from) => reply.blocks = trash::list(partition, from, BLOCKS_MAX)?,
-        Kind::Inodes(from) => {
-            let inos = stored.inodes(Ino(from), ENTRIES_MAX)?;
-            reply.inodes = inos
-                .into_iter()
-                .map(|ino| stored_attributes(stored, ino))
-                .collect::<Result<_, _>>()?;
-        }
         Kind::Quota(ino) => reply.ino = quota_of(partition, Ino(ino))?,
         Kind::QuotaShare(ino) => reply.quota_share = quota_share(partition, Ino(ino))?,
         Kind::Unfinished(age_s) => reply.intents = unfinished(stored, seconds_ago(age_s))?,

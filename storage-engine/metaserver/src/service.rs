@@ -11,9 +11,9 @@ use tokio::time::Instant;
 use bytes::Bytes;
 use curve_diskserver::{authorize, leader};
 use curve_raft::{GroupHandle, RaftHost, in_thread};
-use curve_types::{ChunkKey, CopysetId, Ino, SessionId};
+use curve_types::{ChunkKey, CopysetId, Ino, SessionId, VolumeId};
 use curve_wire::auth::Principal;
-use curve_wire::chunk::{ChunkError, Command, KIND_PROPOSE, decode_reply, encode_reply};
+use curve_wire::chunk::{ChunkError, Command, KIND_PROPOSE, Writer, decode_reply, encode_reply};
 use curve_wire::file::{BATCH_MUTATIONS_MAX, KIND_QUERY, QueryRequest, now_ns};
 use curve_wire::frame::Frame;
 use curve_wire::proto::{
@@ -29,10 +29,11 @@ use prost::Message;
 use crate::admission::{self, ShortCopysets};
 use crate::delegation::owner;
 use crate::file_locks::is_contended;
+use crate::leases::{Delay, Item, ReadTracker};
 use crate::machine::Replica;
-
-use crate::query::{Conditions, cached_replies, run_query, subject};
+use crate::query::{Conditions, cached_replies, inodes, is_scan, run_query, subject};
 use crate::space::Space;
+use crate::table::Table;
 use crate::transaction::Abort;
 use crate::{Errno, inline};
 
@@ -163,7 +164,7 @@ impl FileService {
             if let Some(MutationKind::EndSession(_)) = mutation.kind {
                 replica.orphan_reports.lock().on_idle(range.key, writer.session);
             }
-            origin = Some((range.key.volume, writer.session, mutation.lease));
+            origin = Some((range.key.volume, *writer, mutation.lease));
             may_be_refused = !admission::has_invalid_xattr_name(&mutation);
             let mut mutation = Mutation { silent: 0, ..mutation };
             if let Some(MutationKind::Want(directory)) = mutation.kind
@@ -202,14 +203,15 @@ impl FileService {
         replica.observe_term(&group, false).map_err(|error| read_failed(copyset, &error))?;
         let reply = leader::propose(&group, header, payload.into()).await;
         let reply = observe_outcome(&group, &replica, reply)?;
-        let Some((volume, session, lease)) = origin else { return Ok(reply) };
-        for delegated in to_recall {
-            replica.leases.recall(session, delegated);
-        }
+        let Some((volume, writer, lease)) = origin else { return Ok(reply) };
+        let delay = delay_for_mutation(&replica, volume, &writer, &to_recall);
         let reply = if may_be_refused { report_refusals(reply) } else { reply };
-        let reply =
-            if lease == 0 { reply } else { register_in_lease(&replica, session, lease, reply) };
-        replica.leases.wait_for_invalidations(volume).await;
+        let reply = if lease == 0 {
+            reply
+        } else {
+            register_in_lease(&replica, writer.session, lease, reply)
+        };
+        delay.finish().await;
         Ok(reply)
     }
 
@@ -290,49 +292,35 @@ impl FileService {
         }
         let number =
             u16::try_from(request.partition.index.0).map_err(|_| ChunkError::BadRequest)?;
-        let (table, lease) = (replica.table(), request.query.lease);
+        let (table, session, lease) = (replica.table(), request.session, request.query.lease);
         if let Some(reply) =
             self.update_leader_state(copyset, &replica, &request, received_at).await
         {
             return Ok(reply);
         }
         self.queries.inc();
-        let subject = subject(&request.query);
+        let (subject, is_scan) = (subject(&request.query), is_scan(&request.query));
         let is_point_read =
             matches!(request.query.kind, Some(Kind::LookUp(_) | Kind::Attributes(_)));
         let conditions = self.conditions(&replica, &request);
-        let find = move || {
-            let partition = table.partition(volume, number).for_session(request.session);
-            let index = partition.applied().map_err(Abort::Read)?;
-            let found = match request.query.kind {
-                Some(Kind::Answered(_)) => cached_replies(&table, volume, request.session),
-                _ => run_query(&partition, request.query, conditions),
-            };
-            let refused =
-                |errno: Errno| QueryReply { errno: errno.0 as u32, index, ..QueryReply::default() };
-            match found {
-                Err(Abort::Refused(errno)) => Ok(refused(errno)),
-                Err(Abort::Delegated(ino)) => {
-                    Ok(QueryReply { delegated: ino.0, ..refused(Errno::EBUSY) })
-                }
-                Err(Abort::Locked(held_by)) => Ok(QueryReply { held_by, ..refused(Errno::EBUSY) }),
-                found => found.map(|reply| QueryReply { index, ..reply }),
-            }
-        };
+        let find = move || read_records(&table, number, request, conditions);
         // Point reads run inline, as they do for mutations: a thread handoff would cost more.
         match if is_point_read { find() } else { in_thread(find).await } {
-            Ok(mut reply) => {
+            Ok((mut reply, read)) => {
                 if lease != 0 {
                     let listed = reply.entries.iter().filter_map(|entry| entry.attributes.as_ref());
                     let shown = reply.attributes.iter().chain(listed).map(|shown| Ino(shown.ino));
                     let inos = shown.chain(subject).collect();
-                    let leases = &replica.leases;
-                    reply.is_leased = leases.register(request.session, lease, reply.index, &inos);
+                    reply.is_leased = replica.leases.register(session, lease, reply.index, &inos);
                 }
-                replica.leases.wait_for_invalidations(volume).await;
+                let delay = match is_scan {
+                    true => replica.leases.delay_for_all(volume),
+                    false => replica.leases.delay_for(volume, &read),
+                };
+                delay.finish().await;
                 Ok(reply)
             }
-            // `find` has turned these into replies.
+            // `read_records` has turned these into replies.
             Err(Abort::Refused(_) | Abort::Delegated(_) | Abort::Locked(_) | Abort::Reserved) => {
                 Err(ChunkError::BadRequest)
             }
@@ -341,6 +329,49 @@ impl FileService {
             Err(Abort::Read(error)) => Err(read_failed(copyset, &error)),
         }
     }
+}
+
+/// Runs a query on a snapshot of a partition. Also returns what it has read.
+fn read_records(
+    table: &Table,
+    number: u16,
+    request: QueryRequest,
+    conditions: Conditions,
+) -> Result<(QueryReply, Vec<Item>), Abort> {
+    let volume = request.partition.volume;
+    let partition = table.partition(volume, number).for_session(request.session);
+    let index = partition.applied().map_err(Abort::Read)?;
+    let tracker = ReadTracker::new(&partition);
+    let found = match request.query.kind {
+        Some(Kind::Answered(_)) => cached_replies(table, volume, request.session),
+        Some(Kind::Inodes(from)) => inodes(&partition, from),
+        _ => run_query(&tracker, request.query, conditions),
+    };
+    let refused = |errno: Errno| QueryReply { errno: errno.0 as u32, ..QueryReply::default() };
+    let reply = match found {
+        Err(Abort::Refused(errno)) => refused(errno),
+        Err(Abort::Delegated(ino)) => QueryReply { delegated: ino.0, ..refused(Errno::EBUSY) },
+        Err(Abort::Locked(held_by)) => QueryReply { held_by, ..refused(Errno::EBUSY) },
+        found => found?,
+    };
+    Ok((QueryReply { index, ..reply }, tracker.into_items()))
+}
+
+/// Recalls the writer's own delegations in `to_recall`, and returns the delay of its reply.
+fn delay_for_mutation(
+    replica: &Replica,
+    volume: VolumeId,
+    writer: &Writer,
+    to_recall: &BTreeSet<Ino>,
+) -> Delay {
+    if to_recall.is_empty() {
+        return replica.leases.delay_for(volume, &[Item::reply_to(writer)]);
+    }
+    for delegated in to_recall {
+        replica.leases.recall(writer.session, *delegated);
+    }
+    // The mount must receive the recalls before the reply.
+    replica.leases.delay_for_all(volume)
 }
 
 /// Updates the leader's state with the outcome of a proposal or a barrier, and passes it on.

@@ -19,10 +19,10 @@ use curve_wire::auth::{Credentials, Key, Principal, session_key};
 use curve_wire::chunk::{
     ChunkError, ChunkRange, ChunkReply, Command, KIND_PROPOSE, Writer, decode_reply,
 };
-use curve_wire::file::{KIND_QUERY, QueryRequest};
+use curve_wire::file::{KIND_QUERY, LEASE, QueryRequest};
 use curve_wire::proto::{
     Done, EndSession, FileName, ListDirectory, LockFile, MakeFile, Mutation, MutationReply,
-    Mutations, Query, QueryReply, RemoveFile, RenewLease, mutation, query,
+    Mutations, Query, QueryReply, RemoveFile, RenewLease, SetAttributes, mutation, query,
 };
 use curve_wire::rpc::Connection;
 use prost::Message;
@@ -221,7 +221,11 @@ impl Rig {
     }
 
     async fn query(&self, kind: query::Kind) -> Result<QueryReply> {
-        let query = Query { lease: 0, kind: Some(kind) };
+        self.query_under(0, kind).await
+    }
+
+    async fn query_under(&self, lease: u64, kind: query::Kind) -> Result<QueryReply> {
+        let query = Query { lease, kind: Some(kind) };
         let request =
             QueryRequest { partition: self.partition, session: SESSION, epoch: self.epoch, query };
         Ok(QueryReply::decode(self.call(KIND_QUERY, request.encode()).await??)?)
@@ -407,5 +411,37 @@ async fn a_full_voter_stops_growth_but_not_removals_write_backs_or_duplicates() 
     let answered = rig.query(query::Kind::Answered(true)).await?.answered;
     ensure!(answered.last().is_some_and(|last| last.errno == ENOSPC));
     ensure!(rig.change(make("new")).await?.errno == 0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_silent_mount_delays_only_the_requests_on_an_inode_that_it_caches() -> Result<()> {
+    let mut rig = Rig::start().await?;
+    ensure!(rig.change(mutation::Kind::MakeRoot(0o755)).await?.errno == 0);
+    let cached = rig.change(make("cached")).await?.changed[0].ino;
+    let other = rig.change(make("other")).await?.changed[0].ino;
+    let touch = |ino| mutation::Kind::SetAttributes(SetAttributes { ino, ..Default::default() });
+    let mut fastest = LEASE;
+    // The unrelated requests get several attempts, because a busy machine can delay them too.
+    for number in 1..=4 {
+        let began = tokio::time::Instant::now();
+        let begin = RenewLease { number, is_new: true, ..RenewLease::default() };
+        rig.query(query::Kind::Renew(begin)).await?;
+        ensure!(rig.query_under(number, query::Kind::Attributes(cached)).await?.is_leased);
+        rig.log_old_change(number, touch(cached)).await?;
+        rig.query(query::Kind::Attributes(other)).await?;
+        rig.change(touch(other)).await?;
+        rig.change(make(&number.to_string())).await?;
+        fastest = fastest.min(began.elapsed());
+        let name = FileName { ino: Ino::ROOT.0, name: "cached".into() };
+        match number {
+            1 => drop(rig.query(query::Kind::LookUp(name)).await?),
+            2 => drop(rig.list().await?),
+            3 => drop(rig.query(query::Kind::Waiting(0)).await?),
+            _ => drop(rig.change(touch(cached)).await?),
+        }
+        ensure!(began.elapsed() >= LEASE, "request {number} did not wait");
+    }
+    ensure!(fastest < LEASE, "unrelated requests waited");
     Ok(())
 }
