@@ -43,7 +43,7 @@ impl FsError {
     }
 }
 
-/// The spool is the only local file that this crate uses.
+/// The spool is the only local file that a mount uses.
 impl From<io::Error> for FsError {
     fn from(error: io::Error) -> Self {
         tracing::warn!(%error, "spool write failed");

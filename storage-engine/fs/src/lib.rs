@@ -40,7 +40,7 @@ pub use curve_bucket::{DiskCache, DiskCacheOptions};
 pub use error::FsError;
 pub use kernel_cache::Invalidate;
 pub use maintenance::{
-    Fault, Garbage, Maintenance, Restored, Scope, Trashed, TreeUsage, listed_paths,
+    CheckError, Fault, Garbage, Maintenance, Restored, Scope, Trashed, TreeUsage, listed_paths,
     run_gc_scheduler, run_jobs,
 };
 pub use memory::RequestMemory;

@@ -23,7 +23,7 @@ use curve_wire::proto::{Lifecycle, LifecycleRule, LifecycleRun};
 use futures::future::try_join_all;
 use futures::stream::BoxStream;
 
-pub use self::fsck::Fault;
+pub use self::fsck::{CheckError, Fault};
 pub use self::gc_scan::Garbage;
 pub use self::jobs::run_jobs;
 pub use self::scheduler::run_gc_scheduler;
@@ -55,7 +55,8 @@ impl Maintenance {
     }
 
     /// Returns the inconsistencies between directory entries and inodes, and the number of inodes.
-    pub async fn check(&self) -> Result<(Vec<Fault>, usize), FsError> {
+    /// A large file system needs a file in the system's temporary directory.
+    pub async fn check(&self) -> Result<(Vec<Fault>, usize), CheckError> {
         fsck::check(self.client.session()).await
     }
 

@@ -47,7 +47,7 @@ pub async fn find_garbage(
     Ok(Garbage { orphans: orphans.collect(), blocks, leaked: find_leaked(session, store).await? })
 }
 
-pub async fn list_orphans(session: &MetadataSession) -> Result<Vec<UnnamedFile>, FsError> {
+async fn list_orphans(session: &MetadataSession) -> Result<Vec<UnnamedFile>, FsError> {
     let mut orphans = Vec::new();
     for partition in 0..session.placement.partition_count() {
         let (target, mut from) = (Ino::new(partition, 0), 0);
@@ -148,12 +148,17 @@ pub async fn blocks_of_file(
 ) -> Result<BTreeMap<u64, u32>, FsError> {
     let (mut blocks, mut pages) = (BTreeMap::new(), slices_of_file(session, ino));
     while let Some(slices) = pages.try_next().await? {
-        for slice in slices.iter().filter(|slice| !slice.is_inline()) {
-            let len = blocks.entry(slice.block).or_default();
-            *len = (slice.offset + slice.len).max(*len);
-        }
+        add_blocks(&mut blocks, &slices);
     }
     Ok(blocks)
+}
+
+/// Adds the blocks of `slices`, each with the length that they need of it.
+pub fn add_blocks(blocks: &mut BTreeMap<u64, u32>, slices: &[Slice]) {
+    for slice in slices.iter().filter(|slice| !slice.is_inline()) {
+        let len = blocks.entry(slice.block).or_default();
+        *len = (slice.offset + slice.len).max(*len);
+    }
 }
 
 /// All pages of a query for numbers. `query` takes the number to start from.
