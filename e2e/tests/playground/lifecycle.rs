@@ -8,6 +8,9 @@ use anyhow::{Result, ensure};
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::random::Random;
+use curve_e2e::wait;
+use curve_wire::proto::DataPolicy;
+use tokio::runtime::Runtime;
 
 const MOVES: &str = r#"
     mkdir -p src/{old,new} a/q; $CURVE fs quota data /q --size 1Gi
@@ -100,6 +103,13 @@ const PINNED_MOVES: &str = r#"
     holds '.[0].pool_bytes == 0' fs du data /set
 "#;
 
+/// The run takes 24 s at this rate. The first file that it lists is not due.
+const SLOW_RUN: &str = r#"
+    mkdir a/old; for n in {1..49}; do head -c 512K /dev/urandom >a/old/$n; done
+    touch -d '40 days ago' a/old/*; ls -U b/old | sed -n 1p >first; touch a/old/$(cat first)
+    $CURVE fs lifecycle data --rule cold --path /old --after 30d --action move --rate 1Mi
+"#;
+
 fn start(directory: &Directory, setup: &str) -> Result<(Playground, [Mount; 2])> {
     let playground = Playground::start_with_bucket(directory)?;
     directory.bash(&format!("$CURVE fs create data --pool default; $CURVE {setup}"))?;
@@ -130,6 +140,33 @@ fn rules_take_every_old_link_spare_open_logs_and_keep_pins() -> Result<()> {
     directory.bash("timeout -s KILL 20 diff -r -x link src a/set")?;
     drop(frozen);
     mount.unmount()?;
+    playground.stop()
+}
+
+#[test]
+fn a_run_resumes_behind_the_files_that_it_has_passed() -> Result<()> {
+    let directory = Directory::create("lifecycle-resume")?;
+    let (playground, mounts) = start(&directory, "fs add-bucket data")?;
+    directory.bash(SLOW_RUN)?;
+    let runtime = Runtime::new()?;
+    let mds = runtime.block_on(async { playground.mds() })?;
+    let wait_for = |what: &str, holds: fn(&DataPolicy) -> bool| {
+        wait::until(what, Duration::from_secs(60), || {
+            let found = runtime.block_on(mds.get_file_system("data"));
+            let policy = found.map_err(|error| error.to_string())?.policy.unwrap_or_default();
+            if holds(&policy) { Ok(()) } else { Err(format!("{policy:?}")) }
+        })
+    };
+    wait_for("a cursor", |policy| policy.cursor.as_ref().is_some_and(|it| it.cookies.len() == 2))?;
+    directory.bash("touch -d '40 days ago' a/old/$(cat first)")?;
+    playground.kill_children(&["metaserver-0", "metaserver-1", "metaserver-2"])?;
+    directory.bash("$CURVE fs lifecycle data --rate 64Mi")?;
+    wait_for("the end of the run", |policy| policy.last_run.is_some() && policy.cursor.is_none())?;
+    directory.bash(
+        "holds '.[0].pool_bytes == 512 * 1024' fs du data
+        $CURVE fs lifecycle data --run; holds '.[0].pool_bytes == 0' fs du data",
+    )?;
+    mounts.into_iter().try_for_each(Mount::unmount)?;
     playground.stop()
 }
 

@@ -26,6 +26,7 @@ use futures::stream::BoxStream;
 pub use self::fsck::{CheckError, Fault};
 pub use self::gc_scan::Garbage;
 pub use self::jobs::run_jobs;
+use self::lifecycle::Progress;
 pub use self::scheduler::run_gc_scheduler;
 pub use self::trash::{Restored, Scope, Trashed};
 pub use self::usage::TreeUsage;
@@ -80,7 +81,7 @@ impl Maintenance {
     }
 
     pub async fn run_lifecycle(&self, lifecycle: &Lifecycle) -> LifecycleRun {
-        lifecycle::run(&self.client, lifecycle).await
+        lifecycle::run(&self.client, lifecycle, &Progress::at_root()).await
     }
 
     /// The files in the trash that were at or below a path, by path and then newest first.

@@ -54,6 +54,8 @@ pub enum Feature {
     XattrQuota,
     /// Inodes record the warm-ups that pin their data outside of the bucket.
     FilePins,
+    /// The MDS logs and stores the position of an unfinished lifecycle run.
+    LifecycleCursor,
     /// Raft snapshots resume after an interruption, list unchanged chunks compactly, and are
     /// incremental for metaservers too.
     ResumableSnapshots,
@@ -84,7 +86,8 @@ impl Feature {
             | Self::XattrQuota
             | Self::FilePins
             | Self::ResumableSnapshots
-            | Self::PagedStore => 2,
+            | Self::PagedStore
+            | Self::LifecycleCursor => 2,
         }
     }
 

@@ -1,7 +1,8 @@
 //! Executes data policies inside a metaserver: warm-ups, lifecycle rules, purges of the trash, and
 //! the accounting for tenants. The MDS assigns the file systems and stores the reports.
 //!
-//! No job keeps state of its own. After a crash or a change of leader, it starts over.
+//! After a crash, a change of leader or an MDS outage, a lifecycle run resumes from a cursor that
+//! the MDS stores. The other jobs keep no state, and start over.
 
 use std::collections::HashMap;
 use std::future::pending;
@@ -10,11 +11,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use curve_client::MdsClient;
 use curve_types::Ino;
+use curve_wire::feature_level::Feature;
 use curve_wire::file::WRITES_SETTLE_AFTER;
 use curve_wire::proto::policy_change::Kind as Report;
 use curve_wire::proto::{
-    DataPolicy, FileSystemJobs, FileSystemUsage, Lifecycle, SharedCache, Trash, Warmup,
-    WarmupProgress, mutation,
+    DataPolicy, FileSystemJobs, FileSystemUsage, Lifecycle, LifecycleCursor, LifecycleProgress,
+    LifecycleRun, SharedCache, Trash, Warmup, WarmupProgress, mutation,
 };
 use jiff::Timestamp;
 use parking_lot::Mutex;
@@ -22,6 +24,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::Instrument;
 
+use super::lifecycle::Progress;
 use super::warmup::{self, WarmupError};
 use super::{lifecycle, trash};
 use crate::error::FsError;
@@ -32,6 +35,8 @@ use crate::volume::volume_id;
 
 /// Of polls and reports.
 const PERIOD: Duration = Duration::from_secs(2);
+/// How often a lifecycle run stores its cursor. Each time costs an entry in the MDS log.
+const CURSOR_PERIOD: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_secs(10);
 /// Covers the writes that were still buffered at the previous check, and a change of leader.
 const RECHECK_MARGIN: Duration = Duration::from_secs(60);
@@ -170,14 +175,53 @@ impl Runner {
         }
     }
 
+    async fn store_cursor(&self, lifecycle: &Lifecycle, cursor: LifecycleCursor) {
+        if self.client.session().placement.has_feature(Feature::LifecycleCursor) {
+            let update = LifecycleProgress { rules: lifecycle.rules.clone(), cursor: Some(cursor) };
+            self.report(Report::LifecycleProgress(update)).await;
+        }
+    }
+
+    async fn run_and_store_cursors(
+        &self,
+        lifecycle: &Lifecycle,
+        progress: &Progress,
+    ) -> LifecycleRun {
+        let mut stored = progress.cursor();
+        let reports = async {
+            loop {
+                sleep(CURSOR_PERIOD).await;
+                let cursor = progress.cursor();
+                if cursor != stored {
+                    stored = cursor.clone();
+                    self.store_cursor(lifecycle, cursor).await;
+                }
+            }
+        };
+        tokio::select! {
+            run = lifecycle::run(&self.client, lifecycle, progress) => run,
+            never = reports => never,
+        }
+    }
+
     async fn apply_rules(&self, lifecycle: Lifecycle) {
+        let mut stored = self.policy().cursor;
         while let Some(age_secs) = lifecycle.rules.iter().map(|rule| rule.after_secs).min() {
-            let (started_secs, pause) = (Timestamp::now().as_second(), scan_pause(age_secs));
-            let run = lifecycle::run(&self.client, &lifecycle).await;
+            let progress = stored.take().map_or_else(Progress::at_root, Progress::resume);
+            let (started_secs, pause) = (progress.cursor().started_unix_secs, scan_pause(age_secs));
+            let run = self.run_and_store_cursors(&lifecycle, &progress).await;
+            if self.client.session().files.is_ended() || self.client.blocks().is_ended() {
+                // A report would delete the cursor, which the next attachment needs.
+                return;
+            }
             if !run.error.is_empty() {
                 tracing::warn!(%run, "lifecycle rules failed");
             }
             self.report(Report::LastRun(run)).await;
+            stored = progress.remainder();
+            if let Some(cursor) = stored.clone() {
+                self.store_cursor(&lifecycle, cursor).await;
+            }
             let settle = pause.min(WRITES_SETTLE_AFTER);
             sleep(settle).await;
             // `curve fs lifecycle --run` and a previous leader may have expired files as well.

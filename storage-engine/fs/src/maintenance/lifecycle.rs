@@ -3,6 +3,8 @@
 //! Each step is one conditional mutation, so a run can stop anywhere and two can overlap. An object
 //! that is uploaded but not committed is garbage like any other.
 
+mod progress;
+
 use std::collections::HashSet;
 use std::future::ready;
 use std::path::Path;
@@ -18,13 +20,14 @@ use futures::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
+pub use self::progress::Progress;
 use super::gc_scan::slices_of_file;
 use super::rate_limit::RateLimit;
 use super::rules::{concerns, due_rule};
 use crate::blocks::BLOCK_LEN_MAX;
 use crate::data_path::{DataPath, Urgency, total_len};
 use crate::error::{FsError, if_exists, malformed};
-use crate::metadata::paths::{Entry, resolve, walk};
+use crate::metadata::paths::{Entry, Position, resolve, walk_from};
 use crate::metadata::{MetadataClient, trash};
 use crate::request::Request;
 
@@ -41,23 +44,40 @@ pub fn due_files<'a>(
     client: &'a MetadataClient,
     rules: &'a [LifecycleRule],
 ) -> BoxStream<'a, Result<(Entry, LifecycleRule), FsError>> {
-    let (session, now) = (client.session(), now_ns());
+    let now = now_ns();
+    let with_rule = move |(file, _): (Entry, Position)| async move {
+        Ok(rule_to_apply(client, rules, &file, now).await?.map(|rule| (file, rule.clone())))
+    };
+    candidates(client, rules, &[]).try_filter_map(with_rule).boxed()
+}
+
+/// The entries below the rules' paths, from `start` on.
+fn candidates<'a>(
+    client: &'a MetadataClient,
+    rules: &'a [LifecycleRule],
+    start: &'a [u64],
+) -> BoxStream<'a, Result<(Entry, Position), FsError>> {
+    let session = client.session();
     let root = stream::once(resolve(session, Request::INTERNAL, Path::new("/")));
-    let all = root
-        .map_ok(move |(root, _)| walk(session, root, move |it| concerns(rules, &it.path)))
-        .try_flatten();
-    all.try_filter_map(move |file| async move {
-        let Some(rule) = due_rule(rules, &file, now) else { return Ok(None) };
-        // The attributes of a file from version 0.1.0 do not tell holes from data.
-        if !rule.expires && file.attributes.born_ns == 0 {
-            let is_moved = |page: Vec<Slice>| ready(page.iter().all(Slice::is_moved));
-            if slices_of_file(session, file.ino()).try_all(is_moved).await? {
-                return Ok(None);
-            }
+    let descends = move |directory: &Entry| concerns(rules, &directory.path);
+    root.map_ok(move |(root, _)| walk_from(session, root, start, descends)).try_flatten().boxed()
+}
+
+async fn rule_to_apply<'a>(
+    client: &MetadataClient,
+    rules: &'a [LifecycleRule],
+    file: &Entry,
+    now: i64,
+) -> Result<Option<&'a LifecycleRule>, FsError> {
+    let Some(rule) = due_rule(rules, file, now) else { return Ok(None) };
+    // The attributes of a file from version 0.1.0 do not tell holes from data.
+    if !rule.expires && file.attributes.born_ns == 0 {
+        let is_moved = |page: Vec<Slice>| ready(page.iter().all(Slice::is_moved));
+        if slices_of_file(client.session(), file.ino()).try_all(is_moved).await? {
+            return Ok(None);
         }
-        Ok(Some((file, rule.clone())))
-    })
-    .boxed()
+    }
+    Ok(Some(rule))
 }
 
 struct Run<'a> {
@@ -69,23 +89,41 @@ struct Run<'a> {
     expiring: [tokio::sync::Mutex<()>; EXPIRY_LOCKS],
     /// The files being moved, whose other hard links are skipped.
     moving: Mutex<HashSet<Ino>>,
-    report: Mutex<LifecycleRun>,
+    progress: &'a Progress,
 }
 
-pub async fn run(client: &MetadataClient, lifecycle: &Lifecycle) -> LifecycleRun {
-    let run = Run {
+/// Runs the rules from the cursor of `progress` on, and keeps that up to date.
+pub async fn run(
+    client: &MetadataClient,
+    lifecycle: &Lifecycle,
+    progress: &Progress,
+) -> LifecycleRun {
+    let run = &Run {
         client,
         rules: &lifecycle.rules,
         data: DataPath::for_moves(client.session().clone(), client.blocks().clone()),
         rate: RateLimit::new(lifecycle.move_rate()),
         expiring: Default::default(),
         moving: Mutex::default(),
-        report: Mutex::default(),
+        progress,
     };
-    let files = due_files(client, &lifecycle.rules);
-    let walked =
-        files.try_for_each_concurrent(CONCURRENCY, |(file, rule)| run.apply(file, rule)).await;
-    let report = run.report.into_inner();
+    let (start, now) = (progress.cursor().cookies, now_ns());
+    let visit = |(file, position): (Entry, Position)| {
+        progress.on_begin(&position);
+        async move {
+            if let Some(rule) = rule_to_apply(client, run.rules, &file, now).await? {
+                run.apply(&file, rule).await;
+            }
+            progress.on_end(&position);
+            Ok(())
+        }
+    };
+    let entries = candidates(client, run.rules, &start);
+    let walked = entries.try_for_each_concurrent(CONCURRENCY, visit).await;
+    if walked.is_ok() {
+        progress.on_complete();
+    }
+    let report = progress.report().clone();
     let error = walked.err().map_or(report.error, |error| error.to_string());
     LifecycleRun { ended_unix_ms: (now_ns() / 1_000_000) as u64, error, ..report }
 }
@@ -98,15 +136,13 @@ fn time_to_settle(file: &FileAttributes) -> Duration {
 
 impl Run<'_> {
     /// Records a failure instead of returning it, so that one file cannot block the others.
-    async fn apply(&self, file: Entry, rule: LifecycleRule) -> Result<(), FsError> {
-        let done =
-            if rule.expires { self.expire(&file).await } else { self.move_once(&file).await };
+    async fn apply(&self, file: &Entry, rule: &LifecycleRule) {
+        let done = if rule.expires { self.expire(file).await } else { self.move_once(file).await };
         if let Err(error) = done {
-            let mut report = self.report.lock();
+            let mut report = self.progress.report();
             report.failed_files += 1;
             report.error = format!("rule {:?}, {:?}: {error}", rule.name, file.path);
         }
-        Ok(())
     }
 
     async fn expire(&self, listed: &Entry) -> Result<(), FsError> {
@@ -144,7 +180,7 @@ impl Run<'_> {
         let FileAttributes { ino, changed_ns, accessed_ns, .. } = file.attributes;
         let expected = Some(ExpectedFile { ino, changed_ns, accessed_ns });
         trash::put(session, Request::INTERNAL, &file, &ancestors, expected).await?;
-        self.report.lock().expired_files += 1;
+        self.progress.report().expired_files += 1;
         Ok(())
     }
 
@@ -177,7 +213,7 @@ impl Run<'_> {
                     (at, conflict_at) = (start, start);
                     break;
                 }
-                let mut report = self.report.lock();
+                let mut report = self.progress.report();
                 report.moved_files += u64::from(std::mem::take(&mut is_first));
                 report.moved_bytes += len;
             }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use curve_types::Ino;
 use curve_wire::file::ENTRIES_MAX;
 use curve_wire::proto::{DirectoryEntry, FileAttributes, ListDirectory, query};
-use futures::stream::{self, BoxStream, StreamExt};
+use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use lru::LruCache;
 use parking_lot::Mutex;
 
@@ -173,7 +173,7 @@ impl PathFinder {
         let first = ListDirectory { ino: directory.0, count_max: 1, ..ListDirectory::default() };
         let parent =
             Ino(session.query(Request::INTERNAL, directory, query::Kind::List(first)).await?.ino);
-        let mut listing = Listing::of(parent);
+        let mut listing = Listing::after(parent, 0);
         while let Some(entry) = listing.next(session).await? {
             if entry.ino == directory.0 {
                 self.hint(directory, parent, &entry.name);
@@ -190,11 +190,13 @@ struct Listing {
     page: VecDeque<DirectoryEntry>,
     /// Of the next page, if there may be one.
     cookie: Option<u64>,
+    /// The cookie of the entry that was returned last.
+    current: u64,
 }
 
 impl Listing {
-    fn of(directory: Ino) -> Self {
-        Self { directory, page: VecDeque::new(), cookie: Some(0) }
+    fn after(directory: Ino, cookie: u64) -> Self {
+        Self { directory, page: VecDeque::new(), cookie: Some(cookie), current: 0 }
     }
 
     async fn next(&mut self, session: &MetadataSession) -> Result<Option<DirectoryEntry>, FsError> {
@@ -213,8 +215,18 @@ impl Listing {
             self.cookie =
                 self.page.back().map(|last| last.cookie).filter(|_| self.page.len() >= ENTRIES_MAX);
         }
-        Ok(self.page.pop_front())
+        Ok(self.page.pop_front().inspect(|entry| self.current = entry.cookie))
     }
+}
+
+/// The place of an entry in a walk: the cookie of each name on its path from the top. A walk visits
+/// positions in ascending order, and an entry keeps its position while it keeps its path.
+pub type Position = Vec<u64>;
+
+/// The cookie after which a walk from `start` lists the directory at `position`.
+fn first_cookie(start: &[u64], position: &[u64]) -> u64 {
+    let next = start.strip_prefix(position).and_then(<[_]>::first);
+    next.map_or(0, |cookie| cookie.saturating_sub(1))
 }
 
 /// `top`, and everything in the directories that `descends` accepts, depth first.
@@ -223,16 +235,28 @@ pub fn walk<'a>(
     top: Entry,
     descends: impl Fn(&Entry) -> bool + Send + Sync + Copy + 'a,
 ) -> BoxStream<'a, Result<Entry, FsError>> {
+    walk_from(session, top, &[], descends).map_ok(|(entry, _)| entry).boxed()
+}
+
+/// Like `walk`, but skips the entries before `start`, except for its ancestors.
+pub fn walk_from<'a>(
+    session: &'a MetadataSession,
+    top: Entry,
+    start: &'a [u64],
+    descends: impl Fn(&Entry) -> bool + Send + Sync + Copy + 'a,
+) -> BoxStream<'a, Result<(Entry, Position), FsError>> {
     let step = move |(top, mut open): (Option<Entry>, Vec<(PathBuf, Listing)>)| async move {
         let Some(entry) =
             (if top.is_some() { top } else { next_entry(session, &mut open).await? })
         else {
             return Ok(None);
         };
+        let position: Position = open.iter().map(|(_, listing)| listing.current).collect();
         if entry.is_directory() && descends(&entry) {
-            open.push((entry.path.clone(), Listing::of(entry.ino())));
+            let listing = Listing::after(entry.ino(), first_cookie(start, &position));
+            open.push((entry.path.clone(), listing));
         }
-        Ok(Some((entry, (None, open))))
+        Ok(Some(((entry, position), (None, open))))
     };
     stream::try_unfold((Some(top), Vec::new()), step).boxed()
 }
@@ -264,4 +288,33 @@ async fn next_entry(
         }
     }
     Ok(None)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Walks a tree of depth 3, in which each directory has the cookies 10, 11 and 20.
+    fn visit(start: &[u64], position: Position, visited: &mut Vec<Position>) {
+        visited.push(position.clone());
+        for cookie in [10, 11, 20] {
+            if position.len() < 3 && cookie > first_cookie(start, &position) {
+                visit(start, [&position[..], &[cookie]].concat(), visited);
+            }
+        }
+    }
+
+    #[test]
+    fn a_resumed_walk_visits_the_rest_of_the_tree_even_if_its_start_is_gone() {
+        let mut all = Vec::new();
+        visit(&[], Vec::new(), &mut all);
+        assert!(all.is_sorted() && all.len() == 40);
+        let removed = [vec![15, 20], vec![11, 15, 20], vec![10, 10, 10, 20], vec![30], vec![0]];
+        for start in all.iter().chain(&removed) {
+            let mut resumed = Vec::new();
+            visit(start, Vec::new(), &mut resumed);
+            let rest = all.iter().filter(|it| *it >= start || start.starts_with(it));
+            assert_eq!(resumed, Vec::from_iter(rest.cloned()), "{start:?}");
+        }
+    }
 }

@@ -17,8 +17,12 @@ use crate::view::ClusterView;
 impl Service {
     /// Also confirms leadership. `features` names the request in the error.
     pub(super) async fn require_policy_level(&self, features: &str) -> Result<(), Status> {
+        self.require_level_of(Feature::Policies, features).await
+    }
+
+    async fn require_level_of(&self, feature: Feature, features: &str) -> Result<(), Status> {
         self.0.confirm_leadership().await?;
-        let needed = Feature::Policies.level();
+        let needed = feature.level();
         match self.0.state.read().feature_level {
             level if level >= needed => Ok(()),
             level => Err(Status::failed_precondition(format!(
@@ -34,15 +38,20 @@ impl Service {
         mut request: Request<ChangePolicyRequest>,
     ) -> Result<VolumeId, Status> {
         let mut roles = [Role::Admin, Role::Operator];
+        let mut needs = (Feature::Policies, "shared caches, lifecycle rules and the trash");
         match request.get_mut().change.as_mut().and_then(|change| change.kind.as_mut()) {
             Some(Change::Progress(_) | Change::LastRun(_) | Change::Usage(_)) => {
                 roles[1] = Role::Chunkserver
+            }
+            Some(Change::LifecycleProgress(_)) => {
+                roles[1] = Role::Chunkserver;
+                needs = (Feature::LifecycleCursor, "the cursors of lifecycle runs");
             }
             Some(Change::Cache(cache)) => cache.volume = VolumeId::random().to_wire(),
             _ => {}
         }
         Caller::require(&request, &roles)?;
-        self.require_policy_level("shared caches, lifecycle rules and the trash").await?;
+        self.require_level_of(needs.0, needs.1).await?;
         let ChangePolicyRequest { id, request_id, change } = request.into_inner();
         let change = Kind::ChangePolicy(log::ChangePolicy { volume_id: id.clone(), change });
         match roles[1] {

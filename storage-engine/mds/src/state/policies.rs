@@ -4,7 +4,7 @@
 use curve_types::{ByteSize, VolumeId};
 use curve_wire::policy::{WARMUP_PATH_BYTES_MAX, check_path, check_rate};
 use curve_wire::proto::policy_change::Kind;
-use curve_wire::proto::{DataPolicy, SharedCache, Warmup, WarmupProgress};
+use curve_wire::proto::{DataPolicy, LifecycleRule, SharedCache, Warmup, WarmupProgress};
 
 use super::apply::{Applied, done, validate_name, volume_id};
 use super::file_systems::DATA_SIZE;
@@ -35,13 +35,21 @@ impl State {
                 if lifecycle.rules.iter().any(|rule| rule.expires) {
                     policy.trash.get_or_insert_default();
                 }
+                if !has_rules(&policy, &lifecycle.rules) {
+                    policy.cursor = None;
+                }
                 (policy.lifecycle, policy.last_run) = (Some(lifecycle), None);
             }
             Kind::Trash(trash) => policy.trash = Some(trash),
             Kind::StartWarmup(warmup) => self.start_warmup(&mut policy, warmup)?,
             Kind::RemoveWarmup(name) => policy.warmups.retain(|warmup| warmup.name != name),
             Kind::Progress(progress) => record_progress(&mut policy, progress),
-            Kind::LastRun(run) => policy.last_run = Some(run),
+            Kind::LifecycleProgress(progress) => {
+                if has_rules(&policy, &progress.rules) {
+                    policy.cursor = progress.cursor;
+                }
+            }
+            Kind::LastRun(run) => (policy.last_run, policy.cursor) = (Some(run), None),
             Kind::Usage(usage) => policy.usage = Some(usage),
         }
         self.live_volume(id)?.policy = Some(policy);
@@ -117,6 +125,11 @@ impl State {
         };
         Err(Refusal::new(Reason::Exhausted, message))
     }
+}
+
+/// A cursor is valid only for the rules of its run: others may apply to files that it has passed.
+fn has_rules(policy: &DataPolicy, rules: &[LifecycleRule]) -> bool {
+    policy.lifecycle.as_ref().is_some_and(|lifecycle| lifecycle.rules == rules)
 }
 
 fn validate_warmup(warmup: &Warmup) -> Result<(), Refusal> {

@@ -186,3 +186,40 @@ fn default_mount_memory_has_a_minimum() {
     );
     assert_eq!(state.volumes[&volume(1)].mount_defaults, defaults(GIB));
 }
+
+#[test]
+fn a_lifecycle_cursor_lasts_until_its_run_ends_or_the_rules_change() {
+    use curve_wire::proto::policy_change::Kind as Change;
+    use curve_wire::proto::{
+        Lifecycle, LifecycleCursor, LifecycleProgress, LifecycleRule, LifecycleRun, PolicyChange,
+    };
+
+    let rules = |path: &str| {
+        let (name, path) = ("old".to_owned(), path.to_owned());
+        vec![LifecycleRule { name, path, after_secs: 60, by_access: false, expires: true }]
+    };
+    let set = |path, bytes_per_second| {
+        Change::Lifecycle(Lifecycle { rules: rules(path), bytes_per_second })
+    };
+    let report = |path| {
+        let cursor = Some(LifecycleCursor { cookies: vec![8], ..LifecycleCursor::default() });
+        Change::LifecycleProgress(LifecycleProgress { rules: rules(path), cursor })
+    };
+    let mut state = with_file_system();
+    state.live_volume(volume(1)).expect("created").format = 1;
+    for (change, has_cursor, why) in [
+        (set("/a", 0), false, "no run yet"),
+        (report("/a"), true, "stored"),
+        (set("/a", 64 << 20), true, "only the rate has changed"),
+        (set("/b", 0), false, "other rules"),
+        (report("/a"), false, "a late report"),
+        (report("/b"), true, "stored"),
+        (Change::LastRun(LifecycleRun::default()), false, "the run has ended"),
+    ] {
+        let change = Some(PolicyChange { kind: Some(change) });
+        let command = log::ChangePolicy { volume_id: volume(1).to_wire(), change };
+        apply(&mut state, Kind::ChangePolicy(command)).expect(why);
+        let policy = state.found(volume(1)).expect("created").policy.as_ref().expect("set");
+        assert_eq!(policy.cursor.is_some(), has_cursor, "{why}");
+    }
+}
