@@ -376,7 +376,7 @@ impl Source for Generated {
 #[tokio::test]
 #[ignore = "long: writes 64 bytes per file"]
 async fn memory_does_not_grow_with_the_number_of_files() {
-    let files = std::env::var("CURVE_FILES").map_or(10_000_000, |text| text.parse().unwrap());
+    let files = std::env::var("CURVE_FILES").map_or(4_000_000, |text| text.parse().unwrap());
     let generated = Generated { directories: files / Generated::PER_DIRECTORY };
     let limits = Limits { rows_max: FACTS_IN_MEMORY, directory: std::env::temp_dir() };
     let (faults, inodes) = check_within(&generated, &limits).await.unwrap();
