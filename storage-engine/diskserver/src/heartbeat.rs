@@ -17,6 +17,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use crate::device;
 use crate::mds_copy::{ADMISSION_RETRY, MdsCopyStore};
 use crate::orders::Orders;
+use crate::replica_sizes::ReplicaSizes;
 use crate::{DiskServer, DiskServerOptions};
 
 /// Short enough for the MDS to tell a dead server from a slow one within seconds.
@@ -30,6 +31,17 @@ pub(crate) async fn send_heartbeats(
     options: DiskServerOptions,
     mds: MdsClient,
     copy: Arc<MdsCopyStore>,
+) {
+    let sizes = ReplicaSizes::default();
+    tokio::join!(sizes.refresh(server.store()), report(server.clone(), options, mds, copy, &sizes));
+}
+
+async fn report(
+    server: Arc<impl DiskServer>,
+    options: DiskServerOptions,
+    mds: MdsClient,
+    copy: Arc<MdsCopyStore>,
+    sizes: &ReplicaSizes,
 ) {
     let mds = mds.with_deadline(DEADLINE);
     let mut orders = Orders::new(server.clone());
@@ -48,7 +60,7 @@ pub(crate) async fn send_heartbeats(
         // device falls too far behind.
         let means = speeds.iter().zip(&before).map(|(now, before)| now.mean_since(before));
         let commit = means.max().flatten();
-        let request = request(&*server, &options, &reports, commit, copy.version());
+        let request = request(&*server, &options, &reports, sizes, commit, copy.version());
         match mds.heartbeat(request).await {
             Ok(response) => {
                 if std::mem::take(&mut failing) {
@@ -108,11 +120,14 @@ fn request(
     server: &impl DiskServer,
     options: &DiskServerOptions,
     reports: &[GroupReport],
+    sizes: &ReplicaSizes,
     commit: Option<Duration>,
     copy_version: u64,
 ) -> HeartbeatRequest {
     let usage = server.store().usage();
     let mut scrubs = server.scrub_reports();
+    let bytes = sizes.bytes(usage.occupied_blocks());
+    let records = server.records_disk();
     let usable = usage.data_blocks_total.saturating_sub(usage.data_blocks_reserve);
     HeartbeatRequest {
         device_id: id_bytes(server.store().superblock().device),
@@ -125,6 +140,8 @@ fn request(
             .iter()
             .map(|report| ReplicaReport {
                 left: if report.is_leader { server.left(report.id) } else { Vec::new() },
+                // A metaserver's records are not on its device.
+                bytes: bytes.get(&report.id).copied().filter(|_| records.is_none()),
                 ..replica(report, scrubs.remove(&report.id))
             })
             .collect(),
@@ -134,7 +151,7 @@ fn request(
         build: Some(Build::own()),
         listen_metrics: options.listen_metrics.to_string(),
         io_path: server.store().io_path().to_owned(),
-        records: server.records_disk(),
+        records,
     }
 }
 
@@ -164,6 +181,7 @@ fn replica(report: &GroupReport, scrub: Option<ScrubReport>) -> ReplicaReport {
         }),
         left: Vec::new(),
         snapshot_received: report.snapshot_received,
+        bytes: None,
     }
 }
 

@@ -14,6 +14,7 @@ pub mod leader;
 mod mds_copy;
 mod options;
 mod orders;
+mod replica_sizes;
 mod server;
 mod state;
 

@@ -50,6 +50,8 @@ pub struct Report {
     pub log_end: Option<LogEnd>,
     /// Bytes of the latest Raft snapshot that have arrived.
     pub snapshot_received: u64,
+    /// Its share of the device's used bytes, if the server has measured that.
+    pub bytes: Option<u64>,
 }
 
 /// The last entry of a replica's log. Of two logs, the one with the greater `LogEnd` contains every

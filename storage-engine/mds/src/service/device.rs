@@ -244,6 +244,7 @@ fn reports_from_wire(raw: Vec<ReplicaReport>) -> Result<BTreeMap<CopysetId, Repo
             scrub: replica.scrub,
             log_end: replica.log_end.map(log_end),
             snapshot_received: replica.snapshot_received,
+            bytes: replica.bytes,
         };
         reports.insert(CopysetId(replica.copyset), report);
     }
