@@ -1,12 +1,11 @@
 //! Estimates the bytes that rebuilds, drains and balancing have left to copy. Pure.
-//!
-//! Servers report usage per device only, so a replica is taken to hold its shards' share of that.
 
 use std::collections::BTreeMap;
 
 use curve_types::DeviceId;
 use curve_wire::proto::Backlog;
 
+use crate::sizes::Sizes;
 use crate::view::ClusterView;
 
 #[derive(Default)]
@@ -19,19 +18,10 @@ pub struct Backlogs {
 
 impl Backlogs {
     pub fn of(view: ClusterView<'_>) -> Self {
-        let mut shards = BTreeMap::<DeviceId, u64>::new();
-        for copyset in view.state.copysets.values() {
-            for voter in &copyset.voters {
-                *shards.entry(*voter).or_default() += u64::from(copyset.shards.len());
-            }
-        }
+        let sizes = Sizes::of(view);
         let (mut all, observed) = (Self::default(), &view.soft_state.devices);
         for (id, copyset) in &view.state.copysets {
-            let live = copyset.voters.iter().filter(|voter| view.is_up(**voter));
-            // A device that is receiving or dropping replicas overestimates.
-            let per_shard =
-                live.filter_map(|voter| observed[voter].used.checked_div(shards[voter])).min();
-            let size = per_shard.unwrap_or(0) * u64::from(copyset.shards.len());
+            let size = sizes.bytes(*id);
             for &voter in &copyset.voters {
                 let joining = copyset.joining.filter(|joining| joining.remove == voter);
                 let backlog = if view.is_out(voter) {

@@ -1,4 +1,5 @@
-//! Pool capacity, computed from the state alone.
+//! Pool capacity, computed from the state alone. It limits provisioning; `pool_usage` corrects it
+//! for data that is spread unevenly.
 //!
 //! Data spreads evenly over a pool's shards, so a device with replicas of `s` of the 1,024 shards
 //! receives `s / 1024` of every volume's bytes. A pool is full when its first device is: the
@@ -16,6 +17,14 @@ use curve_types::{ByteSize, DeviceId, PoolId, SHARDS_PER_POOL};
 use crate::state::{Pool, Reason, Refusal, State, Volume};
 
 const USABLE_PERCENT: u128 = 95;
+
+/// A device's part in one pool.
+pub struct DeviceShare {
+    /// Bytes that the pool may use on it.
+    pub usable: u64,
+    /// The pool's shards that have a replica on it.
+    pub shards: u32,
+}
 
 impl State {
     /// Sum of the sizes of a pool's volumes, including those being deleted. Snapshots share blocks
@@ -40,6 +49,15 @@ impl State {
 
     /// Bytes that a pool can store, before replication; 0 while it has no copysets.
     pub fn logical_capacity(&self, pool: PoolId) -> u64 {
+        let bound = |share: &DeviceShare| {
+            u128::from(share.usable) * u128::from(SHARDS_PER_POOL) / u128::from(share.shards.max(1))
+        };
+        let smallest = self.device_shares(pool).values().map(bound).min().unwrap_or(0);
+        u64::try_from(smallest).unwrap_or(u64::MAX)
+    }
+
+    /// The devices that have replicas of the pool.
+    pub fn device_shares(&self, pool: PoolId) -> BTreeMap<DeviceId, DeviceShare> {
         let mut elsewhere: BTreeMap<DeviceId, u128> = BTreeMap::new();
         for (other, Pool { overcommit_percent, .. }) in
             self.pools.iter().filter(|(id, _)| **id != pool)
@@ -51,14 +69,13 @@ impl State {
                 *elsewhere.entry(device).or_default() += share;
             }
         }
-        let bound = |(device, shards): (DeviceId, u32)| {
+        let share = |(device, shards): (DeviceId, u32)| {
             let capacity = self.devices.get(&device).map_or(0, |device| device.capacity);
             let usable = u128::from(capacity) * USABLE_PERCENT / 100;
             let free = usable.saturating_sub(elsewhere.get(&device).copied().unwrap_or(0));
-            free * u128::from(SHARDS_PER_POOL) / u128::from(shards.max(1))
+            (device, DeviceShare { usable: free as u64, shards })
         };
-        let smallest = self.shards_on_devices(pool).into_iter().map(bound).min().unwrap_or(0);
-        u64::try_from(smallest).unwrap_or(u64::MAX)
+        self.shards_on_devices(pool).into_iter().map(share).collect()
     }
 
     /// Number of the pool's shards that have a replica on each device.

@@ -10,6 +10,7 @@ use curve_wire::proto::{self, RecordsFill};
 use crate::backlog::Backlogs;
 use crate::feature_level;
 use crate::log::WireId;
+use crate::loss_risk::LossRisks;
 use crate::plan::can_evacuate;
 use crate::pool_usage::PoolUsage;
 use crate::scrubs::finding_messages;
@@ -36,6 +37,7 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
     let state = view.state;
     let counts = Counts::of(view);
     let usages = PoolUsage::of_pools(view);
+    let risks = LossRisks::of(view);
     let mut messages = Vec::new();
     messages.extend(foreign_servers_message(view));
     messages.extend(mds_message(members));
@@ -47,6 +49,7 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
     messages.extend(pool_messages(view));
     messages.extend(fill_messages(state, &usages));
     messages.extend(full_messages(view));
+    messages.extend(risks.warnings.messages());
     messages.extend(records_messages(view));
     messages.extend(slow_messages(view));
     messages.extend(finding_messages(state));
@@ -67,8 +70,9 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
     } else {
         proto::Health::Ok
     };
-    // The administrator chose this, so it leaves the health alone and blocks no rollout.
+    // The administrator chose these, so they leave the health alone and block no rollout.
     messages.extend(single_host_message(state));
+    messages.extend(risks.notes.messages());
     proto::ClusterStatus {
         cluster_name: state.cluster.as_ref().map(|c| c.name.clone()).unwrap_or_default(),
         cluster_id: state.cluster.as_ref().map(|c| c.id.to_wire()).unwrap_or_default(),

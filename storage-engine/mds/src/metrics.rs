@@ -16,6 +16,7 @@ use tokio::sync::Notify;
 
 use crate::chunkservers;
 use crate::health::cluster_status;
+use crate::loss_risk::LossRisks;
 use crate::node::Node;
 use crate::state::{Comparison, Volume};
 use crate::view::ClusterView;
@@ -68,6 +69,7 @@ pub fn register(node: &Arc<Node>, registry: &mut Registry) -> Arc<Usage> {
             write_replication(out, &status)?;
             write_servers(out, &status)?;
             write_pools(out, &status.pools)?;
+            node.with_view(|view| write_loss_risks(out, view))?;
         }
         node.with_view(|view| write_scrubs(out, view).and(write_volume_counts(out, view)))?;
         policies::write(out, &node.state.read())?;
@@ -169,6 +171,16 @@ pub fn write_pools(out: &mut Exposition<'_>, pools: &[PoolStatus]) -> fmt::Resul
             Health::Warn => 1,
             Health::Ok | Health::Unknown => 0,
         },
+    )
+}
+
+fn write_loss_risks(out: &mut Exposition<'_>, view: ClusterView<'_>) -> fmt::Result {
+    let losses = LossRisks::of(view).warnings;
+    out.gauges_by(
+        "curve_mds_unrepairable_losses",
+        "Disks and hosts whose loss could not be repaired for lack of space.",
+        "kind",
+        [("disk", losses.disks.len() as u64), ("host", losses.hosts.len() as u64)],
     )
 }
 

@@ -3,8 +3,10 @@
 
 mod balance;
 mod drain;
+mod evacuation;
 mod give_up;
 mod leaders;
+mod load;
 mod orders;
 mod placement;
 mod recover;
@@ -19,10 +21,10 @@ use crate::log::{self, command::Kind};
 use crate::state::{Device, Duty, Scheduler, Volume};
 use crate::view::ClusterView;
 
+pub use evacuation::{Evacuation, Lack, can_evacuate};
 pub use give_up::may_give_up;
 pub use orders::{device_map, heartbeat_response};
 pub use recover::plan_recovery;
-pub use repair::can_evacuate;
 pub use scrub::{is_due, is_open, report as scrub_report};
 
 /// What the leader should do now.

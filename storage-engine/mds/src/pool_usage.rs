@@ -4,22 +4,31 @@
 
 use std::collections::BTreeMap;
 
-use curve_types::{ByteSize, PoolId};
+use curve_types::{ByteSize, DeviceId, PoolId, SHARDS_PER_POOL};
 use curve_wire::proto::{DeviceFill, Health};
 
+use crate::capacity::DeviceShare;
+use crate::sizes::Sizes;
 use crate::view::ClusterView;
 
 /// Warning threshold: leaves time to order and add devices.
 const FILLING_PERCENT: u128 = 75;
 /// Error threshold: the pool needs immediate attention.
 const NEARLY_FULL_PERCENT: u128 = 90;
+/// From this fill of a device on, the spread of a pool's data predicts where more of it will go.
+/// Less data is uneven by chance, and the balancer leaves it so.
+const PREDICTIVE_PERCENT: u64 = 25;
+/// A smaller correction of the capacity is not reported, so that it does not change with each
+/// write.
+const CORRECTION_PERCENT_MIN: u64 = 2;
 
 /// Space accounting of one pool, in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PoolUsage {
     /// Bytes stored, before replication. The usage of a shared device is divided among pools in
-    /// proportion to their replicas on it.
+    /// proportion to the sizes of their replicas on it.
     pub used: u64,
+    /// The value of `used` at which the pool's first device is full.
     pub capacity: u64,
     pub provisioned: u64,
     /// Worst-case usage: all volumes and snapshots fully written, with no shared blocks.
@@ -40,14 +49,41 @@ pub fn room(view: ClusterView<'_>, pool: PoolId, capacity: u64) -> Option<u64> {
     rooms.min().map(|room| room as u64)
 }
 
+/// The pool's capacity, given where its data is now. Further data may spread evenly over the
+/// shards, or follow the present data, as that of one huge volume does; the smaller result counts.
+fn capacity(view: ClusterView<'_>, sizes: &Sizes, pool: PoolId) -> u64 {
+    let even = view.state.logical_capacity(pool);
+    if !sizes.covers(pool) {
+        return even;
+    }
+    let mut stored = BTreeMap::<DeviceId, u64>::new();
+    for (id, copyset) in view.state.copysets_of(pool) {
+        for voter in &copyset.voters {
+            *stored.entry(*voter).or_default() += sizes.bytes(id);
+        }
+    }
+    let total = sizes.of_pool(view, pool) as f64;
+    let bound = |(device, share): (DeviceId, DeviceShare)| {
+        let (own, usable) = (stored[&device], share.usable as f64);
+        let by_shards =
+            total + (usable - own as f64) * f64::from(SHARDS_PER_POOL) / f64::from(share.shards);
+        let is_predictive = own > view.state.devices[&device].capacity / 100 * PREDICTIVE_PERCENT;
+        let by_bytes = if is_predictive { total * usable / own as f64 } else { f64::INFINITY };
+        by_shards.min(by_bytes) as u64
+    };
+    let corrected = view.state.device_shares(pool).into_iter().map(bound).min().unwrap_or(0);
+    if corrected.abs_diff(even) > even / 100 * CORRECTION_PERCENT_MIN { corrected } else { even }
+}
+
 impl PoolUsage {
     pub fn of_pools(view: ClusterView<'_>) -> BTreeMap<PoolId, Self> {
         let state = view.state;
+        let sizes = Sizes::of(view);
         let mut stored = BTreeMap::<PoolId, u128>::new();
         for (device, seen) in &view.soft_state.devices {
             let mut replicas = BTreeMap::<PoolId, u128>::new();
-            for (_, copyset) in state.copysets_on(*device) {
-                *replicas.entry(copyset.pool).or_default() += 1;
+            for (id, copyset) in state.copysets_on(*device) {
+                *replicas.entry(copyset.pool).or_default() += u128::from(sizes.bytes(id).max(1));
             }
             let all: u128 = replicas.values().sum();
             for (pool, own) in replicas {
@@ -59,7 +95,7 @@ impl PoolUsage {
             let volumes = state.volumes.values().filter(|volume| volume.pool == id);
             Self {
                 used: u64::try_from(used).unwrap_or(u64::MAX),
-                capacity: state.logical_capacity(id),
+                capacity: capacity(view, &sizes, id),
                 provisioned: state.provisioned(id),
                 possible: volumes.fold(0, |sum, volume| sum.saturating_add(volume.size)),
             }

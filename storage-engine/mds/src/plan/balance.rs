@@ -1,18 +1,23 @@
-//! Balances replicas over devices, moving one at a time from the most loaded device to the least
-//! loaded eligible one. Load is replicas per byte of capacity, as in `placement`.
+//! Balances devices by moving replicas, by two rules (`load` has the thresholds):
 //!
-//! A move must leave its source at least as loaded as its target. The sum of `replicas² / bytes`
-//! then falls with every move, so balancing terminates and never oscillates.
+//! 1. A device well above its pool's average fill gives a replica to one that stays emptier than
+//!    the source was. The highest fills fall with every such move.
+//! 2. Replicas per byte of capacity are evened out, so that new data spreads evenly. The sum of
+//!    `replicas² / capacity` falls with every such move, and none adds to the highest fills.
+//!
+//! So balancing terminates, and neither rule undoes the other.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use curve_types::{CopysetId, DeviceId, PoolId};
 
-use super::placement::Load;
-use super::repair::{has_space_for, replacement, replica_bytes};
+use super::load::{Disk, Load, tolerance};
+use super::placement::ReplicaCounts;
+use super::repair::{has_space_for, is_eligible, kept_devices, replacement};
 use crate::log::command::Kind;
-use crate::state::{Copyset, Device, Joining, Pool};
+use crate::state::{Copyset, Device, Joining};
 use crate::view::{ClusterView, Condition};
 
 /// Cluster-wide limit on concurrent background moves. Each reads from one disk and writes to
@@ -24,45 +29,135 @@ const UPTIME_MIN: Duration = Duration::from_secs(30);
 
 /// Starts moves within the limits. A device takes part in one move at a time.
 pub fn plan_moves(view: ClusterView<'_>) -> Vec<Kind> {
-    let mut load = Load::of(view);
     let joining = || view.state.copysets.values().filter_map(|copyset| copyset.joining);
-    let mut busy: BTreeSet<DeviceId> = joining().flat_map(|j| [j.add, j.remove]).collect();
-    let mut moves = joining().count();
-    let mut begun = BTreeSet::new();
-    let mut commands = Vec::new();
+    let mut moves = Moves {
+        view,
+        load: Load::of(view),
+        busy: joining().flat_map(|joining| [joining.add, joining.remove]).collect(),
+        slots: MOVES_MAX.saturating_sub(joining().count()),
+        begun: Vec::new(),
+    };
     for (id, pool) in view.state.pools.iter().filter(|(id, _)| is_pool_healthy(view, **id)) {
-        let own = Load::of_pool(view, *id);
-        let mut sources: Vec<_> = view.candidates(pool).collect();
-        sources.sort_by_cached_key(|(id, device)| load.rank(*id, device, 0));
-        for (source, device) in sources.iter().rev() {
-            if moves >= MOVES_MAX {
-                return commands;
-            }
-            if busy.contains(source) {
+        let devices: Vec<_> = view.candidates(pool).collect();
+        // With estimated sizes, a move could overshoot and be undone again and again.
+        if moves.load.sizes.covers(*id) {
+            moves.plan_by_bytes(*id, devices.clone());
+        }
+        moves.plan_by_counts(*id, devices);
+    }
+    let begin = |(id, joining)| Kind::BeginReplacement(replacement(id, joining));
+    moves.begun.into_iter().map(begin).collect()
+}
+
+/// The moves of one scheduler run.
+struct Moves<'a> {
+    view: ClusterView<'a>,
+    load: Load,
+    /// Devices that take part in a move.
+    busy: BTreeSet<DeviceId>,
+    /// How many moves this run may start.
+    slots: usize,
+    begun: Vec<(CopysetId, Joining)>,
+}
+
+/// A replica that may leave its device.
+struct Movable<'a> {
+    id: CopysetId,
+    copyset: &'a Copyset,
+    bytes: u64,
+    /// The devices of the other replicas.
+    kept: Vec<&'a Device>,
+}
+
+impl<'a> Moves<'a> {
+    /// Moves the largest suitable replica of each overloaded device to the emptiest target.
+    fn plan_by_bytes(&mut self, pool: PoolId, mut devices: Vec<Disk<'a>>) {
+        devices.sort_by(|a, b| self.load.fill(*a, 0).total_cmp(&self.load.fill(*b, 0)));
+        for &source in devices.iter().rev() {
+            if !self.may_give(source.0) || !self.load.is_overloaded(pool, source) {
                 continue;
             }
-            let targets = sources.iter().take_while(|(target, facts)| {
-                load.improves_balance((*source, device), (*target, facts))
+            let mut replicas = self.movable(pool, source.0);
+            replicas.sort_by_key(|replica| Reverse(replica.bytes));
+            let targets: Vec<_> = devices.iter().filter(|(id, _)| self.may_take(*id)).collect();
+            let found = replicas.iter().find_map(|replica| {
+                let target = targets.iter().find(|target| {
+                    self.load.relieves(source, ***target, replica.bytes)
+                        && self.fits(replica, target)
+                })?;
+                Some((replica.id, target.0))
             });
-            let targets = targets.filter(|(target, _)| {
-                !busy.contains(target) && view.is_up_for(*target, UPTIME_MIN)
-            });
-            // Also balance within the pool, so that pools share each of their devices.
-            let targets = targets
-                .filter(|(target, facts)| own.is_fuller((*source, device), (*target, facts), 0));
-            let found = targets.filter_map(|target| {
-                let copyset = choose(view, &begun, (*id, pool), *source, *target)?;
-                Some((copyset, Joining { add: target.0, remove: *source }))
-            });
-            let Some((copyset, joining)) = found.into_iter().next() else { continue };
-            begun.insert(copyset);
-            load.move_replica(joining);
-            busy.extend([joining.add, joining.remove]);
-            moves += 1;
-            commands.push(Kind::BeginReplacement(replacement(copyset, joining)));
+            if let Some((id, add)) = found {
+                self.begin(id, Joining { add, remove: source.0 });
+            }
         }
     }
-    commands
+
+    /// Moves a replica from the devices with the most replicas per byte to those with the fewest.
+    fn plan_by_counts(&mut self, pool: PoolId, mut devices: Vec<Disk<'a>>) {
+        let own = ReplicaCounts::of_pool(self.view, pool);
+        devices.sort_by_cached_key(|(id, device)| self.load.counts.rank(*id, device, 0));
+        for &source in devices.iter().rev() {
+            let improves = |target: &Disk<'_>| self.load.counts.improves_balance(source, *target);
+            let targets = devices.iter().copied().take_while(improves);
+            // Also balance within the pool, so that pools share each of their devices.
+            let wants =
+                |target: &Disk<'_>| self.may_take(target.0) && own.is_fuller(source, *target, 0);
+            let targets: Vec<_> = targets.filter(wants).collect();
+            if !self.may_give(source.0) || targets.is_empty() {
+                continue;
+            }
+            let mut replicas = self.movable(pool, source.0);
+            // Prefer a small replica, then one that is not the preferred leader.
+            replicas.sort_by_key(|replica| {
+                let leads = replica.copyset.voters.first() == Some(&source.0);
+                (replica.bytes / tolerance(source.1), leads)
+            });
+            let found = targets.iter().find_map(|target| {
+                let replica = replicas.iter().find(|replica| {
+                    self.load.tolerates(pool, source, *target, replica.bytes)
+                        && self.fits(replica, target)
+                })?;
+                Some((replica.id, target.0))
+            });
+            if let Some((id, add)) = found {
+                self.begin(id, Joining { add, remove: source.0 });
+            }
+        }
+    }
+
+    fn may_give(&self, device: DeviceId) -> bool {
+        self.begun.len() < self.slots && !self.busy.contains(&device)
+    }
+
+    fn may_take(&self, device: DeviceId) -> bool {
+        !self.busy.contains(&device) && self.view.is_up_for(device, UPTIME_MIN)
+    }
+
+    fn movable(&self, pool: PoolId, source: DeviceId) -> Vec<Movable<'a>> {
+        let is_movable = |(id, copyset): &(CopysetId, &Copyset)| {
+            copyset.voters.contains(&source)
+                && copyset.is_stable()
+                && self.begun.iter().all(|(begun, _)| begun != id)
+        };
+        let movable = |(id, copyset)| {
+            let kept = kept_devices(self.view, copyset, source);
+            Movable { id, copyset, bytes: self.load.sizes.bytes(id), kept }
+        };
+        self.view.state.copysets_of(pool).filter(is_movable).map(movable).collect()
+    }
+
+    fn fits(&self, replica: &Movable<'_>, target: &Disk<'_>) -> bool {
+        let pool = &self.view.state.pools[&replica.copyset.pool];
+        is_eligible(pool, replica.copyset, &replica.kept, *target)
+            && has_space_for(self.view, target.0, replica.bytes)
+    }
+
+    fn begin(&mut self, id: CopysetId, joining: Joining) {
+        self.load.move_replica(id, joining);
+        self.busy.extend([joining.add, joining.remove]);
+        self.begun.push((id, joining));
+    }
 }
 
 /// Whether every copyset of the pool is healthy and has its recorded voters. Optional work waits
@@ -78,40 +173,21 @@ pub fn is_pool_healthy(view: ClusterView<'_>, pool: PoolId) -> bool {
 }
 
 /// Whether a running move from a live device is still worthwhile. Loads may have changed since it
-/// began, so the criterion is weaker than for starting one.
-pub fn still_improves_balance(view: ClusterView<'_>, load: &Load, joining: Joining) -> bool {
-    let device = |id| view.state.devices.get(&id).map(|device| (id, device));
-    let ends = device(joining.remove).zip(device(joining.add));
-    ends.is_some_and(|(source, target)| load.is_fuller(source, target, 1))
-}
-
-/// Picks the copyset whose replica moves, preferring one that `source` is not the preferred leader
-/// of.
-fn choose(
+/// began, so the criteria are weaker than for starting one.
+pub fn still_improves_balance(
     view: ClusterView<'_>,
-    begun: &BTreeSet<CopysetId>,
-    (id, pool): (PoolId, &Pool),
-    source: DeviceId,
-    (target, facts): (DeviceId, &Device),
-) -> Option<CopysetId> {
-    let fits = |(copyset_id, copyset): &(CopysetId, &Copyset)| {
-        let clashes = |voter: &DeviceId| {
-            let device = view.state.devices.get(voter);
-            *voter == target
-                || copyset.void.contains(&target)
-                || *voter != source
-                    && device.is_none_or(|device| facts.shares_domain(device, pool.failure_domain))
-        };
-        copyset.joining.is_none()
-            && !begun.contains(copyset_id)
-            && copyset.voters.contains(&source)
-            && !copyset.voters.iter().any(clashes)
-            && has_space_for(view, target, replica_bytes(view, copyset))
-            && view.soft_state.leader_of(*copyset_id, view.now).is_some()
+    load: &Load,
+    (id, copyset): (CopysetId, &Copyset),
+    joining: Joining,
+) -> bool {
+    let device = |id| view.state.devices.get(&id).map(|device| (id, device));
+    let Some((source, target)) = device(joining.remove).zip(device(joining.add)) else {
+        return false;
     };
-    let leads = |copyset: &Copyset| copyset.voters.first() == Some(&source);
-    let of_pool = view.state.copysets_of(id).filter(fits);
-    of_pool.min_by_key(|(id, copyset)| (leads(copyset), *id)).map(|(id, _)| id)
+    // A new MDS leader lacks some sizes at first, which must not discard hours of copying.
+    let is_undecided = !load.sizes.covers(copyset.pool);
+    let evens_bytes = is_undecided || load.fill(target, 0) < load.fill(source, 0);
+    load.counts.is_fuller(source, target, 1) || load.sizes.is_reported(id) && evens_bytes
 }
 
 #[cfg(test)]

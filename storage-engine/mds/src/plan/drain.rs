@@ -10,8 +10,8 @@ use std::time::Duration;
 use curve_types::{CopysetId, DeviceId};
 
 use super::balance::MOVES_MAX;
-use super::placement::Load;
-use super::repair::{choose, has_space_for, replacement, replica_bytes};
+use super::load::Load;
+use super::repair::{choose, has_space_for, replacement};
 use crate::log::command::Kind;
 use crate::state::{Copyset, Joining};
 use crate::view::{ClusterView, Condition};
@@ -56,7 +56,7 @@ pub fn plan_drains(view: ClusterView<'_>) -> Vec<Kind> {
         let mut movable: Vec<_> = replicas.iter().filter(movable).copied().collect();
         movable.sort_by_key(|(id, _)| (leads(*id), *id));
         let found = movable.into_iter().find_map(|(id, copyset)| {
-            let bytes = replica_bytes(view, copyset);
+            let bytes = load.sizes.bytes(id);
             let has_space = |target| has_space_for(view, target, bytes);
             let is_busy = |target| busy.contains(&target);
             let add = choose(view, &load, (id, copyset), *device, has_space, is_busy)?;
@@ -64,7 +64,7 @@ pub fn plan_drains(view: ClusterView<'_>) -> Vec<Kind> {
         });
         let Some((id, joining)) = found else { continue };
         begun.insert(id);
-        load.move_replica(joining);
+        load.move_replica(id, joining);
         busy.extend([joining.add, joining.remove]);
         moves += 1;
         commands.push(Kind::BeginReplacement(replacement(id, joining)));

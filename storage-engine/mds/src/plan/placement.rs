@@ -28,7 +28,7 @@ pub fn plan_new_copysets(view: ClusterView<'_>) -> Vec<Kind> {
     if view.now.saturating_sub(view.soft_state.devices_changed) < SETTLE {
         return Vec::new();
     }
-    let mut load = Load::of(view);
+    let mut load = ReplicaCounts::of(view);
     let undivided = |id: &PoolId| view.state.copysets_of(*id).next().is_none();
     let mut commands = Vec::new();
     for (id, pool) in view.state.pools.iter().filter(|(id, _)| undivided(id)) {
@@ -55,7 +55,7 @@ pub fn plan_new_copysets(view: ClusterView<'_>) -> Vec<Kind> {
 
 /// Re-creates unformed copysets that have too few devices left for a quorum.
 pub fn plan_recreations(view: ClusterView<'_>) -> Vec<Kind> {
-    let mut load = Load::of(view);
+    let mut load = ReplicaCounts::of(view);
     let lost =
         |id: &DeviceId| view.is_out(*id) || view.soft_state.silence(*id, view.now) > FORM_TIMEOUT;
     let cannot_form = |copyset: &Copyset| {
@@ -79,19 +79,19 @@ fn seed_of(id: CopysetId) -> u64 {
     u64::from(id.0)
 }
 
-/// Number of copysets in a pool of `disks` disks: 8/3 per disk, rounded up to a power of two so
+/// Number of copysets in an empty pool of `disks` disks: 8/3 per disk, rounded up to a power of two so
 /// that they split evenly later.
 pub fn copyset_count(disks: u32) -> u32 {
     (disks * 8 / 3).next_power_of_two().clamp(COPYSETS_MIN, SHARDS_PER_POOL)
 }
 
 /// Replica and preferred-leader counts of every device, updated during planning.
-pub struct Load {
+pub struct ReplicaCounts {
     replicas: BTreeMap<DeviceId, u64>,
     leaders: BTreeMap<DeviceId, u64>,
 }
 
-impl Load {
+impl ReplicaCounts {
     pub fn of(view: ClusterView<'_>) -> Self {
         Self::count(view.state.copysets.values())
     }

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use curve_types::{CopysetId, DeviceId};
 use curve_wire::proto;
 
-use super::placement::Load;
-use super::repair::{choose, has_space_for, replica_bytes};
+use super::load::Load;
+use super::repair::{choose, has_space_for};
 use crate::log::{self, WireId, command::Kind, ids_to_wire};
 use crate::state::Copyset;
 use crate::view::{ClusterView, LogEnd, ObservedDevice, Report};
@@ -58,14 +58,14 @@ pub fn plan_refills(view: ClusterView<'_>) -> Vec<Kind> {
         let mut planned = copyset.clone();
         let survivor = planned.voters.first().copied();
         planned.voters.retain(|voter| Some(*voter) == survivor || !view.is_out(*voter));
-        let bytes = replica_bytes(view, copyset);
+        let bytes = load.sizes.bytes(*id);
         while planned.voters.len() < replicas {
             let has_space = |device| has_space_for(view, device, bytes);
             // No replica is being replaced.
             let no_device = DeviceId::default();
             let new = choose(view, &load, (*id, &planned), no_device, has_space, |_| false);
             let Some(new) = new else { break };
-            load.add_replica(new);
+            load.add_replica(*id, new);
             planned.voters.push(new);
         }
         if planned.voters != copyset.voters {

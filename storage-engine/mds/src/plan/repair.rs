@@ -1,15 +1,16 @@
 //! Keeps every copyset at its replica count: records the membership that leaders report, and
 //! rebuilds the replicas of devices that are out, one replica per copyset at a time.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use curve_types::{CopysetId, DeviceId};
 
 use super::balance;
-use super::placement::Load;
+use super::load::{Disk, Load};
 use crate::log::{self, WireId, command::Kind, ids_to_wire};
-use crate::state::{Copyset, Joining};
+use crate::state::{Copyset, Device, Joining, Pool};
 use crate::view::ClusterView;
 
 /// Limit on concurrent rebuilds to one device, which leaves bandwidth for clients.
@@ -90,13 +91,16 @@ pub fn plan_replacements(view: ClusterView<'_>) -> Vec<Kind> {
         if should_abort(view, &load, (*id, copyset), joining) {
             commands.push(Kind::AbandonReplacement(replacement(*id, joining)));
         } else {
-            incoming.entry(joining.add).or_default().add(replica_bytes(view, copyset));
+            incoming.entry(joining.add).or_default().add(load.sizes.bytes(*id));
         }
     }
     let stable = view.state.copysets.iter().filter(|(_, copyset)| copyset.is_stable());
     let mut due: Vec<_> = stable.collect();
-    // Rebuild slots are limited, so start with the copysets closest to losing their quorum.
-    due.sort_by_key(|(_, copyset)| failures_tolerated(view, copyset));
+    // Rebuild slots are limited, so start with the copysets closest to losing their quorum. Among
+    // those the largest go first, while there is the most room.
+    due.sort_by_cached_key(|(id, copyset)| {
+        (failures_tolerated(view, copyset), Reverse(load.sizes.bytes(**id)))
+    });
     for (id, copyset) in due {
         // A move needs a leader; planning one without would only take a slot from other copysets.
         let Some((_, report)) = view.soft_state.leader_of(*id, view.now) else { continue };
@@ -107,7 +111,7 @@ pub fn plan_replacements(view: ClusterView<'_>) -> Vec<Kind> {
         let Some(remove) = copyset.voters.iter().find(|voter| view.is_out(**voter)) else {
             continue;
         };
-        let bytes = replica_bytes(view, copyset);
+        let bytes = load.sizes.bytes(*id);
         let has_space = |device: DeviceId| has_space_for(view, device, bytes);
         let busy = |device: DeviceId| {
             let now = incoming.get(&device).copied().unwrap_or_default();
@@ -118,7 +122,7 @@ pub fn plan_replacements(view: ClusterView<'_>) -> Vec<Kind> {
             continue;
         };
         incoming.entry(add).or_default().add(bytes);
-        load.add_replica(add);
+        load.add_replica(*id, add);
         let joining = Joining { add, remove: *remove };
         commands.push(Kind::BeginReplacement(replacement(*id, joining)));
     }
@@ -148,7 +152,7 @@ fn should_abort(
     let wanted = || {
         view.is_drained(joining.remove)
             || view.shares_failure_domain(copyset, joining.remove)
-            || balance::still_improves_balance(view, load, joining)
+            || balance::still_improves_balance(view, load, (id, copyset), joining)
     };
     let blocks_repair = || copyset.voters.iter().any(|voter| view.is_out(*voter));
     gone || view.is_move(joining) && (blocks_repair() || !wanted())
@@ -157,18 +161,6 @@ fn should_abort(
 pub fn replacement(id: CopysetId, joining: Joining) -> log::Replacement {
     let (remove, add) = (joining.remove.to_wire(), joining.add.to_wire());
     log::Replacement { copyset: id.0, remove, add }
-}
-
-/// Estimated size of one replica of the copyset. Sizes are not reported per replica, so this takes
-/// the largest average replica size among the copyset's live devices.
-pub fn replica_bytes(view: ClusterView<'_>, copyset: &Copyset) -> u64 {
-    let average = |voter: &DeviceId| {
-        let seen = view.soft_state.devices.get(voter)?;
-        let all = view.state.copysets.values().filter(|other| other.voters.contains(voter));
-        Some(seen.used / all.count() as u64)
-    };
-    let up = copyset.voters.iter().filter(|voter| view.is_up(**voter));
-    up.filter_map(average).max().unwrap_or(0)
 }
 
 pub fn has_space_for(view: ClusterView<'_>, device: DeviceId, bytes: u64) -> bool {
@@ -190,21 +182,10 @@ pub fn choose(
     busy: impl Fn(DeviceId) -> bool,
 ) -> Option<DeviceId> {
     let pool = &view.state.pools[&copyset.pool];
-    let kept: Vec<_> = copyset
-        .voters
-        .iter()
-        .filter(|voter| **voter != remove)
-        .filter_map(|voter| view.state.devices.get(voter))
-        .collect();
-    let fits: Vec<_> = view
-        .candidates(pool)
-        .filter(|(device, facts)| {
-            !copyset.voters.contains(device)
-                && !copyset.void.contains(device)
-                && !kept.iter().any(|other| facts.shares_domain(other, pool.failure_domain))
-                && has_space(*device)
-        })
-        .collect();
+    let kept = kept_devices(view, copyset, remove);
+    let fits =
+        |target: &Disk<'_>| is_eligible(pool, copyset, &kept, *target) && has_space(target.0);
+    let fits: Vec<_> = view.candidates(pool).filter(fits).collect();
     let removed = view.state.devices.get(&remove);
     let successor =
         removed.filter(|device| device.superseded).and_then(|d| view.state.successor(d));
@@ -213,30 +194,28 @@ pub fn choose(
         return (!busy(successor)).then_some(successor);
     }
     let free = fits.into_iter().filter(|(device, _)| !busy(*device));
-    free.min_by_key(|(device, facts)| (load.rank(*device, facts, u64::from(id.0)), *device))
+    free.min_by_key(|target| (load.rank(copyset.pool, id, *target), target.0))
         .map(|(device, _)| device)
 }
 
-/// Whether other devices could take all replicas of `remove` that are not already moving. Used for
-/// health messages.
-pub fn can_evacuate(view: ClusterView<'_>, remove: DeviceId) -> bool {
-    let mut load = Load::of(view);
-    let mut given: BTreeMap<DeviceId, u64> = BTreeMap::new();
-    let stays = |copyset: &Copyset| {
-        let leaves = copyset.joining.is_some_and(|joining| joining.remove == remove);
-        copyset.voters.contains(&remove) && !leaves
-    };
-    for (id, copyset) in view.state.copysets.iter().filter(|(_, copyset)| stays(copyset)) {
-        let bytes = replica_bytes(view, copyset);
-        let has_space = |device: DeviceId| {
-            let given = given.get(&device).copied().unwrap_or(0);
-            has_space_for(view, device, given.saturating_add(bytes))
-        };
-        let Some(add) = choose(view, &load, (*id, copyset), remove, has_space, |_| false) else {
-            return false;
-        };
-        load.add_replica(add);
-        *given.entry(add).or_default() += bytes;
-    }
-    true
+/// The devices of the replicas that stay when `remove` is replaced.
+pub fn kept_devices<'a>(
+    view: ClusterView<'a>,
+    copyset: &Copyset,
+    remove: DeviceId,
+) -> Vec<&'a Device> {
+    let kept = copyset.voters.iter().filter(|voter| **voter != remove);
+    kept.filter_map(|voter| view.state.devices.get(voter)).collect()
+}
+
+/// Whether the device may join the `kept` replicas of the copyset, whatever its space.
+pub fn is_eligible(
+    pool: &Pool,
+    copyset: &Copyset,
+    kept: &[&Device],
+    (id, device): Disk<'_>,
+) -> bool {
+    !copyset.voters.contains(&id)
+        && !copyset.void.contains(&id)
+        && !kept.iter().any(|other| device.shares_domain(other, pool.failure_domain))
 }

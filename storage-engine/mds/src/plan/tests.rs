@@ -14,6 +14,7 @@ use crate::state::{Copyset, FailureDomain, Scheduler, State};
 use crate::view::{Condition, Heartbeat, LogEnd, Report, SoftState};
 
 mod domains;
+mod large_disks;
 mod rebuilds;
 mod zone_loss;
 

@@ -71,7 +71,7 @@ impl State {
     }
 
     /// Pools that can contain block volumes.
-    pub(super) fn volume_pools(&self) -> impl Iterator<Item = (PoolId, &Pool)> {
+    pub fn volume_pools(&self) -> impl Iterator<Item = (PoolId, &Pool)> {
         let pools = self.pools.iter().filter(|(_, pool)| pool.stores_volumes());
         pools.map(|(id, pool)| (*id, pool))
     }

@@ -1,0 +1,108 @@
+//! Predicts whether other devices could take the replicas of some devices, for health messages.
+//!
+//! Like `repair`, it places the largest replicas first, on the emptiest eligible device. It runs
+//! for every disk and host in each status, so it ranks devices by fill alone, which is cheaper.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use curve_types::{CopysetId, DeviceId, PoolId};
+
+use super::load::Load;
+use super::repair::{has_space_for, is_eligible, kept_devices};
+use crate::state::{Copyset, Device};
+use crate::view::ClusterView;
+
+/// Why a replica has no target.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Lack {
+    FailureDomain,
+    Space,
+}
+
+#[derive(Clone, Copy)]
+struct Target<'a> {
+    id: DeviceId,
+    device: &'a Device,
+    used: u64,
+    /// Bytes that are planned for it and not yet part of `used`.
+    planned: u64,
+}
+
+pub struct Evacuation<'a> {
+    view: ClusterView<'a>,
+    /// With the size of a replica, largest first.
+    copysets: Vec<(u64, &'a Copyset)>,
+    targets: Vec<Target<'a>>,
+}
+
+/// Whether other devices could take all replicas of `device` that are not already moving.
+pub fn can_evacuate(view: ClusterView<'_>, device: DeviceId) -> bool {
+    Evacuation::of(view).lacks(&[device]).is_empty()
+}
+
+impl<'a> Evacuation<'a> {
+    pub fn of(view: ClusterView<'a>) -> Self {
+        let load = Load::of(view);
+        let sized = |(id, copyset): (&CopysetId, &'a Copyset)| (load.sizes.bytes(*id), copyset);
+        let mut copysets: Vec<_> = view.state.copysets.iter().map(sized).collect();
+        copysets.sort_by_key(|(bytes, _)| Reverse(*bytes));
+        let target = |(id, device): (&DeviceId, &'a Device)| {
+            let used = view.soft_state.devices[id].used;
+            Target { id: *id, device, used, planned: load.bytes_on(*id).saturating_sub(used) }
+        };
+        let live = view.state.devices.iter().filter(|(id, it)| it.capacity > 0 && view.is_up(**id));
+        Self { view, copysets, targets: live.map(target).collect() }
+    }
+
+    /// The pools in which a replica of the `lost` devices would have no target.
+    pub fn lacks(&self, lost: &[DeviceId]) -> BTreeMap<PoolId, Lack> {
+        let mut targets = self.targets.clone();
+        targets.retain(|target| !lost.contains(&target.id));
+        let mut lacks = BTreeMap::new();
+        for (bytes, copyset) in &self.copysets {
+            let is_moving = |voter| copyset.joining.is_some_and(|it| it.remove == voter);
+            let stays = |voter: &&DeviceId| lost.contains(voter) && !is_moving(**voter);
+            let mut planned = None;
+            for remove in copyset.voters.iter().filter(stays) {
+                if lacks.get(&copyset.pool) == Some(&Lack::Space) {
+                    break;
+                }
+                let planned = planned.get_or_insert_with(|| (*copyset).clone());
+                if let Err(lack) = self.replace(&mut targets, planned, *remove, *bytes) {
+                    lacks.insert(copyset.pool, lack);
+                }
+            }
+        }
+        lacks
+    }
+
+    fn replace(
+        &self,
+        targets: &mut [Target<'_>],
+        copyset: &mut Copyset,
+        remove: DeviceId,
+        bytes: u64,
+    ) -> Result<(), Lack> {
+        let pool = &self.view.state.pools[&copyset.pool];
+        let kept = kept_devices(self.view, copyset, remove);
+        let mut best: Result<(f64, &mut Target<'_>), Lack> = Err(Lack::FailureDomain);
+        for target in targets {
+            let more = target.planned + bytes;
+            let fill = target.used.saturating_add(more) as f64 / target.device.capacity as f64;
+            let is_candidate = best.as_ref().ok().is_none_or(|(lowest, _)| fill < *lowest)
+                && target.device.suits(pool)
+                && is_eligible(pool, copyset, &kept, (target.id, target.device));
+            if is_candidate && has_space_for(self.view, target.id, more) {
+                best = Ok((fill, target));
+            } else if is_candidate && best.is_err() {
+                best = Err(Lack::Space);
+            }
+        }
+        let (_, target) = best?;
+        target.planned += bytes;
+        copyset.voters.retain(|voter| *voter != remove);
+        copyset.voters.push(target.id);
+        Ok(())
+    }
+}
