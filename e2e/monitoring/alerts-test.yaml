@@ -114,6 +114,19 @@ tests:
         runbook: docs/alerts.md#curvediskfilling
 - interval: 1m
   input_series:
+  - {series: 'curve_mds_unrepairable_losses{curve_cluster="a/b",kind="disk"}', values: 0+0x120}
+  - {series: 'curve_mds_unrepairable_losses{curve_cluster="a/b",kind="host"}', values: 0+0x59 4+0x60}
+  alert_rule_test:
+  - {alertname: CurveNoSpaceToRebuild, eval_time: 74m}
+  - alertname: CurveNoSpaceToRebuild
+    eval_time: 80m
+    exp_alerts:
+    - exp_labels: {severity: warning, curve_cluster: a/b, kind: host}
+      exp_annotations:
+        summary: a/b lacks the space to repair the loss of a host.
+        runbook: docs/alerts.md#curvenospacetorebuild
+- interval: 1m
+  input_series:
   - {series: 'curve_metaserver_disk_available_bytes{curve_cluster="a/b",instance="cs-1"}', values: 25+0x59 15+0x60}
   - {series: 'curve_metaserver_disk_size_bytes{curve_cluster="a/b",instance="cs-1"}', values: 100+0x120}
   alert_rule_test:

@@ -66,6 +66,13 @@ groups:
     annotations:
       summary: "The disk of {{ $labels.instance }} is over 85% full."
       runbook: docs/alerts.md#curvediskfilling
+  - alert: CurveNoSpaceToRebuild
+    expr: max by (curve_cluster, kind) (last_over_time(curve_mds_unrepairable_losses[2m])) > 0
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ $labels.curve_cluster }} lacks the space to repair the loss of a {{ $labels.kind }}."
+      runbook: docs/alerts.md#curvenospacetorebuild
   - alert: CurveMetaserverFilling
     expr: min by (curve_cluster, instance) (curve_metaserver_disk_available_bytes / curve_metaserver_disk_size_bytes) < 0.2
     for: 15m
