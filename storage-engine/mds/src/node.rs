@@ -35,6 +35,8 @@ pub struct Node {
     /// Authenticates chunkservers to each other; session keys are derived from it.
     pub chunkserver_key: Key,
     pub state: SharedState,
+    /// A checkpoint of a longer state would fail the device.
+    state_bytes_max: u64,
     pub peers: Arc<Peers>,
     pub chunkservers: Chunkservers,
     pub claims: Claims,
@@ -62,17 +64,28 @@ pub struct Parts {
     pub hold: FeatureLevelHold,
     pub cluster_key: Key,
     pub state: SharedState,
+    pub state_bytes_max: u64,
     pub peers: Arc<Peers>,
     pub group: Arc<dyn Replication>,
 }
 
 impl Node {
     pub fn new(parts: Parts) -> Arc<Self> {
-        let Parts { device, cluster_name, out_after, hold, cluster_key, state, peers, group } =
-            parts;
+        let Parts {
+            device,
+            cluster_name,
+            out_after,
+            hold,
+            cluster_key,
+            state,
+            state_bytes_max,
+            peers,
+            group,
+        } = parts;
         let chunkserver_key = cluster_key.chunkserver_peer_key();
         Arc::new(Self {
             device,
+            state_bytes_max,
             cluster_name,
             out_after,
             hold,
@@ -186,6 +199,7 @@ impl Node {
     }
 
     async fn propose(&self, request_id: Bytes, kind: Kind) -> Result<answer::Kind, Status> {
+        check_room(&kind, self.state.read().volumes.len(), self.state_bytes_max)?;
         let command = Command { request_id, now_unix_ms: unix_ms(), kind: Some(kind) };
         let raw =
             self.group.propose(command.encode_to_vec().into()).await.map_err(
@@ -250,6 +264,25 @@ pub fn not_found(what: &str, name: impl std::fmt::Display) -> Status {
     Status::not_found(format!("{what} {name} does not exist"))
 }
 
+/// Refuses new volumes and snapshots beyond what a checkpoint of `bytes_max` has room for.
+fn check_room(kind: &Kind, records: usize, bytes_max: u64) -> Result<(), Status> {
+    /// One with the names that CSI gives takes 224 bytes. The rest is for sessions and devices.
+    const RECORD_BYTES: u64 = 256;
+    let added = match kind {
+        Kind::CreateVolume(_) | Kind::CreateFileSystem(_) => 1,
+        Kind::BeginSnapshots(begin) => begin.snapshots.len(),
+        _ => return Ok(()),
+    };
+    let records_max = bytes_max / RECORD_BYTES;
+    if (records + added) as u64 <= records_max {
+        return Ok(());
+    }
+    Err(Status::resource_exhausted(format!(
+        "the cluster has {records} volumes and snapshots, and the device of its MDS has room for \
+         {records_max}: delete some, or give the MDS larger devices"
+    )))
+}
+
 /// Rejects a caller from another cluster with a retryable error: this MDS group may have lost its
 /// state, and the caller's data may be needed to restore it.
 pub fn check_cluster(state: &State, theirs: &[u8]) -> Result<(), Status> {
@@ -266,4 +299,25 @@ pub fn cluster_id(state: &State) -> Result<curve_types::ClusterId, Status> {
     cluster
         .map(|cluster| cluster.id)
         .ok_or_else(|| Status::unavailable("the cluster is not formed yet"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::log::{BeginSnapshot, BeginSnapshots, CreateVolume, VolumeIds};
+
+    #[test]
+    fn a_full_device_refuses_only_new_volumes_and_snapshots() {
+        let snapshots = BeginSnapshots { snapshots: vec![BeginSnapshot::default(); 2] };
+        let kinds = [
+            Kind::CreateVolume(CreateVolume::default()),
+            Kind::BeginSnapshots(snapshots),
+            Kind::AbandonSnapshots(VolumeIds::default()),
+        ];
+        let admitted = |records| kinds.each_ref().map(|it| check_room(it, records, 2560).is_ok());
+        assert_eq!(
+            [8, 9, 10].map(admitted),
+            [[true; 3], [true, false, true], [false, false, true]]
+        );
+    }
 }

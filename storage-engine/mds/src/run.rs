@@ -133,7 +133,8 @@ pub async fn serve(
     let hold = FeatureLevelHold::load(&options.data_dir, options.feature_level)
         .map_err(|source| RunError::Hold { path: options.data_dir.clone(), source })?;
     let state = SharedState::default();
-    let (host, device) = start_host(&options, &peers, &cluster_key, &state).await?;
+    let (host, device, state_bytes_max) =
+        start_host(&options, &peers, &cluster_key, &state).await?;
     peers.discovery.record(device, &options.listen_metrics.to_string());
     tracing::info!(name = options.name, %device, "MDS started");
 
@@ -157,6 +158,7 @@ pub async fn serve(
         hold,
         cluster_key: cluster_key.clone(),
         state,
+        state_bytes_max,
         peers,
         group: Arc::new(RaftGroup { host: host.clone(), group }),
     };
@@ -281,17 +283,19 @@ impl rpc::Service for Frames {
     }
 }
 
+/// Also returns the size of the largest checkpoint that the device can store.
 async fn start_host(
     options: &MdsOptions,
     peers: &Arc<Peers>,
     cluster_key: &Key,
     state: &SharedState,
-) -> Result<(RaftHost, DeviceId), RunError> {
+) -> Result<(RaftHost, DeviceId, u64), RunError> {
     let (store, recovered, device) = {
         let (dir, size, name) =
             (options.data_dir.clone(), options.device_size, options.name.clone());
         in_thread(move || open_device(&dir, size, &name)).await?
     };
+    let state_bytes_max = store.usage().checkpoint_bytes_max;
     let host_options = HostOptions {
         device,
         store,
@@ -301,7 +305,7 @@ async fn start_host(
         timing: Timing::default(),
         read_policy: options.read_policy,
     };
-    Ok((RaftHost::start(host_options, factory(state.clone())).await?, device))
+    Ok((RaftHost::start(host_options, factory(state.clone())).await?, device, state_bytes_max))
 }
 
 fn factory(state: SharedState) -> Factory {

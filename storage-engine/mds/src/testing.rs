@@ -157,6 +157,7 @@ impl TestMds {
             out_after,
             cluster_key: cluster_key.clone(),
             state,
+            state_bytes_max: u64::MAX,
             peers: Arc::new(Peers::new("mds-0", &[peer], &(&identity).into()).expect("peers")),
             group: group.clone(),
         });
