@@ -238,7 +238,7 @@ fn written() -> Arc<SimDisk> {
 }
 
 /// Dumps a disk in the format of `BYTES`.
-pub(crate) fn text_of(disk: &SimDisk) -> String {
+fn text_of(disk: &SimDisk) -> String {
     let blocks = disk.find_where(|block| block.iter().any(|byte| *byte != 0));
     let mut text = String::new();
     for region in blocks.chunk_by(|one, next| one + BLOCK_SIZE == *next) {
@@ -281,7 +281,7 @@ pub(crate) fn disk_of(text: &str, len: u64) -> Arc<SimDisk> {
     Arc::new(disk)
 }
 
-pub(crate) fn released() -> (&'static str, &'static str) {
+fn released() -> (&'static str, &'static str) {
     BYTES.split_once("log\n").expect("two devices")
 }
 

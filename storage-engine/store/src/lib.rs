@@ -28,6 +28,8 @@ mod disk;
 mod error;
 #[cfg(test)]
 mod format_0;
+#[cfg(test)]
+mod format_1;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod group;
