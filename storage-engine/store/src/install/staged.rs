@@ -137,8 +137,9 @@ impl Staged {
         }
         let born = self.origins.get(key.volume).born;
         let birth = matches!(source, Source::Base(_)).then_some(Written::at(born));
-        // The stamps of an unchanged copy make no difference.
-        let stamp_max = birth.filter(|birth| Written::at(changed) > *birth);
+        // A shared table may have later stamps, which stay hidden until the chunk changes.
+        let latest = birth.unwrap_or(Written::at(chunk.changed()));
+        let stamp_max = Some(latest).filter(|latest| Written::at(changed) > *latest);
         let record = Record::of(key, changed, born, chunk.table().clone());
         let Some(plan) = Plan::of(&chunk, wanted, stamp_max)? else {
             return self.space.release_records(&[record]).map(|()| None);
