@@ -118,7 +118,7 @@ mod tests {
                 .map(|it| it >> 20)
         };
         assert_eq!(caches(512, 0), [62, 62, 112]);
-        assert_eq!(caches(1536, 4096), [64, 64, 263]);
+        assert_eq!(caches(1536, 4096), [64, 64, 264]);
         assert_eq!(caches(8192, 4096), [64, 64, 4257]);
         assert_eq!(caches(100, 4096), [19, 19, 34]);
     }

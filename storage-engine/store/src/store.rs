@@ -340,8 +340,7 @@ fn build_core(
     let reclaim = Arc::new(Reclaim::recovered());
     let dropped = Space::new(data.clone(), ChunkMap::new(&data.pages), reclaim);
     dropped.drop_pages(found.dropped);
-    dropped.retire();
-    let spaces = recovered.iter().map(|(group, ..)| group.space.clone()).chain([dropped]);
+    let spaces = recovered.iter().map(|(group, ..)| group.space.clone()).chain([dropped.clone()]);
     let core = Arc::new(Core {
         wal: WalSpace::new(layout.wal_len, root.tail_lsn, found.end.lsn, root.checkpoint_lsn),
         may_migrate: AtomicBool::new(superblock.format == superblock::FORMAT_1),
@@ -362,6 +361,7 @@ fn build_core(
         stats: WriterStats::default(),
         loops: Mutex::default(),
     });
+    core.retire(&dropped);
     let weak = Arc::downgrade(&core);
     device.set_wakers(Box::new(move || {
         if let Some(core) = weak.upgrade() {

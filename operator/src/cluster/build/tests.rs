@@ -232,8 +232,7 @@ fn a_chunkserver_requests_memory_for_its_disk_and_makes_that_its_target() {
         Vec::from_iter(env.filter(|it| it["name"] == "CURVE_MEMORY_TARGET").cloned())
     };
     let device = json!({"hostPath": "/var/lib/curve", "size": "4T"});
-    let large =
-        container(json!({"chunkservers": [{"name": "default", "count": 3, "device": device}]}));
+    let large = container(json!({"nodeSets": [{"name": "default", "count": 3, "device": device}]}));
     assert_eq!(large["resources"]["requests"]["memory"], "1408Mi");
     assert_eq!(targets(&large)[0]["valueFrom"]["resourceFieldRef"]["resource"], "requests.memory");
     let own = json!({"name": "CURVE_MEMORY_TARGET", "value": "2Gi"});

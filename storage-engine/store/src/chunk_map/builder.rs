@@ -47,8 +47,9 @@ impl Builder {
         let Some((at, mut records)) = self.open.take() else { return };
         let (store, signature) = (&self.map.store, signature_of(&records));
         let hash = crc32c(&signature);
+        // A chunk that came out of order may have replaced the page.
         let is_equal = |page: &&Arc<Page>| {
-            page.scan().is_ok_and(|records| signature_of(&records) == signature)
+            page.owners() > 0 && page.scan().is_ok_and(|it| signature_of(&it) == signature)
         };
         let page = self.known.get(&hash).filter(is_equal).map(Page::share).unwrap_or_else(|| {
             records.shrink_to_fit();

@@ -196,7 +196,8 @@ fn unchanged_chunks_take_a_byte_each_and_are_verified() {
     let error = Transfer::to(&other).run(&leader, usize::MAX, false).expect_err("other versions");
     assert_eq!(error.kind(), io::ErrorKind::InvalidData);
     let bytes = Transfer::to(&away).complete(&leader, &mut away);
-    assert!(bytes < 20_000 + 10_000, "{bytes} bytes for 20,000 chunks");
+    let page_headers = leader.view().pages().len() * 60;
+    assert!(bytes < 20_000 + page_headers, "{bytes} bytes for 20,000 chunks");
 }
 
 /// Listing each table would take 16 KiB for each of them.
