@@ -27,6 +27,15 @@ fn raft_metric(playground: &Playground, server: &str, name: &str) -> Result<f64>
     scraped.sum(&format!("curve_raft_{name}"), "").context("no such metric")
 }
 
+fn leadership_transfers(playground: &Playground) -> Result<f64> {
+    let mut count = 0;
+    for nth in 0..3 {
+        let log = fs::read_to_string(playground.dir().join(format!("log/chunkserver-{nth}.log")))?;
+        count += log.matches("transferred leadership").count();
+    }
+    Ok(count as f64)
+}
+
 /// Waits for `server` to have installed a snapshot, and for the cluster to be healthy after that.
 fn await_catch_up(playground: &Playground, server: &str) -> Result<()> {
     wait::until("a snapshot to be installed", CAUGHT_UP, || {
@@ -53,13 +62,18 @@ fn a_chunkserver_needs_at_most_two_snapshots_per_copyset() -> Result<()> {
 
     let frozen = playground.freeze_child("chunkserver-2")?;
     thread::sleep(Duration::from_secs(short_or_long(10, 30)));
+    let moved_before = leadership_transfers(&playground)?;
     drop(frozen);
     await_catch_up(&playground, "chunkserver-2")?;
     let installed = || raft_metric(&playground, "chunkserver-2", "snapshots_installed_total");
     let first = installed()?;
     thread::sleep(Duration::from_secs(short_or_long(5, 60)));
     let last = installed()?;
-    ensure!(first <= 2.0 * COPYSETS && last == first, "{first} snapshots, then {last}");
+    // The log of such a small device holds under a second of these writes, and only a leader keeps
+    // entries for other members. A new leader may therefore have to send a snapshot.
+    let moved = leadership_transfers(&playground)? - moved_before;
+    let has_ended = last <= first + moved && last <= 2.0 * COPYSETS + moved;
+    ensure!(has_ended, "{first} snapshots, then {last}, with {moved} new leaders");
     ensure!(load.0.try_wait()?.is_none(), "the load has failed");
     drop(load);
     playground.stop()

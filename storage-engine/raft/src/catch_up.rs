@@ -131,7 +131,10 @@ pub(crate) fn plan_holds(groups: &[Arc<GroupCore>]) -> Vec<Option<u64>> {
         if before.is_none_or(|(from, _)| hold.from < from) {
             granted[nth] = Some((hold.from, cost));
         }
-        if granted.iter().flatten().map(|(_, cost)| *cost).sum::<Retention>().share() >= 1.0 {
+        let total: Retention = granted.iter().flatten().map(|(_, cost)| *cost).sum();
+        // Writers are slowed for a firm hold, but that takes a few seconds to begin.
+        let share = if hold.is_firm { total.share_with_overflow() } else { total.share() };
+        if share >= 1.0 {
             granted[nth] = before;
         }
     }

@@ -36,6 +36,12 @@ impl Retention {
     pub fn share(self) -> f64 {
         self.entries.max(self.blocks).max(self.wal)
     }
+
+    /// Like `share`, if payloads may take all their blocks. Further ones go to the ring, and are
+    /// written twice.
+    pub fn share_with_overflow(self) -> f64 {
+        self.entries.max(self.wal)
+    }
 }
 
 /// The entries of several groups together.
