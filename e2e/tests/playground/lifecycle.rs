@@ -49,8 +49,11 @@ const TRASH: &str = r#"
     test "$(cat b/home/private/file) $(stat -c %U%a b/home)" = '2 nobody700'
     refused 'paths are in use' $CURVE fs trash restore data /home --all
 
+    mkdir a/.curve-trash/new; touch a/.curve-trash/new/written; touch -d 2019-01-01 a/.curve-trash/new/idle
+    mv a/.curve-trash/{new,2020-01-01T0000Z.expired}
     mkdir -p a/.curve-trash/{2020-01-01T0000Z/old,mine}; $CURVE fs trash set data --retention 1h
-    soon test ! -e b/.curve-trash/2020-01-01T0000Z
+    soon test ! -e b/.curve-trash/2020-01-01T0000Z -a ! -e b/.curve-trash/2020-01-01T0000Z.expired
+    test -e b/written -a ! -e b/idle
     holds 'length == 1' fs trash list data; rm -r a/.curve-trash/2*
     rm a/q/new/file; $CURVE fs trash empty data; holds '. == []' fs trash list data
     test -d b/.curve-trash/mine

@@ -100,7 +100,7 @@ impl Maintenance {
     }
 
     pub async fn empty_trash(&self) -> Result<(), FsError> {
-        trash::purge(&self.client, i64::MAX).await
+        trash::purge(&self.client, None).await
     }
 
     /// The usage of the directories down to `depth` levels below a path, which comes first.

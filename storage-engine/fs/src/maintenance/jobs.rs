@@ -206,6 +206,7 @@ impl Runner {
 
     async fn apply_rules(&self, lifecycle: Lifecycle) {
         let mut stored = self.policy().cursor;
+        let mut previous_start_secs = i64::MAX;
         while let Some(age_secs) = lifecycle.rules.iter().map(|rule| rule.after_secs).min() {
             let progress = stored.take().map_or_else(Progress::at_root, Progress::resume);
             let (started_secs, pause) = (progress.cursor().started_unix_secs, scan_pause(age_secs));
@@ -225,7 +226,9 @@ impl Runner {
             let settle = pause.min(WRITES_SETTLE_AFTER);
             sleep(settle).await;
             // `curve fs lifecycle --run` and a previous leader may have expired files as well.
-            let after = started_secs.saturating_sub_unsigned((pause + RECHECK_MARGIN).as_secs());
+            let after = started_secs.saturating_sub_unsigned(pause.as_secs());
+            let after = after.min(std::mem::replace(&mut previous_start_secs, started_secs));
+            let after = after.saturating_sub_unsigned(RECHECK_MARGIN.as_secs());
             if let Err(error) = trash::restore_written(&self.client, after).await {
                 tracing::warn!(%error, "failed to check the trash for files that are being written");
             }
@@ -236,7 +239,7 @@ impl Runner {
     async fn purge(&self, trash: Trash) {
         loop {
             let before = Timestamp::now().as_second().saturating_sub_unsigned(trash.kept_secs());
-            if let Err(error) = trash::purge(&self.client, before).await {
+            if let Err(error) = trash::purge(&self.client, Some(before)).await {
                 tracing::warn!(%error, "failed to purge the trash");
             }
             sleep(scan_pause(trash.kept_secs())).await;

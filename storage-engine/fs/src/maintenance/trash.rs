@@ -99,16 +99,35 @@ async fn batches(client: &MetadataClient) -> Result<Vec<(Batch, Entry, Entry)>, 
     Ok(found)
 }
 
-/// Deletes the batches that ended before this time, in Unix seconds.
-pub async fn purge(client: &MetadataClient, before: i64) -> Result<(), FsError> {
+/// Deletes the batches that ended before this time, in Unix seconds, or all of them.
+pub async fn purge(client: &MetadataClient, before: Option<i64>) -> Result<(), FsError> {
     let mut outcome = Ok(());
-    for (batch, directory, trash) in batches(client).await? {
-        if batch.end_secs < before && !has_later_files(client, batch, &directory, before).await? {
-            let removed = client.remove_tree(trash.ino(), directory.name()).await;
-            outcome = outcome.and(if_exists(removed).map(drop));
+    for found in batches(client).await? {
+        if let Some(before) = before
+            && !is_due(client, &found, before).await?
+        {
+            continue;
         }
+        let (_, directory, trash) = found;
+        let removed = client.remove_tree(trash.ino(), directory.name()).await;
+        outcome = outcome.and(if_exists(removed).map(drop));
     }
     outcome
+}
+
+/// Whether a batch may be deleted. Its expired files that were written since are moved back first.
+/// If that is refused, they get the whole retention from their last write.
+async fn is_due(
+    client: &MetadataClient,
+    found: &(Batch, Entry, Entry),
+    before: i64,
+) -> Result<bool, FsError> {
+    let (batch, directory, _) = found;
+    if batch.end_secs >= before || has_later_files(client, *batch, directory, before).await? {
+        return Ok(false);
+    }
+    let stuck = restore_written_of(client, found.clone()).await?;
+    Ok(stuck.iter().all(|it| it.file.attributes.modified_ns / 1_000_000_000 < before))
 }
 
 /// A quota directory moves to the trash as it is, so a program that is still in it can add files.
@@ -177,12 +196,23 @@ async fn visit_batch(
 /// Moves back the files that expired after this time, in Unix seconds, and were written since.
 /// The mtime does not show writes that are still in mapped pages, or in a mount of version 0.2.0.
 pub async fn restore_written(client: &MetadataClient, after: i64) -> Result<(), FsError> {
-    let mut written = Vec::new();
     for found in batches(client).await? {
-        if found.0.cause == Cause::Expired && found.0.end_secs > after {
-            let note = |it: Trashed| written.extend(Some(it).filter(Trashed::was_written));
-            if_exists(visit_batch(client, found, Path::new("/"), note).await)?;
+        if found.0.end_secs > after {
+            restore_written_of(client, found).await?;
         }
+    }
+    Ok(())
+}
+
+/// Returns the written files that stay in the trash.
+async fn restore_written_of(
+    client: &MetadataClient,
+    batch: (Batch, Entry, Entry),
+) -> Result<Vec<Trashed>, FsError> {
+    let (mut written, mut stuck) = (Vec::new(), Vec::new());
+    if batch.0.cause == Cause::Expired {
+        let note = |it: Trashed| written.extend(Some(it).filter(Trashed::was_written));
+        if_exists(visit_batch(client, batch, Path::new("/"), note).await)?;
     }
     let finder = PathFinder::default();
     for trashed in written {
@@ -191,11 +221,12 @@ pub async fn restore_written(client: &MetadataClient, after: i64) -> Result<(), 
             Ok(_) => tracing::info!(?path, "restored an expired file that is being written"),
             Err(error @ FsError::Refused(_)) => {
                 tracing::warn!(?path, %error, "an expired file is being written in the trash");
+                stuck.push(trashed);
             }
             Err(error) => return Err(error),
         }
     }
-    Ok(())
+    Ok(stuck)
 }
 
 /// The files and directories that were at or below `under`, by path and then newest first.
