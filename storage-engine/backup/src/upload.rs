@@ -140,9 +140,15 @@ impl<'a> Upload<'a> {
         let Manifest { run, size, ref snapshot_id, .. } = intent.manifest;
         let others = series.unfinished().await?.into_iter().map(|other| other.manifest);
         let others = others.filter(|other| other.snapshot_id == snapshot_id);
-        let interrupted = Vec::from_iter(others.map(|other| other.run));
+        let mut interrupted = Vec::from_iter(others.map(|other| other.run));
         series.announce(intent).await?;
-        let mut earlier = series.list().await?.backups.into_iter().map(|backup| backup.manifest);
+        let earlier = series.list().await?.backups;
+        // A finished run may have left its intent, and be the damaged one that this run replaces.
+        // Version 0.2.0 collects the data of interrupted runs, even while they are being resumed.
+        interrupted.retain(|run| {
+            format == Format::Windowed && earlier.iter().all(|it| it.manifest.run != *run)
+        });
+        let mut earlier = earlier.into_iter().map(|backup| backup.manifest);
         let base = earlier.rfind(|base| bases.contains(&base.snapshot_id) && base.size <= size);
         let inventory = match base.is_some() || !interrupted.is_empty() {
             true => series.inventory(age_max).await?,
@@ -251,7 +257,17 @@ impl<'a> Upload<'a> {
         let window = unseal::<Window>(&sealed, self.series.path(key)).ok().filter(|window| {
             window.is_valid(number, self.size) && window.segments.iter().all(has_usable_layers)
         });
-        Ok(window.map(|window| (reference(run, number, &sealed, &window), window)))
+        let Some(window) = window else { return Ok(None) };
+        // A bucket's rule archives large objects first.
+        let own = window.layers().filter(|(key, _)| key.run == run);
+        if let Some((key, largest)) = own.max_by_key(|(_, layer)| layer.len) {
+            match self.series.object(key, &largest.sha256).await {
+                Ok(_) => {}
+                Err(error @ BackupError::Bucket(BucketError::Request { .. })) => return Err(error),
+                Err(_) => return Ok(None),
+            }
+        }
+        Ok(Some((reference(run, number, &sealed, &window), window)))
     }
 
     async fn segment(

@@ -148,7 +148,11 @@ async fn back_up_snapshot(
     resumed: Option<&Backup>,
 ) -> Result<Backup, BackupError> {
     let replaces = match find_existing(series, name, &snapshot.id, options).await? {
-        Existing::Done(backup) => return Ok(backup),
+        Existing::Done(backup) => {
+            // Its run may have been killed before it removed its intent.
+            let _ = series.forget(|intent| intent.manifest.run == backup.manifest.run).await;
+            return Ok(backup);
+        }
         Existing::Replace => true,
         Existing::Absent => false,
     };
@@ -160,7 +164,10 @@ async fn back_up_snapshot(
             && manifest.snapshot_id != snapshot.id
             && !siblings.contains(&manifest.snapshot_id)
     };
-    series.forget(has_lost_its_snapshot).await?;
+    // Backups need no permission to delete.
+    if let Err(error) = series.forget(has_lost_its_snapshot).await {
+        (series.warn)(format!("cannot remove the records of interrupted backups: {error}"));
+    }
     let bases = match options.full {
         true => Vec::from_iter(resumed.map(|backup| backup.manifest.snapshot_id.clone())),
         false => siblings,

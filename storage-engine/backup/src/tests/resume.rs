@@ -46,30 +46,53 @@ impl World {
 
 #[tokio::test(start_paused = true)]
 async fn a_backup_resumes_after_its_finished_windows_however_often_it_is_killed() {
-    for format in [Format::Flat, Format::Windowed] {
-        let mut world = World { format, ..World::with_windows() };
-        // A full backup, then an incremental one.
-        for byte in [1, 2] {
-            world.write(&scattered(byte));
-            for window in [1, 0, 3] {
-                world.interrupt(window).await;
-                world.collect_later(SystemTime::now()).await;
-                if window == 1 {
-                    assert_eq!(
-                        world.series.list().await.expect("list").backups.len() as u8,
-                        byte - 1
-                    );
-                }
-            }
-            assert_eq!(world.finish().await, 2);
-            let latest = world.series.find(None).await.expect("latest");
-            assert_eq!(latest.manifest.uploaded, 8 * LAYER);
+    let mut world = World::with_windows();
+    // A full backup, then an incremental one.
+    for byte in [1, 2] {
+        world.write(&scattered(byte));
+        for window in [1, 0, 3] {
+            world.interrupt(window).await;
             world.collect_later(SystemTime::now()).await;
-            world.check_all().await;
         }
-        let per_backup = if format == Format::Flat { 2 + 8 } else { 2 + 8 + 4 };
-        assert_eq!(world.objects().await.len(), 2 * per_backup, "nothing else is left");
+        assert_eq!(world.series.list().await.expect("list").backups.len() as u8, byte - 1);
+        assert_eq!(world.finish().await, 2);
+        let latest = world.series.find(None).await.expect("latest");
+        assert_eq!(latest.manifest.uploaded, 8 * LAYER);
+        world.collect_later(SystemTime::now()).await;
+        world.check_all().await;
     }
+    assert_eq!(world.objects().await.len(), 2 * (2 + 8 + 4), "nothing else is left");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backup_of_format_1_starts_over() {
+    let mut world = World { format: Format::Flat, ..World::with_windows() };
+    world.write(&scattered(1));
+    world.interrupt(3).await;
+    assert_eq!(world.finish().await, 8);
+    world.collect_later(SystemTime::now()).await;
+    assert_eq!(world.objects().await.len(), 2 + 8, "nothing else is left");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_finished_run_that_left_its_intent_is_not_resumed() {
+    let mut world = World { is_full: true, ..World::with_windows() };
+    let Backup { name, manifest } = world.back_up(&scattered(1)).await;
+    world.series.announce(&Intent { name, manifest, is_full: true }).await.expect("put");
+    assert_eq!(world.finish().await, 8);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_window_with_unreadable_layers_is_uploaded_again() {
+    let mut world = World::with_windows();
+    world.write(&scattered(1));
+    world.interrupt(3).await;
+    let run = world.series.unfinished().await.expect("list")[0].manifest.run;
+    for segment in [0, 1] {
+        let key = Key::layer(run, segment).to_string();
+        world.series.data.put(&key, "corrupt".into()).await.expect("put");
+    }
+    assert_eq!(world.finish().await, 4);
 }
 
 #[tokio::test(start_paused = true)]
