@@ -85,6 +85,7 @@ async fn a_cluster_comes_back_from_a_saved_file() -> Result<()> {
     std::fs::write(&truncated, &std::fs::read(&file)?[..100])?;
     refuses(&["cluster", "restore", "--from", &truncated], "is truncated")?;
     refuses(&["cluster", "restore", "--from", &file], "only an empty cluster")?;
+    playground.curve(&["cluster", "save", &file])?;
     playground.curve(&["volume", "create", "later", "--size", "16Mi"])?;
     tokio::time::sleep(COPIED_WITHIN).await;
 
@@ -100,6 +101,15 @@ async fn a_cluster_comes_back_from_a_saved_file() -> Result<()> {
     let volume = open(&playground).await?;
     ensure!(volume.read(0, SAMPLE).await? == data, "the volume has other data");
     volume.close();
+
+    lose_all_mds(&playground)?;
+    std::fs::remove_file(playground.dir().join("chunkserver-2/device"))?;
+    playground.kill_child("chunkserver-2")?;
+    tokio::task::block_in_place(|| {
+        wait::until("a blank disk to join the new cluster", WITHIN, || {
+            refuses(&["cluster", "save", &file], "another cluster").map_err(|it| it.to_string())
+        })
+    })?;
     playground.stop()
 }
 

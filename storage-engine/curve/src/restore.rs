@@ -4,11 +4,11 @@ use std::fs::File;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use clap::Subcommand;
 use curve_mds::{STATE_BYTES_MAX, StateFile};
-use curve_types::ByteSize;
+use curve_types::{ByteSize, ClusterId};
 use curve_wire::proto::RestoreClusterRequest;
 use serde_json::json;
 use tempfile::NamedTempFile;
@@ -76,8 +76,13 @@ pub fn run(Args { cluster, output, verb }: Args) -> Result<()> {
 
 async fn save(cluster: &ClusterArgs, path: &Path, format: Format) -> Result<()> {
     let file = cluster.connect().await?.save_cluster().await?;
-    let made_unix_ms = StateFile::decode(&file).context("verify the MDS's reply")?.made_unix_ms;
+    let saved = StateFile::decode(&file).context("verify the MDS's reply")?;
     let (shown, size) = (path.display().to_string(), file.len() as u64);
+    // After a loss, the MDS form a new cluster, and a periodic save would destroy the remedy.
+    if let Some(other) = cluster_in(path).filter(|other| Some(*other) != saved.cluster()) {
+        bail!("{shown} has the state of another cluster, {other}: choose another file");
+    }
+    let made_unix_ms = saved.made_unix_ms;
     write_atomically(path, &file).with_context(|| format!("write {shown}"))?;
     let json = || json!({"file": shown, "size": size, "made_unix_ms": made_unix_ms});
     let text = || format!("saved the MDS state to {shown} ({})\n", ByteSize(size));
@@ -103,6 +108,12 @@ async fn restore(
     let time = time.unwrap_or_default();
     let text = || format!("cluster restored{time}; check its health with `curve status`\n");
     output::print(format, || json!({"restored": true, "made_unix_ms": made_unix_ms}), text)
+}
+
+/// `None` unless the path is a saved state.
+fn cluster_in(path: &Path) -> Option<ClusterId> {
+    let file = path.is_file().then(|| read_verified(path))?.ok()?;
+    StateFile::decode(&file).ok()?.cluster()
 }
 
 /// The new file has mode 0600.

@@ -23,7 +23,7 @@ use crate::feature_level_hold::FeatureLevelHold;
 use crate::health::Member;
 use crate::log::{Answer, Command, WireId, answer, command::Kind};
 use crate::peers::Peers;
-use crate::state::{Reason, Refusal, State};
+use crate::state::{Reason, Refusal, State, Volume};
 use crate::state_machine::{Replication, SharedState};
 use crate::view::{ClusterView, Moment, SoftState};
 
@@ -35,8 +35,8 @@ pub struct Node {
     /// Authenticates chunkservers to each other; session keys are derived from it.
     pub chunkserver_key: Key,
     pub state: SharedState,
-    /// A checkpoint of a longer state would fail the device.
-    state_bytes_max: u64,
+    /// A longer state would not fit into a checkpoint or a Raft snapshot.
+    pub state_bytes_max: u64,
     pub peers: Arc<Peers>,
     pub chunkservers: Chunkservers,
     pub claims: Claims,
@@ -199,7 +199,7 @@ impl Node {
     }
 
     async fn propose(&self, request_id: Bytes, kind: Kind) -> Result<answer::Kind, Status> {
-        check_room(&kind, self.state.read().volumes.len(), self.state_bytes_max)?;
+        check_room(&kind, &self.state.read(), self.state_bytes_max)?;
         let command = Command { request_id, now_unix_ms: unix_ms(), kind: Some(kind) };
         let raw =
             self.group.propose(command.encode_to_vec().into()).await.map_err(
@@ -264,23 +264,37 @@ pub fn not_found(what: &str, name: impl std::fmt::Display) -> Status {
     Status::not_found(format!("{what} {name} does not exist"))
 }
 
-/// Refuses new volumes and snapshots beyond what a checkpoint of `bytes_max` has room for.
-fn check_room(kind: &Kind, records: usize, bytes_max: u64) -> Result<(), Status> {
-    /// One with the names that CSI gives takes 224 bytes. The rest is for sessions and devices.
-    const RECORD_BYTES: u64 = 256;
+/// Refuses new volumes and snapshots beyond what a state of `bytes_max` has room for.
+fn check_room(kind: &Kind, state: &State, bytes_max: u64) -> Result<(), Status> {
+    /// More than a new record takes with the longest names.
+    const RECORD_BYTES_MAX: usize = 1024;
     let added = match kind {
         Kind::CreateVolume(_) | Kind::CreateFileSystem(_) => 1,
         Kind::BeginSnapshots(begin) => begin.snapshots.len(),
         _ => return Ok(()),
     };
-    let records_max = bytes_max / RECORD_BYTES;
-    if (records + added) as u64 <= records_max {
+    let used: usize = state.volumes.values().map(estimated_bytes).sum();
+    // The rest is for devices, copysets, replies and further sessions.
+    if (used + added * RECORD_BYTES_MAX) as u64 <= bytes_max / 8 * 7 {
         return Ok(());
     }
     Err(Status::resource_exhausted(format!(
-        "the cluster has {records} volumes and snapshots, and the device of its MDS has room for \
-         {records_max}: delete some, or give the MDS larger devices"
+        "the cluster has {} volumes and snapshots, and its MDS has no room for more: delete some",
+        state.volumes.len()
     )))
+}
+
+/// The size of a stored record. Encoding all of them would take too long for each command.
+fn estimated_bytes(volume: &Volume) -> usize {
+    const NUMBERS_BYTES: usize = 72;
+    const ATTACHMENT_BYTES: usize = 96;
+    let snapshot = volume.snapshot.as_ref().map_or(0, |it| it.volume_name.len() + it.name.len());
+    let attachments = volume.sessions.len() + volume.publications.len();
+    let directories: usize = volume.directories.keys().map(|path| path.len() + 16).sum();
+    let settings = volume.bucket.as_ref().map_or(0, Message::encoded_len)
+        + volume.policy.as_deref().map_or(0, Message::encoded_len);
+    let names = volume.name.len() + volume.tenant.len() + snapshot;
+    NUMBERS_BYTES + names + attachments * ATTACHMENT_BYTES + directories + settings
 }
 
 /// Rejects a caller from another cluster with a retryable error: this MDS group may have lost its
@@ -305,6 +319,7 @@ pub fn cluster_id(state: &State) -> Result<curve_types::ClusterId, Status> {
 mod tests {
     use super::*;
     use crate::log::{BeginSnapshot, BeginSnapshots, CreateVolume, VolumeIds};
+    use crate::state_copy::tests::cluster_of;
 
     #[test]
     fn a_full_device_refuses_only_new_volumes_and_snapshots() {
@@ -314,9 +329,15 @@ mod tests {
             Kind::BeginSnapshots(snapshots),
             Kind::AbandonSnapshots(VolumeIds::default()),
         ];
-        let admitted = |records| kinds.each_ref().map(|it| check_room(it, records, 2560).is_ok());
+        let state = cluster_of(100, 2);
+        let used: usize = state.volumes.values().map(estimated_bytes).sum();
+        assert!((used * 7 / 8..=used).contains(&state.encode().len()), "{used}");
+        let admitted = |room: usize| {
+            let bytes_max = ((used + room) * 8 / 7) as u64;
+            kinds.each_ref().map(|it| check_room(it, &state, bytes_max).is_ok())
+        };
         assert_eq!(
-            [8, 9, 10].map(admitted),
+            [2500, 1500, 500].map(admitted),
             [[true; 3], [true, false, true], [false, false, true]]
         );
     }

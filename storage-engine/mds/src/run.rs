@@ -283,7 +283,7 @@ impl rpc::Service for Frames {
     }
 }
 
-/// Also returns the size of the largest checkpoint that the device can store.
+/// Also returns the size of the largest state that the device can store and Raft can send.
 async fn start_host(
     options: &MdsOptions,
     peers: &Arc<Peers>,
@@ -295,7 +295,7 @@ async fn start_host(
             (options.data_dir.clone(), options.device_size, options.name.clone());
         in_thread(move || open_device(&dir, size, &name)).await?
     };
-    let state_bytes_max = store.usage().checkpoint_bytes_max;
+    let state_bytes_max = store.usage().checkpoint_bytes_max.min(STATE_BYTES_MAX as u64);
     let host_options = HostOptions {
         device,
         store,

@@ -67,11 +67,11 @@ impl MdsDevice for Service {
         };
         let cluster_id = asked.cluster_id;
         let claimed = ClusterId::from_wire(&cluster_id);
-        let register = log::RegisterDevice { facts: Some(facts), blank, cluster_id };
+        let register = log::RegisterDevice { facts: Some(facts.clone()), blank, cluster_id };
         let answer = self.0.mutate(&asked.request_id, Kind::RegisterDevice(register)).await;
         if let Some(claimed) = claimed.filter(|_| is_refused(&answer)) {
             let now = self.0.now();
-            self.0.soft_state().foreign_servers.on_refused(asked.name.clone(), claimed, copy, now);
+            self.0.soft_state().foreign_servers.on_refused(facts, claimed, copy, now);
         }
         let answer = answer?;
         let answer::Kind::DeviceId(granted) = answer else { return Err(unexpected()) };

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use curve_raft::in_thread;
+use curve_types::ByteSize;
 use curve_wire::proto::{RestoreClusterRequest, RestoreClusterResponse};
 use tonic::Status;
 
@@ -55,8 +56,15 @@ pub async fn restore(
     let offer = node.with_view(Offer::of).map_err(Status::failed_precondition)?;
     let members = node.members();
     let plan = in_thread(move || offer.plan(file.as_ref(), options.allow_stale, &members));
-    let Restoration { commands, warning, made_unix_ms } =
+    let Restoration { commands, warning, made_unix_ms, state_bytes } =
         plan.await.map_err(Status::failed_precondition)?;
+    if state_bytes > node.state_bytes_max {
+        let (size, room) = (ByteSize(state_bytes), ByteSize(node.state_bytes_max));
+        return Err(Status::failed_precondition(format!(
+            "the state takes {size}, but the MDS's device has room for {room}: start the MDS with \
+             empty directories and --device-size 1Gi"
+        )));
+    }
     if !options.accept_data_loss {
         return Err(Status::failed_precondition(warning));
     }

@@ -29,9 +29,16 @@ impl State {
                 return Err(Refusal::new(Reason::Precondition, message));
             }
             if !self.devices.contains_key(&id) {
+                let reason = match self.restorations.is_empty() {
+                    true => "its replicas were rebuilt elsewhere:",
+                    false => {
+                        "or was added after the state that was restored, and may have the only \
+                         replicas of some data. If all copysets are healthy,"
+                    }
+                };
                 let message = format!(
-                    "device {id} ({}) is no longer part of cluster {:?}, its replicas were \
-                     rebuilt elsewhere: wipe it so that it joins as a new device",
+                    "device {id} ({}) is no longer part of cluster {:?}, {reason} wipe it so that \
+                     it joins as a new device",
                     facts.name, cluster.name
                 );
                 return Err(Refusal::new(Reason::NotFound, message));
@@ -64,6 +71,16 @@ impl State {
         self.choose_metadata_domain();
         self.add_partitions();
         Ok(answer::Kind::DeviceId(id.to_wire()))
+    }
+
+    /// Adds a device that joined the cluster after this copy of its state was made. Replicas may
+    /// have moved to it since, which their leaders then report.
+    pub fn adopt_device(&mut self, facts: DeviceFacts) {
+        let unknown = device_id(&facts.device_id).ok().filter(|id| !self.devices.contains_key(id));
+        let Some(id) = unknown else { return };
+        let replaced = self.devices.values_mut().filter(|device| device.name == facts.name);
+        replaced.for_each(|device| device.superseded = true);
+        self.devices.insert(id, device_of(facts));
     }
 
     /// Marks a corrupt device as superseded before it is wiped. The leader has checked that the

@@ -12,7 +12,7 @@ use super::pieces::unrestorable;
 use super::{ENTRY_BYTES_MAX, StateFile};
 use crate::feature_level;
 use crate::health::{Member, format_hms};
-use crate::log::{RestorePart, command::Kind};
+use crate::log::{DeviceFacts, RestorePart, command::Kind};
 use crate::state::{DecodeError, State, compress, decompress};
 use crate::view::{ClusterView, Moment};
 
@@ -27,8 +27,15 @@ const PART_BYTES: usize = 1 << 20;
 /// Chunkservers whose devices belong to another cluster.
 #[derive(Clone, Debug, Default)]
 pub struct ForeignServers {
-    last_attempt: BTreeMap<String, (ClusterId, Moment)>,
+    last_attempt: BTreeMap<String, Attempt>,
     clusters: BTreeMap<ClusterId, Remains>,
+}
+
+#[derive(Clone, Debug)]
+struct Attempt {
+    device: DeviceFacts,
+    cluster: ClusterId,
+    at: Moment,
 }
 
 /// What chunkservers have kept of their cluster's state. A version of 0 means nothing.
@@ -44,14 +51,14 @@ impl ForeignServers {
     /// Records a rejected registration.
     pub fn on_refused(
         &mut self,
-        name: String,
+        device: DeviceFacts,
         cluster: ClusterId,
         copy: Option<MdsCopy>,
         now: Moment,
     ) {
-        self.last_attempt.retain(|_, (_, at)| now.saturating_sub(*at) <= REGISTRATION_TTL);
-        self.last_attempt.insert(name, (cluster, now));
-        self.clusters.retain(|id, _| self.last_attempt.values().any(|(of, _)| of == id));
+        self.last_attempt.retain(|_, it| now.saturating_sub(it.at) <= REGISTRATION_TTL);
+        self.last_attempt.insert(device.name.clone(), Attempt { device, cluster, at: now });
+        self.clusters.retain(|id, _| self.last_attempt.values().any(|it| it.cluster == *id));
         let Some(copy) = copy else { return };
         let remains = self.clusters.entry(cluster).or_default();
         let own = MdsCopyStamp { version: copy.version, made_unix_ms: copy.made_unix_ms };
@@ -69,7 +76,7 @@ impl ForeignServers {
     /// clusters, the one with the most chunkservers.
     fn waiting(&self, now: Moment) -> Option<(ClusterId, Vec<&str>)> {
         let mut clusters: BTreeMap<ClusterId, Vec<&str>> = BTreeMap::new();
-        for (name, (cluster, at)) in &self.last_attempt {
+        for (name, Attempt { cluster, at, .. }) in &self.last_attempt {
             if now.saturating_sub(*at) <= REGISTRATION_TTL {
                 clusters.entry(*cluster).or_default().push(name);
             }
@@ -95,6 +102,7 @@ pub fn foreign_servers_message(view: ClusterView<'_>) -> Option<String> {
 pub struct Offer {
     cluster: ClusterId,
     names: Vec<String>,
+    devices: Vec<DeviceFacts>,
     remains: Remains,
     now_unix_ms: u64,
 }
@@ -106,6 +114,8 @@ pub struct Restoration {
     /// To be shown to the administrator first.
     pub warning: String,
     pub made_unix_ms: u64,
+    /// The size of the state in a checkpoint.
+    pub state_bytes: u64,
 }
 
 impl Offer {
@@ -118,6 +128,7 @@ impl Offer {
         )?;
         Ok(Self {
             cluster,
+            devices: names.iter().map(|name| servers.last_attempt[*name].device.clone()).collect(),
             names: names.into_iter().map(str::to_owned).collect(),
             remains: servers.clusters.get(&cluster).cloned().unwrap_or_default(),
             now_unix_ms: view.now_unix_ms,
@@ -156,6 +167,7 @@ impl Offer {
         if let Some(problem) = self.staleness(stamp).filter(|_| !allows_stale) {
             return Err(format!("the state of {age} ago {problem}, or pass --allow-stale"));
         }
+        self.devices.iter().for_each(|device| state.adopt_device(device.clone()));
         let warning = format!(
             "cluster {:?} ({}) would be restored to its state of {age} ago, with {} volumes; {} \
              of its {} chunkservers are present. Later changes to its metadata, such as new or \
@@ -168,7 +180,8 @@ impl Offer {
             state.devices.values().filter(|device| !device.superseded).count(),
         );
         state.skip_to(self.remains.newest.version).map_err(|refusal| refusal.message)?;
-        Ok(Restoration { commands: commands(&state)?, warning, made_unix_ms })
+        let state_bytes = state.encode().len() as u64;
+        Ok(Restoration { commands: commands(&state)?, warning, made_unix_ms, state_bytes })
     }
 
     fn decode_copy(&self) -> Result<State, String> {
@@ -212,6 +225,13 @@ impl Offer {
 
     fn age(&self, made_unix_ms: u64) -> String {
         format_hms(Duration::from_millis(self.now_unix_ms.saturating_sub(made_unix_ms)))
+    }
+}
+
+impl StateFile {
+    /// `None` if this build cannot read the state.
+    pub fn cluster(&self) -> Option<ClusterId> {
+        Some(decode_compressed(&self.compressed).ok()?.cluster?.id)
     }
 }
 

@@ -65,7 +65,9 @@ fn offer(copies: &[Option<MdsCopy>]) -> Offer {
     let (state, mut soft_state, now) = (formed(2, 0), SoftState::default(), Duration::ZERO);
     for (number, copy) in copies.iter().enumerate() {
         let (name, cluster) = (format!("cs-{number}"), ClusterId::from_bytes([1; 16]));
-        soft_state.foreign_servers.on_refused(name, cluster, copy.clone(), now);
+        let device_id = DeviceId::from_bytes([number as u8 + 1; 16]).to_wire();
+        let device = log::DeviceFacts { device_id, name, ..log::DeviceFacts::default() };
+        soft_state.foreign_servers.on_refused(device, cluster, copy.clone(), now);
     }
     let (state, soft_state) = (&state, &soft_state);
     Offer::of(ClusterView { state, soft_state, now, now_unix_ms: NOW_MS, out_after: now })
@@ -196,6 +198,20 @@ fn a_stale_copy_or_file_needs_consent() {
 }
 
 #[test]
+fn a_device_that_joined_after_the_save_keeps_its_replicas() {
+    let mut state = restored(offer(&[None]).plan(Some(&file_of(&cluster_of(1, 2))), true, &[]));
+    let register = |id: u8| {
+        let (name, host) = (format!("cs-{}", id - 1), "host".to_owned());
+        let device_id = DeviceId::from_bytes([id; 16]).to_wire();
+        let facts = Some(log::DeviceFacts { device_id, name, host, ..Default::default() });
+        let cluster_id = ClusterId::from_bytes([1; 16]).to_wire();
+        Kind::RegisterDevice(log::RegisterDevice { facts, blank: false, cluster_id })
+    };
+    assert!(is_applied(&mut state, register(1)));
+    assert!(!is_applied(&mut state, register(2)), "it was not waiting");
+}
+
+#[test]
 fn a_file_from_before_an_earlier_restore_reuses_no_term_or_epoch() {
     let file = file_of(&cluster_of(1, 2));
     let first = restored(offer(&[None]).plan(Some(&file), true, &[]));
@@ -215,6 +231,7 @@ fn a_state_of_another_cluster_or_a_newer_level_is_refused() {
         offer.plan(Some(&file_of(&formed(3, 2))), true, &[]),
         "(cs-0) belong to cluster",
     );
+    assert_eq!(file_of(&formed(3, 2)).cluster(), Some(ClusterId::from_bytes([3; 16])));
     expect_refusal(offer.plan(Some(&file_of(&formed(1, 9))), true, &[]), "run a newer Curve");
     let build = Some(Build { version: "0.2.0".to_owned(), feature_level: 1 });
     let (name, device) = ("mds-1".to_owned(), DeviceId::random());
