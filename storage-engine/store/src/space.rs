@@ -39,6 +39,8 @@ pub(crate) struct Tables {
     pub chunks: ChunkMap,
     /// Pages that no volume has any more, and whose references are still counted.
     pub dropped: Vec<Arc<Page>>,
+    /// Copies that have inherited overlay blocks, which a flush may have been writing just then.
+    heirs: Vec<VolumeId>,
     /// A retired space has no chunks, and ignores changes.
     retired: bool,
 }
@@ -82,7 +84,8 @@ pub(crate) struct Space {
 impl Space {
     /// Every space must be added to `Core::spaces`.
     pub fn new(data: Arc<DataArea>, chunks: ChunkMap, reclaim: Arc<Reclaim>) -> Arc<Self> {
-        let tables = RwLock::new(Tables { chunks, dropped: Vec::new(), retired: false });
+        let tables = Tables { chunks, dropped: Vec::new(), heirs: Vec::new(), retired: false };
+        let tables = RwLock::new(tables);
         Arc::new(Self { data, tables, reclaim, fragmented: Mutex::default() })
     }
 
@@ -181,6 +184,8 @@ impl Space {
 
     /// The current overlay blocks, in table order.
     pub fn dirty_blocks(&self) -> Vec<DirtyBlock> {
+        // The result has the blocks of the copies so far.
+        self.tables.write().heirs.clear();
         self.with_chunks(|chunks| DirtyBlock::all(chunks.overlays()))
     }
 
@@ -191,7 +196,13 @@ impl Space {
             let key = blocks[0].0.key;
             self.load(key)?;
             let mut tables = self.tables.write();
-            if tables.chunks.overlays().contains_key(&key) {
+            let has_block = |key: &ChunkKey| {
+                let Some(overlay) = tables.chunks.overlays().get(key) else { return false };
+                let mut blocks = blocks.iter();
+                blocks.any(|(it, _)| overlay.get(&it.index).is_some_and(|own| own.is(&it.block)))
+            };
+            let copies = tables.heirs.iter().map(|volume| ChunkKey { volume: *volume, ..key });
+            for key in Vec::from_iter(copies.chain([key]).filter(has_block)) {
                 self.edit_locked(&mut tables, key, 0, |chunk| {
                     blocks.iter().for_each(|(it, addr)| chunk.flushed(it.index, &it.block, *addr));
                 })?;

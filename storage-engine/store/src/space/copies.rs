@@ -33,6 +33,9 @@ impl Space {
         // A block without a disk address counts once per chunk until it is flushed.
         let in_memory = blocks().count() as i64;
         self.data.note_overlay(in_memory, in_memory - placed().count() as i64);
+        if in_memory > placed().count() as i64 {
+            tables.heirs.push(to);
+        }
         self.drop_locked(&mut tables, replaced);
     }
 

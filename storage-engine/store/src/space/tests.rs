@@ -28,13 +28,30 @@ impl Space {
 /// Writes one block and flushes it as the flusher would.
 fn write_flushed(space: &Arc<Space>, key: ChunkKey, byte: u8) {
     space.write(1, key, 0, Bytes::from(vec![byte; BLOCK as usize])).expect("write");
-    let dirty = space.dirty_blocks();
+    flush(space, space.dirty_blocks());
+}
+
+fn flush(space: &Arc<Space>, dirty: Vec<DirtyBlock>) {
     let bytes: Vec<Bytes> = dirty.iter().map(|dirty| dirty.block.bytes.clone()).collect();
     let mut locations = Vec::new();
     space.data.write(&bytes, |_, addr| locations.push(addr)).expect("room");
     space.data.pages.ledger.with(|ledger| ledger.hold(locations.iter().map(|addr| addr.block)));
     let placed: Vec<_> = dirty.into_iter().zip(locations).collect();
     space.flushed(&placed).expect("no disk error");
+}
+
+#[test]
+fn a_copy_made_during_a_flush_shares_the_flushed_blocks() {
+    let space = space();
+    let [volume, copy] = [1, 2].map(|id| VolumeId::from_bytes([id; 16]));
+    let key = ChunkKey { volume, index: ChunkIndex(0) };
+    space.write(1, key, 0, Bytes::from(vec![1; BLOCK as usize])).expect("write");
+    let dirty = space.dirty_blocks();
+    space.copy_volume(2, volume, copy, CopyKind::Snapshot);
+    flush(&space, dirty);
+    assert!(space.dirty_blocks().is_empty());
+    assert!(space.changes(key, Some(copy)).expect("read").expect("in use").is_empty());
+    assert_eq!(space.data.used_blocks(), 1);
 }
 
 /// A block superseded during a checkpoint is still in that checkpoint's tables. If it were reused

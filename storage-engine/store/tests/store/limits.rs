@@ -126,6 +126,9 @@ fn overwriting_forever_needs_no_more_than_the_reserve() {
                 .write(chunk(volume, written), 0, Bytes::from(vec![written as u8; 4 << 20]))
                 .expect("write");
             written += 1;
+            drop(apply);
+            // A block counts twice while it is being flushed.
+            crate::rig::checkpoint(&store).expect("checkpoint");
         }
         for round in 0..200u32 {
             let (number, offset) = (round * 7 % written, round * 13 % 7 * 524_288);
@@ -317,9 +320,10 @@ fn an_install_without_room_is_refused_and_the_store_goes_on() {
         assert!(store.usage().data_blocks_used > used, "some of it fitted");
         (2..12).for_each(rewrite);
         drop(install);
-        assert_eq!(store.usage().data_blocks_used, used);
-        crate::rig::checkpoint(&store).expect("checkpoint");
+        // A checkpoint in progress delays the release of the pages until after it.
+        (0..3).for_each(|_| crate::rig::checkpoint(&store).expect("checkpoint"));
         let usage = store.usage();
+        assert_eq!(usage.data_blocks_used, used);
         assert_eq!((usage.data_blocks_pending_free, usage.data_blocks_free), (0, 2_000 - used));
         let again = group.begin_install().expect("install");
         put(&again, chunk(arriving, 0), 0, vec![9; 1 << 20]).expect("room again");

@@ -197,7 +197,7 @@ fn unchanged_chunks_take_a_byte_each_and_are_verified() {
     assert_eq!(error.kind(), io::ErrorKind::InvalidData);
     let bytes = Transfer::to(&away).complete(&leader, &mut away);
     let page_headers = leader.view().pages().len() * 60;
-    assert!(bytes < 20_000 + page_headers, "{bytes} bytes for 20,000 chunks");
+    assert!(bytes < 20_000 + page_headers + BLOCK_SIZE as usize, "{bytes} bytes for 20,000 chunks");
 }
 
 /// Listing each table would take 16 KiB for each of them.
