@@ -161,6 +161,12 @@ impl DataArea {
         pending.saturating_sub(self.pinned.load(Ordering::Relaxed))
     }
 
+    /// Whether another flush could take the blocks that the next checkpoint needs, which must
+    /// therefore come first.
+    pub fn is_scarce(&self) -> bool {
+        self.free_blocks() < self.flush_reserve() * 2 / 3 && self.reclaimable() > 0
+    }
+
     /// Whether a checkpoint would free enough blocks or memory.
     pub fn wants_checkpoint(&self) -> bool {
         self.reclaimable() > (self.blocks_total / RECLAIM_PART).min(RECLAIM_BLOCKS_MAX)

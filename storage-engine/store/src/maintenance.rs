@@ -125,8 +125,7 @@ impl MaintenanceThread {
             self.flusher.release_blocks();
         }
         let data = &self.core.data;
-        let scarce = data.free_blocks() < data.flush_reserve() * 2 / 3 && data.reclaimable() > 0;
-        let reclaim = scarce || data.wants_checkpoint();
+        let reclaim = data.is_scarce() || data.wants_checkpoint();
         let mut checkpointed = Ok(());
         if requests.checkpoint || (requests.flush && reclaim) {
             let began = Instant::now();
@@ -135,7 +134,10 @@ impl MaintenanceThread {
         }
         // An apply that waits for memory does not ask again, so `HostGone` must not skip this.
         if requests.flush && matches!(checkpointed, Ok(()) | Err(StoreError::HostGone(_))) {
-            self.flusher.flush_if_due()?;
+            match checkpointed {
+                Ok(()) => self.flusher.flush_if_room()?,
+                Err(_) => self.flusher.flush_if_due()?,
+            }
             self.flusher.write_back_if_due()?;
         }
         checkpointed?;

@@ -93,6 +93,18 @@ impl Flusher {
         }
     }
 
+    /// Leaves the next checkpoint the blocks that it needs. If they are scarce, applies wait for
+    /// that checkpoint, which also writes the overlay.
+    pub fn flush_if_room(&self) -> Result<(), StoreError> {
+        if !self.core.data.is_scarce() {
+            return self.flush_if_due();
+        }
+        if self.core.data.overlay.is_half_full() {
+            self.core.maintenance.request_flush();
+        }
+        Ok(())
+    }
+
     /// Writes the overlay blocks of all spaces.
     pub fn flush(&self) -> Result<(), StoreError> {
         self.revoke_views_if_short();
@@ -173,7 +185,7 @@ impl Flusher {
             drop(chunks);
             for at in dirty {
                 space.store_tables(at, |_| true, listed_max, Rewrite::InPlace)?;
-                self.flush_if_due()?;
+                self.flush_if_room()?;
             }
         }
         Ok(())
@@ -192,7 +204,7 @@ impl Flusher {
             let dirty: Vec<Arc<Page>> = pages.filter(|it| it.blob().is_none()).cloned().collect();
             drop(tables);
             let owned = dirty.into_iter().filter(|page| page.owners() > 0);
-            store.write_pages(owned, || self.flush_if_due())?;
+            store.write_pages(owned, || self.flush_if_room())?;
         }
         if store.wants_write_back() {
             // An apply that has waited since before this pass does not ask again.

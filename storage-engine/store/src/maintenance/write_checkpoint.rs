@@ -76,7 +76,9 @@ impl Checkpointer {
     ) -> Result<(), StoreError> {
         let core = self.core.clone();
         // Otherwise their tables would be stored as long lists, and then once more.
-        flusher.flush()?;
+        if !core.data.is_scarce() {
+            flusher.flush()?;
+        }
         flusher.store_tables()?;
         if !self.writes_pages && core.may_migrate.load(Ordering::Relaxed) {
             self.begin_migration()?;
@@ -208,7 +210,7 @@ impl Checkpointer {
         self.durable.ledger.push(segments.into_iter().zip(blobs?));
         directory.segments = self.durable.ledger.blobs().cloned().collect();
         let dirty = directory.pages().filter(|page| page.blob().is_none()).cloned();
-        store.write_pages(dirty, || flusher.flush_if_due())
+        store.write_pages(dirty, || flusher.flush_if_room())
     }
 
     fn write_frames(&self, seq: u64, directory: &Directory) -> Result<(u32, u32), StoreError> {

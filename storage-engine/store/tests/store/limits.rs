@@ -312,13 +312,14 @@ fn an_install_without_room_is_refused_and_the_store_goes_on() {
             assert!(read.iter().all(|b| *b == byte));
         };
         rewrite(1);
+        crate::rig::checkpoint(&store).expect("checkpoint");
         let used = store.usage().data_blocks_used;
         let install = group.begin_install().expect("install");
         let one = |index| put(&install, chunk(arriving, index), 0, vec![9; 1 << 20]).err();
         let refused = (0..20).find_map(one);
         assert!(matches!(refused, Some(StoreError::NoSpace { .. })), "{refused:?}");
         assert!(store.usage().data_blocks_used > used, "some of it fitted");
-        (2..12).for_each(rewrite);
+        (2..200).for_each(rewrite);
         drop(install);
         // A checkpoint in progress delays the release of the pages until after it.
         (0..3).for_each(|_| crate::rig::checkpoint(&store).expect("checkpoint"));

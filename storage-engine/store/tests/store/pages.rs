@@ -90,14 +90,17 @@ fn diverged_snapshots_stay_within_the_memory_limits() {
     (1..=6).for_each(|n| group.begin_apply(900).expect("apply").delete_volume(id(n)).expect("ok"));
     checkpoint(&store).expect("checkpoint");
     drop((found, store));
-    let (store, _) = open_with(&disk, small());
+    let (store, found) = open_with(&disk, small());
     (0..100)
         .take_while(|_| store.usage().data_blocks_used > 0)
         .for_each(|_| checkpoint(&store).expect("ok"));
     checkpoint(&store).expect("checkpoint");
     let usage = store.usage();
     assert_eq!(usage.data_blocks_free, usage.data_blocks_total, "{usage:?}");
-    assert!(usage.checkpoint_bytes <= 64 << 10, "{usage:?}");
+    // The last changes of the counts stay stored until there are newer ones.
+    write(&found[0].group, 1000, 0, 0);
+    checkpoint(&store).expect("checkpoint");
+    assert!(store.usage().checkpoint_bytes <= 64 << 10, "{:?}", store.usage());
 }
 
 #[test]
