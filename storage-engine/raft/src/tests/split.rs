@@ -84,22 +84,26 @@ async fn the_log_is_kept_until_a_majority_has_the_child() {
     let leader = cluster.leader().await;
     let (late, third) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.kill(late).await;
-    // More than a leader keeps for members that lag a little.
+    // More than a leader keeps for members that lag a little, and more than `solo` will have: any
+    // group with an entry of the split's term, leader and index counts as the parent.
     let group = cluster.group(leader);
-    fill(&group, 1100, Bytes::from_static(b"f")).await;
+    fill(&group, 3000, Bytes::from_static(b"f")).await;
     cluster.put("key 0", "value 0").await;
+    // `third` is too slow to create the child before it dies, so the child cannot elect a leader.
+    cluster.nodes[third].disk.set_sync_time(Duration::from_millis(200));
     cluster.put(SPLIT, "").await;
-    // `third` does not know yet that the split is committed, so the child cannot elect a leader.
     cluster.kill(third).await;
     let solo = CopysetId(9);
     let voters = cluster.devices(&[leader]);
     let solo = cluster.host(leader).initialize(solo, voters).await.expect("a group of one");
     wait_for("it to lead", || solo.is_leader().then_some(())).await;
     let purged = |group: &GroupHandle| group.core.group.log_state().last_purged;
-    while purged(&solo).is_none() {
+    // Only until purging begins: a WAL that is much fuller is purged regardless of splits.
+    let store = cluster.nodes[leader].running.as_ref().expect("running").store.clone();
+    while store.usage().log_sixteenths() < 8 && purged(&solo).is_none() {
         fill(&solo, 40, vec![7; 2000].into()).await;
-        tokio::time::sleep(Duration::from_millis(10)).await;
     }
+    wait_for("a purge", || purged(&solo)).await;
     assert_eq!(purged(&group), None);
     cluster.restart(late).await;
     cluster.leader_of(CHILD).await;
