@@ -47,6 +47,8 @@ pub(crate) struct Allocator {
     large_cursor: u32,
     /// One bit per segment, set if it may have been written since it was last discarded.
     used: Vec<u64>,
+    /// One bit per word, set while a compaction empties it. Empty without a compaction.
+    avoided: Vec<u64>,
 }
 
 impl Allocator {
@@ -81,12 +83,23 @@ impl Allocator {
             large_cursor: 0,
             // Discards from before the open are not recorded.
             used: vec![u64::MAX; words.div_ceil(64 * SEGMENT_WORDS)],
+            avoided: Vec::new(),
         }
     }
 
     /// Free blocks that lie in runs of at least 64.
     pub fn contiguous_free_blocks(&self) -> u64 {
         u64::from(self.free_word_count) * 64
+    }
+
+    /// Keeps `take_run` out of the words whose bits are set, until no other block is free.
+    pub fn avoid(&mut self, words: Vec<u64>) {
+        self.avoided = words;
+    }
+
+    pub fn is_avoided(&self, block: u32) -> bool {
+        let word = block as usize / 64;
+        self.avoided.get(word / 64).is_some_and(|bits| bits >> (word % 64) & 1 != 0)
     }
 
     /// Makes the next search start at the first block.
@@ -128,7 +141,10 @@ impl Allocator {
 
     /// Allocates 1 to `max` contiguous blocks as (start, length). None if no block is free.
     pub fn take_run(&mut self, max: u32, owner: BlockOwner) -> Option<(u32, u32)> {
-        let next = self.next_free(self.cursor).or_else(|| self.next_free(0))?;
+        let next = self.next_free(self.cursor).or_else(|| self.next_free(0)).or_else(|| {
+            let was_avoiding = !std::mem::take(&mut self.avoided).is_empty();
+            was_avoiding.then(|| self.next_free(0))?
+        })?;
         let is_short = |start: u32| self.free_len(start, max.min(64)) < max.min(64);
         let large = match max >= LARGE_BLOCKS && is_short(next) {
             false => None,
@@ -149,7 +165,7 @@ impl Allocator {
     fn free_len(&self, start: u32, max: u32) -> u32 {
         let max = max.min(self.blocks.saturating_sub(start));
         let first_taken = masks(start.into(), max.into()).find_map(|(word, mask)| {
-            let taken = self.taken_in(word) & mask;
+            let taken = self.unavailable_in(word) & mask;
             (taken != 0).then(|| word as u32 * 64 + taken.trailing_zeros())
         });
         first_taken.map_or(max, |block| block - start)
@@ -165,7 +181,8 @@ impl Allocator {
         (0..=len).find_map(|step| {
             let at = (word / 64 + step) % len;
             let skipped = if step == 0 { word % 64 } else { 0 };
-            let bits = self.free_words[at] & u64::MAX << skipped;
+            let avoided = self.avoided.get(at).unwrap_or(&0);
+            let bits = self.free_words[at] & !avoided & u64::MAX << skipped;
             (bits != 0).then(|| (at as u32 * 64 + bits.trailing_zeros()) * 64)
         })
     }
@@ -246,6 +263,10 @@ impl Allocator {
         self.table[word as usize] | self.log.nonzero(word)
     }
 
+    fn unavailable_in(&self, word: u64) -> u64 {
+        if self.is_avoided(word as u32 * 64) { u64::MAX } else { self.taken_in(word) }
+    }
+
     fn taken(&self, block: u32) -> bool {
         self.taken_in((block / 64).into()) >> (block % 64) & 1 != 0
     }
@@ -278,8 +299,10 @@ impl Allocator {
         (first..self.table.len() as u64).find_map(|word| {
             let skipped = if word == first { (1 << (from % 64)) - 1 } else { 0 };
             // Most words of a full device need no look at the log.
-            let taken = Some(self.table[word as usize]).filter(|table| *table != u64::MAX)?;
-            let taken = taken | self.log.nonzero(word) | skipped;
+            if self.table[word as usize] == u64::MAX {
+                return None;
+            }
+            let taken = self.unavailable_in(word) | skipped;
             (taken != u64::MAX).then(|| word as u32 * 64 + taken.trailing_ones())
         })
     }
@@ -348,6 +371,15 @@ mod tests {
         assert_eq!(allocator.contiguous_free_blocks(), 0);
         (6400..6464).for_each(|block| allocator.release(block, Log));
         assert_eq!(allocator.take_run(256, Table), Some((6400, 64)));
+    }
+
+    #[test]
+    fn avoided_words_are_allocated_last() {
+        let mut allocator = Allocator::new(4 * 64);
+        allocator.avoid(vec![0b0101]);
+        let given = [100, 100, 100].map(|max| allocator.take_run(max, Table).unwrap());
+        assert_eq!(given, [(64, 64), (192, 64), (0, 64)]);
+        assert!(!allocator.is_avoided(128));
     }
 
     #[test]

@@ -12,7 +12,6 @@ mod unowned;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 use curve_types::{BLOCK_SIZE, CHUNK_SIZE, ChunkKey, VolumeId};
@@ -26,6 +25,7 @@ use crate::data::DataArea;
 use crate::table::{BlockAddr, TableBlock, Written};
 
 pub use copies::CopyKind;
+pub(crate) use fragments::Selection;
 pub use read::{BegunRead, Fetched};
 pub(crate) use read::{location, locations, read_locations};
 pub(crate) use reclaim::{Pin, Reclaim};
@@ -77,8 +77,8 @@ pub(crate) struct Space {
     tables: RwLock<Tables>,
     /// Shared by the spaces that can have the same blocks: those of splits and of installs.
     pub reclaim: Arc<Reclaim>,
-    /// Chunks to defragment, each with the time when it was last found fragmented.
-    fragmented: Mutex<BTreeMap<ChunkKey, Instant>>,
+    /// Chunks to defragment.
+    fragmented: Mutex<BTreeMap<ChunkKey, fragments::Noted>>,
 }
 
 impl Space {

@@ -1,11 +1,11 @@
 //! Notes the chunks whose blocks are scattered, and moves them together.
 
-use std::ops::Range;
+use std::ops::{Bound, Range};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use curve_types::ChunkKey;
+use curve_types::{BLOCKS_PER_CHUNK, ChunkKey};
 
 use super::{BLOCK, Space, Tables, nth_block};
 use crate::StoreError;
@@ -18,6 +18,23 @@ use crate::table::{BlockAddr, TableBlock};
 const BLOCKS_PER_BREAK: usize = 4;
 /// Most chunks noted per space. A scrub notes the others again.
 const NOTED_MAX: usize = 16 << 10;
+
+/// A fragmented chunk.
+pub(super) struct Noted {
+    /// When its contents were last found changed.
+    changed: Instant,
+    /// The sum of its checksums, which tells a write from a move.
+    fingerprint: u32,
+}
+
+/// The blocks of a range that are rewritten.
+#[derive(Clone, Copy)]
+pub(crate) enum Selection {
+    /// All of them, unless they are nearly contiguous.
+    Scattered,
+    /// Those in the words that a compaction empties.
+    Avoided,
+}
 
 /// Counts the adjacent blocks that are not adjacent on the device.
 fn breaks(blocks: &[(u16, TableBlock)]) -> usize {
@@ -35,7 +52,11 @@ impl Space {
         if breaks(blocks) <= blocks.len().max(BLOCKS_PER_BREAK) / BLOCKS_PER_BREAK {
             noted.remove(&key);
         } else if noted.len() < NOTED_MAX || noted.contains_key(&key) {
-            noted.insert(key, Instant::now());
+            let checksums = blocks.iter().map(|(_, block)| block.addr.crc);
+            let fingerprint = checksums.fold(0, u32::wrapping_add);
+            if noted.get(&key).is_none_or(|it| it.fingerprint != fingerprint) {
+                noted.insert(key, Noted { changed: Instant::now(), fingerprint });
+            }
         }
     }
 
@@ -43,11 +64,32 @@ impl Space {
         !self.fragmented.lock().is_empty()
     }
 
-    /// A chunk that was last noted at least `cold_after` ago.
-    pub fn take_fragmented(&self, cold_after: Duration) -> Option<ChunkKey> {
-        let (mut noted, now) = (self.fragmented.lock(), Instant::now());
-        let cold = noted.extract_if(.., |_, at| now.duration_since(*at) >= cold_after).next();
-        cold.map(|(key, _)| key)
+    /// A fragmented chunk that was last found changed at least `cold_after` ago.
+    pub fn cold_fragmented(&self, cold_after: Duration) -> Option<ChunkKey> {
+        let (noted, now) = (self.fragmented.lock(), Instant::now());
+        let cold = noted.iter().find(|(_, it)| now.duration_since(it.changed) >= cold_after);
+        cold.map(|(key, _)| *key)
+    }
+
+    pub fn forget_fragmented(&self, key: ChunkKey) {
+        self.fragmented.lock().remove(&key);
+    }
+
+    /// The first fragmented chunk, or the one that follows `last`.
+    pub fn next_fragmented(&self, last: Option<ChunkKey>) -> Option<ChunkKey> {
+        let from = last.map_or(Bound::Unbounded, Bound::Excluded);
+        self.fragmented.lock().range((from, Bound::Unbounded)).next().map(|(key, _)| *key)
+    }
+
+    /// The device blocks of a chunk, if it can be rewritten.
+    pub fn movable_blocks(self: &Arc<Self>, key: ChunkKey) -> Result<Vec<u32>, StoreError> {
+        if self.reclaim.has_view() {
+            return Ok(Vec::new());
+        }
+        self.load(key)?;
+        let _pin = self.pin();
+        let blocks = self.own_blocks(&self.tables.read(), key, &(0..BLOCKS_PER_CHUNK as u16))?;
+        Ok(blocks.into_iter().flatten().map(|(_, block)| block.addr.block).collect())
     }
 
     /// The chunk's device blocks in this range. None if a copy has one of them too.
@@ -70,10 +112,11 @@ impl Space {
 
     /// Rewrites a range of a chunk's blocks. Returns false if the chunk cannot be rewritten. Only
     /// for the maintenance thread.
-    pub fn defragment(
+    pub fn rewrite(
         self: &Arc<Self>,
         key: ChunkKey,
         range: Range<u16>,
+        selection: Selection,
     ) -> Result<bool, StoreError> {
         // A view would keep the old blocks.
         if self.reclaim.has_view() {
@@ -81,10 +124,18 @@ impl Space {
         }
         self.load(key)?;
         let _pin = self.pin();
-        let Some(old) = self.own_blocks(&self.tables.read(), key, &range)? else {
+        let Some(mut old) = self.own_blocks(&self.tables.read(), key, &range)? else {
             return Ok(false);
         };
-        if breaks(&old) <= 1 {
+        match selection {
+            Selection::Scattered if breaks(&old) <= 1 => old.clear(),
+            Selection::Scattered => {}
+            Selection::Avoided => {
+                let alloc = self.data.alloc.lock();
+                old.retain(|(_, block)| alloc.is_avoided(block.addr.block));
+            }
+        }
+        if old.is_empty() {
             return Ok(true);
         }
         let addrs: Vec<BlockAddr> = old.iter().map(|(_, block)| block.addr).collect();

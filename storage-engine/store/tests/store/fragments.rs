@@ -6,8 +6,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use curve_store::{CopyKind, Group, SimDisk, Store, StoreOptions};
 use curve_types::{CopysetId, VolumeId};
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+use rand::seq::SliceRandom;
 
-use crate::rig::{checkpoint, chunk, durable, each_format, open_with, options, sim};
+use crate::rig::{checkpoint, chunk, durable, each_format, open_with, options, sim, sim_small};
 
 const BLOCKS: u32 = 512;
 
@@ -67,5 +70,42 @@ fn a_cold_chunk_becomes_contiguous_unless_a_snapshot_shares_it() {
         let (store, found) = open_with(&disk, options());
         assert!(extents(&disk, &found[0].group, 1) <= 2 + 2, "a page and an image are read too");
         assert_eq!(store.usage().data_blocks_used, 2 * u64::from(BLOCKS));
+    });
+}
+
+#[test]
+fn chunks_become_contiguous_when_all_free_space_is_in_gaps() {
+    each_format(|| {
+        let volumes = 1..=22;
+        let disk = sim_small(128 << 20, 1 << 20, 32 * u64::from(BLOCKS));
+        let small = StoreOptions { overlay_bytes_max: 1 << 20, ..options() };
+        let soon = StoreOptions { defragment_after: Duration::from_secs(1), ..small };
+        let (store, _) = open_with(&disk, soon);
+        let group = durable(|done| store.create_group(CopysetId(1), done)).expect("create");
+        let blocks = volumes.clone().flat_map(|n| (0..BLOCKS).map(move |block| (n, block)));
+        let (mut blocks, mut rng) = (blocks.collect::<Vec<_>>(), SmallRng::seed_from_u64(1));
+        for _ in 0..4 {
+            blocks.shuffle(&mut rng);
+            for (volume, block) in &blocks {
+                let apply = group.begin_apply(1).expect("apply");
+                let data = Bytes::from(content(*volume, *block));
+                apply.write(chunk(id(*volume), 0), block * 4096, data).expect("write");
+            }
+        }
+        checkpoint(&store).expect("checkpoint");
+        let began = Instant::now();
+        loop {
+            let extents: Vec<u64> = volumes.clone().map(|n| extents(&disk, &group, n)).collect();
+            if extents.iter().all(|count| *count <= u64::from(BLOCKS) / 4) {
+                break;
+            }
+            assert!(began.elapsed() < Duration::from_secs(30), "still fragmented: {extents:?}");
+            std::thread::sleep(Duration::from_millis(100));
+        }
+        checkpoint(&store).expect("checkpoint");
+        drop((group, store));
+        let (store, found) = open_with(&disk, options());
+        volumes.for_each(|n| assert!(extents(&disk, &found[0].group, n) < u64::from(BLOCKS) / 2));
+        assert_eq!(store.usage().data_blocks_used, blocks.len() as u64);
     });
 }
