@@ -23,9 +23,10 @@ const POLL_PERIOD: Duration = Duration::from_secs(1);
 /// While clients write, a pause lasts this many times as long as the step before.
 const PAUSE_PER_STEP_BUSY: u32 = 9;
 /// A compaction that made no room is followed by a pause of this many times its duration, and of
-/// at least `RETRY_PAUSE_MIN`.
+/// at least `RETRY_PAUSE_MIN`, which doubles with each failure in a row, up to about a day.
 const PAUSE_PER_FAILURE: u32 = 20;
 const RETRY_PAUSE_MIN: Duration = Duration::from_secs(60);
+const DOUBLINGS_MAX: u32 = 10;
 
 /// Not those of installs, which expect that nothing else replaces their pages.
 fn spaces(core: &Core) -> impl Iterator<Item = Arc<Space>> + use<> {
@@ -38,6 +39,7 @@ pub(crate) struct Defragmenter {
     current: Option<(Arc<Space>, ChunkKey, u16)>,
     compaction: Option<Compaction>,
     next_compaction: Instant,
+    failed_compactions: u32,
     /// WAL bytes written as of the last step.
     wal_bytes: u64,
     next_step: Instant,
@@ -51,6 +53,7 @@ impl Defragmenter {
             current: None,
             compaction: None,
             next_compaction: now,
+            failed_compactions: 0,
             wal_bytes: 0,
             next_step: now,
         }
@@ -123,8 +126,12 @@ impl Defragmenter {
     fn compact(&mut self, mut compaction: Compaction) -> Result<(), StoreError> {
         if compaction.step()? {
             self.compaction = Some(compaction);
-        } else if !self.has_contiguous_blocks() {
-            let pause = (compaction.began.elapsed() * PAUSE_PER_FAILURE).max(RETRY_PAUSE_MIN);
+        } else if self.has_contiguous_blocks() {
+            self.failed_compactions = 0;
+        } else {
+            let pause_min = RETRY_PAUSE_MIN * (1 << self.failed_compactions);
+            let pause = (compaction.began.elapsed() * PAUSE_PER_FAILURE).max(pause_min);
+            self.failed_compactions = (self.failed_compactions + 1).min(DOUBLINGS_MAX);
             self.next_compaction = Instant::now() + pause;
         }
         Ok(())

@@ -81,7 +81,7 @@ impl Space {
         self.fragmented.lock().range((from, Bound::Unbounded)).next().map(|(key, _)| *key)
     }
 
-    /// The device blocks of a chunk, if it can be rewritten.
+    /// The device blocks of a chunk, if it can be rewritten. Forgets one that is shared or gone.
     pub fn movable_blocks(self: &Arc<Self>, key: ChunkKey) -> Result<Vec<u32>, StoreError> {
         if self.reclaim.has_view() {
             return Ok(Vec::new());
@@ -89,6 +89,9 @@ impl Space {
         self.load(key)?;
         let _pin = self.pin();
         let blocks = self.own_blocks(&self.tables.read(), key, &(0..BLOCKS_PER_CHUNK as u16))?;
+        if blocks.is_none() {
+            self.forget_fragmented(key);
+        }
         Ok(blocks.into_iter().flatten().map(|(_, block)| block.addr.block).collect())
     }
 
