@@ -412,10 +412,16 @@ impl Space {
     }
 
     fn punch(&self, entry: u64, key: ChunkKey, blocks: Range<u32>) -> Result<(), StoreError> {
-        if self.chunk(key)?.is_none() {
-            return Ok(());
+        let Some(chunk) = self.chunk(key)? else { return Ok(()) };
+        let has_any = chunk.open().map(|it| blocks.clone().any(|index| it.has(index as u16)))?;
+        drop(chunk);
+        if has_any {
+            return self
+                .edit(key, entry, |chunk| blocks.for_each(|index| chunk.clear(index as u16)));
         }
-        self.edit(key, entry, |chunk| blocks.for_each(|index| chunk.clear(index as u16)))
+        // Every trim discards the holes again, and an edit would copy a table that a snapshot
+        // shares. Replicas compare their last changes, so this still counts as one.
+        self.changeable().map_or(Ok(()), |mut tables| tables.chunks.touch(key, entry))
     }
 }
 

@@ -117,6 +117,13 @@ fn own_table<'a>(
 }
 
 impl ChunkMap {
+    /// Notes that the entry at index `entry` has changed a chunk, and leaves its table as it is.
+    pub fn touch(&mut self, key: ChunkKey, entry: u64) -> Result<(), StoreError> {
+        self.update(key, |place: &mut Option<Record>| {
+            place.iter_mut().for_each(|record| record.changed = record.changed.max(entry));
+        })
+    }
+
     /// Changes a chunk for the entry at index `entry`, or for none if that is 0. The chunk is
     /// created if necessary, and removed if it has no block afterwards. An error has failed the
     /// store.

@@ -54,6 +54,19 @@ fn a_copy_made_during_a_flush_shares_the_flushed_blocks() {
     assert_eq!(space.data.used_blocks(), 1);
 }
 
+#[test]
+fn a_discard_of_holes_is_a_change_that_leaves_the_table_shared() {
+    let space = space();
+    let [volume, copy] = [1, 2].map(|id| VolumeId::from_bytes([id; 16]));
+    let key = ChunkKey { volume, index: ChunkIndex(0) };
+    write_flushed(&space, key, 1);
+    space.copy_volume(2, volume, copy, CopyKind::Snapshot);
+    space.discard(3, key, BLOCK, 8 * BLOCK).expect("discard");
+    let chunk = |volume| space.chunk(ChunkKey { volume, ..key }).expect("read").expect("exists");
+    assert!(chunk(volume).has_table_of(&chunk(copy)));
+    assert_eq!([chunk(volume).changed(), chunk(copy).changed()], [3, 2]);
+}
+
 /// A block superseded during a checkpoint is still in that checkpoint's tables. If it were reused
 /// before the next checkpoint is durable, recovery would read the wrong data.
 #[test]
