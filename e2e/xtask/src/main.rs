@@ -161,6 +161,9 @@ enum BenchCommand {
         /// Files that `ls -lR` lists
         #[arg(long, default_value_t = 100_000)]
         files_listed: u32,
+        /// Files that exist when the part `restart` begins
+        #[arg(long, default_value_t = 5_000_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000_000))]
+        files_stored: u32,
         /// Measure only this; may be given several times
         #[arg(long = "part", value_name = "PART")]
         parts: Vec<fs::Part>,
@@ -343,7 +346,7 @@ fn bench(command: BenchCommand) -> Result<()> {
             let volume_size = volume_mib << 20;
             block::run(block::Options { parts, dir, rounds, seconds, volume_size, json, curve })
         }
-        BenchCommand::Fs { args, files, file_mib, files_listed, parts } => {
+        BenchCommand::Fs { args, files, file_mib, files_listed, files_stored, parts } => {
             let curve = args.measured()?;
             let BenchArgs { dir, rounds, seconds, json, .. } = args;
             fs::run(fs::Options {
@@ -354,6 +357,7 @@ fn bench(command: BenchCommand) -> Result<()> {
                 files,
                 file_size: file_mib << 20,
                 files_listed,
+                files_stored,
                 json,
                 curve,
             })

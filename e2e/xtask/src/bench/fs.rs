@@ -2,14 +2,15 @@
 //! interleaved with the same workload on the local file system.
 //!
 //! `metadata` measures many small files and directories using `worker` processes, `io` one large
-//! file, `listing` `ls -lR`, `programs` everyday tools, and `scaling` more metaservers.
-//! `rates` formats the results.
+//! file, `listing` `ls -lR`, `programs` everyday tools, `scaling` more metaservers, and
+//! `restart` a metaserver's return. `rates` formats the results.
 
 mod io;
 mod listing;
 mod metadata;
 mod programs;
 mod rates;
+mod restart;
 mod scaling;
 pub mod worker;
 
@@ -44,11 +45,13 @@ pub enum Part {
     Postgres,
     /// Three and six metaservers with capped CPU; runs only if it is named
     Scaling,
+    /// The return of a metaserver with millions of files; runs only if it is named
+    Restart,
 }
 
 /// Options of the file system benchmark.
 pub struct Options {
-    /// Empty selects all parts but `Postgres` and `Scaling`.
+    /// Empty selects all parts but `Postgres`, `Scaling` and `Restart`.
     pub parts: Vec<Part>,
     /// Directory for the playground and the baseline files. Must be on a real disk.
     pub dir: PathBuf,
@@ -61,6 +64,8 @@ pub struct Options {
     pub file_size: u64,
     /// Number of files for `ls -lR`.
     pub files_listed: u32,
+    /// Number of files before a metaserver is restarted.
+    pub files_stored: u32,
     pub json: Option<PathBuf>,
     /// The `curve` binary to measure.
     pub curve: PathBuf,
@@ -139,6 +144,9 @@ pub fn run(options: Options) -> Result<()> {
     }
     if parts.contains(&Part::Scaling) {
         rows.extend(scaling::measure(&bench)?);
+    }
+    if parts.contains(&Part::Restart) {
+        restart::run(&bench)?;
     }
     json.as_ref().map_or(Ok(()), |path| report::write(path, &rows))
 }
