@@ -7,6 +7,11 @@ use std::io;
 /// prctl(2): this process's allocations never wait for IO that it would have to serve itself.
 const PR_SET_IO_FLUSHER: libc::c_int = 57;
 
+/// Whether the node can swap. `/proc/swaps` has a heading, and a line for each swap area.
+fn has_swap() -> bool {
+    std::fs::read_to_string("/proc/swaps").map_or(true, |areas| areas.lines().count() > 1)
+}
+
 /// Locks the process's pages in memory and marks it as an IO flusher. Call this before starting any
 /// thread, so that all threads inherit both settings.
 ///
@@ -14,9 +19,10 @@ const PR_SET_IO_FLUSHER: libc::c_int = 57;
 /// out of memory, so the caller decides how to react.
 pub fn protect_from_reclaim() -> Vec<(&'static str, io::Error)> {
     let mut failures = Vec::new();
+    // The allocator cannot return locked pages, and without swap only the code can be reclaimed.
+    let heap = if has_swap() { libc::MCL_FUTURE } else { 0 };
     // SAFETY: takes flags only. Pages are locked when touched, not all at once.
-    let locked =
-        unsafe { libc::mlockall(libc::MCL_CURRENT | libc::MCL_FUTURE | libc::MCL_ONFAULT) };
+    let locked = unsafe { libc::mlockall(libc::MCL_CURRENT | libc::MCL_ONFAULT | heap) };
     if locked != 0 {
         failures.push(("lock the agent in memory (mlockall)", io::Error::last_os_error()));
     }
