@@ -3,6 +3,7 @@
 //! Nothing here does I/O, knows a wire format or reads a clock.
 
 mod backoff;
+mod cron;
 mod duration;
 mod id;
 mod iscsi;
@@ -17,6 +18,7 @@ mod stripe;
 pub mod planted;
 
 pub use backoff::Backoff;
+pub use cron::Cron;
 pub use duration::{parse_duration, parse_io_deadline};
 pub use id::{ClusterId, CopysetId, DeviceId, Epoch, Ino, PoolId, SessionId, VolumeId};
 pub use iscsi::{ChapSecrets, ChapUser, ISCSI_PORT, ISCSI_TARGET_PREFIX, IscsiName, Portal};
