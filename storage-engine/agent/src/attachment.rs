@@ -307,6 +307,7 @@ impl Attachment {
             transport: self.transport().as_str().to_owned(),
             read_only: self.wanted.read_only,
             writes_waiting_for_space: self.volume.writes_waiting_for_space(),
+            is_pool_filling: self.volume.is_pool_filling(),
         }
     }
 }

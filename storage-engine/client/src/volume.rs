@@ -24,7 +24,7 @@ pub use metrics::VolumeMetrics;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -131,6 +131,8 @@ struct Shared {
     sequence: Sequence,
     writes: RangeLock,
     space_wait: SpaceWait,
+    /// As of the last renewal.
+    is_pool_filling: AtomicBool,
     /// In units of blocks, since a semaphore counts in 32 bits on some machines.
     in_flight: Semaphore,
     in_flight_blocks_max: u32,
@@ -185,6 +187,7 @@ impl Volume {
             followers: Mutex::default(),
             writes: RangeLock::default(),
             space_wait: SpaceWait::new(session.volume, metrics.waiting_for_space.clone()),
+            is_pool_filling: AtomicBool::new(false),
             in_flight: Semaphore::new(blocks as usize),
             in_flight_blocks_max: blocks as u32,
             mds,
@@ -228,6 +231,11 @@ impl Volume {
 
     pub fn writes_waiting_for_space(&self) -> u64 {
         self.shared.space_wait.waiting()
+    }
+
+    /// Whether a device of the pool is 75 % full.
+    pub fn is_pool_filling(&self) -> bool {
+        self.shared.is_pool_filling.load(Ordering::Relaxed)
     }
 
     /// Whether any operation waits for a copyset or for space.

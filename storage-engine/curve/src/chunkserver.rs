@@ -35,6 +35,9 @@ pub fn run(args: Args) -> Result<()> {
     options.store.memory_target = args.memory_target.map(|target| target.0);
     lifetime::run_role(async {
         let stop = lifetime::stop_signal()?;
+        if !crate::node_directories::wait().await? {
+            return Ok(());
+        }
         Ok(curve_chunkserver::run(options, stop).await?)
     })
 }

@@ -18,10 +18,12 @@ mod holder;
 mod inventory;
 mod iscsi;
 mod lifetime;
+mod manifests;
 mod mds;
 mod metaserver;
 mod must_gather;
 mod no_cluster;
+mod node_directories;
 mod output;
 mod playground;
 mod plugin;
@@ -100,7 +102,7 @@ enum Command {
     Pool(pool::Args),
     /// Manage tenants: their namespaces, quotas, rate limits and credentials.
     Tenant(tenant::Args),
-    /// Save the MDS state, and restore a cluster after all MDS have lost their data.
+    /// Save the MDS state, and recover from the loss of all MDS or of Kubernetes' objects.
     Cluster(restore::Args),
     /// List copysets, and recover those that have permanently lost their quorum.
     Copyset(copyset::Args),

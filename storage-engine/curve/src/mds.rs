@@ -90,6 +90,9 @@ pub fn run(args: Args) -> Result<()> {
     };
     lifetime::run_role(async {
         let stop = lifetime::stop_signal()?;
+        if !crate::node_directories::wait().await? {
+            return Ok(());
+        }
         Ok(curve_mds::run(options, stop).await?)
     })
 }

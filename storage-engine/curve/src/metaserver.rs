@@ -47,6 +47,9 @@ pub fn run(args: Args) -> Result<()> {
     let disk = disk.options(METADATA_CLASS.to_owned(), TABLE_MEMORY);
     lifetime::run_role(async {
         let stop = lifetime::stop_signal()?;
+        if !crate::node_directories::wait().await? {
+            return Ok(());
+        }
         let mds = MdsClient::connect(&disk.mds, Certificates::load(&disk.tls_dir)?)?;
         let (gc_queue, due) = mpsc::channel(1);
         tokio::spawn(curve_fs::run_jobs(mds.clone(), disk.name.clone()));

@@ -1,4 +1,4 @@
-//! `curve cluster`: saves and restores the MDS state.
+//! `curve cluster`: the command line, and saving and restoring the MDS state.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -14,8 +14,8 @@ use serde_json::json;
 use tempfile::NamedTempFile;
 
 use crate::cluster::ClusterArgs;
-use crate::lifetime;
 use crate::output::{self, Format, OutputArgs, time_text};
+use crate::{lifetime, manifests};
 
 #[derive(clap::Args)]
 #[command(after_help = "Example:
@@ -60,6 +60,20 @@ enum Verb {
         #[arg(long)]
         allow_stale: bool,
     },
+    /// Print the PersistentVolumes and claims of this cluster, for a Kubernetes cluster that has
+    /// lost them.
+    ///
+    /// The output is JSON. The namespaces of the claims must exist when it is applied.
+    #[command(after_help = "Example:
+  curve cluster manifests | kubectl apply -f -")]
+    Manifests,
+    /// Revoke the access of nodes to block volumes, after Kubernetes has lost its
+    /// VolumeAttachments.
+    ///
+    /// A node that has used any volume in the last 30 s keeps its access.
+    #[command(after_help = "Example:
+  curve cluster unpublish")]
+    Unpublish,
 }
 
 pub fn run(Args { cluster, output, verb }: Args) -> Result<()> {
@@ -70,6 +84,8 @@ pub fn run(Args { cluster, output, verb }: Args) -> Result<()> {
                 let options = RestoreClusterRequest { accept_data_loss, allow_stale };
                 restore(&cluster, from.as_deref(), options, output.output).await
             }
+            Verb::Manifests => manifests::print(&cluster.connect().await?).await,
+            Verb::Unpublish => manifests::unpublish(&cluster.connect().await?, output.output).await,
         }
     })
 }

@@ -18,6 +18,7 @@ mod leader;
 mod locality;
 mod log;
 mod loss_risk;
+mod manifests;
 mod membership;
 mod metrics;
 mod node;

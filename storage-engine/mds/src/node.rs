@@ -22,6 +22,7 @@ use crate::claims::Claims;
 use crate::feature_level_hold::FeatureLevelHold;
 use crate::health::Member;
 use crate::log::{Answer, Command, WireId, answer, command::Kind};
+use crate::manifests::ManifestFile;
 use crate::peers::Peers;
 use crate::state::{Reason, Refusal, State, Volume};
 use crate::state_machine::{Replication, SharedState};
@@ -40,6 +41,7 @@ pub struct Node {
     pub peers: Arc<Peers>,
     pub chunkservers: Chunkservers,
     pub claims: Claims,
+    pub manifests: ManifestFile,
     /// The zones of Kubernetes nodes, as the operator last reported them.
     pub node_zones: RwLock<std::collections::BTreeMap<String, String>>,
     pub group: Arc<dyn Replication>,
@@ -62,6 +64,7 @@ pub struct Parts {
     pub cluster_name: String,
     pub out_after: Duration,
     pub hold: FeatureLevelHold,
+    pub manifests: ManifestFile,
     pub cluster_key: Key,
     pub state: SharedState,
     pub state_bytes_max: u64,
@@ -76,6 +79,7 @@ impl Node {
             cluster_name,
             out_after,
             hold,
+            manifests,
             cluster_key,
             state,
             state_bytes_max,
@@ -95,6 +99,7 @@ impl Node {
             peers,
             group,
             claims: Claims::default(),
+            manifests,
             node_zones: Default::default(),
             topology: watch::Sender::new(None),
             wake: Notify::new(),

@@ -9,7 +9,7 @@ use curve_wire::proto::{DeviceFill, Health};
 
 use crate::capacity::DeviceShare;
 use crate::sizes::Sizes;
-use crate::view::ClusterView;
+use crate::view::{ClusterView, ObservedDevice};
 
 /// Warning threshold: leaves time to order and add devices.
 const FILLING_PERCENT: u128 = 75;
@@ -47,6 +47,17 @@ pub fn room(view: ClusterView<'_>, pool: PoolId, capacity: u64) -> Option<u64> {
         (u128::from(capacity) * u128::from(free)).checked_div(seen.capacity.into())
     });
     rooms.min().map(|room| room as u64)
+}
+
+/// Whether a device with data of the pool has reached the warning threshold. Unlike `PoolUsage`,
+/// this is cheap enough for every renewal of a session.
+pub fn is_filling(view: ClusterView<'_>, pool: PoolId) -> bool {
+    let is_filling = |seen: &ObservedDevice| {
+        u128::from(seen.used) * 100 > u128::from(seen.capacity) * FILLING_PERCENT
+    };
+    let devices = &view.soft_state.devices;
+    let mut voters = view.state.copysets_of(pool).flat_map(|(_, copyset)| &copyset.voters);
+    devices.values().any(is_filling) && voters.any(|id| devices.get(id).is_some_and(is_filling))
 }
 
 /// The pool's capacity, given where its data is now. Further data may spread evenly over the

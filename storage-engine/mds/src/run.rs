@@ -34,6 +34,7 @@ use tonic::service::Routes;
 
 use crate::feature_level_hold::FeatureLevelHold;
 use crate::leader::lead;
+use crate::manifests::ManifestFile;
 use crate::membership::{form_or_join, keep_polling};
 use crate::node::{Node, Parts};
 use crate::options::{MdsOptions, OptionsError};
@@ -156,6 +157,7 @@ pub async fn serve(
         cluster_name: options.cluster_name.clone(),
         out_after: options.out_after,
         hold,
+        manifests: ManifestFile::new(&options.data_dir),
         cluster_key: cluster_key.clone(),
         state,
         state_bytes_max,

@@ -149,9 +149,10 @@ impl TestMds {
             grpc: address.to_string(),
             raft: "127.0.0.1:1".to_owned(),
         };
-        let cluster_key = Key::random();
+        let (cluster_key, data_dir) = (Key::random(), tempfile::tempdir().expect("directory"));
         let node = Node::new(Parts {
             hold: crate::feature_level_hold::FeatureLevelHold::default(),
+            manifests: crate::manifests::ManifestFile::new(data_dir.path()),
             device,
             cluster_name: "demo".to_owned(),
             out_after,
@@ -163,6 +164,7 @@ impl TestMds {
         });
         let routes = leader_routes(&node);
         let serve = tokio::spawn(async move {
+            let _data_dir = data_dir;
             serve_grpc(routes, listener.into(), &(&identity).into(), "").await.expect("serve");
         });
         let leading = tokio::spawn(lead(node.clone()));

@@ -61,6 +61,8 @@ pub enum Feature {
     ResumableSnapshots,
     /// Chunkservers migrate their devices to format 1, and a scrub hashes each table once.
     PagedStore,
+    /// Every MDS keeps copies of the PersistentVolumes in a file.
+    SavedManifests,
 }
 
 impl Feature {
@@ -87,6 +89,7 @@ impl Feature {
             | Self::FilePins
             | Self::ResumableSnapshots
             | Self::PagedStore
+            | Self::SavedManifests
             | Self::LifecycleCursor => 2,
         }
     }

@@ -194,7 +194,8 @@ impl MdsClient {
     /// Sets or removes the feature level hold on every MDS. Returns the result of each.
     pub async fn hold_feature_level(&self, level: Option<u32>) -> Vec<Result<(), MdsError>> {
         self.call_each("set the feature level hold", |channel| async move {
-            MdsAdminClient::new(channel).hold_feature_level(HoldFeatureLevelRequest { level }).await
+            let request = HoldFeatureLevelRequest { level };
+            Ok(MdsAdminClient::new(channel).hold_feature_level(request).await?.map(drop))
         })
         .await
     }

@@ -206,7 +206,7 @@ impl MdsClient {
         &self,
         step: &'static str,
         send: impl Fn(Channel) -> Fut,
-    ) -> Vec<Result<(), MdsError>>
+    ) -> Vec<Result<A, MdsError>>
     where
         Fut: Future<Output = Result<Response<A>, Status>>,
     {
@@ -214,7 +214,7 @@ impl MdsClient {
         for Member { address, channel } in self.inner.members() {
             let answer = tokio::time::timeout(ATTEMPT_MAX, send(channel.clone())).await;
             let answer = answer.unwrap_or_else(|_| Err(Status::unavailable("no answer")));
-            results.push(answer.map(drop).map_err(|status| {
+            results.push(answer.map(Response::into_inner).map_err(|status| {
                 let cause = match status.code() {
                     Code::Unimplemented => "this MDS version does not support the call".to_owned(),
                     _ => describe(&status),

@@ -2,7 +2,8 @@
 
 use curve_wire::proto::mds_monitoring_client::MdsMonitoringClient;
 use curve_wire::proto::{
-    ListClaimsRequest, ListScrapeTargetsRequest, ScrapeTarget, VolumeClaim, VolumeClaims,
+    ListClaimsRequest, ListManifestsRequest, ListScrapeTargetsRequest, Manifest,
+    SaveManifestsRequest, ScrapeTarget, VolumeClaim, VolumeClaims,
 };
 
 use super::leader::ANSWER_BYTES_MAX;
@@ -13,7 +14,29 @@ impl MdsClient {
     pub async fn set_claims(&self, claims: &VolumeClaims) -> Vec<Result<(), MdsError>> {
         self.call_each("set the claims", |channel| {
             let request = claims.clone();
-            async move { MdsMonitoringClient::new(channel).set_claims(request).await }
+            async move { Ok(MdsMonitoringClient::new(channel).set_claims(request).await?.map(drop)) }
+        })
+        .await
+    }
+
+    /// Stores copies of PersistentVolumes on every MDS, and returns the result of each.
+    pub async fn save_manifests(
+        &self,
+        request: &SaveManifestsRequest,
+    ) -> Vec<Result<(), MdsError>> {
+        self.call_each("save the manifests", |channel| {
+            let (mut client, request) = (MdsMonitoringClient::new(channel), request.clone());
+            async move { Ok(client.save_manifests(request).await?.map(drop)) }
+        })
+        .await
+    }
+
+    /// The copies of PersistentVolumes that each MDS has.
+    pub async fn manifests(&self) -> Vec<Result<Vec<Manifest>, MdsError>> {
+        self.call_each("list the manifests", |channel| async move {
+            let mut client =
+                MdsMonitoringClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+            Ok(client.list_manifests(ListManifestsRequest {}).await?.map(|all| all.manifests))
         })
         .await
     }

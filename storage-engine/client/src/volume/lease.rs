@@ -3,6 +3,7 @@
 //! An unreachable MDS does not stop IO: copysets enforce fencing, which does not depend on time.
 
 use std::sync::Weak;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -45,6 +46,7 @@ pub(super) async fn renew(shared: &Shared, deadline: Duration) -> Option<Duratio
             shared.grow(answer.size);
             shared.followers.lock().near = answer.near.unwrap_or_default();
             shared.tenant_throttle.set(answer.tenant_rates);
+            shared.is_pool_filling.store(answer.is_pool_filling, Ordering::Relaxed);
             shared.metrics.set_claim(answer.claim.as_ref());
             if let Some(limits) = answer.limits {
                 shared.throttle.set(limits.into());

@@ -37,8 +37,9 @@ const NAMESPACED: [(&str, &[&str], &str); 6] = [
     ("apis/policy/v1", &["poddisruptionbudgets"], OURS),
 ];
 /// API path, resource, and the field with its CSI driver: other drivers' objects may hold passwords.
-const CLUSTER_WIDE: [(&str, &str, Option<&str>); 7] = [
+const CLUSTER_WIDE: [(&str, &str, Option<&str>); 8] = [
     (CURVE_API, "curverestores", None),
+    (CURVE_API, "curvesnapshotschedules", None),
     (CURVE_API, "curvetenants", None),
     (CURVE_API, "curvewarmups", None),
     ("api/v1", "nodes", None),

@@ -1,15 +1,20 @@
-//! The `MdsMonitoring` service: claims and scrape targets.
+//! The `MdsMonitoring` service: claims, copies of PersistentVolumes, and scrape targets.
 
+use curve_wire::feature_level::Feature;
 use curve_wire::pki::Role;
 use curve_wire::proto::mds_monitoring_server::MdsMonitoring;
 use curve_wire::proto::{
-    ListClaimsRequest, ListScrapeTargetsRequest, ScrapeTargets, SetClaimsResponse, VolumeClaims,
+    ListClaimsRequest, ListManifestsRequest, ListScrapeTargetsRequest, Manifest, Manifests,
+    SaveManifestsRequest, SaveManifestsResponse, ScrapeTargets, SetClaimsResponse, VolumeClaims,
 };
 use tonic::{Request, Response, Status};
 
 use super::caller::Caller;
-use super::{Service, VIEWERS};
+use super::{Service, VIEWERS, volume_id};
 use crate::discovery;
+use crate::manifests::ManifestFile;
+use crate::node::unix_ms;
+use crate::state::{State, Volume};
 
 #[tonic::async_trait]
 impl MdsMonitoring for Service {
@@ -41,5 +46,52 @@ impl MdsMonitoring for Service {
     ) -> Result<Response<ScrapeTargets>, Status> {
         Caller::require(&request, &VIEWERS)?;
         Ok(Response::new(ScrapeTargets { targets: discovery::targets(&self.0) }))
+    }
+
+    async fn save_manifests(
+        &self,
+        request: Request<SaveManifestsRequest>,
+    ) -> Result<Response<SaveManifestsResponse>, Status> {
+        Caller::require(&request, &[Role::Admin, Role::Operator])?;
+        if !self.0.state.read().has_feature(Feature::SavedManifests) {
+            let level = Feature::SavedManifests.level();
+            return Err(Status::failed_precondition(format!("this needs feature level {level}")));
+        }
+        let SaveManifestsRequest { publisher, manifests } = request.into_inner();
+        let state = self.0.state.clone();
+        // An MDS cannot tell whether the directory of a file volume still exists.
+        let is_precious = move |old: &Manifest| {
+            volume_of(&state.read(), old).is_some_and(|volume| !volume.is_file_system())
+        };
+        self.with_manifests(move |file| file.save(&publisher, manifests, unix_ms(), is_precious))
+            .await?;
+        Ok(Response::new(SaveManifestsResponse {}))
+    }
+
+    async fn list_manifests(
+        &self,
+        request: Request<ListManifestsRequest>,
+    ) -> Result<Response<Manifests>, Status> {
+        Caller::require(&request, &[Role::Admin, Role::Operator])?;
+        let mut manifests = self.with_manifests(ManifestFile::read).await?;
+        let state = self.0.state.read();
+        manifests.retain(|manifest| volume_of(&state, manifest).is_some());
+        Ok(Response::new(Manifests { manifests }))
+    }
+}
+
+fn volume_of<'a>(state: &'a State, manifest: &Manifest) -> Option<&'a Volume> {
+    state.volumes.get(&volume_id(&manifest.volume_id).ok()?).filter(|volume| !volume.deleting)
+}
+
+impl Service {
+    async fn with_manifests<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&ManifestFile) -> std::io::Result<T> + Send + 'static,
+    ) -> Result<T, Status> {
+        let node = self.0.clone();
+        let done = tokio::task::spawn_blocking(move || work(&node.manifests)).await;
+        let done = done.map_err(std::io::Error::from).flatten();
+        done.map_err(|error| Status::internal(format!("access the saved manifests: {error}")))
     }
 }

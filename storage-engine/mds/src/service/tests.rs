@@ -18,6 +18,7 @@ use crate::log::WireId;
 use crate::testing::{FakeChunkserver, TestMds, channel, formed_pool, request_id};
 
 mod lost_node;
+mod manifests;
 mod restore;
 mod scrubs;
 mod snapshots;

@@ -255,7 +255,7 @@ impl MdsVolume for Service {
         let request = request.into_inner();
         let (id, session) = (volume_id(&request.volume_id)?, SessionId(request.session));
         let build = proto::Build::reported(request.build);
-        let (size, limits, tenant_rates) = {
+        let (size, pool, limits, tenant_rates) = {
             let state = self.0.state.read();
             check_cluster(&state, &request.cluster_id)?;
             let volume = state
@@ -275,6 +275,7 @@ impl MdsVolume for Service {
             let rates = tenant_rates::of(&state, &self.0.soft_state(), self.0.now(), volume);
             (
                 volume.size,
+                volume.pool,
                 Some(self.share_of_limits(volume, session)),
                 rates.filter(|_| !open.background),
             )
@@ -290,6 +291,7 @@ impl MdsVolume for Service {
             claim: self.0.claims.of(id),
             near: self.near_devices(id, session),
             tenant_rates,
+            is_pool_filling: self.0.with_view(|view| crate::pool_usage::is_filling(view, pool)),
         }))
     }
 

@@ -67,12 +67,9 @@ impl MdsVolume for Served {
     ) -> Result<Response<RenewSessionResponse>, Status> {
         let size = self.0.size.load(Ordering::Relaxed);
         Ok(Response::new(RenewSessionResponse {
-            tenant_rates: None,
-            near: None,
-            claim: None,
             size,
             lease_ms: 3000,
-            limits: None,
+            ..RenewSessionResponse::default()
         }))
     }
 
