@@ -25,6 +25,8 @@ pub struct Attachment {
     pub fenced: bool,
     /// Writes wait because the pool is full.
     pub waits_for_space: bool,
+    /// A device of the pool is 75 % full.
+    pub is_pool_filling: bool,
 }
 
 /// A request to mount a directory of a file system.

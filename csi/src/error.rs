@@ -132,6 +132,7 @@ impl CsiError {
                 FilesystemError::MountOption { .. } => Code::InvalidArgument,
                 FilesystemError::Read { .. }
                 | FilesystemError::Mount { .. }
+                | FilesystemError::Sync { .. }
                 | FilesystemError::Start { .. }
                 | FilesystemError::Tool { .. } => Code::Internal,
             },

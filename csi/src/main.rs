@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{Args, Parser, Subcommand};
@@ -20,12 +21,14 @@ use curve_csi::controller::nodes::{KubernetesNodes, ListedNodes, NodeDirectory, 
 use curve_csi::controller::{self, ControllerService};
 use curve_csi::group_controller::GroupControllerService;
 use curve_csi::identity::{IdentityService, Readiness};
+use curve_csi::node::trim::{self, Trimmer};
 use curve_csi::node::{self, NodeService};
 use curve_csi::rpc::Rpcs;
 use curve_csi::rpc::metrics::RpcMetrics;
 use curve_csi::server::{self, SocketAccess};
 use curve_csi::volumes::mds::MdsConnector;
 use curve_csi::{BLOCK_DRIVER, FILE_DRIVER, files, health, registration};
+use curve_types::parse_duration;
 use curve_wire::telemetry::{self, MetricsPort, Registry};
 use curve_wire::tls::Certificates;
 use tokio::net::UnixListener;
@@ -100,6 +103,9 @@ struct NodeArgs {
     /// Maximum number of volumes attached to this node; 0 for no limit.
     #[arg(long, default_value_t = VOLUMES_MAX)]
     volumes_max: u32,
+    /// Trim mounted file systems at this interval, such as 24h. 0 turns off all trimming.
+    #[arg(long, env = "CURVE_TRIM_INTERVAL", default_value = "24h", value_parser = parse_interval)]
+    trim_interval: Duration,
     /// Kubelet's plugins_registry directory. If set, the drivers register with kubelet, which must
     /// see their sockets at the same paths.
     #[arg(long, value_name = "DIR")]
@@ -116,6 +122,13 @@ struct MetricsArgs {
     /// Directory with ca.crt, tls.crt and tls.key for the metrics port.
     #[arg(long)]
     metrics_tls_dir: Option<PathBuf>,
+}
+
+fn parse_interval(text: &str) -> Result<Duration, &'static str> {
+    let never = (text.trim() == "0").then_some(Duration::ZERO);
+    never
+        .or_else(|| parse_duration(text, 0.., "smhd"))
+        .ok_or("expected a duration such as 24h, or 0")
 }
 
 #[tokio::main]
@@ -169,8 +182,10 @@ async fn run_controller(args: ControllerArgs) -> anyhow::Result<()> {
 
 async fn run_node(args: NodeArgs) -> anyhow::Result<()> {
     let agent = Arc::new(Agent::new(&args.agent_socket));
-    let node_id = args.node_id;
-    let context = Arc::new(node::Context { agent, node_id, volumes_max: args.volumes_max });
+    let (node_id, volumes_max) = (args.node_id, args.volumes_max);
+    let trimmer = Trimmer::new(Some(args.trim_interval).filter(|interval| !interval.is_zero()));
+    let context = Arc::new(node::Context { agent, node_id, volumes_max, trimmer });
+    tokio::spawn(trim::run(context.clone()));
     let port = args.metrics.bind().await?;
     let (rpcs, registry) = instruments();
     let service = NodeService::new(rpcs.clone(), context.clone());

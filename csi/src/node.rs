@@ -1,7 +1,7 @@
 //! The Node service: one file per RPC, each parse, plan, execute. This file only routes.
 //!
-//! No state is kept between calls: attachments are queried from the agent and mounts from the
-//! kernel.
+//! Only `trim` keeps state between calls: attachments are queried from the agent and mounts
+//! from the kernel.
 
 pub mod expand_volume;
 pub mod filesystem;
@@ -11,6 +11,7 @@ pub mod mount_options;
 pub mod mounts;
 pub mod publish_volume;
 pub mod stage_volume;
+pub mod trim;
 pub mod unpublish_volume;
 pub mod unstage_volume;
 
@@ -40,6 +41,7 @@ pub struct Context {
     pub node_id: String,
     /// Volume limit reported to the scheduler; 0 leaves it to Kubernetes.
     pub volumes_max: u32,
+    pub trimmer: trim::Trimmer,
 }
 
 impl Context {

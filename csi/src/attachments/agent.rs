@@ -83,6 +83,7 @@ impl AttachService for Agent {
             size: response.size,
             fenced: false,
             waits_for_space: false,
+            is_pool_filling: false,
         })
     }
 
@@ -111,8 +112,15 @@ impl AttachService for Agent {
                 AttachError::Failed(format!("the agent listed an invalid attachment: {error}"))
             })?;
             let waits_for_space = found.writes_waiting_for_space > 0;
-            let proto::Attachment { device, size, fenced, .. } = found;
-            Ok(Attachment { handle, device: device.into(), size, fenced, waits_for_space })
+            let proto::Attachment { device, size, fenced, is_pool_filling, .. } = found;
+            Ok(Attachment {
+                handle,
+                device: device.into(),
+                size,
+                fenced,
+                waits_for_space,
+                is_pool_filling,
+            })
         };
         response.attachments.into_iter().map(read).collect()
     }

@@ -1,4 +1,4 @@
-//! Detects a device's content, and creates, checks, mounts and grows file systems.
+//! Detects a device's content, and creates, checks, mounts, grows and trims file systems.
 //!
 //! A device is formatted only if no signature is found and both of its ends are readable, because
 //! `blkid` reports an unreadable device and an empty one alike.
@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::Output;
+use std::process::{Output, Stdio};
 
 use nix::errno::Errno;
 use nix::mount::MsFlags;
@@ -20,6 +20,8 @@ use crate::capability::FsType;
 /// Read at either end of a device before it may count as empty. File systems, partition tables
 /// and volume managers all keep their signatures there.
 const ENDS: u64 = 1 << 20;
+/// Shorter free extents are not trimmed: each costs a replicated write.
+const TRIM_BYTES_MIN: u64 = 64 << 10;
 /// Maximum number of characters of a tool's output in an error message.
 const OUTPUT_MAX: usize = 600;
 /// e2fsck exit codes for a clean or fully repaired file system. 2 and 3 also request a reboot,
@@ -53,6 +55,8 @@ pub enum FilesystemError {
         errno: Errno,
         diagnosis: String,
     },
+    #[error("commit the journal of {path}")]
+    Sync { path: PathBuf, source: std::io::Error },
     #[error("start {tool}")]
     Start { tool: &'static str, source: std::io::Error },
     #[error("{tool} on {device} failed ({status}): {output}")]
@@ -274,6 +278,44 @@ pub async fn grow_unmounted(device: &Path) -> Result<(), FilesystemError> {
         return Err(failed("e2fsck", device, &output));
     }
     expect_success("resize2fs", device, run("resize2fs", &[], device).await?)
+}
+
+/// Discards the free space in a range of a mounted file system, until `stop` completes. Returns only
+/// once fstrim has exited, because it keeps the file system busy.
+pub async fn trim(
+    path: &Path,
+    offset: u64,
+    len: u64,
+    stop: impl Future<Output = ()>,
+) -> Result<(), FilesystemError> {
+    let start = |source| FilesystemError::Start { tool: "fstrim", source };
+    let mut command = Command::new("fstrim");
+    command.args([format!("--offset={offset}"), format!("--length={len}")]);
+    command.arg(format!("--minimum={TRIM_BYTES_MIN}")).arg(path).env("LC_ALL", "C");
+    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
+    let mut child = command.spawn().map_err(start)?;
+    tokio::select! {
+        _ = child.wait() => {}
+        () = stop => return child.kill().await.map_err(start),
+    }
+    let output = child.wait_with_output().await.map_err(start)?;
+    // The file system has not grown to the size of its device yet.
+    let is_beyond_end =
+        offset > 0 && String::from_utf8_lossy(&output.stderr).contains("Invalid argument");
+    if is_beyond_end { Ok(()) } else { expect_success("fstrim", path, output) }
+}
+
+/// Commits the journal of the file system at `path`, by a change of its root that keeps every value
+/// but the ctime. `syncfs` would consume a write error that the unstage must report.
+pub async fn commit_journal(path: &Path) -> Result<(), FilesystemError> {
+    let root = path.to_owned();
+    let sync = move || {
+        let root = File::open(root)?;
+        std::os::unix::fs::fchown(&root, None, None)?;
+        root.sync_all()
+    };
+    let synced = tokio::task::spawn_blocking(sync).await.expect("does not panic");
+    synced.map_err(|source| FilesystemError::Sync { path: path.to_owned(), source })
 }
 
 fn expect_success(

@@ -181,6 +181,17 @@ pub fn unmount(path: &Path) -> Result<(), MountError> {
     Err(MountError::Stacked { path: path.to_owned() })
 }
 
+/// Like `unmount`, and also removes the copies of the mounts in other mount namespaces. A container
+/// that has mounted a parent directory without propagation has such a copy, which keeps the device
+/// open until the mount point is removed. The directory is then created again, because its creator
+/// removes it.
+pub fn unmount_everywhere(path: &Path) -> Result<(), MountError> {
+    unmount(path)?;
+    // The staging directory of a raw volume has kubelet's files, and kubelet copes without one.
+    let _ = std::fs::remove_dir(path).and_then(|()| std::fs::create_dir(path));
+    Ok(())
+}
+
 /// Creates a directory as a mount point, with its parents.
 pub fn make_directory(path: &Path) -> Result<(), MountError> {
     std::fs::create_dir_all(path)

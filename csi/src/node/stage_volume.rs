@@ -89,7 +89,7 @@ async fn attach(context: &Context, plan: &Plan, sharing: Sharing) -> Result<Path
 
 async fn unmount_and_detach(context: &Context, plan: &Plan) -> Result<(), CsiError> {
     let staging = plan.staging.clone();
-    blocking(move || Ok(mounts::unmount(&staging)?)).await?;
+    blocking(move || Ok(mounts::unmount_everywhere(&staging)?)).await?;
     context.agent.detach(plan.handle).await.map_err(CsiError::attach("detach the volume"))
 }
 
@@ -198,7 +198,7 @@ async fn grow_staged(
         (FsType::Ext4, Err(error)) => {
             tracing::warn!(%error, "online resize failed; unmounting for an offline resize");
             let path = staging.to_owned();
-            blocking(move || Ok(mounts::unmount(&path)?)).await?;
+            blocking(move || Ok(mounts::unmount_everywhere(&path)?)).await?;
             filesystem::grow_unmounted(device).await?;
             Ok(filesystem::mount(device, staging, fs_type, options).await?)
         }

@@ -1,4 +1,4 @@
-//! NodeUnstageVolume: unmounts the staging path, then has the agent detach the device.
+//! NodeUnstageVolume: trims and unmounts the staging path, then has the agent detach the device.
 //!
 //! If data was lost, the call does both and then fails. Kubelet's retry finds nothing left to do.
 
@@ -26,7 +26,13 @@ pub async fn unstage_volume(
         return Ok(NodeUnstageVolumeResponse {});
     };
     let attached = context.agent.list().await.map_err(CsiError::attach("list its attachments"))?;
-    let synced = blocking(move || unmount_staged(&staging, handle, &attached)).await?;
+    let own = attached.iter().find(|it| it.handle == handle && !it.fenced).cloned();
+    let (_no_trim, path) = (context.trimmer.pause(handle).await, staging.clone());
+    let synced = blocking(move || sync_staged(&path, handle, &attached)).await?;
+    if let Some(volume) = own.filter(|_| synced.is_ok()) {
+        context.trimmer.before_unmount(&volume).await;
+    }
+    blocking(move || Ok(mounts::unmount_everywhere(&staging)?)).await?;
     let detach = context.agent.detach(handle).await;
     // This error comes first: a retry repeats the detach, but finds nothing left to sync.
     synced.map_err(|source| CsiError::WriteBack { volume: handle.to_string(), source })?;
@@ -34,10 +40,9 @@ pub async fn unstage_volume(
     Ok(NodeUnstageVolumeResponse {})
 }
 
-/// Unmounts the staging path if it has this volume or a detached device mounted. Fails if it has
-/// another attached volume mounted. The inner result is that of writing back the file system, which
-/// umount(2) does not report.
-fn unmount_staged(
+/// Fails if the staging path has another attached volume mounted. The inner result is that of
+/// writing back the file system, which umount(2) does not report.
+fn sync_staged(
     staging: &Path,
     handle: VolumeHandle,
     attached: &[Attachment],
@@ -56,11 +61,9 @@ fn unmount_staged(
     }
     // A read-only mount is synced too: ext4 turns read-only after a write error, and syncfs
     // reports that error.
-    let synced = match File::open(staging) {
+    Ok(match File::open(staging) {
         Ok(root) => nix::unistd::syncfs(root).map_err(io::Error::from),
         Err(_) if mount.read_only => Ok(()),
         Err(error) => Err(error),
-    };
-    mounts::unmount(staging)?;
-    Ok(synced)
+    })
 }

@@ -528,7 +528,14 @@ impl AttachService for LoopAgent {
         let mut args = vec!["--find", "--show"];
         args.extend(sharing.read_only.then_some("--read-only"));
         let device = PathBuf::from(losetup(&args, &file).trim());
-        let attachment = Attachment { handle, device, size, fenced: false, waits_for_space: false };
+        let attachment = Attachment {
+            handle,
+            device,
+            size,
+            fenced: false,
+            waits_for_space: false,
+            is_pool_filling: false,
+        };
         attached.insert(handle, attachment.clone());
         Ok(attachment)
     }
@@ -668,6 +675,7 @@ impl Driver {
         });
         let controller = serve(&dir.path().join("controller.sock"), router);
         let context = Arc::new(node::Context {
+            trimmer: node::trim::Trimmer::new(Some(std::time::Duration::from_secs(3600))),
             agent: agent.clone(),
             node_id: NODE.to_owned(),
             volumes_max: VOLUMES_MAX,

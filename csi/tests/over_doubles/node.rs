@@ -1,6 +1,7 @@
 //! What happens to devices and mounts on a node, on real loop devices. Needs root.
 
 mod read_only;
+mod release;
 
 use std::collections::HashMap;
 use std::path::Path;

@@ -122,7 +122,12 @@ impl Node {
         let agent =
             Arc::new(Agent { at, lock, options: Mutex::default(), failure: Mutex::default() });
         let node_id = "node".to_owned();
-        let context = curve_csi::node::Context { agent: agent.clone(), node_id, volumes_max: 0 };
+        let context = curve_csi::node::Context {
+            agent: agent.clone(),
+            node_id,
+            volumes_max: 0,
+            trimmer: Default::default(),
+        };
         let rpcs = Rpcs::new(RpcMetrics::register(&mut Default::default()));
         let plugin = NodeService::new(rpcs, Arc::new(context));
         Self { dir, agent, plugin, volume: volume.clone(), capability: mount("", mode) }
