@@ -195,6 +195,8 @@ spec:
             - message: cluster is immutable
               rule: self.cluster == oldSelf.cluster
           status:
+            default:
+              observedGeneration: -1
             description: Observed state of the schedule.
             nullable: true
             properties:
@@ -244,6 +246,11 @@ spec:
                 format: date-time
                 nullable: true
                 type: string
+              observedGeneration:
+                description: Generation of the spec that this status describes.
+                format: int64
+                nullable: true
+                type: integer
               phase:
                 description: Pending, Ready or Failed.
                 type: string

@@ -1012,6 +1012,8 @@ spec:
             - message: 'metaserver cannot be removed: it stores file system metadata'
               rule: has(self.metaserver) || !has(oldSelf.metaserver)
           status:
+            default:
+              observedGeneration: -1
             description: Observed state of the cluster.
             nullable: true
             properties:
@@ -1033,8 +1035,9 @@ spec:
                 type: string
               conditions:
                 description: |-
-                  Conditions of type Available, Progressing and Degraded. With failure domain `disk`,
-                  SurvivesNodeLoss is present and false.
+                  Conditions of type Ready, Available, Progressing and Degraded. Stalled is present while the
+                  spec is invalid, SurvivesNodeLoss with failure domain `disk`, and EarlierDataFound until all
+                  servers on `hostPath` are placed.
                 items:
                   description: Condition contains details for one aspect of the current state of this API Resource.
                   properties:

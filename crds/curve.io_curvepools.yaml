@@ -95,6 +95,8 @@ spec:
             - message: 'only overcommitPercent can be changed, all other fields are immutable: create another pool and move the volumes'
               rule: self.cluster == oldSelf.cluster && self.replicas == oldSelf.replicas && self.failureDomain == oldSelf.failureDomain && has(self.deviceClass) == has(oldSelf.deviceClass) && (!has(self.deviceClass) || self.deviceClass == oldSelf.deviceClass)
           status:
+            default:
+              observedGeneration: -1
             description: Observed state of the pool.
             nullable: true
             properties:

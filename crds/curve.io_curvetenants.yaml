@@ -116,6 +116,8 @@ spec:
             - message: cluster is immutable
               rule: self.cluster == oldSelf.cluster
           status:
+            default:
+              observedGeneration: -1
             description: Observed state of the tenant.
             nullable: true
             properties:
@@ -158,6 +160,11 @@ spec:
               credentialSecret:
                 description: The Secret in this namespace with the tenant's credential for the CLI.
                 type: string
+              observedGeneration:
+                description: Generation of the spec that this status describes.
+                format: int64
+                nullable: true
+                type: integer
               phase:
                 description: Pending, Ready or Failed.
                 type: string

@@ -5,6 +5,9 @@ operator:
 csi:
   controller:
     replicas: 1
+agent:
+  resources:
+    requests: {cpu: 50m}
 
 cluster:
   create: true

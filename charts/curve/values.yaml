@@ -113,6 +113,9 @@ csi:
     serviceAccount:
       annotations: {}
   node:
+    # How often mounted ext4 and XFS volumes return their free space to the pool. They also do when
+    # they are unstaged, and when the pool is 75 % full. "0" turns all of that off.
+    trimInterval: 24h
     resources:
       requests: {cpu: 10m, memory: 64Mi}
     nodeSelector: {}
@@ -143,9 +146,9 @@ agent:
   cache: {}
   # Each file system mounted on a node uses up to its `cache.memory`, 1Gi by default: raise the
   # request for heavy file workloads. Set no memory limit, because an agent that is killed pauses or
-  # fails every volume of its node.
+  # fails every volume of its node. The CPU request is its share of a busy node.
   resources:
-    requests: {cpu: 50m, memory: 384Mi}
+    requests: {cpu: 250m, memory: 384Mi}
   podLabels: {}
   podAnnotations: {}
   # Additional environment variables, as in a pod spec.
@@ -187,6 +190,8 @@ storageClass:
   # If the created cluster's `pools` have no `default`, a new class uses the first of them instead.
   pool: default
   fsType: ext4
+  # For example `[noatime]`. A change applies to new volumes.
+  mountOptions: []
   reclaimPolicy: Delete
 
 # StorageClass for shared volumes. Each is a directory of one file system and can be mounted by any
@@ -199,6 +204,8 @@ fileStorageClass:
   # Name of the CurveFileSystem. If the created cluster's `fileSystems` have no `shared`, a new class
   # uses the first of them instead.
   fileSystem: shared
+  # For example `[writeback]`. A change applies to new volumes.
+  mountOptions: []
   reclaimPolicy: Delete
 
 # VolumeSnapshotClass and VolumeGroupSnapshotClass. Each is created only if its CRD is installed.

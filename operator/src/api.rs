@@ -7,7 +7,7 @@ use curve_client::{CreatePool, FileStore, VolumeBy};
 use curve_types::{ByteSize, VolumeId};
 use curve_wire::pki::Identity;
 use curve_wire::proto::{ClusterStatus, Duty, FileSystem, MountDefaults, VolumeClaims};
-use curve_wire::proto::{Tenant, TenantStatus, owner, policy_change};
+use curve_wire::proto::{SaveManifestsRequest, Tenant, TenantStatus, owner, policy_change};
 use thiserror::Error;
 
 /// Deadline for one MDS call. After a timeout, the next reconciliation retries.
@@ -57,6 +57,13 @@ pub trait ClusterApi: Send + Sync + 'static {
 
     /// Tells every MDS that can be reached which claims use the volumes.
     async fn set_claims(&self, target: &Target, claims: &VolumeClaims) -> Result<(), ApiError>;
+
+    /// Stores copies of the PersistentVolumes on every MDS that can be reached.
+    async fn save_manifests(
+        &self,
+        target: &Target,
+        request: &SaveManifestsRequest,
+    ) -> Result<(), ApiError>;
 
     /// See `MdsClient::fence_node`.
     async fn fence_node(

@@ -1,6 +1,7 @@
 //! Controller of `CurveCluster`: dereference -> validate -> build -> apply -> update_status.
 
 mod adapt;
+pub mod addresses;
 pub mod applied;
 pub mod apply;
 pub mod authority;
@@ -9,15 +10,19 @@ mod configure;
 pub mod credentials;
 pub mod dependents;
 pub mod dereference;
+pub mod discovery;
 pub mod disruption;
+mod growth;
 pub mod health;
 pub mod inventory;
 mod job;
 pub mod names;
 mod operations;
 pub mod placement;
+mod renewal;
 pub mod rollout;
 pub mod status;
+pub mod survey;
 pub(crate) mod target;
 pub mod teardown;
 mod users;
@@ -42,6 +47,7 @@ use build::BuildInputs;
 use configure::{ensure_default_pool, ensure_scrub_windows};
 use credentials::Credentials;
 use dereference::Observed;
+use discovery::Discovery;
 use disruption::Disruptions;
 use names::{ClusterKey, FINALIZER, LABEL_HOSTNAME};
 use operations::{Inputs, Plan};
@@ -117,6 +123,7 @@ pub async fn reconcile(
     let adapted = match adapted {
         Ok(adapted) => adapted,
         Err(invalid) => {
+            renew_certificates(&cluster, &observed, client).await;
             report(&cluster, &old, &context, |known| status::refuse(known, &invalid)).await?;
             return Ok(Action::requeue(REQUEUE_INTERVAL));
         }
@@ -124,10 +131,11 @@ pub async fn reconcile(
     if !has_finalizer {
         apply::set_finalizer(client, &cluster, true).await?;
     }
-    let status = match (converge(&cluster, &adapted, &observed, &old, &context).await, held_by) {
+    let status = match (converge(&cluster, adapted, &observed, &old, &context).await, held_by) {
         (Ok(status), Some(held_by)) => status::held(&old, status, &held_by, Timestamp::now()),
         (Ok(status), None) => status,
         (Err(error), _) => {
+            renew_certificates(&cluster, &observed, client).await;
             let text = curve_wire::with_causes(&error);
             report(&cluster, &old, &context, |known| status::interrupted(known, &text)).await?;
             return Err(error);
@@ -136,6 +144,15 @@ pub async fn reconcile(
     publish_changes(&cluster, &old, &status, &context).await?;
     let settled = status.phase == Phase::Ready && status.health == "OK";
     Ok(Action::requeue(if settled { REQUEUE_INTERVAL } else { REQUEUE_INTERVAL_SHORT }))
+}
+
+/// A failure is only logged, because the status must name the cause that stops the reconciliation.
+async fn renew_certificates(cluster: &CurveCluster, observed: &Observed, client: &Client) {
+    let lifetimes = validate::lifetimes_or_default(cluster);
+    if let Err(error) = renewal::renew(client, &ClusterKey::of(cluster), observed, lifetimes).await
+    {
+        tracing::warn!(error = curve_wire::with_causes(&error), "failed to renew the certificates");
+    }
 }
 
 /// Publishes the status of a cluster that could not be reconciled.
@@ -154,14 +171,18 @@ async fn report(
 /// Returns the new status.
 async fn converge(
     cluster: &CurveCluster,
-    adapted: &Adapted,
+    mut adapted: Adapted,
     observed: &Observed,
     old: &CurveClusterStatus,
     context: &Context,
 ) -> Result<CurveClusterStatus, ReconcileError> {
-    let Adapted { cluster: validated, misfits, refusals } = adapted;
-    let (key, generation) = (validated.key(), cluster.metadata.generation);
+    let (key, generation) = (adapted.cluster.key(), cluster.metadata.generation);
     let (client, api, settings) = (&context.client, context.api.as_ref(), &context.settings);
+    adapted.cluster.addresses = addresses::ensure(client, &adapted.cluster, observed).await?;
+    let wanted = growth::wanted(&adapted.cluster, observed);
+    let surveys = survey::run(&adapted.cluster, generation, &wanted, context).await?;
+    growth::hold(&mut adapted, observed, &surveys);
+    let Adapted { cluster: validated, misfits, refusals } = &adapted;
     let (authority, credentials) = credentials::ensure(client, validated, observed).await?;
     let target = target::mds_target(&validated.uid, &authority, &observed.pods)?;
     let mut engine = query_engine(&target, context).await;
@@ -182,7 +203,10 @@ async fn converge(
     let inputs =
         Inputs { cluster: validated, servers, observed, engine, old, is_rolled_out, settings, now };
     let plan = operations::plan(&inputs);
-    let shortages = apply_objects(&inputs, &plan, &credentials, context).await?;
+    let wanted = discovery::wanted(validated, observed, old);
+    let surveys = survey::run(validated, None, &wanted, context).await?;
+    let discovery = &discovery::plan(validated, observed, (old, engine), &surveys);
+    let shortages = apply_objects(&inputs, &plan, (&credentials, discovery), context).await?;
     for step in &plan.steps {
         operations::execute::execute(step, &target, context).await?;
     }
@@ -200,6 +224,7 @@ async fn converge(
         stateful_sets: &sets,
         pods: &observed.pods,
         shortages: &shortages,
+        discovery,
         misfits,
         scrub_refused: scrub_refused.as_deref(),
         rollout: &rollout,
@@ -217,11 +242,11 @@ async fn converge(
 async fn apply_objects(
     inputs: &Inputs<'_>,
     plan: &Plan<'_>,
-    credentials: &Credentials,
+    (credentials, discovery): (&Credentials, &Discovery),
     context: &Context,
 ) -> Result<Vec<String>, ReconcileError> {
     let Inputs { cluster, observed, engine, old, settings, now, .. } = *inputs;
-    let (bindings, shortages) = placement::place(cluster, observed);
+    let (bindings, shortages) = placement::place(cluster, observed, discovery);
     let changing = inventory::volumes_in_transition(cluster, observed, old);
     let hostname =
         |node: &Node| Some((node.name_any(), node.labels().get(LABEL_HOSTNAME)?.clone()));
@@ -284,6 +309,7 @@ async fn publish_changes(
     new: &CurveClusterStatus,
     context: &Context,
 ) -> Result<(), ReconcileError> {
+    let new = &status::conclude(new.clone(), Timestamp::now());
     apply::update_status(&context.client, cluster, new).await?;
     let notices = status::plan_events(old, new);
     context.publish(&cluster.object_ref(&()), "Reconcile", &notices).await;

@@ -5,26 +5,28 @@ use k8s_openapi::jiff::Timestamp;
 
 /// Longest message that the API accepts.
 const MESSAGE_MAX: usize = 32_768;
+/// Not `Refused`: the MDS refuses a file system until its metaservers have started.
+const STALLED_REASONS: [&str; 2] = ["InvalidSpec", "JobFailed"];
 
 /// The desired state of a condition, without its transition time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConditionState {
     status: &'static str,
-    reason: &'static str,
+    reason: String,
     message: String,
 }
 
 impl ConditionState {
-    pub fn yes(reason: &'static str, message: impl Into<String>) -> Self {
-        Self { status: "True", reason, message: message.into() }
+    pub fn yes(reason: &str, message: impl Into<String>) -> Self {
+        Self { status: "True", reason: reason.into(), message: message.into() }
     }
 
-    pub fn no(reason: &'static str, message: impl Into<String>) -> Self {
-        Self { status: "False", reason, message: message.into() }
+    pub fn no(reason: &str, message: impl Into<String>) -> Self {
+        Self { status: "False", reason: reason.into(), message: message.into() }
     }
 
-    pub fn unknown(reason: &'static str, message: impl Into<String>) -> Self {
-        Self { status: "Unknown", reason, message: message.into() }
+    pub fn unknown(reason: &str, message: impl Into<String>) -> Self {
+        Self { status: "Unknown", reason: reason.into(), message: message.into() }
     }
 
     pub fn is_true(&self) -> bool {
@@ -51,7 +53,7 @@ pub fn set_condition(
     let condition = Condition {
         type_: kind.into(),
         status: state.status.into(),
-        reason: state.reason.into(),
+        reason: state.reason,
         message,
         last_transition_time: since,
         observed_generation: generation,
@@ -59,6 +61,23 @@ pub fn set_condition(
     match old {
         Some(index) => conditions[index] = condition,
         None => conditions.push(condition),
+    }
+}
+
+/// Sets Ready, and keeps Stalled present while the reason needs an action of the user. Helm and
+/// Flux wait while Ready is false, and give up on Stalled.
+pub fn set_ready(
+    conditions: &mut Vec<Condition>,
+    state: ConditionState,
+    generation: Option<i64>,
+    now: Timestamp,
+) {
+    set_condition(conditions, "Ready", state.clone(), generation, now);
+    if STALLED_REASONS.contains(&state.reason.as_str()) {
+        let stalled = ConditionState { status: "True", ..state };
+        set_condition(conditions, "Stalled", stalled, generation, now);
+    } else {
+        conditions.retain(|condition| condition.type_ != "Stalled");
     }
 }
 

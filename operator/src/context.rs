@@ -38,6 +38,7 @@ pub struct Context {
     pub api: Arc<dyn ClusterApi>,
     pub metrics: Metrics,
     pub history: History,
+    pub surveys: crate::cluster::survey::Results,
     reporter: Reporter,
 }
 
@@ -52,7 +53,15 @@ impl Context {
             controller: "curve-operator".into(),
             instance: std::env::var("POD_NAME").ok(),
         };
-        Self { client, settings, api, metrics, history: History::default(), reporter }
+        Self {
+            client,
+            settings,
+            api,
+            metrics,
+            history: History::default(),
+            surveys: Default::default(),
+            reporter,
+        }
     }
 
     /// Publishes events. A failure is only logged, so that it does not fail the reconciliation.

@@ -12,6 +12,7 @@ mod iscsi_target;
 mod phase;
 mod pool;
 mod quantity;
+mod snapshot_schedule;
 mod storage;
 mod tenant;
 mod warmup;
@@ -34,11 +35,14 @@ pub use iscsi_target::{CurveIscsiTarget, CurveIscsiTargetStatus, IscsiVolume, Se
 pub use phase::Phase;
 pub use pool::{CurvePool, CurvePoolSpec, CurvePoolStatus, FailureDomain};
 pub use quantity::Quantity;
+pub use snapshot_schedule::{CurveSnapshotSchedule, CurveSnapshotScheduleStatus};
 pub use storage::{HostDevice, Storage, VolumeClaimTemplate, VolumeMode};
 pub use tenant::{CurveTenant, CurveTenantStatus, TenantUsed};
 pub use warmup::{CurveWarmup, CurveWarmupStatus};
 
-use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
+    CustomResourceDefinition, JSON,
+};
 use kube::CustomResourceExt;
 
 /// Longest cluster name. With a node set's name and an ordinal it becomes a pod name, and a
@@ -47,7 +51,7 @@ pub const CLUSTER_NAME_MAX: usize = 30;
 
 /// Every CRD of Curve with the name of its file under `crds/`.
 pub fn definitions() -> Vec<(&'static str, CustomResourceDefinition)> {
-    vec![
+    let all = [
         ("curve.io_curveclusters.yaml", CurveCluster::crd()),
         ("curve.io_curvefilesystems.yaml", CurveFileSystem::crd()),
         ("curve.io_curveiscsitargets.yaml", CurveIscsiTarget::crd()),
@@ -56,5 +60,18 @@ pub fn definitions() -> Vec<(&'static str, CustomResourceDefinition)> {
         ("curve.io_curverestores.yaml", CurveRestore::crd()),
         ("curve.io_curvetenants.yaml", CurveTenant::crd()),
         ("curve.io_curvewarmups.yaml", CurveWarmup::crd()),
-    ]
+        ("curve.io_curvesnapshotschedules.yaml", CurveSnapshotSchedule::crd()),
+    ];
+    all.into_iter().map(|(file, definition)| (file, with_default_status(definition))).collect()
+}
+
+/// Helm and Flux take a resource without a status for ready. This one has not been observed yet.
+fn with_default_status(mut definition: CustomResourceDefinition) -> CustomResourceDefinition {
+    for version in &mut definition.spec.versions {
+        let schema = version.schema.as_mut().and_then(|it| it.open_api_v3_schema.as_mut());
+        let status = schema.and_then(|it| it.properties.as_mut()?.get_mut("status"));
+        let status = status.expect("every resource has a status");
+        status.default = Some(JSON(serde_json::json!({"observedGeneration": -1})));
+    }
+    definition
 }

@@ -16,7 +16,7 @@ use kube::runtime::controller::Action;
 use kube::{Resource, ResourceExt};
 
 use crate::cluster::status::Notice;
-use crate::condition::{ConditionState, set_condition};
+use crate::condition::{ConditionState, set_ready};
 use crate::context::Context;
 use crate::crd::{CurveIscsiTarget, CurveIscsiTargetStatus, Phase, ServiceType};
 use crate::not_ready::{NotReady, at};
@@ -48,7 +48,7 @@ pub async fn reconcile(target: &CurveIscsiTarget, context: &Context) -> Result<A
         Err(error) => (Phase::Pending, ConditionState::no("Waiting", with_causes(error)), None),
     };
     status.phase = phase;
-    set_condition(&mut status.conditions, "Ready", ready, generation, Timestamp::now());
+    set_ready(&mut status.conditions, ready, generation, Timestamp::now());
     if status.phase != old.phase {
         context.publish(&target.object_ref(&()), "Reconcile", notice.as_slice()).await;
     }

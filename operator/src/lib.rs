@@ -1,6 +1,6 @@
 //! The Curve operator: turns Curve's custom resources into running pods, pools, file systems,
-//! tenants, warm-ups, iSCSI gateways and backups. It also moves pods off lost nodes, and paces the
-//! update of agents.
+//! tenants, warm-ups, iSCSI gateways, snapshots and backups. It also moves pods off lost nodes, and
+//! paces the update of agents.
 //!
 //! One directory per controller, each a pipeline: dereference (client) -> validate (pure) ->
 //! build (pure) -> apply (client) -> update_status.
@@ -8,6 +8,7 @@
 mod agents;
 pub mod api;
 mod backup;
+mod claim_selection;
 pub mod cluster;
 mod condition;
 pub mod context;
@@ -18,6 +19,7 @@ mod fixtures;
 pub mod iscsi;
 pub mod metrics;
 mod node_loss;
+pub mod node_tasks;
 pub mod not_ready;
 mod object;
 mod patch;
@@ -26,5 +28,6 @@ pub mod run;
 #[cfg(test)]
 mod scenario;
 mod security;
+mod snapshot_schedule;
 mod tenant;
 mod warmup;

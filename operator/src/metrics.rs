@@ -22,6 +22,7 @@ pub enum Controller {
     FileSystem,
     IscsiTarget,
     BackupSchedule,
+    SnapshotSchedule,
     Restore,
     Tenant,
     Warmup,

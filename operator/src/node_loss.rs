@@ -4,10 +4,14 @@
 //! sessions has been renewed for the timeout. The steps are safe to interrupt, also by the node's
 //! return:
 //!
-//! 1. Delete the pods gracefully, so that none stays on a fenced volume.
+//! 1. Mark the pods as disrupted and delete them gracefully, so that none stays on a fenced volume.
 //! 2. Fence the sessions, so that the pods cannot write.
-//! 3. Force-delete the pods, so that their controllers replace them.
+//! 3. Mark the pods as failed and force-delete them, so that their controllers replace them.
 //! 4. Report the volumes as unmounted, so that Kubernetes detaches them without its 6-minute wait.
+//!
+//! A pod that nothing would recreate, or that tolerates the outage, is left to Kubernetes' eviction.
+
+mod eviction;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,8 +24,9 @@ use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use kube::{Api, Client, Resource, ResourceExt};
 use serde_json::json;
 
+use self::eviction::{is_evictable, is_releasable, mark_disrupted};
 use crate::cluster::apply::{delete_exactly, namespaced};
-use crate::cluster::dependents::{BLOCK_DRIVER, claims_of, has_ended, source_on};
+use crate::cluster::dependents::{BLOCK_DRIVER, claims_of, source_on};
 use crate::cluster::status::Notice;
 use crate::cluster::{find_target, placement};
 use crate::context::Context;
@@ -35,6 +40,8 @@ type Clusters = BTreeSet<usize>;
 #[derive(Default)]
 struct Holdings {
     pods: Vec<(Pod, Clusters)>,
+    /// Whether other pods with Curve volumes stay. Their volumes are in none of these lists.
+    has_staying_pods: bool,
     /// Entries of the Node's `status.volumesInUse`.
     mounted: Vec<(String, usize)>,
     /// Only of a deleted Node, whose status cannot be changed.
@@ -59,7 +66,7 @@ pub async fn reconcile(name: &str, timeout: Duration, context: &Context) -> Resu
             .chain(held.attachments.iter().map(|(_, used)| used)),
     );
     if used.is_empty() {
-        return Ok(true);
+        return Ok(!held.has_staying_pods);
     }
     let (mut targets, mut silences) = (Vec::new(), Vec::new());
     for index in used {
@@ -82,6 +89,7 @@ pub async fn reconcile(name: &str, timeout: Duration, context: &Context) -> Resu
             ..DeleteParams::default()
         };
         if !used.is_disjoint(&silent) && pod.metadata.deletion_timestamp.is_none() {
+            mark_disrupted(client, pod, name, None).await?;
             delete_exactly(&namespaced(client, pod), pod, graceful).await?;
         }
     }
@@ -101,6 +109,8 @@ async fn release(
 ) -> Result<(), NotReady> {
     let client = &context.client;
     for (pod, _) in held.pods.iter().filter(|(_, used)| used.is_subset(fenced)) {
+        // A Job waits for this phase before it applies its pod failure policy.
+        mark_disrupted(client, pod, name, Some("Failed")).await?;
         delete_exactly(&namespaced(client, pod), pod, DeleteParams::default().grace_period(0))
             .await?;
         let message =
@@ -141,24 +151,29 @@ async fn read_holdings(
     let mut held = Holdings::default();
     let on_node = ListParams::default().fields(&format!("spec.nodeName={name}"));
     let pods = Api::<Pod>::all(client.clone()).list(&on_node).await.map_err(at("list pods"))?;
+    let mut staying = BTreeSet::new();
     for pod in pods.into_iter().filter(|pod| is_releasable(pod, node)) {
         let claims = Api::<PersistentVolumeClaim>::namespaced(
             client.clone(),
             &pod.namespace().unwrap_or_default(),
         );
-        let mut used = Clusters::new();
+        let mut volumes = Vec::new();
         for claim in claims_of(&pod) {
             let claim = claims.get_opt(&claim).await.map_err(at("read a claim"))?;
-            used.extend(
-                cluster_of(client, claim.and_then(|claim| claim.spec?.volume_name), clusters)
-                    .await?,
-            );
+            let volume = claim.and_then(|claim| claim.spec?.volume_name);
+            volumes.extend(cluster_of(client, volume, clusters).await?);
         }
-        held.pods.extend((!used.is_empty()).then_some((pod, used)));
+        if node.is_some_and(|node| !is_evictable(&pod, node, Timestamp::now())) {
+            staying.extend(volumes.into_iter().map(|(_, handle)| handle));
+        } else if !volumes.is_empty() {
+            held.pods.push((pod, volumes.into_iter().map(|(cluster, _)| cluster).collect()));
+        }
     }
+    held.has_staying_pods = !staying.is_empty();
     let prefix = format!("kubernetes.io/csi/{BLOCK_DRIVER}^");
     held.mounted.extend(node.into_iter().flat_map(volumes_in_use).filter_map(|entry| {
-        let id = entry.strip_prefix(&prefix)?.parse::<VolumeHandle>().ok()?.cluster.to_string();
+        let handle = entry.strip_prefix(&prefix).filter(|handle| !staying.contains(*handle))?;
+        let id = handle.parse::<VolumeHandle>().ok()?.cluster.to_string();
         let has_id = |cluster: &CurveCluster| {
             cluster.status.as_ref().is_some_and(|status| status.cluster_id == id)
         };
@@ -171,34 +186,26 @@ async fn read_holdings(
             let used =
                 cluster_of(client, attachment.spec.source.persistent_volume_name.clone(), clusters)
                     .await?;
-            held.attachments.extend(used.map(|used| (attachment, used)));
+            held.attachments.extend(used.map(|(used, _)| (attachment, used)));
         }
     }
     Ok(held)
 }
 
-/// A pod that was put on the unready node has never run, and would be put there again.
-fn is_releasable(pod: &Pod, node: Option<&Node>) -> bool {
-    let now = Timestamp::now();
-    let age = pod.creation_timestamp().map(|made| now.duration_since(made.0).unsigned_abs());
-    let is_new = age.zip(node).is_some_and(|(age, node)| age < placement::unready_for(node, now));
-    let is_pending =
-        pod.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Pending"));
-    !(has_ended(pod)
-        || is_new && is_pending
-        || pod.metadata.deletion_grace_period_seconds == Some(0))
-}
-
+/// The cluster and the handle of a PersistentVolume.
 async fn cluster_of(
     client: &Client,
     volume: Option<String>,
     clusters: &[CurveCluster],
-) -> Result<Option<usize>, NotReady> {
+) -> Result<Option<(usize, String)>, NotReady> {
     let Some(name) = volume else { return Ok(None) };
     let volume = Api::<PersistentVolume>::all(client.clone()).get_opt(&name).await;
     let volume = volume.map_err(at("read a PersistentVolume"))?;
     Ok(volume.and_then(|volume| {
-        clusters.iter().position(|cluster| source_on(cluster, &volume).is_some())
+        let mut all = clusters.iter().enumerate();
+        all.find_map(|(index, cluster)| {
+            Some((index, source_on(cluster, &volume)?.volume_handle.clone()))
+        })
     }))
 }
 

@@ -10,7 +10,7 @@ use crate::api::ApiError;
 use crate::cluster::apply::ApplyError;
 use crate::cluster::status::Notice;
 use crate::cluster::target::FindTargetError;
-use crate::condition::{ConditionState, set_condition};
+use crate::condition::{ConditionState, set_ready};
 use crate::context::Context;
 use crate::crd::CurveCluster;
 use crate::crd::Phase;
@@ -25,6 +25,11 @@ pub enum NotReady {
     /// A Job has given up.
     #[error("{0}")]
     JobFailed(String),
+    /// A schedule protects no claim.
+    #[error("{0}")]
+    NothingSelected(String),
+    #[error("{0}")]
+    SnapshotFailed(String),
     #[error(transparent)]
     Apply(#[from] ApplyError),
     #[error("{step}")]
@@ -72,19 +77,19 @@ pub(crate) async fn record(
         Ok((reason, message)) => (Phase::Ready, *reason, message.clone()),
         Err(NotReady::Invalid(message)) => (Phase::Failed, "InvalidSpec", message.clone()),
         Err(NotReady::JobFailed(message)) => (Phase::Failed, "JobFailed", message.clone()),
+        Err(NotReady::NothingSelected(message)) => {
+            (Phase::Pending, "NothingSelected", message.clone())
+        }
+        Err(NotReady::SnapshotFailed(message)) => {
+            (Phase::Failed, "SnapshotFailed", message.clone())
+        }
         Err(error) => (Phase::Pending, "Waiting", curve_wire::with_causes(error)),
     };
-    if phase != Phase::Pending && conditions.iter().all(|old| old.message != message) {
+    if reason != "Waiting" && conditions.iter().all(|old| old.message != message) {
         let notice = Notice { warning: result.is_err(), reason, message: message.clone() };
         context.publish(&object.object_ref(&()), "Reconcile", &[notice]).await;
     }
     let state = if result.is_ok() { ConditionState::yes } else { ConditionState::no };
-    set_condition(
-        conditions,
-        "Ready",
-        state(reason, message),
-        object.meta().generation,
-        Timestamp::now(),
-    );
+    set_ready(conditions, state(reason, message), object.meta().generation, Timestamp::now());
     phase
 }

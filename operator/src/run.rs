@@ -3,6 +3,7 @@
 pub(crate) mod claims;
 mod controllers;
 mod lost_nodes;
+mod manifests;
 mod mds;
 mod nodes;
 mod system;

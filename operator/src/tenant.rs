@@ -51,6 +51,7 @@ pub async fn reconcile(
         return Ok(Action::await_change());
     };
     status.phase = record(tenant, &mut status.conditions, &result, &context).await;
+    status.observed_generation = tenant.metadata.generation;
     if tenant.status.as_ref() != Some(&status) {
         write_status(client, tenant, &status).await.map_err(at("write the status"))?;
     }

@@ -45,6 +45,7 @@ pub async fn reconcile(
     let mut status = warmup.status.clone().unwrap_or_default();
     let result = converge(warmup, &context, &mut status).await;
     status.phase = record(warmup, &mut status.conditions, &result, &context).await;
+    status.observed_generation = warmup.metadata.generation;
     if warmup.status.as_ref() != Some(&status) {
         write_status(client, warmup, &status).await.map_err(at("write the status"))?;
     }

@@ -278,6 +278,8 @@ spec:
             - message: quota must be 1Mi or more
               rule: '!has(self.quota) || (type(self.quota) == int ? self.quota >= 1048576 : !quantity(self.quota).isLessThan(quantity(''1Mi'')))'
           status:
+            default:
+              observedGeneration: -1
             description: Observed state of the file system.
             nullable: true
             properties:

@@ -190,6 +190,8 @@ spec:
             - message: 'set either chapSecret or noAuth: true'
               rule: has(self.chapSecret) != (has(self.noAuth) && self.noAuth)
           status:
+            default:
+              observedGeneration: -1
             description: Observed state of the gateways.
             nullable: true
             properties:

@@ -89,6 +89,8 @@ spec:
             - s3
             type: object
           status:
+            default:
+              observedGeneration: -1
             description: Observed state of the restore. It is Ready once all claims that refer to it are filled.
             nullable: true
             properties:
@@ -128,6 +130,11 @@ spec:
                 x-kubernetes-list-map-keys:
                 - type
                 x-kubernetes-list-type: map
+              observedGeneration:
+                description: Generation of the spec that this status describes.
+                format: int64
+                nullable: true
+                type: integer
               phase:
                 description: Pending, Ready or Failed.
                 type: string

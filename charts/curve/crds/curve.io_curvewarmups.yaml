@@ -66,6 +66,8 @@ spec:
             - message: set paths, fileList or both
               rule: has(self.paths) || has(self.fileList)
           status:
+            default:
+              observedGeneration: -1
             description: Observed state of the warm-up. It is Ready once all files are loaded.
             nullable: true
             properties:
@@ -105,6 +107,11 @@ spec:
                 x-kubernetes-list-map-keys:
                 - type
                 x-kubernetes-list-type: map
+              observedGeneration:
+                description: Generation of the spec that this status describes.
+                format: int64
+                nullable: true
+                type: integer
               phase:
                 description: Pending, Ready or Failed.
                 type: string

@@ -53,6 +53,7 @@ spec:
         - --metrics-tls-dir
         - /etc/curve/metrics
         env:
+        - {name: CURVE_TRIM_INTERVAL, value: {{ dig "trimInterval" "24h" .Values.csi.node | quote }}}
         {{- include "curve.env" $scope | nindent 8 }}
         ports:
         - {name: metrics, containerPort: 7509}

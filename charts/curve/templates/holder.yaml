@@ -36,6 +36,8 @@ spec:
           readOnlyRootFilesystem: true
           runAsUser: 0
           capabilities: {drop: [ALL]}
+          # With SELinux, a confined container cannot create its socket in the node's /run.
+          seLinuxOptions: {type: spc_t}
         resources:
           {{- $default := dict "requests" (dict "cpu" "1m" "memory" "16Mi") }}
           {{- dig "resources" $default $scope.values | toYaml | nindent 10 }}

@@ -9,11 +9,12 @@ metadata:
 rules:
 - apiGroups: [curve.io]
   resources: [curveclusters, curvepools, curvefilesystems, curveiscsitargets, curvebackupschedules, curverestores,
-    curvetenants, curvewarmups]
+    curvesnapshotschedules, curvetenants, curvewarmups]
   verbs: [get, list, watch, patch]
 - apiGroups: [curve.io]
   resources: [curveclusters/status, curvepools/status, curvefilesystems/status, curveiscsitargets/status,
-    curvebackupschedules/status, curverestores/status, curvetenants/status, curvewarmups/status]
+    curvebackupschedules/status, curverestores/status, curvesnapshotschedules/status, curvetenants/status,
+    curvewarmups/status]
   verbs: [patch]
 - apiGroups: [curve.io]
   resources: [curveclusters/finalizers, curveiscsitargets/finalizers, curvebackupschedules/finalizers]
@@ -51,9 +52,9 @@ rules:
   resources: [nodes]
   verbs: [get, list, watch]
 {{- if dig "enabled" true (.Values.nodeLoss | default dict) }}
-# Detaching the fenced volumes of a lost node.
+# Marking the pods of a lost node as disrupted, and detaching their fenced volumes.
 - apiGroups: [""]
-  resources: [nodes/status]
+  resources: [nodes/status, pods/status]
   verbs: [patch]
 - apiGroups: [storage.k8s.io]
   resources: [volumeattachments]
@@ -69,7 +70,12 @@ rules:
 - apiGroups: [storage.k8s.io]
   resources: [storageclasses]
   verbs: [get]
-# Preparing and erasing storage, backups and restores.
+{{- if include "curve.snapshots" . }}
+- apiGroups: [snapshot.storage.k8s.io]
+  resources: [volumesnapshots]
+  verbs: [list, create, delete]
+{{- end }}
+# Searching, preparing and erasing storage, backups and restores.
 - apiGroups: [batch]
   resources: [jobs, cronjobs]
   verbs: [get, list, watch, create, patch, delete]

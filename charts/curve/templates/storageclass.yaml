@@ -14,6 +14,9 @@ metadata:
     storageclass.kubernetes.io/is-default-class: "true"
   {{- end }}
 allowVolumeExpansion: true
+{{- with .class.mountOptions }}
+mountOptions: {{ toJson . }}
+{{- end }}
 {{ toYaml $immutable }}
 {{- end }}
 

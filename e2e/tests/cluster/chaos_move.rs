@@ -50,6 +50,37 @@ fn loop_devices(namespace: &str, claim: &str) -> Result<Vec<String>> {
     Ok(found)
 }
 
+/// Starts a Job on node3 that tolerates no failure, except for disruptions.
+fn start_job(ns: &str) -> Result<()> {
+    workload::claim(ns, "job", "Filesystem", "32Mi")?;
+    kubectl::apply(&format!(
+        "apiVersion: batch/v1
+kind: Job
+metadata: {{name: job, namespace: {ns}}}
+spec:
+  backoffLimit: 0
+  podFailurePolicy: {{rules: [{{action: Ignore, onPodConditions: [{{type: DisruptionTarget}}]}}]}}
+  template:
+    spec:
+      restartPolicy: Never
+      terminationGracePeriodSeconds: 1
+      affinity:
+        nodeAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+          - weight: 100
+            preference: {{matchFields: [{{key: metadata.name, operator: In, values: [node3]}}]}}
+      containers:
+      - name: work
+        image: localhost/curve-test:dev
+        command: [sleep, infinity]
+        volumeMounts: [{{name: data, mountPath: /data}}]
+      volumes: [{{name: data, persistentVolumeClaim: {{claimName: job}}}}]
+"
+    ))?;
+    let pods = ["-n", ns, "get", "pods", "-l", "job-name=job", "-o", "wide"];
+    kubectl::wait_words(&pods, &["Running", "node3"], DETACHED)
+}
+
 #[test]
 fn a_moved_pod_finds_its_data_and_the_old_attachment_is_refused() -> Result<()> {
     engine::wait_healthy(DETACHED)?;
@@ -57,6 +88,7 @@ fn a_moved_pod_finds_its_data_and_the_old_attachment_is_refused() -> Result<()> 
     let ns = &namespace.0;
     workload::claim(ns, "data", "Block", "256Mi")?;
     workload::pod(ns, "old", "data", "Block", Some("node3"))?;
+    start_job(ns)?;
     workload::wait_running(ns, "old")?;
     let devices = loop_devices(ns, "data")?;
     let [device] = devices.as_slice() else { bail!("loop devices of the claim: {devices:?}") };
@@ -78,11 +110,18 @@ fn a_moved_pod_finds_its_data_and_the_old_attachment_is_refused() -> Result<()> 
     let cluster = Cluster::open()?;
     let _isolated = Isolated::new(&cluster, 3)?;
     let unready = Instant::now();
+    let moved =
+        ["-n", ns, "get", "pods", "-l", "job-name=job", "--field-selector=spec.nodeName!=node3"];
+    kubectl::wait_words(&moved, &["job-"], DETACHED)?;
+    // Nothing would recreate this pod, so it stays until it is deleted.
+    ensure!(kubectl::field(ns, "pod/old", "{.metadata.deletionTimestamp}")?.is_empty());
+    kubectl::run(&["-n", ns, "delete", "pod", "old", "--wait=false"])?;
     workload::pod(ns, "new", "data", "Block", Some("node2"))?;
     workload::wait_running(ns, "new")?;
     let took = unready.elapsed();
     println!("the pod ran {took:.0?} after NotReady");
     ensure!(took < Duration::from_secs(45), "the move took {took:?}");
+    kubectl::wait_words(&moved, &["Running"], DETACHED)?;
     kubectl::wait_event(ns, "old", &["node node3 is lost"], DETACHED)?;
     let others = kubectl::pods(engine::NAMESPACE, &["--field-selector", "spec.nodeName=node3"])?;
     ensure!(!others.is_empty() && others.iter().all(|pod| !pod.ending), "{others:?}");

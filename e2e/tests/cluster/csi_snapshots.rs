@@ -194,3 +194,37 @@ spec:
     wait_gone("volumegroupsnapshotcontents", std::slice::from_ref(ns))?;
     wait_gone("volumesnapshotcontents", std::slice::from_ref(ns))
 }
+
+#[test]
+#[ignore = "long: it waits for two minutes to begin"]
+fn a_schedule_keeps_its_newest_snapshot_which_restores_the_claim() -> Result<()> {
+    let namespace = Namespace::create("csi-scheduled")?;
+    let ns = &namespace.0;
+    workload::start(ns, "origin", "Filesystem", "64Mi")?;
+    let (own, schedule) = (engine::NAMESPACE, format!("curvesnapshotschedule/{ns}"));
+    kubectl::apply(&format!(
+        "apiVersion: curve.io/v1alpha1
+kind: CurveSnapshotSchedule
+metadata: {{name: {ns}, namespace: {own}}}
+spec: {{cluster: demo, selector: {{}}, namespaces: [{ns}], schedule: '* * * * *', keep: 1}}
+"
+    ))?;
+    let next = |before: &str| {
+        wait::until("one newer snapshot", TAKEN, || {
+            match kubectl::field(ns, "volumesnapshots", "{.items[*].metadata.name}") {
+                Ok(name) if !name.contains(' ') && *name > *before => Ok(name),
+                other => Err(format!("{other:?}")),
+            }
+        })
+    };
+    let first = next("")?;
+    let sum = workload::write_random(ns, "origin", FILE, MIB)?;
+    let second = next(&first)?;
+    ensure!(!kubectl::field(own, &schedule, "{.status.lastSuccessfulTime}")?.is_empty());
+    delete(own, &[&schedule])?;
+    claim_from(ns, "copy", &format!("VolumeSnapshot/{second}"), "Filesystem", "64Mi")?;
+    workload::pod(ns, "copy", "copy", "Filesystem", None)?;
+    workload::wait_running(ns, "copy")?;
+    ensure!(workload::sum_of(ns, "copy", FILE, MIB)? == sum, "the snapshot has other data");
+    Ok(())
+}

@@ -3,6 +3,7 @@
 //! deletion of a cluster's namespace, and a cluster on one node.
 
 pub mod own_cluster;
+mod rebuilt;
 
 use std::time::Duration;
 

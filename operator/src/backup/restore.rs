@@ -90,6 +90,7 @@ pub async fn reconcile(restore: &CurveRestore, context: &Context) -> Result<Acti
     }
     let mut status = restore.status.clone().unwrap_or_default();
     status.phase = record(restore, &mut status.conditions, &result, context).await;
+    status.observed_generation = restore.metadata.generation;
     if restore.status.as_ref() != Some(&status) {
         patch::write_status(client, restore, &status).await.map_err(at("write the status"))?;
     }

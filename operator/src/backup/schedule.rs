@@ -5,39 +5,27 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use curve_backup::snapshot_prefix;
-use curve_types::{VolumeHandle, VolumeId};
+use curve_types::VolumeId;
 use curve_wire::with_causes;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube::api::{DeleteParams, ListParams};
-use kube::core::Selector;
 use kube::runtime::controller::Action;
-use kube::{Api, Client, Resource, ResourceExt};
+use kube::{Api, Resource, ResourceExt};
 use serde_json::json;
 
 use super::{FINALIZER, LABEL_OWNER, apply, has_finalizer, job, read_cluster};
+use crate::claim_selection::select;
 use crate::cluster::apply::delete_exactly;
-use crate::cluster::dependents::{BLOCK_DRIVER, source_on};
 use crate::cluster::find_target;
 use crate::context::Context;
 use crate::crd::{CurveBackupSchedule, CurveBackupScheduleStatus, CurveCluster};
-use crate::not_ready::NotReady::{self, Invalid, Waiting};
+use crate::not_ready::NotReady::{self, Waiting};
 use crate::not_ready::{at, record};
 use crate::object::typed;
 use crate::patch;
 
 /// Claims are polled, so a new one is missed by a run that starts within this time.
 const REQUEUE_INTERVAL: Duration = Duration::from_secs(30);
-/// Their names are arguments of one container, and an object holds 1.5 MiB.
-const CLAIMS_MAX: usize = 2000;
-
-#[derive(Default)]
-struct Selection {
-    /// By `NAMESPACE/CLAIM`.
-    volumes: BTreeMap<String, VolumeId>,
-    /// The cluster's file volumes, which have no snapshots.
-    skipped: Vec<String>,
-}
 
 pub async fn reconcile(
     schedule: &CurveBackupSchedule,
@@ -57,6 +45,7 @@ pub async fn reconcile(
         converge(schedule, cluster, &mut status, context).await
     };
     status.phase = record(schedule, &mut status.conditions, &result, context).await;
+    status.observed_generation = schedule.metadata.generation;
     if schedule.status.as_ref() != Some(&status) {
         patch::write_status(client, schedule, &status).await.map_err(at("write the status"))?;
     }
@@ -79,74 +68,30 @@ async fn converge(
             .await
             .map_err(at("set the finalizer"))?;
     }
-    let Selection { volumes, skipped } = select(client, schedule, &cluster).await?;
-    let cron_job = apply(client, build(schedule, &cluster, &volumes, context)?).await?;
+    let selection = select(client, &cluster, &spec.selector, &spec.namespaces).await?;
+    let volumes = &selection.volumes;
+    let cron_job = apply(client, build(schedule, &cluster, volumes, context)?).await?;
     status.claims = volumes.len() as i32;
     status.last_successful_time = cron_job.status.and_then(|own| own.last_successful_time);
     job::read_secrets(client, &namespace, &spec.s3).await?;
-    release_snapshots(schedule, &cluster, &Vec::from_iter(volumes.into_values()), context).await?;
+    release_snapshots(schedule, &cluster, &Vec::from_iter(volumes.values().copied()), context)
+        .await?;
 
     let jobs = Api::<Job>::namespaced(client.clone(), &namespace).list(&own(schedule)).await;
     let mut jobs = jobs.map_err(at("list Jobs"))?.items;
     jobs.sort_by_key(ResourceExt::creation_timestamp);
-    let mut message = format!("{} claims are selected", status.claims);
+    let mut message = selection.describe()?;
     for run in jobs.iter().rev() {
         if job::has_succeeded(client, run).await? {
             message += &format!("; Job {} succeeded", run.name_any());
             break;
         }
     }
-    if let Some(first) = skipped.first() {
-        message += &format!("; {} file volumes, such as {first}, are not backed up", skipped.len());
-    }
     Ok(("Scheduled", message))
 }
 
 fn own(schedule: &CurveBackupSchedule) -> ListParams {
     ListParams::default().labels(&format!("{LABEL_OWNER}={}", schedule.uid().unwrap_or_default()))
-}
-
-async fn select(
-    client: &Client,
-    schedule: &CurveBackupSchedule,
-    cluster: &CurveCluster,
-) -> Result<Selection, NotReady> {
-    let invalid = |why: String| Invalid(format!("spec.selector: {why}"));
-    let selector = Selector::try_from(schedule.spec.selector.clone())
-        .map_err(|error| invalid(error.to_string()))?;
-    let claims = match Api::<PersistentVolumeClaim>::all(client.clone())
-        .list(&ListParams::default().labels_from(&selector))
-        .await
-    {
-        Err(kube::Error::Api(status)) if status.code == 400 => return Err(invalid(status.message)),
-        listed => listed.map_err(at("list claims"))?,
-    };
-    let volumes = Api::<PersistentVolume>::all(client.clone()).list(&ListParams::default()).await;
-    let volumes = volumes.map_err(at("list PersistentVolumes"))?;
-    // By the claim's UID: its `volumeName` is only its author's request.
-    let bound = volumes.iter().filter_map(|volume| {
-        Some((volume.spec.as_ref()?.claim_ref.as_ref()?.uid.clone()?, source_on(cluster, volume)?))
-    });
-    let (bound, namespaces) = (BTreeMap::from_iter(bound), &schedule.spec.namespaces);
-    let mut selection = Selection::default();
-    for claim in claims {
-        let namespace = claim.namespace().unwrap_or_default();
-        let source = claim.uid().and_then(|uid| bound.get(&uid));
-        let is_wanted = (namespaces.is_empty() || namespaces.contains(&namespace))
-            && !claim.labels().contains_key(LABEL_OWNER);
-        let Some(source) = source.filter(|_| is_wanted) else { continue };
-        let name = format!("{namespace}/{}", claim.name_any());
-        match source.volume_handle.parse::<VolumeHandle>() {
-            Ok(handle) if source.driver == BLOCK_DRIVER => {
-                _ = selection.volumes.insert(name, handle.volume)
-            }
-            _ => selection.skipped.push(name),
-        }
-    }
-    match selection.volumes.len() {
-        ..=CLAIMS_MAX => Ok(selection),
-        count => Err(invalid(format!("selects {count} claims: expected at most {CLAIMS_MAX}"))),
-    }
 }
 
 fn build(

@@ -1,5 +1,5 @@
-//! The operator binary: flags, logging, and the `erase` subcommand that erase Jobs run. The
-//! controllers are in the library.
+//! The operator binary: flags, logging, and the subcommands that its Jobs run. The controllers are
+//! in the library.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -8,11 +8,13 @@ use anyhow::{Context, Result};
 use clap::{Parser, Subcommand};
 use curve_operator::cluster::build::AddressFamily;
 use curve_operator::context::Settings;
-use curve_operator::run;
+use curve_operator::{node_tasks, run};
 use k8s_openapi::jiff::SignedDuration;
 
 /// Default metrics port; the chart declares the same one.
 const METRICS_PORT: u16 = 7409;
+/// Kubelet copies this file into the status of the pod.
+const TERMINATION_MESSAGE: &str = "/dev/termination-log";
 
 /// Runs Curve storage clusters on Kubernetes.
 #[derive(Parser)]
@@ -65,14 +67,33 @@ enum Command {
         #[arg(long)]
         keep: bool,
     },
+    /// Marks directories as the node's own, which lets servers use them.
+    Mark {
+        #[arg(required = true)]
+        directories: Vec<PathBuf>,
+    },
+    /// Reports the free space and a cluster's data below host paths, as the termination message.
+    Survey {
+        /// The cluster's directory, NAMESPACE-NAME.
+        cluster: String,
+        #[arg(required = true)]
+        paths: Vec<PathBuf>,
+    },
 }
 
 #[tokio::main]
 async fn main() -> Result<()> {
     curve_wire::telemetry::init_logging();
     let args = Args::parse();
-    if let Some(Command::Erase { directories, keep }) = &args.command {
-        return directories.iter().try_for_each(|directory| erase(directory, *keep));
+    match &args.command {
+        Some(Command::Erase { directories, keep }) => {
+            return directories.iter().try_for_each(|directory| erase(directory, *keep));
+        }
+        Some(Command::Mark { directories }) => {
+            return directories.iter().try_for_each(|directory| mark(directory));
+        }
+        Some(Command::Survey { cluster, paths }) => return survey(cluster, paths),
+        None => {}
     }
     let client = kube::Client::try_default().await.context("create the Kubernetes client")?;
     let api_server = std::env::var("KUBERNETES_SERVICE_HOST").unwrap_or_default();
@@ -96,8 +117,20 @@ async fn main() -> Result<()> {
     run::run(client, settings, listen_metrics).await
 }
 
+fn mark(directory: &Path) -> Result<()> {
+    node_tasks::mark(directory).with_context(|| format!("mark {}", directory.display()))
+}
+
+fn survey(cluster: &str, paths: &[PathBuf]) -> Result<()> {
+    let read = |path: &PathBuf| {
+        node_tasks::survey(path, cluster).with_context(|| format!("read {}", path.display()))
+    };
+    let report = serde_json::to_string(&paths.iter().map(read).collect::<Result<Vec<_>>>()?)?;
+    std::fs::write(TERMINATION_MESSAGE, report).context("write the termination message")
+}
+
 fn erase(directory: &Path, keep: bool) -> Result<()> {
-    match empty(directory) {
+    match node_tasks::empty(directory) {
         Ok(()) => println!("erased {}", directory.display()),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
             println!("{} does not exist", directory.display());
@@ -107,23 +140,8 @@ fn erase(directory: &Path, keep: bool) -> Result<()> {
     if !keep {
         // These fail harmlessly for a mount point, and for a parent that is not empty.
         directory.ancestors().take(2).for_each(|path| _ = std::fs::remove_dir(path));
+    } else if directory.exists() {
+        mark(directory)?;
     }
     Ok(())
-}
-
-/// Fails before it removes anything if a server has locked its device file.
-fn empty(directory: &Path) -> std::io::Result<()> {
-    let entries = std::fs::read_dir(directory)?.collect::<Result<Vec<_>, _>>()?;
-    for entry in &entries {
-        if entry.file_type()?.is_file() {
-            std::fs::File::open(entry.path())?.try_lock()?;
-        }
-    }
-    for entry in entries {
-        match entry.file_type()?.is_dir() {
-            true => std::fs::remove_dir_all(entry.path())?,
-            false => std::fs::remove_file(entry.path())?,
-        }
-    }
-    std::fs::File::open(directory)?.sync_all()
 }

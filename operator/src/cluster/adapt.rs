@@ -134,10 +134,15 @@ fn keep_sizes(
     servers: &[&Server<'_>],
     templates: &Templates,
 ) -> Option<String> {
+    if set.grows_in_place() {
+        return None;
+    }
     let stores = [(VolumeKind::Data, Some(&mut set.storage)), (VolumeKind::Log, set.log.as_mut())];
     let mut refusal = None;
     for (index, (kind, storage)) in stores.into_iter().enumerate() {
-        let smallest = servers.iter().filter_map(|server| server.store(kind).size()).min();
+        let stores = servers.iter().map(|server| server.store(kind));
+        let used = stores.filter(|store| !store.volume.is_some_and(inventory::is_blank));
+        let smallest = used.filter_map(|store| store.size()).min();
         let Some((storage, mut least)) = storage.zip(smallest) else { continue };
         if !storage.is_local() {
             // Claims may have been expanded by hand.

@@ -122,8 +122,7 @@ pub fn build(cluster: &ValidatedCluster, inputs: &BuildInputs<'_>) -> ClusterObj
     let (roles, role_bindings) = build_access(&key, &connections, operator_namespace);
     let mut secrets = build_secrets(cluster, inputs.credentials);
     secrets.extend(build_pull_secrets(cluster, &inputs.observed.pull_secrets, operator_namespace));
-    let mut volumes =
-        build_volumes(cluster, inputs.bindings, inputs.hostnames, &inputs.observed.volumes);
+    let mut volumes = build_volumes(cluster, inputs.bindings, inputs.hostnames, inputs.observed);
     volumes.retain(|volume| !inputs.volumes_in_transition.contains(&volume.name_any()));
     ClusterObjects {
         service_accounts: build_service_accounts(cluster),
@@ -141,16 +140,19 @@ pub fn build(cluster: &ValidatedCluster, inputs: &BuildInputs<'_>) -> ClusterObj
     }
 }
 
-/// Makes the garbage collector remove an object with its CurveCluster.
+/// Makes the garbage collector remove an object after its CurveCluster and the anchor; see
+/// `addresses`.
 fn owner(cluster: &ValidatedCluster) -> Value {
-    json!([{
+    let controller = json!({
         "apiVersion": "curve.io/v1alpha1",
         "kind": "CurveCluster",
         "name": cluster.name,
         "uid": cluster.uid,
         "controller": true,
         "blockOwnerDeletion": true,
-    }])
+    });
+    let anchor = cluster.addresses.anchor.iter().map(|anchor| json!(anchor));
+    [controller].into_iter().chain(anchor).collect()
 }
 
 #[cfg(test)]

@@ -146,7 +146,7 @@ pub async fn ensure(
 }
 
 /// Collects the cluster's credentials, reusing those in `observed` that are still fresh.
-fn gather_credentials(
+pub fn gather_credentials(
     key: &ClusterKey,
     authority: &Authorities,
     observed: &Observed,

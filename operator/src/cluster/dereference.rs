@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{
-    Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, Secret,
+    Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, Secret, Service,
 };
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::rbac::v1::{Role, RoleBinding};
@@ -29,6 +29,8 @@ pub struct Observed {
     /// Local volumes of this cluster.
     pub volumes: Vec<PersistentVolume>,
     pub stateful_sets: Vec<StatefulSet>,
+    /// See `addresses`.
+    pub address_services: Vec<Service>,
     pub pods: Vec<Pod>,
     /// Read after `pods`, so that a discarded claim is never seen beside its successor's pod.
     pub claims: Vec<PersistentVolumeClaim>,
@@ -120,6 +122,7 @@ pub async fn dereference(
         nodes: list(Api::all(client.clone()), &all, "Nodes").await?,
         volumes: list(Api::all(client.clone()), &mine, "PersistentVolumes").await?,
         stateful_sets: stateful_sets(client, key).await?,
+        address_services: address_services(client, key).await?,
         pods: list(Api::namespaced(client.clone(), namespace), &mine, "Pods").await?,
         claims: list(Api::namespaced(client.clone(), namespace), &mine, "claims").await?,
         stranded_volumes: Vec::new(),
@@ -178,6 +181,15 @@ pub async fn stateful_sets(
 ) -> Result<Vec<StatefulSet>, DereferenceError> {
     let mine = ListParams::default().labels(&key.selector());
     list(Api::namespaced(client.clone(), &key.namespace), &mine, "StatefulSets").await
+}
+
+async fn address_services(
+    client: &Client,
+    key: &ClusterKey,
+) -> Result<Vec<Service>, DereferenceError> {
+    let labels = format!("{},{LABEL_COMPONENT}={}", key.selector(), super::addresses::COMPONENT);
+    let api = Api::namespaced(client.clone(), &key.namespace);
+    list(api, &ListParams::default().labels(&labels), "Services").await
 }
 
 async fn list<K>(

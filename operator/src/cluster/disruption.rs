@@ -14,6 +14,7 @@ use kube::ResourceExt;
 
 use super::dereference::{Observed, node_of};
 use super::health::{self, EngineStatus};
+use super::placement::is_cordoned;
 use super::rollout::ready_since;
 use super::validate::{SetRole, ValidatedCluster, VolumeKind};
 use crate::crd::CurveClusterStatus;
@@ -116,10 +117,7 @@ fn servers(
 }
 
 pub fn cordoned(observed: &Observed) -> impl Iterator<Item = String> {
-    let nodes = observed.nodes.iter();
-    nodes
-        .filter(|node| node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true)))
-        .map(ResourceExt::name_any)
+    observed.nodes.iter().filter(|node| is_cordoned(node)).map(ResourceExt::name_any)
 }
 
 /// The one cordoned node that still runs servers and has every server that is down.

@@ -9,7 +9,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 
 use super::dereference::{Observed, node_of, pod_of_claim};
-use super::names::{ANNOTATION_DEVICE_SIZE, ANNOTATION_DISCARD, ANNOTATION_NODE};
+use super::names::{ANNOTATION_BLANK, ANNOTATION_DEVICE_SIZE, ANNOTATION_DISCARD, ANNOTATION_NODE};
 use super::rollout;
 use super::validate::{SetRole, ValidatedCluster, ValidatedSet, VolumeKind};
 use crate::crd::CurveClusterStatus;
@@ -182,7 +182,16 @@ pub fn requested_size(claim: &PersistentVolumeClaim) -> Option<ByteSize> {
     claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?.get("storage")?.0.parse().ok()
 }
 
+pub fn capacity(volume: &PersistentVolume) -> Option<ByteSize> {
+    volume.spec.as_ref()?.capacity.as_ref()?.get("storage")?.0.parse().ok()
+}
+
 pub fn formatted_size(volume: &PersistentVolume) -> Option<ByteSize> {
-    let capacity = || Some(&volume.spec.as_ref()?.capacity.as_ref()?.get("storage")?.0);
-    volume.annotations().get(ANNOTATION_DEVICE_SIZE).or_else(capacity)?.parse().ok()
+    let annotated = volume.annotations().get(ANNOTATION_DEVICE_SIZE);
+    annotated.map_or_else(|| capacity(volume), |size| size.parse().ok())
+}
+
+/// See `ANNOTATION_BLANK`.
+pub fn is_blank(volume: &PersistentVolume) -> bool {
+    volume.annotations().get(ANNOTATION_BLANK).is_some_and(|value| value == "true")
 }

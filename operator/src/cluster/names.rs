@@ -23,6 +23,8 @@ pub const ANNOTATION_NODE: &str = "curve.io/node";
 pub const ANNOTATION_ZONE: &str = "curve.io/zone";
 /// On a local volume: the bytes that its device was formatted for. Its capacity follows the spec.
 pub const ANNOTATION_DEVICE_SIZE: &str = "curve.io/device-size";
+/// On a local volume: `true` until its server has been ready. Until then its size may be lowered.
+pub const ANNOTATION_BLANK: &str = "curve.io/blank";
 /// On a server's local data volume, or else on its claim: its storage is being discarded. The value
 /// differs each time.
 pub const ANNOTATION_DISCARD: &str = "curve.io/discard";
@@ -208,6 +210,11 @@ impl ValidatedCluster {
         (0..self.mds.count)
             .map(|ordinal| format!("{}:{MDS_GRPC_PORT}", self.pod_host(&self.mds, ordinal)))
             .collect()
+    }
+
+    /// The MDS by IP address, which needs no DNS, and then by name, which outlives a Service.
+    pub fn mds_endpoints_for_pods(&self) -> Vec<String> {
+        [self.addresses.endpoints.clone(), self.mds_endpoints()].concat()
     }
 
     /// Selector of a set's StatefulSet. Selectors are immutable, so it is kept minimal.

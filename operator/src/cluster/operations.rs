@@ -154,6 +154,11 @@ impl<'a> Inputs<'a> {
         server.is_mds() || self.device(server).is_some_and(|device| device.replicas > 0)
     }
 
+    /// Whether `discovery` may be holding servers back, which `spec.replaceDisks` then releases.
+    fn is_searching(&self) -> bool {
+        self.old.conditions.iter().any(|condition| condition.type_ == super::discovery::CONDITION)
+    }
+
     fn node_exists(&self, name: &str) -> bool {
         self.observed.nodes.iter().any(|node| node.name_any() == name)
     }

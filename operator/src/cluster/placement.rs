@@ -13,6 +13,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 
 use super::dereference::{Observed, node_of};
+use super::discovery::Discovery;
 use super::names::{LABEL_HOSTNAME, LABEL_ZONE};
 use super::validate::{SetRole, ValidatedCluster, ValidatedSet, ValidatedStorage, VolumeKind};
 use crate::crd::HostDevice;
@@ -23,6 +24,10 @@ const DISTINCT_NODES_MIN: u32 = curve_types::REPLICAS_MIN;
 
 /// Maximum number of node names in a message, to keep conditions readable on large clusters.
 const NAMES_SHOWN: usize = 8;
+
+/// How the keys end of the taints that network plugins, cloud providers and Karpenter remove once a
+/// node has started.
+const STARTUP_TAINTS: [&str; 3] = ["not-ready", "uninitialized", "unregistered"];
 
 /// Ordinal of a pod -> name of its node.
 pub type Bindings = BTreeMap<u32, String>;
@@ -69,15 +74,22 @@ pub fn pods_on_down_nodes(validated: &ValidatedCluster, observed: &Observed) -> 
 
 /// Binds pods with local storage to nodes. Returns the bindings of each set, and a message for each
 /// set that lacks nodes.
-pub fn place(validated: &ValidatedCluster, observed: &Observed) -> (Vec<Bindings>, Vec<String>) {
-    let bound_nodes = observed.bound_nodes();
+pub fn place(
+    validated: &ValidatedCluster,
+    observed: &Observed,
+    discovery: &Discovery,
+) -> (Vec<Bindings>, Vec<String>) {
+    let mut bound_nodes = observed.bound_nodes();
+    bound_nodes.extend(discovery.found.clone());
     let mut shortages = Vec::new();
     let bindings = validated.sets().map(|set| {
         if !set.storage.is_local() {
             return Bindings::new();
         }
         let bound = bound_of(validated, set, &bound_nodes);
-        let placement = plan_placement(set, &bound, &observed.nodes);
+        let mut placement = plan_placement(set, &bound, &observed.nodes);
+        let is_held = |ordinal: u32| discovery.held.contains(&validated.pod_name(set, ordinal));
+        placement.bindings.retain(|ordinal, _| !is_held(*ordinal));
         shortages.extend(placement.shortage);
         placement.bindings
     });
@@ -177,7 +189,7 @@ struct Candidate {
 fn candidate(set: &ValidatedSet, node: &Node) -> Option<Candidate> {
     let labels = node.labels();
     let usable = obstacles(set, node).is_empty()
-        && node.spec.as_ref().is_none_or(|spec| spec.unschedulable != Some(true))
+        && !is_cordoned(node)
         && node.metadata.deletion_timestamp.is_none()
         && labels.contains_key(LABEL_HOSTNAME);
     usable.then(|| Candidate {
@@ -185,6 +197,24 @@ fn candidate(set: &ValidatedSet, node: &Node) -> Option<Candidate> {
         zone: labels.get(LABEL_ZONE).cloned().unwrap_or_default(),
         ready: is_ready(node),
     })
+}
+
+/// Karpenter drains a node without cordoning it, and sets a taint instead.
+pub fn is_cordoned(node: &Node) -> bool {
+    node.spec.as_ref().is_some_and(|spec| {
+        spec.unschedulable == Some(true)
+            || spec.taints.iter().flatten().any(|taint| taint.key == "karpenter.sh/disrupted")
+    })
+}
+
+/// Whether the selector and tolerations of `set` admit the node, once it has finished starting.
+pub fn may_have_data(set: &ValidatedSet, node: &Node) -> bool {
+    let mut started =
+        Node { metadata: node.metadata.clone(), spec: node.spec.clone(), status: None };
+    if let Some(taints) = started.spec.as_mut().and_then(|spec| spec.taints.as_mut()) {
+        taints.retain(|taint| !STARTUP_TAINTS.iter().any(|end| taint.key.ends_with(end)));
+    }
+    obstacles(set, &started).is_empty()
 }
 
 /// Why the placement of `set` excludes `node`: missing labels and untolerated taints.

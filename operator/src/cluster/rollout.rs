@@ -4,10 +4,11 @@
 //! hands over its leaderships when it gets SIGTERM.
 //!
 //! Pods restart one at a time, and only while every pod is ready and all copysets are fully
-//! replicated. An outdated pod that cannot start (missing image, crash loop) is replaced
-//! immediately: it serves nothing, and waiting for it would make a bad spec impossible to fix. An
-//! updated pod that is not ready blocks the rollout indefinitely, even after its replicas are
-//! rebuilt elsewhere: the new spec is the likely cause and would break the next pod too.
+//! replicated. An outdated pod that cannot start (missing image, crash loop, no first
+//! successful probe) is replaced regardless: it serves nothing, and waiting for it would make a bad
+//! spec impossible to fix. An updated pod that is not ready blocks the rollout indefinitely, even
+//! after its replicas are rebuilt elsewhere: the new spec is the likely cause and would break the
+//! next pod too.
 
 use std::collections::BTreeSet;
 
@@ -34,6 +35,8 @@ const STUCK_REASONS: [&str; 8] = [
     "RunContainerError",
     "CrashLoopBackOff",
 ];
+/// An outdated server that has not passed its startup probe after this time is replaced.
+const START_OVERDUE: SignedDuration = SignedDuration::from_secs(60);
 const REVISION_LABEL: &str = "controller-revision-hash";
 
 /// The next step of a rolling update.
@@ -68,7 +71,16 @@ pub fn plan_rollout(
     if outdated.is_empty() {
         return RolloutStep::Done;
     }
-    if let Some(pod) = outdated.iter().find(|pod| pod.stuck && !pod.terminating) {
+    // While an updated pod is not ready, the spec may be the cause, and must not spread.
+    let is_spec_suspect = views.iter().any(|pod| pod.updated && pod.ready_since.is_none())
+        || sets.iter().any(|set| !missing(set, &views).is_empty());
+    let is_overdue = |view: &PodView| {
+        let pod = pods.iter().find(|pod| pod.name_any() == view.name);
+        !is_spec_suspect && pod.is_some_and(|pod| starting_for(pod, now) >= START_OVERDUE)
+    };
+    if let Some(pod) =
+        outdated.iter().find(|pod| !pod.terminating && (pod.stuck || is_overdue(pod)))
+    {
         return RolloutStep::Restart { pod: pod.name.clone() };
     }
     let replaced = engine.as_ref().map(health::replaced).unwrap_or_default();
@@ -201,6 +213,17 @@ pub fn ready_since(pod: &Pod) -> Option<Timestamp> {
     let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
     let ready = conditions.find(|c| c.type_ == "Ready" && c.status == "True")?;
     Some(ready.last_transition_time.as_ref().map_or(Timestamp::MIN, |time| time.0))
+}
+
+/// How long kubelet has been trying to start the pod's server; zero once it has passed its startup
+/// probe.
+pub fn starting_for(pod: &Pod, now: Timestamp) -> SignedDuration {
+    let Some(status) = &pod.status else { return SignedDuration::ZERO };
+    let has_started = status.container_statuses.iter().flatten().any(|it| it.started == Some(true));
+    let mut conditions = status.conditions.iter().flatten();
+    let unready = conditions.find(|it| it.type_ == "ContainersReady" && it.status == "False");
+    let since = unready.filter(|_| !has_started).and_then(|it| it.last_transition_time.as_ref());
+    since.map_or(SignedDuration::ZERO, |since| now.duration_since(since.0))
 }
 
 /// Whether the pod is unschedulable or a container cannot start.

@@ -13,10 +13,11 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::ResourceExt;
 
+use super::discovery::{self, Discovery};
 use super::health::{self, EngineStatus};
 use super::rollout::{self, RolloutStep};
 use super::validate::{Invalid, ValidatedCluster};
-use crate::condition::{ConditionState, set_condition, whole_seconds};
+use crate::condition::{ConditionState, set_condition, set_ready, whole_seconds};
 use crate::crd::{
     CopysetCounts, CurveClusterStatus, NodeSetStatus, Operation, OperationKind, OperationState,
     Phase, VersionCount,
@@ -44,6 +45,7 @@ pub struct StatusInputs<'a> {
     pub pods: &'a [Pod],
     /// One message for each set that lacks nodes.
     pub shortages: &'a [String],
+    pub discovery: &'a Discovery,
     /// One message for each set whose placement excludes nodes that store its data.
     pub misfits: &'a [String],
     /// Why the MDS rejected `spec.scrub`.
@@ -71,6 +73,7 @@ pub fn summarize(cluster: &ValidatedCluster, inputs: &StatusInputs<'_>) -> Curve
         context.generation,
         context.now,
     );
+    set_earlier_data(&mut status, inputs.discovery, context);
     let by_disk = context.engine.as_ref().map(health::has_pool_by_disk);
     if cluster.shares_nodes() || by_disk == Ok(true) {
         let message = "with failure domain disk, all replicas may be on one node: the cluster does \
@@ -81,6 +84,40 @@ pub fn summarize(cluster: &ValidatedCluster, inputs: &StatusInputs<'_>) -> Curve
     } else if by_disk.is_ok() {
         status.conditions.retain(|condition| condition.type_ != SURVIVES_NODE_LOSS);
     }
+    status
+}
+
+fn set_earlier_data(
+    status: &mut CurveClusterStatus,
+    discovery: &Discovery,
+    context: &StatusContext<'_>,
+) {
+    let state = match discovery.has_earlier_data {
+        None => return status.conditions.retain(|it| it.type_ != discovery::CONDITION),
+        Some(true) => ConditionState::yes("Found", "servers are placed where their data is"),
+        Some(false) => ConditionState::no("NoneSoFar", "no node has data of an earlier cluster"),
+    };
+    set_condition(
+        &mut status.conditions,
+        discovery::CONDITION,
+        state,
+        context.generation,
+        context.now,
+    );
+}
+
+/// Adds the condition Ready, which follows the phase and names the first obstacle.
+pub fn conclude(mut status: CurveClusterStatus, now: Timestamp) -> CurveClusterStatus {
+    // After a failed reconciliation, this is an earlier generation than the spec's.
+    let generation = status.observed_generation.filter(|generation| *generation >= 0);
+    let conditions = conditions_by_type(&status.conditions);
+    let progressing = conditions.get("Progressing").filter(|it| it.reason != "UpToDate");
+    let state = match progressing.or(conditions.get("Available")) {
+        _ if status.phase == Phase::Ready => ConditionState::yes("Ready", "the cluster serves IO"),
+        Some(obstacle) => ConditionState::no(&obstacle.reason, &obstacle.message),
+        None => ConditionState::no("Starting", "the cluster has not started"),
+    };
+    set_ready(&mut status.conditions, state, generation, now);
     status
 }
 
@@ -274,6 +311,13 @@ fn is_available(status: &CurveClusterStatus) -> bool {
 }
 
 fn progressing(cluster: &ValidatedCluster, inputs: &StatusInputs<'_>) -> ConditionState {
+    let waiting = inputs.discovery.waiting.as_ref();
+    // A shortage explains more than a search that is repeated for it.
+    if let Some((reason, message)) =
+        waiting.filter(|it| it.0 != discovery::SEARCHING || inputs.shortages.is_empty())
+    {
+        return ConditionState::yes(reason, message);
+    }
     if !inputs.shortages.is_empty() {
         return ConditionState::yes("NotEnoughNodes", inputs.shortages.join("; "));
     }

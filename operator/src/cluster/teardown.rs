@@ -1,6 +1,6 @@
 //! Cleans up after a deleted CurveCluster.
 //!
-//! With `Retain`, the StatefulSets, the connection Secrets and their Roles are deleted; data,
+//! With `Retain`, the StatefulSets, Services, connection Secrets and Roles are deleted; data,
 //! claims, volumes and keys stay. With `Destroy`, once no PersistentVolume uses the cluster and all
 //! pods have stopped, Jobs erase the data directories and the headers of raw disks, and then
 //! claims, volumes and keys are deleted. `plan_teardown` decides and `execute` acts; both repeat
@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::batch::v1::Job;
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Secret};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Secret, Service};
 use k8s_openapi::api::rbac::v1::{Role, RoleBinding};
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PropagationPolicy};
 use kube::{Api, Client, Resource, ResourceExt};
@@ -51,6 +51,8 @@ pub struct Leftovers {
 #[derive(Debug, Default, PartialEq)]
 pub struct TeardownPlan {
     pub delete_stateful_sets: Vec<String>,
+    /// Those of `addresses`. The garbage collector deletes the others.
+    pub delete_services: Vec<String>,
     pub delete_role_bindings: Vec<String>,
     pub delete_roles: Vec<String>,
     /// In the operator's namespace: connections, and with `Destroy` the copy of the keys.
@@ -100,6 +102,7 @@ pub fn plan_teardown(
         return plan;
     }
     plan.delete_stateful_sets = observed.stateful_sets.iter().map(ResourceExt::name_any).collect();
+    plan.delete_services = observed.address_services.iter().map(ResourceExt::name_any).collect();
     plan.delete_role_bindings = observed.role_bindings.iter().map(ResourceExt::name_any).collect();
     plan.delete_roles = observed.roles.iter().map(ResourceExt::name_any).collect();
     plan.delete_connections = observed.connections.keys().cloned().collect();
@@ -191,6 +194,7 @@ pub async fn execute(
     let operator_namespace = settings.namespace.as_str();
     let TeardownPlan {
         delete_stateful_sets,
+        delete_services,
         delete_role_bindings,
         delete_roles,
         delete_connections,
@@ -203,6 +207,7 @@ pub async fn execute(
         waiting_for: _,
     } = plan;
     delete_all::<StatefulSet>(client, &key.namespace, delete_stateful_sets).await?;
+    delete_all::<Service>(client, &key.namespace, delete_services).await?;
     delete_all::<RoleBinding>(client, operator_namespace, delete_role_bindings).await?;
     delete_all::<Role>(client, operator_namespace, delete_roles).await?;
     delete_all::<Secret>(client, operator_namespace, delete_connections).await?;

@@ -8,9 +8,14 @@ mod iscsi;
 mod mds;
 mod node_loss;
 mod operations;
+mod recovery;
+mod snapshots;
 mod world;
 
+use std::collections::BTreeMap;
+
 use curve_wire::proto::ClusterStatus;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use self::mds::Service;
@@ -27,6 +32,8 @@ struct Harness {
     server: ApiServer,
     service: Arc<Service>,
     context: Arc<Context>,
+    /// The pods whose data a survey finds, by node.
+    disks: Mutex<BTreeMap<String, Vec<String>>>,
 }
 
 impl Harness {
@@ -40,20 +47,57 @@ impl Harness {
         let service = Arc::new(Service::default());
         let (metrics, _) = Metrics::register();
         let context = Context::new(server.client(), settings(), service.clone(), metrics);
-        Self { server, service, context: Arc::new(context) }
+        Self { server, service, context: Arc::new(context), disks: Mutex::default() }
     }
 
-    async fn reconcile(&self) {
+    async fn reconcile_once(&self) -> Result<Action, ReconcileError> {
         let cluster = self.server.get(CLUSTER).expect("the cluster");
         let cluster = serde_json::from_value(cluster).expect("a CurveCluster");
-        reconcile(Arc::new(cluster), self.context.clone()).await.expect("reconciles");
+        reconcile(Arc::new(cluster), self.context.clone()).await
+    }
+
+    /// Reconciles twice more if that has started surveys: a finding takes one round to be recorded.
+    async fn reconcile(&self) {
+        self.reconcile_once().await.expect("reconciles");
+        for _ in 0..if self.run_surveys() { 2 } else { 0 } {
+            self.reconcile_once().await.expect("reconciles");
+        }
     }
 
     async fn fail_to_reconcile(&self) -> String {
-        let cluster = self.server.get(CLUSTER).expect("the cluster");
-        let cluster = serde_json::from_value(cluster).expect("a CurveCluster");
-        let result = reconcile(Arc::new(cluster), self.context.clone()).await;
+        let mut result = self.reconcile_once().await;
+        if result.is_ok() && self.run_surveys() {
+            self.server.take_writes();
+            result = self.reconcile_once().await;
+        }
         curve_wire::with_causes(&result.expect_err("it fails"))
+    }
+
+    /// Finishes the surveys that run, with 1 TiB free. Returns whether there were any.
+    fn run_surveys(&self) -> bool {
+        let mut has_run = false;
+        for path in self.server.paths("/jobs/curve-survey-") {
+            let job = self.server.get(&path).expect("there");
+            if !job["status"].is_null() {
+                continue;
+            }
+            let mut pod = job["spec"]["template"].clone();
+            let node = pod["spec"]["nodeName"].as_str().expect("a node");
+            let pods = self.disks.lock().get(node).cloned().unwrap_or_default();
+            let servers = Value::from_iter(
+                pods.into_iter().map(|pod| (pod, json!({"b": 1, "l": 10_u64 << 30, "m": 1}))),
+            );
+            let paths = pod["spec"]["volumes"].as_array().expect("volumes").len();
+            let report = json!(vec![json!({"free": 1_u64 << 40, "servers": servers}); paths]);
+            pod["metadata"]["labels"]["batch.kubernetes.io/job-name"] =
+                job["metadata"]["name"].clone();
+            let state = json!({"terminated": {"exitCode": 0, "message": report.to_string()}});
+            pod["status"] = json!({"containerStatuses": [{"state": state}]});
+            self.server.put(&path.replace("/apis/batch", "/api").replace("/jobs/", "/pods/"), pod);
+            self.edit(&path, |job| job["status"] = json!({"succeeded": 1}));
+            has_run = true;
+        }
+        has_run
     }
 
     /// Changes what is stored at `path`.
@@ -139,7 +183,7 @@ async fn everything_that_is_wanted_is_applied() {
         }));
     }
     for path in wanted {
-        assert_eq!(harness.server.paths(&path).len(), 1, "{path}");
+        assert!(harness.server.paths(&path).iter().any(|found| found.ends_with(&path)), "{path}");
     }
     let finalizers = &harness.server.get(CLUSTER).expect("there")["metadata"]["finalizers"];
     assert_eq!(*finalizers, json!([FINALIZER]));
@@ -393,6 +437,8 @@ async fn a_foreign_object_with_a_conflicting_name_is_neither_changed_nor_deleted
             cluster["spec"]["destroyConfirmation"] = json!("demo");
             cluster["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
         });
+        // The StatefulSets are made while the nodes are searched, and take a round to delete.
+        harness.reconcile().await;
         harness.reconcile().await;
         assert_eq!(harness.server.get(path), Some(foreign), "{path}");
         assert_eq!(

@@ -50,7 +50,7 @@ pub async fn hold(
     observed: &Observed,
     engine: &EngineStatus,
 ) -> Result<Option<String>, ReconcileError> {
-    if !can_serve(cluster, observed) {
+    if !can_serve(observed) {
         return Ok(None);
     }
     let cluster_id = cluster.status.as_ref().map_or("", |status| &status.cluster_id);
@@ -87,15 +87,13 @@ async fn iscsi_targets(client: &Client, key: &ClusterKey) -> Result<Vec<String>,
 }
 
 /// A cluster that has stopped is of no use to its users, and holding it would only keep it from
-/// being recreated. With foreground deletion, the garbage collector stops it regardless.
-fn can_serve(cluster: &CurveCluster, observed: &Observed) -> bool {
+/// being recreated.
+fn can_serve(observed: &Observed) -> bool {
     let is_live_mds = |pod: &Pod| {
         pod.metadata.deletion_timestamp.is_none()
             && pod.labels().get(LABEL_COMPONENT).is_some_and(|is| is == SetRole::Mds.component())
     };
-    observed.pods.iter().any(is_live_mds)
-        && !observed.stateful_sets.is_empty()
-        && cluster.finalizers().iter().all(|finalizer| finalizer != "foregroundDeletion")
+    observed.pods.iter().any(is_live_mds) && !observed.stateful_sets.is_empty()
 }
 
 async fn read_candidates(client: &Client, scope: &Scope<'_>) -> Result<Candidates, TeardownError> {

@@ -15,6 +15,7 @@ use curve_types::{ByteSize, METADATA_CLASS, REPLICAS_MIN, parse_duration};
 use k8s_openapi::api::core::v1::{ResourceRequirements, Toleration};
 use thiserror::Error;
 
+use super::addresses::MdsAddresses;
 use super::authority::Lifetimes;
 use super::names::ClusterKey;
 use crate::crd::{
@@ -23,6 +24,7 @@ use crate::crd::{
 };
 use storage::{validate_directory, validate_host_devices, validate_log, validate_storage};
 
+pub use certificates::lifetimes_or_default;
 pub use pods::PodOptions;
 pub use retained::{validate_device_nodes, validate_retained_volumes};
 pub use storage::ValidatedStorage;
@@ -68,6 +70,8 @@ pub struct ValidatedCluster {
     /// Names of pods whose storage is to be replaced.
     pub replace_disks: BTreeSet<String>,
     pub run_as_non_root: Option<bool>,
+    /// Empty until `addresses::ensure` has run.
+    pub addresses: MdsAddresses,
 }
 
 /// The scrub schedule. The MDS validates the cron expression.
@@ -232,6 +236,7 @@ pub fn validate(cluster: &CurveCluster, own_image: &str) -> Result<ValidatedClus
         lifetimes: certificates::validate_lifetimes(cluster)?,
         replace_disks: spec.replace_disks.iter().map(|name| name.trim().to_owned()).collect(),
         run_as_non_root: spec.run_as_non_root,
+        addresses: MdsAddresses::default(),
     })
 }
 

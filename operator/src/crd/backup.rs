@@ -132,6 +132,10 @@ pub struct CurveBackupScheduleStatus {
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["type"]))]
     pub conditions: Vec<Condition>,
 
+    /// Generation of the spec that this status describes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub observed_generation: Option<i64>,
+
     /// Number of claims that the next run backs up.
     #[serde(default)]
     pub claims: i32,
@@ -169,6 +173,7 @@ pub struct CurveRestoreSpec {
 
 /// Observed state of the restore. It is Ready once all claims that refer to it are filled.
 #[derive(JsonSchema, Clone, Debug, Default, Deserialize, Serialize, PartialEq)]
+#[serde(rename_all = "camelCase")]
 pub struct CurveRestoreStatus {
     /// Pending, Ready or Failed.
     #[serde(default, skip_serializing_if = "Phase::is_unset")]
@@ -179,4 +184,8 @@ pub struct CurveRestoreStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["type"]))]
     pub conditions: Vec<Condition>,
+
+    /// Generation of the spec that this status describes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub observed_generation: Option<i64>,
 }

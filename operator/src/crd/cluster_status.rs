@@ -51,8 +51,9 @@ pub struct CurveClusterStatus {
     /// Generation of the spec that this status describes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
-    /// Conditions of type Available, Progressing and Degraded. With failure domain `disk`,
-    /// SurvivesNodeLoss is present and false.
+    /// Conditions of type Ready, Available, Progressing and Degraded. Stalled is present while the
+    /// spec is invalid, SurvivesNodeLoss with failure domain `disk`, and EarlierDataFound until all
+    /// servers on `hostPath` are placed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(extend(
         "x-kubernetes-list-type" = "map",

@@ -98,6 +98,9 @@ pub struct CurveTenantStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["type"]))]
     pub conditions: Vec<Condition>,
+    /// Generation of the spec that this status describes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub observed_generation: Option<i64>,
     /// What is charged to the quota.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub used: Option<TenantUsed>,

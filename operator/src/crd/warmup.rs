@@ -61,6 +61,9 @@ pub struct CurveWarmupStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["type"]))]
     pub conditions: Vec<Condition>,
+    /// Generation of the spec that this status describes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub observed_generation: Option<i64>,
     /// The files and bytes that are loaded, and their totals.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub progress: String,

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::jiff::Timestamp;
 
 use crate::cluster::status::quantity;
-use crate::condition::{ConditionState, set_condition};
+use crate::condition::{ConditionState, set_condition, set_ready};
 use crate::crd::Quantity;
 use crate::crd::{CurveFileSystem, CurveFileSystemStatus, Phase, S3Data};
 
@@ -139,7 +139,7 @@ pub fn summarize(
     };
     let deleting = file_system.metadata.deletion_timestamp.is_some();
     status.phase = if deleting { Phase::Deleting } else { phase };
-    set_condition(&mut status.conditions, "Ready", state, generation, now);
+    set_ready(&mut status.conditions, state, generation, now);
     if let Some(state) = quota_set {
         set_condition(&mut status.conditions, "QuotaSet", state, generation, now);
     }

@@ -7,7 +7,7 @@ use kube::ResourceExt;
 
 use crate::cluster::health;
 use crate::cluster::status::quantity;
-use crate::condition::{ConditionState, set_condition};
+use crate::condition::{ConditionState, set_ready};
 use crate::crd::{CurvePool, CurvePoolStatus, FailureDomain, Phase};
 
 /// Result of talking to the metadata service.
@@ -59,7 +59,7 @@ pub fn summarize(
     };
     let deleting = pool.metadata.deletion_timestamp.is_some();
     status.phase = if deleting { Phase::Deleting } else { phase };
-    set_condition(&mut status.conditions, "Ready", state, generation, now);
+    set_ready(&mut status.conditions, state, generation, now);
     status
 }
 

@@ -1,5 +1,6 @@
 //! Tells each cluster's MDS which claims are bound to its volumes, for metrics, the CLI and
-//! tenants, and in which zone each node is, for reads from near replicas.
+//! tenants, and in which zone each node is, for reads from near replicas. `manifests` follows the
+//! same watch.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +15,7 @@ use kube::runtime::{WatchStreamExt, watcher};
 use kube::{Api, ResourceExt};
 use tokio::sync::Notify;
 
+use super::manifests::Saver;
 use crate::cluster::dependents::source_on;
 use crate::cluster::names::LABEL_ZONE;
 use crate::cluster::target::find_target;
@@ -51,12 +53,16 @@ pub async fn run(clusters: Store<CurveCluster>, context: &Context) {
     let publish_all = async {
         // An incomplete list would remove claims.
         let _ = volumes.wait_until_ready().await;
+        let saver = Saver::default();
         loop {
             let (volumes, nodes) = (volumes.state(), nodes.state());
             join_all(clusters.state().iter().map(async |cluster| {
                 // The cluster's status reports an MDS that is down.
                 if let Err(error) = publish(cluster, &volumes, &nodes, context).await {
                     tracing::debug!(cluster = cluster.name_any(), %error, "failed to publish claims");
+                }
+                if let Err(error) = saver.save(cluster, &volumes, context).await {
+                    tracing::warn!(cluster = cluster.name_any(), %error, "failed to save manifests");
                 }
             })).await;
             tokio::time::sleep(PAUSE).await;
@@ -80,9 +86,14 @@ pub async fn publish(
     Ok(context.api.set_claims(&find_target(cluster, context).await?, &claims).await?)
 }
 
-fn claim_of(cluster: &CurveCluster, volume: &PersistentVolume) -> Option<VolumeClaim> {
+/// The cluster's volume or file system that a PersistentVolume refers to.
+pub(super) fn id_of(cluster: &CurveCluster, volume: &PersistentVolume) -> Option<VolumeId> {
     // The handles of both drivers start with `1/CLUSTER/ID`.
-    let id: VolumeId = source_on(cluster, volume)?.volume_handle.split('/').nth(2)?.parse().ok()?;
+    source_on(cluster, volume)?.volume_handle.split('/').nth(2)?.parse().ok()
+}
+
+fn claim_of(cluster: &CurveCluster, volume: &PersistentVolume) -> Option<VolumeClaim> {
+    let id = id_of(cluster, volume)?;
     // A released volume still refers to its deleted claim, whose name may be in use again.
     let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
     let claim = volume

@@ -22,7 +22,7 @@ use crate::context::Context;
 use crate::crd::{CurveBackupSchedule, CurveIscsiTarget, CurvePool, CurveRestore};
 use crate::metrics::{Controller as Kind, Resources};
 use crate::{agents, cluster, file_system, iscsi, pool};
-use crate::{tenant, warmup};
+use crate::{snapshot_schedule, tenant, warmup};
 
 /// Objects of one kind that are reconciled at a time; a slow one must not hold up the others.
 const CONCURRENCY: u16 = 4;
@@ -95,6 +95,9 @@ pub async fn run(context: Arc<Context>) {
         }),
         drive(Kind::BackupSchedule, schedules, &context, async |it, context| {
             schedule::reconcile(&it, &context).await
+        }),
+        drive(Kind::SnapshotSchedule, of_all(&context), &context, async |it, context| {
+            snapshot_schedule::reconcile(&it, &context).await
         }),
         drive(Kind::Restore, restores, &context, async |it, context| {
             restore::reconcile(&it, &context).await

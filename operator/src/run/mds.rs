@@ -70,6 +70,15 @@ impl ClusterApi for MdsConnections {
         results.into_iter().try_for_each(|result| result.map_err(to_api_error))
     }
 
+    async fn save_manifests(
+        &self,
+        target: &Target,
+        request: &proto::SaveManifestsRequest,
+    ) -> Result<(), ApiError> {
+        let results = self.client(target)?.save_manifests(request).await;
+        results.into_iter().try_for_each(|result| result.map_err(to_api_error))
+    }
+
     async fn fence_node(
         &self,
         target: &Target,

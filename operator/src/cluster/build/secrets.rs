@@ -86,7 +86,7 @@ pub fn build_connections(
     let key = cluster.key();
     let connection = |name: String, identity: &Identity| {
         let mut data = tls_data(identity);
-        data.insert(CLIENT_TOML.into(), bytes(&client_toml(cluster)));
+        data.insert(CLIENT_TOML.into(), bytes(&toml_for(&cluster.mds_endpoints_for_pods())));
         data.insert(CLUSTER_UUID.into(), bytes(cluster_id));
         secret(cluster, operator_namespace, name, "connection", data)
     };
@@ -119,5 +119,9 @@ fn secret(
 
 /// The client configuration. The certificates are in the same directory.
 pub fn client_toml(cluster: &ValidatedCluster) -> String {
-    format!("mds = {}\ntls_dir = \".\"\n", json!(cluster.mds_endpoints()))
+    toml_for(&cluster.mds_endpoints())
+}
+
+fn toml_for(endpoints: &[String]) -> String {
+    format!("mds = {}\ntls_dir = \".\"\n", json!(endpoints))
 }

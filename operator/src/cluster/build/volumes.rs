@@ -10,9 +10,13 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use serde_json::json;
 
-use crate::cluster::inventory::formatted_size;
-use crate::cluster::names::{ANNOTATION_DEVICE_SIZE, ANNOTATION_NODE, LABEL_HOSTNAME};
+use crate::cluster::dereference::Observed;
+use crate::cluster::inventory::{formatted_size, is_blank};
+use crate::cluster::names::{
+    ANNOTATION_BLANK, ANNOTATION_DEVICE_SIZE, ANNOTATION_NODE, LABEL_HOSTNAME,
+};
 use crate::cluster::placement::Bindings;
+use crate::cluster::rollout::ready_since;
 use crate::cluster::status::exact_quantity;
 use crate::cluster::validate::{ValidatedCluster, ValidatedSet, ValidatedStorage, VolumeKind};
 use crate::object::typed;
@@ -22,7 +26,7 @@ pub fn build_volumes(
     cluster: &ValidatedCluster,
     bindings: &[Bindings],
     hostnames: &BTreeMap<String, String>,
-    existing: &[PersistentVolume],
+    observed: &Observed,
 ) -> Vec<PersistentVolume> {
     let mut volumes = Vec::new();
     for (set, bound) in cluster.sets().zip(bindings) {
@@ -31,7 +35,7 @@ pub fn build_volumes(
             let place = NodeRef { node, hostname: hostnames.get(node).unwrap_or(node) };
             // The log first: see `validate_retained_volumes`.
             let stores = set.stores().rev();
-            let build = |store| build_volume(cluster, set, *ordinal, store, place, existing);
+            let build = |store| build_volume(cluster, set, *ordinal, store, place, observed);
             volumes.extend(stores.filter_map(build));
         }
     }
@@ -51,11 +55,11 @@ fn build_volume(
     ordinal: u32,
     (kind, storage): (VolumeKind, &ValidatedStorage),
     NodeRef { node, hostname }: NodeRef<'_>,
-    existing: &[PersistentVolume],
+    observed: &Observed,
 ) -> Option<PersistentVolume> {
     let path = cluster.local_path(set, storage, ordinal)?;
     let name = cluster.volume_name(set, kind, ordinal);
-    let old = existing.iter().find(|old| old.metadata.name.as_ref() == Some(&name));
+    let old = observed.volumes.iter().find(|old| old.metadata.name.as_ref() == Some(&name));
     let host_path = match old {
         Some(old) => {
             old.spec.as_ref().and_then(|spec| spec.host_path.as_ref()).map(|own| json!(own))
@@ -63,6 +67,8 @@ fn build_volume(
         None => (cluster.feature_level == Some(0) && !storage.is_raw())
             .then(|| json!({"path": path, "type": "DirectoryOrCreate"})),
     };
+    let pod = observed.pod(&cluster.pod_name(set, ordinal));
+    let blank = old.is_none_or(is_blank) && pod.and_then(ready_since).is_none();
     let formatted = old.filter(|_| !set.grows_in_place()).and_then(formatted_size);
     let formatted = formatted.map_or(storage.size(), |size| size.min(storage.size()));
     let term = json!({"key": LABEL_HOSTNAME, "operator": "In", "values": [hostname]});
@@ -77,7 +83,11 @@ fn build_volume(
         "metadata": {
             "name": name,
             "labels": cluster.set_labels(set),
-            "annotations": {ANNOTATION_NODE: node, ANNOTATION_DEVICE_SIZE: formatted.0.to_string()},
+            "annotations": {
+                ANNOTATION_NODE: node,
+                ANNOTATION_DEVICE_SIZE: formatted.0.to_string(),
+                ANNOTATION_BLANK: blank.to_string(),
+            },
         },
         "spec": {
             "accessModes": ["ReadWriteOnce"],

@@ -21,8 +21,10 @@ use crate::context::Settings;
 use crate::object::typed;
 use crate::security;
 
-/// Default CPU request, small enough for three nodes that share two cores.
-const CPU_REQUEST: &str = "50m";
+/// A cluster whose devices are all below this size is taken for an evaluation. Its servers request
+/// `EVALUATION_CPU`, so that all of them fit on one small node.
+const EVALUATION_DEVICE_SIZE: u64 = 100 << 30;
+const EVALUATION_CPU: &str = "50m";
 /// Default memory request. Servers under load were measured at 300 to 512 MiB.
 const MEMORY_REQUEST: u64 = 512 << 20;
 /// A chunkserver requests `MEMORY_STEP` more for each `DEVICE_STEP`, which is 256 MiB per TiB.
@@ -127,6 +129,10 @@ fn build_stateful_set(
         "curve.io/authority": inputs.credentials.authority,
         "kubectl.kubernetes.io/default-container": set.role.component(),
     });
+    if set.storage.is_local() {
+        // Karpenter ignores the node affinity of local volumes, and would remove their node.
+        annotations["karpenter.sh/do-not-disrupt"] = json!("true");
+    }
     for (name, value) in &cluster.pods.annotations {
         annotations[name] = json!(value);
     }
@@ -201,6 +207,10 @@ fn container(cluster: &ValidatedCluster, set: &ValidatedSet, family: AddressFami
         field("NODE_NAME", "spec.nodeName"),
     ];
     let (mut mounts, disks) = stores(set);
+    if matches!(set.storage, ValidatedStorage::HostPath { .. }) {
+        let paths = Vec::from_iter(mounts.iter().filter_map(|mount| mount["mountPath"].as_str()));
+        env.push(json!({"name": "CURVE_NODE_DIRECTORIES", "value": paths.join(":")}));
+    }
     let others = [
         json!({"name": "tls", "mountPath": TLS_DIR, "readOnly": true}),
         json!({"name": "tmp", "mountPath": "/tmp"}),
@@ -242,7 +252,7 @@ fn container(cluster: &ValidatedCluster, set: &ValidatedSet, family: AddressFami
         "args": args,
         "env": env,
         "ports": ports,
-        "resources": resources(set),
+        "resources": resources(cluster, set),
         "startupProbe": {
             "exec": {"command": health_command(&set.role)},
             "periodSeconds": STARTUP_PROBE_SECONDS,
@@ -280,8 +290,8 @@ fn stores(set: &ValidatedSet) -> (Vec<Value>, Vec<Value>) {
 }
 
 /// The set's resources, with the default memory request unless they mention memory.
-fn resources(set: &ValidatedSet) -> Value {
-    let default = || json!({"requests": {"cpu": CPU_REQUEST}});
+fn resources(cluster: &ValidatedCluster, set: &ValidatedSet) -> Value {
+    let default = || json!({"requests": {"cpu": default_cpu(cluster, set)}});
     let mut resources = set.resources.as_ref().map_or_else(default, |own| json!(own));
     if resources["requests"]["memory"].is_null() && resources["limits"]["memory"].is_null() {
         resources["requests"]["memory"] = json!(exact_quantity(default_memory(set)));
@@ -289,13 +299,28 @@ fn resources(set: &ValidatedSet) -> Value {
     resources
 }
 
-fn default_memory(set: &ValidatedSet) -> u64 {
-    let device_size = match (&set.role, &set.storage) {
+/// Zero for an MDS or a metaserver.
+fn device_size(set: &ValidatedSet) -> u64 {
+    match (&set.role, &set.storage) {
         (SetRole::Mds | SetRole::Metaserver, _) => 0,
         (_, ValidatedStorage::HostDevices(_)) => HOST_DEVICE_SIZE_ASSUMED,
         (_, storage) => storage.size().0,
-    };
-    MEMORY_REQUEST + device_size / DEVICE_STEP * MEMORY_STEP
+    }
+}
+
+/// The request sets a server's share of a busy node's CPUs.
+fn default_cpu(cluster: &ValidatedCluster, set: &ValidatedSet) -> &'static str {
+    let is_evaluation =
+        cluster.node_sets.iter().all(|set| device_size(set) < EVALUATION_DEVICE_SIZE);
+    match set.role {
+        _ if is_evaluation => EVALUATION_CPU,
+        SetRole::Mds => "100m",
+        SetRole::Metaserver | SetRole::Chunkserver { .. } => "500m",
+    }
+}
+
+fn default_memory(set: &ValidatedSet) -> u64 {
+    MEMORY_REQUEST + device_size(set) / DEVICE_STEP * MEMORY_STEP
 }
 
 /// The container's memory request, which defaults to its limit. None if the user sets the variable.
@@ -361,7 +386,7 @@ fn disk_server_args(
         ("--listen", family.listen(CHUNKSERVER_PORT)),
         ("--advertise", family.with_port("$(POD_IP)", CHUNKSERVER_PORT)),
         ("--listen-metrics", family.listen(CHUNKSERVER_METRICS_PORT)),
-        ("--mds", cluster.mds_endpoints().join(",")),
+        ("--mds", cluster.mds_endpoints_for_pods().join(",")),
         ("--tls-dir", TLS_DIR.into()),
     ];
     let log = set.log.iter().flat_map(|log| match log.is_raw() {

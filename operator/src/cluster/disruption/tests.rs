@@ -26,7 +26,7 @@ impl Drain {
         }));
         let node = |ordinal: u32| format!("node{}", ordinal % 3 + 1);
         let bindings = [mds, 6].map(|count| (0..count).map(|n| (n, node(n))).collect::<Bindings>());
-        let volumes = build_volumes(&cluster, &bindings, &BTreeMap::new(), &[]);
+        let volumes = build_volumes(&cluster, &bindings, &BTreeMap::new(), &Observed::default());
         let mut observed = Observed { nodes: nodes(3), volumes, ..Observed::default() };
         observed.pods.extend((0..mds).map(|n| pod("demo-mds", n, "new")));
         observed.pods.extend((0..6).map(|n| pod("demo-default", n, "new")));

@@ -11,7 +11,9 @@ use crate::api::Target;
 use crate::cluster::ReconcileError;
 use crate::cluster::apply::{self, ApplyError, annotate, delete_exactly, namespaced};
 use crate::cluster::inventory::Store;
-use crate::cluster::names::{ANNOTATION_DEVICE_SIZE, ANNOTATION_DISCARD, FIELD_MANAGER};
+use crate::cluster::names::{
+    ANNOTATION_BLANK, ANNOTATION_DEVICE_SIZE, ANNOTATION_DISCARD, FIELD_MANAGER,
+};
 use crate::context::Context;
 
 pub async fn execute(
@@ -48,8 +50,11 @@ pub async fn execute(
         }
         Step::DeleteJob(job) => delete_exactly(&namespaced(client, job), job, background).await?,
         Step::Reuse(volume, size) => {
-            let changes =
-                json!({ANNOTATION_DISCARD: null, ANNOTATION_DEVICE_SIZE: size.0.to_string()});
+            let changes = json!({
+                ANNOTATION_DISCARD: null,
+                ANNOTATION_DEVICE_SIZE: size.0.to_string(),
+                ANNOTATION_BLANK: "true",
+            });
             annotate(&volumes, volume, changes).await?;
         }
         Step::DeleteVolume(volume) => delete_exactly(&volumes, volume, background).await?,

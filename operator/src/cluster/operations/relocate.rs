@@ -114,7 +114,9 @@ pub fn check_stays_down(inputs: &Inputs<'_>, server: &Server<'_>) -> Result<(), 
 pub fn check_free_node(inputs: &Inputs<'_>, server: &Server<'_>) -> Result<(), String> {
     let peers = inputs.servers.iter().filter(|other| other.set_name == server.set_name);
     let taken: Vec<&String> = peers.filter_map(Server::node).collect();
-    let share = taken.iter().filter(|node| Some(**node) == server.node()).count().max(1);
+    // Not the lost node's count, which drops if only some of its servers were marked.
+    let load = |node: &&String| taken.iter().filter(|other| *other == node).count();
+    let share = taken.iter().map(load).max().unwrap_or(1);
     let mut pools = inputs.status()?.pools.iter().filter_map(|usage| usage.pool.as_ref());
     let by_zone = pools.any(|pool| pool.failure_domain() == FailureDomain::Zone);
     let zone =

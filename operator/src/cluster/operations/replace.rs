@@ -53,6 +53,9 @@ fn record_requests(inputs: &Inputs<'_>, plan: &mut Plan<'_>) {
             // A CurveCluster that is recreated over retained data must not repeat old requests.
             (None, Some(_)) if inputs.old.cluster_id.is_empty() => Some(String::new()),
             (None, Some(server)) if server.discard_mark().is_some() => Some(String::new()),
+            (None, Some(server)) if !server.has_storage() && inputs.is_searching() => {
+                Some(String::new())
+            }
             (None, Some(server)) => server.data.claim.and_then(ResourceExt::uid),
             (None, None) => {
                 let example = inputs.cluster.pod_name(&inputs.cluster.node_sets[0], 0);

@@ -27,10 +27,13 @@ impl Notice {
 }
 
 /// Condition types and reasons that raise a Warning event when they first appear.
-const WARNING_REASONS: [(&str, &str); 10] = [
+const WARNING_REASONS: [(&str, &str); 13] = [
     (SURVIVES_NODE_LOSS, "FailureDomainDisk"),
     ("Progressing", "ReconcileError"),
     ("Progressing", "NotEnoughNodes"),
+    ("Progressing", "DataMissing"),
+    ("Progressing", "SearchFailed"),
+    (crate::cluster::discovery::CONDITION, "Found"),
     ("Progressing", "PlacementMisfit"),
     ("Progressing", "WaitingForHealth"),
     ("Progressing", "InvalidSpec"),

@@ -37,6 +37,7 @@ impl Harness {
             stateful_sets: &[set],
             pods: &pods,
             shortages: &self.shortages,
+            discovery: &Discovery::default(),
             misfits: &[],
             scrub_refused: None,
             rollout: &self.rollout,

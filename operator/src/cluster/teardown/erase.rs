@@ -113,7 +113,7 @@ pub fn disk_targets(
     disks.chain(claims).collect()
 }
 
-fn is_disk(volume: &PersistentVolume) -> bool {
+pub fn is_disk(volume: &PersistentVolume) -> bool {
     volume.spec.as_ref().and_then(|spec| spec.volume_mode.as_deref()) == Some("Block")
 }
 

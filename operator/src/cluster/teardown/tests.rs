@@ -27,7 +27,12 @@ fn observed(pods: Vec<Pod>, sets: Vec<StatefulSet>) -> Observed {
     let metadata = ObjectMeta { name: Some("curve-curve-demo-csi".into()), ..Default::default() };
     Observed {
         nodes: nodes(3),
-        volumes: build_volumes(&cluster, &[bound(3), bound(3)], &Default::default(), &[]),
+        volumes: build_volumes(
+            &cluster,
+            &[bound(3), bound(3)],
+            &Default::default(),
+            &Observed::default(),
+        ),
         pods,
         stateful_sets: sets,
         secrets: [secret("demo-ca"), secret("demo-mds-tls")].into(),
@@ -167,7 +172,12 @@ fn clusters_that_share_a_directory_erase_their_own_pods_data() {
             ..validated_with(json!({}))
         };
         let bound: Bindings = (0..3).map(|n| (n, format!("node{}", n + 1))).collect();
-        let volumes = build_volumes(&cluster, &[bound.clone(), bound], &Default::default(), &[]);
+        let volumes = build_volumes(
+            &cluster,
+            &[bound.clone(), bound],
+            &Default::default(),
+            &Observed::default(),
+        );
         let targets = directory_targets(&key, &volumes);
         assert_eq!(targets.len(), 3);
         let jobs = targets.iter().map(|target| build_erase_job(&key, target, &settings(), false));
@@ -188,7 +198,7 @@ fn destroy_erases_a_raw_disk_before_it_deletes_its_claim() {
     cluster.status.get_or_insert_default().cluster_id = "the-id".into();
     let raw = validated_with(on_host_devices(&["node1"]));
     let bindings = [Bindings::new(), [(0, "node1".to_owned())].into()];
-    let volumes = build_volumes(&raw, &bindings, &Default::default(), &[]);
+    let volumes = build_volumes(&raw, &bindings, &Default::default(), &Observed::default());
     let observed = Observed { nodes: nodes(1), volumes, ..Observed::default() };
     let claim = |name: &str, class: &str| {
         let spec = json!({"volumeMode": "Block", "volumeName": "pv", "storageClassName": class});

@@ -61,6 +61,8 @@ async fn a_schedule_follows_its_claims_and_leaves_no_snapshots() {
 
     harness.edit(SCHEDULE, |it| it["spec"]["selector"] = json!({"matchLabels": {"name": "none"}}));
     assert_eq!((&cron_job().await["spec"]["suspend"], spared()), (&json!(true), Some(0)));
+    let ready = &read::<Value>(&harness, SCHEDULE)["status"]["conditions"][0];
+    assert_eq!([&ready["status"], &ready["reason"]], ["False", "NothingSelected"]);
     harness
         .edit(SCHEDULE, |it| it["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z"));
     assert_eq!((cron_job().await, spared()), (Value::Null, None));

@@ -49,14 +49,14 @@ async fn a_pod_is_annotated_with_the_zone_of_its_node() {
 #[tokio::test]
 async fn a_directory_is_created_for_a_new_volume_and_again_if_its_pod_cannot_mount_it() {
     let harness = Harness::running().await;
-    let jobs = || harness.server.paths("/curve-system/jobs/");
+    let jobs = || harness.server.paths("/curve-system/jobs/curve-directories-");
     assert_eq!(jobs().len(), 3);
     jobs().iter().for_each(|job| harness.server.remove(job));
     harness.reconcile().await;
     assert_eq!(jobs(), [] as [&str; 0]);
     harness.edit(MDS_POD, |pod| {
         pod["status"]["conditions"] = json!([{
-            "type": "PodReadyToStartContainers", "status": "False",
+            "type": "ContainersReady", "status": "False",
             "lastTransitionTime": "2020-01-01T00:00:00Z",
         }]);
     });

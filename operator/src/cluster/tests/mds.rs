@@ -66,6 +66,14 @@ impl ClusterApi for Service {
         unreachable!("no reconciler sets claims")
     }
 
+    async fn save_manifests(
+        &self,
+        _: &Target,
+        _: &curve_wire::proto::SaveManifestsRequest,
+    ) -> Result<(), ApiError> {
+        unreachable!("no reconciler saves manifests")
+    }
+
     async fn fence_node(
         &self,
         target: &Target,

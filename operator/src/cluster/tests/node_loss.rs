@@ -32,8 +32,9 @@ async fn with_unready_node(silent_seconds: u64) -> Harness {
         add_claim(&harness, name, driver);
         let volume = json!({"name": "data", "persistentVolumeClaim": {"claimName": name}});
         let spec = json!({"nodeName": node, "containers": [], "volumes": [volume]});
-        let pod =
-            json!({"kind": "Pod", "metadata": {"name": name, "namespace": "app"}, "spec": spec});
+        let owner = json!({"apiVersion": "batch/v1", "kind": "Job", "name": name, "uid": name, "controller": true});
+        let metadata = json!({"name": name, "namespace": "app", "ownerReferences": [owner]});
+        let pod = json!({"kind": "Pod", "metadata": metadata, "spec": spec});
         harness.server.put(&format!("/api/v1/namespaces/app/pods/{name}"), pod);
     }
     let unready =
@@ -110,4 +111,28 @@ async fn the_attachments_of_a_deleted_node_are_deleted() {
     }
     assert!(!is_done(&harness).await && is_done(&harness).await);
     assert_eq!(harness.server.paths("/volumeattachments/"), [path("node1")]);
+}
+
+#[tokio::test]
+async fn a_pod_without_a_controller_or_with_a_longer_toleration_stays_until_it_is_deleted() {
+    let forever = json!([{"operator": "Exists", "effect": "NoExecute"}]);
+    let for_ages =
+        json!([{"key": "node.kubernetes.io/unreachable", "tolerationSeconds": 1_u64 << 40}]);
+    for (part, field, value) in [
+        ("metadata", "ownerReferences", json!([])),
+        ("spec", "tolerations", forever),
+        ("spec", "tolerations", for_ages),
+    ] {
+        let (harness, pod) = (with_unready_node(30).await, "/api/v1/namespaces/app/pods/block");
+        harness.edit(pod, |pod| pod[part][field] = value);
+        assert!(!is_done(&harness).await && !is_done(&harness).await);
+        assert_eq!(harness.server.get(pod).expect("there")["status"], Value::Null);
+        assert_eq!(harness.server.get("/api/v1/namespaces/app/pods/file"), None);
+        let in_use = || harness.server.get(NODE).expect("there")["status"]["volumesInUse"].clone();
+        assert!(in_use().to_string().contains(HANDLE));
+
+        harness.edit(pod, |it| it["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z"));
+        assert!(!is_done(&harness).await && is_done(&harness).await);
+        assert_eq!((harness.server.get(pod), in_use()), (None, json!(["other"])));
+    }
 }

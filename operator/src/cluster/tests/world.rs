@@ -66,6 +66,7 @@ impl World {
                 return;
             }
             self.run_jobs();
+            self.harness.run_surveys();
             self.harness.server.paths("/statefulsets/").iter().for_each(|path| self.run_set(path));
             self.run_engine();
         }
@@ -191,7 +192,7 @@ impl World {
             server.remove(path.split("/eviction/").next().expect("a pod"));
             server.remove(&path);
         }
-        for path in server.paths("/pods/") {
+        for path in server.paths("/curve/pods/") {
             let pod = server.get(&path).expect("there");
             let name = text(&pod["metadata"]["name"]);
             let (set, ordinal) = name.rsplit_once('-').expect("an ordinal");
@@ -234,6 +235,9 @@ impl World {
                     ..DeviceStatus::default()
                 }),
             }
+        }
+        if devices.is_empty() {
+            return;
         }
         let runs = |name: &String| running.iter().any(|(pod, _)| pod == name);
         mds.iter_mut().for_each(|member| member.up = runs(&member.name));

@@ -24,12 +24,25 @@ pub(super) fn validate_lifetimes(cluster: &CurveCluster) -> Result<Lifetimes, In
     let accepted = certificate * (ROTATION_LEAD + 1)..=AUTHORITY_LIFETIME_DEFAULT;
     let expected = "from four times spec.certificates.lifetime (365d by default) to 3650d";
     let authority = parse("authorityLifetime", wanted.authority_lifetime, accepted, expected)?;
+    Ok(lifetimes(cluster, certificate, authority))
+}
+
+/// For a cluster whose spec may be invalid.
+pub fn lifetimes_or_default(cluster: &CurveCluster) -> Lifetimes {
+    validate_lifetimes(cluster).unwrap_or_else(|_| lifetimes(cluster, LIFETIME_DEFAULT, None))
+}
+
+fn lifetimes(
+    cluster: &CurveCluster,
+    certificate: Duration,
+    authority: Option<Duration>,
+) -> Lifetimes {
     let level = match cluster.status.as_ref().filter(|status| !status.cluster_id.is_empty()) {
         Some(status) => status.feature_level.or(Some(0)),
         None => cluster.spec.feature_level,
     };
     let can_reload = level.is_none_or(|level| Feature::CertificateRotation.is_enabled_at(level));
-    Ok(Lifetimes { certificate: can_reload.then_some(certificate), authority })
+    Lifetimes { certificate: can_reload.then_some(certificate), authority }
 }
 
 fn parse(

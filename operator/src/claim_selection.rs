@@ -1,0 +1,88 @@
+//! The claims of a cluster that a schedule selects.
+
+use std::collections::BTreeMap;
+
+use curve_types::{VolumeHandle, VolumeId};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use kube::api::ListParams;
+use kube::core::Selector;
+use kube::{Api, Client, ResourceExt};
+
+use crate::backup::LABEL_OWNER;
+use crate::cluster::dependents::{BLOCK_DRIVER, source_on};
+use crate::crd::CurveCluster;
+use crate::not_ready::NotReady::{self, Invalid, NothingSelected};
+use crate::not_ready::at;
+
+/// A backup has their names as arguments of one container, and an object holds 1.5 MiB.
+const CLAIMS_MAX: usize = 2000;
+
+#[derive(Default)]
+pub struct Selection {
+    /// By `NAMESPACE/CLAIM`.
+    pub volumes: BTreeMap<String, VolumeId>,
+    /// The cluster's file volumes, which have no snapshots.
+    skipped: Vec<String>,
+}
+
+impl Selection {
+    /// The message of a schedule's Ready condition. Fails if there is nothing to protect.
+    pub fn describe(&self) -> Result<String, NotReady> {
+        let skipped = self.skipped.first().map(|first| {
+            format!("; {} file volumes, such as {first}, are left out", self.skipped.len())
+        });
+        let skipped = skipped.unwrap_or_default();
+        match self.volumes.len() {
+            0 => Err(NothingSelected(format!(
+                "spec.selector matches no bound block claim of the cluster{skipped}"
+            ))),
+            count => Ok(format!("{count} claims are selected{skipped}")),
+        }
+    }
+}
+
+/// `namespaces` is empty for all.
+pub async fn select(
+    client: &Client,
+    cluster: &CurveCluster,
+    selector: &LabelSelector,
+    namespaces: &[String],
+) -> Result<Selection, NotReady> {
+    let invalid = |why: String| Invalid(format!("spec.selector: {why}"));
+    let selector =
+        Selector::try_from(selector.clone()).map_err(|error| invalid(error.to_string()))?;
+    let claims = match Api::<PersistentVolumeClaim>::all(client.clone())
+        .list(&ListParams::default().labels_from(&selector))
+        .await
+    {
+        Err(kube::Error::Api(status)) if status.code == 400 => return Err(invalid(status.message)),
+        listed => listed.map_err(at("list claims"))?,
+    };
+    let volumes = Api::<PersistentVolume>::all(client.clone()).list(&ListParams::default()).await;
+    let volumes = volumes.map_err(at("list PersistentVolumes"))?;
+    // By the claim's UID: its `volumeName` is only its author's request.
+    let bound = volumes.iter().filter_map(|volume| {
+        Some((volume.spec.as_ref()?.claim_ref.as_ref()?.uid.clone()?, source_on(cluster, volume)?))
+    });
+    let bound = BTreeMap::from_iter(bound);
+    let mut selection = Selection::default();
+    for claim in claims {
+        let namespace = claim.namespace().unwrap_or_default();
+        let source = claim.uid().and_then(|uid| bound.get(&uid));
+        let is_wanted = (namespaces.is_empty() || namespaces.contains(&namespace))
+            && !claim.labels().contains_key(LABEL_OWNER);
+        let Some(source) = source.filter(|_| is_wanted) else { continue };
+        let name = format!("{namespace}/{}", claim.name_any());
+        match source.volume_handle.parse::<VolumeHandle>() {
+            Ok(handle) if source.driver == BLOCK_DRIVER => {
+                _ = selection.volumes.insert(name, handle.volume)
+            }
+            _ => selection.skipped.push(name),
+        }
+    }
+    match selection.volumes.len() {
+        ..=CLAIMS_MAX => Ok(selection),
+        count => Err(invalid(format!("selects {count} claims: expected at most {CLAIMS_MAX}"))),
+    }
+}

@@ -1,0 +1,46 @@
+//! Snapshot schedules.
+
+use super::node_loss::add_claim;
+use super::*;
+
+const SCHEDULE: &str = "/apis/curve.io/v1alpha1/namespaces/curve/curvesnapshotschedules/yearly";
+const SNAPSHOTS: &str = "/apis/snapshot.storage.k8s.io/v1/namespaces/app/volumesnapshots";
+
+#[tokio::test]
+async fn a_schedule_deletes_an_old_snapshot_only_once_a_new_one_is_ready() {
+    let harness = Harness::running().await;
+    let spec = json!({"cluster": "demo", "selector": {}, "schedule": "@yearly", "keep": 1});
+    let metadata = json!({"name": "yearly", "namespace": "curve", "creationTimestamp": "2020-06-01T00:00:00Z"});
+    harness.server.put(SCHEDULE, json!({"metadata": metadata, "spec": spec}));
+    let run = async || {
+        let schedule = serde_json::from_value(harness.server.get(SCHEDULE).expect("there"));
+        let schedule = schedule.expect("a schedule");
+        crate::snapshot_schedule::reconcile(&schedule, &harness.context).await.expect("reconciles");
+        harness.server.get(SCHEDULE).expect("there")["status"].clone()
+    };
+    add_claim(&harness, "files", "file.csi.curve.io");
+    assert_eq!(run().await["conditions"][0]["reason"], "NothingSelected");
+
+    add_claim(&harness, "db", "block.csi.curve.io");
+    assert_eq!(run().await["phase"], "Ready");
+    let new = format!("{SNAPSHOTS}/db-yearly-{}0101-0000", Timestamp::now().strftime("%Y"));
+    assert_eq!(harness.server.paths(SNAPSHOTS), [&*new]);
+    for (name, is_own) in [("db-yearly-20210101-0000", true), ("db-by-hand", false)] {
+        let mut old = harness.server.get(&new).expect("there");
+        (old["metadata"]["name"], old["status"]) = (json!(name), json!({"readyToUse": true}));
+        if !is_own {
+            old["metadata"]["labels"] = json!({});
+        }
+        harness.server.put(&format!("{SNAPSHOTS}/{name}"), old);
+    }
+    harness.edit(&new, |it| it["status"] = json!({"error": {"message": "no class"}}));
+    let status = run().await;
+    assert!(status["phase"] == "Failed" && status["lastSuccessfulTime"].is_null(), "{status}");
+    assert!(status.to_string().contains("is not ready: no class"), "{status}");
+    assert_eq!(harness.server.paths(SNAPSHOTS).len(), 3);
+
+    harness.edit(&new, |it| it["status"] = json!({"readyToUse": true}));
+    let status = run().await;
+    assert!(status["phase"] == "Ready" && status["lastSuccessfulTime"].is_string(), "{status}");
+    assert_eq!(harness.server.paths(SNAPSHOTS), [format!("{SNAPSHOTS}/db-by-hand"), new]);
+}
