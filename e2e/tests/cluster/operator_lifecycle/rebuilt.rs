@@ -55,9 +55,10 @@ fn mistakes_and_the_loss_of_all_kubernetes_objects_cost_no_data() -> Result<()> 
     cluster.apply(&spec("512Mi"))?;
     cluster.wait_ready()?;
     ensure!(kubectl::field(ns, OBJECT, "{.status.clusterId}")? == id && servers(ns)? == places);
-    wait::until("the publications to be revoked", READY, || {
+    let revoked = wait::until("the publications to be revoked", READY, || {
         kubectl::exec(ns, "small-mds-0", "curve cluster unpublish").map_err(|it| it.to_string())
     })?;
+    ensure!(revoked.contains("revoked 1 "), "{revoked}");
     kubectl::apply(&kubectl::exec(ns, "small-mds-0", "curve cluster manifests")?)?;
     workload::pod(ns, "user", "data", "Filesystem", Some("node2"))?;
     workload::wait_running(ns, "user")?;
