@@ -9,7 +9,8 @@
 //! 3. Mark the pods as failed and force-delete them, so that their controllers replace them.
 //! 4. Report the volumes as unmounted, so that Kubernetes detaches them without its 6-minute wait.
 //!
-//! A pod that nothing would recreate, or that tolerates the outage, is left to Kubernetes' eviction.
+//! A pod that nothing would recreate, or that tolerates the outage, is left to Kubernetes'
+//! eviction.
 
 mod eviction;
 

@@ -280,8 +280,8 @@ pub async fn grow_unmounted(device: &Path) -> Result<(), FilesystemError> {
     expect_success("resize2fs", device, run("resize2fs", &[], device).await?)
 }
 
-/// Discards the free space in a range of a mounted file system, until `stop` completes. Returns only
-/// once fstrim has exited, because it keeps the file system busy.
+/// Discards the free space in a range of a mounted file system, until `stop` completes. Returns
+/// only once fstrim has exited, because it keeps the file system busy.
 pub async fn trim(
     path: &Path,
     offset: u64,

@@ -2,7 +2,8 @@
 //! fills up, and at an unstage.
 //!
 //! Every free chunk costs a replicated write, so volumes take turns, one range at a time, and
-//! trimming takes at most half of the time. A trim keeps its file system busy, so an unstage ends it.
+//! trimming takes at most half of the time. A trim keeps its file system busy, so an unstage ends
+//! it.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -64,8 +65,8 @@ impl Progress {
         Self { offset: None, since: now, is_trimmed: false, used_max: u64::MAX }
     }
 
-    /// Returns whether a pass is due, and then notes its beginning. `used` is known only while the pool
-    /// fills up.
+    /// Returns whether a pass is due, and then notes its beginning. `used` is known only while the
+    /// pool fills up.
     fn begin(&mut self, interval: Duration, size: u64, used: Option<u64>, now: Instant) -> bool {
         let is_hurried = used.is_some() || !self.is_trimmed;
         let interval = if is_hurried { interval.min(SHORT_INTERVAL) } else { interval };
@@ -152,8 +153,8 @@ pub async fn run(context: Arc<Context>) {
     }
 }
 
-/// Trims the volume's next range. With `interval`, begins a pass if one is due. Returns whether more
-/// ranges follow.
+/// Trims the volume's next range. With `interval`, begins a pass if one is due. Returns whether
+/// more ranges follow.
 async fn take_turn(
     context: Arc<Context>,
     handle: VolumeHandle,

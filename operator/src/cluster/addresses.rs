@@ -1,5 +1,5 @@
-//! One Service with a stable IP address for each MDS, so that servers, agents and the CSI controller
-//! find them while cluster DNS is down.
+//! One Service with a stable IP address for each MDS, so that servers, agents and the CSI
+//! controller find them while cluster DNS is down.
 //!
 //! These Services have no owner, and the first is a second owner of the cluster's other objects.
 //! The garbage collector therefore keeps those during a foreground deletion of the CurveCluster,

@@ -1,4 +1,5 @@
-//! Which pods of a lost node are evicted, and the marks that Kubernetes' own eviction leaves on them.
+//! Which pods of a lost node are evicted, and the marks that Kubernetes' own eviction leaves on
+//! them.
 
 use std::time::Duration;
 

@@ -188,7 +188,9 @@ fn a_disk_that_was_dead_before_the_spec_changed_does_not_stop_the_rollout() {
 #[test]
 fn a_server_that_never_starts_is_replaced_unless_the_new_spec_is_suspect() {
     let mut pods = pods("old");
-    let starting = json!({"type": "ContainersReady", "status": "False", "lastTransitionTime": Time(at(LATER))});
+    let starting = json!({
+        "type": "ContainersReady", "status": "False", "lastTransitionTime": Time(at(LATER)),
+    });
     pods[4].status = serde_json::from_value(json!({"conditions": [starting]})).expect("a status");
     let step = |pods: &[Pod], seconds| plan(&sets(), pods, &Ok(engine()), at(LATER + seconds));
     assert_eq!(reason(step(&pods, 59)), "demo-default-1 is not ready");

@@ -32,7 +32,9 @@ async fn with_unready_node(silent_seconds: u64) -> Harness {
         add_claim(&harness, name, driver);
         let volume = json!({"name": "data", "persistentVolumeClaim": {"claimName": name}});
         let spec = json!({"nodeName": node, "containers": [], "volumes": [volume]});
-        let owner = json!({"apiVersion": "batch/v1", "kind": "Job", "name": name, "uid": name, "controller": true});
+        let owner = json!({
+            "apiVersion": "batch/v1", "kind": "Job", "name": name, "uid": name, "controller": true,
+        });
         let metadata = json!({"name": name, "namespace": "app", "ownerReferences": [owner]});
         let pod = json!({"kind": "Pod", "metadata": metadata, "spec": spec});
         harness.server.put(&format!("/api/v1/namespaces/app/pods/{name}"), pod);

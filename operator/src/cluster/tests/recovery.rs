@@ -105,7 +105,8 @@ async fn nodes_that_are_still_starting_are_not_taken_for_empty() {
     harness.leave_data("node4", &["mds-0", "default-0"]);
     let set_ready = |status: &str| {
         harness.edit("/api/v1/nodes/node4", |node| {
-            node["spec"] = json!({"taints": [{"key": "node.cilium.io/agent-not-ready", "effect": "NoSchedule"}]});
+            let taint = json!({"key": "node.cilium.io/agent-not-ready", "effect": "NoSchedule"});
+            node["spec"] = json!({"taints": [taint]});
             node["status"]["conditions"][0]["status"] = json!(status);
         });
     };

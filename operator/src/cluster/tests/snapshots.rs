@@ -10,7 +10,9 @@ const SNAPSHOTS: &str = "/apis/snapshot.storage.k8s.io/v1/namespaces/app/volumes
 async fn a_schedule_deletes_an_old_snapshot_only_once_a_new_one_is_ready() {
     let harness = Harness::running().await;
     let spec = json!({"cluster": "demo", "selector": {}, "schedule": "@yearly", "keep": 1});
-    let metadata = json!({"name": "yearly", "namespace": "curve", "creationTimestamp": "2020-06-01T00:00:00Z"});
+    let metadata = json!({
+        "name": "yearly", "namespace": "curve", "creationTimestamp": "2020-06-01T00:00:00Z",
+    });
     harness.server.put(SCHEDULE, json!({"metadata": metadata, "spec": spec}));
     let run = async || {
         let schedule = serde_json::from_value(harness.server.get(SCHEDULE).expect("there"));
