@@ -137,8 +137,8 @@ agent:
   # How volumes become block devices: nbd, fuse-loop, or auto for nbd on nodes that can load the
   # module. Attached volumes keep their transport.
   transport: auto
-  # OnDelete or RollingUpdate. A rolling update follows that of the servers. It waits at a node whose
-  # volumes or mounts would not survive an agent restart, until you drain that node.
+  # OnDelete or RollingUpdate. With RollingUpdate, the operator replaces the agents after the servers.
+  # It skips a node whose volumes or mounts would not survive an agent restart, until you drain it.
   updateStrategy: OnDelete
   # Node-local disk cache for reads from file systems stored in S3, for example
   # {hostPath: /mnt/cache, size: 100Gi, writeRate: 200Mi}. writeRate is an optional limit in bytes

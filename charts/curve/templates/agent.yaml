@@ -1,7 +1,6 @@
 {{- $scope := dict "root" . "component" "agent" "values" .Values.agent }}
 {{- $plugin := printf "%s/plugins/block.csi.curve.io" .Values.csi.kubeletDir }}
 {{- $transport := .Values.agent.transport | default "auto" }}
-{{- $rolls := eq (.Values.agent.updateStrategy | default "OnDelete") "RollingUpdate" }}
 # The operator grants this account access to the nodes' connection Secrets, by name.
 apiVersion: v1
 kind: ServiceAccount
@@ -15,26 +14,21 @@ metadata:
   namespace: {{ .Release.Namespace }}
   labels:
     {{- include "curve.labels" $scope | nindent 4 }}
+  annotations:
+    curve.io/update-strategy: {{ .Values.agent.updateStrategy | default "OnDelete" }}
 spec:
   selector:
     matchLabels:
       {{- include "curve.selector" $scope | nindent 6 }}
-  {{- if $rolls }}
-  # The new pod waits beside the old one, and is ready only if it can take over without IO errors.
-  updateStrategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 1, maxUnavailable: 0}}
-  {{- else }}
+  # Kubernetes would replace an agent whose volumes do not survive. The operator does rolling updates
+  # instead. Its check uses the argument --state-dir, and the volumes plugin and socket.
   updateStrategy: {type: OnDelete}
-  {{- end }}
   template:
     metadata:
       {{- include "curve.podMetadata" $scope | nindent 6 }}
     spec:
       serviceAccountName: curve-agent
       priorityClassName: {{ include "curve.priorityClass" (dict "root" . "key" "node") }}
-      {{- if $rolls }}
-      # The operator opens this gate when it is the pod's turn.
-      readinessGates: [{conditionType: curve.io/rollout}]
-      {{- end }}
       terminationGracePeriodSeconds: 60
       {{- include "curve.pullSecrets" . | nindent 6 }}
       containers:
@@ -71,7 +65,7 @@ spec:
         ports:
         - {name: metrics, containerPort: 7309}
         {{- /* The startup probe never gives up: a restart would only delay resuming the volumes. */}}
-        {{- $health := list "/usr/bin/curve" "health" "agent" "--replaceable" (printf "%s/agent" $plugin) "--socket" "/run/curve/agent.sock" }}
+        {{- $health := list "/usr/bin/curve" "health" "agent" "--socket" "/run/curve/agent.sock" }}
         {{- include "curve.probes" (dict "command" $health "startupAttempts" 2147483647) | nindent 8 }}
         # Privileged: loads the NBD module, and creates block devices and FUSE mounts on the node.
         securityContext:

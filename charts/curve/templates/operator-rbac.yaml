@@ -41,7 +41,7 @@ rules:
   verbs: [get, create, patch, delete]
 - apiGroups: [""]
   resources: [pods]
-  # delete: servers whose storage is discarded, and the pods of a lost node.
+  # delete: servers whose storage is discarded, outdated agents, and the pods of a lost node.
   # patch: sets the zone annotation.
   verbs: [list, patch, delete]
 # A rolling update goes through eviction, so that it respects disruption budgets.
@@ -120,13 +120,16 @@ rules:
 - apiGroups: [rbac.authorization.k8s.io]
   resources: [roles, rolebindings]
   verbs: [get, list, create, patch, delete]
-# The readiness gate of the agents.
+# The rolling update of the agents, and the pods that check whether an agent can be replaced.
 - apiGroups: [apps]
   resources: [daemonsets]
   verbs: [list, watch]
+- apiGroups: [apps]
+  resources: [controllerrevisions]
+  verbs: [list]
 - apiGroups: [""]
   resources: [pods]
-  verbs: [watch]
+  verbs: [watch, create]
 - apiGroups: [""]
   resources: [pods/status]
   verbs: [patch]
