@@ -140,6 +140,9 @@ agent:
   # OnDelete or RollingUpdate. With RollingUpdate, the operator replaces the agents after the servers.
   # It skips a node whose volumes or mounts would not survive an agent restart, until you drain it.
   updateStrategy: OnDelete
+  # Puts the agents on their nodes' network, where they take port 7309 for metrics. With
+  # `networkPolicies`, it opens the servers' ports 7100 and 7200 to all sources.
+  hostNetwork: false
   # Node-local disk cache for reads from file systems stored in S3, for example
   # {hostPath: /mnt/cache, size: 100Gi, writeRate: 200Mi}. writeRate is an optional limit in bytes
   # per second. The disk must have `size` free: kubelet evicts pods under disk pressure.

@@ -29,6 +29,10 @@ spec:
     spec:
       serviceAccountName: curve-agent
       priorityClassName: {{ include "curve.priorityClass" (dict "root" . "key" "node") }}
+      {{- if .Values.agent.hostNetwork }}
+      hostNetwork: true
+      dnsPolicy: ClusterFirstWithHostNet
+      {{- end }}
       terminationGracePeriodSeconds: 60
       {{- include "curve.pullSecrets" . | nindent 6 }}
       containers:

@@ -42,23 +42,33 @@ spec:
     matchLabels: {{ toJson .match }}
     matchExpressions: [{key: app.kubernetes.io/component, operator: In, values: {{ toJson .components }}}]
   podMetricsEndpoints:
-  - port: metrics
-    scheme: https
+  {{- $monitor := . }}
+  {{- range $isOnHost := ternary (list false true) (list false) (eq .role "chunkserver") }}
+  - scheme: https
+    {{- if not $isOnHost }}
+    port: metrics
+    {{- end }}
     interval: {{ $values.podMonitors.interval | default "30s" }}
     # Keeps `namespace` that of the claim.
     honorLabels: true
     tlsConfig:
-      serverName: {{ .role }}.curve.internal
-      ca: {secret: {name: {{ .secret }}, key: ca.crt}}
-      cert: {secret: {name: {{ .secret }}, key: tls.crt}}
-      keySecret: {name: {{ .secret }}, key: tls.key}
+      serverName: {{ $monitor.role }}.curve.internal
+      ca: {secret: {name: {{ $monitor.secret }}, key: ca.crt}}
+      cert: {secret: {name: {{ $monitor.secret }}, key: tls.crt}}
+      keySecret: {name: {{ $monitor.secret }}, key: tls.key}
     relabelings:
+    {{- if $isOnHost }}
+    # A server on the host network chooses its port, which the operator copies to this annotation.
+    - {action: keep, sourceLabels: [__meta_kubernetes_pod_annotation_curve_io_metrics_address], regex: .+}
+    - {action: replace, sourceLabels: [__meta_kubernetes_pod_annotation_curve_io_metrics_address], targetLabel: __address__}
+    {{- end }}
     - {action: replace, sourceLabels: [__meta_kubernetes_pod_name], targetLabel: instance}
     - {action: replace, sourceLabels: [__meta_kubernetes_pod_node_name], targetLabel: node}
     - {action: replace, sourceLabels: [__meta_kubernetes_pod_label_app_kubernetes_io_component], targetLabel: curve_component}
-    {{- with .cluster }}
+    {{- with $monitor.cluster }}
     - {action: replace, replacement: {{ quote . }}, targetLabel: curve_cluster}
     {{- end }}
+  {{- end }}
 {{- end }}
 {{- end }}
 {{- if ($values.rules).enabled }}

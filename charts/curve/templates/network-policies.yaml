@@ -6,6 +6,7 @@
 {{- if $cluster.create }}
 {{- $namespaces = append $namespaces $cluster.namespace }}
 {{- end }}
+{{- $hasHostClients := or .Values.agent.hostNetwork (and $cluster.create (eq (($cluster.spec.network).provider | default "") "host")) }}
 {{- $labels := include "curve.labels" (dict "root" . "component" "network") }}
 {{- range append $namespaces .Release.Namespace | uniq }}
 ---
@@ -45,6 +46,10 @@ spec:
     - {{ toJson . }}
     {{- end }}
     ports: [{port: 7100}, {port: 7200}]
+  {{- if $hasHostClients }}
+  # No selector matches a pod on the host network, and its source address depends on the network plugin.
+  - ports: [{port: 7100}, {port: 7200}]
+  {{- end }}
   - from:
     - podSelector: {matchLabels: {app.kubernetes.io/name: curve, app.kubernetes.io/component: mds}}
     ports: [{port: 7101}]
