@@ -6,6 +6,8 @@
 pub mod arch;
 pub mod archive;
 pub mod catalog;
+pub mod clients;
 pub mod debian_root;
 pub mod glibc;
 pub mod registry;
+pub mod snapshot_metadata;

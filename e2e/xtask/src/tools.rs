@@ -33,10 +33,15 @@ pub struct Module {
     binaries: &'static [&'static str],
 }
 
-/// The module with Kubernetes' end-to-end tests. It is built only on request, since that takes 8
-/// CPU minutes.
+/// The module with Kubernetes' end-to-end tests.
 pub const STORAGE_SUITE: &str = "storage-suite";
 const STORAGE_SUITE_PACKAGE: &str = "k8s.io/kubernetes/test/e2e";
+pub const CLOUDNATIVE_PG: &str = "cloudnative-pg";
+pub const SNAPSHOT_METADATA: &str = "snapshot-metadata";
+pub const VELERO: &str = "velero";
+
+/// Only long tests need these modules, and each takes minutes to build, so they must be named.
+const ON_REQUEST: &[&str] = &[STORAGE_SUITE, CLOUDNATIVE_PG, SNAPSHOT_METADATA, VELERO];
 
 const KUBERNETES_VERSION_FLAGS: &str = "-X k8s.io/component-base/version.gitVersion=v1.36.3 \
      -X k8s.io/component-base/version.gitMajor=1 -X k8s.io/component-base/version.gitMinor=36";
@@ -146,6 +151,30 @@ pub const MODULES: &[Module] = &[
         target: "tool",
         binaries: &["ginkgo", "agnhost", "e2e.test"],
     },
+    Module {
+        name: SNAPSHOT_METADATA,
+        cgo: false,
+        tags: "",
+        ldflags: "",
+        target: "tool",
+        binaries: &["csi-snapshot-metadata", "snapshot-metadata"],
+    },
+    Module {
+        name: VELERO,
+        cgo: false,
+        tags: "",
+        ldflags: "",
+        target: "tool",
+        binaries: &["velero", "velero-plugin-for-aws", "cp-plugin"],
+    },
+    Module {
+        name: CLOUDNATIVE_PG,
+        cgo: false,
+        tags: "",
+        ldflags: "",
+        target: "tool",
+        binaries: &["manager"],
+    },
 ];
 
 /// The modules that run the cluster itself. The others are for deployment and tests.
@@ -166,7 +195,7 @@ impl Tools {
     /// Builds what the cache does not have. With `only`, just these modules.
     pub fn ensure(paths: &Paths, step: &mut Step, only: &[&str]) -> Result<Tools> {
         let wanted = MODULES.iter().filter(|module| match only {
-            [] => module.name != STORAGE_SUITE,
+            [] => !ON_REQUEST.contains(&module.name),
             names => names.contains(&module.name),
         });
         let mut dirs = BTreeMap::new();
