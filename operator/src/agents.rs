@@ -1,97 +1,112 @@
-//! Paces the rolling update of the agents. The DaemonSet starts a new pod beside the old one, and
-//! deletes the old one once the new one is ready. The operator owns a readiness gate of these pods,
-//! and opens it when all servers are updated and the agents that were updated earlier still run.
+//! The rolling update of the agents. Their DaemonSet is always `OnDelete`, because Kubernetes would
+//! replace an unready pod whether or not its volumes survive. If the DaemonSet asks for it, the
+//! operator deletes outdated agents instead, one at a time, each after a check on its node.
+//!
+//! `plan` decides and `check` builds the pod that checks. Both are pure. All state is in the pods.
+
+mod check;
+mod plan;
 
 use std::time::Duration;
 
-use k8s_openapi::api::apps::v1::{DaemonSet, StatefulSet};
-use k8s_openapi::api::core::v1::{Pod, PodCondition, PodSpec};
-use k8s_openapi::jiff::{SignedDuration, Timestamp};
-use kube::api::{ListParams, Patch, PatchParams};
+use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, StatefulSet};
+use k8s_openapi::api::core::v1::{Node, Pod, PodSpec};
+use k8s_openapi::jiff::Timestamp;
+use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams, Preconditions};
 use kube::runtime::controller::Action;
 use kube::{Api, Resource, ResourceExt};
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::cluster::dereference::node_of;
+use self::plan::{CONDITION, Cause, LABEL_REVISION, Observed, Step};
 use crate::cluster::inventory::{pod_template, replicas};
 use crate::cluster::names::ClusterKey;
 use crate::cluster::status::Notice;
 use crate::cluster::{rollout, validate};
+use crate::condition::whole_seconds;
 use crate::context::Context;
 use crate::crd::CurveCluster;
 use crate::not_ready::{NotReady, at};
 
 pub const SELECTOR: &str = "app.kubernetes.io/name=curve,app.kubernetes.io/component=agent";
-const GATE: &str = "curve.io/rollout";
-const REQUEUE_INTERVAL: Duration = Duration::from_secs(3);
+/// On the DaemonSet: the chart's value `agent.updateStrategy`.
+const ANNOTATION_STRATEGY: &str = "curve.io/update-strategy";
+/// How often a running check is read. It keeps its node from staging volumes.
+const CHECK_POLL: Duration = Duration::from_secs(1);
+/// How often the servers, nodes and timers are read while agents are outdated.
+const POLL: Duration = Duration::from_secs(5);
+
+/// Whether the operator replaces the outdated pods of this DaemonSet.
+pub fn is_rolled(set: &DaemonSet) -> bool {
+    set.annotations().get(ANNOTATION_STRATEGY).is_some_and(|value| value == "RollingUpdate")
+}
 
 pub async fn reconcile(set: &DaemonSet, context: &Context) -> Result<Action, NotReady> {
+    // Until then, the newest revision may be that of the previous template.
+    let observed_generation = set.status.as_ref().and_then(|status| status.observed_generation);
+    if observed_generation != set.metadata.generation {
+        return Ok(Action::await_change());
+    }
+    let Some(revision) = newest_revision(set, context).await? else {
+        return Ok(Action::requeue(POLL));
+    };
     let api = Api::<Pod>::namespaced(context.client.clone(), &context.settings.namespace);
-    let pods =
-        api.list(&ListParams::default().labels(SELECTOR)).await.map_err(at("list agents"))?.items;
-    let mut action = Action::await_change();
-    for pod in pods.iter().filter(|pod| is_held(pod)) {
-        let reason = match is_beside_another(pod, &pods) {
-            true => servers_first(set, context).await?.or_else(|| {
-                agents_first(pod, &pods, context.settings.rollout_settle, Timestamp::now())
-            }),
-            false => None,
-        };
-        if let Some(reason) = &reason {
-            action = Action::requeue(REQUEUE_INTERVAL);
-            if gate(pod).is_some_and(|gate| gate.message.as_ref() == Some(reason)) {
-                continue;
-            }
-            context
-                .publish(
-                    &pod.object_ref(&()),
-                    "Reconcile",
-                    &[Notice::normal("UpdateWaiting", reason)],
-                )
-                .await;
-        }
-        let status = if reason.is_some() { "False" } else { "True" };
-        let condition =
-            json!({"type": GATE, "status": status, "message": reason.unwrap_or_default()});
-        let patch = Patch::Strategic(json!({"status": {"conditions": [condition]}}));
-        let patched = api.patch_status(&pod.name_any(), &PatchParams::default(), &patch).await;
-        patched.map_err(at("set the readiness gate of an agent"))?;
+    let list = async |labels| api.list(&ListParams::default().labels(labels)).await;
+    let mut observed = Observed {
+        set,
+        revision,
+        agents: list(SELECTOR).await.map_err(at("list the agents"))?.items,
+        checks: list(check::SELECTOR).await.map_err(at("list the checks of agents"))?.items,
+        nodes: Default::default(),
+        has_own_image: image(set.spec.as_ref().and_then(|spec| spec.template.spec.as_ref()))
+            .is_some_and(|image| image == context.settings.image),
+        outdated_cluster: None,
+        settle: context.settings.rollout_settle,
+        now: Timestamp::now(),
+    };
+    let is_updating = observed.agents.iter().any(|agent| observed.is_due_for_update(agent));
+    if is_updating {
+        let nodes = Api::<Node>::all(context.client.clone()).list(&ListParams::default()).await;
+        let nodes = nodes.map_err(at("list Nodes"))?.into_iter();
+        observed.nodes = nodes.map(|node| (node.name_any(), node)).collect();
+        observed.outdated_cluster = outdated_cluster(context).await?;
     }
-    Ok(action)
+    let mut is_checking = !observed.checks.is_empty();
+    for step in observed.plan() {
+        is_checking |= matches!(step, Step::Check(_));
+        apply(step, set, &api, context).await?;
+    }
+    Ok(match (is_updating, is_checking) {
+        (true, true) => Action::requeue(CHECK_POLL),
+        (true, false) => Action::requeue(POLL),
+        (false, _) => Action::await_change(),
+    })
 }
 
-fn gate(pod: &Pod) -> Option<&PodCondition> {
-    pod.status.as_ref()?.conditions.as_ref()?.iter().find(|condition| condition.type_ == GATE)
+/// The hash with which the DaemonSet controller labels the pods of the current template.
+async fn newest_revision(set: &DaemonSet, context: &Context) -> Result<Option<String>, NotReady> {
+    let namespace = &context.settings.namespace;
+    let api = Api::<ControllerRevision>::namespaced(context.client.clone(), namespace);
+    let revisions = api.list(&ListParams::default().labels(SELECTOR)).await;
+    let revisions = revisions.map_err(at("list the revisions of the agents"))?.into_iter();
+    let is_own = |revision: &ControllerRevision| {
+        revision.owner_references().iter().any(|owner| Some(&owner.uid) == set.meta().uid.as_ref())
+    };
+    let newest = revisions.filter(is_own).max_by_key(|revision| revision.revision);
+    Ok(newest.and_then(|revision| revision.labels().get(LABEL_REVISION).cloned()))
 }
 
-fn is_held(pod: &Pod) -> bool {
-    let mut gates = pod.spec.iter().flat_map(|spec| spec.readiness_gates.iter().flatten());
-    gates.any(|gate| gate.condition_type == GATE)
-        && node_of(pod).is_some()
-        && pod.metadata.deletion_timestamp.is_none()
-        && gate(pod).is_none_or(|gate| gate.status != "True")
+fn image(pod: Option<&PodSpec>) -> Option<String> {
+    pod?.containers.first()?.image.clone()
 }
 
-fn is_beside_another(pod: &Pod, pods: &[Pod]) -> bool {
-    pods.iter()
-        .any(|other| other.metadata.name != pod.metadata.name && node_of(other) == node_of(pod))
-}
-
-/// Compares templates, because a cluster's status may predate the upgrade.
-async fn servers_first(agents: &DaemonSet, context: &Context) -> Result<Option<String>, NotReady> {
-    let image = |pod: Option<&PodSpec>| pod?.containers.first()?.image.clone();
+/// A cluster whose servers are not updated yet. Compares templates, because a cluster's status may
+/// predate the upgrade.
+async fn outdated_cluster(context: &Context) -> Result<Option<ClusterKey>, NotReady> {
     let (client, own) = (&context.client, &context.settings.image);
-    if image(agents.spec.as_ref().and_then(|spec| spec.template.spec.as_ref())).as_ref()
-        != Some(own)
-    {
-        return Ok(Some("the operator is updated first, to the same image".into()));
-    }
     let clusters = Api::<CurveCluster>::all(client.clone()).list(&ListParams::default()).await;
     for cluster in clusters.map_err(at("list CurveClusters"))? {
-        let (key, wanted) = (
-            ClusterKey::of(&cluster),
-            validate::validate(&cluster, own).ok().map(|valid| valid.image),
-        );
+        let key = ClusterKey::of(&cluster);
+        let wanted = validate::validate(&cluster, own).ok().map(|valid| valid.image);
         let sets = Api::<StatefulSet>::namespaced(client.clone(), &key.namespace);
         let sets = sets.list(&ListParams::default().labels(&key.selector())).await;
         let is_updated = |set: &StatefulSet| {
@@ -102,36 +117,85 @@ async fn servers_first(agents: &DaemonSet, context: &Context) -> Result<Option<S
                 && updated.unsigned_abs() >= replicas(set)
         };
         if !sets.map_err(at("list StatefulSets"))?.iter().all(is_updated) {
-            return Ok(Some(format!("the servers of CurveCluster {key} are updated first")));
+            return Ok(Some(key));
         }
     }
     Ok(None)
 }
 
-/// `pod` was created when the previous node's old agent was deleted, so its age is about the time
-/// that the last updated agent has run alone.
-fn agents_first(pod: &Pod, pods: &[Pod], settle: SignedDuration, now: Timestamp) -> Option<String> {
-    let revision = |pod: &Pod| pod.labels().get("controller-revision-hash").cloned();
-    let is_steady = |other: &Pod| {
-        let mut containers =
-            other.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
-        containers.all(|container| {
-            let started = container
-                .state
-                .as_ref()
-                .and_then(|state| state.running.as_ref()?.started_at.as_ref());
-            container.ready
-                && started.is_some_and(|started| now.duration_since(started.0) >= settle)
-        })
-    };
-    let mut updated =
-        pods.iter().filter(|other| revision(other) == revision(pod) && !is_held(other));
-    if let Some(other) = updated.find(|other| !is_steady(other)) {
-        return Some(format!(
-            "{} is updated, but is not ready or has just started",
-            other.name_any()
-        ));
+async fn apply(
+    step: Step<'_>,
+    set: &DaemonSet,
+    api: &Api<Pod>,
+    context: &Context,
+) -> Result<(), NotReady> {
+    match step {
+        Step::Check(agent) => {
+            match api.create(&PostParams::default(), &check::build(set, agent)?).await {
+                // An admission policy or a quota refuses the pod.
+                Err(kube::Error::Api(status)) if [400, 403, 422].contains(&status.code) => {
+                    let message = format!("the check cannot be created: {}", status.message);
+                    report(agent, Cause::Refused, &message, api, context).await
+                }
+                created => created.map(drop).map_err(at("create the check of an agent")),
+            }
+        }
+        Step::Discard(check) => delete(check, api).await.map_err(at("delete a check")),
+        Step::Replace(agent) => {
+            delete(agent, api).await.map_err(at("delete an outdated agent"))?;
+            let notice = Notice::normal("Updating", format!("replacing {}", agent.name_any()));
+            context.publish(&set.object_ref(&()), "Reconcile", &[notice]).await;
+            Ok(())
+        }
+        Step::Report(agent, cause, message) => report(agent, cause, &message, api, context).await,
+        Step::Clear(agent) => {
+            patch_condition(agent, json!({"type": CONDITION, "$patch": "delete"}), api).await
+        }
     }
-    let is_young = pod.creation_timestamp().is_some_and(|made| now.duration_since(made.0) < settle);
-    is_young.then(|| "the previous update has not settled yet".to_owned())
+}
+
+async fn delete(pod: &Pod, api: &Api<Pod>) -> Result<(), kube::Error> {
+    // A pod without a node is deleted unchecked, so it must not have been scheduled since.
+    let is_unscheduled = crate::cluster::dereference::node_of(pod).is_none();
+    let resource_version = pod.resource_version().filter(|_| is_unscheduled);
+    let only = Preconditions { uid: pod.uid(), resource_version };
+    match api.delete(&pod.name_any(), &DeleteParams::default().preconditions(only)).await {
+        Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
+        deleted => deleted.map(drop),
+    }
+}
+
+/// Records why `agent` waits in its condition, and in an event if that is news.
+async fn report(
+    agent: &Pod,
+    cause: Cause,
+    message: &str,
+    api: &Api<Pod>,
+    context: &Context,
+) -> Result<(), NotReady> {
+    let (old, now) = (plan::condition(agent, cause), whole_seconds(Timestamp::now()));
+    let since = old.and_then(|old| old.last_transition_time.as_ref()).map_or(now, |time| time.0);
+    let condition = json!({
+        "type": CONDITION,
+        "status": "False",
+        "reason": cause.as_str(),
+        "message": message,
+        "lastProbeTime": now.to_string(),
+        "lastTransitionTime": since.to_string(),
+    });
+    patch_condition(agent, condition, api).await?;
+    if old.is_none_or(|old| old.message.as_deref() != Some(message)) {
+        let warning = cause == Cause::Refused;
+        let notice = Notice { warning, reason: "UpdateWaiting", message: message.to_owned() };
+        context.publish(&agent.object_ref(&()), "Reconcile", &[notice]).await;
+    }
+    Ok(())
+}
+
+async fn patch_condition(agent: &Pod, condition: Value, api: &Api<Pod>) -> Result<(), NotReady> {
+    let patch = Patch::Strategic(json!({"status": {"conditions": [condition]}}));
+    match api.patch_status(&agent.name_any(), &PatchParams::default(), &patch).await {
+        Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
+        patched => patched.map(drop).map_err(at("set the condition of an agent")),
+    }
 }

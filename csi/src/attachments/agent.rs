@@ -6,6 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use curve_wire::proto;
 use curve_wire::proto::agent_client::AgentClient;
+use curve_wire::staging_lock::StagingLock;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
@@ -16,6 +17,8 @@ use crate::handle::{ClusterName, VolumeHandle};
 /// Longer than the agent needs to open a session, fence an older one and set up a device.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long an attach or mount waits while the agent is being checked or replaced.
+const REPLACEMENT_PATIENCE: Duration = Duration::from_secs(20);
 
 /// Client of the agent of this node.
 pub struct Agent {
@@ -33,6 +36,12 @@ impl Agent {
             socket,
         );
         Self { client: AgentClient::new(channel), socket: socket.to_owned() }
+    }
+
+    /// An agent that was found safe to replace must get no new device or mount.
+    async fn lock_for_staging(&self) -> Result<StagingLock, AttachError> {
+        let lock = StagingLock::for_staging(&self.socket, REPLACEMENT_PATIENCE).await;
+        lock.map_err(|error| self.error(&Status::unavailable(curve_wire::with_causes(&error))))
     }
 
     fn error(&self, status: &Status) -> AttachError {
@@ -74,6 +83,7 @@ impl AttachService for Agent {
             shared: sharing.shared,
             io_deadline_secs: io_deadline.map_or(0, |deadline| deadline.as_secs()),
         };
+        let _lock = self.lock_for_staging().await?;
         let response = self.client.clone().attach_block(request).await;
         let response = response.map_err(|status| self.error(&status))?.into_inner();
         let device = response.device.into();
@@ -148,6 +158,7 @@ impl AttachService for Agent {
             directory: directory.to_owned(),
             options: options.to_vec(),
         };
+        let _lock = self.lock_for_staging().await?;
         let response = self.client.clone().mount_files(request).await;
         Ok(response.map_err(|status| self.error(&status))?.into_inner().path.into())
     }
@@ -156,5 +167,39 @@ impl AttachService for Agent {
         let request = proto::UnmountFilesRequest { volume_handle: volume.to_owned() };
         let response = self.client.clone().unmount_files(request).await;
         response.map(|_| ()).map_err(|status| self.error(&status))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn nothing_is_staged_while_the_agent_is_reserved_for_its_replacement() {
+        let dir = tempfile::tempdir().expect("directory");
+        let socket = dir.path().join("agent.sock");
+        let (agent, cluster) = (Agent::new(&socket), "curve/demo".parse().expect("a name"));
+        let reserve = || StagingLock::for_replacing(&socket, Duration::ZERO);
+        let staging = agent.lock_for_staging().await.expect("free");
+        reserve().await.expect_err("a volume is being staged");
+        drop(staging);
+
+        let _reserved = reserve().await.expect("free again");
+        let files = FileMount {
+            volume: "volume",
+            cluster: &cluster,
+            file_system: "shared",
+            directory: "/",
+            options: &[],
+        };
+        let id = "00000000-0000-4000-8000-000000000001";
+        let handle = format!("1/{id}/{id}").parse().expect("a handle");
+        let sharing = Sharing { read_only: false, shared: false };
+        let mounted = agent.mount(files).await.map(drop);
+        let attached = agent.attach(&cluster, handle, sharing, None).await.map(drop);
+        for result in [mounted, attached] {
+            let is_held = |text: &str| text.contains("the agent is being replaced");
+            assert!(matches!(result, Err(AttachError::Unavailable(text)) if is_held(&text)));
+        }
     }
 }

@@ -56,38 +56,3 @@ fn all_engine_processes_killed_at_once_lose_nothing() -> Result<()> {
     engine::wait_healthy(RECOVERED)?;
     Ok(())
 }
-
-#[test]
-#[ignore = "long: the virtual machine's test covers the check itself"]
-fn agents_replaced_by_a_rolling_update_wait_where_volumes_would_fail() -> Result<()> {
-    let namespace = Namespace::create("chaos-roll")?;
-    let ns = &namespace.0;
-    workload::start(ns, "user", "Filesystem", "64Mi")?;
-    let sum = workload::write_random(ns, "user", "/data/x", 4)?;
-    let system = |args: &str| {
-        kubectl::run(&format!("-n curve-system {args}").split(' ').collect::<Vec<_>>())
-    };
-    let place_holders = |selector: serde_json::Value| {
-        let patch = serde_json::json!({"spec": {"template": {"spec": {"nodeSelector": {"nowhere": selector}}}}});
-        system(&format!("patch daemonset/curve-holder -p {patch}"))
-    };
-
-    place_holders("true".into())?;
-    let blocked = (|| {
-        system("wait --for=delete pod -l app.kubernetes.io/component=holder")?;
-        system("rollout restart daemonset/curve-agent")?;
-        kubectl::wait_words(
-            &["-n", "curve-system", "get", "events"],
-            &["drain this node"],
-            RECOVERED,
-        )?;
-        ensure!(system("rollout status daemonset/curve-agent --timeout=15s").is_err());
-        Ok(())
-    })();
-    place_holders(serde_json::Value::Null)?;
-    blocked?;
-    system("rollout status daemonset/curve-agent --timeout=3m")?;
-    kubectl::wait_ready("curve-system", "curve-agent", RECOVERED)?;
-    ensure!(workload::sum_of(ns, "user", "/data/x", 4)? == sum);
-    Ok(())
-}

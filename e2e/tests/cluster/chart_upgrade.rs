@@ -1,20 +1,23 @@
 //! `helm upgrade` and `helm rollback` of the installed release, on a real API server. Each test
 //! ends with a rollback to the revision that it found.
 
+use std::collections::BTreeMap;
 use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use curve_e2e::kubectl::{self, Namespace};
-use curve_e2e::workload;
+use curve_e2e::{verifier, wait, workload};
 use serde_json::Value;
-use xtask::deploy::RELEASE_NAMESPACE;
+use xtask::deploy::{RELEASE_NAMESPACE, check_rolled_out};
 use xtask::paths::Paths;
 
 const SOON: Duration = Duration::from_secs(120);
+const ROLLED: Duration = Duration::from_secs(300);
+const AGENTS: &str = "app.kubernetes.io/component=agent";
 const CLASS: &str = "storageclass/curve-block";
 
-fn helm(args: &[&str]) -> Result<String> {
+pub fn helm(args: &[&str]) -> Result<String> {
     let mut helm = Command::new("helm");
     let output = helm.args(args).args(["-n", RELEASE_NAMESPACE]).output().context("run helm")?;
     let errors = String::from_utf8_lossy(&output.stderr);
@@ -22,13 +25,13 @@ fn helm(args: &[&str]) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-fn upgrade(values: &[&str]) -> Result<()> {
+pub fn upgrade(values: &[&str]) -> Result<()> {
     let chart = Paths::from_env()?.repo.join("charts/curve");
     let chart = chart.to_str().context("the chart's path is not UTF-8")?;
     helm(&[&["upgrade", "curve", chart, "--reuse-values"], values].concat()).map(drop)
 }
 
-fn revision() -> Result<String> {
+pub fn revision() -> Result<String> {
     let metadata: Value =
         serde_json::from_str(&helm(&["get", "metadata", "curve", "-o", "json"])?)?;
     Ok(metadata["revision"].as_u64().context("a release without a revision")?.to_string())
@@ -89,5 +92,91 @@ fn a_created_cluster_takes_no_class_from_another_and_survives_a_rollback() -> Re
         ensure!(deleted.is_empty(), "the rollback deleted {object}");
     }
     kubectl::run(&["-n", ns, "delete", "curveclusters,curvepools", "--all", "--timeout=2m"])?;
+    Ok(())
+}
+
+/// Runs kubectl in the release's namespace. No argument may contain a space.
+fn system(args: &str) -> Result<String> {
+    kubectl::run(&Vec::from_iter(["-n", RELEASE_NAMESPACE].into_iter().chain(args.split(' '))))
+}
+
+/// The names of the agents' pods, by node.
+fn agents() -> Result<BTreeMap<String, String>> {
+    let pods = kubectl::pods(RELEASE_NAMESPACE, &["-l", AGENTS])?;
+    Ok(pods.into_iter().map(|pod| (pod.node, pod.name)).collect())
+}
+
+/// The nodes whose agent is still that of `before`.
+fn kept_since(before: &BTreeMap<String, String>) -> Result<Vec<String>> {
+    let kept = agents()?.into_iter().filter(|(node, pod)| before.get(node) == Some(pod));
+    Ok(kept.map(|(node, _)| node).collect())
+}
+
+fn wait_for_agents() -> Result<()> {
+    wait::until("the agents to be updated", ROLLED, || {
+        let set = system("get daemonset/curve-agent -o json").map_err(|error| error.to_string())?;
+        check_rolled_out(&serde_json::from_str(&set).map_err(|error| error.to_string())?)
+    })
+}
+
+/// Waits until an agent's condition gives this reason for its waiting.
+fn wait_for_reason(words: &str) -> Result<()> {
+    let path = r#"jsonpath={..conditions[?(@.type=="curve.io/replaceable")].message}"#;
+    kubectl::wait_words(&["-n", RELEASE_NAMESPACE, "get", "pods", "-o", path], &[words], SOON)
+}
+
+#[test]
+#[ignore = "long"]
+fn agents_replaced_by_a_rolling_update_wait_where_volumes_would_fail() -> Result<()> {
+    let namespace = Namespace::create("chart-roll")?;
+    let ns = &namespace.0;
+    workload::claim(ns, "user", "Filesystem", "64Mi")?;
+    workload::pod(ns, "user", "user", "Filesystem", Some("node2"))?;
+    workload::wait_running(ns, "user")?;
+    verifier::start(ns, "user")?;
+    let place_holders = |selector: Value| {
+        let pod = serde_json::json!({"spec": {"nodeSelector": {"nowhere": selector}}});
+        let patch = serde_json::json!({"spec": {"template": pod}});
+        system(&format!("patch daemonset/curve-holder -p {patch}"))
+    };
+
+    let before = agents()?;
+    place_holders("true".into())?;
+    let blocked = (|| {
+        system("wait --for=delete pod -l app.kubernetes.io/component=holder")?;
+        system("rollout restart daemonset/curve-agent")?;
+        wait::until("the other agents to be replaced", ROLLED, || match kept_since(&before) {
+            Ok(kept) if kept == ["node2"] => Ok(()),
+            other => Err(format!("{other:?}")),
+        })?;
+        wait_for_reason("drain this node")?;
+        kubectl::wait_event(RELEASE_NAMESPACE, &before["node2"], &["drain this node"], SOON)
+    })();
+    place_holders(Value::Null)?;
+    blocked?;
+    wait_for_agents()?;
+    verifier::stop(ns, "user")?;
+    workload::delete_pod(ns, "user")
+}
+
+#[test]
+#[ignore = "long"]
+fn agents_replaced_by_broken_ones_stop_at_one_node_which_a_rollback_repairs() -> Result<()> {
+    let (first, before) = (revision()?, agents()?);
+    // The agent panics at its start. The check does not get the agent's environment.
+    let broken = r#"agent.env=[{"name": "TOKIO_WORKER_THREADS", "value": "0"}]"#;
+    let kept = upgrade(&["--set-json", broken]).and_then(|()| {
+        wait_for_reason("is not ready")?;
+        // Long enough for another replacement.
+        std::thread::sleep(Duration::from_secs(25));
+        kept_since(&before)
+    });
+    helm(&["rollback", "curve", &first])?;
+    let kept = kept?;
+    ensure!(kept.len() == before.len() - 1, "of {before:?}, these are left: {kept:?}");
+    wait_for_agents()?;
+    ensure!(kept_since(&before)? == kept, "the rollback replaced a working agent");
+    let conditions = "get pods -o jsonpath={..conditions[*].type}";
+    ensure!(!system(conditions)?.contains("curve.io/replaceable"), "a condition is left");
     Ok(())
 }

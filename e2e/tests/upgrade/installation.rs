@@ -41,6 +41,7 @@ spec: {cluster: demo}
 pub struct Installation {
     pub released: String,
     pub head: String,
+    released_chart: PathBuf,
 }
 
 impl Installation {
@@ -51,8 +52,10 @@ impl Installation {
         let released = deploy::load_images(&cluster, &cluster.tools, &release.programs, step)?.name;
         let head = deploy::load_images(&cluster, &cluster.tools, &binaries()?, step)?.name;
         snapshots::install(&cluster, step)?;
+        let released_chart = release.source.join("charts/curve");
         let mut helm = Command::new("helm");
-        helm.args(["install", "curve"]).arg(release.source.join("charts/curve"));
+        helm.args(["install", "curve"]).arg(&released_chart);
+        helm.args(["--set", "agent.updateStrategy=RollingUpdate"]);
         helm.args(["--namespace", RELEASE_NAMESPACE, "--create-namespace"]);
         helm.args(["--set-string", &format!("image.tag={}", tag(&released)?)]);
         command::output(helm.args(deploy::local_sidecars()))?;
@@ -65,8 +68,25 @@ impl Installation {
             ROLLED,
         )?;
         wait_for_servers(&released)?;
-        Ok(Self { released, head })
+        Ok(Self { released, head, released_chart })
     }
+
+    /// Changes the installed release to `OnDelete`, which gives it another pod template.
+    pub fn stop_rolling_agents(&self, manual: &Manual) -> Result<()> {
+        let mut helm = Command::new("helm");
+        helm.args(["upgrade", "curve"]).arg(&self.released_chart);
+        helm.args(["--namespace", RELEASE_NAMESPACE, "--reuse-values"]);
+        command::output(helm.args(["--set", "agent.updateStrategy=OnDelete"]))?;
+        manual.run(&manual.replace_agents)?;
+        wait_for_agents(&self.released)
+    }
+}
+
+/// Starts a rolling update of the release's agents, and returns while a surge pod waits its turn.
+pub fn start_surge_pod() -> Result<()> {
+    kubectl::run(&["-n", RELEASE_NAMESPACE, "rollout", "restart", "daemonset/curve-agent"])?;
+    let gates = r#"jsonpath={.items[*].status.conditions[?(@.type=="curve.io/rollout")].status}"#;
+    kubectl::wait_words(&["-n", RELEASE_NAMESPACE, "get", "pods", "-o", gates], &["False"], SOON)
 }
 
 fn tag(image: &str) -> Result<&str> {

@@ -1,5 +1,6 @@
 //! Installs the latest release on an empty local cluster, then follows docs/upgrades.md: upgrade,
-//! roll back, upgrade again, raise the feature level. Pods verify their IO throughout.
+//! roll back, upgrade again, raise the feature level. Pods verify their IO throughout. The release
+//! rolls its agents until the second upgrade, which starts from `OnDelete`.
 
 mod clients;
 mod installation;
@@ -28,11 +29,13 @@ fn pods_keep_their_data_through_upgrade_rollback_and_a_raised_level() -> Result<
     ];
     for (step, commands, image) in steps {
         let during = volumes.verify_during(|| {
+            match step {
+                "upgrade" => installation::start_surge_pod()?,
+                "second upgrade" => installation.stop_rolling_agents(&manual)?,
+                _ => {}
+            }
             manual.run(commands)?;
             installation::wait_for_servers(image)?;
-            if image == released {
-                manual.run(&manual.replace_agents)?;
-            }
             installation::wait_for_agents(image)
         });
         pauses.push((step, during?));

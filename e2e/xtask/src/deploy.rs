@@ -248,14 +248,34 @@ pub fn install_chart(
 /// default the agents.
 fn wait_for_rollout(paths: &Paths, api: &Api, step: &mut Step) -> Result<()> {
     let rolls_agents = api.chart_values()?["agent"]["updateStrategy"] == "RollingUpdate";
-    let not_rolled = if rolls_agents { "holder" } else { "holder,agent" };
     let mut rollout = api.command(&api.kubectl);
     rollout
         .args(["rollout", "status", "deployments,daemonsets", "--namespace", RELEASE_NAMESPACE])
-        .args(["--selector", &format!("app.kubernetes.io/component notin ({not_rolled})")])
+        .args(["--selector", "app.kubernetes.io/component notin (holder,agent)"])
         .args(["--timeout", "10m"]);
     let log = paths.cache.join("log/rollout.log");
-    command::logged(&mut rollout, &log, || step.say(pod_summary(api, RELEASE_NAMESPACE)))
+    command::logged(&mut rollout, &log, || step.say(pod_summary(api, RELEASE_NAMESPACE)))?;
+    if !rolls_agents {
+        return Ok(());
+    }
+    wait_until("waiting for the agents", READY_LIMIT, || {
+        step.say(pod_summary(api, RELEASE_NAMESPACE));
+        let set = api.get(&["daemonset/curve-agent", "--namespace", RELEASE_NAMESPACE])?;
+        Ok(check_rolled_out(&set))
+    })
+}
+
+/// Whether all pods of a DaemonSet are updated and ready. `kubectl rollout status` refuses one that
+/// is `OnDelete`.
+pub fn check_rolled_out(set: &Value) -> Result<(), String> {
+    let count = |field: &str| set["status"][field].as_u64().unwrap_or(0);
+    let [desired, updated, ready] =
+        ["desiredNumberScheduled", "updatedNumberScheduled", "numberReady"].map(count);
+    let is_observed = set["status"]["observedGeneration"] == set["metadata"]["generation"];
+    match is_observed && updated == desired && ready == desired {
+        true => Ok(()),
+        false => Err(format!("of {desired} pods, {updated} are updated and {ready} are ready")),
+    }
 }
 
 /// Applies `examples/cluster.yaml` and waits until every cluster is Ready. An existing cluster is

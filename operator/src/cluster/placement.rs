@@ -296,7 +296,7 @@ pub fn is_ready(node: &Node) -> bool {
 
 /// Whether a pod with these tolerations may run on a node with this taint. Ignores the taints that
 /// Kubernetes sets for node conditions, because readiness is checked separately.
-fn is_tolerated(taint: &Taint, tolerations: &[Toleration]) -> bool {
+pub fn is_tolerated(taint: &Taint, tolerations: &[Toleration]) -> bool {
     if taint.effect == "PreferNoSchedule" || taint.key.starts_with("node.kubernetes.io/") {
         return true;
     }

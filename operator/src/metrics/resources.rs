@@ -84,7 +84,6 @@ impl Resources {
 
 /// With `OnDelete`, outdated pods are the administrator's choice.
 fn outdated_pods(set: &DaemonSet) -> Option<u64> {
-    let strategy = set.spec.as_ref()?.update_strategy.as_ref()?.type_.as_deref();
-    let status = set.status.as_ref().filter(|_| strategy == Some("RollingUpdate"))?;
+    let status = set.status.as_ref().filter(|_| crate::agents::is_rolled(set))?;
     (status.desired_number_scheduled - status.updated_number_scheduled.unwrap_or(0)).try_into().ok()
 }

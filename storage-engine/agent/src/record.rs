@@ -17,7 +17,7 @@ use crate::nbd_state::{self, NbdState};
 
 const VOLUMES_DIR: &str = "volumes";
 const FILES_DIR: &str = "files";
-const LOCK_FILE: &str = "lock";
+pub(crate) const LOCK_FILE: &str = "lock";
 const RECORD_FILE: &str = "record.json";
 const MOUNT_DIR: &str = "mount";
 

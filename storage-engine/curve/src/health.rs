@@ -7,6 +7,7 @@ use anyhow::{Context, Result, bail, ensure};
 use curve_wire::pki::Role;
 use curve_wire::proto::mds_peer_client::MdsPeerClient;
 use curve_wire::proto::{DescribeRequest, ListAttachmentsRequest};
+use curve_wire::staging_lock::StagingLock;
 use curve_wire::tls::{self, Certificates, Protocol};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -16,6 +17,12 @@ use crate::{agent, lifetime};
 
 /// Shorter than any probe period.
 const TIMEOUT: Duration = Duration::from_secs(4);
+/// How long `--reserve` waits for attaches and mounts in progress.
+const STAGING_PATIENCE: Duration = Duration::from_secs(10);
+/// A reservation ends after this time, so that a node stages volumes again if the operator fails.
+const RESERVED_FOR: Duration = Duration::from_secs(60);
+/// How long a reservation outlasts its file, for a deletion that was decided at the last moment.
+const RESERVATION_GRACE: Duration = Duration::from_secs(30);
 
 #[derive(clap::Args)]
 #[command(after_help = "Example:
@@ -48,6 +55,9 @@ enum Process {
         /// Metrics address of the chunkserver.
         #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:7209")]
         address: String,
+        /// Read that address from the chunkserver's --address-file.
+        #[arg(long, value_name = "FILE", conflicts_with = "address")]
+        address_file: Option<PathBuf>,
     },
     /// Check that the metaserver responds on its metrics port.
     #[command(after_help = "Example:
@@ -59,6 +69,9 @@ enum Process {
         /// Metrics address of the metaserver.
         #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:7209")]
         address: String,
+        /// Read that address from the metaserver's --address-file.
+        #[arg(long, value_name = "FILE", conflicts_with = "address")]
+        address_file: Option<PathBuf>,
     },
     /// Check that the agent responds, and show its transport and what survives its restart.
     #[command(after_help = "Example:
@@ -75,6 +88,10 @@ struct AgentArgs {
     /// fail unless its volumes and mounts would survive its replacement.
     #[arg(long, value_name = "DIR")]
     replaceable: Option<PathBuf>,
+    /// Check --replaceable without asking the agent, then create FILE and keep the CSI node plugin
+    /// from staging volumes until stopped. The operator uses this before it deletes an agent.
+    #[arg(long, value_name = "FILE", requires = "replaceable", hide = true)]
+    reserve: Option<PathBuf>,
     /// Socket of the holder, for --replaceable.
     #[arg(long, value_name = "PATH", default_value = "/run/curve/holder.sock")]
     holder_socket: PathBuf,
@@ -84,18 +101,28 @@ struct AgentArgs {
 
 pub fn run(args: Args) -> Result<()> {
     lifetime::run_command(async {
+        if let Process::Agent(args) = &args.process
+            && let Some((state_dir, file)) = args.replaceable.as_ref().zip(args.reserve.as_ref())
+        {
+            return reserve(args, state_dir, file).await;
+        }
         let probe = async {
             match &args.process {
                 Process::Mds { tls_dir, address } => mds(tls_dir, address).await,
-                Process::Chunkserver { tls_dir, address }
-                | Process::Metaserver { tls_dir, address } => {
-                    metrics(tls_dir, address, Role::Chunkserver).await
+                Process::Chunkserver { tls_dir, address, address_file }
+                | Process::Metaserver { tls_dir, address, address_file } => {
+                    let chosen = address_file.as_deref().map(read_address).transpose()?;
+                    metrics(tls_dir, chosen.as_ref().unwrap_or(address), Role::Chunkserver).await
                 }
                 Process::Agent(args) => agent(args).await,
             }
         };
         tokio::time::timeout(TIMEOUT, probe).await.context("health check timed out")?
     })
+}
+
+fn read_address(file: &Path) -> Result<String> {
+    std::fs::read_to_string(file).with_context(|| format!("read {}", file.display()))
 }
 
 async fn mds(tls_dir: &Path, address: &str) -> Result<()> {
@@ -108,7 +135,7 @@ async fn mds(tls_dir: &Path, address: &str) -> Result<()> {
 }
 
 async fn agent(args: &AgentArgs) -> Result<()> {
-    let AgentArgs { socket, replaceable, holder_socket, output } = args;
+    let AgentArgs { socket, replaceable, holder_socket, output, reserve: _ } = args;
     let reply = agent::client(socket, TIMEOUT).list_attachments(ListAttachmentsRequest {}).await;
     let reply = reply.with_context(|| format!("query the agent at {}", socket.display()))?;
     let report = reply.into_inner().node;
@@ -129,6 +156,21 @@ async fn agent(args: &AgentArgs) -> Result<()> {
             format!("transport {transport}; on a restart, volumes {volumes} and mounts {mounts}\n")
         },
     )
+}
+
+async fn reserve(args: &AgentArgs, state_dir: &Path, file: &Path) -> Result<()> {
+    let stop = lifetime::stop_signal()?;
+    let _lock = StagingLock::for_replacing(&args.socket, STAGING_PATIENCE).await?;
+    curve_agent::check_replaceable(state_dir, &args.holder_socket).map_err(anyhow::Error::msg)?;
+    std::fs::write(file, "").with_context(|| format!("create {}", file.display()))?;
+    tokio::pin!(stop);
+    let is_stopped = tokio::time::timeout(RESERVED_FOR, &mut stop).await.is_ok();
+    std::fs::remove_file(file).with_context(|| format!("remove {}", file.display()))?;
+    ensure!(
+        is_stopped || tokio::time::timeout(RESERVATION_GRACE, stop).await.is_ok(),
+        "the agent was not replaced within {RESERVED_FOR:?}"
+    );
+    Ok(())
 }
 
 /// Requests /metrics, which a server only serves once it has started.

@@ -20,6 +20,7 @@ pub mod pki;
 pub mod policy;
 mod rates;
 pub mod rpc;
+pub mod staging_lock;
 pub mod telemetry;
 pub mod tls;
 
