@@ -1,5 +1,6 @@
 //! The MDS operations that the controllers use.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -38,6 +39,8 @@ pub enum ApiError {
 #[async_trait]
 pub trait ClusterApi: Send + Sync + 'static {
     async fn status(&self, target: &Target) -> Result<ClusterStatus, ApiError>;
+    /// Opens a TCP connection to a server, and closes it.
+    async fn connect(&self, address: SocketAddr) -> std::io::Result<()>;
     /// Succeeds if the pool already exists with the same properties.
     async fn create_pool(&self, target: &Target, pool: &CreatePool) -> Result<(), ApiError>;
     /// A scrub window of `window_secs` opens at each time that matches the cron expression.

@@ -14,6 +14,7 @@ pub mod discovery;
 pub mod disruption;
 mod growth;
 pub mod health;
+mod host_network;
 pub mod inventory;
 mod job;
 pub mod names;
@@ -40,7 +41,7 @@ use kube::{Client, Resource, ResourceExt};
 use thiserror::Error;
 
 use crate::api::ApiError;
-use crate::context::Context;
+use crate::context::{Context, Settings};
 use crate::crd::{CurveCluster, CurveClusterStatus, Phase};
 use adapt::Adapted;
 use build::BuildInputs;
@@ -49,6 +50,8 @@ use credentials::Credentials;
 use dereference::Observed;
 use discovery::Discovery;
 use disruption::Disruptions;
+use health::EngineStatus;
+use host_network::Unreachable;
 use names::{ClusterKey, FINALIZER, LABEL_HOSTNAME};
 use operations::{Inputs, Plan};
 use rollout::RolloutStep;
@@ -176,7 +179,7 @@ async fn converge(
     old: &CurveClusterStatus,
     context: &Context,
 ) -> Result<CurveClusterStatus, ReconcileError> {
-    let (key, generation) = (adapted.cluster.key(), cluster.metadata.generation);
+    let generation = cluster.metadata.generation;
     let (client, api, settings) = (&context.client, context.api.as_ref(), &context.settings);
     adapted.cluster.addresses = addresses::ensure(client, &adapted.cluster, observed).await?;
     let wanted = growth::wanted(&adapted.cluster, observed);
@@ -190,12 +193,12 @@ async fn converge(
         engine = query_engine(&target, context).await;
     }
     zones::annotate_pods(client, observed).await?;
+    let unreachable = &host_network::inspect(&observed.pods, &mut engine, context).await?;
     let scrub_refused = ensure_scrub_windows(api, &target, &engine, validated).await;
 
     let (engine, now) = (&engine, Timestamp::now());
-    let down = placement::pods_on_down_nodes(validated, observed);
     let plan_rollout = |sets: &[StatefulSet]| {
-        rollout::plan_rollout(sets, &observed.pods, engine, &down, settings.rollout_settle, now)
+        plan_rollout(validated, sets, observed, (engine, unreachable), settings, now)
     };
     let is_rolled_out = old.observed_generation == generation
         && plan_rollout(&observed.stateful_sets) == RolloutStep::Done;
@@ -211,12 +214,14 @@ async fn converge(
         operations::execute::execute(step, &target, context).await?;
     }
 
-    let sets = read_back(client, &key, validated).await?;
+    let sets = read_back(client, validated).await?;
     let rollout = match plan_rollout(&sets) {
         RolloutStep::Restart { .. } if plan.closes_budgets => {
             RolloutStep::Wait { reason: "a disk is being replaced".into() }
         }
-        RolloutStep::Restart { pod } => restart(client, cluster, &key, &pod, context).await?,
+        RolloutStep::Restart { pod } => {
+            restart(cluster, &pod, observed, unreachable, context).await?
+        }
         step => step,
     };
     let inputs = StatusInputs {
@@ -235,6 +240,21 @@ async fn converge(
         certificates_expire: credentials::expiry(&credentials.mds.cert_pem),
         authority_expires: credentials::expiry(&credentials.mds.ca_pem),
         ..status::summarize(validated, &inputs)
+    })
+}
+
+fn plan_rollout(
+    cluster: &ValidatedCluster,
+    sets: &[StatefulSet],
+    observed: &Observed,
+    (engine, unreachable): (&EngineStatus, &Unreachable),
+    settings: &Settings,
+    now: Timestamp,
+) -> RolloutStep {
+    let (pods, down) = (&observed.pods, placement::pods_on_down_nodes(cluster, observed));
+    let network = host_network::Rollout { sets, pods, unreachable, own_node: &settings.node };
+    network.plan(engine, |engine| {
+        rollout::plan_rollout(sets, pods, engine, &down, settings.rollout_settle, now)
     })
 }
 
@@ -276,10 +296,9 @@ async fn apply_objects(
 /// Re-reads the StatefulSets after `apply`, so that the rollout does not use a stale template.
 async fn read_back(
     client: &Client,
-    key: &ClusterKey,
     validated: &ValidatedCluster,
 ) -> Result<Vec<StatefulSet>, ReconcileError> {
-    let observed = dereference::stateful_sets(client, key).await?;
+    let observed = dereference::stateful_sets(client, &validated.key()).await?;
     let wanted = validated.sets().map(|set| validated.set_name(set));
     Ok(wanted
         .filter_map(|name| observed.iter().find(|set| set.name_any() == name).cloned())
@@ -288,13 +307,17 @@ async fn read_back(
 
 /// Evicts one outdated pod, if its disruption budget allows.
 async fn restart(
-    client: &Client,
     cluster: &CurveCluster,
-    key: &ClusterKey,
     pod: &str,
+    observed: &Observed,
+    unreachable: &Unreachable,
     context: &Context,
 ) -> Result<RolloutStep, ReconcileError> {
-    if !apply::evict(client, &key.namespace, pod).await? {
+    let client = &context.client;
+    // The budget counts an unreachable server as available, and may be closed because of it.
+    if let Some(pod) = observed.pod(pod).filter(|_| unreachable.contains_key(pod)) {
+        apply::delete_exactly(&apply::namespaced(client, pod), pod, Default::default()).await?;
+    } else if !apply::evict(client, &ClusterKey::of(cluster).namespace, pod).await? {
         let reason = format!("the PodDisruptionBudget blocks eviction of {pod}");
         return Ok(RolloutStep::Wait { reason });
     }

@@ -18,6 +18,8 @@ use crate::metrics::Metrics;
 pub struct Settings {
     /// Namespace of the operator, of the connection Secrets and of the Jobs on nodes.
     pub namespace: String,
+    /// The node that the operator runs on; empty if it is unknown.
+    pub node: String,
     /// Default image for clusters: the operator's own.
     pub image: String,
     /// Secrets in the operator's namespace for pulling images.

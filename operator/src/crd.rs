@@ -9,6 +9,7 @@ mod cluster_status;
 mod data_policy;
 mod file_system;
 mod iscsi_target;
+mod network;
 mod phase;
 mod pool;
 mod quantity;
@@ -32,6 +33,7 @@ pub use file_system::{
     CurveFileSystem, CurveFileSystemSpec, CurveFileSystemStatus, FileData, S3Data,
 };
 pub use iscsi_target::{CurveIscsiTarget, CurveIscsiTargetStatus, IscsiVolume, ServiceType};
+pub use network::{AddressRanges, Network, NetworkProvider};
 pub use phase::Phase;
 pub use pool::{CurvePool, CurvePoolSpec, CurvePoolStatus, FailureDomain};
 pub use quantity::Quantity;

@@ -21,6 +21,7 @@ pub const OWN_IMAGE: &str = "registry.example/curve:0.1.0";
 pub fn settings() -> Settings {
     Settings {
         namespace: "curve-system".into(),
+        node: "node1".into(),
         image: OWN_IMAGE.into(),
         pull_secrets: vec!["registry".into()],
         priority_class: "system-node-critical".into(),

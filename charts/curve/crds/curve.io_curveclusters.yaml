@@ -374,7 +374,9 @@ spec:
                             pattern: ^\+?([0-9]+(\.[0-9]*)?|\.[0-9]+)([KMGTPE]i|[numkMGTPE]|[eE][+-]?[0-9]{1,2})?$
                             x-kubernetes-int-or-string: true
                           storageClassName:
-                            description: StorageClass of the claim. If unset, the default StorageClass is used.
+                            description: |-
+                              StorageClass of the claim. If unset, the default StorageClass is used. Can be corrected
+                              only until the first claim is bound.
                             maxLength: 253
                             minLength: 1
                             nullable: true
@@ -395,8 +397,6 @@ spec:
                         x-kubernetes-validations:
                         - message: size must be 1Gi or more
                           rule: '!has(self.size) || (type(self.size) == int ? self.size >= 1073741824 : !quantity(self.size).isLessThan(quantity(''1024Mi'')))'
-                        - message: 'storageClassName is immutable: add a node set to use other storage'
-                          rule: has(self.storageClassName) == has(oldSelf.storageClassName) && (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)
                         - message: 'volumeMode is immutable: add a node set to use other storage'
                           rule: (has(self.volumeMode) && self.volumeMode == 'Block') == (has(oldSelf.volumeMode) && oldSelf.volumeMode == 'Block')
                     type: object
@@ -552,7 +552,9 @@ spec:
                             pattern: ^\+?([0-9]+(\.[0-9]*)?|\.[0-9]+)([KMGTPE]i|[numkMGTPE]|[eE][+-]?[0-9]{1,2})?$
                             x-kubernetes-int-or-string: true
                           storageClassName:
-                            description: StorageClass of the claim. If unset, the default StorageClass is used.
+                            description: |-
+                              StorageClass of the claim. If unset, the default StorageClass is used. Can be corrected
+                              only until the first claim is bound.
                             maxLength: 253
                             minLength: 1
                             nullable: true
@@ -573,8 +575,6 @@ spec:
                         x-kubernetes-validations:
                         - message: size must be 1Gi or more
                           rule: '!has(self.size) || (type(self.size) == int ? self.size >= 1073741824 : !quantity(self.size).isLessThan(quantity(''1024Mi'')))'
-                        - message: 'storageClassName is immutable: add a node set to use other storage'
-                          rule: has(self.storageClassName) == has(oldSelf.storageClassName) && (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)
                         - message: 'volumeMode is immutable: add a node set to use other storage'
                           rule: (has(self.volumeMode) && self.volumeMode == 'Block') == (has(oldSelf.volumeMode) && oldSelf.volumeMode == 'Block')
                     type: object
@@ -593,6 +593,40 @@ spec:
                 x-kubernetes-validations:
                 - message: metaserver.storage cannot be removed
                   rule: has(self.storage) || !has(oldSelf.storage)
+              network:
+                description: |-
+                  The network of the chunkservers and metaservers. Defaults to the pod network, which the MDS
+                  always use. A change restarts the servers one at a time.
+                nullable: true
+                properties:
+                  addressRanges:
+                    description: Selects one of each node's addresses. Only with `host`; defaults to the address of the Node.
+                    nullable: true
+                    properties:
+                      public:
+                        description: |-
+                          IPv4 or IPv6 CIDR ranges for client and replication traffic. Each server advertises its
+                          node's address in the first range that has one.
+                        items:
+                          maxLength: 64
+                          type: string
+                        maxItems: 64
+                        minItems: 1
+                        type: array
+                    required:
+                    - public
+                    type: object
+                  provider:
+                    description: |-
+                      `host` puts the servers on their nodes' network, where they use the TCP ports 7700 to 7899.
+                      `pod` is the same as omitting `network`.
+                    enum:
+                    - pod
+                    - host
+                    type: string
+                required:
+                - provider
+                type: object
               nodeSets:
                 description: Groups of identically configured chunkservers. Removing one drains it and erases its storage.
                 items:
@@ -656,7 +690,9 @@ spec:
                               pattern: ^\+?([0-9]+(\.[0-9]*)?|\.[0-9]+)([KMGTPE]i|[numkMGTPE]|[eE][+-]?[0-9]{1,2})?$
                               x-kubernetes-int-or-string: true
                             storageClassName:
-                              description: StorageClass of the claim. If unset, the default StorageClass is used.
+                              description: |-
+                                StorageClass of the claim. If unset, the default StorageClass is used. Can be corrected
+                                only until the first claim is bound.
                               maxLength: 253
                               minLength: 1
                               nullable: true
@@ -677,8 +713,6 @@ spec:
                           x-kubernetes-validations:
                           - message: size must be 1Gi or more
                             rule: '!has(self.size) || (type(self.size) == int ? self.size >= 1073741824 : !quantity(self.size).isLessThan(quantity(''1024Mi'')))'
-                          - message: 'storageClassName is immutable: add a node set to use other storage'
-                            rule: has(self.storageClassName) == has(oldSelf.storageClassName) && (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)
                           - message: 'volumeMode is immutable: add a node set to use other storage'
                             rule: (has(self.volumeMode) && self.volumeMode == 'Block') == (has(oldSelf.volumeMode) && oldSelf.volumeMode == 'Block')
                       type: object
@@ -755,7 +789,9 @@ spec:
                               pattern: ^\+?([0-9]+(\.[0-9]*)?|\.[0-9]+)([KMGTPE]i|[numkMGTPE]|[eE][+-]?[0-9]{1,2})?$
                               x-kubernetes-int-or-string: true
                             storageClassName:
-                              description: StorageClass of the claim. If unset, the default StorageClass is used.
+                              description: |-
+                                StorageClass of the claim. If unset, the default StorageClass is used. Can be corrected
+                                only until the first claim is bound.
                               maxLength: 253
                               minLength: 1
                               nullable: true
@@ -776,8 +812,6 @@ spec:
                           x-kubernetes-validations:
                           - message: size must be 1Gi or more
                             rule: '!has(self.size) || (type(self.size) == int ? self.size >= 1073741824 : !quantity(self.size).isLessThan(quantity(''1024Mi'')))'
-                          - message: 'storageClassName is immutable: add a node set to use other storage'
-                            rule: has(self.storageClassName) == has(oldSelf.storageClassName) && (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)
                           - message: 'volumeMode is immutable: add a node set to use other storage'
                             rule: (has(self.volumeMode) && self.volumeMode == 'Block') == (has(oldSelf.volumeMode) && oldSelf.volumeMode == 'Block')
                       type: object

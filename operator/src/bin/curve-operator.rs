@@ -79,6 +79,8 @@ enum Command {
         #[arg(required = true)]
         paths: Vec<PathBuf>,
     },
+    /// Fails unless the file system of a directory has this many bytes free.
+    CheckSpace { directory: PathBuf, bytes: u64 },
 }
 
 #[tokio::main]
@@ -93,6 +95,10 @@ async fn main() -> Result<()> {
             return directories.iter().try_for_each(|directory| mark(directory));
         }
         Some(Command::Survey { cluster, paths }) => return survey(cluster, paths),
+        Some(Command::CheckSpace { directory, bytes }) => {
+            let checked = node_tasks::check_space(directory, *bytes);
+            return checked.with_context(|| format!("check {}", directory.display()));
+        }
         None => {}
     }
     let client = kube::Client::try_default().await.context("create the Kubernetes client")?;
@@ -108,6 +114,7 @@ async fn main() -> Result<()> {
     let settings = Settings {
         pull_secrets: pull_secrets.filter(|name| !name.is_empty()).map(str::to_owned).collect(),
         namespace: args.namespace,
+        node: std::env::var("NODE_NAME").unwrap_or_default(),
         image: args.image,
         priority_class: args.priority_class,
         family,

@@ -3,8 +3,10 @@
 
 use curve_wire::feature_level::Feature;
 
-use super::dereference::{Observed, volume_path};
-use super::inventory::{self, Server, claim_templates, mds_peers, pod_template, requested_size};
+use super::dereference::{Observed, PodSecurityLevel, volume_path};
+use super::inventory::{
+    self, Server, claim_class, claim_templates, mds_peers, pod_template, requested_size,
+};
 use super::placement;
 use super::validate::{
     self, Invalid, SetRole, ValidatedCluster, ValidatedSet, ValidatedStorage, VolumeKind,
@@ -24,6 +26,8 @@ pub fn adapt(
     old: &CurveClusterStatus,
 ) -> Result<Adapted, Invalid> {
     check_seccomp_profiles(wanted, observed)?;
+    check_host_network(wanted, observed)?;
+    check_classes(wanted, observed)?;
     let (servers, mut bound_nodes) = (inventory::servers(wanted, observed), observed.bound_nodes());
     let (mut cluster, mut misfits, mut refusals) = (wanted.clone(), Vec::new(), Vec::new());
     let sets =
@@ -90,17 +94,66 @@ fn check_seccomp_profiles(cluster: &ValidatedCluster, observed: &Observed) -> Re
     }
 }
 
+/// As with a seccomp profile, servers that are on the host network already are accepted.
+fn check_host_network(cluster: &ValidatedCluster, observed: &Observed) -> Result<(), Invalid> {
+    let mut live = observed.stateful_sets.iter().filter_map(pod_template);
+    let is_new = cluster.host_network.is_some() && live.all(|pod| pod.host_network != Some(true));
+    match is_new && observed.pod_security != PodSecurityLevel::Privileged {
+        true => Err(Invalid {
+            field: "spec.network.provider".into(),
+            problem:
+                "\"host\" is forbidden by the namespace's Pod Security level: expected pod, or \
+                      the level privileged"
+                    .into(),
+        }),
+        false => Ok(()),
+    }
+}
+
+/// A mistyped StorageClass can be corrected, because none of its claims is bound.
+fn check_classes(cluster: &ValidatedCluster, observed: &Observed) -> Result<(), Invalid> {
+    let servers = inventory::servers(cluster, observed);
+    for (index, set) in cluster.node_sets.iter().enumerate() {
+        let name = cluster.set_name(set);
+        if !servers.iter().any(|server| server.set_name == name && server.has_storage()) {
+            continue;
+        }
+        let templates = observed.stateful_set(&name).map(claim_templates).unwrap_or_default();
+        let stores = set.stores().zip(templates).zip(["device", "logDevice"]);
+        for (((_, storage), template), field) in stores {
+            let (wanted, used) = (storage.class(), claim_class(template));
+            if wanted != used {
+                let [wanted, used] = [wanted, used].map(|class| match class {
+                    Some(class) => format!("{class:?}"),
+                    None => "unset".to_owned(),
+                });
+                return Err(Invalid {
+                    field: format!(
+                        "spec.nodeSets[{index}].{field}.volumeClaimTemplate.storageClassName"
+                    ),
+                    problem: format!(
+                        "is {wanted}, but for the claims with the servers' data it is {used}: \
+                         restore that, and add a node set to use other storage"
+                    ),
+                });
+            }
+        }
+    }
+    Ok(())
+}
+
 type Templates = [k8s_openapi::api::core::v1::PersistentVolumeClaim];
 
 /// The default storage of the MDS and the metaservers follows the first node set only until they
-/// exist, since that set can be removed.
+/// have storage, since that set can be removed.
 fn keep_kind_of_storage(
     cluster: &ValidatedCluster,
     set: &mut ValidatedSet,
     servers: &[&Server<'_>],
     templates: &Templates,
 ) -> Result<(), Invalid> {
-    if matches!(set.role, SetRole::Chunkserver { .. }) {
+    let is_used = servers.iter().any(|server| server.has_storage());
+    if matches!(set.role, SetRole::Chunkserver { .. }) || !is_used {
         return Ok(());
     }
     let (size, directory) = (set.storage.size(), format!("/{}/", cluster.key().host_directory()));

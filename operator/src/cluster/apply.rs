@@ -6,7 +6,7 @@ use std::fmt::Debug;
 
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod, Secret};
-use kube::api::{DeleteParams, EvictParams, Patch, PatchParams, Preconditions};
+use kube::api::{DeleteParams, EvictParams, Patch, PatchParams, PostParams, Preconditions};
 use kube::{Api, Client, Resource, ResourceExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -266,6 +266,20 @@ where
         .patch(&name, &PatchParams::default(), &Patch::Merge(json!({"metadata": metadata})))
         .await;
     patched.map(drop).map_err(|source| ApplyError::Apply { kind, name, source })
+}
+
+/// Creates `object`, unless its name is taken.
+pub async fn create<K>(client: &Client, object: &K) -> Result<(), ApplyError>
+where
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope>,
+    K: Clone + Debug + Serialize + DeserializeOwned,
+{
+    let (kind, name) = (K::kind(&()).into_owned(), object.name_any());
+    match namespaced(client, object).create(&PostParams::default(), object).await {
+        Ok(_) => Ok(()),
+        Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),
+        Err(source) => Err(ApplyError::Apply { kind, name, source }),
+    }
 }
 
 /// Deletes `object`, and fails with a conflict if another one has taken its name.

@@ -142,7 +142,7 @@ pub fn build(cluster: &ValidatedCluster, inputs: &BuildInputs<'_>) -> ClusterObj
 
 /// Makes the garbage collector remove an object after its CurveCluster and the anchor; see
 /// `addresses`.
-fn owner(cluster: &ValidatedCluster) -> Value {
+pub(super) fn owner(cluster: &ValidatedCluster) -> Value {
     let controller = json!({
         "apiVersion": "curve.io/v1alpha1",
         "kind": "CurveCluster",

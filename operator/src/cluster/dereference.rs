@@ -1,5 +1,7 @@
 //! Reads the objects that a reconciliation needs besides the CurveCluster itself.
 
+mod supply;
+
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::apps::v1::StatefulSet;
@@ -36,6 +38,7 @@ pub struct Observed {
     pub claims: Vec<PersistentVolumeClaim>,
     /// The volumes from other StorageClasses whose pod cannot be scheduled.
     pub stranded_volumes: Vec<PersistentVolume>,
+    pub supply: supply::Supply,
     /// The cluster's Jobs on nodes. Read only while a local volume is being discarded.
     pub jobs: Vec<Job>,
     /// CurvePools that refer to this cluster.
@@ -111,7 +114,6 @@ pub async fn dereference(
     let own_namespace = Api::<Namespace>::all(client.clone()).get_opt(namespace).await;
     let own_namespace = own_namespace.map_err(at("the cluster's Namespace"))?;
     let budgets = Api::namespaced(client.clone(), namespace);
-    let roles = Api::namespaced(client.clone(), operator_namespace);
     let role_bindings = Api::namespaced(client.clone(), operator_namespace);
     let pools = list(Api::<CurvePool>::namespaced(client.clone(), namespace), &all, "CurvePools");
     let mut observed = Observed {
@@ -125,17 +127,17 @@ pub async fn dereference(
         address_services: address_services(client, key).await?,
         pods: list(Api::namespaced(client.clone(), namespace), &mine, "Pods").await?,
         claims: list(Api::namespaced(client.clone(), namespace), &mine, "claims").await?,
-        stranded_volumes: Vec::new(),
-        jobs: Vec::new(),
         pools: pools.await?.into_iter().filter(|pool| pool.spec.cluster == key.name).collect(),
         secrets: own_secrets,
         connections,
         kept_keys,
         pull_secrets,
-        roles: list(roles, &mine, "Roles").await?,
+        roles: list(Api::namespaced(client.clone(), operator_namespace), &mine, "Roles").await?,
         role_bindings: list(role_bindings, &mine, "RoleBindings").await?,
+        ..Observed::default()
     };
     observed.stranded_volumes = stranded_volumes(client, &observed).await?;
+    observed.supply = supply::read(client, key, &observed).await?;
     if observed.volumes.iter().any(|volume| volume.annotations().contains_key(ANNOTATION_DISCARD)) {
         observed.jobs =
             list(Api::namespaced(client.clone(), operator_namespace), &mine, "Jobs").await?;

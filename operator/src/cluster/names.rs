@@ -21,6 +21,10 @@ pub const LABEL_COMPONENT: &str = "app.kubernetes.io/component";
 pub const ANNOTATION_NODE: &str = "curve.io/node";
 /// On a pod: the zone of its node, which the server reads through the downward API.
 pub const ANNOTATION_ZONE: &str = "curve.io/zone";
+/// On a pod on the host network: the `IP:PORT` that its server advertises.
+pub const ANNOTATION_ADDRESS: &str = "curve.io/address";
+/// On a pod on the host network: the `IP:PORT` of its metrics, with the address of its Node.
+pub const ANNOTATION_METRICS_ADDRESS: &str = "curve.io/metrics-address";
 /// On a local volume: the bytes that its device was formatted for. Its capacity follows the spec.
 pub const ANNOTATION_DEVICE_SIZE: &str = "curve.io/device-size";
 /// On a local volume: `true` until its server has been ready. Until then its size may be lowered.
@@ -30,6 +34,8 @@ pub const ANNOTATION_BLANK: &str = "curve.io/blank";
 pub const ANNOTATION_DISCARD: &str = "curve.io/discard";
 /// On a claim that was created for a non-root server.
 pub const LABEL_NON_ROOT: &str = "curve.io/non-root";
+/// On a claim that only tests its StorageClass, and on its Job: the name of the cluster.
+pub const LABEL_TRIAL_OF: &str = "curve.io/trial-of";
 /// Name suffix of a local WAL volume; see `ValidatedCluster::volume_name`.
 const LOG_SUFFIX: &str = ".log";
 pub const LABEL_HOSTNAME: &str = "kubernetes.io/hostname";

@@ -12,6 +12,7 @@ mod relocate;
 mod remove;
 mod replace;
 mod sets;
+mod supply;
 
 use std::collections::BTreeMap;
 
@@ -74,6 +75,11 @@ pub enum Step<'a> {
     DeleteSet(&'a StatefulSet),
     /// Deletes it without its pods, because its claim templates are immutable.
     RecreateSet(&'a StatefulSet),
+    CreateClaim(Box<PersistentVolumeClaim>),
+    /// Unless it exists.
+    CreateJob(Box<Job>),
+    /// Lets a trial's volume be deleted with its claim.
+    Unretain(&'a PersistentVolume),
 }
 
 type Progress = (OperationState, String);
@@ -96,6 +102,7 @@ pub fn plan<'a>(inputs: &Inputs<'a>) -> Plan<'a> {
             conclude(inputs, server, old, &mut plan);
         }
     }
+    supply::clean_up(inputs, &mut plan);
     plan
 }
 

@@ -199,6 +199,11 @@ fn candidate(set: &ValidatedSet, node: &Node) -> Option<Candidate> {
     })
 }
 
+/// Whether a new pod of `set` could start on the node now.
+pub fn is_usable(set: &ValidatedSet, node: &Node) -> bool {
+    candidate(set, node).is_some_and(|candidate| candidate.ready)
+}
+
 /// Karpenter drains a node without cordoning it, and sets a taint instead.
 pub fn is_cordoned(node: &Node) -> bool {
     node.spec.as_ref().is_some_and(|spec| {

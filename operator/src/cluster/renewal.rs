@@ -1,18 +1,20 @@
 //! Renews the certificates of a cluster that cannot be reconciled. A mistake in its spec may stay
-//! for months, and must not let them expire.
+//! for months, and must neither let them expire nor lock out the nodes that join.
 
-use kube::api::{Patch, PatchParams};
+use k8s_openapi::api::core::v1::Secret;
+use kube::api::{ObjectMeta, Patch, PatchParams};
 use kube::{Client, ResourceExt};
 use serde_json::json;
 
 use super::ReconcileError;
-use super::apply::{ApplyError, namespaced};
+use super::apply::{self, ApplyError, namespaced};
 use super::authority::Lifetimes;
-use super::credentials::{ensure_authority, gather_credentials, tls_data};
+use super::build::build_access;
+use super::credentials::{Credentials, ensure_authority, gather_credentials, tls_data};
 use super::dereference::Observed;
-use super::names::ClusterKey;
+use super::names::{ClusterKey, FIELD_MANAGER};
 
-/// Changes only the keys and certificates in the Secrets that exist.
+/// Changes only the keys and certificates in the Secrets that exist, and adds those of new nodes.
 pub async fn renew(
     client: &Client,
     key: &ClusterKey,
@@ -50,6 +52,44 @@ pub async fn renew(
         let patched =
             namespaced(client, secret).patch(&name, &PatchParams::default(), &patch).await;
         patched.map_err(|source| ApplyError::Apply { kind: "Secret".into(), name, source })?;
+    }
+    connect_new_nodes(client, key, observed, &all).await
+}
+
+/// A node's connection Secret differs from that of the CSI controller only in its certificate.
+async fn connect_new_nodes(
+    client: &Client,
+    key: &ClusterKey,
+    observed: &Observed,
+    credentials: &Credentials,
+) -> Result<(), ReconcileError> {
+    let Some(model) = observed.connections.get(&key.csi_secret()) else { return Ok(()) };
+    let ObjectMeta { namespace, labels, .. } = model.metadata.clone();
+    let mut secrets = Vec::new();
+    for (node, identity) in &credentials.agents {
+        let (name, mut data) = (key.node_secret(node), model.data.clone().unwrap_or_default());
+        data.extend(tls_data(identity));
+        let metadata = ObjectMeta {
+            name: Some(name.clone()),
+            namespace: namespace.clone(),
+            labels: labels.clone(),
+            ..ObjectMeta::default()
+        };
+        let secret = Secret { metadata, data: Some(data), ..model.clone() };
+        if !observed.connections.contains_key(&name) {
+            apply::create(client, &secret).await?;
+        }
+        secrets.push(secret);
+    }
+    let (roles, _) = build_access(key, &secrets, &namespace.unwrap_or_default());
+    for role in roles {
+        let name = role.name_any();
+        if observed.roles.iter().any(|live| live.name_any() == name && live.rules != role.rules) {
+            let manager = PatchParams::apply(FIELD_MANAGER).force();
+            let applied =
+                namespaced(client, &role).patch(&name, &manager, &Patch::Apply(&role)).await;
+            applied.map_err(|source| ApplyError::Apply { kind: "Role".into(), name, source })?;
+        }
     }
     Ok(())
 }

@@ -98,7 +98,7 @@ pub fn plan_rollout(
     let missing: Vec<PodView> = sets.iter().flat_map(|set| missing(set, &views)).collect();
     let mut updated = views.iter().chain(&missing).filter(|pod| pod.updated);
     if let Some(pod) = updated.find(|pod| pod.ready_since.is_none() && !is_expendable(pod)) {
-        return wait(format!("{} is updated but not ready", pod.name));
+        return wait(format!("{} is updated but not ready{}", pod.name, failure(&pod.name, pods)));
     }
     let status = match engine {
         Ok(status) => status,
@@ -224,6 +224,17 @@ pub fn starting_for(pod: &Pod, now: Timestamp) -> SignedDuration {
     let unready = conditions.find(|it| it.type_ == "ContainersReady" && it.status == "False");
     let since = unready.filter(|_| !has_started).and_then(|it| it.last_transition_time.as_ref());
     since.map_or(SignedDuration::ZERO, |since| now.duration_since(since.0))
+}
+
+/// The error with which the pod's server last exited, in parentheses after a space; or nothing.
+pub fn failure(name: &str, pods: &[Pod]) -> String {
+    let pod = pods.iter().find(|pod| pod.name_any() == name && ready_since(pod).is_none());
+    let containers = pod.and_then(|pod| pod.status.as_ref()?.container_statuses.as_ref());
+    let states = containers.into_iter().flatten().flat_map(|it| [&it.state, &it.last_state]);
+    // Kubelet reports the end of the log.
+    let mut logs = states.filter_map(|state| state.as_ref()?.terminated.as_ref()?.message.as_ref());
+    let error = logs.find_map(|log| log.lines().rev().find_map(|it| it.strip_prefix("error: ")));
+    error.map(|error| format!(" ({error})")).unwrap_or_default()
 }
 
 /// Whether the pod is unschedulable or a container cannot start.

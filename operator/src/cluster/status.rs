@@ -362,9 +362,10 @@ fn progressing(cluster: &ValidatedCluster, inputs: &StatusInputs<'_>) -> Conditi
         (Ok(_), n) => ConditionState::yes(
             "Creating",
             format!(
-                "{n} of {} servers have not registered yet: {}",
+                "{n} of {} servers have not registered yet: {}{}",
                 wanted.len(),
-                missing.join(", ")
+                missing.join(", "),
+                rollout::failure(missing[missing.len() - 1], inputs.pods)
             ),
         ),
     }

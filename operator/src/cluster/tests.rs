@@ -2,7 +2,9 @@
 
 mod agents;
 mod backup;
+mod claims;
 mod deletion;
+mod host_network;
 mod installation;
 mod iscsi;
 mod mds;

@@ -4,6 +4,7 @@
 //! invalid specs; later steps never read the raw spec.
 
 mod certificates;
+mod network;
 mod pods;
 mod retained;
 mod storage;
@@ -25,6 +26,7 @@ use crate::crd::{
 use storage::{validate_directory, validate_host_devices, validate_log, validate_storage};
 
 pub use certificates::lifetimes_or_default;
+pub use network::HostNetwork;
 pub use pods::PodOptions;
 pub use retained::{validate_device_nodes, validate_retained_volumes};
 pub use storage::ValidatedStorage;
@@ -55,6 +57,8 @@ pub struct ValidatedCluster {
     pub image: String,
     pub pull_policy: Option<String>,
     pub pods: PodOptions,
+    /// `None` for the pod network.
+    pub host_network: Option<HostNetwork>,
     pub mds: ValidatedSet,
     pub metaserver: Option<ValidatedSet>,
     pub node_sets: Vec<ValidatedSet>,
@@ -168,6 +172,11 @@ impl ValidatedCluster {
         self.mds.shares_nodes
     }
 
+    /// The MDS stay on the pod network: they carry no data, and must keep their addresses.
+    pub fn host_network_of(&self, set: &ValidatedSet) -> Option<&HostNetwork> {
+        self.host_network.as_ref().filter(|_| set.role != SetRole::Mds)
+    }
+
     /// Desired number of chunkservers across all node sets.
     pub fn chunkservers(&self) -> u32 {
         self.node_sets.iter().map(|set| set.count).sum()
@@ -211,6 +220,7 @@ pub fn validate(cluster: &CurveCluster, own_image: &str) -> Result<ValidatedClus
     let key = ClusterKey { namespace: meta.namespace.clone().unwrap_or_default(), name };
     Ok(ValidatedCluster {
         pods: pods::validate_pod_options(spec, &key)?,
+        host_network: network::validate_network(spec.network.as_ref())?,
         namespace: key.namespace,
         name: key.name,
         uid: meta.uid.clone().unwrap_or_default(),

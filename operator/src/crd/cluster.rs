@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::quantity::at_least;
-use super::{CurveClusterStatus, Quantity, Storage};
+use super::{CurveClusterStatus, Network, Quantity, Storage};
 
 /// Desired state of a storage cluster: its metadata service (MDS), chunkservers and metaservers.
 #[derive(CustomResource, KubeSchema, Clone, Debug, Deserialize, Serialize, PartialEq)]
@@ -102,6 +102,11 @@ pub struct CurveClusterSpec {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 100), inner(length(max = 63)))]
     pub replace_disks: Vec<String>,
+
+    /// The network of the chunkservers and metaservers. Defaults to the pod network, which the MDS
+    /// always use. A change restarts the servers one at a time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network: Option<Network>,
 
     /// Lifetimes of the certificates, which the operator renews.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -54,16 +54,13 @@ pub struct Storage {
 #[x_kube(
     validation = at_least("size", 1024).message("size must be 1Gi or more"),
     validation = Rule::new(
-        "has(self.storageClassName) == has(oldSelf.storageClassName) && \
-         (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)"
-    ).message("storageClassName is immutable: add a node set to use other storage"),
-    validation = Rule::new(
         "(has(self.volumeMode) && self.volumeMode == 'Block') == \
          (has(oldSelf.volumeMode) && oldSelf.volumeMode == 'Block')"
     ).message("volumeMode is immutable: add a node set to use other storage"),
 )]
 pub struct VolumeClaimTemplate {
-    /// StorageClass of the claim. If unset, the default StorageClass is used.
+    /// StorageClass of the claim. If unset, the default StorageClass is used. Can be corrected
+    /// only until the first claim is bound.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253))]
     pub storage_class_name: Option<String>,

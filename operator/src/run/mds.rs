@@ -1,6 +1,7 @@
 //! `ClusterApi` implemented with `MdsClient`.
 
 use std::collections::HashMap;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -40,6 +41,12 @@ impl MdsConnections {
 impl ClusterApi for MdsConnections {
     async fn status(&self, target: &Target) -> Result<ClusterStatus, ApiError> {
         self.client(target)?.status().await.map_err(to_api_error)
+    }
+
+    async fn connect(&self, address: SocketAddr) -> std::io::Result<()> {
+        let address = address.to_string();
+        let connected = tokio::time::timeout(CALL_TIMEOUT, curve_wire::net::connect(&address));
+        connected.await?.map(drop)
     }
 
     async fn create_pool(&self, target: &Target, pool: &CreatePool) -> Result<(), ApiError> {

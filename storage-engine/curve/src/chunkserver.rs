@@ -31,13 +31,13 @@ pub fn run(args: Args) -> Result<()> {
         args.device_class != METADATA_CLASS,
         "--device-class is {METADATA_CLASS:?}: this class is reserved for metaservers"
     );
-    let mut options = args.disk.options(args.device_class, args.table_memory);
-    options.store.memory_target = args.memory_target.map(|target| target.0);
     lifetime::run_role(async {
         let stop = lifetime::stop_signal()?;
         if !crate::node_directories::wait().await? {
             return Ok(());
         }
+        let mut options = args.disk.options(args.device_class, args.table_memory).await?;
+        options.store.memory_target = args.memory_target.map(|target| target.0);
         Ok(curve_chunkserver::run(options, stop).await?)
     })
 }

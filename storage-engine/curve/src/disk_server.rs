@@ -1,11 +1,15 @@
 //! Flags shared by `curve chunkserver` and `curve metaserver`.
 
-use std::net::SocketAddr;
+mod host_network;
+
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
+use anyhow::{Context, Result};
 use clap::builder::{BoolishValueParser, FalseyValueParser};
 use curve_diskserver::{DiskServerOptions, ReadPolicy, StoreOptions};
 use curve_types::{ByteSize, ParseSizeError};
+use ipnet::IpNet;
 
 /// Bytes per second. At a lower rate, with many rebuilds in parallel, a receiver could time out
 /// waiting for the next snapshot part.
@@ -64,8 +68,21 @@ pub struct DiskServerArgs {
     #[arg(long, value_name = "ADDR", default_value = "0.0.0.0:7200")]
     listen: SocketAddr,
     /// Address at which clients and other servers reach this server.
-    #[arg(long, value_name = "HOST:PORT")]
-    advertise: String,
+    #[arg(long, value_name = "HOST:PORT", required_unless_present = "address_ranges")]
+    advertise: Option<String>,
+    /// Advertise this host's address in the first of these ranges that has one, and listen on two
+    /// free ports from 7700 to 7899. Replaces --advertise, --listen and --listen-metrics.
+    #[arg(
+        long,
+        value_name = "CIDR,…",
+        value_delimiter = ',',
+        value_parser = host_network::parse_range,
+        conflicts_with_all = ["advertise", "listen", "listen_metrics"]
+    )]
+    address_ranges: Vec<IpNet>,
+    /// File to write the chosen metrics address to, for `curve health`.
+    #[arg(long, value_name = "FILE", conflicts_with = "advertise")]
+    address_file: Option<PathBuf>,
     /// Address to serve metrics on, over mutual TLS.
     #[arg(long, value_name = "ADDR", default_value = "0.0.0.0:7209")]
     listen_metrics: SocketAddr,
@@ -86,8 +103,17 @@ fn rate(text: &str) -> Result<ByteSize, String> {
 }
 
 impl DiskServerArgs {
-    pub fn options(self, device_class: String, table_memory: ByteSize) -> DiskServerOptions {
-        DiskServerOptions {
+    /// Call this right before the server starts: it may choose ports, but does not reserve them.
+    pub async fn options(
+        mut self,
+        device_class: String,
+        table_memory: ByteSize,
+    ) -> Result<DiskServerOptions> {
+        let advertise = match self.advertise.take() {
+            Some(address) => address,
+            None => self.choose_addresses().await?.to_string(),
+        };
+        Ok(DiskServerOptions {
             name: self.name,
             host: self.host,
             zone: self.zone,
@@ -106,11 +132,25 @@ impl DiskServerArgs {
             busy_recovery_rate: self.busy_recovery_rate,
             read_policy: if self.no_lease { ReadPolicy::ReadIndex } else { ReadPolicy::Lease },
             listen: self.listen,
-            advertise: self.advertise,
+            advertise,
             listen_metrics: self.listen_metrics,
             mds: self.mds,
             tls_dir: self.tls_dir,
+        })
+    }
+
+    /// Sets the ports to listen on, and returns the address to advertise.
+    async fn choose_addresses(&mut self) -> Result<SocketAddr> {
+        let own = host_network::own_addresses()?;
+        let ip = host_network::choose_address(&self.host, &self.address_ranges, &own)?;
+        let port = host_network::choose_ports(host_network::PORTS, (&self.name, &self.mds)).await?;
+        self.listen.set_port(port);
+        self.listen_metrics.set_port(port + 1);
+        if let Some(file) = &self.address_file {
+            let metrics = SocketAddr::from((Ipv4Addr::LOCALHOST, port + 1)).to_string();
+            std::fs::write(file, metrics).with_context(|| format!("write {}", file.display()))?;
         }
+        Ok(SocketAddr::new(ip, port))
     }
 }
 

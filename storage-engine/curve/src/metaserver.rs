@@ -44,12 +44,12 @@ fn cache_for(memory_target: ByteSize) -> ByteSize {
 pub fn run(args: Args) -> Result<()> {
     let Args { disk, records, cache, memory_target } = args;
     let cache = memory_target.map_or(cache, cache_for);
-    let disk = disk.options(METADATA_CLASS.to_owned(), TABLE_MEMORY);
     lifetime::run_role(async {
         let stop = lifetime::stop_signal()?;
         if !crate::node_directories::wait().await? {
             return Ok(());
         }
+        let disk = disk.options(METADATA_CLASS.to_owned(), TABLE_MEMORY).await?;
         let mds = MdsClient::connect(&disk.mds, Certificates::load(&disk.tls_dir)?)?;
         let (gc_queue, due) = mpsc::channel(1);
         tokio::spawn(curve_fs::run_jobs(mds.clone(), disk.name.clone()));

@@ -61,13 +61,6 @@ fn claim(
     storage: &ValidatedStorage,
     non_root: bool,
 ) -> Value {
-    // An empty class binds to an existing volume: the one whose claimRef names this claim.
-    let class = match storage {
-        ValidatedStorage::HostPath { .. } | ValidatedStorage::HostDevices(_) => Some(String::new()),
-        ValidatedStorage::Claim { class, .. } | ValidatedStorage::BlockClaim { class, .. } => {
-            class.clone()
-        }
-    };
     let mut labels = cluster.set_labels(set);
     labels.extend(non_root.then(|| (LABEL_NON_ROOT.into(), "true".into())));
     json!({
@@ -76,7 +69,7 @@ fn claim(
         "metadata": {"name": claim_template(&set.role, kind), "labels": labels},
         "spec": {
             "accessModes": ["ReadWriteOnce"],
-            "storageClassName": class,
+            "storageClassName": storage.class(),
             "volumeMode": storage.volume_mode(),
             "resources": {"requests": {"storage": exact_quantity(storage.size().0)}},
         },

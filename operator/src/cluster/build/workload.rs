@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::{ResourceQuota, ServiceAccount};
 use serde_json::{Value, json};
 
 use super::{AddressFamily, BuildInputs, claims, image_pull_secrets, owner};
+use crate::cluster::host_network::RANGES_FLAG;
 use crate::cluster::names::{
     ANNOTATION_ZONE, CHUNKSERVER_METRICS_PORT, CHUNKSERVER_PORT, LABEL_HOSTNAME, LABEL_ZONE,
     MDS_GRPC_PORT, MDS_METRICS_PORT, MDS_RAFT_PORT, claim_template,
@@ -15,7 +16,8 @@ use crate::cluster::names::{
 use crate::cluster::placement::{Bindings, local_tolerations, pressure_tolerations};
 use crate::cluster::status::exact_quantity;
 use crate::cluster::validate::{
-    METASERVER_LOG_SIZE, SetRole, ValidatedCluster, ValidatedSet, ValidatedStorage, VolumeKind,
+    HostNetwork, METASERVER_LOG_SIZE, SetRole, ValidatedCluster, ValidatedSet, ValidatedStorage,
+    VolumeKind,
 };
 use crate::context::Settings;
 use crate::object::typed;
@@ -44,6 +46,8 @@ const LOG_DIR: &str = "/log";
 const DATA_DISK: &str = "/dev/curve-device";
 const LOG_DISK: &str = "/dev/curve-log";
 const POD_INFO_DIR: &str = "/etc/curve/pod";
+/// Where a server on the host network tells its probes which port it has chosen.
+const ADDRESS_FILE: &str = "/tmp/metrics-address";
 /// An exec probe costs about 0.1 s of processor time, so only a starting server is probed often.
 const STARTUP_PROBE_SECONDS: u32 = 2;
 const READINESS_PROBE_SECONDS: u32 = 20;
@@ -168,7 +172,10 @@ fn pod_spec(cluster: &ValidatedCluster, set: &ValidatedSet, inputs: &BuildInputs
     if local {
         tolerations.extend(local_tolerations());
     }
+    let host_network = cluster.host_network_of(set);
     json!({
+        "hostNetwork": host_network.map(|_| true),
+        "dnsPolicy": host_network.map(|_| "ClusterFirstWithHostNet"),
         "serviceAccountName": format!("{}-{}", cluster.name, set.role.component()),
         "automountServiceAccountToken": false,
         "enableServiceLinks": false,
@@ -239,10 +246,6 @@ fn container(cluster: &ValidatedCluster, set: &ValidatedSet, family: AddressFami
             (disk_server_args(cluster, set, family), ports.to_vec())
         }
     };
-    let ports: Vec<Value> = ports
-        .iter()
-        .map(|(name, port)| json!({"name": name, "containerPort": port, "protocol": "TCP"}))
-        .collect();
     env.extend(cluster.pods.env.iter().map(|variable| json!(variable)));
     json!({
         "name": set.role.component(),
@@ -251,16 +254,17 @@ fn container(cluster: &ValidatedCluster, set: &ValidatedSet, family: AddressFami
         "command": ["/usr/bin/curve"],
         "args": args,
         "env": env,
-        "ports": ports,
+        // On the host network, a declared port would admit only one server to each node.
+        "ports": cluster.host_network_of(set).is_none().then(|| container_ports(&ports)),
         "resources": resources(cluster, set),
         "startupProbe": {
-            "exec": {"command": health_command(&set.role)},
+            "exec": {"command": health_command(cluster, set)},
             "periodSeconds": STARTUP_PROBE_SECONDS,
             "timeoutSeconds": PROBE_TIMEOUT_SECONDS,
             "failureThreshold": STARTUP_FAILURES_MAX,
         },
         "readinessProbe": {
-            "exec": {"command": health_command(&set.role)},
+            "exec": {"command": health_command(cluster, set)},
             "periodSeconds": READINESS_PROBE_SECONDS,
             "timeoutSeconds": PROBE_TIMEOUT_SECONDS,
             "failureThreshold": 2,
@@ -270,6 +274,13 @@ fn container(cluster: &ValidatedCluster, set: &ValidatedSet, family: AddressFami
         "volumeMounts": mounts,
         "volumeDevices": Some(disks).filter(|disks| !disks.is_empty()),
     })
+}
+
+fn container_ports(ports: &[(&str, u16)]) -> Value {
+    ports
+        .iter()
+        .map(|(name, port)| json!({"name": name, "containerPort": port, "protocol": "TCP"}))
+        .collect()
 }
 
 /// The `volumeMounts` and the `volumeDevices` for a pod's claims.
@@ -330,9 +341,12 @@ fn memory_target(cluster: &ValidatedCluster) -> Option<Value> {
     (!is_set).then(|| json!({"name": MEMORY_TARGET_VARIABLE, "valueFrom": request}))
 }
 
-fn health_command(role: &SetRole) -> Vec<String> {
-    let command = ["/usr/bin/curve", "health", role.component(), "--tls-dir", TLS_DIR];
-    command.map(String::from).to_vec()
+fn health_command(cluster: &ValidatedCluster, set: &ValidatedSet) -> Vec<&'static str> {
+    let mut command = vec!["/usr/bin/curve", "health", set.role.component(), "--tls-dir", TLS_DIR];
+    if cluster.host_network_of(set).is_some() {
+        command.extend(["--address-file", ADDRESS_FILE]);
+    }
+    command
 }
 
 fn mds_args(cluster: &ValidatedCluster, set: &ValidatedSet, family: AddressFamily) -> Vec<String> {
@@ -382,13 +396,10 @@ fn disk_server_args(
             ("--device-size", device_size.0.to_string()),
         ],
     };
-    let network = [
-        ("--listen", family.listen(CHUNKSERVER_PORT)),
-        ("--advertise", family.with_port("$(POD_IP)", CHUNKSERVER_PORT)),
-        ("--listen-metrics", family.listen(CHUNKSERVER_METRICS_PORT)),
+    let network = address_flags(cluster, family).into_iter().chain([
         ("--mds", cluster.mds_endpoints_for_pods().join(",")),
         ("--tls-dir", TLS_DIR.into()),
-    ];
+    ]);
     let log = set.log.iter().flat_map(|log| match log.is_raw() {
         true => vec![("--log-device", LOG_DISK.to_owned())],
         false => vec![
@@ -405,6 +416,22 @@ fn disk_server_args(
         words.push("--wipe-foreign-signatures".into());
     }
     words
+}
+
+fn address_flags(cluster: &ValidatedCluster, family: AddressFamily) -> Vec<(&'static str, String)> {
+    let Some(HostNetwork { ranges }) = &cluster.host_network else {
+        return vec![
+            ("--listen", family.listen(CHUNKSERVER_PORT)),
+            ("--advertise", family.with_port("$(POD_IP)", CHUNKSERVER_PORT)),
+            ("--listen-metrics", family.listen(CHUNKSERVER_METRICS_PORT)),
+        ];
+    };
+    let ranges = match ranges.is_empty() {
+        // A pod on the host network has the address of its Node.
+        true => "$(POD_IP)".to_owned(),
+        false => Vec::from_iter(ranges.iter().map(ToString::to_string)).join(","),
+    };
+    vec![(RANGES_FLAG, ranges), ("--address-file", ADDRESS_FILE.into())]
 }
 
 /// Flattens a subcommand and its flags into an argument list.

@@ -5,7 +5,7 @@
 use curve_wire::proto::Duty;
 use kube::ResourceExt;
 
-use super::{Inputs, Plan, Progress, Step, capacity, relocate, sets};
+use super::{Inputs, Plan, Progress, Step, capacity, relocate, sets, supply};
 use crate::cluster::inventory::Server;
 use crate::cluster::validate::ValidatedStorage;
 use crate::cluster::{disruption, health, placement};
@@ -38,7 +38,7 @@ pub fn plan<'a>(inputs: &Inputs<'a>, plan: &mut Plan<'a>) {
             Err(format!("{ahead} is first"))
         } else {
             ahead = Some(server.name.clone());
-            replace_running(inputs, server, plan)
+            replace_running(inputs, server, kind, plan)
         };
         plan.report(&server.name, kind, progress.unwrap_or_else(|why| (Waiting, why)));
     }
@@ -107,6 +107,7 @@ fn replace_failed<'a>(
 fn replace_running<'a>(
     inputs: &Inputs<'a>,
     server: &Server<'a>,
+    kind: OperationKind,
     plan: &mut Plan<'a>,
 ) -> Result<Progress, String> {
     check_healthy(inputs, server)?;
@@ -120,6 +121,10 @@ fn replace_running<'a>(
         |node: &String| inputs.servers.iter().any(|server| server.node() == Some(node));
     if let Some(node) = disruption::cordoned(inputs.observed).find(has_servers) {
         return Err(format!("node {node} is cordoned"));
+    }
+    // `spec.replaceDisks` skips this, for a class that has room only once the old volume is gone.
+    if kind == Resize {
+        supply::check(inputs, server, plan)?;
     }
     if let Some(device) = inputs.device(server) {
         let moving = Ok((Draining, format!("{} replicas are left to move", device.replicas)));

@@ -1,38 +1,58 @@
-//! Changes of whole StatefulSets: more MDS, and claim templates of another size. Pure.
+//! Changes of whole StatefulSets: more MDS, and claim templates of another size or class. Pure.
+
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 
 use super::{Inputs, Plan, Step};
-use crate::cluster::inventory::{claim_templates, is_bound, mds_peers, replicas, requested_size};
-use crate::cluster::validate::ValidatedSet;
+use crate::cluster::inventory::{
+    claim_class, claim_templates, is_bound, mds_peers, replicas, requested_size,
+};
+use crate::cluster::validate::{ValidatedSet, ValidatedStorage};
 use crate::crd::OperationKind::Add;
 use crate::crd::OperationState::{Rebuilding, Refused, Waiting};
 
 pub fn plan<'a>(inputs: &Inputs<'a>, plan: &mut Plan<'a>) {
     grow_mds(inputs, plan);
-    for set in inputs.cluster.sets().filter(|set| !set.storage.is_local()) {
+    for set in inputs.cluster.sets() {
         let name = inputs.cluster.set_name(set);
         let Some(live) = inputs.observed.stateful_set(&name) else { continue };
         if has_current_templates(inputs, set) {
-            // A claim of a mistyped size may never bind. The StatefulSet recreates it.
+            // The StatefulSet recreates these claims.
             let own = inputs.servers.iter().filter(|server| server.set_name == name);
-            let claims = own.flat_map(|server| {
-                set.stores().map(|(kind, wanted)| (server.store(kind).claim, wanted))
+            let mistyped = own.flat_map(|server| {
+                set.stores().filter_map(|(kind, wanted)| {
+                    server.store(kind).claim.filter(|claim| is_mistyped(claim, wanted, live))
+                })
             });
-            let oversized = claims.filter_map(|(claim, wanted)| {
-                claim
-                    .filter(|claim| !is_bound(claim) && requested_size(claim) > Some(wanted.size()))
-            });
-            plan.steps.extend(oversized.map(Step::DeleteClaim));
+            plan.steps.extend(mistyped.map(Step::DeleteClaim));
         } else if !plan.held_replicas.contains_key(&name) {
             plan.steps.push(Step::RecreateSet(live));
         }
     }
 }
 
+/// Whether the claim is pending with the size or class of an earlier spec, and so may never bind.
+fn is_mistyped(
+    claim: &PersistentVolumeClaim,
+    wanted: &ValidatedStorage,
+    set: &StatefulSet,
+) -> bool {
+    // Kubernetes fills in the default class, so without a class only the claim's age tells.
+    let is_older = claim.metadata.creation_timestamp < set.metadata.creation_timestamp;
+    let has_other_class =
+        claim_class(claim) != wanted.class() && (wanted.class().is_some() || is_older);
+    let is_oversized = !wanted.is_local() && requested_size(claim) > Some(wanted.size());
+    !is_bound(claim) && (has_other_class || is_oversized)
+}
+
 /// The claims of local storage bind their volume whatever size they request.
 pub fn has_current_templates(inputs: &Inputs<'_>, set: &ValidatedSet) -> bool {
     let live = inputs.observed.stateful_set(&inputs.cluster.set_name(set));
-    let sizes = live.into_iter().flat_map(claim_templates).map(requested_size);
-    set.storage.is_local() || sizes.eq(set.stores().map(|(_, storage)| Some(storage.size())))
+    let templates = live.into_iter().flat_map(claim_templates);
+    let wanted = || set.stores().map(|(_, storage)| storage);
+    let sizes = templates.clone().map(requested_size);
+    templates.zip(wanted()).all(|(template, storage)| claim_class(template) == storage.class())
+        && (set.storage.is_local() || sizes.eq(wanted().map(|storage| Some(storage.size()))))
 }
 
 /// New members start once the present ones have restarted with their addresses, and only together:

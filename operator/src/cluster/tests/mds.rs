@@ -1,5 +1,6 @@
 //! A mock MDS that returns a preset status and records the changes requested of it.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -18,6 +19,8 @@ pub struct Service {
     /// The volumes that the last `delete_snapshots` spared.
     pub spared: Mutex<Option<Vec<VolumeId>>>,
     pub status: Mutex<Option<ClusterStatus>>,
+    /// Connections to the addresses with this prefix time out.
+    pub blocked: Mutex<Option<String>>,
     pub assigned_to: Mutex<Option<owner::By>>,
     pub tenants: Mutex<Vec<TenantStatus>>,
     pub created: Mutex<Vec<CreatePool>>,
@@ -30,6 +33,15 @@ impl ClusterApi for Service {
     async fn status(&self, _: &Target) -> Result<ClusterStatus, ApiError> {
         let status = self.status.lock().clone();
         status.ok_or_else(|| ApiError::Unreachable("refused".into()))
+    }
+
+    async fn connect(&self, address: SocketAddr) -> std::io::Result<()> {
+        match &*self.blocked.lock() {
+            Some(prefix) if address.to_string().starts_with(prefix) => {
+                Err(std::io::ErrorKind::TimedOut.into())
+            }
+            _ => Ok(()),
+        }
     }
 
     async fn create_pool(&self, _: &Target, pool: &CreatePool) -> Result<(), ApiError> {

@@ -179,6 +179,30 @@ async fn an_invalid_spec_stalls_the_cluster_but_not_its_certificates() {
 }
 
 #[tokio::test]
+async fn a_node_that_joins_while_the_spec_is_invalid_can_connect() {
+    let harness = Harness::running().await;
+    harness.edit(CLUSTER, |cluster| cluster["spec"]["nodeSets"][0]["count"] = json!(0));
+    harness.server.put("/api/v1/nodes/late", json!(crate::fixtures::node("late", "")));
+    harness.reconcile().await;
+    let data = |node: &str| {
+        let path = format!("/api/v1/namespaces/curve-system/secrets/curve-curve-demo-node-{node}");
+        harness.server.get(&path).expect(node)["data"].clone()
+    };
+    let (mut late, early) = (data("late"), data("node1"));
+    for key in ["tls.crt", "tls.key"] {
+        assert_ne!(std::mem::replace(&mut late[key], early[key].clone()), early[key]);
+    }
+    assert_eq!(late, early);
+    let role = harness.server.paths("/roles/curve-curve-demo-node").remove(0);
+    let names = &harness.server.get(&role).expect("there")["rules"][0]["resourceNames"];
+    let nodes = ["late", "node1", "node2", "node3"];
+    assert_eq!(*names, json!(nodes.map(|node| format!("curve-curve-demo-node-{node}"))));
+    harness.server.take_writes();
+    harness.reconcile().await;
+    assert_eq!(harness.server.take_writes(), [] as [&str; 0]);
+}
+
+#[tokio::test]
 async fn the_address_services_need_no_dns_and_keep_the_servers_from_the_garbage_collector() {
     let harness = Harness::running().await;
     let service = format!("{NAMESPACE}/services/demo-mds-0-ip");

@@ -10,6 +10,8 @@ use super::*;
 const NAMESPACE: &str = "/api/v1/namespaces/curve";
 /// A device has at most one replica of each.
 const COPYSETS: u32 = 8;
+/// No node has an address in this range.
+pub const FOREIGN_RANGE: &str = "203.0.113.0/24";
 
 pub struct World {
     pub harness: Harness,
@@ -29,22 +31,20 @@ fn text(value: &Value) -> &str {
 impl World {
     /// A ready cluster whose API server is unreliable.
     pub async fn start(nodes: usize, spec: Value, seed: u64) -> Self {
+        let mut world = Self::new(nodes, spec);
+        world.settle().await;
+        world.harness.server.inject_faults(seed);
+        world
+    }
+
+    /// A cluster that has not been reconciled yet.
+    pub fn new(nodes: usize, spec: Value) -> Self {
         let (harness, cluster) = (Harness::new(nodes), crate::fixtures::cluster_with(spec));
         harness.server.put(CLUSTER, json!(cluster));
         let features = Some(FeatureStatus { level: 1, ..FeatureStatus::default() });
         harness.serve(ClusterStatus { devices: Vec::new(), mds: Vec::new(), features, ..engine() });
         let (disks, erased) = Default::default();
-        let mut world = Self {
-            harness,
-            cached: Arc::new(cluster),
-            uids: 0,
-            disks,
-            erased,
-            was_degraded: false,
-        };
-        world.settle().await;
-        world.harness.server.inject_faults(seed);
-        world
+        Self { harness, cached: Arc::new(cluster), uids: 0, disks, erased, was_degraded: false }
     }
 
     pub fn edit(&self, edit: impl FnOnce(&mut Value)) {
@@ -85,9 +85,14 @@ impl World {
 
     /// Runs until the status has shown `words` in three rounds.
     pub async fn stays_at(&mut self, words: &str) {
+        self.stays_in("operations", words).await;
+    }
+
+    /// The same for any field of the status.
+    pub async fn stays_in(&mut self, field: &str, words: &str) {
         let rounds = std::cell::Cell::new(0);
         self.until(|world| {
-            let shown = world.harness.status()["operations"].to_string().contains(words);
+            let shown = world.harness.status()[field].to_string().contains(words);
             rounds.set(if shown { rounds.get() + 1 } else { 0 });
             rounds.get() == 3
         })
@@ -147,10 +152,7 @@ impl World {
                 templates.iter().map(|template| self.bind(template, &name)).collect();
             if nodes.iter().all(|node| node.is_some() && *node == nodes[0]) {
                 pod["spec"]["nodeName"] = json!(nodes[0]);
-                pod["status"] = json!({
-                    "podIP": "10.0.0.1",
-                    "conditions": [{"type": "Ready", "status": "True"}],
-                });
+                pod["status"] = status_after_start(&pod);
             }
             server.put(&path, pod);
         }
@@ -169,6 +171,9 @@ impl World {
             server.put(&claim_path, claim.clone());
             claim
         });
+        if claim["spec"]["storageClassName"] != "" {
+            return self.provision(&claim_path, claim, pod);
+        }
         let name = format!("curve.curve.{pod}{}", if kind == "log" { ".log" } else { "" });
         let volume_path = format!("/api/v1/persistentvolumes/{name}");
         let mut volume = server.get(&volume_path)?;
@@ -185,6 +190,22 @@ impl World {
         server.get(&format!("/api/v1/nodes/{node}")).filter(|_| is_bound).map(|_| node)
     }
 
+    /// The class `fast` has volumes of less than 1 TiB, on the node with the pod's ordinal.
+    fn provision(&mut self, path: &str, mut claim: Value, pod: &str) -> Option<String> {
+        let node = format!("node{}", pod.rsplit_once('-')?.1.parse::<u32>().ok()? + 1);
+        let spec = &mut claim["spec"];
+        if spec["volumeName"].is_null() && self.disks.remove(&format!("{pod} {node}")) {
+            self.erased.push(pod.into());
+        }
+        let size = text(&spec["resources"]["requests"]["storage"]);
+        if spec["storageClassName"] != "fast" || size.ends_with("Ti") {
+            return None;
+        }
+        spec["volumeName"] = json!(pod);
+        self.harness.server.put(path, claim);
+        Some(node)
+    }
+
     /// Ends the pods that were deleted, evicted or scaled away. Returns the running ones with nodes.
     fn run_kubelets(&self) -> Vec<(String, String)> {
         let (server, mut running) = (&self.harness.server, Vec::new());
@@ -197,8 +218,12 @@ impl World {
             let name = text(&pod["metadata"]["name"]);
             let (set, ordinal) = name.rsplit_once('-').expect("an ordinal");
             let set = server.get(&format!("/apis/apps/v1/namespaces/curve/statefulsets/{set}"));
-            let is_wanted =
-                set.and_then(|set| set["spec"]["replicas"].as_u64()) > ordinal.parse().ok();
+            let claim = server.get(&format!("{NAMESPACE}/persistentvolumeclaims/device-{name}"));
+            let is_wanted = match set {
+                Some(set) => set["spec"]["replicas"].as_u64() > ordinal.parse().ok(),
+                // A set with other claims than local ones is being recreated.
+                None => claim.is_some_and(|claim| claim["spec"]["storageClassName"] != ""),
+            };
             let node = self.node_of(name);
             let is_orphaned = node
                 .as_ref()
@@ -241,7 +266,10 @@ impl World {
         }
         let runs = |name: &String| running.iter().any(|(pod, _)| pod == name);
         mds.iter_mut().for_each(|member| member.up = runs(&member.name));
-        devices.iter_mut().for_each(|device| device.up = runs(&device.name));
+        for device in devices.iter_mut() {
+            device.up = runs(&device.name);
+            device.address = advertised(&self.harness, device);
+        }
         devices.retain(|device| device.duty() != Duty::Leave || device.replicas > 0);
         let live = |devices: &[DeviceStatus]| {
             devices.iter().filter(|one| one.up).map(|one| one.replicas).sum::<u32>()
@@ -256,6 +284,27 @@ impl World {
         }
         *copysets_degraded = 3 * COPYSETS - live(devices);
         *copysets_whole = COPYSETS - *copysets_degraded;
+    }
+}
+
+fn status_after_start(pod: &Value) -> Value {
+    if !pod.to_string().contains(FOREIGN_RANGE) {
+        return json!({"podIP": "10.0.0.1", "conditions": [{"type": "Ready", "status": "True"}]});
+    }
+    let log = format!("{{\"level\":\"INFO\"}}\nerror: no address in {FOREIGN_RANGE}\n");
+    json!({"containerStatuses": [{
+        "state": {"waiting": {"reason": "CrashLoopBackOff"}},
+        "lastState": {"terminated": {"exitCode": 1, "message": log}},
+    }]})
+}
+
+/// On the host network, node N has address N of every range.
+fn advertised(harness: &Harness, device: &DeviceStatus) -> String {
+    let pod = harness.server.get(&format!("{NAMESPACE}/pods/{}", device.name)).unwrap_or_default();
+    let mut args = pod["spec"]["containers"][0]["args"].as_array().into_iter().flatten();
+    match args.find_map(|arg| text(arg).strip_suffix("0/24")) {
+        Some(prefix) => format!("{prefix}{}:7704", device.host.trim_start_matches("node")),
+        None => "10.0.0.1:7200".into(),
     }
 }
 

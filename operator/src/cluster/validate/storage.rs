@@ -49,6 +49,15 @@ impl ValidatedStorage {
         matches!(self, Self::HostDevices(_) | Self::BlockClaim { .. })
     }
 
+    /// The `storageClassName` of the claim. An empty one binds it to an existing volume: the one
+    /// whose `claimRef` names it.
+    pub fn class(&self) -> Option<&str> {
+        match self {
+            Self::HostPath { .. } | Self::HostDevices(_) => Some(""),
+            Self::Claim { class, .. } | Self::BlockClaim { class, .. } => class.as_deref(),
+        }
+    }
+
     /// The `volumeMode` of volume and claim.
     pub fn volume_mode(&self) -> VolumeMode {
         if self.is_raw() { VolumeMode::Block } else { VolumeMode::Filesystem }

@@ -1,5 +1,6 @@
 //! The chart's objects for the Prometheus operator and Grafana.
 
+use curve_operator::cluster::names::ANNOTATION_METRICS_ADDRESS;
 use serde_json::{Value, json};
 
 use super::{render, render_file};
@@ -32,6 +33,19 @@ fn each_cluster_is_scraped_with_its_own_certificate() {
         ])
     );
     assert!(render_file(&values(["a/one", "two"])).expect_err("no namespace").contains("clusters"));
+}
+
+#[test]
+fn servers_on_the_host_network_are_scraped_at_their_annotated_address() {
+    let objects = render(&["monitoring.podMonitors.enabled=true"]).expect("renders");
+    let monitor = super::find(&objects, "PodMonitor", "curve-demo-chunkserver");
+    let endpoints = &monitor["spec"]["podMetricsEndpoints"];
+    assert!(endpoints[0]["port"] == "metrics" && endpoints[1]["port"].is_null());
+    let annotation = ANNOTATION_METRICS_ADDRESS.replace(['.', '/', '-'], "_");
+    let source = [format!("__meta_kubernetes_pod_annotation_{annotation}")];
+    let expected =
+        json!({"action": "replace", "sourceLabels": source, "targetLabel": "__address__"});
+    assert_eq!(endpoints[1]["relabelings"][1], expected);
 }
 
 #[test]

@@ -68,3 +68,24 @@ fn each_port_is_open_only_to_its_users() {
     assert_eq!(open_ports(&json!("curve"), &json!({})), [false; 4]);
     assert_eq!(open_ports(&json!("ops"), &json!({})), [false, false, false, true]);
 }
+
+#[test]
+fn clients_on_the_host_network_are_admitted_only_if_there_are_any() {
+    let device = json!({"hostPath": "/data", "size": "1Gi"});
+    let sets = json!([{"name": "a", "count": 3, "device": device}]);
+    for (agents, provider) in [(false, "pod"), (true, "pod"), (false, "host")] {
+        let spec = json!({"nodeSets": sets, "network": {"provider": provider}});
+        let values = json!({
+            "networkPolicies": {"enabled": true},
+            "agent": {"hostNetwork": agents},
+            "cluster": {"create": true, "spec": spec},
+        });
+        let objects = render_file(&values.to_string()).expect("renders");
+        let pod = &find(&objects, "DaemonSet", "curve-agent")["spec"]["template"]["spec"];
+        assert_eq!(pod["hostNetwork"] == true, agents);
+        assert_eq!(pod["dnsPolicy"] == "ClusterFirstWithHostNet", agents);
+        let open = json!({"ports": [{"port": MDS_GRPC_PORT}, {"port": CHUNKSERVER_PORT}]});
+        let mut rules = objects.iter().flat_map(|object| items(&object["spec"]["ingress"]));
+        assert_eq!(rules.any(|rule| *rule == open), agents || provider == "host");
+    }
+}

@@ -1,0 +1,171 @@
+//! Servers on the host network choose their own address and ports, and report them to the MDS. This
+//! module copies them to the pods, and checks that they can be reached.
+//!
+//! A server behind a firewall still sends heartbeats, and its idle replicas do not fall behind. The
+//! MDS then reports a healthy cluster, and a rolling update would go on to cut off every server.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use curve_wire::proto::Health;
+use futures::StreamExt;
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::{Pod, PodSpec};
+use kube::ResourceExt;
+
+use super::apply::{self, ApplyError};
+use super::dereference::node_of;
+use super::health::EngineStatus;
+use super::inventory::pod_template;
+use super::names::{ANNOTATION_ADDRESS, ANNOTATION_METRICS_ADDRESS};
+use super::rollout::{RolloutStep, ready_since};
+use crate::context::Context;
+
+/// The flag that puts a server on the host network.
+pub const RANGES_FLAG: &str = "--address-ranges";
+/// Stays well below the usual limit of 1,024 descriptors.
+const CONNECTIONS_MAX: usize = 256;
+
+/// Why the operator cannot connect to a running server, by the name of its pod.
+pub type Unreachable = BTreeMap<String, String>;
+
+/// Annotates the pods on the host network, and returns those that cannot be reached. The status
+/// gets a warning for them.
+pub async fn inspect(
+    pods: &[Pod],
+    engine: &mut EngineStatus,
+    context: &Context,
+) -> Result<Unreachable, ApplyError> {
+    let Ok(status) = engine else { return Ok(Unreachable::new()) };
+    let mut attempts = Vec::new();
+    for pod in pods.iter().filter(|pod| ranges_of(pod).is_some() && is_serving(pod)) {
+        let name = pod.name_any();
+        let device = status.devices.iter().find(|device| device.up && device.name == name);
+        let Some(data) = device.and_then(|it| it.address.parse::<SocketAddr>().ok()) else {
+            continue;
+        };
+        let metrics = SocketAddr::new(data.ip(), data.port().saturating_add(1));
+        annotate(pod, data, metrics.port(), context).await?;
+        // The data port would log a failed handshake for each attempt.
+        attempts.push(async move {
+            let error = context.api.connect(metrics).await.err()?;
+            let why = format!("the operator cannot connect to {name} at {metrics}: {error}");
+            Some((name, why))
+        });
+    }
+    let results = futures::stream::iter(attempts).buffer_unordered(CONNECTIONS_MAX);
+    let unreachable: Unreachable = results.filter_map(std::future::ready).collect().await;
+    if let Some(first) = unreachable.values().next() {
+        let count = unreachable.len();
+        status.messages.push(format!("{count} servers are unreachable; {first}"));
+        if status.health() == Health::Ok {
+            status.set_health(Health::Warn);
+        }
+    }
+    Ok(unreachable)
+}
+
+async fn annotate(
+    pod: &Pod,
+    data: SocketAddr,
+    metrics_port: u16,
+    context: &Context,
+) -> Result<(), ApplyError> {
+    // Prometheus may have no route to the storage network.
+    let node = pod.status.as_ref().and_then(|status| status.pod_ip.as_ref()?.parse().ok());
+    let metrics = SocketAddr::new(node.unwrap_or(data.ip()), metrics_port);
+    for (annotation, address) in [(ANNOTATION_ADDRESS, data), (ANNOTATION_METRICS_ADDRESS, metrics)]
+    {
+        let address = address.to_string();
+        if pod.annotations().get(annotation) != Some(&address) {
+            apply::annotate_pod(&context.client, pod, annotation, Some(&address)).await?;
+        }
+    }
+    Ok(())
+}
+
+/// What a rolling update must know about the network.
+pub struct Rollout<'a> {
+    pub sets: &'a [StatefulSet],
+    pub pods: &'a [Pod],
+    pub unreachable: &'a Unreachable,
+    /// The operator's node.
+    pub own_node: &'a str,
+}
+
+impl Rollout<'_> {
+    /// The step that `plan` gives, unless the network requires another. Pure.
+    pub fn plan(
+        &self,
+        engine: &EngineStatus,
+        plan: impl Fn(&EngineStatus) -> RolloutStep,
+    ) -> RolloutStep {
+        let step = plan(engine);
+        if matches!(step, RolloutStep::Done | RolloutStep::Settling) || self.is_repair(&step) {
+            return step;
+        }
+        let stays = |name: &String| self.pod(name).is_some_and(|pod| !self.moves(pod));
+        if let Some((_, reason)) = self.unreachable.iter().find(|(name, _)| stays(name)) {
+            return RolloutStep::Wait { reason: reason.clone() };
+        }
+        let Some(first) = self.unreachable.keys().next() else { return self.start_remote(step) };
+        // An unreachable server explains these, and only its restart can end them.
+        let mut excused = engine.clone();
+        if let Ok(status) = &mut excused {
+            (status.copysets_lagging, status.copysets_unavailable) = (0, 0);
+        }
+        match plan(&excused) {
+            RolloutStep::Restart { .. } => RolloutStep::Restart { pod: first.clone() },
+            step => step,
+        }
+    }
+
+    /// A connection within the operator's node tests neither the network nor every firewall rule,
+    /// so the first server to move is one on another node.
+    fn start_remote(&self, step: RolloutStep) -> RolloutStep {
+        let RolloutStep::Restart { pod: next } = &step else { return step };
+        let is_local = |pod: &Pod| node_of(pod).is_some_and(|node| node == self.own_node);
+        let remote = self.pods.iter().filter(|pod| !is_local(pod) && is_serving(pod));
+        let is_tested = remote.clone().any(|pod| ranges_of(pod).is_some() && !self.moves(pod));
+        let joins = |pod: &Pod| self.moves(pod) && self.wanted_ranges(pod).is_some();
+        if is_tested || !self.pod(next).is_some_and(|pod| is_local(pod) && joins(pod)) {
+            return step;
+        }
+        let other = remote.into_iter().find(|pod| joins(pod));
+        other.map_or(step, |pod| RolloutStep::Restart { pod: pod.name_any() })
+    }
+
+    /// Whether the step replaces a pod that serves nothing.
+    fn is_repair(&self, step: &RolloutStep) -> bool {
+        matches!(step, RolloutStep::Restart { pod } if !self.pod(pod).is_some_and(is_serving))
+    }
+
+    /// Whether a restart changes the pod's network.
+    fn moves(&self, pod: &Pod) -> bool {
+        ranges_of(pod) != self.wanted_ranges(pod)
+    }
+
+    fn wanted_ranges(&self, pod: &Pod) -> Option<&String> {
+        let name = pod.name_any();
+        let (own, _) = name.rsplit_once('-')?;
+        ranges(pod_template(self.sets.iter().find(|set| set.name_any() == own)?)?)
+    }
+
+    fn pod(&self, name: &str) -> Option<&Pod> {
+        self.pods.iter().find(|pod| pod.metadata.name.as_deref() == Some(name))
+    }
+}
+
+fn is_serving(pod: &Pod) -> bool {
+    pod.metadata.deletion_timestamp.is_none() && ready_since(pod).is_some()
+}
+
+fn ranges_of(pod: &Pod) -> Option<&String> {
+    ranges(pod.spec.as_ref()?)
+}
+
+/// `None` on the pod network.
+fn ranges(pod: &PodSpec) -> Option<&String> {
+    let args = pod.containers.iter().flat_map(|container| container.args.iter().flatten());
+    args.skip_while(|arg| *arg != RANGES_FLAG).nth(1)
+}
