@@ -12,6 +12,6 @@ pub async fn get_snapshot(
     let handle = snapshots::parse_existing(&request.snapshot_id)?;
     let cluster = context.clusters.by_id(handle.cluster).await?;
     let info = snapshots::look_up(context, &cluster, handle).await?;
-    let snapshot = snapshots::with_restore_size(context, cluster.id, &info).await?;
+    let snapshot = snapshots::with_import_size(context, cluster.id, &info).await?;
     Ok(GetSnapshotResponse { snapshot: Some(snapshot) })
 }

@@ -78,7 +78,7 @@ async fn one(
     if source.is_some_and(|source| source != of) {
         return Ok(ListSnapshotsResponse::default());
     }
-    let snapshot = Some(snapshots::with_restore_size(context, cluster.id, &info).await?);
+    let snapshot = Some(snapshots::with_import_size(context, cluster.id, &info).await?);
     Ok(ListSnapshotsResponse { entries: vec![Entry { snapshot }], next_token: String::new() })
 }
 

@@ -6,10 +6,12 @@ use prost_types::Timestamp;
 
 use super::Context;
 use super::page::PAGE;
+use crate::capability::FsType;
 use crate::clusters::Cluster;
 use crate::error::CsiError;
 use crate::handle::{GroupHandle, SnapshotHandle, VolumeHandle};
 use crate::names;
+use crate::size::{SIZE_STEP, SizeRange};
 use crate::volumes::SnapshotInfo;
 
 /// Fails if the snapshot ID is empty.
@@ -74,8 +76,7 @@ pub fn to_csi(cluster: ClusterId, info: &SnapshotInfo) -> csi::Snapshot {
     }
 }
 
-/// Converts a snapshot that was created or requested by ID. Kubernetes keeps the size of these
-/// replies as `restoreSize`.
+/// Converts a snapshot that was created. Kubernetes keeps the size of this reply as `restoreSize`.
 ///
 /// The provisioner refuses to restore into a claim that asks for less than that, and the source's
 /// claim may have been rounded up. So the size is at most what that claim requests. A restored
@@ -85,13 +86,50 @@ pub async fn with_restore_size(
     cluster: ClusterId,
     info: &SnapshotInfo,
 ) -> Result<csi::Snapshot, CsiError> {
+    let size = source_request(context, cluster, info).await?.unwrap_or(info.size);
+    Ok(csi::Snapshot { size_bytes: size as i64, ..to_csi(cluster, info) })
+}
+
+/// Like [`with_restore_size`], for a snapshot that was requested by ID, which is how Kubernetes
+/// imports one.
+///
+/// Velero imports a snapshot to recreate a claim with its old request, usually after that claim was
+/// deleted or expanded. The request is then unknown, so the size is the least that it can have been.
+pub async fn with_import_size(
+    context: &Context,
+    cluster: ClusterId,
+    info: &SnapshotInfo,
+) -> Result<csi::Snapshot, CsiError> {
+    let size = match source_request(context, cluster, info).await? {
+        Some(request) => request,
+        None if context.claims.is_some() => least_request(info.size),
+        None => info.size,
+    };
+    Ok(csi::Snapshot { size_bytes: size as i64, ..to_csi(cluster, info) })
+}
+
+/// Bytes that the claim of the snapshot's volume requests, unless they exceed the snapshot's size.
+async fn source_request(
+    context: &Context,
+    cluster: ClusterId,
+    info: &SnapshotInfo,
+) -> Result<Option<u64>, CsiError> {
     let source = VolumeHandle { cluster, volume: info.volume };
     let request = match (&context.claims, info.full_name.split_once('@')) {
         (Some(claims), Some((volume, _))) => claims.request(volume, source).await?,
         _ => None,
     };
-    let size = request.map_or(info.size, |request| request.min(info.size));
-    Ok(csi::Snapshot { size_bytes: size as i64, ..to_csi(cluster, info) })
+    Ok(request.filter(|request| *request <= info.size))
+}
+
+/// The smallest request that is rounded up to `size`. Any request can give a file system's minimum
+/// size, so for those it is zero, which CSI defines as unknown.
+fn least_request(size: u64) -> u64 {
+    let smallest = SizeRange { required: 1, limit: None };
+    let is_minimum = [FsType::Ext4, FsType::Xfs]
+        .into_iter()
+        .any(|fs_type| smallest.plan_create(Some(fs_type.as_str())).is_ok_and(|min| min == size));
+    if is_minimum { 0 } else { size.saturating_sub(SIZE_STEP - 1) }
 }
 
 fn timestamp(unix_ms: u64) -> Timestamp {
@@ -102,6 +140,17 @@ fn timestamp(unix_ms: u64) -> Timestamp {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_request_is_less_than_the_least_for_its_volumes_size() {
+        for fs_type in [None, Some("ext4"), Some("xfs")] {
+            for required in [1, 5 << 20, 100_000_000, (1 << 30) + 1, 10_000_000_000] {
+                let size = SizeRange { required, limit: None }.plan_create(fs_type).expect("size");
+                assert!(least_request(size) <= required, "{required} bytes of {fs_type:?}");
+            }
+        }
+        assert_eq!(least_request(1 << 30), (1023 << 20) + 1);
+    }
 
     #[test]
     fn a_time_in_milliseconds_becomes_seconds_and_nanoseconds() {

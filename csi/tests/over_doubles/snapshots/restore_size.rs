@@ -110,6 +110,23 @@ async fn the_real_size_is_reported_unless_the_volumes_own_claim_asks_for_less() 
 }
 
 #[tokio::test]
+async fn an_imported_snapshot_fits_the_old_request_of_an_expanded_or_deleted_claim() {
+    let (kubernetes, mut driver) = Kubernetes::start();
+    let id = volume(&mut driver, "pvc-1", 8_000_000).await;
+    kubernetes.bind("pvc-1", &id, "8M");
+    let snapshot_id = take(&mut driver, &id, "s").await.snapshot_id;
+    let one = ListSnapshotsRequest { snapshot_id: snapshot_id.clone(), ..Default::default() };
+    kubernetes.bind("pvc-1", &id, "1Gi");
+    assert_eq!(list(&mut driver, one.clone()).await[0].size_bytes as u64, 7 * MIB + 1);
+    kubernetes.put(VOLUMES, "pvc-1", failure(404, "NotFound"));
+    assert_eq!(list(&mut driver, one).await[0].size_bytes as u64, 7 * MIB + 1);
+    let got =
+        driver.controller.get_snapshot(GetSnapshotRequest { snapshot_id, ..Default::default() });
+    let got = got.await.expect("there").into_inner().snapshot.expect("snapshot");
+    assert_eq!(got.size_bytes as u64, 7 * MIB + 1);
+}
+
+#[tokio::test]
 async fn a_failure_of_the_api_server_is_retryable() {
     let (kubernetes, mut driver) = Kubernetes::start();
     let id = volume(&mut driver, "pvc-1", 8_000_000).await;
