@@ -176,6 +176,8 @@ sidecars:
   resizer: csi-resizer:v2.3.0
   # Deployed only if the snapshot.storage.k8s.io/v1 CRDs exist when the chart is installed.
   snapshotter: csi-snapshotter:v8.7.0
+  # Deployed only with `snapshotMetadata.enabled`.
+  snapshotMetadata: csi-snapshot-metadata:v1.0.0
   pullPolicy: IfNotPresent
   resources:
     requests: {cpu: 10m, memory: 48Mi}
@@ -218,3 +220,13 @@ snapshotClass:
   # Make it this driver's default class, used by snapshots that name no class.
   default: true
   deletionPolicy: Delete
+
+# Lets backup tools list the allocated and changed blocks of VolumeSnapshots. It needs the CRD of
+# cbt.storage.k8s.io/v1beta1.
+snapshotMetadata:
+  enabled: false
+  # A Secret in the chart's namespace with tls.crt and tls.key for the name
+  # `curve-snapshot-metadata.NAMESPACE.svc`. If it is empty, Helm generates a certificate.
+  tlsSecret: ""
+  # The PEM certificate of the CA that signed `tlsSecret`.
+  caCert: ""

@@ -1,6 +1,7 @@
 //! Every way an RPC can fail, and the gRPC code that the CSI specification gives it. The match in
 //! `code` is the only place where codes are chosen.
 
+use curve_client::BlockError;
 use thiserror::Error;
 use tonic::{Code, Status};
 
@@ -46,6 +47,10 @@ pub enum CsiError {
     UnknownCluster { cluster: String, known: String },
     #[error("{step} did not respond within {seconds} s")]
     Timeout { step: &'static str, seconds: u64 },
+    #[error("the client has cancelled the call")]
+    Cancelled,
+    #[error("ask the chunkservers for the snapshot's ranges")]
+    Scan(#[source] BlockError),
     #[error("find the cluster's connection")]
     Source(#[from] SourceError),
     #[error("find the volume's claim")]
@@ -104,6 +109,10 @@ impl CsiError {
             Self::Token { .. } | Self::Pending { .. } | Self::Busy { .. } => Code::Aborted,
             Self::UnknownCluster { .. } | Self::Source(_) | Self::Claim(_) => Code::Unavailable,
             Self::Timeout { .. } => Code::DeadlineExceeded,
+            Self::Cancelled => Code::Cancelled,
+            Self::Scan(BlockError::Deleted) => Code::NotFound,
+            Self::Scan(BlockError::Unavailable { .. } | BlockError::Fenced) => Code::Unavailable,
+            Self::Scan(_) => Code::Internal,
             Self::Volume { source, .. } => match source {
                 VolumeError::Missing(_) => Code::NotFound,
                 VolumeError::Exists(_) => Code::AlreadyExists,

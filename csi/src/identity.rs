@@ -61,8 +61,9 @@ impl Identity for IdentityService {
             plugin_capability::Type::Service(service(Service::VolumeAccessibilityConstraints)),
             plugin_capability::Type::VolumeExpansion(online),
         ];
-        let groups = plugin_capability::Type::Service(service(Service::GroupControllerService));
-        let of_block = (self.driver == BLOCK_DRIVER).then_some(groups);
+        let of_block = [Service::GroupControllerService, Service::SnapshotMetadataService]
+            .map(|kind| plugin_capability::Type::Service(service(kind)));
+        let of_block = of_block.into_iter().filter(|_| self.driver == BLOCK_DRIVER);
         let all = both.into_iter().chain(of_block);
         let capabilities = all.map(|kind| PluginCapability { r#type: Some(kind) }).collect();
         let response = GetPluginCapabilitiesResponse { capabilities };

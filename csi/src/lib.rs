@@ -25,6 +25,7 @@ pub mod registration;
 pub mod rpc;
 pub mod server;
 pub mod size;
+pub mod snapshot_metadata;
 pub mod volumes;
 
 /// Name of the block driver.

@@ -12,6 +12,7 @@ use csi_proto::csi::v1::controller_server::ControllerServer;
 use csi_proto::csi::v1::group_controller_server::GroupControllerServer;
 use csi_proto::csi::v1::identity_server::IdentityServer;
 use csi_proto::csi::v1::node_server::NodeServer;
+use csi_proto::csi::v1::snapshot_metadata_server::SnapshotMetadataServer;
 use curve_csi::attachments::agent::Agent;
 use curve_csi::clusters::directory::Directory;
 use curve_csi::clusters::secrets::Secrets;
@@ -26,6 +27,7 @@ use curve_csi::node::{self, NodeService};
 use curve_csi::rpc::Rpcs;
 use curve_csi::rpc::metrics::RpcMetrics;
 use curve_csi::server::{self, SocketAccess};
+use curve_csi::snapshot_metadata::SnapshotMetadataService;
 use curve_csi::volumes::mds::MdsConnector;
 use curve_csi::{BLOCK_DRIVER, FILE_DRIVER, files, health, registration};
 use curve_types::parse_duration;
@@ -164,9 +166,11 @@ async fn run_controller(args: ControllerArgs) -> anyhow::Result<()> {
     let (rpcs, registry) = instruments();
     let service = ControllerService::new(rpcs.clone(), context.clone());
     let groups = GroupControllerService::new(rpcs.clone(), context.clone());
+    let metadata = SnapshotMetadataService::new(rpcs.clone(), context.clone());
     let router = identity(BLOCK_DRIVER, rpcs.clone(), context)
         .add_service(ControllerServer::new(service))
-        .add_service(GroupControllerServer::new(groups));
+        .add_service(GroupControllerServer::new(groups))
+        .add_service(SnapshotMetadataServer::new(metadata));
     let service = files::controller::ControllerService::new(rpcs.clone(), file_context.clone());
     let file_router =
         identity(FILE_DRIVER, rpcs, file_context).add_service(ControllerServer::new(service));

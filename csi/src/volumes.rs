@@ -3,6 +3,7 @@
 
 mod directories;
 pub mod mds;
+pub mod snapshot_reader;
 
 use std::sync::Arc;
 
@@ -10,6 +11,7 @@ use async_trait::async_trait;
 use curve_types::{ClusterId, LimitsChange, StripeUnit, VolumeId, VolumeLimits};
 use thiserror::Error;
 
+use self::snapshot_reader::SnapshotReader;
 use crate::capability::Sharing;
 use crate::clusters::Connection;
 
@@ -179,6 +181,7 @@ pub trait VolumeService: Send + Sync {
     ) -> Result<Vec<SnapshotInfo>, VolumeError>;
     /// `Missing` also for the id of a volume.
     async fn get_snapshot(&self, id: VolumeId) -> Result<SnapshotInfo, VolumeError>;
+    async fn open_snapshot(&self, id: VolumeId) -> Result<SnapshotReader, VolumeError>;
     /// At most `limit` snapshots, of `volume` or of all, whose names are greater than `after`.
     async fn list_snapshots(
         &self,

@@ -61,6 +61,15 @@ rules:
   resources: [volumegroupsnapshotcontents/status]
   verbs: [update, patch]
 {{- end }}
+{{- if (.Values.snapshotMetadata | default dict).enabled }}
+# The metadata sidecar checks that its caller may read the VolumeSnapshots of the namespace.
+- apiGroups: [authentication.k8s.io]
+  resources: [tokenreviews]
+  verbs: [create]
+- apiGroups: [authorization.k8s.io]
+  resources: [subjectaccessreviews]
+  verbs: [create]
+{{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

@@ -76,10 +76,42 @@ spec:
       {{- end }}
       {{- include "curve.sidecar" (dict "root" . "name" "file-provisioner" "socket" "file.sock" "image" $sidecars.provisioner "args" $provision) | nindent 6 }}
       {{- include "curve.sidecar" (dict "root" . "name" "file-resizer" "socket" "file.sock" "image" $sidecars.resizer "args" $resize) | nindent 6 }}
+      {{- $metadata := .Values.snapshotMetadata | default dict }}
+      {{- if $metadata.enabled }}
+      # It keeps no state, so every replica serves. Its metrics would name snapshots to anyone.
+      - name: metadata
+        image: {{ $sidecars.registry }}/{{ $sidecars.snapshotMetadata | default "csi-snapshot-metadata:v1.0.0" }}
+        imagePullPolicy: {{ $sidecars.pullPolicy }}
+        args:
+        - --csi-address=/csi/csi.sock
+        - --port=7500
+        - --audience=block.csi.curve.io
+        - --tls-cert=/etc/curve/metadata/tls.crt
+        - --tls-key=/etc/curve/metadata/tls.key
+        - --http-endpoint=:7508
+        - --disable-metrics
+        ports:
+        - {name: metadata, containerPort: 7500}
+        - {name: metadata-health, containerPort: 7508}
+        readinessProbe:
+          httpGet: {path: /health, port: metadata-health}
+          timeoutSeconds: 5
+        securityContext:
+          {{- include "curve.restricted" . | nindent 10 }}
+        resources:
+          {{- toYaml $sidecars.resources | nindent 10 }}
+        volumeMounts:
+        - {name: socket, mountPath: /csi}
+        - {name: metadata-tls, mountPath: /etc/curve/metadata, readOnly: true}
+      {{- end }}
       volumes:
       - {name: socket, emptyDir: {}}
       # Written by the operator when it first starts.
       - {name: metrics-tls, secret: {secretName: curve-system-metrics-tls, defaultMode: 0440}}
+      {{- if $metadata.enabled }}
+      - name: metadata-tls
+        secret: {secretName: {{ $metadata.tlsSecret | default "curve-snapshot-metadata-tls" | quote }}, defaultMode: 0440}
+      {{- end }}
       {{- with .Values.csi.controller.nodeSelector }}
       nodeSelector:
         {{- toYaml . | nindent 8 }}

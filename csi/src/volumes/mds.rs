@@ -11,6 +11,7 @@ use curve_wire::proto;
 use tokio::time::timeout;
 
 use super::directories::Attached;
+use super::snapshot_reader::SnapshotReader;
 use super::{
     Connector, Directory, NewVolume, PoolHealth, PoolSpace, SnapshotInfo, SnapshotPage,
     VolumeError, VolumeInfo, VolumePage, VolumeService,
@@ -96,6 +97,10 @@ impl VolumeService for Mds {
 
     async fn get_snapshot(&self, id: VolumeId) -> Result<SnapshotInfo, VolumeError> {
         snapshot_info(self.client.get_volume(id).await.map_err(error)?)
+    }
+
+    async fn open_snapshot(&self, id: VolumeId) -> Result<SnapshotReader, VolumeError> {
+        SnapshotReader::open(&self.client, id).await
     }
 
     async fn list_snapshots(

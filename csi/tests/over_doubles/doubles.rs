@@ -33,6 +33,7 @@ use curve_csi::node::{self, NodeService};
 use curve_csi::rpc::Rpcs;
 use curve_csi::rpc::metrics::RpcMetrics;
 use curve_csi::server::{self, SocketAccess};
+use curve_csi::volumes::snapshot_reader::SnapshotReader;
 use curve_csi::volumes::{
     Connector, Directory, NewVolume, PoolHealth, PoolSpace, SnapshotInfo, SnapshotPage,
     VolumeError, VolumeInfo, VolumePage, VolumeService,
@@ -304,6 +305,10 @@ impl VolumeService for MemoryMds {
         let snapshots = self.snapshots.lock();
         let missing = || VolumeError::Missing(format!("snapshot {id} does not exist"));
         snapshots.get(&id).cloned().ok_or_else(missing)
+    }
+
+    async fn open_snapshot(&self, _: VolumeId) -> Result<SnapshotReader, VolumeError> {
+        Err(VolumeError::Failed("only a playground has block metadata".to_owned()))
     }
 
     async fn list_snapshots(

@@ -15,7 +15,7 @@ const CLASS: &str = "curve-block";
 const FILE: &str = "/data/x";
 const MIB: u32 = 16;
 
-fn take_snapshot(namespace: &str, name: &str, claim: &str) -> Result<()> {
+pub fn take_snapshot(namespace: &str, name: &str, claim: &str) -> Result<()> {
     kubectl::apply(&format!(
         "apiVersion: snapshot.storage.k8s.io/v1
 kind: VolumeSnapshot

@@ -13,6 +13,7 @@ mod csi_files;
 mod csi_full_pool;
 mod csi_refusals;
 mod csi_shared_disk;
+mod csi_snapshot_metadata;
 mod csi_snapshots;
 mod csi_volumes;
 mod databases;

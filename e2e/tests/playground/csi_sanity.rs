@@ -167,7 +167,7 @@ fn start_playground(bin: &Path, dir: &Path) -> Result<Running> {
 
 /// Writes the contents of the operator's connection Secret: MDS addresses and a certificate for
 /// `role`.
-fn write_connection(cluster: &Path, to: &Path, role: Role, name: &str) -> Result<()> {
+pub fn write_connection(cluster: &Path, to: &Path, role: Role, name: &str) -> Result<()> {
     let read = |file: &str| {
         let path = cluster.join(file);
         fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))

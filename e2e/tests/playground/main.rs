@@ -10,6 +10,7 @@ mod calls;
 mod catch_up;
 mod crash;
 mod csi_sanity;
+mod csi_snapshot_metadata;
 mod demo;
 mod drain;
 mod failover;

@@ -6,6 +6,7 @@ mod monitoring;
 mod network;
 mod pods;
 mod resources;
+mod snapshot_metadata;
 mod upgrade;
 
 use std::io::Write;
@@ -282,10 +283,15 @@ fn snapshot_objects_are_omitted_without_the_snapshot_api() {
 /// A dead agent's devices fail all IO: an upgrade of the chart must not end agents under pods.
 #[test]
 fn an_upgrade_leaves_running_agents_alone() {
-    let objects = render(&[]);
-    let objects = objects.expect("renders");
-    let strategy = &find(&objects, "DaemonSet", "curve-agent")["spec"]["updateStrategy"];
-    assert_eq!(*strategy, serde_json::json!({"type": "OnDelete"}));
+    let rolling = ["agent.updateStrategy=RollingUpdate"];
+    let specs = [(&[][..], "OnDelete"), (&rolling, "RollingUpdate")].map(|(values, strategy)| {
+        let objects = render(values).expect("renders");
+        let agent = find(&objects, "DaemonSet", "curve-agent");
+        assert_eq!(agent["metadata"]["annotations"]["curve.io/update-strategy"], strategy);
+        agent["spec"].clone()
+    });
+    assert_eq!(specs[0]["updateStrategy"], serde_json::json!({"type": "OnDelete"}));
+    assert_eq!(specs[0], specs[1], "the strategy changes no pod");
 }
 
 /// The rules in `deploy/kubernetes` of the pinned provisioner, attacher, resizer and snapshotter,

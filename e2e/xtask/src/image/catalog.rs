@@ -109,7 +109,7 @@ fn module_version<'a>(go_mod: &'a str, module: &str) -> Option<&'a str> {
 
 /// An image of one static program from the tool cache. That cache is keyed by content, so the
 /// program's path decides the image and a second call reads nothing.
-fn program_image(paths: &Paths, name: &str, program: &Path) -> Result<Image> {
+pub fn program_image(paths: &Paths, name: &str, program: &Path) -> Result<Image> {
     let dir = image_dir(paths);
     std::fs::create_dir_all(&dir).with_context(|| format!("make {}", dir.display()))?;
     let (repository, tag) = split(name)?;

@@ -34,7 +34,7 @@ const LIST_MAX: u32 = 1000;
 const OWNERS: [Role; 2] = [Role::Csi, Role::Admin];
 const SNAPSHOT_DELETERS: [Role; 3] = [Role::Csi, Role::Admin, Role::Operator];
 /// The last three roles attach only file systems: to create directories, set quotas and collect
-/// garbage.
+/// garbage. The role `csi` may also open a snapshot read-only, to list its changed blocks.
 const ATTACHERS: [Role; 5] =
     [Role::Agent, Role::Admin, Role::Csi, Role::Operator, Role::Chunkserver];
 const READERS: [Role; 5] = [Role::Csi, Role::Admin, Role::Operator, Role::Agent, Role::Viewer];
@@ -225,7 +225,9 @@ impl MdsVolume for Service {
             return Err(Status::failed_precondition(message));
         }
         let background = [Role::Csi, Role::Operator, Role::Chunkserver].contains(&caller.role);
-        if background && !belongs_to_file_system {
+        let scans_snapshot = (caller.role == Role::Csi && request.read_only && !request.force)
+            && self.volume(request.volume.as_ref(), |_, volume| volume.snapshot.is_some())?;
+        if background && !belongs_to_file_system && !scans_snapshot {
             let message = format!("role {} may attach only file systems", caller.role.as_str());
             return Err(Status::permission_denied(message));
         }
@@ -237,7 +239,8 @@ impl MdsVolume for Service {
             force: request.force,
             // File systems are shared and need no publication per node.
             unpublished_allowed: matches!(caller.role, Role::Admin | Role::Tenant)
-                || belongs_to_file_system,
+                || belongs_to_file_system
+                || scans_snapshot,
             live: self.live_sessions(volume),
             background,
         };
