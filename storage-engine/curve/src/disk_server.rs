@@ -68,7 +68,8 @@ pub struct DiskServerArgs {
     #[arg(long, value_name = "ADDR", default_value = "0.0.0.0:7200")]
     listen: SocketAddr,
     /// Address at which clients and other servers reach this server.
-    #[arg(long, value_name = "HOST:PORT", required_unless_present = "address_ranges")]
+    // Clap does not require it beside --address-ranges, which conflicts with it.
+    #[arg(long, value_name = "HOST:PORT", required = true)]
     advertise: Option<String>,
     /// Advertise this host's address in the first of these ranges that has one, and listen on two
     /// free ports from 7700 to 7899. Replaces --advertise, --listen and --listen-metrics.
