@@ -7,9 +7,16 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 
 use crate::command::{self, Priority};
-use crate::crates;
 use crate::deploy::{cargo, test_command};
 use crate::paths::Paths;
+use crate::progress::step;
+use crate::{crates, packages};
+
+const SCRIPTS: [&str; 3] = [
+    ".ci/run",
+    "storage-engine/agent/src/node-shutdown.sh",
+    "storage-engine/fuzz/rustc-with-coverage.sh",
+];
 
 /// The result of one part of a run.
 #[derive(Debug)]
@@ -65,6 +72,9 @@ pub fn lints(paths: &Paths, priority: Priority) -> Result<Vec<Outcome>> {
             // Skips advisories, whose database needs network access.
             .args(["--offline", "check", "bans", "licenses", "sources"]),
     ));
+    step("linters", |step| packages::ensure_all(packages::LINTERS, step))?;
+    let mut shellcheck = Command::new("shellcheck");
+    outcomes.push(part(paths, "shellcheck", shellcheck.args(SCRIPTS).current_dir(&paths.repo)));
     Ok(outcomes)
 }
 

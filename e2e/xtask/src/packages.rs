@@ -48,6 +48,7 @@ const INITIATORS: &[&str] = &["libiscsi-bin", "qemu-block-extra", "qemu-system-x
 const MONITORING: &[&str] = &["chromium", "fonts-dejavu-core", "prometheus"];
 /// Unpacks the fixtures of releases.
 const FIXTURES: &[&str] = &["xz-utils"];
+pub const LINTERS: &[&str] = &["shellcheck"];
 
 fn missing(wanted: &[&'static str]) -> Vec<&'static str> {
     wanted

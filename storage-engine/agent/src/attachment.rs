@@ -295,6 +295,15 @@ impl Attachment {
         Ok(attachment.volume.failed_writes())
     }
 
+    /// Fails all further IO and closes the session, but leaves the device to the node's shutdown.
+    pub async fn abandon(self) {
+        self.report("volume released");
+        self.volume.close();
+        let (mds, session) = (self.mds.clone(), self.volume.session().clone());
+        self.leave();
+        end_session(&mds, session.id, session.volume).await;
+    }
+
     pub fn describe(&self) -> proto::Attachment {
         use curve_client::BlockDevice;
         proto::Attachment {

@@ -4,7 +4,8 @@
 //! `service` is the gRPC interface and `registry` dispatches its calls. `attachment` is one
 //! attached volume and `files` has the file system mounts. `resume` takes both over from the
 //! previous agent through the `holder` and `nbd_state`. `record` is the state directory.
-//! `connection` locates clusters, and `clusters` has their MDS clients.
+//! `connection` locates clusters, and `clusters` has their MDS clients. `host` makes the node's
+//! shutdown wait for `shutdown`, which releases everything.
 
 mod access;
 mod attachment;
@@ -15,6 +16,7 @@ mod device;
 mod error;
 mod files;
 pub mod holder;
+mod host;
 mod losses;
 mod nbd_state;
 mod reclaim;
@@ -23,12 +25,14 @@ mod registry;
 mod restart;
 mod resume;
 mod service;
+mod shutdown;
 mod slots;
 mod transport;
 
 pub use connection::{Connection, ConnectionDir, ConnectionSource, SourceError};
 pub use curve_types::{ClusterName, ParseNameError, VolumeHandle};
 pub use error::AgentError;
+pub use host::Host;
 pub use nbd_state::has_nbd_state;
 pub use reclaim::protect_from_reclaim;
 pub use record::StateError;

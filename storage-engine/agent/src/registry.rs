@@ -29,8 +29,8 @@ use crate::resume::AllKept;
 use crate::slots::{Slot, Slots};
 use crate::transport::{Transport, Transports};
 use crate::{
-    AgentError, ClusterName, ConnectionSource, StateError, VolumeHandle, blocking, deleted_cluster,
-    resume,
+    AgentError, ClusterName, ConnectionSource, Host, StateError, VolumeHandle, blocking,
+    deleted_cluster, resume, shutdown,
 };
 
 /// How often a new agent retries locking the state directory.
@@ -318,6 +318,13 @@ impl Agent {
         });
         join_all(ended).await;
         shared.files.check_losses()
+    }
+
+    /// Like `stop`, but for a node that is shutting down: nothing is left to a successor.
+    /// `is_signalled` tells that this process will be killed soon.
+    pub async fn shut_down(&self, host: &Host, is_signalled: bool) -> Result<(), AgentError> {
+        shutdown::release_all(&self.0, host, is_signalled).await;
+        self.0.files.check_losses()
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use curve_agent::{
-    Agent, AgentOptions, AgentService, ConnectionDir, ConnectionSource, Transport,
+    Agent, AgentOptions, AgentService, ConnectionDir, ConnectionSource, Host, Transport,
     protect_from_reclaim,
 };
 use curve_attach::private_socket;
@@ -53,6 +53,13 @@ pub struct Args {
     /// of older kernels.
     #[arg(long, value_name = "PATH")]
     host_netns: Option<PathBuf>,
+    /// The host's mount namespace, through which an agent in a container makes the node's shutdown
+    /// wait for its volumes. --socket and --state-dir must be the same paths on the host.
+    #[arg(long, env = "CURVE_HOST_MOUNTNS", value_name = "PATH")]
+    host_mountns: Option<PathBuf>,
+    /// Root directory of kubelet, in which that shutdown finds the pods that use volumes.
+    #[arg(long, env = "CURVE_KUBELET_DIR", value_name = "DIR", default_value = "/var/lib/kubelet")]
+    kubelet_dir: PathBuf,
     #[command(flatten)]
     cache: CacheArgs,
     /// Read cluster connections from DIR/NAMESPACE/NAME or DIR/NAMESPACE-NAME instead of from
@@ -105,10 +112,26 @@ async fn serve(args: Args) -> Result<()> {
         started = Agent::start(options, &mut registry) => started.context("open the state directory")?,
         () = &mut stop => return Ok(()),
     };
+    let host = register_with_host(&args);
+    let stop = async {
+        let Some(host) = &host else { return stop.await };
+        tokio::select! { () = stop => {}, () = host.pods_stopped() => {} }
+    };
     let served = serve_node(&args, &agent, registry, stop).await;
     // Stop even after a failure, so that the next agent can resume the attachments.
-    let stopped = agent.stop(!args.exit_when_idle).await;
+    let stopped = match &host {
+        Some(host) if host.are_pods_stopped() => agent.shut_down(host, false).await,
+        Some(host) if host.begin_shutdown().await => agent.shut_down(host, true).await,
+        _ => agent.stop(!args.exit_when_idle).await,
+    };
     served.and(stopped.map_err(Into::into))
+}
+
+/// Registers in the background, so that a slow systemd does not delay attachments.
+fn register_with_host(args: &Args) -> Option<Host> {
+    let host = Host::new(args.host_mountns.as_deref()?, &args.state_dir, args.socket.parent()?);
+    tokio::spawn(host.clone().register(args.kubelet_dir.clone()));
+    Some(host)
 }
 
 /// Serves the gRPC socket and metrics until the process is told to exit.
