@@ -305,6 +305,12 @@ pub async fn trim(
     if is_beyond_end { Ok(()) } else { expect_success("fstrim", path, output) }
 }
 
+/// Waits until XFS has freed the blocks of deleted files. It does so in the background, and a sync
+/// does not wait for that, but the removal of speculative preallocations does.
+pub async fn finish_xfs_deletions(path: &Path) -> Result<(), FilesystemError> {
+    expect_success("xfs_spaceman", path, run("xfs_spaceman", &["-c", "prealloc"], path).await?)
+}
+
 /// Commits the journal of the file system at `path`, by a change of its root that keeps every value
 /// but the ctime. `syncfs` would consume a write error that the unstage must report.
 pub async fn commit_journal(path: &Path) -> Result<(), FilesystemError> {

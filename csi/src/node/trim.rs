@@ -114,6 +114,11 @@ impl Trimmer {
         if self.interval.is_none() || ranges > 1 && !honours_ranges(&mount) {
             return;
         }
+        if mount.fs_type == "xfs"
+            && let Err(error) = filesystem::finish_xfs_deletions(&mount.path).await
+        {
+            warn(volume.handle, &error.into());
+        }
         let first = RandomState::new().hash_one(volume.handle) % ranges;
         for range in (first..ranges).chain(0..first).take_while(|_| Instant::now() < deadline) {
             let (offset, stop) = (range * RANGE_BYTES, sleep_until(deadline));
@@ -195,8 +200,11 @@ async fn trim_range(
         if !progress.begin(interval, volume.size, used, Instant::now()) {
             return Ok(());
         }
-        // Freed blocks can be trimmed only once the journal has been committed.
-        filesystem::commit_journal(&mount.path).await?;
+        // Freed blocks can be trimmed only once the journal has been committed. A routine pass
+        // leaves the latest to the next one, and so writes nothing to an idle file system.
+        if used.is_some() {
+            filesystem::commit_journal(&mount.path).await?;
+        }
     }
     let offset = next.unwrap_or(0);
     let len = if honours_ranges(&mount) { RANGE_BYTES } else { volume.size };

@@ -39,7 +39,7 @@ impl SnapshotReader {
         self.volume.changes_in(within, base).await
     }
 
-    /// If the MDS does not answer, the session expires.
+    /// If the MDS does not answer, the record of the session stays until the snapshot is deleted.
     pub async fn close(self) {
         self.volume.close();
         let session = self.volume.session();

@@ -18,18 +18,17 @@ fn backing_file(volume: &OnNode) -> std::path::PathBuf {
     Path::new("/sys/block").join(device.file_name().expect("a name")).join("loop/backing_file")
 }
 
+fn sync(volume: &OnNode) {
+    assert!(Command::new("sync").args(["-f", &volume.staging]).status().expect("sync").success());
+}
+
 /// Writes and deletes a file. Returns a check that its space has been returned.
 fn leave_garbage(volume: &OnNode) -> impl Fn() -> bool + use<> {
     let backing = std::fs::read_to_string(backing_file(volume)).expect("read");
     let allocated = move || std::fs::metadata(backing.trim()).expect("stat").blocks() * 512;
-    let sync = || {
-        assert!(
-            Command::new("sync").args(["-f", &volume.staging]).status().expect("sync").success()
-        )
-    };
     let file = Path::new(&volume.staging).join("garbage");
     std::fs::write(&file, vec![7; FILE_BYTES as usize]).expect("write");
-    sync();
+    sync(volume);
     let full = allocated();
     std::fs::remove_file(&file).expect("remove");
     move || allocated() + FILE_BYTES * 3 / 4 < full
@@ -49,6 +48,7 @@ async fn the_space_of_deleted_files_returns_periodically_and_at_an_unstage() {
 
         volume.stage().await.expect("staged");
         let is_returned = leave_garbage(&volume);
+        sync(&volume);
         let (agent, trimmer) =
             (volume.driver.agent.clone(), Trimmer::new(Some(Duration::from_millis(200))));
         let context = Arc::new(Context { agent, node_id: String::new(), volumes_max: 0, trimmer });
