@@ -62,7 +62,12 @@ rules:
   verbs: [update, patch]
 {{- end }}
 {{- if (.Values.snapshotMetadata | default dict).enabled }}
-# The metadata sidecar checks that its caller may read the VolumeSnapshots of the namespace.
+# The metadata sidecar reads the audience that its callers' tokens must have.
+- apiGroups: [cbt.storage.k8s.io]
+  resources: [snapshotmetadataservices]
+  resourceNames: [block.csi.curve.io]
+  verbs: [get]
+# It checks that its caller may read the VolumeSnapshots of the namespace.
 - apiGroups: [authentication.k8s.io]
   resources: [tokenreviews]
   verbs: [create]

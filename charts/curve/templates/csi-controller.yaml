@@ -85,7 +85,6 @@ spec:
         args:
         - --csi-address=/csi/csi.sock
         - --port=7500
-        - --audience=block.csi.curve.io
         - --tls-cert=/etc/curve/metadata/tls.crt
         - --tls-key=/etc/curve/metadata/tls.key
         - --http-endpoint=:7508

@@ -33,21 +33,21 @@ fn backup_tools_are_told_the_sidecars_port_audience_and_authority() {
     let told = &find(&objects, "SnapshotMetadataService", "block.csi.curve.io")["spec"];
     assert_eq!(told["address"], "curve-snapshot-metadata.curve-system.svc:7500");
     assert_eq!(told["caCert"], find(&objects, "Secret", SECRET)["data"]["ca.crt"]);
+    assert_eq!(told["audience"], "block.csi.curve.io");
     assert_eq!(mounted_secret(&objects), SECRET);
     let policy = find(&objects, "NetworkPolicy", "curve-snapshot-metadata");
     assert_eq!(policy["spec"]["ingress"], json!([{"ports": [{"port": 7500}]}]));
 
     let all = containers(&objects);
     let (_, sidecar) = all.iter().find(|(name, _)| name.ends_with("/metadata")).expect("a sidecar");
-    let audience = format!("--audience={}", told["audience"].as_str().expect("an audience"));
-    assert!(sidecar["args"].as_array().expect("args").contains(&json!(audience)), "{sidecar}");
     let version = sidecar["image"].as_str().and_then(|image| image.rsplit(':').next());
     let pinned = format!("external-snapshot-metadata {}", version.expect("a tag"));
     assert!(include_str!("../../../../e2e/tools/snapshot-metadata/go.mod").contains(&pinned));
 
-    // These are the calls in the sidecar's `pkg/internal` if it is given an audience.
+    // These are the calls in the sidecar's `pkg/internal`. Version 1.0 ignores `--audience`.
     let role = find(&objects, "ClusterRole", "curve-csi-controller");
     for (verb, resource) in [
+        ("get", "cbt.storage.k8s.io/snapshotmetadataservices"),
         ("create", "authentication.k8s.io/tokenreviews"),
         ("create", "authorization.k8s.io/subjectaccessreviews"),
         ("get", "snapshot.storage.k8s.io/volumesnapshots"),
