@@ -25,6 +25,9 @@ use crate::patch;
 
 const LABEL_SCHEDULE: &str = "curve.io/snapshot-schedule";
 const LABEL_SCHEDULE_NAMESPACE: &str = "curve.io/snapshot-schedule-namespace";
+/// Retention is by volume: a claim that is deleted and created again must not expire the snapshots
+/// of its predecessor.
+const ANNOTATION_VOLUME: &str = "curve.io/volume";
 /// While the snapshots of a run are not ready. Otherwise the controller wakes once a minute.
 const REQUEUE_INTERVAL_SHORT: Duration = Duration::from_secs(15);
 /// A snapshot takes about a second, but the sidecars limit their rate.
@@ -128,13 +131,14 @@ async fn delete_expired(
     let mut by_claim = BTreeMap::<_, Vec<&DynamicObject>>::new();
     for snapshot in snapshots {
         if let Some(claim) = claim_of(snapshot) {
+            let volume = snapshot.annotations().get(ANNOTATION_VOLUME);
             by_claim
-                .entry((snapshot.namespace().unwrap_or_default(), claim))
+                .entry((snapshot.namespace().unwrap_or_default(), claim, volume))
                 .or_default()
                 .push(snapshot);
         }
     }
-    for ((namespace, _), mut own) in by_claim {
+    for ((namespace, ..), mut own) in by_claim {
         // The names end with the scheduled time.
         own.sort_by_key(|snapshot| std::cmp::Reverse(snapshot.name_any()));
         let api = Api::<DynamicObject>::namespaced_with(client.clone(), &namespace, &resource());
@@ -184,13 +188,18 @@ async fn create_all(
     let (mut result, stamp) = (Ok(()), plan::stamp(time));
     let of_run = existing.iter().filter(|snapshot| snapshot.name_any().ends_with(&stamp));
     let done: BTreeSet<String> = of_run.filter_map(claim_of).collect();
-    let open = selection.volumes.keys().filter(|claim| !done.contains(*claim));
-    for (namespace, claim) in open.filter_map(|name| name.split_once('/')) {
+    for (claim, volume) in selection.volumes.iter().filter(|(claim, _)| !done.contains(*claim)) {
+        let Some((namespace, claim)) = claim.split_once('/') else { continue };
         let name = plan::snapshot_name(claim, &schedule.name_any(), time);
         let snapshot: DynamicObject = typed(json!({
             "apiVersion": resource().api_version,
             "kind": resource().kind,
-            "metadata": {"name": name, "namespace": namespace, "labels": labels(schedule)},
+            "metadata": {
+                "name": name,
+                "namespace": namespace,
+                "labels": labels(schedule),
+                "annotations": {ANNOTATION_VOLUME: volume.to_string()},
+            },
             "spec": {
                 "source": {"persistentVolumeClaimName": claim},
                 "volumeSnapshotClassName": schedule.spec.volume_snapshot_class_name,

@@ -44,5 +44,16 @@ async fn a_schedule_deletes_an_old_snapshot_only_once_a_new_one_is_ready() {
     harness.edit(&new, |it| it["status"] = json!({"readyToUse": true}));
     let status = run().await;
     assert!(status["phase"] == "Ready" && status["lastSuccessfulTime"].is_string(), "{status}");
-    assert_eq!(harness.server.paths(SNAPSHOTS), [format!("{SNAPSHOTS}/db-by-hand"), new]);
+    assert_eq!(harness.server.paths(SNAPSHOTS), [format!("{SNAPSHOTS}/db-by-hand"), new.clone()]);
+
+    // This one is of an earlier claim with the same name.
+    let mut earlier = harness.server.get(&new).expect("there");
+    let name = "db-yearly-20200101-0000";
+    earlier["metadata"]["name"] = json!(name);
+    let volume = &mut earlier["metadata"]["annotations"]["curve.io/volume"];
+    assert!(volume.is_string());
+    *volume = json!("another");
+    harness.server.put(&format!("{SNAPSHOTS}/{name}"), earlier);
+    run().await;
+    assert_eq!(harness.server.paths(SNAPSHOTS).len(), 3);
 }
