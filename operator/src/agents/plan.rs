@@ -200,8 +200,10 @@ impl Observed<'_> {
         if !self.has_own_image {
             return Some("the operator is updated first, to the same image".into());
         }
-        // Its node has nothing to lose, and its IO is paused until a working agent runs.
-        if is_down(agent) {
+        // Its IO is paused until a working agent runs. But kubelet may yet restart it, which is
+        // better than a template that is down elsewhere.
+        let is_template_down = self.agents.iter().any(|it| self.is_updated(it) && is_down(it));
+        if is_down(agent) && !is_template_down {
             return None;
         }
         if let Some(key) = &self.outdated_cluster {

@@ -192,6 +192,9 @@ async fn a_bad_template_stops_at_one_node_and_a_corrected_one_heals_that_node_fi
     rollout.harness.server.remove(&format!("{PODS}/node3-r1"));
     rollout.add_agent("node3", 2, crashing());
     assert_eq!(rollout.step().await, "");
+    rollout.set_containers("node2-r1", crashing());
+    assert_eq!(rollout.step().await, "", "an old agent that crashes meanwhile stays");
+    rollout.set_containers("node2-r1", running("agent", true, 60));
     rollout.change_template(3);
     // Servers that are stuck on the same bad image must not delay the repair.
     rollout.harness.server.put(CLUSTER, short_form());
