@@ -203,8 +203,17 @@ async fn converge(
     let is_rolled_out = old.observed_generation == generation
         && plan_rollout(&observed.stateful_sets) == RolloutStep::Done;
     let servers = &inventory::servers(validated, observed);
-    let inputs =
-        Inputs { cluster: validated, servers, observed, engine, old, is_rolled_out, settings, now };
+    let inputs = Inputs {
+        cluster: validated,
+        servers,
+        observed,
+        engine,
+        unreachable,
+        old,
+        is_rolled_out,
+        settings,
+        now,
+    };
     let plan = operations::plan(&inputs);
     let wanted = discovery::wanted(validated, observed, old);
     let surveys = survey::run(validated, None, &wanted, context).await?;
@@ -231,6 +240,7 @@ async fn converge(
         shortages: &shortages,
         discovery,
         misfits,
+        unreachable,
         scrub_refused: scrub_refused.as_deref(),
         rollout: &rollout,
         operations: &[&refusals[..], &plan.operations].concat(),
@@ -278,7 +288,7 @@ async fn apply_objects(
         held_replicas: &plan.held_replicas,
         volumes_in_transition: &changing,
         hostnames: &observed.nodes.iter().filter_map(hostname).collect(),
-        disruptions: match plan.closes_budgets {
+        disruptions: match plan.closes_budgets || !inputs.unreachable.is_empty() {
             true => Disruptions::default(),
             false => disruption::plan_disruptions(cluster, observed, engine, old),
         },
@@ -332,7 +342,9 @@ async fn publish_changes(
     new: &CurveClusterStatus,
     context: &Context,
 ) -> Result<(), ReconcileError> {
-    let new = &status::conclude(new.clone(), Timestamp::now());
+    let awaited = cluster.annotations().get(names::ANNOTATION_OPERATOR_IMAGE);
+    let awaited = awaited.map(String::as_str).filter(|image| *image != context.settings.image);
+    let new = &status::conclude(new.clone(), awaited, Timestamp::now());
     apply::update_status(&context.client, cluster, new).await?;
     let notices = status::plan_events(old, new);
     context.publish(&cluster.object_ref(&()), "Reconcile", &notices).await;

@@ -20,6 +20,8 @@ metadata:
   name: {{ quote $cluster.name }}
   namespace: {{ quote $cluster.namespace }}
   {{- include "curve.kept" . | nindent 2 }}
+    {{- /* Keeps the cluster from being ready until the operator of this release has updated it. */}}
+    curve.io/operator-image: {{ include "curve.image" . | quote }}
 spec:
   {{- toYaml $cluster.spec | nindent 2 }}
 {{- end }}

@@ -32,6 +32,8 @@ pub const ANNOTATION_BLANK: &str = "curve.io/blank";
 /// On a server's local data volume, or else on its claim: its storage is being discarded. The value
 /// differs each time.
 pub const ANNOTATION_DISCARD: &str = "curve.io/discard";
+/// On the chart's CurveCluster: the image of the release's operator.
+pub const ANNOTATION_OPERATOR_IMAGE: &str = "curve.io/operator-image";
 /// On a claim that was created for a non-root server.
 pub const LABEL_NON_ROOT: &str = "curve.io/non-root";
 /// On a claim that only tests its StorageClass, and on its Job: the name of the cluster.

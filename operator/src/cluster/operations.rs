@@ -26,6 +26,7 @@ use kube::ResourceExt;
 
 use super::dereference::Observed;
 use super::health::EngineStatus;
+use super::host_network::Unreachable;
 use super::inventory::{Server, Store};
 use super::validate::ValidatedCluster;
 use crate::context::Settings;
@@ -38,6 +39,7 @@ pub struct Inputs<'a> {
     pub servers: &'a [Server<'a>],
     pub observed: &'a Observed,
     pub engine: &'a EngineStatus,
+    pub unreachable: &'a Unreachable,
     pub old: &'a CurveClusterStatus,
     /// Whether every pod runs the current spec.
     pub is_rolled_out: bool,

@@ -15,6 +15,8 @@ use kube::ResourceExt;
 
 use super::discovery::{self, Discovery};
 use super::health::{self, EngineStatus};
+use super::host_network::Unreachable;
+use super::names::ANNOTATION_OPERATOR_IMAGE;
 use super::rollout::{self, RolloutStep};
 use super::validate::{Invalid, ValidatedCluster};
 use crate::condition::{ConditionState, set_condition, set_ready, whole_seconds};
@@ -48,6 +50,7 @@ pub struct StatusInputs<'a> {
     pub discovery: &'a Discovery,
     /// One message for each set whose placement excludes nodes that store its data.
     pub misfits: &'a [String],
+    pub unreachable: &'a Unreachable,
     /// Why the MDS rejected `spec.scrub`.
     pub scrub_refused: Option<&'a str>,
     pub rollout: &'a RolloutStep,
@@ -64,6 +67,7 @@ pub fn summarize(cluster: &ValidatedCluster, inputs: &StatusInputs<'_>) -> Curve
         ..context.old.clone()
     };
     let mut status = with_engine_status(old, context, Some(cluster.out_after));
+    set_unreachable(&mut status, inputs.unreachable, context);
     let progressing = progressing(cluster, inputs);
     status.phase = phase(&status, &progressing, inputs);
     set_condition(
@@ -87,6 +91,20 @@ pub fn summarize(cluster: &ValidatedCluster, inputs: &StatusInputs<'_>) -> Curve
     status
 }
 
+/// Servers that reach only each other have a quorum, but serve no pod.
+fn set_unreachable(
+    status: &mut CurveClusterStatus,
+    unreachable: &Unreachable,
+    context: &StatusContext<'_>,
+) {
+    let Ok(engine) = context.engine else { return };
+    let up = engine.devices.iter().filter(|device| device.up).count();
+    if let Some(why) = unreachable.values().next().filter(|_| unreachable.len() * 2 > up) {
+        let state = ConditionState::no("ServersUnreachable", why);
+        set_condition(&mut status.conditions, "Available", state, context.generation, context.now);
+    }
+}
+
 fn set_earlier_data(
     status: &mut CurveClusterStatus,
     discovery: &Discovery,
@@ -107,13 +125,30 @@ fn set_earlier_data(
 }
 
 /// Adds the condition Ready, which follows the phase and names the first obstacle.
-pub fn conclude(mut status: CurveClusterStatus, now: Timestamp) -> CurveClusterStatus {
+///
+/// `awaited_operator` is the image of an operator that is about to replace this one. That changes
+/// the servers' image but not the spec, so a wait for the upgrade would otherwise end at once.
+pub fn conclude(
+    mut status: CurveClusterStatus,
+    awaited_operator: Option<&str>,
+    now: Timestamp,
+) -> CurveClusterStatus {
     // After a failed reconciliation, this is an earlier generation than the spec's.
     let generation = status.observed_generation.filter(|generation| *generation >= 0);
     let conditions = conditions_by_type(&status.conditions);
     let progressing = conditions.get("Progressing").filter(|it| it.reason != "UpToDate");
+    let when_serving = match awaited_operator {
+        None => ConditionState::yes("Ready", "the cluster serves IO"),
+        Some(image) => ConditionState::no(
+            "OperatorUpdating",
+            format!(
+                "waiting for the operator {image}; if no upgrade is in progress, remove the \
+                 annotation {ANNOTATION_OPERATOR_IMAGE}"
+            ),
+        ),
+    };
     let state = match progressing.or(conditions.get("Available")) {
-        _ if status.phase == Phase::Ready => ConditionState::yes("Ready", "the cluster serves IO"),
+        _ if status.phase == Phase::Ready => when_serving,
         Some(obstacle) => ConditionState::no(&obstacle.reason, &obstacle.message),
         None => ConditionState::no("Starting", "the cluster has not started"),
     };

@@ -193,6 +193,19 @@ async fn everything_that_is_wanted_is_applied() {
 }
 
 #[tokio::test]
+async fn a_cluster_is_not_ready_under_the_operator_of_an_earlier_release() {
+    let harness = Harness::running().await;
+    harness.start_pods();
+    for (image, reason) in [("curve:next", "OperatorUpdating"), (OWN_IMAGE, "Ready")] {
+        harness.edit(CLUSTER, |cluster| {
+            cluster["metadata"]["annotations"] = json!({names::ANNOTATION_OPERATOR_IMAGE: image});
+        });
+        harness.reconcile().await;
+        assert_eq!(harness.condition("Ready").0, reason);
+    }
+}
+
+#[tokio::test]
 async fn a_cluster_whose_service_answers_gets_a_pool_connections_and_becomes_ready() {
     let harness = Harness::new(3);
     harness.reconcile().await;

@@ -151,6 +151,9 @@ fn replace_running<'a>(
 pub fn check_healthy(inputs: &Inputs<'_>, stopping: &Server<'_>) -> Result<(), String> {
     let status = inputs.check_quorums()?;
     health::reason_not_to_stop(status).map_or(Ok(()), Err)?;
+    if let Some((_, why)) = inputs.unreachable.iter().find(|(name, _)| **name != stopping.name) {
+        return Err(why.clone());
+    }
     let expendable = health::replaced(status);
     let is_settled = |server: &Server<'_>| {
         let ready_for = server.ready_since().map(|since| inputs.now.duration_since(since));

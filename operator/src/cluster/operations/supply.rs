@@ -86,7 +86,10 @@ fn run_trial(
     if job.is_none() {
         plan.steps.push(Step::CreateJob(build_check(inputs, server, &name, storage)));
     }
-    Err(format!("it keeps its data until the trial claim {name} has a volume of {size}"))
+    Err(format!(
+        "it keeps its data until the trial claim {name} has a volume of {size} on its node; list \
+         it in spec.replaceDisks to go on without a trial"
+    ))
 }
 
 /// Deletes the trials that no operation in `plan` waits for, with their volumes.

@@ -39,6 +39,7 @@ impl Harness {
             shortages: &self.shortages,
             discovery: &Discovery::default(),
             misfits: &[],
+            unreachable: &Default::default(),
             scrub_refused: None,
             rollout: &self.rollout,
             operations: &[],

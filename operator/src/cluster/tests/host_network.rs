@@ -73,6 +73,24 @@ async fn a_cluster_that_is_unreachable_as_a_whole_is_healed_by_another_range() {
 }
 
 #[tokio::test]
+async fn no_server_is_erased_or_evicted_while_another_is_unreachable() {
+    let mut world = World::start(3, json!({"network": network(&["192.0.2.0/24"])}), 5).await;
+    block(&world, Some("192.0.2.1"));
+    world.edit(|spec| spec["replaceDisks"] = json!(["demo-default-1"]));
+    world.stays_at("the operator cannot connect to demo-default-0").await;
+    assert!(world.erased.is_empty());
+    let budget = "/apis/policy/v1/namespaces/curve/poddisruptionbudgets/demo-chunkserver";
+    assert_eq!(world.harness.server.get(budget).expect("there")["spec"]["maxUnavailable"], 0);
+
+    block(&world, None);
+    world.settle().await;
+    assert_eq!(world.erased, ["demo-default-1"]);
+    block(&world, Some("192.0.2."));
+    world.stays_in("conditions", "ServersUnreachable").await;
+    assert_eq!(world.harness.condition("Ready").0, "ServersUnreachable");
+}
+
+#[tokio::test]
 async fn the_status_has_the_error_of_a_server_without_an_address() {
     let mut world = World::start(3, json!({}), 4).await;
     world.edit(|spec| spec["network"] = network(&[FOREIGN_RANGE]));

@@ -81,6 +81,14 @@ fn helm_never_deletes_what_holds_data() {
 }
 
 #[test]
+fn the_cluster_names_the_image_of_the_operator() {
+    let objects = render_file(CLUSTER).expect("renders");
+    let annotations = &find(&objects, "CurveCluster", "main")["metadata"]["annotations"];
+    let operator = &find(&objects, "Deployment", "curve-operator")["spec"]["template"]["spec"];
+    assert_eq!(annotations["curve.io/operator-image"], operator["containers"][0]["image"]);
+}
+
+#[test]
 fn explicit_class_values_win() {
     let classes = "storageClass: {pool: slow}\nfileStorageClass: {cluster: other/one}";
     let objects = render_file(&[CLUSTER, OTHERS, classes].concat()).expect("renders");
