@@ -36,7 +36,7 @@ impl Drop for Running {
 /// A mount that is unmounted on drop.
 pub struct Mount {
     pub at: PathBuf,
-    pub _process: Running,
+    pub process: Running,
 }
 
 impl Drop for Mount {
@@ -210,6 +210,6 @@ impl Playground {
 
     pub fn mount(&self, file_system: &str, at: PathBuf, options: &[&str]) -> Result<Mount> {
         let process = mount::start(&self.curve, &self.config, file_system, &at, options)?;
-        Ok(Mount { at, _process: Running(process) })
+        Ok(Mount { at, process: Running(process) })
     }
 }

@@ -211,7 +211,7 @@ impl Bench {
         let flags = "--s3-provider=Other --read-only --vfs-cache-mode=full --attr-timeout=60s \
                      --use-server-modtime --vfs-fast-fingerprint";
         rclone.args(flags.split(' ')).env_remove("AWS_CA_BUNDLE");
-        let mount = Mount { at, _process: Running::start(&mut rclone)? };
+        let mount = Mount { at, process: Running::start(&mut rclone)? };
         wait_until("waiting for rclone", STARTS_WITHIN, || {
             Ok(mount.at.join("0").metadata().map(drop).map_err(|error| error.to_string()))
         })?;

@@ -37,7 +37,11 @@ pub fn run(bench: &Bench) -> Result<()> {
         let load = scope.spawn(|| create_files(&mount.at, &created, &is_over));
         let measured = disturb(bench, &created);
         is_over.store(true, Ordering::Relaxed);
-        load.join().expect("the load does not panic").context("create files").and(measured)
+        if measured.is_err() {
+            // The load may be waiting for a cluster that has failed.
+            kill(Pid::from_raw(mount.process.0.id() as i32), Signal::SIGKILL)?;
+        }
+        measured.and(load.join().expect("the load does not panic").context("create files"))
     })
 }
 
@@ -79,7 +83,8 @@ fn disturb(bench: &Bench, created: &AtomicU64) -> Result<()> {
     kill(pid()?, Signal::SIGCONT)?;
     report(&format!("an outage of {OUTAGE:?}"))?;
     kill(pid()?, Signal::SIGSTOP)?;
-    let erased = fs::remove_dir_all(playground.dir().join(SERVER));
+    let directory = playground.dir().join(SERVER);
+    let erased = fs::remove_dir_all(&directory).and_then(|()| fs::create_dir(&directory));
     kill(pid()?, Signal::SIGKILL)?;
     erased.context("erase the metaserver's directory")?;
     report("a blank disk")
