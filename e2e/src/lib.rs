@@ -18,6 +18,7 @@ pub mod prometheus;
 pub mod random;
 pub mod s3_proxy;
 pub mod s3_server;
+pub mod serial;
 pub mod sharing;
 pub mod uncommitted;
 pub mod verifier;

@@ -2,8 +2,6 @@
 //! is emulated, so it shows correctness and not speed. Its 127.0.0.1 is the host's.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Write};
-use std::os::unix::net::UnixStream;
 use std::process::Command;
 use std::time::Duration;
 
@@ -14,11 +12,8 @@ use xtask::paths::Paths;
 use xtask::progress::Step;
 
 use crate::playground::{Directory, Playground, Running, binary};
-use crate::wait;
+use crate::serial::{DONE, SerialShell};
 
-const SILENCE_MAX: Duration = Duration::from_secs(180);
-/// Precedes the exit status of a script.
-const DONE: &str = "--done--";
 const SETUP: &str = "mount -t proc proc /proc; mount -t sysfs sys /sys
     mount -t tmpfs run /run; mount -r /dev/nvme0n2 /opt
     modprobe -a virtio_pci virtio_net; hostname vm
@@ -27,7 +22,7 @@ const SETUP: &str = "mount -t proc proc /proc; mount -t sysfs sys /sys
     ip route add default via 10.0.2.2' > /run/network.sh; sh -e /run/network.sh";
 
 pub struct Vm {
-    shell: BufReader<UnixStream>,
+    shell: SerialShell,
     _qemu: Running,
 }
 
@@ -61,20 +56,15 @@ impl Vm {
         qemu.arg(format!("id=root,if=none,format=raw,file={}", image.root.display()));
         let qemu =
             Running::start(qemu.args(["-append", &kernel_line, "-kernel"]).arg(image.kernel))?;
-        let serial = wait::until("QEMU's serial port", Duration::from_secs(30), || {
-            UnixStream::connect(directory.path.join("vm.sock")).map_err(|error| error.to_string())
-        })?;
-        serial.set_read_timeout(Some(SILENCE_MAX))?;
-        let mut vm = Self { shell: BufReader::new(serial), _qemu: qemu };
-        vm.output().context("boot the virtual machine")?;
+        let shell = SerialShell::connect(&directory.path.join("vm.sock"))?;
+        let mut vm = Self { shell, _qemu: qemu };
         vm.run(SETUP)?;
         Ok(vm)
     }
 
     /// Runs a script with `set -e`, and returns its trimmed stdout and stderr.
     pub fn run(&mut self, script: &str) -> Result<String> {
-        writeln!(self.shell.get_ref(), "(set -e\n{script}\n) </dev/null; echo {DONE}$?")?;
-        self.output().with_context(|| format!("in the virtual machine: {script}"))
+        self.shell.run(script)
     }
 
     /// Runs a script that must fail with `words` in its output.
@@ -82,18 +72,6 @@ impl Vm {
         match self.run(script) {
             Err(error) if error.root_cause().to_string().contains(words) => Ok(()),
             other => bail!("{script}: expected {words:?}, got {other:?}"),
-        }
-    }
-
-    fn output(&mut self) -> Result<String> {
-        let mut text = String::new();
-        loop {
-            let read = self.shell.read_line(&mut text);
-            ensure!(read.is_ok_and(|len| len > 0), "no more output after {text:?}");
-            if let Some((output, status)) = text.split_once(DONE) {
-                ensure!(status.trim() == "0", "exit status {}: {output}", status.trim());
-                return Ok(output.trim().to_owned());
-            }
         }
     }
 

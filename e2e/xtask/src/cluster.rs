@@ -17,6 +17,7 @@ pub mod process;
 pub mod record;
 pub mod snapshots;
 pub mod verify;
+pub mod vm_node;
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::PathBuf;
+use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 
 use super::{Cluster, node};
 use crate::command;
@@ -37,6 +38,10 @@ fn loaded(cluster: &Cluster, index: u8) -> Loaded {
 /// Loads the base images and those last loaded on the other nodes. A node that joins later, or was
 /// down at the time, has no registry to pull from.
 pub fn load_at_start(cluster: &Cluster, index: u8) -> Result<()> {
+    load_on(cluster, index, &at_start(cluster)?)
+}
+
+pub(super) fn at_start(cluster: &Cluster) -> Result<Vec<Image>> {
     let mut images = catalog::cluster_images(&cluster.paths, &cluster.tools, &mut Step::quiet())?;
     let last: Vec<Image> = match fs::read(last_loaded_path(cluster)) {
         Ok(bytes) => serde_json::from_slice(&bytes).context("parse the list of loaded images")?,
@@ -45,7 +50,7 @@ pub fn load_at_start(cluster: &Cluster, index: u8) -> Result<()> {
     };
     // The cache may have been cleaned since.
     images.extend(last.into_iter().filter(|image| image.archive.exists()));
-    load_on(cluster, index, &images)
+    Ok(images)
 }
 
 fn last_loaded_path(cluster: &Cluster) -> PathBuf {
@@ -85,26 +90,25 @@ fn load_on(cluster: &Cluster, index: u8, images: &[Image]) -> Result<()> {
         if record.get(&image.name) == Some(&image.digest) {
             continue;
         }
-        let file = File::open(&image.archive)
-            .with_context(|| format!("open {}", image.archive.display()))?;
-        let mut ctr = node::ctr(cluster, index)?;
-        // Without `--local`, ctr streams the archive in small pieces, which takes twice as long.
-        ctr.args(["images", "import", "--local", "--label", PINNED, "-"]).stdin(file);
-        let output = ctr.output().context("start ctr")?;
-        if !output.status.success() {
-            bail!(
-                "loading {} on {} failed:\n{}",
-                image.name,
-                node::name(index),
-                command::tail(&String::from_utf8_lossy(&output.stderr))
-            );
-        }
+        import(node::ctr(cluster, index)?, image).with_context(|| node::name(index))?;
         record.insert(image.name.clone(), image.digest.clone());
         save(cluster, index, &record)?;
         if image.name.starts_with(&format!("{CURVE_REPOSITORY}:")) {
             drop_older_builds(cluster, index, &image.name, &mut record)?;
         }
     }
+    Ok(())
+}
+
+/// Imports an image with `ctr`, which has the arguments that select a containerd.
+pub(super) fn import(mut ctr: Command, image: &Image) -> Result<()> {
+    let file =
+        File::open(&image.archive).with_context(|| format!("open {}", image.archive.display()))?;
+    // Without `--local`, ctr streams the archive in small pieces, which takes twice as long.
+    ctr.args(["images", "import", "--local", "--label", PINNED, "-"]).stdin(file);
+    let output = ctr.output().context("start ctr")?;
+    let errors = command::tail(&String::from_utf8_lossy(&output.stderr));
+    ensure!(output.status.success(), "loading {} failed:\n{errors}", image.name);
     Ok(())
 }
 

@@ -66,6 +66,12 @@ pub fn create_node(index: u8) -> Result<()> {
     add_pod_routes(Some(&ns), Some(index))
 }
 
+/// Creates the link of a node that is a virtual machine, and connects it to the bridge.
+pub fn create_tap(index: u8) -> Result<()> {
+    ip(&format!("-n {CONTROL_PLANE_NETNS} tuntap add node{index} mode tap"))?;
+    ip(&format!("-n {CONTROL_PLANE_NETNS} link set node{index} master br0 up"))
+}
+
 fn create_netns(name: &str) -> Result<()> {
     ip(&format!("netns add {name}"))?;
     ip(&format!("-n {name} link set lo up"))?;

@@ -19,7 +19,7 @@ use crate::image::catalog::PAUSE;
 
 const SOCKET: &str = "/run/containerd/containerd.sock";
 const REGISTRIES_DIR: &str = "/var/lib/containerd/certs.d";
-const START_LIMIT: Duration = Duration::from_secs(60);
+pub(super) const START_LIMIT: Duration = Duration::from_secs(60);
 
 /// The tool modules that are bind-mounted at /run/tools in each node.
 const TOOL_MODULES: &[&str] = &["kubernetes", "containerd", "runc-cni"];
@@ -190,13 +190,27 @@ fn write_files(cluster: &Cluster, index: u8) -> Result<()> {
         link(cluster.tools.dir(module), &dir.join("tools").join(module))?;
     }
     let lib = var.join("lib");
-    let member = name(index);
-    credentials(cluster, &lib.join("kubelet"), &member)?;
-    credentials(cluster, &lib.join("kube-proxy"), "kube-proxy")?;
-    write(&lib.join("kubelet/resolv.conf"), "")?;
-    write(&lib.join("kubelet/config.yaml"), &kubelet_config(index))?;
+    let cgroup_root = Cgroups::kubelet_root(&name(index));
+    let settings = format!(
+        "cgroupDriver: cgroupfs\ncgroupRoot: {cgroup_root}\nfailCgroupV1: false\nfailSwapOn: false\n"
+    );
+    write_kubernetes_files(cluster, index, &lib, &settings)?;
     write(&lib.join("containerd/config.toml"), &containerd_config())?;
     write(&lib.join("cni/net.d/10-bridge.conflist"), &cni_config(index))
+}
+
+/// Writes the files of kubelet and kube-proxy into `lib`, the node's /var/lib. `settings` are
+/// further lines of kubelet's configuration.
+pub(super) fn write_kubernetes_files(
+    cluster: &Cluster,
+    index: u8,
+    lib: &Path,
+    settings: &str,
+) -> Result<()> {
+    credentials(cluster, &lib.join("kubelet"), &name(index))?;
+    credentials(cluster, &lib.join("kube-proxy"), "kube-proxy")?;
+    write(&lib.join("kubelet/resolv.conf"), "")?;
+    write(&lib.join("kubelet/config.yaml"), &(kubelet_config(index) + settings))
 }
 
 /// Writes `DIR/kubeconfig` with its certificate and key. It uses paths as the node sees them.
@@ -218,7 +232,7 @@ fn make_dir(path: &Path) -> Result<()> {
     fs::create_dir_all(path).with_context(|| format!("make {}", path.display()))
 }
 
-fn write(path: &Path, text: &str) -> Result<()> {
+pub(super) fn write(path: &Path, text: &str) -> Result<()> {
     make_dir(path.parent().context("file without a parent")?)?;
     fs::write(path, text).with_context(|| format!("write {}", path.display()))
 }
@@ -230,7 +244,6 @@ fn link(target: &Path, at: &Path) -> Result<()> {
 
 fn kubelet_config(index: u8) -> String {
     let (address, member) = (node_ip(index), name(index));
-    let cgroup_root = Cgroups::kubelet_root(&member);
     format!(
         "apiVersion: kubelet.config.k8s.io/v1beta1
 kind: KubeletConfiguration
@@ -243,10 +256,6 @@ authorization: {{mode: Webhook}}
 tlsCertFile: /var/lib/kubelet/{member}.crt
 tlsPrivateKeyFile: /var/lib/kubelet/{member}.key
 containerRuntimeEndpoint: unix://{SOCKET}
-cgroupDriver: cgroupfs
-cgroupRoot: {cgroup_root}
-failCgroupV1: false
-failSwapOn: false
 clusterDNS: [{DNS_IP}]
 clusterDomain: cluster.local
 resolvConf: /var/lib/kubelet/resolv.conf
@@ -302,7 +311,7 @@ state = "/run/containerd"
 
 /// Pod addresses are routed everywhere in the cluster, so nothing is masqueraded and a server
 /// sees its client's own address.
-fn cni_config(index: u8) -> String {
+pub(super) fn cni_config(index: u8) -> String {
     let range = pod_range(index);
     format!(
         r#"{{"cniVersion": "1.0.0", "name": "pods", "plugins": [
