@@ -140,13 +140,15 @@ fn agents_replaced_by_a_rolling_update_wait_where_volumes_would_fail() -> Result
         system(&format!("patch daemonset/curve-holder -p {patch}"))
     };
 
-    let before = agents()?;
+    // The example's pod has a volume too.
+    let (before, busy) = (agents()?, system("get volumeattachments -o jsonpath={..nodeName}")?);
+    let busy = Vec::from_iter(before.keys().filter(|node| busy.contains(*node)).cloned());
     place_holders("true".into())?;
     let blocked = (|| {
         system("wait --for=delete pod -l app.kubernetes.io/component=holder")?;
         system("rollout restart daemonset/curve-agent")?;
         wait::until("the other agents to be replaced", ROLLED, || match kept_since(&before) {
-            Ok(kept) if kept == ["node2"] => Ok(()),
+            Ok(kept) if kept == busy => Ok(()),
             other => Err(format!("{other:?}")),
         })?;
         wait_for_reason("drain this node")?;

@@ -1,0 +1,57 @@
+//! Mistakes in a `volumeClaimTemplate`. The example cluster provisions the claims of a second one.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use curve_e2e::{kubectl, wait};
+use serde_json::json;
+
+use crate::operator_changes::devices;
+use crate::operator_lifecycle::own_cluster::OwnCluster;
+
+const SOON: Duration = Duration::from_secs(120);
+const CLAIM: &str = "pvc/device-small-claims-0";
+
+#[test]
+#[ignore = "long"]
+fn a_mistyped_class_or_size_costs_no_replica_and_can_be_corrected() -> Result<()> {
+    let cluster = OwnCluster::prepare("operator-mistyped")?;
+    let ns = cluster.ns.as_str();
+    let spec = |class: &str, size: &str| {
+        let claim = json!({"volumeClaimTemplate": {"storageClassName": class, "size": size}});
+        json!({
+            "failureDomain": "disk",
+            "mds": {"replicas": 1, "storage": OwnCluster::directory()},
+            "nodeSets": [
+                {"name": "local", "count": 2, "device": OwnCluster::directory()},
+                {"name": "claims", "count": 1, "device": claim},
+            ],
+        })
+    };
+    // The pool of `demo` must have room for the claim and its trial.
+    cluster.apply(&spec("curve-blokc", "768Mi"))?;
+    kubectl::wait_field(ns, CLAIM, "{.spec.storageClassName}", "curve-blokc", SOON)?;
+    cluster.apply(&spec("curve-block", "768Mi"))?;
+    cluster.wait_ready()?;
+    let (sum, before) = (cluster.start_user(ns, None)?, devices(&cluster, "device_id")?);
+
+    cluster.apply(&spec("curve-block", "8Ti"))?;
+    cluster.wait_operation(&["keeps its data until the trial claim", "8Ti"])?;
+    let events = ["-n", ns, "get", "events", "--field-selector=reason=ProvisioningFailed"];
+    kubectl::wait_words(&events, &["curve-trial-"], SOON)?;
+    cluster.apply(&spec("curve-block", "768Mi"))?;
+    cluster.wait_ready()?;
+    ensure!(devices(&cluster, "device_id")? == before, "a healthy disk was erased");
+
+    cluster.change("a larger claim", &spec("curve-block", "840Mi"), || Ok(()))?;
+    ensure!(kubectl::field(ns, CLAIM, "{.status.capacity.storage}")? == "840Mi");
+    OwnCluster::verify(ns, &sum)?;
+    wait::until("the trials to be deleted", SOON, || {
+        match kubectl::run(&["-n", ns, "get", "pvc,jobs", "-l", "curve.io/trial-of", "-o", "name"])
+        {
+            Ok(names) if names.is_empty() => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    })?;
+    cluster.destroy(ns)
+}
