@@ -14,7 +14,7 @@ use crate::chart_upgrade::{helm, revision, upgrade};
 use crate::operator_lifecycle::own_cluster::OwnCluster;
 
 /// Emulation makes everything about 15 times slower.
-pub const SLOW: Duration = Duration::from_secs(420);
+pub const SLOW: Duration = Duration::from_secs(600);
 /// The pods with a file system at /data. The pod `raw` has a device there.
 pub const MOUNTING: [&str; 2] = ["block", "files"];
 /// Like a database, it writes a last file when it is asked to stop. /log is on the node's disk.
