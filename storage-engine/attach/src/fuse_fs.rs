@@ -31,11 +31,11 @@ use nix::mount::{MntFlags, MsFlags, umount2};
 use nix::sys::statfs::{FUSE_SUPER_MAGIC, statfs};
 use tokio::runtime::Handle;
 
-use self::caller::{Caller, Until, has_given_up};
+use self::caller::{Caller, Until};
 use self::convert::{
     PERMISSIONS, allocation, listing, lock, to_attr, to_lock, to_statfs, to_statx, value,
 };
-use self::file_io::{copy, flush, release_handle, write};
+use self::file_io::{WriteRequest, copy, flush, release_handle, write};
 pub use self::options::Options;
 use self::remount::Remountable;
 pub use self::remount::{clears_flags, remount};
@@ -245,10 +245,10 @@ impl Mount {
         reply: Reply,
     ) -> Result<Reply, FsError> {
         let fs = self.fs.for_request(self.number, id, false);
-        let synced = caller.wait(Until::Killed, fs.sync(ino)).await;
+        let synced = caller.wait(Until::Killed, fs.finish_change(ino)).await;
         // The kernel releases only the handles that it has received.
         if let (Err(_), Reply::Created { handle, .. }) = (&synced, &reply) {
-            fs.close_file(*handle).await?;
+            fs.release_unused(*handle).await?;
         }
         synced.map(|()| reply)
     }
@@ -309,12 +309,12 @@ impl Mount {
             (Caller::of(&request, self.options.io_deadline()), self.ino(request.inode));
         let execute = |request, caller| self.clone().execute(request, caller);
         let until = match request.operation {
-            Release(_) | Releasedir(_) | Write { is_cached: false, .. } => {
+            // These decide themselves which of their waits the caller may give up.
+            Flush(_) | Release(_) | Releasedir(_) | Write { is_cached: false, .. } => {
                 return execute(request, caller).await;
             }
             Write { is_cached: true, .. } => {
-                let written = execute(request, caller.without_deadline()).await;
-                return written.inspect_err(|error| self.fs.note_lost_pages(ino, error));
+                return execute(request, caller.without_deadline()).await;
             }
             // Unlocks must not be cancelled, and must stay in order with locks.
             Setlk { waits, .. } => {
@@ -323,7 +323,6 @@ impl Mount {
                     .wait_or_detach(Until::Killed, execute(request, caller.clone()))
                     .await;
             }
-            Flush(_) => Until::Exiting,
             // A page fault would turn the error into SIGBUS.
             Read(args) if args.flags as i32 & libc::O_DIRECT == 0 => Until::Killed,
             Read(_) | Fsync(_) | Fsyncdir | Lseek(_) | Getlk(_) | Readlink | Statfs | Statx => {
@@ -340,7 +339,7 @@ impl Mount {
                 let fs = self.fs.for_request(self.number, request.id, false);
                 let fs = fs.with_write_back(self.options.writeback);
                 let write_back = async {
-                    let _ = fs.start_write_back(ino).await;
+                    fs.prepare_change(ino).await;
                     Ok(())
                 };
                 caller.wait(Until::Terminated, write_back).await?;
@@ -348,18 +347,7 @@ impl Mount {
             }
             _ => Until::Killed,
         };
-        let is_flush = matches!(request.operation, Flush(_) | Fsync(_) | Fsyncdir);
-        let work = Box::pin(execute(request, caller.clone()));
-        let done = match until {
-            // A close also unlocks.
-            Until::Exiting => caller.wait_or_detach(until, work).await,
-            _ => caller.wait(until, work).await,
-        };
-        match done {
-            Err(error) if has_given_up(&error) => Err(error),
-            done if is_flush => self.fs.report_failure(ino).and(done),
-            done => done,
-        }
+        caller.wait(until, Box::pin(execute(request, caller.clone()))).await
     }
 
     async fn execute(self, request: Request, caller: Caller) -> Result<Reply, FsError> {
@@ -430,7 +418,9 @@ impl Mount {
                 self.note_access(fs, ino, true).await;
                 Ok(Reply::Listed(listing(&entries, size, with_attributes, self.options)))
             }
-            Operation::Releasedir(fuse_release_in { fh, .. }) => fs.close_file(fh).await.map(done),
+            Operation::Releasedir(fuse_release_in { fh, .. }) => {
+                fs.release_unused(fh).await.map(done)
+            }
             Operation::Syncfs => fs.sync_all().await.map(done),
             Operation::Statfs => fs.space(ino).await.map(|space| Reply::Space(to_statfs(space))),
             other => self.execute_on_content(fs, ino, caller, other).await,
@@ -455,11 +445,12 @@ impl Mount {
                 fs.read(ino, offset, size).await.map(Reply::Data)
             }
             Operation::Write { offset, flags, is_direct, is_cached, data, .. } => {
-                let fs = &fs.clone().with_page_cache(is_cached);
-                write(fs, ino, caller, offset, (flags as i32, is_direct), &data).await
+                let args =
+                    WriteRequest { offset, flags: flags as i32, is_direct, is_cached, data: &data };
+                write(fs, ino, caller, args).await
             }
-            Operation::Flush(args) => flush(fs, ino, args).await.map(done),
-            Operation::Fsync(_) | Operation::Fsyncdir => fs.sync(ino).await.map(done),
+            Operation::Flush(args) => flush(fs, ino, caller, args).await.map(done),
+            Operation::Fsync(_) | Operation::Fsyncdir => fs.fsync(ino).await.map(done),
             Operation::Release(args) => release_handle(fs, ino, args).await.map(done),
             Operation::Lseek(fuse_lseek_in { offset, whence, .. }) => {
                 let wants_data = whence as i32 == libc::SEEK_DATA;
@@ -518,9 +509,8 @@ async fn create(fs: &FileSystem, args: MakeFile, flags: u32, ttl: Ttl) -> Result
         }
         error => error,
     })?;
-    let handle = fs.open_file(Ino(made.ino))?;
+    let handle = fs.open_created(Ino(made.ino))?;
     fs.note_open_flags(Ino(made.ino), flags as i32);
-    fs.set_new(Ino(made.ino), true);
     fs.may_keep_pages(Ino(made.ino), made.version());
     fs.show_to_kernel(Ino(made.ino), made.version());
     Ok(Reply::Created { attributes: to_attr(&made), ttl, handle })

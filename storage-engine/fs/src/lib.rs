@@ -47,5 +47,5 @@ pub use memory::RequestMemory;
 pub use metadata::paths::Entry;
 pub use metadata::{MetadataClient, Space};
 pub use metrics::{AttachmentMetrics, FileSystemMetrics, Op};
-pub use mount::{FileSystem, View};
+pub use mount::{Closed, FileSystem, Position, View, Wait, Write, WriteMode, Written};
 pub use request::MOUNTS_MAX;

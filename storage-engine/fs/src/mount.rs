@@ -1,6 +1,6 @@
 //! A mounted file system. [`FileSystem`] is the interface for the FUSE server; it only sequences
 //! attach and detach, and forwards everything else to the component that owns the state.
-//! `file_calls` has its calls on open files.
+//! `write_protocol` has `write`, `close` and `fsync`, and `file_calls` the other calls on open files.
 //!
 //! From the top, each importing only from later lines:
 //!
@@ -26,6 +26,7 @@ mod stall;
 mod trash;
 mod uncommitted;
 mod write_buffer;
+mod write_protocol;
 mod writeback;
 
 use std::collections::BTreeSet;
@@ -50,6 +51,7 @@ use self::namespace::Namespace;
 pub use self::own_writes::View;
 use self::resume::InitialState;
 use self::shared::Shared;
+pub use self::write_protocol::{Closed, Position, Wait, Write, WriteMode, Written};
 use crate::attachment::{self, Attachment, Sessions};
 use crate::error::FsError;
 use crate::kernel_cache::Invalidate;
@@ -125,12 +127,6 @@ impl FileSystem {
     /// Lets `close` and changes of attributes return before their commit, under a delegation.
     pub fn with_write_back(mut self, is_write_back: bool) -> Self {
         self.request.is_write_back = is_write_back;
-        self
-    }
-
-    /// Marks a write of mapped pages, which waits for space instead of failing.
-    pub fn with_page_cache(mut self, is_from_page_cache: bool) -> Self {
-        self.request.is_from_page_cache = is_from_page_cache;
         self
     }
 
@@ -224,7 +220,7 @@ impl FileSystem {
         let handles = self.shared.open_files.handles(|owner| owner == mount);
         let inos: BTreeSet<Ino> = handles.into_iter().map(|(_, ino)| ino).collect();
         for ino in inos {
-            self.write_back(ino).await;
+            self.shared.io.write_back(self.request, ino).await;
         }
         Ok(())
     }
@@ -239,11 +235,11 @@ impl FileSystem {
         let handles = self.shared.open_files.handles(is_gone).into_iter();
         let handles = handles.map(|(handle, ino)| (handle, ino, self.mark_released(ino)));
         for (handle, ino, released) in Vec::from_iter(handles) {
-            self.write_back(ino).await;
+            self.shared.io.write_back(self.request, ino).await;
             // An unlock fails only if the attachment has ended.
-            let _ = self.release_description(handle).await;
+            let _ = self.shared.locks.release_description(self.request, handle).await;
             drop(released);
-            self.close_file(handle).await?;
+            self.shared.open_files.close(handle).await?;
         }
         Ok(())
     }
@@ -505,16 +501,6 @@ impl FileSystem {
         self.shared.locks.find_conflict(self.request, lock).await
     }
 
-    /// Releases all of an owner's byte-range locks on a file, because it is closing a handle.
-    pub async fn release_ranges(&self, ino: Ino, handle: u64, owner: u64) -> Result<(), FsError> {
-        self.shared.locks.release_ranges(self.request, ino, handle, owner).await
-    }
-
-    /// Releases the byte-range locks of an open file description that has been closed.
-    pub async fn release_description(&self, handle: u64) -> Result<(), FsError> {
-        self.shared.locks.release_description(self.request, handle).await
-    }
-
     /// Locks a mount's root directory against every other mount that calls this. Idempotent. Fails
     /// with `EAGAIN` on a conflict. Call [`Self::unlock_root`] even after a failure.
     ///
@@ -531,12 +517,8 @@ impl FileSystem {
 
     /// Does nothing unless the mount has called [`Self::lock_root`].
     pub async fn unlock_root(&self, mount: u16) -> Result<(), FsError> {
-        let released = self.release_description(root_handle(mount)).await;
-        self.close_file(root_handle(mount)).await.and(released)
-    }
-
-    /// Releases an owner's `flock` lock.
-    pub async fn release_flock(&self, ino: Ino, owner: u64) -> Result<(), FsError> {
-        self.shared.locks.release_flock(self.request, ino, owner).await
+        let released =
+            self.shared.locks.release_description(self.request, root_handle(mount)).await;
+        self.shared.open_files.close(root_handle(mount)).await.and(released)
     }
 }

@@ -55,11 +55,6 @@ pub enum Until {
     Exiting,
 }
 
-/// Whether a wait has ended because of a signal or the deadline, and not with a result.
-pub fn has_given_up(error: &FsError) -> bool {
-    matches!(error, FsError::Refused(libc::EINTR) | FsError::Block(BlockError::Unavailable { .. }))
-}
-
 impl Caller {
     /// `deadline` counts from now.
     pub fn of(request: &Request, deadline: Option<Duration>) -> Self {
@@ -102,7 +97,8 @@ impl Caller {
         Err(error)
     }
 
-    async fn gives_up(&self, until: Until) -> FsError {
+    /// Resolves with the caller's error once it should stop waiting.
+    pub async fn gives_up(&self, until: Until) -> FsError {
         let overdue = async {
             match self.deadline {
                 Some(deadline) => sleep_until(deadline).await,

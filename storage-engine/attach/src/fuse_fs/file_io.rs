@@ -1,6 +1,6 @@
 //! The requests that change an open file's data, and those that close it.
 
-use curve_fs::{FileSystem, FsError};
+use curve_fs::{FileSystem, FsError, Position, Wait, Write, WriteMode};
 use curve_types::Ino;
 use curve_wire::proto::CopyRange;
 use fuse_abi::linux::{
@@ -8,14 +8,24 @@ use fuse_abi::linux::{
 };
 
 use super::attributes;
-use super::caller::{Caller, Until, has_given_up};
+use super::caller::{Caller, Until};
 use crate::fuse::Reply;
 
 /// Bytes copied per request. The reply has a 32-bit count, and the kernel requests the rest.
 const COPIED_MAX: u64 = 1 << 31;
 
-/// `flags` are the file's open flags.
-///
+/// The arguments of a write request.
+pub struct WriteRequest<'a> {
+    pub offset: u64,
+    /// The file's open flags.
+    pub flags: i32,
+    /// The data bypasses the page cache.
+    pub is_direct: bool,
+    /// The data is that of mapped pages.
+    pub is_cached: bool,
+    pub data: &'a [u8],
+}
+
 /// If a direct write past the end of the file fails, the kernel truncates the file to its cached
 /// size, discarding data that other mounts have appended since. So a failed direct write reports
 /// zero bytes written. The kernel then retries through the page cache and returns that attempt's
@@ -24,51 +34,38 @@ pub async fn write(
     fs: &FileSystem,
     ino: Ino,
     caller: &Caller,
-    offset: u64,
-    (flags, is_direct): (i32, bool),
-    data: &[u8],
+    WriteRequest { offset, flags, is_direct, is_cached, data }: WriteRequest<'_>,
 ) -> Result<Reply, FsError> {
-    let (wants_direct, failure) = (flags & libc::O_DIRECT != 0, fs.failure(ino));
-    if wants_direct
+    let mode = if is_cached {
+        WriteMode::Mapped
+    } else if flags & libc::O_DIRECT != 0 {
+        WriteMode::Direct
+    } else {
+        WriteMode::Buffered
+    };
+    if mode == WriteMode::Direct
         && !is_direct
-        && let Some(errno) = failure
+        && let Some(errno) = fs.failure(ino)
     {
         return Err(FsError::Refused(errno));
     }
-    let errors_before = fs.error_count(ino);
-    let (len, is_append) = (data.len(), flags & libc::O_APPEND != 0);
-    let at = (!is_append).then_some(offset);
+    let position =
+        if flags & libc::O_APPEND != 0 { Position::Append } else { Position::Offset(offset) };
+    let give_up = |wait| async move {
+        match wait {
+            Wait::Interruptible => caller.gives_up(Until::Terminated).await,
+            Wait::Killable => caller.without_deadline().gives_up(Until::Killed).await,
+        }
+    };
     let written = async {
         if let Some(inode) = fs.attributes_before_write(ino) {
             attributes::check_write(&inode, flags, offset)?;
         }
-        let buffer = async {
-            fs.make_room(ino, at, len).await?;
-            fs.write(ino, at, data).await
-        };
-        if caller.wait(Until::Terminated, buffer).await? && !wants_direct {
-            return Ok(());
-        }
-        // The data is buffered now, so an append must not be repeated.
-        let (caller, until) = match wants_direct && is_append {
-            true => (caller.without_deadline(), Until::Killed),
-            false => (caller.clone(), Until::Terminated),
-        };
-        match caller.wait(until, fs.try_write_back(ino)).await {
-            Err(error) if has_given_up(&error) && (is_append || !wants_direct) => {
-                fs.note_acknowledged(ino);
-                Ok(())
-            }
-            // A background write-back may have taken the data first.
-            Ok(()) if fs.error_count(ino) != errors_before => {
-                fs.failure(ino).map_or(Ok(()), |errno| Err(FsError::Refused(errno)))
-            }
-            done => done,
-        }
+        fs.write(ino, Write { position, data, mode }, give_up).await
     };
     match written.await {
         Err(_) if is_direct => Ok(Reply::Written(0)),
-        written => written.map(|()| Reply::Written(data.len() as u32)),
+        written => written.map(|_| Reply::Written(data.len() as u32)),
     }
 }
 
@@ -87,10 +84,14 @@ pub async fn copy(
     }
 }
 
-/// Provides close-to-open consistency: a later open sees everything written before this close.
-pub async fn flush(fs: &FileSystem, ino: Ino, args: fuse_flush_in) -> Result<(), FsError> {
-    let unlocked = fs.release_ranges(ino, args.fh, args.lock_owner).await;
-    fs.publish(ino).await.and(unlocked)
+/// The kernel sends this for every `close`.
+pub async fn flush(
+    fs: &FileSystem,
+    ino: Ino,
+    caller: &Caller,
+    args: fuse_flush_in,
+) -> Result<(), FsError> {
+    fs.close(ino, args.fh, args.lock_owner, caller.gives_up(Until::Exiting)).await.map(drop)
 }
 
 pub async fn release_handle(
@@ -98,18 +99,6 @@ pub async fn release_handle(
     ino: Ino,
     args: fuse_release_in,
 ) -> Result<(), FsError> {
-    let released = fs.mark_released(ino);
-    let whole = async {
-        match args.release_flags & FUSE_RELEASE_FLOCK_UNLOCK {
-            0 => Ok(()),
-            _ => fs.release_flock(ino, args.lock_owner).await,
-        }
-    };
-    // Release both kinds of lock first and together: the kernel may reuse the lock owner ID.
-    let (whole, ranges) = tokio::join!(whole, fs.release_description(args.fh));
-    // The kernel ignores the result, so a failure counts as unreported.
-    let _ = fs.publish(ino).await;
-    drop(released);
-    fs.close_file(args.fh).await?;
-    whole.and(ranges)
+    let has_flock = args.release_flags & FUSE_RELEASE_FLOCK_UNLOCK != 0;
+    fs.release(ino, args.fh, has_flock.then_some(args.lock_owner)).await
 }

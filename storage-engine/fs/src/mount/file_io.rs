@@ -44,6 +44,15 @@ const WRITEBACK_WAIT: Duration = Duration::from_secs(5);
 /// in one file would each reserve quota for the same hole.
 const HOLE_MAX: u64 = 64 << 20;
 
+/// When a buffered write may be acknowledged.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Admission {
+    /// At once.
+    WriteBack,
+    /// After its commit, because memory or space is short, or because it leaves a large hole.
+    WriteThrough,
+}
+
 pub struct FileIo {
     pub grants: Arc<Grants>,
     pool_room: PoolRoom,
@@ -66,19 +75,20 @@ impl FileIo {
         Self { grants, pool_room, writeback, session, data, open_files, uncommitted }
     }
 
-    /// Buffers a write at an offset, or else an append. Returns false if it must be committed
-    /// before it is acknowledged.
+    /// Buffers a write at an offset, or else an append.
     pub async fn write(
         self: &Arc<Self>,
         request: Request,
         ino: Ino,
         at: Option<u64>,
         data: &[u8],
-    ) -> Result<bool, FsError> {
+    ) -> Result<Admission, FsError> {
         let file = self.open_files.get(ino).ok_or(FsError::Refused(libc::EBADF))?;
         let mut buffer = file.buffer.lock().await;
         if request.is_resent && buffer.was_appended(request.id) {
-            return file.failure().map_or(Ok(true), |errno| Err(FsError::Refused(errno)));
+            return file
+                .failure()
+                .map_or(Ok(Admission::WriteBack), |errno| Err(FsError::Refused(errno)));
         }
         self.uncommitted.check_may_buffer()?;
         let (growth, mtime) =
@@ -105,9 +115,11 @@ impl FileIo {
             let reclaim = async move { this.write_back_older_than(DIRTY_AGE_UNDER_PRESSURE).await };
             self.session.tasks.spawn(reclaim);
         }
-        Ok(is_within_budget && has_room && growth <= HOLE_MAX)
+        let may_defer = is_within_budget && has_room && growth <= HOLE_MAX;
+        Ok(if may_defer { Admission::WriteBack } else { Admission::WriteThrough })
     }
 
+    /// Waits for buffer space and quota, so that the next `write` rarely blocks.
     pub async fn make_room(
         self: &Arc<Self>,
         request: Request,
