@@ -14,7 +14,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use curve_types::VolumeId;
+use curve_types::{TokenBucket, VolumeId};
 use lru::LruCache;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
@@ -102,34 +102,43 @@ impl Files {
     }
 }
 
-/// The earliest times at which the disk may be read and written again.
 struct Throttle {
+    /// The earliest times at which the disk may be read and written again.
     read: Instant,
     write: Instant,
+    /// `None` if the write rate is unlimited.
+    write_rate: Option<TokenBucket<Instant>>,
 }
 
 impl Throttle {
-    fn admit_write(&mut self, len: usize, bytes_per_second: u64, now: Instant) -> bool {
+    /// Allows reads and writes from `from` on.
+    fn new(bytes_per_second: u64, from: Instant) -> Self {
+        let bucket = || TokenBucket::empty(bytes_per_second, BURST, from);
+        Self { read: from, write: from, write_rate: (bytes_per_second > 0).then(bucket) }
+    }
+
+    fn admit_write(&mut self, len: usize, now: Instant) -> bool {
         if now < self.write {
             return false;
         }
-        if bytes_per_second > 0 {
-            let lasts = Duration::from_secs_f64(len as f64 / bytes_per_second as f64);
-            self.write = self.write.max(now.checked_sub(BURST).unwrap_or(now)) + lasts;
+        let Some(bucket) = &mut self.write_rate else { return true };
+        let is_paid = bucket.time_until_paid(now).is_zero();
+        if is_paid {
+            bucket.take(len as u64, now);
         }
-        true
+        is_paid
     }
 }
 
 impl DiskCache {
     /// The cache is inactive until `open` succeeds.
     pub fn new(options: DiskCacheOptions) -> Self {
-        let now = Instant::now();
+        let throttle = Throttle::new(options.bytes_per_second, Instant::now());
         Self {
             options,
             lock: OnceLock::new(),
             files: Mutex::new(Files { sizes: LruCache::unbounded(), bytes: 0 }),
-            throttle: Mutex::new(Throttle { read: now, write: now }),
+            throttle: Mutex::new(throttle),
             writes: Arc::new(Semaphore::new(WRITES_MAX)),
             size: Gauge::default(),
             hits: Counter::default(),
@@ -221,9 +230,8 @@ impl DiskCache {
 
     /// Caches part of an object in the background, unless writes are throttled or backed up.
     pub(crate) async fn insert(self: &Arc<Self>, id: ObjectId, at: u64, bytes: Bytes) {
-        let rate = self.options.bytes_per_second;
         let now = Instant::now();
-        if self.lock.get().is_none() || !self.throttle.lock().admit_write(bytes.len(), rate, now) {
+        if self.lock.get().is_none() || !self.throttle.lock().admit_write(bytes.len(), now) {
             return;
         }
         let permit = timeout(WRITE_WAIT, self.writes.clone().acquire_owned()).await;
@@ -296,7 +304,7 @@ impl DiskCache {
         let directory = self.options.directory.display();
         tracing::warn!(%directory, %error, "disk cache I/O failed, bypassing it for a minute");
         let until = Instant::now() + BYPASS_FOR;
-        *self.throttle.lock() = Throttle { read: until, write: until };
+        *self.throttle.lock() = Throttle::new(self.options.bytes_per_second, until);
     }
 }
 
@@ -322,9 +330,9 @@ mod tests {
     fn the_disk_gets_no_more_than_its_rate() {
         const RATE: u64 = 1000;
         let start = Instant::now();
-        let mut throttle = Throttle { read: start, write: start };
+        let mut throttle = Throttle::new(RATE, start);
         let steps = (0..10_000).map(|step| start + Duration::from_millis(step));
-        let written = steps.filter(|now| throttle.admit_write(100, RATE, *now)).count() * 100;
+        let written = steps.filter(|now| throttle.admit_write(100, *now)).count() * 100;
         assert!((10_000..=11_100).contains(&written), "{written} bytes in 10 s");
     }
 }

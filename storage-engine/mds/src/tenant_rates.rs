@@ -1,9 +1,10 @@
 //! The rate limits that all sessions of a tenant share. The MDS leader keeps one token bucket for
-//! each, as a virtual clock (GCRA), and clients take tokens from it in batches.
+//! each, and clients take tokens from it in batches.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use curve_types::TokenBucket;
 use curve_wire::proto::TenantRates;
 
 use crate::state::{State, Volume, VolumeKind};
@@ -12,7 +13,7 @@ use crate::view::{Moment, SoftState};
 /// Covers the round trips to the MDS, during which a client takes no tokens.
 const BURST: Duration = Duration::from_millis(200);
 /// The most that one request can cost: 32 MiB at the lowest rate.
-const COST_SECS_MAX: f64 = 128.0;
+const COST_SECS_MAX: u64 = 128;
 
 /// Operations and bytes per second; 0: unlimited.
 fn limits(state: &State, volume: &Volume) -> [u64; 2] {
@@ -39,12 +40,11 @@ pub fn of(
     Some(TenantRates { operations, bytes, sessions: live.count() as u64 })
 }
 
-/// When the tokens taken so far will have accrued: by tenant, whether for file systems, and whether
-/// for bytes.
+/// The key is the tenant, whether the limit is for file systems, and whether it is for bytes.
 #[derive(Clone, Debug, Default)]
-pub struct TokenClocks(BTreeMap<(String, bool, bool), Moment>);
+pub struct TenantBuckets(BTreeMap<(String, bool, bool), TokenBucket<Moment>>);
 
-impl TokenClocks {
+impl TenantBuckets {
     /// Returns how long the caller must wait before it uses the tokens.
     pub fn take(
         &mut self,
@@ -58,11 +58,11 @@ impl TokenClocks {
         if rate == 0 {
             return Duration::ZERO;
         }
-        let paid =
-            self.0.entry((volume.tenant.clone(), volume.is_file_system(), is_bytes)).or_default();
-        let cost = Duration::from_secs_f64((count as f64 / rate as f64).min(COST_SECS_MAX));
-        *paid = now.saturating_sub(BURST).max(*paid) + cost;
-        paid.saturating_sub(now)
+        let key = (volume.tenant.clone(), volume.is_file_system(), is_bytes);
+        let bucket = self.0.entry(key).or_insert(TokenBucket::full(rate, BURST, now));
+        bucket.set_rate(rate);
+        bucket.take(count.min(rate.saturating_mul(COST_SECS_MAX)), now);
+        bucket.time_until_paid(now)
     }
 
     pub fn retain_known(&mut self, state: &State) {

@@ -11,7 +11,7 @@ use curve_wire::proto::{Build, IoRates, RecordsDisk, RecordsFill, ScrubReport};
 use crate::slow_disk::CommitLatency;
 use crate::state::{Copyset, Device, Joining, Pool, Scheduler, State};
 use crate::state_copy::{Copies, ForeignServers};
-use crate::tenant_rates::TokenClocks;
+use crate::tenant_rates::TenantBuckets;
 
 /// Time without a heartbeat after which a device is down. Devices report every second, so three
 /// heartbeats are missing and a fourth is late.
@@ -132,7 +132,7 @@ pub struct SoftState {
     pub behind: BTreeMap<CopysetId, Moment>,
     pub copies: Copies,
     pub foreign_servers: ForeignServers,
-    pub token_clocks: TokenClocks,
+    pub tenant_buckets: TenantBuckets,
 }
 
 impl SoftState {
@@ -237,7 +237,7 @@ impl SoftState {
         self.session_builds.retain(|id, _| open.contains(id));
         self.behind.retain(|id, _| state.copysets.contains_key(id));
         self.split.retain(|id, _| state.copysets.contains_key(id));
-        self.token_clocks.retain_known(state);
+        self.tenant_buckets.retain_known(state);
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use curve_store::Store;
+use curve_types::TokenBucket;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
@@ -62,8 +63,8 @@ struct State {
     /// The host's request count at the last call.
     requests: u64,
     busy_until: Option<Instant>,
-    /// When the bytes already sent have drained at the limited rate.
-    next_send: Option<Instant>,
+    /// Created when a limit first applies. It allows no burst.
+    bucket: Option<TokenBucket<Instant>>,
     /// Configured cap in bytes per second, which also applies while the host is idle.
     limit: Option<u64>,
 }
@@ -77,9 +78,9 @@ impl State {
         let is_busy = self.busy_until.is_some_and(|until| until > now);
         let rate = is_busy.then_some(rate).into_iter().chain(self.limit).min();
         let Some(rate) = rate else { return now };
-        let from = self.next_send.map_or(now, |until| until.max(now));
-        self.next_send = Some(from + Duration::from_secs_f64(bytes as f64 / rate as f64));
-        from
+        let bucket = self.bucket.get_or_insert(TokenBucket::empty(rate, Duration::ZERO, now));
+        bucket.set_rate(rate);
+        now + bucket.reserve(bytes as u64, now)
     }
 }
 

@@ -1,4 +1,5 @@
-//! Ids, units, layout arithmetic, small parsers and back-off, shared by every Curve process.
+//! Ids, units, layout arithmetic, small parsers, back-off and the token bucket, shared by every
+//! Curve process.
 //!
 //! Nothing here does I/O, knows a wire format or reads a clock.
 
@@ -14,6 +15,7 @@ mod names;
 mod payload;
 mod size;
 mod stripe;
+mod token_bucket;
 
 pub mod planted;
 
@@ -34,6 +36,7 @@ pub use names::{
 pub use payload::{BlockSums, Payload, crc32c};
 pub use size::{ByteSize, ParseSizeError};
 pub use stripe::{ChunkSpan, STRIPE_WIDTH, StripeUnit, StripeUnitError};
+pub use token_bucket::TokenBucket;
 
 /// Fewest replicas a pool may have: with two, the loss of one leaves no majority.
 pub const REPLICAS_MIN: u32 = 3;

@@ -41,7 +41,6 @@ impl DiskCache {
     /// Ends the faults, and skips the pause that follows them.
     pub(crate) fn heal(&self) {
         self.faults.0.lock().failing = None;
-        let now = Instant::now();
-        *self.throttle.lock() = Throttle { read: now, write: now };
+        *self.throttle.lock() = Throttle::new(self.options.bytes_per_second, Instant::now());
     }
 }

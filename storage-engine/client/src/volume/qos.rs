@@ -1,8 +1,5 @@
 //! Enforces a volume's rate limits. Requests wait here in FIFO order, before they take memory, a
 //! range lock or a sequence number.
-//!
-//! `governor` does not fit because it rejects requests larger than the bucket and is not FIFO, and
-//! `leaky-bucket` because its rate is fixed. Neither can take from several buckets at once.
 
 mod buckets;
 

@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use curve_types::VolumeId;
+use curve_types::{TokenBucket, VolumeId};
 use curve_wire::proto::TenantRates;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
@@ -46,14 +46,28 @@ struct Stock {
     tokens: u64,
     batch: u64,
     refilled_at: Instant,
-    /// Without the MDS: when the tokens taken so far will have accrued.
-    paid_at: Instant,
+    /// Supplies the batches while the MDS is unreachable. Its rate is set before each use.
+    fallback: TokenBucket<Instant>,
+}
+
+impl Stock {
+    fn new(now: Instant) -> Self {
+        let fallback = TokenBucket::empty(1, MDS_TIMEOUT, now);
+        Self { tokens: 0, batch: 0, refilled_at: now, fallback }
+    }
+
+    /// Takes a batch as if every session did the same, and returns the wait before it may be used.
+    fn take_equal_share(&mut self, rate: u64, sessions: u64, now: Instant) -> Duration {
+        self.fallback.set_rate(rate);
+        self.fallback.take(self.batch.saturating_mul(sessions), now);
+        self.fallback.time_until_paid(now)
+    }
 }
 
 impl TenantThrottle {
     pub fn new(mds: &MdsClient, volume: VolumeId, metrics: ThrottleMetrics) -> Self {
         let now = Instant::now();
-        let stock = || Mutex::new(Stock { tokens: 0, batch: 0, refilled_at: now, paid_at: now });
+        let stock = || Mutex::new(Stock::new(now));
         let limits = [(); 2].map(|()| Limit { rate: AtomicU64::new(0), stock: stock() });
         Self {
             mds: mds.with_deadline(MDS_TIMEOUT),
@@ -106,11 +120,7 @@ impl TenantThrottle {
             let batch = if used_in < BATCH_LASTS { stock.batch * 2 } else { stock.batch / 2 };
             stock.batch = batch.min(rate / BATCHES_PER_SECOND).max(cost - stock.tokens);
             let wait = self.ask_mds(is_bytes, stock.batch).await.unwrap_or_else(|| {
-                let share = rate as f64 / self.sessions.load(Ordering::Relaxed) as f64;
-                let (now, cost) =
-                    (Instant::now(), Duration::from_secs_f64(stock.batch as f64 / share));
-                stock.paid_at = stock.paid_at.max(now - MDS_TIMEOUT) + cost;
-                stock.paid_at.saturating_duration_since(now)
+                stock.take_equal_share(rate, self.sessions.load(Ordering::Relaxed), Instant::now())
             });
             if !wait.is_zero() {
                 self.metrics.operations.inc();
@@ -135,5 +145,19 @@ impl TenantThrottle {
                 None
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn without_the_mds_a_session_gets_an_equal_share_after_a_short_burst() {
+        let began = Instant::now();
+        let mut stock = Stock { batch: 10, ..Stock::new(began) };
+        let now = began + Duration::from_secs(60);
+        let waits = [(); 3].map(|()| stock.take_equal_share(100, 4, now).as_millis());
+        assert_eq!(waits, [0, 300, 700]);
     }
 }

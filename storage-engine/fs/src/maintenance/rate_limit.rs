@@ -1,32 +1,25 @@
-//! Limits the bandwidth of a background job.
+//! Limits the bandwidth of a background job, whose concurrent transfers share one token bucket.
 
 use std::time::Duration;
 
+use curve_types::TokenBucket;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep};
 
-pub struct RateLimit {
-    /// 0: unlimited.
-    bytes_per_second: u64,
-    next: Mutex<Instant>,
-}
+/// `None` if the job is unlimited.
+pub struct RateLimit(Option<Mutex<TokenBucket<Instant>>>);
 
 impl RateLimit {
+    /// A rate of 0 means no limit.
     pub fn new(bytes_per_second: u64) -> Self {
-        Self { bytes_per_second, next: Mutex::new(Instant::now()) }
+        let bucket = || TokenBucket::empty(bytes_per_second, Duration::ZERO, Instant::now());
+        Self((bytes_per_second > 0).then(|| Mutex::new(bucket())))
     }
 
     /// Waits for the turn of a transfer.
     pub async fn admit(&self, bytes: u64) {
-        if self.bytes_per_second == 0 {
-            return;
-        }
-        let turn = {
-            let mut next = self.next.lock();
-            let turn = Instant::now().max(*next);
-            *next = turn + Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64);
-            turn
-        };
-        sleep_until(turn).await;
+        let Some(bucket) = &self.0 else { return };
+        let wait = bucket.lock().reserve(bytes, Instant::now());
+        sleep(wait).await;
     }
 }

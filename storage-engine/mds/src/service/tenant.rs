@@ -139,8 +139,8 @@ impl MdsTenant for Service {
         let (id, state) = (volume_id(&request.volume_id)?, self.0.state.read());
         let volume = state.volumes.get(&id).filter(|volume| scope.has(volume));
         let volume = volume.ok_or_else(|| not_found("volume", id))?;
-        let clocks = &mut self.0.soft_state().token_clocks;
-        let wait = clocks.take(&state, self.0.now(), volume, request.is_bytes, request.count);
+        let buckets = &mut self.0.soft_state().tenant_buckets;
+        let wait = buckets.take(&state, self.0.now(), volume, request.is_bytes, request.count);
         Ok(Response::new(TakeTokensResponse { wait_us: wait.as_micros() as u64 }))
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use curve_types::TokenBucket;
 use tokio::time::Instant;
 
 /// A proposal that would wait longer is rejected, and its client retries. This is well below a
@@ -12,6 +13,7 @@ const SPACING_MAX: Duration = Duration::from_millis(20);
 const BYTES_PER_SEC_MIN: f64 = (1 << 20) as f64;
 /// Unused time that a writer may make up for. Timers are too coarse for short spacings.
 const BURST: Duration = Duration::from_millis(10);
+const NANOS_PER_SEC: u64 = 1_000_000_000;
 
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub(crate) struct Limit {
@@ -29,8 +31,8 @@ impl Limit {
 #[derive(Default)]
 pub(crate) struct Pacer {
     limit: Limit,
-    /// When the next proposal may proceed.
-    next: Option<Instant>,
+    /// A token is a nanosecond of spacing, because the limits are fractional and in two units.
+    bucket: Option<TokenBucket<Instant>>,
 }
 
 impl Pacer {
@@ -46,17 +48,16 @@ impl Pacer {
     /// When a proposal with `len` bytes, which costs `share`, may proceed. `None` if that is too
     /// far ahead.
     pub fn admit(&mut self, now: Instant, len: usize, share: f64) -> Option<Instant> {
-        let earliest = now.checked_sub(BURST).unwrap_or(now);
-        let at = self.next.map_or(earliest, |next| next.max(earliest));
-        if at > now + WAIT_MAX {
+        let bucket = self.bucket.get_or_insert(TokenBucket::full(NANOS_PER_SEC, BURST, now));
+        if bucket.time_until_paid(now) > WAIT_MAX {
             return None;
         }
         let Limit { entries_per_sec, share_per_sec } = self.limit;
         let by_entries = entries_per_sec.map_or(0.0, |rate| 1.0 / rate);
         let by_share = share_per_sec.map_or(0.0, |rate| share / rate);
         let longest = SPACING_MAX.as_secs_f64() + len as f64 / BYTES_PER_SEC_MIN;
-        self.next = Some(at + Duration::from_secs_f64(by_entries.max(by_share).min(longest)));
-        Some(at)
+        let spacing = Duration::from_secs_f64(by_entries.max(by_share).min(longest));
+        Some(now + bucket.reserve(spacing.as_nanos() as u64, now))
     }
 }
 
@@ -66,7 +67,7 @@ mod tests {
 
     /// How many proposals of 4 KiB a single writer makes in ten seconds.
     fn admitted(limit: Limit) -> usize {
-        let (mut pacer, began) = (Pacer { limit, next: None }, Instant::now());
+        let (mut pacer, began) = (Pacer { limit, bucket: None }, Instant::now());
         let next = |now: &Instant| Some(pacer.admit(*now, 4096, 0.001)?.max(*now));
         let times = std::iter::successors(Some(began), next);
         times.take_while(|at| *at < began + Duration::from_secs(10)).count()
@@ -83,7 +84,7 @@ mod tests {
     #[test]
     fn a_proposal_that_would_wait_too_long_is_rejected_and_costs_nothing() {
         let limit = Limit { entries_per_sec: Some(100.0), share_per_sec: None };
-        let (mut pacer, now) = (Pacer { limit, next: None }, Instant::now());
+        let (mut pacer, now) = (Pacer { limit, bucket: None }, Instant::now());
         let queued = (0..1000).filter_map(|_| pacer.admit(now, 4096, 0.0)).count();
         assert!((50..=52).contains(&queued), "{queued}");
         assert!(pacer.admit(now + Duration::from_millis(20), 4096, 0.0).is_some());

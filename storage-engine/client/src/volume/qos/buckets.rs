@@ -1,13 +1,12 @@
-//! Token buckets, and the choice of the next request to pass. The caller supplies the time.
+//! A volume's token buckets, and the choice of the next request to pass. The caller supplies the
+//! time.
 
 use std::time::Duration;
 
-use curve_types::VolumeLimits;
+use curve_types::{TokenBucket, VolumeLimits};
 
 /// Minimum burst, so that a late timer costs no throughput.
 const BURST_MIN: Duration = Duration::from_millis(100);
-/// Levels are in billionths of a token, so that rate times nanoseconds is an integer.
-const NANO: i128 = 1_000_000_000;
 
 /// Reads, or all modifying operations. Each direction has its own queue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -25,74 +24,17 @@ impl Direction {
     }
 }
 
-/// A token bucket. A request that costs more than the depth passes when the bucket is full and
-/// leaves a debt. So at most `max(depth, largest cost) + rate * t` passes in any interval `t`, and
-/// no request is rejected for its size.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Bucket {
-    /// Tokens per second, at least 1.
-    rate: u64,
-    depth: i128,
-    /// As of `at`.
-    level: i128,
-    at: Duration,
-}
-
-impl Bucket {
-    /// Creates a full bucket.
-    fn new(rate: u64, burst: Duration, now: Duration) -> Self {
-        let depth = i128::from(rate) * burst.as_nanos() as i128;
-        Self { rate, depth, level: depth, at: now }
-    }
-
-    /// Changes rate and depth. Keeps a debt, and the accumulated tokens up to the new depth.
-    fn change(&mut self, rate: u64, burst: Duration, now: Duration) {
-        self.fill(now);
-        let Self { depth, .. } = Self::new(rate, burst, now);
-        (self.rate, self.depth, self.level) = (rate, depth, self.level.min(depth));
-    }
-
-    fn fill(&mut self, now: Duration) {
-        let gained = now.saturating_sub(self.at).as_nanos() as i128 * i128::from(self.rate);
-        self.level = self.depth.min(self.level + gained);
-        self.at = self.at.max(now);
-    }
-
-    /// Time until `cost` can be taken, assuming no other consumer.
-    fn wait(&mut self, cost: u64, now: Duration) -> Duration {
-        self.fill(now);
-        let needed = (i128::from(cost) * NANO).min(self.depth);
-        let missing = needed - self.level;
-        if cost == 0 || missing <= 0 {
-            return Duration::ZERO;
-        }
-        let rate = i128::from(self.rate);
-        Duration::from_nanos(((missing + rate - 1) / rate) as u64)
-    }
-
-    /// Whether `next` could still pass immediately after `first` is taken.
-    fn suffices(&mut self, first: u64, next: u64, now: Duration) -> bool {
-        self.fill(now);
-        let (first, next) = (i128::from(first) * NANO, i128::from(next) * NANO);
-        first == 0 || next == 0 || self.level - first >= next.min(self.depth)
-    }
-
-    fn take(&mut self, cost: u64) {
-        self.level -= i128::from(cost) * NANO;
-    }
-}
-
 /// A pair of limits: operations and bytes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct Pair {
-    operations: Option<Bucket>,
-    bytes: Option<Bucket>,
+    operations: Option<TokenBucket<Duration>>,
+    bytes: Option<TokenBucket<Duration>>,
 }
 
 impl Pair {
     fn wait(&mut self, bytes: u64, now: Duration) -> Duration {
-        let operations = self.operations.as_mut().map(|bucket| bucket.wait(1, now));
-        let bytes = self.bytes.as_mut().map(|bucket| bucket.wait(bytes, now));
+        let operations = self.operations.as_mut().map(|bucket| bucket.time_until_available(1, now));
+        let bytes = self.bytes.as_mut().map(|bucket| bucket.time_until_available(bytes, now));
         operations.max(bytes).unwrap_or_default()
     }
 
@@ -101,12 +43,12 @@ impl Pair {
         operations && self.bytes.as_mut().is_none_or(|bucket| bucket.suffices(first, next, now))
     }
 
-    fn take(&mut self, bytes: u64) {
+    fn take(&mut self, bytes: u64, now: Duration) {
         if let Some(bucket) = &mut self.operations {
-            bucket.take(1);
+            bucket.take(1, now);
         }
         if let Some(bucket) = &mut self.bytes {
-            bucket.take(bytes);
+            bucket.take(bytes, now);
         }
     }
 
@@ -114,8 +56,8 @@ impl Pair {
         for (bucket, rate) in [(&mut self.operations, operations), (&mut self.bytes, bytes)] {
             match bucket {
                 _ if rate == 0 => *bucket = None,
-                Some(bucket) => bucket.change(rate, burst, now),
-                None => *bucket = Some(Bucket::new(rate, burst, now)),
+                Some(bucket) => bucket.resize(rate, burst, now),
+                None => *bucket = Some(TokenBucket::full(rate, burst, now)),
             }
         }
     }
@@ -195,8 +137,8 @@ impl Buckets {
         if !wait.is_zero() {
             return Verdict::Wait(wait);
         }
-        self.shared.take(head.bytes);
-        self.own[direction as usize].take(head.bytes);
+        self.shared.take(head.bytes, now);
+        self.own[direction as usize].take(head.bytes, now);
         self.heads[direction as usize] = None;
         Verdict::Passes
     }

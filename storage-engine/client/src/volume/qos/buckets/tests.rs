@@ -33,7 +33,7 @@ fn over_any_window_no_more_passes_than_the_burst_and_the_rate() {
         let rate = random.random_range(1..1_000_000u64);
         let burst = Duration::from_millis(random.random_range(100..20_000));
         let cost_max = random.random_range(1..=rate.saturating_mul(4));
-        let mut bucket = Bucket::new(rate, burst, Duration::ZERO);
+        let mut bucket = TokenBucket::full(rate, burst, Duration::ZERO);
         let (mut now, mut passed, mut idle, mut sum) = (Duration::ZERO, Vec::new(), 0.0, 0);
         for _ in 0..60 {
             let pause = Duration::from_nanos(random.random_range(0..2000 * MS));
@@ -42,9 +42,10 @@ fn over_any_window_no_more_passes_than_the_burst_and_the_rate() {
                 idle += pause.as_secs_f64();
             }
             let cost = random.random_range(1..=cost_max);
-            now += bucket.wait(cost, now);
-            assert_eq!(bucket.wait(cost, now), Duration::ZERO, "seed {seed}: it never starves");
-            bucket.take(cost);
+            now += bucket.time_until_available(cost, now);
+            let left = bucket.time_until_available(cost, now);
+            assert_eq!(left, Duration::ZERO, "seed {seed}: it never starves");
+            bucket.take(cost, now);
             sum += cost;
             passed.push((now, cost));
         }
@@ -52,44 +53,6 @@ fn over_any_window_no_more_passes_than_the_burst_and_the_rate() {
         let most = idle + (sum + cost_max) as f64 / rate as f64 + 1e-3;
         assert!(now.as_secs_f64() <= most, "seed {seed}: nothing waits without need");
     }
-}
-
-#[test]
-fn a_cost_above_the_burst_passes_late_and_is_paid_off() {
-    let mut bucket = Bucket::new(1 << 20, BURST_MIN, Duration::ZERO);
-    assert_eq!(bucket.wait(32 << 20, Duration::ZERO), Duration::ZERO, "it is full");
-    bucket.take(32 << 20);
-    let next = bucket.wait(1, Duration::ZERO);
-    assert!(next > Duration::from_secs(31) && next < Duration::from_secs(32), "{next:?}");
-    assert_eq!(bucket.wait(32 << 20, Duration::from_secs(32)), Duration::ZERO);
-    // A higher rate pays the debt off faster.
-    bucket.change(32 << 20, BURST_MIN, Duration::ZERO);
-    assert!(bucket.wait(1, Duration::ZERO) < Duration::from_secs(1));
-}
-
-#[test]
-fn unused_tokens_accumulate_only_up_to_the_burst() {
-    let burst = Duration::from_secs(10);
-    let mut bucket = Bucket::new(100, burst, Duration::ZERO);
-    (0..1000).for_each(|_| bucket.take(1));
-    assert!(!bucket.wait(1, Duration::ZERO).is_zero());
-    let hour = Duration::from_secs(3600);
-    assert!(bucket.wait(1000, hour).is_zero());
-    (0..1000).for_each(|_| bucket.take(1));
-    assert_eq!(bucket.wait(1, hour), Duration::from_millis(10));
-    // Reducing the depth drops the excess tokens.
-    bucket.change(100, BURST_MIN, hour * 2);
-    (0..10).for_each(|_| bucket.take(1));
-    assert!(!bucket.wait(1, hour * 2).is_zero());
-}
-
-#[test]
-fn the_greatest_numbers_do_not_overflow() {
-    let mut bucket = Bucket::new(1 << 40, Duration::from_secs(3600), Duration::ZERO);
-    let century = Duration::from_secs(100 * 365 * 86_400);
-    assert!(bucket.wait(u64::MAX, century).is_zero());
-    bucket.take(u64::MAX);
-    assert!(!bucket.wait(1, century).is_zero());
 }
 
 struct Simulated {
